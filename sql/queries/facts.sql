@@ -1,4 +1,5 @@
 -- All that is watched of one slot, in one row of one JSON column.
+-- Each confirmation depends on it, so a view that is read only for a report belongs into a statement of its own.
 -- $1 slot, $2 publication, $3 schemas and $4 names of the outbox tables.
 -- Names in braces: what differs by the server's version and the database's content, put in by the caller.
 WITH wanted AS MATERIALIZED (
@@ -30,21 +31,16 @@ SELECT pg_catalog.json_build_object(
       pg_catalog.pg_size_bytes(pg_catalog.current_setting('max_slot_wal_keep_size')),
       pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_keep_size'))) END),
   'slot', (SELECT pg_catalog.to_json(s) FROM slot s),
-  'spilled_bytes', {spilled_bytes},
+  -- The standbys that may have a copy of the slot: hot_standby_feedback sets catalog_xmin while one has a logical slot. An inactive
+  -- slot counts too, because its standby can still be promoted.
+  'standbys', (SELECT coalesce(pg_catalog.json_object_agg(slot_name, restart_lsn), '{}') FROM pg_catalog.pg_replication_slots
+    WHERE slot_type = 'physical' AND catalog_xmin IS NOT NULL AND restart_lsn IS NOT NULL AND wal_status <> 'lost'),
   -- Those that keep the most WAL. Column inactive_since exists from PostgreSQL 17 on.
   'other_slots', (SELECT coalesce(pg_catalog.json_agg(o ORDER BY o.restart_lsn), '[]') FROM (
       SELECT s.slot_name, s.plugin, s.active, s.restart_lsn, pg_catalog.age(s.catalog_xmin) AS catalog_xmin_age,
         pg_catalog.to_jsonb(s) ->> 'inactive_since' AS inactive_since
       FROM pg_catalog.pg_replication_slots s WHERE s.slot_name <> $1 AND NOT s.temporary AND s.restart_lsn IS NOT NULL
       ORDER BY s.restart_lsn LIMIT 20) o),
-  -- While the server keeps more than a file of WAL before the confirmed position: that is where the oldest transaction began that
-  -- writes. Start times of other roles' transactions need pg_read_all_stats.
-  'oldest_transaction', CASE WHEN (SELECT confirmed_flush_lsn - restart_lsn > 16777216 FROM slot) THEN (
-      SELECT pg_catalog.to_json(t) FROM (
-        SELECT backend_xid AS xid, pid, application_name AS application, usename AS role, NULL AS prepared, xact_start AS since
-        FROM pg_catalog.pg_stat_activity WHERE backend_xid IS NOT NULL
-        UNION ALL SELECT transaction, NULL, NULL, owner, gid, prepared FROM pg_catalog.pg_prepared_xacts) t
-      ORDER BY pg_catalog.age(t.xid) DESC LIMIT 1) END,
   'holder', (SELECT pg_catalog.json_build_object('pid', s.active_pid, 'client', pg_catalog.host(a.client_addr),
       'application', a.application_name, 'since', a.backend_start, 'sync_state', r.sync_state,
       -- It decodes, and doesn't wait for WAL or for its client.

@@ -46,12 +46,39 @@ planted! {
     CountFromOne = "count-from-one",
     /// Rows that were settled are left out, although another publisher had the slot since.
     KeepAllSettled = "keep-all-settled",
-    /// A new stream passes the row of a dead letter at once, although a standby may lack the letter.
-    PassKnown = "pass-known",
     /// Any number of rows is in flight.
     NoBound = "no-bound",
     /// Rows in flight have any number of bytes.
     NoByteBound = "no-byte-bound",
+
+    /// The slot passes dead letters that a standby lacks.
+    PassStandby = "pass-standby",
+    /// It does so with those of an earlier stream.
+    PassKnown = "pass-known",
+    /// It does so with a position beyond their writes, which Patroni lowers.
+    TrustEveryCopier = "trust-every-copier",
+    /// A failover slot counts as having no copy as soon as none shows.
+    PassUnseenCopy = "pass-unseen-copy",
+    /// A standby stays ignored after it has caught up.
+    IgnoreForEver = "ignore-for-ever",
+    /// A check that has not verified its boundary yields a candidate.
+    ClearUnverified = "clear-unverified",
+    /// A stop ends cleanly while the slot waits for a standby.
+    StopBeforeStandby = "stop-before-standby",
+    /// Each candidate replaces the one that waits.
+    KeepNewestCandidate = "keep-newest-candidate",
+    /// A failover slot also waits with a position beyond the writes.
+    WaitBeyondWrites = "wait-beyond-writes",
+    /// A failover slot without a copy waits without a limit.
+    AwaitUnseenCopy = "await-unseen-copy",
+    /// No standby is ever ignored.
+    AwaitDeadStandby = "await-dead-standby",
+    /// Each stream begins the wait for a standby again.
+    RestartStandbyWait = "restart-standby-wait",
+    /// The waiting position is forgotten at an undecodable transaction too.
+    ForgetCandidate = "forget-candidate",
+    /// A waiting position causes no check.
+    CheckStandbyRarely = "check-standby-rarely",
 
     /// Several records go to a partition whose broker knows nothing of the producer.
     TrustBrokers = "trust-brokers",

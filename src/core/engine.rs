@@ -56,6 +56,7 @@ use crate::{
             Obstacles, Session, Start,
             checks::SlotNews,
             notes::Note,
+            standbys::StandbyReport,
             stopping::{self, Undecodable},
             stream::{FollowUp, StreamReader},
             table::{Reached, TableReader, TableRow},
@@ -400,6 +401,10 @@ impl<S: Sink> Engine<S> {
             dead_letter_counts: self.dead_letters.counts(),
             held_keys: self.dead_letters.held_keys(),
         }
+    }
+
+    pub fn standby_report(&self, now: Now) -> StandbyReport {
+        self.session.standby_report(now)
     }
 
     /// Returns what has happened since the last call.

@@ -128,7 +128,7 @@ impl Ledger {
     pub fn skip_delivered(&mut self, delivered: Delivered, durable_at: Lsn) {
         // A standby that still has them open must not get a slot that has passed their receipts.
         if delivered.has_letters() {
-            self.progress.add_earlier_barrier(durable_at);
+            self.progress.rely_on_dead_letters(durable_at);
         }
         self.already_delivered.set_receipted(delivered);
     }
@@ -245,7 +245,7 @@ impl Ledger {
     /// Settles a row whose outcome is in the table of dead letters, durably at `durable_at`.
     pub fn settle_written(&mut self, seq: Seq, durable_at: Lsn) -> Option<OpenRow> {
         let row = self.window.remove(seq)?;
-        self.progress.add_barrier(row.boundary_before, durable_at);
+        self.progress.rely_on_dead_letters(durable_at);
         Some(row)
     }
 
@@ -287,18 +287,9 @@ impl Ledger {
         oldest.map_or(self.progress.boundary(), |row| row.boundary_before)
     }
 
-    /// Returns the same, or an earlier boundary while the stream has yet to pass a dead letter's commit.
-    pub fn settled_lsn(&self) -> Option<Lsn> {
-        self.progress.before_barriers(self.rows_settled_lsn())
-    }
-
-    pub fn is_held_by_barrier(&self) -> bool {
-        self.settled_lsn() < self.rows_settled_lsn()
-    }
-
     /// Returns whether a check of slot and publication would let the slot advance.
     pub fn wants_check(&self) -> bool {
-        self.settled_lsn() > self.progress.verified_lsn()
+        self.rows_settled_lsn() > self.progress.verified_lsn()
     }
 
     /// Returns the LSN that the server may be told.

@@ -3,7 +3,8 @@
 //!
 //! [`Session`] combines two state machines: the [`lease`] says whether the slot is ours, and the
 //! [`state`] says what the stream does. Three schedules depend on them: [`checks`], their
-//! [`notes`], and [`feedback`]. [`stream`] and [`table`] read rows into the ledger.
+//! [`notes`], and [`feedback`]. [`stream`] and [`table`] read rows into the ledger, and [`standbys`]
+//! decides how long the slot waits for standby servers.
 //!
 //! # Invariants
 //!
@@ -24,6 +25,7 @@ pub(crate) mod feedback;
 pub(crate) mod lease;
 pub(crate) mod notes;
 mod pause;
+pub mod standbys;
 pub(crate) mod state;
 pub(crate) mod stopping;
 pub(crate) mod stream;
@@ -40,6 +42,7 @@ use self::{
     lease::{Lease, Ownership},
     notes::{Note, NoteSchedule},
     pause::PauseDetector,
+    standbys::{StandbyReport, StandbyWait},
     state::{Permissions, StreamState},
     stopping::{Stage, StopFacts, StopReason, Stopping, Undecodable},
     table::{Requested, TableReader},
@@ -116,6 +119,7 @@ pub struct Obstacles<'a> {
 struct StreamInfo {
     epoch: i64,
     server: (String, u32),
+    generation: Option<i32>,
     pid: i32,
     start_lsn: Lsn,
     /// Why a table is read instead of the stream, if one is.
@@ -132,6 +136,7 @@ pub struct Session {
     checks: CheckSchedule,
     notes: NoteSchedule,
     feedback: Feedback,
+    standbys: StandbyWait,
     pauses: PauseDetector,
     /// The slot's position at the last check.
     slot_lsn: Option<Lsn>,
@@ -153,6 +158,7 @@ impl Session {
             checks: CheckSchedule::new(now, settings.status_interval),
             notes: NoteSchedule::new(now),
             feedback: Feedback::new(now, &settings, None),
+            standbys: StandbyWait::default(),
             pauses: PauseDetector::new(now),
             slot_lsn: None,
             stop_requested_at: None,
@@ -176,9 +182,17 @@ impl Session {
     /// Starts a new stream or table, which begins with a check.
     pub fn restart(&mut self, now: Now, start: &Start) {
         let timeout = start.wal_sender_timeout;
+        let generation = start.letters.as_ref().map(|own| own.owner.generation);
+        // Otherwise the same LSNs may name other WAL.
+        let is_same_wal =
+            start.server == self.stream.server && generation == self.stream.generation;
+        if !is_same_wal || fault!(RestartStandbyWait) {
+            self.standbys = StandbyWait::default();
+        }
         self.stream = StreamInfo {
             epoch: start.epoch,
             server: start.server.clone(),
+            generation,
             pid: start.pid,
             start_lsn: start.confirmed,
             table: start.table.as_ref().map(|table| table.reason),
@@ -202,6 +216,10 @@ impl Session {
     /// Ends the stream. Returns what is left to do if it ended at an undecodable transaction.
     pub fn end(&mut self, ledger: &Ledger) -> Option<Undecodable> {
         self.log_ownership(Ownership::Doubted, ledger);
+        // Each stream ends at that transaction, maybe sooner than a standby needs for a new candidate.
+        if self.undecodable.is_none() || fault!(ForgetCandidate) {
+            self.standbys.forget_positions();
+        }
         self.undecodable.take()
     }
 
@@ -220,7 +238,7 @@ impl Session {
     pub fn may_read_next(&self, now: Now, ledger: &Ledger) -> bool {
         // A stop cannot wait for a turn to end its reading: with a backlog, hardly any turn falls
         // between two transactions.
-        self.permissions(now).read && (!self.is_stopping() || stopping::must_keep_reading(ledger))
+        self.permissions(now).read && (!self.is_stopping() || ledger.in_transaction())
     }
 
     /// Returns whether the sink must drop its unsent records, because they could arrive after
@@ -402,12 +420,15 @@ impl Session {
         self.state.on_checked(now.instant, found.reader.is_some());
         // A change of the publication that is committed but not visible yet may have left out rows
         // below the boundary. The next check looks again.
-        if !found.is_changing {
-            ledger.progress_mut().verify_to(check.boundary);
+        let progress = ledger.progress_mut();
+        if !found.is_changing || fault!(ClearUnverified) {
+            progress.verify_to(check.candidate.position);
+            let standbys = &mut self.standbys;
+            let cleared = standbys.on_checked(check.began, check.candidate, &found.copies);
+            // An earlier stream's position may be behind the slot by now.
+            progress.replicate_to(cleared.filter(|lsn| *lsn >= self.stream.start_lsn));
         }
-        ledger
-            .progress_mut()
-            .reserve(found.reserved.unwrap_or(Lsn::ZERO));
+        progress.reserve(found.reserved.unwrap_or(Lsn::ZERO));
         if found.is_at_work {
             self.feedback.on_walsender_busy(check.began);
         }
@@ -549,7 +570,7 @@ impl Session {
         let is_settled = match table {
             Some(table) => ledger.window().rows() == 0 && !table.is_saving(),
             // Rows beyond the last check cannot be confirmed anyway.
-            None => ledger.settled_lsn() >= ledger.progress().verified_lsn(),
+            None => ledger.rows_settled_lsn() >= ledger.progress().verified_lsn(),
         };
         let is_finished = is_settled || (!may_send && ledger.window().rows_in_sink() == 0);
         let is_stop_late = |at| now.since(at) >= self.settings.shutdown_grace;
@@ -639,7 +660,7 @@ impl Session {
             _ if obstacles.poison.is_some() => Err(self.poisoned(obstacles.poison)),
             (_, StopReason::Undecodable(_), _) => Err(self.end_at_undecodable(ledger)),
             (Stage::TimedOut, StopReason::Signal, _) => {
-                Err(stopping::unconfirmed(ledger, "the grace period ended"))
+                Err(stopping::timed_out(ledger, self.standbys.awaited()))
             }
             (Stage::Done, StopReason::Signal, _) => {
                 stopping::check_complete(ledger, waiting.is_some())?;
@@ -654,7 +675,10 @@ impl Session {
 
     /// Ends a stop at an undecodable transaction, and returns the failure of the stream.
     fn end_at_undecodable(&mut self, ledger: &mut Ledger) -> Failure {
-        self.undecodable = Some(Undecodable::from_ledger(ledger));
+        self.undecodable = Some(Undecodable {
+            commit_lsn: ledger.open_commit(),
+            settled: ledger.confirmed(),
+        });
         let state = std::mem::replace(&mut self.state, StreamState::Streaming);
         if let StreamState::Stopping(stopping) = state
             && let StopReason::Undecodable(failure) = stopping.into_reason()
@@ -708,6 +732,10 @@ impl Session {
     /// Returns the newest error of a check since the last call.
     pub fn take_error(&mut self) -> Option<String> {
         self.new_error.take()
+    }
+
+    pub fn standby_report(&self, now: Now) -> StandbyReport {
+        self.standbys.report(now.instant)
     }
 
     pub fn lease(&self) -> &Lease {

@@ -86,9 +86,10 @@ async fn begin<'a>(
     ours.map(|_| transaction).ok_or(StoreError::Fenced)
 }
 
-/// Returns the end of the WAL, which lies after all that was committed so far.
+/// Returns the end of the written WAL. It lies after our commits, because none is asynchronous. An idle
+/// standby may not reach the insert position soon, and the flush position can need another privilege.
 async fn wal_end(client: &Client) -> Result<Lsn, Error> {
-    let text = "SELECT pg_catalog.pg_current_wal_insert_lsn()::text AS lsn";
+    let text = "SELECT pg_catalog.pg_current_wal_lsn()::text AS lsn";
     let row = client.query_typed_one(text, &[]).await?;
     Ok(row.try_get::<_, &str>("lsn")?.parse().unwrap_or(Lsn::ZERO))
 }

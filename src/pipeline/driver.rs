@@ -133,6 +133,18 @@ impl<Io: SinkIo> Driver<Io> {
         monitor: &mut Monitor,
         shutdown: &Shutdown,
     ) -> Result<Lsn, Failure> {
+        self.run_and_keep(&mut source, start, monitor, shutdown)
+            .await
+    }
+
+    /// The same, but leaves the source open, with the locks that it holds.
+    pub async fn run_and_keep(
+        &mut self,
+        source: &mut impl RowSource,
+        start: Start,
+        monitor: &mut Monitor,
+        shutdown: &Shutdown,
+    ) -> Result<Lsn, Failure> {
         // A check that an earlier stream started proves nothing about this one.
         monitor.discard_check().await?;
         self.io.resume().await;
@@ -144,7 +156,7 @@ impl<Io: SinkIo> Driver<Io> {
         self.observer.begin(now);
         self.engine.set_records_spans(spans::is_on());
         self.engine.begin(now, start);
-        let result = self.run_loop(&mut source, Some(monitor), shutdown).await;
+        let result = self.run_loop(source, Some(monitor), shutdown).await;
         let end = self.engine.end();
         (self.confirmed, self.undecodable) = (end.confirmed, end.undecodable);
         // Another publisher may take over now, and unsent records would arrive behind its records.

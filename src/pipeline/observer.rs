@@ -303,7 +303,7 @@ impl Observer {
             state.behind.progress(now);
             (stream.waits, stream.cause) = (None, None);
         }
-        if let Some(settled_lsn) = ledger.settled_lsn() {
+        if let Some(settled_lsn) = ledger.rows_settled_lsn() {
             state.behind.pass(settled_lsn, now);
         }
         if oldest.is_some() && state.behind.waits(now).is_none() {

@@ -13,6 +13,7 @@
 mod backfill;
 mod explain;
 mod halt;
+mod promotion;
 mod receipts;
 mod server;
 mod slot;
@@ -33,6 +34,7 @@ use self::{
     backfill::Backfills,
     explain::{explain_stop, explain_stream_failure},
     halt::Halts,
+    slot::{RELEASE_AT_EXIT, RELEASE_AT_HALT},
     take_over::Owned,
     undecodable::StuckTransaction,
 };
@@ -50,7 +52,7 @@ use crate::{
         retry::{Attempted, Retried, keep_trying},
         shutdown::Shutdown,
     },
-    postgres::replication::session::ReplicationSession,
+    postgres::{replication::session::ReplicationSession, slot::health::WaitedFor},
     sink::SinkIo,
     stop,
 };
@@ -119,7 +121,7 @@ impl<Io: SinkIo> Publisher<Io> {
 
     /// Releases the slot, logs where it stands, and flushes the copies of dead letters.
     pub async fn finish(mut self) {
-        self.slot.release().await;
+        self.slot.release(RELEASE_AT_EXIT).await;
         self.log_end();
         let copies = self.driver.finish_copies();
         self.shutdown.until_forced(copies).await;
@@ -134,8 +136,7 @@ impl<Io: SinkIo> Publisher<Io> {
         let connected = take_over::connect(slot, halts, receive_timeout).await?;
         // Before the locks, so that a standby reports whether it could publish.
         self.driver.contact_brokers();
-        let is_exactly_once = self.config.delivery.is_exactly_once();
-        let owned = take_over::acquire(slot, halts, connected, is_exactly_once).await?;
+        let owned = take_over::acquire(slot, halts, connected, &self.config).await?;
         if owned.facts.to_publish().is_some() {
             slot.set_last_server(owned.server());
             return Ok(Work::Backfill(Box::new(owned)));
@@ -170,21 +171,29 @@ impl<Io: SinkIo> Publisher<Io> {
         }
         self.slot.state().set_role(Role::Publisher, None);
         let start_lsn = start.confirmed;
-        let stream = session.into_stream(self.config.longest_message());
+        let mut stream = session.into_stream(self.config.longest_message());
         let monitor = self.slot.monitor();
-        let failure = match self
+        let ended = self
             .driver
-            .run(stream, start, monitor, &self.shutdown)
-            .await
-        {
-            Ok(confirmed) => {
-                self.slot.end_stream(confirmed);
-                return Ok(());
-            }
-            Err(failure) => failure,
-        };
+            .run_and_keep(&mut stream, start, monitor, &self.shutdown)
+            .await;
+        let undecodable = self.driver.take_undecodable();
         self.slot.end_stream(self.driver.confirmed().max(start_lsn));
-        let Some(undecodable) = self.driver.take_undecodable() else {
+        // `recover` may run as soon as the slot is free, and needs this note to keep a sound slot.
+        match &ended {
+            Ok(_) => self.slot.release(RELEASE_AT_EXIT).await,
+            Err(failure) if undecodable.is_none() && may_need_recovery(failure) => {
+                self.shutdown
+                    .until_requested(self.slot.release(RELEASE_AT_HALT))
+                    .await;
+            }
+            Err(_) => {}
+        }
+        drop(stream);
+        let Err(failure) = ended else {
+            return Ok(());
+        };
+        let Some(undecodable) = undecodable else {
             self.stuck = None;
             return Err(explain_stream_failure(&mut self.slot, failure).await);
         };
@@ -263,6 +272,13 @@ impl<Io: SinkIo> Publisher<Io> {
             "stopped"
         );
     }
+}
+
+/// Returns whether the stream has ended at a change of slot, publication or table. One for which the
+/// application's commits wait must close at once instead.
+fn may_need_recovery(failure: &Failure) -> bool {
+    matches!(failure, Failure::Stop(stop)
+        if matches!(stop.exit, Exit::Slot | Exit::Usage) && !stop.cause.is::<WaitedFor>())
 }
 
 impl<Io: SinkIo> Retried for Publisher<Io> {

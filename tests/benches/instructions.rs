@@ -124,6 +124,7 @@ fn ledger(count: u64) {
         ledger.commit(Lsn::new(n * 1000 + 8)).expect("in turn");
         let boundary = ledger.progress().boundary();
         ledger.progress_mut().verify_to(boundary);
+        ledger.progress_mut().replicate_to(boundary);
         if n > WINDOW {
             black_box(ledger.settle(Seq(seq.0 - WINDOW)));
         }

@@ -10,6 +10,7 @@ pub mod life_cycle;
 pub mod ownership;
 pub mod retained_wal;
 pub mod server_changes;
+pub mod standbys;
 pub mod transitions;
 pub mod uninstall;
 pub mod upgrade;

@@ -22,7 +22,8 @@ use crate::{
     dice::Dice,
     exactly_once::{self, Once},
     kafka::{Kafka, SHORT_TIMEOUT, TOPICS, USUAL_TIMEOUT},
-    postgres::{Change, Postgres, Row, Server},
+    lasting_load::LastingLoad,
+    postgres::{Change, Copier, Postgres, Row, Server},
     process::{HOLDS_LOCKS, Hint, Outside, Phase, Process},
     rabbitmq::RabbitMq,
     themes,
@@ -231,6 +232,11 @@ pub struct Setup {
     /// The standby catches up only right before a write of dead letters.
     #[serde(default)]
     pub standby_trails_letters: bool,
+    #[serde(default)]
+    pub copier: Copier,
+    /// It runs when the faults have ended.
+    #[serde(default)]
+    pub lasting_load: Option<LastingLoad>,
     /// Commits have round positions, so that a promoted standby uses the very same ones again.
     #[serde(default)]
     pub aligns_commits: bool,
@@ -265,6 +271,8 @@ impl Setup {
             more_producers: dice.pick(&[0, 1, 3]),
             strands_letters: dice.one_in(4),
             standby_trails_letters: false,
+            copier: dice.pick(&[Copier::Postgres, Copier::Patroni, Copier::Patroni]),
+            lasting_load: None,
             aligns_commits: false,
             has_slow_streams: false,
             is_exactly_once: false,
@@ -313,6 +321,9 @@ impl History {
         }
         if broker == Broker::Kafka {
             kinds = themes::choose(&mut setup, &mut dice).unwrap_or(kinds);
+        }
+        if dice.one_in(32) {
+            kinds = themes::lasting_load(&mut setup, &mut dice);
         }
         kinds.extend(USUAL);
         // A transaction takes several round trips, so few would be committed between two faults.
@@ -429,7 +440,7 @@ impl World {
             setup: history.setup.clone(),
             clock: Duration::ZERO,
             dice: Dice::new(0),
-            postgres: Postgres::new(history.setup.timeout(), history.setup.between_invalidations),
+            postgres: Postgres::new(&history.setup),
             kafka,
             rabbitmq,
             trace: Trace(traced.then(Vec::new)),
@@ -454,12 +465,16 @@ impl World {
             }
         }
         self.finish();
+        if let Some(load) = self.setup.lasting_load.filter(|_| !self.has_failed()) {
+            self.run_load(load);
+            self.finish();
+        }
         if !self.has_failed() {
             self.fault = self.apply_excuses().or_else(|| self.verdict());
         }
     }
 
-    fn has_failed(&mut self) -> bool {
+    pub fn has_failed(&mut self) -> bool {
         let mut kafka = self.kafka.borrow_mut();
         if let Some(told) = &mut kafka.told {
             for text in told.drain(..) {
@@ -533,7 +548,7 @@ impl World {
         }
     }
 
-    fn pass(&mut self, time: Duration) {
+    pub fn pass(&mut self, time: Duration) {
         self.clock += time;
         self.kafka.borrow_mut().clock = self.clock;
         self.kafka.borrow_mut().tend_transaction(&mut self.dice);
@@ -544,7 +559,7 @@ impl World {
         }
     }
 
-    fn apply(&mut self, what: What) {
+    pub fn apply(&mut self, what: What) {
         let streams = self.processes.iter().position(Process::streams);
         let one = self.dice.below(self.processes.len());
         let one = streams.filter(|_| !self.dice.one_in(5)).unwrap_or(one);
@@ -805,13 +820,11 @@ impl World {
         let end = self.clock + 3600 * SECOND;
         let mut turns = 0;
         while self.clock < end {
-            let mut moved = match &self.rabbitmq {
-                Some(broker) => broker.borrow_mut().finish(&mut self.dice),
-                None => self.kafka.borrow_mut().finish(),
-            };
-            for number in 0..self.processes.len() {
-                moved |= self.with(number, Process::finish);
+            // A failover slot waits for its standby without a limit if the stream cannot reach the dead letters.
+            if self.setup.copier == Copier::Postgres && self.postgres.has_undecodable() {
+                self.postgres.report_flushed(self.postgres.disk.end);
             }
+            let mut moved = self.do_all_work();
             if self.has_failed() {
                 return;
             }
@@ -829,6 +842,18 @@ impl World {
             self.pass(if moved { 20 * MILLISECOND } else { SECOND / 2 });
         }
         self.fault = Some(format!("stuck: {}", self.left()));
+    }
+
+    /// Lets the brokers and each publisher do all that they can. Returns whether anything happened.
+    pub fn do_all_work(&mut self) -> bool {
+        let mut moved = match &self.rabbitmq {
+            Some(broker) => broker.borrow_mut().finish(&mut self.dice),
+            None => self.kafka.borrow_mut().finish(),
+        };
+        for number in 0..self.processes.len() {
+            moved |= self.with(number, Process::finish);
+        }
+        moved
     }
 
     /// What should not be left at the end of the quiet hour.

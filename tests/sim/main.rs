@@ -13,6 +13,7 @@ mod exactly_once;
 mod excuses;
 mod history;
 mod kafka;
+mod lasting_load;
 mod letters;
 mod people;
 mod postgres;

@@ -29,12 +29,14 @@ pub use self::{
     facts::NAMES,
     installation::{Row, Rows},
     recovery::Request,
+    standby::Copier,
 };
 use self::{
     installation::{Installed, Ruin},
     standby::Standby,
 };
 use crate::{
+    history::Setup,
     kafka::{Event, Harm, KEYS, TOPICS},
     letters::Letters,
 };
@@ -196,6 +198,10 @@ pub struct Postgres {
     pub saved: Lsn,
     /// The unlogged sequence with the settled position.
     sequence: Option<Lsn>,
+    clock: Duration,
+    /// Walsenders are behind: they send no transaction that commits after this position.
+    pub decoded_to: u64,
+    copier: Copier,
     standby: Option<Standby>,
     /// Where the standby's copy of the slot stands.
     synced: Lsn,
@@ -322,7 +328,7 @@ fn put_values(bytes: &mut Vec<u8>, values: &[Option<&str>]) {
 }
 
 impl Postgres {
-    pub fn new(timeout: Duration, between_invalidations: usize) -> Self {
+    pub fn new(setup: &Setup) -> Self {
         let start = FIRST_POSITION;
         Postgres {
             disk: Disk {
@@ -354,6 +360,9 @@ impl Postgres {
             confirmed: Lsn::new(start),
             saved: Lsn::new(start),
             sequence: None,
+            clock: Duration::ZERO,
+            decoded_to: u64::MAX,
+            copier: setup.copier,
             standby: None,
             synced: Lsn::new(start),
             active: None,
@@ -369,8 +378,8 @@ impl Postgres {
             stalls_until: Duration::ZERO,
             oldest: 0,
             requests: 0,
-            timeout,
-            between_invalidations,
+            timeout: setup.timeout(),
+            between_invalidations: setup.between_invalidations,
             restores: Vec::new(),
         }
     }
@@ -519,6 +528,7 @@ impl Postgres {
 
     /// What the server does by itself, from time to time. `true`: it has come up again.
     pub fn tend(&mut self, clock: Duration) -> bool {
+        self.clock = clock;
         if std::mem::take(&mut self.leaves) {
             self.active = None;
         }
@@ -591,6 +601,7 @@ impl Postgres {
         let before = link.buffer.len();
         while link.buffer.len() < BUFFER.min(before + most)
             && let Some(transaction) = self.disk.log.get(next)
+            && transaction.at < self.decoded_to
         {
             if message > 0 && self.disk.undecodable.contains(&transaction.at) {
                 // The session goes on, with its locks.
@@ -697,6 +708,7 @@ impl Postgres {
             stands: Some(self.confirmed),
             is_changing: disk.unpublished.is_some(),
             has_backfill: self.disk.request.is_some() || self.is_due_again(),
+            copies: self.copies(),
         }
     }
 }

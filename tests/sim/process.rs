@@ -252,15 +252,25 @@ impl Process {
         self.phase == Phase::Streaming
     }
 
-    /// It streams, and reports no trouble with Kafka or the slot.
-    pub fn is_ready(&self) -> bool {
-        let now = Now {
+    fn last_moment(&self) -> Now {
+        Now {
             instant: *ORIGIN + self.moment,
             time: wall(self.moment, self.skew),
-        };
+        }
+    }
+
+    /// It streams, and reports no trouble with Kafka or the slot.
+    pub fn is_ready(&self) -> bool {
+        let now = self.last_moment();
         let engine = self.engine.as_ref().filter(|_| self.streams());
         let status = engine.map(|engine| engine.status(now));
         status.is_some_and(|status| status.sink_error.or(status.slot_error).is_none())
+    }
+
+    /// Its status says that the slot waits for a standby.
+    pub fn names_standby(&self) -> bool {
+        let mut engine = self.engine.iter();
+        engine.any(|it| it.standby_report(self.last_moment()).waits_for.is_some())
     }
 
     /// Its statements get no answer.
@@ -610,6 +620,7 @@ impl Process {
         let reserved = disk.reserved.min(settled.unwrap_or(disk.reserved));
         let timeline = disk.timeline;
         disk.epoch += 1;
+        disk.end += 80;
         let is_once = outside.kafka.borrow().once.is_on;
         disk.once_epochs += i64::from(is_once);
         disk.reserved = stands;

@@ -10,7 +10,22 @@ use crate::{
         Setup,
         What::{self, Crash, Cut, Hurry, Kill, Leader, Once, Operate, Sleep, Standby, Topic, Wait},
     },
+    lasting_load::LastingLoad,
 };
+
+/// Prepares a history that ends with a lasting load, and returns the faults before it.
+pub fn lasting_load(setup: &mut Setup, dice: &mut Dice) -> Vec<(What, u32)> {
+    setup.lasting_load = Some(LastingLoad::choose(dice));
+    setup.publishers = 1;
+    setup.in_flight_rows = 50;
+    setup.max_held_rows = 1000;
+    setup.has_few_bytes = false;
+    setup.has_slow_link = false;
+    setup.stops_at_poison = false;
+    setup.strands_letters = false;
+    setup.standby_trails_letters = false;
+    vec![(Operate, 20), (Cut, 2)]
+}
 
 /// Returns the faults of a theme, for some histories with Kafka, and adapts the setup to it.
 pub fn choose(setup: &mut Setup, dice: &mut Dice) -> Option<Vec<(What, u32)>> {
@@ -20,6 +35,12 @@ pub fn choose(setup: &mut Setup, dice: &mut Dice) -> Option<Vec<(What, u32)>> {
             (setup.one_harmful_in, setup.stops_at_poison) = (20, false);
             setup.standby_trails_letters = true;
             vec![(Standby, 6), (Cut, 20), (Leader, 4), (Operate, 10)]
+        }
+        // The standby is away for about as long as the slot waits for it.
+        15 if !setup.is_exactly_once => {
+            (setup.one_harmful_in, setup.stops_at_poison) = (20, false);
+            let kills = dice.pick(&[0, 6]);
+            vec![(Standby, 10), (Wait, 150), (Kill, kills), (Operate, 30)]
         }
         _ if !setup.is_exactly_once => return None,
         // Streams restart far behind their receipts.

@@ -157,9 +157,10 @@ impl Reread {
                 Some(_) => {}
             }
         }
-        ledger
-            .progress_mut()
-            .add_earlier_barrier(self.stored.durable);
+        if !fault!(PassKnown) {
+            let progress = ledger.progress_mut();
+            progress.rely_on_dead_letters(self.stored.durable);
+        }
         StreamRow::Skip
     }
 

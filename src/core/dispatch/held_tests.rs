@@ -421,6 +421,7 @@ impl Run {
         let ledger = &mut self.rows.ledger;
         let boundary = ledger.progress().boundary();
         ledger.progress_mut().verify_to(boundary);
+        ledger.progress_mut().replicate_to(boundary);
         if let Some(confirmed) = ledger.confirmed() {
             let mut world = self.world.borrow_mut();
             let passed = (0..world.rows.len()).rfind(|row| commit_of(*row) < confirmed.lsn());

@@ -18,7 +18,7 @@ use crate::{
         dispatch::tests::tuple,
         random::Random,
         record::{column_types::Types, mapper::Record, mapping::Role, today::Today},
-        session::{checks::Checked, lease::Ownership, notes::RESERVE},
+        session::{checks::Checked, lease::Ownership, notes::RESERVE, standbys::SlotCopies},
         sink::kafka::{
             self, ClientReport, DeliveryOutcome, DeliveryReport, Enqueue, KafkaSink, ProducerRole,
             TopicMetadata, TopicQuestion, TopicState, error_code::Code,
@@ -125,6 +125,7 @@ struct Run {
     confirmed: Option<Lsn>,
     /// Where checks show the slot.
     stands: Option<Lsn>,
+    copies: SlotCopies,
     epoch: i64,
     /// Rows in the order in which they arrived.
     arrived: Vec<usize>,
@@ -171,6 +172,7 @@ impl Run {
             checked: Lsn::ZERO,
             confirmed: None,
             stands: None,
+            copies: SlotCopies::default(),
             epoch: 0,
             arrived: Vec::new(),
             topic: TopicState::Open,
@@ -408,6 +410,7 @@ impl Run {
             stands: self.stands,
             is_changing: false,
             has_backfill: false,
+            copies: self.copies.clone(),
         };
         let news = SlotNews::Fine(found);
         self.handle(Event::Slot {
@@ -736,9 +739,8 @@ fn the_first_check_of_a_stream_raises_what_is_recorded_as_ours() {
     assert_eq!(reserve, Some(Lsn::new(1 + RESERVE)));
 }
 
-/// The slot may pass a dead letter only with a position that is later than the letter.
-#[test]
-fn a_stop_reads_on_until_the_slot_may_pass_the_last_dead_letters() {
+/// A signal comes after a write of dead letters that a standby lacks. Returns the end of that write too.
+fn stopping_before_a_standby() -> (Run, Lsn) {
     let mut run = Run::new();
     run.use_letters(no_letters());
     for _ in 0..3 {
@@ -760,25 +762,40 @@ fn a_stop_reads_on_until_the_slot_may_pass_the_last_dead_letters() {
     let durable = Lsn::new(end_of(0).bytes() + 100);
     let done = written(request.unwrap(), durable);
     run.handle(Event::Letters(Box::new(Ok(done))));
-
+    run.received = end_of(0);
+    run.copies.flushed.insert("second".into(), end_of(0));
     run.handle(Event::Stop);
-    assert_eq!(run.turn(), None);
-    assert!(
-        run.engine.is_reading(run.now),
-        "the slot is before the letters"
-    );
-    let keepalive = [b"k", &durable.bytes().to_be_bytes()[..], &[0; 9]].concat();
-    run.handle(Event::Frame(keepalive.into()));
-    run.received = durable;
-    run.turn();
-    assert!(!run.engine.is_reading(run.now));
-    run.stands = Some(durable);
-    let stopped = (0..10).find_map(|_| {
+    for _ in 0..9 {
+        run.pass(SECOND);
+        run.check(Some(7));
+        assert_eq!((run.turn(), run.confirmed), (None, None));
+        assert!(!run.engine.is_reading(run.now));
+    }
+    (run, durable)
+}
+
+#[test]
+fn a_stop_waits_until_the_standby_has_the_dead_letters() {
+    let (mut run, durable) = stopping_before_a_standby();
+    run.copies.flushed.insert("second".into(), durable);
+    run.stands = Some(end_of(0));
+    let stopped = (0..5).find_map(|_| {
         run.pass(SECOND / 10);
         run.check(Some(7));
         run.turn()
     });
-    assert_eq!(stopped, Some(durable));
+    assert_eq!(stopped, Some(end_of(0)));
+}
+
+#[test]
+fn a_stop_names_the_standby_that_has_outlasted_its_grace() {
+    let (mut run, _) = stopping_before_a_standby();
+    run.pass(SECOND);
+    let Err(Failure::Stop(stop)) = run.engine.turn(run.now, &mut Vec::new()) else {
+        panic!("it goes on");
+    };
+    assert_eq!(stop.exit as i32, 6);
+    assert!(stop.to_string().contains("physical slot second"), "{stop}");
 }
 
 #[test]
@@ -937,27 +954,9 @@ fn at_the_end_of_a_repeat() -> Run {
     run.use_letters(letters);
     run.turn();
     run.check(Some(7));
-    // The slot stays back until the stream has come to where a dead letter was written.
-    run.engine
-        .rows
-        .ledger
-        .progress_mut()
-        .add_earlier_barrier(end_of(1));
     run.read_transaction();
     run.flush();
     run
-}
-
-#[test]
-fn a_stop_reads_on_beyond_a_repeat_to_where_dead_letters_were_written() {
-    let mut run = at_the_end_of_a_repeat();
-    run.handle(Event::Stop);
-    for _ in 0..2 {
-        run.pass(TICK);
-        run.turn();
-        run.check(Some(7));
-    }
-    assert!(run.engine.is_reading(run.now));
 }
 
 #[test]

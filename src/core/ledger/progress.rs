@@ -9,45 +9,36 @@
 //! | received | The furthest that the server has sent |
 //! | boundary | The newest boundary received |
 //! | rows settled | The boundary before the oldest open row, or else the newest. The caller supplies it |
-//! | settled | The same, lowered by [`DeadLetterBarrier`]s |
-//! | verified | A check that began after this boundary was received found slot and publication unchanged |
+//! | verified | A check that began after this boundary was settled found slot and publication unchanged |
+//! | dead letters' end | The writes to dead letters by which rows were settled lie before it. It is no boundary |
+//! | replicated | The standbys have those writes for the rows before this boundary. `session/standbys.rs` decides that |
 //! | reserved | `walpost.slot` records the LSNs up to here as walpost's own |
 //! | confirmed | What the server is told |
 //!
 //! # Invariants
 //!
-//! - confirmed ≤ settled ≤ rows settled ≤ boundary ≤ received: no open row is passed.
+//! - confirmed ≤ rows settled ≤ boundary ≤ received: no open row is passed.
 //! - confirmed ≤ verified: no row is passed that a changed publication has left out.
+//! - confirmed ≤ replicated: a promoted standby has a failed row in its slot, or has the dead letter.
 //! - confirmed ≤ reserved: a slot beyond the reserve was moved by another program.
 //! - confirmed never falls. Each stream has a new `SlotProgress`.
-//! - confirmed passes a row that became a dead letter only together with the commit of that dead letter.
 //!
 //! # Example
 //!
 //! The reserve is 1000. Transactions end at 20, 40 and 60, and each has one row.
 //!
-//! | event | rows settled | settled | verified | confirmed |
+//! | event | rows settled | verified | replicated | confirmed |
 //! |---|---|---|---|---|
-//! | Rows 1 and 3 are acknowledged | 20 | 20 | none | none |
-//! | A check that began at 20 succeeds | 20 | 20 | 20 | 20 |
-//! | Row 2 becomes a dead letter, durable at 75 | 60 | 20 | 20 | 20 |
-//! | A keepalive brings boundary 80 | 80 | 80 | 20 | 20 |
-//! | A check that began at 80 succeeds | 80 | 80 | 80 | 80 |
-
-use std::collections::VecDeque;
+//! | Rows 1 and 3 are acknowledged | 20 | none | none | none |
+//! | A check succeeds | 20 | 20 | 20 | 20 |
+//! | Row 2 becomes a dead letter, whose write ends at 75 | 60 | 20 | 20 | 20 |
+//! | A check succeeds, and finds a standby at 70 | 60 | 60 | 20 | 20 |
+//! | The next check finds it at 75 | 60 | 60 | 60 | 60 |
 
 use crate::{
     core::wal::position::{ConfirmedLsn, Lsn},
     fault,
 };
-
-/// Keeps the slot before a failed row until it can also pass the row's dead letter. Otherwise a
-/// promoted standby could have the position, but not the dead letter.
-#[derive(Clone, Copy, Debug)]
-struct DeadLetterBarrier {
-    boundary_before_row: Option<Lsn>,
-    dead_letter_durable_at: Lsn,
-}
 
 #[derive(Debug)]
 pub struct SlotProgress {
@@ -56,9 +47,9 @@ pub struct SlotProgress {
     received: Lsn,
     boundary: Option<Lsn>,
     verified: Option<Lsn>,
+    dead_letters_end: Lsn,
+    replicated: Option<Lsn>,
     reserved: Lsn,
-    /// Both fields rise from one to the next, which allows a binary search: there can be very many.
-    barriers: VecDeque<DeadLetterBarrier>,
     confirmed: Option<ConfirmedLsn>,
 }
 
@@ -69,8 +60,9 @@ impl SlotProgress {
             received: Lsn::ZERO,
             boundary: None,
             verified: None,
+            dead_letters_end: Lsn::ZERO,
+            replicated: None,
             reserved,
-            barriers: VecDeque::new(),
             confirmed: None,
         }
     }
@@ -85,6 +77,15 @@ impl SlotProgress {
 
     pub fn verified_lsn(&self) -> Option<Lsn> {
         self.verified
+    }
+
+    pub fn dead_letters_end(&self) -> Lsn {
+        self.dead_letters_end
+    }
+
+    /// Returns whether a verified boundary is not replicated yet.
+    pub fn waits_for_standby(&self) -> bool {
+        self.replicated < self.verified
     }
 
     pub fn reserved(&self) -> Lsn {
@@ -118,73 +119,26 @@ impl SlotProgress {
         self.reserved = self.reserved.max(reserved);
     }
 
-    /// Adds the barrier of a dead letter that this stream has written.
-    pub(super) fn add_barrier(&mut self, boundary_before_row: Option<Lsn>, durable_at: Lsn) {
-        let mut new = DeadLetterBarrier {
-            boundary_before_row,
-            dead_letter_durable_at: durable_at,
-        };
-        // Barriers that would not rise are merged into one that is as strict as each of them.
-        while let Some(last) = self.barriers.back()
-            && (last.boundary_before_row >= new.boundary_before_row
-                || last.dead_letter_durable_at >= new.dead_letter_durable_at)
-        {
-            new.boundary_before_row = new.boundary_before_row.min(last.boundary_before_row);
-            new.dead_letter_durable_at =
-                new.dead_letter_durable_at.max(last.dead_letter_durable_at);
-            self.barriers.pop_back();
-        }
-        self.barriers.push_back(new);
+    /// Notes that a row counts as settled because of a write to its dead letter, committed before `end`.
+    pub fn rely_on_dead_letters(&mut self, end: Lsn) {
+        self.dead_letters_end = self.dead_letters_end.max(end);
     }
 
-    /// Adds a barrier at the newest boundary, for a dead letter that an earlier stream has written.
-    /// This stream's dead letters are durable later, so a barrier of theirs further back covers it.
-    pub fn add_earlier_barrier(&mut self, durable_at: Lsn) {
-        let first = self.barriers.front();
-        let is_covered = first.is_some_and(|first| first.boundary_before_row <= self.boundary);
-        if !is_covered && !fault!(PassKnown) {
-            self.barriers.push_front(DeadLetterBarrier {
-                boundary_before_row: self.boundary,
-                dead_letter_durable_at: durable_at,
-            });
-        }
-    }
-
-    /// Removes all barriers, for a stream that can no longer reach them. Returns the LSN that each
-    /// standby must have before the slot advances.
-    #[must_use]
-    pub fn lift_barriers(&mut self) -> Lsn {
-        let last = self.barriers.drain(..).next_back();
-        last.map_or(Lsn::ZERO, |last| last.dead_letter_durable_at)
-    }
-
-    /// Returns the highest boundary up to `boundary` that no barrier forbids.
+    /// Notes that no standby keeps the slot from this verified boundary.
     #[inline]
-    pub(super) fn before_barriers(&self, boundary: Option<Lsn>) -> Option<Lsn> {
-        if self.barriers.is_empty() {
-            return boundary;
-        }
-        self.search_barriers(boundary)
-    }
-
-    /// Falling back before one barrier can land inside an earlier one, so the search repeats.
-    #[cold]
-    fn search_barriers(&self, mut boundary: Option<Lsn>) -> Option<Lsn> {
-        loop {
-            let is_passed = |it: &DeadLetterBarrier| boundary >= Some(it.dead_letter_durable_at);
-            match self.barriers.get(self.barriers.partition_point(is_passed)) {
-                Some(next) if next.boundary_before_row < boundary => {
-                    boundary = next.boundary_before_row;
-                }
-                _ => return boundary,
-            }
-        }
+    pub fn replicate_to(&mut self, boundary: Option<Lsn>) {
+        assert!(
+            boundary <= self.verified,
+            "{boundary:?} was not verified: {:?}",
+            self.verified
+        );
+        self.replicated = self.replicated.max(boundary);
     }
 
     /// Advances the confirmed LSN as far as the invariants allow, and returns it.
     #[inline]
     pub(super) fn confirm(&mut self, rows_settled: Option<Lsn>) -> Option<ConfirmedLsn> {
-        let allowed = self.before_barriers(rows_settled.min(self.verified));
+        let allowed = rows_settled.min(self.replicated);
         // The reserve is no boundary, so the LSN cannot be lowered to it.
         if allowed > Some(self.reserved) {
             return self.confirmed;
@@ -200,11 +154,6 @@ impl SlotProgress {
             self.confirmed
         );
         self.confirmed = next;
-        while let Some(first) = self.barriers.front()
-            && allowed >= Some(first.dead_letter_durable_at)
-        {
-            self.barriers.pop_front();
-        }
         next
     }
 }

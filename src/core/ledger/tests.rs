@@ -8,9 +8,16 @@ use super::*;
 
 const MAX: Lsn = Lsn::new(u64::MAX);
 
+/// A check begins and succeeds now, and finds no standby.
+fn check(ledger: &mut Ledger) {
+    let boundary = ledger.progress().boundary();
+    ledger.progress_mut().verify_to(boundary);
+    ledger.progress_mut().replicate_to(boundary);
+}
+
 /// Runs a script of `;`-separated steps; `expect` shows `confirmed … open …`.
 ///
-/// `start LSN`, `begin`, `row N`, `letter LSN` (a row that is a dead letter, durable there), `message`, `commit LSN`, `keepalive LSN`, `settle N`, `check`
+/// `start LSN`, `begin`, `row N`, `message`, `commit LSN`, `keepalive LSN`, `settle N`, `check`
 /// (a check that begins and succeeds now), `unchecked` (no automatic check from here on),
 /// `unreserved LSN` (a start with nothing reserved beyond it), `reserve LSN`.
 fn run(script: &str) -> String {
@@ -38,23 +45,15 @@ fn run(script: &str) -> String {
                     .unwrap();
                 seqs.insert(argument.to_owned(), seq);
             }
-            "letter" => {
-                ledger.next_position().unwrap();
-                ledger.progress_mut().add_earlier_barrier(lsn());
-            }
             "commit" => ledger.commit(lsn()).unwrap(),
             "keepalive" => ledger.keepalive(lsn()),
             "settle" => drop(ledger.settle(seqs[argument])),
-            "check" => {
-                let boundary = ledger.progress().boundary();
-                ledger.progress_mut().verify_to(boundary)
-            }
+            "check" => check(&mut ledger),
             "unchecked" => checked = false,
             other => panic!("unknown step {other}"),
         }
         if checked {
-            let boundary = ledger.progress().boundary();
-            ledger.progress_mut().verify_to(boundary);
+            check(&mut ledger);
         }
         ledger.confirmed();
     }
@@ -186,11 +185,11 @@ fn any_number_of_letters_may_be_written_while_one_row_waits() {
         let seq = ledger.open_row(shape.clone(), Box::default()).unwrap();
         ledger.commit(Lsn::new(at + 5)).unwrap();
         ledger.settle_written(seq, Lsn::new(at + 7));
-        assert_eq!(ledger.settled_lsn(), Some(Lsn::new(1)));
+        assert_eq!(ledger.rows_settled_lsn(), Some(Lsn::new(1)));
     }
     ledger.settle(stuck);
     ledger.keepalive(Lsn::new(1_000_000));
-    assert_eq!(ledger.settled_lsn(), Some(Lsn::new(1_000_000)));
+    assert_eq!(ledger.rows_settled_lsn(), Some(Lsn::new(1_000_000)));
 }
 
 #[test]
@@ -208,27 +207,11 @@ struct Model {
     transactions: Vec<(Option<Lsn>, Option<Lsn>, Vec<Seq>)>,
     boundary: Option<Lsn>,
     verified_lsn: Option<Lsn>,
-    /// Boundaries before letters, and where these were durable.
-    letters: Vec<(Option<Lsn>, Lsn)>,
+    dead_letters_end: Lsn,
 }
 
 impl Model {
-    /// The last position that passes no letter before it is durable.
     fn confirmed(&self) -> Option<Lsn> {
-        let mut position = self.settled();
-        let passes = |position| {
-            let mut letters = self.letters.iter();
-            letters.find(|(boundary_before, durable)| {
-                position > *boundary_before && position < Some(*durable)
-            })
-        };
-        while let Some((boundary_before, _)) = passes(position) {
-            position = *boundary_before;
-        }
-        position
-    }
-
-    fn settled(&self) -> Option<Lsn> {
         let stuck = self
             .transactions
             .iter()
@@ -316,25 +299,24 @@ proptest! {
                     let seq = open.swap_remove(which.index(open.len()));
                     durable = durable.max(Lsn::new(wal + ahead));
                     prop_assert!(ledger.settle_written(seq, durable).is_some());
-                    for (before, _, rows) in &mut model.transactions {
-                        if rows.contains(&seq) {
-                            rows.retain(|r| *r != seq);
-                            model.letters.push((*before, durable));
-                        }
+                    for (_, _, rows) in &mut model.transactions {
+                        rows.retain(|r| *r != seq);
                     }
+                    model.dead_letters_end = durable;
                 }
                 Step::Pass if ledger.in_transaction() => {
                     ledger.next_position().unwrap();
-                    ledger.progress_mut().add_earlier_barrier(known);
-                    model.letters.push((model.boundary, known));
+                    ledger.progress_mut().rely_on_dead_letters(known);
+                    model.dead_letters_end = durable;
                 }
                 Step::Check => {
-                    let boundary = ledger.progress().boundary(); ledger.progress_mut().verify_to(boundary);
+                    check(&mut ledger);
                     model.verified_lsn = model.boundary;
                 }
                 _ => {}
             }
             prop_assert_eq!(ledger.confirmed().map(ConfirmedLsn::lsn), model.confirmed());
+            prop_assert_eq!(ledger.progress().dead_letters_end(), model.dead_letters_end);
             prop_assert_eq!(ledger.window().rows(), open.len());
             prop_assert_eq!(ledger.window().first_from(Seq(0)), open.iter().min().copied());
         }

@@ -309,6 +309,11 @@ impl Mapping {
         self.roles[role as usize].as_deref()
     }
 
+    /// Returns the column by which commands select the rows of a time.
+    pub fn time_column(&self) -> Option<&str> {
+        self.column(Role::OccurredAt).or(self.timestamp.as_deref())
+    }
+
     /// Every column or path that must exist, some perhaps twice.
     pub fn columns(&self) -> impl Iterator<Item = &str> {
         let additional = self.additional.iter();

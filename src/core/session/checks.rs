@@ -14,6 +14,7 @@ use tracing::{debug, warn};
 use super::{
     feedback::{Feedback, MIN_STATUS_INTERVAL},
     notes::Progress,
+    standbys::{Candidate, SlotCopies},
     state::StreamState,
 };
 use crate::{
@@ -23,6 +24,7 @@ use crate::{
         ledger::Ledger,
         wal::position::Lsn,
     },
+    fault,
 };
 
 /// The slot is checked this often even if there is nothing to confirm.
@@ -70,6 +72,7 @@ pub struct Checked {
     pub is_changing: bool,
     /// A table must be published before the stream.
     pub has_backfill: bool,
+    pub copies: SlotCopies,
 }
 
 /// A check in flight.
@@ -77,7 +80,7 @@ pub struct Checked {
 pub struct PendingCheck {
     pub began: Instant,
     /// The boundary that it verifies if it succeeds.
-    pub boundary: Option<Lsn>,
+    pub candidate: Candidate,
     /// The progress that it writes.
     pub progress: Option<Progress>,
 }
@@ -173,7 +176,10 @@ impl CheckSchedule {
         assert!(self.pending.is_none(), "in flight: {:?}", self.pending);
         self.pending = Some(PendingCheck {
             began: now,
-            boundary: ledger.rows_settled_lsn(),
+            candidate: Candidate {
+                position: ledger.rows_settled_lsn(),
+                dead_letters_end: ledger.progress().dead_letters_end(),
+            },
             progress,
         });
         self.is_requested = false;
@@ -207,9 +213,10 @@ impl CheckSchedule {
     }
 }
 
-/// Returns whether a settled position waits for a check: to be verified, or to be reserved.
+/// Returns whether a settled position waits for a check: to be verified, replicated or reserved.
 fn waits_for_check(ledger: &Ledger) -> bool {
+    let progress = ledger.progress();
     ledger.wants_check()
-        || ledger.settled_lsn().min(ledger.progress().verified_lsn())
-            > Some(ledger.progress().reserved())
+        || (progress.waits_for_standby() && !fault!(CheckStandbyRarely))
+        || progress.verified_lsn() > Some(progress.reserved())
 }

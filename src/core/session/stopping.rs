@@ -2,9 +2,9 @@
 //!
 //! | stage | lasts until |
 //! |---|---|
-//! | `Reading` | the open transaction is read, and the stream has reached the LSN at which the last dead letters were written; at most half of the grace period |
+//! | `Reading` | the open transaction is read; at most half of the grace period |
 //! | `Flushing` | every row that can be delivered is settled |
-//! | `Confirming` | the settled position is checked and confirmed, and the slot shows it |
+//! | `Confirming` | the settled position is checked, the standbys have its dead letters, and the slot shows it |
 //!
 //! The stage is computed afresh in each turn. Reading that was given up never resumes.
 //!
@@ -17,6 +17,7 @@
 
 use std::time::{Duration, Instant};
 
+use super::standbys::Awaited;
 use crate::{
     base::error::{Exit, Failure},
     core::{
@@ -26,7 +27,7 @@ use crate::{
         record::row::Reread,
         wal::position::Lsn,
     },
-    stop,
+    fault, stop,
 };
 
 #[derive(Debug)]
@@ -54,25 +55,8 @@ pub enum Stage {
 pub struct Undecodable {
     /// The transaction's commit record; `None` if the server failed before it named one.
     pub commit_lsn: Option<Lsn>,
-    /// Everything before this position is settled and checked.
+    /// The position that the stream would have confirmed.
     pub settled: Option<ConfirmedLsn>,
-    /// The same position if dead letters did not hold it back, and the LSN that standbys must
-    /// have reached before the slot may move there.
-    pub past_letters: Option<(ConfirmedLsn, Lsn)>,
-}
-
-impl Undecodable {
-    /// Takes the positions from the ledger of the stream that ended.
-    pub fn from_ledger(ledger: &mut Ledger) -> Self {
-        let settled = ledger.confirmed();
-        let letters_end = ledger.progress_mut().lift_barriers();
-        let past = ledger.confirmed().filter(|past| Some(*past) > settled);
-        Undecodable {
-            commit_lsn: ledger.open_commit(),
-            settled,
-            past_letters: past.map(|past| (past, letters_end)),
-        }
-    }
 }
 
 /// The facts outside the ledger on which the stage of a stop depends.
@@ -139,7 +123,7 @@ impl Stopping {
         let is_blocked = |oldest| facts.blocked_at.is_some_and(|blocked| oldest >= blocked);
         self.stage = if elapsed >= self.grace {
             Stage::TimedOut
-        } else if self.may_read && must_keep_reading(ledger) {
+        } else if self.may_read && ledger.in_transaction() {
             Stage::Reading
         } else if !ledger.window().first_from(Seq(0)).is_none_or(is_blocked) {
             Stage::Flushing
@@ -152,22 +136,30 @@ impl Stopping {
     }
 
     fn is_confirmed(&self, ledger: &Ledger, facts: &StopFacts) -> bool {
+        let progress = ledger.progress();
+        if progress.waits_for_standby() {
+            return fault!(StopBeforeStandby);
+        }
+        let settled = ledger.rows_settled_lsn();
         if let StopReason::Undecodable(_) = self.reason {
             // No status update reaches the server any more: the slot is advanced by SQL afterwards.
-            let settled = ledger.rows_settled_lsn();
-            return settled <= ledger.progress().verified_lsn()
-                && settled <= Some(ledger.progress().reserved());
+            return settled <= progress.verified_lsn() && settled <= Some(progress.reserved());
         }
-        let settled = ledger.settled_lsn();
-        settled <= ledger.progress().verified_lsn()
-            && facts.reported_lsn == settled
-            && facts.slot_lsn >= settled
+        facts.reported_lsn == settled && facts.slot_lsn >= settled
     }
 }
 
-/// Returns whether a stop at this point would leave rows that the next stream sends again.
-pub fn must_keep_reading(ledger: &Ledger) -> bool {
-    ledger.in_transaction() || ledger.is_held_by_barrier()
+/// Returns the error of a stop whose grace period has ended.
+pub fn timed_out(ledger: &Ledger, awaited: Option<&Awaited>) -> Failure {
+    let Some(awaited) = awaited else {
+        return unconfirmed(ledger, "the grace period ended");
+    };
+    stop!(
+        Exit::Grace,
+        "the grace period ended while the slot waited for {awaited}. The next `walpost run` reads the events after \
+         the slot's position again"
+    )
+    .into()
 }
 
 /// Returns the error of a stop that leaves rows unconfirmed.
@@ -187,12 +179,6 @@ pub fn check_complete(ledger: &Ledger, waits_for_lanes: bool) -> Result<(), Fail
     } else if ledger.in_transaction() {
         let why = "half of the grace period passed inside a transaction";
         Err(unconfirmed(ledger, why))
-    } else if ledger.is_held_by_barrier() {
-        Err(stop!(
-            Exit::Grace,
-            "stopped before the stream had come to where the last dead letters were written; the next `walpost run` reads the rows behind them once more"
-        )
-        .into())
     } else {
         Ok(())
     }

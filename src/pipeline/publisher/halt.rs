@@ -13,7 +13,10 @@ use anyhow::anyhow;
 use tokio::time::{sleep, timeout};
 use tracing::{debug, error, info, warn};
 
-use super::{explain::explain_stop, slot::Slot};
+use super::{
+    explain::explain_stop,
+    slot::{RELEASE_AT_EXIT, Slot},
+};
 use crate::{
     base::error::{Exit, Failure, Stop},
     observe::snapshot::Role,
@@ -114,7 +117,7 @@ impl Halts {
         // The root cause of a stop by policy may be visible to a check, and then needs no record.
         let mut needs_record = is_new_policy_stop && stop.exit == Exit::Policy;
         // Before the log line, so that `/ready` and `status` never lag behind it.
-        slot.release().await;
+        slot.release(RELEASE_AT_EXIT).await;
         slot.state().set_role(Role::None, Some(stop.to_string()));
         match (repeats, stop.exit) {
             (0, Exit::Slot | Exit::Usage) => {

@@ -8,7 +8,7 @@ use tracing::{debug, warn};
 use super::server::ServerId;
 use crate::{
     base::error::{Failure, Stop},
-    core::{Undecodable, ledger::ConfirmedLsn, record::relation::Mapping, wal::position::Lsn},
+    core::{Undecodable, record::relation::Mapping, wal::position::Lsn},
     observe::snapshot::State,
     postgres::{
         client::conninfo::ConnInfo,
@@ -22,7 +22,10 @@ use crate::{
 };
 
 /// How long a stop waits for its last write to `walpost.slot`.
-const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const RELEASE_AT_EXIT: Duration = Duration::from_secs(2);
+
+/// The same where `recover` is likely to follow, which depends on that write.
+pub const RELEASE_AT_HALT: Duration = Duration::from_secs(10);
 
 pub struct Slot {
     info: ConnInfo,
@@ -37,17 +40,8 @@ pub struct Slot {
     timeline: u32,
     /// The server that rows were last read from.
     last_server: Option<ServerId>,
-    /// The last stream, until the next take-over.
+    /// The last stream, until it is released or the slot is taken over again.
     last_stream: Option<StreamEnd>,
-    /// An advance that a lagging standby server prevented.
-    deferred_advance: Option<Advance>,
-}
-
-#[derive(Clone, Copy)]
-struct Advance {
-    to: ConfirmedLsn,
-    /// Standby servers must have the WAL up to here, as it holds dead letters of the passed rows.
-    letters_end: Lsn,
 }
 
 impl Slot {
@@ -69,7 +63,6 @@ impl Slot {
             timeline: 0,
             last_server: None,
             last_stream: None,
-            deferred_advance: None,
         }
     }
 
@@ -128,13 +121,8 @@ impl Slot {
     }
 
     /// Fails if `server` is a former primary.
-    pub fn accept_server(&mut self, server: &ServerId) -> Result<(), Failure> {
-        server.ensure_not_older(self.last_server.as_ref())?;
-        if self.last_server.as_ref() != Some(server) {
-            // Its positions refer to the WAL of the previous server.
-            self.deferred_advance = None;
-        }
-        Ok(())
+    pub fn accept_server(&self, server: &ServerId) -> Result<(), Failure> {
+        server.ensure_not_older(self.last_server.as_ref())
     }
 
     pub fn set_last_server(&mut self, server: ServerId) {
@@ -182,10 +170,10 @@ impl Slot {
     }
 
     /// Tries to lower the reserve at a stop. A failure only makes the next start less strict.
-    pub async fn release(&mut self) {
-        let lowered = tokio::time::timeout(RELEASE_TIMEOUT, self.lower_reserve()).await;
-        if !matches!(lowered, Ok(Ok(()))) {
-            debug!("reserved_lsn was not lowered");
+    pub async fn release(&mut self, limit: Duration) {
+        match tokio::time::timeout(limit, self.lower_reserve()).await {
+            Ok(Ok(())) => self.last_stream = None,
+            _ => debug!("reserved_lsn was not lowered"),
         }
     }
 
@@ -193,39 +181,12 @@ impl Slot {
     /// stream could not confirm. Returns the new position. After a failure the next attempt
     /// publishes the same rows and tries again.
     pub async fn advance(&mut self, left: &Undecodable) -> Option<Lsn> {
-        let step = |(to, letters_end)| Advance { to, letters_end };
-        let before_letters = left.settled.map(|to| step((to, Lsn::ZERO)));
-        let past_letters = left.past_letters.map(step);
-        // Each attempt has a later `letters_end` for the same dead letters, and a lagging standby
-        // would never reach the newest one. So the deferred advance is tried first.
-        let deferred = self.deferred_advance.take().zip(past_letters);
-        let deferred = deferred.map(|(old, new)| step((old.to.min(new.to), old.letters_end)));
-        let (mut previous, mut reached) = (None, None);
-        for advance in [before_letters, deferred, past_letters]
-            .into_iter()
-            .flatten()
-        {
-            let Advance { to, letters_end } = advance;
-            if previous.replace(to) >= Some(to) {
-                continue;
-            }
-            match self.monitor.advance(self.epoch, to, letters_end).await {
-                Ok(None) => reached = reached.max(Some(to.lsn())),
-                Ok(Some(standby)) => {
-                    self.deferred_advance = Some(advance);
-                    warn!(
-                        "slot {} cannot pass its last dead letters until physical slot {standby} has reached {letters_end}: let that standby catch up",
-                        self.names.slot
-                    );
-                    break;
-                }
-                Err(answer) => {
-                    debug!(?answer, "the slot was not advanced");
-                    break;
-                }
-            }
+        let to = left.settled?;
+        if let Err(answer) = self.monitor.advance(self.epoch, to).await {
+            debug!(?answer, "the slot was not advanced");
+            return None;
         }
-        reached
+        Some(to.lsn())
     }
 
     /// If the stop is about rows that the slot never delivered, records where `recover` has to

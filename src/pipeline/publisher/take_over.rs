@@ -16,13 +16,14 @@ use tracing::warn;
 
 use super::{
     halt::{self, Halts},
-    receipts,
+    promotion, receipts,
     server::ServerId,
     slot::Slot,
     standby,
 };
 use crate::{
     base::error::Failure,
+    config::Config,
     core::{Start, dead_letter::messages::SlotOwner, wal::position::Lsn},
     pipeline::driver::Driver,
     postgres::{
@@ -100,7 +101,7 @@ pub async fn acquire(
     slot: &mut Slot,
     halts: &Halts,
     connected: Connected,
-    is_exactly_once: bool,
+    config: &Config,
 ) -> Result<Owned, Failure> {
     let mut session = connected.session;
     standby::take_locks(slot, &mut session, connected.table_oids).await?;
@@ -118,6 +119,8 @@ pub async fn acquire(
         .start()
         .context("the slot has no position")
         .map_err(Failure::Passing)?;
+    promotion::warn_if_unverified(slot, config, &facts).await;
+    let is_exactly_once = config.delivery.is_exactly_once();
     slot.take_over(&facts, confirmed, is_exactly_once).await?;
     if let Some(warning) = behind_record(&facts, slot.names(), is_exactly_once) {
         warn!("{warning}");

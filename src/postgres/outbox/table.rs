@@ -15,7 +15,7 @@ use crate::{
     core::{
         record::{
             column_types::FIRST_OF_USERS,
-            mapping::{Mapping, Role},
+            mapping::Mapping,
             path::Path,
             relation::{Shape, Types},
         },
@@ -118,9 +118,6 @@ impl OutboxTable {
             name: mapping.table.name.clone(),
             columns: read().map(|attribute| attribute.column.clone()).collect(),
         };
-        let time_column = mapping
-            .column(Role::OccurredAt)
-            .or(mapping.timestamp.as_deref());
         Ok(OutboxTable {
             name: mapping.table.clone(),
             shape: Arc::new(Shape::declared(&relation, &declared, mapping, &known_types)),
@@ -131,7 +128,7 @@ impl OutboxTable {
                 .map(|attribute| attribute.base_type_name.clone())
                 .collect(),
             order_by: OrderColumn::find(&mapping.order_by, &attributes, &known_types),
-            time_column: time_column.map(str::to_owned),
+            time_column: mapping.time_column().map(str::to_owned),
             columns: relation.columns,
             known_types,
             is_plain: attributes

@@ -163,6 +163,9 @@ pub struct SlotFacts {
     /// One entry a table, where such were requested.
     #[serde(default)]
     pub backfill: Option<Vec<Backfill>>,
+    /// The WAL that each standby with a logical slot has flushed, by the name of its physical slot.
+    #[serde(default)]
+    pub standbys: BTreeMap<String, Lsn>,
     /// Further slots of the cluster that keep WAL, those that keep the most first; at most 20.
     #[serde(default)]
     pub other_slots: Vec<OtherSlot>,

@@ -145,6 +145,16 @@ pub async fn written_before(client: &Client, xid: u64) -> anyhow::Result<Option<
     read(client, &format!("written_by < '{xid}'")).await
 }
 
+/// Returns the time of a horizon before each transaction that committed after this position.
+pub async fn time_before(client: &Client, position: Lsn) -> anyhow::Result<Option<Timestamp>> {
+    let Some(passed) = newest(client, position).await? else {
+        return Ok(None);
+    };
+    // A transaction that was open at that horizon can have older rows.
+    let earlier = written_before(client, passed.xid).await?;
+    Ok(Some(earlier.unwrap_or(passed).at))
+}
+
 pub(super) async fn read(client: &Client, condition: &str) -> anyhow::Result<Option<Horizon>> {
     let text = format!(
         "SELECT lsn::text, xid::text, extract(epoch FROM at)::float8, numbers::text {}",

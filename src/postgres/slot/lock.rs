@@ -11,7 +11,7 @@ use tokio_postgres::{Client, error::SqlState};
 use crate::{
     base::error::{Exit, Failure},
     postgres::{
-        client::{error::explain, quote::literal},
+        client::{error::explain, quote::literal, server_error::ServerError},
         replication::stream::Replication,
     },
     stop,
@@ -110,7 +110,17 @@ pub async fn read_holder<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut Replication<S>,
     keys: &str,
 ) -> Result<(String, bool), Failure> {
-    let rows = connection.simple_query(&holder(keys)).await?;
+    let rows = match connection.simple_query(&holder(keys)).await {
+        Err(Failure::Passing(error))
+            if ServerError::code_of(&error) == Some(SqlState::INSUFFICIENT_PRIVILEGE) =>
+        {
+            return Ok((
+                "a session that this role may not look up in pg_locks".into(),
+                false,
+            ));
+        }
+        rows => rows?,
+    };
     let row = rows.into_iter().next().unwrap_or_default();
     match &row[..] {
         [Some(holder), is_ours] => Ok((holder.clone(), is_ours.as_deref() == Some("true"))),

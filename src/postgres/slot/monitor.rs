@@ -16,6 +16,7 @@ use std::{
 };
 
 use anyhow::anyhow;
+use jiff::Timestamp;
 use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     time::{MissedTickBehavior, interval},
@@ -26,7 +27,10 @@ use super::facts::{Names, SlotFacts};
 pub use super::store::{StreamEnd, TakeOver};
 use crate::{
     base::error::{Exit, Failure, Stop},
-    core::{Checked, Note, SlotNews, ledger::ConfirmedLsn, wal::position::Lsn},
+    core::{
+        Checked, Note, SlotNews, ledger::ConfirmedLsn, session::standbys::SlotCopies,
+        wal::position::Lsn,
+    },
     postgres::client::conninfo::ConnInfo,
 };
 
@@ -139,15 +143,9 @@ impl Monitor {
         self.call(move |side| Box::pin(side.release(end))).await
     }
 
-    /// Advances the slot by SQL, for a stream that can no longer confirm. If a standby lacks the
-    /// WAL up to `letters_end`, it does nothing and returns the name of that standby's slot.
-    pub async fn advance(
-        &mut self,
-        epoch: i64,
-        to: ConfirmedLsn,
-        letters_end: Lsn,
-    ) -> Result<Option<String>, Failure> {
-        self.call(move |side| Box::pin(side.advance(epoch, to, letters_end)))
+    /// Advances the slot by SQL, for a stream that can no longer confirm.
+    pub async fn advance(&mut self, epoch: i64, to: ConfirmedLsn) -> Result<(), Failure> {
+        self.call(move |side| Box::pin(side.advance(epoch, to)))
             .await
     }
 
@@ -155,6 +153,12 @@ impl Monitor {
     pub async fn record_missed(&mut self, after: Lsn) -> Result<(), Failure> {
         self.call(move |side| Box::pin(side.record_missed(after)))
             .await
+    }
+
+    /// Returns a time before the transactions that committed after this position, if one is known.
+    pub async fn time_before(&mut self, position: Lsn) -> Option<Timestamp> {
+        let time = self.call(move |side| Box::pin(side.time_before(position)));
+        time.await.ok()?
     }
 
     /// Runs a request in the task and waits for its reply. It takes the news meanwhile, or a full
@@ -311,5 +315,9 @@ fn checked(facts: &SlotFacts) -> Checked {
         stands: slot.and_then(|slot| slot.confirmed_flush_lsn),
         is_changing: facts.is_changing,
         has_backfill: facts.to_publish().is_some(),
+        copies: SlotCopies {
+            is_failover_slot: slot.is_some_and(|slot| slot.failover == Some(true)),
+            flushed: facts.standbys.clone(),
+        },
     }
 }

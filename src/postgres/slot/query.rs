@@ -2,12 +2,14 @@
 
 use std::time::Duration;
 
+use serde::de::DeserializeOwned;
 use tokio::time::{Instant, sleep};
 use tokio_postgres::{
     Client, Statement,
     error::SqlState,
     types::{ToSql, Type},
 };
+use tracing::debug;
 
 use super::{
     condition,
@@ -19,7 +21,12 @@ use super::{
 };
 use crate::{
     base::fix::{Fix, FixId, RunAs},
-    postgres::client::{error::unless_denied, quote::ident, sql::FromJson},
+    postgres::client::{
+        error::{explain, unless_denied},
+        quote::ident,
+        script::sql_file,
+        sql::FromJson,
+    },
 };
 
 /// [`facts`] for a command that ends when it may not look.
@@ -29,7 +36,7 @@ pub async fn query_facts(client: &Client, names: &Names, role: &str) -> anyhow::
         Err(error) => error,
     };
     let grant = match error.code() {
-        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => missing_function_grant(client, role).await,
+        Some(&SqlState::INSUFFICIENT_PRIVILEGE) => missing_system_grants(client, role).await,
         _ => None,
     };
     let doing = format!("read the state of slot {}", names.slot);
@@ -75,7 +82,7 @@ pub async fn query_facts_at_rest(
     }
 }
 
-/// Reads the facts: two round trips, the second one a single statement; more to compare a condition with its row filter.
+/// Reads the facts: two round trips, and more to compare a condition with its row filter.
 pub async fn facts(client: &Client, names: &Names) -> Result<SlotFacts, tokio_postgres::Error> {
     let variant = variant(client, names, None).await?;
     facts_in(client, names, &variant, None).await
@@ -90,14 +97,30 @@ pub async fn facts_in(
 ) -> Result<SlotFacts, tokio_postgres::Error> {
     let (schemas, tables) = names.schemas_and_tables();
     let values: [&(dyn ToSql + Sync); 4] = [&names.slot, &names.publication, &schemas, &tables];
-    let row = match prepared {
-        Some(prepared) => client.query_one(&prepared.facts, &values).await?,
-        None => {
-            let typed: Vec<_> = values.into_iter().zip(PARAMETERS).collect();
-            client.query_typed_one(&query(variant), &typed).await?
+    let row = async {
+        match prepared {
+            Some(prepared) => client.query_one(&prepared.facts, &values).await,
+            None => {
+                let typed: Vec<_> = values.into_iter().zip(PARAMETERS).collect();
+                client.query_typed_one(&query(variant), &typed).await
+            }
         }
     };
-    let FromJson(mut facts) = row.try_get::<_, FromJson<SlotFacts>>(0)?;
+    let spill = variant
+        .reads_spill
+        .then_some(sql_file!("slot/spilled_bytes"));
+    let writer = variant
+        .reads_transactions
+        .then_some(sql_file!("slot/oldest_writer"));
+    let (spilled_bytes, oldest_transaction, row) = tokio::join!(
+        biased;
+        read_for_report(client, spill, &names.slot),
+        read_for_report(client, writer, &names.slot),
+        row,
+    );
+    let FromJson(mut facts) = row?.try_get::<_, FromJson<SlotFacts>>(0)?;
+    facts.spilled_bytes = spilled_bytes;
+    facts.oldest_transaction = oldest_transaction;
     facts.is_changing = variant.is_changing;
     condition::compare_all(client, names, &mut facts).await?;
     origin::set_aside(&mut facts);
@@ -112,19 +135,35 @@ pub async fn facts_in(
     Ok(facts)
 }
 
-/// The `GRANT` that lets `role`, the session's own, call the functions behind the facts that
-/// hardened servers revoke from `PUBLIC`. `None`: it may call them all.
-async fn missing_function_grant(client: &Client, role: &str) -> Option<String> {
-    let text = "SELECT pg_catalog.string_agg(oid::pg_catalog.regprocedure::text, ', ' ORDER BY proname) FROM pg_catalog.pg_proc
-        WHERE pronamespace = 'pg_catalog'::pg_catalog.regnamespace AND NOT pg_catalog.has_function_privilege(oid, 'EXECUTE')
-          AND proname IN ('pg_control_system', 'pg_control_checkpoint', 'pg_control_recovery', 'pg_current_wal_lsn', 'pg_last_wal_receive_lsn',
-            'pg_stat_get_replication_slot')";
-    let row = client.query_typed_one(text, &[]).await.ok()?;
-    let functions: &str = row.try_get(0).ok()?;
-    Some(format!(
-        "GRANT EXECUTE ON FUNCTION {functions} TO {}",
-        ident(role)
-    ))
+/// Reads a fact that only `status` and the metrics show. It is left out if its statement fails, because
+/// a failed check would stop the publisher.
+async fn read_for_report<T: DeserializeOwned>(
+    client: &Client,
+    statement: Option<&str>,
+    slot: &str,
+) -> Option<T> {
+    match client
+        .query_typed_opt(statement?, &[(&slot, Type::TEXT)])
+        .await
+    {
+        Ok(row) => row?.try_get("value").ok().map(|FromJson(value)| value),
+        Err(error) => {
+            debug!("cannot read statistics: {:#}", explain(error));
+            None
+        }
+    }
+}
+
+/// Returns the statements that grant `role`, the session's own, the functions and views behind the facts
+/// that hardened servers revoke from `PUBLIC`. `None`: it has them all.
+async fn missing_system_grants(client: &Client, role: &str) -> Option<String> {
+    let text = sql_file!("slot/missing_privileges");
+    let mut grants = Vec::new();
+    for row in client.query_typed(text, &[]).await.ok()? {
+        let privileges: &str = row.try_get("privileges").ok()?;
+        grants.push(format!("GRANT {privileges} TO {}", ident(role)));
+    }
+    (!grants.is_empty()).then(|| grants.join("; "))
 }
 
 const PARAMETERS: [Type; 4] = [Type::TEXT, Type::TEXT, Type::TEXT_ARRAY, Type::TEXT_ARRAY];
@@ -157,6 +196,15 @@ pub struct QueryVariant {
     has_record: bool,
     has_backfill: bool,
     is_changing: bool,
+    reads_spill: bool,
+    reads_transactions: bool,
+}
+
+impl QueryVariant {
+    /// Returns whether the role may list the open transactions, including the prepared ones.
+    pub fn reads_transactions(&self) -> bool {
+        self.reads_transactions
+    }
 }
 
 /// A row of the publication, or one that ties something to it or a partition to a table of it, that is visible and was changed by a
@@ -202,17 +250,34 @@ pub async fn variant(
         has_record: has("slot"),
         has_backfill: has("backfill"),
         is_changing: row.try_get(2)?,
+        // Version 14 answers through its statistics collector, for which a check could wait 10 s.
+        reads_spill: version_num >= 150_000 && row.try_get("may_read_spill")?,
+        reads_transactions: row.try_get("may_read_prepared")?,
     })
+}
+
+/// Returns SQL that tests the privileges for a system view and its function. A refused statement would
+/// put an error into the server's log at each check.
+fn may_read(view: &str, function: &str) -> String {
+    format!(
+        "(pg_catalog.has_table_privilege(pg_catalog.to_regclass('pg_catalog.{view}'), 'SELECT')
+          AND pg_catalog.has_function_privilege(pg_catalog.to_regprocedure('pg_catalog.{function}'), 'EXECUTE')) IS TRUE"
+    )
 }
 
 /// By the catalogue and not by to_regclass, which is an error without USAGE on the schema.
 fn variant_query() -> String {
+    let spill = may_read(
+        "pg_stat_replication_slots",
+        "pg_stat_get_replication_slot(text)",
+    );
+    let prepared = may_read("pg_prepared_xacts", "pg_prepared_xact()");
     format!(
         "SELECT pg_catalog.current_setting('server_version_num')::int,
            (SELECT pg_catalog.array_agg(c.relname::text) FROM pg_catalog.pg_class c
             JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
             WHERE n.nspname = 'walpost' AND c.relname IN ('meta', 'slot', 'backfill') AND c.relkind = 'r'),
-           {IS_CHANGING}, pg_catalog.current_setting('wal_level')"
+           {IS_CHANGING}, pg_catalog.current_setting('wal_level'), {spill} AS may_read_spill, {prepared} AS may_read_prepared"
     )
 }
 
@@ -251,13 +316,6 @@ fn query(variant: &QueryVariant) -> String {
     } else {
         "NULL"
     };
-    // Version 14 answers through its statistics collector, for which a check could wait 10 s.
-    let spilled_bytes = match variant.version_num {
-        150_000.. => {
-            "(SELECT spill_bytes FROM pg_catalog.pg_stat_replication_slots WHERE slot_name = $1)"
-        }
-        _ => "NULL",
-    };
     let generated = match variant.version_num {
         180_000.. => "pubgencols = 's'",
         _ => "false",
@@ -285,7 +343,6 @@ fn query(variant: &QueryVariant) -> String {
     include_str!("../../../sql/queries/facts.sql")
         .replace("{timeline}", TIMELINE)
         .replace("{wal_lsn}", wal_lsn)
-        .replace("{spilled_bytes}", spilled_bytes)
         .replace("{filter}", filter)
         .replace("{columns}", columns)
         .replace("{schemas}", schemas)

@@ -334,3 +334,19 @@ fn every_command_works_with_the_rights_that_are_named_for_it_on_every_version() 
         .command(&["uninstall", "--yes", "--drop-schema"])
         .expect(0, &["DROP PUBLICATION", "dropped schema"]);
 }
+
+#[test]
+fn a_view_that_is_read_only_for_reports_may_be_revoked() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene
+        .sql
+        .run("REVOKE SELECT ON pg_stat_replication_slots, pg_prepared_xacts, pg_locks FROM PUBLIC");
+    let mut run = scene.started(&walpost);
+    scene.insert("a", 1);
+    scene.wait_confirmed(60);
+    assert_eq!(walpost.metric("walpost_slot_spilled_bytes_total", ""), None);
+    walpost.command(&["status"]).expect(0, &[]);
+    walpost.command(&["check"]).expect(0, &[]);
+    run.stop(0);
+}

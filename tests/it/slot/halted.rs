@@ -1,6 +1,6 @@
 //! What only an operator can mend: the publisher stays alive, not ready, and goes on once that is done.
 
-use crate::harness::{Scene, always, kafka::Kafka, postgres::Cluster, until};
+use crate::harness::{Scene, always, kafka::Kafka, postgres::Cluster, proxy::Proxy, until};
 
 #[test]
 fn a_stop_at_an_event_outlives_a_restart_until_it_is_resumed() {
@@ -99,4 +99,30 @@ fn a_star_in_synchronous_standby_names_is_waited_out_and_logged_each_time() {
         assert_eq!(run.log().matches("is repaired").count(), round);
     }
     run.stop(0);
+}
+
+/// Without that note `recover` would replace a sound slot, which can change the order.
+#[test]
+fn a_pausing_publisher_writes_its_last_note_before_the_slot_is_free() {
+    let scene = Scene::new();
+    let proxy = Proxy::new(scene.server.socket_address());
+    let mut walpost = scene.ready(1);
+    let url = scene.server.url_at("127.0.0.1", proxy.port, &scene.tag);
+    walpost.set("postgres.url", url);
+    walpost.exits_on_stop = false;
+    let _run = scene.started(&walpost);
+    scene.insert("a", 1);
+    scene.wait_confirmed(60);
+    proxy.keep_distance(100);
+    scene.sql.run(&format!(
+        "ALTER PUBLICATION {} SET (publish = 'insert')",
+        scene.tag
+    ));
+    scene.wait_no_walsender();
+    assert!(
+        scene
+            .sql
+            .value("SELECT streamed_xid FROM walpost.slot")
+            .is_some()
+    );
 }

@@ -344,14 +344,12 @@ fn mapped_columns_that_are_dropped_or_generated_stop_with_their_name_on_every_ve
 
 #[test]
 fn dead_letters_before_an_undecodable_transaction_are_passed_once_standbys_have_them() {
-    let cluster = Cluster::start("");
+    let mut cluster = Cluster::start("");
     let scene = Scene::on(cluster.server.clone(), Kafka::shared());
-    let walpost = scene.ready(1);
+    let mut walpost = scene.ready(1);
+    walpost.set("delivery.shutdown_grace", "3s");
     scene.undecodable_type();
-    scene
-        .sql
-        .run("SELECT pg_create_physical_replication_slot('standby', true)");
-    let before_letter = scene.current_lsn();
+    cluster.standby_with_copies().stop();
     scene.insert("a", 1);
     scene.insert_row(&[("headers", "'[1]'")]);
     let after_letter = scene.current_lsn();
@@ -360,9 +358,8 @@ fn dead_letters_before_an_undecodable_transaction_are_passed_once_standbys_have_
     let after = scene.insert("b", 1).remove(0);
 
     let mut run = walpost.start();
-    run.wait_says("until physical slot standby has reached", 60);
+    run.wait_says("waits for the standby of physical slot standby", 60);
     assert!(scene.confirmed() < after_letter);
-    assert!(scene.confirmed() > before_letter);
     // Once: from then on it lags.
     scene.sql.run("CHECKPOINT");
     scene
@@ -371,6 +368,7 @@ fn dead_letters_before_an_undecodable_transaction_are_passed_once_standbys_have_
     until("the slot passes the letter", 60, || {
         (scene.confirmed() > after_letter).then_some(())
     });
+    assert!(!run.says("is ignored"));
     run.wait_says("walpost skip --transaction ", 60);
     run.kill();
     scene.wait_no_walsender();

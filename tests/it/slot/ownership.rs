@@ -47,6 +47,7 @@ fn settled(end: Lsn) -> ConfirmedLsn {
     ledger.restart(Lsn::ZERO, Lsn::new(u64::MAX));
     ledger.keepalive(end);
     ledger.progress_mut().verify_to(Some(end));
+    ledger.progress_mut().replicate_to(Some(end));
     ledger.confirmed().expect("a position")
 }
 
@@ -99,7 +100,7 @@ fn only_the_next_epoch_takes_a_slot_over_and_moves_it() {
     // Who takes it over has its lock, and compares where it stands with what he knows.
     scene.insert("a", 1);
     let to = settled(scene.current_lsn());
-    let mut advance = |epoch| block_on(monitor.advance(epoch, to, to.lsn()));
+    let mut advance = |epoch| block_on(monitor.advance(epoch, to));
     let next = Sql::new(scene.server.superuser(&scene.tag));
     next.run(&format!(
         "BEGIN; SELECT pg_advisory_xact_lock(hashtext('walpost.slot'), hashtext('{}'))",
@@ -113,10 +114,10 @@ fn only_the_next_epoch_takes_a_slot_over_and_moves_it() {
             scene.sql.value(waits)
         });
         next.run("UPDATE walpost.slot SET epoch = epoch + 1; COMMIT");
-        assert!(matches!(late.join(), Ok(Ok(None))));
+        assert!(matches!(late.join(), Ok(Ok(()))));
     });
     assert_eq!(scene.confirmed(), stands);
-    assert!(matches!(advance(first + 2), Ok(None)));
+    assert!(matches!(advance(first + 2), Ok(())));
     assert!(scene.confirmed() >= to.lsn());
 
     // Of a slot that is made again nobody has an epoch yet.

@@ -1,12 +1,34 @@
 //! A standby that is behind, and its promotion.
 
-use walpost::postgres::slot::health::unmoved;
+use serde::{Deserialize, Serialize};
+use walpost::{core::session::standbys::SlotCopies, postgres::slot::health::unmoved};
 
 use super::*;
+
+/// The manual promises nothing for Patroni's copy on a standby that has been behind for this long.
+const IGNORED_AFTER: Duration = Duration::from_secs(45);
+
+/// PostgreSQL may copy a failover slot for this long before the primary has a new standby's feedback.
+const FIRST_FEEDBACK_AFTER: Duration = Duration::from_secs(10);
+
+/// What copies the slot to the standby.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Copier {
+    /// It copies a failover slot, and refuses a position beyond the standby's WAL.
+    #[default]
+    Postgres,
+    /// It lowers such a position to the end of that WAL. Without a standby, this is the default setup.
+    Patroni,
+}
 
 /// What the standby has received.
 pub struct Standby {
     disk: Disk,
+    /// The `restart_lsn` of its physical slot.
+    flushed: u64,
+    caught_up_at: Duration,
+    /// From then on its physical slot has a `catalog_xmin`.
+    shows_at: Duration,
     has_slot: bool,
     /// The position of its copy of a slot that another program has moved.
     moved_to: Option<Lsn>,
@@ -21,7 +43,15 @@ impl Postgres {
             Some(Ruin::Moved(to)) if disk.installed.row == Row::Ready => Some(to),
             _ => None,
         };
+        let shows_at = match (&self.standby, self.copier) {
+            (Some(standby), _) => standby.shows_at,
+            (None, Copier::Postgres) => self.clock + FIRST_FEEDBACK_AFTER,
+            (None, Copier::Patroni) => self.clock,
+        };
         self.standby = Some(Standby {
+            shows_at,
+            flushed: disk.end,
+            caught_up_at: self.clock,
             disk,
             has_slot,
             moved_to,
@@ -30,29 +60,47 @@ impl Postgres {
         self.synced = self.confirmed;
     }
 
+    /// Moves only the standby's physical slot. That is enough when no failover can follow.
+    pub fn report_flushed(&mut self, to: u64) {
+        if let Some(standby) = &mut self.standby {
+            standby.flushed = standby.flushed.max(to);
+            standby.shows_at = self.clock;
+        }
+    }
+
+    pub fn remove_standby(&mut self) {
+        self.standby = None;
+    }
+
     /// The primary's, and the standby's.
     pub fn disks(&self) -> impl Iterator<Item = &Disk> {
         std::iter::once(&self.disk).chain(self.standby.iter().map(|it| &it.disk))
     }
 
-    pub(super) fn wait_for_standby(&mut self, to: Lsn) {
-        if self
-            .standby
-            .as_ref()
-            .is_some_and(|standby| standby.disk.end < to.bytes())
-        {
-            self.catch_up();
+    /// What a check reads from `pg_replication_slots`.
+    pub(super) fn copies(&self) -> SlotCopies {
+        let shown = self.standby.iter().filter(|it| self.clock >= it.shows_at);
+        SlotCopies {
+            is_failover_slot: self.copier == Copier::Postgres,
+            flushed: shown
+                .map(|it| ("standby".into(), Lsn::new(it.flushed)))
+                .collect(),
         }
     }
 
     /// The standby's copy of the slot follows as far as the standby has the log.
     pub(super) fn sync_slot(&mut self) {
-        let is_there = |standby: &Standby| {
-            self.confirmed.bytes() <= standby.disk.end
-                && self.disk.consistent == standby.disk.consistent
+        let is_copy = |standby: &&Standby| self.disk.consistent == standby.disk.consistent;
+        let Some(standby) = self.standby.as_ref().filter(is_copy) else {
+            return;
         };
-        if self.standby.as_ref().is_some_and(is_there) {
-            self.synced = self.synced.max(self.confirmed);
+        let end = Lsn::new(standby.disk.end);
+        let is_copied = match self.copier {
+            Copier::Postgres => self.confirmed <= end,
+            Copier::Patroni => self.clock < standby.caught_up_at + IGNORED_AFTER,
+        };
+        if is_copied {
+            self.synced = self.synced.max(self.confirmed.min(end));
         }
     }
 

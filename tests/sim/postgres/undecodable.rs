@@ -8,9 +8,7 @@ impl Postgres {
     /// As `advance` of `src/postgres/monitor/statements.rs`. Events that the slot passes.
     pub fn advance(&mut self, term: (i64, u32), left: &Undecodable) -> Vec<usize> {
         let is_free = term == self.disk.term() && self.lock.is_none() && self.has_slot;
-        let (past, letters_end) = left.past_letters.unzip();
-        self.wait_for_standby(letters_end.unwrap_or(Lsn::ZERO));
-        match past.or(left.settled) {
+        match left.settled {
             Some(to) if is_free => self.confirm(to.lsn()),
             _ => Vec::new(),
         }

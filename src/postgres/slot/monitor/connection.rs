@@ -20,6 +20,7 @@
 use std::{pin::Pin, time::Duration};
 
 use anyhow::anyhow;
+use jiff::Timestamp;
 use tokio::{sync::watch, time::timeout};
 use tokio_postgres::{Client, Notification};
 use tracing::{debug, warn};
@@ -41,7 +42,7 @@ use crate::{
         slot::{
             facts::{Names, SlotFacts},
             health::{health, rewritten},
-            horizon::{PendingHorizon, PendingHorizons},
+            horizon::{self, PendingHorizon, PendingHorizons},
             position::reserve_after_loss,
             query::{Prepared, QueryVariant, facts_in, prepare, variant},
             sequence,
@@ -230,20 +231,14 @@ impl SideConnection {
         released.await.map_err(|error| self.failure(error))
     }
 
-    /// Advances the slot by SQL, for a stream that can no longer confirm. If a standby lacks the WAL
-    /// up to `letters_end`, it does nothing and returns the name of that standby's slot.
-    pub async fn advance(
-        &self,
-        epoch: i64,
-        to: ConfirmedLsn,
-        letters_end: Lsn,
-    ) -> Result<Option<String>, Failure> {
+    /// Advances the slot by SQL, for a stream that can no longer confirm.
+    pub async fn advance(&self, epoch: i64, to: ConfirmedLsn) -> Result<(), Failure> {
         if !self.is_verified {
             let lost = anyhow!("the connection to the server of the stream was lost");
             return Err(Failure::Passing(lost));
         }
         let (client, slot) = (self.client(), &self.names.slot);
-        let advanced = statements::advance(client, slot, epoch, to, letters_end).await;
+        let advanced = statements::advance(client, slot, epoch, to).await;
         advanced.map_err(|error| self.failure(error))
     }
 
@@ -251,6 +246,12 @@ impl SideConnection {
     pub async fn record_missed(&self, after: Lsn) -> Result<(), Failure> {
         let recorded = self.store().record_missed_rows(after).await;
         recorded.map_err(|error| self.failure(error))
+    }
+
+    /// Returns a time before the transactions that committed after this position, if one is known.
+    pub async fn time_before(&self, position: Lsn) -> Result<Option<Timestamp>, Failure> {
+        let time = horizon::time_before(self.client(), position).await;
+        time.map_err(Failure::Passing)
     }
 
     /// Raises the epoch, unless another publisher was quicker, and returns the new one.
@@ -282,7 +283,7 @@ impl SideConnection {
             Err(error) if statements::is_locked(&error) => {
                 let ended = statements::end_waits(client, slot).await;
                 ended.map_err(|error| self.failure(error))?;
-                let holders = self.holders().await?;
+                let holders = statements::holders(client).await;
                 Err(Failure::Passing(anyhow!(
                     "slot {slot} cannot be taken over, as its row in walpost.slot is locked by {holders}: end that transaction"
                 )))
@@ -365,10 +366,13 @@ impl SideConnection {
             let Some(note) = note.filter(|_| self.is_verified) else {
                 return Ok((None, NoteOutcome::Skipped));
             };
-            let (horizon, outcome) =
-                tokio::join!(biased; PendingHorizon::current(client), self.write(note));
-            let horizon = horizon.map_err(|error| self.failure(error))?;
-            Ok::<_, Failure>((Some(horizon), outcome?))
+            // Without a horizon, `recover` only publishes more rows again.
+            let horizon = async {
+                self.variant.as_ref().filter(|it| it.reads_transactions())?;
+                PendingHorizon::current(client).await.ok()
+            };
+            let (horizon, outcome) = tokio::join!(biased; horizon, self.write(note));
+            Ok::<_, Failure>((horizon, outcome?))
         };
         let variant = variant(client, names, self.prepared.as_ref());
         let expected = async {
@@ -430,7 +434,7 @@ impl SideConnection {
         match written.await {
             Ok(()) => Ok(NoteOutcome::Written),
             Err(error) if statements::is_locked(&error) => {
-                let holders = self.holders().await?;
+                let holders = statements::holders(self.client()).await;
                 Ok(NoteOutcome::Locked(format!(
                     "the progress of slot {slot} cannot be written, as walpost.slot or walpost.mark is locked by {holders}. Publishing \
                      goes on, but the slot moves at most {} MiB further: end that transaction",
@@ -439,12 +443,6 @@ impl SideConnection {
             }
             Err(error) => Err(self.failure(error)),
         }
-    }
-
-    /// Names the sessions that lock walpost's tables.
-    async fn holders(&self) -> Result<String, Failure> {
-        let holders = statements::holders(self.client()).await;
-        holders.map_err(|error| self.failure(error))
     }
 
     /// Logs the warnings that the last check did not have. Their figures may differ.

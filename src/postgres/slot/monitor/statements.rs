@@ -6,7 +6,7 @@
 use tokio_postgres::{Client, Notification, error::SqlState, types::Type};
 
 use crate::{
-    core::{ledger::ConfirmedLsn, wal::position::Lsn},
+    core::ledger::ConfirmedLsn,
     postgres::{
         client::{
             quote::literal,
@@ -76,40 +76,27 @@ pub(super) async fn write_horizon(client: &Client) -> Result<(), tokio_postgres:
     client.batch_execute(&soon(&write)).await
 }
 
-/// Names the other sessions that hold locks on the slot's tables.
-pub(super) async fn holders(client: &Client) -> Result<String, tokio_postgres::Error> {
-    let row = client
-        .query_typed_one(sql_file!("slot/lock_holders"), &[])
-        .await?;
-    let pids: Option<String> = row.try_get("pids")?;
-    Ok(pids.unwrap_or_else(|| "another session".into()))
+/// Names the other sessions that hold locks on the slot's tables, if the role may see them.
+pub(super) async fn holders(client: &Client) -> String {
+    let text = sql_file!("slot/lock_holders");
+    let row = client.query_typed_one(text, &[]).await;
+    let pids = row.and_then(|row| row.try_get("pids"));
+    pids.unwrap_or_else(|_| "another session".into())
 }
 
-/// Advances the slot by SQL, if it is still ours and no process reads it. A standby with a copy of the
-/// slot must not get the position before the dead letters, which end at `dead_letters_end`. If one
-/// could, this does nothing and returns the name of that standby's physical slot.
+/// Advances the slot by SQL, if it is still ours and no process reads it.
 pub(super) async fn advance(
     client: &Client,
     slot: &str,
     epoch: i64,
     to: ConfirmedLsn,
-    dead_letters_end: Lsn,
-) -> Result<Option<String>, tokio_postgres::Error> {
-    let behind = format!(
-        "SELECT slot_name::text FROM pg_catalog.pg_replication_slots WHERE slot_type = 'physical' AND restart_lsn < '{dead_letters_end}' LIMIT 1"
-    );
-    if dead_letters_end > to.lsn()
-        && let Some(row) = client.query_typed_opt(&behind, &[]).await?
-    {
-        return row.try_get("slot_name");
-    }
+) -> Result<(), tokio_postgres::Error> {
     let script = script!("slot/advance", slot = slot, epoch = epoch, to = to.lsn());
-    script.run(client).await.map(|_| None)
+    script.run(client).await.map(drop)
 }
 
 /// Cancels the waits of this slot's own commits for a synchronous standby. Such a commit is done on
-/// this server, but keeps its locks while it waits. The slot passes a dead letter only together with
-/// its commit, so no standby has the one without the other.
+/// this server, but keeps its locks while it waits. The slot waits for the standbys by itself.
 pub(super) async fn end_waits(client: &Client, slot: &str) -> Result<(), tokio_postgres::Error> {
     let text = "SELECT pg_catalog.pg_cancel_backend(pid) FROM pg_catalog.pg_stat_activity
         WHERE wait_event = 'SyncRep' AND usename = current_user AND application_name = $1 AND pid <> pg_catalog.pg_backend_pid()";

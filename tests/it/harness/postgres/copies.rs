@@ -10,6 +10,28 @@ impl Cluster {
     /// A standby in recovery, of this cluster as it is now; this one is stopped and started for it.
     pub fn standby(&mut self) -> Cluster {
         let Backup(data) = self.backup();
+        self.start_standby(data)
+    }
+
+    /// The same with copies of the logical slots, as Patroni makes them. Its physical slot is `standby`.
+    pub fn standby_with_copies(&mut self) -> Cluster {
+        self.stop();
+        let (data, _) = copy(&self.data);
+        self.restart();
+        let admin = self.server.admin();
+        admin.run("SELECT pg_create_physical_replication_slot('standby', true)");
+        configure(
+            &data,
+            "primary_slot_name = 'standby'\nwal_receiver_status_interval = '1s'",
+        );
+        let standby = self.start_standby(data);
+        until("the primary has the standby's feedback", 60, || {
+            admin.value("SELECT catalog_xmin FROM pg_replication_slots WHERE slot_name = 'standby'")
+        });
+        standby
+    }
+
+    fn start_standby(&self, data: PathBuf) -> Cluster {
         let port = free_port();
         run(as_server_user(Path::new("touch")).arg(data.join("standby.signal")));
         let (host, primary) = self.server.address();

@@ -44,7 +44,10 @@ pub fn no_system_function(site: &mut Site) {
     backlog(site);
     run(
         site,
-        &["REVOKE EXECUTE ON FUNCTION pg_control_system FROM PUBLIC"],
+        &[
+            "REVOKE EXECUTE ON FUNCTION pg_control_system FROM PUBLIC",
+            "REVOKE SELECT ON pg_stat_replication FROM PUBLIC",
+        ],
     );
 }
 

@@ -1,0 +1,40 @@
+//! The warning after a promotion whose copy of the slot may have passed a lost dead letter.
+//!
+//! The position in `walpost.slot` is written after the dead letters, so the new primary has all of
+//! them up to there. Beyond it, a healthy standby and one that the slot had ignored look the same.
+
+use tracing::warn;
+
+use super::slot::Slot;
+use crate::{config::Config, core::wal::position::Lsn, postgres::slot::facts::SlotFacts};
+
+/// Call it before the take-over, which records the new timeline.
+pub async fn warn_if_unverified(slot: &mut Slot, config: &Config, facts: &SlotFacts) {
+    let Some((recorded, stands)) = unverified_range(facts) else {
+        return;
+    };
+    let advice = if config.rabbitmq.is_some() {
+        format!("In that case, `walpost recover --since {recorded}` publishes their rows again")
+    } else {
+        let time = slot.monitor().time_before(recorded).await;
+        let has_times = slot.mappings().iter().all(|it| it.time_column().is_some());
+        let since = time.filter(|_| has_times);
+        let since = since.map_or(String::new(), |time| format!(" --since {time:.0}"));
+        format!("`walpost audit{since}` shows whether any is missing")
+    };
+    warn!(
+        "after this promotion, slot {} stands at {stands}, beyond the recorded position {recorded}. That is usual, but \
+         the events in between are unverified: a failover that lost transactions may have lost their dead letters. {advice}",
+        slot.names().slot
+    );
+}
+
+/// Returns the recorded position and the slot's, if a copier other than PostgreSQL has put the slot beyond the record.
+fn unverified_range(facts: &SlotFacts) -> Option<(Lsn, Lsn)> {
+    facts.former_timeline()?;
+    let slot = facts.slot.as_ref().filter(|it| it.failover != Some(true))?;
+    let record = facts.record.as_ref()?;
+    let recorded = record.confirmed_lsn.max(record.consistent_point)?;
+    let stands = slot.confirmed_flush_lsn?;
+    (stands > recorded).then_some((recorded, stands))
+}

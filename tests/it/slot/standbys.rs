@@ -1,0 +1,60 @@
+//! The slot passes a dead letter once the standbys with a copy of the slot have it, and waits for nothing else.
+
+use crate::harness::{Scene, kafka::Kafka, postgres::Cluster, sql::Sql, until};
+
+const BAD: [(&str, &str); 2] = [("aggregate_id", "'held'"), ("headers", "'[1]'")];
+
+#[test]
+fn a_copy_that_is_lowered_as_by_patroni_stays_before_the_row_of_a_missing_dead_letter() {
+    let mut primary = Cluster::start("");
+    let scene = Scene::on(primary.server.clone(), Kafka::shared());
+    let mut walpost = scene.ready(1);
+    walpost.set("delivery.shutdown_grace", "2s");
+    let mut standby = primary.standby_with_copies();
+    // Another program's slot lags by design, and has no copy.
+    scene
+        .sql
+        .run("SELECT pg_create_physical_replication_slot('archive', true)");
+    let mut run = scene.started(&walpost);
+    scene.insert_row(&BAD);
+    scene.insert("free", 1);
+    scene.wait_confirmed(40);
+    run.kill();
+    scene.wait_no_walsender();
+
+    let held = scene.insert("held", 1).remove(0);
+    let after_row = scene.current_lsn();
+    let has_row = format!("SELECT 1 WHERE pg_last_wal_replay_lsn() >= '{after_row}'");
+    let there = Sql::new(standby.server.superuser(&scene.tag));
+    until("the standby has the row", 60, || there.value(&has_row));
+    standby.stop();
+    // The first publisher writes the dead letter, and the second only skips its row.
+    for _ in 0..2 {
+        let mut run = scene.started(&walpost);
+        run.wait_says("waits for the standby of physical slot standby", 60);
+        run.terminate();
+        run.expect_end(6, &["waited for the standby of physical slot standby"], 60);
+        scene.wait_no_walsender();
+    }
+    let confirmed = scene.confirmed();
+    primary.crash();
+    standby.succeed(&primary);
+    scene.sql.run(&format!(
+        "SELECT pg_replication_slot_advance('{}', least('{confirmed}'::pg_lsn, '{after_row}'))",
+        scene.tag
+    ));
+    let letter = format!("SELECT 1 FROM walpost.dead_letter WHERE event_id = '{held}'");
+    assert_eq!(scene.sql.value(&letter), None);
+    // A publisher records its position only now and then.
+    scene
+        .sql
+        .run("UPDATE walpost.slot SET confirmed_lsn = NULL");
+
+    let mut run = scene.started(&walpost);
+    until("the row is held again", 60, || scene.sql.value(&letter));
+    run.wait_says("the events in between are unverified", 60);
+    let log = run.log();
+    let mut quoted = log.split('`');
+    let advice = quoted.find(|it| it.starts_with("walpost audit --since"));
+    walpost.in_shell(advice.expect(&log)).expect(0, &[]);
+}
