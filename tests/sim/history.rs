@@ -87,6 +87,8 @@ pub enum What {
     Jump,
     /// The standby catches up, or the server crashes and the standby is promoted.
     Standby,
+    /// The standby gets some rows, and is promoted when the publishers have had time to pass them.
+    PromoteLate,
     AddPartition,
     /// A topic is deleted and created again.
     Recreate,
@@ -764,6 +766,7 @@ impl World {
                 self.trace.say(clock, "standby", || "catches up".into());
                 self.postgres.catch_up();
             }
+            What::PromoteLate => self.promote_late(),
             What::ShutDown => {
                 let is_cut_off = self.processes.iter().any(|p| p.cut_off.is_some());
                 if !is_cut_off {
@@ -772,6 +775,38 @@ impl World {
                     self.all(|process, outside| process.hint(outside, Hint::ServerStopping));
                 }
             }
+        }
+    }
+
+    fn promote_late(&mut self) {
+        self.work_for(3 * SECOND);
+        // The standby was away for longer than the slot waits.
+        if self.dice.one_in(6) {
+            self.postgres.catch_up();
+            self.insert();
+            self.work_for(50 * SECOND);
+        }
+        if self.dice.one_in(2) {
+            self.tidy();
+        }
+        (0..self.dice.below(8)).for_each(|_| self.insert());
+        self.trace
+            .say(self.clock, "standby", || "catches up".into());
+        self.postgres.catch_up();
+        let time = self.dice.between(Duration::ZERO, 3 * SECOND);
+        self.work_for(time);
+        if self.dice.one_in(2) {
+            self.kill_all();
+        }
+        self.work_for(5 * SECOND);
+        self.fail_over();
+    }
+
+    fn work_for(&mut self, time: Duration) {
+        let end = self.clock + time;
+        while self.clock < end {
+            let moved = self.do_all_work();
+            self.pass(if moved { 20 * MILLISECOND } else { SECOND / 4 });
         }
     }
 
@@ -822,7 +857,7 @@ impl World {
         while self.clock < end {
             // A failover slot waits for its standby without a limit if the stream cannot reach the dead letters.
             if self.setup.copier == Copier::Postgres && self.postgres.has_undecodable() {
-                self.postgres.report_flushed(self.postgres.disk.end);
+                self.postgres.follow_past_undecodable();
             }
             let mut moved = self.do_all_work();
             if self.has_failed() {

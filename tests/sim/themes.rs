@@ -8,7 +8,10 @@ use crate::{
     },
     history::{
         Setup,
-        What::{self, Crash, Cut, Hurry, Kill, Leader, Once, Operate, Sleep, Standby, Topic, Wait},
+        What::{
+            self, Crash, Cut, Hurry, Kill, Leader, Once, Operate, PromoteLate, Sleep, Standby,
+            Topic, Wait,
+        },
     },
     lasting_load::LastingLoad,
 };
@@ -36,11 +39,11 @@ pub fn choose(setup: &mut Setup, dice: &mut Dice) -> Option<Vec<(What, u32)>> {
             setup.standby_trails_letters = true;
             vec![(Standby, 6), (Cut, 20), (Leader, 4), (Operate, 10)]
         }
-        // The standby is away for about as long as the slot waits for it.
-        15 if !setup.is_exactly_once => {
+        // The same with enough time for the slot to advance.
+        14 | 15 => {
             (setup.one_harmful_in, setup.stops_at_poison) = (20, false);
-            let kills = dice.pick(&[0, 6]);
-            vec![(Standby, 10), (Wait, 150), (Kill, kills), (Operate, 30)]
+            setup.max_held_rows = 1000;
+            vec![(PromoteLate, 6), (Topic, dice.pick(&[0, 2])), (Operate, 20)]
         }
         _ if !setup.is_exactly_once => return None,
         // Streams restart far behind their receipts.

@@ -26,6 +26,8 @@ pub struct Standby {
     disk: Disk,
     /// The `restart_lsn` of its physical slot.
     flushed: u64,
+    /// It has flushed that position at that time.
+    in_transit: (u64, Duration),
     caught_up_at: Duration,
     /// From then on its physical slot has a `catalog_xmin`.
     shows_at: Duration,
@@ -51,6 +53,7 @@ impl Postgres {
         self.standby = Some(Standby {
             shows_at,
             flushed: disk.end,
+            in_transit: (disk.end, self.clock),
             caught_up_at: self.clock,
             disk,
             has_slot,
@@ -65,6 +68,25 @@ impl Postgres {
         if let Some(standby) = &mut self.standby {
             standby.flushed = standby.flushed.max(to);
             standby.shows_at = self.clock;
+        }
+    }
+
+    /// The same with a lag that outlasts each stream before an undecodable transaction. Many such transactions would
+    /// then take more than the quiet hour, so they get no lag.
+    pub fn follow_past_undecodable(&mut self) {
+        let lag = if self.disk.undecodable.len() < 4 {
+            15
+        } else {
+            0
+        };
+        let next = (self.disk.end, self.clock + Duration::from_secs(lag));
+        if let Some(standby) = self
+            .standby
+            .as_mut()
+            .filter(|it| self.clock >= it.in_transit.1)
+        {
+            let (flushed, _) = std::mem::replace(&mut standby.in_transit, next);
+            self.report_flushed(flushed);
         }
     }
 
