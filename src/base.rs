@@ -8,6 +8,7 @@ pub(crate) mod finding;
 pub mod fix;
 #[cfg(test)]
 pub(crate) mod fuzz_tests;
+pub(crate) mod growing_timeout;
 pub mod problem;
 pub(crate) mod properties;
 pub mod table_name;

@@ -24,7 +24,7 @@ use super::store::{
     StoreError, find_event,
 };
 use crate::{
-    base::error::Failure,
+    base::{error::Failure, growing_timeout::GrowingTimeout},
     config::Config,
     core::{
         dead_letter::messages::{
@@ -49,6 +49,7 @@ const LOCK_TIMEOUT: &str = "SET lock_timeout = '5s'";
 /// A request that takes longer is given up and the connection with it: longer than the server's own
 /// limit, so it is the connection that fails.
 const TIMEOUT: Duration = Duration::from_secs(20);
+const LONGEST_TIMEOUT: Duration = Duration::from_secs(80);
 
 /// In bytes: the buffers of a connection that moved more are not kept.
 const LARGE: u64 = 16 << 20;
@@ -195,6 +196,7 @@ impl WriterTask {
         disconnect: Arc<Notify>,
     ) {
         let _vital = Vital;
+        let timeout = GrowingTimeout::new(TIMEOUT, LONGEST_TIMEOUT);
         loop {
             let next = tokio::select! {
                 biased;
@@ -213,11 +215,14 @@ impl WriterTask {
             }
             let done = loop {
                 let moved = BytesMoved::default();
+                let limit = timeout.get();
+                let began = Instant::now();
                 let done = tokio::select! {
                     biased;
                     done = self.carry_out(&owner, &mut request, &moved) => Some(done),
-                    () = overdue(&moved) => None,
+                    () = overdue(limit, &moved) => None,
                 };
+                timeout.record(began.elapsed(), matches!(done, Some(Ok(_))));
                 if moved.bytes() > LARGE {
                     self.client = None;
                 }
@@ -227,7 +232,7 @@ impl WriterTask {
                     None => {
                         break Err(Failure::Passing(anyhow!(
                             "PostgreSQL did not answer within {} s",
-                            (TIMEOUT + moved.time()).as_secs()
+                            (limit + moved.time()).as_secs()
                         ))
                         .into());
                     }
@@ -370,9 +375,9 @@ impl WriterTask {
 }
 
 /// Returns once the request has taken too long for its bytes, which are known only while it runs.
-async fn overdue(moved: &BytesMoved) {
+async fn overdue(limit: Duration, moved: &BytesMoved) {
     let began = Instant::now();
-    while let Some(left) = (TIMEOUT + moved.time()).checked_sub(began.elapsed()) {
+    while let Some(left) = (limit + moved.time()).checked_sub(began.elapsed()) {
         sleep(left.max(Duration::from_millis(1))).await;
     }
 }

@@ -70,6 +70,9 @@ pub fn make_transactional(settings: &mut ClientConfig, id: &str) {
     }
 }
 
+/// The default of `socket.timeout.ms`, and so the longest that any question to the brokers waits.
+pub const LONGEST_REQUEST: Duration = Duration::from_secs(40);
+
 /// Returns `transaction.timeout.ms`, or librdkafka's default.
 pub fn transaction_timeout(settings: &ClientConfig) -> Duration {
     duration(settings, "transaction.timeout.ms").unwrap_or(Duration::from_secs(60))
@@ -188,7 +191,7 @@ fn common(brokers: &str, properties: &[(String, String)], client_id: &str) -> Cl
         // A half-open connection is noticed without waiting for a request to time out.
         .set("socket.keepalive.enable", "true")
         // One request that gets no answer holds up a whole producer. Brokers wait for their replicas for 30 s.
-        .set("socket.timeout.ms", "40000");
+        .set("socket.timeout.ms", LONGEST_REQUEST.as_millis().to_string());
     pass_on(properties, &mut settings);
     settings
         .set("bootstrap.servers", brokers)

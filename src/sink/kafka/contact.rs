@@ -1,17 +1,22 @@
 //! Asks Kafka whether it answers, for [`crate::sink::contact`]. The client sends no records, so a quota does not hold it back.
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicBool, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Instant,
 };
 
 use tokio::{sync::Notify, task::spawn_blocking};
 
 use crate::{
+    base::growing_timeout::GrowingTimeout,
     config::Kafka,
     kafka::{
         Caller, Factory,
         log_line::{with_login_hint, without_guess},
+        settings::LONGEST_REQUEST,
     },
     sink::contact::{self, ANSWER_WITHIN, OnContact},
 };
@@ -25,10 +30,16 @@ pub async fn watch(
     report: OnContact,
 ) {
     let has_worked = AtomicBool::new(false);
+    let timeout = GrowingTimeout::new(ANSWER_WITHIN, LONGEST_REQUEST);
     let call = Arc::new(move |kept: Option<Caller>| {
         let caller = kept.map_or_else(|| Caller::new(&settings()?), Ok);
         let caller = caller.map_err(|error| Some(format!("{error:#}")));
-        let called = caller.and_then(|caller| caller.call(ANSWER_WITHIN).map(|()| caller));
+        let began = Instant::now();
+        let called = caller.and_then(|caller| caller.call(timeout.get()).map(|()| caller));
+        // A failure with a cause is no slowness, and only the next attempt reads new credentials.
+        if !matches!(called, Err(Some(_))) {
+            timeout.record(began.elapsed(), called.is_ok());
+        }
         let has_worked = has_worked.fetch_or(called.is_ok(), Relaxed);
         let explain = |cause: String| {
             with_login_hint(

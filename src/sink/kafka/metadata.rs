@@ -11,7 +11,7 @@ use std::{
         atomic::{AtomicUsize, Ordering::Relaxed},
     },
     thread,
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use tokio::sync::mpsc;
@@ -19,14 +19,16 @@ use tracing::debug;
 
 use super::inquiry::Inquiry;
 use crate::{
+    base::growing_timeout::GrowingTimeout,
     core::sink::{
         LaneId,
         kafka::{TopicMetadata, TopicQuestion, TopicState},
     },
+    kafka::settings::LONGEST_REQUEST,
     os::shutdown::Vital,
 };
 
-/// One question waits no longer for its answer.
+/// How long one question waits at first.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// What was said of the topics of these lanes; `None`: no broker answered.
@@ -43,6 +45,7 @@ pub struct Metadata {
     answer: mpsc::Sender<Response>,
     /// The most brokers that an answer has shown. One about a missing topic lacks those that are down.
     brokers: Arc<AtomicUsize>,
+    timeout: Arc<GrowingTimeout>,
 }
 
 impl Default for Metadata {
@@ -52,6 +55,7 @@ impl Default for Metadata {
             answers,
             answer,
             brokers: Arc::default(),
+            timeout: Arc::new(GrowingTimeout::new(ANSWER_TIMEOUT, LONGEST_REQUEST)),
         }
     }
 }
@@ -61,8 +65,10 @@ impl Metadata {
     pub fn ask(&self, clients: Vec<Inquiry>, topics: Vec<TopicQuestion>) {
         let send = self.answer.clone();
         let count = self.brokers.clone();
+        let timeout = self.timeout.clone();
+        let limit = timeout.get();
         let ask = move |client: &Inquiry, name: &str| {
-            let answer = client.ask(name, ANSWER_TIMEOUT);
+            let answer = client.ask(name, limit);
             let answer = answer.inspect_err(|error| debug!(%error, "no topic metadata received"));
             let (answer, brokers) = answer.ok()?;
             count.fetch_max(brokers, Relaxed);
@@ -70,12 +76,18 @@ impl Metadata {
         };
         tokio::task::spawn_blocking(move || {
             let _vital = Vital;
+            let began = Instant::now();
             let response = if topics.is_empty() {
-                Response::Reached(clients[0].reaches(ANSWER_TIMEOUT))
+                Response::Reached(clients[0].reaches(limit))
             } else {
                 let answers = first_answers(&clients, &topics, &ask);
-                Response::Topics(confirm(&clients, &topics, answers, &ask))
+                Response::Topics(confirm(&clients, &topics, answers, &ask, limit))
             };
+            let is_complete = match &response {
+                Response::Topics(answers) => answers.iter().all(|(_, answer)| answer.is_some()),
+                Response::Reached(is_reached) => *is_reached,
+            };
+            timeout.record(began.elapsed(), is_complete);
             // No one receives it when the publisher is gone.
             let _ = send.blocking_send(response);
         });
@@ -141,6 +153,7 @@ fn confirm(
     topics: &[TopicQuestion],
     answers: Vec<TopicMetadata>,
     ask: &(impl Fn(&Inquiry, &str) -> Option<TopicMetadata> + Sync),
+    limit: Duration,
 ) -> Answers {
     let probe = clients.last().expect("there is a probe producer");
     let (mut answers, mut confirmed) = (answers.into_iter(), Answers::new());
@@ -162,7 +175,7 @@ fn confirm(
             && found.state == TopicState::Open
             && (topic.is_denied || topic.needs_right)
         {
-            right = right.and_then(|_| probe.may_write(&topic.name, ANSWER_TIMEOUT));
+            right = right.and_then(|_| probe.may_write(&topic.name, limit));
             match right {
                 Ok(None | Some(true)) => {}
                 Err(_) if !topic.is_denied => answer = None,

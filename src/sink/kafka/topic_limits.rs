@@ -21,11 +21,12 @@ use crate::{
     os::shutdown::Vital,
 };
 
+/// The first attempt waits this long, and each further one this much longer.
 const TIMEOUT: Duration = Duration::from_secs(5);
 
 /// After these the topics count as having Kafka's defaults. One question without an answer may have met
 /// a broker that was starting.
-const ATTEMPTS: usize = 3;
+const ATTEMPTS: u32 = 3;
 
 /// What was said of the topics of these lanes.
 pub type Answers = Vec<(LaneId, TopicSettings)>;
@@ -85,11 +86,12 @@ async fn ask(
     client: &AdminClient<DefaultClientContext>,
     topics: &[&str],
 ) -> HashMap<String, ConfigResource> {
-    let options = AdminOptions::new().request_timeout(Some(TIMEOUT));
-    for _ in 0..ATTEMPTS {
+    for attempt in 1..=ATTEMPTS {
+        let limit = TIMEOUT * attempt;
+        let options = AdminOptions::new().request_timeout(Some(limit));
         let resources = topics.iter().map(|topic| ResourceSpecifier::Topic(topic));
         let resources: Vec<_> = resources.collect();
-        let asked = tokio::time::timeout(TIMEOUT, client.describe_configs(&resources, &options));
+        let asked = tokio::time::timeout(limit, client.describe_configs(&resources, &options));
         if let Ok(Ok(results)) = asked.await {
             let found = results.into_iter().flatten();
             let named = found.filter_map(|settings| match &settings.specifier {

@@ -17,7 +17,10 @@
 //! standby or to a restored copy, where the same LSNs name other WAL. So it counts as *verified* only
 //! once it has taken the slot over, or has seen our walsender read the slot.
 
-use std::{pin::Pin, time::Duration};
+use std::{
+    pin::Pin,
+    time::{Duration, Instant},
+};
 
 use anyhow::anyhow;
 use jiff::Timestamp;
@@ -30,7 +33,7 @@ use super::{
     statements::{self, unless_locked},
 };
 use crate::{
-    base::error::Failure,
+    base::{error::Failure, growing_timeout::GrowingTimeout},
     core::{Note, RESERVE, ledger::ConfirmedLsn, wal::position::Lsn},
     postgres::{
         client::{
@@ -52,8 +55,9 @@ use crate::{
     },
 };
 
-/// The time limit of a request, including the time to connect.
+/// The time limit of a request, including the time to connect, and how far it grows.
 const TIMEOUT: Duration = Duration::from_secs(10);
+const LONGEST_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// The timeouts end an abandoned statement or session on the server too. Otherwise each attempt
 /// would leave a session behind.
@@ -103,6 +107,7 @@ pub(super) struct SideConnection {
     hints: watch::Sender<Hints>,
     client: Option<Client>,
     times_opened: u64,
+    timeout: GrowingTimeout,
     /// `client` is known to be connected to the server of our stream.
     is_verified: bool,
     /// Cleared for good by a flood of notifications.
@@ -134,6 +139,7 @@ impl SideConnection {
             hints,
             client: None,
             times_opened: 0,
+            timeout: GrowingTimeout::new(TIMEOUT, LONGEST_TIMEOUT),
             is_verified: false,
             is_listening: true,
             history: History::default(),
@@ -191,6 +197,8 @@ impl SideConnection {
         &mut self,
         attempt: &impl for<'a> Fn(&'a mut Self) -> Attempt<'a, T>,
     ) -> Result<T, Failure> {
+        let limit = self.timeout.get();
+        let began = Instant::now();
         let connected = async {
             if self.stop_listening_to_flood() || self.client.as_ref().is_none_or(Client::is_closed)
             {
@@ -198,12 +206,14 @@ impl SideConnection {
             }
             attempt(self).await
         };
-        let result = timeout(TIMEOUT, connected).await;
+        let result = timeout(limit, connected).await;
+        self.timeout
+            .record(began.elapsed(), matches!(result, Ok(Ok(_))));
         result.unwrap_or_else(|_| {
             Err(Failure::Passing(anyhow!(
                 "the check of slot {} had no answer within {} s",
                 self.names.slot,
-                TIMEOUT.as_secs()
+                limit.as_secs()
             )))
         })
     }
