@@ -121,9 +121,11 @@ where
         (_, SslMode::Prefer) => &[true, false],
         (_, SslMode::Require | SslMode::VerifyCa | SslMode::VerifyFull) => &[true],
     };
-    let timeout = attempt.info.connect_timeout;
+    let growing = attempt.info.login_timeout.as_ref();
+    let timeout = growing.map(|it| it.get()).or(attempt.info.connect_timeout);
     let mut last = None;
     for &with_tls in ways {
+        let began = time::Instant::now();
         let tried = within(timeout, async {
             let stream = match reach(attempt, target, with_tls).await {
                 Ok(stream) => stream,
@@ -140,7 +142,11 @@ where
             .await;
             Ok(login.map_err(|refused| (refused.failure, refused.other_way)))
         });
-        match tried.await {
+        let tried = tried.await;
+        if let Some(growing) = growing {
+            growing.record(began.elapsed(), matches!(tried, Ok(Ok(_))));
+        }
+        match tried {
             Ok(Ok(session)) => return Ok(session),
             Ok(Err((failure, true))) => last = Some(failure),
             Ok(Err((failure, false))) => return Err(failure),
@@ -199,7 +205,9 @@ async fn reach(attempt: &Attempt, target: &Target, with_tls: bool) -> Result<Tra
         Address::Tcp { name, .. } if !name.is_empty() => name.clone(),
         _ => address.ip().to_string(),
     };
-    let mut socket = connect(*address, attempt.reading)
+    // This limit does not grow, because after a failover only the next attempt finds the new address.
+    let connecting = async { Ok(connect(*address, attempt.reading).await?) };
+    let mut socket = within(attempt.info.connect_timeout, connecting)
         .await
         .with_context(|| format!("at {}", address.ip()))
         .map_err(dead)?;

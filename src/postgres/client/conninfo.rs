@@ -32,7 +32,10 @@ pub use settings::{Root, SessionAttrs, SslMode, Tcp, Tls};
 
 use super::{authentication::RequireAuth, tls};
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        growing_timeout::GrowingTimeout,
+    },
     config::Postgres,
     net::token::PasswordSource,
     os::env::{Env, Secret, Setting},
@@ -68,6 +71,8 @@ pub struct ConnInfo {
     pub target_session_attrs: SessionAttrs,
     /// Per address, from the name's look-up to the end of the login; `None` waits for ever.
     pub connect_timeout: Option<Duration>,
+    /// Takes its place for the login, if it is the default and no other host waits for its turn. Shared by all clones.
+    pub(super) login_timeout: Option<Arc<GrowingTimeout>>,
     pub tcp: Tcp,
     pub tls: Tls,
     passwords: Passwords,
@@ -140,8 +145,10 @@ impl ConnInfo {
             (None, Some(home)) => Some(Path::new(home).join(".pgpass")),
             (named, _) => named,
         };
+        let hosts = host::hosts(&given)?;
+        let may_grow = hosts.len() == 1 && given.filled("connect_timeout").is_none();
         let info = ConnInfo {
-            hosts: host::hosts(&given)?,
+            hosts,
             database: given.filled("dbname").unwrap_or(&user).to_string(),
             user,
             options: given.filled("options").map(String::from),
@@ -149,6 +156,7 @@ impl ConnInfo {
             require_auth: settings::require_auth(&given)?,
             target_session_attrs: SessionAttrs::read(&given)?,
             connect_timeout: settings::connect_timeout(&given)?,
+            login_timeout: may_grow.then(|| Arc::new(settings::login_timeout())),
             tcp: Tcp::read(&given, receive_timeout)?,
             tls: Tls::read(&given, home.as_deref())?,
             passwords: Passwords {

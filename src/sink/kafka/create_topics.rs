@@ -26,13 +26,13 @@ use crate::{
             creation::{Creation, Creations, Verdict, missing},
         },
     },
-    kafka::{Client, absent_brokers, code_name},
+    kafka::{Client, absent_brokers, code_name, settings::LONGEST_REQUEST},
     os::shutdown::Vital,
 };
 
 pub type Admin = Client<AdminClient<DefaultClientContext>>;
 
-/// How long the controller may take, and how long its answer is awaited.
+/// How long the controller may take, and how long `check` awaits its answer.
 const OPERATION_TIMEOUT: Duration = Duration::from_secs(8);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -235,9 +235,14 @@ fn send(
         config: config.clone(),
     });
     let new_topics: Vec<_> = new_topics.collect();
+    // Each attempt connects anew, so on a slow link a short timeout would fail them all.
+    let timeout = match mode {
+        Mode::Create => LONGEST_REQUEST,
+        Mode::Validate => REQUEST_TIMEOUT,
+    };
     let options = AdminOptions::new()
         .operation_timeout(Some(OPERATION_TIMEOUT))
-        .request_timeout(Some(REQUEST_TIMEOUT))
+        .request_timeout(Some(timeout))
         .validate_only(mode == Mode::Validate);
     let results = match Handle::current().block_on(admin.create_topics(&new_topics, &options)) {
         Err(KafkaError::AdminOp(code @ Code::UnsupportedFeature)) => {

@@ -9,7 +9,11 @@ use std::{
 use tokio_postgres::config::ChannelBinding;
 
 use super::keywords::Parameters;
-use crate::{base::error::Stop, os::env::Secret, postgres::client::authentication::RequireAuth};
+use crate::{
+    base::{error::Stop, growing_timeout::GrowingTimeout},
+    os::env::Secret,
+    postgres::client::authentication::RequireAuth,
+};
 
 /// Per address, from the name's look-up to the end of the login. libpq waits for ever.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -214,6 +218,10 @@ pub fn connect_timeout(given: &Parameters) -> Result<Option<Duration>, Stop> {
     Ok(seconds.map_or(Some(CONNECT_TIMEOUT), |seconds| {
         positive(seconds).map(Duration::from_secs)
     }))
+}
+
+pub fn login_timeout() -> GrowingTimeout {
+    GrowingTimeout::new(CONNECT_TIMEOUT, 4 * CONNECT_TIMEOUT)
 }
 
 /// In libpq zero and less mean "not set".
