@@ -1,7 +1,7 @@
 //! A resend takes the place of its event's dead letter.
 
 use super::{act, heal, large, letters, seqs, small_topic, wait_statuses};
-use crate::harness::Scene;
+use crate::harness::{Scene, until};
 
 #[test]
 fn the_resends_of_a_key_go_in_order_and_a_failure_holds_the_rest_on_every_version() {
@@ -32,6 +32,9 @@ fn the_resends_of_a_key_go_in_order_and_a_failure_holds_the_rest_on_every_versio
         &[&originals[..], &["resolved", "resolved", "dead", "held"]].concat(),
     );
     assert_eq!(seqs(&scene, "K"), [1, 2]);
+    until("the held resend names the failed one", 60, || {
+        (letters(&scene)[8].held_behind == Some(8)).then_some(())
+    });
 
     scene.sql.run(shorten);
     verb("resend 3 --from-table").expect(0, &[": published"]);
@@ -79,4 +82,53 @@ fn a_resent_event_is_not_hidden_from_replay_audit_or_a_backfill_but_an_ignored_o
     run.stop(0);
     assert_eq!(seqs(&scene, "K"), [1, 2, 1, 2, 1, 2]);
     assert_eq!((seqs(&scene, "L").len(), letters(&scene).len()), (0, 3));
+}
+
+#[test]
+fn a_resend_whose_original_is_closed_is_not_sent_by_itself_and_holds_nothing() {
+    let scene = Scene::new();
+    let walpost = small_topic(&scene);
+    let mut run = scene.started(&walpost);
+    let resend = |id: &String| act(&scene, &format!("resend('{id}')"));
+    let mut ids = vec![large(&scene, "K")];
+    ids.extend(scene.insert("K", 3));
+    wait_statuses(&scene, &["pending", "held", "held", "held"]);
+    scene.wait_confirmed(60);
+    run.stop(0);
+    assert!(
+        ids[..3]
+            .iter()
+            .map(resend)
+            .eq(["replaying", "held", "held"])
+    );
+    act(&scene, "ignore(1, 'given up')");
+    act(&scene, "ignore(3, 'resent')");
+    // Version 0.3.0 publishes an original although its resend is held.
+    scene
+        .sql
+        .run("UPDATE walpost.dead_letter SET status = 'resolved' WHERE id = 2");
+    let _run = scene.started(&walpost);
+    let originals = ["ignored", "resolved", "ignored", "resolved"];
+    let found = wait_statuses(
+        &scene,
+        &[&originals[..], &["dead", "ignored", "dead"]].concat(),
+    );
+    assert_eq!(found[6].code, "original_closed");
+
+    large(&scene, "K");
+    scene.insert("K", 2);
+    until("three more dead letters", 60, || {
+        (letters(&scene).len() == 10).then_some(())
+    });
+    scene.sql.run("UPDATE outbox SET payload = payload - 'pad'");
+    let [first, second] = [4, 5].map(|index| letters(&scene)[index].id.to_string());
+    walpost
+        .command(&["dead-letters", "resend", &first, &second, "--from-table"])
+        .expect(0, &[]);
+    scene.wait_records(4);
+    walpost
+        .command(&["dead-letters", "replay", "7"])
+        .expect(0, &[]);
+    scene.wait_records(5);
+    assert_eq!(seqs(&scene, "K"), [4, 5, 6, 7, 3]);
 }
