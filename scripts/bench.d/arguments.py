@@ -146,7 +146,7 @@ def parse() -> argparse.Namespace:
         if not set(given.parts) <= set(PARTS[given.what]):
             parser.error(f"--parts of {given.what} are some of {','.join(PARTS[given.what])}")
     if given.what == "exactly-once":
-        given.peer = "debezium-tuned" if "latency" in given.parts else "none"
+        given.peer = "debezium-tuned" if "latency" in given.parts and not given.against else "none"
         given.brokers = 3 if "replicated" in given.parts else 1
     return given
 

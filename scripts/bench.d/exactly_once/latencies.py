@@ -24,7 +24,7 @@ def running(walpost: Any) -> Iterator[int]:
 
 
 @contextmanager
-def publishing(bench: Any, connect: Connect, who: str, rows: int) -> Iterator[tuple[int, latency.Reader, Stream]]:
+def publishing(bench: Any, connect: Connect | None, who: str, rows: int) -> Iterator[tuple[int, latency.Reader, Stream]]:
     """Runs a publisher on a new database until a reader has the `rows` that the caller commits. Yields its process id, the reader and the stream."""
     bench.postgres.fresh()
     stream = Stream(bench, EXACTLY_ONCE, pairs.builds(bench).get(who))
@@ -32,7 +32,7 @@ def publishing(bench: Any, connect: Connect, who: str, rows: int) -> Iterator[tu
     # One more row shows when the publisher is ready. The reader has librdkafka's default isolation level, read_committed.
     reader = latency.Reader(bench.kafka, stream.topic, 1 + rows)
     reader.start()
-    with connect.publishing(stream.walpost.slot, stream.topic) if who == PEER else running(stream.walpost) as pid:
+    with connect.publishing(stream.walpost.slot, stream.topic) if connect and who == PEER else running(stream.walpost) as pid:
         headline.commit(bench, 1, bench.options.rate)
         reader.wait_for(1)
         yield pid, reader, stream
@@ -42,7 +42,7 @@ def publishing(bench: Any, connect: Connect, who: str, rows: int) -> Iterator[tu
     bench.kafka.drop(stream.topic)
 
 
-def measure(bench: Any, connect: Connect, who: str) -> pairs.Figures:
+def measure(bench: Any, connect: Connect | None, who: str) -> pairs.Figures:
     rate = bench.options.rate
     skipped, rows = rate * latency.SKIPPED_SECONDS, rate * bench.options.seconds
     with publishing(bench, connect, who, skipped + rows) as (pid, reader, stream):
@@ -77,6 +77,8 @@ def warm(bench: Any, connect: Connect) -> None:
 
 
 def compare(bench: Any) -> pairs.Runs:
+    if bench.options.against:
+        return pairs.alternate(bench, list(pairs.builds(bench)), lambda who: measure(bench, None, who))
     bench.say("latency: starting Kafka Connect, and warming it and the broker")
     with closing(Connect(bench, PEER, is_exactly_once=True)) as connect:
         warm(bench, connect)
