@@ -163,12 +163,22 @@ planted! {
     TrustCommit = "trust-commit",
     /// It counts as arrived although a partition does not answer.
     TrustSilence = "trust-silence",
-    /// It counts as arrived behind another producer's transaction, although the partition has lacked a leader.
+    /// It counts as arrived behind another producer's transaction, although the leader epoch has changed.
     TrustHidden = "trust-hidden",
     /// It counts as arrived there before its marker can have been written.
     TrustHiddenAtOnce = "trust-hidden-at-once",
-    /// A check that fails forgets which partitions lacked a leader.
-    ForgetLeaderless = "forget-leaderless",
+    /// A start trusts a hidden commit in any leader epoch.
+    TrustHiddenAtStart = "trust-hidden-at-start",
+    /// A leader that may have been deposed is believed as quickly as any other.
+    TrustDeposed = "trust-deposed",
+    /// The time without an answer counts as time in which the leader kept its epoch.
+    CountSilence = "count-silence",
+    /// A start does not read the epochs of the newest receipt.
+    ForgetEpochs = "forget-epochs",
+    /// The partitions of a receipt that is itself open are not watched.
+    HideBlocked = "hide-blocked",
+    /// Receipts do not pass on which transactions may be open.
+    ForgetOpen = "forget-open",
     /// Another producer's open transaction holds up a commit.
     WaitForOthers = "wait-for-others",
     /// A start believes the newest receipt without a check.

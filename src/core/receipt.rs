@@ -17,8 +17,8 @@
 //! | 29 each | runs: generation, commit LSN, commit time, first and last ordinal, 1 for dead letters |
 //! | 8 | the beginning of the SHA-256 of all bytes before |
 //!
-//! That is the record's value. A header has the transaction's [`offsets`]. An empty receipt without
-//! that header may precede it in the transaction.
+//! That is the record's value. Its headers have the transaction's [`offsets`]. An empty receipt without
+//! headers may precede it in the transaction.
 
 mod delivered;
 pub mod offsets;
@@ -45,7 +45,7 @@ const HEAD_BYTES: usize = 25;
 pub const RUN_BYTES: usize = 29;
 const CHECKSUM_BYTES: usize = 8;
 
-/// What a receipt's batch has besides its value and offsets, rounded up: Kafka's fields, the header's name, and an empty receipt.
+/// What a receipt's batch has besides its value and offsets, rounded up: Kafka's fields, the headers' names, and an empty receipt.
 const BATCH_BYTES: usize = 200;
 
 /// The most events of one transaction.

@@ -11,10 +11,10 @@ use rdkafka::{
         rd_kafka_ListOffsetsResultInfo_topic_partition, rd_kafka_admin_op_t,
         rd_kafka_error_destroy, rd_kafka_event_ListOffsets_result, rd_kafka_event_destroy,
         rd_kafka_event_error, rd_kafka_event_t, rd_kafka_queue_destroy, rd_kafka_queue_new,
-        rd_kafka_queue_poll,
+        rd_kafka_queue_poll, rd_kafka_topic_partition_get_leader_epoch,
     },
     client::Client,
-    types::RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR,
+    types::{RDKafkaErrorCode as Native, RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR},
 };
 
 /// After its timeout librdkafka still reports the partitions that have answered. That takes less than this.
@@ -29,14 +29,20 @@ pub enum Isolation {
     Uncommitted,
 }
 
-/// Returns the end of each partition, or `None` where there is no answer, for whatever reason. No partition may be named
-/// twice. It needs the right Describe on the topics.
+#[derive(Clone, Copy)]
+pub struct EndOffset {
+    pub offset: i64,
+    /// The leader epoch of the broker that answered.
+    pub epoch: i32,
+}
+
+/// Returns the end of each partition. No partition may be named twice. It needs the right Describe on the topics.
 pub fn end_offsets<'a>(
     client: &Client<impl ClientContext>,
     partitions: impl IntoIterator<Item = (&'a str, i32)>,
     isolation: Isolation,
     timeout: Duration,
-) -> Vec<Option<i64>> {
+) -> Vec<Result<EndOffset, Native>> {
     let partitions: Vec<_> = partitions.into_iter().collect();
     let mut list = TopicPartitionList::with_capacity(partitions.len());
     for (topic, partition) in &partitions {
@@ -52,7 +58,7 @@ pub fn end_offsets<'a>(
         }
     };
     let millis = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
-    let mut ends = vec![None; partitions.len()];
+    let mut ends = vec![Err(Native::OperationTimedOut); partitions.len()];
     let client = client.native_ptr();
     // SAFETY: the client outlives the call. What is made here is destroyed here, the event after its last use; the
     // library copies the list, and destroying a null error does nothing.
@@ -77,22 +83,34 @@ pub fn end_offsets<'a>(
 /// # Safety
 ///
 /// `event` is an event that is not destroyed yet.
-unsafe fn read(event: *mut rd_kafka_event_t, partitions: &[(&str, i32)], ends: &mut [Option<i64>]) {
+unsafe fn read(
+    event: *mut rd_kafka_event_t,
+    partitions: &[(&str, i32)],
+    ends: &mut [Result<EndOffset, Native>],
+) {
     // SAFETY: the event is alive, and all that is read belongs to it.
     unsafe {
         let result = rd_kafka_event_ListOffsets_result(event);
-        if result.is_null() || rd_kafka_event_error(event) != NO_ERROR {
+        let error = rd_kafka_event_error(event);
+        if result.is_null() || error != NO_ERROR {
+            ends.fill(Err(error.into()));
             return;
         }
         let mut count = 0;
         let infos = rd_kafka_ListOffsets_result_infos(result, &raw mut count);
         for (index, (topic, partition)) in partitions.iter().enumerate().take(count) {
-            let found = &*rd_kafka_ListOffsetsResultInfo_topic_partition(*infos.add(index));
+            let pointer = rd_kafka_ListOffsetsResultInfo_topic_partition(*infos.add(index));
+            let found = &*pointer;
             let is_asked = found.partition == *partition
                 && CStr::from_ptr(found.topic).to_bytes() == topic.as_bytes();
             // A leader that times out leaves a negative offset, and no error.
-            if is_asked && found.err == NO_ERROR && found.offset >= 0 {
-                ends[index] = Some(found.offset);
+            if is_asked && found.err != NO_ERROR {
+                ends[index] = Err(found.err.into());
+            } else if is_asked && found.offset >= 0 {
+                ends[index] = Ok(EndOffset {
+                    offset: found.offset,
+                    epoch: rd_kafka_topic_partition_get_leader_epoch(pointer),
+                });
             }
         }
     }

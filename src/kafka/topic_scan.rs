@@ -129,6 +129,13 @@ impl Scan {
         })
     }
 
+    /// Lets later reads include the records of open and aborted transactions.
+    pub fn include_uncommitted(&mut self) {
+        let settings = &mut self.reader_factory.settings;
+        settings.set("isolation.level", "read_uncommitted");
+        self.reader = Detached(None);
+    }
+
     pub fn partitioner(&self) -> Partitioner {
         self.partitioner
     }

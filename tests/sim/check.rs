@@ -4,6 +4,7 @@ use walpost::{core::dead_letter::state::Status, tools::audit::Fault};
 
 use crate::{
     checker::{Arrived, Committed, judge},
+    excuses,
     history::World,
     kafka::{KEYS, TOPICS},
 };
@@ -82,6 +83,7 @@ impl World {
         // A table that is published again lacks the rows that were removed.
         let removed = &self.postgres.disk.removed;
         if !removed.is_empty() && timely.iter().any(|record| record.position.is_none()) {
+            excuses::REMOVED_ROWS.count();
             committed.retain(|event| !removed.contains(&(event.seq as usize)));
             timely
                 .retain(|record| !removed.contains(&kafka.arrivals[record.offset as usize].event));

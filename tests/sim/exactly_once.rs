@@ -30,6 +30,8 @@ pub enum Once {
     DropReceiptMarker,
     /// All leaders return. The next partition of events that waits for a marker loses its leader just before it comes.
     DropEventMarker,
+    /// A leader freezes before the next commit, and is deposed. When it wakes up, it still answers for a moment.
+    FreezeLeader,
     /// A topic becomes compacted, or is so no more.
     Compact,
     ExpireReceipts,
@@ -42,7 +44,8 @@ pub enum Once {
     OtherTopics,
 }
 
-pub const FAULTS: [(What, u32); 12] = [
+pub const FAULTS: [(What, u32); 13] = [
+    (What::Once(Once::FreezeLeader), 2),
     (What::Once(Once::Compact), 3),
     (What::Once(Once::Foreign), 6),
     (What::Once(Once::DropReceiptMarker), 2),
@@ -74,13 +77,15 @@ impl Outside<'_> {
     pub fn announce_doubt(&mut self, start: Lsn, first_row: Option<usize>) {
         let first = self.postgres.first_event(start);
         let first = first.min(first_row.unwrap_or(first));
-        let doubted = &mut self.kafka.borrow_mut().once.doubted;
+        let mut kafka = self.kafka.borrow_mut();
+        let doubted = &mut kafka.once.doubted;
         doubted.extend(first..self.postgres.disk.events);
         let letters = self
             .postgres
             .disks()
             .flat_map(|it| it.letters.rows.values());
         doubted.extend(letters.filter(|it| it.status.is_open()).map(|it| it.event));
+        kafka.doubt_left_records();
     }
 }
 
@@ -94,6 +99,8 @@ impl World {
             self.kill_all();
             // Readers see nothing behind an open transaction, so its outcome comes first.
             self.kafka.borrow_mut().fence(None, &mut self.dice);
+        }
+        if matches!(what, Once::Switch | Once::OtherCluster) {
             self.kafka.borrow_mut().repair_all();
         }
         let (mut kafka, dice) = (self.kafka.borrow_mut(), &mut self.dice);
@@ -111,6 +118,7 @@ impl World {
             Once::Foreign => kafka.toggle_foreign(dice),
             Once::DropReceiptMarker => kafka.receipts.drops_marker = true,
             Once::DropEventMarker => kafka.drop_next_marker(),
+            Once::FreezeLeader => kafka.coordinator.freezes_leader = true,
             Once::Depose => {
                 let process = &mut self.processes[publisher];
                 let until = dice.between(self.clock, self.clock + self.setup.timeout());

@@ -1,11 +1,83 @@
-//! What the manual does not promise, and so the verdict does not ask for. Each excuse names single events.
+//! What the manual does not promise, and so the verdict does not ask for. Each excuse names single events,
+//! and the case of `docs/guarantees.md` that allows it.
 
-use std::ops::Range;
+use std::{cell::RefCell, collections::BTreeMap, ops::Range};
 
 use crate::{
     history::World,
     kafka::{KEYS, Kafka, TOPICS},
 };
+
+/// Words of a case in `docs/guarantees.md`.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Excuse(&'static str);
+
+macro_rules! excuses {
+    ($($name:ident = $words:literal,)*) => {
+        $(pub const $name: Excuse = Excuse($words);)*
+        const ALL: &[Excuse] = &[$($name),*];
+    };
+}
+
+excuses! {
+    REMOVED_ROWS = "publishes rows, and the open dead letters of their keys",
+    GIVEN_UP = "adds the exceptions that its command",
+    MOVED_KEY = "moves keys to other partitions",
+    LATE_MESSAGE = "A message of a connection that was lost",
+    LATE_RECORD = "A publisher still has records queued when another takes over",
+    FAILOVER = "loses a published transaction",
+    UNPUBLISHED = "A table is taken out of the publication and put back",
+    FORGOTTEN_PRODUCER = "A Kafka partition drops walpost's producer state",
+    OLD_ROWS = "You publish old rows after clean-up has removed newer ones",
+    ONLY_COPY = "the only copy of an event",
+    CUT_RECOVERY = "PostgreSQL fails over during a recovery",
+    DELETED_DEAD_LETTER = "The dead letter of an ignored event has been deleted",
+    DEPOSED_LEADER = "a deposed leader answers for the whole wait",
+    GONE_TOPIC = "A topic is denied or deleted between a commit and its check",
+    DROPPED_ABORT = "Those versions drop an abort's marker",
+    LEFT_OPEN = "A transaction stays open, and the log does not name it",
+    DOUBT = "The receipts are [incomplete]",
+}
+
+pub type ExcuseCounts = BTreeMap<Excuse, usize>;
+
+thread_local! {
+    static COUNTS: RefCell<ExcuseCounts> = RefCell::default();
+}
+
+impl Excuse {
+    pub fn count(self) {
+        self.count_if(true);
+    }
+
+    pub fn count_if(self, is_used: bool) {
+        if is_used {
+            COUNTS.with_borrow_mut(|counts| *counts.entry(self).or_default() += 1);
+        }
+    }
+}
+
+/// Returns how often the histories of this thread have used each excuse.
+pub fn take_counts() -> ExcuseCounts {
+    COUNTS.take()
+}
+
+pub fn print_counts(threads: &[ExcuseCounts]) {
+    eprintln!("excuses, by their cases in docs/guarantees.md:");
+    for excuse in ALL {
+        let count: usize = threads.iter().filter_map(|it| it.get(excuse)).sum();
+        eprintln!("{count:>10}  {}", excuse.0);
+    }
+}
+
+#[test]
+fn the_manual_has_the_case_of_each_excuse() {
+    let words = include_str!("../../docs/guarantees.md").split_whitespace();
+    let manual = Vec::from_iter(words).join(" ");
+    for Excuse(case) in ALL {
+        assert!(manual.contains(case), "{case}");
+    }
+}
 
 impl World {
     /// `uninstall` or `recover --accept-gap` gave these events up, except those with an open dead letter. Some may have
@@ -16,6 +88,7 @@ impl World {
         for event in gap.clone() {
             let mut letters = disk.letters.rows.values();
             if !letters.any(|letter| letter.event == event && letter.status.is_open()) {
+                GIVEN_UP.count();
                 disk.installed.left_out.insert(event);
                 match kafka.events[event].has_arrived {
                     true => kafka.cut_short.insert(event),
@@ -35,6 +108,7 @@ impl World {
         let disk = &self.postgres.disk;
         if self.postgres.is_read() {
             let missed = disk.installed.unpublished_from..disk.events;
+            UNPUBLISHED.count_if(!missed.is_empty());
             self.kafka.borrow_mut().overtaken.extend(missed);
         }
     }
@@ -44,6 +118,7 @@ impl World {
     pub fn excuse_missed(&mut self, first: usize, is_given_up: bool) {
         let mut missed = self.postgres.disk.installed.missed.clone();
         missed.retain(|event| *event >= first);
+        ONLY_COPY.count_if(!missed.is_empty() && !is_given_up);
         for event in missed.iter().filter(|_| is_given_up) {
             self.excuse_gap(*event..event + 1);
         }
@@ -57,6 +132,7 @@ impl World {
         for event in since..disk.events {
             let mut letters = disk.letters.rows.values();
             if kafka.events[event].is_ignored && !letters.any(|letter| letter.event == event) {
+                DELETED_DEAD_LETTER.count();
                 kafka.requested_again.insert(event);
             }
         }
@@ -75,6 +151,7 @@ impl World {
             if disk.removed.contains(&number) {
                 *has_lost_later |= event.has_arrived;
             } else if *has_lost_later && disk.installed.covered.is_none_or(|first| number < first) {
+                OLD_ROWS.count();
                 kafka.cut_short.insert(number);
             }
         }
@@ -93,6 +170,8 @@ impl World {
     /// Before the verdict, for which an event without a key must arrive, in any order. Returns a fault that it would miss then.
     pub fn apply_excuses(&mut self) -> Option<String> {
         let kafka = &mut *self.kafka.borrow_mut();
+        FAILOVER.count_if(kafka.before_failover > 0);
+        CUT_RECOVERY.count_if(self.repeat_cut_at.is_some());
         let repeats_end = self.repeat_cut_at.is_none()
             && kafka.cut_short.is_empty()
             && kafka.unordered.is_empty();

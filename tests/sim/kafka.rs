@@ -36,7 +36,7 @@ use self::{
     topics::{MOST_PARTITIONS, USUAL_LIMIT},
     transactions::{Coordinator, FENCED, WRONG_STATE},
 };
-use crate::{dice::Dice, exactly_once::Promise};
+use crate::{dice::Dice, exactly_once::Promise, excuses};
 
 pub const TOPICS: [&str; 3] = ["order", "invoice", "user"];
 pub const KEYS: [&str; 5] = ["a", "b", "c", "d", "e"];
@@ -178,8 +178,6 @@ pub struct Kafka {
     pub outage: Outage,
     /// Set for a slow link: the time from which it carries the next request.
     pub link_is_free_at: Option<Duration>,
-    /// The publishers whose checks have met an outage since a commit last passed one.
-    saw_silence: BTreeSet<usize>,
     pub coordinator: Coordinator,
     pub receipts: Receipts,
     pub once: Promise,
@@ -291,7 +289,6 @@ impl Kafka {
             topics: TOPICS.map(|_| Topic::new()),
             outage: Outage::default(),
             link_is_free_at: None,
-            saw_silence: BTreeSet::new(),
             coordinator: Coordinator::default(),
             receipts: Receipts::default(),
             once: Promise::default(),
@@ -536,6 +533,7 @@ impl Kafka {
         if lane.overtakes && epoch.is_none() {
             let events = request.records.iter().map(|sent| sent.event);
             self.overtaken.extend(events);
+            excuses::FORGOTTEN_PRODUCER.count();
             if let Some(told) = &mut self.told {
                 told.push(
                     "has forgotten the producer: the next batch overtakes a refused one".into(),
@@ -704,7 +702,7 @@ impl Kafka {
             }
             self.producers[number] = None;
         }
-        self.forget_witness(process);
+        self.forget_warnings(process);
         self.list(process);
     }
 

@@ -153,7 +153,7 @@ fn explore(broker: Broker) {
         while !(is_timed && began.elapsed() >= Duration::from_secs(seconds)) {
             let number = next.fetch_add(1, Ordering::Relaxed);
             if number >= count {
-                return;
+                break;
             }
             let seed = first.wrapping_add(number * stride);
             match run(&History::of(broker, seed), false) {
@@ -175,16 +175,20 @@ fn explore(broker: Broker) {
                 }
             }
         }
+        excuses::take_counts()
     };
     let threads = thread::available_parallelism().map_or(1, usize::from);
-    thread::scope(|scope| {
-        for _ in 0..threads {
-            scope.spawn(work);
-        }
+    let counts: Vec<_> = thread::scope(|scope| {
+        let workers = Vec::from_iter((0..threads).map(|_| scope.spawn(work)));
+        workers
+            .into_iter()
+            .map(|it| it.join().expect("no panic"))
+            .collect()
     });
     let (histories, events) = (next.into_inner().min(count), events.into_inner());
     let seconds = began.elapsed().as_secs_f64();
     eprintln!("{histories} histories from seed {first} on, {events} events, {seconds:.1} s");
+    excuses::print_counts(&counts);
     let failed = failed.into_inner().expect("no panic");
     for (times, seed, fault) in failed.values() {
         eprintln!("\n{}\n{times} times", tell(broker, *seed, fault));

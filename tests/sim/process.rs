@@ -34,7 +34,7 @@ use walpost::{
             partitioner::Partitioner,
             pool::Pool,
             topic_settings::{Limit, TopicSettings},
-            transaction::commit_check::LeaderlessPartitions,
+            transaction::leaders::PartitionLeaders,
         },
         wal::position::Lsn,
     },
@@ -201,7 +201,7 @@ pub struct Process {
     /// With exactly-once delivery: during a start, and during a stream.
     opening: Option<Opening>,
     transactions: Option<Transactions>,
-    leaderless: LeaderlessPartitions,
+    leaders: PartitionLeaders,
 }
 
 impl Process {
@@ -235,7 +235,7 @@ impl Process {
             table: None,
             opening: None,
             transactions: None,
-            leaderless: LeaderlessPartitions::default(),
+            leaders: PartitionLeaders::default(),
         }
     }
 
@@ -1057,7 +1057,7 @@ impl Process {
                 kafka::KafkaCommand::AskTopics(topics) => self.topics = Some(topics),
                 kafka::KafkaCommand::Transaction(step) => {
                     let transactions = self.transactions.as_mut().expect("receipts were read");
-                    transactions.execute(step, outside, &mut self.leaderless);
+                    transactions.execute(step, outside, &mut self.leaders);
                 }
                 kafka::KafkaCommand::AskLimits(topics) => self.limits = Some(topics),
             },

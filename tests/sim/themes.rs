@@ -3,8 +3,8 @@
 use crate::{
     dice::Dice,
     exactly_once::Once::{
-        DamageReceipt, Depose, DropEventMarker, DropReceiptMarker, Fence, Foreign, LoseCommit,
-        OtherCluster, OtherTopics, SlowCommit, Switch,
+        DamageReceipt, Depose, DropEventMarker, DropReceiptMarker, Fence, Foreign, FreezeLeader,
+        LoseCommit, OtherCluster, OtherTopics, SlowCommit, Switch,
     },
     history::{
         Setup,
@@ -112,6 +112,16 @@ pub fn choose(setup: &mut Setup, dice: &mut Dice) -> Option<Vec<(What, u32)>> {
         }
         // A partition loses its leader when the check of a commit has begun, behind another producer's transaction.
         10 => vec![(Once(Foreign), 30), (Once(DropEventMarker), 8), (Hurry, 30)],
+        // A leader freezes in a commit. The next process may have to judge that commit, also without seeing its receipt.
+        11 => vec![
+            (Once(Foreign), dice.pick(&[0, 30, 30])),
+            (Once(FreezeLeader), 8),
+            (Once(DropReceiptMarker), dice.pick(&[0, 8])),
+            (Once(OtherTopics), dice.pick(&[0, 1])),
+            (Kill, dice.pick(&[0, 4])),
+            (Hurry, 60),
+            (Wait, 30),
+        ],
         _ => return None,
     })
 }

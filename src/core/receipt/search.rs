@@ -12,7 +12,7 @@ use std::ops::Range;
 
 use super::{
     Chain, Delivered, Receipt, Run, Scope, Subject,
-    offsets::{self, FirstOffset},
+    offsets::{FirstOffset, ReceiptHeaders},
 };
 use crate::{core::wal::position::Lsn, fault};
 
@@ -62,6 +62,8 @@ pub struct Found {
     pub letters: Vec<Run>,
     /// It must be announced before the stream begins.
     pub doubt: Option<Doubt>,
+    /// Where earlier transactions may have stayed open. A doubt covers their events.
+    pub may_be_open: Vec<FirstOffset>,
 }
 
 pub struct Search {
@@ -79,8 +81,11 @@ pub struct Search {
     reaches: (Option<Lsn>, Option<Lsn>),
     /// What the newest deciding record says.
     verdict: Option<Result<(), Doubt>>,
-    /// From the header of the newest receipt. A receipt of version 0.3.0 has none, and is believed.
-    newest_offsets: Vec<FirstOffset>,
+    /// The headers of the newest committed receipt. A receipt of version 0.3.0 has none, and is believed.
+    newest: ReceiptHeaders,
+    /// The last offsets of the partition, and the newest headers there, committed or not.
+    tail: Range<i64>,
+    last_written: ReceiptHeaders,
     /// The stream would skip a row or resolve a dead letter because of the newest receipt.
     uses_newest: bool,
 }
@@ -98,13 +103,15 @@ impl Search {
             scope: subject.scope(cluster_id),
             verdict: subject.is_backfill.then_some(Err(Doubt::Backfill)),
             subject,
+            tail: offsets.start.max(offsets.end - FIRST_RANGE)..offsets.end,
             unread: offsets,
             range_length: FIRST_RANGE,
             needed: Needed::default(),
             receipts: 0,
             newer: (0, 0),
             reaches: (None, None),
-            newest_offsets: Vec::new(),
+            newest: ReceiptHeaders::default(),
+            last_written: ReceiptHeaders::default(),
             uses_newest: false,
         }
     }
@@ -123,14 +130,14 @@ impl Search {
         Some(self.unread.end..end)
     }
 
-    /// Takes the value of the range's next committed record, and its header with the offsets.
-    pub fn on_record(&mut self, value: &[u8], header: Option<&[u8]>) {
+    /// Takes the value of the range's next committed record, and its headers unless they are damaged.
+    pub fn on_record(&mut self, value: &[u8], headers: impl FnOnce() -> Option<ReceiptHeaders>) {
         let mut receipt = Receipt::parse(value);
         let may_be_newest = self.reaches.0.is_none();
         if may_be_newest {
-            let offsets = offsets::parse(header.unwrap_or_default());
-            receipt.take_if(|_| offsets.is_none());
-            self.newest_offsets = offsets.filter(|_| receipt.is_some()).unwrap_or_default();
+            let headers = headers();
+            receipt.take_if(|_| headers.is_none());
+            self.newest = headers.filter(|_| receipt.is_some()).unwrap_or_default();
         }
         let kept = self.needed.runs.len();
         self.judge(receipt);
@@ -178,7 +185,7 @@ impl Search {
 
     /// Returns where the transaction of the newest receipt begins in each partition.
     pub fn newest_offsets(&self) -> &[FirstOffset] {
-        &self.newest_offsets
+        &self.newest.offsets
     }
 
     /// Returns whether the result depends on the newest commit, which must then pass a check.
@@ -189,6 +196,18 @@ impl Search {
     /// Ends the search with a doubt that no record shows.
     pub fn distrust(&mut self, doubt: Doubt) {
         self.verdict = Some(Err(doubt));
+    }
+
+    /// Returns, after a doubt, the offsets to read without isolation. The receipt of an open transaction may be open too.
+    pub fn uncommitted_range(&self) -> Option<Range<i64>> {
+        (self.verdict != Some(Ok(())) && !fault!(HideBlocked)).then(|| self.tail.clone())
+    }
+
+    /// Takes the headers of that range's next record. They only name partitions; no event is skipped because of them.
+    pub fn on_uncommitted(&mut self, headers: Option<ReceiptHeaders>) {
+        if let Some(headers) = headers.filter(|it| *it != ReceiptHeaders::default()) {
+            self.last_written = headers;
+        }
     }
 
     /// Must follow a [`Search::next_range`] that returned `None`.
@@ -202,7 +221,14 @@ impl Search {
         let Subject {
             generation, start, ..
         } = self.subject;
+        let mut may_be_open = self.newest.open;
+        if doubt.is_some() {
+            may_be_open.extend(self.newest.offsets);
+            may_be_open.extend(self.last_written.offsets);
+            may_be_open.extend(self.last_written.open);
+        }
         Found {
+            may_be_open,
             chain: Chain {
                 scope: self.scope,
                 generation,

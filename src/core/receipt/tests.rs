@@ -1,4 +1,7 @@
-use super::{offsets::FirstOffset, *};
+use super::{
+    offsets::{FirstOffset, HeaderList, ReceiptHeaders, to_headers},
+    *,
+};
 use crate::{base::fuzz_tests::fuzz, core::wal::position::Position};
 
 const TIME: PgTime = PgTime::new(7);
@@ -33,10 +36,14 @@ fn name(commit: u64, ordinal: u32, is_letter: bool) -> Run {
     )
 }
 
+fn parse(headers: &HeaderList) -> Option<ReceiptHeaders> {
+    ReceiptHeaders::parse(|name| Some(&headers.iter().find(|it| it.0 == name)?.1[..]))
+}
+
 fn search(subject: Subject, topic: &[Vec<u8>]) -> Found {
     let mut search = Search::new(subject, "cluster", 0..topic.len() as i64);
     while let Some(range) = search.next_range() {
-        range.for_each(|offset| search.on_record(&topic[offset as usize], None));
+        range.for_each(|offset| search.on_record(&topic[offset as usize], || parse(&Vec::new())));
     }
     search.finish()
 }
@@ -165,20 +172,37 @@ fn first_offsets(base: i64) -> Vec<FirstOffset> {
         topic: topic.into(),
         partition,
         offset: base + i64::from(partition),
+        epoch: (partition > 0).then_some(partition),
     };
     [("a", 0), ("a", 2), ("bc", 1)].map(first).into()
 }
 
 #[test]
-fn the_header_stays_as_it_is() {
-    let header = offsets::to_header(&first_offsets(256));
+fn the_headers_stay_as_they_are() {
+    let open = [0, 1].map(|partition| FirstOffset::new("a", partition, 256));
+    let mut headers = to_headers(&first_offsets(256), &open, 20);
     let expected: [&[u8]; 3] = [
         b"\x01a\0\0\0\0\0\0\0\0\0\0\x01\0",
         b"\0\0\0\0\x02\0\0\0\0\0\0\x01\x02",
         b"\x02bc\0\0\0\x01\0\0\0\0\0\0\x01\x01",
     ];
-    assert_eq!(header, expected.concat());
-    assert_eq!(offsets::parse(&header), Some(first_offsets(256)));
+    assert_eq!(
+        headers,
+        [
+            ("walpost_offsets", expected.concat()),
+            ("walpost_epochs", b"\x80\0\0\0\0\0\0\x02\0\0\0\x01".to_vec()),
+            ("walpost_open", expected[0].to_vec()),
+        ]
+    );
+    let parsed = parse(&headers).unwrap();
+    assert_eq!(parsed.offsets, first_offsets(256));
+    assert_eq!(parsed.open, open[..1]);
+    headers[1].1.pop();
+    assert_eq!(parse(&headers), None);
+    // As version 0.4.0 writes them.
+    headers.truncate(1);
+    let parsed = parse(&headers).unwrap();
+    assert!(parsed.offsets.iter().map(|it| it.epoch).eq([None; 3]));
 }
 
 #[test]
@@ -188,8 +212,10 @@ fn only_the_newest_receipt_is_checked_and_only_if_it_is_used() {
         let mut search = Search::new(subject(start), "cluster", 0..topic.len() as i64);
         while let Some(range) = search.next_range() {
             for offset in range {
-                let header = offsets::to_header(&first_offsets(offset));
-                search.on_record(&topic[offset as usize], Some(&header[..header.len() - cut]));
+                let mut headers = to_headers(&first_offsets(offset), &[], 0);
+                let length = headers[0].1.len();
+                headers[0].1.truncate(length - cut);
+                search.on_record(&topic[offset as usize], || parse(&headers));
             }
         }
         search
@@ -209,9 +235,10 @@ fn only_the_newest_receipt_is_checked_and_only_if_it_is_used() {
 
 #[test]
 fn fuzz_offsets() {
-    fuzz(&[offsets::to_header(&first_offsets(7))], |input| {
-        if let Some(parsed) = offsets::parse(input) {
-            assert_eq!(offsets::parse(&offsets::to_header(&parsed)), Some(parsed));
+    let (name, seed) = to_headers(&first_offsets(7), &[], 0).remove(0);
+    fuzz(&[seed], move |input| {
+        if let Some(parsed) = parse(&vec![(name, input.to_vec())]) {
+            assert_eq!(parse(&to_headers(&parsed.offsets, &[], 0)), Some(parsed));
         }
     });
 }

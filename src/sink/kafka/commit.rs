@@ -12,17 +12,17 @@ use tracing::warn;
 use super::{context::Context, markers, receipt_writer::ReceiptWriter, transactions::Setup};
 use crate::{
     core::{
-        receipt::offsets::FirstOffset,
+        receipt::offsets::{FirstOffset, HeaderList, to_headers},
         sink::kafka::transaction::{
-            CommitOutcome,
-            commit_check::{CheckResult, CommitCheck, PATIENCE},
+            CommitOutcome, CommitRequest,
+            commit_check::{CheckResult, CommitCheck},
         },
     },
     kafka::Client,
 };
 
 /// A commit that takes longer is reported as trouble.
-const SLOW_AFTER: Duration = Duration::from_secs(5);
+pub const SLOW_AFTER: Duration = Duration::from_secs(5);
 
 enum Stage {
     Receipt,
@@ -66,19 +66,29 @@ pub struct Commit {
 }
 
 impl Commit {
-    /// `offsets`: those of the transaction's events, which are all acknowledged.
-    pub fn run(&self, receipt: &[u8], mut offsets: Vec<FirstOffset>) -> CommitOutcome {
+    pub fn run(&self, request: CommitRequest) -> CommitOutcome {
+        let mut offsets = request.offsets;
         self.warn_of_aborted(&offsets);
-        let outcome = match self.decide(receipt, &offsets) {
+        let event_partitions = offsets.len();
+        // A row may name the receipts' topic, and no partition can be asked about twice.
+        let topic = &self.setup.topic;
+        if !offsets
+            .iter()
+            .any(|it| it.topic == *topic && it.partition == 0)
+        {
+            offsets.push(FirstOffset::new(topic, 0, i64::MAX));
+        }
+        self.progress.enter(Stage::Check(None));
+        let is_answered = markers::add_epochs(&mut offsets, self.client.client(), &self.setup);
+        let open = self.setup.watched.list();
+        let headers = to_headers(&offsets[..event_partitions], &open, request.spare_bytes);
+        let outcome = match self.decide(&request.receipt, &headers) {
             Ok((receipt_offset, took)) => {
-                // A row may name the receipts' topic, and no partition can be asked about twice.
-                let is_same = |first: &FirstOffset| {
-                    first.topic == receipt_offset.topic && first.partition == 0
-                };
-                if !offsets.iter().any(is_same) {
-                    offsets.push(receipt_offset);
+                if let Some(first) = offsets.get_mut(event_partitions) {
+                    first.offset = receipt_offset;
                 }
-                self.check(offsets, took)
+                let answered_since = is_answered.then_some(request.began);
+                self.check(CommitCheck::after_commit(offsets, answered_since), took)
             }
             Err(error) => CommitOutcome::Failed(format!("{error:#}")),
         };
@@ -87,8 +97,8 @@ impl Commit {
     }
 
     fn warn_of_aborted(&self, offsets: &[FirstOffset]) {
-        let mut leaderless = self.setup.leaderless();
-        let mut affected = offsets.iter().filter(|first| leaderless.take_abort(first));
+        let mut leaders = self.setup.leaders();
+        let mut affected = offsets.iter().filter(|first| leaders.take_abort(first));
         if let Some(first) = affected.next() {
             let others = affected.count();
             warn!(
@@ -101,18 +111,14 @@ impl Commit {
 
     /// Commits, and begins the next transaction, of which the brokers learn only with its first record. Returns the
     /// receipt's offset, and how long the request to commit took.
-    fn decide(
-        &self,
-        receipt: &[u8],
-        offsets: &[FirstOffset],
-    ) -> anyhow::Result<(FirstOffset, Duration)> {
+    fn decide(&self, receipt: &[u8], headers: &HeaderList) -> anyhow::Result<(i64, Duration)> {
         self.progress.enter(Stage::Receipt);
         let deadline = Instant::now() + self.setup.timeout;
         let writer = ReceiptWriter {
             producer: &self.client,
             topic: &self.setup.topic,
         };
-        let receipt_offset = writer.send(receipt, offsets, deadline)?;
+        let receipt_offset = writer.send(receipt, headers, deadline)?;
         self.progress.enter(Stage::Decision);
         let requested = Instant::now();
         self.client.commit_transaction(deadline - requested)?;
@@ -122,9 +128,8 @@ impl Commit {
         Ok((receipt_offset, took))
     }
 
-    fn check(&self, offsets: Vec<FirstOffset>, took: Duration) -> CommitOutcome {
+    fn check(&self, mut check: CommitCheck, took: Duration) -> CommitOutcome {
         self.progress.enter(Stage::Check(None));
-        let mut check = CommitCheck::new(offsets, PATIENCE);
         let on_wait =
             |check: &CommitCheck| self.progress.enter(Stage::Check(Some(check.explain())));
         match markers::run(&mut check, self.client.client(), &self.setup, on_wait) {

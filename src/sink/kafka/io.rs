@@ -3,7 +3,7 @@
 use std::{
     collections::{BTreeMap, VecDeque},
     pin::Pin,
-    sync::{Arc, Mutex, atomic::Ordering::Relaxed},
+    sync::{Arc, atomic::Ordering::Relaxed},
     time::Duration,
 };
 
@@ -23,7 +23,7 @@ use super::{
     profile::PROFILE,
     receipts,
     topic_limits::TopicLimits,
-    transactions::{Setup, Transactions},
+    transactions::{AcrossStreams, Setup, Transactions},
 };
 use crate::{
     base::{
@@ -40,10 +40,8 @@ use crate::{
         receipt::{Found, Subject},
         sink::kafka::{
             ClientReport, DeliveryOutcome, DeliveryReport, KafkaCommand, KafkaEvent, KafkaSink,
-            KafkaSinkSettings, ProducerRole,
-            partitioner::Partitioner,
-            pool::Pool,
-            transaction::{TransactionEvent, commit_check::LeaderlessPartitions},
+            KafkaSinkSettings, ProducerRole, partitioner::Partitioner, pool::Pool,
+            transaction::TransactionEvent,
         },
     },
     kafka::{
@@ -72,7 +70,7 @@ pub struct KafkaIo {
     creator: Option<TopicCreator>,
     /// Exists during a stream that is delivered exactly once.
     transactions: Option<Transactions>,
-    leaderless: Arc<Mutex<LeaderlessPartitions>>,
+    across_streams: Arc<AcrossStreams>,
     open_transactions: OpenTransactions,
     /// Exists if a topic for copies of dead letters is configured.
     copies: Option<Copies>,
@@ -183,7 +181,7 @@ impl SinkIo for KafkaIo {
             limits: TopicLimits::default(),
             copies,
             transactions: None,
-            leaderless: Arc::default(),
+            across_streams: Arc::default(),
             open_transactions: OpenTransactions::default(),
             purging: JoinSet::new(),
             answered: Arc::default(),
@@ -208,14 +206,16 @@ impl SinkIo for KafkaIo {
             topic,
             ended: CancellationToken::new(),
             timeout,
-            leaderless: self.leaderless.clone(),
+            shared: self.across_streams.clone(),
+            watched: self.open_transactions.watched(),
         });
         // If this future is dropped, so is this, which interrupts the start.
         let transactions = Transactions::new(setup.clone());
-        let started = tokio::task::spawn_blocking(move || receipts::start(&setup, subject));
-        let started = started.await??;
+        let start = move || setup.attempt(|| receipts::start(&setup, subject));
+        let started = tokio::task::spawn_blocking(start).await??;
         self.transactions = Some(transactions);
-        self.open_transactions.watch(started.may_be_open, recipe);
+        self.open_transactions
+            .watch(&started.found.may_be_open, recipe);
         let producer = Pool::new(vec![started.producer]);
         let news = TransactionEvent::Started(producer, started.found.chain.clone(), timeout);
         Ok((KafkaEvent::Transaction(Box::new(news)), started.found))

@@ -2,9 +2,10 @@
 //!
 //! A transaction whose marker was dropped has no timeout. Only a later write with the same transactional id ends it. The
 //! repeat after the doubt usually is one, but not for events without a key, or after a change of `topic` or of the id.
+//! Each receipt lists the watched transactions, so the next process goes on with them.
 
 use std::{
-    collections::BTreeMap,
+    collections::BTreeSet,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
@@ -14,44 +15,65 @@ use tracing::{debug, warn};
 
 use super::{clients::Recipe, markers::stable_offsets, transactions::ANSWER_TIMEOUT};
 use crate::{
+    base::growing_timeout::GrowingTimeout,
     core::{receipt::offsets::FirstOffset, sink::kafka::transaction::commit_check::StableOffset},
-    kafka::{Isolation, Tools, end_offsets},
+    kafka::{Isolation, Tools, end_offsets, settings::LONGEST_REQUEST},
 };
 
-/// The time that the repeat gets before the first look, and the time between later ones.
+/// The time that the repeat gets before the first warning, and the time between later ones.
 const FIRST_LOOK: Duration = Duration::from_secs(10);
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// By topic and partition.
-type Watched = BTreeMap<(String, i32), FirstOffset>;
+/// The first offsets of the transactions that may be open.
+#[derive(Default)]
+pub struct Watched(Mutex<BTreeSet<FirstOffset>>);
+
+impl Watched {
+    /// Returns them by topic, partition and offset.
+    pub fn list(&self) -> Vec<FirstOffset> {
+        self.lock().iter().cloned().collect()
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeSet<FirstOffset>> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
 
 #[derive(Default)]
 pub struct OpenTransactions {
-    watched: Arc<Mutex<Watched>>,
+    watched: Arc<Watched>,
     /// Has the one task that looks.
     task: JoinSet<()>,
 }
 
 impl OpenTransactions {
+    pub fn watched(&self) -> Arc<Watched> {
+        self.watched.clone()
+    }
+
     /// Watches the transactions that begin at these offsets, until they have ended.
-    pub fn watch(&mut self, offsets: Vec<FirstOffset>, recipe: Recipe) {
-        if offsets.is_empty() {
+    pub fn watch(&mut self, offsets: &[FirstOffset], recipe: Recipe) {
+        let mut is_any_new = false;
+        for first in offsets {
+            let without_epoch = FirstOffset::new(&first.topic, first.partition, first.offset);
+            is_any_new |= self.watched.lock().insert(without_epoch);
+        }
+        if !is_any_new {
             return;
         }
-        for first in offsets {
-            // An earlier transaction that is still open would hide this one.
-            let key = (first.topic.clone(), first.partition);
-            lock(&self.watched).entry(key).or_insert(first);
-        }
-        let watched = self.watched.clone();
+        let watched = self.watched();
+        let timeout = Arc::new(GrowingTimeout::new(ANSWER_TIMEOUT, LONGEST_REQUEST));
         self.task = JoinSet::new();
         self.task.spawn(async move {
             let mut pause = FIRST_LOOK;
-            while !lock(&watched).is_empty() {
+            while !watched.lock().is_empty() {
                 tokio::time::sleep(std::mem::replace(&mut pause, LOOK_INTERVAL)).await;
                 let watched = watched.clone();
                 let recipe = recipe.clone();
-                if let Ok(Err(error)) = spawn_blocking(move || look(&watched, &recipe)).await {
+                let timeout = timeout.clone();
+                if let Ok(Err(error)) =
+                    spawn_blocking(move || look(&watched, &recipe, &timeout)).await
+                {
                     debug!(%error, "cannot look for open transactions");
                 }
             }
@@ -59,34 +81,40 @@ impl OpenTransactions {
     }
 }
 
-fn lock(watched: &Mutex<Watched>) -> MutexGuard<'_, Watched> {
-    watched.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Forgets the transactions that have ended, and warns of the others. Blocks.
-fn look(watched: &Mutex<Watched>, recipe: &Recipe) -> anyhow::Result<()> {
+fn look(watched: &Watched, recipe: &Recipe, timeout: &GrowingTimeout) -> anyhow::Result<()> {
     let admin = recipe.admin()?;
-    let offsets: Vec<_> = lock(watched).values().cloned().collect();
-    let names = offsets.iter().map(|one| (&*one.topic, one.partition));
-    // First, so that records which arrive in between are not taken for open ones.
-    let ends = end_offsets(admin.inner(), names, Isolation::Uncommitted, ANSWER_TIMEOUT);
-    let answers = stable_offsets(admin.inner(), &offsets);
+    let all = watched.list();
+    let by_partition = || all.chunk_by(|a, b| a.key() == b.key());
+    let partitions: Vec<_> = by_partition().map(|it| it[0].clone()).collect();
+    let names = partitions.iter().map(|one| (&*one.topic, one.partition));
+    // First, so that records which arrive in between are not taken for open ones. The wait includes the time to connect.
+    let ends = end_offsets(
+        admin.inner(),
+        names,
+        Isolation::Uncommitted,
+        LONGEST_REQUEST,
+    );
+    let answers = stable_offsets(admin.inner(), &partitions, timeout);
     let tools = Tools::new(&recipe.config().kafka, 0);
-    for ((first, answer), end) in offsets.iter().zip(answers).zip(ends) {
-        // A topic that was created again may end at or before the offset, with nothing open.
-        let is_over = match answer {
-            StableOffset::At(stable) => stable > first.offset || Some(stable) == end,
-            StableOffset::Gone => true,
-            StableOffset::NoLeader | StableOffset::Unknown => false,
+    for ((transactions, answer), end) in by_partition().zip(answers).zip(ends) {
+        let end = end.ok().map(|end| end.offset);
+        let stable = match answer {
+            StableOffset::At { offset, .. } => offset,
+            StableOffset::Gone => i64::MAX,
+            StableOffset::NoLeader | StableOffset::Unknown(_) => continue,
         };
-        if is_over {
-            lock(watched).remove(&(first.topic.clone(), first.partition));
-        } else if answer == StableOffset::At(first.offset) && end > Some(first.offset) {
-            warn!(
-                "an earlier transaction is still open in {first}, and `read_committed` readers wait there. If that lasts, \
-                 stop this publisher, run `{}`, and start it again",
-                tools.abort(&first.topic, first.partition, first.offset)
-            );
+        for first in transactions {
+            // A topic that was created again may end at or before the offset, with nothing open.
+            if stable > first.offset || Some(stable) == end {
+                watched.lock().remove(first);
+            } else if stable == first.offset && end > Some(stable) {
+                warn!(
+                    "an earlier transaction is still open in {first}, and `read_committed` readers wait there. If that lasts, \
+                     stop this publisher, run `{}`, and start it again",
+                    tools.abort(&first.topic, first.partition, first.offset)
+                );
+            }
         }
     }
     Ok(())

@@ -21,10 +21,7 @@ use rdkafka::{
 
 use super::context::{Context, RECEIPT};
 use crate::{
-    core::{
-        receipt::offsets::{FirstOffset, HEADER, to_header},
-        sink::kafka::DeliveryOutcome,
-    },
+    core::{receipt::offsets::HeaderList, sink::kafka::DeliveryOutcome},
     kafka::code_name,
 };
 
@@ -68,16 +65,18 @@ impl ReceiptWriter<'_> {
     pub fn send(
         &self,
         receipt: &[u8],
-        offsets: &[FirstOffset],
+        headers: &HeaderList,
         deadline: Instant,
-    ) -> anyhow::Result<FirstOffset> {
-        let header = to_header(offsets);
+    ) -> anyhow::Result<i64> {
         let enqueue = || {
-            let value = Some(&header);
-            self.enqueue(
-                receipt,
-                OwnedHeaders::new().insert(Header { key: HEADER, value }),
-            )
+            let mut owned = OwnedHeaders::new();
+            for (key, value) in headers {
+                owned = owned.insert(Header {
+                    key,
+                    value: Some(value),
+                });
+            }
+            self.enqueue(receipt, owned)
         };
         // Before the partition resumes, so that both receipts go in one request.
         let mut enqueued = enqueue();
@@ -91,19 +90,11 @@ impl ReceiptWriter<'_> {
             self.flush(deadline);
             self.take_first_offset()
         });
-        let topic = self.topic.to_owned();
-        match offset {
-            Ok(offset) => Ok(FirstOffset {
-                topic,
-                partition: 0,
-                offset,
-            }),
-            Err(error) => {
-                let fatal = self.producer.client().fatal_error();
-                let why = fatal.map_or_else(|| error.to_string(), |(_, reason)| reason);
-                Err(anyhow!("topic {topic} did not take the receipt: {why}"))
-            }
-        }
+        offset.map_err(|error| {
+            let fatal = self.producer.client().fatal_error();
+            let why = fatal.map_or_else(|| error.to_string(), |(_, reason)| reason);
+            anyhow!("topic {} did not take the receipt: {why}", self.topic)
+        })
     }
 
     /// Holds back the partition's records, or lets them go with the next flush. Blocks.

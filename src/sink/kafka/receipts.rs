@@ -9,19 +9,21 @@ use std::{
 
 use anyhow::{Context as _, bail, ensure};
 use rdkafka::producer::Producer as _;
+use tracing::warn;
 
 use super::{
+    commit::SLOW_AFTER,
     create_topics::{self, Mode},
     markers,
     producer::Producer,
-    transactions::{ANSWER_TIMEOUT, Setup},
+    transactions::Setup,
 };
 use crate::{
     config::kafka::CreateTopics,
     core::{
         receipt::{
             Doubt, Found, Search, Subject,
-            offsets::{FirstOffset, HEADER},
+            offsets::{FirstOffset, ReceiptHeaders},
         },
         sink::kafka::{
             TopicState,
@@ -39,8 +41,6 @@ pub struct StreamStart {
     /// The stream's first producer.
     pub producer: Producer,
     pub found: Found,
-    /// After a doubt: where an earlier transaction may have stayed open.
-    pub may_be_open: Vec<FirstOffset>,
 }
 
 /// Fences earlier publishers, and learns what they have delivered. Any error is an outage, not a doubt.
@@ -67,15 +67,16 @@ pub fn start(setup: &Setup, subject: Subject) -> anyhow::Result<StreamStart> {
         let fix = setup.tools(0).set(topic, "cleanup.policy=delete");
         bail!("topic {topic} is compacted, and would refuse receipts: change that with `{fix}`");
     }
-    let mut may_be_open = search.newest_offsets().to_vec();
-    may_be_open.extend(blocked);
-    let found = search.finish();
-    may_be_open.retain(|_| found.doubt.is_some());
-    Ok(StreamStart {
-        producer,
-        found,
-        may_be_open,
-    })
+    if let Some(range) = search.uncommitted_range() {
+        scan.include_uncommitted();
+        scan.read(topic, &[(0, range)].into(), None, |record| {
+            search.on_uncommitted(ReceiptHeaders::parse(|name| record.header(name)));
+            Next::Record
+        })?;
+    }
+    let mut found = search.finish();
+    found.may_be_open.extend(blocked);
+    Ok(StreamStart { producer, found })
 }
 
 /// Returns where an open transaction begins that hides receipts before `end`. If it is one of ours, its marker was
@@ -89,18 +90,16 @@ fn blocked_at(setup: &Setup, producer: &Producer, end: i64) -> anyhow::Result<Op
             client,
             [(&**topic, 0)],
             Isolation::Committed,
-            ANSWER_TIMEOUT,
+            setup.answer_timeout(),
         )[0];
-        let offset = stable.with_context(|| format!("topic {topic} does not answer"))?;
+        let offset = stable
+            .with_context(|| format!("topic {topic} does not answer"))?
+            .offset;
         if offset >= end {
             return Ok(None);
         }
         if began.elapsed() >= PATIENCE_AFTER_FENCE {
-            return Ok(Some(FirstOffset {
-                topic: topic.clone(),
-                partition: 0,
-                offset,
-            }));
+            return Ok(Some(FirstOffset::new(topic, 0, offset)));
         }
         thread::sleep(LOOK_INTERVAL);
     }
@@ -112,8 +111,14 @@ fn has_arrived(
     producer: &Producer,
     offsets: &[FirstOffset],
 ) -> anyhow::Result<bool> {
-    let mut check = CommitCheck::new(offsets.to_vec(), PATIENCE_AFTER_FENCE);
-    match markers::run(&mut check, producer.client().client(), setup, |_| {}) {
+    let mut check = CommitCheck::at_start(offsets.to_vec());
+    let mut warn_at = Some(Instant::now() + SLOW_AFTER);
+    let on_wait = |check: &CommitCheck| {
+        if warn_at.take_if(|at| *at <= Instant::now()).is_some() {
+            warn!("the start waits, because {}", check.explain());
+        }
+    };
+    match markers::run(&mut check, producer.client().client(), setup, on_wait) {
         CheckResult::Arrived => Ok(true),
         CheckResult::Open => Ok(false),
         CheckResult::Unanswered => bail!("cannot check the last commit: {}", check.explain()),
@@ -126,7 +131,7 @@ fn ensure_topic(setup: &Setup, producer: &Producer) -> anyhow::Result<()> {
     let mut created_at = None::<Instant>;
     loop {
         let (answer, brokers) = inquiry
-            .ask(topic, ANSWER_TIMEOUT)
+            .ask(topic, setup.answer_timeout())
             .context("no broker answers")?;
         match (answer.state, created_at) {
             (TopicState::Missing, None) => {
@@ -135,15 +140,15 @@ fn ensure_topic(setup: &Setup, producer: &Producer) -> anyhow::Result<()> {
             }
             (TopicState::Missing, Some(at)) => {
                 ensure!(
-                    at.elapsed() < ANSWER_TIMEOUT,
+                    at.elapsed() < setup.answer_timeout(),
                     "topic {topic} was created, but the brokers do not have it yet"
                 );
                 thread::sleep(LOOK_INTERVAL);
             }
             // Without the right to read, an empty topic would serve until the next start.
             (TopicState::Open, _)
-                if inquiry.may_write(topic, ANSWER_TIMEOUT) != Ok(Some(false))
-                    && inquiry.may_read(topic, ANSWER_TIMEOUT) != Ok(Some(false)) =>
+                if inquiry.may_write(topic, setup.answer_timeout()) != Ok(Some(false))
+                    && inquiry.may_read(topic, setup.answer_timeout()) != Ok(Some(false)) =>
             {
                 return Ok(());
             }
@@ -183,7 +188,8 @@ fn read(
     while let Some(range) = search.next_range() {
         read_from = range.start;
         let read = scan.read(topic, &[(0, range)].into(), None, |record| {
-            search.on_record(record.value().unwrap_or_default(), record.header(HEADER));
+            let headers = || ReceiptHeaders::parse(|name| record.header(name));
+            search.on_record(record.value().unwrap_or_default(), headers);
             Next::Record
         })?;
         ensure!(

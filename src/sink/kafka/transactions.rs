@@ -17,27 +17,50 @@ use tracing::warn;
 use super::{
     clients::{Recipe, discard},
     commit::{Commit, CommitProgress},
+    open_transactions::Watched,
     producer::Producer,
     receipt_writer::ReceiptWriter,
 };
 use crate::{
+    base::growing_timeout::GrowingTimeout,
     core::sink::kafka::{
         KafkaEvent, ProducerRole,
         pool::Pool,
-        transaction::{TransactionEvent, TransactionStep, commit_check::LeaderlessPartitions},
+        transaction::{TransactionEvent, TransactionStep, leaders::PartitionLeaders},
     },
-    kafka::{Scan, Tools},
+    kafka::{Scan, Tools, settings::LONGEST_REQUEST},
 };
 
 /// How long the coordinator may take to end the last transaction, and how often a stop is looked for.
 pub const FENCE_WITHIN: Duration = Duration::from_secs(30);
 const FENCE_STEP: Duration = Duration::from_millis(250);
 
+/// How long a request of a start waits at first. It includes the time to connect.
 pub const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// How long a question about offsets waits at first. It is short, so that metadata soon shows a new leader.
+const QUESTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// The fix for a cluster in which no coordinator answers.
 pub const NO_COORDINATOR: &str = "start the brokers that are down. With fewer than three brokers, lower their \
     transaction.state.log.replication.factor and transaction.state.log.min.isr";
+
+/// What all streams of a process share.
+pub struct AcrossStreams {
+    leaders: Mutex<PartitionLeaders>,
+    start_timeout: GrowingTimeout,
+    pub question_timeout: GrowingTimeout,
+}
+
+impl Default for AcrossStreams {
+    fn default() -> Self {
+        AcrossStreams {
+            leaders: Mutex::default(),
+            start_timeout: GrowingTimeout::new(ANSWER_TIMEOUT, LONGEST_REQUEST),
+            question_timeout: GrowingTimeout::new(QUESTION_TIMEOUT, LONGEST_REQUEST),
+        }
+    }
+}
 
 /// All that the transactional producers of one stream are made from.
 pub struct Setup {
@@ -49,8 +72,8 @@ pub struct Setup {
     pub ended: CancellationToken,
     /// `transaction.timeout.ms`.
     pub timeout: Duration,
-    /// Shared by all streams of the process.
-    pub leaderless: Arc<Mutex<LeaderlessPartitions>>,
+    pub shared: Arc<AcrossStreams>,
+    pub watched: Arc<Watched>,
 }
 
 impl Setup {
@@ -58,17 +81,38 @@ impl Setup {
         Tools::new(&self.recipe.config().kafka, brokers)
     }
 
-    pub fn leaderless(&self) -> MutexGuard<'_, LeaderlessPartitions> {
-        self.leaderless
+    pub fn leaders(&self) -> MutexGuard<'_, PartitionLeaders> {
+        self.shared
+            .leaders
             .lock()
             .unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns how long each request of a start or of a new producer may take.
+    pub fn answer_timeout(&self) -> Duration {
+        self.shared.start_timeout.get()
+    }
+
+    /// Runs a start, or makes a new producer. After a slow failure, each request of the next attempt has more time.
+    pub fn attempt<T>(&self, work: impl FnOnce() -> anyhow::Result<T>) -> anyhow::Result<T> {
+        let began = Instant::now();
+        let result = work();
+        self.shared
+            .start_timeout
+            .record(began.elapsed(), result.is_ok());
+        result
     }
 
     /// Returns a client for reading topics and for metadata of the whole cluster, which no producer should keep.
     pub fn scan(&self) -> anyhow::Result<Scan> {
         let client_id = self.recipe.client_id();
         let ended = self.ended.clone();
-        Scan::open(self.recipe.config(), &client_id, ANSWER_TIMEOUT, ended)
+        Scan::open(
+            self.recipe.config(),
+            &client_id,
+            self.answer_timeout(),
+            ended,
+        )
     }
 
     /// Fences all earlier producers, waits until their transaction has ended, and begins one. The
@@ -77,7 +121,7 @@ impl Setup {
         self.init_transactions(producer)?;
         // Nothing tells which partitions an aborted transaction had, and any without a leader has missed the abort.
         match scan.leaderless() {
-            Ok(leaderless) => self.leaderless().on_fence(leaderless),
+            Ok(leaderless) => self.leaders().on_fence(leaderless),
             Err(error) if self.ended.is_cancelled() => return Err(error),
             // The metadata of a large cluster may never arrive in time on a slow link, and it prevents no loss.
             Err(error) => warn!(
@@ -89,12 +133,13 @@ impl Setup {
 
     fn init_transactions(&self, producer: &Producer) -> anyhow::Result<()> {
         let (client, began, id) = (producer.client(), Instant::now(), &self.transactional_id);
+        let limit = FENCE_WITHIN.mul_f64(self.answer_timeout().div_duration_f64(ANSWER_TIMEOUT));
         let error = loop {
             ensure!(!self.ended.is_cancelled(), "interrupted");
             match client.init_transactions(FENCE_STEP) {
                 Ok(()) => return Ok(client.begin_transaction()?),
                 Err(KafkaError::Transaction(error))
-                    if error.is_retriable() && began.elapsed() < FENCE_WITHIN => {}
+                    if error.is_retriable() && began.elapsed() < limit => {}
                 Err(error) => break error,
             }
         };
@@ -120,7 +165,7 @@ impl Setup {
             .recipe
             .transactional(&self.transactional_id, batch_size)?;
         // A client that is not connected looks for its coordinator only twice a second.
-        let asked = producer.inquiry().ask(&self.topic, ANSWER_TIMEOUT);
+        let asked = producer.inquiry().ask(&self.topic, self.answer_timeout());
         asked.context("no broker answers")?;
         let mut scan = self.scan()?;
         self.fence(&producer, &mut scan)?;
@@ -156,7 +201,8 @@ impl Transactions {
         let setup = self.setup.clone();
         self.tasks.spawn(async move {
             sleep(after).await;
-            let made = spawn_blocking(move || setup.replace_producer(batch_size)).await;
+            let replace = move || setup.attempt(|| setup.replace_producer(batch_size));
+            let made = spawn_blocking(replace).await;
             let made = made.unwrap_or_else(|error| Err(error.into()));
             KafkaEvent::Producer(ProducerRole::Main, Box::new(made))
         });
@@ -173,7 +219,7 @@ impl Transactions {
                 };
                 writer.add_partition(&empty_receipt);
             }
-            TransactionStep::Commit { receipt, offsets } => {
+            TransactionStep::Commit(request) => {
                 let main = main.expect("a producer that has failed commits nothing");
                 let commit = Commit {
                     client: main.members()[0].client().clone(),
@@ -181,7 +227,7 @@ impl Transactions {
                     progress: self.progress.clone(),
                 };
                 self.tasks.spawn_blocking(move || {
-                    event(TransactionEvent::Committed(commit.run(&receipt, offsets)))
+                    event(TransactionEvent::Committed(commit.run(request)))
                 });
             }
             TransactionStep::Rest(time) => {

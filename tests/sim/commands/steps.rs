@@ -132,6 +132,7 @@ impl Steps {
                     world.postgres.repeat_kept();
                 }
                 if self.gives_up_order {
+                    crate::excuses::ONLY_COPY.count();
                     world.kafka.borrow_mut().overtaken.extend(self.without_row);
                 }
                 if requests.is_empty() || (self.gives_up_order && !again.is_empty()) {

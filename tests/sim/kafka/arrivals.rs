@@ -1,6 +1,6 @@
 //! What is known of a record when a client takes it, and what is checked when it arrives. The same for both brokers.
 
-use super::*;
+use super::{markers::LeftRecord, transactions::End, *};
 
 /// A record that a client has taken.
 #[derive(Clone, Copy)]
@@ -80,6 +80,7 @@ impl Kafka {
     pub fn store(&mut self, sent: &Sent, is_stray: bool) {
         let how = if is_stray { ", late" } else { "" };
         self.tell(|| format!("has event {}{how}", sent.event));
+        excuses::LATE_MESSAGE.count_if(is_stray);
         self.append(sent, 0, is_stray);
     }
 
@@ -90,13 +91,20 @@ impl Kafka {
             let text = format!("repeated: no doubt covers event {}", sent.event);
             self.fault.get_or_insert(text);
         }
+        excuses::DOUBT.count_if(is_repeat);
         sent.term = self.term;
         self.append(&sent, partition, false);
     }
 
-    /// A commit also shows a record whose own marker was dropped. Its event may be sent again, or was.
-    pub(super) fn reveal_left(&mut self, mut sent: Sent, partition: usize, was_committed: bool) {
+    /// A commit also shows a record whose own marker was dropped. A committed one may repeat only after a doubt.
+    pub(super) fn reveal_left(&mut self, left: LeftRecord, partition: usize) {
+        let mut sent = left.sent;
+        let was_committed = left.end == End::Commit;
         self.tell(|| format!("reveals event {} of an earlier transaction", sent.event));
+        if was_committed && !left.is_doubted {
+            return self.reveal(sent, partition);
+        }
+        excuses::DROPPED_ABORT.count_if(!was_committed);
         // It was sent before its repeat could fail, and be ignored.
         self.requested_again.insert(sent.event);
         sent.term = self.term;
@@ -104,6 +112,7 @@ impl Kafka {
         let is_repeat = |it: &Arrival| it.event == sent.event && !it.is_late;
         let has_moved = self.topics[self.events[sent.event].topic].has_moved_keys
             && self.arrivals.iter().any(is_repeat);
+        excuses::MOVED_KEY.count_if(has_moved);
         self.append(&sent, partition, !was_committed || has_moved);
         self.once.doubted.insert(sent.event);
     }
@@ -113,6 +122,7 @@ impl Kafka {
             return self.resent.push(sent.event);
         }
         // A publisher that took over again may still have records of its earlier term.
+        excuses::LATE_RECORD.count_if(!is_stray && sent.term != self.term);
         let is_late = is_stray || sent.term != self.term;
         let event = &mut self.events[sent.event];
         if event.is_ignored

@@ -2,7 +2,10 @@
 
 use walpost::{
     core::{
-        receipt::{Doubt, Search, Subject},
+        receipt::{
+            Doubt, Search, Subject,
+            offsets::{HeaderList, ReceiptHeaders},
+        },
         sink::kafka::transaction::commit_check::StableOffset,
     },
     fault,
@@ -14,11 +17,17 @@ use crate::dice::Dice;
 #[derive(Clone)]
 pub struct Receipt {
     pub bytes: Vec<u8>,
-    pub header: Vec<u8>,
+    pub headers: HeaderList,
     /// An empty receipt that is written just before it.
     pub empty: Option<Vec<u8>>,
     /// Set for the first one after a doubt: its stream and its cluster.
     pub opens: Option<(Subject, usize)>,
+}
+
+impl Receipt {
+    fn parse_headers(&self) -> Option<ReceiptHeaders> {
+        ReceiptHeaders::parse(|name| Some(&self.headers.iter().find(|it| it.0 == name)?.1[..]))
+    }
 }
 
 struct Stored {
@@ -34,6 +43,10 @@ pub struct Receipts {
     log: Vec<Option<Stored>>,
     /// Earlier offsets have expired.
     first: usize,
+    /// A receipt has expired, or was damaged.
+    pub has_lost_any: bool,
+    /// The partition's leader epoch.
+    epoch: i32,
     /// The cluster's id.
     pub cluster: usize,
     /// The partition has no leader at its next marker.
@@ -50,7 +63,7 @@ impl Receipts {
         if let Some(bytes) = receipt.empty.take() {
             self.append(Receipt {
                 bytes,
-                header: Vec::new(),
+                headers: Vec::new(),
                 empty: None,
                 opens: None,
             });
@@ -69,6 +82,7 @@ impl Receipts {
         }
         self.dropped = Some(end);
         self.lacks_leader = std::mem::take(&mut self.drops_marker);
+        self.epoch += i32::from(self.lacks_leader);
         if !self.lacks_leader {
             self.repair();
         }
@@ -93,7 +107,10 @@ impl Receipts {
         if std::mem::take(&mut self.lacks_leader) {
             return StableOffset::NoLeader;
         }
-        StableOffset::At(self.stable_offset())
+        StableOffset::At {
+            offset: self.stable_offset(),
+            epoch: self.epoch,
+        }
     }
 
     fn stable_offset(&self) -> i64 {
@@ -109,6 +126,7 @@ impl Receipts {
 
     pub fn expire(&mut self, dice: &mut Dice) {
         self.first = self.recent(dice);
+        self.has_lost_any = true;
     }
 
     pub fn damage(&mut self, dice: &mut Dice) {
@@ -118,6 +136,7 @@ impl Receipts {
             let place = dice.below(bytes.len());
             bytes[place] = bytes[place].wrapping_add(1);
             stored.is_damaged = true;
+            self.has_lost_any = true;
         }
     }
 
@@ -135,11 +154,22 @@ impl Receipts {
             let records = &self.log[range.start as usize..range.end as usize];
             for stored in records.iter().flatten() {
                 if stored.end == Some(End::Commit) || fault!(ReadUncommitted) {
-                    search.on_record(&stored.receipt.bytes, Some(&stored.receipt.header));
+                    search.on_record(&stored.receipt.bytes, || stored.receipt.parse_headers());
                 }
             }
         }
         Some(search)
+    }
+
+    /// As the rest of `start`.
+    pub fn read_uncommitted(&self, search: &mut Search) {
+        let range = search.uncommitted_range().unwrap_or_default();
+        for stored in self.log[range.start as usize..range.end as usize]
+            .iter()
+            .flatten()
+        {
+            search.on_uncommitted(stored.receipt.parse_headers());
+        }
     }
 
     /// Returns whether anything has happened since the last doubt that the manual names as a cause of another.

@@ -205,6 +205,7 @@ impl Kafka {
             sent.chain(&lane.queue)
         });
         if sent.any(|sent| self.events[sent.event].key == key) {
+            excuses::MOVED_KEY.count();
             self.unordered.insert(event);
             self.tell(|| format!("event {event} has no order: its key is in two partitions"));
         }

@@ -35,6 +35,8 @@ pub struct Coordinator {
     pub next_mishap: Option<Mishap>,
     /// The next marker that comes late finds that its partition has just lost its leader.
     pub drops_marker: bool,
+    /// The leader of a partition freezes before the next request to commit arrives.
+    pub freezes_leader: bool,
     /// The publisher that is fencing now, and the one that has sent the last receipt.
     pub(super) fencer: Option<usize>,
     pub(super) committer: Option<usize>,
@@ -105,6 +107,7 @@ impl Kafka {
             return;
         }
         self.write_markers(Some(dice));
+        self.reelect_leaders();
         let timeout = self.coordinator.timeout;
         match self.coordinator.open_since {
             Some(since) if self.clock - since >= timeout => _ = self.fence(None, dice),

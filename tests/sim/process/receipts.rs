@@ -3,7 +3,7 @@
 use walpost::{
     core::{
         receipt::{Delivered, Doubt, Found, Search, Subject},
-        sink::kafka::transaction::commit_check::{CheckResult, CommitCheck, PATIENCE_AFTER_FENCE},
+        sink::kafka::transaction::commit_check::{CheckResult, CommitCheck},
     },
     fault,
 };
@@ -63,14 +63,14 @@ impl Process {
         let opening = self.opening.as_mut().expect("a start");
         if (stage == Stage::Fence) != fault!(ReadBeforeFencing) {
             opening.epoch = kafka.fence(Some(self.number), outside.dice);
-            self.leaderless.on_fence(kafka.leaderless());
+            self.leaders.on_fence(kafka.leaderless());
         } else {
             let Some(search) = kafka.receipts.search(&opening.subject) else {
                 return false;
             };
             if search.relies_on_newest() {
                 let offsets = search.newest_offsets().to_vec();
-                let check = CommitCheck::new(offsets, PATIENCE_AFTER_FENCE);
+                let check = CommitCheck::at_start(offsets);
                 opening.check = Some((check, outside.clock));
             }
             opening.search = Some(search);
@@ -89,13 +89,17 @@ impl Process {
     /// Ends a search that needs no check.
     fn judge_search(&mut self, outside: &mut Outside) {
         let opening = self.opening.as_mut().expect("a start");
-        let Some(search) = opening.search.take_if(|_| opening.check.is_none()) else {
+        let Some(mut search) = opening.search.take_if(|_| opening.check.is_none()) else {
             return;
         };
-        let kafka = outside.kafka.borrow();
+        let mut kafka = outside.kafka.borrow_mut();
+        kafka.receipts.read_uncommitted(&mut search);
         let mut newest = search.newest_offsets().iter();
-        let may_be_open = newest.any(|first| kafka.may_be_open(self.number, first));
+        let may_be_open = newest.any(|first| kafka.may_fail_check(first));
         let found = search.finish();
+        if opening.epoch == kafka.coordinator.epoch {
+            kafka.expect_watched(&found.may_be_open);
+        }
         let has_cause = found.doubt.is_none_or(|doubt| match doubt {
             Doubt::Unmarked => may_be_open,
             doubt => kafka.receipts.has_cause(doubt, &opening.subject),
@@ -118,7 +122,7 @@ impl Process {
             return false;
         }
         let mut kafka = outside.kafka.borrow_mut();
-        let asked = ask_offsets(check, &mut kafka, self.number, &mut self.leaderless);
+        let asked = ask_offsets(check, &mut kafka, self.number, &mut self.leaders);
         drop(kafka);
         match asked {
             Err(next) => *due = next,
@@ -169,7 +173,7 @@ impl Process {
         let found = opening.found.expect("a search");
         let cluster = outside.kafka.borrow().receipts.cluster;
         let opens = found.doubt.map(|_| (opening.subject, cluster));
-        let transactions = Transactions::new(self.number, opening.epoch, opens);
+        let transactions = Transactions::new(self.number, opening.epoch, opens, found.may_be_open);
         self.handle_sink(outside, [transactions.started(outside, found.chain)]);
         self.transactions = Some(transactions);
         Some(found.delivered)

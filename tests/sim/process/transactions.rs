@@ -1,14 +1,16 @@
 //! What `src/sink/kafka/transactions.rs` and `commit.rs` do off the loop, in steps between which anything may happen.
 
+use std::time::Instant;
+
 use walpost::{
     core::{
         receipt::{
             Chain, Subject,
-            offsets::{FirstOffset, to_header},
+            offsets::{FirstOffset, to_headers},
         },
         sink::kafka::transaction::{
             CommitOutcome, RETRY_BACKOFF, TransactionEvent, TransactionStep,
-            commit_check::{CheckResult, CommitCheck, PATIENCE},
+            commit_check::{CheckResult, CommitCheck, StableOffset},
         },
     },
     fault,
@@ -16,6 +18,7 @@ use walpost::{
 
 use super::*;
 use crate::kafka::{
+    markers::DEPOSED_AFTER,
     receipts::Receipt,
     transactions::{End, Mishap},
 };
@@ -42,6 +45,10 @@ pub struct Transactions {
     opens: Option<(Subject, usize)>,
     /// Of the transaction that is being committed.
     offsets: Vec<FirstOffset>,
+    /// When it began, if each question about its epochs was answered.
+    answered_since: Option<Instant>,
+    /// Earlier transactions that may be open.
+    watched: Vec<FirstOffset>,
     /// It waits in the producer until the commit.
     empty_receipt: Option<Vec<u8>>,
     /// With the times from which they go on.
@@ -65,28 +72,37 @@ pub(super) fn ask_offsets(
     check: &mut CommitCheck,
     kafka: &mut Kafka,
     process: usize,
-    leaderless: &mut LeaderlessPartitions,
+    leaders: &mut PartitionLeaders,
 ) -> Result<CheckResult, Duration> {
     let now = *ORIGIN + kafka.clock;
     let pending = check.pending().iter();
-    let answers: Vec<_> = pending.map(|it| kafka.stable_offset(process, it)).collect();
-    let result = check.on_answers(now, &answers, leaderless);
+    let answers: Vec<_> = pending.map(|it| kafka.stable_offset(it)).collect();
+    let result = check.on_answers(now, now, &answers, leaders);
     if let Some(result) = result {
         kafka.tell(|| format!("answers {answers:?} to publisher {process}: {result:?}"));
     }
     if result == Some(CheckResult::Arrived) {
-        kafka.on_arrived(process);
+        for hidden in check.pending() {
+            kafka.expect_marker(hidden);
+        }
     }
     result.ok_or_else(|| kafka.clock + check.pause(now))
 }
 
 impl Transactions {
-    pub fn new(process: usize, epoch: u64, opens: Option<(Subject, usize)>) -> Self {
+    pub fn new(
+        process: usize,
+        epoch: u64,
+        opens: Option<(Subject, usize)>,
+        watched: Vec<FirstOffset>,
+    ) -> Self {
         Transactions {
             process,
             epoch,
             opens,
             offsets: Vec::new(),
+            answered_since: None,
+            watched,
             empty_receipt: None,
             tasks: Vec::new(),
         }
@@ -121,21 +137,39 @@ impl Transactions {
         &mut self,
         step: TransactionStep,
         outside: &Outside,
-        leaderless: &mut LeaderlessPartitions,
+        leaders: &mut PartitionLeaders,
     ) {
         let clock = outside.clock;
         self.tasks.push(match step {
             TransactionStep::Begin(empty) => return self.empty_receipt = Some(empty),
-            TransactionStep::Commit { receipt, offsets } => {
+            TransactionStep::Commit(request) => {
+                let mut kafka = outside.kafka.borrow_mut();
+                let mut offsets = request.offsets;
+                for first in offsets.iter().filter(|first| leaders.take_abort(first)) {
+                    kafka.warn_of_aborted(first);
+                }
+                offsets.push(FirstOffset::new("receipts", 0, i64::MAX));
+                leaders.take_epochs(&mut offsets);
+                self.answered_since = Some(request.began);
+                for first in offsets.iter_mut().filter(|first| first.epoch.is_none()) {
+                    match kafka.stable_offset(first) {
+                        StableOffset::At { epoch, .. } => first.epoch = Some(epoch),
+                        _ => self.answered_since = None,
+                    }
+                }
+                self.watched.retain(|first| kafka.is_open(first));
+                self.watched.sort();
+                self.watched.dedup();
                 let receipt = Receipt {
-                    bytes: receipt,
-                    header: to_header(&offsets),
+                    bytes: request.receipt,
+                    headers: to_headers(
+                        &offsets[..offsets.len() - 1],
+                        &self.watched,
+                        request.spare_bytes,
+                    ),
                     opens: self.opens.take(),
                     empty: self.empty_receipt.take(),
                 };
-                for first in offsets.iter().filter(|first| leaderless.take_abort(first)) {
-                    outside.kafka.borrow_mut().warn_of_aborted(first);
-                }
                 self.offsets = offsets;
                 (Task::SendReceipt(receipt), clock)
             }
@@ -166,7 +200,7 @@ impl Transactions {
         outside: &mut Outside,
         task: Task,
         due: Duration,
-        leaderless: &mut LeaderlessPartitions,
+        leaders: &mut PartitionLeaders,
     ) -> Option<SinkEvent> {
         let (mut kafka, clock) = (outside.kafka.borrow_mut(), outside.clock);
         let made = |made| kafka::KafkaEvent::Producer(ProducerRole::Main, Box::new(made));
@@ -182,12 +216,12 @@ impl Transactions {
                     kafka.coordinator.late.push((self.epoch, End::Abort));
                 } else {
                     self.epoch = kafka.fence(Some(self.process), outside.dice);
-                    leaderless.on_fence(kafka.leaderless());
+                    leaders.on_fence(kafka.leaderless());
                 }
                 (Task::Install(order), clock)
             }
             Task::Check(mut check, took) => {
-                match ask_offsets(&mut check, &mut kafka, self.process, leaderless) {
+                match ask_offsets(&mut check, &mut kafka, self.process, leaders) {
                     Err(next) => (Task::Check(check, took), next),
                     Ok(CheckResult::Arrived) => (report(CommitOutcome::Arrived(took)), clock),
                     Ok(_) => (report(CommitOutcome::Unchecked(check.explain())), clock),
@@ -198,17 +232,16 @@ impl Transactions {
             Task::SendReceipt(receipt) => match kafka.send_receipt(self.epoch, &receipt) {
                 None => (Task::SendReceipt(receipt), due),
                 Some(true) => {
-                    self.offsets.push(FirstOffset {
-                        topic: "receipts".into(),
-                        partition: 0,
-                        offset: kafka.receipts.end_offset()
-                            - 1
-                            - i64::from(receipt.empty.is_some()),
-                    });
+                    let own = self.offsets.last_mut().expect("the receipts' partition");
+                    own.offset =
+                        kafka.receipts.end_offset() - 1 - i64::from(receipt.empty.is_some());
                     (Task::Commit, clock)
                 }
                 Some(false) => (failure("the receipt is refused"), clock),
             },
+            Task::Commit if kafka.freeze_leader(outside.dice) => {
+                (Task::Commit, clock + DEPOSED_AFTER)
+            }
             Task::Commit => {
                 let mishap = kafka.coordinator.next_mishap.take();
                 let late = mishap.map(|_| (self.epoch, End::Commit));
@@ -229,7 +262,7 @@ impl Transactions {
     fn commit(&mut self, kafka: &mut Kafka, took: Duration) -> Task {
         match kafka.end_transaction(self.epoch, End::Commit) {
             true => Task::Check(
-                CommitCheck::new(std::mem::take(&mut self.offsets), PATIENCE),
+                CommitCheck::after_commit(std::mem::take(&mut self.offsets), self.answered_since),
                 took,
             ),
             false => failure("fenced"),
@@ -248,7 +281,7 @@ impl Process {
             return false;
         };
         let (task, due) = transactions.tasks.remove(place);
-        if let Some(event) = transactions.advance(outside, task, due, &mut self.leaderless) {
+        if let Some(event) = transactions.advance(outside, task, due, &mut self.leaders) {
             self.handle_sink(outside, [event]);
             self.turn(outside);
         }

@@ -26,6 +26,7 @@
 pub mod commit_check;
 mod contents;
 mod fences;
+pub mod leaders;
 mod size_limit;
 
 use std::time::{Duration, Instant};
@@ -70,13 +71,21 @@ const SHARED_ID: &str = "another publisher uses the same transactional id, and f
 pub enum TransactionStep {
     /// A transaction has its first record. This receipt names nothing, and may be written before the real one.
     Begin(Vec<u8>),
-    /// Send this receipt with the offsets in its header, await its acknowledgement, commit, and check the commit.
-    Commit {
-        receipt: Vec<u8>,
-        offsets: Vec<FirstOffset>,
-    },
+    /// Send the receipt, await its acknowledgement, commit, and check the commit.
+    Commit(CommitRequest),
     /// Answer with [`TransactionEvent::Rested`] after this time.
     Rest(Duration),
+}
+
+#[derive(Debug)]
+pub struct CommitRequest {
+    pub receipt: Vec<u8>,
+    /// For the receipt's headers, still without epochs. All these records are acknowledged.
+    pub offsets: Vec<FirstOffset>,
+    /// The room that the receipt has for a further header.
+    pub spare_bytes: usize,
+    /// No record of the transaction was sent earlier.
+    pub began: Instant,
 }
 
 pub enum TransactionEvent<P> {
@@ -248,7 +257,12 @@ impl Transactions {
             reports.extend(self.contents.drain().map(Report::Durable));
         }
         let receipt = self.chain.write(names, backlog.read_to());
-        Some(TransactionStep::Commit { receipt, offsets })
+        Some(TransactionStep::Commit(CommitRequest {
+            receipt,
+            offsets,
+            spare_bytes: self.contents.spare_bytes(self.receipt_room),
+            began: self.began,
+        }))
     }
 
     /// Reports the records as durable. Returns the pause before the next transaction, if it needs one.

@@ -4,8 +4,9 @@ use super::{DOUBT, expect_next, once, read_through, row_of, wait_for_reason};
 use crate::harness::{
     Scene,
     kafka_server::KafkaServer,
-    load::{Load, Plan},
+    load::{Kind, Load, Plan},
     postgres::Server,
+    until,
 };
 
 #[test]
@@ -74,4 +75,65 @@ fn a_single_broker_gets_a_coordinator_by_the_printed_settings() {
     broker.restart_with(&settings(1, 1));
     expect_next(&scene, &mut ids);
     walpost.command(&["check"]).expect(0, &[]);
+}
+
+/// A refused record causes an abort, which would discard the records of a commit whose marker was dropped.
+#[test]
+#[ignore = "starts two brokers, and one of them six times"]
+fn two_shards_lose_nothing_in_five_restarts_of_a_partitions_only_broker() {
+    let first = KafkaServer::start();
+    let mut second = first.second(0);
+    first.coordinate_at(&[1]);
+    let scene = Scene::on(Server::shared(), first.kafka.clone());
+    scene.create_topic_at("order", &[&[2]], &[("max.message.bytes", "200000")]);
+    let shards = ["1/2", "2/2"].map(|shard| {
+        let mut walpost = once(&scene);
+        walpost
+            .set("postgres.shard", shard)
+            .set("kafka.properties.compression.type", "none")
+            .set("dead_letters.retry_after", Vec::<String>::new())
+            .init();
+        walpost
+    });
+    let runs = shards.each_ref().map(|shard| shard.start());
+    let plan = Plan {
+        pause: 40,
+        kinds: &[Kind::Plain, Kind::Multi],
+        ..Plan::default()
+    };
+    let load = Load::start(&scene, &plan);
+    let catch_up = || {
+        scene.insert("k", 1);
+        let good = "SELECT event_id FROM outbox WHERE aggregate_id NOT LIKE 'refused%'";
+        let ids = scene.sql.column(good);
+        (read_through(&scene, "order", &ids).len(), ids.len())
+    };
+    for round in 1..=5 {
+        catch_up();
+        if round % 2 == 0 {
+            second.kill();
+        } else {
+            second.stop();
+        }
+        // Several keys, for both shards. They are among the first records after the restart.
+        for key in 0..4 {
+            scene
+                .sql
+                .run(&scene.rows(&format!("refused-{round}-{key}"), 1, 300_000));
+        }
+        second.restart();
+        until("the records are refused", 240, || {
+            (scene.sql.number("SELECT count(*) FROM walpost.dead_letter") == 4 * round)
+                .then_some(())
+        });
+    }
+    load.stop();
+    let (records, events) = catch_up();
+    // Each first start announces one.
+    let doubts: usize = runs
+        .iter()
+        .map(|run| run.log().matches(DOUBT).count() - 1)
+        .sum();
+    println!("{events} events, {records} records, {doubts} doubts");
+    assert!(records == events || doubts > 0);
 }

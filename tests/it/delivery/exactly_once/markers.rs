@@ -22,7 +22,7 @@ fn two_brokers(publishers: usize) -> (KafkaServer, KafkaServer, Vec<Proxy>) {
     (first, second, proxies)
 }
 
-/// A publisher that has published one event, and has one of its topics on the second broker.
+/// A publisher that has published one event, and has the topics that `away` names on the second broker.
 struct Site<'a> {
     run: Run,
     walpost: Walpost,
@@ -36,7 +36,7 @@ impl<'a> Site<'a> {
         let mut scene = Scene::on(Server::shared(), first.kafka.clone());
         scene.brokers = proxy.address();
         for kind in ["order", "receipts"] {
-            scene.create_topic_at(kind, &[&[if kind == away { 2 } else { 1 }]], &[]);
+            scene.create_topic_at(kind, &[&[if away.contains(kind) { 2 } else { 1 }]], &[]);
         }
         let mut walpost = once(&scene);
         let receipts = scene.topic("receipts");
@@ -125,28 +125,35 @@ fn a_dropped_marker_loses_no_event_stops_no_start_and_hides_no_repeat() {
 }
 
 #[test]
-#[ignore = "starts two brokers, and waits 30 s for a marker"]
-fn a_dropped_marker_is_found_behind_another_open_transaction_and_without_a_restart() {
-    let (first, mut second, proxies) = two_brokers(2);
+#[ignore = "starts two brokers, and waits 105 s for a marker"]
+fn a_dropped_marker_is_found_behind_another_open_transaction_with_and_without_a_restart() {
+    let (first, mut second, proxies) = two_brokers(3);
     let mut plain = Site::new(&first, &proxies[0], "order");
     let mut hidden = Site::new(&first, &proxies[1], "order");
-    let stranger = client::patient_producer(&first.kafka.brokers, "stranger");
-    client::begin_with(&stranger, &hidden.scene.topic("order"), "open");
-    plain.hold_commit();
-    hidden.hold_commit();
-    second.kill();
-    plain.release_commit();
-    hidden.release_commit();
-    wait_for_reason(&plain.walpost, "has no leader");
-    wait_for_reason(&hidden.walpost, "has no leader");
+    let mut restarted = Site::new(&first, &proxies[2], "order");
+    let _strangers = [&hidden, &restarted].map(|site| {
+        let stranger = client::patient_producer(&first.kafka.brokers, &site.scene.tag);
+        client::begin_with(&stranger, &site.scene.topic("order"), "open");
+        stranger
+    });
+    for site in [&mut plain, &mut hidden, &mut restarted] {
+        site.hold_commit();
+    }
+    second.stop();
+    for site in [&plain, &hidden, &restarted] {
+        site.release_commit();
+        wait_for_reason(&site.walpost, "has no leader");
+    }
+    restarted.run.kill();
 
     second.restart();
-    hidden
-        .run
-        .wait_says("because a partition does not show", 120);
-    client::producer(&first.kafka.brokers, "stranger");
-    plain.expect_all("does not show the last commit");
-    hidden.expect_all("does not show the last commit");
+    restarted.restart();
+    for site in [&mut plain, &mut hidden, &mut restarted] {
+        site.run.wait_says("because a partition does not show", 180);
+        // This aborts the other producer's transaction.
+        client::producer(&first.kafka.brokers, &site.scene.tag);
+        site.expect_all("does not show the last commit");
+    }
 }
 
 /// The client library reports a leader that times out with a negative offset, and without an error.
@@ -176,7 +183,7 @@ fn the_printed_command_ends_a_transaction_of_an_earlier_id() {
     let (first, mut second, proxies) = two_brokers(2);
     let mut sites = [
         Site::new(&first, &proxies[0], "order"),
-        Site::new(&first, &proxies[1], "receipts"),
+        Site::new(&first, &proxies[1], "order, receipts"),
     ];
     sites.iter_mut().for_each(Site::hold_commit);
     second.stop();
@@ -189,15 +196,26 @@ fn the_printed_command_ends_a_transaction_of_an_earlier_id() {
     for site in &mut sites {
         site.walpost.set("delivery.transactional_id", "new.{slot}");
         site.restart();
+        // The next process finds the open transactions only in the receipts of this one.
+        site.scene.wait_confirmed(60);
+        site.restart();
     }
-    for site in &mut sites {
-        site.run.wait_says("is still open in partition 0", 60);
-        let log = site.run.log();
-        let is_command = |part: &&str| part.starts_with("kafka-transactions.sh");
-        let command = log.split('`').find(is_command).expect("a command");
+    for (site, open) in sites.iter_mut().zip([1, 2]) {
+        let commands = until("the log names each open partition", 60, || {
+            let log = site.run.log();
+            let is_command = |part: &&str| part.starts_with("kafka-transactions.sh");
+            let commands: HashSet<_> = log
+                .split('`')
+                .filter(is_command)
+                .map(str::to_owned)
+                .collect();
+            (commands.len() == open).then_some(commands)
+        });
         site.run.stop(0);
-        let folder = tempfile::tempdir().expect("a folder");
-        site.scene.kafka.run_tool(folder.path(), command);
+        for command in commands {
+            let folder = tempfile::tempdir().expect("a folder");
+            site.scene.kafka.run_tool(folder.path(), &command);
+        }
         site.restart();
         site.ids.extend(site.scene.insert("k", 1));
         read_through(&site.scene, "order", &site.ids);

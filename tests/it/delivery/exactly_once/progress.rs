@@ -111,3 +111,20 @@ fn a_changed_id_is_a_doubt_and_repeated_fences_name_its_key() {
     }
     assert!(run.says(key), "{}", run.log());
 }
+
+#[test]
+#[ignore = "each of its many round trips takes seconds"]
+fn a_broker_that_answers_more_slowly_than_the_first_timeouts_is_not_dead() {
+    let way = Breakable::take();
+    let scene = Scene::behind(&way);
+    let _receipts = Receipts::of(&scene, "");
+    scene.create_topic("order", 1, &[]);
+    let walpost = once(&scene);
+    walpost.init();
+    let mut ids = scene.insert("k", 1);
+    way.proxy().delay(3000);
+    let _run = walpost.start();
+    scene.wait_confirmed(400);
+    way.proxy().forward();
+    expect_next(&scene, &mut ids);
+}

@@ -10,9 +10,11 @@
 //! |---|---|---|
 //! | is beyond our first offset | the marker is there | is done with this partition |
 //! | equals it | our transaction is open | waits, and then fails |
-//! | is before it | another producer's transaction hides ours | waits for [`HIDDEN_FOR`], and then succeeds |
-//! | is before it, and the partition has lacked a leader or was long silent | the marker may have been dropped | waits, and then fails |
+//! | is before it, in the leader epoch from before the commit | an older transaction hides ours | succeeds after unbroken such answers |
+//! | is before it, in another epoch, or that one is unknown | the marker may have been dropped | waits, and then fails |
 //! | is unknown | nothing | waits, and then fails |
+//!
+//! A partition that loses its leader gets a new epoch. The receipt has the epochs, so any process can judge the commit.
 //!
 //! # Invariant
 //!
@@ -25,43 +27,55 @@
 //! and its last stable offset stays at 70. The check fails, and ends the stream with the rows unconfirmed. The next start
 //! finds the same by the receipt's header, announces a doubt, and sends the rows again.
 
-use std::{
-    collections::BTreeSet,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
+use super::leaders::PartitionLeaders;
 use crate::{core::receipt::offsets::FirstOffset, fault};
 
 /// How long a stream waits for a marker, and any check for an answer. A dead follower delays a marker for up to
 /// `replica.lag.time.max.ms`, whose default this is.
-pub const PATIENCE: Duration = Duration::from_secs(30);
+const PATIENCE: Duration = Duration::from_secs(30);
 
 /// How long a start waits for a marker. Fencing has already waited until the coordinator was done with all of them.
 pub const PATIENCE_AFTER_FENCE: Duration = Duration::from_secs(3);
 
-/// How long another producer's transaction may hide ours. A shard's usually ends sooner, which shows our marker. Otherwise the
-/// partition has kept its leader for many times as long as a marker takes.
-pub const HIDDEN_FOR: Duration = Duration::from_millis(50);
+/// How long a start waits for the end of a transaction that may hide a dropped marker. That of a killed shard lasts for a
+/// minute, and the coordinator looks for expired ones every 10 s.
+const PATIENCE_WITH_OTHERS: Duration = Duration::from_secs(75);
+
+/// How long a leader must keep its epoch while it hides a commit: many times as long as a marker takes.
+const HIDDEN_FOR: Duration = Duration::from_millis(50);
+
+/// The same if it may have been frozen. A deposed leader that wakes up answers with its old epoch for about half a second.
+const HIDDEN_AFTER_SILENCE: Duration = Duration::from_secs(3);
+
+/// A leader that took a record this recently was not deposed for silence, which takes `broker.session.timeout.ms`, 9 s.
+const RECENT: Duration = Duration::from_secs(3);
 
 /// The pause between two questions is this fraction of the wait so far, within these bounds.
 const PAUSE_DIVISOR: u32 = 4;
 const PAUSE: (Duration, Duration) = (Duration::from_micros(500), Duration::from_millis(250));
 
 /// What the brokers say of one partition.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub enum StableOffset {
-    At(i64),
+    /// Brokers that have no leader epochs always answer -1. They are not those that drop markers.
+    At {
+        offset: i64,
+        epoch: i32,
+    },
     NoLeader,
     /// The partition is deleted, or the login may not describe it.
     Gone,
-    Unknown,
+    /// With the name of the error.
+    Unknown(String),
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum CheckResult {
     /// Each partition has its marker, as far as that can be seen.
     Arrived,
-    /// A partition keeps the transaction open.
+    /// A partition keeps the transaction open, or may do so.
     Open,
     /// A partition does not answer. That is an outage, and no evidence.
     Unanswered,
@@ -71,55 +85,43 @@ pub enum CheckResult {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Obstacle {
     Hidden,
+    HiddenInOtherEpoch,
     Open,
     NoAnswer,
     NoLeader,
 }
 
-/// The partitions that had no leader when they were due a marker, by topic and number. It outlives each stream.
-#[derive(Default)]
-pub struct LeaderlessPartitions {
-    /// Since a commit last passed its check. Another publisher may have committed meanwhile, during the same outage.
-    after_commit: BTreeSet<(String, i32)>,
-    /// When a new producer aborted the open transaction.
-    at_abort: BTreeSet<(String, i32)>,
-}
-
-fn partition_of(first: &FirstOffset) -> (String, i32) {
-    (first.topic.clone(), first.partition)
-}
-
-impl LeaderlessPartitions {
-    /// Notes the partitions that have no leader right after a fence.
-    pub fn on_fence(&mut self, partitions: impl IntoIterator<Item = (String, i32)>) {
-        self.at_abort.extend(partitions);
-    }
-
-    /// Returns, once, whether a commit in this partition may also reveal records that were aborted.
-    pub fn take_abort(&mut self, first: &FirstOffset) -> bool {
-        !self.at_abort.is_empty()
-            && self.at_abort.remove(&partition_of(first))
-            && !fault!(HideRevealed)
-    }
-}
-
 pub struct CommitCheck {
     pending: Vec<FirstOffset>,
-    patience: Duration,
-    /// The worst obstacle in the last answers, and since when it is the worst.
+    is_at_start: bool,
+    /// When the transaction began, as long as each question since has been answered.
+    answered_since: Option<Instant>,
+    /// The worst obstacle in the last answers, and the arrival of the first answers in which it was the worst.
     obstacle: Option<(Obstacle, Instant)>,
-    /// The index in `pending` of a partition that has it.
+    /// The index in `pending` of a partition that has it, and its error.
     worst: usize,
+    error: String,
 }
 
 impl CommitCheck {
-    /// `patience`: how long a partition may keep the transaction open.
-    pub fn new(offsets: Vec<FirstOffset>, patience: Duration) -> Self {
+    /// Checks a stream's own commit. `answered_since`: when the transaction began; `None` if a question about its epochs
+    /// has failed.
+    pub fn after_commit(offsets: Vec<FirstOffset>, answered_since: Option<Instant>) -> Self {
         CommitCheck {
             pending: offsets,
-            patience,
+            is_at_start: false,
+            answered_since,
             obstacle: None,
             worst: 0,
+            error: String::new(),
+        }
+    }
+
+    /// Checks the commit of the newest receipt, after a fence.
+    pub fn at_start(offsets: Vec<FirstOffset>) -> Self {
+        CommitCheck {
+            is_at_start: true,
+            ..Self::after_commit(offsets, None)
         }
     }
 
@@ -132,45 +134,92 @@ impl CommitCheck {
     pub fn on_answers(
         &mut self,
         asked_at: Instant,
+        arrived_at: Instant,
         answers: &[StableOffset],
-        leaderless: &mut LeaderlessPartitions,
+        leaders: &mut PartitionLeaders,
     ) -> Option<CheckResult> {
         assert_eq!(answers.len(), self.pending.len());
         let mut worst = None;
-        for (first, answer) in std::mem::take(&mut self.pending).into_iter().zip(answers) {
-            let obstacle = judge(&first, *answer, &mut leaderless.after_commit);
+        for (mut first, answer) in std::mem::take(&mut self.pending).into_iter().zip(answers) {
+            let obstacle = self.judge(&mut first, answer);
             if obstacle > worst {
                 worst = obstacle;
                 self.worst = self.pending.len();
+                if let StableOffset::Unknown(error) = answer {
+                    self.error.clone_from(error);
+                }
             }
-            self.pending.extend(obstacle.map(|_| first));
+            if obstacle.is_some() {
+                self.pending.push(first);
+            } else if let StableOffset::At { epoch, .. } = answer {
+                leaders.on_marker(first, *epoch);
+            }
         }
-        let result = match worst {
-            Some(worst) => self.wait_for(asked_at, worst)?,
-            None => CheckResult::Arrived,
+        let Some(worst) = worst else {
+            return Some(CheckResult::Arrived);
         };
-        // After so long a silence, nothing shows that the partitions have kept their leaders.
-        if result == CheckResult::Unanswered {
-            leaderless
-                .after_commit
-                .extend(self.pending.iter().map(partition_of));
-        }
-        if result == CheckResult::Arrived || fault!(ForgetLeaderless) {
-            leaderless.after_commit.clear();
-        }
-        Some(result)
+        self.answered_since.take_if(|began| {
+            worst >= Obstacle::NoAnswer || arrived_at.duration_since(*began) >= RECENT
+        });
+        let since = match self.obstacle {
+            Some((before, since)) if before == worst => since,
+            Some((Obstacle::NoAnswer, since)) if fault!(CountSilence) => since,
+            _ => arrived_at,
+        };
+        self.obstacle = Some((worst, since));
+        // A broker may have answered at any moment in between, so only this span is certain.
+        let (limit, result) = self.limit_of(worst);
+        (asked_at.duration_since(since) >= limit).then_some(result)
     }
 
-    fn wait_for(&mut self, now: Instant, worst: Obstacle) -> Option<CheckResult> {
-        self.obstacle.take_if(|(before, _)| *before != worst);
-        let (_, since) = self.obstacle.get_or_insert((worst, now));
-        let (limit, result) = match worst {
-            Obstacle::Hidden if fault!(TrustHiddenAtOnce) => (Duration::ZERO, CheckResult::Arrived),
-            Obstacle::Hidden => (HIDDEN_FOR, CheckResult::Arrived),
-            Obstacle::Open => (self.patience, CheckResult::Open),
-            Obstacle::NoAnswer | Obstacle::NoLeader => (PATIENCE, CheckResult::Unanswered),
-        };
-        (now.duration_since(*since) >= limit).then_some(result)
+    /// Applies the table at the top of this file. Returns `None` if the partition is done. An epoch that has ended is
+    /// forgotten, because its deposed leader may still answer.
+    fn judge(&self, first: &mut FirstOffset, answer: &StableOffset) -> Option<Obstacle> {
+        Some(match *answer {
+            StableOffset::At { offset, .. } if offset > first.offset || fault!(TrustCommit) => {
+                return None;
+            }
+            StableOffset::At { offset, .. } if offset == first.offset || fault!(WaitForOthers) => {
+                Obstacle::Open
+            }
+            StableOffset::At { .. } if self.is_at_start && fault!(TrustHiddenAtStart) => {
+                Obstacle::Hidden
+            }
+            StableOffset::At { epoch, .. } => {
+                first.epoch.take_if(|before| {
+                    *before != epoch && (self.is_at_start || !fault!(TrustHidden))
+                });
+                first
+                    .epoch
+                    .map_or(Obstacle::HiddenInOtherEpoch, |_| Obstacle::Hidden)
+            }
+            StableOffset::Gone => return None,
+            StableOffset::NoLeader | StableOffset::Unknown(_) if fault!(TrustSilence) => {
+                return None;
+            }
+            StableOffset::NoLeader => {
+                first.epoch = None;
+                Obstacle::NoLeader
+            }
+            StableOffset::Unknown(_) => Obstacle::NoAnswer,
+        })
+    }
+
+    /// Returns how long an obstacle may last, and the result after that time.
+    fn limit_of(&self, obstacle: Obstacle) -> (Duration, CheckResult) {
+        use CheckResult::{Arrived, Open, Unanswered};
+        match obstacle {
+            Obstacle::Hidden if fault!(TrustHiddenAtOnce) => (Duration::ZERO, Arrived),
+            Obstacle::Hidden if self.answered_since.is_some() || fault!(TrustDeposed) => {
+                (HIDDEN_FOR, Arrived)
+            }
+            Obstacle::Hidden => (HIDDEN_AFTER_SILENCE, Arrived),
+            Obstacle::HiddenInOtherEpoch if self.is_at_start => (PATIENCE_WITH_OTHERS, Open),
+            Obstacle::Open if self.is_at_start => (PATIENCE_AFTER_FENCE, Open),
+            // That only ends the stream. The next start decides about a doubt.
+            Obstacle::HiddenInOtherEpoch | Obstacle::Open => (PATIENCE, Open),
+            Obstacle::NoAnswer | Obstacle::NoLeader => (PATIENCE, Unanswered),
+        }
     }
 
     /// Returns the pause before the next question.
@@ -181,127 +230,132 @@ impl CommitCheck {
 
     /// Says what the check waits for, or why it has failed. Must follow answers that left a partition pending.
     pub fn explain(&self) -> String {
-        let what = match self.obstacle.map(|(obstacle, _)| obstacle) {
-            Some(Obstacle::NoLeader) => "has no leader",
-            Some(Obstacle::NoAnswer) => "does not answer",
-            _ => "does not show the last commit",
-        };
-        format!("{} {what}", self.pending[self.worst])
+        let first = &self.pending[self.worst];
+        match self.obstacle.map(|(obstacle, _)| obstacle) {
+            Some(Obstacle::NoLeader) => format!("{first} has no leader"),
+            Some(Obstacle::NoAnswer) => {
+                format!("{first} does not answer with its offset: {}", self.error)
+            }
+            Some(Obstacle::HiddenInOtherEpoch) => format!(
+                "{first} does not show the last commit: an older open transaction hides it, and the leader may have changed"
+            ),
+            _ => format!("{first} does not show the last commit"),
+        }
     }
-}
-
-/// Applies the table at the top of this file. Returns `None` if the partition is done.
-fn judge(
-    first: &FirstOffset,
-    answer: StableOffset,
-    leaderless: &mut BTreeSet<(String, i32)>,
-) -> Option<Obstacle> {
-    Some(match answer {
-        StableOffset::At(stable) if stable > first.offset => return None,
-        StableOffset::At(_) if fault!(TrustCommit) => return None,
-        StableOffset::At(stable) if stable == first.offset => Obstacle::Open,
-        StableOffset::At(_)
-            if leaderless.contains(&partition_of(first)) && !fault!(TrustHidden) =>
-        {
-            Obstacle::Open
-        }
-        StableOffset::At(_) if fault!(WaitForOthers) => Obstacle::Open,
-        StableOffset::At(_) => Obstacle::Hidden,
-        StableOffset::Gone => return None,
-        StableOffset::NoLeader | StableOffset::Unknown if fault!(TrustSilence) => return None,
-        StableOffset::NoLeader => {
-            leaderless.insert(partition_of(first));
-            Obstacle::NoLeader
-        }
-        StableOffset::Unknown => Obstacle::NoAnswer,
-    })
 }
 
 #[cfg(test)]
 mod tests {
     use super::{
         CheckResult::{Arrived, Open, Unanswered},
-        StableOffset::{At, Gone, NoLeader, Unknown},
+        StableOffset::{Gone, NoLeader},
         *,
     };
 
+    const MARKED: StableOffset = at(76, 9);
+    const OPEN: StableOffset = at(70, 5);
+    const HIDDEN: StableOffset = at(3, 5);
+    const NEW_LEADER: StableOffset = at(3, 7);
+    const ERROR: StableOffset = StableOffset::Unknown(String::new());
+
+    const fn at(offset: i64, epoch: i32) -> StableOffset {
+        StableOffset::At { offset, epoch }
+    }
+
     fn first(partition: i32) -> FirstOffset {
         FirstOffset {
-            topic: "orders".into(),
-            partition,
-            offset: 70,
+            epoch: Some(5),
+            ..FirstOffset::new("orders", partition, 70)
         }
     }
 
-    /// Gives a check of one partition these answers, each at its time in milliseconds. Only the last may end it.
+    /// Asks each millisecond. Each answer is given from its time on. Returns the result and its time.
     fn run(
+        make: impl Fn(Instant) -> CommitCheck,
         answers: &[(u64, StableOffset)],
-        leaderless: &mut LeaderlessPartitions,
-    ) -> Option<CheckResult> {
-        let start = Instant::now();
-        let mut check = CommitCheck::new(vec![first(0)], PATIENCE);
-        answers.iter().fold(None, |before, (millis, answer)| {
-            assert_eq!(before, None, "{answers:?}");
-            let now = start + Duration::from_millis(*millis);
-            check.on_answers(now, &[*answer], leaderless)
-        })
+    ) -> (CheckResult, u64) {
+        let began = Instant::now();
+        let mut check = make(began);
+        let ask = |millis| {
+            let (_, answer) = answers.iter().rfind(|(from, _)| *from <= millis)?;
+            let now = began + Duration::from_millis(millis);
+            let result = check.on_answers(
+                now,
+                now,
+                std::slice::from_ref(answer),
+                &mut Default::default(),
+            );
+            Some((result?, millis))
+        };
+        (0..100_000).find_map(ask).expect("a result")
     }
 
     #[test]
     fn each_answer_has_its_wait_and_its_result() {
-        let cases: [(&[_], _); 7] = [
-            (&[(0, At(70)), (29_000, At(76))], Arrived),
-            (&[(0, At(70)), (29_999, At(70)), (30_000, At(70))], Open),
-            (&[(0, At(3)), (49, At(3)), (50, At(3))], Arrived),
-            (
-                &[(0, At(3)), (40, Unknown), (90, At(3)), (140, At(3))],
-                Arrived,
-            ),
-            (
-                &[(0, NoLeader), (9, At(3)), (99, At(3)), (30_009, At(3))],
-                Open,
-            ),
-            (&[(0, Unknown), (30_000, Unknown)], Unanswered),
-            (&[(0, Unknown), (1, Gone)], Arrived),
+        let own = |began| CommitCheck::after_commit(vec![first(0)], Some(began));
+        let cases: [(&[_], _); 10] = [
+            (&[(0, OPEN), (29_000, MARKED)], (Arrived, 29_000)),
+            (&[(0, OPEN)], (Open, 30_000)),
+            (&[(0, HIDDEN)], (Arrived, 50)),
+            (&[(9000, HIDDEN)], (Arrived, 12_000)),
+            (&[(0, HIDDEN), (40, ERROR), (90, HIDDEN)], (Arrived, 3090)),
+            (&[(9000, HIDDEN), (9500, NEW_LEADER)], (Open, 39_500)),
+            (&[(0, NEW_LEADER), (9, HIDDEN)], (Open, 30_000)),
+            (&[(0, NoLeader), (9, HIDDEN)], (Open, 30_009)),
+            (&[(0, ERROR)], (Unanswered, 30_000)),
+            (&[(0, ERROR), (1, Gone)], (Arrived, 1)),
         ];
         for (answers, result) in cases {
-            let found = run(answers, &mut LeaderlessPartitions::default());
-            assert_eq!(found, Some(result), "{answers:?}");
+            assert_eq!(run(own, answers), result, "{answers:?}");
         }
     }
 
     #[test]
-    fn a_missing_leader_is_remembered_until_a_commit_has_arrived() {
-        let mut leaderless = LeaderlessPartitions::default();
-        let hidden = [(0, At(3)), (50, At(3))];
-        assert_eq!(run(&[(0, NoLeader)], &mut leaderless), None);
-        assert_eq!(run(&hidden, &mut leaderless), None);
-        assert_eq!(run(&[(0, At(71))], &mut leaderless), Some(Arrived));
-        assert_eq!(run(&hidden, &mut leaderless), Some(Arrived));
-        run(&[(0, Unknown), (30_000, Unknown)], &mut leaderless);
-        assert_eq!(run(&hidden, &mut leaderless), None);
+    fn a_start_judges_by_the_epoch_of_the_receipt() {
+        let start = |_| CommitCheck::at_start(vec![first(0)]);
+        assert_eq!(run(start, &[(0, HIDDEN)]), (Arrived, 3000));
+        assert_eq!(run(start, &[(0, OPEN)]), (Open, 3000));
+        assert_eq!(run(start, &[(0, NEW_LEADER)]), (Open, 75_000));
+        let without = |_| CommitCheck::at_start(vec![FirstOffset::new("orders", 0, 70)]);
+        assert_eq!(run(without, &[(0, HIDDEN)]), (Open, 75_000));
+        assert_eq!(
+            run(without, &[(0, HIDDEN), (70_000, MARKED)]),
+            (Arrived, 70_000)
+        );
     }
 
     #[test]
-    fn a_missing_leader_also_counts_for_a_later_commit_to_the_partition() {
-        let mut leaderless = LeaderlessPartitions::default();
-        assert_eq!(run(&[(0, NoLeader)], &mut leaderless), None);
-        let later = FirstOffset {
-            offset: 75,
-            ..first(0)
-        };
-        let (mut check, start) = (CommitCheck::new(vec![later], PATIENCE), Instant::now());
-        let mut ask = |after| check.on_answers(start + after, &[At(70)], &mut leaderless);
-        let results = [Duration::ZERO, HIDDEN_FOR, PATIENCE].map(&mut ask);
-        assert_eq!(results, [None, None, Some(Open)]);
+    fn the_wait_for_an_answer_does_not_count() {
+        let mut check = CommitCheck::at_start(vec![first(0)]);
+        let began = Instant::now();
+        let time = |seconds| began + Duration::from_secs(seconds);
+        let results = [(0, 8), (8, 20), (20, 20)].map(|(asked, arrived)| {
+            check.on_answers(
+                time(asked),
+                time(arrived),
+                &[HIDDEN],
+                &mut Default::default(),
+            )
+        });
+        assert_eq!(results, [None, None, Some(Arrived)]);
     }
 
     #[test]
-    fn only_pending_partitions_are_asked_again_and_the_worst_is_named() {
-        let mut check = CommitCheck::new((0..4).map(first).collect(), PATIENCE);
-        let answers = [At(71), At(70), NoLeader, At(3)];
-        check.on_answers(Instant::now(), &answers, &mut Default::default());
-        assert_eq!(check.pending(), [1, 2, 3].map(first));
-        assert_eq!(check.explain(), "partition 2 of topic orders has no leader");
+    fn the_worst_partition_is_named_and_only_a_marker_caches_an_epoch() {
+        let mut offsets = [0, 1, 2, 3].map(first);
+        let mut check = CommitCheck::at_start(offsets.to_vec());
+        let mut leaders = PartitionLeaders::default();
+        let error = StableOffset::Unknown("FENCED_LEADER_EPOCH".into());
+        let now = Instant::now();
+        check.on_answers(now, now, &[MARKED, OPEN, error, HIDDEN], &mut leaders);
+        assert_eq!(check.pending(), &offsets[1..]);
+        assert_eq!(
+            check.explain(),
+            "partition 2 of topic orders does not answer with its offset: FENCED_LEADER_EPOCH"
+        );
+        for expected in [[Some(9), None, None, None], [None; 4]] {
+            leaders.take_epochs(&mut offsets);
+            assert_eq!(offsets.each_ref().map(|it| it.epoch), expected);
+        }
     }
 }

@@ -41,17 +41,18 @@ impl TransactionContents {
         self.receipt_bytes + RUN_BYTES + MAX_ENTRY_BYTES <= room
     }
 
+    /// Returns how many of those bytes are certain to stay unused.
+    pub fn spare_bytes(&self, room: usize) -> usize {
+        room.saturating_sub(self.receipt_bytes)
+    }
+
     pub fn add(&mut self, lane: LaneId, partition: i32, record: &Record<'_>) {
         self.records += 1;
         self.record_bytes += record.size();
         self.receipt_bytes += RUN_BYTES;
         self.partitions.entry((lane, partition)).or_insert_with(|| {
             self.receipt_bytes += ENTRY_BYTES + record.topic.len();
-            FirstOffset {
-                topic: record.topic.to_owned(),
-                partition,
-                offset: i64::MAX,
-            }
+            FirstOffset::new(record.topic, partition, i64::MAX)
         });
     }
 
@@ -108,8 +109,11 @@ mod tests {
                 let partition = contents.records() as i32 % 2000;
                 contents.add(LaneId::new(lane), partition, &record);
             }
-            let header = receipt::offsets::to_header(&contents.take_offsets());
-            let bytes = header.len() + contents.records() * RUN_BYTES;
+            let offsets = contents.take_offsets();
+            let headers =
+                receipt::offsets::to_headers(&offsets, &offsets, contents.spare_bytes(room));
+            let header_bytes: usize = headers.iter().map(|(_, value)| value.len()).sum();
+            let bytes = header_bytes + contents.records() * RUN_BYTES;
             assert!(room / 2 < bytes && bytes <= room, "{bytes} of {room}");
         }
     }
