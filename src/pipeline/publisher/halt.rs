@@ -7,7 +7,7 @@
 //! A missing table or column (exit 2) is a mistake in the configuration at first. Once a check has
 //! found them, it is the work of a migration, and halts the publisher like a stop at the slot.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::anyhow;
 use tokio::time::{sleep, timeout};
@@ -18,7 +18,10 @@ use super::{
     slot::{RELEASE_AT_EXIT, Slot},
 };
 use crate::{
-    base::error::{Exit, Failure, Stop},
+    base::{
+        error::{Exit, Failure, Stop},
+        growing_timeout::GrowingTimeout,
+    },
     observe::snapshot::Role,
     os::shutdown::Shutdown,
     postgres::{
@@ -42,8 +45,9 @@ const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How often the interval doubles for a stop that no check shows and that recurs at once.
 const MAX_DOUBLINGS: u32 = 5;
 
-/// How long a write to `walpost.slot` may wait for a lock.
-const WRITE_TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a write to `walpost.slot` may take, with its connection and its wait for a lock.
+static WRITE_TIMEOUT: GrowingTimeout =
+    GrowingTimeout::new(Duration::from_secs(5), Duration::from_secs(40));
 
 /// What the publisher does at a stop that needs an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -249,6 +253,8 @@ async fn record(slot: &Slot, stop: &Stop) {
 }
 
 async fn within_timeout<T>(write: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
-    let result = timeout(WRITE_TIMEOUT, write).await;
+    let began = Instant::now();
+    let result = timeout(WRITE_TIMEOUT.get(), write).await;
+    WRITE_TIMEOUT.record(began.elapsed(), matches!(result, Ok(Ok(_))));
     result.unwrap_or_else(|_| Err(anyhow!("walpost.slot is locked")))
 }
