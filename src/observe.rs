@@ -6,6 +6,8 @@ pub mod backlog;
 pub mod delayed;
 pub mod forecast;
 pub mod history;
+pub mod lag;
+pub mod lag_trend;
 pub mod metrics;
 pub mod remote;
 pub mod snapshot;

@@ -14,8 +14,9 @@ use crate::{
     core::wal::position::Lsn,
     dead_letters::operator,
     observe::{
+        lag::{Lag, LaggingStandby},
         remote::publisher,
-        status::{InFlight, PublisherPart},
+        status::{InFlight, PublisherPart, RoleName},
     },
     os::env::Env,
     postgres::{
@@ -94,7 +95,7 @@ pub async fn drain(config: &Config, env: &Env, options: &cli::Drain) -> anyhow::
             "slot {} is not drained after {:?}: {missing}{}. `walpost status` shows the progress",
             names.slot,
             options.timeout,
-            seen.trouble()
+            seen.trouble(target)
         )
         .into());
     }
@@ -214,25 +215,71 @@ impl Seen {
         target.bytes().saturating_sub(confirmed.bytes())
     }
 
-    fn rows(&self) -> usize {
+    /// Describes what holds the slot before `target` now, for the end of a sentence.
+    fn trouble(&self, target: Lsn) -> String {
+        if self.is_idle() {
+            return ", and no publisher reads the slot".into();
+        }
         let publisher = self.publisher.as_ref();
-        let in_flight = publisher.and_then(|p| p.in_flight.as_ref());
-        in_flight.map_or(0, |in_flight| in_flight.rows)
+        let in_flight = publisher.and_then(|it| it.in_flight.as_ref());
+        let mut clauses = vec![match in_flight.map(|it| it.rows) {
+            None => String::new(),
+            Some(1) => ", 1 row is in flight".into(),
+            Some(rows) => format!(", {rows} rows are in flight"),
+        }];
+        let lag = publisher.and_then(|it| it.lag.as_ref());
+        let cause = lag.and_then(|lag| lag.cause.as_ref());
+        let active = publisher.filter(|it| it.role != RoleName::Standby);
+        let cause = cause.or_else(|| active?.not_ready.as_ref());
+        clauses.extend(cause.map(|cause| format!("the publisher reports: {cause}")));
+        clauses.extend(lag.into_iter().flat_map(Lag::ignored));
+        if !publisher.is_some_and(PublisherPart::reports_standbys) {
+            let standbys = LaggingStandby::all(&self.facts).into_iter();
+            let short = standbys.filter(|it| it.flushed_lsn < target || !it.active);
+            clauses.extend(short.map(|standby| standby.to_string()));
+        }
+        clauses.join("; ")
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::{
+        observe::snapshot::{Role, State, Streaming},
+        postgres::slot::facts::tests::good,
+    };
+
+    fn trouble(state: Option<&State>) -> String {
+        let mut facts = good();
+        facts["other_slots"] = json!([{"slot_name": "pg2", "active": true, "restart_lsn": "0/1", "catalog_xmin_age": 1}]);
+        let seen = Seen {
+            facts: serde_json::from_value(facts).unwrap(),
+            publisher: state.map(|it| PublisherPart::of(&it.lock(), Duration::from_secs(60))),
+            has_session: true,
+            letters: None,
+        };
+        seen.trouble(Lsn::new(2))
     }
 
-    /// What is in the way, for the end of a sentence.
-    fn trouble(&self) -> String {
-        let Some(publisher) = &self.publisher else {
-            let idle = ", and no publisher reads the slot";
-            return if self.is_idle() { idle } else { "" }.into();
-        };
-        let rows = match self.rows() {
-            1 => ", 1 row is in flight".to_owned(),
-            rows => format!(", {rows} rows are in flight"),
-        };
-        match &publisher.last_error {
-            Some(error) => format!("{rows}; last error of the publisher: {error}"),
-            None => rows,
+    #[test]
+    fn an_error_is_quoted_only_while_it_lasts() {
+        let state = State::default();
+        state.lock().stream = Some(Streaming::begin(std::time::Instant::now()));
+        state.set_role(Role::Publisher, Some("too many connections".into()));
+        assert!(trouble(Some(&state)).ends_with("too many connections"));
+        state.set_role(Role::Publisher, None);
+        assert_eq!(trouble(Some(&state)), ", 0 rows are in flight");
+    }
+
+    #[test]
+    fn without_the_active_publisher_the_database_shows_the_standby_servers() {
+        let standby = State::default();
+        standby.set_role(Role::Standby, None);
+        for state in [None, Some(&standby)] {
+            assert!(trouble(state).starts_with("; standby slot pg2 is active"));
         }
     }
 }

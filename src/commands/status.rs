@@ -29,7 +29,8 @@ use crate::{
     dead_letters::operator::{self, Sizes, count},
     observe::{
         delayed::DelayedStatus,
-        remote::{ASK_TIMEOUT, ask, publisher},
+        lag::Lag,
+        remote::{ASK_TIMEOUT, ask, is_healthy_standby, publisher},
         snapshot::ReceiptDoubt,
         status::{RoleName, StatusObject, WaitingTopic, object},
         wal::duration,
@@ -122,6 +123,7 @@ async fn alone(listen: &str, names: &Names, error: &anyhow::Error) -> Option<See
         facts: None,
         object: answer,
         sizes: None,
+        is_healthy_standby: false,
         problems: vec![Problem::of(error)],
     })
 }
@@ -134,13 +136,25 @@ struct Seen {
     /// Of the tables of letters; `None` where there are none.
     sizes: Option<Sizes>,
     problems: Vec<Problem>,
+    /// The process at `http.listen` waits behind another publisher, and could take its place.
+    is_healthy_standby: bool,
 }
 
 impl Seen {
+    fn headline(&self) -> String {
+        match &self.object.reason {
+            Some(reason) if self.is_healthy_standby => {
+                format!("standby    {}", reason.trim_start_matches("standby: "))
+            }
+            _ => headline(&self.object),
+        }
+    }
+
     /// Shows that an operator must act. The command ends with the whole error, so the text has only
     /// its cause, and that once.
     fn show_stop(&mut self, stop: &Stop, is_json: bool) {
         self.problems.push(stop.problem());
+        self.is_healthy_standby = false;
         let object = &mut self.object;
         let mut reason = stop.to_string();
         if !is_json {
@@ -196,13 +210,23 @@ async fn query(
     if object.delayed.is_empty() {
         object.delayed = query_delayed(client, config).await;
     }
+    let is_healthy_standby = object.role == RoleName::Standby
+        && has_active_publisher(&facts)
+        && is_healthy_standby(&config.http.listen).await;
     let seen = Seen {
         facts: None,
+        is_healthy_standby,
         object,
         sizes,
         problems,
     };
     Ok((facts, seen))
+}
+
+/// A standby also waits while another program reads the slot, or none does. That is not healthy.
+fn has_active_publisher(facts: &SlotFacts) -> bool {
+    let reader = facts.holder.as_ref().and_then(|it| it.application.as_ref());
+    reader.is_some_and(|name| name.starts_with("walpost:")) || facts.to_publish().is_some()
 }
 
 /// Reads the delayed tables, for want of a publisher that reports them.
@@ -261,7 +285,7 @@ fn print(seen: &Seen, consumers: &[consumers::Seen], options: &cli::Status) -> i
         // Clear the screen, go to its corner.
         write!(out, "\x1b[2J\x1b[H")?;
     }
-    writeln!(out, "{}\n", shown(&complete(&headline(&seen.object))))?;
+    writeln!(out, "{}\n", shown(&complete(&seen.headline())))?;
     writeln!(out, "{}", shown(&complete(&table(seen).trim_fmt())))?;
     if !consumers.is_empty() {
         writeln!(out, "\n{}", shown(&complete(&consumers::text(consumers))))?;
@@ -289,7 +313,11 @@ fn headline(o: &StatusObject) -> String {
             let stall = o.stall.as_ref().map(|stall| format!("; {stall}"));
             let large = o.wal.large_transaction.as_ref();
             let large = large.map(|text| format!("; {text}"));
-            let waiting: String = [behind, parked, stuck, stall, large]
+            let outlook = o.lag.as_ref().and_then(Lag::outlook);
+            let outlook = outlook.map(|text| format!("; {text}"));
+            let standby = o.lag.as_ref().and_then(|lag| lag.awaited_standby.as_ref());
+            let standby = standby.map(|slot| format!("; the slot waits for standby slot {slot}"));
+            let waiting: String = [behind, parked, stuck, stall, large, standby, outlook]
                 .into_iter()
                 .flatten()
                 .collect();
@@ -376,7 +404,18 @@ fn table(seen: &Seen) -> Table {
     }
     if let Some(confirmed) = o.confirmed_lsn {
         let lag = size(o.confirmed_lag_bytes);
-        row("confirmed", format!("{confirmed}, {lag} behind"));
+        let outlook = o.lag.as_ref().and_then(Lag::outlook);
+        let outlook = outlook.map_or_else(String::new, |text| format!("; {text}"));
+        row("confirmed", format!("{confirmed}, {lag} behind{outlook}"));
+    }
+    if let Some(cause) = lag_cause(o) {
+        row("  because of", cause.into());
+    }
+    for ignored in o.lag.iter().flat_map(Lag::ignored) {
+        row("  standby", ignored);
+    }
+    for standby in &o.lagging_standbys {
+        row("  standby", standby.to_string());
     }
     if let Some(retained) = o.retained_bytes {
         let safe = o.safe_wal_size.map_or_else(String::new, |left| {
@@ -433,10 +472,7 @@ fn table(seen: &Seen) -> Table {
         );
     }
     if let Some(rate) = o.events_per_second {
-        let eta = o
-            .drain_eta_seconds
-            .map_or_else(String::new, |s| format!(", done in about {s:.0} s"));
-        row("throughput", format!("{rate:.0} events/s{eta}"));
+        row("throughput", format!("{rate:.0} events/s"));
     }
     if let Some(age) = o.oldest_unpublished_seconds.filter(|age| *age > 0.0) {
         row("oldest unpublished", duration(age));
@@ -497,6 +533,13 @@ fn table(seen: &Seen) -> Table {
     table
 }
 
+/// Returns what holds the slot back, unless the headline or the retained WAL has the same cause.
+fn lag_cause(o: &StatusObject) -> Option<&str> {
+    let cause = o.lag.as_ref()?.cause.as_deref()?;
+    let mut shown = [&o.reason, &o.wal.cause].into_iter().flatten();
+    (!shown.any(|text| cause.contains(text))).then_some(cause)
+}
+
 /// Letters by status, without those that there are none of.
 fn counts(letters: &DeadLetterCounts) -> String {
     let counts = [
@@ -535,7 +578,7 @@ fn size(bytes: Option<u64>) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::observe::status::WaitingTopic;
+    use crate::observe::{lag::Direction, status::WaitingTopic};
     use crate::{
         dead_letters::operator::Counted,
         postgres::slot::facts::tests::{facts, names},
@@ -587,6 +630,7 @@ mod tests {
             facts: Some(lost),
             problems: Vec::new(),
             sizes: None,
+            is_healthy_standby: false,
         };
         seen.object.started_at = Some(jiff::Timestamp::UNIX_EPOCH);
         seen.object.last_error = Some(format!("{stop}. At stake: 2 rows"));
@@ -595,6 +639,30 @@ mod tests {
         assert_eq!(text.matches("is missing").count(), 1, "{text}");
         assert!(text.contains("runs, but does not read the slot"), "{text}");
         assert!(!text.contains("walpost recover"), "{text}");
+    }
+
+    #[test]
+    fn the_trend_and_the_standbys_are_shown() {
+        let mut seen = Seen {
+            object: object(&names(), Some(&facts()), None, None),
+            facts: Some(facts()),
+            problems: Vec::new(),
+            sizes: None,
+            is_healthy_standby: false,
+        };
+        seen.object.ready = Some(true);
+        seen.object.lag = Some(Lag {
+            trend: Some(Direction::Grows),
+            seconds_left: None,
+            cause: Some("waits for pg2".into()),
+            awaited_standby: Some("pg2".into()),
+            ignored_standbys: vec!["pg3".into()],
+        });
+        assert!(seen.headline().ends_with("standby slot pg2; the lag grows"));
+        let text = table(&seen).trim_fmt();
+        for words in ["behind; the lag grows", "waits for pg2", "pg3 is ignored"] {
+            assert!(text.contains(words), "{words} is not in\n{text}");
+        }
     }
 
     #[test]
@@ -611,6 +679,7 @@ mod tests {
             object: object(&names(), Some(&facts), Some(counted), None),
             facts: Some(facts),
             problems: Vec::new(),
+            is_healthy_standby: false,
             sizes: Some(Sizes {
                 letters: 4096,
                 audit_log: 100,

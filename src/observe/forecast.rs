@@ -33,7 +33,7 @@ pub struct Forecast(VecDeque<Sample>);
 
 /// Bytes per second, and how much of the samples' movement it explains: 0 to 1.
 #[derive(Clone, Copy, Debug)]
-struct Trend {
+pub(super) struct Trend {
     rate: f64,
     fit: f64,
 }
@@ -95,14 +95,21 @@ impl Forecast {
 
     /// Least squares of what is kept over the time, from this sample on.
     fn fit(&self, from: usize) -> Trend {
-        let samples = || self.0.range(from..);
-        let (start, count) = (self.0[from].at, samples().count() as f64);
-        let time = |sample: &Sample| sample.at.duration_since(start).as_secs_f64();
-        let mean_time = samples().map(time).sum::<f64>() / count;
-        let mean = samples().map(|s| s.retained as f64).sum::<f64>() / count;
+        let time = |sample: &Sample| sample.at.duration_since(self.0[from].at).as_secs_f64();
+        let samples = self.0.range(from..);
+        Trend::through(samples.map(|sample| (time(sample), sample.retained as f64)))
+    }
+}
+
+impl Trend {
+    /// Fits a line through points of seconds and bytes, by least squares.
+    pub(super) fn through(points: impl Iterator<Item = (f64, f64)> + Clone) -> Trend {
+        let count = points.clone().count() as f64;
+        let mean_time = points.clone().map(|(time, _)| time).sum::<f64>() / count;
+        let mean = points.clone().map(|(_, bytes)| bytes).sum::<f64>() / count;
         let (mut times, mut both, mut sizes) = (0.0, 0.0, 0.0);
-        for sample in samples() {
-            let (t, size) = (time(sample) - mean_time, sample.retained as f64 - mean);
+        for (time, bytes) in points {
+            let (t, size) = (time - mean_time, bytes - mean);
             times += t * t;
             both += t * size;
             sizes += size * size;
@@ -116,9 +123,12 @@ impl Forecast {
             },
         }
     }
-}
 
-impl Trend {
+    /// Returns the rate, unless the points only go up and down.
+    pub(super) fn steady_rate(&self) -> Option<f64> {
+        (self.fit >= FIT).then_some(self.rate)
+    }
+
     fn grows(&self) -> bool {
         self.rate > 0.0 && self.fit >= FIT
     }

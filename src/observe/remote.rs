@@ -31,6 +31,12 @@ pub async fn publisher(listen: &str, names: &Names, facts: &SlotFacts) -> Option
     PublisherPart::from_answer(answer.ok()?, names, facts)
 }
 
+/// Returns whether the standby at `http.listen` could take the publisher's place.
+pub async fn is_healthy_standby(listen: &str) -> bool {
+    let answer = timeout(ASK_TIMEOUT, get(listen, "/ready?standby=ok")).await;
+    matches!(answer, Ok(Ok(_)))
+}
+
 /// `/api/status` of this consumer's process, if one answers at `http.listen`.
 pub async fn ask_process(config: &Config, name: &str) -> Option<serde_json::Value> {
     let answer = timeout(ASK_TIMEOUT, ask::<serde_json::Value>(&config.http.listen)).await;

@@ -13,12 +13,13 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use self::behind::Behind;
-use super::{delayed::DelayedStatus, forecast::Forecast};
+use super::{delayed::DelayedStatus, forecast::Forecast, lag_trend::LagTrend};
 use crate::{
     config::Guarantee,
     core::{
         dead_letter::messages::DeadLetterCounts,
         ledger::{Seq, row_count},
+        session::standbys::StandbyReport,
         wal::position::{Lsn, PgTime},
     },
     postgres::slot::facts::{Backfill, SlotFacts},
@@ -102,6 +103,7 @@ pub struct Snapshot {
     pub just_spilled: u64,
     pub behind: Behind,
     pub forecast: Forecast,
+    pub lag_trend: LagTrend,
     /// When the slot was last seen to come near its limit.
     pub danger: Option<Instant>,
     /// Rows settled since the start of the process.
@@ -150,8 +152,11 @@ pub struct Streaming {
     pub server_warning: Option<String>,
     /// Rows settled per second over about the last ten seconds.
     pub events_per_second: f64,
-    /// Bytes of WAL confirmed per second over the same time.
-    pub confirmed_bytes_per_second: f64,
+    /// The oldest row waits for the commit of its dead letter.
+    pub is_storing_oldest: bool,
+    /// A check has verified a position, but could not reserve it in `walpost.slot`.
+    pub is_beyond_reserve: bool,
+    pub standbys: StandbyReport,
 }
 
 impl Streaming {
@@ -176,7 +181,9 @@ impl Streaming {
             last_server_message: now,
             server_warning: None,
             events_per_second: 0.0,
-            confirmed_bytes_per_second: 0.0,
+            is_storing_oldest: false,
+            is_beyond_reserve: false,
+            standbys: StandbyReport::default(),
         }
     }
 }
@@ -201,6 +208,7 @@ impl Default for State {
             just_spilled: 0,
             behind: Behind::default(),
             forecast: Forecast::default(),
+            lag_trend: LagTrend::default(),
             danger: None,
             settled_rows: 0,
             delayed: Vec::new(),
@@ -255,6 +263,15 @@ impl State {
             // The slot is lost or missing.
             _ => state.forecast = Forecast::default(),
         }
+        match (end, facts.confirmed()) {
+            (Some(end), Some(slot)) => state.lag_trend.add(now, end.bytes(), slot.bytes()),
+            _ => state.lag_trend = LagTrend::default(),
+        }
+        // A standby has no ledger. The publisher's note shows what is published while the slot is held back.
+        let noted = facts.record.as_ref().and_then(|record| record.noted_lsn);
+        if let Some(noted) = noted.filter(|_| state.role == Role::Standby && noted <= end) {
+            state.behind.pass(noted, now);
+        }
         let previous = state.slot.take().map(|(facts, _)| facts);
         let spilled_before = previous.as_ref().and_then(|facts| facts.spilled_bytes);
         let spilled = facts.spilled_bytes.zip(spilled_before);
@@ -281,16 +298,6 @@ impl Snapshot {
         let known = self.slot.is_some().then_some(0.0);
         // A row is older than the look that first saw it.
         [row, log, known].into_iter().flatten().reduce(f64::max)
-    }
-
-    /// Seconds until this many bytes of WAL are confirmed, at the present rate. While something stands still there is
-    /// no telling.
-    pub fn drain_eta(&self, lag_bytes: u64, not_ready_after: Duration) -> Option<f64> {
-        let stream = self.stream.as_ref()?;
-        let rate = stream.confirmed_bytes_per_second;
-        let moves = stream.in_flight_rows > 0 && rate > 0.0;
-        let moves = moves && self.not_ready(not_ready_after).is_none();
-        moves.then(|| lag_bytes as f64 / rate)
     }
 
     /// Returns a copy for clients without a token. Errors may name hosts, databases, roles and data.
@@ -372,7 +379,7 @@ impl Snapshot {
     }
 
     /// Describes the wait for a check of the slot, without which nothing is sent.
-    fn overdue_check(&self) -> Option<String> {
+    pub fn overdue_check(&self) -> Option<String> {
         let stream = self.stream.as_ref()?;
         let unchecked = stream.checked.elapsed();
         if unchecked >= CHECK_LIMIT {

@@ -11,6 +11,7 @@ use crate::{
     dead_letters::operator::Counted,
     observe::{
         delayed::DelayedStatus,
+        lag::{Lag, LaggingStandby},
         snapshot::{ReceiptDoubt, Role, Snapshot, Streaming},
         wal::Wal,
     },
@@ -33,10 +34,17 @@ pub struct StatusObject {
     pub safe_wal_size: Option<i64>,
     #[serde(default)]
     pub wal: Wal,
+    /// `null` without a publisher, or with one of a version that does not report it.
+    #[serde(default)]
+    pub lag: Option<Lag>,
+    /// What the database shows, where no active publisher reports `lag`.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub lagging_standbys: Vec<LaggingStandby>,
     /// Why the broker does not acknowledge the oldest event, from 10 s on.
     pub stall: Option<String>,
     pub oldest_unpublished_seconds: Option<f64>,
     pub events_per_second: Option<f64>,
+    /// The same as `lag.seconds_left`.
     pub drain_eta_seconds: Option<f64>,
     pub in_flight: Option<InFlight>,
     pub waiting_topics: Option<Vec<WaitingTopic>>,
@@ -155,7 +163,7 @@ pub struct PublisherPart {
     pub stall: Option<String>,
     pub oldest_unpublished_seconds: Option<f64>,
     pub events_per_second: Option<f64>,
-    pub drain_eta_seconds: Option<f64>,
+    pub lag: Option<Lag>,
     pub in_flight: Option<InFlight>,
     pub waiting_topics: Option<Vec<WaitingTopic>>,
     pub schema_errors: Vec<String>,
@@ -171,8 +179,8 @@ pub struct PublisherPart {
 }
 
 impl PublisherPart {
-    /// In the publisher's process. `lag_bytes`: WAL behind the slot's confirmed position.
-    pub fn of(state: &Snapshot, lag_bytes: Option<u64>, not_ready_after: Duration) -> Self {
+    /// In the publisher's process.
+    pub fn of(state: &Snapshot, not_ready_after: Duration) -> Self {
         let stream = state.stream.as_ref();
         let topics = |stream: &Streaming| {
             let topics = stream.waiting_topics.iter().map(|t| WaitingTopic {
@@ -196,7 +204,7 @@ impl PublisherPart {
             stall: stream.and_then(|stream| stream.cause.clone()),
             oldest_unpublished_seconds: state.oldest_unpublished(),
             events_per_second: stream.map(|stream| stream.events_per_second),
-            drain_eta_seconds: lag_bytes.and_then(|lag| state.drain_eta(lag, not_ready_after)),
+            lag: Some(Lag::of(state, not_ready_after)),
             in_flight: stream.map(|stream| InFlight {
                 rows: stream.in_flight_rows,
                 bytes: stream.in_flight_bytes,
@@ -217,12 +225,17 @@ impl PublisherPart {
     /// In another process, which asked the publisher. `None` when what answered watches another
     /// slot or another cluster. A publisher without a connection names no cluster, and its reason
     /// is what the operator needs.
-    pub fn from_answer(answer: StatusObject, names: &Names, facts: &SlotFacts) -> Option<Self> {
+    pub fn from_answer(mut answer: StatusObject, names: &Names, facts: &SlotFacts) -> Option<Self> {
         let same = answer.slot == names.slot
             && answer
                 .server
                 .as_ref()
                 .is_none_or(|s| s.system_identifier == facts.server.system_identifier);
+        if answer.lag.is_none() {
+            // Up to 0.4.0 a publisher says this of a lag that grows, too.
+            let cause = &mut answer.wal.cause;
+            cause.take_if(|cause| cause.starts_with("catching up"));
+        }
         same.then_some(PublisherPart {
             role: answer.role,
             received_lsn: answer.received_lsn,
@@ -230,7 +243,7 @@ impl PublisherPart {
             stall: answer.stall,
             oldest_unpublished_seconds: answer.oldest_unpublished_seconds,
             events_per_second: answer.events_per_second,
-            drain_eta_seconds: answer.drain_eta_seconds,
+            lag: answer.lag,
             in_flight: answer.in_flight,
             waiting_topics: answer.waiting_topics,
             schema_errors: answer.schema_errors,
@@ -251,6 +264,11 @@ impl PublisherPart {
             receipt_doubts: answer.receipt_doubts,
         })
     }
+
+    /// Returns whether `lag` says which standby servers the slot waits for.
+    pub fn reports_standbys(&self) -> bool {
+        self.role == RoleName::Publisher && self.lag.is_some()
+    }
 }
 
 /// Puts together what the server says of slot and letters and what the publisher says, each `None`
@@ -270,6 +288,8 @@ pub fn object(
         ),
         None => unanswered(names, facts),
     };
+    let lag = publisher.and_then(|p| p.lag.as_ref());
+    let unreported = facts.filter(|_| !publisher.is_some_and(PublisherPart::reports_standbys));
     StatusObject {
         slot: names.slot.clone(),
         publication: names.publication.clone(),
@@ -292,10 +312,12 @@ pub fn object(
         wal_status: slot.and_then(|s| s.wal_status.clone()),
         safe_wal_size: slot.and_then(|s| s.safe_wal_size),
         wal: publisher.map(|p| p.wal.clone()).unwrap_or_default(),
+        lag: lag.cloned(),
+        lagging_standbys: unreported.map(LaggingStandby::all).unwrap_or_default(),
         stall: publisher.and_then(|p| p.stall.clone()),
         oldest_unpublished_seconds: publisher.and_then(|p| p.oldest_unpublished_seconds),
         events_per_second: publisher.and_then(|p| p.events_per_second),
-        drain_eta_seconds: publisher.and_then(|p| p.drain_eta_seconds),
+        drain_eta_seconds: lag.and_then(|lag| lag.seconds_left).map(|left| left as f64),
         in_flight: publisher.and_then(|p| p.in_flight.clone()),
         waiting_topics: publisher.and_then(|p| p.waiting_topics.clone()),
         schema_errors: publisher.map_or(Vec::new(), |p| p.schema_errors.clone()),
@@ -366,10 +388,9 @@ mod tests {
         now.stream = Some(Streaming {
             received: Lsn::new(0x0100_0200),
             in_flight_rows: 2,
-            confirmed_bytes_per_second: 128.0,
             ..Streaming::begin(std::time::Instant::now())
         });
-        PublisherPart::of(&now, facts().confirmed_lag_bytes(), Duration::from_secs(60))
+        PublisherPart::of(&now, Duration::from_secs(60))
     }
 
     fn letters() -> Counted {
@@ -400,7 +421,8 @@ mod tests {
             "wal_status": "reserved", "safe_wal_size": null,
             "wal": {"rate_bytes_per_second": null, "retained_rate_bytes_per_second": null, "limit_bytes": null,
                 "seconds_until_limit": null, "cause": null}, "stall": null, "oldest_unpublished_seconds": null, "events_per_second": 0.0,
-            "drain_eta_seconds": 2.0, "in_flight": {"rows": 2, "bytes": 0}, "waiting_topics": [],
+            "lag": {"trend": null, "seconds_left": null, "cause": null, "awaited_standby": null, "ignored_standbys": []},
+            "drain_eta_seconds": null, "in_flight": {"rows": 2, "bytes": 0}, "waiting_topics": [],
             "dead_letters": {"pending": 0, "replaying": 0, "held": 3, "dead": 1, "resolved": 0, "ignored": 0},
             "held_keys": 1, "backfill": null, "last_error": null, "ready": true, "reason": null, "version": env!("CARGO_PKG_VERSION"),
             "started_at": "1970-01-01T00:00:00Z", "last_error_at": null, "epoch": 0, "life": 1, "guarantee": null,
@@ -443,6 +465,19 @@ mod tests {
         let answer = object(&names(), None, None, Some(&unconnected));
         let taken = PublisherPart::from_answer(answer, &names(), &standby).unwrap();
         assert_eq!(taken.not_ready, unconnected.not_ready);
+    }
+
+    #[test]
+    fn the_time_of_an_older_publisher_is_not_repeated() {
+        let mut old = json!(object(&names(), Some(&facts()), None, Some(&publisher())));
+        old.as_object_mut().unwrap().remove("lag");
+        old["drain_eta_seconds"] = json!(68.0);
+        old["wal"]["cause"] = json!("catching up (ETA 68 s)");
+        let old = serde_json::from_value(old).unwrap();
+        let taken = PublisherPart::from_answer(old, &names(), &facts());
+        let shown = object(&names(), Some(&facts()), None, taken.as_ref());
+        assert_eq!(shown.ready, Some(true));
+        assert_eq!((shown.drain_eta_seconds, shown.wal.cause), (None, None));
     }
 
     #[test]

@@ -9,11 +9,14 @@ use bytesize::ByteSize;
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
-use super::snapshot::{Role, Snapshot, State};
+use super::{
+    lag::Lag,
+    snapshot::{Role, Snapshot, State},
+};
 use crate::{
     config::Config,
     postgres::slot::{
-        facts::{Backfill, SlotFacts, Transaction},
+        facts::{SlotFacts, Transaction},
         monitor::Seen,
     },
 };
@@ -96,35 +99,7 @@ fn cause(state: &Snapshot, facts: &SlotFacts, not_ready_after: Duration) -> Opti
     if retained.saturating_sub(lag) > lag {
         return open(facts.oldest_transaction.as_ref()?, facts);
     }
-    if state.role == Role::Standby && facts.may_have_publisher() {
-        // The holder can tell.
-        return None;
-    }
-    let Some(stream) = &state.stream else {
-        let why = state.not_ready(not_ready_after).unwrap_or_default();
-        return Some(format!("publisher stopped: {why}"));
-    };
-    if let Some(error) = state.broker_error() {
-        return Some(format!("{} {error}", state.sink_name));
-    }
-    if let Some(trouble) = &stream.dead_letter_error {
-        return Some(format!("letters cannot be written: {trouble}"));
-    }
-    if let Some(topic) = stream.waiting_topics.iter().find(|topic| topic.holds_slot) {
-        return Some(format!("topic {} waits: {}", topic.topic, topic.reason));
-    }
-    // Servers translate their warnings, but not the names in them.
-    let setting = "synchronized_standby_slots";
-    let warning = stream.server_warning.as_ref();
-    if let Some(warning) = warning.filter(|text| text.contains(setting)) {
-        return Some(format!("standby in {setting}: {warning}"));
-    }
-    let still = state.standstill(not_ready_after);
-    let still = still.or_else(|| facts.to_publish().map(Backfill::progress));
-    let still = still.or_else(|| state.large_transaction());
-    let eta = state.drain_eta(lag, not_ready_after);
-    let eta = eta.map_or("unknown".into(), duration);
-    Some(still.unwrap_or_else(|| format!("catching up (ETA {eta})")))
+    Lag::of(state, not_ready_after).cause
 }
 
 /// The transaction that holds the slot's WAL, once it is older than others usually are.

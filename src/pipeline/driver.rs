@@ -220,10 +220,7 @@ impl<Io: SinkIo> Driver<Io> {
         monitor: &mut Option<&mut Monitor>,
     ) {
         match command {
-            Command::Confirm(update) => {
-                self.observer.on_confirm(&update);
-                source.confirm(&update);
-            }
+            Command::Confirm(update) => source.confirm(&update),
             Command::Check(note) => {
                 if let Some(monitor) = monitor {
                     monitor.begin_check(note);

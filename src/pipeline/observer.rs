@@ -23,10 +23,10 @@ use crate::{
         Activity, Engine, Now, Status,
         dispatch::{Delivered, Outcome},
         lane::{LaneId, Lanes},
-        ledger::{ConfirmedLsn, Ledger, Seq},
+        ledger::{Ledger, RowState, Seq},
         receipt::Found,
         sink::{Class, FailedAttempt, Sink},
-        wal::{pgoutput::message::StatusUpdate, position::Lsn},
+        wal::position::Lsn,
     },
     observe::{
         metrics::{Metrics, TopicCounter},
@@ -49,10 +49,6 @@ pub struct Observer {
     /// The counter of published records for each lane, by its index.
     published: Vec<TopicCounter>,
     record_rate: Rate,
-    /// Confirmed bytes of WAL.
-    wal_rate: Rate,
-    /// The position in the last status update of this stream.
-    confirmed: Option<Lsn>,
     /// Seconds by which the server's clock is ahead of this machine's.
     clock_skew: f64,
     closed_lanes: ClosedLanes,
@@ -82,8 +78,6 @@ impl Observer {
             not_ready_after,
             published: Vec::new(),
             record_rate: Rate::default(),
-            wal_rate: Rate::default(),
-            confirmed: None,
             clock_skew: 0.0,
             closed_lanes: ClosedLanes::new(fixes),
             notices: Notices::default(),
@@ -134,8 +128,7 @@ impl Observer {
 
     pub fn begin(&mut self, now: Now) {
         self.state.lock().stream = Some(Streaming::begin(now.instant));
-        (self.record_rate, self.wal_rate) = Default::default();
-        self.confirmed = None;
+        self.record_rate = Rate::default();
     }
 
     pub fn end(&mut self, engine: &mut Engine<impl Sink>, now: Now) {
@@ -185,14 +178,6 @@ impl Observer {
             .add_possible_duplicates(attempt.may_have_arrived.into());
         self.state
             .set_last_error(format!("a record was not delivered: {code}"));
-    }
-
-    pub fn on_confirm(&mut self, update: &StatusUpdate) {
-        let confirmed = update.confirmed.map(ConfirmedLsn::lsn);
-        if let (Some(now), Some(before)) = (confirmed, self.confirmed) {
-            self.wal_rate.count(now.bytes() - before.bytes());
-        }
-        self.confirmed = confirmed;
     }
 
     pub fn on_notice(&mut self, notice: &ServerError, now: Now) {
@@ -334,7 +319,11 @@ impl Observer {
         self.stalls.log(engine.lanes(), engine.sink(), now);
         if let Some(stream) = &mut self.state.lock().stream {
             stream.events_per_second = self.record_rate.per_second();
-            stream.confirmed_bytes_per_second = self.wal_rate.per_second();
+            let oldest = engine.ledger().window().oldest();
+            stream.is_storing_oldest = oldest.is_some_and(|row| row.state == RowState::Storing);
+            let progress = engine.ledger().progress();
+            stream.is_beyond_reserve = progress.verified_lsn() > Some(progress.reserved());
+            stream.standbys = engine.standby_report(now);
             stream.server_warning = self.notices.repeated().map(str::to_owned);
             let errors: BTreeSet<_> = engine.schemas().troubles().collect();
             let errors = errors.into_iter().take(REPORTED_SCHEMA_ERRORS);

@@ -25,7 +25,6 @@ fn state(retained: u64, lag: u64, transaction: Value) -> State {
     (now.role, now.trouble) = (Role::Publisher, None);
     now.stream = Some(Streaming {
         in_flight_rows: 1,
-        confirmed_bytes_per_second: (lag << 20) as f64 / 90.0,
         ..Streaming::begin(Instant::now())
     });
     drop(now);
@@ -95,7 +94,10 @@ fn an_old_transaction_of_somebody_else_is_named_and_a_young_one_is_not() {
 #[test]
 fn what_keeps_the_position_back_is_named() {
     let held = state(900, 890, Value::Null);
-    assert_eq!(cause_of(&held).as_deref(), Some("catching up (ETA 90 s)"));
+    let later = Instant::now() + Duration::from_secs(10);
+    let slot = (1 << 40) - (445 << 20);
+    held.lock().lag_trend.add(later, 1 << 40, slot);
+    assert!(cause_of(&held).is_some_and(|cause| cause.starts_with("catching up (ETA ")));
     let change = |change: &dyn Fn(&mut Snapshot, &mut Streaming)| {
         let mut now = held.lock();
         let mut stream = now.stream.take().expect("a stream");

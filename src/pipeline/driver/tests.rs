@@ -304,7 +304,7 @@ fn told(state: &State) -> (Option<String>, Option<f64>) {
     });
     let now = state.lock();
     let reason = now.not_ready(limit);
-    let status = PublisherPart::of(&now, Some(1), limit);
+    let status = PublisherPart::of(&now, limit);
     // A reason has the elapsed seconds, which may rise between two calls.
     let reasons = [reason.clone(), now.not_ready(limit)];
     assert!(reasons.contains(&status.not_ready), "{reasons:?}");
@@ -312,7 +312,7 @@ fn told(state: &State) -> (Option<String>, Option<f64>) {
         status.oldest_unpublished_seconds.is_some(),
         seconds.is_some()
     );
-    assert!(reason.is_none() || status.drain_eta_seconds.is_none());
+    assert!(reason.is_none() || status.lag.unwrap().seconds_left.is_none());
     (reason, seconds)
 }
 

@@ -1,4 +1,4 @@
-//! Events, or bytes, per second over the last ten seconds.
+//! Events per second over the last ten seconds.
 
 use std::{
     collections::VecDeque,

@@ -103,16 +103,14 @@ async fn rates_begin_and_end_with_their_stream() {
     let mut observer = observer();
     // This process was a standby for an hour.
     let began = Instant::now() - Duration::from_secs(3600);
-    (observer.record_rate, observer.wal_rate) = (Rate::since(began), Rate::since(began));
+    observer.record_rate = Rate::since(began);
     observer.begin(clock());
-    for rate in [&mut observer.record_rate, &mut observer.wal_rate] {
-        rate.count(1_000_000);
-        let rate = rate.per_second();
-        // Within the first second there is none yet.
-        assert!(rate == 0.0 || rate > 1000.0, "{rate}");
-    }
+    observer.record_rate.count(1_000_000);
+    let rate = observer.record_rate.per_second();
+    // Within the first second there is none yet.
+    assert!(rate == 0.0 || rate > 1000.0, "{rate}");
     let state = observer.state.clone();
-    let reported = || PublisherPart::of(&state.lock(), None, LIMIT).events_per_second;
+    let reported = || PublisherPart::of(&state.lock(), LIMIT).events_per_second;
     assert_eq!(reported(), Some(0.0));
     observer.end(&mut idle_engine(), clock());
     assert_eq!(reported(), None);

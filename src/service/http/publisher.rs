@@ -211,8 +211,7 @@ pub(super) async fn status(
     let facts = fresh
         .as_ref()
         .or(state.slot.as_ref().map(|(facts, _)| facts));
-    let lag = facts.and_then(SlotFacts::confirmed_lag_bytes);
-    let publisher = PublisherPart::of(&state, lag, api.not_ready_after);
+    let publisher = PublisherPart::of(&state, api.not_ready_after);
     let mut object = object(&api.names, facts, counted, Some(&publisher));
     if let Some(holder) = object.holder.as_mut().filter(|_| !shows_errors) {
         (holder.client, holder.application) = (None, None);

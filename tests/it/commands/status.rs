@@ -14,7 +14,8 @@ use crate::harness::{
     until,
 };
 
-const FIELDS: [&str; 30] = [
+const FIELDS: [&str; 31] = [
+    "lag",
     "guarantee",
     "wal",
     "stall",
@@ -148,6 +149,12 @@ fn status_has_its_fields_and_true_figures_with_and_without_a_publisher() {
         let human = walpost.command(&["status"]).expect(0, &[&scene.tag]);
         human.out.starts_with("NOT READY  kafka").then_some(())
     });
+    let lag = &command()["lag"];
+    let cause = lag["cause"].as_str().expect("a cause");
+    assert!(
+        cause.starts_with("kafka") && lag["seconds_left"].is_null(),
+        "{lag}"
+    );
 
     run.kill();
     until("the slot is free", 60, || {

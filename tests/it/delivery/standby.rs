@@ -81,6 +81,11 @@ fn a_standby_ends_cleanly_when_told() {
     until("the twin is standby", 60, || {
         (twin.get("/api/status").is_some() && twin.api_status()["role"] == "standby").then_some(())
     });
+    until("status calls it a standby", 60, || {
+        let status = twin.command(&["status"]).expect(0, &[]);
+        status.out.starts_with("standby    slot ").then_some(())
+    });
+    assert_eq!(twin.command(&["status", "--json"]).json()["ready"], false);
     second.stop(0);
 }
 
@@ -97,6 +102,7 @@ fn a_publisher_of_another_slot_on_the_same_table_waits() {
     scene.insert("a", 20);
     scene.wait_confirmed(60);
     always("not ready", 2, || other.ready() != Some(200));
+    other.command(&["status"]).expect(0, &["NOT READY"]);
     second.assert_alive();
     assert_eq!(scene.records().len(), 20, "both published");
 }

@@ -1,0 +1,130 @@
+//! Trends and causes in words, without servers.
+
+use serde_json::json;
+
+use super::*;
+use crate::{
+    observe::snapshot::State,
+    postgres::slot::facts::tests::{facts, good},
+};
+
+/// Returns a publisher whose lag went from 100 MB to `lag` MB within ten seconds.
+fn publisher(lag: u64) -> Snapshot {
+    let now = Instant::now();
+    let mut state = State::default().lock().clone();
+    state.role = Role::Publisher;
+    state.trouble = None;
+    state.slot = Some((facts(), now));
+    state.stream = Some(Streaming {
+        in_flight_rows: 1,
+        ..Streaming::begin(now)
+    });
+    state.lag_trend.add(now, 100 << 20, 0);
+    let later = now + Duration::from_secs(10);
+    state.lag_trend.add(later, (20 + lag) << 20, 20 << 20);
+    state
+}
+
+fn lag(state: &Snapshot) -> Lag {
+    Lag::of(state, Duration::from_secs(60))
+}
+
+fn stream(state: &mut Snapshot) -> &mut Streaming {
+    state.stream.as_mut().expect("a stream")
+}
+
+#[test]
+fn only_a_lag_that_shrinks_has_a_time() {
+    for (size, outlook, cause, seconds) in [
+        (
+            90,
+            "the lag shrinks, done in about 90 s",
+            "catching up (ETA 90 s)",
+            Some(90),
+        ),
+        (
+            100,
+            "the lag stands",
+            "a backlog that does not shrink",
+            None,
+        ),
+        (120, "the lag grows", "a backlog that grows", None),
+    ] {
+        let lag = lag(&publisher(size));
+        assert_eq!(lag.outlook().as_deref(), Some(outlook));
+        assert_eq!(lag.cause.as_deref(), Some(cause));
+        assert_eq!(lag.seconds_left, seconds);
+    }
+}
+
+#[test]
+fn a_blocker_is_named_and_withdraws_the_time() {
+    let expect = |words: &str, change: fn(&mut Snapshot)| {
+        let mut state = publisher(90);
+        change(&mut state);
+        let lag = lag(&state);
+        assert_eq!((lag.trend, lag.seconds_left), (None, None), "{words}");
+        assert!(lag.cause.expect(words).contains(words), "{words}");
+    };
+    expect("is down", |it| it.sink_error = Some("is down".into()));
+    expect("check", |it| it.trouble = Some("slot check: failed".into()));
+    expect("leader", |it| stream(it).cause = Some("no leader".into()));
+    expect("walpost.slot", |it| stream(it).is_beyond_reserve = true);
+    expect("walpost.dead_letter", |it| {
+        stream(it).is_storing_oldest = true;
+        it.behind.reach(Lsn::new(1), Instant::now() - BEHIND);
+        it.behind.progress(Instant::now() - BEHIND);
+    });
+    expect("3 of about 7", |it| {
+        let request = json!([{"outbox": "public.outbox", "reason": "backfill",
+            "requested_at": "2026-01-02T03:04:05Z", "rows_sent": 3, "rows_left": 4}]);
+        it.slot.as_mut().unwrap().0.backfill = serde_json::from_value(request).unwrap();
+    });
+}
+
+#[test]
+fn an_outage_without_events_holds_nothing() {
+    let mut state = publisher(100);
+    state.sink_error = Some("is down".into());
+    stream(&mut state).in_flight_rows = 0;
+    assert_eq!(lag(&state).cause, None);
+}
+
+#[test]
+fn awaited_and_ignored_standbys_are_named() {
+    let mut state = publisher(120);
+    stream(&mut state).standbys.waits_for = Some(Awaited::Standby("pg2".into()));
+    stream(&mut state).standbys.ignored = vec!["pg3".into()];
+    let lag = lag(&state);
+    assert_eq!(lag.awaited_standby.as_deref(), Some("pg2"));
+    assert!(lag.ignored().any(|text| text.contains("pg3 is ignored")));
+    assert!(lag.cause.is_some_and(|cause| cause.contains("pg2")));
+}
+
+#[test]
+fn the_database_shows_the_physical_slots_with_a_catalog_xmin_that_lack_wal() {
+    let mut facts = good();
+    facts["other_slots"] = json!([
+        {"slot_name": "archive", "active": true, "restart_lsn": "0/1"},
+        {"slot_name": "shard", "plugin": "pgoutput", "active": true, "restart_lsn": "0/1", "catalog_xmin_age": 1},
+        {"slot_name": "pg2", "active": false, "restart_lsn": "0/1000100", "catalog_xmin_age": 1},
+        {"slot_name": "pg3", "active": true, "restart_lsn": "0/1000200", "catalog_xmin_age": 1},
+    ]);
+    let found = LaggingStandby::all(&serde_json::from_value(facts).unwrap());
+    assert_eq!(
+        found.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        ["standby slot pg2 is not active, and has flushed the WAL up to 0/1000100, 256 B behind"]
+    );
+}
+
+#[test]
+fn a_standby_publisher_counts_no_events_that_only_wait_for_the_slot() {
+    let state = State::default();
+    state.set_role(Role::Standby, None);
+    let mut facts = facts();
+    state.set_facts(facts.clone());
+    assert!(state.lock().behind.waits(Instant::now()).is_some());
+    facts.record.as_mut().unwrap().noted_lsn = facts.server.wal_lsn;
+    state.set_facts(facts);
+    assert_eq!(state.lock().oldest_unpublished(), Some(0.0));
+}
