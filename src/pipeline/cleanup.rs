@@ -1,5 +1,5 @@
-//! The background task that removes published rows and expired idempotency keys. It removes no rows
-//! while the publisher lags.
+//! The background task that removes published rows and expired idempotency keys. It slows down
+//! while the publisher lags, and removes no rows while the slot is about to be lost.
 
 use std::{sync::Arc, time::Duration};
 
@@ -32,6 +32,8 @@ const STANDBY: Duration = Duration::from_secs(1);
 /// The publisher lags if more WAL is unconfirmed, or if an older event is unpublished.
 const LAG_BYTES: u64 = 64 << 20;
 const LAG: Duration = Duration::from_secs(5);
+
+const NEAR_LIMIT: &str = "no rows are deleted while the slot is about to reach max_slot_wal_keep_size, because deleting writes WAL";
 
 pub(super) struct Cleanup {
     pub config: Arc<Config>,
@@ -71,6 +73,9 @@ impl Cleanup {
                     // The publisher reports the state of its own slot.
                     Ok(Some(Hold::OwnSlot(..))) => None,
                     Ok(Some(hold)) => Some(format!("{}: {hold}", outbox.table)),
+                    Ok(None) if every.is_some() && self.state.lock().danger.is_some() => {
+                        Some(format!("{}: {NEAR_LIMIT}", outbox.table))
+                    }
                     Ok(None) => None,
                     Err(error) => Some(format!("{error:#}")),
                 };
@@ -153,7 +158,8 @@ impl Cleanup {
     fn may_go(&self) -> Go {
         let state = self.state.lock();
         match state.role {
-            Role::Publisher if is_behind(&state, &self.config) => Go::Later,
+            Role::Publisher if state.danger.is_some() => Go::Never,
+            Role::Publisher if is_behind(&state, &self.config) => Go::Slowly,
             Role::Publisher => Go::Now,
             _ => Go::Never,
         }
@@ -201,7 +207,7 @@ impl Schedule {
     }
 }
 
-/// Returns whether the publisher lags, so that clean-up must leave the database to it.
+/// Returns whether the publisher lags, so that clean-up must leave most of the time to it.
 fn is_behind(state: &Snapshot, config: &Config) -> bool {
     let Some(stream) = &state.stream else {
         return true;

@@ -177,6 +177,31 @@ fn published_rows_go_whatever_tells_their_order() {
 }
 
 #[test]
+fn the_publisher_cleans_up_while_it_is_behind() {
+    let way = Breakable::take();
+    let scene = Scene::behind(&way);
+    let mut walpost = cleaning(&scene);
+    scene.insert("a", 10);
+    publish(&scene, &walpost);
+    // The lock keeps the published rows until the publisher is behind.
+    let lock = Sql::new(scene.server.superuser(&scene.tag));
+    lock.run("BEGIN; SELECT FROM outbox FOR SHARE");
+    walpost
+        .set("cleanup.every", "100ms")
+        .set("delivery.in_flight_rows", 2);
+    let _run = scene.started(&walpost);
+    way.proxy().refuse();
+    scene.insert("a", 3);
+    until("no more rows fit in flight", 60, || {
+        (walpost.metric("walpost_in_flight_rows", "")? == 2.0).then_some(())
+    });
+    lock.run("ROLLBACK");
+    until("the published rows are removed", 60, || {
+        (rows(&scene) == 3).then_some(())
+    });
+}
+
+#[test]
 fn the_publisher_cleans_up_while_it_is_killed() {
     let scene = Scene::new();
     let mut walpost = cleaning(&scene);

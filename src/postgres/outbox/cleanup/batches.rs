@@ -25,6 +25,11 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Until a batch that had to wait asks again.
 const LATER: Duration = Duration::from_secs(1);
 
+/// While something else goes first, a batch waits this many times the usual pause, up to the limit. Clean-up then
+/// uses the server for a twentieth of the time instead of half.
+const SLOW_FACTOR: u32 = 18;
+const SLOW_LIMIT: Duration = Duration::from_secs(30);
+
 /// How often the whole table is looked through: rows may commit out of the order of `order_by`.
 const SWEEP_EVERY: &str = "1 day";
 
@@ -50,8 +55,8 @@ pub const ROLE_PATH: &str = "coalesce((SELECT pg_catalog.substr(c, pg_catalog.le
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Go {
     Now,
-    /// Something else goes first: asked again soon.
-    Later,
+    /// Something else goes first, so the batch begins after a longer pause.
+    Slowly,
     /// The pass ends.
     Never,
 }
@@ -80,6 +85,7 @@ pub(super) async fn pass(
         which,
         pass: Pass::default(),
         given_up: 0,
+        last_pause: Duration::ZERO,
         batch_rows: u64::from(cleaner.limits.batch_rows),
     };
     let (low, is_due) = cursor(cleaner).await?;
@@ -155,6 +161,7 @@ struct Batches<'a> {
     /// Batches in a row that were given up.
     given_up: u32,
     batch_rows: u64,
+    last_pause: Duration,
 }
 
 /// What is in a part of the table.
@@ -170,11 +177,19 @@ struct Part {
 }
 
 impl Batches<'_> {
-    async fn is_free(&self, go: &(dyn Fn() -> Go + Send + Sync)) -> anyhow::Result<bool> {
+    /// Pauses after a batch that began at this time.
+    async fn pause(&mut self, began: Instant) {
+        self.last_pause = began.elapsed().max(PAUSE);
+        sleep(self.last_pause).await;
+    }
+
+    async fn is_free(&mut self, go: &(dyn Fn() -> Go + Send + Sync)) -> anyhow::Result<bool> {
+        let wait = std::mem::take(&mut self.last_pause) * SLOW_FACTOR;
+        let until = Instant::now() + wait.min(SLOW_LIMIT);
         loop {
             match go() {
-                Go::Now => return Ok(true),
-                Go::Later => sleep(LATER).await,
+                Go::Slowly if Instant::now() < until => sleep(LATER).await,
+                Go::Now | Go::Slowly => return Ok(true),
                 Go::Never => return Ok(false),
             }
             // The server ends an idle session that has the table's lock.
@@ -210,7 +225,7 @@ impl Batches<'_> {
             if part.rows < self.batch_rows / 2 {
                 pages = (pages * 2).min(8 * 1024);
             }
-            sleep(began.elapsed().max(PAUSE)).await;
+            self.pause(began).await;
         }
         Ok(self.pass.locked == 0)
     }
@@ -245,7 +260,7 @@ impl Batches<'_> {
             if is_bare {
                 left.clone_from(&low);
             }
-            sleep(began.elapsed().max(PAUSE)).await;
+            self.pause(began).await;
         }
         Ok(left)
     }
