@@ -2,6 +2,7 @@
 -- $1 slot
 SELECT
   s.spill_txns AS transactions,
+  s.spill_count AS writes,
   s.spill_bytes AS bytes,
   m.setting::bigint * 1024 AS memory,
   m.source AS memory_source,

@@ -9,6 +9,8 @@ use crate::postgres::client::{error::explain, script::sql_file};
 pub struct SpillStatistics {
     /// Subtransactions count too.
     pub transactions: u64,
+    /// How often one of them was written to disk.
+    pub writes: u64,
     pub bytes: u64,
     /// `logical_decoding_work_mem` of a new connection, in bytes.
     pub memory: u64,
@@ -29,6 +31,7 @@ impl SpillStatistics {
         let number = |name| row.try_get(name).map(i64::unsigned_abs);
         Ok(Some(SpillStatistics {
             transactions: number("transactions")?,
+            writes: number("writes")?,
             bytes: number("bytes")?,
             memory: number("memory")?,
             memory_source: row.try_get("memory_source")?,
