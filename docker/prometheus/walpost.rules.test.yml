@@ -168,6 +168,58 @@ tests:
               description: "This goes on until the disk of the database is full."
               command: walpost check
               runbook: docs/incidents.md#the-slot-fills-up
+  - name: WalpostSlotStuck
+    interval: 1m
+    input_series:
+      # The publisher ends, and its standby goes on reporting: one alert.
+      - series: 'walpost_slot_confirmed_lsn_bytes{job="walpost",instance="a:9464"}'
+        values: 9000x7 stale
+      - series: 'walpost_slot_confirmed_lag_bytes{job="walpost",instance="a:9464"}'
+        values: 0+5000x7 stale
+      - series: 'walpost_slot_confirmed_lsn_bytes{job="walpost",instance="b:9464"}'
+        values: 9000x20
+      - series: 'walpost_slot_confirmed_lag_bytes{job="walpost",instance="b:9464"}'
+        values: 0+4900x20
+      # An idle outbox on a busy server.
+      - series: 'walpost_slot_confirmed_lsn_bytes{job="walpost-idle",instance="a:9464"}'
+        values: 0+5000x20
+      - series: 'walpost_slot_confirmed_lag_bytes{job="walpost-idle",instance="a:9464"}'
+        values: 100+1x20
+      # An idle server, with a record that the slot has not passed.
+      - series: 'walpost_slot_confirmed_lsn_bytes{job="walpost-quiet",instance="a:9464"}'
+        values: 9000x20
+      - series: 'walpost_slot_confirmed_lag_bytes{job="walpost-quiet",instance="a:9464"}'
+        values: 56x20
+      # The first write after a long time.
+      - series: 'walpost_slot_confirmed_lsn_bytes{job="walpost-wakes",instance="a:9464"}'
+        values: 9000x11 14000x8
+      - series: 'walpost_slot_confirmed_lag_bytes{job="walpost-wakes",instance="a:9464"}'
+        values: 0x10 5000 0x8
+      # A publisher that falls behind.
+      - series: 'walpost_slot_confirmed_lsn_bytes{job="walpost-slow",instance="a:9464"}'
+        values: 0+1000x20
+      - series: 'walpost_slot_confirmed_lag_bytes{job="walpost-slow",instance="a:9464"}'
+        values: 0+5000x20
+      # A backfill.
+      - series: 'walpost_slot_confirmed_lsn_bytes{job="walpost-backfill",instance="a:9464"}'
+        values: 9000x20
+      - series: 'walpost_slot_confirmed_lag_bytes{job="walpost-backfill",instance="a:9464"}'
+        values: 0+5000x20
+      - series: 'walpost_backfill_rows_sent{job="walpost-backfill",instance="a:9464"}'
+        values: 0+100x20
+    alert_rule_test:
+      - alertname: WalpostSlotStuck
+        eval_time: 9m
+        exp_alerts: []
+      - alertname: WalpostSlotStuck
+        eval_time: 11m
+        exp_alerts:
+          - exp_labels: {job: walpost, severity: warning}
+            exp_annotations:
+              summary: "The slot of walpost does not advance although the WAL does"
+              description: "PostgreSQL keeps all new WAL for it, even if events are published. The command says what holds the slot."
+              command: walpost status
+              runbook: docs/incidents.md#the-slot-fills-up
   - name: WalpostStalled
     interval: 1m
     input_series:
@@ -237,6 +289,30 @@ tests:
               summary: "30 more events of walpost failed within 15 minutes"
               description: "They are tried again automatically. So many have a common cause: a topic, a limit, a change of the application."
               command: walpost dead-letters list --since 15m
+              runbook: docs/dead-letters.md#repair-then-publish
+  - name: WalpostDeadLetterOld
+    interval: 1m
+    input_series:
+      - series: 'walpost_oldest_dead_letter_seconds{job="walpost",instance="a:9464"}'
+        values: 0+60x30 stale
+      # The age survives a take-over.
+      - series: 'walpost_oldest_dead_letter_seconds{job="walpost",instance="b:9464"}'
+        values: _x32 1920+60x40
+      # Some dead letter is always open, but none for long.
+      - series: 'walpost_oldest_dead_letter_seconds{job="walpost-fine",instance="a:9464"}'
+        values: 0+60x40 600+60x40
+    alert_rule_test:
+      - alertname: WalpostDeadLetterOld
+        eval_time: 60m
+        exp_alerts: []
+      - alertname: WalpostDeadLetterOld
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {job: walpost, severity: warning}
+            exp_annotations:
+              summary: "A dead letter of walpost has been open for 1h 10m 0s"
+              description: "Its event is not published. Its next retry may be hours away, or it may have none."
+              command: walpost dead-letters list
               runbook: docs/dead-letters.md#repair-then-publish
   - name: WalpostKeysHeld
     interval: 1m
@@ -454,6 +530,28 @@ tests:
               summary: "30 events of consumer inventory failed within 15 minutes"
               description: "So many have a common cause: a change of the handler, or of the events."
               command: walpost dead-letters --consumer NAME list --since 15m
+              runbook: docs/consume.md#when-an-event-fails
+  - name: WalpostConsumerDeadLetterOld
+    interval: 1m
+    input_series:
+      - series: 'walpost_consumer_oldest_dead_letter_seconds{job="walpost",instance="a:9464",consumer="stock"}'
+        values: 0+60x80
+      - series: 'walpost_consumer_oldest_dead_letter_seconds{job="walpost",instance="b:9464",consumer="stock"}'
+        values: 0+60x80
+      - series: 'walpost_consumer_oldest_dead_letter_seconds{job="walpost",instance="a:9464",consumer="fine"}'
+        values: 0+60x50 0x30
+    alert_rule_test:
+      - alertname: WalpostConsumerDeadLetterOld
+        eval_time: 60m
+        exp_alerts: []
+      - alertname: WalpostConsumerDeadLetterOld
+        eval_time: 70m
+        exp_alerts:
+          - exp_labels: {job: walpost, consumer: stock, severity: warning}
+            exp_annotations:
+              summary: "A dead letter of consumer stock has been open for 1h 10m 0s"
+              description: "Its event is not applied. Its next retry may be hours away, or it may have none."
+              command: walpost dead-letters --consumer NAME list
               runbook: docs/consume.md#when-an-event-fails
   - name: WalpostConsumerKeysHeld
     interval: 1m

@@ -83,6 +83,16 @@ groups:
           command: walpost check
           runbook: docs/incidents.md#the-slot-fills-up
 
+      - alert: WalpostSlotStuck
+        expr: max by (job) (walpost_slot_confirmed_lsn_bytes) == max by (job) (walpost_slot_confirmed_lsn_bytes offset 5m) and max by (job) (walpost_slot_confirmed_lag_bytes) > max by (job) (walpost_slot_confirmed_lag_bytes offset 5m) unless on (job) walpost_backfill_rows_sent
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The slot of {{ $labels.job }} does not advance although the WAL does"
+          description: "PostgreSQL keeps all new WAL for it, even if events are published. The command says what holds the slot."
+          command: walpost status
+          runbook: docs/incidents.md#the-slot-fills-up
+
       - alert: WalpostStalled
         expr: walpost_oldest_unpublished_seconds > 300
         for: 2m
@@ -120,6 +130,16 @@ groups:
           summary: "{{ $value | humanize }} more events of {{ $labels.job }} failed within 15 minutes"
           description: "They are tried again automatically. So many have a common cause: a topic, a limit, a change of the application."
           command: walpost dead-letters list --since 15m
+          runbook: docs/dead-letters.md#repair-then-publish
+
+      - alert: WalpostDeadLetterOld
+        expr: max by (job) (walpost_oldest_dead_letter_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A dead letter of {{ $labels.job }} has been open for {{ $value | humanizeDuration }}"
+          description: "Its event is not published. Its next retry may be hours away, or it may have none."
+          command: walpost dead-letters list
           runbook: docs/dead-letters.md#repair-then-publish
 
       - alert: WalpostKeysHeld
@@ -231,6 +251,16 @@ groups:
           summary: "{{ $value | humanize }} events of consumer {{ $labels.consumer }} failed within 15 minutes"
           description: "So many have a common cause: a change of the handler, or of the events."
           command: walpost dead-letters --consumer NAME list --since 15m
+          runbook: docs/consume.md#when-an-event-fails
+
+      - alert: WalpostConsumerDeadLetterOld
+        expr: max by (job, consumer) (walpost_consumer_oldest_dead_letter_seconds) > 3600
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "A dead letter of consumer {{ $labels.consumer }} has been open for {{ $value | humanizeDuration }}"
+          description: "Its event is not applied. Its next retry may be hours away, or it may have none."
+          command: walpost dead-letters --consumer NAME list
           runbook: docs/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerKeysHeld

@@ -34,7 +34,8 @@ const COUNT_EVERY: Duration = Duration::from_secs(10);
 /// A gap letter that is not due counts as held: no retry ends its wait, so an alert must find it.
 fn count_open() -> &'static str {
     statement!(
-        "SELECT CASE WHEN {PENDING} AND {GAP} AND next_retry_at IS NULL THEN {held} ELSE status END, pg_catalog.count(*)
+        "SELECT CASE WHEN {PENDING} AND {GAP} AND next_retry_at IS NULL THEN {held} ELSE status END, pg_catalog.count(*),
+          pg_catalog.date_part('epoch', pg_catalog.clock_timestamp() - pg_catalog.min(coalesce(first_failed_at, replaying_since))) AS seconds
         FROM walpost.consumer_dead_letter WHERE consumer = $1 AND {OPEN} GROUP BY 1",
         held = quoted(Status::Held)
     )
@@ -192,10 +193,14 @@ impl Cleanup {
         let values = [(&self.consumer.name as _, Type::TEXT)];
         let rows = ask(client, count_open(), &values).await?;
         let mut letters = DeadLetterCounts::default();
+        let mut oldest = 0;
         for row in rows {
             let count: i64 = row.try_get(1)?;
             letters = letters.plus(row.try_get(0)?, count.unsigned_abs());
+            let seconds: Option<f64> = row.try_get("seconds")?;
+            oldest = oldest.max(seconds.unwrap_or(0.0) as u64);
         }
+        letters.oldest_open_seconds = Some(oldest);
         let has_held = self.progress.lock().held > 0;
         let stuck = count_limited(client, &self.consumer, has_held).await?;
         let mut seen = self.progress.lock();

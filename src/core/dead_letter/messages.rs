@@ -441,6 +441,9 @@ pub struct DeadLetterCounts {
     pub dead: u64,
     pub resolved: u64,
     pub ignored: u64,
+    /// The age of the oldest open one when they were counted, for the metrics. `None` if it was not read.
+    #[serde(skip)]
+    pub oldest_open_seconds: Option<u64>,
 }
 
 impl DeadLetterCounts {

@@ -8,7 +8,7 @@
 
 use std::time::{Duration, Instant};
 
-use futures_util::future::{try_join3, try_join5};
+use futures_util::future::{join, try_join3, try_join5};
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
 use super::{Durability, StoreError, Values, begin, count_of, position_of};
@@ -66,6 +66,23 @@ async fn count(client: &Client, text: &str, slot: &str) -> Result<DeadLetterCoun
     Ok(counts)
 }
 
+/// Counts the open dead letters. Their age only reports, so a failure to read it fails no poll.
+async fn count_open(client: &Client, slot: &str) -> Result<DeadLetterCounts, Error> {
+    let counts = count(client, sql_file!("dead_letters/count_open"), slot);
+    let (counts, age) = join(counts, read_oldest_age(client, slot)).await;
+    Ok(DeadLetterCounts {
+        oldest_open_seconds: age.ok(),
+        ..counts?
+    })
+}
+
+async fn read_oldest_age(client: &Client, slot: &str) -> Result<u64, Error> {
+    let text = sql_file!("dead_letters/oldest_open");
+    let row = client.query_typed_one(text, &[(&slot, Type::TEXT)]).await?;
+    let seconds: Option<f64> = row.try_get("seconds")?;
+    Ok(seconds.unwrap_or(0.0) as u64)
+}
+
 /// Begins the attempts that are due, and returns what there is to do.
 pub async fn poll(
     client: &mut Client,
@@ -80,7 +97,7 @@ pub async fn poll(
         read_replaying(client, slot, poll),
         read_first_held(client, slot, poll),
         read_ignored(client, slot, poll),
-        count(client, sql_file!("dead_letters/count_open"), slot),
+        count_open(client, slot),
         count_by_closed_topic(client, slot, poll),
     )
     .await?;

@@ -88,6 +88,11 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
         all.unknown("dead_letters", help);
     }
     all.number(
+        "oldest_dead_letter_seconds",
+        "Age of the oldest open dead letter; 0 without one",
+        stream.and_then(|stream| stream.dead_letters?.oldest_open_seconds),
+    );
+    all.number(
         "held_keys",
         "Keys whose later events wait for a dead letter",
         stream.map(|stream| stream.held_keys),
@@ -154,6 +159,11 @@ type Labels = [(&'static str, &'static str); 1];
 impl Gauges {
     fn slot(&mut self, facts: &SlotFacts) {
         let slot = facts.slot.as_ref();
+        self.number(
+            "slot_confirmed_lsn_bytes",
+            "The slot's confirmed position, as the server reports it",
+            facts.confirmed().map(Lsn::bytes),
+        );
         self.number(
             "slot_confirmed_lag_bytes",
             "WAL written since the slot's confirmed position",

@@ -210,6 +210,7 @@ struct Metrics {
     oldest: Family<Labels, Gauge>,
     events: Family<Labels, Counter>,
     letters: Family<Labels, Gauge>,
+    oldest_letter: Family<Labels, Gauge>,
     handler_seconds: Histograms,
     retries: Family<Labels, Counter>,
     rebalances: Family<Labels, Counter>,
@@ -277,6 +278,11 @@ impl Metrics {
         let Some(letters) = seen.letters else {
             return;
         };
+        if let Some(seconds) = letters.oldest_open_seconds {
+            self.oldest_letter
+                .get_or_create(&vec![consumer()])
+                .set(seconds.cast_signed());
+        }
         for (status, count) in [
             ("pending", letters.pending),
             ("replaying", letters.replaying),
@@ -306,6 +312,11 @@ impl Metrics {
         );
         all.register("consumer_events", "Events that were settled", self.events);
         all.register("consumer_dead_letters", "Open dead letters", self.letters);
+        all.register(
+            "consumer_oldest_dead_letter_seconds",
+            "Age of the oldest open dead letter; 0 without one",
+            self.oldest_letter,
+        );
         all.register(
             "consumer_handler_seconds",
             "Time of a call of the function, or of a request",

@@ -188,6 +188,31 @@ fn every_metric_and_label_that_is_named_is_there_and_every_one_that_is_there_is_
     check_metrics(&lines, |name| !name.starts_with(OF_CONSUMERS));
 }
 
+#[test]
+fn a_dead_letter_without_key_and_retry_has_an_age_until_it_is_closed() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    walpost.set("dead_letters.retry_after", Vec::<String>::new());
+    let _run = scene.started(&walpost);
+    let fail = || scene.insert_row(&[("aggregate_id", "NULL"), ("headers", "'[]'")]);
+    let age = || walpost.metric("walpost_oldest_dead_letter_seconds", "");
+    until("the age is 0", 60, || age().filter(|age| *age == 0.0));
+    fail();
+    let backdate =
+        "UPDATE walpost.dead_letter SET first_failed_at = now() - interval '2 hours' RETURNING id";
+    let id = until("a dead letter", 60, || scene.sql.value(backdate));
+    fail();
+    until("the older one counts", 60, || {
+        age().filter(|age| *age >= 7200.0)
+    });
+    walpost
+        .command(&["dead-letters", "ignore", &id, "--reason", "a test"])
+        .expect(0, &[]);
+    until("the younger one counts", 60, || {
+        age().filter(|age| *age < 3600.0)
+    });
+}
+
 /// The same for `/metrics` of a consumer.
 pub fn check_consumer_metrics(page: &str) {
     check_metrics(page, |name| name.starts_with(OF_CONSUMERS));
