@@ -334,6 +334,35 @@ test("the group and delayed events that are held up show beside dead letters", a
   await tab.close();
 });
 
+test("the lag has a trend, a cause and a readable chart, and a closed topic its command", async () => {
+  const tab = await Tab.open(browser, publisher.url);
+  const real = await publisher.get("api/status");
+  const history = await publisher.get("api/history?range=1h");
+  for (const name of ["retained_bytes", "confirmed_lag_bytes"]) history.series[name].fill(2 ** 26);
+  const lag = { trend: "grows", seconds_left: null, cause: "the slot waits for standby slot pg2", ignored_standbys: ["pg3"] };
+  const status = { ...real, lag, wal: { ...real.wal, limit_bytes: 100 * 2 ** 30 } };
+  await tab.page.route(/api\/status/, (route) => route.fulfill({ json: status }));
+  await tab.page.route(/api\/history/, (route) => route.fulfill({ json: history }));
+  // The axis is drawn on a canvas, so its labels are collected there.
+  await tab.page.addInitScript("window.labels = []; CanvasRenderingContext2D.prototype.fillText = (text) => labels.push(text)");
+  const hasLabel = (/** @type {RegExp} */ label) => until(`label ${label}`, () => tab.page.evaluate(`labels.some((text) => ${label}.test(text))`));
+  await tab.page.reload();
+  await tab.shows("#lag", /^The lag grows\. .*pg2\. Standby slot pg3 is ignored/);
+  await tab.shows("#charts", /limit100\sGiB/);
+  await hasLabel(/^64\S*\sMiB/);
+
+  status.wal.limit_bytes = 2 ** 28;
+  status.lag = { ...lag, trend: "shrinks", seconds_left: 40 };
+  status.waiting_topics = [{ topic: "a", reason: "the topic does not exist", rows: 1, since: real.started_at, fix: "kafka-topics.sh --create" }];
+  await tab.page.reload();
+  await tab.shows("#lag", /gone in about 40\ss/);
+  await tab.shows("#summary", "Its events");
+  await tab.shows("#reason", "kafka-topics.sh --create");
+  await hasLabel(/^256\sMiB/);
+  await tab.page.unrouteAll({ behavior: "wait" });
+  await tab.close();
+});
+
 test("page = false removes the page and nothing else", async () => {
   await publisher.stop();
   const bare = await scene.publisher({ http: "page = false" });

@@ -5,6 +5,12 @@
  * @typedef {Record<LetterStatus, number>} Counts
  * @typedef {Record<string, string>} Query
  *
+ * @typedef {object} Lag
+ * @property {"shrinks" | "stands" | "grows" | null} trend
+ * @property {number | null} seconds_left
+ * @property {string | null} cause
+ * @property {string[]} ignored_standbys
+ *
  * @typedef {object} PublisherStatus
  * @property {string} slot
  * @property {"publisher" | "standby" | "none"} role
@@ -17,12 +23,12 @@
  * @property {number | null} events_per_second
  * @property {number | null} confirmed_lag_bytes
  * @property {number | null} oldest_unpublished_seconds
- * @property {number | null} drain_eta_seconds
+ * @property {Lag} lag
  * @property {number | null} retained_bytes
  * @property {string | null} wal_status
  * @property {Record<"rate_bytes_per_second" | "limit_bytes" | "seconds_until_limit", number | null> & {cause: string | null}} wal
  * @property {{rows: number, bytes: number} | null} in_flight
- * @property {{topic: string, reason: string, rows: number, since: string}[] | null} waiting_topics
+ * @property {{topic: string, reason: string, rows: number, since: string, fix?: string}[] | null} waiting_topics
  * @property {Counts | null} dead_letters
  * @property {number | null} held_keys
  * @property {{outbox: string} | null} backfill

@@ -17,6 +17,9 @@ import { bytes, clock, count, duration, moment, rate } from "./format.js";
 /** The series that the page adds for max_slot_wal_keep_size. */
 const LIMIT = "limit_bytes";
 
+/** The axis includes the limit once the WAL has reached this share of it. A distant limit would flatten the other lines. */
+const NEAR_LIMIT = 0.25;
+
 const HEIGHT = 132;
 
 /** A young process is shown over at least this many steps, rather than as a sliver of the range. */
@@ -90,7 +93,7 @@ class Chart {
 
   /** Colours are read from the style sheet at each draw. @returns {import("uplot").Options} */
   options() {
-    const { lines, format, least, steps } = this.kind;
+    const { lines, format, steps } = this.kind;
     const text = () => getComputedStyle(this.blank).color;
     const grid = { stroke: () => getComputedStyle(this.figure).outlineColor, width: 1 };
     const axis = { stroke: text, font: `11px ${getComputedStyle(document.body).fontFamily}`, ticks: { show: false }, gap: 6 };
@@ -101,6 +104,7 @@ class Chart {
         stroke,
         fill: index === 0 ? () => stroke().replace(")", ", 0.1)") : undefined,
         width: 1.5,
+        auto: name !== LIMIT,
         // Lines differ by more than their colour.
         dash: name === LIMIT ? [8, 6] : index ? [3, 2] : undefined,
         points: { show: true, size: 4, fill: stroke, filter: (plot, line) => isolated(plot.data[line]) },
@@ -112,7 +116,7 @@ class Chart {
       padding: [8, 16, 0, 0],
       legend: { show: false },
       cursor: { y: false, points: { show: false }, drag: { x: false, y: false }, sync: { key: "history" } },
-      scales: { y: { range: (_plot, _low, high) => [0, Math.max((high ?? 0) * 1.1, least)] } },
+      scales: { y: { range: (plot, _low, high) => [0, this.topOfAxis(plot, high ?? 0)] } },
       axes: [
         { ...axis, size: 24, space: 72, grid: { show: false }, incrs: TIMES.filter((step) => step >= 60), values: (_plot, ticks) => ticks.map((at) => clock(at * 1000).slice(0, 5)) },
         { ...axis, size: 56, space: 28, grid, ...(steps && { incrs: steps }), values: (_plot, ticks) => ticks.map((tick) => (tick ? format(tick) : "0")) },
@@ -120,6 +124,14 @@ class Chart {
       series: [{}, ...series],
       hooks: { setCursor: [(plot) => this.showValues(plot)] },
     };
+  }
+
+  /** @param {import("uplot")} plot @param {number} high the highest value, without the limit */
+  topOfAxis({ data }, high) {
+    const line = this.kind.lines.findIndex(([name]) => name === LIMIT);
+    const limit = line < 0 ? 0 : (data[line + 1][0] ?? 0);
+    const top = high >= limit * NEAR_LIMIT ? Math.max(high, limit) : high;
+    return Math.max(top * 1.1, this.kind.least);
   }
 
   /** Shows the values at the crosshair, or else the newest. @param {import("uplot")} plot */

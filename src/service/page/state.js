@@ -11,7 +11,7 @@ import { capital, clock, count, duration, joined, moment, plural, relative } fro
  * @typedef {{tone: Tone, name: string, text: string}} Stop one part of the path
  */
 
-/** A publisher whose oldest event has waited for this many seconds is catching up. */
+/** A publisher whose oldest event has waited for this many seconds is behind. */
 const BEHIND = 30;
 
 /** A delayed event that has been due for this many seconds is held up. */
@@ -65,6 +65,31 @@ function describeDelayed(process) {
   return `Delayed events are held up in ${stuck.table}${parts.length ? ": " : ""}${parts.join(", and ")}.`;
 }
 
+/** The line for the slot's lag, which shows beside any verdict. @param {Publisher} process @param {Verdict} verdict */
+function describeLag({ lag }, { reason }) {
+  const isShown = reason && lag.cause?.includes(reason);
+  const sentences = [
+    lag.trend && `The lag ${lag.trend}${lag.seconds_left === null ? "" : `, and is gone in about ${duration(lag.seconds_left)}`}.`,
+    lag.cause && !isShown && `Why the slot is behind: ${lag.cause}.`,
+    ...lag.ignored_standbys.map((slot) => `Standby slot ${slot} is ignored until it has received the newest dead letters.`),
+  ];
+  return sentences.filter(Boolean).join(" ");
+}
+
+/** @param {NonNullable<Publisher["waiting_topics"]>} topics @returns {Verdict} */
+function judgeTopics(topics) {
+  const [{ topic, reason, fix }] = topics;
+  const isOne = topics.length === 1;
+  // A fix may have words around its command, so it gets no button.
+  const repairs = [fix && `Fix: \`${fix}\``, !(isOne && fix) && "`walpost check` prints each repair."];
+  return {
+    tone: "bad",
+    headline: `Not ready: ${plural(topics.length, "topic")} ${isOne ? "accepts" : "accept"} no records`,
+    summary: `${isOne ? "Its" : "Their"} events follow after the repair.`,
+    reason: `Topic ${topic}: ${reason}. ${joined(...repairs)}`,
+  };
+}
+
 /** @param {Publisher} process @returns {Verdict} */
 function judgePublisher(process) {
   const { broker, reason, wal } = process;
@@ -86,11 +111,7 @@ function judgePublisher(process) {
   if (process.backfill) {
     return { tone: "warn", headline: `Backfill of ${process.backfill.outbox}`, summary: kept, reason };
   }
-  if (process.waiting_topics?.length) {
-    const topics = process.waiting_topics.length;
-    const headline = `Not ready: ${plural(topics, "topic")} ${topics === 1 ? "accepts" : "accept"} no records`;
-    return { tone: "bad", headline, summary: "Their events follow after the repair.", reason: "`walpost check` prints the repair." };
-  }
+  if (process.waiting_topics?.length) return judgeTopics(process.waiting_topics);
   if (!process.ready) return { tone: "bad", headline: "Not ready", summary: "", reason };
   if (isNearLimit(process)) {
     const headline = `The slot is lost in about ${duration(wal.seconds_until_limit)}`;
@@ -99,13 +120,15 @@ function judgePublisher(process) {
   }
   const oldest = process.oldest_unpublished_seconds ?? 0;
   if (oldest >= BEHIND) {
-    const summary = process.drain_eta_seconds ? `It catches up in about ${duration(process.drain_eta_seconds)}.` : "";
-    return { tone: "warn", headline: `Publishing, ${duration(Math.round(oldest))} behind`, summary };
+    return { tone: "warn", headline: `Publishing, ${duration(Math.round(oldest))} behind`, summary: "" };
   }
   const resting = process.in_flight?.rows ? `Events wait for ${broker} to acknowledge them.` : "No event is waiting.";
   const summary = process.events_per_second ? `Events flow to ${broker}.` : resting;
   const letters = judgeLetters(process, "Publishing", "published");
   const stuck = heldUp(process);
+  if (!stuck && process.lag.cause && process.lag.trend) {
+    return letters ?? { tone: "warn", headline: "Publishing, but the slot is behind", summary };
+  }
   if (!stuck) return letters ?? { tone: "good", headline: "Publishing", summary };
   return { tone: "warn", headline: "Publishing, but delayed events are held up", summary: "", ...letters, reason: stuck.error };
 }
@@ -180,6 +203,9 @@ function nameOf(process) {
 export function showState(process, answeredAt) {
   const verdict = process.process === "publisher" ? judgePublisher(process) : judgeConsumers(process);
   showVerdict(verdict);
+  const lag = process.process === "publisher" ? describeLag(process, verdict) : "";
+  setText(byId("lag"), lag);
+  byId("lag").hidden = !lag;
   const delayed = process.process === "publisher" ? describeDelayed(process) : "";
   setText(byId("delayed"), delayed);
   byId("delayed").hidden = !delayed;
@@ -218,6 +244,7 @@ export function showStale(answeredAt) {
 export function showLost(answeredAt, status) {
   showStale(answeredAt);
   document.title = "No answer · walpost";
+  byId("lag").hidden = true;
   showVerdict({
     tone: "bad",
     headline: "walpost does not answer",
