@@ -188,6 +188,7 @@ fn the_publisher_cleans_up_while_it_is_behind() {
     lock.run("BEGIN; SELECT FROM outbox FOR SHARE");
     walpost
         .set("cleanup.every", "100ms")
+        .set("cleanup.lock_timeout", "10ms")
         .set("delivery.in_flight_rows", 2);
     let _run = scene.started(&walpost);
     way.proxy().refuse();

@@ -132,6 +132,7 @@ fn odd_events_fail_alone_and_status_and_metrics_count_them_on_every_version() {
         ["deferred 23505", "held", "zero 22P05"]
     );
 
+    sql.run("UPDATE walpost.consumer_dead_letter SET first_failed_at = now() - interval '2 hours' WHERE event_id = 'zero'");
     sql.run("BEGIN; LOCK effect");
     shop.send("waits", "a", "3");
     let metric = |name: &str, labels: &str| {
@@ -169,6 +170,9 @@ fn odd_events_fail_alone_and_status_and_metrics_count_them_on_every_version() {
         ],
     );
     sql.run("COMMIT");
+    until("the dead letters have an age", 60, || {
+        metric("oldest_dead_letter_seconds", "").filter(|age| *age >= 7200.0)
+    });
     run.stop(0);
 }
 
