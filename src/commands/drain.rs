@@ -95,7 +95,7 @@ pub async fn drain(config: &Config, env: &Env, options: &cli::Drain) -> anyhow::
             "slot {} is not drained after {:?}: {missing}{}. `walpost status` shows the progress",
             names.slot,
             options.timeout,
-            seen.trouble(target)
+            seen.trouble()
         )
         .into());
     }
@@ -215,8 +215,8 @@ impl Seen {
         target.bytes().saturating_sub(confirmed.bytes())
     }
 
-    /// Describes what holds the slot before `target` now, for the end of a sentence.
-    fn trouble(&self, target: Lsn) -> String {
+    /// Describes what holds the slot back now, for the end of a sentence.
+    fn trouble(&self) -> String {
         if self.is_idle() {
             return ", and no publisher reads the slot".into();
         }
@@ -234,9 +234,8 @@ impl Seen {
         clauses.extend(cause.map(|cause| format!("the publisher reports: {cause}")));
         clauses.extend(lag.into_iter().flat_map(Lag::ignored));
         if !publisher.is_some_and(PublisherPart::reports_standbys) {
-            let standbys = LaggingStandby::all(&self.facts).into_iter();
-            let short = standbys.filter(|it| it.flushed_lsn < target || !it.active);
-            clauses.extend(short.map(|standby| standby.to_string()));
+            let standbys = LaggingStandby::all(&self.facts);
+            clauses.extend(standbys.iter().map(ToString::to_string));
         }
         clauses.join("; ")
     }
@@ -254,14 +253,14 @@ mod tests {
 
     fn trouble(state: Option<&State>) -> String {
         let mut facts = good();
-        facts["other_slots"] = json!([{"slot_name": "pg2", "active": true, "restart_lsn": "0/1", "catalog_xmin_age": 1}]);
+        facts["standbys"] = json!({"pg2": "0/1"});
         let seen = Seen {
             facts: serde_json::from_value(facts).unwrap(),
             publisher: state.map(|it| PublisherPart::of(&it.lock(), Duration::from_secs(60))),
             has_session: true,
             letters: None,
         };
-        seen.trouble(Lsn::new(2))
+        seen.trouble()
     }
 
     #[test]
@@ -279,7 +278,7 @@ mod tests {
         let standby = State::default();
         standby.set_role(Role::Standby, None);
         for state in [None, Some(&standby)] {
-            assert!(trouble(state).starts_with("; standby slot pg2 is active"));
+            assert!(trouble(state).starts_with("; the standby of physical slot pg2 has flushed"));
         }
     }
 }

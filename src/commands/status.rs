@@ -316,7 +316,8 @@ fn headline(o: &StatusObject) -> String {
             let outlook = o.lag.as_ref().and_then(Lag::outlook);
             let outlook = outlook.map(|text| format!("; {text}"));
             let standby = o.lag.as_ref().and_then(|lag| lag.awaited_standby.as_ref());
-            let standby = standby.map(|slot| format!("; the slot waits for standby slot {slot}"));
+            let standby = standby
+                .map(|slot| format!("; the slot waits for the standby of physical slot {slot}"));
             let waiting: String = [behind, parked, stuck, stall, large, standby, outlook]
                 .into_iter()
                 .flatten()
@@ -658,7 +659,7 @@ mod tests {
             awaited_standby: Some("pg2".into()),
             ignored_standbys: vec!["pg3".into()],
         });
-        assert!(seen.headline().ends_with("standby slot pg2; the lag grows"));
+        assert!(seen.headline().ends_with("slot pg2; the lag grows"));
         let text = table(&seen).trim_fmt();
         for words in ["behind; the lag grows", "waits for pg2", "pg3 is ignored"] {
             assert!(text.contains(words), "{words} is not in\n{text}");

@@ -89,7 +89,7 @@ impl Lag {
     /// Describes each standby server that is ignored.
     pub fn ignored(&self) -> impl Iterator<Item = String> {
         self.ignored_standbys.iter().map(|slot| {
-            format!("standby slot {slot} is ignored until it has received the newest dead letters")
+            format!("the standby of physical slot {slot} is ignored until it catches up")
         })
     }
 }
@@ -173,21 +173,19 @@ fn delay(state: &Snapshot, stream: &Streaming, backlog: Option<Backlog>) -> Opti
 pub struct LaggingStandby {
     /// Its physical slot.
     pub slot: String,
-    pub active: bool,
     pub flushed_lsn: Lsn,
     pub lag_bytes: u64,
 }
 
 impl LaggingStandby {
     pub fn all(facts: &SlotFacts) -> Vec<LaggingStandby> {
-        let others = facts.other_slots.iter();
-        others
-            .filter(|other| other.plugin.is_none() && other.catalog_xmin_age.is_some())
-            .map(|other| LaggingStandby {
-                slot: other.name.clone(),
-                active: other.active,
-                flushed_lsn: other.restart_lsn,
-                lag_bytes: facts.behind(other.restart_lsn).unwrap_or(0),
+        facts
+            .standbys
+            .iter()
+            .map(|(slot, &flushed_lsn)| LaggingStandby {
+                slot: slot.clone(),
+                flushed_lsn,
+                lag_bytes: facts.behind(flushed_lsn).unwrap_or(0),
             })
             .filter(|standby| standby.lag_bytes > 0)
             .collect()
@@ -198,9 +196,8 @@ impl fmt::Display for LaggingStandby {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(
             f,
-            "standby slot {} is {}, and has flushed the WAL up to {}, {} behind",
+            "the standby of physical slot {} has flushed the WAL up to {}, {} behind",
             self.slot,
-            if self.active { "active" } else { "not active" },
             self.flushed_lsn,
             ByteSize(self.lag_bytes)
         )

@@ -347,7 +347,7 @@ test("the lag has a trend, a cause and a readable chart, and a closed topic its 
   await tab.page.addInitScript("window.labels = []; CanvasRenderingContext2D.prototype.fillText = (text) => labels.push(text)");
   const hasLabel = (/** @type {RegExp} */ label) => until(`label ${label}`, () => tab.page.evaluate(`labels.some((text) => ${label}.test(text))`));
   await tab.page.reload();
-  await tab.shows("#lag", /^The lag grows\. .*pg2\. Standby slot pg3 is ignored/);
+  await tab.shows("#lag", /^The lag grows\. .*pg2\. The standby of physical slot pg3 is ignored/);
   await tab.shows("#charts", /limit100\sGiB/);
   await hasLabel(/^64\S*\sMiB/);
 

@@ -102,18 +102,13 @@ fn awaited_and_ignored_standbys_are_named() {
 }
 
 #[test]
-fn the_database_shows_the_physical_slots_with_a_catalog_xmin_that_lack_wal() {
+fn the_database_shows_the_standbys_that_lack_wal() {
     let mut facts = good();
-    facts["other_slots"] = json!([
-        {"slot_name": "archive", "active": true, "restart_lsn": "0/1"},
-        {"slot_name": "shard", "plugin": "pgoutput", "active": true, "restart_lsn": "0/1", "catalog_xmin_age": 1},
-        {"slot_name": "pg2", "active": false, "restart_lsn": "0/1000100", "catalog_xmin_age": 1},
-        {"slot_name": "pg3", "active": true, "restart_lsn": "0/1000200", "catalog_xmin_age": 1},
-    ]);
+    facts["standbys"] = json!({"pg2": "0/1000100", "pg3": "0/1000200"});
     let found = LaggingStandby::all(&serde_json::from_value(facts).unwrap());
     assert_eq!(
         found.iter().map(ToString::to_string).collect::<Vec<_>>(),
-        ["standby slot pg2 is not active, and has flushed the WAL up to 0/1000100, 256 B behind"]
+        ["the standby of physical slot pg2 has flushed the WAL up to 0/1000100, 256 B behind"]
     );
 }
 

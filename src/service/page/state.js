@@ -71,7 +71,7 @@ function describeLag({ lag }, { reason }) {
   const sentences = [
     lag.trend && `The lag ${lag.trend}${lag.seconds_left === null ? "" : `, and is gone in about ${duration(lag.seconds_left)}`}.`,
     lag.cause && !isShown && `Why the slot is behind: ${lag.cause}.`,
-    ...lag.ignored_standbys.map((slot) => `Standby slot ${slot} is ignored until it has received the newest dead letters.`),
+    ...lag.ignored_standbys.map((slot) => `The standby of physical slot ${slot} is ignored until it catches up.`),
   ];
   return sentences.filter(Boolean).join(" ");
 }
