@@ -327,7 +327,13 @@ async fn what_errors_say_is_not_for_strangers() {
     for (index, change) in changes.into_iter().enumerate() {
         set(change);
         let (here, elsewhere) = (told(true).await, told(false).await);
-        assert_eq!(here.matches("db.internal").count(), 3, "{index}: {here}");
+        // An error that holds the slot is also the cause of the lag.
+        let count = [4, 3, 4, 4, 3][index];
+        assert_eq!(
+            here.matches("db.internal").count(),
+            count,
+            "{index}: {here}"
+        );
         assert!(!elsewhere.contains("db.internal"), "{index}: {elsewhere}");
         assert!(!elsewhere.contains("walpost:walpost") && elsewhere.contains("\"ready\":false"));
     }
