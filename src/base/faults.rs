@@ -55,6 +55,8 @@ planted! {
     PassStandby = "pass-standby",
     /// It does so with those of an earlier stream.
     PassKnown = "pass-known",
+    /// It does so with those that an earlier stream has resolved.
+    PassResolved = "pass-resolved",
     /// It does so with a position beyond their writes, which Patroni lowers.
     TrustEveryCopier = "trust-every-copier",
     /// A failover slot counts as having no copy as soon as none shows.

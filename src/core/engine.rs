@@ -40,7 +40,9 @@ use crate::{
         dead_letter::{
             Context, DeadLetters, TableReread,
             copy::DeadLetterCopy,
-            messages::{DeadLetterCounts, RequestError, SlotOwner, StoreReply, StoreRequest},
+            messages::{
+                DeadLetterCounts, OwnDeadLetters, RequestError, SlotOwner, StoreReply, StoreRequest,
+            },
         },
         dispatch::{Dispatcher, Outcome},
         lane::Lanes,
@@ -65,6 +67,7 @@ use crate::{
         sink::{Counters, Notice, Sink},
         wal::{pgoutput::message::StatusUpdate, position::Lsn},
     },
+    fault,
 };
 
 /// An input from PostgreSQL, a task or a timer. Each message of the stream is one, so large
@@ -237,6 +240,12 @@ impl<S: Sink> Engine<S> {
         ledger.keep_settled(self.session.is_continued_by(&start));
         ledger.restart(start.confirmed, start.reserved);
         self.session.restart(now, &start);
+        if let Some(OwnDeadLetters { loaded, .. }) = &start.letters
+            && loaded.has_writes_without_rows()
+            && !fault!(PassResolved)
+        {
+            ledger.progress_mut().rely_on_dead_letters(loaded.durable);
+        }
         if let Some(delivered) = start.delivered {
             let letters = start.letters.as_ref();
             ledger.skip_delivered(

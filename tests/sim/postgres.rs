@@ -96,6 +96,8 @@ pub struct Disk {
     /// Where the log ends.
     pub end: u64,
     pub letters: Letters,
+    /// The end of the last write that resolved a dead letter.
+    pub resolved_at: u64,
     /// Rows that were inserted into the outbox table.
     pub events: usize,
     /// Those that clean-up removed.
@@ -335,6 +337,7 @@ impl Postgres {
                 log: Vec::new(),
                 end: start,
                 letters: Letters::default(),
+                resolved_at: 0,
                 events: 0,
                 removed: BTreeSet::new(),
                 installed: Installed::new(),

@@ -657,6 +657,7 @@ impl Process {
         disk.letters.assert_remapped_alike(&relations);
         let mut loaded = disk.letters.load(generation, confirmed, repeats_to);
         loaded.durable = Lsn::new(disk.end);
+        loaded.has_recently_resolved = disk.resolved_at > confirmed.bytes();
         let owner = SlotOwner {
             slot: "walpost".into(),
             epoch: self.taken.0,
@@ -1170,6 +1171,9 @@ fn carry_out(
                 told.join(", ")
             });
             disk.end += 200;
+            if writes.iter().any(|it| matches!(it, Write::Resolve { .. })) {
+                disk.resolved_at = disk.end;
+            }
             StoreReply::Written(Written {
                 durable: Lsn::new(disk.end),
                 writes: std::mem::take(writes),

@@ -296,10 +296,21 @@ pub struct LoadedDeadLetters {
     pub counts: DeadLetterCounts,
     /// The WAL position at which all of them were durable.
     pub durable: Lsn,
+    /// A dead letter may have been resolved after the slot's position.
+    pub has_recently_resolved: bool,
     /// Rows up to this position come again; `None`: none do, and `with_letter` is empty.
     pub repeats_to: Option<Lsn>,
     /// The events that have an open or ignored dead letter.
     pub with_letter: EventsWithDeadLetter,
+}
+
+impl LoadedDeadLetters {
+    /// Returns whether the stream relies on earlier writes that none of its rows may point to. A standby
+    /// that lacks a resolution would send that event again behind newer ones, and the slot need not have
+    /// the rows of a backfill's dead letters.
+    pub fn has_writes_without_rows(&self) -> bool {
+        self.has_recently_resolved || (self.repeats_to.is_some() && !self.with_letter.is_empty())
+    }
 }
 
 /// A letter that may have to be sent, without its bytes.

@@ -100,6 +100,7 @@ pub struct DeadLetterLoader {
     counts: DeadLetterCounts,
     /// All that was loaded was committed before this LSN.
     durable: Lsn,
+    has_recently_resolved: bool,
 }
 
 impl DeadLetterLoader {
@@ -115,6 +116,7 @@ impl DeadLetterLoader {
             events: EventsWithDeadLetter::default(),
             counts: DeadLetterCounts::default(),
             durable: Lsn::ZERO,
+            has_recently_resolved: false,
         }
     }
 
@@ -129,6 +131,7 @@ impl DeadLetterLoader {
             closed_topics: self.closed_topics.into_iter().collect(),
             counts: self.counts,
             durable: self.durable,
+            has_recently_resolved: self.has_recently_resolved,
             repeats_to: self.repeats_to,
             with_letter: self.events,
         }
@@ -144,6 +147,7 @@ impl DeadLetterLoader {
             LoadPhase::OpenDeadLetters => {
                 if self.load_open(client, owner).await? < PAGE as usize {
                     self.load_ignored(client, owner).await?;
+                    self.find_recently_resolved(client, owner).await?;
                     self.durable = wal_end(client).await?;
                     self.after = 0;
                     self.phase = self.phase_after_positions(client, owner, sources).await?;
@@ -239,6 +243,23 @@ impl DeadLetterLoader {
         {
             self.known.extend(position_of(&row)?.map(|it| it.position));
         }
+        Ok(())
+    }
+
+    async fn find_recently_resolved(
+        &mut self,
+        client: &Client,
+        owner: &SlotOwner,
+    ) -> Result<(), Error> {
+        let values: Values = &[
+            (&owner.slot, Type::TEXT),
+            (&self.confirmed.to_string(), Type::TEXT),
+        ];
+        let text = sql_file!("dead_letters/has_recently_resolved");
+        self.has_recently_resolved = client
+            .query_typed_one(text, values)
+            .await?
+            .try_get("has_any")?;
         Ok(())
     }
 

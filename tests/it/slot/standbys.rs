@@ -58,3 +58,25 @@ fn a_copy_that_is_lowered_as_by_patroni_stays_before_the_row_of_a_missing_dead_l
     let advice = quoted.find(|it| it.starts_with("walpost audit --since"));
     walpost.in_shell(advice.expect(&log)).expect(0, &[]);
 }
+
+#[test]
+fn a_start_waits_for_a_standby_only_if_it_may_lack_a_resolution() {
+    let mut primary = Cluster::start("");
+    let scene = Scene::on(primary.server.clone(), Kafka::shared());
+    let walpost = scene.ready(1);
+    let mut run = scene.started(&walpost);
+    scene.insert_row(&BAD);
+    scene.wait_confirmed(60);
+    run.stop(0);
+    primary.standby_with_copies().stop();
+    let mut run = scene.started(&walpost);
+    scene.insert("free", 1);
+    scene.wait_confirmed(40);
+    run.stop(0);
+    // As a publisher does that is killed right afterwards.
+    scene
+        .sql
+        .run("UPDATE walpost.dead_letter SET status = 'resolved', next_retry_at = NULL");
+    let mut run = scene.started(&walpost);
+    run.wait_says("waits for the standby of physical slot standby", 60);
+}

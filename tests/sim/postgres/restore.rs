@@ -24,6 +24,7 @@ impl Postgres {
             unpublished,
         });
         disk.installed.publication += 1;
+        disk.resolved_at = 0;
         (disk.log, disk.horizons, disk.undecodable) = Default::default();
         (disk.end, disk.timeline) = (FIRST_POSITION, disk.timeline + 1);
         [self.confirmed, self.saved, self.synced] = [Lsn::new(FIRST_POSITION); 3];

@@ -150,6 +150,7 @@ impl Process {
         let resolved = outside.postgres.disk.letters.resolve_named(&found.letters);
         if !resolved.is_empty() {
             outside.postgres.disk.end += 200;
+            outside.postgres.disk.resolved_at = outside.postgres.disk.end;
             outside.say(self.number, || format!("resolves letters {resolved:?}"));
         }
         if found.doubt.is_some() {
