@@ -35,6 +35,7 @@ SELECT pg_catalog.json_build_object(
   -- slot counts too, because its standby can still be promoted.
   'standbys', (SELECT coalesce(pg_catalog.json_object_agg(slot_name, restart_lsn), '{}') FROM pg_catalog.pg_replication_slots
     WHERE slot_type = 'physical' AND catalog_xmin IS NOT NULL AND restart_lsn IS NOT NULL AND wal_status <> 'lost'),
+  'has_physical_slot', EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_type = 'physical'),
   -- Those that keep the most WAL. Column inactive_since exists from PostgreSQL 17 on.
   'other_slots', (SELECT coalesce(pg_catalog.json_agg(o ORDER BY o.restart_lsn), '[]') FROM (
       SELECT s.slot_name, s.plugin, s.active, s.restart_lsn, pg_catalog.age(s.catalog_xmin) AS catalog_xmin_age,

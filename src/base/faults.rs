@@ -73,6 +73,8 @@ planted! {
     WaitBeyondWrites = "wait-beyond-writes",
     /// A failover slot without a copy waits without a limit.
     AwaitUnseenCopy = "await-unseen-copy",
+    /// It waits for a copy although the server has no physical slot.
+    AwaitWithoutStandby = "await-without-standby",
     /// No standby is ever ignored.
     AwaitDeadStandby = "await-dead-standby",
     /// Each stream begins the wait for a standby again.

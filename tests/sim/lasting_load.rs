@@ -25,6 +25,7 @@ const STANDBY_LAG: Duration = Duration::from_secs(2);
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum StandbyState {
     Absent,
+    WithoutCopy,
     Healthy,
     Lagging,
     Down,
@@ -49,10 +50,10 @@ struct Unpassed {
 
 impl LastingLoad {
     pub fn choose(dice: &mut Dice) -> Self {
-        use StandbyState::{Absent, Down, Healthy, Lagging};
+        use StandbyState::{Absent, Down, Healthy, Lagging, WithoutCopy};
         LastingLoad {
             backlog: dice.pick(&[Duration::ZERO, 4 * SECOND]),
-            standby: dice.pick(&[Absent, Healthy, Lagging, Down]),
+            standby: dice.pick(&[Absent, WithoutCopy, Healthy, Lagging, Down]),
             is_interrupted: dice.one_in(2),
         }
     }
@@ -61,12 +62,11 @@ impl LastingLoad {
     fn limit(&self, copier: Copier) -> Option<Duration> {
         // An event can miss one waiting position, and then waits with the next.
         match (self.standby, copier) {
-            (StandbyState::Absent, Copier::Patroni) | (StandbyState::Healthy, _) => {
-                Some(USUAL_LIMIT)
-            }
+            (StandbyState::WithoutCopy, Copier::Patroni)
+            | (StandbyState::Absent | StandbyState::Healthy, _) => Some(USUAL_LIMIT),
             (StandbyState::Lagging, _) => Some(2 * (STANDBY_LAG + 2 * SECOND)),
             (StandbyState::Down, Copier::Patroni) => Some(55 * SECOND),
-            (StandbyState::Absent, Copier::Postgres) => Some(95 * SECOND),
+            (StandbyState::WithoutCopy, Copier::Postgres) => Some(95 * SECOND),
             (StandbyState::Down, Copier::Postgres) => None,
         }
     }
@@ -103,6 +103,7 @@ impl World {
             match load.standby {
                 StandbyState::Healthy => self.postgres.report_flushed(wal_end_before(TURN)),
                 StandbyState::Lagging => self.postgres.report_flushed(wal_end_before(STANDBY_LAG)),
+                StandbyState::WithoutCopy => self.postgres.hide_copy(),
                 StandbyState::Absent | StandbyState::Down => {}
             }
             if is_cut && turn % 200 == 199 {

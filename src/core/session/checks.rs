@@ -34,6 +34,9 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// server took us for a synchronous standby, the application's commits would be waiting for us.
 const TRAFFIC_INTERVAL: Duration = Duration::from_secs(2);
 
+/// The time between the checks of a stop that waits for a standby, which can take its whole grace period.
+const STANDBY_INTERVAL: Duration = Duration::from_millis(250);
+
 /// News of the slot from the monitor connection.
 #[derive(Debug)]
 pub enum SlotNews {
@@ -135,6 +138,9 @@ impl CheckSchedule {
         let for_position = match state {
             // The server accepts no connections.
             StreamState::ServerStopping { .. } => return false,
+            StreamState::Stopping(_) if ledger.progress().waits_for_standby() => {
+                since >= STANDBY_INTERVAL
+            }
             // Each check shows whether the slot has reached the confirmed position.
             StreamState::Stopping(stopping) => {
                 stopping.is_confirming() && since >= MIN_STATUS_INTERVAL

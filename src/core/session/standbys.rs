@@ -8,6 +8,7 @@
 //!
 //! | the primary shows | a failover slot waits | any other slot waits |
 //! |---|---|---|
+//! | no physical slot, which every copy needs | not at all | not at all |
 //! | no standby with a copy | for [`PATIENCE`], because a new copy shows only after the standby's first feedback | not at all |
 //! | a standby that has not flushed those writes | without a limit | for [`PATIENCE`], and then ignores that standby until it has them |
 //!
@@ -54,6 +55,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 #[derive(Clone, Debug, Default)]
 pub struct SlotCopies {
     pub is_failover_slot: bool,
+    pub has_physical_slot: bool,
     /// The WAL that each standby with a logical slot has flushed, by the name of its physical slot.
     pub flushed: BTreeMap<String, Lsn>,
 }
@@ -84,7 +86,7 @@ impl fmt::Display for Awaited {
             ),
             Awaited::UnseenCopy => write!(
                 f,
-                "a standby that copies this failover slot; while none shows, new dead letters hold the slot for {} s",
+                "a standby that copies this failover slot; while none shows, it passes only dead letters that are {} s old",
                 PATIENCE.as_secs()
             ),
         }
@@ -118,6 +120,8 @@ pub struct StandbyWait {
     ignored: BTreeMap<String, Lsn>,
     /// The writes before this LSN are older than [`PATIENCE`].
     old_writes_end: Lsn,
+    /// When a check last found a physical slot, unless that is longer ago than [`PATIENCE`].
+    physical_slot_seen_at: Option<Instant>,
     warned_at: Option<Instant>,
 }
 
@@ -140,6 +144,11 @@ impl StandbyWait {
         copies: &SlotCopies,
     ) -> Option<Lsn> {
         self.end_ignoring(copies);
+        self.physical_slot_seen_at
+            .take_if(|at| began >= *at + PATIENCE);
+        if copies.has_physical_slot || fault!(AwaitWithoutStandby) {
+            self.physical_slot_seen_at = Some(began);
+        }
         if let Some(WaitingCandidate { candidate, since }) = self.oldest {
             // That of an earlier stream may be higher.
             newest.dead_letters_end = newest.dead_letters_end.max(candidate.dead_letters_end);
@@ -178,7 +187,8 @@ impl StandbyWait {
             return None;
         }
         if copies.is_failover_slot && copies.flushed.is_empty() && !fault!(PassUnseenCopy) {
-            return (end > self.old_writes_end).then_some(Awaited::UnseenCopy);
+            let may_have_copy = self.physical_slot_seen_at.is_some();
+            return (may_have_copy && end > self.old_writes_end).then_some(Awaited::UnseenCopy);
         }
         let standby = self.standby_before(end, copies);
         standby
@@ -266,6 +276,7 @@ mod tests {
             let flushed = flushed.iter().enumerate();
             let copies = SlotCopies {
                 is_failover_slot,
+                has_physical_slot: true,
                 flushed: flushed
                     .map(|(n, at)| (n.to_string(), Lsn::new(*at)))
                     .collect(),
@@ -321,7 +332,7 @@ mod tests {
     }
 
     #[test]
-    fn without_a_standby_only_a_failover_slot_waits_and_once_for_each_write() {
+    fn without_a_visible_copy_only_a_failover_slot_waits_and_once_for_each_write() {
         let checks: [(_, _, _, &[u64]); 4] = [
             (0, 10, 75, &[]),
             (45, 20, 75, &[]),

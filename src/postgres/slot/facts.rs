@@ -166,6 +166,8 @@ pub struct SlotFacts {
     /// The WAL that each standby with a logical slot has flushed, by the name of its physical slot.
     #[serde(default)]
     pub standbys: BTreeMap<String, Lsn>,
+    #[serde(default)]
+    pub has_physical_slot: bool,
     /// Further slots of the cluster that keep WAL, those that keep the most first; at most 20.
     #[serde(default)]
     pub other_slots: Vec<OtherSlot>,

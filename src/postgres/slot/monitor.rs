@@ -317,6 +317,7 @@ fn checked(facts: &SlotFacts) -> Checked {
         has_backfill: facts.to_publish().is_some(),
         copies: SlotCopies {
             is_failover_slot: slot.is_some_and(|slot| slot.failover == Some(true)),
+            has_physical_slot: facts.has_physical_slot,
             flushed: facts.standbys.clone(),
         },
     }

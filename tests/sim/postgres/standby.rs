@@ -90,6 +90,13 @@ impl Postgres {
         }
     }
 
+    /// The standby keeps its physical slot, and sends no feedback.
+    pub fn hide_copy(&mut self) {
+        if let Some(standby) = &mut self.standby {
+            standby.shows_at = Duration::MAX;
+        }
+    }
+
     pub fn remove_standby(&mut self) {
         self.standby = None;
     }
@@ -104,6 +111,7 @@ impl Postgres {
         let shown = self.standby.iter().filter(|it| self.clock >= it.shows_at);
         SlotCopies {
             is_failover_slot: self.copier == Copier::Postgres,
+            has_physical_slot: self.standby.is_some(),
             flushed: shown
                 .map(|it| ("standby".into(), Lsn::new(it.flushed)))
                 .collect(),
