@@ -74,6 +74,16 @@ async fn begin<'a>(
     durability: Durability,
 ) -> Result<Transaction<'a>, StoreError> {
     let transaction = client.transaction().await?;
+    fence(&transaction, owner, durability).await?;
+    Ok(transaction)
+}
+
+/// Fails unless the slot is ours, and keeps it so until the transaction ends.
+async fn fence(
+    transaction: &Transaction<'_>,
+    owner: &SlotOwner,
+    durability: Durability,
+) -> Result<(), StoreError> {
     let values: Values = &[
         (&owner.slot, Type::TEXT),
         (&owner.epoch, Type::INT8),
@@ -83,7 +93,7 @@ async fn begin<'a>(
     let ours = transaction
         .query_typed_opt(sql_file!("dead_letters/fence"), values)
         .await?;
-    ours.map(|_| transaction).ok_or(StoreError::Fenced)
+    ours.map(drop).ok_or(StoreError::Fenced)
 }
 
 /// Returns the end of the written WAL. It lies after our commits, because none is asynchronous. An idle

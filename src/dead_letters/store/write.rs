@@ -9,7 +9,7 @@
 
 use std::{borrow::Cow, iter::repeat_n, time::SystemTime};
 
-use futures_util::future::{try_join, try_join_all};
+use futures_util::future::{join, try_join, try_join_all};
 use serde_json::Value;
 use tokio_postgres::{
     Client, Row, Statement, Transaction,
@@ -17,7 +17,7 @@ use tokio_postgres::{
     types::{ToSql, Type},
 };
 
-use super::{BytesMoved, Durability, StoreError, Values, begin, giant, reason, wal_end};
+use super::{BytesMoved, Durability, StoreError, Values, fence, giant, reason, wal_end};
 use crate::{
     core::{
         dead_letter::{
@@ -90,20 +90,25 @@ async fn write_all(
     ascii: bool,
     moved: &BytesMoved,
 ) -> Result<(Lsn, Vec<Option<WrittenDeadLetter>>), StoreError> {
-    let transaction = begin(client, owner, Durability::AsConfigured).await?;
+    let transaction = client.transaction().await?;
+    let insert = async {
+        if !writes
+            .iter()
+            .any(|it| matches!(it, Write::NewDeadLetter(_)))
+        {
+            return Ok(None);
+        }
+        transaction
+            .prepare(sql_file!("dead_letters/insert"))
+            .await
+            .map(Some)
+    };
+    // One round trip for both, because the server retains more WAL the longer such transactions are open.
+    let (fenced, insert) = join(fence(&transaction, owner, Durability::AsConfigured), insert).await;
+    fenced?;
+    let insert = insert?;
     let bytes = writes.iter().map(Write::weight).sum::<usize>();
     moved.allow(&transaction, bytes as u64).await?;
-    let mut insert = None;
-    if writes
-        .iter()
-        .any(|it| matches!(it, Write::NewDeadLetter(_)))
-    {
-        insert = Some(
-            transaction
-                .prepare(sql_file!("dead_letters/insert"))
-                .await?,
-        );
-    }
     // A held key is free only once its dead letters are resolved faster than its rows come, so
     // neighbours share a statement.
     let runs = || writes.chunk_by(|a, b| resolved(a).is_some() && resolved(b).is_some());
