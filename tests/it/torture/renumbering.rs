@@ -53,11 +53,9 @@ pub fn change(old: &mut [Keeper], new: &mut [Keeper], dice: &mut Dice) -> Option
 
 /// Does steps 3 and 4. Returns whether the new shards have taken over.
 fn hand_over(old: &mut [Keeper], dice: &mut Dice) -> bool {
-    let history = old[0].history;
+    let (scene, history) = (old[0].scene, old[0].history);
     old.iter_mut().for_each(Keeper::start_all);
     old[0].wait(SEES_WITHIN, |_| history.is_calm());
-    // First, because a held key that gets events keeps a lagging publisher's slot where it is.
-    close_letters(&mut old[0]);
     for keeper in &mut *old {
         let mut drain = keeper.publishers[0].walpost.spawn(&["drain"]);
         // The new shards take over early if the old ones lose their connections.
@@ -68,7 +66,9 @@ fn hand_over(old: &mut [Keeper], dice: &mut Dice) -> bool {
             return false;
         }
     }
-    close_letters(&mut old[0]);
+    if old[0].kinds.poison {
+        letters::close(scene, &mut old[0], history);
+    }
     for keeper in &mut *old {
         keeper.end_all(*dice.pick(&[true, false]));
     }
@@ -84,10 +84,4 @@ fn hand_over(old: &mut [Keeper], dice: &mut Dice) -> bool {
         history.end();
     }
     old[0].ask(HANDED_OVER).is_some()
-}
-
-fn close_letters(keeper: &mut Keeper) {
-    if keeper.kinds.poison {
-        letters::close(keeper.scene, keeper, keeper.history);
-    }
 }
