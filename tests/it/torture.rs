@@ -4,6 +4,7 @@
 //! and dice of its own. Only how it falls in time differs from run to run.
 
 mod audit;
+mod backlog;
 mod brokers;
 mod delayed;
 mod effects;
@@ -28,6 +29,7 @@ mod once;
 mod operator;
 mod passed;
 mod patience;
+mod progress;
 mod publication;
 mod receiver;
 mod renumbering;
@@ -410,20 +412,24 @@ fn settle(keepers: &mut [Keeper], observed: &mut [Observed]) -> (f64, i64) {
         kinds,
         ..
     } = keepers[0];
-    let mut drain = |keepers: &mut [Keeper]| -> f64 {
-        let slots = keepers.iter_mut().zip(&mut *observed);
+    let drain = |keepers: &mut [Keeper], observed: &mut [Observed]| -> f64 {
+        let slots = keepers.iter_mut().zip(observed);
         slots
             .map(|(keeper, observed)| observed.drain(scene, keeper, history))
             .sum()
     };
-    let (drained, mut letters) = (drain(keepers), 0);
+    let (drained, mut letters) = (drain(keepers, observed), 0);
     if kinds.mix.has(Feature::Delayed) {
         delayed::finish(&mut keepers[0]);
-        drain(keepers);
+        drain(keepers, observed);
+    }
+    if kinds.random_poison() && history.is_clean() {
+        backlog::sustain(keepers, observed);
+        drain(keepers, observed);
     }
     if kinds.poison {
         letters = letters::close(scene, &mut keepers[0], history);
-        drain(keepers);
+        drain(keepers, observed);
     }
     for keeper in keepers {
         keeper.wait_roles();

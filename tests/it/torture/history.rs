@@ -3,6 +3,7 @@
 use std::{
     collections::BTreeMap,
     fmt::Write as _,
+    ops::Range,
     sync::{
         Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
@@ -36,6 +37,7 @@ pub struct History {
     entries: Mutex<Vec<(Moment, String)>>,
     counts: Mutex<BTreeMap<String, usize>>,
     findings: Mutex<Vec<Finding>>,
+    calm_periods: Mutex<Vec<Range<Moment>>>,
     over: AtomicBool,
     truce: AtomicBool,
     renumbering: AtomicBool,
@@ -51,6 +53,7 @@ impl History {
             entries: Mutex::default(),
             counts: Mutex::default(),
             findings: Mutex::default(),
+            calm_periods: Mutex::default(),
             over: AtomicBool::new(false),
             truce: AtomicBool::new(false),
             renumbering: AtomicBool::new(false),
@@ -143,6 +146,17 @@ impl History {
     /// All servers and wires are well.
     pub fn is_calm(&self) -> bool {
         self.acting.load(Relaxed) == 0
+    }
+
+    /// Records that no fault has held a slot from `since` until now. The verdict on progress judges these periods.
+    pub fn record_calm(&self, since: Moment) {
+        let mut periods = self.calm_periods.lock().expect("no panic under this lock");
+        periods.push(since..now());
+    }
+
+    pub fn calm_periods(&self) -> Vec<Range<Moment>> {
+        let periods = self.calm_periods.lock().expect("no panic under this lock");
+        periods.clone()
     }
 
     /// While it lasts the slot's place means nothing: somebody else's doing, or not ready.

@@ -20,9 +20,9 @@ use crate::harness::{Dice, Run, Scene, Walpost, postgres::Cluster, sql::Sql, ter
 /// More than `delivery.shutdown_grace`: the machine is busy.
 const STOPS_WITHIN: u64 = 15;
 
-/// A publisher that lives on publishes something within this once its surroundings are well: it waits for a connection that hangs,
-/// and for its next attempt.
-const MOVES_WITHIN: Duration = Duration::from_secs(75);
+/// A publisher that lives on publishes something, and confirms what is settled, within this once its surroundings are well:
+/// it waits for a connection that hangs, and for its next attempt.
+pub(super) const MOVES_WITHIN: Duration = Duration::from_secs(75);
 
 /// If all goes well, a phase without faults takes no longer.
 const RESTS: Duration = Duration::from_secs(20);
@@ -223,10 +223,15 @@ impl<'a> Keeper<'a> {
             target.unwrap_or_default()
         );
         let (began, mut moved_at, mut last) = (Instant::now(), Instant::now(), None);
+        let calm_since = now();
+        let mut slot_moved_at = began;
         let mut is_done = false;
         while !is_done && self.history.pass(100) {
             self.look();
             let now = self.progress();
+            if now.as_ref().map(|(slot, _)| slot) != last.as_ref().map(|(slot, _)| slot) {
+                slot_moved_at = Instant::now();
+            }
             if now != last {
                 (last, moved_at) = (now, Instant::now());
             }
@@ -238,10 +243,14 @@ impl<'a> Keeper<'a> {
                 self.history.found("stands still", None, text);
             }
             is_done = self.ask(&is_through).is_some();
-            if began.elapsed() > RESTS && moved_at.elapsed() < RESTS / 10 {
+            // The next fault would excuse a slot that stands while records arrive.
+            let is_decided =
+                slot_moved_at.elapsed() < RESTS / 2 || began.elapsed() > 2 * MOVES_WITHIN;
+            if began.elapsed() > RESTS && moved_at.elapsed() < RESTS / 10 && is_decided {
                 break;
             }
         }
+        self.history.record_calm(calm_since);
         let outcome = if is_done {
             "all is confirmed"
         } else {
@@ -252,8 +261,7 @@ impl<'a> Keeper<'a> {
         is_done
     }
 
-    /// Where the slot stands, and how much was published: the slot does not pass a dead letter before the
-    /// stream has come to where that was written, so with a backlog it stands for a while.
+    /// Where the slot stands, and how much was published.
     pub(super) fn progress(&self) -> Option<(String, i64)> {
         let places = self.ask(&format!(
             "SELECT concat(confirmed_flush_lsn, ' ', (SELECT sum(rows_sent) FROM walpost.backfill)) FROM pg_replication_slots WHERE slot_name = '{}'",

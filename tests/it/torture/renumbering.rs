@@ -58,10 +58,14 @@ fn hand_over(old: &mut [Keeper], dice: &mut Dice) -> bool {
     old[0].wait(SEES_WITHIN, |_| history.is_calm());
     for keeper in &mut *old {
         let mut drain = keeper.publishers[0].walpost.spawn(&["drain"]);
+        let calm_since = history.is_calm().then(now);
         // The new shards take over early if the old ones lose their connections.
         keeper.wait(SEES_WITHIN, |keeper| {
             !drain.alive() || keeper.ask(HANDED_OVER).is_some()
         });
+        if let Some(since) = calm_since {
+            history.record_calm(since);
+        }
         if drain.alive() && keeper.ask(HANDED_OVER).is_none() {
             return false;
         }

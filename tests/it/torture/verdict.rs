@@ -12,7 +12,7 @@ use super::{
     is_exactly_once,
     mix::{Feature, Mix},
     observer::Observed,
-    once,
+    once, progress,
     publication::Gap,
     shards::{self, Share},
     world::{ALL_ROWS, CONDITION, TWIN, WIDE},
@@ -137,6 +137,8 @@ impl<'a> Judge<'a> {
             .collect();
         let terms = self.brokers.terms(self.scene, &walposts);
         let judged = evidence.judge(positions, &samples, self.history, &terms, &line[0].gaps);
+        let wait = progress::judge(&evidence, positions, &line[0].gaps, &samples, self.history);
+        println!("  without a fault, a settled row waited at most {wait} ms for the slot");
         if is_exactly_once() {
             once::judge(&evidence, &walposts, self.history);
         }
