@@ -12,6 +12,7 @@ from harness.checks import LIMIT, exit_with, expect
 from harness.deployment import Deployment
 from harness.load import RATE
 from harness.processes import BINARY, WORK, running
+from harness.progress import expect_progress, expect_slot_passes, key_held
 from levels import Sample, are_level, take_sample
 
 # In seconds.
@@ -21,14 +22,14 @@ SHORTEST_JUDGED = 1800
 
 def warm_up(deployment: Deployment) -> None:
     """Lets both publishers publish. Otherwise a late first takeover would look like growing memory."""
-    deployment.expect_flow()
+    expect_progress(deployment, "held key")
     active, standby = deployment.roles()
     active.process.send_signal(signal.SIGSTOP)
     try:
         deployment.wait("the standby has taken over", lambda: standby.has_role("publisher"))
     finally:
         active.process.send_signal(signal.SIGCONT)
-    deployment.expect_flow()
+    expect_progress(deployment, "held key, after a takeover")
 
 
 def soak(deployment: Deployment, seconds: int, restart_every: int) -> list[Sample]:
@@ -57,6 +58,7 @@ def soak(deployment: Deployment, seconds: int, restart_every: int) -> list[Sampl
             deployment.expect_flow()
             print(f"ok      {server} restarted at {stopped} s; new events were applied by {now()} s", flush=True)
             due += restart_every
+        expect_slot_passes(deployment)
         watch()
     return samples
 
@@ -75,7 +77,9 @@ def main() -> bool:
         deployment = Deployment(cleanup, BINARY, 1, '[cleanup]\nmode = "delete"\nevery = "20s"\nkeep = "30s"', keep,
                                 is_exactly_once=options.exactly_once)
         with deployment.load.writing():
-            warm_up(deployment)
+            # Only at the start, because the dead letters of a held key grow without a level.
+            with key_held(deployment):
+                warm_up(deployment)
             samples = soak(deployment, options.seconds, options.restart_every)
         is_judged = options.seconds >= SHORTEST_JUDGED
         if not is_judged:

@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection
 from contextlib import ExitStack
 
 from .checks import LIMIT, expect, wait_until
-from .database import new_database
+from .database import Database, new_database
 from .load import RATE, Load
 from .processes import WORK, Walpost
 from .topics import new_topics
@@ -47,29 +47,43 @@ class Service(Walpost):
 class Deployment:
     """Starts a publisher, a standby and consumers. The settings continue [[outbox]] and [[consumer]]."""
 
+    # Further lines of the publishers' [postgres].
+    postgres_settings = ""
+
     def __init__(self, cleanup: ExitStack, binary: str, consumers: int, outbox_settings: str, consumer_settings: str, *,
                  is_exactly_once: bool = False) -> None:
         self.is_exactly_once = is_exactly_once
         if is_exactly_once:
             outbox_settings += '\n[delivery]\nguarantee = "exactly-once"'
         self.name = name = f"load_{secrets.token_hex(4)}"
-        self.source, self.target = (cleanup.enter_context(new_database(f"{name}_{side}")) for side in ("source", "target"))
+        self.source = self.open_source(cleanup)
+        self.target = cleanup.enter_context(new_database(f"{name}_target"))
         self.topic = cleanup.enter_context(new_topics([name], partitions=4))
         self.publishers = [Service("run", number, cleanup) for number in (1, 2)]
         self.consumers = [Service("consume", number + 1, cleanup) for number in range(consumers)]
         self.services = self.publishers + self.consumers
         for service in self.publishers:
-            service.configure(self.source.url, f'slot = "{name}"\n[[outbox]]\ntable = "public.outbox"\ntopic = "{name}"\n{outbox_settings}')
+            service.configure(self.publisher_url(), f'slot = "{name}"\n{self.postgres_settings}\n'
+                                                    f'[[outbox]]\ntable = "public.outbox"\ntopic = "{name}"\n{outbox_settings}')
         for service in self.consumers:
             service.configure(self.target.url, f'[[consumer]]\nname = "{name}"\ntopic = "{name}"\nfrom = "earliest"\nfunction = "public.apply"\n'
                                                f'{consumer_settings}')
         for service in self.services:
             service.binary = binary
-        self.publishers[0].command("init", "--create-table")
+        self.install()
         self.consumers[0].command("init")
         self.load = Load(self.source, self.target)
         for service in self.services:
             service.start()
+
+    def open_source(self, cleanup: ExitStack) -> Database:
+        return cleanup.enter_context(new_database(f"{self.name}_source"))
+
+    def publisher_url(self) -> str:
+        return self.source.url
+
+    def install(self) -> None:
+        self.publishers[0].command("init", "--create-table")
 
     def wait(self, what: str, probe: Callable[[], object]) -> None:
         def holds() -> object:

@@ -40,6 +40,7 @@ END $$"""
 class Load:
     def __init__(self, source: Database, target: Database) -> None:
         self.source, self.target, self.stop = source, target, threading.Event()
+        self.excused: list[str] = []
         source.sql(SOURCE)
         target.sql(TARGET)
 
@@ -71,14 +72,21 @@ class Load:
         """Returns the newest committed version of each key, which is also the number of its events."""
         return dict(self.source.sql("SELECT key, version FROM aggregate"))
 
+    def ids(self) -> set[str]:
+        return {event for (event,) in self.source.sql("SELECT id FROM written")}
+
+    def excuse(self, ids: Collection[str]) -> None:
+        """Leaves out of the verdict these events, whose commits a failover has lost. They may have been published before it."""
+        self.excused += ids
+
     def is_applied(self, versions: dict[str, int], but: Collection[str] = ()) -> bool:
-        applied = dict(self.target.sql("SELECT key, max(version) FROM applied GROUP BY key"))
+        applied = dict(self.target.sql("SELECT key, max(version) FROM applied WHERE id <> ALL (%s) GROUP BY key", self.excused))
         return all(applied.get(key, 0) >= version for key, version in versions.items() if key not in but)
 
     def judge(self) -> int:
         """Fails unless each committed event was applied once and in its key's order, and no other. Returns their number."""
         written = self.source.sql("SELECT key, version, id FROM written ORDER BY key, version")
-        applied = self.target.sql("SELECT key, version, id FROM applied ORDER BY key, turn")
+        applied = self.target.sql("SELECT key, version, id FROM applied WHERE id <> ALL (%s) ORDER BY key, turn", self.excused)
         lost, extra, repeats = sorted(set(written) - set(applied)), sorted(set(applied) - set(written)), len(applied) - len(set(applied))
         expect(written, "no event was committed")
         expect(not lost, f"{len(lost)} committed events were not applied, such as {lost[:3]}")

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from confluent_kafka import OFFSET_BEGINNING, Consumer, KafkaException, TopicPartition
-from confluent_kafka.admin import AdminClient
+from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType  # type: ignore[attr-defined]
 from confluent_kafka.cimpl import NewTopic
 
 from .checks import LIMIT, expect, wait_until
@@ -64,6 +64,13 @@ class Topics:
             self.next[message.topic(), message.partition()] = message.offset() + 1
             records.append(Record(message.topic(), message.partition(), message.key(), message.value(), message.headers() or [], message.timestamp()[1]))
         return records
+
+
+def limit_records(name: str, size: int) -> None:
+    admin, entry = AdminClient(CLIENT), ConfigEntry("max.message.bytes", str(size), incremental_operation=AlterConfigOpType.SET)
+    topic = ConfigResource(ResourceType.TOPIC, name, incremental_configs=[entry])
+    admin.incremental_alter_configs([topic])[topic].result(LIMIT)
+    wait_until("the topic has its limit", lambda: admin.describe_configs([topic])[topic].result(LIMIT)[entry.name].value == entry.value)
 
 
 @contextmanager
