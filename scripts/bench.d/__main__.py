@@ -18,6 +18,7 @@ import dead_letters
 import drain
 import exactly_once
 import headline
+import held_key
 import latency
 import memory
 import pairs
@@ -95,6 +96,7 @@ def main():
         "drain": (drain.run, report.drains),
         "exactly-once": (exactly_once.run, exactly_once.table),
         "headline": (headline.run, headline.table),
+        "held-key": (held_key.run, held_key.table),
         "latency": (latency.run, pairs.table),
         "memory": (memory.run, memory.table),
         "rabbitmq": (rabbitmq.run, rabbitmq.table),

@@ -7,7 +7,7 @@ from typing import Any
 # The cases that compare builds, and those that can have distant servers.
 PAIRED = ["backfill", "catch-up", "consume", "dead-letters", "drain", "latency", "rabbitmq"]
 DISTANT = [*PAIRED, "memory", "steady"]
-CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "headline", "scale", "settings", "unrelated"])
+CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "headline", "held-key", "scale", "settings", "unrelated"])
 PARTS = {
     "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
     "exactly-once": ["memory", "drain", "latency", "start", "slow-link", "replicated"],
@@ -18,6 +18,7 @@ CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "catch-up": {"round-trip": 5, "postgres-round-trip": 5, "partitions": 3, "held": 500, "seconds": 60},
     "exactly-once": {"rows": 200_000, "rate": 300, "seconds": 6, "warm-up": 15_000, "idle-wait": 2},
     "headline": {"rows": 200_000, "seconds": 6, "warm-up": 45_000, "idle-wait": 3},
+    "held-key": {"postgres-round-trip": 10, "partitions": 1, "seconds": 30, "idle-wait": 3},
 }
 # Rows in each transaction of the backlogs of headline and exactly-once.
 BACKLOG_PER_TX = 100
@@ -77,20 +78,20 @@ def without(cases: list[str], *left_out: str) -> list[str]:
 # For each option: the cases that use it, its default, and how argparse reads it.
 OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "rows": (["avro", "consume", "drain", "exactly-once", "headline", "rabbitmq", "scale", "settings"], 300_000, {"type": above_zero}),
-    "payload": (without(CASES, "audit", "catch-up", "consume"), 320, {"type": above_zero}),
+    "payload": (without(CASES, "audit", "catch-up", "consume", "held-key"), 320, {"type": above_zero}),
     "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
-    "runs": (without(CASES, "audit", "cleanup"), 3, {"type": above_zero}),
+    "runs": (without(CASES, "audit", "cleanup", "held-key"), 3, {"type": above_zero}),
     "peer": (list(PEERS), "none", {}),
     "against": ([*PAIRED, "exactly-once"], None, {"type": program}),
     "property": (without(CASES, "rabbitmq"), [], {"type": pair, "action": "append"}),
     "round-trip": (DISTANT, 0, {"type": milliseconds}),
-    "postgres-round-trip": (DISTANT, 0, {"type": milliseconds}),
-    "partitions": (without(CASES, "headline", "rabbitmq"), 8, {"type": above_zero}),
+    "postgres-round-trip": ([*DISTANT, "held-key"], 0, {"type": milliseconds}),
+    "partitions": (without(CASES, "headline", "held-key", "rabbitmq"), 8, {"type": above_zero}),
     "brokers": (without(PAIRED, "rabbitmq"), 1, {"type": int, "choices": [1, 3]}),
     "tls": (without(DISTANT, "rabbitmq"), False, {"action": "store_true"}),
     "rate": (["cleanup", "exactly-once", "latency"], 1000, {"type": above_zero}),
-    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "latency", "steady"], 15, {"type": above_zero}),
+    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "steady"], 15, {"type": above_zero}),
     "warm-up": (["exactly-once", "headline", "latency"], 60_000, {"type": above_zero}),
     "no-consumer": (["latency"], False, {"action": "store_true"}),
     "batch": (["consume"], 10_000, {"type": above_zero}),
@@ -153,5 +154,5 @@ def parse() -> argparse.Namespace:
 
 if __name__ == "__main__":
     options = parse()
-    is_proxied = options.round_trip or "slow-link" in (options.parts or [])
+    is_proxied = options.round_trip or options.what == "held-key" or "slow-link" in (options.parts or [])
     print(options.what, options.peer, options.brokers, "SSL" if options.tls else "PLAINTEXT", "yes" if is_proxied else "")

@@ -1,0 +1,38 @@
+"""A standby that copies failover slots, set up as docs/failover.md says."""
+
+import os
+import shutil
+import subprocess
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager
+from tempfile import TemporaryDirectory
+from typing import Any
+
+import psycopg
+
+NAME = "standby"
+# PostgreSQL refuses to run as root.
+OWNER = "postgres" if os.getuid() == 0 else None
+
+
+def call(program: str, *arguments: str) -> None:
+    subprocess.run([f"{os.environ['BENCH_PG_BIN']}/{program}", *arguments], user=OWNER, group=OWNER, cwd="/", timeout=300, check=True)
+
+
+@contextmanager
+def standby_of(postgres: Any) -> Iterator[psycopg.Connection[Any]]:
+    """Yields a connection to it."""
+    with TemporaryDirectory(prefix="walpost-standby-") as folder, ExitStack() as cleanup:
+        if OWNER:
+            shutil.chown(folder, OWNER)
+        call("pg_basebackup", "-d", postgres.admin_url, "-D", folder, "--write-recovery-conf", "--create-slot", "--slot", NAME, "--checkpoint=fast")
+        settings = f"-h '' -k {folder} -p 5432 -c hot_standby_feedback=on -c sync_replication_slots=on"
+        call("pg_ctl", "start", "-s", "-D", folder, "-l", f"{folder}/log", "-o", settings)
+        cleanup.callback(call, "pg_ctl", "stop", "-s", "-D", folder, "-m", "immediate")
+        postgres.set(synchronized_standby_slots=NAME)
+        cleanup.callback(postgres.set, synchronized_standby_slots="")
+        yield cleanup.enter_context(psycopg.connect(host=folder, port=5432, user="postgres", autocommit=True))
+
+
+def has_copy(standby: psycopg.Connection[Any]) -> bool:
+    return bool(standby.execute("SELECT 1 FROM pg_replication_slots WHERE synced AND NOT temporary AND invalidation_reason IS NULL").fetchall())
