@@ -2,6 +2,7 @@
 
 import os
 import shutil
+import signal
 import subprocess
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
@@ -22,6 +23,8 @@ def call(program: str, *arguments: str) -> None:
 @contextmanager
 def standby_of(postgres: Any) -> Iterator[psycopg.Connection[Any]]:
     """Yields a connection to it."""
+    # As an interrupt, so that the server is stopped.
+    signal.signal(signal.SIGTERM, signal.default_int_handler)
     with TemporaryDirectory(prefix="walpost-standby-") as folder, ExitStack() as cleanup:
         if OWNER:
             shutil.chown(folder, OWNER)
