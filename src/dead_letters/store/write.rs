@@ -91,24 +91,19 @@ async fn write_all(
     moved: &BytesMoved,
 ) -> Result<(Lsn, Vec<Option<WrittenDeadLetter>>), StoreError> {
     let transaction = client.transaction().await?;
-    let insert = async {
-        if !writes
-            .iter()
-            .any(|it| matches!(it, Write::NewDeadLetter(_)))
-        {
-            return Ok(None);
-        }
-        transaction
-            .prepare(sql_file!("dead_letters/insert"))
-            .await
-            .map(Some)
-    };
-    // One round trip for both, because the server retains more WAL the longer such transactions are open.
-    let (fenced, insert) = join(fence(&transaction, owner, Durability::AsConfigured), insert).await;
-    fenced?;
-    let insert = insert?;
     let bytes = writes.iter().map(Write::weight).sum::<usize>();
     moved.allow(&transaction, bytes as u64).await?;
+    let mut insert = None;
+    if writes
+        .iter()
+        .any(|it| matches!(it, Write::NewDeadLetter(_)))
+    {
+        insert = Some(
+            transaction
+                .prepare(sql_file!("dead_letters/insert"))
+                .await?,
+        );
+    }
     // A held key is free only once its dead letters are resolved faster than its rows come, so
     // neighbours share a statement.
     let runs = || writes.chunk_by(|a, b| resolved(a).is_some() && resolved(b).is_some());
@@ -134,7 +129,12 @@ async fn write_all(
             Ok(None)
         }
     });
-    let noted = runs().zip(try_join_all(each).await?);
+    // The fence goes first in the same round trip, and a failed one rolls the writes back. It gives the
+    // transaction its id, and the longer such transactions are open, the more WAL the server retains.
+    let fence = fence(&transaction, owner, Durability::AsConfigured);
+    let (fenced, written) = join(fence, try_join_all(each)).await;
+    fenced?;
+    let noted = runs().zip(written?);
     let noted = noted.flat_map(|(run, noted)| repeat_n(noted, run.len()));
     let noted = noted.collect();
     transaction.commit().await?;
