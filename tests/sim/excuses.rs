@@ -36,6 +36,7 @@ excuses! {
     GONE_TOPIC = "A topic is denied or deleted between a commit and its check",
     DROPPED_ABORT = "Those versions drop an abort's marker",
     LEFT_OPEN = "A transaction stays open, and the log does not name it",
+    LOST_RESOLUTION = "A failover loses the resolution of a dead letter",
     DOUBT = "The receipts are [incomplete]",
 }
 
@@ -153,6 +154,29 @@ impl World {
             } else if *has_lost_later && disk.installed.covered.is_none_or(|first| number < first) {
                 OLD_ROWS.count();
                 kafka.cut_short.insert(number);
+            }
+        }
+    }
+
+    /// Before a failover. A doubt has discarded the receipts of these dead letters, and the standby lacks their resolution.
+    pub fn excuse_lost_resolutions(&mut self) {
+        let Some(standby) = self.postgres.disks().nth(1) else {
+            return;
+        };
+        let mut kafka = self.kafka.borrow_mut();
+        for (id, letter) in standby
+            .letters
+            .rows
+            .iter()
+            .filter(|(_, it)| it.status.is_open())
+        {
+            let on_primary = self.postgres.disk.letters.rows.get(id);
+            if on_primary.is_none_or(|it| !it.status.is_open())
+                && kafka.events[letter.event].has_arrived
+                && kafka.once.doubted.contains(&letter.event)
+            {
+                LOST_RESOLUTION.count();
+                kafka.cut_short.insert(letter.event);
             }
         }
     }

@@ -815,6 +815,7 @@ impl World {
             let arrived = self.kafka.borrow().arrivals.len();
             self.repeat_cut_at.get_or_insert(arrived);
         }
+        self.excuse_lost_resolutions();
         self.apply(What::Crash);
         let gone = self.postgres.promote(!self.dice.one_in(3));
         self.trace.say(self.clock, "standby", || {
