@@ -788,6 +788,10 @@ impl World {
         }
         if self.dice.one_in(2) {
             self.tidy();
+            // The dead letters are resolved before the stream brings the next rows of their keys.
+            if self.dice.one_in(2) {
+                self.postgres.decoded_to = self.postgres.disk.end;
+            }
         }
         (0..self.dice.below(8)).for_each(|_| self.insert());
         self.trace
@@ -798,6 +802,7 @@ impl World {
         if self.dice.one_in(2) {
             self.kill_all();
         }
+        self.postgres.decoded_to = u64::MAX;
         self.work_for(5 * SECOND);
         self.fail_over();
     }

@@ -161,7 +161,7 @@ fn explore(broker: Broker) {
                     events.fetch_add(count as u64, Ordering::Relaxed);
                 }
                 // A deliberate fault is found.
-                Err(failed) if env::var("FAULT").is_ok() => {
+                Err(failed) if env::var("FAULT").is_ok() && env::var("SIMULATE_KEEP").is_err() => {
                     eprintln!("{}\nseed {seed}", failed.fault);
                     std::process::exit(1);
                 }

@@ -41,7 +41,8 @@ pub fn choose(setup: &mut Setup, dice: &mut Dice) -> Option<Vec<(What, u32)>> {
         }
         // The same with enough time for the slot to advance.
         14 | 15 => {
-            (setup.one_harmful_in, setup.stops_at_poison) = (20, false);
+            setup.one_harmful_in = dice.pick(&[20, 100]);
+            setup.stops_at_poison = false;
             setup.max_held_rows = 1000;
             vec![(PromoteLate, 6), (Topic, dice.pick(&[0, 2])), (Operate, 20)]
         }
