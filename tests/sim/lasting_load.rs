@@ -20,7 +20,7 @@ const TURNS_BETWEEN_COMMITS: u32 = 5;
 /// A settled event waits no longer for the slot, unless the publisher names a standby.
 const USUAL_LIMIT: Duration = Duration::from_secs(5);
 
-const STANDBY_LAG: Duration = Duration::from_secs(2);
+const STANDBY_LAG: Duration = Duration::from_secs(4);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 enum StandbyState {
@@ -64,7 +64,7 @@ impl LastingLoad {
         match (self.standby, copier) {
             (StandbyState::WithoutCopy, Copier::Patroni)
             | (StandbyState::Absent | StandbyState::Healthy, _) => Some(USUAL_LIMIT),
-            (StandbyState::Lagging, _) => Some(2 * (STANDBY_LAG + 2 * SECOND)),
+            (StandbyState::Lagging, _) => Some(2 * (STANDBY_LAG + SECOND) + SECOND),
             (StandbyState::Down, Copier::Patroni) => Some(55 * SECOND),
             (StandbyState::WithoutCopy, Copier::Postgres) => Some(95 * SECOND),
             (StandbyState::Down, Copier::Postgres) => None,
