@@ -17,7 +17,7 @@ use self::{
 };
 use crate::{
     config::Config,
-    consume::launcher::Launcher,
+    consume::process::Launcher,
     observe::spans,
     os::env::Env,
     pipeline::{OnStop, Pipeline},

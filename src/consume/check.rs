@@ -1,6 +1,9 @@
 //! The consumers' part of `walpost check`: their function, their topic, and all events since their positions.
 
 mod group;
+pub mod prerequisites;
+pub mod privileges;
+mod queue;
 mod sample;
 
 use std::time::Duration;
@@ -9,17 +12,20 @@ use rdkafka::consumer::BaseConsumer;
 use tokio::{task::spawn_blocking, time::timeout};
 use tokio_postgres::Client;
 
+use super::{
+    consumer::{Consumer, Handler, reader},
+    core::start::Topic,
+    source::{
+        kafka::{startup, topics},
+        subscription::Subscription,
+    },
+    store::queue_gap,
+};
 use crate::{
     base::finding::Findings,
     config::{
         Config,
         kafka::{producer_settings, read_property_files},
-    },
-    consume::{
-        consumer::{Consumer, Handler, reader},
-        positions, prerequisites, privileges, queue, queue_gap,
-        start::{self, Topic},
-        subscription::Subscription,
     },
     kafka::{
         self, Cluster, Factory, Settings, Tools, reader::LastFailure, settings::main_producer,
@@ -76,7 +82,7 @@ pub async fn check(
             }
         }
         if let Some(source) = &consumer.queue {
-            queue::check::check(name, source, findings).await;
+            queue::check(name, source, findings).await;
             if let Some(client) = client.filter(|_| is_ready) {
                 let gap = queue_gap::check(client, &consumer).await;
                 let well = |(): &()| format!("consumer {name}: no gap is recorded");
@@ -131,9 +137,9 @@ pub async fn check(
         group::check(config, &consumer, &found, client, findings).await?;
         sample::check(config, &consumer, &found, findings).await?;
         if let Some(client) = client {
-            let facts = positions::read_facts(client, &reader(config, &consumer)?, &consumer).await;
+            let facts = startup::read_facts(client, &reader(config, &consumer)?, &consumer).await;
             let gaps = facts.and_then(|facts| match facts.missing() {
-                Some(missing) => Err(positions::stop_for(&consumer, &missing)),
+                Some(missing) => Err(startup::stop_for(&consumer, &missing)),
                 None => Ok(()),
             });
             let well = |(): &()| format!("consumer {name}: the topic has all events that it needs");
@@ -182,7 +188,7 @@ async fn ask<T: Send + 'static>(
 /// Where its partitions begin and end, and its settings if they can be read.
 async fn topic(config: &Config, consumer: &Consumer) -> anyhow::Result<(Topic, Option<Settings>)> {
     let (reader, name) = (reader(config, consumer)?, consumer.topic.clone());
-    let topic = spawn_blocking(move || start::query_topic(&reader, &name)).await??;
+    let topic = spawn_blocking(move || topics::query_topic(&reader, &name)).await??;
     let mut properties = producer_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);
     let brokers = &config.kafka.brokers;

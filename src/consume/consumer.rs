@@ -7,14 +7,12 @@ use std::{
 };
 
 use super::{
-    attribute::Attribute,
-    call_stats::CallStats,
     core::{Settings, VersionGaps},
-    database::statements,
-    decoder::Decoder,
-    queue::Queue,
-    rate_limit::RateLimit,
-    receiver::Receiver,
+    event::{attribute::Attribute, decoder::Decoder},
+    handler::{http::Receiver, rate_limit::RateLimit},
+    source::rabbitmq::Queue,
+    status::call_stats::CallStats,
+    store::statements,
 };
 use crate::{
     base::{

@@ -27,17 +27,16 @@
 //! | the next ones join it only up to the first that waits for its time or an operator | [`Session::followers`] |
 //! | a passing failure makes a letter only if others got an answer meanwhile, or after a long time | [`Health`](blame::Health) |
 
-pub(crate) mod batch;
-pub(crate) mod blame;
+mod batch;
+mod blame;
 pub mod decision;
 pub mod http;
 pub(crate) mod identity;
-mod page;
-pub(crate) mod record;
-pub(crate) mod session;
+mod record;
+mod scheduler;
 pub mod sql;
 pub mod start;
-mod turns;
+mod store;
 mod versions;
 mod window;
 
@@ -46,7 +45,7 @@ pub use self::{
     decision::{Cause, Known, NewDeadLetter},
     identity::Aggregate,
     record::Record,
-    session::{Answer, DeadLetter, DeadLetterEnd, IdOrder, Lookup, Owned, Session, Token},
+    store::{Answer, DeadLetter, DeadLetterEnd, IdOrder, Lookup, Owned, Session, Token},
     versions::{GapRange, VersionGaps, Versions},
     window::Window,
 };

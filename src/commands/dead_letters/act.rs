@@ -17,7 +17,7 @@ use crate::{
         progress::Progress,
     },
     config::Config,
-    consume::{core::VersionGaps, subscription::Subscription},
+    consume::{core::VersionGaps, source::subscription::Subscription},
     core::dead_letter::state::{Change, Status},
     dead_letters::operator::{
         Acted, ActionOutcome, BatchVerb, Batches, Candidate, DeadLetterOwner, Reach, Refusal,

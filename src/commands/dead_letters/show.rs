@@ -18,7 +18,7 @@ use crate::{
     base::error::Exit,
     cli::dead_letters::Show,
     commands::output::TO_STDOUT,
-    consume::database::function,
+    consume::handler::function,
     dead_letters::operator::{AuditedAction, DeadLetterContent, Listed, deeds, one},
     os::terminal::shown,
     stop,

@@ -16,10 +16,12 @@ use crate::{
     config::Config,
     consume::{
         consumer::{Consumer, reader},
-        queue::{self, Queue},
-        queue_gap,
-        start::{self, connect},
-        subscription::Subscription,
+        source::{
+            kafka::topics::{connect, query_topic},
+            rabbitmq::{self, Queue},
+            subscription::Subscription,
+        },
+        store::queue_gap,
     },
     core::dead_letter::messages::DeadLetterCounts,
     observe::{backlog::Backlog, remote::ask_process},
@@ -160,7 +162,7 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
 
 async fn ends_of(config: &Config, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {
     let (settings, topic) = (reader(config, consumer)?, consumer.topic.clone());
-    let queried = spawn_blocking(move || start::query_topic(&settings, &topic));
+    let queried = spawn_blocking(move || query_topic(&settings, &topic));
     let ends = timeout(Duration::from_secs(10), queried)
         .await???
         .partitions;
@@ -172,7 +174,7 @@ async fn end_of_queue(
     queue: &Queue,
     positions: &[(i32, i64)],
 ) -> anyhow::Result<BTreeMap<i32, i64>> {
-    let depth = timeout(Duration::from_secs(10), queue::depth(queue)).await??;
+    let depth = timeout(Duration::from_secs(10), rabbitmq::depth(queue)).await??;
     let ends = positions
         .iter()
         .filter_map(|(partition, position)| Some((*partition, position + depth?.ready)));

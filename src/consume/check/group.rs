@@ -3,14 +3,17 @@
 use rdkafka::error::KafkaResult;
 use tokio_postgres::Client;
 
-use super::{Findings, PATIENCE, ask};
+use super::{PATIENCE, ask};
 use crate::{
-    base::fix::{Fix, FixId},
+    base::{
+        finding::Findings,
+        fix::{Fix, FixId},
+    },
     config::Config,
     consume::{
         consumer::Consumer,
-        group::offsets::{self, Offsets},
-        start::Topic,
+        core::start::Topic,
+        source::kafka::group_offsets::{self, Offsets},
     },
     kafka::{Tools, may_join},
 };
@@ -27,8 +30,8 @@ pub async fn check(
     let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
     let (group, topic) = (name.clone(), consumer.topic.clone());
     let asked = ask(config, consumer, move |kafka| -> KafkaResult<_> {
-        match offsets::from_outside(kafka, &topic, &partitions) {
-            Err(error) if offsets::is_denied(&error) => Ok(None),
+        match group_offsets::from_outside(kafka, &topic, &partitions) {
+            Err(error) if group_offsets::is_denied(&error) => Ok(None),
             Err(error) => Err(error),
             // For the offsets the right Describe is enough.
             Ok(offsets) => Ok(match may_join(kafka, &group, PATIENCE) {
@@ -73,13 +76,13 @@ pub async fn check(
 
 async fn check_offsets(name: &str, group: &Offsets, client: &Client, findings: &mut Findings) {
     let id = "consumer.name";
-    match offsets::behind(client, name, group).await {
+    match group_offsets::behind(client, name, group).await {
         Ok(behind) if behind.is_empty() => {}
         Ok(behind) => {
             let message = format!(
                 "consumer {name}: its group has read further in {} than this database. If a consumer of another database, \
                  or another program, uses group {name}, each gets only a part of the events",
-                offsets::named(&behind)
+                group_offsets::named(&behind)
             );
             let fix = "give each consumer a `name` of its own; not needed if the other one is gone, or this database was restored";
             findings.warn(id, name, message, fix);

@@ -10,15 +10,17 @@ use std::{
 use rdkafka::{Offset, TopicPartitionList, consumer::BaseConsumer, error::KafkaResult};
 use tokio::runtime::Handle;
 
-use super::{Findings, ask};
+use super::ask;
 use crate::{
-    base::fix::{Fix, FixId},
+    base::{
+        finding::Findings,
+        fix::{Fix, FixId},
+    },
     config::{Config, consumer::From},
     consume::{
-        attribute::Attribute,
         consumer::{Consumer, Handler},
-        decoder::Decoder,
-        start::{Ends, Topic},
+        core::start::{Ends, Topic},
+        event::{attribute::Attribute, decoder::Decoder},
     },
     core::{codec::schema_id, receipt::is_receipt},
     kafka::{

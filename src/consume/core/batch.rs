@@ -7,7 +7,7 @@ use tracing::{info, warn};
 use super::{
     decision::{Cause, Decision, Known, NewDeadLetter, Wait},
     record::Record,
-    session::Session,
+    store::Session,
     versions::{VersionGaps, Versions},
 };
 use crate::core::{

@@ -16,8 +16,8 @@ use super::{
     blame::{Call, Health, Suspect},
     decision::{Decision, Known, Wait},
     record::Record,
-    session::{Answer, DeadLetter, DeadLetterEnd, Lookup, Owned, Session},
-    turns::{Room, Turns},
+    scheduler::{Room, Turns},
+    store::{Answer, DeadLetter, DeadLetterEnd, Lookup, Owned, Session},
     versions::{VersionGaps, Versions},
 };
 use crate::{

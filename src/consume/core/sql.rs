@@ -1,5 +1,7 @@
 //! The handler `sql`: effects are in the transaction that settles their records.
 
+mod page;
+
 use std::{
     collections::{HashMap, VecDeque},
     time::{Duration, Instant},
@@ -7,14 +9,14 @@ use std::{
 
 use tracing::warn;
 
+use self::page::LetterPage;
 use super::{
     batch::{Batch, Done, LETTER_STEPS, PAUSE, Settings},
     blame::{Health, Suspect},
     decision::{Decision, Known},
-    page::LetterPage,
     record::Record,
-    session::{Answer, DeadLetter, DeadLetterEnd, Owned, Session},
-    turns::{Room, Turns},
+    scheduler::{Room, Turns},
+    store::{Answer, DeadLetter, DeadLetterEnd, Owned, Session},
     versions::{VersionGaps, Versions},
 };
 use crate::{

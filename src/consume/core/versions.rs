@@ -20,7 +20,7 @@ use std::collections::HashMap;
 use super::{
     identity::Aggregate,
     record::Record,
-    session::{DeadLetter, Session},
+    store::{DeadLetter, Session},
 };
 
 /// What becomes of an event whose version is not the next one.

@@ -30,7 +30,10 @@ use super::{
 };
 use crate::{
     config::Config,
-    consume::{call_stats::CallStats, progress::Seen, roster::Roster, supervisor::ConsumerHandle},
+    consume::{
+        process::{running::Roster, supervisor::ConsumerHandle},
+        status::{Seen, call_stats::CallStats},
+    },
     observe::metrics::{process, register_build_info},
 };
 

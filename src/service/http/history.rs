@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use super::dead_letters::{Refused, refused};
 use crate::{
-    consume::roster::Roster,
+    consume::process::running::Roster,
     core::dead_letter::messages::DeadLetterCounts,
     observe::{
         history::{Fold, History, Points, Range, STEP, Series, quantile},

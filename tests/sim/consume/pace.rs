@@ -16,7 +16,7 @@ use walpost::{
             Aggregate, Answer, DeadLetter, DeadLetterEnd, IdOrder, Known, Lookup, NewDeadLetter,
             Owned, Record, Session, Settings, Token, VersionGaps, Versions, Window, http, sql,
         },
-        progress::{Progress, Source},
+        status::{Progress, Source},
     },
     core::dead_letter::messages::Fault,
 };

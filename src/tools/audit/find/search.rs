@@ -6,7 +6,7 @@ use anyhow::{Context as _, ensure};
 
 use super::vicinity::Vicinity;
 use crate::{
-    consume::{attribute::Attribute, core::identity::scope_headers},
+    consume::{core::identity::scope_headers, event::attribute::Attribute},
     core::{record::mapping::WAL_POSITION, sink::kafka::partitioner::Partitioner},
     kafka::{Next, Ranges, Scan, reader::Record},
     tools::audit::{

@@ -19,7 +19,7 @@ use super::{
 use crate::{
     base::command_line::walpost,
     config::{Config, Shard, mappings},
-    consume::attribute::Attribute,
+    consume::event::attribute::Attribute,
     core::dead_letter::state::Status,
     dead_letters::of_event::{OfEvent, of_event, other_shard},
     kafka::Scan,

@@ -1,0 +1,142 @@
+//! The privileges of a consumer's role, if another role owns schema `walpost` or the function.
+
+use std::collections::BTreeMap;
+
+use tokio_postgres::{Client, types::Type};
+
+use crate::{
+    base::{
+        finding::Findings,
+        fix::{Fix, FixId, RunAs},
+    },
+    config::consumer::From,
+    consume::consumer::{Consumer, Handler},
+    postgres::client::{error::explain, quote::ident},
+};
+
+const WRITE: &[&str] = &["SELECT", "INSERT", "UPDATE"];
+const CHANGE: &[&str] = &["SELECT", "INSERT", "UPDATE", "DELETE"];
+
+/// Looks objects up in the catalog, because a cast of their names needs `USAGE` on the schema. One that does not exist has no row.
+const LACKING: &str = "WITH wanted AS (
+      SELECT w.*, n.oid AS namespace
+      FROM ROWS FROM (pg_catalog.unnest($1), pg_catalog.unnest($2), pg_catalog.unnest($3), pg_catalog.unnest($4))
+        AS w (schema, name, privilege, is_required) JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema)
+    SELECT 'USAGE' AS privilege, pg_catalog.format('SCHEMA %I', schema) AS object, true AS is_required
+    FROM wanted WHERE NOT pg_catalog.has_schema_privilege(namespace, 'USAGE')
+    UNION SELECT privilege, pg_catalog.format('%I.%I', schema, name), is_required
+    FROM wanted JOIN pg_catalog.pg_class c ON c.relnamespace = namespace AND c.relname = name
+    WHERE NOT pg_catalog.has_table_privilege(c.oid, nullif(privilege, 'EXECUTE'))
+    UNION SELECT privilege, pg_catalog.format('FUNCTION %I.%I(%s)', schema, name, pg_catalog.oidvectortypes(p.proargtypes)), is_required
+    FROM wanted JOIN pg_catalog.pg_proc p ON p.pronamespace = namespace AND p.proname = name
+    WHERE privilege = 'EXECUTE' AND NOT pg_catalog.has_function_privilege(p.oid, 'EXECUTE')
+      AND (schema = 'walpost' OR pg_catalog.oidvectortypes(p.proargtypes) IN ('walpost.event', 'event'))
+    ORDER BY 1";
+
+/// The privileges that a role lacks.
+pub struct MissingGrants {
+    /// Events or dead letters cannot be applied without one of them. The others are for an operator's actions.
+    pub is_required: bool,
+    pub fix: Fix,
+}
+
+/// Returns what the role of this connection lacks, if anything. `role` is its name.
+pub async fn find_missing(
+    client: &Client,
+    role: &str,
+    consumer: &Consumer,
+) -> anyhow::Result<Option<MissingGrants>> {
+    let (mut schemas, mut names, mut privileges, mut required) = (vec![], vec![], vec![], vec![]);
+    let mut want = |schema, name, wanted: &[&'static str], is_required: bool| {
+        for privilege in wanted {
+            schemas.push(schema);
+            names.push(name);
+            privileges.push(*privilege);
+            required.push(is_required);
+        }
+    };
+    want("walpost", "meta", &["SELECT"], true);
+    want("walpost", "consumer_position", WRITE, true);
+    want("walpost", "inbox", &["SELECT", "INSERT", "DELETE"], true);
+    want("walpost", "consumer_dead_letter", CHANGE, true);
+    want("walpost", "consumer_release", &["EXECUTE"], true);
+    if consumer.version.is_some() {
+        want("walpost", "consumer_version", CHANGE, true);
+    }
+    if consumer.queue.is_some() {
+        want("walpost", "consumer_subscription", WRITE, true);
+    } else if consumer.from == From::Latest {
+        want("walpost", "consumer_first_start", CHANGE, true);
+    } else {
+        want(
+            "walpost",
+            "consumer_first_start",
+            &["SELECT", "DELETE"],
+            true,
+        );
+    }
+    match &consumer.handler {
+        Handler::Sql { function, .. } => want(
+            function.schema.as_str(),
+            function.name.as_str(),
+            &["EXECUTE"],
+            true,
+        ),
+        Handler::Http { .. } => want("walpost", "consumer_scope", WRITE, true),
+    }
+    want("walpost", "inbox", &["UPDATE"], false);
+    want("walpost", "audit_log", &["SELECT", "INSERT"], false);
+    want("walpost", "consumer_replay", &["EXECUTE"], false);
+    want("walpost", "consumer_ignore", &["EXECUTE"], false);
+    let values = [
+        (&schemas as _, Type::TEXT_ARRAY),
+        (&names as _, Type::TEXT_ARRAY),
+        (&privileges as _, Type::TEXT_ARRAY),
+        (&required as _, Type::BOOL_ARRAY),
+    ];
+    let rows = client
+        .query_typed(LACKING, &values)
+        .await
+        .map_err(explain)?;
+    let (mut by_object, mut is_required) = (BTreeMap::<&str, Vec<&str>>::new(), false);
+    for row in &rows {
+        by_object
+            .entry(row.try_get("object")?)
+            .or_default()
+            .push(row.try_get("privilege")?);
+        is_required |= row.try_get::<_, bool>("is_required")?;
+    }
+    let role = ident(role);
+    let grants = by_object.iter().map(|(object, privileges)| {
+        format!("GRANT {} ON {object} TO {role};", privileges.join(", "))
+    });
+    let fix = Fix::steps(FixId::GrantConsumer)
+        .text("let their owner run ")
+        .sql(RunAs::SchemaOwner, grants.collect::<Vec<_>>().join(" "));
+    Ok((!rows.is_empty()).then_some(MissingGrants { is_required, fix }))
+}
+
+/// Adds a finding of `walpost check`. Returns whether the role has all that it requires.
+pub async fn check(
+    client: &Client,
+    role: &str,
+    consumer: &Consumer,
+    findings: &mut Findings,
+) -> bool {
+    const ID: &str = "consumer.privileges";
+    let name = &consumer.name;
+    let lacks = format!("consumer {name}: role {role} lacks privileges on some objects");
+    match find_missing(client, role, consumer).await {
+        Ok(None) => {}
+        Ok(Some(missing)) if missing.is_required => {
+            findings.fail(ID, name, lacks, missing.fix);
+            return false;
+        }
+        Ok(Some(missing)) => {
+            let message = format!("{lacks} that only replay, ignore and --accept-gap need");
+            findings.warn(ID, name, message, missing.fix);
+        }
+        Err(error) => findings.error(ID, name, &error),
+    }
+    true
+}

@@ -1,0 +1,109 @@
+//! A queue's part of `walpost check`. It takes no message, because returning one counts as a delivery.
+
+use crate::{
+    base::{finding::Findings, problem::Problem},
+    consume::{
+        source::rabbitmq::{
+            Arguments, Depth, IS_STREAM, Queue, STORE_AFTER_RETURNS, arguments, depth, is_stream,
+        },
+        store::queue_gap::QueueDeleted,
+    },
+};
+
+const CREATE: &str = "create the queue as `walpost docs consume-rabbitmq` shows; the arguments of an existing queue cannot change";
+
+/// `name`: of the consumer.
+pub async fn check(name: &str, queue: &Queue, findings: &mut Findings) {
+    let what = format!("consumer {name}: queue {}", queue.name);
+    let found = depth(queue).await.map_err(problem);
+    let well = |depth: &Option<Depth>| match depth {
+        Some(depth) => format!("{what} has {} messages ready", depth.ready),
+        None => format!("{what}: RabbitMQ accepts the login"),
+    };
+    let Some(depth) = findings.judge("consumer.queue", name, found, well) else {
+        return;
+    };
+    let probed = is_stream(queue).await.map_err(problem);
+    let may_read = |_: &bool| format!("{what} may be read");
+    match findings.judge("consumer.queue_read", name, probed, may_read) {
+        None => return,
+        Some(true) => {
+            return findings.fail(
+                "consumer.queue_type",
+                name,
+                format!("{what} {IS_STREAM}"),
+                CREATE,
+            );
+        }
+        Some(false) => {}
+    }
+    if let Some(Depth {
+        consumers: consumers @ 2..,
+        ..
+    }) = depth
+    {
+        let message = format!(
+            "{what} has {consumers} consumers, and walpost subscribes once: the messages that the others get do not reach this database"
+        );
+        let fix = "give each service a queue of its own";
+        findings.warn("consumer.queue_shared", name, message, fix);
+    }
+    match arguments(queue).await {
+        Ok(arguments) => judge(name, &what, &arguments, findings),
+        Err(error) => {
+            let message =
+                format!("{what}: cannot tell whether it has a single active consumer: {error:#}");
+            let fix =
+                "look for x-single-active-consumer in `rabbitmqctl list_queues name arguments`";
+            findings.warn("consumer.queue_order", name, message, fix);
+        }
+    }
+}
+
+fn judge(name: &str, what: &str, arguments: &Arguments, findings: &mut Findings) {
+    let has = |key: &str, value: &str| arguments.get(key).is_some_and(|found| found == value);
+    if has("x-queue-type", "stream") {
+        let message = format!("{what} {IS_STREAM}");
+        return findings.fail("consumer.queue_type", name, message, CREATE);
+    }
+    if has("x-single-active-consumer", "true") {
+        findings.pass(
+            "consumer.queue_order",
+            name,
+            format!("{what} has a single active consumer"),
+        );
+    } else {
+        let message = format!(
+            "{what} lacks x-single-active-consumer: after a crash or a lost connection, later events of a key can be applied before earlier ones"
+        );
+        findings.warn("consumer.queue_order", name, message, CREATE);
+    }
+    if !has("durable", "true") || has("auto_delete", "true") {
+        let message =
+            format!("{what} is transient or auto-delete: a restart removes it with its messages");
+        findings.warn("consumer.queue_type", name, message, CREATE);
+    }
+    let limit = arguments
+        .get("x-delivery-limit")
+        .and_then(|text| text.parse::<i64>().ok());
+    let fix = "switch the limit off, as walpost has dead letters of its own: `walpost docs consume-rabbitmq` shows the argument and a policy. \
+               Not needed if a policy does that already";
+    let message = match limit {
+        Some(..0) => return,
+        None if !has("x-queue-type", "quorum") => return,
+        Some(limit) if limit < 2 * STORE_AFTER_RETURNS => format!(
+            "{what} has x-delivery-limit = {limit}: a few restarts during an outage can make RabbitMQ drop messages"
+        ),
+        _ => format!(
+            "{what} lacks x-delivery-limit = -1: RabbitMQ 4 drops a message that is returned too often, and walpost stops reading before that"
+        ),
+    };
+    findings.warn("consumer.queue_limit", name, message, fix);
+}
+
+fn problem(error: anyhow::Error) -> Problem {
+    match error.downcast() {
+        Ok(QueueDeleted(problem)) => problem,
+        Err(error) => Problem::of(&error),
+    }
+}

@@ -1,0 +1,146 @@
+//! The dead letters that one transaction of handler `sql` has locked, and their ends.
+//!
+//! Each key's letters are adjacent and in order. A letter that fails takes the rest of its key off
+//! the page. Letters without an end stay in the table as they are, so a page can be committed after any call.
+//!
+//! With a1 a2 b1 b2: the call of all four fails, and so does that of a1 alone. That leaves b1 b2.
+
+use std::{collections::VecDeque, iter::once};
+
+use crate::consume::core::{
+    batch::{Batch, Done},
+    record::Record,
+    store::{DeadLetter, DeadLetterEnd, Owned, Session},
+    versions::{VersionGaps, Versions},
+};
+
+pub struct LetterPage {
+    /// Each with the id of its key's first letter.
+    waiting: VecDeque<(i64, DeadLetter)>,
+    ended: Vec<(DeadLetter, DeadLetterEnd)>,
+    versions: Versions,
+    gaps: VersionGaps,
+    batch: Batch<'static>,
+    successful_calls: usize,
+}
+
+impl LetterPage {
+    /// Fills a page of up to `most` letters. `heads` must not be empty; they share the room equally.
+    pub async fn read<S: Session>(
+        session: &mut S,
+        heads: Vec<DeadLetter>,
+        most: usize,
+        gaps: VersionGaps,
+        must_wait: impl Fn(&DeadLetter) -> bool,
+    ) -> Result<Self, S::Lost> {
+        let followers = match most / heads.len() {
+            0 | 1 => vec![Vec::new(); heads.len()],
+            share => session.followers(&heads, share - 1).await?,
+        };
+        let mut waiting = VecDeque::new();
+        for (head, followers) in heads.into_iter().zip(followers) {
+            let first = head.id;
+            let followers = followers.into_iter().take_while(|it| !must_wait(it));
+            waiting.extend(once(head).chain(followers).map(|it| (first, it)));
+        }
+        let records: Vec<_> = waiting.iter().map(|(_, it)| &it.record).collect();
+        let versions = Versions::read(session, &records, gaps).await?;
+        Ok(LetterPage {
+            waiting,
+            ended: Vec::new(),
+            versions,
+            gaps,
+            batch: Batch::default(),
+            successful_calls: 0,
+        })
+    }
+
+    /// Ends the leading letters that need no call. Returns the first letter of the next call, and
+    /// that call's records, which are at most `most`.
+    pub fn next_call(&mut self, most: usize) -> Option<(&DeadLetter, Vec<&Record>)> {
+        loop {
+            let (_, letter) = self.waiting.front()?;
+            let Some(end) = letter.end_without_call(&self.versions) else {
+                break;
+            };
+            if end == DeadLetterEnd::Stale {
+                self.batch.count_stale(&letter.record.event_id);
+            }
+            self.end_first(end);
+        }
+        let (mut versions, mut records) = (self.versions.clone(), Vec::new());
+        for (_, letter) in self.waiting.iter().take(most) {
+            if letter.end_without_call(&versions).is_some() {
+                break;
+            }
+            versions.raise(&letter.record);
+            records.push(&letter.record);
+        }
+        Some((&self.waiting.front()?.1, records))
+    }
+
+    /// Resolves the first `count` letters, whose call has succeeded.
+    pub fn apply(&mut self, count: usize) {
+        self.successful_calls += 1;
+        for (_, letter) in self.waiting.drain(..count) {
+            self.versions.raise(&letter.record);
+            self.batch.apply(&letter.record);
+            self.ended.push((letter, DeadLetterEnd::Resolved));
+        }
+    }
+
+    pub fn successful_calls(&self) -> usize {
+        self.successful_calls
+    }
+
+    pub fn is_finished(&self) -> bool {
+        self.waiting.is_empty()
+    }
+
+    /// Leaves the first letter and the rest of its key for another transaction.
+    pub fn skip_first(&mut self) {
+        if let Some((key, _)) = self.waiting.pop_front() {
+            self.waiting.retain(|(other, _)| *other != key);
+        }
+    }
+
+    /// Ends the first letter, which was not applied.
+    pub fn end_first(&mut self, end: DeadLetterEnd) {
+        let Some((key, letter)) = self.waiting.pop_front() else {
+            return;
+        };
+        match end {
+            DeadLetterEnd::Stale => {}
+            // It no longer holds its key, and the missing version may be among its followers.
+            DeadLetterEnd::Waits { .. } if !letter.is_gap => {
+                self.versions
+                    .add_gap_letter(&letter.record, Some(letter.id));
+            }
+            _ => self.waiting.retain(|(other, _)| *other != key),
+        }
+        self.ended.push((letter, end));
+    }
+
+    /// Ends the transaction. Returns the ends that it has stored.
+    pub async fn commit<S: Session>(
+        mut self,
+        session: &mut S,
+        owned: &mut Owned,
+    ) -> Result<(Vec<(i64, DeadLetterEnd)>, Done), S::Lost> {
+        let mut ends = Vec::new();
+        for (letter, mut end) in self.ended {
+            if let DeadLetterEnd::Waits { is_due, .. } = &mut end {
+                *is_due = self.versions.has_no_gap(&letter.record);
+            }
+            ends.push((letter.id, end));
+        }
+        if ends.is_empty() {
+            session.rollback().await?;
+        } else {
+            self.batch.store_versions(session, self.gaps).await?;
+            session.end_letters(&ends).await?;
+            owned.token = session.commit(owned, &[]).await?;
+        }
+        Ok((ends, self.batch.into_done()))
+    }
+}

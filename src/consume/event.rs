@@ -1,0 +1,4 @@
+//! The event in a record.
+
+pub mod attribute;
+pub mod decoder;

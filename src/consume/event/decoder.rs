@@ -1,0 +1,166 @@
+//! Turns a record in Confluent's wire format into JSON before a handler gets it. Any other record
+//! passes unchanged, so a topic may change its format while it is read.
+
+use std::sync::Arc;
+
+use crate::{
+    config::{self, Config, schemas::Decode},
+    consume::core::Record,
+    core::{
+        codec::{TypeNames, schema_id},
+        dead_letter::{messages::Fault, privacy::UNDECODABLE},
+        record::schemas::cache::{Failure, Kind},
+    },
+    registry::Source,
+};
+
+/// The headers with the names that a value's JSON lacks.
+const MESSAGE_HEADER: &str = "walpost_message";
+const BRANCH_HEADER: &str = "walpost_branch";
+
+#[derive(Clone)]
+pub struct Decoder {
+    source: Source,
+    decodes_keys: bool,
+    /// The topic's subjects, by which the registry finds the context of an id. A queue has none.
+    key_subject: Option<Arc<str>>,
+    value_subject: Option<Arc<str>>,
+}
+
+/// The JSON, or why the record becomes a dead letter.
+type Decoded = Result<Vec<u8>, Fault>;
+
+/// A part that was in the wire format.
+type Part = Option<(Decoded, TypeNames)>;
+
+impl Decoder {
+    /// Returns `None` if this consumer decodes nothing.
+    pub fn new(config: &Config, one: &config::Consumer) -> Option<Decoder> {
+        let decodes = config.registry.is_set() && one.decode != Decode::None;
+        decodes.then(|| Decoder {
+            source: Source::new(config),
+            decodes_keys: one.decode == Decode::KeyAndValue,
+            key_subject: None,
+            value_subject: None,
+        })
+    }
+
+    /// Sets the topic whose records it decodes.
+    pub fn set_topic(&mut self, topic: &str) {
+        self.key_subject = Some(format!("{topic}-key").into());
+        self.value_subject = Some(format!("{topic}-value").into());
+    }
+
+    /// Verifies that the registry answers.
+    pub async fn reach(&self) -> Result<(), Failure> {
+        self.source.reach().await
+    }
+
+    /// Returns whether the record has a part to decode.
+    pub fn concerns(&self, record: &Record) -> bool {
+        let value = record.value.as_deref();
+        self.has_encoded_key(record) || value.and_then(schema_id).is_some()
+    }
+
+    fn has_encoded_key(&self, record: &Record) -> bool {
+        self.decodes_keys && record.key.as_deref().and_then(schema_id).is_some()
+    }
+
+    /// Decodes key and value, and returns the fault of a part that has to stay as it is. Fails only
+    /// while the registry is down and the record can wait. Then, and if it is cancelled, the record
+    /// is unchanged.
+    pub async fn decode(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
+        match self.key_and_value(record).await {
+            Err(failure) if record.must_be_stored => {
+                let text = format!(
+                    "stored undecoded before the queue's delivery limit drops it, so replay it when the registry works: {failure}"
+                );
+                Ok(Some(Fault::event(UNDECODABLE, text)))
+            }
+            decoded => decoded,
+        }
+    }
+
+    async fn key_and_value(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
+        let key = record.key.as_deref().filter(|_| self.decodes_keys);
+        let key = self.part(key, true).await?;
+        let value = self.part(record.value.as_deref(), false).await?;
+        let of_key = replace(&mut record.key, key);
+        Ok(replace_value(record, value).or(of_key))
+    }
+
+    /// The same for a dead letter. Its key stays as it is stored, as others wait behind that key.
+    pub async fn decode_again(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
+        let value = self.part(record.value.as_deref(), false).await?;
+        let of_key = self.has_encoded_key(record).then(|| {
+            let text = "its key was stored without being decoded: ignore this dead letter, and send the event again";
+            Fault::event(UNDECODABLE, text.into())
+        });
+        Ok(replace_value(record, value).or(of_key))
+    }
+
+    /// Returns `None` for a value that is not in the wire format.
+    pub async fn value(&self, value: Option<&[u8]>) -> Result<Option<Decoded>, Failure> {
+        Ok(self.part(value, false).await?.map(|(json, _)| json))
+    }
+
+    async fn part(&self, bytes: Option<&[u8]>, is_key: bool) -> Result<Part, Failure> {
+        let Some((bytes, id)) = bytes.zip(bytes.and_then(schema_id)) else {
+            return Ok(None);
+        };
+        let (part, subject) = if is_key {
+            ("key", &self.key_subject)
+        } else {
+            ("value", &self.value_subject)
+        };
+        let refuse = |fault| Some((Err(fault), TypeNames::default()));
+        let schema = match self.source.by_id(id, subject.as_ref()).await {
+            Ok(schema) => schema,
+            Err(failure) if failure.kind == Kind::Unavailable => return Err(failure),
+            Err(Failure { text, .. }) => return Ok(refuse(Fault::event(UNDECODABLE, text))),
+        };
+        let mut json = Vec::new();
+        let decoded = if is_key {
+            let decoded = schema.decode_key(bytes, &mut json);
+            decoded.map(|()| TypeNames::default())
+        } else {
+            schema.decode(bytes, &mut json)
+        };
+        Ok(match decoded {
+            Ok(names) => Some((Ok(json), names)),
+            Err(why) => {
+                let what = format!("the {part} does not fit the schema with id {id}");
+                let summary = format!("{what}: {}", why.summary());
+                refuse(Fault::quoting(
+                    UNDECODABLE,
+                    format!("{what}: {why}"),
+                    summary,
+                ))
+            }
+        })
+    }
+}
+
+/// Also names the value's types in headers, and drops the encoded value's media type, which handler
+/// `http` would pass on.
+fn replace_value(record: &mut Record, decoded: Part) -> Option<Fault> {
+    if let Some((Ok(_), names)) = &decoded {
+        let headers = &mut record.headers;
+        headers.retain(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
+        for (header, name) in [
+            (MESSAGE_HEADER, &names.message),
+            (BRANCH_HEADER, &names.branch),
+        ] {
+            // A service may have copied it from the event that caused this one.
+            headers.retain(|(other, _)| other != header);
+            // PostgreSQL stores no text with a zero byte.
+            let name = name.as_deref().filter(|name| !name.contains('\0'));
+            headers.extend(name.map(|name| (header.into(), Some(name.into()))));
+        }
+    }
+    replace(&mut record.value, decoded)
+}
+
+fn replace(part: &mut Option<Vec<u8>>, decoded: Part) -> Option<Fault> {
+    decoded?.0.map(|json| *part = Some(json)).err()
+}

@@ -1,0 +1,203 @@
+//! The path and query of `consumer.url`, with placeholders for values of the record. Scheme, host
+//! and port have none, and a value can add no segment or parameter.
+
+use std::borrow::Cow;
+
+use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+
+use crate::consume::{core::Record, event::attribute::Attribute};
+
+/// All but the unreserved characters of RFC 3986.
+const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
+    .remove(b'-')
+    .remove(b'.')
+    .remove(b'_')
+    .remove(b'~');
+
+/// In bytes, with the values. Common servers refuse a longer request line.
+const LONGEST: usize = 8000;
+
+pub struct Target {
+    /// Each placeholder with the text before it.
+    placeholders: Vec<(String, Placeholder)>,
+    /// The text after the last one.
+    end: String,
+    /// Names in braces that are no placeholders, and may be misspelled ones.
+    unknown_names: Vec<String>,
+}
+
+struct Placeholder {
+    name: String,
+    value: Value,
+    is_in_path: bool,
+}
+
+enum Value {
+    Id,
+    Type,
+    Key,
+    Attribute(Attribute),
+}
+
+impl Target {
+    /// Braces around anything but a placeholder, such as JSON in a query, are plain text.
+    pub fn parse(template: &str) -> Self {
+        let (mut placeholders, mut unknown_names, mut done) = (Vec::new(), Vec::new(), 0);
+        for (start, _) in template.match_indices('{') {
+            let inner = template[start + 1..].split_once('}');
+            let Some((name, _)) = inner.filter(|(name, _)| is_name(name)) else {
+                continue;
+            };
+            let Some(value) = Value::named(name) else {
+                unknown_names.push(name.to_owned());
+                continue;
+            };
+            let placeholder = Placeholder {
+                name: name.to_owned(),
+                value,
+                is_in_path: !template[..start].contains('?'),
+            };
+            placeholders.push((template[done..start].to_owned(), placeholder));
+            done = start + name.len() + 2;
+        }
+        Target {
+            placeholders,
+            end: template[done..].to_owned(),
+            unknown_names,
+        }
+    }
+
+    pub fn unknown_names(&self) -> &[String] {
+        &self.unknown_names
+    }
+
+    /// Returns the path and query with `*` for each placeholder.
+    pub fn outline(&self) -> String {
+        let parts = self
+            .placeholders
+            .iter()
+            .flat_map(|(before, _)| [before.as_str(), "*"]);
+        parts.chain([self.end.as_str()]).collect()
+    }
+
+    /// Returns the path and query for this record, or why it has none.
+    pub fn of(&self, record: &Record) -> Result<Cow<'_, str>, String> {
+        if self.placeholders.is_empty() {
+            return Ok(Cow::Borrowed(&self.end));
+        }
+        let mut target = String::new();
+        for (before, placeholder) in &self.placeholders {
+            let name = &placeholder.name;
+            let Some(value) = placeholder
+                .value
+                .of(record)
+                .filter(|value| !value.is_empty())
+            else {
+                return Err(format!(
+                    "the record has no value for {{{name}}} in consumer.url"
+                ));
+            };
+            // Servers resolve these segments even if they are percent-encoded.
+            if placeholder.is_in_path && matches!(&*value, b"." | b"..") {
+                return Err(format!(
+                    "the value for {{{name}}} is `.` or `..`, which would change the path of consumer.url"
+                ));
+            }
+            target.push_str(before);
+            target.extend(percent_encode(&value, RESERVED));
+        }
+        target.push_str(&self.end);
+        if target.len() > LONGEST {
+            return Err(format!(
+                "with the record's values consumer.url is longer than {LONGEST} bytes"
+            ));
+        }
+        Ok(Cow::Owned(target))
+    }
+}
+
+impl Value {
+    fn named(name: &str) -> Option<Self> {
+        let header = name.strip_prefix("header.").filter(|name| !name.is_empty());
+        let attribute = Attribute::new(header.unwrap_or(name));
+        Some(match name {
+            "id" => Value::Id,
+            "type" => Value::Type,
+            "key" => Value::Key,
+            _ if header.is_some() || attribute.is_in_payload() => Value::Attribute(attribute),
+            _ => return None,
+        })
+    }
+
+    fn of<'a>(&self, record: &'a Record) -> Option<Cow<'a, [u8]>> {
+        Some(match self {
+            Value::Id => Cow::Borrowed(record.event_id.as_bytes()),
+            Value::Type => Cow::Borrowed(record.event_type.as_ref()?.as_bytes()),
+            Value::Key => Cow::Borrowed(record.key.as_deref()?),
+            Value::Attribute(attribute) => Cow::Owned(attribute.read(record)?.as_bytes().to_vec()),
+        })
+    }
+}
+
+fn is_name(text: &str) -> bool {
+    let is_allowed = |c: char| c.is_alphanumeric() || "_-.>'".contains(c);
+    !text.is_empty() && text.chars().all(is_allowed)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn target(template: &str, key: &[u8]) -> Result<String, String> {
+        let record = Record {
+            event_id: "e 1".into(),
+            key: Some(key.to_vec()),
+            headers: vec![("v".into(), Some("7".into()))],
+            value: Some(r#"{"shop": "a&b=c"}"#.into()),
+            ..Record::default()
+        };
+        Target::parse(template).of(&record).map(Cow::into_owned)
+    }
+
+    #[test]
+    fn braces_that_are_no_placeholder_are_sent_as_they_are() {
+        let template = "/{tenant}/{key}/%7Bkey%7D?a={header.}&b={payload}";
+        let sent = "/{tenant}/k/%7Bkey%7D?a={header.}&b={payload}";
+        assert_eq!(target(template, b"k").as_deref(), Ok(sent));
+        let target = Target::parse(template);
+        assert_eq!(target.unknown_names(), ["tenant", "header.", "payload"]);
+    }
+
+    #[test]
+    fn a_value_stays_within_its_segment_or_parameter() {
+        for (template, key, expected) in [
+            ("/a/{key}/b", &b"../x?y#z"[..], "/a/..%2Fx%3Fy%23z/b"),
+            ("/{key}", b"/%2e\\;\r\n\xff", "/%2F%252e%5C%3B%0D%0A%FF"),
+            ("/{key}", b"{id}", "/%7Bid%7D"),
+            (
+                "/{id}?v={header.v}&s={payload->shop}",
+                b"",
+                "/e%201?v=7&s=a%26b%3Dc",
+            ),
+            ("/a?k={key}", b"..", "/a?k=.."),
+            ("/a?q={%22k%22:{key}}&e={}", b"1", "/a?q={%22k%22:1}&e={}"),
+        ] {
+            assert_eq!(target(template, key).as_deref(), Ok(expected));
+        }
+    }
+
+    #[test]
+    fn a_value_that_would_name_another_resource_is_refused() {
+        for (template, key, expected) in [
+            ("/a/{key}", &b""[..], "no value for {key}"),
+            ("/a/{type}", b"k", "no value for {type}"),
+            ("/a?v={header.w}", b"k", "no value for {header.w}"),
+            ("/a/{key}", b".", "would change the path"),
+            ("/a/{key}?b", b"..", "would change the path"),
+            ("/a/{key}", &[b' '; 3000], "longer than 8000 bytes"),
+        ] {
+            let error = target(template, key).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
+    }
+}

@@ -1,0 +1,80 @@
+//! Asks the broker whether it answers, once for all consumers of a process.
+
+use std::sync::{
+    Arc,
+    atomic::{AtomicBool, Ordering::Relaxed},
+};
+
+use tokio::sync::Notify;
+use tracing::{info, warn};
+
+use super::running::Roster;
+use crate::{
+    config::{
+        Config,
+        kafka::{consumer_settings, read_property_files},
+    },
+    kafka::{Factory, settings::probe_producer},
+    observe::snapshot::UNANSWERED,
+    sink::{
+        contact::{Contact, OnContact},
+        kafka,
+    },
+};
+
+/// Watches for ever. `name`: of a consumer, for the broker's lists of clients.
+pub async fn watch(config: Arc<Config>, name: String, roster: Arc<Roster>) {
+    let answered = Arc::new(Notify::new());
+    #[cfg(feature = "rabbitmq")]
+    if let Some(broker) = &config.rabbitmq {
+        let title = format!("RabbitMQ {}", broker.address());
+        let report = reporter(title, roster, answered.clone());
+        let name = format!("walpost:consume:{name}");
+        return crate::sink::rabbitmq::contact::watch(broker.clone(), name, answered, report).await;
+    }
+    let title = format!("Kafka {}", config.kafka.brokers);
+    let report = reporter(title, roster, answered.clone());
+    let section = config.kafka.clone();
+    let settings = move || {
+        let section = &config.kafka;
+        let mut properties = consumer_settings(section)?;
+        properties.extend(read_property_files(section)?);
+        let mut settings =
+            probe_producer(&section.brokers, &properties, &format!("walpost-{name}"));
+        // It needs no producer id, and so no right.
+        settings.set("enable.idempotence", "false");
+        Ok(Factory::new(settings, section))
+    };
+    kafka::contact::watch(section, settings, answered, report).await;
+}
+
+/// Tells each consumer why the broker does not answer, and logs each silence once.
+fn reporter(broker: String, roster: Arc<Roster>, answered: Arc<Notify>) -> OnContact {
+    let was_silent = AtomicBool::new(false);
+    Box::new(move |contact| {
+        let handles = roster.handles();
+        let text = match contact {
+            Contact::Answered => None,
+            // A limit on connections may refuse only this one.
+            Contact::Never(_) if handles.iter().any(|one| one.progress.lock().has_joined) => {
+                answered.notify_one();
+                None
+            }
+            Contact::Never(cause) => Some(format!("{broker}: {UNANSWERED}: {cause}")),
+            Contact::Silent { seconds, cause } => {
+                let cause = cause.map_or_else(String::new, |cause| format!(": {cause}"));
+                Some(format!("{broker}: no answer for {seconds} s{cause}"))
+            }
+        };
+        // Before the first answer each consumer logs the failure of its own start.
+        let is_silent = matches!(contact, Contact::Silent { .. });
+        match (was_silent.swap(is_silent, Relaxed), &text) {
+            (false, Some(text)) if is_silent => warn!("{text}; waiting"),
+            (true, None) => info!("{broker} has answered"),
+            _ => {}
+        }
+        for handle in handles {
+            handle.progress.set_silence(text.clone());
+        }
+    })
+}

@@ -1,0 +1,94 @@
+//! The group's offsets in Kafka, held against the positions in the database.
+//!
+//! An owner copies its position to the group after the commit, so an offset is never beyond the
+//! position. If it is, a member that doesn't use this database has read the partition.
+
+use std::{collections::BTreeMap, time::Duration};
+
+use rdkafka::{
+    Offset, TopicPartitionList,
+    consumer::{BaseConsumer, Consumer, ConsumerContext},
+    error::{KafkaError, KafkaResult},
+    types::RDKafkaErrorCode as Code,
+};
+use tokio_postgres::{Client, types::Type};
+
+use super::member::Member;
+use crate::{kafka::reader::LastFailure, postgres::client::error::explain};
+
+const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// An offset for each partition.
+pub type Offsets = BTreeMap<i32, i64>;
+
+/// Asks Kafka for the offsets that the member's group has of these partitions. Blocks.
+pub fn of_group(member: &Member, topic: &str, partitions: &[i32]) -> KafkaResult<Offsets> {
+    query(&**member, topic, partitions, KAFKA_TIMEOUT)
+}
+
+/// The same with a client that has the group's name and is no member.
+pub fn from_outside(
+    client: &BaseConsumer<LastFailure>,
+    topic: &str,
+    partitions: &[i32],
+) -> KafkaResult<Offsets> {
+    // Without a right on the group the question only times out, and the refusal is in the client's
+    // queue. The first try is short, so that this is seen soon.
+    let ask = |timeout| {
+        query(client, topic, partitions, timeout).map_err(|error| {
+            let polls = (0..20).filter_map(|_| client.poll(Duration::from_millis(10)));
+            polls
+                .filter_map(Result::err)
+                .find(is_denied)
+                .unwrap_or(error)
+        })
+    };
+    match ask(Duration::from_secs(1)) {
+        Err(error) if !is_denied(&error) => ask(KAFKA_TIMEOUT),
+        answer => answer,
+    }
+}
+
+/// Whether the login lacks a right on the group.
+pub fn is_denied(error: &KafkaError) -> bool {
+    error.rdkafka_error_code() == Some(Code::GroupAuthorizationFailed)
+}
+
+fn query<C: ConsumerContext>(
+    client: &impl Consumer<C>,
+    topic: &str,
+    partitions: &[i32],
+    timeout: Duration,
+) -> KafkaResult<Offsets> {
+    let mut list = TopicPartitionList::new();
+    for partition in partitions {
+        list.add_partition(topic, *partition);
+    }
+    let found = client.committed_offsets(list, timeout)?;
+    let found = found.elements();
+    let known = found.iter().filter_map(|one| match one.offset() {
+        Offset::Offset(offset) => Some((one.partition(), offset)),
+        _ => None,
+    });
+    Ok(known.collect())
+}
+
+/// The positions that are behind the group's offsets, which must have been read before. A partition
+/// without a position is at 0.
+pub async fn behind(client: &Client, consumer: &str, group: &Offsets) -> anyhow::Result<Offsets> {
+    let text = "SELECT partition, next_offset FROM walpost.consumer_position WHERE consumer = $1";
+    let rows = client.query_typed(text, &[(&consumer, Type::TEXT)]).await;
+    let mut positions: Offsets = group.keys().map(|partition| (*partition, 0)).collect();
+    for row in rows.map_err(explain)? {
+        positions.insert(row.try_get(0)?, row.try_get(1)?);
+    }
+    positions.retain(|partition, position| group.get(partition) > Some(position));
+    Ok(positions)
+}
+
+/// As "partition 1" or "partitions 1, 3".
+pub fn named(offsets: &Offsets) -> String {
+    let numbers: Vec<_> = offsets.keys().map(i32::to_string).collect();
+    let plural = if numbers.len() == 1 { "" } else { "s" };
+    format!("partition{plural} {}", numbers.join(", "))
+}

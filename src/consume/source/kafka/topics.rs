@@ -1,0 +1,152 @@
+//! A consumer's first contact with its servers: connecting to the database, and asking Kafka about the topic.
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use rdkafka::{
+    consumer::{BaseConsumer, Consumer as _},
+    types::RDKafkaRespErr,
+};
+use tokio::task::AbortHandle;
+use tokio_postgres::Client;
+
+use super::group_offsets;
+pub use crate::consume::core::start::{Ends, GO_ON, REFUSED, Topic};
+use crate::{
+    base::error::{Exit, Failure, Stop},
+    consume::consumer::Consumer,
+    kafka::{self, Factory, reader::LastFailure, topic_id},
+    postgres::client::{conninfo::ConnInfo, sql},
+    stop,
+};
+
+/// How long it may take in all to find out where the topic and the positions are.
+pub const PATIENCE: Duration = Duration::from_secs(120);
+
+/// How long Kafka may take to say where a partition begins and ends.
+const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Whatever the role's default is: at a stricter level a statement that waited for a claim or a position fails with 40001.
+const ISOLATION: &str = "-c default_transaction_isolation=read\\ committed";
+
+/// Kafka lists no partitions of a topic.
+#[derive(Debug, thiserror::Error)]
+#[error("topic {topic} doesn't exist, or may not be read")]
+struct NoPartitions {
+    topic: String,
+    /// Kafka says that it doesn't exist.
+    is_missing: bool,
+}
+
+/// Whether [`query_topic`] failed because Kafka says that the topic does not exist.
+pub fn is_topic_missing(error: &anyhow::Error) -> bool {
+    error
+        .downcast_ref::<NoPartitions>()
+        .is_some_and(|it| it.is_missing)
+}
+
+/// Makes a client for questions about topics. Blocks.
+pub fn client_without_group(
+    factory: &Factory,
+) -> anyhow::Result<kafka::Client<BaseConsumer<LastFailure>>> {
+    factory.wait_for_token()?;
+    // Closing a client with a group waits for its coordinator, without a limit.
+    let mut factory = factory.clone();
+    factory.settings.remove("group.id");
+    factory
+        .create(LastFailure::default())
+        .context("make a Kafka client")
+}
+
+/// Asks Kafka for the topics that the login may describe, and sorts them. Blocks.
+pub fn list_topics(factory: &Factory) -> anyhow::Result<Vec<String>> {
+    let client = client_without_group(factory)?;
+    let metadata = client.fetch_metadata(None, KAFKA_TIMEOUT);
+    let metadata = metadata.map_err(|error| LastFailure::explain(&client, error));
+    let metadata = metadata.context("ask Kafka for its topics")?;
+    let mut names: Vec<_> = metadata
+        .topics()
+        .iter()
+        .map(|topic| topic.name().to_owned())
+        .collect();
+    names.sort_unstable();
+    Ok(names)
+}
+
+/// Asks Kafka; blocks.
+pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<Topic> {
+    let client = client_without_group(factory)?;
+    let metadata = client.fetch_metadata(Some(topic), KAFKA_TIMEOUT);
+    let metadata = metadata.map_err(|error| LastFailure::explain(&client, error));
+    let metadata = metadata.context("ask Kafka for the topic's partitions")?;
+    let found = metadata.topics().iter().find(|found| found.name() == topic);
+    let partitions = found.map_or(&[][..], |found| found.partitions());
+    if partitions.is_empty() {
+        let unknown = RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART;
+        let is_missing = found.and_then(|found| found.error()) == Some(unknown);
+        let topic = topic.to_owned();
+        return Err(NoPartitions { topic, is_missing }.into());
+    }
+    // Before the offsets: if the topic is recreated meanwhile, the old id reveals that later.
+    let id = topic_id(&client, topic, KAFKA_TIMEOUT)?;
+    let ends = partitions.iter().map(|partition| {
+        let partition = partition.id();
+        let (beginning, end) = client
+            .fetch_watermarks(topic, partition, KAFKA_TIMEOUT)
+            .with_context(|| format!("ask Kafka where partition {partition} begins and ends"))?;
+        Ok(Ends {
+            partition,
+            beginning,
+            end,
+        })
+    });
+    Ok(Topic {
+        partitions: ends.collect::<anyhow::Result<_>>()?,
+        id,
+    })
+}
+
+/// Whether somebody has read the topic as the consumer's group, by the group's offsets. Blocks.
+pub fn has_offsets(factory: &Factory, name: &str, topic: &Topic) -> anyhow::Result<bool> {
+    let client = factory.create(LastFailure::default());
+    let client: kafka::Client<BaseConsumer<LastFailure>> = client.context("make a Kafka client")?;
+    let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
+    let found = group_offsets::from_outside(&client, name, &partitions);
+    Ok(!found
+        .context("ask Kafka for the group's offsets")?
+        .is_empty())
+}
+
+/// A connection of this consumer.
+pub async fn connect(info: &ConnInfo, consumer: &Consumer) -> Result<Client, Failure> {
+    Ok(connect_with(info, consumer, "").await?.0)
+}
+
+/// The same with more settings, each as `-c name=value`, and with the task that has the socket.
+pub async fn connect_with(
+    info: &ConnInfo,
+    consumer: &Consumer,
+    settings: &str,
+) -> Result<(Client, AbortHandle), Failure> {
+    let name = format!("walpost:consume:{}", consumer.name);
+    sql::connect_to_abort(info, &name, &format!("{ISOLATION} {settings}")).await
+}
+
+/// Ends the process. `what`: what `--accept-gap` does.
+pub fn missing(consumer: &Consumer, why: &str, what: &str) -> anyhow::Error {
+    let name = &consumer.name;
+    stop!(Exit::Slot, "events of consumer {name} are missing: {why}")
+        .with_fix(
+            ". ",
+            &format!("{what}: `walpost consume {name} --accept-gap`"),
+        )
+        .into()
+}
+
+/// Whether it is worth another try.
+pub fn sorted(error: anyhow::Error) -> Failure {
+    match error.downcast::<Stop>() {
+        Ok(stop) => Failure::Stop(stop),
+        Err(error) => Failure::Passing(error),
+    }
+}

@@ -1,0 +1,123 @@
+//! All that a queue's consumer asks of the AMQP client.
+
+mod arguments;
+mod message;
+mod subscriber;
+mod subscription;
+
+use std::time::Duration;
+
+use anyhow::{Context as _, anyhow};
+use lapin::{
+    Connection,
+    options::{BasicConsumeOptions, BasicQosOptions, QueueDeclareOptions},
+    protocol::constants::REPLY_SUCCESS,
+    types::{AMQPValue, FieldTable},
+};
+use tokio::time::timeout;
+
+pub use self::{arguments::arguments, subscriber::read};
+use super::{Depth, Queue};
+pub use crate::sink::rabbitmq::connect::check_files;
+use crate::{
+    base::problem::Problem,
+    consume::store::queue_gap::QueueDeleted,
+    sink::rabbitmq::connect::{Client, connect, describe, reply_code},
+};
+
+/// How long the broker may take to answer a request.
+const PATIENCE: Duration = Duration::from_secs(10);
+
+const ACCESS_REFUSED: u16 = 403;
+const NOT_FOUND: u16 = 404;
+const PRECONDITION_FAILED: u16 = 406;
+
+async fn open(queue: &Queue, name: &str, first_host: usize) -> anyhow::Result<Client> {
+    let client = connect(&queue.broker, name, first_host).await;
+    client.with_context(|| format!("no connection to RabbitMQ at {}", queue.broker.address()))
+}
+
+/// Counts the queue's messages over a connection of its own. `None`: this login may not.
+pub async fn depth(queue: &Queue) -> anyhow::Result<Option<Depth>> {
+    let client = open(queue, "walpost:queue", 0).await?;
+    let depth = ask(queue, count(client.connection(), queue)).await;
+    client.close().await;
+    depth
+}
+
+/// Uses a channel of its own, because a refusal closes it.
+async fn count(connection: &Connection, queue: &Queue) -> lapin::Result<Option<Depth>> {
+    let passive = QueueDeclareOptions {
+        passive: true,
+        ..QueueDeclareOptions::default()
+    };
+    let channel = connection.create_channel().await?;
+    let declared =
+        channel.queue_declare(queue.name.as_str().into(), passive, FieldTable::default());
+    match declared.await {
+        Ok(found) => {
+            // A dropped channel closes in the background, and would race with its connection.
+            channel.close(REPLY_SUCCESS, "OK".into()).await?;
+            Ok(Some(Depth {
+                ready: found.message_count().into(),
+                consumers: found.consumer_count(),
+            }))
+        }
+        Err(error) if reply_code(&error) == Some(ACCESS_REFUSED) => Ok(None),
+        Err(error) => Err(error),
+    }
+}
+
+/// Fails if this login may not read the queue. Takes no message.
+pub async fn is_stream(queue: &Queue) -> anyhow::Result<bool> {
+    let client = open(queue, "walpost:queue", 0).await?;
+    let is_stream = ask(queue, probe(client.connection(), queue)).await;
+    client.close().await;
+    is_stream
+}
+
+/// Subscribes with an invalid argument. RabbitMQ tests the permission first, and its refusal of the
+/// argument names the type of a stream.
+async fn probe(connection: &Connection, queue: &Queue) -> lapin::Result<bool> {
+    let channel = connection.create_channel().await?;
+    channel.basic_qos(1, BasicQosOptions::default()).await?;
+    let mut invalid = FieldTable::default();
+    invalid.insert("x-priority".into(), AMQPValue::LongString("probe".into()));
+    let (name, options) = (queue.name.as_str().into(), BasicConsumeOptions::default());
+    match channel
+        .basic_consume(name, "walpost".into(), options, invalid)
+        .await
+    {
+        Ok(_) => Ok(false),
+        Err(error) if reply_code(&error) == Some(PRECONDITION_FAILED) => {
+            Ok(describe(&error).ends_with("rabbit_stream_queue"))
+        }
+        Err(error) => Err(error),
+    }
+}
+
+/// Bounds the wait for an answer, and explains a refusal.
+async fn ask<T>(
+    queue: &Queue,
+    request: impl Future<Output = lapin::Result<T>>,
+) -> anyhow::Result<T> {
+    let answer = timeout(PATIENCE, request).await.ok();
+    let answer =
+        answer.with_context(|| format!("queue {}: RabbitMQ does not answer", queue.name))?;
+    answer.map_err(|error| explain(queue, &error))
+}
+
+fn explain(queue: &Queue, error: &lapin::Error) -> anyhow::Error {
+    let cause = format!("queue {}: {}", queue.name, describe(error));
+    let fix = match reply_code(error) {
+        Some(NOT_FOUND) => "create and bind it as `walpost docs consume-rabbitmq` shows",
+        Some(ACCESS_REFUSED) => "give this user the permission `read` on it",
+        _ => return anyhow!(cause),
+    };
+    let problem = Problem::new(cause, "; ", fix);
+    // A queue whose node is down has the same code, and other words.
+    if reply_code(error) == Some(NOT_FOUND) && problem.cause.contains("no queue '") {
+        return QueueDeleted(problem).into();
+    }
+    problem.into()
+}

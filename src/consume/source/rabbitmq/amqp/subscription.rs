@@ -1,0 +1,253 @@
+//! One subscription: it hands messages to the owner, and acknowledges those that are committed.
+//!
+//! A subscription with more than the configured `prefetch` exists only for the messages that a
+//! larger one has returned. It acknowledges nothing until it has them all, so that no more arrive.
+//! Then it cancels itself, and ends once they are settled.
+
+use std::{
+    collections::VecDeque,
+    pin::pin,
+    time::{Duration, Instant},
+};
+
+use anyhow::anyhow;
+use futures_util::{StreamExt as _, stream::unfold};
+use lapin::{
+    Channel, Connection, ErrorKind,
+    message::Delivery,
+    options::{BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicQosOptions},
+    types::FieldTable,
+};
+use tokio::time::sleep;
+
+use super::{ask, count, explain, message::record, subscriber::store};
+use crate::{
+    base::problem::Problem,
+    consume::{
+        source::rabbitmq::{PARTITION, Queue, Reading, admission::Admission},
+        store::queue_gap::QueueDeleted,
+    },
+    sink::rabbitmq::connect::describe,
+};
+
+const CONSUMER_TAG: &str = "walpost";
+
+/// How often the messages that wait in the queue are counted.
+const COUNT_EVERY: Duration = Duration::from_secs(2);
+
+/// RabbitMQ supports no shorter `consumer_timeout`.
+const SHORTEST_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The client drops its connection at a message that it cannot take.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "queue {queue} has a message that the AMQP client cannot read, {cause}: \
+     move that message to another queue, and start walpost again"
+)]
+pub struct Unreadable {
+    queue: String,
+    cause: &'static str,
+}
+
+pub enum Ended {
+    Stopped,
+    /// No returned message is left, so the next subscription can have the configured `prefetch`.
+    Drained,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Phase {
+    Steady,
+    /// The three phases of a subscription with a larger `prefetch`.
+    Collecting,
+    Cancelled,
+    Settling,
+}
+
+pub struct Pump {
+    channel: Channel,
+    deliveries: lapin::Consumer,
+    admission: Admission,
+    phase: Phase,
+    /// A channel numbers its deliveries from 1, so the message at this offset has tag 1.
+    first: i64,
+    /// The offset of the next message.
+    next: i64,
+    /// When each unacknowledged message arrived.
+    arrivals: VecDeque<Instant>,
+    /// Makes the names of messages without an id unique.
+    suffix: u64,
+}
+
+impl Pump {
+    /// `first`: the offset of the first message.
+    pub async fn subscribe(
+        connection: &Connection,
+        queue: &Queue,
+        admission: Admission,
+        first: i64,
+    ) -> lapin::Result<Pump> {
+        let channel = connection.create_channel().await?;
+        channel
+            .basic_qos(admission.prefetch, BasicQosOptions::default())
+            .await?;
+        let (name, options) = (queue.name.as_str().into(), BasicConsumeOptions::default());
+        let deliveries = channel
+            .basic_consume(name, CONSUMER_TAG.into(), options, FieldTable::default())
+            .await?;
+        let is_larger = admission.prefetch > queue.prefetch;
+        Ok(Pump {
+            channel,
+            deliveries,
+            admission,
+            phase: if is_larger {
+                Phase::Collecting
+            } else {
+                Phase::Steady
+            },
+            first,
+            next: first,
+            arrivals: VecDeque::new(),
+            suffix: rand::random(),
+        })
+    }
+
+    pub fn channel(&self) -> &Channel {
+        &self.channel
+    }
+
+    pub fn next_offset(&self) -> i64 {
+        self.next
+    }
+
+    /// `is_counted`: the subscription is stored as an attempt already. Otherwise its first message does that.
+    pub async fn run(
+        &mut self,
+        connection: &Connection,
+        reading: &mut Reading,
+        mut is_counted: bool,
+    ) -> anyhow::Result<Ended> {
+        let (queue, began) = (&reading.queue.clone(), Instant::now());
+        let mut depths = pin!(unfold(Duration::ZERO, |pause| async move {
+            sleep(pause).await;
+            let depth = ask(queue, count(connection, queue)).await;
+            Some((depth.ok().flatten(), COUNT_EVERY))
+        }));
+        loop {
+            // In this order, so that the last commit is acknowledged before the stop.
+            let is_stopping = reading.stop.is_cancelled();
+            let position = *reading.inlet.committed.borrow_and_update();
+            if is_stopping || self.phase != Phase::Collecting {
+                self.acknowledge(position).await;
+            }
+            if is_stopping {
+                return Ok(Ended::Stopped);
+            }
+            if self.phase == Phase::Settling && (self.next == self.first || position >= self.next) {
+                return Ok(Ended::Drained);
+            }
+            let mut has_all = false;
+            tokio::select! {
+                () = reading.stop.cancelled() => {}
+                Ok(()) = reading.inlet.committed.changed() => {}
+                Some(depth) = depths.next() => {
+                    reading.progress.sets_end(PARTITION, depth.map(|depth| self.next + depth.ready));
+                    has_all = began.elapsed() >= COUNT_EVERY
+                        && depth.is_none_or(|depth| depth.ready == 0 && depth.consumers == 1);
+                }
+                delivery = self.deliveries.next(), if self.phase != Phase::Settling => match delivery {
+                    Some(Ok(delivery)) => {
+                        if !std::mem::replace(&mut is_counted, true) {
+                            store(reading, self.admission, true).await;
+                        }
+                        self.hand_over(reading, delivery)?;
+                        has_all = self.arrivals.len() >= self.admission.prefetch.into();
+                    }
+                    Some(Err(error)) => return Err(failure(queue, &error)),
+                    None if self.phase == Phase::Cancelled => self.phase = Phase::Settling,
+                    None => return Err(self.why_cancelled(connection, queue).await),
+                },
+            }
+            if has_all && self.phase == Phase::Collecting {
+                let options = BasicCancelOptions::default();
+                ask(
+                    queue,
+                    self.channel.basic_cancel(CONSUMER_TAG.into(), options),
+                )
+                .await?;
+                self.phase = Phase::Cancelled;
+            }
+        }
+    }
+
+    fn hand_over(&mut self, reading: &Reading, delivery: Delivery) -> anyhow::Result<()> {
+        let tag = (self.next - self.first + 1).cast_unsigned();
+        anyhow::ensure!(
+            delivery.delivery_tag == tag,
+            "RabbitMQ skipped delivery tag {tag}"
+        );
+        let must_be_stored = delivery.redelivered && self.admission.stores_returned();
+        let (consumer, queue) = (&reading.consumer, &reading.queue);
+        let mut record = record(consumer, queue, delivery, self.next, self.suffix);
+        record.must_be_stored |= must_be_stored;
+        let _ = reading.inlet.records.send(record);
+        self.arrivals.push_back(Instant::now());
+        self.next += 1;
+        Ok(())
+    }
+
+    /// Acknowledges the messages before `position`.
+    async fn acknowledge(&mut self, position: i64) {
+        let acknowledged = self.next - self.arrivals.len() as i64;
+        if position <= acknowledged {
+            return;
+        }
+        assert!(
+            position <= self.next,
+            "position {position} is beyond {}",
+            self.next
+        );
+        let tag = (position - self.first).cast_unsigned();
+        let sent = self
+            .channel
+            .basic_ack(tag, BasicAckOptions { multiple: true });
+        // The deliveries end with the reason why the channel is closed.
+        if sent.await.is_ok() {
+            self.arrivals.drain(..(position - acknowledged) as usize);
+        }
+    }
+
+    /// RabbitMQ cancels a subscription if its queue is deleted or down, and from version 4.3 on after
+    /// `consumer_timeout`. A queue that answers right afterwards was therefore declared again, unless
+    /// a message can have timed out.
+    async fn why_cancelled(&self, connection: &Connection, queue: &Queue) -> anyhow::Error {
+        let oldest = self.arrivals.front();
+        let may_have_timed_out = oldest.is_some_and(|at| at.elapsed() >= SHORTEST_TIMEOUT);
+        let why = format!(
+            "queue {}: RabbitMQ has cancelled the subscription",
+            queue.name
+        );
+        match ask(queue, count(connection, queue)).await {
+            Err(error) if error.is::<QueueDeleted>() => error,
+            Ok(_) if may_have_timed_out => anyhow!(
+                "{why}, after its consumer_timeout or because the queue was deleted; in that case send its events again with `walpost replay`"
+            ),
+            Ok(_) if self.channel.status().connected() => {
+                QueueDeleted(Problem::without_fix(why)).into()
+            }
+            _ => anyhow!(why),
+        }
+    }
+}
+
+fn failure(queue: &Queue, error: &lapin::Error) -> anyhow::Error {
+    let cause = if matches!(error.kind(), ErrorKind::ParsingError(_)) {
+        "probably with a property or a header's name that is not UTF-8"
+    } else if describe(error).contains("frame too large") {
+        "with headers that do not fit in one frame"
+    } else {
+        return explain(queue, error);
+    };
+    let queue = queue.name.clone();
+    Unreadable { queue, cause }.into()
+}

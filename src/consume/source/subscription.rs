@@ -1,0 +1,230 @@
+//! The topics of one `[[consumer]]`.
+//!
+//! Each topic is read by a [`Consumer`] of its own, named `NAME:TOPIC`, with its own group,
+//! positions, inbox, versions and dead letters. So ids and keys of two topics never collide, and
+//! nothing below this module deals with more than one topic. The topic in key `topic` keeps the
+//! plain name. All share the handler, and with it the rate limit.
+
+use anyhow::ensure;
+use regex::Regex;
+use tokio::task::spawn_blocking;
+
+use super::kafka::topics::list_topics;
+use crate::{
+    base::error::{Exit, Stop},
+    config::{
+        self, Config, RECEIPTS_PREFIX,
+        consumer::{BEFORE_TOPIC, MOST_TOPICS},
+    },
+    consume::consumer::{Consumer, reader},
+    stop,
+};
+
+pub struct Subscription {
+    /// The consumer of key `topic`, of which the others are copies.
+    template: Consumer,
+    /// Those in `topic` and `topics`.
+    listed: Vec<String>,
+    pattern: Option<Regex>,
+}
+
+impl Subscription {
+    pub fn new(config: &Config, one: &config::Consumer) -> Result<Self, Stop> {
+        let topics = [one.source()].into_iter().chain(&one.topics);
+        Ok(Subscription {
+            template: Consumer::new(config, one)?,
+            listed: topics.filter(|topic| !topic.is_empty()).cloned().collect(),
+            pattern: one.pattern().expect("it was checked"),
+        })
+    }
+
+    /// Finds all topics of `NAME`, the one of `NAME:TOPIC`, or all of the only `[[consumer]]`.
+    pub fn named(config: &Config, name: Option<&str>) -> Result<Self, Stop> {
+        let find = |name: &str| config.consumer.iter().find(|one| one.name == name);
+        let names = config.consumer.iter().map(|one| one.name.as_str());
+        let names = names.collect::<Vec<_>>().join(", ");
+        let name = match (name, config.consumer.as_slice()) {
+            (_, []) => {
+                return Err(stop!(
+                    Exit::Usage,
+                    "the configuration has no `[[consumer]]`"
+                ));
+            }
+            (None, [only]) => return Self::new(config, only),
+            (None, _) => {
+                return Err(stop!(
+                    Exit::Usage,
+                    "name the consumer: {names}; `walpost consume --all` runs all of them"
+                ));
+            }
+            (Some(name), _) => name,
+        };
+        if let Some(one) = find(name) {
+            return Self::new(config, one);
+        }
+        if let Some((consumer, topic)) = name.rsplit_once(BEFORE_TOPIC)
+            && let Some(one) = find(consumer)
+        {
+            let all = Self::new(config, one)?;
+            if one.topics.iter().any(|listed| listed == topic) || all.matches(topic) {
+                return Ok(Subscription {
+                    template: Consumer {
+                        skips_copies: all.matches(topic),
+                        ..all.template
+                    },
+                    listed: vec![topic.to_owned()],
+                    pattern: None,
+                });
+            }
+        }
+        Err(stop!(
+            Exit::Usage,
+            "there is no consumer {name}; configured: {names}"
+        ))
+    }
+
+    /// The same for what concerns the state of exactly one topic.
+    pub fn one_topic(config: &Config, name: Option<&str>) -> Result<Consumer, Stop> {
+        let all = Self::named(config, name)?;
+        let mut listed = all.listed();
+        let is_alone = listed.len() == 1 && !all.has_pattern();
+        if let Some(at) = listed
+            .iter()
+            .position(|one| is_alone || name == Some(&one.name))
+        {
+            return Ok(listed.swap_remove(at));
+        }
+        let mut names: Vec<_> = listed.into_iter().map(|one| one.name).collect();
+        names.extend(all.has_pattern().then(|| all.template.name_with("TOPIC")));
+        let (name, names) = (&all.template.name, names.join(", "));
+        Err(stop!(
+            Exit::Usage,
+            "consumer {name} has several topics; name one of them: {names}"
+        ))
+    }
+
+    /// Has the configured name, and the settings that all topics share.
+    pub fn template(&self) -> &Consumer {
+        &self.template
+    }
+
+    pub fn has_pattern(&self) -> bool {
+        self.pattern.is_some()
+    }
+
+    /// Returns the consumers of the topics in `topic` and `topics`.
+    pub fn listed(&self) -> Vec<Consumer> {
+        self.listed
+            .iter()
+            .map(|topic| self.consumer_of(topic))
+            .collect()
+    }
+
+    /// Returns the consumers of those of `topics` that the pattern adds to the listed ones.
+    pub fn matching(&self, topics: &[String]) -> Vec<Consumer> {
+        let topics = topics.iter().filter(|topic| self.matches(topic));
+        topics.map(|topic| self.consumer_of(topic)).collect()
+    }
+
+    /// Asks Kafka for the topics that the pattern adds.
+    pub async fn discover(&self, config: &Config) -> anyhow::Result<Vec<Consumer>> {
+        let factory = reader(config, &self.template)?;
+        let found = self.matching(&spawn_blocking(move || list_topics(&factory)).await??);
+        let (name, count) = (&self.template.name, self.listed.len() + found.len());
+        ensure!(
+            count > 0,
+            "no topic that this login may describe matches the topic_pattern of consumer {name}: create one, or correct the pattern, which must match the whole name"
+        );
+        ensure!(
+            count <= MOST_TOPICS,
+            "consumer {name} would have {count} topics, more than {MOST_TOPICS}: narrow its topic_pattern"
+        );
+        Ok(found)
+    }
+
+    fn matches(&self, topic: &str) -> bool {
+        // Kafka's own topics begin with two underscores.
+        self.pattern
+            .as_ref()
+            .is_some_and(|pattern| pattern.is_match(topic))
+            && !topic.starts_with("__")
+            && !topic.starts_with(RECEIPTS_PREFIX)
+            && !self.listed.iter().any(|listed| listed == topic)
+    }
+
+    fn consumer_of(&self, topic: &str) -> Consumer {
+        let mut consumer = self.template.clone();
+        if consumer.topic != topic {
+            consumer.name = consumer.name_with(topic);
+            consumer.topic = topic.to_owned();
+            consumer.skips_copies |= self.matches(topic);
+        }
+        if let (Some(decoder), None) = (&mut consumer.decoder, &consumer.queue) {
+            decoder.set_topic(topic);
+        }
+        consumer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn config(topics: &str) -> Config {
+        let text = format!("[[consumer]]\nname = 'c'\nfrom = 'earliest'\nfunction = 'f'\n{topics}");
+        toml::from_str(&text).unwrap()
+    }
+
+    #[test]
+    fn each_topic_has_one_name_and_the_first_keeps_the_plain_one() {
+        let config = config("topic = 'a'\ntopics = ['b']\ntopic_pattern = '[a-d_]+|x|w.*'");
+        let all = Subscription::named(&config, None).unwrap();
+        let topics = ["a", "b", "d", "d1", "x", "__a", "walpost.receipts.a.b"].map(String::from);
+        let consumers = all.listed().into_iter().chain(all.matching(&topics));
+        let names: Vec<_> = consumers.map(|one| one.name).collect();
+        assert_eq!(names, ["c", "c:b", "c:d", "c:x"]);
+        for (name, skips_copies) in [("c", false), ("c:b", false), ("c:d", true)] {
+            let one = Subscription::one_topic(&config, Some(name)).unwrap();
+            assert_eq!(one.skips_copies, skips_copies, "{name}");
+        }
+        for (name, expected) in [
+            (Some("c"), Ok("a")),
+            (Some("c:b"), Ok("b")),
+            (Some("c:d"), Ok("d")),
+            (Some("c:a"), Err("there is no consumer c:a; configured: c")),
+            (Some("c:z"), Err("there is no consumer c:z; configured: c")),
+            (
+                None,
+                Err("consumer c has several topics; name one of them: c, c:b, c:TOPIC"),
+            ),
+        ] {
+            let found = Subscription::one_topic(&config, name);
+            let found = found.map(|one| one.topic).map_err(|stop| stop.to_string());
+            assert_eq!(found.as_deref().map_err(String::as_str), expected);
+        }
+    }
+
+    #[test]
+    fn topics_that_cannot_be_read_safely_are_refused() {
+        let other = "topics = ['a']\n[[consumer]]\nname = 'c:a'\ntopic = 'z'\nfrom = 'earliest'\nfunction = 'f'";
+        for (topics, expected) in [
+            ("", "name what to read"),
+            ("topics = ['a.*']", "use `topic_pattern`"),
+            ("topic = 'a'\ntopics = ['a']", "named twice"),
+            ("topic_pattern = 'a)|(b'", "not a regular expression"),
+            (other, "rename one of the two"),
+        ] {
+            let problem = config(topics).check().unwrap_err().to_string();
+            assert!(problem.contains(expected), "{problem}");
+        }
+        let mut latest = config("topic_pattern = 'a'");
+        latest.consumer[0].from = Some(config::consumer::From::Latest);
+        assert!(
+            latest
+                .check()
+                .unwrap_err()
+                .to_string()
+                .contains("would lose its first events")
+        );
+    }
+}

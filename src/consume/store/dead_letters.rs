@@ -1,0 +1,227 @@
+//! The consumer's rows of `walpost.dead_letter`.
+
+use std::borrow::Cow;
+
+use serde_json::Value;
+use tokio_postgres::{Row, types::Type};
+
+use super::{
+    client::{Link, Lost},
+    statement::Typed,
+    statements,
+};
+use crate::{
+    consume::{
+        consumer::Consumer,
+        core::{Cause, DeadLetter, DeadLetterEnd, NewDeadLetter, Record, decision::Wait},
+        source::kafka::reader::{LONGEST_ID, complete, reread},
+    },
+    core::{
+        dead_letter::messages::Fault,
+        record::stored::{headers_from_json, headers_to_json},
+    },
+};
+
+/// Dead letters whose ids are looked at in one statement.
+const PAGE: i64 = 1000;
+
+/// If the ids are in their values, a page ends with the dead letter that reaches this many bytes.
+const PAGE_BYTES: i64 = 1 << 20;
+
+/// `name`: under which its event was claimed.
+pub fn insert(
+    link: &Link,
+    consumer: &Consumer,
+    letter: &NewDeadLetter<'_>,
+    name: &str,
+) -> Result<(), Lost> {
+    let record = letter.record;
+    let headers = headers_to_json(&record.headers);
+    let fault = match &letter.cause {
+        Cause::Failed(fault) => Some(fault.clone()),
+        Cause::Waits(wait) => wait.fault(),
+    };
+    let is_held = fault.is_none();
+    let class = fault.as_ref().map(|fault| fault.class.name());
+    let code = fault.as_ref().map(|fault| &fault.code);
+    let text = fault.as_ref().map(|fault| &fault.text);
+    let summary = fault.as_ref().map(|fault| &fault.summary);
+    let retry_after = letter.retry_after.map(|after| after.as_secs_f64());
+    let status = letter.status().name();
+    let version = match letter.cause {
+        Cause::Waits(Wait::Version(awaited)) => record.version.or(Some(awaited)),
+        _ => record.version,
+    };
+    let shared_id = Some(&record.event_id).filter(|id| *id != name);
+    link.defer(
+        statements::insert_letter(),
+        &[
+            (&consumer.name, Type::TEXT),
+            (&name, Type::TEXT),
+            (&record.event_type, Type::TEXT),
+            (&record.partition, Type::INT4),
+            (&record.offset, Type::INT8),
+            (&record.key, Type::BYTEA),
+            (&headers, Type::JSONB),
+            (&record.value, Type::BYTEA),
+            (&record.at, Type::INT8),
+            (&is_held, Type::BOOL),
+            (&class, Type::TEXT),
+            (&code, Type::TEXT),
+            (&text, Type::TEXT),
+            (&retry_after, Type::FLOAT8),
+            (&status, Type::TEXT),
+            (&record.scope, Type::TEXT),
+            (&shared_id, Type::TEXT),
+            (&version, Type::INT8),
+            (&summary, Type::TEXT),
+        ],
+    )
+}
+
+/// Reads a row with the columns that a call needs of a dead letter.
+pub async fn from_row(consumer: &Consumer, partition: i32, row: &Row) -> Result<DeadLetter, Lost> {
+    let headers: Value = row.try_get("headers")?;
+    let attempts: i32 = row.try_get("attempts")?;
+    let name: String = row.try_get("event_id")?;
+    let (event_id, stored_as) = match row.try_get("shared_id")? {
+        Some(shared_id) => (shared_id, Some(name)),
+        None => (name, None),
+    };
+    let mut record = Record {
+        partition,
+        offset: row.try_get("offset")?,
+        event_id,
+        stored_as,
+        event_type: row.try_get("event_type")?,
+        key: row.try_get("key")?,
+        at: row.try_get("at")?,
+        headers: headers_from_json(&headers).map_err(|e| Lost(anyhow::anyhow!(e)))?,
+        value: row.try_get("value")?,
+        ..Record::default()
+    };
+    let mut fault = None;
+    if let Some(decoder) = &consumer.decoder {
+        let decoded = decoder.decode_again(&mut record).await;
+        fault = decoded.map_err(|failure| Lost(failure.into()))?;
+    }
+    let mut record = reread(record, &consumer.event_id, &consumer.event_type);
+    record.fault = fault.or(record.fault);
+    Ok(DeadLetter {
+        id: row.try_get("id")?,
+        attempts: attempts.unsigned_abs(),
+        record: complete(record, consumer),
+        is_gap: row.try_get("is_gap")?,
+        is_accepted: row.try_get("is_accepted")?,
+    })
+}
+
+/// Stores the ends of dead letters and releases those behind them.
+pub fn end(link: &Link, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Lost> {
+    let (mut ids, mut statuses, mut pauses, mut versions) = (vec![], vec![], vec![], vec![]);
+    let (mut classes, mut codes, mut texts) = (vec![], vec![], vec![]);
+    let stale = Fault::event(
+        "version_stale",
+        "it was not applied, because its key already had a higher version".to_owned(),
+    );
+    let mut summaries = Vec::new();
+    for (id, end) in ends {
+        let (fault, pause, version) = match end {
+            DeadLetterEnd::Resolved => (None, None, None),
+            DeadLetterEnd::Stale => (Some(&stale), None, None),
+            DeadLetterEnd::Failed(fault, pause) => {
+                (Some(fault), pause.map(|it| it.as_secs_f64()), None)
+            }
+            DeadLetterEnd::Waits {
+                fault,
+                version,
+                is_due,
+            } => (Some(fault), is_due.then_some(0.0), Some(version)),
+        };
+        ids.push(id);
+        statuses.push(end.change().target().name());
+        pauses.push(pause);
+        versions.push(version);
+        classes.push(fault.map(|fault| fault.class.name()));
+        codes.push(fault.map(|fault| &fault.code));
+        texts.push(fault.map(|fault| &fault.text));
+        summaries.push(fault.map(|fault| &fault.summary));
+    }
+    let values: [Typed<'_>; 8] = [
+        (&ids, Type::INT8_ARRAY),
+        (&statuses, Type::TEXT_ARRAY),
+        (&pauses, Type::FLOAT8_ARRAY),
+        (&versions, Type::INT8_ARRAY),
+        (&classes, Type::TEXT_ARRAY),
+        (&codes, Type::TEXT_ARRAY),
+        (&texts, Type::TEXT_ARRAY),
+        (&summaries, Type::TEXT_ARRAY),
+    ];
+    link.defer(statements::end_letters(), &values)?;
+    link.defer(statements::RELEASE, &values[..1])
+}
+
+/// One page of open dead letters.
+pub struct IdPage {
+    /// The next page begins after this dead letter.
+    pub last: i64,
+    pub changed: Vec<ChangedId>,
+}
+
+/// A dead letter whose event has another id today.
+pub struct ChangedId {
+    pub letter: i64,
+    pub event_id: String,
+    pub scope: Option<String>,
+    pub key_hash: Option<i32>,
+}
+
+/// Compares the stored event ids of the page after dead letter `after` with those that
+/// `consumer.event_id` names today. `None`: there is no further page.
+pub async fn changed_ids(
+    link: &Link,
+    consumer: &Consumer,
+    partition: i32,
+    after: i64,
+) -> Result<Option<IdPage>, Lost> {
+    let attribute = &consumer.event_id;
+    let (name, with_values) = (attribute.name(), attribute.is_in_payload());
+    let values: [Typed<'_>; 7] = [
+        (&consumer.name, Type::TEXT),
+        (&partition, Type::INT4),
+        (&name, Type::TEXT),
+        (&after, Type::INT8),
+        (&PAGE, Type::INT8),
+        (&with_values, Type::BOOL),
+        (&PAGE_BYTES, Type::INT8),
+    ];
+    let page = link.query(statements::letter_ids(), &values).await?;
+    if page.is_empty() {
+        return Ok(None);
+    }
+    let (mut last, mut changed) = (after, Vec::new());
+    for row in &page {
+        last = row.try_get(0)?;
+        let (stored, header): (&str, Option<&str>) = (row.try_get(1)?, row.try_get(2)?);
+        let value: Option<&[u8]> = row.try_get(3)?;
+        let mut json = None;
+        if let Some(decoder) = &consumer.decoder {
+            // An outage must not keep the partition's other events from being applied.
+            json = decoder.value(value).await.ok().flatten();
+        }
+        let today = header.map(Cow::Borrowed).or_else(|| match &json {
+            Some(Ok(json)) => Some(Cow::Owned(attribute.in_payload(json)?.into_owned())),
+            _ => attribute.in_payload(value?),
+        });
+        let today = today.filter(|id| *id != stored && (1..=LONGEST_ID).contains(&id.len()));
+        if let Some(event_id) = today {
+            changed.push(ChangedId {
+                letter: last,
+                event_id: event_id.into_owned(),
+                scope: row.try_get("scope")?,
+                key_hash: row.try_get("key_hash")?,
+            });
+        }
+    }
+    Ok(Some(IdPage { last, changed }))
+}

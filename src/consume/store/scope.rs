@@ -1,0 +1,84 @@
+//! The row of `walpost.consumer_scope`: see [`crate::consume::core::identity`].
+
+use anyhow::Context as _;
+use tokio_postgres::types::Type;
+
+use super::{
+    client::{Link, Lost},
+    statement::Typed,
+    statements,
+};
+use crate::consume::{
+    consumer::{Consumer, Handler},
+    core::{Record, identity::is_uuid},
+    source::kafka::reader::is_place,
+};
+
+/// The scope that uses plain ids. It never changes, so each connection reads it once.
+#[derive(Default)]
+pub enum PlainScope {
+    #[default]
+    Unread,
+    Read(Option<String>),
+}
+
+impl PlainScope {
+    /// Returns for each record whether its name needs a suffix even if its id is free.
+    pub async fn suffixes(
+        &mut self,
+        link: &Link,
+        consumer: &Consumer,
+        records: &[&Record],
+    ) -> Result<Vec<bool>, Lost> {
+        let scopes = records.iter().map(|record| {
+            deciding_scope(consumer, &record.event_id, record.scope.as_deref())
+                .filter(|_| !is_place(record))
+        });
+        let scopes: Vec<_> = scopes.collect();
+        let first = scopes.iter().flatten().next().copied();
+        self.read(link, consumer, first).await?;
+        Ok(scopes.into_iter().map(|it| self.excludes(it)).collect())
+    }
+
+    /// Does the same for one id.
+    pub async fn needs_suffix(
+        &mut self,
+        link: &Link,
+        consumer: &Consumer,
+        id: &str,
+        scope: Option<&str>,
+    ) -> Result<bool, Lost> {
+        let scope = deciding_scope(consumer, id, scope);
+        self.read(link, consumer, scope).await?;
+        Ok(self.excludes(scope))
+    }
+
+    fn excludes(&self, scope: Option<&str>) -> bool {
+        scope.is_some() && matches!(self, PlainScope::Read(plain) if plain.as_deref() != scope)
+    }
+
+    /// Reads the row. The consumer's first `candidate` creates it.
+    async fn read(
+        &mut self,
+        link: &Link,
+        consumer: &Consumer,
+        candidate: Option<&str>,
+    ) -> Result<(), Lost> {
+        if candidate.is_none() || matches!(self, PlainScope::Read(_)) {
+            return Ok(());
+        }
+        let values: [Typed<'_>; 2] = [(&consumer.name, Type::TEXT), (&candidate, Type::TEXT)];
+        let mut rows = link.query(statements::PLAIN_SCOPE, &values[..1]).await?;
+        if rows.is_empty() {
+            rows = link.query(statements::RECORD_PLAIN_SCOPE, &values).await?;
+        }
+        let row = rows.first().context("no answer").map_err(Lost)?;
+        *self = PlainScope::Read(row.try_get("plain_scope")?);
+        Ok(())
+    }
+}
+
+/// Returns the scope if the event's name depends on it. A function never gets the name.
+fn deciding_scope<'a>(consumer: &Consumer, id: &str, scope: Option<&'a str>) -> Option<&'a str> {
+    scope.filter(|_| matches!(consumer.handler, Handler::Http { .. }) && !is_uuid(id))
+}
