@@ -138,9 +138,9 @@ const KAFKA_CLIENT: [&str; 6] = [
 /// Records of facts, which stay valid whatever is written into a field.
 const PLAIN_DATA: [&str; 4] = [
     "core/dead_letter/messages::DeadLetterCounts",
-    "consume/core/decision::Known",
-    "consume/core/store::Owned",
-    "consume/status::Partition",
+    "consume/core/decision::InboxFacts",
+    "consume/core/store::Ownership",
+    "consume/status::PartitionStatus",
 ];
 
 /// The modules by their path below `src`, each as its code without comments and tests.

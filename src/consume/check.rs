@@ -14,10 +14,10 @@ use tokio_postgres::Client;
 
 use super::{
     consumer::{Consumer, Handler, reader},
-    core::start::Topic,
+    core::start::TopicFacts,
     source::{
         kafka::{startup, topics},
-        subscription::Subscription,
+        subscription::TopicSet,
     },
     store::queue_gap,
 };
@@ -92,7 +92,7 @@ pub async fn check(
         }
         let found = topic(config, &consumer).await;
         let topic = &consumer.topic;
-        let well = |found: &(Topic, Option<Settings>)| {
+        let well = |found: &(TopicFacts, Option<Settings>)| {
             format!(
                 "consumer {name}: topic {topic} has {} partitions",
                 found.0.partitions.len()
@@ -153,7 +153,7 @@ pub async fn check(
 async fn consumers(config: &Config, findings: &mut Findings) -> anyhow::Result<Vec<Consumer>> {
     let mut all = Vec::new();
     for one in &config.consumer {
-        let (subscription, name) = (Subscription::new(config, one)?, &one.name);
+        let (subscription, name) = (TopicSet::new(config, one)?, &one.name);
         all.extend(subscription.listed());
         if subscription.has_pattern() {
             let found = subscription.discover(config).await;
@@ -186,7 +186,10 @@ async fn ask<T: Send + 'static>(
 }
 
 /// Where its partitions begin and end, and its settings if they can be read.
-async fn topic(config: &Config, consumer: &Consumer) -> anyhow::Result<(Topic, Option<Settings>)> {
+async fn topic(
+    config: &Config,
+    consumer: &Consumer,
+) -> anyhow::Result<(TopicFacts, Option<Settings>)> {
     let (reader, name) = (reader(config, consumer)?, consumer.topic.clone());
     let topic = spawn_blocking(move || topics::query_topic(&reader, &name)).await??;
     let mut properties = producer_settings(&config.kafka)?;

@@ -7,10 +7,10 @@ use std::{
 };
 
 use super::{
-    core::{Settings, VersionGaps},
-    event::{attribute::Attribute, decoder::Decoder},
-    handler::{http::Receiver, rate_limit::RateLimit},
-    source::rabbitmq::Queue,
+    core::{ApplySettings, VersionGaps},
+    event::{attribute::Attribute, decoder::SchemaDecoder},
+    handler::{http::HttpHandler, rate_limit::RateLimit},
+    source::rabbitmq::QueueSettings,
     status::call_stats::CallStats,
     store::statements,
 };
@@ -39,7 +39,7 @@ pub enum Handler {
         rate_limit: Option<Arc<RateLimit>>,
     },
     Http {
-        receiver: Arc<Receiver>,
+        receiver: Arc<HttpHandler>,
         /// Calls under way in a partition.
         concurrency: usize,
     },
@@ -63,7 +63,7 @@ pub struct Consumer {
     /// The name of the topic, or of the queue.
     pub topic: String,
     /// `None`: it reads from Kafka.
-    pub queue: Option<Queue>,
+    pub queue: Option<QueueSettings>,
     /// The handler gets the events of several topics, so each record gets a header with its topic.
     pub adds_topic_header: bool,
     /// A pattern has found the topic, which may be that of a publisher's receipts or copies of dead letters.
@@ -74,7 +74,7 @@ pub struct Consumer {
     /// `None`: no version guard.
     pub version: Option<Attribute>,
     /// `None`: records pass as they are.
-    pub decoder: Option<Decoder>,
+    pub decoder: Option<SchemaDecoder>,
     pub handler: Handler,
     pub calls: CallStats,
     /// Of one statement.
@@ -82,7 +82,7 @@ pub struct Consumer {
     pub workers: usize,
     pub keep: Duration,
     pub keep_versions: Duration,
-    pub settings: Settings,
+    pub settings: ApplySettings,
 }
 
 impl Consumer {
@@ -110,7 +110,7 @@ impl Consumer {
                 }
             }
             config::consumer::Handler::Http => {
-                let receiver = Receiver::new(one).map_err(|e| stop!(Exit::Usage, "{e:#}"))?;
+                let receiver = HttpHandler::new(one).map_err(|e| stop!(Exit::Usage, "{e:#}"))?;
                 Handler::Http {
                     receiver: Arc::new(receiver),
                     concurrency: one.concurrency.unwrap_or(CONCURRENCY),
@@ -118,7 +118,7 @@ impl Consumer {
             }
         };
         let broker = config.rabbitmq.as_ref().filter(|_| !one.queue.is_empty());
-        let queue = broker.map(|broker| Queue {
+        let queue = broker.map(|broker| QueueSettings {
             broker: broker.clone(),
             name: one.queue.clone(),
             prefetch: one.prefetch,
@@ -137,14 +137,14 @@ impl Consumer {
             event_id: Attribute::new(&one.event_id),
             event_type: Attribute::new(&one.event_type),
             version: (!one.version.is_empty()).then(|| Attribute::new(&one.version)),
-            decoder: Decoder::new(config, one),
+            decoder: SchemaDecoder::new(config, one),
             handler,
             calls: CallStats::default(),
             timeout: one.timeout,
             workers: one.workers,
             keep: one.keep,
             keep_versions: one.keep_versions,
-            settings: Settings {
+            settings: ApplySettings {
                 batch_rows,
                 retry_limit: one.retry_limit,
                 transaction: one.timeout,

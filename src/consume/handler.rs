@@ -12,26 +12,26 @@ use std::{
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use self::http::{Outcome, Receiver};
+use self::http::{HttpHandler, RequestOutcome};
 use super::{
     consumer::{Consumer, Handler},
-    core::{self, Answer, Done, Owned, Record, sql},
+    core::{self, BatchSummary, CallResult, ConsumerRecord, Ownership, sql},
     status::span::HandlerSpan,
-    store::{client::Lost, connection::Connection},
+    store::{client::StoreError, connection::StoreConnection},
 };
 use crate::core::dead_letter::privacy::describe;
 
 pub enum Work {
-    Sql(Box<sql::Lane>),
+    Sql(Box<sql::SqlApplier>),
     Http(Box<Calls>),
 }
 
 /// Calls under way, and whom they go to.
 pub struct Calls {
-    lane: core::http::Lane,
-    receiver: Arc<Receiver>,
+    lane: core::http::HttpApplier,
+    receiver: Arc<HttpHandler>,
     consumer: Arc<Consumer>,
-    under_way: JoinSet<(core::http::For, Outcome)>,
+    under_way: JoinSet<(core::http::EventRef, RequestOutcome)>,
     /// Ends the calls that wait for the receiver's rate limit.
     finishing: CancellationToken,
     /// Why the last one got no answer.
@@ -44,7 +44,7 @@ pub struct Calls {
 pub enum Next {
     /// The partition isn't as it was left.
     Fenced,
-    Again(Done),
+    Again(BatchSummary),
     /// Nothing is to be done until something comes.
     Rest,
     /// The handler gives no answer.
@@ -52,15 +52,17 @@ pub enum Next {
 }
 
 impl Work {
-    pub fn new(owned: Owned, consumer: &Arc<Consumer>) -> Work {
+    pub fn new(ownership: Ownership, consumer: &Arc<Consumer>) -> Work {
         let (settings, seed) = (consumer.settings.clone(), rand::random());
         match &consumer.handler {
-            Handler::Sql { .. } => Work::Sql(Box::new(sql::Lane::new(owned, settings, seed))),
+            Handler::Sql { .. } => {
+                Work::Sql(Box::new(sql::SqlApplier::new(ownership, settings, seed)))
+            }
             Handler::Http {
                 receiver,
                 concurrency,
             } => Work::Http(Box::new(Calls {
-                lane: core::http::Lane::new(owned, settings, *concurrency, seed),
+                lane: core::http::HttpApplier::new(ownership, settings, *concurrency, seed),
                 receiver: receiver.clone(),
                 consumer: consumer.clone(),
                 under_way: JoinSet::new(),
@@ -71,7 +73,7 @@ impl Work {
         }
     }
 
-    pub fn push(&mut self, record: Record) {
+    pub fn push(&mut self, record: ConsumerRecord) {
         match self {
             Work::Sql(lane) => lane.push(record),
             Work::Http(calls) => calls.lane.push(record),
@@ -85,10 +87,10 @@ impl Work {
         }
     }
 
-    pub fn failures_of_first(&self) -> u32 {
+    pub fn head_failures(&self) -> u32 {
         match self {
-            Work::Sql(lane) => lane.failures_of_first(),
-            Work::Http(calls) => calls.lane.failures_of_first(),
+            Work::Sql(lane) => lane.head_failures(),
+            Work::Http(calls) => calls.lane.head_failures(),
         }
     }
 
@@ -105,20 +107,24 @@ impl Work {
     }
 
     /// With nothing waiting: no record comes before `to`. `false`: the partition isn't as it was left.
-    pub async fn pass(&mut self, session: &mut Connection, to: i64) -> Result<bool, Lost> {
+    pub async fn pass(
+        &mut self,
+        session: &mut StoreConnection,
+        to: i64,
+    ) -> Result<bool, StoreError> {
         match self {
             Work::Sql(lane) => lane.pass(session, to).await,
             Work::Http(calls) => calls.lane.pass(session, to).await,
         }
     }
 
-    pub async fn step(&mut self, session: &mut Connection) -> Result<Next, Lost> {
+    pub async fn step(&mut self, session: &mut StoreConnection) -> Result<Next, StoreError> {
         match self {
             Work::Sql(lane) => Ok(match lane.step(session, Instant::now).await? {
-                sql::Step::Worked(done) => Next::Again(done),
-                sql::Step::Idle => Next::Rest,
-                sql::Step::Wait(pause, fault) => Next::Wait(pause, describe(&fault)),
-                sql::Step::Fenced => Next::Fenced,
+                sql::SqlStep::Worked(done) => Next::Again(done),
+                sql::SqlStep::Idle => Next::Rest,
+                sql::SqlStep::Wait(pause, fault) => Next::Wait(pause, describe(&fault)),
+                sql::SqlStep::Fenced => Next::Fenced,
             }),
             Work::Http(calls) => calls.step(session).await,
         }
@@ -147,15 +153,15 @@ impl Work {
 }
 
 impl Calls {
-    async fn step(&mut self, session: &mut Connection) -> Result<Next, Lost> {
+    async fn step(&mut self, session: &mut StoreConnection) -> Result<Next, StoreError> {
         let first = self.under_way.try_join_next();
         self.collect(first);
         if self.is_broken {
             return Ok(Next::Fenced);
         }
         Ok(match self.lane.step(session, Instant::now()).await? {
-            core::http::Step::Fenced => Next::Fenced,
-            core::http::Step::Worked(done, calls) => {
+            core::http::HttpStep::Fenced => Next::Fenced,
+            core::http::HttpStep::Worked(done, calls) => {
                 for (of, record) in calls {
                     let (receiver, finishing) = (self.receiver.clone(), self.finishing.clone());
                     let consumer = self.consumer.clone();
@@ -167,7 +173,7 @@ impl Calls {
                 }
                 Next::Again(done)
             }
-            core::http::Step::Idle => match self.silence.take() {
+            core::http::HttpStep::Idle => match self.silence.take() {
                 Some(why) if self.lane.is_failing() => Next::Wait(Duration::ZERO, why),
                 _ => Next::Rest,
             },
@@ -181,17 +187,20 @@ impl Calls {
     }
 
     /// Passes this answer to the lane, and all others that are in.
-    fn collect(&mut self, mut next: Option<Result<(core::http::For, Outcome), JoinError>>) {
+    fn collect(
+        &mut self,
+        mut next: Option<Result<(core::http::EventRef, RequestOutcome), JoinError>>,
+    ) {
         while let Some(ended) = next {
             match ended {
-                Ok((of, Outcome::Throttled(fault))) => {
+                Ok((of, RequestOutcome::Throttled(fault))) => {
                     let why = format!("{}: calls are slowed down", describe(&fault));
                     self.silence = Some(why);
                     self.lane.throttled(of, Instant::now());
                 }
-                Ok((of, Outcome::NotSent)) => self.lane.not_sent(of),
-                Ok((of, Outcome::Answered(answer, pause))) => {
-                    if let Answer::Passing(fault) = &answer {
+                Ok((of, RequestOutcome::NotSent)) => self.lane.not_sent(of),
+                Ok((of, RequestOutcome::Answered(answer, pause))) => {
+                    if let CallResult::Transient(fault) = &answer {
                         self.silence = Some(describe(fault));
                     }
                     self.lane.answers(of, answer, pause, Instant::now());

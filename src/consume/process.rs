@@ -18,10 +18,10 @@ use tokio::{
 };
 use tracing::{Instrument as _, Span, error, error_span, warn};
 
-use self::{running::Roster, supervisor::Supervisor};
+use self::{running::RunningConsumers, supervisor::Supervisor};
 use super::{
     consumer::{Consumer, reader},
-    source::{rabbitmq, subscription::Subscription},
+    source::{rabbitmq, subscription::TopicSet},
 };
 use crate::{
     base::error::Exit,
@@ -42,10 +42,10 @@ const SEARCH_AGAIN: Duration = Duration::from_secs(5);
 pub struct Launcher {
     config: Arc<Config>,
     info: ConnInfo,
-    roster: Arc<Roster>,
+    roster: Arc<RunningConsumers>,
     /// In the roster, and not started yet.
     waiting: Vec<Supervisor>,
-    patterns: Vec<Subscription>,
+    patterns: Vec<TopicSet>,
     /// Has a receiver for each consumer that has yet to check itself.
     unchecked: watch::Sender<()>,
 }
@@ -67,7 +67,7 @@ impl Launcher {
         }
         let (mut consumers, mut patterns) = (Vec::new(), Vec::new());
         for name in names {
-            let subscription = Subscription::named(config, name)?;
+            let subscription = TopicSet::named(config, name)?;
             // A file that is missing at the start is a configuration error, not an outage.
             match &subscription.template().queue {
                 None => drop(reader(config, subscription.template())?),
@@ -75,7 +75,7 @@ impl Launcher {
                     .map_err(|error| stop!(Exit::Usage, "{error:#}"))?,
             }
             if accept_gap {
-                consumers.push(Subscription::one_topic(config, name)?);
+                consumers.push(TopicSet::one_topic(config, name)?);
                 continue;
             }
             consumers.extend(subscription.listed());
@@ -83,7 +83,7 @@ impl Launcher {
                 patterns.push(subscription);
             }
         }
-        let roster = Roster::new(consumers.len() == 1 && patterns.is_empty());
+        let roster = RunningConsumers::new(consumers.len() == 1 && patterns.is_empty());
         for subscription in &patterns {
             let name = &subscription.template().name;
             roster.search_fails(name, &format!("looking for the topics of consumer {name}"));
@@ -104,7 +104,7 @@ impl Launcher {
         &self.info
     }
 
-    pub fn roster(&self) -> Arc<Roster> {
+    pub fn roster(&self) -> Arc<RunningConsumers> {
         self.roster.clone()
     }
 
@@ -196,8 +196,8 @@ fn outcome(ended: Result<anyhow::Result<()>, JoinError>) -> anyhow::Result<()> {
 /// Sends the subscription's name and the consumers of all topics that match, again and again.
 async fn search(
     config: Arc<Config>,
-    subscription: Subscription,
-    roster: Arc<Roster>,
+    subscription: TopicSet,
+    roster: Arc<RunningConsumers>,
     found: Sender<(String, Vec<Consumer>)>,
 ) {
     let _vital = Vital;

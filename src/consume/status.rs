@@ -11,7 +11,7 @@ use std::{
 
 use rdkafka::Statistics;
 
-use super::core::Done;
+use super::core::BatchSummary;
 use crate::{core::dead_letter::messages::DeadLetterCounts, observe::backlog::LagSamples};
 
 /// A handler may fail for so long before the process isn't ready.
@@ -19,7 +19,7 @@ const HANDLER_PATIENCE: Duration = Duration::from_secs(2);
 
 /// One partition that this process has.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Partition {
+pub struct PartitionStatus {
     /// The first offset that is not settled.
     pub position: i64,
     /// Where the topic ends; `None` until Kafka said it.
@@ -30,7 +30,7 @@ pub struct Partition {
     stands_since: Option<Instant>,
 }
 
-impl Partition {
+impl PartitionStatus {
     pub fn lag(&self) -> Option<i64> {
         self.end.map(|end| (end - self.position).max(0))
     }
@@ -43,7 +43,7 @@ impl Partition {
 
 /// What can fail. Each is cleared only by its own success, so that a busy partition does not hide a stuck one.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Source {
+pub enum Component {
     /// The checks before the group is joined.
     Start,
     /// For this partition.
@@ -66,10 +66,10 @@ pub enum Source {
 }
 
 #[derive(Clone, Debug, Default)]
-pub struct Seen {
-    pub partitions: BTreeMap<i32, Partition>,
+pub struct StatusSnapshot {
+    pub partitions: BTreeMap<i32, PartitionStatus>,
     /// Partitions whose events a member of the group applies elsewhere.
-    missed: BTreeMap<i32, Partition>,
+    missed: BTreeMap<i32, PartitionStatus>,
     pub applied: u64,
     pub duplicates: u64,
     pub stale: u64,
@@ -83,7 +83,7 @@ pub struct Seen {
     /// Held letters of keys that have no letter in replay.
     pub stuck: u64,
     /// Why events are not applied, and since when.
-    failures: BTreeMap<Source, (String, Instant)>,
+    failures: BTreeMap<Component, (String, Instant)>,
     /// The source is a RabbitMQ queue.
     pub is_queue: bool,
     /// The group has given it partitions, or none are left for it.
@@ -97,14 +97,14 @@ pub struct Seen {
 }
 
 #[derive(Debug, Default)]
-pub struct Progress(Mutex<Seen>);
+pub struct ConsumerStatus(Mutex<StatusSnapshot>);
 
-impl Progress {
-    pub fn lock(&self) -> MutexGuard<'_, Seen> {
+impl ConsumerStatus {
+    pub fn lock(&self) -> MutexGuard<'_, StatusSnapshot> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn has_done(&self, done: &Done) {
+    pub fn has_done(&self, done: &BatchSummary) {
         let mut seen = self.lock();
         seen.kafka_error = None;
         seen.applied += done.applied;
@@ -150,10 +150,10 @@ impl Progress {
     /// Sets the partitions whose events do not reach this database, each with its position and end.
     pub fn misses(&self, partitions: impl Iterator<Item = (i32, i64, i64)>) {
         let missed = partitions.map(|(number, position, end)| {
-            let partition = Partition {
+            let partition = PartitionStatus {
                 position,
                 end: Some(end),
-                ..Partition::default()
+                ..PartitionStatus::default()
             };
             (number, partition)
         });
@@ -164,7 +164,7 @@ impl Progress {
     pub fn joins(&self) {
         let mut seen = self.lock();
         (seen.has_joined, seen.kafka_error) = (true, None);
-        seen.failures.remove(&Source::Group);
+        seen.failures.remove(&Component::Group);
     }
 
     /// Sets why the broker does not answer. Its first answer outdates the errors of that time.
@@ -172,7 +172,7 @@ impl Progress {
         let mut seen = self.lock();
         if seen.silence.is_some() && why.is_none() && seen.has_joined {
             seen.kafka_error = None;
-            seen.failures.remove(&Source::Group);
+            seen.failures.remove(&Component::Group);
         }
         seen.silence = why;
     }
@@ -189,27 +189,27 @@ impl Progress {
         seen.partitions.retain(|partition, _| is_kept(partition));
         sample_lag(&mut seen);
         seen.failures.retain(|source, _| match source {
-            Source::Database(partition)
-            | Source::Handler(partition)
-            | Source::Registry(partition) => is_kept(partition),
+            Component::Database(partition)
+            | Component::Handler(partition)
+            | Component::Registry(partition) => is_kept(partition),
             _ => true,
         });
     }
 
     /// Whether the reason is new, and so worth a line in the log.
-    pub fn fails(&self, source: Source, why: String) -> bool {
+    pub fn fails(&self, source: Component, why: String) -> bool {
         let failures = &mut self.lock().failures;
-        let is_news = failures.values().all(|(known, _)| *known != why);
+        let is_news = failures.values().all(|(other, _)| *other != why);
         let since = failures.get(&source).map(|(_, since)| *since);
         failures.insert(source, (why, since.unwrap_or_else(Instant::now)));
         is_news
     }
 
-    pub fn is_failing(&self, source: Source) -> bool {
+    pub fn is_failing(&self, source: Component) -> bool {
         self.lock().failures.contains_key(&source)
     }
 
-    pub fn works(&self, source: Source) {
+    pub fn works(&self, source: Component) {
         self.lock().failures.remove(&source);
     }
 
@@ -217,7 +217,7 @@ impl Progress {
     pub fn sees_ends(&self, statistics: &Statistics) {
         let mut brokers = statistics.brokers.values();
         if brokers.any(|broker| broker.state == "UP") {
-            self.works(Source::Kafka);
+            self.works(Component::Kafka);
         }
         let topics = statistics.topics.values();
         for (number, partition) in topics.flat_map(|topic| &topic.partitions) {
@@ -230,16 +230,16 @@ impl Progress {
     }
 }
 
-fn sample_lag(seen: &mut Seen) {
-    let lags = seen.partitions.values().filter_map(Partition::lag);
+fn sample_lag(seen: &mut StatusSnapshot) {
+    let lags = seen.partitions.values().filter_map(PartitionStatus::lag);
     let (lag, partitions) = lags.fold((0, 0), |(sum, count), lag| (sum + lag, count + 1));
     seen.lag_samples.add(Instant::now(), lag, partitions);
 }
 
-impl Seen {
+impl StatusSnapshot {
     /// The partitions whose lag this process reports: its own, and those that no process of this
     /// database has.
-    pub fn reported(&self) -> BTreeMap<i32, Partition> {
+    pub fn reported(&self) -> BTreeMap<i32, PartitionStatus> {
         let mut all = self.missed.clone();
         all.extend(&self.partitions);
         all
@@ -250,7 +250,7 @@ impl Seen {
         let trouble = self.failures.iter().find_map(|(source, (why, since))| {
             // A lost lock is no outage.
             let is_brief =
-                matches!(source, Source::Handler(_)) && since.elapsed() < HANDLER_PATIENCE;
+                matches!(source, Component::Handler(_)) && since.elapsed() < HANDLER_PATIENCE;
             (!is_brief).then(|| why.clone())
         });
         let stands = self.partitions.iter().find_map(|(number, partition)| {

@@ -17,7 +17,7 @@ use crate::{
         progress::Progress,
     },
     config::Config,
-    consume::{core::VersionGaps, source::subscription::Subscription},
+    consume::{core::VersionGaps, source::subscription::TopicSet},
     core::dead_letter::state::{Change, Status},
     dead_letters::operator::{
         Acted, ActionOutcome, BatchVerb, Batches, Candidate, DeadLetterOwner, Reach, Refusal,
@@ -194,7 +194,7 @@ fn advise_undo(book: &DeadLetterOwner, never_failed: &[i64]) -> String {
 fn holds_gaps(config: &Config, book: &DeadLetterOwner) -> bool {
     let consumer = book
         .consumer()
-        .and_then(|name| Subscription::one_topic(config, Some(name)).ok());
+        .and_then(|name| TopicSet::one_topic(config, Some(name)).ok());
     consumer.is_some_and(|it| it.settings.version_gaps != VersionGaps::Allow)
 }
 

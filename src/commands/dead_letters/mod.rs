@@ -16,7 +16,7 @@ use crate::{
     cli::dead_letters::{DeadLetters, Selectors, Verb},
     commands::output::Out,
     config::Config,
-    consume::source::subscription::Subscription,
+    consume::source::subscription::TopicSet,
     dead_letters::operator::{DeadLetterOwner, LOCK_TIMEOUT, Selection, prepare, trouble},
     os::env::Env,
     postgres::client::{conninfo::ConnInfo, sql},
@@ -38,10 +38,10 @@ pub async fn dead_letters(
         && !config.consumer.is_empty()
         && !matches!(options.verb, Verb::Resend(_));
     let book = match &options.consumer {
-        Some(name) => DeadLetterOwner::Consumer(Subscription::one_topic(config, Some(name))?.name),
+        Some(name) => DeadLetterOwner::Consumer(TopicSet::one_topic(config, Some(name))?.name),
         None if is_for_consumers => match config.consumer.as_slice() {
             [only] if only.has_several_topics() => {
-                DeadLetterOwner::Consumer(Subscription::one_topic(config, None)?.name)
+                DeadLetterOwner::Consumer(TopicSet::one_topic(config, None)?.name)
             }
             [only] => DeadLetterOwner::Consumer(only.name.clone()),
             several => {
@@ -59,7 +59,7 @@ pub async fn dead_letters(
     }
     prepare(&client, &info, &config.postgres.slot).await?;
     if let Some(name) = book.consumer()
-        && let Ok(consumer) = Subscription::one_topic(config, Some(name))
+        && let Ok(consumer) = TopicSet::one_topic(config, Some(name))
     {
         // A change waits for the partition's transaction, in which several calls can reach the timeout.
         sql::set_lock_timeout(&client, LOCK_TIMEOUT + 3 * consumer.timeout).await?;

@@ -18,8 +18,8 @@ use crate::{
         consumer::{Consumer, reader},
         source::{
             kafka::topics::{connect, query_topic},
-            rabbitmq::{self, Queue},
-            subscription::Subscription,
+            rabbitmq::{self, QueueSettings},
+            subscription::TopicSet,
         },
         store::queue_gap,
     },
@@ -87,7 +87,7 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
 pub async fn query(config: &Config, info: &ConnInfo) -> anyhow::Result<Vec<Seen>> {
     let mut all = Vec::new();
     for one in &config.consumer {
-        let subscription = Subscription::new(config, one)?;
+        let subscription = TopicSet::new(config, one)?;
         let mut consumers = subscription.listed();
         if subscription.has_pattern() {
             consumers.extend(in_time(started(info, &subscription)).await?);
@@ -106,7 +106,7 @@ async fn in_time<T>(query: impl Future<Output = anyhow::Result<T>>) -> anyhow::R
 }
 
 /// Returns the consumers of a pattern's topics that have positions, even if Kafka does not answer.
-async fn started(info: &ConnInfo, subscription: &Subscription) -> anyhow::Result<Vec<Consumer>> {
+async fn started(info: &ConnInfo, subscription: &TopicSet) -> anyhow::Result<Vec<Consumer>> {
     let template = subscription.template();
     let client = connect(info, template).await?;
     Ok(subscription.matching(&topics(&client, &template.name_with("")).await?))
@@ -171,7 +171,7 @@ async fn ends_of(config: &Config, consumer: &Consumer) -> anyhow::Result<BTreeMa
 
 /// A queue ends its ready messages after the position.
 async fn end_of_queue(
-    queue: &Queue,
+    queue: &QueueSettings,
     positions: &[(i32, i64)],
 ) -> anyhow::Result<BTreeMap<i32, i64>> {
     let depth = timeout(Duration::from_secs(10), rabbitmq::depth(queue)).await??;

@@ -12,8 +12,8 @@ use crate::{
     config::Config,
     consume::{
         consumer::Consumer,
-        core::start::Topic,
-        source::kafka::group_offsets::{self, Offsets},
+        core::start::TopicFacts,
+        source::kafka::group_offsets::{self, PartitionOffsets},
     },
     kafka::{Tools, may_join},
 };
@@ -22,7 +22,7 @@ use crate::{
 pub async fn check(
     config: &Config,
     consumer: &Consumer,
-    topic: &Topic,
+    topic: &TopicFacts,
     client: Option<&Client>,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
@@ -74,7 +74,12 @@ pub async fn check(
     Ok(())
 }
 
-async fn check_offsets(name: &str, group: &Offsets, client: &Client, findings: &mut Findings) {
+async fn check_offsets(
+    name: &str,
+    group: &PartitionOffsets,
+    client: &Client,
+    findings: &mut Findings,
+) {
     let id = "consumer.name";
     match group_offsets::behind(client, name, group).await {
         Ok(behind) if behind.is_empty() => {}

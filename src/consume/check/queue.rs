@@ -4,7 +4,8 @@ use crate::{
     base::{finding::Findings, problem::Problem},
     consume::{
         source::rabbitmq::{
-            Arguments, Depth, IS_STREAM, Queue, STORE_AFTER_RETURNS, arguments, depth, is_stream,
+            IS_STREAM, QueueArguments, QueueDepth, QueueSettings, STORE_AFTER_RETURNS, arguments,
+            depth, is_stream,
         },
         store::queue_gap::QueueDeleted,
     },
@@ -13,10 +14,10 @@ use crate::{
 const CREATE: &str = "create the queue as `walpost docs consume-rabbitmq` shows; the arguments of an existing queue cannot change";
 
 /// `name`: of the consumer.
-pub async fn check(name: &str, queue: &Queue, findings: &mut Findings) {
+pub async fn check(name: &str, queue: &QueueSettings, findings: &mut Findings) {
     let what = format!("consumer {name}: queue {}", queue.name);
     let found = depth(queue).await.map_err(problem);
-    let well = |depth: &Option<Depth>| match depth {
+    let well = |depth: &Option<QueueDepth>| match depth {
         Some(depth) => format!("{what} has {} messages ready", depth.ready),
         None => format!("{what}: RabbitMQ accepts the login"),
     };
@@ -37,7 +38,7 @@ pub async fn check(name: &str, queue: &Queue, findings: &mut Findings) {
         }
         Some(false) => {}
     }
-    if let Some(Depth {
+    if let Some(QueueDepth {
         consumers: consumers @ 2..,
         ..
     }) = depth
@@ -60,7 +61,7 @@ pub async fn check(name: &str, queue: &Queue, findings: &mut Findings) {
     }
 }
 
-fn judge(name: &str, what: &str, arguments: &Arguments, findings: &mut Findings) {
+fn judge(name: &str, what: &str, arguments: &QueueArguments, findings: &mut Findings) {
     let has = |key: &str, value: &str| arguments.get(key).is_some_and(|found| found == value);
     if has("x-queue-type", "stream") {
         let message = format!("{what} {IS_STREAM}");

@@ -19,8 +19,8 @@ use crate::{
     config::{Config, consumer::From},
     consume::{
         consumer::{Consumer, Handler},
-        core::start::{Ends, Topic},
-        event::{attribute::Attribute, decoder::Decoder},
+        core::start::{PartitionRange, TopicFacts},
+        event::{attribute::Attribute, decoder::SchemaDecoder},
     },
     core::{codec::schema_id, receipt::is_receipt},
     kafka::{
@@ -44,7 +44,7 @@ type Headers = BTreeSet<String>;
 pub async fn check(
     config: &Config,
     consumer: &Consumer,
-    topic: &Topic,
+    topic: &TopicFacts,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
     let mut partitions = topic.partitions.clone();
@@ -99,9 +99,9 @@ pub async fn check(
 fn read(
     client: &BaseConsumer<LastFailure>,
     topic: &str,
-    partitions: &[Ends],
+    partitions: &[PartitionRange],
     event_id: &Attribute,
-    decoder: Option<&Decoder>,
+    decoder: Option<&SchemaDecoder>,
     skips_receipts: bool,
 ) -> KafkaResult<Option<(Vec<Headers>, usize)>> {
     let mut list = TopicPartitionList::new();

@@ -5,10 +5,10 @@ use std::{collections::HashSet, time::Duration};
 use tracing::{info, warn};
 
 use super::{
-    decision::{Cause, Decision, Known, NewDeadLetter, Wait},
-    record::Record,
-    store::Session,
-    versions::{VersionGaps, Versions},
+    decision::{DeadLetterCause, InboxFacts, NewDeadLetter, RecordAction, WaitReason},
+    record::ConsumerRecord,
+    store::PartitionStore,
+    versions::{VersionGaps, VersionGuard},
 };
 use crate::core::{
     Random,
@@ -24,7 +24,7 @@ pub(super) const PAUSE: (Duration, Duration) =
 pub(super) const LETTER_STEPS: u32 = 4;
 
 #[derive(Clone, Debug)]
-pub struct Settings {
+pub struct ApplySettings {
     /// Events in a transaction, at most.
     pub batch_rows: usize,
     /// An event whose calls find no answer becomes a letter after this, whatever happens to others.
@@ -36,7 +36,7 @@ pub struct Settings {
     pub version_gaps: VersionGaps,
 }
 
-impl Settings {
+impl ApplySettings {
     /// Before a letter that failed so often is tried again by itself.
     pub(super) fn pause(&self, attempts: u32, random: &mut Random) -> Option<Duration> {
         rule::pause(&self.retry_after, attempts as usize, random)
@@ -45,16 +45,16 @@ impl Settings {
 
 /// What a transaction settled.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct Done {
+pub struct BatchSummary {
     pub applied: u64,
-    pub duplicates: PassedOver,
+    pub duplicates: SkippedEvents,
     /// Copies of a publisher's dead letters, and its receipts.
-    pub copies: PassedOver,
+    pub copies: SkippedEvents,
     /// Events and letters that the version guard passed over.
-    pub stale: PassedOver,
+    pub stale: SkippedEvents,
     pub held: u64,
     /// Events that became gap letters.
-    pub gaps: PassedOver,
+    pub gaps: SkippedEvents,
     /// Events that became letters other than held ones, and why.
     pub failed: Vec<(String, Fault)>,
     /// Ids of those of `failed` that were replayed and are older than the inbox. That is no sign of a
@@ -62,9 +62,9 @@ pub struct Done {
     pub old_replays: HashSet<String>,
 }
 
-impl Done {
+impl BatchSummary {
     /// Logs one line for each reason for which events got no call.
-    pub fn log_passed_over(&self, partition: i32) {
+    pub fn log_skipped(&self, partition: i32) {
         for (passed, what) in [
             (&self.duplicates, "duplicate events"),
             (
@@ -90,12 +90,12 @@ impl Done {
 
 /// Events that were settled without a call, for one reason.
 #[derive(Debug, Default, PartialEq, Eq)]
-pub struct PassedOver {
+pub struct SkippedEvents {
     count: u64,
     first_ids: Vec<String>,
 }
 
-impl PassedOver {
+impl SkippedEvents {
     /// Ids in a line of the log.
     const SHOWN: usize = 10;
 
@@ -113,22 +113,22 @@ impl PassedOver {
 
 /// What a transaction settles.
 #[derive(Default)]
-pub(super) struct Batch<'a> {
+pub(super) struct SettledBatch<'a> {
     letters: Vec<NewDeadLetter<'a>>,
-    repeated: Vec<&'a Record>,
+    repeated: Vec<&'a ConsumerRecord>,
     /// The versions of the applied events.
-    versions: Versions,
-    done: Done,
+    versions: VersionGuard,
+    done: BatchSummary,
 }
 
-impl<'a> Batch<'a> {
-    pub fn apply(&mut self, record: &Record) {
+impl<'a> SettledBatch<'a> {
+    pub fn apply(&mut self, record: &ConsumerRecord) {
         self.done.applied += 1;
         self.versions.raise(record);
     }
 
     /// Counts a letter that was applied, with its version.
-    pub fn apply_letter(&mut self, version: &Versions) {
+    pub fn apply_letter(&mut self, version: &VersionGuard) {
         self.done.applied += 1;
         self.versions.merge(version);
     }
@@ -138,14 +138,14 @@ impl<'a> Batch<'a> {
     }
 
     /// Stores the applied versions. A new gap letter whose predecessor is applied by now becomes due.
-    pub async fn store_versions<S: Session>(
+    pub async fn store_versions<S: PartitionStore>(
         &mut self,
-        session: &mut S,
+        store: &mut S,
         gaps: VersionGaps,
-    ) -> Result<(), S::Lost> {
+    ) -> Result<(), S::Error> {
         let waiting = self.letters.iter().filter(|letter| letter.is_gap());
         let waiting: Vec<_> = waiting.map(|letter| letter.record).collect();
-        let stored = self.versions.store(session, &waiting, gaps).await?;
+        let stored = self.versions.store(store, &waiting, gaps).await?;
         for letter in self.letters.iter_mut().filter(|letter| letter.is_gap()) {
             letter.retry_after = stored.has_no_gap(letter.record).then_some(Duration::ZERO);
         }
@@ -156,74 +156,79 @@ impl<'a> Batch<'a> {
         &self.letters
     }
 
-    /// The records that must leave no claim in the inbox: see [`Decision::Repeated`].
-    pub fn repeated(&self) -> &[&'a Record] {
+    /// The records that must leave no claim in the inbox: see [`RecordAction::Repeated`].
+    pub fn repeated(&self) -> &[&'a ConsumerRecord] {
         &self.repeated
     }
 
-    pub fn into_done(self) -> Done {
+    pub fn into_done(self) -> BatchSummary {
         self.done
     }
 
     /// A record that isn't called.
-    pub fn settle(&mut self, decision: Decision, record: &'a Record, known: &mut Known) {
+    pub fn settle(
+        &mut self,
+        decision: RecordAction,
+        record: &'a ConsumerRecord,
+        facts: &mut InboxFacts,
+    ) {
         match decision {
-            Decision::Duplicate => self.done.duplicates.add(&record.event_id),
-            Decision::Stale => self.count_stale(&record.event_id),
-            Decision::Copy => {
+            RecordAction::Duplicate => self.done.duplicates.add(&record.event_id),
+            RecordAction::Stale => self.count_stale(&record.event_id),
+            RecordAction::Copy => {
                 self.done.copies.add(&record.event_id);
                 self.repeated.push(record);
             }
-            Decision::Repeated => {
+            RecordAction::Repeated => {
                 self.done.duplicates.add(&record.event_id);
                 self.repeated.push(record);
             }
-            Decision::Keep(wait @ Wait::Version(_)) => {
+            RecordAction::Wait(wait @ WaitReason::Version(_)) => {
                 self.done.gaps.add(&record.event_id);
-                known.versions.add_gap_letter(record, None);
-                let (cause, retry_after) = (Cause::Waits(wait), None);
+                facts.versions.add_gap_letter(record, None);
+                let (cause, retry_after) = (DeadLetterCause::Waits(wait), None);
                 self.letters.push(NewDeadLetter {
                     record,
                     cause,
                     retry_after,
                 });
             }
-            Decision::Keep(wait) => {
+            RecordAction::Wait(wait) => {
                 match wait.fault() {
                     Some(fault) => self.done.failed.push((record.event_id.clone(), fault)),
                     None => self.done.held += 1,
                 }
-                if wait == Wait::OlderThanInbox && record.is_replay {
+                if wait == WaitReason::OlderThanInbox && record.is_replay {
                     self.done.old_replays.insert(record.event_id.clone());
                 }
-                known.hold(record);
+                facts.hold(record);
                 self.letters.push(NewDeadLetter {
                     record,
-                    cause: Cause::Waits(wait),
+                    cause: DeadLetterCause::Waits(wait),
                     retry_after: None,
                 });
             }
-            Decision::Refuse => {
+            RecordAction::Reject => {
                 let fault = record.fault.clone().expect("it was refused for its fault");
-                self.fail(record, fault, None, known);
+                self.fail(record, fault, None, facts);
             }
-            Decision::Call => unreachable!("a record that is called is settled by its answer"),
+            RecordAction::Call => unreachable!("a record that is called is settled by its answer"),
         }
     }
 
     pub fn fail(
         &mut self,
-        record: &'a Record,
+        record: &'a ConsumerRecord,
         fault: Fault,
         retry_after: Option<Duration>,
-        known: &mut Known,
+        facts: &mut InboxFacts,
     ) {
-        known.hold(record);
+        facts.hold(record);
         let failed = (record.event_id.clone(), fault.clone());
         self.done.failed.push(failed);
         self.letters.push(NewDeadLetter {
             record,
-            cause: Cause::Failed(fault),
+            cause: DeadLetterCause::Failed(fault),
             retry_after,
         });
     }

@@ -42,7 +42,7 @@ const MOST_BLAMED: usize = 3;
 
 /// Whether the handler answers at all. Calls are numbered as they begin.
 #[derive(Debug, Default)]
-pub struct Health {
+pub struct HandlerHealth {
     begun: u64,
     /// The last call to begin of those that were answered: done, or refused for good.
     answered: u64,
@@ -61,34 +61,34 @@ pub struct Health {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Call(u64);
+pub struct CallNumber(u64);
 
 /// An event whose calls failed and may do better.
 #[derive(Clone, Copy, Debug)]
-pub struct Suspect {
+pub struct FailureHistory {
     tries: u32,
     /// Calls that the handler asked to repeat later. They are no tries.
     postponed: u32,
     /// The last call that had begun when it first failed: an answer to one of these may be older than the failure.
     last_before: u64,
-    /// [`Health::events_answered`] at that time.
+    /// [`HandlerHealth::events_answered`] at that time.
     events_before: usize,
     since: Instant,
     /// It stays blamed if the transaction of its letter is rolled back.
     is_blamed: bool,
 }
 
-impl Health {
-    pub fn begin(&mut self) -> Call {
+impl HandlerHealth {
+    pub fn begin(&mut self) -> CallNumber {
         self.begun += 1;
-        Call(self.begun)
+        CallNumber(self.begun)
     }
 
-    pub fn answers(&mut self, call: Call) {
+    pub fn answers(&mut self, call: CallNumber) {
         self.answers_batch(call, 1);
     }
 
-    pub fn answers_batch(&mut self, call: Call, events: usize) {
+    pub fn answers_batch(&mut self, call: CallNumber, events: usize) {
         self.events_answered += events;
         self.answered = self.answered.max(call.0);
         self.silence = 0;
@@ -97,9 +97,9 @@ impl Health {
     }
 
     /// Records that an event succeeded after it had failed: the failures were the handler's.
-    pub fn recovers(&mut self, suspect: &Suspect) {
-        if suspect.tries > 0 {
-            self.extra_tries = (self.extra_tries + suspect.tries as f32).min(MOST_EXTRA_TRIES);
+    pub fn recovers(&mut self, history: &FailureHistory) {
+        if history.tries > 0 {
+            self.extra_tries = (self.extra_tries + history.tries as f32).min(MOST_EXTRA_TRIES);
             // Clears one bit; only their number matters.
             self.recent &= self.recent.wrapping_sub(1);
         }
@@ -111,7 +111,12 @@ impl Health {
 
     /// A call gets no answer, or one that may be better later. Its event is blamed if it had its tries while others got answers, or
     /// if nothing helped for as long as `limit`.
-    pub fn fails(&mut self, before: Option<&Suspect>, now: Instant, limit: Duration) -> Suspect {
+    pub fn fails(
+        &mut self,
+        before: Option<&FailureHistory>,
+        now: Instant,
+        limit: Duration,
+    ) -> FailureHistory {
         self.judge(before, true, now, limit)
     }
 
@@ -119,11 +124,11 @@ impl Health {
     /// succeed while its table is missing or locked, and prove nothing.
     pub fn record_fails(
         &mut self,
-        before: Option<&Suspect>,
+        before: Option<&FailureHistory>,
         fault: &Fault,
         now: Instant,
         limit: Duration,
-    ) -> Suspect {
+    ) -> FailureHistory {
         let class = fault.code.get(..2).unwrap_or_default();
         let most = if RESOURCE_CLASSES.contains(&class) {
             MOST_BLAMED_FOR_RESOURCE
@@ -134,41 +139,41 @@ impl Health {
             .retain(|(_, at)| now.saturating_duration_since(*at) < limit);
         let same = |(code, _): &&(String, Instant)| *code == fault.code;
         let may_compare = self.blamed_for.iter().filter(same).count() < most;
-        let suspect = self.judge(before, may_compare, now, limit);
-        if suspect.is_blamed && !before.is_some_and(Suspect::is_blamed) {
+        let history = self.judge(before, may_compare, now, limit);
+        if history.is_blamed && !before.is_some_and(FailureHistory::is_blamed) {
             self.blamed_for.push((fault.code.clone(), now));
         }
-        suspect
+        history
     }
 
     /// The same for a dead letter, which is one of so many `failing` ones.
     pub fn letter_fails(
         &mut self,
-        before: Option<&Suspect>,
+        before: Option<&FailureHistory>,
         failing: usize,
         now: Instant,
         limit: Duration,
-    ) -> Suspect {
+    ) -> FailureHistory {
         let may_compare = before.is_some_and(|it| self.works_for_others(it, failing));
         self.count_try(before, may_compare, now, limit)
     }
 
     /// Whether enough events were answered since this dead letter first failed to rule out an outage.
-    pub fn works_for_others(&self, suspect: &Suspect, failing: usize) -> bool {
-        let answers = self.events_answered - suspect.events_before;
-        self.answered > suspect.last_before && answers >= failing.div_ceil(LETTERS_PER_ANSWER)
+    pub fn works_for_others(&self, history: &FailureHistory, failing: usize) -> bool {
+        let answers = self.events_answered - history.events_before;
+        self.answered > history.last_before && answers >= failing.div_ceil(LETTERS_PER_ANSWER)
     }
 
     /// `may_compare`: whether answers to other events can blame this one.
     fn judge(
         &mut self,
-        before: Option<&Suspect>,
+        before: Option<&FailureHistory>,
         may_compare: bool,
         now: Instant,
         limit: Duration,
-    ) -> Suspect {
+    ) -> FailureHistory {
         self.silence += 1;
-        if before.is_none_or(|suspect| suspect.tries == 0) {
+        if before.is_none_or(|history| history.tries == 0) {
             self.recent = self.recent << 1 | 1;
         }
         let is_outage = self.recent.count_ones() >= OUTAGE_EVENTS;
@@ -177,32 +182,32 @@ impl Health {
 
     fn count_try(
         &mut self,
-        before: Option<&Suspect>,
+        before: Option<&FailureHistory>,
         may_compare: bool,
         now: Instant,
         limit: Duration,
-    ) -> Suspect {
-        let mut suspect = before.copied().unwrap_or(Suspect::new(now));
-        if suspect.tries == 0 {
-            (suspect.last_before, suspect.since) = (self.begun, now);
-            suspect.events_before = self.events_answered;
+    ) -> FailureHistory {
+        let mut history = before.copied().unwrap_or(FailureHistory::new(now));
+        if history.tries == 0 {
+            (history.last_before, history.since) = (self.begun, now);
+            history.events_before = self.events_answered;
         }
-        suspect.tries += 1;
-        suspect.is_blamed |= may_compare
-            && self.answered > suspect.last_before
-            && suspect.tries >= TRIES + self.extra_tries.round() as u32;
-        let since = suspect.since.max(self.limit_used.unwrap_or(suspect.since));
-        if !suspect.is_blamed && now.saturating_duration_since(since) >= limit {
-            suspect.is_blamed = true;
+        history.tries += 1;
+        history.is_blamed |= may_compare
+            && self.answered > history.last_before
+            && history.tries >= TRIES + self.extra_tries.round() as u32;
+        let since = history.since.max(self.limit_used.unwrap_or(history.since));
+        if !history.is_blamed && now.saturating_duration_since(since) >= limit {
+            history.is_blamed = true;
             self.limit_used = Some(now);
         }
-        suspect
+        history
     }
 }
 
-impl Suspect {
-    fn new(now: Instant) -> Suspect {
-        Suspect {
+impl FailureHistory {
+    fn new(now: Instant) -> FailureHistory {
+        FailureHistory {
             tries: 0,
             postponed: 0,
             last_before: 0,
@@ -213,17 +218,17 @@ impl Suspect {
     }
 
     /// Counts a call that the handler asked to repeat later, which blames no event.
-    pub fn postponed(before: Option<&Suspect>, now: Instant) -> Suspect {
-        let mut suspect = before.copied().unwrap_or(Suspect::new(now));
-        suspect.postponed = suspect.postponed.saturating_add(1);
-        suspect
+    pub fn postponed(before: Option<&FailureHistory>, now: Instant) -> FailureHistory {
+        let mut history = before.copied().unwrap_or(FailureHistory::new(now));
+        history.postponed = history.postponed.saturating_add(1);
+        history
     }
 
     /// The same for a rate limit. The time under it does not count for `retry_limit`.
-    pub fn throttled(before: Option<&Suspect>, now: Instant) -> Suspect {
-        Suspect {
+    pub fn throttled(before: Option<&FailureHistory>, now: Instant) -> FailureHistory {
+        FailureHistory {
             since: now,
-            ..Suspect::postponed(before, now)
+            ..FailureHistory::postponed(before, now)
         }
     }
 
@@ -261,9 +266,9 @@ mod tests {
 
     /// Calls `events`, 16 at a time and each at most 100 times. Returns those that were blamed.
     fn blamed(events: u32, mut fails: impl FnMut(u32) -> bool) -> Vec<u32> {
-        let (mut health, now) = (Health::default(), Instant::now());
+        let (mut health, now) = (HandlerHealth::default(), Instant::now());
         let (mut new, mut blamed) = (0..events, Vec::new());
-        let mut queue: VecDeque<(u32, Option<Suspect>)> = VecDeque::new();
+        let mut queue: VecDeque<(u32, Option<FailureHistory>)> = VecDeque::new();
         loop {
             let room = 16 - queue.len();
             queue.extend(new.by_ref().take(room).map(|event| (event, None)));
@@ -273,12 +278,12 @@ mod tests {
             let call = health.begin();
             if !fails(event) {
                 health.answers(call);
-                before.inspect(|suspect| health.recovers(suspect));
+                before.inspect(|history| health.recovers(history));
                 continue;
             }
             match health.fails(before.as_ref(), now, LIMIT) {
-                suspect if suspect.is_blamed() => blamed.push(event),
-                suspect if suspect.tries() < 100 => queue.push_back((event, Some(suspect))),
+                history if history.is_blamed() => blamed.push(event),
+                history if history.tries() < 100 => queue.push_back((event, Some(history))),
                 _ => {}
             }
         }
@@ -303,18 +308,18 @@ mod tests {
     #[test]
     fn a_missing_table_blames_one_event_per_limit_and_a_lock_three() {
         let start = Instant::now();
-        let is_blamed = |health: &mut Health, code: &str, after| {
+        let is_blamed = |health: &mut HandlerHealth, code: &str, after| {
             let fault = Fault::event(code, String::new());
-            let mut suspect = None;
+            let mut history = None;
             for _ in 0..5 {
                 health.begin();
-                suspect = Some(health.record_fails(suspect.as_ref(), &fault, start + after, LIMIT));
+                history = Some(health.record_fails(history.as_ref(), &fault, start + after, LIMIT));
                 let other = health.begin();
                 health.answers(other);
             }
-            suspect.is_some_and(|suspect| suspect.is_blamed())
+            history.is_some_and(|history| history.is_blamed())
         };
-        let mut health = Health::default();
+        let mut health = HandlerHealth::default();
         for (code, after, expected) in [
             ("42P01", Duration::ZERO, true),
             ("42P01", LIMIT / 2, false),

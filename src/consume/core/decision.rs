@@ -4,14 +4,14 @@ use std::collections::{HashMap, HashSet};
 
 use super::{
     identity::may_equal,
-    record::Record,
-    versions::{VersionVerdict, Versions},
+    record::ConsumerRecord,
+    versions::{VersionGuard, VersionVerdict},
 };
 use crate::core::dead_letter::{messages::Fault, rule, state::Status};
 
 /// What the database knows of some records, in one partition.
 #[derive(Clone, Debug, Default)]
-pub struct Known {
+pub struct InboxFacts {
     /// Offsets of those whose event ids are in the inbox already, or come a second time.
     pub duplicates: HashSet<i64>,
     /// By offset, the names of those that are not stored under their ids.
@@ -24,11 +24,11 @@ pub struct Known {
     /// since 1970.
     pub forgotten: Option<i64>,
     pub forgotten_anywhere: Option<i64>,
-    pub versions: Versions,
+    pub versions: VersionGuard,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Decision {
+pub enum RecordAction {
     /// Its event is in the inbox.
     Duplicate,
     /// The inbox has forgotten whether it had its event, but that has a letter. It must leave no claim:
@@ -39,15 +39,15 @@ pub enum Decision {
     /// A higher version of its aggregate was applied, so it is passed over.
     Stale,
     /// It becomes a letter without a call.
-    Keep(Wait),
+    Wait(WaitReason),
     /// No handler can take it.
-    Refuse,
+    Reject,
     Call,
 }
 
 /// What a letter waits for that was never tried.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Wait {
+pub enum WaitReason {
     /// A letter of its key before it. If there is none, it is due at once.
     Held,
     /// An operator: whether its event was applied is forgotten.
@@ -58,21 +58,21 @@ pub enum Wait {
     Late(i64),
 }
 
-impl Wait {
+impl WaitReason {
     /// What the letter reports. A held one has no fault of its own.
     pub fn fault(self) -> Option<Fault> {
         let (code, text) = match self {
-            Wait::Held => return None,
-            Wait::OlderThanInbox => (
+            WaitReason::Held => return None,
+            WaitReason::OlderThanInbox => (
                 "older_than_inbox",
                 "the event may be older than the oldest one in walpost.inbox, so whether it was applied is not known: \
                  replay it if it was not, else ignore it".into(),
             ),
-            Wait::Version(missing) => (
+            WaitReason::Version(missing) => (
                 "version_gap",
                 format!("it waits for version {missing} of its key, and then follows by itself; a replay accepts the gap"),
             ),
-            Wait::Late(applied) => (
+            WaitReason::Late(applied) => (
                 "version_late",
                 format!("its key is already at version {applied}: replay it to apply it out of order, else ignore it"),
             ),
@@ -83,15 +83,15 @@ impl Wait {
 
 /// Why there is a letter.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Cause {
-    Waits(Wait),
+pub enum DeadLetterCause {
+    Waits(WaitReason),
     Failed(Fault),
 }
 
 #[derive(Clone, Debug)]
 pub struct NewDeadLetter<'a> {
-    pub record: &'a Record,
-    pub cause: Cause,
+    pub record: &'a ConsumerRecord,
+    pub cause: DeadLetterCause,
     /// Until it is tried again by itself.
     pub retry_after: Option<std::time::Duration>,
 }
@@ -99,7 +99,7 @@ pub struct NewDeadLetter<'a> {
 impl NewDeadLetter<'_> {
     /// One that is not tried again by itself is dead at once, so that an alert finds it.
     pub fn status(&self) -> Status {
-        if self.cause == Cause::Waits(Wait::Held) {
+        if self.cause == DeadLetterCause::Waits(WaitReason::Held) {
             return rule::first_status(true);
         }
         if self.is_gap() {
@@ -109,22 +109,22 @@ impl NewDeadLetter<'_> {
     }
 
     pub fn is_gap(&self) -> bool {
-        matches!(self.cause, Cause::Waits(Wait::Version(_)))
+        matches!(self.cause, DeadLetterCause::Waits(WaitReason::Version(_)))
     }
 }
 
-impl Known {
-    pub fn decide(&self, record: &Record) -> Decision {
+impl InboxFacts {
+    pub fn decide(&self, record: &ConsumerRecord) -> RecordAction {
         if record.is_copy {
-            return Decision::Copy;
+            return RecordAction::Copy;
         }
         if self.duplicates.contains(&record.offset) {
-            return Decision::Duplicate;
+            return RecordAction::Duplicate;
         }
         // Whether it was applied before makes no difference, so no operator has to decide that.
         let verdict = self.versions.judge(record);
         if verdict == VersionVerdict::Stale {
-            return Decision::Stale;
+            return RecordAction::Stale;
         }
         // Without a key it may have been in any partition.
         let forgotten = match record.key {
@@ -135,28 +135,28 @@ impl Known {
             // An event has one letter, ever.
             let name = self.names.get(&record.offset).unwrap_or(&record.event_id);
             return match self.with_letter.contains(name) {
-                true => Decision::Repeated,
-                false => Decision::Keep(Wait::OlderThanInbox),
+                true => RecordAction::Repeated,
+                false => RecordAction::Wait(WaitReason::OlderThanInbox),
             };
         }
         if record.fault.is_some() {
-            return Decision::Refuse;
+            return RecordAction::Reject;
         }
         let holds = |scope: &&Option<String>| may_equal(scope.as_ref(), record.scope.as_ref());
         let holder = |key: &[u8]| self.held.get(key)?.iter().find(holds);
         match rule::behind(record.key.as_deref(), holder) {
-            Some(_) => Decision::Keep(Wait::Held),
-            None if record.must_be_stored => Decision::Keep(Wait::Held),
+            Some(_) => RecordAction::Wait(WaitReason::Held),
+            None if record.must_be_stored => RecordAction::Wait(WaitReason::Held),
             None => match verdict {
-                VersionVerdict::Gap(missing) => Decision::Keep(Wait::Version(missing)),
-                VersionVerdict::Late(applied) => Decision::Keep(Wait::Late(applied)),
-                VersionVerdict::Apply | VersionVerdict::Stale => Decision::Call,
+                VersionVerdict::Gap(missing) => RecordAction::Wait(WaitReason::Version(missing)),
+                VersionVerdict::Late(applied) => RecordAction::Wait(WaitReason::Late(applied)),
+                VersionVerdict::Apply | VersionVerdict::Stale => RecordAction::Call,
             },
         }
     }
 
     /// The record becomes a letter: later ones of its aggregate wait behind it.
-    pub fn hold(&mut self, record: &Record) {
+    pub fn hold(&mut self, record: &ConsumerRecord) {
         if let Some(key) = &record.key {
             let scopes = self.held.entry(key.clone()).or_default();
             if !scopes.contains(&record.scope) {

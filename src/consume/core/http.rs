@@ -12,13 +12,13 @@ use std::{
 };
 
 use super::{
-    batch::{Batch, Done, LETTER_STEPS, PAUSE, Settings},
-    blame::{Call, Health, Suspect},
-    decision::{Decision, Known, Wait},
-    record::Record,
-    scheduler::{Room, Turns},
-    store::{Answer, DeadLetter, DeadLetterEnd, Lookup, Owned, Session},
-    versions::{VersionGaps, Versions},
+    batch::{ApplySettings, BatchSummary, LETTER_STEPS, PAUSE, SettledBatch},
+    blame::{CallNumber, FailureHistory, HandlerHealth},
+    decision::{InboxFacts, RecordAction, WaitReason},
+    record::ConsumerRecord,
+    scheduler::{DeadLetterScheduler, Room},
+    store::{CallResult, DueDeadLetter, LookupStore, Ownership, PartitionStore, RetryOutcome},
+    versions::{VersionGaps, VersionGuard},
 };
 use crate::{
     base::backoff::Backoff,
@@ -39,7 +39,7 @@ const CONFLICT_WAIT_AFTER_FAILURE: Duration = Duration::from_secs(300);
 
 /// What a call is for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum For {
+pub enum EventRef {
     /// The record at this offset.
     Offset(i64),
     /// The dead letter of this id.
@@ -51,24 +51,24 @@ pub enum For {
     clippy::large_enum_variant,
     reason = "it is returned, and never stored"
 )]
-pub enum Step {
+pub enum HttpStep {
     /// Nothing is to be done until an answer or a record comes, or a pause ends.
     Idle,
     /// What was written, and the calls to begin.
-    Worked(Done, Vec<(For, Record)>),
-    /// The partition isn't as this owner left it: see [`super::sql::Step::Fenced`].
+    Worked(BatchSummary, Vec<(EventRef, ConsumerRecord)>),
+    /// The partition isn't as this owner left it: see [`super::sql::HttpStep::Fenced`].
     Fenced,
 }
 
 #[derive(Debug)]
-pub struct Lane {
-    owned: Owned,
-    settings: Settings,
+pub struct HttpApplier {
+    ownership: Ownership,
+    settings: ApplySettings,
     /// Calls under way, at most.
     concurrency: usize,
     queue: VecDeque<Entry>,
     letters: HashMap<i64, Running>,
-    turns: Turns,
+    turns: DeadLetterScheduler,
     /// While nothing gets an answer, no record is called before this.
     until: Option<Instant>,
     backoff: Backoff,
@@ -79,16 +79,16 @@ pub struct Lane {
     /// Whether a lookup may include several records of one key. That pays only for runs of duplicates or held records, so it is
     /// set when the last lookup found one. Otherwise a busy key's waiting records would be looked up again before each call.
     looks_ahead: bool,
-    health: Health,
+    health: HandlerHealth,
     random: Random,
 }
 
 /// A record that was read.
 #[derive(Debug)]
 struct Entry {
-    record: Record,
+    record: ConsumerRecord,
     state: State,
-    suspect: Option<Suspect>,
+    history: Option<FailureHistory>,
     /// Gap letters of its aggregate may wait for it.
     is_awaited: bool,
 }
@@ -97,23 +97,23 @@ struct Entry {
 enum State {
     /// To be looked at, but not before this.
     New(Option<Instant>),
-    Calling(Call),
+    Calling(CallNumber),
     /// To be written.
     Applied,
     Failed(Fault),
-    Waits(Decision),
+    Waits(RecordAction),
     Written,
 }
 
 /// A letter that is run.
 #[derive(Debug)]
 struct Running {
-    call: Call,
+    call: CallNumber,
     began: Instant,
     attempts: u32,
-    end: Option<DeadLetterEnd>,
+    end: Option<RetryOutcome>,
     /// Its version, to be stored if it is applied.
-    version: Versions,
+    version: VersionGuard,
     key: Option<Vec<u8>>,
     /// A gap letter does not hold its key in the database.
     is_gap: bool,
@@ -124,7 +124,7 @@ enum Verdict {
     Applied,
     Failed(Fault),
     /// The event is tried again in place.
-    Again(Suspect),
+    Again(FailureHistory),
 }
 
 impl Entry {
@@ -137,33 +137,42 @@ impl Entry {
     }
 }
 
-impl Lane {
-    pub fn new(owned: Owned, settings: Settings, concurrency: usize, seed: u64) -> Self {
-        Lane {
-            owned,
+impl HttpApplier {
+    pub fn new(
+        ownership: Ownership,
+        settings: ApplySettings,
+        concurrency: usize,
+        seed: u64,
+    ) -> Self {
+        HttpApplier {
+            ownership,
             settings,
             concurrency,
             queue: VecDeque::new(),
             letters: HashMap::new(),
-            turns: Turns::new(seed),
+            turns: DeadLetterScheduler::new(seed),
             until: None,
             backoff: Backoff::new(PAUSE.0, PAUSE.1),
             ask_at: None,
             letter_steps: LETTER_STEPS,
             looks_ahead: false,
-            health: Health::default(),
+            health: HandlerHealth::default(),
             random: Random::new(seed),
         }
     }
 
-    /// With nothing waiting: see [`Owned::pass`].
-    pub async fn pass<S: Session>(&mut self, session: &mut S, to: i64) -> Result<bool, S::Lost> {
-        self.owned.pass(session, to).await
+    /// With nothing waiting: see [`Ownership::pass`].
+    pub async fn pass<S: PartitionStore>(
+        &mut self,
+        store: &mut S,
+        to: i64,
+    ) -> Result<bool, S::Error> {
+        self.ownership.pass(store, to).await
     }
 
     /// The first offset that is not settled.
     pub fn position(&self) -> i64 {
-        self.owned.position
+        self.ownership.position
     }
 
     /// Answers that are not written.
@@ -174,7 +183,7 @@ impl Lane {
 
     /// A record or a letter has failed, and is still being tried.
     pub fn is_failing(&self) -> bool {
-        let fails = |entry: &Entry| entry.suspect.is_some() && !entry.is_settled();
+        let fails = |entry: &Entry| entry.history.is_some() && !entry.is_settled();
         self.turns.is_failing() || self.queue.iter().any(fails)
     }
 
@@ -184,17 +193,17 @@ impl Lane {
     }
 
     /// How often the record at the position has failed.
-    pub fn failures_of_first(&self) -> u32 {
-        let suspect = self.queue.front().and_then(|entry| entry.suspect);
-        suspect.map_or(0, |suspect| suspect.tries())
+    pub fn head_failures(&self) -> u32 {
+        let history = self.queue.front().and_then(|entry| entry.history);
+        history.map_or(0, |history| history.tries())
     }
 
     /// The next record of the partition.
-    pub fn push(&mut self, record: Record) {
+    pub fn push(&mut self, record: ConsumerRecord) {
         self.queue.push_back(Entry {
             record,
             state: State::New(None),
-            suspect: None,
+            history: None,
             is_awaited: false,
         });
     }
@@ -206,16 +215,16 @@ impl Lane {
 
     /// One transaction or lookup: answers are written, else letters that are due are called, else records. If the future is
     /// dropped, so must be lane and transaction.
-    pub async fn step<S: Lookup>(
+    pub async fn step<S: LookupStore>(
         &mut self,
-        session: &mut S,
+        store: &mut S,
         now: Instant,
-    ) -> Result<Step, S::Lost> {
+    ) -> Result<HttpStep, S::Error> {
         let must_ask = self.ask_at <= Some(now);
         let room = self.room_for_letters(now);
         if self.has_answers() {
             return self
-                .write(session, if must_ask { room } else { 0 }, now)
+                .write(store, if must_ask { room } else { 0 }, now)
                 .await;
         }
         let records = self.next_records(now);
@@ -223,29 +232,29 @@ impl Lane {
         let is_idle = records.is_empty() && self.in_flight() == 0;
         if is_idle || must_ask && room > 0 {
             let running: Vec<_> = self.letters.keys().copied().collect();
-            match session.rest(&self.owned, &running).await? {
-                None => return Ok(Step::Fenced),
+            match store.has_due_letter(&self.ownership, &running).await? {
+                None => return Ok(HttpStep::Fenced),
                 Some(false) => {
                     self.turns.none_is_due(&running);
                     self.ask_at = Some(now + ASK_EVERY);
                 }
                 Some(true) if room == 0 => {}
-                Some(true) => match self.write(session, room, now).await? {
-                    Step::Idle => {}
+                Some(true) => match self.write(store, room, now).await? {
+                    HttpStep::Idle => {}
                     step => return Ok(step),
                 },
             }
         }
         if records.is_empty() {
-            return Ok(Step::Idle);
+            return Ok(HttpStep::Idle);
         }
         let asked: Vec<_> = records.iter().map(|at| &self.queue[*at].record).collect();
         let gaps = self.settings.version_gaps;
-        let Some(known) = session.look_up(&self.owned, &asked, gaps).await? else {
-            return Ok(Step::Fenced);
+        let Some(facts) = store.look_up(&self.ownership, &asked, gaps).await? else {
+            return Ok(HttpStep::Fenced);
         };
-        let calls = self.decide(&records, known, self.free(now));
-        Ok(Step::Worked(Done::default(), calls))
+        let calls = self.decide(&records, facts, self.free(now));
+        Ok(HttpStep::Worked(BatchSummary::default(), calls))
     }
 
     /// Returns how many letters may begin.
@@ -276,10 +285,16 @@ impl Lane {
     }
 
     /// The answer to a call. The handler may say how long it wants to be left alone.
-    pub fn answers(&mut self, of: For, answer: Answer, pause: Option<Duration>, now: Instant) {
-        if let Answer::Passing(_) = answer {
+    pub fn answers(
+        &mut self,
+        of: EventRef,
+        answer: CallResult,
+        pause: Option<Duration>,
+        now: Instant,
+    ) {
+        if let CallResult::Transient(_) = answer {
             // Calls that were under way together lengthen the pause once.
-            if matches!(of, For::Offset(_)) && self.until <= Some(now) {
+            if matches!(of, EventRef::Offset(_)) && self.until <= Some(now) {
                 self.until = Some(now + self.random.up_to(self.backoff.longest()));
             }
             self.until = self.until.max(pause.map(|pause| now + pause));
@@ -295,18 +310,18 @@ impl Lane {
 
     /// The receiver limits its rate, which is no try of the event. The event has a pause of its
     /// own, so that others get their turn if the limit is only for some events.
-    pub fn throttled(&mut self, of: For, now: Instant) {
+    pub fn throttled(&mut self, of: EventRef, now: Instant) {
         if let Some((_, before)) = self.call_of(of) {
-            let suspect = Suspect::throttled(before.as_ref(), now);
-            self.settle(of, Verdict::Again(suspect), None, now);
+            let history = FailureHistory::throttled(before.as_ref(), now);
+            self.settle(of, Verdict::Again(history), None, now);
         }
     }
 
     /// The call was not made. Its event is looked up again.
-    pub fn not_sent(&mut self, of: For) {
+    pub fn not_sent(&mut self, of: EventRef) {
         match of {
-            For::Offset(offset) => self.entry(offset).state = State::New(None),
-            For::DeadLetter(id) => drop(self.letters.remove(&id)),
+            EventRef::Offset(offset) => self.entry(offset).state = State::New(None),
+            EventRef::DeadLetter(id) => drop(self.letters.remove(&id)),
         }
     }
 
@@ -366,7 +381,7 @@ impl Lane {
         }
         if is_silent {
             // The one that was called least: a failure may be the first one's own fault.
-            let tries = |at: &usize| self.queue[*at].suspect.map_or(0, |suspect| suspect.tries());
+            let tries = |at: &usize| self.queue[*at].history.map_or(0, |history| history.tries());
             let least = found.into_iter().min_by_key(|at| (tries(at), *at));
             return least.into_iter().collect();
         }
@@ -374,7 +389,12 @@ impl Lane {
     }
 
     /// Settles what isn't to be called, and begins calls.
-    fn decide(&mut self, records: &[usize], mut known: Known, free: usize) -> Vec<(For, Record)> {
+    fn decide(
+        &mut self,
+        records: &[usize],
+        mut facts: InboxFacts,
+        free: usize,
+    ) -> Vec<(EventRef, ConsumerRecord)> {
         let mut busy = Busy::default();
         let mut calls = Vec::new();
         for at in records {
@@ -383,29 +403,29 @@ impl Lane {
                 busy.add(&entry.record);
                 continue;
             }
-            let decision = known.decide(&entry.record);
+            let decision = facts.decide(&entry.record);
             match decision {
-                Decision::Call => {
+                RecordAction::Call => {
                     busy.add(&entry.record);
                     if calls.len() < free {
                         entry.state = State::Calling(self.health.begin());
-                        entry.is_awaited = known.versions.has_gap_letters(&entry.record);
+                        entry.is_awaited = facts.versions.has_gap_letters(&entry.record);
                         let mut record = entry.record.clone();
-                        record.stored_as = known.names.get(&record.offset).cloned();
-                        calls.push((For::Offset(record.offset), record));
+                        record.stored_as = facts.names.get(&record.offset).cloned();
+                        calls.push((EventRef::Offset(record.offset), record));
                     }
                 }
-                Decision::Duplicate | Decision::Repeated | Decision::Copy => {
+                RecordAction::Duplicate | RecordAction::Repeated | RecordAction::Copy => {
                     entry.state = State::Waits(decision)
                 }
-                Decision::Stale | Decision::Keep(_) | Decision::Refuse => {
+                RecordAction::Stale | RecordAction::Wait(_) | RecordAction::Reject => {
                     entry.state = State::Waits(decision);
                     match decision {
-                        Decision::Stale => {}
-                        Decision::Keep(Wait::Version(_)) => {
-                            known.versions.add_gap_letter(&entry.record, None)
+                        RecordAction::Stale => {}
+                        RecordAction::Wait(WaitReason::Version(_)) => {
+                            facts.versions.add_gap_letter(&entry.record, None)
                         }
-                        _ => known.hold(&entry.record),
+                        _ => facts.hold(&entry.record),
                     }
                     // The inbox will have it when its repetition is looked at.
                     busy.events.insert(entry.record.event_id.clone());
@@ -421,41 +441,41 @@ impl Lane {
 
     /// Writes all answers and takes up to `room` letters, in one transaction. The position is the first offset that isn't
     /// settled; what is settled above it is in the inbox.
-    async fn write<S: Lookup>(
+    async fn write<S: LookupStore>(
         &mut self,
-        session: &mut S,
+        store: &mut S,
         room: usize,
         now: Instant,
-    ) -> Result<Step, S::Lost> {
-        if !session.begin_ahead(&self.owned).await? {
-            return Ok(Step::Fenced);
+    ) -> Result<HttpStep, S::Error> {
+        if !store.begin_deferred(&self.ownership).await? {
+            return Ok(HttpStep::Fenced);
         }
         let (mut batch, claims) = unwritten(&self.queue, &self.settings, &mut self.random);
         if !claims.is_empty() {
-            session.claim(&claims).await?;
+            store.claim(&claims).await?;
         }
         let mut ends = Vec::new();
         for (id, letter) in &self.letters {
             ends.extend(letter.end.clone().map(|end| (*id, end)));
-            if letter.end == Some(DeadLetterEnd::Resolved) {
+            if letter.end == Some(RetryOutcome::Resolved) {
                 batch.apply_letter(&letter.version);
             }
         }
         if !ends.is_empty() {
-            session.end_letters(&ends).await?;
+            store.store_outcomes(&ends).await?;
         }
         let gaps = self.settings.version_gaps;
-        batch.store_versions(session, gaps).await?;
+        batch.store_versions(store, gaps).await?;
         let mut taken = Vec::new();
         if room > 0 {
             let running: Vec<_> = self.letters.keys().copied().collect();
-            let must_wait = |letter: &DeadLetter| yields(letter, &self.queue, &self.letters);
+            let must_wait = |letter: &DueDeadLetter| yields(letter, &self.queue, &self.letters);
             let room = Room {
                 most: room,
                 running: &running,
                 must_wait,
             };
-            taken = self.turns.next(session, room, &self.health, now).await?;
+            taken = self.turns.next(store, room, &self.health, now).await?;
         }
         let found = taken.len();
         if found < room {
@@ -463,16 +483,16 @@ impl Lane {
         }
         if !taken.is_empty() {
             self.letter_steps = self.letter_steps.saturating_sub(1);
-            ends.extend(end_without_calls(session, &mut taken, &mut batch, gaps).await?);
+            ends.extend(end_without_calls(store, &mut taken, &mut batch, gaps).await?);
         } else if !self.has_answers() {
-            session.rollback().await?;
-            return Ok(Step::Idle);
+            store.rollback().await?;
+            return Ok(HttpStep::Idle);
         }
         let settled = self.queue.iter().take_while(|entry| entry.is_settled());
         let position = settled.last().map(|last| last.record.offset + 1);
-        let owned = Owned {
-            position: position.unwrap_or(self.owned.position),
-            ..self.owned
+        let ownership = Ownership {
+            position: position.unwrap_or(self.ownership.position),
+            ..self.ownership
         };
         let letters = batch.dead_letters();
         if !letters.is_empty() || taken.len() < found {
@@ -486,23 +506,23 @@ impl Lane {
             self.next_records(now)
         };
         let asked: Vec<_> = records.iter().map(|at| &self.queue[*at].record).collect();
-        let committed = session.commit_and_look_up(&owned, letters, &asked, gaps);
-        let Some((token, known)) = committed.await? else {
-            return Ok(Step::Fenced);
+        let committed = store.commit_and_look_up(&ownership, letters, &asked, gaps);
+        let Some((token, facts)) = committed.await? else {
+            return Ok(HttpStep::Fenced);
         };
         let done = batch.into_done();
-        self.owned = Owned { token, ..owned };
+        self.ownership = Ownership { token, ..ownership };
         self.mark_written(ends);
-        let mut calls = self.decide(&records, known, self.free(now));
+        let mut calls = self.decide(&records, facts, self.free(now));
         calls.extend(taken.into_iter().map(|it| self.begin_letter(it, now)));
         let passed = self
             .queue
-            .partition_point(|it| it.record.offset < owned.position);
+            .partition_point(|it| it.record.offset < ownership.position);
         self.queue.drain(..passed);
-        Ok(Step::Worked(done, calls))
+        Ok(HttpStep::Worked(done, calls))
     }
 
-    fn mark_written(&mut self, ends: Vec<(i64, DeadLetterEnd)>) {
+    fn mark_written(&mut self, ends: Vec<(i64, RetryOutcome)>) {
         for (id, end) in ends {
             end.log(id);
             self.letters.remove(&id);
@@ -515,8 +535,8 @@ impl Lane {
         }
     }
 
-    fn begin_letter(&mut self, letter: DeadLetter, now: Instant) -> (For, Record) {
-        let mut version = Versions::default();
+    fn begin_letter(&mut self, letter: DueDeadLetter, now: Instant) -> (EventRef, ConsumerRecord) {
+        let mut version = VersionGuard::default();
         version.raise(&letter.record);
         let running = Running {
             call: self.health.begin(),
@@ -528,7 +548,7 @@ impl Lane {
             is_gap: letter.is_gap,
         };
         self.letters.insert(letter.id, running);
-        (For::DeadLetter(letter.id), letter.record)
+        (EventRef::DeadLetter(letter.id), letter.record)
     }
 
     fn entry(&mut self, offset: i64) -> &mut Entry {
@@ -539,98 +559,102 @@ impl Lane {
     }
 
     /// The call that is in flight, and the earlier failures of its event.
-    fn call_of(&mut self, of: For) -> Option<(Call, Option<Suspect>)> {
+    fn call_of(&mut self, of: EventRef) -> Option<(CallNumber, Option<FailureHistory>)> {
         match of {
-            For::Offset(offset) => match *self.entry(offset) {
+            EventRef::Offset(offset) => match *self.entry(offset) {
                 Entry {
                     state: State::Calling(call),
-                    suspect,
+                    history,
                     ..
-                } => Some((call, suspect)),
+                } => Some((call, history)),
                 _ => None,
             },
-            For::DeadLetter(id) => {
-                Some((self.letters.get(&id)?.call, self.turns.suspect(id).copied()))
+            EventRef::DeadLetter(id) => {
+                Some((self.letters.get(&id)?.call, self.turns.history(id).copied()))
             }
         }
     }
 
     fn judge(
         &mut self,
-        of: For,
-        call: Call,
-        before: Option<&Suspect>,
-        answer: Answer,
+        of: EventRef,
+        call: CallNumber,
+        before: Option<&FailureHistory>,
+        answer: CallResult,
         now: Instant,
     ) -> Verdict {
         let limit = self.settings.retry_limit;
         match answer {
-            Answer::Done => {
+            CallResult::Applied => {
                 self.health.answers(call);
                 match (of, before) {
-                    (For::DeadLetter(id), _) => self.turns.record_success(id, &mut self.health),
-                    (For::Offset(_), Some(suspect)) => self.health.recovers(suspect),
-                    (For::Offset(_), None) => {}
+                    (EventRef::DeadLetter(id), _) => {
+                        self.turns.record_success(id, &mut self.health)
+                    }
+                    (EventRef::Offset(_), Some(history)) => self.health.recovers(history),
+                    (EventRef::Offset(_), None) => {}
                 }
                 Verdict::Applied
             }
-            Answer::Refused(fault) if fault.code == "409" && may_wait(before, now, limit) => {
-                Verdict::Again(Suspect::postponed(before, now))
+            CallResult::Permanent(fault) if fault.code == "409" && may_wait(before, now, limit) => {
+                Verdict::Again(FailureHistory::postponed(before, now))
             }
-            Answer::Refused(fault) => {
+            CallResult::Permanent(fault) => {
                 self.health.answers(call);
                 Verdict::Failed(fault)
             }
-            Answer::Passing(fault) => {
-                let suspect = match of {
-                    For::Offset(_) => self.health.fails(before, now, limit),
-                    For::DeadLetter(id) => self.turns.judge(id, &mut self.health, now, limit),
+            CallResult::Transient(fault) => {
+                let history = match of {
+                    EventRef::Offset(_) => self.health.fails(before, now, limit),
+                    EventRef::DeadLetter(id) => self.turns.judge(id, &mut self.health, now, limit),
                 };
-                if suspect.is_blamed() {
+                if history.is_blamed() {
                     Verdict::Failed(fault)
                 } else {
-                    Verdict::Again(suspect)
+                    Verdict::Again(history)
                 }
             }
         }
     }
 
-    fn settle(&mut self, of: For, verdict: Verdict, pause: Option<Duration>, now: Instant) {
+    fn settle(&mut self, of: EventRef, verdict: Verdict, pause: Option<Duration>, now: Instant) {
         match of {
-            For::DeadLetter(id) => {
+            EventRef::DeadLetter(id) => {
                 self.ask_at = None;
                 if !matches!(verdict, Verdict::Applied) {
                     self.letter_steps = 0;
                     self.turns.record_failure(self.letters[&id].began, now);
                 }
             }
-            For::Offset(offset) if self.entry(offset).is_awaited => self.ask_at = None,
-            For::Offset(_) => {}
+            EventRef::Offset(offset) if self.entry(offset).is_awaited => self.ask_at = None,
+            EventRef::Offset(_) => {}
         }
         if let (Verdict::Again(_), Some(pause)) = (&verdict, pause)
-            && (matches!(of, For::DeadLetter(_)) || self.health.is_silent())
+            && (matches!(of, EventRef::DeadLetter(_)) || self.health.is_silent())
         {
             self.turns.pause_until(now + pause);
         }
         match (of, verdict) {
-            (For::Offset(offset), Verdict::Applied) => self.entry(offset).state = State::Applied,
-            (For::Offset(offset), Verdict::Failed(fault)) => {
+            (EventRef::Offset(offset), Verdict::Applied) => {
+                self.entry(offset).state = State::Applied
+            }
+            (EventRef::Offset(offset), Verdict::Failed(fault)) => {
                 self.entry(offset).state = State::Failed(fault);
             }
-            (For::Offset(offset), Verdict::Again(suspect)) => {
+            (EventRef::Offset(offset), Verdict::Again(history)) => {
                 let until = now
-                    + suspect
+                    + history
                         .pause(&mut self.random)
                         .max(pause.unwrap_or_default());
                 let entry = self.entry(offset);
-                (entry.state, entry.suspect) = (State::New(Some(until)), Some(suspect));
+                (entry.state, entry.history) = (State::New(Some(until)), Some(history));
             }
-            (For::DeadLetter(id), Verdict::Applied) => self.end_letter(id, None),
-            (For::DeadLetter(id), Verdict::Failed(fault)) => self.end_letter(id, Some(fault)),
-            (For::DeadLetter(id), Verdict::Again(suspect)) => {
+            (EventRef::DeadLetter(id), Verdict::Applied) => self.end_letter(id, None),
+            (EventRef::DeadLetter(id), Verdict::Failed(fault)) => self.end_letter(id, Some(fault)),
+            (EventRef::DeadLetter(id), Verdict::Again(history)) => {
                 // An operator may ignore it meanwhile, so its status is read again before the next try.
                 self.letters.remove(&id);
-                self.turns.retry(id, suspect, now);
+                self.turns.retry(id, history, now);
             }
         }
     }
@@ -638,9 +662,9 @@ impl Lane {
     fn end_letter(&mut self, id: i64, fault: Option<Fault>) {
         self.turns.ends(id);
         if let Some(letter) = self.letters.get_mut(&id) {
-            letter.end = Some(fault.map_or(DeadLetterEnd::Resolved, |fault| {
+            letter.end = Some(fault.map_or(RetryOutcome::Resolved, |fault| {
                 let pause = self.settings.pause(letter.attempts + 1, &mut self.random);
-                DeadLetterEnd::Failed(fault, pause)
+                RetryOutcome::Failed(fault, pause)
             }));
         }
     }
@@ -649,24 +673,24 @@ impl Lane {
 /// Returns the batch of the records that are settled and not written, and those that need a claim.
 fn unwritten<'a>(
     queue: &'a VecDeque<Entry>,
-    settings: &Settings,
+    settings: &ApplySettings,
     random: &mut Random,
-) -> (Batch<'a>, Vec<&'a Record>) {
-    let (mut batch, mut known) = (Batch::default(), Known::default());
+) -> (SettledBatch<'a>, Vec<&'a ConsumerRecord>) {
+    let (mut batch, mut facts) = (SettledBatch::default(), InboxFacts::default());
     let mut claims = Vec::new();
     for entry in queue.iter().filter(|entry| entry.is_unwritten()) {
         let record = &entry.record;
         match &entry.state {
             State::Applied => batch.apply(record),
-            State::Waits(decision) => batch.settle(*decision, record, &mut known),
+            State::Waits(decision) => batch.settle(*decision, record, &mut facts),
             State::Failed(fault) => {
-                batch.fail(record, fault.clone(), settings.pause(0, random), &mut known);
+                batch.fail(record, fault.clone(), settings.pause(0, random), &mut facts);
             }
             State::New(_) | State::Calling(_) | State::Written => {}
         }
         if !matches!(
             entry.state,
-            State::Waits(Decision::Duplicate | Decision::Repeated | Decision::Copy)
+            State::Waits(RecordAction::Duplicate | RecordAction::Repeated | RecordAction::Copy)
         ) {
             claims.push(record);
         }
@@ -676,7 +700,11 @@ fn unwritten<'a>(
 
 /// Whether a letter waits for another event of its key. Neither a gap letter nor one that was
 /// ignored has held the key, so a request may be in flight, or its outcome not yet be stored.
-fn yields(letter: &DeadLetter, queue: &VecDeque<Entry>, running: &HashMap<i64, Running>) -> bool {
+fn yields(
+    letter: &DueDeadLetter,
+    queue: &VecDeque<Entry>,
+    running: &HashMap<i64, Running>,
+) -> bool {
     let key = &letter.record.key;
     let comes_first = |entry: &Entry| match entry.state {
         State::Written | State::Applied => false,
@@ -690,39 +718,39 @@ fn yields(letter: &DeadLetter, queue: &VecDeque<Entry>, running: &HashMap<i64, R
 }
 
 /// Removes the letters that must not be called, and stores their ends while their versions are locked.
-async fn end_without_calls<S: Session>(
-    session: &mut S,
-    letters: &mut Vec<DeadLetter>,
-    batch: &mut Batch<'_>,
+async fn end_without_calls<S: PartitionStore>(
+    store: &mut S,
+    letters: &mut Vec<DueDeadLetter>,
+    batch: &mut SettledBatch<'_>,
     gaps: VersionGaps,
-) -> Result<Vec<(i64, DeadLetterEnd)>, S::Lost> {
+) -> Result<Vec<(i64, RetryOutcome)>, S::Error> {
     let records: Vec<_> = letters.iter().map(|letter| &letter.record).collect();
-    let versions = Versions::read(session, &records, gaps).await?;
+    let versions = VersionGuard::read(store, &records, gaps).await?;
     let mut ends = Vec::new();
     letters.retain(|letter| {
-        let Some(end) = letter.end_without_call(&versions) else {
+        let Some(end) = letter.outcome_without_call(&versions) else {
             return true;
         };
-        if end == DeadLetterEnd::Stale {
+        if end == RetryOutcome::Stale {
             batch.count_stale(&letter.record.event_id);
         }
         ends.push((letter.id, end));
         false
     });
     if !ends.is_empty() {
-        session.end_letters(&ends).await?;
+        store.store_outcomes(&ends).await?;
     }
     Ok(ends)
 }
 
 /// Whether an event that got 409 is tried again in place.
-fn may_wait(before: Option<&Suspect>, now: Instant, limit: Duration) -> bool {
-    before.is_none_or(|suspect| {
-        let longest = match suspect.tries() {
+fn may_wait(before: Option<&FailureHistory>, now: Instant, limit: Duration) -> bool {
+    before.is_none_or(|history| {
+        let longest = match history.tries() {
             0 => CONFLICT_WAIT,
             _ => CONFLICT_WAIT_AFTER_FAILURE,
         };
-        suspect.failing_for(now) < longest.min(limit)
+        history.failing_for(now) < longest.min(limit)
     })
 }
 
@@ -734,18 +762,18 @@ struct Busy {
 }
 
 impl Busy {
-    fn has(&self, record: &Record) -> bool {
+    fn has(&self, record: &ConsumerRecord) -> bool {
         let key = record.key.as_ref();
         key.is_some_and(|key| self.keys.contains(key)) || self.events.contains(&record.event_id)
     }
 
-    fn add_key(&mut self, record: &Record) {
+    fn add_key(&mut self, record: &ConsumerRecord) {
         if let Some(key) = record.key.as_ref().filter(|key| !self.keys.contains(*key)) {
             self.keys.insert(key.clone());
         }
     }
 
-    fn add(&mut self, record: &Record) {
+    fn add(&mut self, record: &ConsumerRecord) {
         self.add_key(record);
         self.events.insert(record.event_id.clone());
     }
@@ -754,44 +782,47 @@ impl Busy {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consume::core::Token;
+    use crate::consume::core::FencingToken;
 
     fn fault(code: &str) -> Fault {
         Fault::event(code, String::new())
     }
 
     /// The seconds after which 409 makes a dead letter, if the first call gets `first`.
-    fn conflict_lasts(first: Answer) -> Option<u64> {
-        let owned = Owned {
+    fn conflict_lasts(first: CallResult) -> Option<u64> {
+        let ownership = Ownership {
             partition: 0,
-            token: Token(0),
+            token: FencingToken(0),
             position: 0,
             gaps_accepted: 0,
         };
-        let settings = Settings {
+        let settings = ApplySettings {
             batch_rows: 1,
             retry_limit: Duration::from_secs(3600),
             transaction: Duration::ZERO,
             retry_after: Vec::new(),
             version_gaps: Default::default(),
         };
-        let (mut lane, start) = (Lane::new(owned, settings, 1, 0), Instant::now());
-        lane.push(Record::default());
+        let (mut lane, start) = (HttpApplier::new(ownership, settings, 1, 0), Instant::now());
+        lane.push(ConsumerRecord::default());
         let mut first = Some(first);
         (0..1000).find(|second| {
             lane.queue[0].state = State::Calling(lane.health.begin());
             let other = lane.health.begin();
             lane.health.answers(other);
-            let answer = first.take().unwrap_or(Answer::Refused(fault("409")));
+            let answer = first.take().unwrap_or(CallResult::Permanent(fault("409")));
             let now = start + Duration::from_secs(*second);
-            lane.answers(For::Offset(0), answer, None, now);
+            lane.answers(EventRef::Offset(0), answer, None, now);
             lane.has_answers()
         })
     }
 
     #[test]
     fn a_conflict_is_waited_for_briefly_and_for_minutes_after_a_timeout() {
-        assert_eq!(conflict_lasts(Answer::Refused(fault("409"))), Some(5));
-        assert_eq!(conflict_lasts(Answer::Passing(fault("timeout"))), Some(300));
+        assert_eq!(conflict_lasts(CallResult::Permanent(fault("409"))), Some(5));
+        assert_eq!(
+            conflict_lasts(CallResult::Transient(fault("timeout"))),
+            Some(300)
+        );
     }
 }

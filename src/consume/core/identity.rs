@@ -17,7 +17,7 @@
 
 use std::collections::HashMap;
 
-use super::record::Record;
+use super::record::ConsumerRecord;
 use crate::core::sink::rabbitmq::message::SCOPES;
 
 /// Characters of a scope in a name, which must fit into an index entry.
@@ -92,7 +92,7 @@ pub struct StoredEvent {
 
 impl StoredEvent {
     /// Describes a record that is about to be stored.
-    pub fn of(record: &Record, key_hash: Option<i32>) -> Self {
+    pub fn of(record: &ConsumerRecord, key_hash: Option<i32>) -> Self {
         StoredEvent {
             scope: record.scope.clone(),
             key_hash,

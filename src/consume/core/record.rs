@@ -4,7 +4,7 @@ use super::identity::Aggregate;
 use crate::core::{dead_letter::messages::Fault, record::stored::Header};
 
 #[derive(Clone, Debug, Default)]
-pub struct Record {
+pub struct ConsumerRecord {
     pub partition: i32,
     pub offset: i64,
     /// Unique in the topic and the scope.
@@ -34,7 +34,7 @@ pub struct Record {
     pub fault: Option<Fault>,
 }
 
-impl Record {
+impl ConsumerRecord {
     /// Returns both if the version guard applies to this record.
     pub fn aggregate_and_version(&self) -> Option<(Aggregate, i64)> {
         let version = self.version?;

@@ -16,8 +16,8 @@ use std::{
 
 use super::{
     batch::PAUSE,
-    blame::{Health, Suspect},
-    store::{DeadLetter, IdOrder, Session},
+    blame::{FailureHistory, HandlerHealth},
+    store::{DueDeadLetter, IdOrder, PartitionStore},
 };
 use crate::{base::backoff::Backoff, core::Random};
 
@@ -30,7 +30,7 @@ const REVERSE_AFTER: Duration = Duration::from_secs(3);
 const REVERSE_AFTER_FAILURES: u32 = 3;
 
 #[derive(Debug)]
-pub(super) struct Turns {
+pub(super) struct DeadLetterScheduler {
     /// By the dead letter's id.
     suspects: BTreeMap<i64, Retry>,
     /// The handler has asked for no call before this.
@@ -46,7 +46,7 @@ pub(super) struct Turns {
 
 #[derive(Debug)]
 struct Retry {
-    suspect: Suspect,
+    history: FailureHistory,
     not_before: Instant,
     /// Its failures were during an outage, and do not count.
     is_excused: bool,
@@ -59,9 +59,9 @@ pub(super) struct Room<'a, F> {
     pub must_wait: F,
 }
 
-impl Turns {
+impl DeadLetterScheduler {
     pub fn new(seed: u64) -> Self {
-        Turns {
+        DeadLetterScheduler {
             suspects: BTreeMap::new(),
             paused_until: None,
             next_probe: None,
@@ -85,30 +85,30 @@ impl Turns {
         !self.suspects.is_empty()
     }
 
-    pub fn suspect(&self, id: i64) -> Option<&Suspect> {
-        self.suspects.get(&id).map(|retry| &retry.suspect)
+    pub fn history(&self, id: i64) -> Option<&FailureHistory> {
+        self.suspects.get(&id).map(|retry| &retry.history)
     }
 
     /// Locks the dead letters whose turn it is.
-    pub async fn next<S: Session>(
+    pub async fn next<S: PartitionStore>(
         &mut self,
-        session: &mut S,
-        room: Room<'_, impl Fn(&DeadLetter) -> bool>,
-        health: &Health,
+        store: &mut S,
+        room: Room<'_, impl Fn(&DueDeadLetter) -> bool>,
+        health: &HandlerHealth,
         now: Instant,
-    ) -> Result<Vec<DeadLetter>, S::Lost> {
+    ) -> Result<Vec<DueDeadLetter>, S::Error> {
         let excused = self.select(|retry| retry.is_excused);
-        let letters = self.take(session, &room, excused).await?;
+        let letters = self.take(store, &room, excused).await?;
         if !letters.is_empty() || self.suspects.is_empty() {
             return Ok(letters);
         }
         let ready = self.select(|retry| {
-            let is_postponed = retry.suspect.tries() == 0;
+            let is_postponed = retry.history.tries() == 0;
             retry.not_before <= now
-                && (is_postponed || health.works_for_others(&retry.suspect, self.suspects.len()))
+                && (is_postponed || health.works_for_others(&retry.history, self.suspects.len()))
         });
         if !ready.is_empty() {
-            return self.take(session, &room, ready).await;
+            return self.take(store, &room, ready).await;
         }
         let mut probes = self.select(|retry| retry.not_before <= now);
         if probes.is_empty() || !room.running.is_empty() || self.next_probe > Some(now) {
@@ -119,7 +119,7 @@ impl Turns {
             probes.reverse();
         }
         probes.drain(..self.random.number() as usize % probes.len());
-        self.take(session, &Room { most: 1, ..room }, probes).await
+        self.take(store, &Room { most: 1, ..room }, probes).await
     }
 
     fn select(&self, is_wanted: impl Fn(&Retry) -> bool) -> Vec<i64> {
@@ -128,17 +128,19 @@ impl Turns {
     }
 
     /// Locks due dead letters, but no other suspects than `allowed`.
-    async fn take<S: Session>(
+    async fn take<S: PartitionStore>(
         &mut self,
-        session: &mut S,
-        room: &Room<'_, impl Fn(&DeadLetter) -> bool>,
+        store: &mut S,
+        room: &Room<'_, impl Fn(&DueDeadLetter) -> bool>,
         allowed: Vec<i64>,
-    ) -> Result<Vec<DeadLetter>, S::Lost> {
+    ) -> Result<Vec<DueDeadLetter>, S::Error> {
         let allowed: HashSet<_> = allowed.into_iter().collect();
         let mut except = room.running.to_vec();
         except.extend(self.suspects.keys().filter(|id| !allowed.contains(id)));
         loop {
-            let mut letters = session.due_letters(&except, room.most, self.order).await?;
+            let mut letters = store
+                .lock_due_letters(&except, room.most, self.order)
+                .await?;
             if letters.is_empty() {
                 // An operator has closed the suspects that did not come up.
                 let kept: HashSet<_> = except.into_iter().collect();
@@ -153,18 +155,24 @@ impl Turns {
         }
     }
 
-    /// Counts a transient failure. Unless the result is blamed, pass it to [`Turns::retry`].
-    pub fn judge(&self, id: i64, health: &mut Health, now: Instant, limit: Duration) -> Suspect {
+    /// Counts a transient failure. Unless the result is blamed, pass it to [`DeadLetterScheduler::retry`].
+    pub fn judge(
+        &self,
+        id: i64,
+        health: &mut HandlerHealth,
+        now: Instant,
+        limit: Duration,
+    ) -> FailureHistory {
         let before = self.suspects.get(&id).filter(|retry| !retry.is_excused);
-        let before = before.map(|retry| &retry.suspect);
+        let before = before.map(|retry| &retry.history);
         health.letter_fails(before, self.suspects.len(), now, limit)
     }
 
     /// Keeps a dead letter for another try.
-    pub fn retry(&mut self, id: i64, suspect: Suspect, now: Instant) {
+    pub fn retry(&mut self, id: i64, history: FailureHistory, now: Instant) {
         let retry = Retry {
-            suspect,
-            not_before: now + suspect.pause(&mut self.random),
+            history,
+            not_before: now + history.pause(&mut self.random),
             is_excused: false,
         };
         self.suspects.insert(id, retry);
@@ -191,14 +199,14 @@ impl Turns {
         }
     }
 
-    pub fn record_success(&mut self, id: i64, health: &mut Health) {
+    pub fn record_success(&mut self, id: i64, health: &mut HandlerHealth) {
         self.failures = None;
         self.probe_pauses.reset();
         if let Some(retry) = self.suspects.remove(&id)
             && !retry.is_excused
-            && retry.suspect.tries() > 0
+            && retry.history.tries() > 0
         {
-            health.recovers(&retry.suspect);
+            health.recovers(&retry.history);
             for other in self.suspects.values_mut() {
                 other.is_excused = true;
             }

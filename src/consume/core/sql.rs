@@ -9,15 +9,15 @@ use std::{
 
 use tracing::warn;
 
-use self::page::LetterPage;
+use self::page::DeadLetterPage;
 use super::{
-    batch::{Batch, Done, LETTER_STEPS, PAUSE, Settings},
-    blame::{Health, Suspect},
-    decision::{Decision, Known},
-    record::Record,
-    scheduler::{Room, Turns},
-    store::{Answer, DeadLetter, DeadLetterEnd, Owned, Session},
-    versions::{VersionGaps, Versions},
+    batch::{ApplySettings, BatchSummary, LETTER_STEPS, PAUSE, SettledBatch},
+    blame::{FailureHistory, HandlerHealth},
+    decision::{InboxFacts, RecordAction},
+    record::ConsumerRecord,
+    scheduler::{DeadLetterScheduler, Room},
+    store::{CallResult, DueDeadLetter, Ownership, PartitionStore, RetryOutcome},
+    versions::{VersionGaps, VersionGuard},
 };
 use crate::{
     base::backoff::Backoff,
@@ -35,9 +35,9 @@ const DEADLOCK: &str = "40P01";
 
 /// What a step came to.
 #[derive(Debug, PartialEq, Eq)]
-pub enum Step {
+pub enum SqlStep {
     /// Go on at once.
-    Worked(Done),
+    Worked(BatchSummary),
     /// Nothing is waiting.
     Idle,
     /// The handler gives no answer. Nothing is open meanwhile.
@@ -48,13 +48,13 @@ pub enum Step {
 }
 
 #[derive(Debug)]
-pub struct Lane {
-    owned: Owned,
-    settings: Settings,
-    queue: VecDeque<Record>,
-    health: Health,
+pub struct SqlApplier {
+    ownership: Ownership,
+    settings: ApplySettings,
+    queue: VecDeque<ConsumerRecord>,
+    health: HandlerHealth,
     /// By offset.
-    suspects: HashMap<i64, Suspect>,
+    suspects: HashMap<i64, FailureHistory>,
     random: Random,
     backoff: Backoff,
     /// Events in one call. It is below `batch_rows` after a call of several ran out of time.
@@ -67,7 +67,7 @@ pub struct Lane {
     probe_from: i64,
     /// Letters and records take turns: steps that are left to letters before records go on.
     letter_steps: u32,
-    letters: Turns,
+    letters: DeadLetterScheduler,
     /// Letters in the next page, at most. It shrinks while transactions leave some untried.
     page_rows: usize,
     /// Letters that were applied since a call of letters failed.
@@ -76,15 +76,15 @@ pub struct Lane {
     letter_rows: usize,
 }
 
-impl Lane {
-    pub fn new(owned: Owned, settings: Settings, seed: u64) -> Self {
-        Lane {
-            owned,
+impl SqlApplier {
+    pub fn new(ownership: Ownership, settings: ApplySettings, seed: u64) -> Self {
+        SqlApplier {
+            ownership,
             call_rows: settings.batch_rows,
             page_rows: settings.batch_rows,
             settings,
             queue: VecDeque::new(),
-            health: Health::default(),
+            health: HandlerHealth::default(),
             suspects: HashMap::new(),
             random: Random::new(seed),
             backoff: Backoff::new(PAUSE.0, PAUSE.1),
@@ -92,20 +92,24 @@ impl Lane {
             cut: None,
             letter_steps: LETTER_STEPS,
             probe_from: 0,
-            letters: Turns::new(seed),
+            letters: DeadLetterScheduler::new(seed),
             letter_streak: 0,
             letter_rows: 1,
         }
     }
 
-    /// With nothing waiting: see [`Owned::pass`].
-    pub async fn pass<S: Session>(&mut self, session: &mut S, to: i64) -> Result<bool, S::Lost> {
-        self.owned.pass(session, to).await
+    /// With nothing waiting: see [`Ownership::pass`].
+    pub async fn pass<S: PartitionStore>(
+        &mut self,
+        store: &mut S,
+        to: i64,
+    ) -> Result<bool, S::Error> {
+        self.ownership.pass(store, to).await
     }
 
     /// The first offset that is not settled.
     pub fn position(&self) -> i64 {
-        self.owned.position
+        self.ownership.position
     }
 
     /// Records that wait.
@@ -114,54 +118,54 @@ impl Lane {
     }
 
     /// How often the record at the position has failed.
-    pub fn failures_of_first(&self) -> u32 {
+    pub fn head_failures(&self) -> u32 {
         let first = self.queue.front();
-        let suspect = first.and_then(|record| self.suspects.get(&record.offset));
-        suspect.map_or(0, Suspect::tries)
+        let history = first.and_then(|record| self.suspects.get(&record.offset));
+        history.map_or(0, FailureHistory::tries)
     }
 
     /// The next record of the partition.
-    pub fn push(&mut self, record: Record) {
+    pub fn push(&mut self, record: ConsumerRecord) {
         self.queue.push_back(record);
     }
 
     /// One transaction: letters that are due with those behind them, or the next records. With neither it looks whether the partition is still
     /// as it was left. If the future is dropped, so must be lane and transaction.
-    pub async fn step<S: Session>(
+    pub async fn step<S: PartitionStore>(
         &mut self,
-        session: &mut S,
+        store: &mut S,
         now: impl Fn() -> Instant,
-    ) -> Result<Step, S::Lost> {
+    ) -> Result<SqlStep, S::Error> {
         // Records that the broker may drop need no call, so they wait for none.
         let urgent = self.queue.iter().take_while(|it| it.must_be_stored).count();
         if self.queue.is_empty() {
-            match session.rest(&self.owned, &[]).await? {
-                None => return Ok(Step::Fenced),
+            match store.has_due_letter(&self.ownership, &[]).await? {
+                None => return Ok(SqlStep::Fenced),
                 Some(false) => {
                     self.letters.none_is_due(&[]);
-                    return Ok(Step::Idle);
+                    return Ok(SqlStep::Idle);
                 }
                 Some(true) => {}
             }
         }
-        if !session.begin(&self.owned).await? {
-            return Ok(Step::Fenced);
+        if !store.begin(&self.ownership).await? {
+            return Ok(SqlStep::Fenced);
         }
         if urgent == 0
             && (self.letter_steps > 0 || self.queue.is_empty())
-            && let Some(page) = self.read_letters(session, now()).await?
+            && let Some(page) = self.read_letters(store, now()).await?
         {
             let left = std::mem::take(&mut self.letter_steps);
-            let step = self.run(session, page, now).await?;
-            if matches!(&step, Step::Worked(done) if done.applied + done.stale.count() > 0) {
+            let step = self.run(store, page, now).await?;
+            if matches!(&step, SqlStep::Worked(done) if done.applied + done.stale.count() > 0) {
                 self.letter_steps = left.saturating_sub(1);
             }
             return Ok(step);
         }
         self.letter_steps = LETTER_STEPS;
         if self.queue.is_empty() {
-            session.rollback().await?;
-            return Ok(Step::Idle);
+            store.rollback().await?;
+            return Ok(SqlStep::Idle);
         }
         let most = match self.singly_to {
             _ if urgent > 0 => urgent.min(self.settings.batch_rows),
@@ -172,8 +176,8 @@ impl Lane {
         let mut queue = std::mem::take(&mut self.queue);
         let records = &queue.make_contiguous()[..count];
         let settled = match self.singly_to {
-            Some(_) => self.singly(session, records, now).await,
-            None => self.together(session, records, now).await,
+            Some(_) => self.singly(store, records, now).await,
+            None => self.together(store, records, now).await,
         };
         if let Ok((_, true)) = settled {
             queue.drain(..count);
@@ -183,51 +187,51 @@ impl Lane {
     }
 
     /// One call for all. Whether they are settled.
-    async fn together<S: Session>(
+    async fn together<S: PartitionStore>(
         &mut self,
-        session: &mut S,
-        records: &[Record],
+        store: &mut S,
+        records: &[ConsumerRecord],
         now: impl Fn() -> Instant,
-    ) -> Result<(Step, bool), S::Lost> {
-        let mut known = claim(session, records, self.settings.version_gaps).await?;
-        let (mut batch, mut calls) = (Batch::default(), Vec::new());
+    ) -> Result<(SqlStep, bool), S::Error> {
+        let mut facts = claim(store, records, self.settings.version_gaps).await?;
+        let (mut batch, mut calls) = (SettledBatch::default(), Vec::new());
         for record in records {
-            match known.decide(record) {
-                Decision::Call => {
+            match facts.decide(record) {
+                RecordAction::Call => {
                     // If the call fails, the whole batch is decided again.
-                    known.versions.raise(record);
+                    facts.versions.raise(record);
                     batch.apply(record);
                     calls.push(record);
                 }
-                decision => batch.settle(decision, record, &mut known),
+                decision => batch.settle(decision, record, &mut facts),
             }
         }
         if !calls.is_empty() {
             let (call, began) = (self.health.begin(), now());
-            let answer = session.call(&calls).await?;
+            let answer = store.call(&calls).await?;
             self.resize_calls(calls.len(), &answer, now().saturating_duration_since(began));
-            if answer != Answer::Done {
-                session.rollback().await?;
+            if answer != CallResult::Applied {
+                store.rollback().await?;
                 self.singly_to = records.last().map(|last| last.offset);
-                return Ok((Step::Worked(Done::default()), false));
+                return Ok((SqlStep::Worked(BatchSummary::default()), false));
             }
             self.health.answers_batch(call, calls.len());
         }
-        self.commit(session, records, batch).await
+        self.commit(store, records, batch).await
     }
 
     /// Halves the next calls after one that ran out of time, and doubles them while they are quick.
-    fn resize_calls(&mut self, rows: usize, answer: &Answer, took: Duration) {
+    fn resize_calls(&mut self, rows: usize, answer: &CallResult, took: Duration) {
         let is_quick = took < self.settings.transaction / 4;
         match answer {
-            Answer::Passing(fault) if fault.code == TIMED_OUT && rows > 1 && !is_quick => {
+            CallResult::Transient(fault) if fault.code == TIMED_OUT && rows > 1 && !is_quick => {
                 self.call_rows = rows / 2;
                 warn!(
                     "a batch of {rows} events took longer than consumer.timeout, so the next ones are smaller; \
                      if this recurs, lower consumer.batch_rows or raise consumer.timeout"
                 );
             }
-            Answer::Done if is_quick => {
+            CallResult::Applied if is_quick => {
                 self.call_rows = (2 * rows).clamp(self.call_rows, self.settings.batch_rows);
             }
             _ => {}
@@ -235,14 +239,14 @@ impl Lane {
     }
 
     /// Each has a call of its own, and what comes before a failure is committed without it.
-    async fn singly<S: Session>(
+    async fn singly<S: PartitionStore>(
         &mut self,
-        session: &mut S,
-        records: &[Record],
+        store: &mut S,
+        records: &[ConsumerRecord],
         now: impl Fn() -> Instant,
-    ) -> Result<(Step, bool), S::Lost> {
-        let mut known = claim(session, records, self.settings.version_gaps).await?;
-        let mut batch = Batch::default();
+    ) -> Result<(SqlStep, bool), S::Error> {
+        let mut facts = claim(store, records, self.settings.version_gaps).await?;
+        let mut batch = SettledBatch::default();
         let (mut began, limit) = (now(), self.settings.retry_limit);
         // The first record, if it had its tries and it isn't known whether others do better: they are asked.
         let mut doubted = None;
@@ -256,26 +260,26 @@ impl Lane {
                     self.probe_from = record.offset;
                     break;
                 }
-                return self.again(session, Some(index)).await;
+                return self.again(store, Some(index)).await;
             }
-            let decision = known.decide(record);
-            if decision != Decision::Call {
-                batch.settle(decision, record, &mut known);
+            let decision = facts.decide(record);
+            if decision != RecordAction::Call {
+                batch.settle(decision, record, &mut facts);
                 continue;
             }
             let call = self.health.begin();
-            let fault = match session.call(&[record]).await? {
-                Answer::Passing(_) if doubted.is_some() => continue,
-                Answer::Passing(fault) => {
+            let fault = match store.call(&[record]).await? {
+                CallResult::Transient(_) if doubted.is_some() => continue,
+                CallResult::Transient(fault) => {
                     let before = self.suspects.get(&record.offset);
-                    let suspect = self.health.record_fails(before, &fault, now(), limit);
-                    self.suspects.insert(record.offset, suspect);
-                    if !suspect.is_blamed() {
+                    let history = self.health.record_fails(before, &fault, now(), limit);
+                    self.suspects.insert(record.offset, history);
+                    if !history.is_blamed() {
                         if index > 0 {
-                            return self.again(session, Some(index)).await;
+                            return self.again(store, Some(index)).await;
                         }
                         doubted = Some(fault);
-                        if suspect.has_had_its_tries() {
+                        if history.has_had_its_tries() {
                             // A head that ran into its timeout has used up the time.
                             began = now();
                             continue;
@@ -284,74 +288,74 @@ impl Lane {
                     }
                     Some(fault)
                 }
-                Answer::Refused(fault) => {
+                CallResult::Permanent(fault) => {
                     self.health.answers(call);
                     Some(fault)
                 }
-                Answer::Done => {
+                CallResult::Applied => {
                     self.health.answers(call);
                     None
                 }
             };
             if doubted.is_some() {
                 // The head has its last try alone, so that it is committed however long that takes.
-                return self.again(session, Some(1)).await;
+                return self.again(store, Some(1)).await;
             }
             match fault {
                 None => {
-                    known.versions.raise(record);
+                    facts.versions.raise(record);
                     batch.apply(record);
                 }
                 Some(fault) => {
                     let retry_after = self.settings.pause(0, &mut self.random);
-                    batch.fail(record, fault, retry_after, &mut known);
+                    batch.fail(record, fault, retry_after, &mut facts);
                 }
             }
         }
         if let Some(fault) = doubted {
-            session.rollback().await?;
+            store.rollback().await?;
             // Whether others do better is only seen in a batch that has others.
             self.cut = None;
             let longest = self.backoff.longest();
-            return Ok((Step::Wait(self.random.up_to(longest), fault), false));
+            return Ok((SqlStep::Wait(self.random.up_to(longest), fault), false));
         }
-        self.commit(session, records, batch).await
+        self.commit(store, records, batch).await
     }
 
     /// The transaction had no effect; the next one has `cut` records.
-    async fn again<S: Session>(
+    async fn again<S: PartitionStore>(
         &mut self,
-        session: &mut S,
+        store: &mut S,
         cut: Option<usize>,
-    ) -> Result<(Step, bool), S::Lost> {
-        session.rollback().await?;
+    ) -> Result<(SqlStep, bool), S::Error> {
+        store.rollback().await?;
         self.cut = cut;
-        Ok((Step::Worked(Done::default()), false))
+        Ok((SqlStep::Worked(BatchSummary::default()), false))
     }
 
-    async fn commit<S: Session>(
+    async fn commit<S: PartitionStore>(
         &mut self,
-        session: &mut S,
-        records: &[Record],
-        mut batch: Batch<'_>,
-    ) -> Result<(Step, bool), S::Lost> {
+        store: &mut S,
+        records: &[ConsumerRecord],
+        mut batch: SettledBatch<'_>,
+    ) -> Result<(SqlStep, bool), S::Error> {
         let last = records.last().expect("a batch has records").offset;
         let position = last + 1;
-        let owned = Owned {
+        let ownership = Ownership {
             position,
-            ..self.owned
+            ..self.ownership
         };
         if !batch.repeated().is_empty() {
-            session.unclaim(batch.repeated()).await?;
+            store.unclaim(batch.repeated()).await?;
         }
         batch
-            .store_versions(session, self.settings.version_gaps)
+            .store_versions(store, self.settings.version_gaps)
             .await?;
-        let token = session.commit(&owned, batch.dead_letters()).await?;
-        self.owned = Owned { token, ..owned };
-        for (_, suspect) in self.suspects.extract_if(|offset, _| *offset < position) {
-            if !suspect.is_blamed() {
-                self.health.recovers(&suspect);
+        let token = store.commit(&ownership, batch.dead_letters()).await?;
+        self.ownership = Ownership { token, ..ownership };
+        for (_, history) in self.suspects.extract_if(|offset, _| *offset < position) {
+            if !history.is_blamed() {
+                self.health.recovers(&history);
             }
         }
         self.backoff.reset();
@@ -360,42 +364,42 @@ impl Lane {
         if !done.failed.is_empty() || self.singly_to.is_some_and(|to| to < position) {
             self.singly_to = None;
         }
-        Ok((Step::Worked(done), true))
+        Ok((SqlStep::Worked(done), true))
     }
 
     /// Locks the letters that are due, and those behind them.
-    async fn read_letters<S: Session>(
+    async fn read_letters<S: PartitionStore>(
         &mut self,
-        session: &mut S,
+        store: &mut S,
         now: Instant,
-    ) -> Result<Option<LetterPage>, S::Lost> {
+    ) -> Result<Option<DeadLetterPage>, S::Error> {
         let (most, gaps) = (self.page_rows, self.settings.version_gaps);
-        let must_wait = |letter: &DeadLetter| yields(letter, &self.queue);
+        let must_wait = |letter: &DueDeadLetter| yields(letter, &self.queue);
         let room = Room {
             most,
             running: &[],
             must_wait,
         };
-        let heads = self.letters.next(session, room, &self.health, now).await?;
+        let heads = self.letters.next(store, room, &self.health, now).await?;
         if heads.is_empty() {
             return Ok(None);
         }
-        let page = LetterPage::read(session, heads, most, gaps, must_wait);
+        let page = DeadLetterPage::read(store, heads, most, gaps, must_wait);
         page.await.map(Some)
     }
 
     /// Calls the function for a page of letters, and commits. Calls shrink until a failing letter is alone.
-    async fn run<S: Session>(
+    async fn run<S: PartitionStore>(
         &mut self,
-        session: &mut S,
-        mut page: LetterPage,
+        store: &mut S,
+        mut page: DeadLetterPage,
         now: impl Fn() -> Instant,
-    ) -> Result<Step, S::Lost> {
+    ) -> Result<SqlStep, S::Error> {
         // Records, operators and a shutdown all wait for this transaction.
         let deadline = now() + self.settings.transaction / 10;
         // A failed call leaves no savepoint, and it shrinks the page or the next call.
         while page.successful_calls() < SINGLY {
-            if !self.call_letters(session, &mut page, &now).await? || now() > deadline {
+            if !self.call_letters(store, &mut page, &now).await? || now() > deadline {
                 break;
             }
         }
@@ -405,40 +409,40 @@ impl Lane {
             SINGLY.max(self.page_rows / 2)
         };
         self.page_rows = rows.min(self.settings.batch_rows);
-        let (ends, done) = page.commit(session, &mut self.owned).await?;
+        let (ends, done) = page.commit(store, &mut self.ownership).await?;
         for (id, end) in ends {
-            if end == DeadLetterEnd::Resolved {
+            if end == RetryOutcome::Resolved {
                 self.letters.record_success(id, &mut self.health);
             }
             end.log(id);
             self.letters.ends(id);
         }
-        Ok(Step::Worked(done))
+        Ok(SqlStep::Worked(done))
     }
 
     /// Makes the page's next call. Returns whether the transaction may make another.
-    async fn call_letters<S: Session>(
+    async fn call_letters<S: PartitionStore>(
         &mut self,
-        session: &mut S,
-        page: &mut LetterPage,
+        store: &mut S,
+        page: &mut DeadLetterPage,
         now: impl Fn() -> Instant,
-    ) -> Result<bool, S::Lost> {
+    ) -> Result<bool, S::Error> {
         let Some((first, records)) = page.next_call(self.letter_rows) else {
             return Ok(false);
         };
         let count = records.len();
         let call = self.health.begin();
         let began = now();
-        let (fault, is_transient) = match session.call(&records).await? {
-            Answer::Done => {
+        let (fault, is_transient) = match store.call(&records).await? {
+            CallResult::Applied => {
                 self.health.answers_batch(call, count);
                 page.apply(count);
                 self.letter_streak += count;
                 self.letter_rows = self.letter_rows.max(self.letter_streak);
                 return Ok(true);
             }
-            Answer::Refused(fault) => (fault, false),
-            Answer::Passing(fault) => (fault, true),
+            CallResult::Permanent(fault) => (fault, false),
+            CallResult::Transient(fault) => (fault, true),
         };
         // The locks of this transaction may be the cause.
         let is_deadlock = fault.code == DEADLOCK;
@@ -453,7 +457,7 @@ impl Lane {
         }
         if !is_transient || self.blames(first.id, now()) {
             let pause = self.settings.pause(first.attempts + 1, &mut self.random);
-            page.end_first(DeadLetterEnd::Failed(fault, pause));
+            page.end_first(RetryOutcome::Failed(fault, pause));
         } else {
             page.skip_first();
         }
@@ -463,26 +467,26 @@ impl Lane {
     /// Counts a transient failure of a letter. Unless the letter is to blame, it stays due.
     fn blames(&mut self, id: i64, now: Instant) -> bool {
         let limit = self.settings.retry_limit;
-        let suspect = self.letters.judge(id, &mut self.health, now, limit);
-        if !suspect.is_blamed() {
-            self.letters.retry(id, suspect, now);
+        let history = self.letters.judge(id, &mut self.health, now, limit);
+        if !history.is_blamed() {
+            self.letters.retry(id, history, now);
         }
-        suspect.is_blamed()
+        history.is_blamed()
     }
 }
 
-fn yields(letter: &DeadLetter, queue: &VecDeque<Record>) -> bool {
+fn yields(letter: &DueDeadLetter, queue: &VecDeque<ConsumerRecord>) -> bool {
     letter.is_gap && queue.iter().any(|record| letter.yields_to(record))
 }
 
 /// Claims the records' events, and reads what is known of them and of their keys' versions.
-async fn claim<S: Session>(
-    session: &mut S,
-    records: &[Record],
+async fn claim<S: PartitionStore>(
+    store: &mut S,
+    records: &[ConsumerRecord],
     gaps: VersionGaps,
-) -> Result<Known, S::Lost> {
+) -> Result<InboxFacts, S::Error> {
     let records: Vec<_> = records.iter().collect();
-    let mut known = session.claim(&records).await?;
-    known.versions = Versions::read(session, &records, gaps).await?;
-    Ok(known)
+    let mut facts = store.claim(&records).await?;
+    facts.versions = VersionGuard::read(store, &records, gaps).await?;
+    Ok(facts)
 }

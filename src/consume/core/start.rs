@@ -17,7 +17,7 @@ pub const GO_ON: &str = "To go on with what the topic has";
 
 /// Where a partition of the topic begins and ends now.
 #[derive(Clone, Copy, Debug)]
-pub struct Ends {
+pub struct PartitionRange {
     pub partition: i32,
     pub beginning: i64,
     pub end: i64,
@@ -25,14 +25,14 @@ pub struct Ends {
 
 /// The topic as it is now.
 #[derive(Clone, Debug)]
-pub struct Topic {
+pub struct TopicFacts {
     /// Changes when the topic is recreated. An old cluster has none.
     pub id: Option<String>,
-    pub partitions: Vec<Ends>,
+    pub partitions: Vec<PartitionRange>,
 }
 
-impl Topic {
-    fn ends_of(&self, partition: i32) -> Option<&Ends> {
+impl TopicFacts {
+    fn ends_of(&self, partition: i32) -> Option<&PartitionRange> {
         self.partitions
             .iter()
             .find(|ends| ends.partition == partition)
@@ -52,7 +52,7 @@ pub type StoredPositions = BTreeMap<i32, StoredPosition>;
 
 /// This process's attempts to start the consumer. Times are milliseconds since 1970.
 #[derive(Clone, Copy, Debug)]
-pub struct Attempts {
+pub struct StartAttempts {
     pub since: i64,
     pub has_failed: bool,
 }
@@ -66,21 +66,21 @@ pub struct FirstStart {
 
 impl FirstStart {
     /// Returns where `from = "latest"` begins.
-    pub fn beginning(self, attempts: Attempts) -> Beginning {
+    pub fn beginning(self, attempts: StartAttempts) -> StartPoint {
         if self.was_topic_missing {
             // Not by time: a publisher that has waited for the topic sends older events.
-            Beginning::First
+            StartPoint::First
         } else if attempts.has_failed || self.started_at != attempts.since {
-            Beginning::Since(self.started_at)
+            StartPoint::Since(self.started_at)
         } else {
-            Beginning::End
+            StartPoint::End
         }
     }
 }
 
 /// The record of each partition at which the consumer begins.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Beginning {
+pub enum StartPoint {
     First,
     /// The first one of this time or later.
     Since(i64),
@@ -92,7 +92,7 @@ pub enum Beginning {
 #[derive(Clone, Debug)]
 pub struct StartFacts {
     pub before: StoredPositions,
-    pub topic: Topic,
+    pub topic: TopicFacts,
     /// Asked only with `from = "latest"`, and only if `before` is empty.
     pub has_group_offsets: bool,
     pub after: StoredPositions,
@@ -100,7 +100,7 @@ pub struct StartFacts {
 
 /// A partition that cannot be read from its position.
 #[derive(Debug)]
-pub struct Gap {
+pub struct OffsetGap {
     pub partition: i32,
     pub position: i64,
     /// Where the topic goes on.
@@ -116,7 +116,7 @@ pub struct Gap {
 /// Events that the consumer cannot get.
 #[derive(Debug)]
 pub struct MissingEvents {
-    pub gaps: Vec<Gap>,
+    pub gaps: Vec<OffsetGap>,
     pub why: String,
     /// What `--accept-gap` does.
     pub remedy: &'static str,
@@ -126,7 +126,7 @@ impl MissingEvents {
     /// Whether a running consumer has to stop although Kafka refused nothing. A recreated topic may look like the old one, and a
     /// rebalance drops a refusal that was not read yet. `idle_at` returns the position of a partition that this
     /// process owns and has no records of: what retention removed may still be in hand.
-    pub fn is_final(&self, topic: &Topic, idle_at: impl Fn(i32) -> Option<i64>) -> bool {
+    pub fn is_final(&self, topic: &TopicFacts, idle_at: impl Fn(i32) -> Option<i64>) -> bool {
         self.gaps.iter().any(|gap| {
             // A broker may not list yet a partition that was added.
             let is_listed = topic.ends_of(gap.partition).is_some();
@@ -140,23 +140,23 @@ pub enum StartPlan {
     /// Read from the stored positions.
     Resume,
     /// Write the first positions.
-    Begin(Beginning),
+    Begin(StartPoint),
     /// Store the gaps of truncated partitions, and end the process.
     Stop(MissingEvents),
     /// Write the first positions if there are none, and move those with a gap.
-    Accept(MissingEvents, Option<Beginning>),
+    Accept(MissingEvents, Option<StartPoint>),
     /// The positions appeared or vanished between two reads, so the facts do not belong together.
     AskAgain,
 }
 
 impl StartFacts {
     /// `beginning`: where a first start begins. `None`: there were positions after these facts were read.
-    pub fn plan(&self, beginning: Option<Beginning>, accepts_gap: bool) -> StartPlan {
+    pub fn plan(&self, beginning: Option<StartPoint>, accepts_gap: bool) -> StartPlan {
         let is_first = self.after.is_empty();
         match (self.missing(), beginning) {
             // The operator has accepted that the real first start is not known.
             (Some(missing), _) if accepts_gap => {
-                StartPlan::Accept(missing, is_first.then_some(Beginning::End))
+                StartPlan::Accept(missing, is_first.then_some(StartPoint::End))
             }
             (Some(missing), _) => StartPlan::Stop(missing),
             (None, _) if !is_first => StartPlan::Resume,
@@ -198,9 +198,9 @@ impl StartFacts {
         partition: i32,
         stored: &StoredPosition,
         is_other_topic: bool,
-    ) -> Option<Gap> {
+    ) -> Option<OffsetGap> {
         let position = stored.position;
-        let gap = |beginning, is_recreated, why: &str| Gap {
+        let gap = |beginning, is_recreated, why: &str| OffsetGap {
             partition,
             position,
             beginning,
@@ -210,7 +210,7 @@ impl StartFacts {
         };
         let before = self.before.get(&partition);
         let was = before.map_or(0, |before| before.position);
-        let Some(&Ends { beginning, end, .. }) = self.topic.ends_of(partition) else {
+        let Some(&PartitionRange { beginning, end, .. }) = self.topic.ends_of(partition) else {
             // Once that is accepted its row stands at 0, with the new id.
             let is_gap = was > 0 || stored.has_gap || is_other_topic;
             return is_gap.then(|| gap(0, is_other_topic, " doesn't exist any more"));
@@ -227,7 +227,7 @@ impl StartFacts {
             let why = format!(
                 ": the next record is {was}, but the partition ends at {end}: the log was truncated, or the topic recreated"
             );
-            Some(Gap {
+            Some(OffsetGap {
                 truncated_after: before.map(|before| before.gaps_accepted),
                 ..gap(beginning, true, &why)
             })

@@ -7,61 +7,65 @@ use std::{collections::HashMap, time::Duration};
 use tracing::warn;
 
 use super::{
-    decision::{Known, NewDeadLetter, Wait},
+    decision::{InboxFacts, NewDeadLetter, WaitReason},
     identity::Aggregate,
-    record::Record,
-    versions::{VersionGaps, VersionVerdict, Versions},
+    record::ConsumerRecord,
+    versions::{VersionGaps, VersionGuard, VersionVerdict},
 };
 use crate::core::dead_letter::{messages::Fault, privacy::public, rule, state::Change};
 
 /// What the owner's last transaction left in the partition's row. Random: a database that was put back to a backup must
 /// not come to the same one again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Token(pub i64);
+pub struct FencingToken(pub i64);
 
 /// A partition as its owner left it.
 #[derive(Clone, Copy, Debug)]
-pub struct Owned {
+pub struct Ownership {
     pub partition: i32,
-    pub token: Token,
+    pub token: FencingToken,
     /// The first offset that is not settled.
     pub position: i64,
     /// Gaps that operators had accepted in the partition when it was taken over.
     pub gaps_accepted: i32,
 }
 
-impl Owned {
+impl Ownership {
     /// No record comes before `to`: what is there ends transactions of producers. `false`: the partition is not as its owner
     /// left it.
-    pub async fn pass<S: Session>(&mut self, session: &mut S, to: i64) -> Result<bool, S::Lost> {
-        if !session.begin(self).await? {
+    pub async fn pass<S: PartitionStore>(
+        &mut self,
+        store: &mut S,
+        to: i64,
+    ) -> Result<bool, S::Error> {
+        if !store.begin(self).await? {
             return Ok(false);
         }
-        let passed = Owned {
+        let passed = Ownership {
             position: to,
             ..*self
         };
-        let token = session.commit(&passed, &[]).await?;
-        *self = Owned { token, ..passed };
+        let token = store.commit(&passed, &[]).await?;
+        *self = Ownership { token, ..passed };
         Ok(true)
     }
 }
 
 /// What became of calls of the handler.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Answer {
-    Done,
+pub enum CallResult {
+    Applied,
     /// It may do better later.
-    Passing(Fault),
+    Transient(Fault),
     /// It would fail again.
-    Refused(Fault),
+    Permanent(Fault),
 }
 
-impl Answer {
+impl CallResult {
     pub fn error_code(&self) -> Option<&str> {
         match self {
-            Answer::Done => None,
-            Answer::Passing(fault) | Answer::Refused(fault) => Some(&fault.code),
+            CallResult::Applied => None,
+            CallResult::Transient(fault) | CallResult::Permanent(fault) => Some(&fault.code),
         }
     }
 }
@@ -75,21 +79,21 @@ pub enum IdOrder {
 
 /// A dead letter that is to be run.
 #[derive(Clone, Debug)]
-pub struct DeadLetter {
+pub struct DueDeadLetter {
     pub id: i64,
     /// Failed ones since it became a letter.
     pub attempts: u32,
-    pub record: Record,
-    /// It has waited for a version: see [`super::Versions`].
+    pub record: ConsumerRecord,
+    /// It has waited for a version: see [`super::VersionGuard`].
     pub is_gap: bool,
     /// An operator has replayed it although its version is out of order.
     pub is_accepted: bool,
 }
 
-impl DeadLetter {
+impl DueDeadLetter {
     /// Whether this record, which is read and not settled, goes first. A change can have several
     /// events, and a gap letter would make all but the first of them late.
-    pub fn yields_to(&self, record: &Record) -> bool {
+    pub fn yields_to(&self, record: &ConsumerRecord) -> bool {
         let own = &self.record;
         self.is_gap
             && record.key == own.key
@@ -98,18 +102,19 @@ impl DeadLetter {
     }
 
     /// Returns its end if it must not be called.
-    pub(super) fn end_without_call(&self, versions: &Versions) -> Option<DeadLetterEnd> {
+    pub(super) fn outcome_without_call(&self, versions: &VersionGuard) -> Option<RetryOutcome> {
         if let Some(fault) = &self.record.fault {
-            return Some(DeadLetterEnd::Failed(fault.clone(), None));
+            return Some(RetryOutcome::Failed(fault.clone(), None));
         }
         match versions.judge_letter(self) {
             VersionVerdict::Apply => None,
-            VersionVerdict::Stale => Some(DeadLetterEnd::Stale),
-            VersionVerdict::Late(applied) => {
-                Some(DeadLetterEnd::Failed(Wait::Late(applied).fault()?, None))
-            }
-            VersionVerdict::Gap(missing) => Some(DeadLetterEnd::Waits {
-                fault: Wait::Version(missing).fault()?,
+            VersionVerdict::Stale => Some(RetryOutcome::Stale),
+            VersionVerdict::Late(applied) => Some(RetryOutcome::Failed(
+                WaitReason::Late(applied).fault()?,
+                None,
+            )),
+            VersionVerdict::Gap(missing) => Some(RetryOutcome::Waits {
+                fault: WaitReason::Version(missing).fault()?,
                 version: self.record.version.unwrap_or(missing),
                 is_due: versions.has_no_gap(&self.record),
             }),
@@ -118,7 +123,7 @@ impl DeadLetter {
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum DeadLetterEnd {
+pub enum RetryOutcome {
     Resolved,
     /// It is resolved without a call, because a higher version was applied.
     Stale,
@@ -132,18 +137,18 @@ pub enum DeadLetterEnd {
     },
 }
 
-impl DeadLetterEnd {
+impl RetryOutcome {
     pub fn change(&self) -> Change {
         match self {
-            DeadLetterEnd::Resolved | DeadLetterEnd::Stale => Change::Resolve,
-            DeadLetterEnd::Failed(_, pause) => rule::after_failure(*pause),
-            DeadLetterEnd::Waits { .. } => Change::Fail,
+            RetryOutcome::Resolved | RetryOutcome::Stale => Change::Resolve,
+            RetryOutcome::Failed(_, pause) => rule::after_failure(*pause),
+            RetryOutcome::Waits { .. } => Change::Fail,
         }
     }
 
     /// After the commit, so that the log agrees with the table.
     pub(super) fn log(&self, id: i64) {
-        if let DeadLetterEnd::Failed(fault, pause) = self {
+        if let RetryOutcome::Failed(fault, pause) = self {
             let (code, text, dead) = (&fault.code, public(fault), pause.is_none());
             warn!(code, dead, "dead letter {id} failed: {text}");
         }
@@ -154,120 +159,134 @@ impl DeadLetterEnd {
     async_fn_in_trait,
     reason = "whether the future can change threads is up to the session"
 )]
-pub trait Session {
+pub trait PartitionStore {
     /// The connection is lost, or the server refused a statement of ours: the transaction is over. If this was its commit, it
     /// may have got through.
-    type Lost;
+    type Error;
 
     /// Waits for the transaction of the last owner, and leaves a token of ours. The partition's open letters then have, and
     /// claim, the event ids that today's configuration gives them.
-    async fn take_over(&mut self, partition: i32) -> Result<Owned, Self::Lost>;
+    async fn take_over(&mut self, partition: i32) -> Result<Ownership, Self::Error>;
 
     /// Begins a transaction that locks the partition's row. `false`: the partition is not as its owner left it, and no
     /// transaction is open.
-    async fn begin(&mut self, owned: &Owned) -> Result<bool, Self::Lost>;
+    async fn begin(&mut self, ownership: &Ownership) -> Result<bool, Self::Error>;
 
     /// With no record to apply, and without a transaction: whether a letter can be run that is not one of `except`.
     /// `None`: the partition is not as its owner left it.
-    async fn rest(&mut self, owned: &Owned, except: &[i64]) -> Result<Option<bool>, Self::Lost>;
+    async fn has_due_letter(
+        &mut self,
+        ownership: &Ownership,
+        except: &[i64],
+    ) -> Result<Option<bool>, Self::Error>;
 
     /// Claims the ids of these records' events, and then reads what is known of them.
-    async fn claim(&mut self, records: &[&Record]) -> Result<Known, Self::Lost>;
+    async fn claim(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts, Self::Error>;
 
     /// Takes back claims of this transaction.
-    async fn unclaim(&mut self, records: &[&Record]) -> Result<(), Self::Lost>;
+    async fn unclaim(&mut self, records: &[&ConsumerRecord]) -> Result<(), Self::Error>;
 
     /// Reads the highest applied version of each of these distinct aggregates that has one. In a transaction it locks them
     /// all: after partitions were added, two owners may have events of one key.
-    async fn versions(&mut self, of: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>, Self::Lost>;
+    async fn read_versions(
+        &mut self,
+        of: &[Aggregate],
+    ) -> Result<Vec<(Aggregate, i64)>, Self::Error>;
 
     /// Stores that these versions are applied. A stored version never goes down.
     async fn raise_versions(
         &mut self,
         versions: &HashMap<Aggregate, i64>,
-    ) -> Result<(), Self::Lost>;
+    ) -> Result<(), Self::Error>;
 
-    /// Does what [`Session::versions`] does. If gaps hold, it also reads the range of each aggregate's open gap letters.
-    async fn versions_and_gaps(
+    /// Does what [`PartitionStore::read_versions`] does. If gaps hold, it also reads the range of each aggregate's open gap letters.
+    async fn read_version_guard(
         &mut self,
         of: &[Aggregate],
         gaps: VersionGaps,
-    ) -> Result<Versions, Self::Lost>;
+    ) -> Result<VersionGuard, Self::Error>;
 
     /// Makes those gap letters due whose predecessors are these versions, or lower ones.
     async fn wake_gap_letters(
         &mut self,
         applied: &HashMap<Aggregate, i64>,
-    ) -> Result<(), Self::Lost>;
+    ) -> Result<(), Self::Error>;
 
     /// Calls the handler for these records, in order. Unless all is done, no effect is left.
-    async fn call(&mut self, records: &[&Record]) -> Result<Answer, Self::Lost>;
+    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, Self::Error>;
 
     /// Locks up to `most` letters of the partition that are due or were asked for, each the first open one of its key, and
     /// makes them `replaying`. None is one of `except`. Gap letters come after all others of their key, by version.
-    async fn due_letters(
+    async fn lock_due_letters(
         &mut self,
         except: &[i64],
         most: usize,
         order: IdOrder,
-    ) -> Result<Vec<DeadLetter>, Self::Lost>;
+    ) -> Result<Vec<DueDeadLetter>, Self::Error>;
 
     /// Locks for each of `heads` up to `each` open letters that come next in its key, in order. They end before the first
     /// that waits for its time or an operator, or that is of another partition. A gap letter is followed by the
     /// next gap letters, due or not, and any other letter by none of them.
-    async fn followers(
+    async fn lock_followers(
         &mut self,
-        heads: &[DeadLetter],
+        heads: &[DueDeadLetter],
         each: usize,
-    ) -> Result<Vec<Vec<DeadLetter>>, Self::Lost>;
+    ) -> Result<Vec<Vec<DueDeadLetter>>, Self::Error>;
 
     /// Stores the ends of those letters that are still open, and releases the next one of each key.
-    async fn end_letters(&mut self, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Self::Lost>;
+    async fn store_outcomes(&mut self, ends: &[(i64, RetryOutcome)]) -> Result<(), Self::Error>;
 
     /// Writes letters and position, and leaves a new token.
     async fn commit(
         &mut self,
-        owned: &Owned,
+        ownership: &Ownership,
         letters: &[NewDeadLetter<'_>],
-    ) -> Result<Token, Self::Lost>;
+    ) -> Result<FencingToken, Self::Error>;
 
-    async fn rollback(&mut self) -> Result<(), Self::Lost>;
+    async fn rollback(&mut self) -> Result<(), Self::Error>;
 }
 
 /// For effects that are elsewhere.
 #[expect(async_fn_in_trait, reason = "see above")]
-pub trait Lookup: Session {
+pub trait LookupStore: PartitionStore {
     /// Reads what is known of these records' events and versions, without a transaction. `None`: the partition is not as
     /// its owner left it.
     async fn look_up(
         &mut self,
-        owned: &Owned,
-        records: &[&Record],
+        ownership: &Ownership,
+        records: &[&ConsumerRecord],
         gaps: VersionGaps,
-    ) -> Result<Option<Known>, Self::Lost>;
+    ) -> Result<Option<InboxFacts>, Self::Error>;
 
-    /// As [`Session::begin`], but it need not wait for the answer. So the transaction must have no effect outside the
-    /// database, and only [`Lookup::commit_and_look_up`] may commit it.
-    async fn begin_ahead(&mut self, owned: &Owned) -> Result<bool, Self::Lost> {
-        self.begin(owned).await
+    /// As [`PartitionStore::begin`], but it need not wait for the answer. So the transaction must have no effect outside the
+    /// database, and only [`LookupStore::commit_and_look_up`] may commit it.
+    async fn begin_deferred(&mut self, ownership: &Ownership) -> Result<bool, Self::Error> {
+        self.begin(ownership).await
     }
 
     /// Commits, and then looks up `records` if there are any. `None`: the partition is not as its owner left it, and no
     /// transaction is open.
     async fn commit_and_look_up(
         &mut self,
-        owned: &Owned,
+        ownership: &Ownership,
         letters: &[NewDeadLetter<'_>],
-        records: &[&Record],
+        records: &[&ConsumerRecord],
         gaps: VersionGaps,
-    ) -> Result<Option<(Token, Known)>, Self::Lost> {
-        let token = self.commit(owned, letters).await?;
+    ) -> Result<Option<(FencingToken, InboxFacts)>, Self::Error> {
+        let token = self.commit(ownership, letters).await?;
         if records.is_empty() {
-            return Ok(Some((token, Known::default())));
+            return Ok(Some((token, InboxFacts::default())));
         }
-        let known = self
-            .look_up(&Owned { token, ..*owned }, records, gaps)
+        let facts = self
+            .look_up(
+                &Ownership {
+                    token,
+                    ..*ownership
+                },
+                records,
+                gaps,
+            )
             .await?;
-        Ok(known.map(|known| (token, known)))
+        Ok(facts.map(|facts| (token, facts)))
     }
 }

@@ -19,8 +19,8 @@ use std::collections::HashMap;
 
 use super::{
     identity::Aggregate,
-    record::Record,
-    store::{DeadLetter, Session},
+    record::ConsumerRecord,
+    store::{DueDeadLetter, PartitionStore},
 };
 
 /// What becomes of an event whose version is not the next one.
@@ -53,19 +53,19 @@ pub struct GapRange {
 
 /// The highest version of some aggregates.
 #[derive(Clone, Debug, Default)]
-pub struct Versions {
+pub struct VersionGuard {
     applied: HashMap<Aggregate, i64>,
     gap_ranges: HashMap<Aggregate, GapRange>,
     gaps: VersionGaps,
 }
 
-impl Versions {
+impl VersionGuard {
     pub fn new(
         gaps: VersionGaps,
         applied: Vec<(Aggregate, i64)>,
         gap_ranges: Vec<(Aggregate, GapRange)>,
     ) -> Self {
-        Versions {
+        VersionGuard {
             applied: applied.into_iter().collect(),
             gap_ranges: gap_ranges.into_iter().collect(),
             gaps,
@@ -73,26 +73,26 @@ impl Versions {
     }
 
     /// Reads the stored versions of these records' aggregates.
-    pub async fn read<S: Session>(
-        session: &mut S,
-        records: &[&Record],
+    pub async fn read<S: PartitionStore>(
+        store: &mut S,
+        records: &[&ConsumerRecord],
         gaps: VersionGaps,
-    ) -> Result<Self, S::Lost> {
-        let aggregates = Versions::guarded(records, gaps);
+    ) -> Result<Self, S::Error> {
+        let aggregates = VersionGuard::guarded(records, gaps);
         if aggregates.is_empty() {
-            return Ok(Versions::new(gaps, Vec::new(), Vec::new()));
+            return Ok(VersionGuard::new(gaps, Vec::new(), Vec::new()));
         }
-        session.versions_and_gaps(&aggregates, gaps).await
+        store.read_version_guard(&aggregates, gaps).await
     }
 
     /// Returns the distinct aggregates whose versions decide about these records.
-    pub fn guarded(records: &[&Record], gaps: VersionGaps) -> Vec<Aggregate> {
-        let is_guarded = |it: &&&Record| it.version.is_some() || gaps != VersionGaps::Allow;
+    pub fn guarded(records: &[&ConsumerRecord], gaps: VersionGaps) -> Vec<Aggregate> {
+        let is_guarded = |it: &&&ConsumerRecord| it.version.is_some() || gaps != VersionGaps::Allow;
         let guarded = records.iter().filter(is_guarded);
         distinct(guarded.filter_map(|it| it.aggregate()))
     }
 
-    pub fn has_gap_letters(&self, record: &Record) -> bool {
+    pub fn has_gap_letters(&self, record: &ConsumerRecord) -> bool {
         !self.gap_ranges.is_empty()
             && record
                 .aggregate()
@@ -101,15 +101,15 @@ impl Versions {
 
     /// Stores these versions as applied, and makes due what has waited for them. Returns the stored
     /// versions of `waiting`, the records that become gap letters in this transaction.
-    pub async fn store<S: Session>(
+    pub async fn store<S: PartitionStore>(
         &self,
-        session: &mut S,
-        waiting: &[&Record],
+        store: &mut S,
+        waiting: &[&ConsumerRecord],
         gaps: VersionGaps,
-    ) -> Result<Versions, S::Lost> {
-        let mut stored = Versions {
+    ) -> Result<VersionGuard, S::Error> {
+        let mut stored = VersionGuard {
             gaps,
-            ..Versions::default()
+            ..VersionGuard::default()
         };
         if !waiting.is_empty() {
             // Read again under the lock: another partition's owner may have closed the gap.
@@ -119,23 +119,23 @@ impl Versions {
                 .chain(self.applied.keys().cloned());
             stored
                 .applied
-                .extend(session.versions(&distinct(all)).await?);
+                .extend(store.read_versions(&distinct(all)).await?);
             stored.merge(self);
         }
         if !self.applied.is_empty() {
-            session.raise_versions(&self.applied).await?;
+            store.raise_versions(&self.applied).await?;
             if gaps != VersionGaps::Allow {
-                session.wake_gap_letters(&self.applied).await?;
+                store.wake_gap_letters(&self.applied).await?;
             }
         }
         Ok(stored)
     }
 
-    pub fn judge(&self, record: &Record) -> VersionVerdict {
+    pub fn judge(&self, record: &ConsumerRecord) -> VersionVerdict {
         self.judge_at(record, Some(i64::MAX))
     }
 
-    pub fn judge_letter(&self, letter: &DeadLetter) -> VersionVerdict {
+    pub fn judge_letter(&self, letter: &DueDeadLetter) -> VersionVerdict {
         if letter.is_accepted && self.gaps != VersionGaps::Allow {
             return VersionVerdict::Apply;
         }
@@ -144,12 +144,12 @@ impl Versions {
     }
 
     /// Whether the record's predecessor is applied. That of a waiting tombstone is a gap letter, so it is not.
-    pub fn has_no_gap(&self, record: &Record) -> bool {
+    pub fn has_no_gap(&self, record: &ConsumerRecord) -> bool {
         record.version.is_some() && !matches!(self.judge_at(record, None), VersionVerdict::Gap(_))
     }
 
     /// `id`: its place among the gap letters of its version. `None`: it is their first.
-    fn judge_at(&self, record: &Record, id: Option<i64>) -> VersionVerdict {
+    fn judge_at(&self, record: &ConsumerRecord, id: Option<i64>) -> VersionVerdict {
         let Some((aggregate, version)) = record.aggregate_and_version() else {
             let may_wait = id.is_some() && !self.gap_ranges.is_empty();
             let range = may_wait.then(|| self.gap_ranges.get(&record.aggregate()?));
@@ -179,14 +179,14 @@ impl Versions {
     }
 
     /// Takes the record's version into account.
-    pub fn raise(&mut self, record: &Record) {
+    pub fn raise(&mut self, record: &ConsumerRecord) {
         if let Some((aggregate, version)) = record.aggregate_and_version() {
             self.raise_to(aggregate, version);
         }
     }
 
     /// Takes into account that the record becomes a gap letter. `id`: of its dead letter, if it has one.
-    pub fn add_gap_letter(&mut self, record: &Record, id: Option<i64>) {
+    pub fn add_gap_letter(&mut self, record: &ConsumerRecord, id: Option<i64>) {
         if let Some((aggregate, version)) = record.aggregate_and_version() {
             let place = (version, id.unwrap_or(i64::MAX - 1));
             let range = self.gap_ranges.entry(aggregate).or_insert(GapRange {
@@ -198,7 +198,7 @@ impl Versions {
         }
     }
 
-    pub fn merge(&mut self, other: &Versions) {
+    pub fn merge(&mut self, other: &VersionGuard) {
         for (aggregate, version) in &other.applied {
             self.raise_to(aggregate.clone(), *version);
         }
@@ -223,12 +223,12 @@ mod tests {
 
     #[test]
     fn only_a_lower_version_of_the_same_key_is_stale() {
-        let record = |key: Option<&str>, version| Record {
+        let record = |key: Option<&str>, version| ConsumerRecord {
             key: key.map(Into::into),
             version,
-            ..Record::default()
+            ..ConsumerRecord::default()
         };
-        let mut versions = Versions::default();
+        let mut versions = VersionGuard::default();
         for (key, version) in [(Some("a"), 5), (Some("a"), 3), (None, 9)] {
             versions.raise(&record(key, Some(version)));
         }
@@ -248,10 +248,10 @@ mod tests {
     #[test]
     fn with_hold_only_the_last_version_and_the_next_are_applied() {
         use VersionVerdict::{Apply, Gap, Late};
-        let record = |version| Record {
+        let record = |version| ConsumerRecord {
             key: Some("a".into()),
             version: Some(version),
-            ..Record::default()
+            ..ConsumerRecord::default()
         };
         for (first, applied, waiting, version, expected) in [
             (None, None, None, 7, Apply),
@@ -266,9 +266,9 @@ mod tests {
             (None, Some(i64::MAX), None, i64::MAX, Apply),
             (Some(i64::MIN), None, None, i64::MIN, Apply),
         ] {
-            let mut versions = Versions {
+            let mut versions = VersionGuard {
                 gaps: VersionGaps::Hold { first },
-                ..Versions::default()
+                ..VersionGuard::default()
             };
             applied.inspect(|it| versions.raise(&record(*it)));
             waiting.inspect(|it| versions.add_gap_letter(&record(*it), None));

@@ -2,7 +2,7 @@
 
 use std::collections::VecDeque;
 
-use super::record::Record;
+use super::record::ConsumerRecord;
 
 /// What records of a partition may take here. The Kafka client reads as many ahead.
 const MOST_BYTES: usize = 1 << 19;
@@ -12,13 +12,13 @@ const MOST_SPARE: usize = 16;
 
 /// Weights and times of the records from the position on.
 #[derive(Debug, Default)]
-pub struct Window {
+pub struct ReadWindow {
     records: VecDeque<(usize, i64)>,
     bytes: usize,
 }
 
-impl Window {
-    pub fn push(&mut self, record: &Record) {
+impl ReadWindow {
+    pub fn push(&mut self, record: &ConsumerRecord) {
         let weight = weight(record);
         self.bytes += weight;
         self.records.push_back((weight, record.at));
@@ -44,7 +44,7 @@ impl Window {
     }
 }
 
-fn weight(record: &Record) -> usize {
+fn weight(record: &ConsumerRecord) -> usize {
     let length = |bytes: &Option<Vec<u8>>| bytes.as_ref().map_or(0, Vec::len);
     let headers = record.headers.iter();
     let headers = headers.map(|(name, value)| name.len() + length(value) + 48);

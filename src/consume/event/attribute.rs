@@ -4,7 +4,7 @@ use std::{borrow::Cow, collections::HashMap, fmt};
 
 use serde_json::value::RawValue;
 
-use crate::{consume::core::Record, core::record::path::Path};
+use crate::{consume::core::ConsumerRecord, core::record::path::Path};
 
 /// What a path calls the record's value, as `walpost.event` does.
 const PAYLOAD: &str = "payload";
@@ -37,7 +37,7 @@ impl Attribute {
 
     /// Returns the attribute's text, which is not empty and has no zero byte. A header of exactly
     /// this name takes precedence over the path, as a column does for the publisher.
-    pub fn read<'a>(&self, record: &'a Record) -> Option<Cow<'a, str>> {
+    pub fn read<'a>(&self, record: &'a ConsumerRecord) -> Option<Cow<'a, str>> {
         let header = record.header(&self.name).map(Cow::Borrowed);
         header.or_else(|| self.in_payload(record.value.as_deref()?))
     }
@@ -108,9 +108,9 @@ mod tests {
             ("payload->id", r#"{"id": "a""#, None),
             ("id", r#"{"id": "a"}"#, None),
         ] {
-            let record = Record {
+            let record = ConsumerRecord {
                 value: Some(value.into()),
-                ..Record::default()
+                ..ConsumerRecord::default()
             };
             let found = Attribute::new(name).read(&record);
             assert_eq!(found.as_deref(), expected, "{name} in {value}");

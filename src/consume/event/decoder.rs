@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::{
     config::{self, Config, schemas::Decode},
-    consume::core::Record,
+    consume::core::ConsumerRecord,
     core::{
         codec::{TypeNames, schema_id},
         dead_letter::{messages::Fault, privacy::UNDECODABLE},
@@ -19,7 +19,7 @@ const MESSAGE_HEADER: &str = "walpost_message";
 const BRANCH_HEADER: &str = "walpost_branch";
 
 #[derive(Clone)]
-pub struct Decoder {
+pub struct SchemaDecoder {
     source: Source,
     decodes_keys: bool,
     /// The topic's subjects, by which the registry finds the context of an id. A queue has none.
@@ -33,11 +33,11 @@ type Decoded = Result<Vec<u8>, Fault>;
 /// A part that was in the wire format.
 type Part = Option<(Decoded, TypeNames)>;
 
-impl Decoder {
+impl SchemaDecoder {
     /// Returns `None` if this consumer decodes nothing.
-    pub fn new(config: &Config, one: &config::Consumer) -> Option<Decoder> {
+    pub fn new(config: &Config, one: &config::Consumer) -> Option<SchemaDecoder> {
         let decodes = config.registry.is_set() && one.decode != Decode::None;
-        decodes.then(|| Decoder {
+        decodes.then(|| SchemaDecoder {
             source: Source::new(config),
             decodes_keys: one.decode == Decode::KeyAndValue,
             key_subject: None,
@@ -57,19 +57,19 @@ impl Decoder {
     }
 
     /// Returns whether the record has a part to decode.
-    pub fn concerns(&self, record: &Record) -> bool {
+    pub fn concerns(&self, record: &ConsumerRecord) -> bool {
         let value = record.value.as_deref();
         self.has_encoded_key(record) || value.and_then(schema_id).is_some()
     }
 
-    fn has_encoded_key(&self, record: &Record) -> bool {
+    fn has_encoded_key(&self, record: &ConsumerRecord) -> bool {
         self.decodes_keys && record.key.as_deref().and_then(schema_id).is_some()
     }
 
     /// Decodes key and value, and returns the fault of a part that has to stay as it is. Fails only
     /// while the registry is down and the record can wait. Then, and if it is cancelled, the record
     /// is unchanged.
-    pub async fn decode(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
+    pub async fn decode(&self, record: &mut ConsumerRecord) -> Result<Option<Fault>, Failure> {
         match self.key_and_value(record).await {
             Err(failure) if record.must_be_stored => {
                 let text = format!(
@@ -81,7 +81,7 @@ impl Decoder {
         }
     }
 
-    async fn key_and_value(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
+    async fn key_and_value(&self, record: &mut ConsumerRecord) -> Result<Option<Fault>, Failure> {
         let key = record.key.as_deref().filter(|_| self.decodes_keys);
         let key = self.part(key, true).await?;
         let value = self.part(record.value.as_deref(), false).await?;
@@ -90,7 +90,10 @@ impl Decoder {
     }
 
     /// The same for a dead letter. Its key stays as it is stored, as others wait behind that key.
-    pub async fn decode_again(&self, record: &mut Record) -> Result<Option<Fault>, Failure> {
+    pub async fn decode_again(
+        &self,
+        record: &mut ConsumerRecord,
+    ) -> Result<Option<Fault>, Failure> {
         let value = self.part(record.value.as_deref(), false).await?;
         let of_key = self.has_encoded_key(record).then(|| {
             let text = "its key was stored without being decoded: ignore this dead letter, and send the event again";
@@ -143,7 +146,7 @@ impl Decoder {
 
 /// Also names the value's types in headers, and drops the encoded value's media type, which handler
 /// `http` would pass on.
-fn replace_value(record: &mut Record, decoded: Part) -> Option<Fault> {
+fn replace_value(record: &mut ConsumerRecord, decoded: Part) -> Option<Fault> {
     if let Some((Ok(_), names)) = &decoded {
         let headers = &mut record.headers;
         headers.retain(|(name, _)| !name.eq_ignore_ascii_case("content-type"));

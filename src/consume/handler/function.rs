@@ -12,10 +12,10 @@ use tokio_postgres::{
 use crate::{
     consume::{
         consumer::{Consumer, Handler},
-        core::{Answer, Record},
+        core::{CallResult, ConsumerRecord},
         store::{
-            client::{Link, Lost},
-            deadlocks::Deadlocks,
+            client::{PipelinedClient, StoreError},
+            deadlocks::DeadlockTracker,
             statement::Typed,
             statements,
         },
@@ -30,11 +30,11 @@ use crate::{
 
 /// Calls the function for these records, in order. Unless all is done, no effect is left.
 pub async fn call(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
-    deadlocks: &Deadlocks,
-    records: &[&Record],
-) -> Result<Answer, Lost> {
+    deadlocks: &DeadlockTracker,
+    records: &[&ConsumerRecord],
+) -> Result<CallResult, StoreError> {
     let ids: Vec<_> = records.iter().map(|record| &record.event_id).collect();
     let types: Vec<_> = records.iter().map(|record| &record.event_type).collect();
     let keys = records.iter().map(|record| record.key.as_deref());
@@ -55,19 +55,21 @@ pub async fn call(
         (&offsets, Type::INT8_ARRAY),
     ];
     let Handler::Sql { call, .. } = &consumer.handler else {
-        return Err(Lost(anyhow::anyhow!("the handler http calls by itself")));
+        return Err(StoreError(anyhow::anyhow!(
+            "the handler http calls by itself"
+        )));
     };
     let asked = join3(
-        link.client().batch_execute("SAVEPOINT walpost"),
-        link.client().query_typed(call, &values),
-        link.client().batch_execute(statements::CHECK_CONSTRAINTS),
+        client.client().batch_execute("SAVEPOINT walpost"),
+        client.client().query_typed(call, &values),
+        client.client().batch_execute(statements::CHECK_CONSTRAINTS),
     );
-    let (saved, called, checked) = link.answer(2, asked).await?;
+    let (saved, called, checked) = client.answer(2, asked).await?;
     saved?;
     // What fails first says why.
     let failed = called.map(drop).and(checked).err();
     let Some(error) = failed else {
-        return Ok(Answer::Done);
+        return Ok(CallResult::Applied);
     };
     let Ok(mut answer) = answer(&error) else {
         return Err(error.into());
@@ -76,9 +78,9 @@ pub async fn call(
         deadlocks.record();
     }
     // A data exception or an exceeded limit may have come before the function was called.
-    if let (Answer::Refused(fault), [record]) = (&mut answer, records)
+    if let (CallResult::Permanent(fault), [record]) = (&mut answer, records)
         && matches!(&fault.code[..2], "22" | "54")
-        && refuses_value(link, record).await?
+        && refuses_value(client, record).await?
     {
         let what = "the record's value cannot become the jsonb of (walpost.event).payload";
         let has_bom =
@@ -93,18 +95,22 @@ pub async fn call(
         fault.summary = format!("{what}: {}{advice}", public(fault));
         fault.text = format!("{what}: {}{advice}", fault.text);
     }
-    link.run("ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost")
+    client
+        .run("ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost")
         .await?;
     Ok(answer)
 }
 
 /// Whether PostgreSQL refuses the record's value as `jsonb`. It leaves savepoint `walpost` to be rolled back to.
-async fn refuses_value(link: &Link, record: &Record) -> Result<bool, Lost> {
-    link.run("ROLLBACK TO SAVEPOINT walpost").await?;
+async fn refuses_value(
+    client: &PipelinedClient,
+    record: &ConsumerRecord,
+) -> Result<bool, StoreError> {
+    client.run("ROLLBACK TO SAVEPOINT walpost").await?;
     let values: [Typed<'_>; 1] = [(&record.value, Type::BYTEA)];
-    let converted = link.client().query_typed(statements::PAYLOAD, &values);
-    let error = link.answer(1, converted).await?.err();
-    Ok(error.is_some_and(|error| matches!(answer(&error), Ok(Answer::Refused(_)))))
+    let converted = client.client().query_typed(statements::PAYLOAD, &values);
+    let error = client.answer(1, converted).await?.err();
+    Ok(error.is_some_and(|error| matches!(answer(&error), Ok(CallResult::Permanent(_)))))
 }
 
 /// Returns a key as text. One that PostgreSQL's `text` cannot hold is written as `bytea` is.
@@ -120,7 +126,7 @@ pub fn key(bytes: &[u8]) -> Cow<'_, str> {
 }
 
 /// Names and values as the function of a handler has them.
-fn headers(record: &Record) -> Value {
+fn headers(record: &ConsumerRecord) -> Value {
     let Value::Array(entries) = headers_to_json(&record.headers) else {
         return Value::Null;
     };
@@ -135,7 +141,7 @@ fn headers(record: &Record) -> Value {
 }
 
 /// What a failed call means.
-fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
+fn answer(error: &tokio_postgres::Error) -> Result<CallResult, ()> {
     // Without a SQLSTATE the connection is lost; so it is after an error that ends the session.
     let code = error.code().ok_or(())?;
     let db = error.as_db_error().ok_or(())?;
@@ -149,8 +155,8 @@ fn answer(error: &tokio_postgres::Error) -> Result<Answer, ()> {
     }
     let fault = Fault::quoting(code.code(), text, without_data(db));
     Ok(match is_passing(code) {
-        true => Answer::Passing(fault),
-        false => Answer::Refused(fault),
+        true => CallResult::Transient(fault),
+        false => CallResult::Permanent(fault),
     })
 }
 

@@ -19,16 +19,16 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    request::{MOST_HEADERS, Requests},
-    throttle::{Throttle, Turn},
-    url::Target,
+    request::{MOST_HEADERS, RequestBuilder},
+    throttle::{Throttle, ThrottlePermit},
+    url::UrlTemplate,
 };
 use super::rate_limit::RateLimit;
 use crate::{
     base::problem::Problem,
     config,
     consume::{
-        core::{Answer, Record},
+        core::{CallResult, ConsumerRecord},
         status::{call_stats::CallStats, span::HandlerSpan},
     },
     core::dead_letter::{messages::Fault, privacy::summary_of_code},
@@ -46,11 +46,11 @@ const LONGEST_TEXT: usize = 1000;
 /// have another owner by now.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
-pub struct Receiver {
+pub struct HttpHandler {
     url: Uri,
     timeout: Duration,
-    target: Target,
-    requests: Requests,
+    target: UrlTemplate,
+    requests: RequestBuilder,
     done_statuses: Vec<u16>,
     throttle: Throttle,
     rate_limit: Option<RateLimit>,
@@ -59,27 +59,27 @@ pub struct Receiver {
 
 /// What became of a call.
 #[derive(Debug)]
-pub enum Outcome {
+pub enum RequestOutcome {
     /// With the pause that the receiver asks for.
-    Answered(Answer, Option<Duration>),
+    Answered(CallResult, Option<Duration>),
     /// The receiver limits its rate, which says nothing about the event.
     Throttled(Fault),
     /// The rate limit gave the call no turn.
     NotSent,
 }
 
-impl Outcome {
+impl RequestOutcome {
     fn error_code(&self) -> Option<&str> {
         match self {
-            Outcome::Answered(answer, _) => answer.error_code(),
-            Outcome::Throttled(fault) => Some(&fault.code),
-            Outcome::NotSent => None,
+            RequestOutcome::Answered(answer, _) => answer.error_code(),
+            RequestOutcome::Throttled(fault) => Some(&fault.code),
+            RequestOutcome::NotSent => None,
         }
     }
 }
 
 /// A response, with the beginning of its body.
-struct Response {
+struct HandlerResponse {
     status: StatusCode,
     headers: HeaderMap,
     text: String,
@@ -87,12 +87,12 @@ struct Response {
     leads_to_same_path: bool,
 }
 
-impl Receiver {
-    pub fn new(one: &config::Consumer) -> anyhow::Result<Receiver> {
+impl HttpHandler {
+    pub fn new(one: &config::Consumer) -> anyhow::Result<HttpHandler> {
         // The error leaves the URL out: it may contain a secret.
         let (url, target) = url(&one.url).context("consumer.url")?;
-        Ok(Receiver {
-            requests: Requests::new(url.clone(), one)?,
+        Ok(HttpHandler {
+            requests: RequestBuilder::new(url.clone(), one)?,
             url,
             target,
             done_statuses: one.done_statuses.clone(),
@@ -133,32 +133,33 @@ impl Receiver {
     /// Never fails: no answer is an answer, too. After `finishing` no request begins.
     pub async fn call(
         &self,
-        record: &Record,
+        record: &ConsumerRecord,
         finishing: &CancellationToken,
         stats: &CallStats,
         begin_span: impl Fn() -> Option<HandlerSpan>,
-    ) -> Outcome {
+    ) -> RequestOutcome {
         let target = match self.target_of(record) {
             Ok(target) => target,
             Err(fault) => {
                 if let Some(span) = begin_span() {
                     span.end(Some(&fault.code));
                 }
-                return Outcome::Answered(Answer::Refused(fault), None);
+                return RequestOutcome::Answered(CallResult::Permanent(fault), None);
             }
         };
         let Some(turn) = until(finishing, self.turn()).await.flatten() else {
-            return Outcome::NotSent;
+            return RequestOutcome::NotSent;
         };
         let (began, span) = (Instant::now(), begin_span());
         let asked = self.ask(record, &target, span.as_ref());
-        let unanswered =
-            |code, text| Outcome::Answered(Answer::Passing(Fault::event(code, text)), None);
+        let unanswered = |code, text| {
+            RequestOutcome::Answered(CallResult::Transient(Fault::event(code, text)), None)
+        };
         let outcome = match timeout(self.timeout, asked).await {
             Ok(Ok(response)) => {
                 let outcome = response.outcome(&self.done_statuses);
                 match outcome {
-                    Outcome::Throttled(_) => self.throttle.slow_down(turn, response.pause()),
+                    RequestOutcome::Throttled(_) => self.throttle.slow_down(turn, response.pause()),
                     _ => self.throttle.speed_up(turn),
                 }
                 outcome
@@ -171,7 +172,7 @@ impl Receiver {
         };
         let is_final = matches!(
             outcome,
-            Outcome::Answered(Answer::Done | Answer::Refused(_), _)
+            RequestOutcome::Answered(CallResult::Applied | CallResult::Permanent(_), _)
         );
         stats.record(began, !is_final);
         if let Some(span) = span {
@@ -181,7 +182,7 @@ impl Receiver {
     }
 
     /// Returns the path and the query for a record, or why no request can be made of it.
-    fn target_of(&self, record: &Record) -> Result<Cow<'_, str>, Fault> {
+    fn target_of(&self, record: &ConsumerRecord) -> Result<Cow<'_, str>, Fault> {
         let count = record.headers.len();
         if count > MOST_HEADERS {
             let text = format!("{count} headers, more than a request can have");
@@ -193,7 +194,7 @@ impl Receiver {
 
     /// Waits for the configured rate and for the receiver's. The first wait has no timeout, which
     /// would let some calls lose their place again and again; `concurrency` bounds it.
-    async fn turn(&self) -> Option<Turn> {
+    async fn turn(&self) -> Option<ThrottlePermit> {
         let turn = async { timeout(LONGEST_WAIT, self.throttle.turn()).await.ok() };
         match &self.rate_limit {
             Some(limit) => limit.admit(turn).await,
@@ -203,10 +204,10 @@ impl Receiver {
 
     async fn ask(
         &self,
-        record: &Record,
+        record: &ConsumerRecord,
         target: &str,
         span: Option<&HandlerSpan>,
-    ) -> anyhow::Result<Response> {
+    ) -> anyhow::Result<HandlerResponse> {
         let mut request = self.requests.of(record, target)?;
         if let Some(span) = span {
             request
@@ -220,7 +221,7 @@ impl Receiver {
         let location = response.headers.get(LOCATION);
         let location = location.and_then(|text| Uri::try_from(text.as_bytes()).ok());
         let path = self.url.path().trim_end_matches('/');
-        Ok(Response {
+        Ok(HandlerResponse {
             leads_to_same_path: location.is_some_and(|to| to.path().trim_end_matches('/') == path),
             status: response.status,
             headers: response.headers,
@@ -229,25 +230,27 @@ impl Receiver {
     }
 }
 
-impl Response {
+impl HandlerResponse {
     fn pause(&self) -> Option<Duration> {
         self.headers.get(RETRY_AFTER).and_then(pause)
     }
 
     /// What the status says of the event.
-    fn outcome(&self, done_statuses: &[u16]) -> Outcome {
+    fn outcome(&self, done_statuses: &[u16]) -> RequestOutcome {
         let answer = match self.status.as_u16() {
-            200..=299 => Answer::Done,
-            status if done_statuses.contains(&status) => Answer::Done,
-            429 => return Outcome::Throttled(self.fault()),
+            200..=299 => CallResult::Applied,
+            status if done_statuses.contains(&status) => CallResult::Applied,
+            429 => return RequestOutcome::Throttled(self.fault()),
             503 if self.headers.contains_key(RETRY_AFTER) => {
-                return Outcome::Throttled(self.fault());
+                return RequestOutcome::Throttled(self.fault());
             }
             // Credentials, the address or a deployment may be wrong for a while: that is no event's fault.
-            300..=399 | 401 | 403 | 404 | 405 | 408 | 425 | 500.. => Answer::Passing(self.fault()),
-            _ => Answer::Refused(self.fault()),
+            300..=399 | 401 | 403 | 404 | 405 | 408 | 425 | 500.. => {
+                CallResult::Transient(self.fault())
+            }
+            _ => CallResult::Permanent(self.fault()),
         };
-        Outcome::Answered(answer, self.pause())
+        RequestOutcome::Answered(answer, self.pause())
     }
 
     fn fault(&self) -> Fault {
@@ -302,7 +305,7 @@ fn pause(value: &HeaderValue) -> Option<Duration> {
 const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 
 /// A URL that can be called, with `*` for each placeholder, and the template of its path and query.
-fn url(text: &str) -> anyhow::Result<(Uri, Target)> {
+fn url(text: &str) -> anyhow::Result<(Uri, UrlTemplate)> {
     let after_scheme = text.split_once("://").map_or(text, |(_, rest)| rest);
     let authority = after_scheme
         .split(['/', '?', '#'])
@@ -314,7 +317,7 @@ fn url(text: &str) -> anyhow::Result<(Uri, Target)> {
     let (origin, rest) = text.split_at(text.len() - after_scheme.len() + authority.len());
     let template = rest.split('#').next().unwrap_or_default();
     let slash = if template.starts_with('/') { "" } else { "/" };
-    let target = Target::parse(&format!("{slash}{template}"));
+    let target = UrlTemplate::parse(&format!("{slash}{template}"));
     let url: Uri = format!("{origin}{}", target.outline()).parse()?;
     if !matches!(url.scheme_str(), Some("http" | "https")) || url.host().is_none() {
         bail!("write it as \"http://localhost:8080/events\"");
@@ -334,9 +337,9 @@ fn url(text: &str) -> anyhow::Result<(Uri, Target)> {
 mod tests {
     use super::*;
 
-    fn response(status: u16, headers: &[(&'static str, &str)]) -> Response {
+    fn response(status: u16, headers: &[(&'static str, &str)]) -> HandlerResponse {
         let header = |(name, value): &(&str, &str)| (name.parse().unwrap(), value.parse().unwrap());
-        Response {
+        HandlerResponse {
             leads_to_same_path: false,
             status: StatusCode::from_u16(status).unwrap(),
             headers: headers.iter().map(header).collect(),
@@ -347,11 +350,11 @@ mod tests {
     #[test]
     fn a_status_means_applied_slow_down_try_again_or_dead_letter() {
         let class = |status, headers| match response(status, headers).outcome(&[418]) {
-            Outcome::Answered(Answer::Done, _) => "done",
-            Outcome::Answered(Answer::Passing(_), _) => "passing",
-            Outcome::Answered(Answer::Refused(_), _) => "refused",
-            Outcome::Throttled(_) => "throttled",
-            Outcome::NotSent => "not sent",
+            RequestOutcome::Answered(CallResult::Applied, _) => "done",
+            RequestOutcome::Answered(CallResult::Transient(_), _) => "passing",
+            RequestOutcome::Answered(CallResult::Permanent(_), _) => "refused",
+            RequestOutcome::Throttled(_) => "throttled",
+            RequestOutcome::NotSent => "not sent",
         };
         for (expected, statuses) in [
             ("done", &[200, 202, 204, 299, 418][..]),

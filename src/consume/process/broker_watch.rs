@@ -8,7 +8,7 @@ use std::sync::{
 use tokio::sync::Notify;
 use tracing::{info, warn};
 
-use super::running::Roster;
+use super::running::RunningConsumers;
 use crate::{
     config::{
         Config,
@@ -23,7 +23,7 @@ use crate::{
 };
 
 /// Watches for ever. `name`: of a consumer, for the broker's lists of clients.
-pub async fn watch(config: Arc<Config>, name: String, roster: Arc<Roster>) {
+pub async fn watch(config: Arc<Config>, name: String, roster: Arc<RunningConsumers>) {
     let answered = Arc::new(Notify::new());
     #[cfg(feature = "rabbitmq")]
     if let Some(broker) = &config.rabbitmq {
@@ -49,14 +49,14 @@ pub async fn watch(config: Arc<Config>, name: String, roster: Arc<Roster>) {
 }
 
 /// Tells each consumer why the broker does not answer, and logs each silence once.
-fn reporter(broker: String, roster: Arc<Roster>, answered: Arc<Notify>) -> OnContact {
+fn reporter(broker: String, roster: Arc<RunningConsumers>, answered: Arc<Notify>) -> OnContact {
     let was_silent = AtomicBool::new(false);
     Box::new(move |contact| {
         let handles = roster.handles();
         let text = match contact {
             Contact::Answered => None,
             // A limit on connections may refuse only this one.
-            Contact::Never(_) if handles.iter().any(|one| one.progress.lock().has_joined) => {
+            Contact::Never(_) if handles.iter().any(|one| one.status.lock().has_joined) => {
                 answered.notify_one();
                 None
             }
@@ -74,7 +74,7 @@ fn reporter(broker: String, roster: Arc<Roster>, answered: Arc<Notify>) -> OnCon
             _ => {}
         }
         for handle in handles {
-            handle.progress.set_silence(text.clone());
+            handle.status.set_silence(text.clone());
         }
     })
 }

@@ -8,7 +8,7 @@ use std::{
 
 use super::supervisor::ConsumerHandle;
 
-pub struct Roster {
+pub struct RunningConsumers {
     /// The process runs one consumer of one topic, and never more.
     is_single: bool,
     state: Mutex<State>,
@@ -21,9 +21,9 @@ struct State {
     searches: BTreeMap<String, String>,
 }
 
-impl Roster {
+impl RunningConsumers {
     pub fn new(is_single: bool) -> Self {
-        Roster {
+        RunningConsumers {
             is_single,
             state: Mutex::default(),
         }
@@ -74,7 +74,7 @@ impl Roster {
     /// Returns why the process is not ready. It is ready if all its consumers are.
     pub fn trouble(&self, not_ready_after: Duration) -> Option<String> {
         let of_consumer = self.handles().into_iter().find_map(|handle| {
-            let why = handle.progress.lock().trouble(not_ready_after)?;
+            let why = handle.status.lock().trouble(not_ready_after)?;
             if self.is_single {
                 return Some(why);
             }

@@ -21,7 +21,7 @@ use crate::{
     consume::{
         check::{prerequisites::check, privileges},
         consumer::{Consumer, reader},
-        core::start::Attempts,
+        core::start::StartAttempts,
         source::{
             kafka::{
                 driver::{Driver, Ended},
@@ -30,7 +30,7 @@ use crate::{
             },
             rabbitmq,
         },
-        status::{Progress, Source},
+        status::{Component, ConsumerStatus},
         store::cleanup::{Cleanup, count_held},
         worker::guard::{self, persist},
     },
@@ -55,9 +55,9 @@ pub struct Supervisor {
     config: Arc<Config>,
     info: ConnInfo,
     consumer: Arc<Consumer>,
-    progress: Arc<Progress>,
+    status: Arc<ConsumerStatus>,
     accept_gap: bool,
-    attempts: Attempts,
+    attempts: StartAttempts,
     /// Closes when each consumer of the process has made one attempt at its checks.
     unchecked: watch::Sender<()>,
     /// Keeps `unchecked` open.
@@ -68,7 +68,7 @@ pub struct Supervisor {
 #[derive(Clone)]
 pub struct ConsumerHandle {
     pub consumer: Arc<Consumer>,
-    pub progress: Arc<Progress>,
+    pub status: Arc<ConsumerStatus>,
     pub operator: Arc<OperatorSession>,
 }
 
@@ -82,15 +82,15 @@ impl Supervisor {
     ) -> Self {
         // The consumers of several topics are clones of one.
         consumer.calls = Default::default();
-        let progress = Arc::<Progress>::default();
-        progress.lock().is_queue = consumer.queue.is_some();
+        let status = Arc::<ConsumerStatus>::default();
+        status.lock().is_queue = consumer.queue.is_some();
         Supervisor {
             config,
             info,
             consumer: Arc::new(consumer),
-            progress,
+            status,
             accept_gap,
-            attempts: Attempts {
+            attempts: StartAttempts {
                 since: Timestamp::now().as_millisecond(),
                 has_failed: false,
             },
@@ -107,7 +107,7 @@ impl Supervisor {
         let operator = OperatorSession::of_consumer(self.info.clone(), self.consumer.name.clone());
         ConsumerHandle {
             consumer: self.consumer.clone(),
-            progress: self.progress.clone(),
+            status: self.status.clone(),
             operator: Arc::new(operator),
         }
     }
@@ -145,7 +145,7 @@ impl Supervisor {
         let cleanup = Cleanup {
             info: self.info.clone(),
             consumer: consumer.clone(),
-            progress: self.progress.clone(),
+            status: self.status.clone(),
             keep_letters: config.dead_letters.keep_resolved,
         };
         background.spawn(cleanup.work().in_current_span());
@@ -164,7 +164,7 @@ impl Supervisor {
                 consumer,
                 queue,
                 info: &self.info,
-                progress: &self.progress,
+                status: &self.status,
                 max_held: config.dead_letters.max_held_rows,
                 stop_within: config.delivery.shutdown_grace,
             };
@@ -185,7 +185,7 @@ impl Supervisor {
                 consumer: consumer.clone(),
                 info: self.info.clone(),
                 kafka,
-                progress: self.progress.clone(),
+                status: self.status.clone(),
                 guard: &mut guard,
                 max_held: config.dead_letters.max_held_rows,
                 not_ready_after: config.http.not_ready_after,
@@ -226,7 +226,7 @@ impl Retried for Supervisor {
         };
         let verified = timeout(topics::PATIENCE, verify).await;
         let verified = verified.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        verified.map_err(|error| match topics::sorted(error) {
+        verified.map_err(|error| match topics::classify(error) {
             Failure::Passing(error) => {
                 let text = with_login_hint(format!("{error:#}"), &self.config.kafka);
                 Failure::Passing(anyhow::Error::msg(text))
@@ -234,7 +234,7 @@ impl Retried for Supervisor {
             stop => stop,
         })?;
         self.first_check = None;
-        self.progress.works(Source::Start);
+        self.status.works(Component::Start);
         Ok(ControlFlow::Break(()))
     }
 
@@ -242,7 +242,7 @@ impl Retried for Supervisor {
         // An outage of one consumer must not hold up the others.
         self.first_check = None;
         self.attempts.has_failed = true;
-        self.progress.fails(Source::Start, error.into())
+        self.status.fails(Component::Start, error.into())
     }
 }
 

@@ -39,8 +39,8 @@ use crate::{
     base::error::Exit,
     config::RabbitMq,
     consume::{
-        consumer::Consumer, core::Record, event::attribute::Attribute, status::Progress,
-        store::queue_gap, worker::reader::Inlet,
+        consumer::Consumer, core::ConsumerRecord, event::attribute::Attribute,
+        status::ConsumerStatus, store::queue_gap, worker::reader::Inlet,
     },
     postgres::client::{conninfo::ConnInfo, error::explain},
     stop,
@@ -61,7 +61,7 @@ pub const IS_STREAM: &str =
 const TOPIC_ID: &str = "rabbitmq";
 
 #[derive(Clone)]
-pub struct Queue {
+pub struct QueueSettings {
     pub broker: RabbitMq,
     pub name: String,
     pub prefetch: u16,
@@ -71,9 +71,9 @@ pub struct Queue {
     pub no_key: Arc<Once>,
 }
 
-impl Queue {
+impl QueueSettings {
     /// Sets the record's key, if `key` is configured.
-    pub fn read_key(&self, record: &mut Record) {
+    pub fn read_key(&self, record: &mut ConsumerRecord) {
         let Some(key) = &self.key else {
             return;
         };
@@ -91,21 +91,21 @@ impl Queue {
 }
 
 #[derive(Clone, Copy, Debug)]
-pub struct Depth {
+pub struct QueueDepth {
     /// Messages that no consumer has been given.
     pub ready: i64,
     pub consumers: u32,
 }
 
 /// The arguments with which a queue was declared, and its `durable` and `auto_delete`, as text.
-pub type Arguments = BTreeMap<String, String>;
+pub type QueueArguments = BTreeMap<String, String>;
 
 /// What [`read`] works with.
 pub struct Reading {
     pub consumer: Arc<Consumer>,
-    pub queue: Queue,
+    pub queue: QueueSettings,
     pub info: ConnInfo,
-    pub progress: Arc<Progress>,
+    pub status: Arc<ConsumerStatus>,
     pub inlet: Inlet,
     /// The offset of the first message.
     pub position: i64,
@@ -117,7 +117,7 @@ pub struct Reading {
 pub async fn agree(
     client: &Client,
     consumer: &Consumer,
-    queue: &Queue,
+    queue: &QueueSettings,
     accept_gap: bool,
 ) -> anyhow::Result<()> {
     // A standby does not subscribe, and must not be ready with a wrong login.
@@ -181,7 +181,7 @@ pub async fn check_name(client: &Client, consumer: &Consumer) -> anyhow::Result<
 /// The configuration of such a build has no queue, so nothing calls these.
 #[cfg(not(feature = "rabbitmq"))]
 mod amqp {
-    use super::{Arguments, Depth, Queue, Reading};
+    use super::{QueueArguments, QueueDepth, QueueSettings, Reading};
 
     const ABSENT: &str = "this build lacks the feature `rabbitmq`";
 
@@ -189,15 +189,15 @@ mod amqp {
         anyhow::bail!(ABSENT)
     }
 
-    pub async fn depth(_: &Queue) -> anyhow::Result<Option<Depth>> {
+    pub async fn depth(_: &QueueSettings) -> anyhow::Result<Option<QueueDepth>> {
         anyhow::bail!(ABSENT)
     }
 
-    pub async fn is_stream(_: &Queue) -> anyhow::Result<bool> {
+    pub async fn is_stream(_: &QueueSettings) -> anyhow::Result<bool> {
         anyhow::bail!(ABSENT)
     }
 
-    pub async fn arguments(_: &Queue) -> anyhow::Result<Arguments> {
+    pub async fn arguments(_: &QueueSettings) -> anyhow::Result<QueueArguments> {
         anyhow::bail!(ABSENT)
     }
 

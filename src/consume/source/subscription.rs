@@ -20,7 +20,7 @@ use crate::{
     stop,
 };
 
-pub struct Subscription {
+pub struct TopicSet {
     /// The consumer of key `topic`, of which the others are copies.
     template: Consumer,
     /// Those in `topic` and `topics`.
@@ -28,10 +28,10 @@ pub struct Subscription {
     pattern: Option<Regex>,
 }
 
-impl Subscription {
+impl TopicSet {
     pub fn new(config: &Config, one: &config::Consumer) -> Result<Self, Stop> {
         let topics = [one.source()].into_iter().chain(&one.topics);
-        Ok(Subscription {
+        Ok(TopicSet {
             template: Consumer::new(config, one)?,
             listed: topics.filter(|topic| !topic.is_empty()).cloned().collect(),
             pattern: one.pattern().expect("it was checked"),
@@ -67,7 +67,7 @@ impl Subscription {
         {
             let all = Self::new(config, one)?;
             if one.topics.iter().any(|listed| listed == topic) || all.matches(topic) {
-                return Ok(Subscription {
+                return Ok(TopicSet {
                     template: Consumer {
                         skips_copies: all.matches(topic),
                         ..all.template
@@ -178,13 +178,13 @@ mod tests {
     #[test]
     fn each_topic_has_one_name_and_the_first_keeps_the_plain_one() {
         let config = config("topic = 'a'\ntopics = ['b']\ntopic_pattern = '[a-d_]+|x|w.*'");
-        let all = Subscription::named(&config, None).unwrap();
+        let all = TopicSet::named(&config, None).unwrap();
         let topics = ["a", "b", "d", "d1", "x", "__a", "walpost.receipts.a.b"].map(String::from);
         let consumers = all.listed().into_iter().chain(all.matching(&topics));
         let names: Vec<_> = consumers.map(|one| one.name).collect();
         assert_eq!(names, ["c", "c:b", "c:d", "c:x"]);
         for (name, skips_copies) in [("c", false), ("c:b", false), ("c:d", true)] {
-            let one = Subscription::one_topic(&config, Some(name)).unwrap();
+            let one = TopicSet::one_topic(&config, Some(name)).unwrap();
             assert_eq!(one.skips_copies, skips_copies, "{name}");
         }
         for (name, expected) in [
@@ -198,7 +198,7 @@ mod tests {
                 Err("consumer c has several topics; name one of them: c, c:b, c:TOPIC"),
             ),
         ] {
-            let found = Subscription::one_topic(&config, name);
+            let found = TopicSet::one_topic(&config, name);
             let found = found.map(|one| one.topic).map_err(|stop| stop.to_string());
             assert_eq!(found.as_deref().map_err(String::as_str), expected);
         }

@@ -5,7 +5,7 @@ use std::time::Instant;
 use jiff::Timestamp;
 
 use crate::{
-    consume::core::Record,
+    consume::core::ConsumerRecord,
     core::record::span::{Operation, Parent, Span, TracedEvent},
     observe::spans,
 };
@@ -19,7 +19,7 @@ pub struct HandlerSpan {
 
 impl HandlerSpan {
     /// Returns `None` unless tracing is on and the record is sampled. `source`: its topic or queue.
-    pub fn begin(consumer: &str, source: &str, record: &Record) -> Option<HandlerSpan> {
+    pub fn begin(consumer: &str, source: &str, record: &ConsumerRecord) -> Option<HandlerSpan> {
         if !spans::is_on() {
             return None;
         }

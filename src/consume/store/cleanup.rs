@@ -17,7 +17,7 @@ use super::statements::GAP;
 use crate::{
     consume::{
         consumer::Consumer, core::identity::scope_headers, source::kafka::topics::connect,
-        status::Progress,
+        status::ConsumerStatus,
     },
     core::dead_letter::{messages::DeadLetterCounts, state::Status},
     postgres::{
@@ -151,7 +151,7 @@ impl LastError {
 pub struct Cleanup {
     pub info: ConnInfo,
     pub consumer: Arc<Consumer>,
-    pub progress: Arc<Progress>,
+    pub status: Arc<ConsumerStatus>,
     /// How long resolved and ignored letters stay.
     pub keep_letters: Duration,
 }
@@ -202,15 +202,15 @@ impl Cleanup {
             oldest = oldest.max(seconds.unwrap_or(0.0) as u64);
         }
         letters.oldest_open_seconds = Some(oldest);
-        let has_held = self.progress.lock().held > 0;
+        let has_held = self.status.lock().held > 0;
         let stuck = count_limited(client, &self.consumer, has_held).await?;
-        let mut seen = self.progress.lock();
+        let mut seen = self.status.lock();
         (seen.letters, seen.stuck) = (Some(letters), stuck);
         Ok(())
     }
 
     async fn pass(&self, client: &Client) -> anyhow::Result<i64> {
-        let partitions: Vec<_> = self.progress.lock().partitions.keys().copied().collect();
+        let partitions: Vec<_> = self.status.lock().partitions.keys().copied().collect();
         let mut rows = 0;
         for partition in partitions {
             loop {

@@ -67,18 +67,18 @@ pub async fn unless_stopped<T>(
 
 /// Why a transaction is over.
 #[derive(Debug)]
-pub struct Lost(pub anyhow::Error);
+pub struct StoreError(pub anyhow::Error);
 
-impl From<tokio_postgres::Error> for Lost {
+impl From<tokio_postgres::Error> for StoreError {
     fn from(error: tokio_postgres::Error) -> Self {
         match error.as_db_error() {
-            Some(db) => Lost(anyhow::Error::msg(without_data(db))),
-            None => Lost(error.into()),
+            Some(db) => StoreError(anyhow::Error::msg(without_data(db))),
+            None => StoreError(error.into()),
         }
     }
 }
 
-pub struct Link {
+pub struct PipelinedClient {
     client: Client,
     /// Of one statement.
     timeout: Duration,
@@ -98,7 +98,7 @@ struct LinkState {
     is_fence_passed: Option<bool>,
 }
 
-impl Link {
+impl PipelinedClient {
     pub async fn open(info: &ConnInfo, consumer: &Consumer) -> Result<Self, Failure> {
         let prepares = matches!(consumer.handler, Handler::Http { .. });
         let planner = if prepares { PREPARED_SETTINGS } else { "" };
@@ -114,7 +114,7 @@ impl Link {
             let error = anyhow::anyhow!("PostgreSQL does not answer on a new connection");
             return Err(Failure::Passing(error));
         }
-        Ok(Link {
+        Ok(PipelinedClient {
             client,
             timeout: consumer.timeout,
             task,
@@ -138,7 +138,7 @@ impl Link {
         self.task.abort();
     }
 
-    /// For statements whose errors the caller reads itself. Wait for them with [`Link::answer`].
+    /// For statements whose errors the caller reads itself. Wait for them with [`PipelinedClient::answer`].
     pub fn client(&self) -> &Client {
         let deferred = self.state().deferred.len();
         assert_eq!(deferred, 0, "a statement would overtake deferred ones");
@@ -146,12 +146,16 @@ impl Link {
     }
 
     /// Waits for the answer to statements that were sent together. `slow`: how many of them may take up to `consumer.timeout`.
-    pub async fn answer<T>(&self, slow: u32, asked: impl Future<Output = T>) -> Result<T, Lost> {
+    pub async fn answer<T>(
+        &self,
+        slow: u32,
+        asked: impl Future<Output = T>,
+    ) -> Result<T, StoreError> {
         let limit = self.timeout * slow + SILENCE;
         timeout(limit, asked).await.map_err(|_| {
             self.hangs.store(true, Ordering::Relaxed);
             let seconds = limit.as_secs();
-            Lost(anyhow::anyhow!(
+            StoreError(anyhow::anyhow!(
                 "PostgreSQL has not answered for {seconds} s"
             ))
         })
@@ -162,25 +166,30 @@ impl Link {
     }
 
     /// Keeps a statement of a transaction until the next query, which also reports its error.
-    pub fn defer(&self, text: &'static str, values: &[Typed<'_>]) -> Result<(), Lost> {
+    pub fn defer(&self, text: &'static str, values: &[Typed<'_>]) -> Result<(), StoreError> {
         self.push(text, values, false)
     }
 
-    /// Defers a statement that must return a row: see [`Link::is_fence_passed`].
-    pub fn defer_fence(&self, text: &'static str, values: &[Typed<'_>]) -> Result<(), Lost> {
+    /// Defers a statement that must return a row: see [`PipelinedClient::is_fence_passed`].
+    pub fn defer_fence(&self, text: &'static str, values: &[Typed<'_>]) -> Result<(), StoreError> {
         self.state().is_fence_passed = None;
         self.push(text, values, true)
     }
 
-    fn push(&self, text: &'static str, values: &[Typed<'_>], is_fence: bool) -> Result<(), Lost> {
+    fn push(
+        &self,
+        text: &'static str,
+        values: &[Typed<'_>],
+        is_fence: bool,
+    ) -> Result<(), StoreError> {
         let deferred = Deferred::new(text, values, is_fence);
-        let deferred = deferred.map_err(|error| Lost(anyhow::anyhow!(error)))?;
+        let deferred = deferred.map_err(|error| StoreError(anyhow::anyhow!(error)))?;
         self.state().deferred.push(deferred);
         Ok(())
     }
 
     /// Whether the last fence has returned a row. It costs no round trip after a query.
-    pub async fn is_fence_passed(&self) -> Result<bool, Lost> {
+    pub async fn is_fence_passed(&self) -> Result<bool, StoreError> {
         if self.state().is_fence_passed.is_none() {
             self.flush().await?;
         }
@@ -188,7 +197,7 @@ impl Link {
     }
 
     /// Defers a statement that discards the plans, if they are old.
-    pub fn expire_plans(&self) -> Result<(), Lost> {
+    pub fn expire_plans(&self) -> Result<(), StoreError> {
         if !self.prepares || self.state().planned_at.elapsed() < KEEP_PLANS {
             return Ok(());
         }
@@ -197,7 +206,7 @@ impl Link {
     }
 
     /// Sends the deferred statements, and waits for their answers.
-    pub async fn flush(&self) -> Result<(), Lost> {
+    pub async fn flush(&self) -> Result<(), StoreError> {
         let deferred = std::mem::take(&mut self.state().deferred);
         let values: Vec<_> = deferred.iter().map(Deferred::values).collect();
         let mut sent = Vec::new();
@@ -219,7 +228,11 @@ impl Link {
         Ok(())
     }
 
-    pub async fn query(&self, text: &'static str, values: &[Typed<'_>]) -> Result<Vec<Row>, Lost> {
+    pub async fn query(
+        &self,
+        text: &'static str,
+        values: &[Typed<'_>],
+    ) -> Result<Vec<Row>, StoreError> {
         // Boxed, because each caller's future would otherwise contain it.
         let asked = self.answer(1, Box::pin(self.send(text, values)));
         let (flushed, rows) = join(self.flush(), asked).await;
@@ -253,7 +266,7 @@ impl Link {
     }
 
     /// Runs statements without parameters. None may be deferred.
-    pub async fn run(&self, text: &str) -> Result<(), Lost> {
+    pub async fn run(&self, text: &str) -> Result<(), StoreError> {
         Ok(self.answer(1, self.client().batch_execute(text)).await??)
     }
 }

@@ -6,14 +6,17 @@ use serde_json::Value;
 use tokio_postgres::{Row, types::Type};
 
 use super::{
-    client::{Link, Lost},
+    client::{PipelinedClient, StoreError},
     statement::Typed,
     statements,
 };
 use crate::{
     consume::{
         consumer::Consumer,
-        core::{Cause, DeadLetter, DeadLetterEnd, NewDeadLetter, Record, decision::Wait},
+        core::{
+            ConsumerRecord, DeadLetterCause, DueDeadLetter, NewDeadLetter, RetryOutcome,
+            decision::WaitReason,
+        },
         source::kafka::reader::{LONGEST_ID, complete, reread},
     },
     core::{
@@ -30,16 +33,16 @@ const PAGE_BYTES: i64 = 1 << 20;
 
 /// `name`: under which its event was claimed.
 pub fn insert(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
     letter: &NewDeadLetter<'_>,
     name: &str,
-) -> Result<(), Lost> {
+) -> Result<(), StoreError> {
     let record = letter.record;
     let headers = headers_to_json(&record.headers);
     let fault = match &letter.cause {
-        Cause::Failed(fault) => Some(fault.clone()),
-        Cause::Waits(wait) => wait.fault(),
+        DeadLetterCause::Failed(fault) => Some(fault.clone()),
+        DeadLetterCause::Waits(wait) => wait.fault(),
     };
     let is_held = fault.is_none();
     let class = fault.as_ref().map(|fault| fault.class.name());
@@ -49,11 +52,11 @@ pub fn insert(
     let retry_after = letter.retry_after.map(|after| after.as_secs_f64());
     let status = letter.status().name();
     let version = match letter.cause {
-        Cause::Waits(Wait::Version(awaited)) => record.version.or(Some(awaited)),
+        DeadLetterCause::Waits(WaitReason::Version(awaited)) => record.version.or(Some(awaited)),
         _ => record.version,
     };
     let shared_id = Some(&record.event_id).filter(|id| *id != name);
-    link.defer(
+    client.defer(
         statements::insert_letter(),
         &[
             (&consumer.name, Type::TEXT),
@@ -80,7 +83,11 @@ pub fn insert(
 }
 
 /// Reads a row with the columns that a call needs of a dead letter.
-pub async fn from_row(consumer: &Consumer, partition: i32, row: &Row) -> Result<DeadLetter, Lost> {
+pub async fn from_row(
+    consumer: &Consumer,
+    partition: i32,
+    row: &Row,
+) -> Result<DueDeadLetter, StoreError> {
     let headers: Value = row.try_get("headers")?;
     let attempts: i32 = row.try_get("attempts")?;
     let name: String = row.try_get("event_id")?;
@@ -88,7 +95,7 @@ pub async fn from_row(consumer: &Consumer, partition: i32, row: &Row) -> Result<
         Some(shared_id) => (shared_id, Some(name)),
         None => (name, None),
     };
-    let mut record = Record {
+    let mut record = ConsumerRecord {
         partition,
         offset: row.try_get("offset")?,
         event_id,
@@ -96,18 +103,18 @@ pub async fn from_row(consumer: &Consumer, partition: i32, row: &Row) -> Result<
         event_type: row.try_get("event_type")?,
         key: row.try_get("key")?,
         at: row.try_get("at")?,
-        headers: headers_from_json(&headers).map_err(|e| Lost(anyhow::anyhow!(e)))?,
+        headers: headers_from_json(&headers).map_err(|e| StoreError(anyhow::anyhow!(e)))?,
         value: row.try_get("value")?,
-        ..Record::default()
+        ..ConsumerRecord::default()
     };
     let mut fault = None;
     if let Some(decoder) = &consumer.decoder {
         let decoded = decoder.decode_again(&mut record).await;
-        fault = decoded.map_err(|failure| Lost(failure.into()))?;
+        fault = decoded.map_err(|failure| StoreError(failure.into()))?;
     }
     let mut record = reread(record, &consumer.event_id, &consumer.event_type);
     record.fault = fault.or(record.fault);
-    Ok(DeadLetter {
+    Ok(DueDeadLetter {
         id: row.try_get("id")?,
         attempts: attempts.unsigned_abs(),
         record: complete(record, consumer),
@@ -117,7 +124,7 @@ pub async fn from_row(consumer: &Consumer, partition: i32, row: &Row) -> Result<
 }
 
 /// Stores the ends of dead letters and releases those behind them.
-pub fn end(link: &Link, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Lost> {
+pub fn end(client: &PipelinedClient, ends: &[(i64, RetryOutcome)]) -> Result<(), StoreError> {
     let (mut ids, mut statuses, mut pauses, mut versions) = (vec![], vec![], vec![], vec![]);
     let (mut classes, mut codes, mut texts) = (vec![], vec![], vec![]);
     let stale = Fault::event(
@@ -127,12 +134,12 @@ pub fn end(link: &Link, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Lost> {
     let mut summaries = Vec::new();
     for (id, end) in ends {
         let (fault, pause, version) = match end {
-            DeadLetterEnd::Resolved => (None, None, None),
-            DeadLetterEnd::Stale => (Some(&stale), None, None),
-            DeadLetterEnd::Failed(fault, pause) => {
+            RetryOutcome::Resolved => (None, None, None),
+            RetryOutcome::Stale => (Some(&stale), None, None),
+            RetryOutcome::Failed(fault, pause) => {
                 (Some(fault), pause.map(|it| it.as_secs_f64()), None)
             }
-            DeadLetterEnd::Waits {
+            RetryOutcome::Waits {
                 fault,
                 version,
                 is_due,
@@ -157,8 +164,8 @@ pub fn end(link: &Link, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Lost> {
         (&texts, Type::TEXT_ARRAY),
         (&summaries, Type::TEXT_ARRAY),
     ];
-    link.defer(statements::end_letters(), &values)?;
-    link.defer(statements::RELEASE, &values[..1])
+    client.defer(statements::store_outcomes(), &values)?;
+    client.defer(statements::RELEASE, &values[..1])
 }
 
 /// One page of open dead letters.
@@ -179,11 +186,11 @@ pub struct ChangedId {
 /// Compares the stored event ids of the page after dead letter `after` with those that
 /// `consumer.event_id` names today. `None`: there is no further page.
 pub async fn changed_ids(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
     partition: i32,
     after: i64,
-) -> Result<Option<IdPage>, Lost> {
+) -> Result<Option<IdPage>, StoreError> {
     let attribute = &consumer.event_id;
     let (name, with_values) = (attribute.name(), attribute.is_in_payload());
     let values: [Typed<'_>; 7] = [
@@ -195,7 +202,7 @@ pub async fn changed_ids(
         (&with_values, Type::BOOL),
         (&PAGE_BYTES, Type::INT8),
     ];
-    let page = link.query(statements::letter_ids(), &values).await?;
+    let page = client.query(statements::letter_ids(), &values).await?;
     if page.is_empty() {
         return Ok(None);
     }

@@ -14,9 +14,9 @@ const TAKE_TURNS_FOR: Duration = Duration::from_secs(300);
 
 /// When a call of this process last ended in a deadlock.
 #[derive(Debug, Default)]
-pub struct Deadlocks(Mutex<Option<Instant>>);
+pub struct DeadlockTracker(Mutex<Option<Instant>>);
 
-impl Deadlocks {
+impl DeadlockTracker {
     fn last(&self) -> MutexGuard<'_, Option<Instant>> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }

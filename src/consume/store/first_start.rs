@@ -12,7 +12,7 @@ use crate::{
     config::consumer::From,
     consume::{
         consumer::Consumer,
-        core::start::{Attempts, Beginning, Ends, FirstStart, Topic},
+        core::start::{FirstStart, PartitionRange, StartAttempts, StartPoint, TopicFacts},
         source::kafka::topics::client_without_group,
     },
     kafka::Factory,
@@ -43,10 +43,10 @@ pub async fn note(
     client: &Client,
     kafka: &Factory,
     consumer: &Consumer,
-    attempts: Attempts,
-) -> anyhow::Result<Option<Beginning>> {
+    attempts: StartAttempts,
+) -> anyhow::Result<Option<StartPoint>> {
     if consumer.from == From::Earliest {
-        return Ok(Some(Beginning::First));
+        return Ok(Some(StartPoint::First));
     }
     let brokers = kafka.settings.get("bootstrap.servers").unwrap_or_default();
     let source = format!("{brokers} {}", consumer.topic);
@@ -79,15 +79,15 @@ pub async fn begin(
     client: &Client,
     kafka: &Factory,
     consumer: &Consumer,
-    topic: &Topic,
-    beginning: Beginning,
+    topic: &TopicFacts,
+    beginning: StartPoint,
 ) -> anyhow::Result<()> {
     let ends = topic.partitions.clone();
     let partitions: Vec<_> = ends.iter().map(|ends| ends.partition).collect();
     let offsets: Vec<_> = match beginning {
-        Beginning::First => ends.iter().map(|ends| ends.beginning).collect(),
-        Beginning::End => ends.iter().map(|ends| ends.end).collect(),
-        Beginning::Since(time) => {
+        StartPoint::First => ends.iter().map(|ends| ends.beginning).collect(),
+        StartPoint::End => ends.iter().map(|ends| ends.end).collect(),
+        StartPoint::Since(time) => {
             let (kafka, name) = (kafka.clone(), consumer.topic.clone());
             spawn_blocking(move || offsets_since(&kafka, &name, &ends, time)).await??
         }
@@ -108,7 +108,7 @@ pub async fn begin(
 fn offsets_since(
     kafka: &Factory,
     topic: &str,
-    partitions: &[Ends],
+    partitions: &[PartitionRange],
     time: i64,
 ) -> anyhow::Result<Vec<i64>> {
     let mut times = TopicPartitionList::new();
@@ -118,7 +118,7 @@ fn offsets_since(
     let what = "ask Kafka where the topic ended at the first start";
     let found = client_without_group(kafka)?.offsets_for_times(times, KAFKA_TIMEOUT);
     let found = found.context(what)?;
-    let offset = |ends: &Ends| {
+    let offset = |ends: &PartitionRange| {
         let one = found.find_partition(topic, ends.partition).context(what)?;
         one.error().context(what)?;
         Ok(match one.offset() {

@@ -8,14 +8,14 @@ use tokio_postgres::{Row, types::Type};
 use tracing::warn;
 
 use super::{
-    client::{Link, Lost},
+    client::{PipelinedClient, StoreError},
     statement::Typed,
     statements,
 };
 use crate::consume::{
     consumer::Consumer,
     core::{
-        Known, Owned, Record,
+        ConsumerRecord, InboxFacts, Ownership,
         identity::{EventIdentity, StoredEvent, key_hash, may_equal, other_name},
     },
 };
@@ -23,12 +23,12 @@ use crate::consume::{
 /// Claims these records' events, and then reads what is known of them. It takes one round trip
 /// unless one of their ids is known already. `suffixes`: which records may not take a free id.
 pub async fn claim(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
     partition: i32,
-    records: &[&Record],
+    records: &[&ConsumerRecord],
     suffixes: &[bool],
-) -> Result<Known, Lost> {
+) -> Result<InboxFacts, StoreError> {
     let events = identities(consumer, records);
     let (mut expected, mut unexpected) = (HashMap::new(), Vec::new());
     for ((record, event), needs_suffix) in records.iter().zip(&events).zip(suffixes) {
@@ -48,91 +48,95 @@ pub async fn claim(
         (&keys, Type::BYTEA_ARRAY),
     ];
     // One after the other on the server: what is known is read after the claim.
-    let (claimed, known, others) = join3(
-        insert(link, consumer, records, &events, &ids),
-        link.query(statements::known(), &values),
-        stored(link, consumer, &unexpected),
+    let (claimed, facts, others) = join3(
+        insert(client, consumer, records, &events, &ids),
+        client.query(statements::known(), &values),
+        stored(client, consumer, &unexpected),
     )
     .await;
-    let (mut claimed, rows, others) = (claimed?, known?, others?);
-    let mut known = read_known(rows.first().context("no answer").map_err(Lost)?)?;
-    if claimed.len() == records.len() && known.with_letter.is_empty() && others.is_empty() {
-        known.names = expected;
-        return Ok(known);
+    let (mut claimed, rows, others) = (claimed?, facts?, others?);
+    let mut facts = read_known(rows.first().context("no answer").map_err(StoreError)?)?;
+    if claimed.len() == records.len() && facts.with_letter.is_empty() && others.is_empty() {
+        facts.names = expected;
+        return Ok(facts);
     }
     let ours = records.iter().filter(|it| claimed.contains(&it.offset));
     let ours: HashSet<_> = ours.map(|record| name(&expected, record)).collect();
-    let mut before = stored(link, consumer, &all_names(&events)).await?;
+    let mut before = stored(client, consumer, &all_names(&events)).await?;
     before.retain(|name, event| event.has_letter || !ours.contains(name.as_str()));
-    assign_names(records, &events, suffixes, before, &mut known);
-    if known.names != expected {
-        unclaim(link, consumer, &Vec::from_iter(ours)).await?;
-        let names: Vec<_> = records.iter().map(|it| name(&known.names, it)).collect();
-        claimed = insert(link, consumer, records, &events, &names).await?;
+    assign_names(records, &events, suffixes, before, &mut facts);
+    if facts.names != expected {
+        unclaim(client, consumer, &Vec::from_iter(ours)).await?;
+        let names: Vec<_> = records.iter().map(|it| name(&facts.names, it)).collect();
+        claimed = insert(client, consumer, records, &events, &names).await?;
     }
     let offsets = records.iter().map(|record| record.offset);
-    known.duplicates = offsets.filter(|it| !claimed.contains(it)).collect();
-    Ok(known)
+    facts.duplicates = offsets.filter(|it| !claimed.contains(it)).collect();
+    Ok(facts)
 }
 
-/// Returns the name under which the record is stored. `names`: of [`Known`].
-pub fn name<'a>(names: &'a HashMap<i64, String>, record: &'a Record) -> &'a str {
+/// Returns the name under which the record is stored. `names`: of [`InboxFacts`].
+pub fn name<'a>(names: &'a HashMap<i64, String>, record: &'a ConsumerRecord) -> &'a str {
     names.get(&record.offset).unwrap_or(&record.event_id)
 }
 
-pub async fn unclaim(link: &Link, consumer: &Consumer, names: &[&str]) -> Result<(), Lost> {
+pub async fn unclaim(
+    client: &PipelinedClient,
+    consumer: &Consumer,
+    names: &[&str],
+) -> Result<(), StoreError> {
     let values: [Typed<'_>; 2] = [(&consumer.name, Type::TEXT), (&names, Type::TEXT_ARRAY)];
-    link.query(statements::UNCLAIM, &values).await.map(drop)
+    client.query(statements::UNCLAIM, &values).await.map(drop)
 }
 
 /// Reads what is known without a claim. `None`: the partition is not as its owner left it.
 pub async fn look_up(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
-    owned: &Owned,
-    records: &[&Record],
+    ownership: &Ownership,
+    records: &[&ConsumerRecord],
     suffixes: &[bool],
-) -> Result<Option<Known>, Lost> {
+) -> Result<Option<InboxFacts>, StoreError> {
     let (events, keys) = (identities(consumer, records), distinct_keys(records));
     let names = all_names(&events);
     let values: [Typed<'_>; 5] = [
         (&consumer.name, Type::TEXT),
-        (&owned.partition, Type::INT4),
+        (&ownership.partition, Type::INT4),
         (&names, Type::TEXT_ARRAY),
         (&keys, Type::BYTEA_ARRAY),
-        (&owned.token.0, Type::INT8),
+        (&ownership.token.0, Type::INT8),
     ];
     // The inbox first: what it forgets in between is then known to be forgotten.
-    let rows = link.query(statements::look_up(), &values);
-    let (stored, rows) = join(stored(link, consumer, &names), rows).await;
+    let rows = client.query(statements::look_up(), &values);
+    let (stored, rows) = join(stored(client, consumer, &names), rows).await;
     let (stored, rows) = (stored?, rows?);
     let Some(row) = rows.first() else {
         return Ok(None);
     };
-    let mut known = read_known(row)?;
-    assign_names(records, &events, suffixes, stored, &mut known);
-    Ok(Some(known))
+    let mut facts = read_known(row)?;
+    assign_names(records, &events, suffixes, stored, &mut facts);
+    Ok(Some(facts))
 }
 
 /// Returns the name for an event that is to be stored, if that is not its id.
 pub async fn find_other_name(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
     event: EventIdentity<'_>,
     needs_suffix: bool,
-) -> Result<Option<String>, Lost> {
-    let stored = stored(link, consumer, &all_names(&[event])).await?;
+) -> Result<Option<String>, StoreError> {
+    let stored = stored(client, consumer, &all_names(&[event])).await?;
     Ok(other_name(&event, needs_suffix, &stored))
 }
 
 /// Returns the offsets of the records whose names were free.
 async fn insert(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
-    records: &[&Record],
+    records: &[&ConsumerRecord],
     events: &[EventIdentity<'_>],
     names: &[&str],
-) -> Result<HashSet<i64>, Lost> {
+) -> Result<HashSet<i64>, StoreError> {
     let partition = records.first().map_or(0, |record| record.partition);
     let offsets: Vec<_> = records.iter().map(|record| record.offset).collect();
     let times: Vec<_> = records.iter().map(|record| record.at).collect();
@@ -147,16 +151,16 @@ async fn insert(
         (&keys, Type::INT4_ARRAY),
         (&scopes, Type::TEXT_ARRAY),
     ];
-    let rows = link.query(statements::CLAIM, &values).await?;
+    let rows = client.query(statements::CLAIM, &values).await?;
     rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
 }
 
 /// Reads what the inbox and the dead letters have under these names.
 async fn stored(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
     names: &[String],
-) -> Result<HashMap<String, StoredEvent>, Lost> {
+) -> Result<HashMap<String, StoredEvent>, StoreError> {
     if names.is_empty() {
         return Ok(HashMap::new());
     }
@@ -172,35 +176,35 @@ async fn stored(
         };
         Ok((row.try_get("event_id")?, event))
     };
-    let rows = link.query(statements::stored(), &values).await?;
+    let rows = client.query(statements::stored(), &values).await?;
     rows.iter().map(read).collect()
 }
 
 /// Fills in the names of the records, and which of them are in the inbox. Warns of duplicates that
 /// are probably other events: a repeat has the key of its first record.
 fn assign_names(
-    records: &[&Record],
+    records: &[&ConsumerRecord],
     events: &[EventIdentity<'_>],
     suffixes: &[bool],
     mut stored: HashMap<String, StoredEvent>,
-    known: &mut Known,
+    facts: &mut InboxFacts,
 ) {
     let mut with_other_key = Vec::new();
     for ((record, event), needs_suffix) in records.iter().zip(events).zip(suffixes) {
         let other = other_name(event, *needs_suffix, &stored);
-        known.names.extend(other.map(|name| (record.offset, name)));
+        facts.names.extend(other.map(|name| (record.offset, name)));
         let first = stored
-            .entry(name(&known.names, record).to_owned())
+            .entry(name(&facts.names, record).to_owned())
             .or_insert_with(|| StoredEvent::of(record, event.key_hash));
         if first.is_in_inbox {
-            known.duplicates.insert(record.offset);
+            facts.duplicates.insert(record.offset);
         }
         if !may_equal(first.key_hash, event.key_hash) {
             with_other_key.push((record, first.partition, first.offset));
         }
     }
     let letters = stored.into_iter().filter(|(_, event)| event.has_letter);
-    known.with_letter = letters.map(|(name, _)| name).collect();
+    facts.with_letter = letters.map(|(name, _)| name).collect();
     if let Some((record, first_partition, first_offset)) = with_other_key.first() {
         let (partition, offset) = (record.partition, record.offset);
         warn!(
@@ -212,8 +216,8 @@ fn assign_names(
     }
 }
 
-fn identities<'a>(consumer: &Consumer, records: &[&'a Record]) -> Vec<EventIdentity<'a>> {
-    let identity = |record: &&'a Record| EventIdentity {
+fn identities<'a>(consumer: &Consumer, records: &[&'a ConsumerRecord]) -> Vec<EventIdentity<'a>> {
+    let identity = |record: &&'a ConsumerRecord| EventIdentity {
         id: &record.event_id,
         scope: record.scope.as_deref(),
         key_hash: record.key.as_deref().map(key_hash),
@@ -228,7 +232,7 @@ fn all_names(events: &[EventIdentity<'_>]) -> Vec<String> {
         .collect()
 }
 
-fn distinct_keys<'a>(records: &[&'a Record]) -> Vec<&'a [u8]> {
+fn distinct_keys<'a>(records: &[&'a ConsumerRecord]) -> Vec<&'a [u8]> {
     let mut keys: Vec<_> = records.iter().filter_map(|r| r.key.as_deref()).collect();
     keys.sort_unstable();
     keys.dedup();
@@ -236,18 +240,18 @@ fn distinct_keys<'a>(records: &[&'a Record]) -> Vec<&'a [u8]> {
 }
 
 /// Reads the columns of [`statements::known`].
-fn read_known(row: &Row) -> Result<Known, Lost> {
+fn read_known(row: &Row) -> Result<InboxFacts, StoreError> {
     let keys: Option<Vec<Vec<u8>>> = row.try_get(3)?;
     let scopes: Option<Vec<Option<String>>> = row.try_get(4)?;
     let mut held: HashMap<_, Vec<_>> = HashMap::new();
     for (key, scope) in keys.into_iter().flatten().zip(scopes.into_iter().flatten()) {
         held.entry(key).or_default().push(scope);
     }
-    Ok(Known {
+    Ok(InboxFacts {
         forgotten: row.try_get(0)?,
         forgotten_anywhere: row.try_get(1)?,
         with_letter: row.try_get::<_, Vec<String>>(2)?.into_iter().collect(),
         held,
-        ..Known::default()
+        ..InboxFacts::default()
     })
 }

@@ -4,13 +4,13 @@ use anyhow::Context as _;
 use tokio_postgres::types::Type;
 
 use super::{
-    client::{Link, Lost},
+    client::{PipelinedClient, StoreError},
     statement::Typed,
     statements,
 };
 use crate::consume::{
     consumer::{Consumer, Handler},
-    core::{Record, identity::is_uuid},
+    core::{ConsumerRecord, identity::is_uuid},
     source::kafka::reader::is_place,
 };
 
@@ -26,30 +26,30 @@ impl PlainScope {
     /// Returns for each record whether its name needs a suffix even if its id is free.
     pub async fn suffixes(
         &mut self,
-        link: &Link,
+        client: &PipelinedClient,
         consumer: &Consumer,
-        records: &[&Record],
-    ) -> Result<Vec<bool>, Lost> {
+        records: &[&ConsumerRecord],
+    ) -> Result<Vec<bool>, StoreError> {
         let scopes = records.iter().map(|record| {
             deciding_scope(consumer, &record.event_id, record.scope.as_deref())
                 .filter(|_| !is_place(record))
         });
         let scopes: Vec<_> = scopes.collect();
         let first = scopes.iter().flatten().next().copied();
-        self.read(link, consumer, first).await?;
+        self.read(client, consumer, first).await?;
         Ok(scopes.into_iter().map(|it| self.excludes(it)).collect())
     }
 
     /// Does the same for one id.
     pub async fn needs_suffix(
         &mut self,
-        link: &Link,
+        client: &PipelinedClient,
         consumer: &Consumer,
         id: &str,
         scope: Option<&str>,
-    ) -> Result<bool, Lost> {
+    ) -> Result<bool, StoreError> {
         let scope = deciding_scope(consumer, id, scope);
-        self.read(link, consumer, scope).await?;
+        self.read(client, consumer, scope).await?;
         Ok(self.excludes(scope))
     }
 
@@ -60,19 +60,21 @@ impl PlainScope {
     /// Reads the row. The consumer's first `candidate` creates it.
     async fn read(
         &mut self,
-        link: &Link,
+        client: &PipelinedClient,
         consumer: &Consumer,
         candidate: Option<&str>,
-    ) -> Result<(), Lost> {
+    ) -> Result<(), StoreError> {
         if candidate.is_none() || matches!(self, PlainScope::Read(_)) {
             return Ok(());
         }
         let values: [Typed<'_>; 2] = [(&consumer.name, Type::TEXT), (&candidate, Type::TEXT)];
-        let mut rows = link.query(statements::PLAIN_SCOPE, &values[..1]).await?;
+        let mut rows = client.query(statements::PLAIN_SCOPE, &values[..1]).await?;
         if rows.is_empty() {
-            rows = link.query(statements::RECORD_PLAIN_SCOPE, &values).await?;
+            rows = client
+                .query(statements::RECORD_PLAIN_SCOPE, &values)
+                .await?;
         }
-        let row = rows.first().context("no answer").map_err(Lost)?;
+        let row = rows.first().context("no answer").map_err(StoreError)?;
         *self = PlainScope::Read(row.try_get("plain_scope")?);
         Ok(())
     }

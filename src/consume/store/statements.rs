@@ -53,7 +53,7 @@ fn runnable() -> &'static str {
     )
 }
 
-pub fn rest() -> &'static str {
+pub fn has_due_letter() -> &'static str {
     statement!(
         "SELECT EXISTS (SELECT {runnable}) FROM walpost.consumer_position WHERE consumer = $1 AND partition = $2 AND token = $4",
         runnable = runnable()
@@ -157,7 +157,7 @@ const BYTES: &str =
     "coalesce(pg_catalog.octet_length(d.value), 0) + pg_catalog.pg_column_size(d.headers)";
 
 /// Takes up to `$4` letters that can be run, until they have `$5` bytes.
-pub fn due_letters(order: IdOrder) -> &'static str {
+pub fn lock_due_letters(order: IdOrder) -> &'static str {
     match order {
         IdOrder::OldestFirst => statement!("{}", due_letters_by("id")),
         IdOrder::NewestFirst => statement!("{}", due_letters_by("id DESC")),
@@ -180,7 +180,7 @@ fn due_letters_by(order: &str) -> String {
 
 /// Takes up to `$2` letters behind each of letters `$1`, with up to `$3` bytes in all. They have the
 /// scope of their head: any other may also wait for a letter of another aggregate.
-pub fn followers() -> &'static str {
+pub fn lock_followers() -> &'static str {
     statement!(
         "WITH behind AS MATERIALIZED (
           SELECT f.id, f.version, f.bytes, e.head, pg_catalog.bool_and(f.may_run AND f.partition = h.partition AND f.scope IS NOT DISTINCT FROM h.scope)
@@ -204,7 +204,7 @@ pub fn followers() -> &'static str {
 /// Ends letters `$1`. A follower skips the step to `replaying`, which no other session would see. A
 /// letter that was applied keeps its last error. One that is stale or begins to wait for a version spends no attempt.
 /// The status is tested in a form that no partial index matches, so that the primary key is used.
-pub fn end_letters() -> &'static str {
+pub fn store_outcomes() -> &'static str {
     statement!(
         "UPDATE walpost.consumer_dead_letter d
         SET (status, next_retry_at, attempts, version, error_class, error_code, error_text, error_summary, first_failed_at, last_failed_at) = (

@@ -11,14 +11,14 @@ use futures_util::future::join;
 use tokio_postgres::types::Type;
 
 use super::{
-    client::{Link, Lost},
+    client::{PipelinedClient, StoreError},
     statement::Typed,
     statements::GAP,
 };
 use crate::{
     consume::{
         consumer::Consumer,
-        core::{Aggregate, GapRange, VersionGaps, Versions},
+        core::{Aggregate, GapRange, VersionGaps, VersionGuard},
     },
     postgres::slot::letter_status::{OPEN, PENDING, statement},
 };
@@ -82,11 +82,11 @@ impl<'a> RowNames<'a> {
 
 /// Returns the versions of those aggregates that have one.
 pub async fn read(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
     aggregates: &[Aggregate],
     must_lock: bool,
-) -> Result<Vec<(Aggregate, i64)>, Lost> {
+) -> Result<Vec<(Aggregate, i64)>, StoreError> {
     let names = RowNames::new(consumer, aggregates.iter());
     let values: [Typed<'_>; 4] = [
         (&consumer.name, Type::TEXT),
@@ -95,10 +95,10 @@ pub async fn read(
         (&names.scopes, Type::TEXT_ARRAY),
     ];
     if must_lock {
-        link.defer(LOCK, &values[..2])?;
+        client.defer(LOCK, &values[..2])?;
     }
     let mut versions = Vec::new();
-    for row in link.query(READ, &values).await? {
+    for row in client.query(READ, &values).await? {
         let number: i64 = row.try_get(0)?;
         versions.push((aggregates[number as usize - 1].clone(), row.try_get(1)?));
     }
@@ -107,28 +107,28 @@ pub async fn read(
 
 /// Reads all that the version guard needs, in one round trip.
 pub async fn read_with_gaps(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
     aggregates: &[Aggregate],
     gaps: VersionGaps,
     must_lock: bool,
-) -> Result<Versions, Lost> {
+) -> Result<VersionGuard, StoreError> {
     if aggregates.is_empty() {
-        return Ok(Versions::new(gaps, Vec::new(), Vec::new()));
+        return Ok(VersionGuard::new(gaps, Vec::new(), Vec::new()));
     }
-    let applied = read(link, consumer, aggregates, must_lock);
+    let applied = read(client, consumer, aggregates, must_lock);
     if gaps == VersionGaps::Allow {
-        return Ok(Versions::new(gaps, applied.await?, Vec::new()));
+        return Ok(VersionGuard::new(gaps, applied.await?, Vec::new()));
     }
-    let (applied, ranges) = join(applied, gap_ranges(link, consumer, aggregates)).await;
-    Ok(Versions::new(gaps, applied?, ranges?))
+    let (applied, ranges) = join(applied, gap_ranges(client, consumer, aggregates)).await;
+    Ok(VersionGuard::new(gaps, applied?, ranges?))
 }
 
 pub fn raise(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
     versions: &HashMap<Aggregate, i64>,
-) -> Result<(), Lost> {
+) -> Result<(), StoreError> {
     let (aggregates, versions): (Vec<&Aggregate>, Vec<&i64>) = versions.iter().unzip();
     let names = RowNames::new(consumer, aggregates.into_iter());
     let values: [Typed<'_>; 5] = [
@@ -138,14 +138,14 @@ pub fn raise(
         (&names.scopes, Type::TEXT_ARRAY),
         (&versions, Type::INT8_ARRAY),
     ];
-    link.defer(RAISE, &values)
+    client.defer(RAISE, &values)
 }
 
 async fn gap_ranges(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
     aggregates: &[Aggregate],
-) -> Result<Vec<(Aggregate, GapRange)>, Lost> {
+) -> Result<Vec<(Aggregate, GapRange)>, StoreError> {
     let text = statement!(
         "SELECT e.number, first.version, first.id, (SELECT d.version {waiting} ORDER BY d.version DESC LIMIT 1) AS last_version
         FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3)) WITH ORDINALITY AS e (key, scope, number),
@@ -162,7 +162,7 @@ async fn gap_ranges(
         (&scopes, Type::TEXT_ARRAY),
     ];
     let mut ranges = Vec::new();
-    for row in link.query(text, &values).await? {
+    for row in client.query(text, &values).await? {
         let number: i64 = row.try_get("number")?;
         ranges.push((
             aggregates[number as usize - 1].clone(),
@@ -176,10 +176,10 @@ async fn gap_ranges(
 }
 
 pub fn wake_gap_letters(
-    link: &Link,
+    client: &PipelinedClient,
     consumer: &Consumer,
     applied: &HashMap<Aggregate, i64>,
-) -> Result<(), Lost> {
+) -> Result<(), StoreError> {
     let text = statement!(
         "UPDATE walpost.consumer_dead_letter SET next_retry_at = pg_catalog.clock_timestamp()
         WHERE {PENDING} AND next_retry_at IS NULL AND id = ANY (ARRAY(
@@ -196,5 +196,5 @@ pub fn wake_gap_letters(
         (&scopes, Type::TEXT_ARRAY),
         (&next, Type::INT8_ARRAY),
     ];
-    link.defer(text, &values)
+    client.defer(text, &values)
 }

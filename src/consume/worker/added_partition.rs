@@ -10,8 +10,8 @@ use crate::{
     base::error::Failure,
     consume::{
         consumer::Consumer,
-        source::kafka::{group_offsets::Offsets, reader::Records, topics::sorted},
-        store::{client::Lost, pool::Pool},
+        source::kafka::{group_offsets::PartitionOffsets, reader::KafkaReader, topics::classify},
+        store::{client::StoreError, pool::ConnectionPool},
     },
 };
 
@@ -23,11 +23,11 @@ const LOOK_EVERY: Duration = Duration::from_millis(500);
 /// It gives up when those have stood still for twice `retry_limit`, longer than one event can fail.
 pub async fn wait(
     partition: i32,
-    records: &Records,
-    pool: &Pool,
+    records: &KafkaReader,
+    pool: &ConnectionPool,
     consumer: &Consumer,
 ) -> Result<(), Failure> {
-    let failure = |lost: Lost| sorted(lost.0);
+    let failure = |lost: StoreError| classify(lost.0);
     let was_added = pool.borrow().await?.was_added(partition).await;
     if !was_added.map_err(failure)? {
         return Ok(());
@@ -59,7 +59,7 @@ pub async fn wait(
 }
 
 /// A partition without a position is at 0.
-fn backlog(ends: &Offsets, positions: &Offsets) -> i64 {
+fn backlog(ends: &PartitionOffsets, positions: &PartitionOffsets) -> i64 {
     let left = |(partition, end): (&i32, &i64)| end - positions.get(partition).unwrap_or(&0);
     ends.iter().map(|one| left(one).max(0)).sum()
 }

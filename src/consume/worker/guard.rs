@@ -12,8 +12,8 @@ use tracing::warn;
 use crate::{
     base::error::{Exit, Stop},
     consume::{
-        consumer::Consumer, core::Done, source::kafka::topics::connect, status::Progress,
-        store::statements::NO_GAP,
+        consumer::Consumer, core::BatchSummary, source::kafka::topics::connect,
+        status::ConsumerStatus, store::statements::NO_GAP,
     },
     core::dead_letter::{
         circuit_breaker::CircuitBreaker,
@@ -40,7 +40,7 @@ struct Tripped {
 }
 
 /// Logs and counts the events that became dead letters. Too many end the process.
-pub fn count(guard: &mut CircuitBreaker, done: &Done) -> Result<(), Stop> {
+pub fn count(guard: &mut CircuitBreaker, done: &BatchSummary) -> Result<(), Stop> {
     for (event, fault) in &done.failed {
         let (code, text) = (&fault.code, public(fault));
         warn!(event_id = event, code, "event became a dead letter: {text}");
@@ -59,8 +59,8 @@ pub fn count(guard: &mut CircuitBreaker, done: &Done) -> Result<(), Stop> {
 }
 
 /// Ends the process if more than `most` events wait behind dead letters of their keys.
-pub fn count_held(progress: &Progress, most: u64) -> Result<(), Stop> {
-    let held = progress.lock().stuck;
+pub fn count_held(status: &ConsumerStatus, most: u64) -> Result<(), Stop> {
+    let held = status.lock().stuck;
     limit_held(held, most)
 }
 

@@ -22,16 +22,16 @@ use crate::{
     },
     consume::{
         consumer::{Consumer, Handler},
-        core::{Done, Owned, Record, Session as _, Window},
+        core::{BatchSummary, ConsumerRecord, Ownership, PartitionStore as _, ReadWindow},
         handler::{Next, Work},
         source::kafka::{
             reader::{broken, decoded, is_final, is_gap},
-            topics::sorted,
+            topics::classify,
         },
-        status::{Progress, Source},
+        status::{Component, ConsumerStatus},
         store::{
-            client::{Lost, unless_stopped},
-            pool::Pool,
+            client::{StoreError, unless_stopped},
+            pool::ConnectionPool,
         },
     },
     os::{
@@ -56,7 +56,7 @@ pub enum News {
     },
     /// The Kafka client returned this instead of a record.
     Refused(KafkaError),
-    Settled(Done),
+    Settled(BatchSummary),
     Ends(Stop),
 }
 
@@ -64,8 +64,8 @@ pub struct Owner {
     pub partition: i32,
     pub records: Feed,
     pub consumer: Arc<Consumer>,
-    pub pool: Arc<Pool>,
-    pub progress: Arc<Progress>,
+    pub pool: Arc<ConnectionPool>,
+    pub status: Arc<ConsumerStatus>,
     pub news: UnboundedSender<News>,
     /// Finish the transaction that is open, and no other.
     pub stop: CancellationToken,
@@ -73,13 +73,15 @@ pub struct Owner {
 
 impl Retried for &Owner {
     async fn attempt(&mut self, pauses: &mut Backoff) -> Attempted {
-        let Some(owned) = unless_stopped(&self.stop, self.take_over())
+        let Some(ownership) = unless_stopped(&self.stop, self.take_over())
             .await
             .transpose()?
         else {
             return Ok(ControlFlow::Break(()));
         };
-        self.apply(owned, pauses).await.map(ControlFlow::Continue)
+        self.apply(ownership, pauses)
+            .await
+            .map(ControlFlow::Continue)
     }
 
     fn failed(&mut self, error: &str) -> bool {
@@ -114,8 +116,8 @@ impl Owner {
     }
 
     fn is_news(&self, error: &str) -> bool {
-        self.progress
-            .fails(Source::Database(self.partition), error.into())
+        self.status
+            .fails(Component::Database(self.partition), error.into())
     }
 
     fn complains(&self, error: &anyhow::Error) {
@@ -125,10 +127,10 @@ impl Owner {
         }
     }
 
-    async fn take_over(&self) -> Result<Owned, Failure> {
+    async fn take_over(&self) -> Result<Ownership, Failure> {
         let mut session = self.pool.borrow().await?;
-        let owned = session.take_over(self.partition).await;
-        owned.map_err(|lost| sorted(lost.0))
+        let ownership = session.take_over(self.partition).await;
+        ownership.map_err(|lost| classify(lost.0))
     }
 
     /// Returns once the Kafka client reads from there on, or when told to stop.
@@ -155,15 +157,15 @@ impl Owner {
     /// Kafka's refusal may be the only sign of a truncated log, so it is stored before the process ends.
     async fn store_gap(
         &self,
-        owned: &Owned,
+        ownership: &Ownership,
         offset: i64,
         backoff: &mut Backoff,
     ) -> Result<(), Failure> {
         loop {
             let stored = async {
                 let session = self.pool.borrow().await?;
-                let stored = session.refused(owned, offset).await;
-                stored.map_err(|lost| sorted(lost.0))
+                let stored = session.refused(ownership, offset).await;
+                stored.map_err(|lost| classify(lost.0))
             };
             match stored.await {
                 Err(Failure::Passing(error)) => self.complains(&error),
@@ -175,7 +177,7 @@ impl Owner {
 
     fn takes(
         &self,
-        next: KafkaResult<Record>,
+        next: KafkaResult<ConsumerRecord>,
         work: &mut Work,
         waits: &mut Waiting,
     ) -> Result<(), Failure> {
@@ -222,17 +224,17 @@ impl Owner {
         let (Some(decoder), Some(record)) = (&self.consumer.decoder, &mut waits.encoded) else {
             return;
         };
-        let source = Source::Registry(self.partition);
+        let source = Component::Registry(self.partition);
         match decoder.decode(record).await {
             Ok(fault) => {
                 let record = decoded(std::mem::take(record), &self.consumer, fault);
                 waits.encoded = None;
                 waits.push(&record);
                 work.push(record);
-                self.progress.works(source);
+                self.status.works(source);
             }
             Err(failure) => {
-                if self.progress.fails(source, failure.text.clone()) {
+                if self.status.fails(source, failure.text.clone()) {
                     warn!("{failure}; trying again");
                 }
             }
@@ -249,22 +251,23 @@ impl Owner {
     }
 
     /// Until the partition isn't as it was left.
-    async fn apply(&self, owned: Owned, backoff: &mut Backoff) -> Result<(), Failure> {
+    async fn apply(&self, ownership: Ownership, backoff: &mut Backoff) -> Result<(), Failure> {
         let partition = self.partition;
-        self.progress.moves(partition, owned.position, None);
-        self.begin(owned.position).await;
+        self.status.moves(partition, ownership.position, None);
+        self.begin(ownership.position).await;
         // Another owner may have got past the record that waited.
-        self.progress.works(Source::Registry(partition));
-        let mut waits = Waiting::new(owned.position);
-        let mut work = Work::new(owned, &self.consumer);
-        let mut may_be_new = partition > 0 && owned.position == 0 && owned.gaps_accepted == 0;
+        self.status.works(Component::Registry(partition));
+        let mut waits = Waiting::new(ownership.position);
+        let mut work = Work::new(ownership, &self.consumer);
+        let mut may_be_new =
+            partition > 0 && ownership.position == 0 && ownership.gaps_accepted == 0;
         while !self.stop.is_cancelled() {
             waits.window.keep(work.waiting());
             self.take_ready(&mut work, &mut waits).await?;
             if waits.refused.is_some() {
                 break;
             }
-            self.progress
+            self.status
                 .moves(partition, work.position(), waits.window.oldest());
             if may_be_new
                 && work.waiting() > 0
@@ -284,7 +287,7 @@ impl Owner {
                     session.set_stop(&self.stop);
                     work.step(&mut session).await
                 }
-                Err(Failure::Passing(error)) => Err(Lost(error)),
+                Err(Failure::Passing(error)) => Err(StoreError(error)),
                 Err(stop) => return Err(stop),
             };
             let next = match stepped {
@@ -301,7 +304,7 @@ impl Owner {
                 }
             };
             backoff.reset();
-            self.progress.works(Source::Database(partition));
+            self.status.works(Component::Database(partition));
             match next {
                 Next::Fenced => {
                     warn!(
@@ -315,24 +318,27 @@ impl Owner {
                 Next::Again(done) => {
                     self.records.acknowledge(work.position());
                     let applied = done.applied;
-                    if done != Done::default() {
-                        self.progress.works(Source::Handler(partition));
-                        self.progress.has_done(&done);
-                        done.log_passed_over(partition);
+                    if done != BatchSummary::default() {
+                        self.status.works(Component::Handler(partition));
+                        self.status.has_done(&done);
+                        done.log_skipped(partition);
                         let _ = self.news.send(News::Settled(done));
                     }
                     self.keep_rate(applied, began).await;
                 }
                 Next::Wait(pause, why) => {
                     let why = format!("{} fails: {why}", self.consumer.handler);
-                    if self.progress.fails(Source::Handler(partition), why.clone()) {
+                    if self
+                        .status
+                        .fails(Component::Handler(partition), why.clone())
+                    {
                         warn!("{why}; trying again");
                     }
                     self.rest(pause).await;
                 }
                 Next::Rest => {
                     if !work.is_failing() {
-                        self.progress.works(Source::Handler(partition));
+                        self.status.works(Component::Handler(partition));
                     }
                     // Records that wait for another try have pauses of their own.
                     let look = if work.waiting() == 0 {
@@ -356,7 +362,7 @@ impl Owner {
             }
         }
         if let Some(error) = waits.refused {
-            self.store_gap(&owned, waits.next.max(work.position()), backoff)
+            self.store_gap(&ownership, waits.next.max(work.position()), backoff)
                 .await?;
             // The driver reports what is missing, and ends the process.
             let _ = self.news.send(News::Refused(error));
@@ -367,11 +373,11 @@ impl Owner {
             let written = work.step(&mut session).await;
             match written.map_err(|lost| Failure::Passing(lost.0))? {
                 Next::Fenced => break,
-                Next::Again(done) => done.log_passed_over(partition),
+                Next::Again(done) => done.log_skipped(partition),
                 Next::Rest | Next::Wait(..) => {}
             }
             self.records.acknowledge(work.position());
-            self.progress.moves(partition, work.position(), None);
+            self.status.moves(partition, work.position(), None);
         }
         Ok(())
     }
@@ -379,31 +385,31 @@ impl Owner {
 
 /// What was read of the partition.
 struct Waiting {
-    window: Window,
+    window: ReadWindow,
     /// No earlier offset comes.
     next: i64,
     /// Kafka does not have what comes next.
     refused: Option<KafkaError>,
     /// The next record, until it is decoded. No later one is read meanwhile.
-    encoded: Option<Record>,
+    encoded: Option<ConsumerRecord>,
 }
 
 impl Waiting {
     fn new(position: i64) -> Self {
         Waiting {
-            window: Window::default(),
+            window: ReadWindow::default(),
             next: position,
             refused: None,
             encoded: None,
         }
     }
 
-    fn push(&mut self, record: &Record) {
+    fn push(&mut self, record: &ConsumerRecord) {
         self.next = record.offset + 1;
         self.window.push(record);
     }
 
     fn has_room(&self, work: &Work) -> bool {
-        self.encoded.is_none() && !self.window.is_full(work.failures_of_first())
+        self.encoded.is_none() && !self.window.is_full(work.head_failures())
     }
 }

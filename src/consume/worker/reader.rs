@@ -7,13 +7,13 @@ use tokio::sync::{
     watch,
 };
 
-use crate::consume::{core::Record, source::kafka::reader::Records};
+use crate::consume::{core::ConsumerRecord, source::kafka::reader::KafkaReader};
 
 pub enum Feed {
-    Topic(Records),
+    Topic(KafkaReader),
     /// A queue's errors stay with its reader, which reconnects without disturbing the owner.
     Queue {
-        records: Mutex<UnboundedReceiver<Record>>,
+        records: Mutex<UnboundedReceiver<ConsumerRecord>>,
         committed: watch::Sender<i64>,
     },
 }
@@ -21,7 +21,7 @@ pub enum Feed {
 /// The other end of [`Feed::Queue`].
 pub struct Inlet {
     /// Bounded by `consumer.prefetch`.
-    pub records: UnboundedSender<Record>,
+    pub records: UnboundedSender<ConsumerRecord>,
     /// The position of the owner's last commit, or 0 before the first.
     pub committed: watch::Receiver<i64>,
 }
@@ -39,7 +39,7 @@ impl Feed {
     }
 
     /// Waits for the next record. Cancel-safe.
-    pub async fn next(&self) -> KafkaResult<Record> {
+    pub async fn next(&self) -> KafkaResult<ConsumerRecord> {
         match self {
             Feed::Topic(records) => records.next().await,
             Feed::Queue { records, .. } => {
@@ -53,14 +53,14 @@ impl Feed {
     }
 
     /// Returns a record that has arrived already.
-    pub fn ready(&self) -> Option<KafkaResult<Record>> {
+    pub fn ready(&self) -> Option<KafkaResult<ConsumerRecord>> {
         match self {
             Feed::Topic(records) => records.ready(),
             Feed::Queue { records, .. } => records.try_lock().ok()?.try_recv().ok().map(Ok),
         }
     }
 
-    /// See [`Records::position`]. The offsets of a queue have no holes.
+    /// See [`KafkaReader::position`]. The offsets of a queue have no holes.
     pub fn position(&self) -> Option<i64> {
         match self {
             Feed::Topic(records) => records.position(),
@@ -72,7 +72,7 @@ impl Feed {
     /// commit: a position that another process left counts other messages.
     pub fn acknowledge(&self, position: i64) {
         if let Feed::Queue { committed, .. } = self {
-            committed.send_if_modified(|known| std::mem::replace(known, position) != position);
+            committed.send_if_modified(|facts| std::mem::replace(facts, position) != position);
         }
     }
 }

@@ -31,15 +31,15 @@ use super::{
 use crate::{
     config::Config,
     consume::{
-        process::{running::Roster, supervisor::ConsumerHandle},
-        status::{Seen, call_stats::CallStats},
+        process::{running::RunningConsumers, supervisor::ConsumerHandle},
+        status::{StatusSnapshot, call_stats::CallStats},
     },
     observe::metrics::{process, register_build_info},
 };
 
 #[derive(Clone)]
 pub struct ConsumerApi {
-    roster: Arc<Roster>,
+    roster: Arc<RunningConsumers>,
     /// See [`LISTS`].
     lists: Arc<Semaphore>,
     guard: Arc<Guard>,
@@ -49,7 +49,7 @@ pub struct ConsumerApi {
 }
 
 impl ConsumerApi {
-    pub fn new(roster: Arc<Roster>, guard: Guard, config: &Config) -> Self {
+    pub fn new(roster: Arc<RunningConsumers>, guard: Guard, config: &Config) -> Self {
         ConsumerApi {
             roster,
             lists: Arc::new(Semaphore::new(LISTS)),
@@ -70,7 +70,7 @@ impl ConsumerApi {
     }
 
     fn status_of(&self, handle: &ConsumerHandle, shows_errors: bool) -> Value {
-        let seen = handle.progress.lock().clone();
+        let seen = handle.status.lock().clone();
         let partitions = seen.reported().into_iter().map(|(partition, seen)| {
             json!({ "partition": partition, "position": seen.position, "end": seen.end, "lag": seen.lag() })
         });
@@ -100,7 +100,7 @@ impl Probed for ConsumerApi {
         let handles = self.roster.handles();
         handles
             .iter()
-            .filter_map(|handle| handle.progress.lock().turned)
+            .filter_map(|handle| handle.status.lock().turned)
             .min()
     }
 
@@ -111,7 +111,7 @@ impl Probed for ConsumerApi {
     fn metrics_text(&self) -> String {
         let mut metrics = Metrics::default();
         for handle in self.roster.handles() {
-            let seen = handle.progress.lock().clone();
+            let seen = handle.status.lock().clone();
             let is_ready = seen.trouble(self.not_ready_after).is_none();
             metrics.add(&handle.consumer.name, &seen, is_ready);
             metrics.add_calls(&handle.consumer.name, &handle.consumer.calls);
@@ -159,7 +159,7 @@ impl HasLetters for ConsumerApi {
 impl Reviewed for ConsumerApi {
     fn overview(&self, _: bool) -> Value {
         let consumers = self.roster.handles().into_iter().map(|handle| {
-            let seen = handle.progress.lock();
+            let seen = handle.status.lock();
             json!({
                 "consumer": handle.consumer.name,
                 "applied": seen.applied,
@@ -248,7 +248,7 @@ impl Metrics {
             .push((labels, calls.seconds().clone()));
     }
 
-    fn add(&self, name: &str, seen: &Seen, is_ready: bool) {
+    fn add(&self, name: &str, seen: &StatusSnapshot, is_ready: bool) {
         let consumer = || ("consumer", name.to_owned());
         let with = |label, value: &str| vec![consumer(), (label, value.to_owned())];
         self.set_ready(name, is_ready);

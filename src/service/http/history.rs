@@ -17,7 +17,7 @@ use tokio::time::sleep;
 
 use super::dead_letters::{Refused, refused};
 use crate::{
-    consume::process::running::Roster,
+    consume::process::running::RunningConsumers,
     core::dead_letter::messages::DeadLetterCounts,
     observe::{
         history::{Fold, History, Points, Range, STEP, Series, quantile},
@@ -137,13 +137,13 @@ impl Sampler for PublisherSampler {
 
 /// Samples all consumers of the process together.
 pub struct ConsumerSampler {
-    roster: Arc<Roster>,
+    roster: Arc<RunningConsumers>,
     /// Events that were applied until the last sample.
     applied: u64,
 }
 
 impl ConsumerSampler {
-    pub fn new(roster: Arc<Roster>) -> Self {
+    pub fn new(roster: Arc<RunningConsumers>) -> Self {
         ConsumerSampler { roster, applied: 0 }
     }
 }
@@ -158,7 +158,7 @@ impl Sampler for ConsumerSampler {
 
     fn sample(&mut self, seconds: f64) -> Vec<Option<f64>> {
         let handles = self.roster.handles();
-        let all = handles.iter().map(|one| one.progress.lock().clone());
+        let all = handles.iter().map(|one| one.status.lock().clone());
         let all: Vec<_> = all.collect();
         let applied = all.iter().map(|seen| seen.applied).sum();
         let events = applied - std::mem::replace(&mut self.applied, applied);

@@ -3,8 +3,8 @@
 use std::time::{Duration, Instant};
 
 use walpost::consume::core::{
-    Answer, Owned, Record, Settings,
-    http::{For, Lane, Step},
+    ApplySettings, CallResult, ConsumerRecord, Ownership,
+    http::{EventRef, HttpApplier, HttpStep},
 };
 
 use super::{
@@ -13,7 +13,7 @@ use super::{
 };
 
 impl World {
-    fn event_of(record: &Record) -> usize {
+    fn event_of(record: &ConsumerRecord) -> usize {
         record.event_id.parse().expect("a number")
     }
 
@@ -32,7 +32,7 @@ impl World {
         };
         if let Some(event) = application.flying.pop()
             && application.effects.contains(&event)
-            && self.outcome(event) == Answer::Done
+            && self.outcome(event) == CallResult::Applied
         {
             self.note(|| format!("a lost call for event {event} arrives"));
             self.arrive(event);
@@ -62,7 +62,7 @@ impl World {
 /// Calls of one owner, and answers that are not written yet. Without him they are lost.
 struct Calls {
     world: Shared,
-    under_way: Vec<(For, Record)>,
+    under_way: Vec<(EventRef, ConsumerRecord)>,
     answered: Vec<usize>,
 }
 
@@ -86,24 +86,24 @@ impl Drop for Calls {
 
 /// What the driver does for a partition.
 pub struct Caller {
-    lane: Lane,
+    lane: HttpApplier,
     calls: Calls,
 }
 
 impl Caller {
-    pub fn new(world: Shared, owned: Owned, settings: Settings) -> Self {
+    pub fn new(world: Shared, owned: Ownership, settings: ApplySettings) -> Self {
         let calls = Calls {
             world,
             under_way: Vec::new(),
             answered: Vec::new(),
         };
         Caller {
-            lane: Lane::new(owned, settings, 3, 0),
+            lane: HttpApplier::new(owned, settings, 3, 0),
             calls,
         }
     }
 
-    pub fn push(&mut self, record: Record) {
+    pub fn push(&mut self, record: ConsumerRecord) {
         self.lane.push(record);
     }
 
@@ -131,7 +131,7 @@ impl Caller {
         let (of, _) = under_way.swap_remove(found);
         let answer = world.outcome(event);
         world.note(|| format!("the answer for event {event} is {answer:?}"));
-        if answer == Answer::Done {
+        if answer == CallResult::Applied {
             world.arrive(event);
             answered.push(event);
         }
@@ -151,8 +151,8 @@ impl Caller {
             answered,
         } = &mut self.calls;
         match self.lane.step(connection, now).await? {
-            Step::Fenced => return Ok(false),
-            Step::Worked(_, calls) => {
+            HttpStep::Fenced => return Ok(false),
+            HttpStep::Worked(_, calls) => {
                 for (of, record) in &calls {
                     let session = connection.id;
                     let call =
@@ -161,7 +161,7 @@ impl Caller {
                 }
                 under_way.extend(calls);
             }
-            Step::Idle => {}
+            HttpStep::Idle => {}
         }
         // Whatever was answered before is written.
         answered.clear();

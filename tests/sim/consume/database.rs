@@ -10,8 +10,9 @@ use std::{
 
 use walpost::{
     consume::core::{
-        Aggregate, Answer, Cause, DeadLetter, DeadLetterEnd, IdOrder, Known, Lookup, NewDeadLetter,
-        Owned, Record, Session, Token, VersionGaps, Versions, decision::Wait,
+        Aggregate, CallResult, ConsumerRecord, DeadLetterCause, DueDeadLetter, FencingToken,
+        IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore, RetryOutcome,
+        VersionGaps, VersionGuard, decision::WaitReason,
     },
     core::dead_letter::{messages::Fault, rule, state::Change},
 };
@@ -36,7 +37,7 @@ pub struct Transaction {
     heads: Vec<usize>,
     /// Locked ones behind them.
     followers: Vec<usize>,
-    ended: Vec<(usize, DeadLetterEnd)>,
+    ended: Vec<(usize, RetryOutcome)>,
     effects: Vec<usize>,
     next: Option<(i64, i64)>,
     /// Keys whose versions are locked.
@@ -189,7 +190,7 @@ impl World {
         found
     }
 
-    pub fn outcome(&mut self, event: usize) -> Answer {
+    pub fn outcome(&mut self, event: usize) -> CallResult {
         let fault = || Fault::event("P0001", String::new());
         let it = &self.events[event];
         let (kind, is_mended) = (it.kind, it.is_mended);
@@ -198,13 +199,13 @@ impl World {
             let now = self.now;
             self.events[event].unanswered.get_or_insert(now);
             return match self.has(Rule::Outage) {
-                true => Answer::Passing(fault()),
-                false => Answer::Refused(fault()),
+                true => CallResult::Transient(fault()),
+                false => CallResult::Permanent(fault()),
             };
         }
         match kind == Kind::Bad && !is_mended {
-            true => Answer::Refused(fault()),
-            false => Answer::Done,
+            true => CallResult::Permanent(fault()),
+            false => CallResult::Applied,
         }
     }
 
@@ -214,7 +215,7 @@ impl World {
         forgotten: &[Option<i64>],
         letters: &BTreeMap<usize, world::DeadLetter>,
         duplicates: HashSet<i64>,
-    ) -> Known {
+    ) -> InboxFacts {
         let open = letters
             .iter()
             .filter(|(_, letter)| letter.status.is_open() && !letter.is_gap);
@@ -228,7 +229,7 @@ impl World {
             None => self.has_grown() && self.has(Rule::MovedBetweenOld),
         };
         let moved = anywhere.filter(|_| has_moved);
-        Known {
+        InboxFacts {
             duplicates,
             with_letter: letters.keys().map(usize::to_string).collect(),
             held: keys
@@ -236,7 +237,7 @@ impl World {
                 .collect(),
             forgotten: forgotten[part].max(moved).filter(|_| forgets),
             forgotten_anywhere: anywhere.filter(|_| forgets),
-            ..Known::default()
+            ..InboxFacts::default()
         }
     }
 
@@ -267,7 +268,7 @@ impl World {
             start(&mut letter.status);
             if letter.status.apply(end.change()) {
                 (letter.is_gap, letter.is_late) = (false, is_late(end));
-                if let DeadLetterEnd::Waits { is_due, .. } = end {
+                if let RetryOutcome::Waits { is_due, .. } = end {
                     (letter.is_gap, letter.is_due) = (true, *is_due);
                     continue;
                 }
@@ -289,9 +290,9 @@ impl World {
         found
     }
 
-    fn dead_letter(&self, event: usize) -> DeadLetter {
+    fn dead_letter(&self, event: usize) -> DueDeadLetter {
         let row = &self.disk.letters[&event];
-        DeadLetter {
+        DueDeadLetter {
             id: event as i64,
             attempts: row.attempts,
             record: self.record(row.part, row.offset, event, false),
@@ -300,7 +301,7 @@ impl World {
         }
     }
 
-    fn followers(&self, first: usize, most: usize) -> Vec<DeadLetter> {
+    fn followers(&self, first: usize, most: usize) -> Vec<DueDeadLetter> {
         let (head, key) = (&self.disk.letters[&first], self.events[first].key);
         let place = |event: usize, it: &world::DeadLetter| {
             if it.is_gap {
@@ -366,8 +367,8 @@ impl World {
     }
 }
 
-fn is_late(end: &DeadLetterEnd) -> bool {
-    matches!(end, DeadLetterEnd::Failed(fault, _) if fault.code == "version_late")
+fn is_late(end: &RetryOutcome) -> bool {
+    matches!(end, RetryOutcome::Failed(fault, _) if fault.code == "version_late")
 }
 
 /// Here a held letter is released when it is run, not when the one before it is closed.
@@ -398,16 +399,16 @@ impl Connection {
         }
     }
 
-    fn numbers(records: &[&Record]) -> Vec<usize> {
+    fn numbers(records: &[&ConsumerRecord]) -> Vec<usize> {
         let ids = records.iter().map(|record| record.event_id.parse());
         ids.map(|id| id.expect("a number")).collect()
     }
 }
 
-impl Session for Connection {
-    type Lost = Lost;
+impl PartitionStore for Connection {
+    type Error = Lost;
 
-    async fn take_over(&mut self, partition: i32) -> Result<Owned, Lost> {
+    async fn take_over(&mut self, partition: i32) -> Result<Ownership, Lost> {
         let (id, part) = (self.id, partition as usize);
         self.statement(|world| {
             if world.is_locked(part) {
@@ -420,9 +421,9 @@ impl Session for Connection {
                 false => world.copied[part],
             };
             world.note(|| format!("session {id} takes over {part} at {position}"));
-            Some(Owned {
+            Some(Ownership {
                 partition,
-                token: Token(token),
+                token: FencingToken(token),
                 position,
                 gaps_accepted: 0,
             })
@@ -430,7 +431,7 @@ impl Session for Connection {
         .await
     }
 
-    async fn begin(&mut self, owned: &Owned) -> Result<bool, Lost> {
+    async fn begin(&mut self, owned: &Ownership) -> Result<bool, Lost> {
         let (id, part) = (self.id, owned.partition as usize);
         self.statement(|world| {
             if world.is_locked(part) {
@@ -452,7 +453,11 @@ impl Session for Connection {
         .await
     }
 
-    async fn rest(&mut self, owned: &Owned, except: &[i64]) -> Result<Option<bool>, Lost> {
+    async fn has_due_letter(
+        &mut self,
+        owned: &Ownership,
+        except: &[i64],
+    ) -> Result<Option<bool>, Lost> {
         let part = owned.partition as usize;
         self.statement(|world| {
             if world.has(Rule::Fence) && world.disk.token[part] != owned.token.0 {
@@ -464,7 +469,7 @@ impl Session for Connection {
         .await
     }
 
-    async fn claim(&mut self, records: &[&Record]) -> Result<Known, Lost> {
+    async fn claim(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts, Lost> {
         let (id, events) = (self.id, Self::numbers(records));
         let duplicates = self.statement(|world| {
             let others = world.open.iter().filter(|(other, _)| **other != id);
@@ -520,7 +525,7 @@ impl Session for Connection {
         .await
     }
 
-    async fn unclaim(&mut self, records: &[&Record]) -> Result<(), Lost> {
+    async fn unclaim(&mut self, records: &[&ConsumerRecord]) -> Result<(), Lost> {
         self.statement(|world| {
             let open = world.open.get_mut(&self.id).expect("a transaction");
             for event in Self::numbers(records) {
@@ -531,7 +536,7 @@ impl Session for Connection {
         .await
     }
 
-    async fn versions(&mut self, of: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>, Lost> {
+    async fn read_versions(&mut self, of: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>, Lost> {
         self.statement(|world| {
             assert!(
                 world.holds_gaps,
@@ -559,16 +564,16 @@ impl Session for Connection {
         .await
     }
 
-    async fn versions_and_gaps(
+    async fn read_version_guard(
         &mut self,
         of: &[Aggregate],
         gaps: VersionGaps,
-    ) -> Result<Versions, Lost> {
-        let applied = self.versions(of).await?;
+    ) -> Result<VersionGuard, Lost> {
+        let applied = self.read_versions(of).await?;
         self.statement(|world| {
             world.read_as(self.id, |world| {
                 let places = of.iter().filter_map(|it| world.gap_range(it));
-                Some(Versions::new(gaps, applied.clone(), places.collect()))
+                Some(VersionGuard::new(gaps, applied.clone(), places.collect()))
             })
         })
         .await
@@ -594,7 +599,7 @@ impl Session for Connection {
         .await
     }
 
-    async fn call(&mut self, records: &[&Record]) -> Result<Answer, Lost> {
+    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, Lost> {
         let id = self.id;
         self.statement(|world| {
             let mut done = Vec::new();
@@ -602,7 +607,7 @@ impl Session for Connection {
                 let event = record.event_id.parse().expect("a number");
                 let answer = world.outcome(event);
                 world.note(|| format!("session {id} calls for event {event}: {answer:?}"));
-                if answer != Answer::Done {
+                if answer != CallResult::Applied {
                     return Some(answer);
                 }
                 done.push(event);
@@ -614,17 +619,17 @@ impl Session for Connection {
                 let open = world.open.get_mut(&id).expect("a transaction");
                 open.effects.extend(done);
             }
-            Some(Answer::Done)
+            Some(CallResult::Applied)
         })
         .await
     }
 
-    async fn due_letters(
+    async fn lock_due_letters(
         &mut self,
         except: &[i64],
         most: usize,
         _: IdOrder,
-    ) -> Result<Vec<DeadLetter>, Lost> {
+    ) -> Result<Vec<DueDeadLetter>, Lost> {
         let id = self.id;
         let chosen = self.statement(|world| {
             let mut runnable = world.read_as(id, |world| world.runnable(world.open[&id].part));
@@ -653,11 +658,11 @@ impl Session for Connection {
         .await
     }
 
-    async fn followers(
+    async fn lock_followers(
         &mut self,
-        heads: &[DeadLetter],
+        heads: &[DueDeadLetter],
         each: usize,
-    ) -> Result<Vec<Vec<DeadLetter>>, Lost> {
+    ) -> Result<Vec<Vec<DueDeadLetter>>, Lost> {
         self.statement(|world| {
             let followers = heads.iter().map(|it| world.followers(it.id as usize, each));
             let followers: Vec<_> = followers.collect();
@@ -672,7 +677,7 @@ impl Session for Connection {
         .await
     }
 
-    async fn end_letters(&mut self, ends: &[(i64, DeadLetterEnd)]) -> Result<(), Lost> {
+    async fn store_outcomes(&mut self, ends: &[(i64, RetryOutcome)]) -> Result<(), Lost> {
         let id = self.id;
         self.statement(|world| {
             world.note(|| format!("session {id}: letters end as {ends:?}"));
@@ -686,9 +691,9 @@ impl Session for Connection {
 
     async fn commit(
         &mut self,
-        owned: &Owned,
+        owned: &Ownership,
         letters: &[NewDeadLetter<'_>],
-    ) -> Result<Token, Lost> {
+    ) -> Result<FencingToken, Lost> {
         let (id, part) = (self.id, owned.partition as usize);
         let token = self.statement(|world| {
             let token = world.new_token();
@@ -707,7 +712,7 @@ impl Session for Connection {
         self.statement(|world| {
             world.note(|| format!("session {id} commits {part} up to {}", owned.position));
             world.commit(id);
-            Some(Token(token))
+            Some(FencingToken(token))
         })
         .await
     }
@@ -721,13 +726,13 @@ impl Session for Connection {
     }
 }
 
-impl Lookup for Connection {
+impl LookupStore for Connection {
     async fn look_up(
         &mut self,
-        owned: &Owned,
-        records: &[&Record],
+        owned: &Ownership,
+        records: &[&ConsumerRecord],
         gaps: VersionGaps,
-    ) -> Result<Option<Known>, Lost> {
+    ) -> Result<Option<InboxFacts>, Lost> {
         let (part, events) = (owned.partition as usize, Self::numbers(records));
         let known = self.statement(|world| {
             let disk = &world.disk;
@@ -752,8 +757,8 @@ impl Lookup for Connection {
         let Some(known) = known.await? else {
             return Ok(None);
         };
-        let versions = Versions::read(self, records, gaps).await?;
-        Ok(Some(Known { versions, ..known }))
+        let versions = VersionGuard::read(self, records, gaps).await?;
+        Ok(Some(InboxFacts { versions, ..known }))
     }
 }
 
@@ -792,10 +797,13 @@ impl World {
         let is_patient = it
             .unanswered
             .is_some_and(|at| self.now - at >= super::history::RETRY_LIMIT);
-        if matches!(letter.cause, Cause::Failed(_)) && it.kind == Kind::Good && !is_patient {
+        if matches!(letter.cause, DeadLetterCause::Failed(_))
+            && it.kind == Kind::Good
+            && !is_patient
+        {
             self.fail("an outage made a letter of a good event");
         }
-        let is_old = letter.cause == Cause::Waits(Wait::OlderThanInbox);
+        let is_old = letter.cause == DeadLetterCause::Waits(WaitReason::OlderThanInbox);
         if is_old && it.key.is_some() && self.applied.contains(&(part, letter.record.offset)) {
             self.fail("a record that was read again was taken for an old one");
         }
@@ -812,7 +820,7 @@ impl World {
             is_due: letter.retry_after.is_some(),
             is_old,
             is_gap: letter.is_gap(),
-            is_late: matches!(letter.cause, Cause::Waits(Wait::Late(_))),
+            is_late: matches!(letter.cause, DeadLetterCause::Waits(WaitReason::Late(_))),
             is_accepted: false,
         };
         let keeps_claim = self.has(Rule::LetterClaims);

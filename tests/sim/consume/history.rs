@@ -10,7 +10,9 @@ use std::{
 };
 
 use walpost::{
-    consume::core::{Record, Session, Settings, VersionGaps, sql, start::StartPlan},
+    consume::core::{
+        ApplySettings, ConsumerRecord, PartitionStore, VersionGaps, sql, start::StartPlan,
+    },
     core::dead_letter::state::Change,
 };
 
@@ -98,12 +100,12 @@ struct History {
 }
 
 enum Lane {
-    Sql(sql::Lane),
+    Sql(sql::SqlApplier),
     Http(Caller),
 }
 
 impl Lane {
-    fn push(&mut self, record: Record) {
+    fn push(&mut self, record: ConsumerRecord) {
         match self {
             Lane::Sql(lane) => lane.push(record),
             Lane::Http(lane) => lane.push(record),
@@ -126,7 +128,7 @@ impl Lane {
         match self {
             Lane::Sql(lane) => {
                 let step = lane.step(connection, clock).await?;
-                Ok(step != sql::Step::Fenced)
+                Ok(step != sql::SqlStep::Fenced)
             }
             Lane::Http(lane) => lane.step(connection, clock()).await,
         }
@@ -145,7 +147,7 @@ async fn own(world: Shared, session: usize, part: usize, start: Instant) {
     } else {
         VersionGaps::Allow
     };
-    let settings = Settings {
+    let settings = ApplySettings {
         version_gaps,
         batch_rows: 1 + world.borrow_mut().dice.below(4),
         retry_limit: Duration::from_secs(RETRY_LIMIT as u64),
@@ -162,7 +164,7 @@ async fn own(world: Shared, session: usize, part: usize, start: Instant) {
         let mut next = owned.position;
         let mut lane = match world.borrow().http {
             Some(_) => Lane::Http(Caller::new(world.clone(), owned, settings.clone())),
-            None => Lane::Sql(sql::Lane::new(owned, settings.clone(), 0)),
+            None => Lane::Sql(sql::SqlApplier::new(owned, settings.clone(), 0)),
         };
         'owned: loop {
             turn().await;

@@ -13,25 +13,26 @@ use futures_util::FutureExt as _;
 use walpost::{
     consume::{
         core::{
-            Aggregate, Answer, DeadLetter, DeadLetterEnd, IdOrder, Known, Lookup, NewDeadLetter,
-            Owned, Record, Session, Settings, Token, VersionGaps, Versions, Window, http, sql,
+            Aggregate, ApplySettings, CallResult, ConsumerRecord, DueDeadLetter, FencingToken,
+            IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore, ReadWindow,
+            RetryOutcome, VersionGaps, VersionGuard, http, sql,
         },
-        status::{Progress, Source},
+        status::{Component, ConsumerStatus},
     },
     core::dead_letter::messages::Fault,
 };
 
-const OWNED: Owned = Owned {
+const OWNED: Ownership = Ownership {
     partition: 0,
-    token: Token(0),
+    token: FencingToken(0),
     position: 0,
     gaps_accepted: 0,
 };
 const TIMEOUT: Duration = Duration::from_secs(30);
 const TICK: Duration = Duration::from_millis(100);
 
-fn settings() -> Settings {
-    Settings {
+fn settings() -> ApplySettings {
+    ApplySettings {
         batch_rows: 500,
         retry_limit: Duration::from_secs(3600),
         transaction: TIMEOUT,
@@ -40,12 +41,12 @@ fn settings() -> Settings {
     }
 }
 
-fn record(offset: i64) -> Record {
-    Record {
+fn record(offset: i64) -> ConsumerRecord {
+    ConsumerRecord {
         offset,
         event_id: offset.to_string(),
         key: Some(offset.to_string().into()),
-        ..Record::default()
+        ..ConsumerRecord::default()
     }
 }
 
@@ -93,19 +94,19 @@ impl Bench {
         self.clock.set(self.clock.get() + time);
     }
 
-    fn answer(&self, record: &Record) -> Answer {
+    fn answer(&self, record: &ConsumerRecord) -> CallResult {
         match record.offset < self.fails_below || (self.is_broken)(record.offset) {
-            true => Answer::Passing(Fault::event("timeout", String::new())),
-            false => Answer::Done,
+            true => CallResult::Transient(Fault::event("timeout", String::new())),
+            false => CallResult::Applied,
         }
     }
 
-    fn run_sql(&mut self, lane: &mut sql::Lane, seconds: u64) {
+    fn run_sql(&mut self, lane: &mut sql::SqlApplier, seconds: u64) {
         let clock = self.clock.clone();
         let end = clock.get() + Duration::from_secs(seconds);
         while clock.get() < end {
             let step = lane.step(self, || clock.get());
-            if let sql::Step::Wait(pause, _) = step.now_or_never().unwrap().unwrap()
+            if let sql::SqlStep::Wait(pause, _) = step.now_or_never().unwrap().unwrap()
                 && self.lacks.is_some()
             {
                 self.pass(pause);
@@ -115,12 +116,17 @@ impl Bench {
     }
 
     /// Returns the number of calls.
-    fn run_http(&mut self, lane: &mut http::Lane, seconds: u64, pause: Option<Duration>) -> usize {
+    fn run_http(
+        &mut self,
+        lane: &mut http::HttpApplier,
+        seconds: u64,
+        pause: Option<Duration>,
+    ) -> usize {
         let end = self.clock.get() + Duration::from_secs(seconds);
         let mut count = 0;
         while self.clock.get() < end {
             let now = self.clock.get();
-            if let http::Step::Worked(_, calls) =
+            if let http::HttpStep::Worked(_, calls) =
                 lane.step(self, now).now_or_never().unwrap().unwrap()
             {
                 count += calls.len();
@@ -134,30 +140,30 @@ impl Bench {
     }
 }
 
-impl Session for Bench {
-    type Lost = ();
+impl PartitionStore for Bench {
+    type Error = ();
 
-    async fn take_over(&mut self, _: i32) -> Result<Owned, ()> {
+    async fn take_over(&mut self, _: i32) -> Result<Ownership, ()> {
         Ok(OWNED)
     }
 
-    async fn begin(&mut self, _: &Owned) -> Result<bool, ()> {
+    async fn begin(&mut self, _: &Ownership) -> Result<bool, ()> {
         Ok(true)
     }
 
-    async fn rest(&mut self, _: &Owned, except: &[i64]) -> Result<Option<bool>, ()> {
+    async fn has_due_letter(&mut self, _: &Ownership, except: &[i64]) -> Result<Option<bool>, ()> {
         Ok(Some(self.due.iter().any(|id| !except.contains(id))))
     }
 
-    async fn claim(&mut self, _: &[&Record]) -> Result<Known, ()> {
-        Ok(Known::default())
+    async fn claim(&mut self, _: &[&ConsumerRecord]) -> Result<InboxFacts, ()> {
+        Ok(InboxFacts::default())
     }
 
-    async fn unclaim(&mut self, _: &[&Record]) -> Result<(), ()> {
+    async fn unclaim(&mut self, _: &[&ConsumerRecord]) -> Result<(), ()> {
         Ok(())
     }
 
-    async fn versions(&mut self, _: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>, ()> {
+    async fn read_versions(&mut self, _: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>, ()> {
         unreachable!("events without versions cause no statement")
     }
 
@@ -165,7 +171,11 @@ impl Session for Bench {
         unreachable!("events without versions cause no statement")
     }
 
-    async fn versions_and_gaps(&mut self, _: &[Aggregate], _: VersionGaps) -> Result<Versions, ()> {
+    async fn read_version_guard(
+        &mut self,
+        _: &[Aggregate],
+        _: VersionGaps,
+    ) -> Result<VersionGuard, ()> {
         unreachable!("events without versions cause no statement")
     }
 
@@ -173,12 +183,12 @@ impl Session for Bench {
         unreachable!("events without versions cause no statement")
     }
 
-    async fn call(&mut self, records: &[&Record]) -> Result<Answer, ()> {
+    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, ()> {
         self.calls += 1;
         if let Some(code) = self.lacks
             && records.iter().any(|record| record.offset % 2 == 0)
         {
-            return Ok(Answer::Passing(Fault::event(code, String::new())));
+            return Ok(CallResult::Transient(Fault::event(code, String::new())));
         }
         if let Some(at) = records.iter().position(|it| (self.is_broken)(it.offset)) {
             self.pass(self.each * (at as u32 + 1));
@@ -187,30 +197,30 @@ impl Session for Bench {
         let takes = self.each * records.len() as u32;
         self.pass(takes.min(TIMEOUT));
         if takes > TIMEOUT {
-            return Ok(Answer::Passing(Fault::event("57014", String::new())));
+            return Ok(CallResult::Transient(Fault::event("57014", String::new())));
         }
         let answer = self.answer(records[0]);
-        if answer != Answer::Done {
+        if answer != CallResult::Applied {
             self.pass(TIMEOUT + TICK);
         }
         Ok(answer)
     }
 
-    async fn due_letters(
+    async fn lock_due_letters(
         &mut self,
         except: &[i64],
         most: usize,
         order: IdOrder,
-    ) -> Result<Vec<DeadLetter>, ()> {
+    ) -> Result<Vec<DueDeadLetter>, ()> {
         let except: HashSet<_> = except.iter().collect();
         let mut due: Vec<_> = self.due.iter().filter(|id| !except.contains(id)).collect();
         if order == IdOrder::NewestFirst {
             due.reverse();
         }
-        let letters = due.into_iter().take(most).map(|&id| DeadLetter {
+        let letters = due.into_iter().take(most).map(|&id| DueDeadLetter {
             id,
             attempts: 0,
-            record: Record {
+            record: ConsumerRecord {
                 key: record(id % self.keys).key,
                 ..record(id)
             },
@@ -221,25 +231,29 @@ impl Session for Bench {
     }
 
     /// Each record has a key of its own.
-    async fn followers(
+    async fn lock_followers(
         &mut self,
-        heads: &[DeadLetter],
+        heads: &[DueDeadLetter],
         _: usize,
-    ) -> Result<Vec<Vec<DeadLetter>>, ()> {
+    ) -> Result<Vec<Vec<DueDeadLetter>>, ()> {
         Ok(vec![Vec::new(); heads.len()])
     }
 
-    async fn end_letters(&mut self, ends: &[(i64, DeadLetterEnd)]) -> Result<(), ()> {
-        let resolved = ends.iter().filter(|it| it.1 == DeadLetterEnd::Resolved);
+    async fn store_outcomes(&mut self, ends: &[(i64, RetryOutcome)]) -> Result<(), ()> {
+        let resolved = ends.iter().filter(|it| it.1 == RetryOutcome::Resolved);
         self.resolved += resolved.count();
         self.due.retain(|due| ends.iter().all(|(id, _)| id != due));
         Ok(())
     }
 
-    async fn commit(&mut self, _: &Owned, letters: &[NewDeadLetter<'_>]) -> Result<Token, ()> {
+    async fn commit(
+        &mut self,
+        _: &Ownership,
+        letters: &[NewDeadLetter<'_>],
+    ) -> Result<FencingToken, ()> {
         let offsets = letters.iter().map(|letter| letter.record.offset);
         self.new_letters.extend(offsets);
-        Ok(Token(0))
+        Ok(FencingToken(0))
     }
 
     async fn rollback(&mut self) -> Result<(), ()> {
@@ -247,18 +261,18 @@ impl Session for Bench {
     }
 }
 
-impl Lookup for Bench {
+impl LookupStore for Bench {
     async fn look_up(
         &mut self,
-        _: &Owned,
-        records: &[&Record],
+        _: &Ownership,
+        records: &[&ConsumerRecord],
         _: VersionGaps,
-    ) -> Result<Option<Known>, ()> {
+    ) -> Result<Option<InboxFacts>, ()> {
         self.lookups.push(records.len());
         let offsets = records.iter().map(|record| record.offset);
-        Ok(Some(Known {
+        Ok(Some(InboxFacts {
             duplicates: offsets.filter(|it| *it < self.applied_below).collect(),
-            ..Known::default()
+            ..InboxFacts::default()
         }))
     }
 }
@@ -267,10 +281,10 @@ impl Lookup for Bench {
 fn a_busy_key_is_looked_up_by_single_events_and_its_duplicates_in_bulk() {
     let mut bench = Bench::new(0, &[]);
     bench.applied_below = 65;
-    let mut lane = http::Lane::new(OWNED, settings(), 4, 0);
+    let mut lane = http::HttpApplier::new(OWNED, settings(), 4, 0);
     for offset in 0..100 {
         let key = Some(b"busy".to_vec());
-        lane.push(Record {
+        lane.push(ConsumerRecord {
             key,
             ..record(offset)
         });
@@ -284,7 +298,7 @@ fn a_busy_key_is_looked_up_by_single_events_and_its_duplicates_in_bulk() {
 fn slow_events_become_letters_long_before_the_limit() {
     for slow in 1..=3 {
         let mut bench = Bench::new(slow, &[]);
-        let mut lane = sql::Lane::new(OWNED, settings(), 0);
+        let mut lane = sql::SqlApplier::new(OWNED, settings(), 0);
         (0..5).for_each(|offset| lane.push(record(offset)));
         bench.run_sql(&mut lane, 900);
         assert_eq!(bench.new_letters, Vec::from_iter(0..slow));
@@ -296,7 +310,7 @@ fn slow_events_become_letters_long_before_the_limit() {
 fn a_batch_that_outlasts_the_timeout_is_not_repeated() {
     let mut bench = Bench::new(0, &[]);
     bench.each = TIMEOUT / 400;
-    let mut lane = sql::Lane::new(OWNED, settings(), 0);
+    let mut lane = sql::SqlApplier::new(OWNED, settings(), 0);
     (0..4000).for_each(|offset| lane.push(record(offset)));
     // Ten timeouts of work, and one that is wasted.
     bench.run_sql(&mut lane, 345);
@@ -308,7 +322,7 @@ fn the_same_error_of_several_events_is_an_outage_although_others_succeed() {
     for (code, letters) in [("42P01", 1), ("55P03", 3)] {
         let mut bench = Bench::new(0, &[]);
         bench.lacks = Some(code);
-        let mut lane = sql::Lane::new(OWNED, settings(), 0);
+        let mut lane = sql::SqlApplier::new(OWNED, settings(), 0);
         (0..200).for_each(|offset| lane.push(record(offset)));
         bench.run_sql(&mut lane, 1800);
         assert_eq!(bench.new_letters.len(), letters, "{code}");
@@ -322,17 +336,17 @@ fn the_same_error_of_several_events_is_an_outage_although_others_succeed() {
 /// Each record fills the window, so no other call is made unless a failure makes room.
 #[test]
 fn a_slow_event_in_a_full_window_becomes_a_letter_long_before_the_limit() {
-    let large = |offset| Record {
+    let large = |offset| ConsumerRecord {
         value: Some(vec![0; 1 << 20]),
         ..record(offset)
     };
     // `feed` is how `Owner::apply` reads; the two lanes share no trait.
     macro_rules! feed {
         ($lane:ident, $run:expr) => {
-            let (mut window, mut records) = (Window::default(), (0..5).map(large));
+            let (mut window, mut records) = (ReadWindow::default(), (0..5).map(large));
             for _ in 0..60 {
                 window.keep($lane.waiting());
-                while !window.is_full($lane.failures_of_first())
+                while !window.is_full($lane.head_failures())
                     && let Some(record) = records.next()
                 {
                     window.push(&record);
@@ -344,17 +358,17 @@ fn a_slow_event_in_a_full_window_becomes_a_letter_long_before_the_limit() {
         };
     }
     let mut bench = Bench::new(2, &[]);
-    let mut lane = sql::Lane::new(OWNED, settings(), 0);
+    let mut lane = sql::SqlApplier::new(OWNED, settings(), 0);
     feed!(lane, bench.run_sql(&mut lane, 1));
     assert_eq!(bench.new_letters, [0, 1]);
     let mut bench = Bench::new(2, &[]);
-    let mut lane = http::Lane::new(OWNED, settings(), 4, 0);
+    let mut lane = http::HttpApplier::new(OWNED, settings(), 4, 0);
     feed!(lane, bench.run_http(&mut lane, 1, None));
     bench.new_letters.sort_unstable();
     assert_eq!(bench.new_letters, [0, 1]);
 
     // An outage takes no more than a few.
-    let mut window = Window::default();
+    let mut window = ReadWindow::default();
     (0..17).for_each(|offset| window.push(&large(offset)));
     assert!(window.is_full(u32::MAX));
 }
@@ -362,7 +376,7 @@ fn a_slow_event_in_a_full_window_becomes_a_letter_long_before_the_limit() {
 #[test]
 fn a_slow_head_that_the_limit_blames_is_committed() {
     let mut bench = Bench::new(5, &[]);
-    let mut lane = sql::Lane::new(OWNED, settings(), 0);
+    let mut lane = sql::SqlApplier::new(OWNED, settings(), 0);
     (0..5).for_each(|offset| lane.push(record(offset)));
     bench.run_sql(&mut lane, 4000);
     assert_eq!(bench.new_letters, [0]);
@@ -371,7 +385,7 @@ fn a_slow_head_that_the_limit_blames_is_committed() {
 #[test]
 fn an_outage_pauses_all_keys_and_the_limit_blames_one_event() {
     let mut bench = Bench::new(30, &[]);
-    let mut lane = http::Lane::new(OWNED, settings(), 4, 0);
+    let mut lane = http::HttpApplier::new(OWNED, settings(), 4, 0);
     (0..30).for_each(|offset| lane.push(record(offset)));
     assert_eq!(bench.run_http(&mut lane, 29, Some(TIMEOUT)), 4);
     let calls = bench.run_http(&mut lane, 4500, None);
@@ -385,27 +399,31 @@ fn an_outage_pauses_all_keys_and_the_limit_blames_one_event() {
 #[test]
 fn letters_that_keep_failing_leave_turns_to_later_ones() {
     let mut bench = Bench::new(2, &[0, 1, 2]);
-    bench.run_sql(&mut sql::Lane::new(OWNED, settings(), 0), 600);
+    bench.run_sql(&mut sql::SqlApplier::new(OWNED, settings(), 0), 600);
     assert!(bench.due.is_empty(), "sql: {:?}", bench.due);
     let mut bench = Bench::new(2, &[0, 1, 2]);
-    bench.run_http(&mut http::Lane::new(OWNED, settings(), 1, 0), 600, None);
+    bench.run_http(
+        &mut http::HttpApplier::new(OWNED, settings(), 1, 0),
+        600,
+        None,
+    );
     assert!(bench.due.is_empty(), "http: {:?}", bench.due);
 }
 
 #[test]
 fn letters_that_succeed_go_faster_than_a_backlog_and_do_not_stop_it() {
     let mut bench = Bench::new(0, &Vec::from_iter(0..100));
-    let settings = Settings {
+    let settings = ApplySettings {
         batch_rows: 1,
         ..settings()
     };
-    let mut lane = sql::Lane::new(OWNED, settings, 0);
+    let mut lane = sql::SqlApplier::new(OWNED, settings, 0);
     (100..200).for_each(|offset| lane.push(record(offset)));
     bench.run_sql(&mut lane, 5);
     assert_eq!((bench.due.len(), lane.waiting()), (60, 90));
 
     let mut bench = Bench::new(0, &Vec::from_iter(0..100));
-    let mut lane = http::Lane::new(OWNED, self::settings(), 1, 0);
+    let mut lane = http::HttpApplier::new(OWNED, self::settings(), 1, 0);
     (100..200).for_each(|offset| lane.push(record(offset)));
     bench.run_http(&mut lane, 5, None);
     // The tenth record is answered, and not yet written.
@@ -414,7 +432,7 @@ fn letters_that_succeed_go_faster_than_a_backlog_and_do_not_stop_it() {
 
 #[test]
 fn a_busy_partition_does_not_hide_one_that_stands() {
-    let progress = Progress::default();
+    let progress = ConsumerStatus::default();
     progress.lock().has_joined = true;
     let trouble = || progress.lock().trouble(Duration::ZERO);
     progress.moves(1, 7, None);
@@ -427,8 +445,8 @@ fn a_busy_partition_does_not_hide_one_that_stands() {
     assert!(trouble().is_some_and(|why| why.contains("partition 1")));
     progress.moves(1, 9, None);
     assert_eq!(trouble(), None);
-    progress.fails(Source::Database(1), "locked".into());
-    progress.works(Source::Database(0));
+    progress.fails(Component::Database(1), "locked".into());
+    progress.works(Component::Database(0));
     assert_eq!(trouble().as_deref(), Some("locked"));
     progress.keeps(|partition| *partition == 0);
     assert_eq!(trouble(), None);

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 
 use walpost::consume::core::start::{
-    Attempts, Beginning, Ends, FirstStart, MissingEvents, StartFacts, StartPlan, StoredPosition,
-    StoredPositions, Topic,
+    FirstStart, MissingEvents, PartitionRange, StartAttempts, StartFacts, StartPlan, StartPoint,
+    StoredPosition, StoredPositions, TopicFacts,
 };
 
 use crate::dice::Dice;
@@ -52,12 +52,12 @@ enum Stage {
     Noted,
     HasPositions(StoredPositions),
     HasTopic(StartFacts),
-    Planned(StartPlan, Topic),
+    Planned(StartPlan, TopicFacts),
     Reading,
 }
 
 struct Process {
-    attempts: Attempts,
+    attempts: StartAttempts,
     accepts_gap: bool,
     stage: Stage,
 }
@@ -84,7 +84,7 @@ impl Servers {
     }
 
     fn start(&self, accepts_gap: bool) -> Process {
-        let attempts = Attempts {
+        let attempts = StartAttempts {
             since: self.now,
             has_failed: false,
         };
@@ -95,9 +95,9 @@ impl Servers {
         }
     }
 
-    fn note(&mut self, attempts: Attempts) -> Option<Beginning> {
+    fn note(&mut self, attempts: StartAttempts) -> Option<StartPoint> {
         if !self.is_latest {
-            return Some(Beginning::First);
+            return Some(StartPoint::First);
         }
         if !self.database.positions.is_empty() {
             return None;
@@ -119,17 +119,19 @@ impl Servers {
     }
 
     fn ask_kafka(&self, before: StoredPositions) -> StartFacts {
-        let ends = (0..).zip(&self.partitions).map(|(partition, it)| Ends {
-            partition,
-            beginning: it.beginning as i64,
-            end: it.records.len() as i64,
-        });
+        let ends = (0..)
+            .zip(&self.partitions)
+            .map(|(partition, it)| PartitionRange {
+                partition,
+                beginning: it.beginning as i64,
+                end: it.records.len() as i64,
+            });
         let id = self
             .gives(Withheld::TopicId)
             .then(|| self.topic_id.to_string());
         let asks_group = self.is_latest && before.is_empty() && self.gives(Withheld::GroupOffsets);
         StartFacts {
-            topic: Topic {
+            topic: TopicFacts {
                 id,
                 partitions: ends.collect(),
             },
@@ -183,7 +185,7 @@ impl Servers {
     }
 
     /// Returns whether the process goes on to read.
-    fn apply(&mut self, plan: StartPlan, topic: &Topic) -> Result<bool, String> {
+    fn apply(&mut self, plan: StartPlan, topic: &TopicFacts) -> Result<bool, String> {
         match plan {
             StartPlan::Stop(_) | StartPlan::Accept(..) if !self.may_have_gap => {
                 return Err("a false gap".into());
@@ -214,16 +216,16 @@ impl Servers {
         Ok(true)
     }
 
-    fn begin(&mut self, beginning: Beginning, topic: &Topic) {
+    fn begin(&mut self, beginning: StartPoint, topic: &TopicFacts) {
         self.database.first_start = None;
         if !self.database.positions.is_empty() {
             return;
         }
         for ends in &topic.partitions {
             let position = match beginning {
-                Beginning::First => ends.beginning,
-                Beginning::End => ends.end,
-                Beginning::Since(time) => {
+                StartPoint::First => ends.beginning,
+                StartPoint::End => ends.end,
+                StartPoint::Since(time) => {
                     let partition = self.partitions.get(ends.partition as usize);
                     let found = partition
                         .and_then(|it| it.records.iter().position(|it| it.timestamp >= time));
@@ -414,14 +416,14 @@ fn removed_records_stop_a_running_consumer_once_it_has_none_of_them_in_hand() {
         position: 5,
         ..StoredPosition::default()
     };
-    let partitions = vec![Ends {
+    let partitions = vec![PartitionRange {
         partition: 0,
         beginning: 9,
         end: 9,
     }];
     let mut facts = StartFacts {
         before: [(0, row.clone())].into(),
-        topic: Topic {
+        topic: TopicFacts {
             id: None,
             partitions,
         },

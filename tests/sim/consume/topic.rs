@@ -1,8 +1,8 @@
 //! The topic: events, repeats, late ones, retention, and its recreation.
 
 use walpost::consume::core::{
-    Record,
-    start::{Ends, StartFacts, StartPlan, StoredPosition, StoredPositions, Topic},
+    ConsumerRecord,
+    start::{PartitionRange, StartFacts, StartPlan, StoredPosition, StoredPositions, TopicFacts},
 };
 
 use super::world::{Rule, World};
@@ -29,7 +29,7 @@ pub struct Event {
 
 /// What reading on gives.
 pub enum Read {
-    Record(Box<Record>),
+    Record(Box<ConsumerRecord>),
     Nothing,
     /// The topic begins behind it.
     Gap,
@@ -170,7 +170,7 @@ impl World {
             ..StoredPosition::default()
         });
         let positions: StoredPositions = (0..).zip(stored).collect();
-        let ends = (0..self.parts()).map(|part| Ends {
+        let ends = (0..self.parts()).map(|part| PartitionRange {
             partition: part as i32,
             beginning: self.beginning[part],
             end: self.log[part].len() as i64,
@@ -180,7 +180,7 @@ impl World {
             .then(|| self.deleted.len().to_string());
         let facts = StartFacts {
             before: positions.clone(),
-            topic: Topic {
+            topic: TopicFacts {
                 id,
                 partitions: ends.collect(),
             },
@@ -246,12 +246,18 @@ impl World {
         Read::Record(Box::new(record))
     }
 
-    pub fn record(&self, part: usize, offset: i64, event: usize, is_replay: bool) -> Record {
+    pub fn record(
+        &self,
+        part: usize,
+        offset: i64,
+        event: usize,
+        is_replay: bool,
+    ) -> ConsumerRecord {
         let Event {
             key, at, version, ..
         } = self.events[event];
         let is_undated = is_replay && self.is_undated;
-        Record {
+        ConsumerRecord {
             partition: part as i32,
             offset,
             event_id: event.to_string(),
@@ -260,7 +266,7 @@ impl World {
             is_undated: is_undated && self.has(Rule::UndatedIsOld),
             is_replay,
             version,
-            ..Record::default()
+            ..ConsumerRecord::default()
         }
     }
 }

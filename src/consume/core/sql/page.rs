@@ -8,34 +8,34 @@
 use std::{collections::VecDeque, iter::once};
 
 use crate::consume::core::{
-    batch::{Batch, Done},
-    record::Record,
-    store::{DeadLetter, DeadLetterEnd, Owned, Session},
-    versions::{VersionGaps, Versions},
+    batch::{BatchSummary, SettledBatch},
+    record::ConsumerRecord,
+    store::{DueDeadLetter, Ownership, PartitionStore, RetryOutcome},
+    versions::{VersionGaps, VersionGuard},
 };
 
-pub struct LetterPage {
+pub struct DeadLetterPage {
     /// Each with the id of its key's first letter.
-    waiting: VecDeque<(i64, DeadLetter)>,
-    ended: Vec<(DeadLetter, DeadLetterEnd)>,
-    versions: Versions,
+    waiting: VecDeque<(i64, DueDeadLetter)>,
+    ended: Vec<(DueDeadLetter, RetryOutcome)>,
+    versions: VersionGuard,
     gaps: VersionGaps,
-    batch: Batch<'static>,
+    batch: SettledBatch<'static>,
     successful_calls: usize,
 }
 
-impl LetterPage {
+impl DeadLetterPage {
     /// Fills a page of up to `most` letters. `heads` must not be empty; they share the room equally.
-    pub async fn read<S: Session>(
-        session: &mut S,
-        heads: Vec<DeadLetter>,
+    pub async fn read<S: PartitionStore>(
+        store: &mut S,
+        heads: Vec<DueDeadLetter>,
         most: usize,
         gaps: VersionGaps,
-        must_wait: impl Fn(&DeadLetter) -> bool,
-    ) -> Result<Self, S::Lost> {
+        must_wait: impl Fn(&DueDeadLetter) -> bool,
+    ) -> Result<Self, S::Error> {
         let followers = match most / heads.len() {
             0 | 1 => vec![Vec::new(); heads.len()],
-            share => session.followers(&heads, share - 1).await?,
+            share => store.lock_followers(&heads, share - 1).await?,
         };
         let mut waiting = VecDeque::new();
         for (head, followers) in heads.into_iter().zip(followers) {
@@ -44,33 +44,33 @@ impl LetterPage {
             waiting.extend(once(head).chain(followers).map(|it| (first, it)));
         }
         let records: Vec<_> = waiting.iter().map(|(_, it)| &it.record).collect();
-        let versions = Versions::read(session, &records, gaps).await?;
-        Ok(LetterPage {
+        let versions = VersionGuard::read(store, &records, gaps).await?;
+        Ok(DeadLetterPage {
             waiting,
             ended: Vec::new(),
             versions,
             gaps,
-            batch: Batch::default(),
+            batch: SettledBatch::default(),
             successful_calls: 0,
         })
     }
 
     /// Ends the leading letters that need no call. Returns the first letter of the next call, and
     /// that call's records, which are at most `most`.
-    pub fn next_call(&mut self, most: usize) -> Option<(&DeadLetter, Vec<&Record>)> {
+    pub fn next_call(&mut self, most: usize) -> Option<(&DueDeadLetter, Vec<&ConsumerRecord>)> {
         loop {
             let (_, letter) = self.waiting.front()?;
-            let Some(end) = letter.end_without_call(&self.versions) else {
+            let Some(end) = letter.outcome_without_call(&self.versions) else {
                 break;
             };
-            if end == DeadLetterEnd::Stale {
+            if end == RetryOutcome::Stale {
                 self.batch.count_stale(&letter.record.event_id);
             }
             self.end_first(end);
         }
         let (mut versions, mut records) = (self.versions.clone(), Vec::new());
         for (_, letter) in self.waiting.iter().take(most) {
-            if letter.end_without_call(&versions).is_some() {
+            if letter.outcome_without_call(&versions).is_some() {
                 break;
             }
             versions.raise(&letter.record);
@@ -85,7 +85,7 @@ impl LetterPage {
         for (_, letter) in self.waiting.drain(..count) {
             self.versions.raise(&letter.record);
             self.batch.apply(&letter.record);
-            self.ended.push((letter, DeadLetterEnd::Resolved));
+            self.ended.push((letter, RetryOutcome::Resolved));
         }
     }
 
@@ -105,14 +105,14 @@ impl LetterPage {
     }
 
     /// Ends the first letter, which was not applied.
-    pub fn end_first(&mut self, end: DeadLetterEnd) {
+    pub fn end_first(&mut self, end: RetryOutcome) {
         let Some((key, letter)) = self.waiting.pop_front() else {
             return;
         };
         match end {
-            DeadLetterEnd::Stale => {}
+            RetryOutcome::Stale => {}
             // It no longer holds its key, and the missing version may be among its followers.
-            DeadLetterEnd::Waits { .. } if !letter.is_gap => {
+            RetryOutcome::Waits { .. } if !letter.is_gap => {
                 self.versions
                     .add_gap_letter(&letter.record, Some(letter.id));
             }
@@ -122,24 +122,24 @@ impl LetterPage {
     }
 
     /// Ends the transaction. Returns the ends that it has stored.
-    pub async fn commit<S: Session>(
+    pub async fn commit<S: PartitionStore>(
         mut self,
-        session: &mut S,
-        owned: &mut Owned,
-    ) -> Result<(Vec<(i64, DeadLetterEnd)>, Done), S::Lost> {
+        store: &mut S,
+        ownership: &mut Ownership,
+    ) -> Result<(Vec<(i64, RetryOutcome)>, BatchSummary), S::Error> {
         let mut ends = Vec::new();
         for (letter, mut end) in self.ended {
-            if let DeadLetterEnd::Waits { is_due, .. } = &mut end {
+            if let RetryOutcome::Waits { is_due, .. } = &mut end {
                 *is_due = self.versions.has_no_gap(&letter.record);
             }
             ends.push((letter.id, end));
         }
         if ends.is_empty() {
-            session.rollback().await?;
+            store.rollback().await?;
         } else {
-            self.batch.store_versions(session, self.gaps).await?;
-            session.end_letters(&ends).await?;
-            owned.token = session.commit(owned, &[]).await?;
+            self.batch.store_versions(store, self.gaps).await?;
+            store.store_outcomes(&ends).await?;
+            ownership.token = store.commit(ownership, &[]).await?;
         }
         Ok((ends, self.batch.into_done()))
     }

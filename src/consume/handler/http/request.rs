@@ -11,7 +11,7 @@ use http_body_util::Full;
 use hyper::body::Bytes;
 use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
-use crate::{config, consume::core::Record, core::record::stored::Header, os::text_file};
+use crate::{config, consume::core::ConsumerRecord, core::record::stored::Header, os::text_file};
 
 /// Headers of a record, at most. The library for HTTP panics at some more.
 pub const MOST_HEADERS: usize = 10_000;
@@ -45,7 +45,7 @@ const NOT_IN_NAME: &AsciiSet = &UNSAFE
 const NOT_IN_ATTRIBUTE: &AsciiSet = &UNSAFE.add(b' ').add(b'"');
 
 /// What all requests to a receiver have in common.
-pub struct Requests {
+pub struct RequestBuilder {
     url: Uri,
     method: Method,
     tombstone_method: Method,
@@ -54,8 +54,8 @@ pub struct Requests {
     header_files: BTreeMap<String, PathBuf>,
 }
 
-impl Requests {
-    pub fn new(url: Uri, one: &config::Consumer) -> anyhow::Result<Requests> {
+impl RequestBuilder {
+    pub fn new(url: Uri, one: &config::Consumer) -> anyhow::Result<RequestBuilder> {
         let mut headers = HeaderMap::new();
         for (name, value) in &one.headers {
             let what = || format!("consumer.headers.{name}");
@@ -69,7 +69,7 @@ impl Requests {
             let name = HeaderName::from_bytes(name.as_bytes());
             name.context("consumer.header_files")?;
         }
-        Ok(Requests {
+        Ok(RequestBuilder {
             url,
             method: method(one.method),
             tombstone_method: method(one.tombstone_method.or(one.method)),
@@ -79,7 +79,11 @@ impl Requests {
     }
 
     /// `target`: the path and the query.
-    pub fn of<'a>(&self, record: &'a Record, target: &str) -> anyhow::Result<Request<Full<Bytes>>> {
+    pub fn of<'a>(
+        &self,
+        record: &'a ConsumerRecord,
+        target: &str,
+    ) -> anyhow::Result<Request<Full<Bytes>>> {
         let method = match record.value {
             Some(_) => &self.method,
             None => &self.tombstone_method,
@@ -213,8 +217,8 @@ fn encoded(bytes: &[u8], set: &'static AsciiSet) -> anyhow::Result<HeaderValue> 
 mod tests {
     use super::*;
 
-    fn request(headers: &[(&str, Option<&str>)], record: Record) -> HeaderMap {
-        let requests = Requests {
+    fn request(headers: &[(&str, Option<&str>)], record: ConsumerRecord) -> HeaderMap {
+        let requests = RequestBuilder {
             url: "http://localhost:8080/events".parse().unwrap(),
             method: Method::POST,
             tombstone_method: Method::POST,
@@ -223,7 +227,7 @@ mod tests {
         };
         let header = |(name, value): &(&str, Option<&str>)| ((*name).into(), value.map(Into::into));
         let headers = headers.iter().map(header).collect();
-        let request = requests.of(&Record { headers, ..record }, "/events");
+        let request = requests.of(&ConsumerRecord { headers, ..record }, "/events");
         request.unwrap().into_parts().0.headers
     }
 
@@ -238,10 +242,10 @@ mod tests {
             ("Authorization", Some("Bearer forged")),
             ("a b:", Some("one\r\ntwo")),
         ];
-        let record = Record {
+        let record = ConsumerRecord {
             event_id: "é".into(),
             key: Some(b"50% \xff\0".to_vec()),
-            ..Record::default()
+            ..ConsumerRecord::default()
         };
         let headers = request(&headers, record);
         for (name, value) in [
@@ -272,7 +276,7 @@ mod tests {
             ("ce_time", None),
             ("ce_datacontenttype", Some("text/plain")),
         ];
-        let headers = request(&headers, Record::default());
+        let headers = request(&headers, ConsumerRecord::default());
         for (name, value) in [
             ("walpost-header-aggregate_version", "7"),
             ("walpost-header-aggregate-version", "7"),
@@ -288,7 +292,12 @@ mod tests {
 
     #[test]
     fn a_compression_is_passed_on_and_a_charset_is_not() {
-        let of = |value| request(&[("amqp_content_encoding", Some(value))], Record::default());
+        let of = |value| {
+            request(
+                &[("amqp_content_encoding", Some(value))],
+                ConsumerRecord::default(),
+            )
+        };
         assert_eq!(of("gzip")["content-encoding"], "gzip");
         assert_eq!(of("GZIP:UTF-8")["content-encoding"], "gzip");
         assert!(!of("utf-8").contains_key("content-encoding"));
@@ -296,9 +305,9 @@ mod tests {
 
     #[test]
     fn an_empty_value_has_a_length_and_a_null_header_of_http_is_left_out() {
-        let record = Record {
+        let record = ConsumerRecord {
             value: Some(Vec::new()),
-            ..Record::default()
+            ..ConsumerRecord::default()
         };
         let headers = request(&[("content-type", None), ("traceparent", None)], record);
         assert_eq!(headers["content-length"], "0");

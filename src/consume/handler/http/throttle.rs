@@ -38,11 +38,11 @@ pub struct Throttle {
 
 /// The permission for one call: the number of slowdowns before it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Turn(u64);
+pub struct ThrottlePermit(u64);
 
 impl Throttle {
     /// Waits until a call may begin.
-    pub async fn turn(&self) -> Turn {
+    pub async fn turn(&self) -> ThrottlePermit {
         let _first = self.queue.lock().await;
         loop {
             let turn = self.pace().turn(Instant::now());
@@ -54,12 +54,12 @@ impl Throttle {
     }
 
     /// The receiver refused the call for its rate. `pause`: its `Retry-After`.
-    pub fn slow_down(&self, turn: Turn, pause: Option<Duration>) {
+    pub fn slow_down(&self, turn: ThrottlePermit, pause: Option<Duration>) {
         self.pace().slow_down(turn, pause, Instant::now());
     }
 
     /// The receiver gave any other answer.
-    pub fn speed_up(&self, turn: Turn) {
+    pub fn speed_up(&self, turn: ThrottlePermit) {
         self.pace().speed_up(turn, Instant::now());
     }
 
@@ -85,17 +85,17 @@ struct Limit {
 
 impl Pace {
     /// A turn, or when to ask again.
-    fn turn(&mut self, now: Instant) -> Result<Turn, Instant> {
+    fn turn(&mut self, now: Instant) -> Result<ThrottlePermit, Instant> {
         if let Some(limit) = &mut self.limit {
             if now < limit.next {
                 return Err(limit.next);
             }
             limit.next = now + limit.gap - (now - limit.next).min(SLACK);
         }
-        Ok(Turn(self.slowdowns))
+        Ok(ThrottlePermit(self.slowdowns))
     }
 
-    fn slow_down(&mut self, turn: Turn, pause: Option<Duration>, now: Instant) {
+    fn slow_down(&mut self, turn: ThrottlePermit, pause: Option<Duration>, now: Instant) {
         let limit = self.limit.get_or_insert(Limit {
             gap: Duration::ZERO,
             next: now,
@@ -104,7 +104,7 @@ impl Pace {
         });
         let mut pause = pause.unwrap_or_default();
         // Calls that were in flight together slow down once.
-        if turn == Turn(self.slowdowns) {
+        if turn == ThrottlePermit(self.slowdowns) {
             self.slowdowns += 1;
             limit.gap = (limit.gap * 2).clamp(FIRST_GAP, LONGEST_GAP);
             pause = pause.max(limit.pauses.longest());
@@ -113,9 +113,9 @@ impl Pace {
         limit.shrunk_at = limit.next;
     }
 
-    fn speed_up(&mut self, turn: Turn, now: Instant) {
+    fn speed_up(&mut self, turn: ThrottlePermit, now: Instant) {
         // The answer to a call from before the last slowdown says nothing about the present pace.
-        let (Some(limit), true) = (&mut self.limit, turn == Turn(self.slowdowns)) else {
+        let (Some(limit), true) = (&mut self.limit, turn == ThrottlePermit(self.slowdowns)) else {
             return;
         };
         let seconds = now.saturating_duration_since(limit.shrunk_at).as_secs_f64();

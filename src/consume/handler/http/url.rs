@@ -5,7 +5,7 @@ use std::borrow::Cow;
 
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
-use crate::consume::{core::Record, event::attribute::Attribute};
+use crate::consume::{core::ConsumerRecord, event::attribute::Attribute};
 
 /// All but the unreserved characters of RFC 3986.
 const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
@@ -17,7 +17,7 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
 /// In bytes, with the values. Common servers refuse a longer request line.
 const LONGEST: usize = 8000;
 
-pub struct Target {
+pub struct UrlTemplate {
     /// Each placeholder with the text before it.
     placeholders: Vec<(String, Placeholder)>,
     /// The text after the last one.
@@ -39,7 +39,7 @@ enum Value {
     Attribute(Attribute),
 }
 
-impl Target {
+impl UrlTemplate {
     /// Braces around anything but a placeholder, such as JSON in a query, are plain text.
     pub fn parse(template: &str) -> Self {
         let (mut placeholders, mut unknown_names, mut done) = (Vec::new(), Vec::new(), 0);
@@ -60,7 +60,7 @@ impl Target {
             placeholders.push((template[done..start].to_owned(), placeholder));
             done = start + name.len() + 2;
         }
-        Target {
+        UrlTemplate {
             placeholders,
             end: template[done..].to_owned(),
             unknown_names,
@@ -81,7 +81,7 @@ impl Target {
     }
 
     /// Returns the path and query for this record, or why it has none.
-    pub fn of(&self, record: &Record) -> Result<Cow<'_, str>, String> {
+    pub fn of(&self, record: &ConsumerRecord) -> Result<Cow<'_, str>, String> {
         if self.placeholders.is_empty() {
             return Ok(Cow::Borrowed(&self.end));
         }
@@ -129,7 +129,7 @@ impl Value {
         })
     }
 
-    fn of<'a>(&self, record: &'a Record) -> Option<Cow<'a, [u8]>> {
+    fn of<'a>(&self, record: &'a ConsumerRecord) -> Option<Cow<'a, [u8]>> {
         Some(match self {
             Value::Id => Cow::Borrowed(record.event_id.as_bytes()),
             Value::Type => Cow::Borrowed(record.event_type.as_ref()?.as_bytes()),
@@ -149,14 +149,16 @@ mod tests {
     use super::*;
 
     fn target(template: &str, key: &[u8]) -> Result<String, String> {
-        let record = Record {
+        let record = ConsumerRecord {
             event_id: "e 1".into(),
             key: Some(key.to_vec()),
             headers: vec![("v".into(), Some("7".into()))],
             value: Some(r#"{"shop": "a&b=c"}"#.into()),
-            ..Record::default()
+            ..ConsumerRecord::default()
         };
-        Target::parse(template).of(&record).map(Cow::into_owned)
+        UrlTemplate::parse(template)
+            .of(&record)
+            .map(Cow::into_owned)
     }
 
     #[test]
@@ -164,7 +166,7 @@ mod tests {
         let template = "/{tenant}/{key}/%7Bkey%7D?a={header.}&b={payload}";
         let sent = "/{tenant}/k/%7Bkey%7D?a={header.}&b={payload}";
         assert_eq!(target(template, b"k").as_deref(), Ok(sent));
-        let target = Target::parse(template);
+        let target = UrlTemplate::parse(template);
         assert_eq!(target.unknown_names(), ["tenant", "header.", "payload"]);
     }
 

@@ -18,16 +18,16 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, debug, info, warn};
 
 use super::{
-    member::{self, Change, Member},
-    monitor::Comparison,
-    reader::{Records, broken, is_final, is_gap},
+    member::{self, GroupMember, Rebalance},
+    monitor::TopicMonitor,
+    reader::{KafkaReader, broken, is_final, is_gap},
 };
 use crate::{
     base::error::{Exit, Stop},
     consume::{
         consumer::Consumer,
-        status::{Progress, Source},
-        store::pool::Pool,
+        status::{Component, ConsumerStatus},
+        store::pool::ConnectionPool,
         worker::{
             guard,
             partition::{News, Owner},
@@ -57,7 +57,7 @@ pub struct Driver<'a> {
     pub consumer: Arc<Consumer>,
     pub info: ConnInfo,
     pub kafka: Factory,
-    pub progress: Arc<Progress>,
+    pub status: Arc<ConsumerStatus>,
     /// It goes on counting when the Kafka client is renewed.
     pub guard: &'a mut CircuitBreaker,
     /// Events that may wait behind dead letters of their keys.
@@ -91,8 +91,8 @@ impl Drop for Hand {
 /// What a run has in hand.
 struct Run<'a> {
     driver: Driver<'a>,
-    member: Arc<Member>,
-    pool: Arc<Pool>,
+    member: Arc<GroupMember>,
+    pool: Arc<ConnectionPool>,
     hands: BTreeMap<i32, Hand>,
     news: UnboundedSender<News>,
     /// Partitions whose owners finish, to be given back then.
@@ -117,12 +117,12 @@ impl Driver<'_> {
             &self.kafka,
             &self.consumer.topic,
             changes,
-            self.progress.clone(),
+            self.status.clone(),
         );
         let member =
             member.map_err(|error| stop!(Exit::Usage, "cannot make a Kafka client: {error}"))?;
         let mut run = Run {
-            pool: Arc::new(Pool::new(&self.info, self.consumer.clone())),
+            pool: Arc::new(ConnectionPool::new(&self.info, self.consumer.clone())),
             driver: self,
             member: member.clone(),
             hands: BTreeMap::new(),
@@ -135,7 +135,7 @@ impl Driver<'_> {
         let mut copy = interval(COPY_EVERY);
         run.compares(false);
         let result = loop {
-            run.driver.progress.lock().turned = Some(Instant::now().into_std());
+            run.driver.status.lock().turned = Some(Instant::now().into_std());
             let next = tokio::select! {
                 biased;
                 () = shutdown.requested.cancelled() => break Ok(Ended::Signal),
@@ -147,10 +147,10 @@ impl Driver<'_> {
                 Some(Ok(partitions)) = run.revoking.join_next() => run.gives_back(&partitions),
                 Some(news) = inbox.recv() => run.hears(news),
                 _ = copy.tick() => {
-                    copy_positions(&member, &run.driver.consumer, &run.driver.progress, CommitMode::Async);
+                    copy_positions(&member, &run.driver.consumer, &run.driver.status, CommitMode::Async);
                     bootstrap.tend(member.client(), Instant::now().into_std());
                     run.watches_join();
-                    guard::count_held(&run.driver.progress, run.driver.max_held)
+                    guard::count_held(&run.driver.status, run.driver.max_held)
                 }
                 Some(Ok(stop)) = run.comparing.join_next() => Err(stop),
                 message = member.recv() => match message {
@@ -166,7 +166,7 @@ impl Driver<'_> {
                 break Err(stop);
             }
         };
-        run.driver.progress.lock().turned = None;
+        run.driver.status.lock().turned = None;
         // Whoever drops the last one waits until the group is left.
         drop(member);
         let ended = run.end(shutdown, &mut inbox).await;
@@ -178,12 +178,12 @@ impl Driver<'_> {
 }
 
 impl Run<'_> {
-    fn changes(&mut self, change: Change) -> Result<(), Stop> {
+    fn changes(&mut self, change: Rebalance) -> Result<(), Stop> {
         match change {
-            Change::Assign(partitions) => {
+            Rebalance::Assign(partitions) => {
                 self.joining_since = None;
-                self.driver.progress.joins();
-                self.driver.progress.lock().rebalances += 1;
+                self.driver.status.joins();
+                self.driver.status.lock().rebalances += 1;
                 for partition in &partitions {
                     self.begin(*partition)?;
                 }
@@ -194,7 +194,7 @@ impl Run<'_> {
                 let assigned = paused.and_then(|()| self.member.incremental_assign(&list));
                 assigned.map_err(|error| broken(&error))
             }
-            Change::Revoke(partitions) => {
+            Rebalance::Revoke(partitions) => {
                 self.revoke(partitions);
                 Ok(())
             }
@@ -203,7 +203,7 @@ impl Run<'_> {
 
     fn begin(&mut self, partition: i32) -> Result<(), Stop> {
         let consumer = self.driver.consumer.clone();
-        let records = Records::new(&self.member, consumer.clone(), partition);
+        let records = KafkaReader::new(&self.member, consumer.clone(), partition);
         let stop = CancellationToken::new();
         let owner = Owner {
             partition,
@@ -212,7 +212,7 @@ impl Run<'_> {
                 .ok_or_else(|| broken(&KafkaError::Subscription(consumer.topic.clone())))?,
             consumer,
             pool: self.pool.clone(),
-            progress: self.driver.progress.clone(),
+            status: self.driver.status.clone(),
             news: self.news.clone(),
             stop: stop.clone(),
         };
@@ -259,11 +259,11 @@ impl Run<'_> {
     }
 
     fn gives_back(&mut self, partitions: &[i32]) -> Result<(), Stop> {
-        self.driver.progress.keeps(|one| !partitions.contains(one));
+        self.driver.status.keeps(|one| !partitions.contains(one));
         if self.joining_since.is_none() {
             self.joining_since = Some(Instant::now());
             // What failed before this join does not explain it.
-            self.driver.progress.lock().kafka_error = None;
+            self.driver.status.lock().kafka_error = None;
             self.member.context().forget_failure();
         }
         self.member
@@ -318,16 +318,16 @@ impl Run<'_> {
             Some(code) => format!("Kafka reports {code}"),
             None => error.to_string(),
         };
-        let progress = &self.driver.progress;
-        if progress.kafka_reports(&why) {
+        let status = &self.driver.status;
+        if status.kafka_reports(&why) {
             warn!("{why}; trying again");
         }
         // The client reports most errors once, so the cause is kept until the group is joined.
         let is_joining = self.joining_since.is_some();
         if is_joining && code != Some(Code::AllBrokersDown) {
-            progress.fails(Source::Group, format!("cannot join group {name}: {why}"));
+            status.fails(Component::Group, format!("cannot join group {name}: {why}"));
         } else {
-            progress.fails(Source::Kafka, why);
+            status.fails(Component::Kafka, why);
         }
         Ok(())
     }
@@ -341,38 +341,38 @@ impl Run<'_> {
 
     /// Reports a join that takes long without an error.
     fn watches_join(&mut self) {
-        let (progress, name) = (&self.driver.progress, &self.driver.consumer.name);
-        if progress.lock().silence.is_some() {
+        let (status, name) = (&self.driver.status, &self.driver.consumer.name);
+        if status.lock().silence.is_some() {
             // The group is not to blame for this time.
             self.joining_since = self.joining_since.map(|_| Instant::now());
             self.member.context().forget_failure();
             return;
         }
         let is_long = |since: Instant| since.elapsed() >= LONG_JOIN;
-        if !self.joining_since.is_some_and(is_long) || progress.is_failing(Source::Group) {
+        if !self.joining_since.is_some_and(is_long) || status.is_failing(Component::Group) {
             return;
         }
         let mut why = format!(
             "waiting for partitions from the group: {name} waits up to session.timeout.ms for a member that was killed, \
              or its coordinator does not answer"
         );
-        let reported = progress.lock().kafka_error.clone();
+        let reported = status.lock().kafka_error.clone();
         if let Some(error) = reported.or_else(|| self.member.context().last_failure()) {
             why = format!("{why} (last error: {error})");
         }
         warn!("{why}");
-        progress.fails(Source::Group, why);
+        status.fails(Component::Group, why);
     }
 
     /// Whether the topic still has what comes next. `is_refused`: Kafka has said that it doesn't, and no longer reads a partition.
     /// Otherwise it is compared regularly.
     fn compares(&mut self, is_refused: bool) {
         let driver = &self.driver;
-        let comparison = Comparison {
+        let comparison = TopicMonitor {
             info: driver.info.clone(),
             kafka: driver.kafka.clone(),
             consumer: driver.consumer.clone(),
-            progress: driver.progress.clone(),
+            status: driver.status.clone(),
             member: Arc::downgrade(&self.member),
             not_ready_after: driver.not_ready_after,
             is_refused,
@@ -401,14 +401,13 @@ impl Run<'_> {
         self.revoking.abort_all();
         // The next client may have other credentials.
         self.comparing.shutdown().await;
-        self.driver.progress.works(Source::Comparison);
+        self.driver.status.works(Component::Comparison);
         inbox.close();
-        let (member, consumer, progress) =
-            (self.member, self.driver.consumer, self.driver.progress);
+        let (member, consumer, status) = (self.member, self.driver.consumer, self.driver.status);
         // Where no broker answers it takes long, and the session ends by itself.
         let leaving = tokio::task::spawn_blocking(move || {
-            copy_positions(&member, &consumer, &progress, CommitMode::Sync);
-            progress.keeps(|_| false);
+            copy_positions(&member, &consumer, &status, CommitMode::Sync);
+            status.keeps(|_| false);
             member::leave(member);
         });
         let _ = timeout(LEAVE_TIMEOUT, leaving).await;
@@ -422,9 +421,14 @@ impl Run<'_> {
     }
 }
 
-fn copy_positions(member: &Member, consumer: &Consumer, progress: &Progress, mode: CommitMode) {
+fn copy_positions(
+    member: &GroupMember,
+    consumer: &Consumer,
+    status: &ConsumerStatus,
+    mode: CommitMode,
+) {
     let mut list = TopicPartitionList::new();
-    for (partition, seen) in &progress.lock().partitions {
+    for (partition, seen) in &status.lock().partitions {
         let offset = Offset::Offset(seen.position);
         let _ = list.add_partition_offset(&consumer.topic, *partition, offset);
     }

@@ -13,16 +13,20 @@ use rdkafka::{
 };
 use tokio_postgres::{Client, types::Type};
 
-use super::member::Member;
+use super::member::GroupMember;
 use crate::{kafka::reader::LastFailure, postgres::client::error::explain};
 
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An offset for each partition.
-pub type Offsets = BTreeMap<i32, i64>;
+pub type PartitionOffsets = BTreeMap<i32, i64>;
 
 /// Asks Kafka for the offsets that the member's group has of these partitions. Blocks.
-pub fn of_group(member: &Member, topic: &str, partitions: &[i32]) -> KafkaResult<Offsets> {
+pub fn of_group(
+    member: &GroupMember,
+    topic: &str,
+    partitions: &[i32],
+) -> KafkaResult<PartitionOffsets> {
     query(&**member, topic, partitions, KAFKA_TIMEOUT)
 }
 
@@ -31,7 +35,7 @@ pub fn from_outside(
     client: &BaseConsumer<LastFailure>,
     topic: &str,
     partitions: &[i32],
-) -> KafkaResult<Offsets> {
+) -> KafkaResult<PartitionOffsets> {
     // Without a right on the group the question only times out, and the refusal is in the client's
     // queue. The first try is short, so that this is seen soon.
     let ask = |timeout| {
@@ -59,26 +63,30 @@ fn query<C: ConsumerContext>(
     topic: &str,
     partitions: &[i32],
     timeout: Duration,
-) -> KafkaResult<Offsets> {
+) -> KafkaResult<PartitionOffsets> {
     let mut list = TopicPartitionList::new();
     for partition in partitions {
         list.add_partition(topic, *partition);
     }
     let found = client.committed_offsets(list, timeout)?;
     let found = found.elements();
-    let known = found.iter().filter_map(|one| match one.offset() {
+    let committed = found.iter().filter_map(|one| match one.offset() {
         Offset::Offset(offset) => Some((one.partition(), offset)),
         _ => None,
     });
-    Ok(known.collect())
+    Ok(committed.collect())
 }
 
 /// The positions that are behind the group's offsets, which must have been read before. A partition
 /// without a position is at 0.
-pub async fn behind(client: &Client, consumer: &str, group: &Offsets) -> anyhow::Result<Offsets> {
+pub async fn behind(
+    client: &Client,
+    consumer: &str,
+    group: &PartitionOffsets,
+) -> anyhow::Result<PartitionOffsets> {
     let text = "SELECT partition, next_offset FROM walpost.consumer_position WHERE consumer = $1";
     let rows = client.query_typed(text, &[(&consumer, Type::TEXT)]).await;
-    let mut positions: Offsets = group.keys().map(|partition| (*partition, 0)).collect();
+    let mut positions: PartitionOffsets = group.keys().map(|partition| (*partition, 0)).collect();
     for row in rows.map_err(explain)? {
         positions.insert(row.try_get(0)?, row.try_get(1)?);
     }
@@ -87,7 +95,7 @@ pub async fn behind(client: &Client, consumer: &str, group: &Offsets) -> anyhow:
 }
 
 /// As "partition 1" or "partitions 1, 3".
-pub fn named(offsets: &Offsets) -> String {
+pub fn named(offsets: &PartitionOffsets) -> String {
     let numbers: Vec<_> = offsets.keys().map(i32::to_string).collect();
     let plural = if numbers.len() == 1 { "" } else { "s" };
     format!("partition{plural} {}", numbers.join(", "))

@@ -20,7 +20,7 @@ use tokio::sync::mpsc::UnboundedSender;
 use tracing::debug;
 
 use crate::{
-    consume::status::{Progress, Source},
+    consume::status::{Component, ConsumerStatus},
     kafka::{
         Client, Factory,
         log_line::{failure, is_refused_login, without_guess},
@@ -31,22 +31,22 @@ use crate::{
 
 /// What the group decided. The member's client waits until it is done: `incremental_assign` or `incremental_unassign`.
 #[derive(Debug)]
-pub enum Change {
+pub enum Rebalance {
     Assign(Vec<i32>),
     Revoke(Vec<i32>),
 }
 
 /// What the client library calls, from whatever thread polls it.
-pub struct Context {
-    changes: UnboundedSender<Change>,
-    progress: Arc<Progress>,
+pub struct MemberContext {
+    changes: UnboundedSender<Rebalance>,
+    status: Arc<ConsumerStatus>,
     /// The client ends: the group's decisions are no longer carried out.
     is_closing: AtomicBool,
     last_failure: LastFailure,
     factory: Factory,
 }
 
-impl Context {
+impl MemberContext {
     pub fn last_failure(&self) -> Option<String> {
         let outage = self.factory.token_outage();
         outage.or_else(|| match self.last_failure.get()? {
@@ -61,35 +61,35 @@ impl Context {
 
     /// Settings with which the group was joined are not the cause of a failure.
     fn without_guess(&self, failure: String) -> String {
-        if self.progress.lock().has_joined {
+        if self.status.lock().has_joined {
             return without_guess(failure);
         }
         failure
     }
 }
 
-pub type Member = Client<StreamConsumer<Context>>;
+pub type GroupMember = Client<StreamConsumer<MemberContext>>;
 
 pub fn join(
     factory: &Factory,
     topic: &str,
-    changes: UnboundedSender<Change>,
-    progress: Arc<Progress>,
-) -> KafkaResult<Arc<Member>> {
-    let context = Context {
+    changes: UnboundedSender<Rebalance>,
+    status: Arc<ConsumerStatus>,
+) -> KafkaResult<Arc<GroupMember>> {
+    let context = MemberContext {
         changes,
-        progress,
+        status,
         is_closing: AtomicBool::new(false),
         last_failure: LastFailure::default(),
         factory: factory.clone(),
     };
-    let member: Member = factory.create(context)?;
+    let member: GroupMember = factory.create(context)?;
     member.subscribe(&[topic])?;
     Ok(Arc::new(member))
 }
 
 /// Leaves the group, so that others needn't wait for the session's end.
-pub fn leave(member: Arc<Member>) {
+pub fn leave(member: Arc<GroupMember>) {
     member.context().is_closing.store(true, Ordering::Relaxed);
     // The client does not close while a rebalance waits for our answer.
     let none = TopicPartitionList::new();
@@ -104,7 +104,7 @@ pub fn leave(member: Arc<Member>) {
     drop(member);
 }
 
-impl ClientContext for Context {
+impl ClientContext for MemberContext {
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
         self.last_failure.log(level, facility, message);
     }
@@ -113,15 +113,15 @@ impl ClientContext for Context {
         debug!(%error, "{reason}");
         let last = self.last_failure();
         let reason = last.unwrap_or_else(|| self.without_guess(failure(reason).into_owned()));
-        self.progress.fails(Source::Kafka, reason);
+        self.status.fails(Component::Kafka, reason);
     }
 
     fn stats(&self, statistics: Statistics) {
-        self.progress.sees_ends(&statistics);
+        self.status.sees_ends(&statistics);
     }
 }
 
-impl ConsumerContext for Context {
+impl ConsumerContext for MemberContext {
     fn rebalance(
         &self,
         client: &BaseConsumer<Self>,
@@ -134,8 +134,8 @@ impl ConsumerContext for Context {
             .map(|p| p.partition())
             .collect();
         let change = match what {
-            RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => Change::Assign(numbers),
-            _ => Change::Revoke(numbers),
+            RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => Rebalance::Assign(numbers),
+            _ => Rebalance::Revoke(numbers),
         };
         debug!(?change, "the group has changed");
         let is_left = self.is_closing.load(Ordering::Relaxed) || self.changes.send(change).is_err();

@@ -15,16 +15,16 @@ use tokio_postgres::Client;
 use tracing::warn;
 
 use super::{
-    group_offsets::{self, Offsets},
-    member::Member,
+    group_offsets::{self, PartitionOffsets},
+    member::GroupMember,
     startup, topics,
 };
 use crate::{
     base::error::{Exit, Failure, Stop},
     consume::{
         consumer::Consumer,
-        core::start::Topic,
-        status::{Progress, Source},
+        core::start::TopicFacts,
+        status::{Component, ConsumerStatus},
     },
     kafka::Factory,
     postgres::client::conninfo::ConnInfo,
@@ -38,19 +38,19 @@ const EVERY: Duration = Duration::from_secs(60);
 /// After a comparison that failed or found something, because the process isn't ready until one is clean.
 const AGAIN: Duration = Duration::from_secs(5);
 
-pub struct Comparison {
+pub struct TopicMonitor {
     pub info: ConnInfo,
     pub kafka: Factory,
     pub consumer: Arc<Consumer>,
-    pub progress: Arc<Progress>,
+    pub status: Arc<ConsumerStatus>,
     /// Weak, because whoever drops the member last waits until the group is left.
-    pub member: Weak<Member>,
+    pub member: Weak<GroupMember>,
     pub not_ready_after: Duration,
     /// Kafka has refused an offset, and no longer reads its partition: compare at once, and stop.
     pub is_refused: bool,
 }
 
-impl Comparison {
+impl TopicMonitor {
     /// Compares regularly, until the consumer has to stop.
     pub async fn work(self) -> Stop {
         let every = self.not_ready_after.clamp(AGAIN, EVERY);
@@ -59,24 +59,24 @@ impl Comparison {
         } else {
             every
         };
-        let mut behind = Offsets::new();
+        let mut behind = PartitionOffsets::new();
         loop {
             sleep(pause).await;
             let compared = timeout(topics::PATIENCE, self.compare(&mut behind)).await;
             let compared = compared.unwrap_or_else(|elapsed| Err(elapsed.into()));
-            pause = match compared.map_err(topics::sorted) {
+            pause = match compared.map_err(topics::classify) {
                 Err(Failure::Stop(stop)) => return stop,
                 Ok(()) if self.is_refused => {
                     let why = "Kafka refused an offset that the consumer has passed";
                     return stop!(Exit::Error, "{why}: start again");
                 }
                 Ok(()) => {
-                    self.progress.works(Source::Comparison);
+                    self.status.works(Component::Comparison);
                     if behind.is_empty() { every } else { AGAIN }
                 }
                 Err(Failure::Passing(error)) => {
                     let why = format!("cannot compare the positions with the topic: {error:#}");
-                    if self.progress.fails(Source::Comparison, why.clone()) {
+                    if self.status.fails(Component::Comparison, why.clone()) {
                         warn!("{why}; trying again");
                     }
                     AGAIN
@@ -86,17 +86,17 @@ impl Comparison {
     }
 
     /// `behind`: the positions that were behind the group's offsets at the last comparison.
-    async fn compare(&self, behind: &mut Offsets) -> anyhow::Result<()> {
+    async fn compare(&self, behind: &mut PartitionOffsets) -> anyhow::Result<()> {
         let consumer = &self.consumer;
         let client = topics::connect(&self.info, consumer).await?;
         let facts = startup::read_facts(&client, &self.kafka, consumer).await?;
         for ends in &facts.topic.partitions {
-            self.progress.sees_end(ends.partition, ends.end);
+            self.status.sees_end(ends.partition, ends.end);
         }
         if let Some(missing) = facts.missing() {
             startup::store_truncations(&client, consumer, &missing).await?;
             let idle_at = |partition| {
-                let seen = self.progress.lock();
+                let seen = self.status.lock();
                 let ours = seen.partitions.get(&partition)?;
                 ours.oldest.is_none().then_some(ours.position)
             };
@@ -116,14 +116,18 @@ impl Comparison {
     }
 
     /// The positions of other members' partitions that are behind the group's offsets.
-    async fn behind_group(&self, client: &Client, topic: &Topic) -> anyhow::Result<Offsets> {
+    async fn behind_group(
+        &self,
+        client: &Client,
+        topic: &TopicFacts,
+    ) -> anyhow::Result<PartitionOffsets> {
         let mut others: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
         {
-            let seen = self.progress.lock();
+            let seen = self.status.lock();
             others.retain(|partition| seen.has_joined && !seen.partitions.contains_key(partition));
         }
         let Some(member) = self.member.upgrade().filter(|_| !others.is_empty()) else {
-            return Ok(Offsets::new());
+            return Ok(PartitionOffsets::new());
         };
         let name = self.consumer.topic.clone();
         let group =
@@ -132,13 +136,13 @@ impl Comparison {
         group_offsets::behind(client, &self.consumer.name, &group).await
     }
 
-    fn report(&self, missed: &Offsets, topic: &Topic) {
+    fn report(&self, missed: &PartitionOffsets, topic: &TopicFacts) {
         let ends = topic.partitions.iter();
-        self.progress.misses(
+        self.status.misses(
             ends.filter_map(|ends| Some((ends.partition, *missed.get(&ends.partition)?, ends.end))),
         );
         if missed.is_empty() {
-            return self.progress.works(Source::OtherDatabase);
+            return self.status.works(Component::OtherDatabase);
         }
         let why = format!(
             "events of {} do not reach this database: a member of group {} that uses another database, or another program, reads them; \
@@ -146,7 +150,7 @@ impl Comparison {
             group_offsets::named(missed),
             self.consumer.name
         );
-        if self.progress.fails(Source::OtherDatabase, why.clone()) {
+        if self.status.fails(Component::OtherDatabase, why.clone()) {
             warn!("{why}");
         }
     }

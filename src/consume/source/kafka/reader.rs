@@ -21,14 +21,14 @@ use rdkafka::{
 use tokio::task::spawn_blocking;
 
 use super::{
-    group_offsets::Offsets,
-    member::{Context, Member},
+    group_offsets::PartitionOffsets,
+    member::{GroupMember, MemberContext},
 };
 use crate::{
     base::error::{Exit, Stop},
     consume::{
         consumer::Consumer,
-        core::{Record, identity::scope_headers},
+        core::{ConsumerRecord, identity::scope_headers},
         event::attribute::Attribute,
     },
     core::{
@@ -67,17 +67,21 @@ pub fn is_gap(error: &KafkaError) -> bool {
     matches!(code, Some(Code::AutoOffsetReset | Code::OffsetOutOfRange))
 }
 
-pub struct Records {
-    queue: StreamPartitionQueue<Context>,
-    member: Arc<Member>,
+pub struct KafkaReader {
+    queue: StreamPartitionQueue<MemberContext>,
+    member: Arc<GroupMember>,
     consumer: Arc<Consumer>,
     partition: i32,
 }
 
-impl Records {
+impl KafkaReader {
     /// To be made before the partition is assigned to the client.
-    pub fn new(member: &Arc<Member>, consumer: Arc<Consumer>, partition: i32) -> Option<Records> {
-        Some(Records {
+    pub fn new(
+        member: &Arc<GroupMember>,
+        consumer: Arc<Consumer>,
+        partition: i32,
+    ) -> Option<KafkaReader> {
+        Some(KafkaReader {
             queue: member
                 .shared()
                 .split_partition_queue(&consumer.topic, partition)?,
@@ -88,18 +92,18 @@ impl Records {
     }
 
     /// Whoever gives up waiting loses none.
-    pub async fn next(&self) -> KafkaResult<Record> {
+    pub async fn next(&self) -> KafkaResult<ConsumerRecord> {
         let message = self.queue.recv().await?;
         Ok(record(&self.consumer, &message))
     }
 
     /// One that is there already.
-    pub fn ready(&self) -> Option<KafkaResult<Record>> {
+    pub fn ready(&self) -> Option<KafkaResult<ConsumerRecord>> {
         self.next().now_or_never()
     }
 
     /// Asks Kafka where these partitions of the topic end.
-    pub async fn ends_of(&self, partitions: Range<i32>) -> anyhow::Result<Offsets> {
+    pub async fn ends_of(&self, partitions: Range<i32>) -> anyhow::Result<PartitionOffsets> {
         let (member, topic) = (self.member.clone(), self.consumer.topic.clone());
         let end = move |partition| {
             let ends = member.fetch_watermarks(&topic, partition, KAFKA_TIMEOUT);
@@ -122,7 +126,7 @@ impl Records {
 }
 
 /// The record, owned, with the attributes of its event.
-fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
+fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> ConsumerRecord {
     let (partition, offset) = (message.partition(), message.offset());
     let headers = headers_of(message).map(|(name, value)| (name.into(), value.map(Vec::from)));
     let mut headers: Vec<_> = headers.collect();
@@ -137,24 +141,24 @@ fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
         let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
         now.map_or(0, |now| now.as_millis() as i64)
     };
-    let record = Record {
+    let record = ConsumerRecord {
         partition,
         offset,
         key: message.key().map(<[u8]>::to_vec),
         at: sent_at.unwrap_or_else(now),
         headers,
         value: message.payload().map(<[u8]>::to_vec),
-        ..Record::default()
+        ..ConsumerRecord::default()
     };
     if consumer.skips_copies && (is_copy(&record, &consumer.topic) || has_receipt(&record)) {
         // Under its place, so that it never claims the id of its event.
-        return Record {
+        return ConsumerRecord {
             partition,
             offset,
             event_id: format!("{partition}/{offset}"),
             at: record.at.min(LAST_TIME),
             is_copy: true,
-            ..Record::default()
+            ..ConsumerRecord::default()
         };
     }
     let record = read_attributes(record, &consumer.event_id, &consumer.event_type);
@@ -163,24 +167,28 @@ fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> Record {
 
 /// Whether it is the publisher's copy of a dead letter. One that was sent on to the event's own
 /// topic is that event.
-fn is_copy(record: &Record, topic: &str) -> bool {
+fn is_copy(record: &ConsumerRecord, topic: &str) -> bool {
     record.header("dead_letter_id").is_some() && record.header("dead_letter_topic") != Some(topic)
 }
 
 /// A consumer cannot know the `receipts_topic` of every publisher.
-fn has_receipt(record: &Record) -> bool {
+fn has_receipt(record: &ConsumerRecord) -> bool {
     record.key.is_none() && record.value.as_deref().is_some_and(is_receipt)
 }
 
 /// Fills in id, type and time of a record's event. Without an id it is known by its place.
-pub fn read_attributes(record: Record, id: &Attribute, event_type: &Attribute) -> Record {
+pub fn read_attributes(
+    record: ConsumerRecord,
+    id: &Attribute,
+    event_type: &Attribute,
+) -> ConsumerRecord {
     let event_id = id.read(&record).filter(|id| id.len() <= LONGEST_ID);
     let fault = event_id.is_none().then(|| no_event_id(id));
     let place = || format!("{}/{}", record.partition, record.offset);
     let occurred_at = record.header(OCCURRED_AT);
     let occurred_at = occurred_at.and_then(|text| text.parse::<Timestamp>().ok());
     let at = occurred_at.map_or(record.at, |at| at.as_millisecond());
-    Record {
+    ConsumerRecord {
         event_id: event_id.map_or_else(place, Cow::into_owned),
         event_type: event_type.read(&record).map(Cow::into_owned),
         at: at.clamp(0, LAST_TIME),
@@ -192,7 +200,11 @@ pub fn read_attributes(record: Record, id: &Attribute, event_type: &Attribute) -
 }
 
 /// Reads the attributes again after the record was decoded. `fault`: why a part of it was not.
-pub fn decoded(mut record: Record, consumer: &Consumer, fault: Option<Fault>) -> Record {
+pub fn decoded(
+    mut record: ConsumerRecord,
+    consumer: &Consumer,
+    fault: Option<Fault>,
+) -> ConsumerRecord {
     if let Some(queue) = &consumer.queue
         && queue.key.as_ref().is_some_and(Attribute::is_in_payload)
     {
@@ -210,13 +222,13 @@ pub fn decoded(mut record: Record, consumer: &Consumer, fault: Option<Fault>) ->
 
 /// Reads the record of a dead letter by today's configuration. Its id was brought up to date when
 /// the partition was taken over. Where today's attributes are missing, id and type stay as they were.
-pub fn reread(record: Record, id: &Attribute, event_type: &Attribute) -> Record {
+pub fn reread(record: ConsumerRecord, id: &Attribute, event_type: &Attribute) -> ConsumerRecord {
     // No configuration gives such a tombstone an id, so an operator's replay applies it under its place.
     let lacks_id = is_place(&record)
         && !cannot_have(&record, id)
         && id.read(&record).as_deref() != Some(record.event_id.as_str());
     let event_type = event_type.read(&record).map(Cow::into_owned);
-    Record {
+    ConsumerRecord {
         event_type: event_type.or(record.event_type),
         fault: lacks_id.then(|| no_event_id(id)),
         ..record
@@ -224,7 +236,7 @@ pub fn reread(record: Record, id: &Attribute, event_type: &Attribute) -> Record 
 }
 
 /// The last step for a record or a dead letter, after its id was read.
-pub fn complete(mut record: Record, consumer: &Consumer) -> Record {
+pub fn complete(mut record: ConsumerRecord, consumer: &Consumer) -> ConsumerRecord {
     let mut scopes = scope_headers(consumer.queue.is_some()).iter();
     record.scope = scopes.find_map(|name| Some(record.header(name)?.to_owned()));
     let Some(queue) = &consumer.queue else {
@@ -250,7 +262,7 @@ pub fn complete(mut record: Record, consumer: &Consumer) -> Record {
 
 /// Fills in the version of a record that has a key. Without one no handler may take the record: a
 /// misspelled name would otherwise switch the guard off unnoticed.
-fn read_version(mut record: Record, version: Option<&Attribute>) -> Record {
+fn read_version(mut record: ConsumerRecord, version: Option<&Attribute>) -> ConsumerRecord {
     let Some(version) = version.filter(|_| record.key.is_some() && record.fault.is_none()) else {
         return record;
     };
@@ -266,13 +278,13 @@ fn read_version(mut record: Record, version: Option<&Attribute>) -> Record {
 }
 
 /// Whether the attribute is in the value, and the record is a tombstone.
-fn cannot_have(record: &Record, attribute: &Attribute) -> bool {
+fn cannot_have(record: &ConsumerRecord, attribute: &Attribute) -> bool {
     attribute.is_in_payload() && record.value.is_none()
 }
 
 /// Whether the id is `PARTITION/OFFSET`. `--accept-gap` may have appended `@…`, and moved the dead
 /// letter to another partition.
-pub fn is_place(record: &Record) -> bool {
+pub fn is_place(record: &ConsumerRecord) -> bool {
     let place = record.event_id.split('@').next().unwrap_or_default();
     place.split_once('/').is_some_and(|(partition, offset)| {
         partition.parse::<u32>().is_ok() && offset.parse() == Ok(record.offset)
@@ -302,13 +314,13 @@ pub fn broken(error: &KafkaError) -> Stop {
 mod tests {
     use super::*;
 
-    fn with(headers: &[(&str, &str)]) -> Record {
+    fn with(headers: &[(&str, &str)]) -> ConsumerRecord {
         let header = |(name, value): &(&str, &str)| (name.to_string(), Some((*value).into()));
-        Record {
+        ConsumerRecord {
             partition: 2,
             offset: 7,
             headers: headers.iter().map(header).collect(),
-            ..Record::default()
+            ..ConsumerRecord::default()
         }
     }
 
@@ -342,7 +354,7 @@ mod tests {
             ("2/8", false),
             ("a", false),
         ] {
-            let letter = Record {
+            let letter = ConsumerRecord {
                 event_id: event_id.into(),
                 ..with(&[("kind", "Paid")])
             };
@@ -360,7 +372,7 @@ mod tests {
             (Some("a"), "", (None, true)),
             (None, "", (None, false)),
         ] {
-            let record = Record {
+            let record = ConsumerRecord {
                 key: key.map(Into::into),
                 ..with(&[("v", text)])
             };

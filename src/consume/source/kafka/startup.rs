@@ -11,8 +11,8 @@ use crate::{
     consume::{
         consumer::Consumer,
         core::start::{
-            Attempts, Gap, MissingEvents, StartFacts, StartPlan, StoredPosition, StoredPositions,
-            Topic,
+            MissingEvents, OffsetGap, StartAttempts, StartFacts, StartPlan, StoredPosition,
+            StoredPositions, TopicFacts,
         },
         store::first_start,
     },
@@ -27,7 +27,7 @@ pub async fn agree(
     kafka: &Factory,
     consumer: &Consumer,
     accepts_gap: bool,
-    attempts: Attempts,
+    attempts: StartAttempts,
 ) -> anyhow::Result<()> {
     first_start::note(client, kafka, consumer, attempts).await?;
     let facts = read_facts(client, kafka, consumer).await;
@@ -137,7 +137,11 @@ pub async fn store_truncations(
 }
 
 /// Fills in the id where it is missing: in added partitions, and if Kafka had none at the first start.
-async fn store_topic_id(client: &Client, consumer: &Consumer, topic: &Topic) -> anyhow::Result<()> {
+async fn store_topic_id(
+    client: &Client,
+    consumer: &Consumer,
+    topic: &TopicFacts,
+) -> anyhow::Result<()> {
     let text = "UPDATE walpost.consumer_position SET topic_id = $2 WHERE consumer = $1 AND topic_id IS NULL AND $2 IS NOT NULL";
     let values = [
         (&consumer.name as _, Type::TEXT),
@@ -173,8 +177,8 @@ const PASS: &str = r#"WITH gap AS MATERIALIZED (
 async fn pass(
     client: &Client,
     consumer: &Consumer,
-    topic: &Topic,
-    gaps: &[Gap],
+    topic: &TopicFacts,
+    gaps: &[OffsetGap],
     whys: &str,
 ) -> anyhow::Result<()> {
     let partitions: Vec<_> = gaps.iter().map(|gap| gap.partition).collect();

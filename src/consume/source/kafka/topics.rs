@@ -11,7 +11,7 @@ use tokio::task::AbortHandle;
 use tokio_postgres::Client;
 
 use super::group_offsets;
-pub use crate::consume::core::start::{Ends, GO_ON, REFUSED, Topic};
+pub use crate::consume::core::start::{GO_ON, PartitionRange, REFUSED, TopicFacts};
 use crate::{
     base::error::{Exit, Failure, Stop},
     consume::consumer::Consumer,
@@ -74,7 +74,7 @@ pub fn list_topics(factory: &Factory) -> anyhow::Result<Vec<String>> {
 }
 
 /// Asks Kafka; blocks.
-pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<Topic> {
+pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts> {
     let client = client_without_group(factory)?;
     let metadata = client.fetch_metadata(Some(topic), KAFKA_TIMEOUT);
     let metadata = metadata.map_err(|error| LastFailure::explain(&client, error));
@@ -94,20 +94,20 @@ pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<Topic> {
         let (beginning, end) = client
             .fetch_watermarks(topic, partition, KAFKA_TIMEOUT)
             .with_context(|| format!("ask Kafka where partition {partition} begins and ends"))?;
-        Ok(Ends {
+        Ok(PartitionRange {
             partition,
             beginning,
             end,
         })
     });
-    Ok(Topic {
+    Ok(TopicFacts {
         partitions: ends.collect::<anyhow::Result<_>>()?,
         id,
     })
 }
 
 /// Whether somebody has read the topic as the consumer's group, by the group's offsets. Blocks.
-pub fn has_offsets(factory: &Factory, name: &str, topic: &Topic) -> anyhow::Result<bool> {
+pub fn has_offsets(factory: &Factory, name: &str, topic: &TopicFacts) -> anyhow::Result<bool> {
     let client = factory.create(LastFailure::default());
     let client: kafka::Client<BaseConsumer<LastFailure>> = client.context("make a Kafka client")?;
     let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
@@ -144,7 +144,7 @@ pub fn missing(consumer: &Consumer, why: &str, what: &str) -> anyhow::Error {
 }
 
 /// Whether it is worth another try.
-pub fn sorted(error: anyhow::Error) -> Failure {
+pub fn classify(error: anyhow::Error) -> Failure {
     match error.downcast::<Stop>() {
         Ok(stop) => Failure::Stop(stop),
         Err(error) => Failure::Passing(error),

@@ -10,7 +10,7 @@
 use anyhow::{Context as _, bail};
 use tokio_postgres::{Client, types::Type};
 
-use super::{Depth, STORE_AFTER_RETURNS};
+use super::{QueueDepth, STORE_AFTER_RETURNS};
 use crate::{
     consume::consumer::Consumer,
     postgres::client::{error::explain, quote::literal},
@@ -45,7 +45,7 @@ impl Admission {
         client: &Client,
         consumer: &Consumer,
         prefetch: u16,
-        depth: Option<Depth>,
+        depth: Option<QueueDepth>,
     ) -> anyhow::Result<Admission> {
         let values = [(&consumer.name as _, Type::TEXT)];
         let row = client.query_typed_one(LAST, &values).await;

@@ -17,7 +17,7 @@ use lapin::{
 use tokio::time::timeout;
 
 pub use self::{arguments::arguments, subscriber::read};
-use super::{Depth, Queue};
+use super::{QueueDepth, QueueSettings};
 pub use crate::sink::rabbitmq::connect::check_files;
 use crate::{
     base::problem::Problem,
@@ -32,13 +32,13 @@ const ACCESS_REFUSED: u16 = 403;
 const NOT_FOUND: u16 = 404;
 const PRECONDITION_FAILED: u16 = 406;
 
-async fn open(queue: &Queue, name: &str, first_host: usize) -> anyhow::Result<Client> {
+async fn open(queue: &QueueSettings, name: &str, first_host: usize) -> anyhow::Result<Client> {
     let client = connect(&queue.broker, name, first_host).await;
     client.with_context(|| format!("no connection to RabbitMQ at {}", queue.broker.address()))
 }
 
 /// Counts the queue's messages over a connection of its own. `None`: this login may not.
-pub async fn depth(queue: &Queue) -> anyhow::Result<Option<Depth>> {
+pub async fn depth(queue: &QueueSettings) -> anyhow::Result<Option<QueueDepth>> {
     let client = open(queue, "walpost:queue", 0).await?;
     let depth = ask(queue, count(client.connection(), queue)).await;
     client.close().await;
@@ -46,7 +46,10 @@ pub async fn depth(queue: &Queue) -> anyhow::Result<Option<Depth>> {
 }
 
 /// Uses a channel of its own, because a refusal closes it.
-async fn count(connection: &Connection, queue: &Queue) -> lapin::Result<Option<Depth>> {
+async fn count(
+    connection: &Connection,
+    queue: &QueueSettings,
+) -> lapin::Result<Option<QueueDepth>> {
     let passive = QueueDeclareOptions {
         passive: true,
         ..QueueDeclareOptions::default()
@@ -58,7 +61,7 @@ async fn count(connection: &Connection, queue: &Queue) -> lapin::Result<Option<D
         Ok(found) => {
             // A dropped channel closes in the background, and would race with its connection.
             channel.close(REPLY_SUCCESS, "OK".into()).await?;
-            Ok(Some(Depth {
+            Ok(Some(QueueDepth {
                 ready: found.message_count().into(),
                 consumers: found.consumer_count(),
             }))
@@ -69,7 +72,7 @@ async fn count(connection: &Connection, queue: &Queue) -> lapin::Result<Option<D
 }
 
 /// Fails if this login may not read the queue. Takes no message.
-pub async fn is_stream(queue: &Queue) -> anyhow::Result<bool> {
+pub async fn is_stream(queue: &QueueSettings) -> anyhow::Result<bool> {
     let client = open(queue, "walpost:queue", 0).await?;
     let is_stream = ask(queue, probe(client.connection(), queue)).await;
     client.close().await;
@@ -78,7 +81,7 @@ pub async fn is_stream(queue: &Queue) -> anyhow::Result<bool> {
 
 /// Subscribes with an invalid argument. RabbitMQ tests the permission first, and its refusal of the
 /// argument names the type of a stream.
-async fn probe(connection: &Connection, queue: &Queue) -> lapin::Result<bool> {
+async fn probe(connection: &Connection, queue: &QueueSettings) -> lapin::Result<bool> {
     let channel = connection.create_channel().await?;
     channel.basic_qos(1, BasicQosOptions::default()).await?;
     let mut invalid = FieldTable::default();
@@ -98,7 +101,7 @@ async fn probe(connection: &Connection, queue: &Queue) -> lapin::Result<bool> {
 
 /// Bounds the wait for an answer, and explains a refusal.
 async fn ask<T>(
-    queue: &Queue,
+    queue: &QueueSettings,
     request: impl Future<Output = lapin::Result<T>>,
 ) -> anyhow::Result<T> {
     let answer = timeout(PATIENCE, request).await.ok();
@@ -107,7 +110,7 @@ async fn ask<T>(
     answer.map_err(|error| explain(queue, &error))
 }
 
-fn explain(queue: &Queue, error: &lapin::Error) -> anyhow::Error {
+fn explain(queue: &QueueSettings, error: &lapin::Error) -> anyhow::Error {
     let cause = format!("queue {}: {}", queue.name, describe(error));
     let fix = match reply_code(error) {
         Some(NOT_FOUND) => "create and bind it as `walpost docs consume-rabbitmq` shows",

@@ -14,13 +14,13 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, warn};
 
-use super::{PARTITION, Queue, Reading, lock::Lock, read};
+use super::{PARTITION, QueueSettings, Reading, lock::QueueLock, read};
 use crate::{
     base::error::{Exit, Stop},
     consume::{
         consumer::Consumer,
-        status::{Progress, Source},
-        store::pool::Pool,
+        status::{Component, ConsumerStatus},
+        store::pool::ConnectionPool,
         worker::{
             guard,
             partition::{News, Owner},
@@ -44,9 +44,9 @@ const PAUSE: Duration = Duration::from_secs(1);
 
 pub struct Driver<'a> {
     pub consumer: &'a Arc<Consumer>,
-    pub queue: &'a Queue,
+    pub queue: &'a QueueSettings,
     pub info: &'a ConnInfo,
-    pub progress: &'a Arc<Progress>,
+    pub status: &'a Arc<ConsumerStatus>,
     /// Events that may wait behind dead letters of their keys.
     pub max_held: u64,
     /// How long the owner may take to finish.
@@ -65,9 +65,9 @@ struct Tasks {
 impl Driver<'_> {
     /// Applies events until a signal or a fatal error.
     pub async fn run(&self, guard: &mut CircuitBreaker, shutdown: &Shutdown) -> Result<(), Stop> {
-        let pool = Arc::new(Pool::new(self.info, self.consumer.clone()));
+        let pool = Arc::new(ConnectionPool::new(self.info, self.consumer.clone()));
         loop {
-            let mut lock = Lock::new(self.info, self.consumer, self.progress);
+            let mut lock = QueueLock::new(self.info, self.consumer, self.status);
             let Some(taken) = shutdown.until_requested(lock.take()).await else {
                 return Ok(());
             };
@@ -81,8 +81,8 @@ impl Driver<'_> {
     /// Reads the queue from one take-over until the position or the lock is lost.
     async fn term(
         &self,
-        lock: &mut Lock<'_>,
-        pool: &Arc<Pool>,
+        lock: &mut QueueLock<'_>,
+        pool: &Arc<ConnectionPool>,
         guard: &mut CircuitBreaker,
         shutdown: &Shutdown,
     ) -> Result<(), Stop> {
@@ -95,14 +95,14 @@ impl Driver<'_> {
             records,
             consumer: self.consumer.clone(),
             pool: pool.clone(),
-            progress: self.progress.clone(),
+            status: self.status.clone(),
             news,
             stop: tasks.stop_owner.clone(),
         };
         tasks.owner.spawn(owner.work().in_current_span());
         let (mut held, mut count) = (pin!(lock.hold()), interval(COUNT_EVERY));
         let result = loop {
-            self.progress.lock().turned = Some(Instant::now());
+            self.status.lock().turned = Some(Instant::now());
             let next = tokio::select! {
                 biased;
                 () = shutdown.requested.cancelled() => break Ok(()),
@@ -117,7 +117,7 @@ impl Driver<'_> {
                             consumer: self.consumer.clone(),
                             queue: self.queue.clone(),
                             info: self.info.clone(),
-                            progress: self.progress.clone(),
+                            status: self.status.clone(),
                             inlet,
                             position,
                             stop: tasks.stop_reader.clone(),
@@ -131,16 +131,16 @@ impl Driver<'_> {
                     News::Refused(error) => unreachable!("a queue's feed returned {error}"),
                 },
                 Some(Ok(ended)) = tasks.reader.join_next() => ended,
-                _ = count.tick() => guard::count_held(self.progress, self.max_held),
+                _ = count.tick() => guard::count_held(self.status, self.max_held),
             };
             if next.is_err() {
                 break next;
             }
         };
-        self.progress.lock().turned = None;
+        self.status.lock().turned = None;
         let is_finished = shutdown.until_forced(tasks.finish(self.stop_within)).await;
-        self.progress.keeps(|_| false);
-        self.progress.works(Source::Queue);
+        self.status.keeps(|_| false);
+        self.status.works(Component::Queue);
         result?;
         if is_finished != Some(true) && shutdown.requested.is_cancelled() {
             return Err(stop!(

@@ -15,7 +15,7 @@ use crate::{
     consume::{
         consumer::Consumer,
         source::kafka::topics::connect_with,
-        status::{Progress, Source},
+        status::{Component, ConsumerStatus},
     },
     postgres::client::{conninfo::ConnInfo, error::explain},
 };
@@ -33,10 +33,10 @@ const SILENCE: Duration = Duration::from_secs(10);
 const TRY: &str = "SELECT pg_catalog.pg_try_advisory_lock(pg_catalog.hashtext('walpost.queue'), pg_catalog.hashtext($1))";
 
 /// Dropping it releases the lock.
-pub struct Lock<'a> {
+pub struct QueueLock<'a> {
     info: &'a ConnInfo,
     consumer: &'a Consumer,
-    progress: &'a Progress,
+    status: &'a ConsumerStatus,
     session: Option<Session>,
 }
 
@@ -48,12 +48,12 @@ impl Drop for Session {
     }
 }
 
-impl<'a> Lock<'a> {
-    pub fn new(info: &'a ConnInfo, consumer: &'a Consumer, progress: &'a Progress) -> Self {
-        Lock {
+impl<'a> QueueLock<'a> {
+    pub fn new(info: &'a ConnInfo, consumer: &'a Consumer, status: &'a ConsumerStatus) -> Self {
+        QueueLock {
             info,
             consumer,
-            progress,
+            status,
             session: None,
         }
     }
@@ -62,7 +62,7 @@ impl<'a> Lock<'a> {
     pub async fn take(&mut self) -> Result<(), Stop> {
         if !self.is_ours().await? {
             info!("another process reads the queue; standing by");
-            self.progress.joins();
+            self.status.joins();
             while !self.is_ours().await? {
                 sleep(EVERY).await;
             }
@@ -84,13 +84,13 @@ impl<'a> Lock<'a> {
         loop {
             match self.ask().await {
                 Ok(is_ours) => {
-                    self.progress.works(Source::Lock);
+                    self.status.works(Component::Lock);
                     return Ok(is_ours);
                 }
                 Err(Failure::Stop(stop)) => return Err(stop),
                 Err(Failure::Passing(error)) => {
                     let why = format!("{error:#}");
-                    if self.progress.fails(Source::Lock, why.clone()) {
+                    if self.status.fails(Component::Lock, why.clone()) {
                         warn!("{why}; trying again");
                     }
                 }

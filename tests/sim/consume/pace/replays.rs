@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use walpost::consume::core::{Answer, http, sql};
+use walpost::consume::core::{CallResult, http, sql};
 
 use super::{Bench, OWNED, record, settings};
 
@@ -13,8 +13,8 @@ const EACH: Duration = Duration::from_millis(1);
 const HOUR: Duration = Duration::from_secs(3600);
 
 enum Lane {
-    Sql(Box<sql::Lane>),
-    Http(Box<http::Lane>),
+    Sql(Box<sql::SqlApplier>),
+    Http(Box<http::HttpApplier>),
 }
 
 struct Replay {
@@ -24,8 +24,8 @@ struct Replay {
 
 impl Replay {
     fn with_each_handler(letters: i64, is_broken: fn(i64) -> bool) -> [Replay; 2] {
-        let sql = Lane::Sql(sql::Lane::new(OWNED, settings(), 0).into());
-        let http = Lane::Http(http::Lane::new(OWNED, settings(), 16, 0).into());
+        let sql = Lane::Sql(sql::SqlApplier::new(OWNED, settings(), 0).into());
+        let http = Lane::Http(http::HttpApplier::new(OWNED, settings(), 16, 0).into());
         [sql, http].map(|lane| {
             let mut bench = Bench::new(0, &Vec::from_iter(0..letters));
             bench.is_broken = is_broken;
@@ -54,11 +54,11 @@ impl Replay {
         let clock = bench.clock.clone();
         match lane {
             Lane::Sql(lane) => {
-                lane.step(bench, || clock.get()).now_or_never() != Some(Ok(sql::Step::Idle))
+                lane.step(bench, || clock.get()).now_or_never() != Some(Ok(sql::SqlStep::Idle))
             }
             Lane::Http(lane) => {
                 let step = lane.step(bench, clock.get()).now_or_never();
-                let Some(Ok(http::Step::Worked(_, calls))) = step else {
+                let Some(Ok(http::HttpStep::Worked(_, calls))) = step else {
                     return false;
                 };
                 if calls.iter().any(|(_, it)| it.offset < bench.fails_below) {
@@ -129,20 +129,22 @@ fn an_outage_uses_up_no_retry_and_gets_few_calls() {
 
 #[test]
 fn a_reopened_dead_letter_waits_for_the_request_of_its_key() {
-    for running in [http::For::Offset(0), http::For::DeadLetter(9)] {
+    for running in [http::EventRef::Offset(0), http::EventRef::DeadLetter(9)] {
         let mut bench = Bench::new(0, &[]);
         bench.keys = 1;
-        let mut lane = http::Lane::new(OWNED, settings(), 4, 0);
+        let mut lane = http::HttpApplier::new(OWNED, settings(), 4, 0);
         match running {
-            http::For::Offset(offset) => lane.push(record(offset)),
-            http::For::DeadLetter(id) => bench.due.push(id),
+            http::EventRef::Offset(offset) => lane.push(record(offset)),
+            http::EventRef::DeadLetter(id) => bench.due.push(id),
         }
         let now = bench.clock.get();
         let step = lane.step(&mut bench, now).now_or_never();
-        assert!(matches!(step, Some(Ok(http::Step::Worked(_, calls))) if calls[0].0 == running));
+        assert!(
+            matches!(step, Some(Ok(http::HttpStep::Worked(_, calls))) if calls[0].0 == running)
+        );
         bench.due.insert(0, 1);
         assert_eq!(bench.run_http(&mut lane, 5, None), 0);
-        lane.answers(running, Answer::Done, None, bench.clock.get());
+        lane.answers(running, CallResult::Applied, None, bench.clock.get());
         assert_eq!(bench.run_http(&mut lane, 1, None), 1);
     }
 }
@@ -151,19 +153,19 @@ fn a_reopened_dead_letter_waits_for_the_request_of_its_key() {
 fn new_records_of_a_key_that_catches_up_are_not_looked_up_after_each_letter() {
     let mut bench = Bench::new(0, &[]);
     bench.keys = 1;
-    let mut lane = http::Lane::new(OWNED, settings(), 4, 0);
+    let mut lane = http::HttpApplier::new(OWNED, settings(), 4, 0);
     let now = bench.clock.get();
     for id in 0..4 {
         bench.due.push(id);
         let step = lane.step(&mut bench, now).now_or_never();
-        let letter = http::For::DeadLetter(id);
-        assert!(matches!(step, Some(Ok(http::Step::Worked(_, calls))) if calls[0].0 == letter));
+        let letter = http::EventRef::DeadLetter(id);
+        assert!(matches!(step, Some(Ok(http::HttpStep::Worked(_, calls))) if calls[0].0 == letter));
         let mut new = record(100 + id);
         new.key = record(0).key;
         lane.push(new);
         lane.step(&mut bench, now).now_or_never();
         // After a few letters the records get their turn.
         assert_eq!(bench.lookups.len(), usize::from(id == 3));
-        lane.answers(letter, Answer::Done, None, now);
+        lane.answers(letter, CallResult::Applied, None, now);
     }
 }

@@ -12,7 +12,7 @@ use lapin::{
 
 use super::{ACCESS_REFUSED, ask, count, open};
 use crate::{
-    consume::source::rabbitmq::{Arguments, Queue},
+    consume::source::rabbitmq::{QueueArguments, QueueSettings},
     sink::rabbitmq::connect::{describe, reply_code},
 };
 
@@ -29,19 +29,19 @@ const USUAL: [(&str, &str); 4] = [
 
 const NOT_ALLOWED: &str = "this user lacks the permission `configure` on it";
 
-pub async fn arguments(queue: &Queue) -> anyhow::Result<Arguments> {
+pub async fn arguments(queue: &QueueSettings) -> anyhow::Result<QueueArguments> {
     let client = open(queue, "walpost:check", 0).await?;
     let found = find(client.connection(), queue).await;
     client.close().await;
     found
 }
 
-async fn find(connection: &Connection, queue: &Queue) -> anyhow::Result<Arguments> {
+async fn find(connection: &Connection, queue: &QueueSettings) -> anyhow::Result<QueueArguments> {
     // A declaration would create a queue that is missing.
     ask(queue, count(connection, queue))
         .await?
         .context(NOT_ALLOWED)?;
-    let mut guess = Arguments::from(USUAL.map(|(name, value)| (name.into(), value.into())));
+    let mut guess = QueueArguments::from(USUAL.map(|(name, value)| (name.into(), value.into())));
     for _ in 0..MOST_ATTEMPTS {
         let Some(refusal) = ask(queue, declare(connection, queue, &guess)).await? else {
             return Ok(guess);
@@ -62,8 +62,8 @@ async fn find(connection: &Connection, queue: &Queue) -> anyhow::Result<Argument
 /// Returns the refusal, if there is one.
 async fn declare(
     connection: &Connection,
-    queue: &Queue,
-    guess: &Arguments,
+    queue: &QueueSettings,
+    guess: &QueueArguments,
 ) -> lapin::Result<Option<lapin::Error>> {
     let is_set = |name: &str| guess.get(name).is_some_and(|value| value == "true");
     let options = QueueDeclareOptions {

@@ -9,10 +9,10 @@ use serde_json::{Value, json};
 use crate::{
     consume::{
         consumer::Consumer,
-        core::Record,
+        core::ConsumerRecord,
         source::{
             kafka::reader::{complete, read_attributes},
-            rabbitmq::{PARTITION, Queue, STORE_AFTER_RETURNS},
+            rabbitmq::{PARTITION, QueueSettings, STORE_AFTER_RETURNS},
         },
     },
     core::{
@@ -31,11 +31,11 @@ const MOST_SECONDS: i64 = 100_000_000_000;
 /// `suffix` is random for each subscription.
 pub fn record(
     consumer: &Consumer,
-    queue: &Queue,
+    queue: &QueueSettings,
     delivery: Delivery,
     offset: i64,
     suffix: u64,
-) -> Record {
+) -> ConsumerRecord {
     let mut headers = headers(&delivery);
     let mut take = |name: &str| {
         let at = headers.iter().position(|(found, _)| found == name)?;
@@ -48,7 +48,7 @@ pub fn record(
     let at = (take(TIMESTAMP).and_then(number))
         .or(property.map(milliseconds))
         .unwrap_or_else(|| Timestamp::now().as_millisecond());
-    let mut record = Record {
+    let mut record = ConsumerRecord {
         partition: PARTITION,
         offset,
         key,
@@ -57,7 +57,7 @@ pub fn record(
         // A shovel may have copied the header from another queue.
         must_be_stored: delivery.redelivered && returns >= Some(STORE_AFTER_RETURNS),
         value: Some(without_bom(delivery.data)).filter(|body| !(is_tombstone && body.is_empty())),
-        ..Record::default()
+        ..ConsumerRecord::default()
     };
     let is_encoded = (consumer.decoder.as_ref()).is_some_and(|decoder| decoder.concerns(&record));
     // Otherwise the key is read once the value is decoded.

@@ -10,7 +10,7 @@ use tracing::{error, info, warn};
 
 use super::{
     PATIENCE, ask, count, open,
-    subscription::{Ended, Pump, Unreadable},
+    subscription::{QueueSubscription, SubscriptionEnd, UnreadableMessage},
 };
 use crate::{
     base::{
@@ -19,17 +19,17 @@ use crate::{
     },
     consume::{
         source::{
-            kafka::topics::{connect, sorted},
+            kafka::topics::{classify, connect},
             rabbitmq::{Reading, admission::Admission},
         },
-        status::Source,
+        status::Component,
         store::queue_gap::{self, QueueDeleted},
     },
     os::shutdown::{Vital, until},
     sink::rabbitmq::connect::Client,
 };
 
-struct Reader {
+struct Subscriber {
     reading: Reading,
     /// The offset of the next message.
     next: i64,
@@ -42,7 +42,7 @@ struct Reader {
 pub async fn read(reading: Reading) -> Result<(), Stop> {
     let _vital = Vital;
     let stop = reading.stop.clone();
-    let mut reader = Reader {
+    let mut reader = Subscriber {
         next: reading.position,
         reading,
         pauses: Backoff::new(Duration::from_millis(200), Duration::from_secs(10)),
@@ -51,13 +51,13 @@ pub async fn read(reading: Reading) -> Result<(), Stop> {
     loop {
         let first = reader.next;
         let error = match reader.connect_and_read().await {
-            Ok(Ended::Stopped) => return Ok(()),
-            Ok(Ended::Drained) => continue,
+            Ok(SubscriptionEnd::Stopped) => return Ok(()),
+            Ok(SubscriptionEnd::Drained) => continue,
             Err(error) => error,
         };
         let why = format!("{error:#}");
-        let is_news = reader.reading.progress.fails(Source::Queue, why.clone());
-        if error.is::<Unreadable>() {
+        let is_news = reader.reading.status.fails(Component::Queue, why.clone());
+        if error.is::<UnreadableMessage>() {
             // Each attempt would count towards the delivery limit of all messages behind it.
             error!("{why}");
             return Ok(());
@@ -95,7 +95,7 @@ pub(super) async fn store(reading: &Reading, admission: Admission, has_messages:
     }
 }
 
-impl Reader {
+impl Subscriber {
     /// Waits until the messages from offset `first` on are settled, although they can no longer
     /// be acknowledged. So an outage of any length costs them one delivery, also where the broker
     /// closes the channel after its `consumer_timeout`.
@@ -130,10 +130,10 @@ impl Reader {
                 queue_gap::record(&client, consumer).await?;
                 queue_gap::check(&client, consumer).await
             });
-            match recorded.await.map_err(sorted) {
+            match recorded.await.map_err(classify) {
                 Ok(()) => return Ok(()),
                 Err(Failure::Stop(stop)) => {
-                    reading.progress.fails(Source::Queue, stop.to_string());
+                    reading.status.fails(Component::Queue, stop.to_string());
                     self.settle(first).await;
                     return Err(stop);
                 }
@@ -142,7 +142,7 @@ impl Reader {
                         "queue {} was deleted, which cannot be recorded yet: {error:#}",
                         consumer.topic
                     );
-                    if reading.progress.fails(Source::Queue, why.clone()) {
+                    if reading.status.fails(Component::Queue, why.clone()) {
                         warn!("{why}; trying again");
                     }
                 }
@@ -151,10 +151,10 @@ impl Reader {
         }
     }
 
-    async fn connect_and_read(&mut self) -> anyhow::Result<Ended> {
+    async fn connect_and_read(&mut self) -> anyhow::Result<SubscriptionEnd> {
         let stop = self.reading.stop.clone();
         let Some(client) = until(&stop, self.connect()).await.transpose()? else {
-            return Ok(Ended::Stopped);
+            return Ok(SubscriptionEnd::Stopped);
         };
         let mut pump = None;
         let ended = self.subscribe_and_read(&client, &mut pump).await;
@@ -188,8 +188,8 @@ impl Reader {
     async fn subscribe_and_read(
         &mut self,
         client: &Client,
-        pump: &mut Option<Pump>,
-    ) -> anyhow::Result<Ended> {
+        pump: &mut Option<QueueSubscription>,
+    ) -> anyhow::Result<SubscriptionEnd> {
         let (reading, connection) = (&self.reading, client.connection());
         let (consumer, queue) = (&reading.consumer, &reading.queue);
         let admitted = until(&reading.stop, async {
@@ -199,25 +199,25 @@ impl Reader {
             anyhow::Ok((in_time(asked).await?, depth, database))
         });
         let Some((admission, depth, database)) = admitted.await.transpose()? else {
-            return Ok(Ended::Stopped);
+            return Ok(SubscriptionEnd::Stopped);
         };
         // No stop may come between the subscription and its count.
-        let subscribed = Pump::subscribe(connection, queue, admission, self.next);
+        let subscribed = QueueSubscription::subscribe(connection, queue, admission, self.next);
         let pump = pump.insert(ask(queue, subscribed).await?);
         let has_messages = depth.is_some_and(|depth| depth.ready > 0 && depth.consumers == 0);
         let stored = in_time(admission.store(&database, consumer, has_messages)).await;
         drop(database);
         info!(host = client.host(), "subscribed to the queue");
-        reading.progress.joins();
-        reading.progress.lock().rebalances += 1;
-        reading.progress.works(Source::Queue);
+        reading.status.joins();
+        reading.status.lock().rebalances += 1;
+        reading.status.works(Component::Queue);
         let is_counted = has_messages && stored.is_ok();
         let ended = pump.run(connection, &mut self.reading, is_counted).await;
         self.next = pump.next_offset();
         if ended.is_ok() {
             let _ = pump.channel().close(REPLY_SUCCESS, "OK".into()).await;
         }
-        if matches!(ended, Ok(Ended::Drained)) {
+        if matches!(ended, Ok(SubscriptionEnd::Drained)) {
             let lowered = admission.lowered_to(self.reading.queue.prefetch);
             store(&self.reading, lowered, false).await;
         }

@@ -24,7 +24,7 @@ use super::{ask, count, explain, message::record, subscriber::store};
 use crate::{
     base::problem::Problem,
     consume::{
-        source::rabbitmq::{PARTITION, Queue, Reading, admission::Admission},
+        source::rabbitmq::{PARTITION, QueueSettings, Reading, admission::Admission},
         store::queue_gap::QueueDeleted,
     },
     sink::rabbitmq::connect::describe,
@@ -44,12 +44,12 @@ const SHORTEST_TIMEOUT: Duration = Duration::from_secs(60);
     "queue {queue} has a message that the AMQP client cannot read, {cause}: \
      move that message to another queue, and start walpost again"
 )]
-pub struct Unreadable {
+pub struct UnreadableMessage {
     queue: String,
     cause: &'static str,
 }
 
-pub enum Ended {
+pub enum SubscriptionEnd {
     Stopped,
     /// No returned message is left, so the next subscription can have the configured `prefetch`.
     Drained,
@@ -64,7 +64,7 @@ enum Phase {
     Settling,
 }
 
-pub struct Pump {
+pub struct QueueSubscription {
     channel: Channel,
     deliveries: lapin::Consumer,
     admission: Admission,
@@ -79,14 +79,14 @@ pub struct Pump {
     suffix: u64,
 }
 
-impl Pump {
+impl QueueSubscription {
     /// `first`: the offset of the first message.
     pub async fn subscribe(
         connection: &Connection,
-        queue: &Queue,
+        queue: &QueueSettings,
         admission: Admission,
         first: i64,
-    ) -> lapin::Result<Pump> {
+    ) -> lapin::Result<QueueSubscription> {
         let channel = connection.create_channel().await?;
         channel
             .basic_qos(admission.prefetch, BasicQosOptions::default())
@@ -96,7 +96,7 @@ impl Pump {
             .basic_consume(name, CONSUMER_TAG.into(), options, FieldTable::default())
             .await?;
         let is_larger = admission.prefetch > queue.prefetch;
-        Ok(Pump {
+        Ok(QueueSubscription {
             channel,
             deliveries,
             admission,
@@ -126,7 +126,7 @@ impl Pump {
         connection: &Connection,
         reading: &mut Reading,
         mut is_counted: bool,
-    ) -> anyhow::Result<Ended> {
+    ) -> anyhow::Result<SubscriptionEnd> {
         let (queue, began) = (&reading.queue.clone(), Instant::now());
         let mut depths = pin!(unfold(Duration::ZERO, |pause| async move {
             sleep(pause).await;
@@ -141,17 +141,17 @@ impl Pump {
                 self.acknowledge(position).await;
             }
             if is_stopping {
-                return Ok(Ended::Stopped);
+                return Ok(SubscriptionEnd::Stopped);
             }
             if self.phase == Phase::Settling && (self.next == self.first || position >= self.next) {
-                return Ok(Ended::Drained);
+                return Ok(SubscriptionEnd::Drained);
             }
             let mut has_all = false;
             tokio::select! {
                 () = reading.stop.cancelled() => {}
                 Ok(()) = reading.inlet.committed.changed() => {}
                 Some(depth) = depths.next() => {
-                    reading.progress.sets_end(PARTITION, depth.map(|depth| self.next + depth.ready));
+                    reading.status.sets_end(PARTITION, depth.map(|depth| self.next + depth.ready));
                     has_all = began.elapsed() >= COUNT_EVERY
                         && depth.is_none_or(|depth| depth.ready == 0 && depth.consumers == 1);
                 }
@@ -220,7 +220,7 @@ impl Pump {
     /// RabbitMQ cancels a subscription if its queue is deleted or down, and from version 4.3 on after
     /// `consumer_timeout`. A queue that answers right afterwards was therefore declared again, unless
     /// a message can have timed out.
-    async fn why_cancelled(&self, connection: &Connection, queue: &Queue) -> anyhow::Error {
+    async fn why_cancelled(&self, connection: &Connection, queue: &QueueSettings) -> anyhow::Error {
         let oldest = self.arrivals.front();
         let may_have_timed_out = oldest.is_some_and(|at| at.elapsed() >= SHORTEST_TIMEOUT);
         let why = format!(
@@ -240,7 +240,7 @@ impl Pump {
     }
 }
 
-fn failure(queue: &Queue, error: &lapin::Error) -> anyhow::Error {
+fn failure(queue: &QueueSettings, error: &lapin::Error) -> anyhow::Error {
     let cause = if matches!(error.kind(), ErrorKind::ParsingError(_)) {
         "probably with a property or a header's name that is not UTF-8"
     } else if describe(error).contains("frame too large") {
@@ -249,5 +249,5 @@ fn failure(queue: &Queue, error: &lapin::Error) -> anyhow::Error {
         return explain(queue, error);
     };
     let queue = queue.name.clone();
-    Unreadable { queue, cause }.into()
+    UnreadableMessage { queue, cause }.into()
 }
