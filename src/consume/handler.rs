@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use self::http::{HttpHandler, RequestOutcome};
 use super::{
     consumer::{Consumer, Handler},
-    core::{self, BatchSummary, CallResult, ConsumerRecord, Ownership, sql},
+    core::{self, Applier as _, BatchSummary, CallResult, ConsumerRecord, Ownership, sql},
     status::span::HandlerSpan,
     store::{client::StoreError, connection::StoreConnection},
 };
@@ -113,8 +113,8 @@ impl Work {
         to: i64,
     ) -> Result<bool, StoreError> {
         match self {
-            Work::Sql(lane) => lane.pass(session, to).await,
-            Work::Http(calls) => calls.lane.pass(session, to).await,
+            Work::Sql(lane) => lane.ownership().advance_to(session, to).await,
+            Work::Http(calls) => calls.lane.ownership().advance_to(session, to).await,
         }
     }
 
@@ -148,7 +148,7 @@ impl Work {
         while !calls.under_way.is_empty() {
             calls.hear().await;
         }
-        calls.lane.has_answers() && !calls.is_broken
+        calls.lane.has_uncommitted_results() && !calls.is_broken
     }
 }
 
@@ -196,14 +196,14 @@ impl Calls {
                 Ok((of, RequestOutcome::Throttled(fault))) => {
                     let why = format!("{}: calls are slowed down", describe(&fault));
                     self.silence = Some(why);
-                    self.lane.throttled(of, Instant::now());
+                    self.lane.record_throttled(of, Instant::now());
                 }
-                Ok((of, RequestOutcome::NotSent)) => self.lane.not_sent(of),
+                Ok((of, RequestOutcome::NotSent)) => self.lane.record_not_sent(of),
                 Ok((of, RequestOutcome::Answered(answer, pause))) => {
                     if let CallResult::Transient(fault) = &answer {
                         self.silence = Some(describe(fault));
                     }
-                    self.lane.answers(of, answer, pause, Instant::now());
+                    self.lane.record_result(of, answer, pause, Instant::now());
                 }
                 Err(_) => self.is_broken = true,
             }

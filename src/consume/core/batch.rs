@@ -1,4 +1,6 @@
-//! What a transaction settles, and by which limits.
+//! Collects what one transaction settles. [`SettledBatch`] has what must be stored before the commit:
+//! new dead letters and applied versions. [`BatchSummary`] has the counts for the log, the metrics and
+//! `dead_letters.guard`, which are reported after the commit.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -10,62 +12,31 @@ use super::{
     store::PartitionStore,
     versions::{VersionGaps, VersionGuard},
 };
-use crate::core::{
-    Random,
-    dead_letter::{messages::Fault, rule},
-};
+use crate::core::dead_letter::messages::Fault;
 
-/// Between calls that fail for passing reasons.
-pub(super) const PAUSE: (Duration, Duration) =
-    (Duration::from_millis(100), Duration::from_secs(10));
-
-/// Steps of letters that succeed, for each one of records. A busy key's new events are held until its
-/// last letter is applied, so with equal shares it would never catch up.
-pub(super) const LETTER_STEPS: u32 = 4;
-
-#[derive(Clone, Debug)]
-pub struct ApplySettings {
-    /// Events in a transaction, at most.
-    pub batch_rows: usize,
-    /// An event whose calls find no answer becomes a letter after this, whatever happens to others.
-    pub retry_limit: Duration,
-    /// A transaction begins no further call after this.
-    pub transaction: Duration,
-    /// Pauses before a letter is tried again, at most.
-    pub retry_after: Vec<Duration>,
-    pub version_gaps: VersionGaps,
-}
-
-impl ApplySettings {
-    /// Before a letter that failed so often is tried again by itself.
-    pub(super) fn pause(&self, attempts: u32, random: &mut Random) -> Option<Duration> {
-        rule::pause(&self.retry_after, attempts as usize, random)
-    }
-}
-
-/// What a transaction settled.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct BatchSummary {
     pub applied: u64,
     pub duplicates: SkippedEvents,
     /// Copies of a publisher's dead letters, and its receipts.
     pub copies: SkippedEvents,
-    /// Events and letters that the version guard passed over.
+    /// Events and dead letters that were skipped because a higher version was applied.
     pub stale: SkippedEvents,
+    /// Events that now wait behind a dead letter of their key.
     pub held: u64,
-    /// Events that became gap letters.
+    /// Events that now wait for an earlier version, as gap letters.
     pub gaps: SkippedEvents,
-    /// Events that became letters other than held ones, and why.
+    /// The id and the error of each other event that became a dead letter.
     pub failed: Vec<(String, Fault)>,
-    /// Ids of those of `failed` that were replayed and are older than the inbox. That is no sign of a
-    /// fault, so the guard does not count them.
+    /// The ids in `failed` that the publisher replayed and that are older than the inbox. That is
+    /// expected, so `dead_letters.guard` does not count them.
     pub old_replays: HashSet<String>,
 }
 
 impl BatchSummary {
     /// Logs one line for each reason for which events got no call.
     pub fn log_skipped(&self, partition: i32) {
-        for (passed, what) in [
+        for (skipped, what) in [
             (&self.duplicates, "duplicate events"),
             (
                 &self.copies,
@@ -73,8 +44,8 @@ impl BatchSummary {
             ),
             (&self.stale, "stale events: a higher version was applied"),
         ] {
-            if passed.count > 0 {
-                let (events, first_ids) = (passed.count, passed.first_ids.join(", "));
+            if skipped.count > 0 {
+                let (events, first_ids) = (skipped.count, skipped.first_ids.join(", "));
                 info!(partition, events, first_ids, "skipped {what}");
             }
         }
@@ -111,30 +82,29 @@ impl SkippedEvents {
     }
 }
 
-/// What a transaction settles.
 #[derive(Default)]
 pub(super) struct SettledBatch<'a> {
     letters: Vec<NewDeadLetter<'a>>,
-    repeated: Vec<&'a ConsumerRecord>,
+    unclaimed: Vec<&'a ConsumerRecord>,
     /// The versions of the applied events.
     versions: VersionGuard,
-    done: BatchSummary,
+    summary: BatchSummary,
 }
 
 impl<'a> SettledBatch<'a> {
     pub fn apply(&mut self, record: &ConsumerRecord) {
-        self.done.applied += 1;
+        self.summary.applied += 1;
         self.versions.raise(record);
     }
 
     /// Counts a letter that was applied, with its version.
     pub fn apply_letter(&mut self, version: &VersionGuard) {
-        self.done.applied += 1;
+        self.summary.applied += 1;
         self.versions.merge(version);
     }
 
     pub fn count_stale(&mut self, event_id: &str) {
-        self.done.stale.add(event_id);
+        self.summary.stale.add(event_id);
     }
 
     /// Stores the applied versions. A new gap letter whose predecessor is applied by now becomes due.
@@ -156,57 +126,48 @@ impl<'a> SettledBatch<'a> {
         &self.letters
     }
 
-    /// The records that must leave no claim in the inbox: see [`RecordAction::Repeated`].
-    pub fn repeated(&self) -> &[&'a ConsumerRecord] {
-        &self.repeated
+    /// Returns the records whose ids must not stay in the inbox, as the real event may still come.
+    pub fn unclaimed(&self) -> &[&'a ConsumerRecord] {
+        &self.unclaimed
     }
 
-    pub fn into_done(self) -> BatchSummary {
-        self.done
+    pub fn into_summary(self) -> BatchSummary {
+        self.summary
     }
 
-    /// A record that isn't called.
+    /// Settles a record without a call, and updates `facts` for the later records of its key.
     pub fn settle(
         &mut self,
-        decision: RecordAction,
+        action: RecordAction,
         record: &'a ConsumerRecord,
         facts: &mut InboxFacts,
     ) {
-        match decision {
-            RecordAction::Duplicate => self.done.duplicates.add(&record.event_id),
+        match action {
+            RecordAction::Duplicate => self.summary.duplicates.add(&record.event_id),
             RecordAction::Stale => self.count_stale(&record.event_id),
             RecordAction::Copy => {
-                self.done.copies.add(&record.event_id);
-                self.repeated.push(record);
+                self.summary.copies.add(&record.event_id);
+                self.unclaimed.push(record);
             }
             RecordAction::Repeated => {
-                self.done.duplicates.add(&record.event_id);
-                self.repeated.push(record);
+                self.summary.duplicates.add(&record.event_id);
+                self.unclaimed.push(record);
             }
             RecordAction::Wait(wait @ WaitReason::Version(_)) => {
-                self.done.gaps.add(&record.event_id);
+                self.summary.gaps.add(&record.event_id);
                 facts.versions.add_gap_letter(record, None);
-                let (cause, retry_after) = (DeadLetterCause::Waits(wait), None);
-                self.letters.push(NewDeadLetter {
-                    record,
-                    cause,
-                    retry_after,
-                });
+                self.add_letter(record, DeadLetterCause::Waits(wait), None);
             }
             RecordAction::Wait(wait) => {
                 match wait.fault() {
-                    Some(fault) => self.done.failed.push((record.event_id.clone(), fault)),
-                    None => self.done.held += 1,
+                    Some(fault) => self.summary.failed.push((record.event_id.clone(), fault)),
+                    None => self.summary.held += 1,
                 }
                 if wait == WaitReason::OlderThanInbox && record.is_replay {
-                    self.done.old_replays.insert(record.event_id.clone());
+                    self.summary.old_replays.insert(record.event_id.clone());
                 }
                 facts.hold(record);
-                self.letters.push(NewDeadLetter {
-                    record,
-                    cause: DeadLetterCause::Waits(wait),
-                    retry_after: None,
-                });
+                self.add_letter(record, DeadLetterCause::Waits(wait), None);
             }
             RecordAction::Reject => {
                 let fault = record.fault.clone().expect("it was refused for its fault");
@@ -216,6 +177,7 @@ impl<'a> SettledBatch<'a> {
         }
     }
 
+    /// Makes the record a dead letter, which holds the later records of its key.
     pub fn fail(
         &mut self,
         record: &'a ConsumerRecord,
@@ -225,10 +187,19 @@ impl<'a> SettledBatch<'a> {
     ) {
         facts.hold(record);
         let failed = (record.event_id.clone(), fault.clone());
-        self.done.failed.push(failed);
+        self.summary.failed.push(failed);
+        self.add_letter(record, DeadLetterCause::Failed(fault), retry_after);
+    }
+
+    fn add_letter(
+        &mut self,
+        record: &'a ConsumerRecord,
+        cause: DeadLetterCause,
+        retry_after: Option<Duration>,
+    ) {
         self.letters.push(NewDeadLetter {
             record,
-            cause: DeadLetterCause::Failed(fault),
+            cause,
             retry_after,
         });
     }

@@ -1,28 +1,34 @@
-//! Whose fault a transient failure is: the event's, or that of whatever its handler needs.
+//! The rules for retries: whether a transient failure is caused by the event, or by an outage of the
+//! handler. An event that is *blamed* becomes a dead letter. Any other is retried in place.
 //!
-//! An event is blamed once it has had its tries while other events were answered. That alone
-//! would blame good events in a partial outage, so:
+//! A call is *answered* if it succeeds or fails permanently; both show that the handler works.
 //!
-//! - failures that a retry cured raise the number of tries;
-//! - while many recent events fail, none is blamed;
-//! - the same error of a function blames only a few events per `retry_limit`.
+//! # Rules
 //!
-//! Dead letters have failed before, so their failures are no sign of an outage: see [`super::turns`].
+//! - An event is blamed after three tries, if a call that began after its first failure was answered.
+//! - Failures that a retry cured show a flaky handler, and raise the number of tries.
+//! - While 8 of the last 32 events fail, it is an outage, and none is blamed.
+//! - One SQLSTATE of a function blames only a few events per `retry_limit`.
+//! - Dead letters have failed before, so their failures do not count towards an outage.
+//! - After `retry_limit`, one event is blamed whatever the others do.
 //!
-//! When nothing has helped for `retry_limit`, one event is blamed whatever the others do.
+//! # Example
+//!
+//! Event A times out three times. If B was applied meanwhile, A is blamed. If B timed out too, both
+//! are retried with growing pauses.
 
 use std::time::{Duration, Instant};
 
-use super::batch::PAUSE;
+use super::applier::{FIRST_PAUSE, LONGEST_PAUSE};
 use crate::core::{Random, dead_letter::messages::Fault};
 
 /// A lost lock or a full disk is seldom over before the second try.
-const TRIES: u32 = 3;
+const MINIMUM_TRIES: u32 = 3;
 
 /// Enough for a handler that fails nine calls of ten, and about five minutes of pauses.
 const MOST_EXTRA_TRIES: f32 = 60.0;
 
-/// What each answer leaves of the extra tries: they count the failures of the last 50 events or so.
+/// Each answer shrinks the extra tries by this factor, so they reflect about the last 50 events.
 const DECAY: f32 = 0.98;
 
 /// So many failing events among the last 32 are an outage.
@@ -40,89 +46,89 @@ const RESOURCE_CLASSES: [&str; 4] = ["08", "25", "42", "53"];
 const MOST_BLAMED_FOR_RESOURCE: usize = 1;
 const MOST_BLAMED: usize = 3;
 
-/// Whether the handler answers at all. Calls are numbered as they begin.
+/// The recent results of one partition's calls, which are numbered as they begin.
 #[derive(Debug, Default)]
 pub struct HandlerHealth {
-    begun: u64,
-    /// The last call to begin of those that were answered: done, or refused for good.
-    answered: u64,
+    last_begun: u64,
+    /// The highest number of an answered call.
+    last_answered: u64,
     /// The number of events in answered calls.
     events_answered: usize,
-    /// Calls for records that got no answer since then.
-    silence: u32,
-    /// When the limit alone last blamed an event. It starts again for all others, or a long outage would blame them together.
-    limit_used: Option<Instant>,
+    /// Transient failures of records since the last answer.
+    failures_in_a_row: u32,
+    /// When `retry_limit` last blamed an event. It then starts again for all others, or a long
+    /// outage would blame them together.
+    limit_applied_at: Option<Instant>,
     /// SQLSTATEs that blamed a record within the limit, and when.
     blamed_for: Vec<(String, Instant)>,
     /// Recent failures of events that succeeded later.
     extra_tries: f32,
     /// One bit for each of the last answers and first failures; 1 is a failure that no retry cured.
-    recent: u32,
+    recent_failures: u32,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct CallNumber(u64);
 
-/// An event whose calls failed and may do better.
+/// The transient failures of one event.
 #[derive(Clone, Copy, Debug)]
 pub struct FailureHistory {
     tries: u32,
     /// Calls that the handler asked to repeat later. They are no tries.
     postponed: u32,
-    /// The last call that had begun when it first failed: an answer to one of these may be older than the failure.
-    last_before: u64,
-    /// [`HandlerHealth::events_answered`] at that time.
-    events_before: usize,
+    /// The newest call at that time. An answer to it, or to an older one, may predate the failure.
+    call_at_first_failure: u64,
+    answers_at_first_failure: usize,
     since: Instant,
     /// It stays blamed if the transaction of its letter is rolled back.
     is_blamed: bool,
 }
 
 impl HandlerHealth {
-    pub fn begin(&mut self) -> CallNumber {
-        self.begun += 1;
-        CallNumber(self.begun)
+    pub fn begin_call(&mut self) -> CallNumber {
+        self.last_begun += 1;
+        CallNumber(self.last_begun)
     }
 
-    pub fn answers(&mut self, call: CallNumber) {
-        self.answers_batch(call, 1);
+    pub fn record_answer(&mut self, call: CallNumber) {
+        self.record_batch_answer(call, 1);
     }
 
-    pub fn answers_batch(&mut self, call: CallNumber, events: usize) {
+    pub fn record_batch_answer(&mut self, call: CallNumber, events: usize) {
         self.events_answered += events;
-        self.answered = self.answered.max(call.0);
-        self.silence = 0;
+        self.last_answered = self.last_answered.max(call.0);
+        self.failures_in_a_row = 0;
         self.extra_tries *= DECAY;
-        self.recent <<= 1;
+        self.recent_failures <<= 1;
     }
 
     /// Records that an event succeeded after it had failed: the failures were the handler's.
-    pub fn recovers(&mut self, history: &FailureHistory) {
+    pub fn record_recovery(&mut self, history: &FailureHistory) {
         if history.tries > 0 {
             self.extra_tries = (self.extra_tries + history.tries as f32).min(MOST_EXTRA_TRIES);
             // Clears one bit; only their number matters.
-            self.recent &= self.recent.wrapping_sub(1);
+            self.recent_failures &= self.recent_failures.wrapping_sub(1);
         }
     }
 
-    pub fn is_silent(&self) -> bool {
-        self.silence >= TRIES
+    pub fn is_down(&self) -> bool {
+        self.failures_in_a_row >= MINIMUM_TRIES
     }
 
-    /// A call gets no answer, or one that may be better later. Its event is blamed if it had its tries while others got answers, or
-    /// if nothing helped for as long as `limit`.
-    pub fn fails(
+    /// Counts a transient failure of a record's HTTP request, and returns the record's new history.
+    /// `before` is its history so far, and `limit` is `retry_limit`.
+    pub fn record_request_failure(
         &mut self,
         before: Option<&FailureHistory>,
         now: Instant,
         limit: Duration,
     ) -> FailureHistory {
-        self.judge(before, true, now, limit)
+        self.record_failure(before, true, now, limit)
     }
 
-    /// The same for a record that a function failed at. Events that the function passes over
-    /// succeed while its table is missing or locked, and prove nothing.
-    pub fn record_fails(
+    /// Does the same for a function. Events that the function ignores succeed even while its table is
+    /// missing or locked, so each SQLSTATE has a quota.
+    pub fn record_function_failure(
         &mut self,
         before: Option<&FailureHistory>,
         fault: &Fault,
@@ -139,15 +145,15 @@ impl HandlerHealth {
             .retain(|(_, at)| now.saturating_duration_since(*at) < limit);
         let same = |(code, _): &&(String, Instant)| *code == fault.code;
         let may_compare = self.blamed_for.iter().filter(same).count() < most;
-        let history = self.judge(before, may_compare, now, limit);
+        let history = self.record_failure(before, may_compare, now, limit);
         if history.is_blamed && !before.is_some_and(FailureHistory::is_blamed) {
             self.blamed_for.push((fault.code.clone(), now));
         }
         history
     }
 
-    /// The same for a dead letter, which is one of so many `failing` ones.
-    pub fn letter_fails(
+    /// Does the same for a dead letter. `failing`: the number of dead letters that are failing.
+    pub fn record_letter_failure(
         &mut self,
         before: Option<&FailureHistory>,
         failing: usize,
@@ -160,23 +166,24 @@ impl HandlerHealth {
 
     /// Whether enough events were answered since this dead letter first failed to rule out an outage.
     pub fn works_for_others(&self, history: &FailureHistory, failing: usize) -> bool {
-        let answers = self.events_answered - history.events_before;
-        self.answered > history.last_before && answers >= failing.div_ceil(LETTERS_PER_ANSWER)
+        let answers = self.events_answered - history.answers_at_first_failure;
+        self.last_answered > history.call_at_first_failure
+            && answers >= failing.div_ceil(LETTERS_PER_ANSWER)
     }
 
     /// `may_compare`: whether answers to other events can blame this one.
-    fn judge(
+    fn record_failure(
         &mut self,
         before: Option<&FailureHistory>,
         may_compare: bool,
         now: Instant,
         limit: Duration,
     ) -> FailureHistory {
-        self.silence += 1;
+        self.failures_in_a_row += 1;
         if before.is_none_or(|history| history.tries == 0) {
-            self.recent = self.recent << 1 | 1;
+            self.recent_failures = self.recent_failures << 1 | 1;
         }
-        let is_outage = self.recent.count_ones() >= OUTAGE_EVENTS;
+        let is_outage = self.recent_failures.count_ones() >= OUTAGE_EVENTS;
         self.count_try(before, may_compare && !is_outage, now, limit)
     }
 
@@ -189,17 +196,19 @@ impl HandlerHealth {
     ) -> FailureHistory {
         let mut history = before.copied().unwrap_or(FailureHistory::new(now));
         if history.tries == 0 {
-            (history.last_before, history.since) = (self.begun, now);
-            history.events_before = self.events_answered;
+            (history.call_at_first_failure, history.since) = (self.last_begun, now);
+            history.answers_at_first_failure = self.events_answered;
         }
         history.tries += 1;
         history.is_blamed |= may_compare
-            && self.answered > history.last_before
-            && history.tries >= TRIES + self.extra_tries.round() as u32;
-        let since = history.since.max(self.limit_used.unwrap_or(history.since));
+            && self.last_answered > history.call_at_first_failure
+            && history.tries >= MINIMUM_TRIES + self.extra_tries.round() as u32;
+        let since = history
+            .since
+            .max(self.limit_applied_at.unwrap_or(history.since));
         if !history.is_blamed && now.saturating_duration_since(since) >= limit {
             history.is_blamed = true;
-            self.limit_used = Some(now);
+            self.limit_applied_at = Some(now);
         }
         history
     }
@@ -210,8 +219,8 @@ impl FailureHistory {
         FailureHistory {
             tries: 0,
             postponed: 0,
-            last_before: 0,
-            events_before: 0,
+            call_at_first_failure: 0,
+            answers_at_first_failure: 0,
             since: now,
             is_blamed: false,
         }
@@ -224,7 +233,7 @@ impl FailureHistory {
         history
     }
 
-    /// The same for a rate limit. The time under it does not count for `retry_limit`.
+    /// Counts a call that met the handler's rate limit. That time does not count for `retry_limit`.
     pub fn throttled(before: Option<&FailureHistory>, now: Instant) -> FailureHistory {
         FailureHistory {
             since: now,
@@ -243,7 +252,11 @@ impl FailureHistory {
     /// Draws the pause before its next try, which grows with each call that did not settle it.
     pub fn pause(&self, random: &mut Random) -> Duration {
         let calls = self.tries.saturating_add(self.postponed);
-        random.up_to(PAUSE.0.saturating_mul(1 << calls.min(20)).min(PAUSE.1))
+        random.up_to(
+            FIRST_PAUSE
+                .saturating_mul(1 << calls.min(20))
+                .min(LONGEST_PAUSE),
+        )
     }
 
     pub fn failing_for(&self, now: Instant) -> Duration {
@@ -251,8 +264,8 @@ impl FailureHistory {
     }
 
     /// Whether it is time to find out if other events do better.
-    pub fn has_had_its_tries(&self) -> bool {
-        self.tries >= TRIES
+    pub fn has_minimum_tries(&self) -> bool {
+        self.tries >= MINIMUM_TRIES
     }
 }
 
@@ -275,13 +288,13 @@ mod tests {
             let Some((event, before)) = queue.pop_front() else {
                 return blamed;
             };
-            let call = health.begin();
+            let call = health.begin_call();
             if !fails(event) {
-                health.answers(call);
-                before.inspect(|history| health.recovers(history));
+                health.record_answer(call);
+                before.inspect(|history| health.record_recovery(history));
                 continue;
             }
-            match health.fails(before.as_ref(), now, LIMIT) {
+            match health.record_request_failure(before.as_ref(), now, LIMIT) {
                 history if history.is_blamed() => blamed.push(event),
                 history if history.tries() < 100 => queue.push_back((event, Some(history))),
                 _ => {}
@@ -312,10 +325,15 @@ mod tests {
             let fault = Fault::event(code, String::new());
             let mut history = None;
             for _ in 0..5 {
-                health.begin();
-                history = Some(health.record_fails(history.as_ref(), &fault, start + after, LIMIT));
-                let other = health.begin();
-                health.answers(other);
+                health.begin_call();
+                history = Some(health.record_function_failure(
+                    history.as_ref(),
+                    &fault,
+                    start + after,
+                    LIMIT,
+                ));
+                let other = health.begin_call();
+                health.record_answer(other);
             }
             history.is_some_and(|history| history.is_blamed())
         };

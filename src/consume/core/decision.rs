@@ -1,4 +1,8 @@
-//! What becomes of a record, short of calling the handler.
+//! Decides what happens to a record before the handler is called: it is skipped, stored as a dead
+//! letter, or passed to the handler. [`InboxFacts::decide`] has the rules, in their order.
+//!
+//! The inbox has the ids of settled events. The clean-up removes them after `consumer.keep`, so an
+//! older event cannot be recognised as a duplicate, and waits for an operator.
 
 use std::collections::{HashMap, HashSet};
 
@@ -9,19 +13,19 @@ use super::{
 };
 use crate::core::dead_letter::{messages::Fault, rule, state::Status};
 
-/// What the database knows of some records, in one partition.
+/// What the database has stored about some records of one partition.
 #[derive(Clone, Debug, Default)]
 pub struct InboxFacts {
-    /// Offsets of those whose event ids are in the inbox already, or come a second time.
+    /// The offsets of the records whose ids are in the inbox, or earlier in the batch.
     pub duplicates: HashSet<i64>,
-    /// By offset, the names of those that are not stored under their ids.
+    /// By offset, the longer name under which a record is stored if another event has its id.
     pub names: HashMap<i64, String>,
-    /// Names with a dead letter, open or closed.
+    /// The ids, or longer names, that have a dead letter, open or closed.
     pub with_letter: HashSet<String>,
     /// Keys with an open letter other than a gap letter, and the scopes of those letters.
     pub held: HashMap<Vec<u8>, Vec<Option<String>>>,
-    /// The inbox may have forgotten events up to this time: those of this partition, and of any. In milliseconds
-    /// since 1970.
+    /// The time of the newest event that the clean-up removed from this partition's inbox, and from
+    /// that of any partition. In milliseconds since 1970.
     pub forgotten: Option<i64>,
     pub forgotten_anywhere: Option<i64>,
     pub versions: VersionGuard,
@@ -31,21 +35,21 @@ pub struct InboxFacts {
 pub enum RecordAction {
     /// Its event is in the inbox.
     Duplicate,
-    /// The inbox has forgotten whether it had its event, but that has a letter. It must leave no claim:
-    /// without a key, the record that it repeats may still be to come in another partition.
+    /// It is older than the inbox, but its event has a dead letter. Its id must not stay in the inbox:
+    /// without a key, the record that it repeats may still come in another partition.
     Repeated,
-    /// It is the copy of a publisher's dead letter. It leaves no claim either.
+    /// It is a publisher's receipt or copy of a dead letter. Its id does not stay in the inbox either.
     Copy,
-    /// A higher version of its aggregate was applied, so it is passed over.
+    /// A higher version of its aggregate was applied, so it is skipped.
     Stale,
-    /// It becomes a letter without a call.
+    /// It becomes a dead letter without a call.
     Wait(WaitReason),
-    /// No handler can take it.
+    /// It is invalid, for example without an id, and becomes a dead letter.
     Reject,
     Call,
 }
 
-/// What a letter waits for that was never tried.
+/// What a dead letter waits for if the handler was not called for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitReason {
     /// A letter of its key before it. If there is none, it is due at once.
@@ -81,7 +85,6 @@ impl WaitReason {
     }
 }
 
-/// Why there is a letter.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeadLetterCause {
     Waits(WaitReason),
@@ -92,12 +95,12 @@ pub enum DeadLetterCause {
 pub struct NewDeadLetter<'a> {
     pub record: &'a ConsumerRecord,
     pub cause: DeadLetterCause,
-    /// Until it is tried again by itself.
+    /// The delay until its automatic retry, if it gets one.
     pub retry_after: Option<std::time::Duration>,
 }
 
 impl NewDeadLetter<'_> {
-    /// One that is not tried again by itself is dead at once, so that an alert finds it.
+    /// Returns its first status. Without an automatic retry it is `dead`, so that an alert finds it.
     pub fn status(&self) -> Status {
         if self.cause == DeadLetterCause::Waits(WaitReason::Held) {
             return rule::first_status(true);
@@ -108,6 +111,7 @@ impl NewDeadLetter<'_> {
         rule::after_failure(self.retry_after).target()
     }
 
+    /// Whether it waits for an earlier version of its aggregate.
     pub fn is_gap(&self) -> bool {
         matches!(self.cause, DeadLetterCause::Waits(WaitReason::Version(_)))
     }
@@ -134,10 +138,10 @@ impl InboxFacts {
         if forgotten.is_some_and(|forgotten| record.is_undated || record.at <= forgotten) {
             // An event has one letter, ever.
             let name = self.names.get(&record.offset).unwrap_or(&record.event_id);
-            return match self.with_letter.contains(name) {
-                true => RecordAction::Repeated,
-                false => RecordAction::Wait(WaitReason::OlderThanInbox),
-            };
+            if self.with_letter.contains(name) {
+                return RecordAction::Repeated;
+            }
+            return RecordAction::Wait(WaitReason::OlderThanInbox);
         }
         if record.fault.is_some() {
             return RecordAction::Reject;
@@ -155,7 +159,7 @@ impl InboxFacts {
         }
     }
 
-    /// The record becomes a letter: later ones of its aggregate wait behind it.
+    /// The record becomes a dead letter: later ones of its aggregate wait behind it.
     pub fn hold(&mut self, record: &ConsumerRecord) {
         if let Some(key) = &record.key {
             let scopes = self.held.entry(key.clone()).or_default();

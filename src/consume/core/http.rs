@@ -1,62 +1,73 @@
-//! The handler `http`: effects are elsewhere, and many calls are under way at once, one for each key.
+//! Applies one partition's records with handler `http`. The effects happen in another service, so a
+//! record is looked up in the inbox, sent, and committed afterwards. Each step returns the requests to
+//! send, and the caller reports their results.
 //!
-//! Answers are written before anything new is looked at. So a key's next event is called only after the failure before it
-//! is committed, and a lookup finds every event that was settled.
+//! # Invariants
 //!
-//! The transaction that writes the ends of dead letters also takes the next ones. So a held event costs one transaction, as
-//! a free one does, and all keys share it. Likewise, the next records are looked up in the round trip of the commit.
+//! - At most `concurrency` requests are in flight, and at most one for each key.
+//! - Results are committed before anything new is looked up. So a lookup finds every settled event, and a
+//!   key's next event is sent only after the result before it is durable.
+//! - The position is the first offset that is not settled. Settled records above it are in the inbox.
+//! - While the handler is down, one record at a time probes it, with growing pauses.
+//!
+//! # Example
+//!
+//! Offsets 0 and 2 have key a, and 1 has key b.
+//!
+//! | result | the next step commits | it looks up | position |
+//! |---|---|---|---|
+//! | none yet | nothing | 0 and 1, which are sent | 0 |
+//! | 1 is applied | the id of 1 | nothing | 0 |
+//! | 0 is rejected | a dead letter for 0 | 2, whose key is now held | 2 |
+//! | none | a held dead letter for 2 | nothing | 3 |
+
+mod dead_letters;
+mod queue;
+mod verdict;
 
 use std::{
-    collections::{HashMap, HashSet, VecDeque},
+    collections::HashMap,
     time::{Duration, Instant},
 };
 
+use rdkafka::Offset;
+
+use self::{
+    dead_letters::{LetterRetry, store_ended, store_unsendable},
+    queue::{QueueEntry, RecordQueue, RecordState},
+    verdict::{RequestVerdict, SentRequest},
+};
 use super::{
-    batch::{ApplySettings, BatchSummary, LETTER_STEPS, PAUSE, SettledBatch},
-    blame::{CallNumber, FailureHistory, HandlerHealth},
-    decision::{InboxFacts, RecordAction, WaitReason},
+    applier::{Applier, ApplySettings, FIRST_PAUSE, LONGEST_PAUSE},
+    batch::BatchSummary,
+    blame::{FailureHistory, HandlerHealth},
+    decision::InboxFacts,
     record::ConsumerRecord,
-    scheduler::{DeadLetterScheduler, Room},
-    store::{CallResult, DueDeadLetter, LookupStore, Ownership, PartitionStore, RetryOutcome},
-    versions::{VersionGaps, VersionGuard},
+    scheduler::{DeadLetterScheduler, LetterDemand},
+    store::{CallResult, DueDeadLetter, LookupStore, Ownership, RetryOutcome},
 };
-use crate::{
-    base::backoff::Backoff,
-    core::{Random, dead_letter::messages::Fault},
-};
+use crate::{base::backoff::Backoff, core::Random};
 
-/// Records that a lookup asks about, for each call that may be under way.
-const LOOKED_AT: usize = 8;
+/// How often a busy applier polls for dead letters that their time or an operator has made due.
+const POLL_EVERY: Duration = Duration::from_millis(500);
 
-/// How often a busy lane asks for dead letters that their time or an operator has made due.
-const ASK_EVERY: Duration = Duration::from_millis(500);
-
-/// How long an event is tried again in place while the receiver answers 409. By the draft of
-/// `Idempotency-Key` that means that an earlier request is still at work, which is likely only after
-/// a call that failed. A conflict that lasts longer is the event's.
-const CONFLICT_WAIT: Duration = Duration::from_secs(5);
-const CONFLICT_WAIT_AFTER_FAILURE: Duration = Duration::from_secs(300);
-
-/// What a call is for.
+/// The event of a request: a record by its offset, or a dead letter by its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 pub enum EventRef {
-    /// The record at this offset.
     Offset(i64),
-    /// The dead letter of this id.
     DeadLetter(i64),
 }
 
+type Requests = Vec<(EventRef, ConsumerRecord)>;
+
 #[derive(Debug)]
-#[allow(
-    clippy::large_enum_variant,
-    reason = "it is returned, and never stored"
-)]
+#[allow(clippy::large_enum_variant, reason = "it is never stored")]
 pub enum HttpStep {
-    /// Nothing is to be done until an answer or a record comes, or a pause ends.
+    /// There is no work until a result or a record comes, or a pause ends.
     Idle,
-    /// What was written, and the calls to begin.
-    Worked(BatchSummary, Vec<(EventRef, ConsumerRecord)>),
-    /// The partition isn't as this owner left it: see [`super::sql::HttpStep::Fenced`].
+    /// What was committed, and the requests to send.
+    Worked(BatchSummary, Requests),
+    /// The fencing token has changed. Drop the applier, and take the partition over again.
     Fenced,
 }
 
@@ -64,76 +75,39 @@ pub enum HttpStep {
 pub struct HttpApplier {
     ownership: Ownership,
     settings: ApplySettings,
-    /// Calls under way, at most.
     concurrency: usize,
-    queue: VecDeque<Entry>,
-    letters: HashMap<i64, Running>,
-    turns: DeadLetterScheduler,
-    /// While nothing gets an answer, no record is called before this.
-    until: Option<Instant>,
-    backoff: Backoff,
-    /// When to ask for due letters. `None`: at once, because this lane may have made some due.
-    ask_at: Option<Instant>,
-    /// Steps that may take letters before waiting records are looked up.
-    letter_steps: u32,
-    /// Whether a lookup may include several records of one key. That pays only for runs of duplicates or held records, so it is
-    /// set when the last lookup found one. Otherwise a busy key's waiting records would be looked up again before each call.
-    looks_ahead: bool,
+    queue: RecordQueue,
+    /// The dead letters that were sent and whose outcomes are not committed, by id.
+    letters: HashMap<i64, LetterRetry>,
+    scheduler: DeadLetterScheduler,
+    /// When to poll for due dead letters. `None`: at once, because a result may have made some due.
+    next_poll: Option<Instant>,
     health: HandlerHealth,
+    /// While the handler is down, no record is sent before this.
+    next_probe: Option<Instant>,
+    backoff: Backoff,
     random: Random,
 }
 
-/// A record that was read.
-#[derive(Debug)]
-struct Entry {
-    record: ConsumerRecord,
-    state: State,
-    history: Option<FailureHistory>,
-    /// Gap letters of its aggregate may wait for it.
-    is_awaited: bool,
-}
-
-#[derive(Debug)]
-enum State {
-    /// To be looked at, but not before this.
-    New(Option<Instant>),
-    Calling(CallNumber),
-    /// To be written.
-    Applied,
-    Failed(Fault),
-    Waits(RecordAction),
-    Written,
-}
-
-/// A letter that is run.
-#[derive(Debug)]
-struct Running {
-    call: CallNumber,
-    began: Instant,
-    attempts: u32,
-    end: Option<RetryOutcome>,
-    /// Its version, to be stored if it is applied.
-    version: VersionGuard,
-    key: Option<Vec<u8>>,
-    /// A gap letter does not hold its key in the database.
-    is_gap: bool,
-}
-
-/// What follows from an answer.
-enum Verdict {
-    Applied,
-    Failed(Fault),
-    /// The event is tried again in place.
-    Again(FailureHistory),
-}
-
-impl Entry {
-    fn is_settled(&self) -> bool {
-        !matches!(self.state, State::New(_) | State::Calling(_))
+impl Applier for HttpApplier {
+    fn push(&mut self, record: ConsumerRecord) {
+        self.queue.push(record);
     }
 
-    fn is_unwritten(&self) -> bool {
-        self.is_settled() && !matches!(self.state, State::Written)
+    fn position(&self) -> i64 {
+        self.ownership.position
+    }
+
+    fn waiting(&self) -> usize {
+        self.queue.len()
+    }
+
+    fn head_failures(&self) -> u32 {
+        self.queue.head().map_or(0, QueueEntry::tries)
+    }
+
+    fn ownership(&mut self) -> &mut Ownership {
+        &mut self.ownership
     }
 }
 
@@ -148,300 +122,77 @@ impl HttpApplier {
             ownership,
             settings,
             concurrency,
-            queue: VecDeque::new(),
+            queue: RecordQueue::default(),
             letters: HashMap::new(),
-            turns: DeadLetterScheduler::new(seed),
-            until: None,
-            backoff: Backoff::new(PAUSE.0, PAUSE.1),
-            ask_at: None,
-            letter_steps: LETTER_STEPS,
-            looks_ahead: false,
+            scheduler: DeadLetterScheduler::new(seed),
+            next_poll: None,
             health: HandlerHealth::default(),
+            next_probe: None,
+            backoff: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
             random: Random::new(seed),
         }
     }
 
-    /// With nothing waiting: see [`Ownership::pass`].
-    pub async fn pass<S: PartitionStore>(
-        &mut self,
-        store: &mut S,
-        to: i64,
-    ) -> Result<bool, S::Error> {
-        self.ownership.pass(store, to).await
+    pub fn has_uncommitted_results(&self) -> bool {
+        self.letters.values().any(|it| it.outcome.is_some()) || self.queue.needs_commit()
     }
 
-    /// The first offset that is not settled.
-    pub fn position(&self) -> i64 {
-        self.ownership.position
-    }
-
-    /// Answers that are not written.
-    pub fn has_answers(&self) -> bool {
-        let has_ended = self.letters.values().any(|letter| letter.end.is_some());
-        has_ended || self.queue.iter().any(Entry::is_unwritten)
-    }
-
-    /// A record or a letter has failed, and is still being tried.
+    /// Whether a record or a dead letter has failed, and is still being retried.
     pub fn is_failing(&self) -> bool {
-        let fails = |entry: &Entry| entry.history.is_some() && !entry.is_settled();
-        self.turns.is_failing() || self.queue.iter().any(fails)
+        self.scheduler.is_failing() || self.queue.is_failing()
     }
 
-    /// Records that are not settled and written.
-    pub fn waiting(&self) -> usize {
-        self.queue.len()
-    }
-
-    /// How often the record at the position has failed.
-    pub fn head_failures(&self) -> u32 {
-        let history = self.queue.front().and_then(|entry| entry.history);
-        history.map_or(0, |history| history.tries())
-    }
-
-    /// The next record of the partition.
-    pub fn push(&mut self, record: ConsumerRecord) {
-        self.queue.push_back(Entry {
-            record,
-            state: State::New(None),
-            history: None,
-            is_awaited: false,
-        });
-    }
-
-    /// Begins no further call. Answers are still written.
+    /// Begins no further request. Results are still committed.
     pub fn finish(&mut self) {
         self.concurrency = 0;
     }
 
-    /// One transaction or lookup: answers are written, else letters that are due are called, else records. If the future is
-    /// dropped, so must be lane and transaction.
+    /// Commits results, or else takes due dead letters, or else looks up records. It is not
+    /// cancel-safe: whoever drops the future must drop the applier and the transaction.
     pub async fn step<S: LookupStore>(
         &mut self,
         store: &mut S,
         now: Instant,
     ) -> Result<HttpStep, S::Error> {
-        let must_ask = self.ask_at <= Some(now);
+        let must_poll = self.next_poll <= Some(now);
         let room = self.room_for_letters(now);
-        if self.has_answers() {
-            return self
-                .write(store, if must_ask { room } else { 0 }, now)
-                .await;
+        if self.has_uncommitted_results() {
+            let room = if must_poll { room } else { 0 };
+            return self.run_transaction(store, room, now).await;
         }
-        let records = self.next_records(now);
-        // With nothing to do, this still verifies that the partition is as it was left.
-        let is_idle = records.is_empty() && self.in_flight() == 0;
-        if is_idle || must_ask && room > 0 {
-            let running: Vec<_> = self.letters.keys().copied().collect();
-            match store.has_due_letter(&self.ownership, &running).await? {
+        let next = self.next_lookup(now);
+        // An idle applier polls too, which verifies its fencing token.
+        let is_idle = next.is_empty() && self.in_flight() == 0;
+        if is_idle || must_poll && room > 0 {
+            let in_flight: Vec<_> = self.letters.keys().copied().collect();
+            match store.has_due_letter(&self.ownership, &in_flight).await? {
                 None => return Ok(HttpStep::Fenced),
                 Some(false) => {
-                    self.turns.none_is_due(&running);
-                    self.ask_at = Some(now + ASK_EVERY);
+                    self.scheduler.reset(&in_flight);
+                    self.next_poll = Some(now + POLL_EVERY);
                 }
                 Some(true) if room == 0 => {}
-                Some(true) => match self.write(store, room, now).await? {
+                Some(true) => match self.run_transaction(store, room, now).await? {
                     HttpStep::Idle => {}
                     step => return Ok(step),
                 },
             }
         }
-        if records.is_empty() {
+        if next.is_empty() {
             return Ok(HttpStep::Idle);
         }
-        let asked: Vec<_> = records.iter().map(|at| &self.queue[*at].record).collect();
+        let records = self.queue.records(&next);
         let gaps = self.settings.version_gaps;
-        let Some(facts) = store.look_up(&self.ownership, &asked, gaps).await? else {
+        let Some(facts) = store.look_up(&self.ownership, &records, gaps).await? else {
             return Ok(HttpStep::Fenced);
         };
-        let calls = self.decide(&records, facts, self.free(now));
-        Ok(HttpStep::Worked(BatchSummary::default(), calls))
+        let requests = self.start_records(&next, facts, now);
+        Ok(HttpStep::Worked(BatchSummary::default(), requests))
     }
 
-    /// Returns how many letters may begin.
-    fn room_for_letters(&self, now: Instant) -> usize {
-        let is_urgent = self
-            .queue
-            .front()
-            .is_some_and(|it| it.record.must_be_stored);
-        let has_turn =
-            self.letter_steps > 0 || self.is_paused(now) || self.candidates(now, 1).is_empty();
-        if has_turn && !is_urgent && self.turns.may_run(now) {
-            self.concurrency.saturating_sub(self.in_flight())
-        } else {
-            0
-        }
-    }
-
-    /// Returns the places in the queue of the records to look up.
-    fn next_records(&self, now: Instant) -> Vec<usize> {
-        // These need no call, so they do not wait for a handler that is down.
-        let urgent = self.queue.iter().take_while(|it| it.record.must_be_stored);
-        let urgent = urgent.enumerate().filter(|(_, entry)| !entry.is_settled());
-        let urgent: Vec<_> = urgent.map(|(at, _)| at).collect();
-        match self.free(now) {
-            free if free > 0 && urgent.is_empty() => self.candidates(now, free),
-            _ => urgent,
-        }
-    }
-
-    /// The answer to a call. The handler may say how long it wants to be left alone.
-    pub fn answers(
-        &mut self,
-        of: EventRef,
-        answer: CallResult,
-        pause: Option<Duration>,
-        now: Instant,
-    ) {
-        if let CallResult::Transient(_) = answer {
-            // Calls that were under way together lengthen the pause once.
-            if matches!(of, EventRef::Offset(_)) && self.until <= Some(now) {
-                self.until = Some(now + self.random.up_to(self.backoff.longest()));
-            }
-            self.until = self.until.max(pause.map(|pause| now + pause));
-        } else {
-            self.until = None;
-            self.backoff.reset();
-        }
-        if let Some((call, before)) = self.call_of(of) {
-            let verdict = self.judge(of, call, before.as_ref(), answer, now);
-            self.settle(of, verdict, pause, now);
-        }
-    }
-
-    /// The receiver limits its rate, which is no try of the event. The event has a pause of its
-    /// own, so that others get their turn if the limit is only for some events.
-    pub fn throttled(&mut self, of: EventRef, now: Instant) {
-        if let Some((_, before)) = self.call_of(of) {
-            let history = FailureHistory::throttled(before.as_ref(), now);
-            self.settle(of, Verdict::Again(history), None, now);
-        }
-    }
-
-    /// The call was not made. Its event is looked up again.
-    pub fn not_sent(&mut self, of: EventRef) {
-        match of {
-            EventRef::Offset(offset) => self.entry(offset).state = State::New(None),
-            EventRef::DeadLetter(id) => drop(self.letters.remove(&id)),
-        }
-    }
-
-    fn letters_in_flight(&self) -> impl Iterator<Item = &Running> {
-        self.letters.values().filter(|letter| letter.end.is_none())
-    }
-
-    fn in_flight(&self) -> usize {
-        let entries = self.queue.iter();
-        let calling = entries.filter(|entry| matches!(entry.state, State::Calling(_)));
-        calling.count() + self.letters_in_flight().count()
-    }
-
-    fn is_paused(&self, now: Instant) -> bool {
-        self.health.is_silent() && self.until > Some(now)
-    }
-
-    /// Calls of records that may begin. While none gets an answer, one at a time asks whether the handler is back.
-    fn free(&self, now: Instant) -> usize {
-        let most = if self.health.is_silent() {
-            self.concurrency.min(usize::from(!self.is_paused(now)))
-        } else {
-            self.concurrency
-        };
-        most.saturating_sub(self.in_flight())
-    }
-
-    /// Records that may be called, as far as others of their key or event don't come first.
-    fn candidates(&self, now: Instant, free: usize) -> Vec<usize> {
-        let is_silent = self.health.is_silent();
-        let mut busy = Busy::default();
-        // Storing a held key's new records one by one would slow its letters to half of a free key's rate.
-        let comes_first = |letter: &&Running| letter.is_gap || self.letter_steps > 0;
-        let letters = self.letters_in_flight().filter(comes_first);
-        busy.keys
-            .extend(letters.filter_map(|letter| letter.key.clone()));
-        let mut found = Vec::new();
-        for (at, entry) in self.queue.iter().enumerate() {
-            match entry.state {
-                State::New(until) if until.is_none_or(|until| until <= now) => {
-                    if busy.has(&entry.record) {
-                        // It may wait for another event with its id, and its key must not pass it.
-                        busy.add_key(&entry.record);
-                        continue;
-                    }
-                    found.push(at);
-                    if is_silent || !self.looks_ahead {
-                        busy.add(&entry.record);
-                    }
-                }
-                State::New(_) | State::Calling(_) => busy.add(&entry.record),
-                _ => {}
-            }
-            if found.len() == free * LOOKED_AT && !is_silent {
-                break;
-            }
-        }
-        if is_silent {
-            // The one that was called least: a failure may be the first one's own fault.
-            let tries = |at: &usize| self.queue[*at].history.map_or(0, |history| history.tries());
-            let least = found.into_iter().min_by_key(|at| (tries(at), *at));
-            return least.into_iter().collect();
-        }
-        found
-    }
-
-    /// Settles what isn't to be called, and begins calls.
-    fn decide(
-        &mut self,
-        records: &[usize],
-        mut facts: InboxFacts,
-        free: usize,
-    ) -> Vec<(EventRef, ConsumerRecord)> {
-        let mut busy = Busy::default();
-        let mut calls = Vec::new();
-        for at in records {
-            let entry = &mut self.queue[*at];
-            if busy.has(&entry.record) {
-                busy.add(&entry.record);
-                continue;
-            }
-            let decision = facts.decide(&entry.record);
-            match decision {
-                RecordAction::Call => {
-                    busy.add(&entry.record);
-                    if calls.len() < free {
-                        entry.state = State::Calling(self.health.begin());
-                        entry.is_awaited = facts.versions.has_gap_letters(&entry.record);
-                        let mut record = entry.record.clone();
-                        record.stored_as = facts.names.get(&record.offset).cloned();
-                        calls.push((EventRef::Offset(record.offset), record));
-                    }
-                }
-                RecordAction::Duplicate | RecordAction::Repeated | RecordAction::Copy => {
-                    entry.state = State::Waits(decision)
-                }
-                RecordAction::Stale | RecordAction::Wait(_) | RecordAction::Reject => {
-                    entry.state = State::Waits(decision);
-                    match decision {
-                        RecordAction::Stale => {}
-                        RecordAction::Wait(WaitReason::Version(_)) => {
-                            facts.versions.add_gap_letter(&entry.record, None)
-                        }
-                        _ => facts.hold(&entry.record),
-                    }
-                    // The inbox will have it when its repetition is looked at.
-                    busy.events.insert(entry.record.event_id.clone());
-                }
-            }
-        }
-        if !records.is_empty() {
-            self.letter_steps = LETTER_STEPS;
-            self.looks_ahead = records.iter().any(|at| self.queue[*at].is_settled());
-        }
-        calls
-    }
-
-    /// Writes all answers and takes up to `room` letters, in one transaction. The position is the first offset that isn't
-    /// settled; what is settled above it is in the inbox.
-    async fn write<S: LookupStore>(
+    /// Commits all results. The same transaction takes up to `room` due dead letters, or its commit
+    /// shares a round trip with the next lookup. So a held event costs no more than any other.
+    async fn run_transaction<S: LookupStore>(
         &mut self,
         store: &mut S,
         room: usize,
@@ -450,339 +201,260 @@ impl HttpApplier {
         if !store.begin_deferred(&self.ownership).await? {
             return Ok(HttpStep::Fenced);
         }
-        let (mut batch, claims) = unwritten(&self.queue, &self.settings, &mut self.random);
+        let retry_delay = || self.settings.retry_delay(0, &mut self.random);
+        let (mut batch, claims) = self.queue.uncommitted(retry_delay);
         if !claims.is_empty() {
             store.claim(&claims).await?;
         }
-        let mut ends = Vec::new();
-        for (id, letter) in &self.letters {
-            ends.extend(letter.end.clone().map(|end| (*id, end)));
-            if letter.end == Some(RetryOutcome::Resolved) {
-                batch.apply_letter(&letter.version);
-            }
-        }
-        if !ends.is_empty() {
-            store.store_outcomes(&ends).await?;
-        }
+        let mut outcomes = store_ended(store, &self.letters, &mut batch).await?;
         let gaps = self.settings.version_gaps;
         batch.store_versions(store, gaps).await?;
-        let mut taken = Vec::new();
+
+        let mut due = Vec::new();
         if room > 0 {
-            let running: Vec<_> = self.letters.keys().copied().collect();
-            let must_wait = |letter: &DueDeadLetter| yields(letter, &self.queue, &self.letters);
-            let room = Room {
+            let must_wait = |letter: &DueDeadLetter| {
+                let key = &letter.record.key;
+                let has_key = |it: &LetterRetry| it.key == *key && it.outcome.is_none();
+                key.is_some() && (self.queue.blocks(letter) || self.letters.values().any(has_key))
+            };
+            let demand = LetterDemand {
                 most: room,
-                running: &running,
+                in_flight: &Vec::from_iter(self.letters.keys().copied()),
                 must_wait,
             };
-            taken = self.turns.next(store, room, &self.health, now).await?;
+            let locked = self.scheduler.lock_next(store, demand, &self.health, now);
+            due = locked.await?;
         }
-        let found = taken.len();
-        if found < room {
-            self.ask_at = Some(now + ASK_EVERY);
+        let locked = due.len();
+        if locked < room {
+            self.next_poll = Some(now + POLL_EVERY);
         }
-        if !taken.is_empty() {
-            self.letter_steps = self.letter_steps.saturating_sub(1);
-            ends.extend(end_without_calls(store, &mut taken, &mut batch, gaps).await?);
-        } else if !self.has_answers() {
+        if locked > 0 {
+            self.scheduler.count_step();
+            outcomes.extend(store_unsendable(store, &mut due, &mut batch, gaps).await?);
+        } else if !self.has_uncommitted_results() {
             store.rollback().await?;
             return Ok(HttpStep::Idle);
         }
-        let settled = self.queue.iter().take_while(|entry| entry.is_settled());
-        let position = settled.last().map(|last| last.record.offset + 1);
-        let ownership = Ownership {
-            position: position.unwrap_or(self.ownership.position),
-            ..self.ownership
-        };
-        let letters = batch.dead_letters();
-        if !letters.is_empty() || taken.len() < found {
-            self.ask_at = None;
+
+        let new_letters = batch.dead_letters();
+        if !new_letters.is_empty() || due.len() < locked {
+            self.next_poll = None;
         }
+        let mut next = Vec::new();
         // Gap letters get their turn first, or each further event of their keys would become one.
-        let is_letters_turn = found > 0 || letters.iter().any(|letter| letter.is_gap());
-        let records = if is_letters_turn {
-            Vec::new()
-        } else {
-            self.next_records(now)
-        };
-        let asked: Vec<_> = records.iter().map(|at| &self.queue[*at].record).collect();
-        let committed = store.commit_and_look_up(&ownership, letters, &asked, gaps);
+        if locked == 0 && !new_letters.iter().any(|letter| letter.is_gap()) {
+            next = self.next_lookup(now);
+        }
+        let position = self.queue.next_position().unwrap_or(self.position());
+        let advanced = self.ownership.at(position);
+        let records = self.queue.records(&next);
+        let committed = store.commit_and_look_up(&advanced, new_letters, &records, gaps);
         let Some((token, facts)) = committed.await? else {
             return Ok(HttpStep::Fenced);
         };
-        let done = batch.into_done();
-        self.ownership = Ownership { token, ..ownership };
-        self.mark_written(ends);
-        let mut calls = self.decide(&records, facts, self.free(now));
-        calls.extend(taken.into_iter().map(|it| self.begin_letter(it, now)));
-        let passed = self
-            .queue
-            .partition_point(|it| it.record.offset < ownership.position);
-        self.queue.drain(..passed);
-        Ok(HttpStep::Worked(done, calls))
+
+        let summary = batch.into_summary();
+        self.ownership = Ownership { token, ..advanced };
+        self.mark_committed(outcomes);
+        let mut requests = self.start_records(&next, facts, now);
+        requests.extend(due.into_iter().map(|it| self.start_letter(it, now)));
+        self.queue.remove_before(position);
+        Ok(HttpStep::Worked(summary, requests))
     }
 
-    fn mark_written(&mut self, ends: Vec<(i64, RetryOutcome)>) {
-        for (id, end) in ends {
-            end.log(id);
+    fn mark_committed(&mut self, outcomes: Vec<(i64, RetryOutcome)>) {
+        for (id, outcome) in outcomes {
+            outcome.log(id);
             self.letters.remove(&id);
-            self.turns.ends(id);
+            self.scheduler.remove(id);
         }
-        for entry in &mut self.queue {
-            if entry.is_unwritten() {
-                entry.state = State::Written;
-            }
-        }
+        self.queue.mark_committed();
     }
 
-    fn begin_letter(&mut self, letter: DueDeadLetter, now: Instant) -> (EventRef, ConsumerRecord) {
-        let mut version = VersionGuard::default();
-        version.raise(&letter.record);
-        let running = Running {
-            call: self.health.begin(),
-            attempts: letter.attempts,
-            end: None,
-            version,
-            began: now,
-            key: letter.record.key.clone(),
-            is_gap: letter.is_gap,
-        };
-        self.letters.insert(letter.id, running);
+    fn start_records(&mut self, looked_up: &[usize], facts: InboxFacts, now: Instant) -> Requests {
+        if looked_up.is_empty() {
+            return Vec::new();
+        }
+        self.scheduler.begin_turn();
+        let room = self.room_for_records(now);
+        self.queue.decide(looked_up, facts, room, &mut self.health)
+    }
+
+    fn start_letter(&mut self, letter: DueDeadLetter, now: Instant) -> (EventRef, ConsumerRecord) {
+        let retry = LetterRetry::new(&letter, self.health.begin_call(), now);
+        self.letters.insert(letter.id, retry);
         (EventRef::DeadLetter(letter.id), letter.record)
     }
 
-    fn entry(&mut self, offset: i64) -> &mut Entry {
-        let at = self
-            .queue
-            .binary_search_by_key(&offset, |entry| entry.record.offset);
-        &mut self.queue[at.expect("records that are called stay in the queue")]
+    fn letters_in_flight(&self) -> impl Iterator<Item = &LetterRetry> {
+        self.letters.values().filter(|it| it.outcome.is_none())
     }
 
-    /// The call that is in flight, and the earlier failures of its event.
-    fn call_of(&mut self, of: EventRef) -> Option<(CallNumber, Option<FailureHistory>)> {
-        match of {
-            EventRef::Offset(offset) => match *self.entry(offset) {
-                Entry {
-                    state: State::Calling(call),
-                    history,
-                    ..
-                } => Some((call, history)),
-                _ => None,
-            },
-            EventRef::DeadLetter(id) => {
-                Some((self.letters.get(&id)?.call, self.turns.history(id).copied()))
-            }
+    fn in_flight(&self) -> usize {
+        self.queue.in_flight() + self.letters_in_flight().count()
+    }
+
+    fn is_paused(&self, now: Instant) -> bool {
+        self.health.is_down() && self.next_probe > Some(now)
+    }
+
+    /// Returns how many requests for records may begin.
+    fn room_for_records(&self, now: Instant) -> usize {
+        let mut most = self.concurrency;
+        if self.health.is_down() {
+            most = most.min(if self.is_paused(now) { 0 } else { 1 });
+        }
+        most.saturating_sub(self.in_flight())
+    }
+
+    /// Returns how many requests for dead letters may begin.
+    fn room_for_letters(&self, now: Instant) -> usize {
+        let is_urgent = self.queue.head().is_some_and(|it| it.record.must_be_stored);
+        let has_turn =
+            self.scheduler.has_turn() || self.is_paused(now) || self.candidates(1, now).is_empty();
+        if is_urgent || !has_turn || !self.scheduler.may_run(now) {
+            return 0;
+        }
+        self.concurrency.saturating_sub(self.in_flight())
+    }
+
+    /// Returns the indexes in the queue of the records to look up.
+    fn next_lookup(&self, now: Instant) -> Vec<usize> {
+        // Records that the broker may soon drop are stored without a request, even in an outage.
+        let urgent = self.queue.urgent();
+        match self.room_for_records(now) {
+            room if room > 0 && urgent.is_empty() => self.candidates(room, now),
+            _ => urgent,
         }
     }
 
-    fn judge(
+    fn candidates(&self, room: usize, now: Instant) -> Vec<usize> {
+        // Storing a held key's new records one by one would halve the rate of its dead letters.
+        let goes_first = |it: &&LetterRetry| it.is_gap || self.scheduler.has_turn();
+        let letters = self.letters_in_flight().filter(goes_first);
+        let keys = letters.filter_map(|it| it.key.clone()).collect();
+        self.queue
+            .candidates(keys, room, self.health.is_down(), now)
+    }
+
+    /// Takes the result of a request. `pause` is the response's `Retry-After`.
+    pub fn record_result(
         &mut self,
-        of: EventRef,
-        call: CallNumber,
-        before: Option<&FailureHistory>,
-        answer: CallResult,
+        event: EventRef,
+        result: CallResult,
+        pause: Option<Duration>,
         now: Instant,
-    ) -> Verdict {
+    ) {
+        if result.is_transient() {
+            // Requests that were in flight together lengthen the pause once.
+            if matches!(event, EventRef::Offset(_)) && self.next_probe <= Some(now) {
+                self.next_probe = Some(now + self.random.up_to(self.backoff.longest()));
+            }
+            self.next_probe = self.next_probe.max(pause.map(|pause| now + pause));
+        } else {
+            self.next_probe = None;
+            self.backoff.reset();
+        }
+        let Some(request) = self.sent_request(event) else {
+            return;
+        };
         let limit = self.settings.retry_limit;
-        match answer {
-            CallResult::Applied => {
-                self.health.answers(call);
-                match (of, before) {
-                    (EventRef::DeadLetter(id), _) => {
-                        self.turns.record_success(id, &mut self.health)
-                    }
-                    (EventRef::Offset(_), Some(history)) => self.health.recovers(history),
-                    (EventRef::Offset(_), None) => {}
-                }
-                Verdict::Applied
-            }
-            CallResult::Permanent(fault) if fault.code == "409" && may_wait(before, now, limit) => {
-                Verdict::Again(FailureHistory::postponed(before, now))
-            }
-            CallResult::Permanent(fault) => {
-                self.health.answers(call);
-                Verdict::Failed(fault)
-            }
-            CallResult::Transient(fault) => {
-                let history = match of {
-                    EventRef::Offset(_) => self.health.fails(before, now, limit),
-                    EventRef::DeadLetter(id) => self.turns.judge(id, &mut self.health, now, limit),
-                };
-                if history.is_blamed() {
-                    Verdict::Failed(fault)
-                } else {
-                    Verdict::Again(history)
-                }
-            }
-        }
-    }
-
-    fn settle(&mut self, of: EventRef, verdict: Verdict, pause: Option<Duration>, now: Instant) {
-        match of {
-            EventRef::DeadLetter(id) => {
-                self.ask_at = None;
-                if !matches!(verdict, Verdict::Applied) {
-                    self.letter_steps = 0;
-                    self.turns.record_failure(self.letters[&id].began, now);
-                }
-            }
-            EventRef::Offset(offset) if self.entry(offset).is_awaited => self.ask_at = None,
-            EventRef::Offset(_) => {}
-        }
-        if let (Verdict::Again(_), Some(pause)) = (&verdict, pause)
-            && (matches!(of, EventRef::DeadLetter(_)) || self.health.is_silent())
+        let verdict = request.judge(result, &mut self.health, &mut self.scheduler, limit, now);
+        if let (RequestVerdict::Retry(_), Some(pause)) = (&verdict, pause)
+            && (matches!(event, EventRef::DeadLetter(_)) || self.health.is_down())
         {
-            self.turns.pause_until(now + pause);
+            self.scheduler.pause_until(now + pause);
         }
-        match (of, verdict) {
-            (EventRef::Offset(offset), Verdict::Applied) => {
-                self.entry(offset).state = State::Applied
+        self.apply_verdict(event, verdict, pause.unwrap_or_default(), now);
+    }
+
+    /// Takes a response that limits the rate, which counts as no try. The event gets a pause of its
+    /// own, so that others go on if the limit is only for some events.
+    pub fn record_throttled(&mut self, event: EventRef, now: Instant) {
+        if let Some(request) = self.sent_request(event) {
+            let history = FailureHistory::throttled(request.failures.as_ref(), now);
+            self.apply_verdict(event, RequestVerdict::Retry(history), Duration::ZERO, now);
+        }
+    }
+
+    /// Takes back a request that was not sent. Its event is looked up again.
+    pub fn record_not_sent(&mut self, event: EventRef) {
+        match event {
+            EventRef::Offset(offset) => self.queue.entry(offset).state = RecordState::Queued(None),
+            EventRef::DeadLetter(id) => drop(self.letters.remove(&id)),
+        }
+    }
+
+    fn sent_request(&mut self, event: EventRef) -> Option<SentRequest> {
+        let (call, failures) = match event {
+            EventRef::Offset(offset) => {
+                let entry = self.queue.entry(offset);
+                let RecordState::InFlight(call) = entry.state else {
+                    return None;
+                };
+                (call, entry.failures)
             }
-            (EventRef::Offset(offset), Verdict::Failed(fault)) => {
-                self.entry(offset).state = State::Failed(fault);
+            EventRef::DeadLetter(id) => (self.letters.get(&id)?.call, self.scheduler.history(id)),
+        };
+        Some(SentRequest {
+            event,
+            call,
+            failures,
+        })
+    }
+
+    fn apply_verdict(
+        &mut self,
+        event: EventRef,
+        verdict: RequestVerdict,
+        least_pause: Duration,
+        now: Instant,
+    ) {
+        let entry = match event {
+            EventRef::Offset(offset) => self.queue.entry(offset),
+            EventRef::DeadLetter(id) => return self.apply_letter_verdict(id, verdict, now),
+        };
+        if entry.is_awaited {
+            self.next_poll = None;
+        }
+        entry.state = match verdict {
+            RequestVerdict::Applied => RecordState::Applied,
+            RequestVerdict::Failed(fault) => RecordState::Failed(fault),
+            RequestVerdict::Retry(history) => {
+                entry.failures = Some(history);
+                RecordState::Queued(Some(now + history.pause(&mut self.random).max(least_pause)))
             }
-            (EventRef::Offset(offset), Verdict::Again(history)) => {
-                let until = now
-                    + history
-                        .pause(&mut self.random)
-                        .max(pause.unwrap_or_default());
-                let entry = self.entry(offset);
-                (entry.state, entry.history) = (State::New(Some(until)), Some(history));
+        };
+    }
+
+    fn apply_letter_verdict(&mut self, id: i64, verdict: RequestVerdict, now: Instant) {
+        let letter = self.letters.get_mut(&id).expect("it is in flight");
+        self.next_poll = None;
+        if !matches!(verdict, RequestVerdict::Applied) {
+            self.scheduler.end_turn();
+            self.scheduler.record_failed_call(letter.began, now);
+        }
+        letter.outcome = Some(match verdict {
+            RequestVerdict::Applied => RetryOutcome::Resolved,
+            RequestVerdict::Failed(fault) => {
+                let attempts = letter.attempts + 1;
+                RetryOutcome::Failed(fault, self.settings.retry_delay(attempts, &mut self.random))
             }
-            (EventRef::DeadLetter(id), Verdict::Applied) => self.end_letter(id, None),
-            (EventRef::DeadLetter(id), Verdict::Failed(fault)) => self.end_letter(id, Some(fault)),
-            (EventRef::DeadLetter(id), Verdict::Again(history)) => {
-                // An operator may ignore it meanwhile, so its status is read again before the next try.
+            RequestVerdict::Retry(history) => {
+                // An operator may ignore it meanwhile, so it is read again before the next try.
                 self.letters.remove(&id);
-                self.turns.retry(id, history, now);
+                return self.scheduler.retry_later(id, history, now);
             }
-        }
-    }
-
-    fn end_letter(&mut self, id: i64, fault: Option<Fault>) {
-        self.turns.ends(id);
-        if let Some(letter) = self.letters.get_mut(&id) {
-            letter.end = Some(fault.map_or(RetryOutcome::Resolved, |fault| {
-                let pause = self.settings.pause(letter.attempts + 1, &mut self.random);
-                RetryOutcome::Failed(fault, pause)
-            }));
-        }
-    }
-}
-
-/// Returns the batch of the records that are settled and not written, and those that need a claim.
-fn unwritten<'a>(
-    queue: &'a VecDeque<Entry>,
-    settings: &ApplySettings,
-    random: &mut Random,
-) -> (SettledBatch<'a>, Vec<&'a ConsumerRecord>) {
-    let (mut batch, mut facts) = (SettledBatch::default(), InboxFacts::default());
-    let mut claims = Vec::new();
-    for entry in queue.iter().filter(|entry| entry.is_unwritten()) {
-        let record = &entry.record;
-        match &entry.state {
-            State::Applied => batch.apply(record),
-            State::Waits(decision) => batch.settle(*decision, record, &mut facts),
-            State::Failed(fault) => {
-                batch.fail(record, fault.clone(), settings.pause(0, random), &mut facts);
-            }
-            State::New(_) | State::Calling(_) | State::Written => {}
-        }
-        if !matches!(
-            entry.state,
-            State::Waits(RecordAction::Duplicate | RecordAction::Repeated | RecordAction::Copy)
-        ) {
-            claims.push(record);
-        }
-    }
-    (batch, claims)
-}
-
-/// Whether a letter waits for another event of its key. Neither a gap letter nor one that was
-/// ignored has held the key, so a request may be in flight, or its outcome not yet be stored.
-fn yields(
-    letter: &DueDeadLetter,
-    queue: &VecDeque<Entry>,
-    running: &HashMap<i64, Running>,
-) -> bool {
-    let key = &letter.record.key;
-    let comes_first = |entry: &Entry| match entry.state {
-        State::Written | State::Applied => false,
-        State::New(_) => letter.yields_to(&entry.record),
-        State::Calling(_) => true,
-        State::Failed(_) | State::Waits(_) => letter.is_gap,
-    };
-    let mut records = queue.iter().filter(|it| it.record.key == *key);
-    let mut letters = running.values().filter(|it| it.key == *key);
-    key.is_some() && (records.any(comes_first) || letters.any(|it| it.end.is_none()))
-}
-
-/// Removes the letters that must not be called, and stores their ends while their versions are locked.
-async fn end_without_calls<S: PartitionStore>(
-    store: &mut S,
-    letters: &mut Vec<DueDeadLetter>,
-    batch: &mut SettledBatch<'_>,
-    gaps: VersionGaps,
-) -> Result<Vec<(i64, RetryOutcome)>, S::Error> {
-    let records: Vec<_> = letters.iter().map(|letter| &letter.record).collect();
-    let versions = VersionGuard::read(store, &records, gaps).await?;
-    let mut ends = Vec::new();
-    letters.retain(|letter| {
-        let Some(end) = letter.outcome_without_call(&versions) else {
-            return true;
-        };
-        if end == RetryOutcome::Stale {
-            batch.count_stale(&letter.record.event_id);
-        }
-        ends.push((letter.id, end));
-        false
-    });
-    if !ends.is_empty() {
-        store.store_outcomes(&ends).await?;
-    }
-    Ok(ends)
-}
-
-/// Whether an event that got 409 is tried again in place.
-fn may_wait(before: Option<&FailureHistory>, now: Instant, limit: Duration) -> bool {
-    before.is_none_or(|history| {
-        let longest = match history.tries() {
-            0 => CONFLICT_WAIT,
-            _ => CONFLICT_WAIT_AFTER_FAILURE,
-        };
-        history.failing_for(now) < longest.min(limit)
-    })
-}
-
-/// Keys and events whose records come first.
-#[derive(Default)]
-struct Busy {
-    keys: HashSet<Vec<u8>>,
-    events: HashSet<String>,
-}
-
-impl Busy {
-    fn has(&self, record: &ConsumerRecord) -> bool {
-        let key = record.key.as_ref();
-        key.is_some_and(|key| self.keys.contains(key)) || self.events.contains(&record.event_id)
-    }
-
-    fn add_key(&mut self, record: &ConsumerRecord) {
-        if let Some(key) = record.key.as_ref().filter(|key| !self.keys.contains(*key)) {
-            self.keys.insert(key.clone());
-        }
-    }
-
-    fn add(&mut self, record: &ConsumerRecord) {
-        self.add_key(record);
-        self.events.insert(record.event_id.clone());
+        });
+        self.scheduler.remove(id);
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::consume::core::FencingToken;
+    use crate::{consume::core::FencingToken, core::dead_letter::messages::Fault};
 
     fn fault(code: &str) -> Fault {
         Fault::event(code, String::new())
@@ -803,17 +475,17 @@ mod tests {
             retry_after: Vec::new(),
             version_gaps: Default::default(),
         };
-        let (mut lane, start) = (HttpApplier::new(ownership, settings, 1, 0), Instant::now());
-        lane.push(ConsumerRecord::default());
+        let (mut applier, start) = (HttpApplier::new(ownership, settings, 1, 0), Instant::now());
+        applier.push(ConsumerRecord::default());
         let mut first = Some(first);
         (0..1000).find(|second| {
-            lane.queue[0].state = State::Calling(lane.health.begin());
-            let other = lane.health.begin();
-            lane.health.answers(other);
+            applier.queue.entry(0).state = RecordState::InFlight(applier.health.begin_call());
+            let other = applier.health.begin_call();
+            applier.health.record_answer(other);
             let answer = first.take().unwrap_or(CallResult::Permanent(fault("409")));
             let now = start + Duration::from_secs(*second);
-            lane.answers(EventRef::Offset(0), answer, None, now);
-            lane.has_answers()
+            applier.record_result(EventRef::Offset(0), answer, None, now);
+            applier.has_uncommitted_results()
         })
     }
 

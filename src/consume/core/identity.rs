@@ -33,13 +33,13 @@ pub fn may_equal<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
     one.zip(other).is_none_or(|(one, other)| one == other)
 }
 
-/// Returns column `key_hash` of the inbox. `KEY_HASH` computes the same in SQL.
+/// Returns column `key_hash` of the inbox. Block "key hash" of the statements computes the same.
 pub fn key_hash(key: &[u8]) -> i32 {
     let [a, b, c, d, ..] = openssl::sha::sha256(key);
     i32::from_be_bytes([a, b, c, d])
 }
 
-/// Whether the id is unique without its scope. `RECORD_PLAIN_SCOPE` tests the same in SQL.
+/// Whether the id is unique without its scope. `record_plain_scope.sql` has the same test.
 pub fn is_uuid(id: &str) -> bool {
     let id = id.strip_prefix("urn:uuid:").unwrap_or(id);
     let mut digits = id.bytes().filter(|byte| !b"-{}\"".contains(byte));

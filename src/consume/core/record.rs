@@ -1,4 +1,5 @@
-//! A record of the topic as its effect needs it.
+//! A Kafka record or a RabbitMQ message, with the attributes of its event. The source fills in what the
+//! broker delivered, and `consume/event.rs` adds id, type, version and scope.
 
 use super::identity::Aggregate;
 use crate::core::{dead_letter::messages::Fault, record::stored::Header};
@@ -9,14 +10,14 @@ pub struct ConsumerRecord {
     pub offset: i64,
     /// Unique in the topic and the scope.
     pub event_id: String,
-    /// The name under which it is stored, if that is not its id. Set only for a call.
+    /// Its longer name in the inbox, if another event has the same id. Set only for a call.
     pub stored_as: Option<String>,
     pub event_type: Option<String>,
     /// Events of a key are applied in order; those without one in any.
     pub key: Option<Vec<u8>>,
     /// The version of the key's aggregate, if the consumer guards versions. A tombstone may lack it.
     pub version: Option<i64>,
-    /// What its key and its id belong to: see [`super::identity`].
+    /// The namespace of its key and its id, usually the aggregate type.
     pub scope: Option<String>,
     /// When the event occurred, in milliseconds since 1970.
     pub at: i64,
@@ -30,7 +31,7 @@ pub struct ConsumerRecord {
     pub is_copy: bool,
     pub headers: Vec<Header>,
     pub value: Option<Vec<u8>>,
-    /// Why no handler can take it.
+    /// Why it is invalid. It then becomes a dead letter without a call.
     pub fault: Option<Fault>,
 }
 

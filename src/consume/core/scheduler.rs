@@ -1,13 +1,21 @@
-//! Which of a partition's due dead letters run next. One that fails for a transient reason stays
-//! due as a *suspect*. Dead letters are expected to fail, so that delays no other event:
+//! Schedules the retries of a partition's dead letters for both handlers: when they go before new
+//! records, and which of the due ones go first.
 //!
-//! - Dead letters that are not suspects come first, and without a pause.
-//! - Suspects get their remaining tries once the handler has answered for enough other events.
-//! - Until then it may be an outage. One suspect at a time, drawn at random, probes the handler.
-//! - A suspect that succeeds shows that it was one, and all others start afresh.
+//! A dead letter whose retry fails transiently stays due, and is *failing*. It uses up a retry only
+//! once it is blamed, that is, once the handler evidently works for other events.
 //!
-//! With 1 and 2 broken and 3 repaired: 1 and 2 fail, 3 is applied, and then 1 and 2 fail twice more
-//! and use up a retry. If 3 fails too, all three stay due.
+//! # Invariants
+//!
+//! - Dead letters get at most four steps in a row while records wait. A failure ends their turn.
+//! - Those that are not failing come first, and without a pause.
+//! - Failing ones get their remaining tries once the handler has answered for enough other events.
+//! - Until then it may be an outage. One at a time, drawn at random, probes the handler.
+//! - A failing one that succeeds shows that it was an outage, and all others start afresh.
+//!
+//! # Example
+//!
+//! Dead letters 1 and 2 are broken, and 3 is repaired. 1 and 2 fail, and 3 is applied. Then 1 and 2
+//! fail twice more, and use up a retry. If 3 fails too, all three stay due.
 
 use std::{
     collections::{BTreeMap, HashSet},
@@ -15,11 +23,15 @@ use std::{
 };
 
 use super::{
-    batch::PAUSE,
+    applier::{FIRST_PAUSE, LONGEST_PAUSE},
     blame::{FailureHistory, HandlerHealth},
     store::{DueDeadLetter, IdOrder, PartitionStore},
 };
 use crate::{base::backoff::Backoff, core::Random};
+
+/// Steps for dead letters per step for records. A busy key's new events are held until its last
+/// dead letter is applied, so with equal shares it would never catch up.
+const STEPS_PER_TURN: u32 = 4;
 
 /// After only failures for so long, the order is reversed. Failures can be slow, and dead letters
 /// of one cause tend to be adjacent.
@@ -31,8 +43,9 @@ const REVERSE_AFTER_FAILURES: u32 = 3;
 
 #[derive(Debug)]
 pub(super) struct DeadLetterScheduler {
+    steps_left: u32,
     /// By the dead letter's id.
-    suspects: BTreeMap<i64, Retry>,
+    failing: BTreeMap<i64, FailingLetter>,
     /// The handler has asked for no call before this.
     paused_until: Option<Instant>,
     next_probe: Option<Instant>,
@@ -45,32 +58,51 @@ pub(super) struct DeadLetterScheduler {
 }
 
 #[derive(Debug)]
-struct Retry {
+struct FailingLetter {
     history: FailureHistory,
     not_before: Instant,
     /// Its failures were during an outage, and do not count.
     is_excused: bool,
 }
 
-/// The dead letters that a lane can take.
-pub(super) struct Room<'a, F> {
+/// A request for up to `most` dead letters, except those that are in flight or must wait.
+pub(super) struct LetterDemand<'a, F> {
     pub most: usize,
-    pub running: &'a [i64],
+    pub in_flight: &'a [i64],
     pub must_wait: F,
 }
 
 impl DeadLetterScheduler {
     pub fn new(seed: u64) -> Self {
         DeadLetterScheduler {
-            suspects: BTreeMap::new(),
+            steps_left: STEPS_PER_TURN,
+            failing: BTreeMap::new(),
             paused_until: None,
             next_probe: None,
-            probe_pauses: Backoff::new(PAUSE.0, PAUSE.1),
+            probe_pauses: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
             order: IdOrder::OldestFirst,
             reversed_at: None,
             failures: None,
             random: Random::new(seed),
         }
+    }
+
+    /// Whether due dead letters go before waiting records.
+    pub fn has_turn(&self) -> bool {
+        self.steps_left > 0
+    }
+
+    /// Begins the dead letters' turn, after a step for records.
+    pub fn begin_turn(&mut self) {
+        self.steps_left = STEPS_PER_TURN;
+    }
+
+    pub fn count_step(&mut self) {
+        self.steps_left = self.steps_left.saturating_sub(1);
+    }
+
+    pub fn end_turn(&mut self) {
+        self.steps_left = 0;
     }
 
     pub fn may_run(&self, now: Instant) -> bool {
@@ -82,36 +114,36 @@ impl DeadLetterScheduler {
     }
 
     pub fn is_failing(&self) -> bool {
-        !self.suspects.is_empty()
+        !self.failing.is_empty()
     }
 
-    pub fn history(&self, id: i64) -> Option<&FailureHistory> {
-        self.suspects.get(&id).map(|retry| &retry.history)
+    pub fn history(&self, id: i64) -> Option<FailureHistory> {
+        self.failing.get(&id).map(|letter| letter.history)
     }
 
     /// Locks the dead letters whose turn it is.
-    pub async fn next<S: PartitionStore>(
+    pub async fn lock_next<S: PartitionStore>(
         &mut self,
         store: &mut S,
-        room: Room<'_, impl Fn(&DueDeadLetter) -> bool>,
+        demand: LetterDemand<'_, impl Fn(&DueDeadLetter) -> bool>,
         health: &HandlerHealth,
         now: Instant,
     ) -> Result<Vec<DueDeadLetter>, S::Error> {
-        let excused = self.select(|retry| retry.is_excused);
-        let letters = self.take(store, &room, excused).await?;
-        if !letters.is_empty() || self.suspects.is_empty() {
+        let excused = self.failing_ids(|letter| letter.is_excused);
+        let letters = self.lock(store, &demand, excused).await?;
+        if !letters.is_empty() || self.failing.is_empty() {
             return Ok(letters);
         }
-        let ready = self.select(|retry| {
-            let is_postponed = retry.history.tries() == 0;
-            retry.not_before <= now
-                && (is_postponed || health.works_for_others(&retry.history, self.suspects.len()))
+        let ready = self.failing_ids(|letter| {
+            let is_postponed = letter.history.tries() == 0;
+            letter.not_before <= now
+                && (is_postponed || health.works_for_others(&letter.history, self.failing.len()))
         });
         if !ready.is_empty() {
-            return self.take(store, &room, ready).await;
+            return self.lock(store, &demand, ready).await;
         }
-        let mut probes = self.select(|retry| retry.not_before <= now);
-        if probes.is_empty() || !room.running.is_empty() || self.next_probe > Some(now) {
+        let mut probes = self.failing_ids(|letter| letter.not_before <= now);
+        if probes.is_empty() || !demand.in_flight.is_empty() || self.next_probe > Some(now) {
             return Ok(letters);
         }
         // Those after the drawn one stand in for it if it was closed.
@@ -119,35 +151,36 @@ impl DeadLetterScheduler {
             probes.reverse();
         }
         probes.drain(..self.random.number() as usize % probes.len());
-        self.take(store, &Room { most: 1, ..room }, probes).await
+        self.lock(store, &LetterDemand { most: 1, ..demand }, probes)
+            .await
     }
 
-    fn select(&self, is_wanted: impl Fn(&Retry) -> bool) -> Vec<i64> {
-        let wanted = self.suspects.iter().filter(|(_, retry)| is_wanted(retry));
+    fn failing_ids(&self, is_wanted: impl Fn(&FailingLetter) -> bool) -> Vec<i64> {
+        let wanted = self.failing.iter().filter(|(_, letter)| is_wanted(letter));
         wanted.map(|(id, _)| *id).collect()
     }
 
-    /// Locks due dead letters, but no other suspects than `allowed`.
-    async fn take<S: PartitionStore>(
+    /// Locks due dead letters. Failing ones are left out unless they are `allowed`.
+    async fn lock<S: PartitionStore>(
         &mut self,
         store: &mut S,
-        room: &Room<'_, impl Fn(&DueDeadLetter) -> bool>,
+        demand: &LetterDemand<'_, impl Fn(&DueDeadLetter) -> bool>,
         allowed: Vec<i64>,
     ) -> Result<Vec<DueDeadLetter>, S::Error> {
         let allowed: HashSet<_> = allowed.into_iter().collect();
-        let mut except = room.running.to_vec();
-        except.extend(self.suspects.keys().filter(|id| !allowed.contains(id)));
+        let mut except = demand.in_flight.to_vec();
+        except.extend(self.failing.keys().filter(|id| !allowed.contains(id)));
         loop {
             let mut letters = store
-                .lock_due_letters(&except, room.most, self.order)
+                .lock_due_letters(&except, demand.most, self.order)
                 .await?;
             if letters.is_empty() {
-                // An operator has closed the suspects that did not come up.
+                // An operator has closed the failing ones that were allowed and not returned.
                 let kept: HashSet<_> = except.into_iter().collect();
-                self.suspects.retain(|id, _| kept.contains(id));
+                self.failing.retain(|id, _| kept.contains(id));
                 return Ok(letters);
             }
-            let waiting = letters.extract_if(.., |it| (room.must_wait)(it));
+            let waiting = letters.extract_if(.., |it| (demand.must_wait)(it));
             except.extend(waiting.map(|it| it.id));
             if !letters.is_empty() {
                 return Ok(letters);
@@ -155,35 +188,35 @@ impl DeadLetterScheduler {
         }
     }
 
-    /// Counts a transient failure. Unless the result is blamed, pass it to [`DeadLetterScheduler::retry`].
-    pub fn judge(
+    /// Counts a transient failure. Unless the result is blamed, pass it to [`DeadLetterScheduler::retry_later`].
+    pub fn count_transient_failure(
         &self,
         id: i64,
         health: &mut HandlerHealth,
         now: Instant,
         limit: Duration,
     ) -> FailureHistory {
-        let before = self.suspects.get(&id).filter(|retry| !retry.is_excused);
-        let before = before.map(|retry| &retry.history);
-        health.letter_fails(before, self.suspects.len(), now, limit)
+        let before = self.failing.get(&id).filter(|letter| !letter.is_excused);
+        let before = before.map(|letter| &letter.history);
+        health.record_letter_failure(before, self.failing.len(), now, limit)
     }
 
     /// Keeps a dead letter for another try.
-    pub fn retry(&mut self, id: i64, history: FailureHistory, now: Instant) {
-        let retry = Retry {
+    pub fn retry_later(&mut self, id: i64, history: FailureHistory, now: Instant) {
+        let letter = FailingLetter {
             history,
             not_before: now + history.pause(&mut self.random),
             is_excused: false,
         };
-        self.suspects.insert(id, retry);
+        self.failing.insert(id, letter);
         // Calls that fail together lengthen the pause once.
         if self.next_probe <= Some(now) {
             self.next_probe = Some(now + self.random.up_to(self.probe_pauses.longest()));
         }
     }
 
-    /// Records the time that a failed call has cost, whatever its error.
-    pub fn record_failure(&mut self, began: Instant, now: Instant) {
+    /// Counts a failed call, whatever its error, and reverses the order after a long run of them.
+    pub fn record_failed_call(&mut self, began: Instant, now: Instant) {
         if Some(began) < self.reversed_at {
             return;
         }
@@ -202,23 +235,24 @@ impl DeadLetterScheduler {
     pub fn record_success(&mut self, id: i64, health: &mut HandlerHealth) {
         self.failures = None;
         self.probe_pauses.reset();
-        if let Some(retry) = self.suspects.remove(&id)
-            && !retry.is_excused
-            && retry.history.tries() > 0
+        if let Some(letter) = self.failing.remove(&id)
+            && !letter.is_excused
+            && letter.history.tries() > 0
         {
-            health.recovers(&retry.history);
-            for other in self.suspects.values_mut() {
+            health.record_recovery(&letter.history);
+            for other in self.failing.values_mut() {
                 other.is_excused = true;
             }
         }
     }
 
-    pub fn ends(&mut self, id: i64) {
-        self.suspects.remove(&id);
+    pub fn remove(&mut self, id: i64) {
+        self.failing.remove(&id);
     }
 
-    pub fn none_is_due(&mut self, running: &[i64]) {
-        self.suspects.retain(|id, _| running.contains(id));
+    /// Drops the history of all but these dead letters, because no other is due.
+    pub fn reset(&mut self, in_flight: &[i64]) {
+        self.failing.retain(|id, _| in_flight.contains(id));
         self.order = IdOrder::OldestFirst;
         self.failures = None;
     }

@@ -1,50 +1,95 @@
-//! The handler `sql`: effects are in the transaction that settles their records.
+//! Applies one partition's records with handler `sql`, a function in the consumer's database. Each
+//! step is one transaction, either for the next records or for dead letters that are due.
+//!
+//! Records normally share one call. If it fails, the error does not name the event, so the applier
+//! goes through the [`Mode`]s to find it. The *head* is the first record that is not settled.
+//!
+//! # Invariants
+//!
+//! - Event ids, effects, dead letters and position commit together, or not at all.
+//! - A commit settles a prefix of the queue, so effects keep the order of the partition.
+//! - Only a call for a single event makes a dead letter. After a transient failure the event must also
+//!   be *blamed*: it has failed several times while the function worked for others.
+//! - Calls behind a failing head only probe the function, and are always rolled back.
+//!
+//! # Example
+//!
+//! Records 1 to 3 wait, and 2 always times out.
+//!
+//! | mode | calls | end of the transaction |
+//! |---|---|---|
+//! | `Batch` | 1 to 3 fail together | rollback |
+//! | `OneByOne` | 1 succeeds, 2 fails | rollback |
+//! | `Prefix` of one | 1 succeeds | commit |
+//! | `OneByOne` | 2 fails | rollback, and a pause |
+//! | `OneByOne` | 2 fails a third time, probe 3 succeeds | rollback |
+//! | `Prefix` of one | 2 fails, and is blamed | commit of its dead letter |
+//! | `Batch` | 3 succeeds | commit |
 
 mod page;
+mod sizes;
 
 use std::{
     collections::{HashMap, VecDeque},
+    mem,
     time::{Duration, Instant},
 };
 
-use tracing::warn;
-
-use self::page::DeadLetterPage;
+use self::{
+    page::DeadLetterPage,
+    sizes::{CallSizes, MOST_CALLS},
+};
 use super::{
-    batch::{ApplySettings, BatchSummary, LETTER_STEPS, PAUSE, SettledBatch},
-    blame::{FailureHistory, HandlerHealth},
+    applier::{Applier, ApplySettings, FIRST_PAUSE, LONGEST_PAUSE},
+    batch::{BatchSummary, SettledBatch},
+    blame::{CallNumber, FailureHistory, HandlerHealth},
     decision::{InboxFacts, RecordAction},
     record::ConsumerRecord,
-    scheduler::{DeadLetterScheduler, Room},
-    store::{CallResult, DueDeadLetter, Ownership, PartitionStore, RetryOutcome},
-    versions::{VersionGaps, VersionGuard},
+    scheduler::{DeadLetterScheduler, LetterDemand},
+    store::{CallResult, DueDeadLetter, FunctionStore, Ownership, RetryOutcome},
+    versions::VersionGuard,
 };
 use crate::{
     base::backoff::Backoff,
     core::{Random, dead_letter::messages::Fault},
 };
 
-/// Events in a transaction that are called one by one: each has a savepoint, and more than 64 of them in a transaction
-/// slow down the whole server.
-const SINGLY: usize = 50;
-
-/// The SQLSTATE of a statement that has run into `consumer.timeout`.
-const TIMED_OUT: &str = "57014";
-
+/// The SQLSTATE of a deadlock.
 const DEADLOCK: &str = "40P01";
 
-/// What a step came to.
 #[derive(Debug, PartialEq, Eq)]
 pub enum SqlStep {
-    /// Go on at once.
+    /// The next step can follow at once.
     Worked(BatchSummary),
-    /// Nothing is waiting.
+    /// No record waits, and no dead letter is due.
     Idle,
-    /// The handler gives no answer. Nothing is open meanwhile.
+    /// The head has failed transiently. Pause for this long.
     Wait(Duration, Fault),
-    /// The partition isn't as this owner left it: another process has it, a commit got through unnoticed, or the database
-    /// was put back. Forget this lane, and take the partition over again if it is still ours.
+    /// The fencing token has changed. Drop the applier, and take the partition over again.
     Fenced,
+}
+
+/// How the next transaction calls the function. `last` is the last offset of the batch that failed.
+#[derive(Clone, Copy, Debug)]
+enum Mode {
+    /// One call for all records.
+    Batch,
+    /// One call for each record, until a dead letter or `last` is committed.
+    OneByOne { last: i64 },
+    /// The same for only `count` records, so that they commit before a failure or the deadline.
+    Prefix { last: i64, count: usize },
+    /// The head and all probes failed until the deadline. The next probes begin at offset `from`.
+    Probing { last: i64, from: i64 },
+}
+
+/// How the calls of a transaction for records ended.
+#[allow(clippy::large_enum_variant, reason = "it is never stored")]
+enum Attempt<'a> {
+    Settled(SettledBatch<'a>),
+    /// Roll back, and go on in this mode.
+    Retry(Mode),
+    /// The same after a pause, because the head has failed with this error.
+    RetryLater(Mode, Fault),
 }
 
 #[derive(Debug)]
@@ -52,441 +97,416 @@ pub struct SqlApplier {
     ownership: Ownership,
     settings: ApplySettings,
     queue: VecDeque<ConsumerRecord>,
+    mode: Mode,
+    sizes: CallSizes,
     health: HandlerHealth,
-    /// By offset.
-    suspects: HashMap<i64, FailureHistory>,
-    random: Random,
+    /// The transient failures of queued records, by offset.
+    failures: HashMap<i64, FailureHistory>,
+    scheduler: DeadLetterScheduler,
     backoff: Backoff,
-    /// Events in one call. It is below `batch_rows` after a call of several ran out of time.
-    call_rows: usize,
-    /// Up to this offset events are called one by one: one of them fails.
-    singly_to: Option<i64>,
-    /// The next batch ends before a record that failed: its place is at the head.
-    cut: Option<usize>,
-    /// Records before this offset failed like the head, until the time was up. The next transaction tries those after them.
-    probe_from: i64,
-    /// Letters and records take turns: steps that are left to letters before records go on.
-    letter_steps: u32,
-    letters: DeadLetterScheduler,
-    /// Letters in the next page, at most. It shrinks while transactions leave some untried.
-    page_rows: usize,
-    /// Letters that were applied since a call of letters failed.
-    letter_streak: usize,
-    /// Letters in the next call, at most. It grows while they succeed.
-    letter_rows: usize,
+    random: Random,
+}
+
+impl Applier for SqlApplier {
+    fn push(&mut self, record: ConsumerRecord) {
+        self.queue.push_back(record);
+    }
+
+    fn position(&self) -> i64 {
+        self.ownership.position
+    }
+
+    fn waiting(&self) -> usize {
+        self.queue.len()
+    }
+
+    fn head_failures(&self) -> u32 {
+        let head = self.queue.front();
+        let history = head.and_then(|record| self.failures.get(&record.offset));
+        history.map_or(0, FailureHistory::tries)
+    }
+
+    fn ownership(&mut self) -> &mut Ownership {
+        &mut self.ownership
+    }
 }
 
 impl SqlApplier {
     pub fn new(ownership: Ownership, settings: ApplySettings, seed: u64) -> Self {
         SqlApplier {
             ownership,
-            call_rows: settings.batch_rows,
-            page_rows: settings.batch_rows,
-            settings,
             queue: VecDeque::new(),
+            mode: Mode::Batch,
+            sizes: CallSizes::new(settings.batch_rows),
+            settings,
             health: HandlerHealth::default(),
-            suspects: HashMap::new(),
+            failures: HashMap::new(),
+            scheduler: DeadLetterScheduler::new(seed),
+            backoff: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
             random: Random::new(seed),
-            backoff: Backoff::new(PAUSE.0, PAUSE.1),
-            singly_to: None,
-            cut: None,
-            letter_steps: LETTER_STEPS,
-            probe_from: 0,
-            letters: DeadLetterScheduler::new(seed),
-            letter_streak: 0,
-            letter_rows: 1,
         }
     }
 
-    /// With nothing waiting: see [`Ownership::pass`].
-    pub async fn pass<S: PartitionStore>(
-        &mut self,
-        store: &mut S,
-        to: i64,
-    ) -> Result<bool, S::Error> {
-        self.ownership.pass(store, to).await
-    }
-
-    /// The first offset that is not settled.
-    pub fn position(&self) -> i64 {
-        self.ownership.position
-    }
-
-    /// Records that wait.
-    pub fn waiting(&self) -> usize {
-        self.queue.len()
-    }
-
-    /// How often the record at the position has failed.
-    pub fn head_failures(&self) -> u32 {
-        let first = self.queue.front();
-        let history = first.and_then(|record| self.suspects.get(&record.offset));
-        history.map_or(0, FailureHistory::tries)
-    }
-
-    /// The next record of the partition.
-    pub fn push(&mut self, record: ConsumerRecord) {
-        self.queue.push_back(record);
-    }
-
-    /// One transaction: letters that are due with those behind them, or the next records. With neither it looks whether the partition is still
-    /// as it was left. If the future is dropped, so must be lane and transaction.
-    pub async fn step<S: PartitionStore>(
+    /// Runs one transaction, or only verifies the fencing token if there is no work. It is not
+    /// cancel-safe: whoever drops the future must drop the applier and the transaction.
+    pub async fn step<S: FunctionStore>(
         &mut self,
         store: &mut S,
         now: impl Fn() -> Instant,
     ) -> Result<SqlStep, S::Error> {
-        // Records that the broker may drop need no call, so they wait for none.
-        let urgent = self.queue.iter().take_while(|it| it.must_be_stored).count();
         if self.queue.is_empty() {
-            match store.has_due_letter(&self.ownership, &[]).await? {
-                None => return Ok(SqlStep::Fenced),
-                Some(false) => {
-                    self.letters.none_is_due(&[]);
-                    return Ok(SqlStep::Idle);
-                }
-                Some(true) => {}
+            let Some(is_due) = store.has_due_letter(&self.ownership, &[]).await? else {
+                return Ok(SqlStep::Fenced);
+            };
+            if !is_due {
+                self.scheduler.reset(&[]);
+                return Ok(SqlStep::Idle);
             }
         }
         if !store.begin(&self.ownership).await? {
             return Ok(SqlStep::Fenced);
         }
+        // Records that the broker may soon drop are stored without a call, so they wait for none.
+        let urgent = self.queue.iter().take_while(|it| it.must_be_stored).count();
         if urgent == 0
-            && (self.letter_steps > 0 || self.queue.is_empty())
-            && let Some(page) = self.read_letters(store, now()).await?
+            && (self.scheduler.has_turn() || self.queue.is_empty())
+            && let Some(page) = self.lock_letters(store, now()).await?
         {
-            let left = std::mem::take(&mut self.letter_steps);
-            let step = self.run(store, page, now).await?;
-            if matches!(&step, SqlStep::Worked(done) if done.applied + done.stale.count() > 0) {
-                self.letter_steps = left.saturating_sub(1);
+            let summary = self.retry_letters(store, page, now).await;
+            match &summary {
+                Ok(it) if it.applied + it.stale.count() > 0 => self.scheduler.count_step(),
+                _ => self.scheduler.end_turn(),
             }
-            return Ok(step);
+            return summary.map(SqlStep::Worked);
         }
-        self.letter_steps = LETTER_STEPS;
+        self.scheduler.begin_turn();
         if self.queue.is_empty() {
             store.rollback().await?;
             return Ok(SqlStep::Idle);
         }
-        let most = match self.singly_to {
-            _ if urgent > 0 => urgent.min(self.settings.batch_rows),
-            Some(_) => SINGLY.min(self.settings.batch_rows),
-            None => self.call_rows,
-        };
-        let count = self.cut.unwrap_or(most).min(most).min(self.queue.len());
-        let mut queue = std::mem::take(&mut self.queue);
-        let records = &queue.make_contiguous()[..count];
-        let settled = match self.singly_to {
-            Some(_) => self.singly(store, records, now).await,
-            None => self.together(store, records, now).await,
-        };
-        if let Ok((_, true)) = settled {
-            queue.drain(..count);
-        }
+        let count = self.transaction_size(urgent);
+        let mut queue = mem::take(&mut self.queue);
+        let step = self.apply_records(store, &mut queue, count, now).await;
         self.queue = queue;
-        settled.map(|(step, _)| step)
+        step
     }
 
-    /// One call for all. Whether they are settled.
-    async fn together<S: PartitionStore>(
+    fn transaction_size(&self, urgent: usize) -> usize {
+        let mut size = match self.mode {
+            _ if urgent > 0 => urgent,
+            Mode::Batch => self.sizes.records_per_call(),
+            _ => MOST_CALLS,
+        };
+        if let Mode::Prefix { count, .. } = self.mode {
+            size = size.min(count);
+        }
+        size.min(self.settings.batch_rows).min(self.queue.len())
+    }
+
+    /// Claims the first `count` records, calls the function, and ends the transaction.
+    async fn apply_records<S: FunctionStore>(
         &mut self,
         store: &mut S,
-        records: &[ConsumerRecord],
+        queue: &mut VecDeque<ConsumerRecord>,
+        count: usize,
         now: impl Fn() -> Instant,
-    ) -> Result<(SqlStep, bool), S::Error> {
-        let mut facts = claim(store, records, self.settings.version_gaps).await?;
-        let (mut batch, mut calls) = (SettledBatch::default(), Vec::new());
-        for record in records {
+    ) -> Result<SqlStep, S::Error> {
+        let records: Vec<_> = queue.iter().take(count).collect();
+        let mut facts = store.claim(&records).await?;
+        facts.versions = VersionGuard::read(store, &records, self.settings.version_gaps).await?;
+        let attempt = match self.mode {
+            Mode::Batch => self.call_batch(store, &records, facts, now).await?,
+            Mode::OneByOne { last } | Mode::Prefix { last, .. } | Mode::Probing { last, .. } => {
+                self.call_each(store, &records, facts, last, now).await?
+            }
+        };
+        match attempt {
+            Attempt::Settled(batch) => {
+                let position = records[count - 1].offset + 1;
+                let summary = self.commit(store, position, batch).await?;
+                queue.drain(..count);
+                Ok(SqlStep::Worked(summary))
+            }
+            Attempt::Retry(mode) => {
+                store.rollback().await?;
+                self.mode = mode;
+                Ok(SqlStep::Worked(BatchSummary::default()))
+            }
+            Attempt::RetryLater(mode, fault) => {
+                store.rollback().await?;
+                self.mode = mode;
+                let pause = self.random.up_to(self.backoff.longest());
+                Ok(SqlStep::Wait(pause, fault))
+            }
+        }
+    }
+
+    async fn call_batch<'a, S: FunctionStore>(
+        &mut self,
+        store: &mut S,
+        records: &[&'a ConsumerRecord],
+        mut facts: InboxFacts,
+        now: impl Fn() -> Instant,
+    ) -> Result<Attempt<'a>, S::Error> {
+        let mut batch = SettledBatch::default();
+        let mut called = Vec::new();
+        for &record in records {
             match facts.decide(record) {
                 RecordAction::Call => {
                     // If the call fails, the whole batch is decided again.
                     facts.versions.raise(record);
                     batch.apply(record);
-                    calls.push(record);
+                    called.push(record);
                 }
-                decision => batch.settle(decision, record, &mut facts),
+                action => batch.settle(action, record, &mut facts),
             }
         }
-        if !calls.is_empty() {
-            let (call, began) = (self.health.begin(), now());
-            let answer = store.call(&calls).await?;
-            self.resize_calls(calls.len(), &answer, now().saturating_duration_since(began));
-            if answer != CallResult::Applied {
-                store.rollback().await?;
-                self.singly_to = records.last().map(|last| last.offset);
-                return Ok((SqlStep::Worked(BatchSummary::default()), false));
+        let rows = called.len();
+        if rows > 0 {
+            let call = self.health.begin_call();
+            let began = now();
+            let result = store.call(&called).await?;
+            let is_quick = now() - began < self.settings.transaction / 4;
+            self.sizes.adapt_to_record_call(rows, &result, is_quick);
+            if result != CallResult::Applied {
+                let last = records[records.len() - 1].offset;
+                return Ok(Attempt::Retry(Mode::OneByOne { last }));
             }
-            self.health.answers_batch(call, calls.len());
+            self.health.record_batch_answer(call, rows);
         }
-        self.commit(store, records, batch).await
+        Ok(Attempt::Settled(batch))
     }
 
-    /// Halves the next calls after one that ran out of time, and doubles them while they are quick.
-    fn resize_calls(&mut self, rows: usize, answer: &CallResult, took: Duration) {
-        let is_quick = took < self.settings.transaction / 4;
-        match answer {
-            CallResult::Transient(fault) if fault.code == TIMED_OUT && rows > 1 && !is_quick => {
-                self.call_rows = rows / 2;
-                warn!(
-                    "a batch of {rows} events took longer than consumer.timeout, so the next ones are smaller; \
-                     if this recurs, lower consumer.batch_rows or raise consumer.timeout"
-                );
-            }
-            CallResult::Applied if is_quick => {
-                self.call_rows = (2 * rows).clamp(self.call_rows, self.settings.batch_rows);
-            }
-            _ => {}
-        }
-    }
-
-    /// Each has a call of its own, and what comes before a failure is committed without it.
-    async fn singly<S: PartitionStore>(
+    /// Calls the function for each record, until one fails transiently and is not blamed.
+    async fn call_each<'a, S: FunctionStore>(
         &mut self,
         store: &mut S,
-        records: &[ConsumerRecord],
+        records: &[&'a ConsumerRecord],
+        mut facts: InboxFacts,
+        last: i64,
         now: impl Fn() -> Instant,
-    ) -> Result<(SqlStep, bool), S::Error> {
-        let mut facts = claim(store, records, self.settings.version_gaps).await?;
+    ) -> Result<Attempt<'a>, S::Error> {
         let mut batch = SettledBatch::default();
-        let (mut began, limit) = (now(), self.settings.retry_limit);
-        // The first record, if it had its tries and it isn't known whether others do better: they are asked.
-        let mut doubted = None;
-        let probe_from = std::mem::take(&mut self.probe_from);
-        for (index, record) in records.iter().enumerate() {
-            if doubted.is_some() && record.offset < probe_from {
+        let began = now();
+        for (count, &record) in records.iter().enumerate() {
+            if count > 0 && now() - began > self.settings.transaction {
+                return Ok(Attempt::Retry(Mode::Prefix { last, count }));
+            }
+            let action = facts.decide(record);
+            if action != RecordAction::Call {
+                batch.settle(action, record, &mut facts);
                 continue;
             }
-            if index > 0 && now().saturating_duration_since(began) > self.settings.transaction {
-                if doubted.is_some() {
-                    self.probe_from = record.offset;
-                    break;
-                }
-                return self.again(store, Some(index)).await;
-            }
-            let decision = facts.decide(record);
-            if decision != RecordAction::Call {
-                batch.settle(decision, record, &mut facts);
-                continue;
-            }
-            let call = self.health.begin();
-            let fault = match store.call(&[record]).await? {
-                CallResult::Transient(_) if doubted.is_some() => continue,
-                CallResult::Transient(fault) => {
-                    let before = self.suspects.get(&record.offset);
-                    let history = self.health.record_fails(before, &fault, now(), limit);
-                    self.suspects.insert(record.offset, history);
-                    if !history.is_blamed() {
-                        if index > 0 {
-                            return self.again(store, Some(index)).await;
-                        }
-                        doubted = Some(fault);
-                        if history.has_had_its_tries() {
-                            // A head that ran into its timeout has used up the time.
-                            began = now();
-                            continue;
-                        }
-                        break;
-                    }
-                    Some(fault)
-                }
-                CallResult::Permanent(fault) => {
-                    self.health.answers(call);
-                    Some(fault)
-                }
+            let fault = match self.call_one(store, record).await? {
                 CallResult::Applied => {
-                    self.health.answers(call);
-                    None
-                }
-            };
-            if doubted.is_some() {
-                // The head has its last try alone, so that it is committed however long that takes.
-                return self.again(store, Some(1)).await;
-            }
-            match fault {
-                None => {
                     facts.versions.raise(record);
                     batch.apply(record);
+                    continue;
                 }
-                Some(fault) => {
-                    let retry_after = self.settings.pause(0, &mut self.random);
-                    batch.fail(record, fault, retry_after, &mut facts);
-                }
+                CallResult::Permanent(fault) => fault,
+                CallResult::Transient(fault) => match self.count_failure(record, &fault, now()) {
+                    history if history.is_blamed() => fault,
+                    _ if count > 0 => return Ok(Attempt::Retry(Mode::Prefix { last, count })),
+                    history if history.has_minimum_tries() => {
+                        let others = &records[1..];
+                        return self.probe(store, others, facts, last, fault, now).await;
+                    }
+                    _ => return Ok(Attempt::RetryLater(Mode::OneByOne { last }, fault)),
+                },
+            };
+            let delay = self.settings.retry_delay(0, &mut self.random);
+            batch.fail(record, fault, delay, &mut facts);
+        }
+        Ok(Attempt::Settled(batch))
+    }
+
+    /// Finds out whether the function works for the records behind a head that has failed with `fault`.
+    async fn probe<'a, S: FunctionStore>(
+        &mut self,
+        store: &mut S,
+        others: &[&'a ConsumerRecord],
+        mut facts: InboxFacts,
+        last: i64,
+        fault: Fault,
+        now: impl Fn() -> Instant,
+    ) -> Result<Attempt<'a>, S::Error> {
+        // The time starts again, because a head that timed out has used it up.
+        let began = now();
+        for record in others {
+            if matches!(self.mode, Mode::Probing { from, .. } if record.offset < from) {
+                continue;
+            }
+            if now() - began > self.settings.transaction {
+                let from = record.offset;
+                return Ok(Attempt::RetryLater(Mode::Probing { last, from }, fault));
+            }
+            let action = facts.decide(record);
+            if action != RecordAction::Call {
+                // Nothing is stored, but the record may hold its key against later probes.
+                SettledBatch::default().settle(action, record, &mut facts);
+            } else if !self.call_one(store, record).await?.is_transient() {
+                // The head gets its last try alone, so that it commits however long that takes.
+                return Ok(Attempt::Retry(Mode::Prefix { last, count: 1 }));
             }
         }
-        if let Some(fault) = doubted {
-            store.rollback().await?;
-            // Whether others do better is only seen in a batch that has others.
-            self.cut = None;
-            let longest = self.backoff.longest();
-            return Ok((SqlStep::Wait(self.random.up_to(longest), fault), false));
+        Ok(Attempt::RetryLater(Mode::OneByOne { last }, fault))
+    }
+
+    async fn call_one<S: FunctionStore>(
+        &mut self,
+        store: &mut S,
+        record: &ConsumerRecord,
+    ) -> Result<CallResult, S::Error> {
+        let call = self.health.begin_call();
+        let result = store.call(&[record]).await?;
+        if !result.is_transient() {
+            self.health.record_answer(call);
         }
-        self.commit(store, records, batch).await
+        Ok(result)
     }
 
-    /// The transaction had no effect; the next one has `cut` records.
-    async fn again<S: PartitionStore>(
+    fn count_failure(
         &mut self,
-        store: &mut S,
-        cut: Option<usize>,
-    ) -> Result<(SqlStep, bool), S::Error> {
-        store.rollback().await?;
-        self.cut = cut;
-        Ok((SqlStep::Worked(BatchSummary::default()), false))
+        of: &ConsumerRecord,
+        fault: &Fault,
+        now: Instant,
+    ) -> FailureHistory {
+        let before = self.failures.get(&of.offset);
+        let limit = self.settings.retry_limit;
+        let history = self
+            .health
+            .record_function_failure(before, fault, now, limit);
+        self.failures.insert(of.offset, history);
+        history
     }
 
-    async fn commit<S: PartitionStore>(
+    async fn commit<S: FunctionStore>(
         &mut self,
         store: &mut S,
-        records: &[ConsumerRecord],
+        position: i64,
         mut batch: SettledBatch<'_>,
-    ) -> Result<(SqlStep, bool), S::Error> {
-        let last = records.last().expect("a batch has records").offset;
-        let position = last + 1;
-        let ownership = Ownership {
-            position,
-            ..self.ownership
-        };
-        if !batch.repeated().is_empty() {
-            store.unclaim(batch.repeated()).await?;
+    ) -> Result<BatchSummary, S::Error> {
+        if !batch.unclaimed().is_empty() {
+            store.unclaim(batch.unclaimed()).await?;
         }
-        batch
-            .store_versions(store, self.settings.version_gaps)
-            .await?;
-        let token = store.commit(&ownership, batch.dead_letters()).await?;
-        self.ownership = Ownership { token, ..ownership };
-        for (_, history) in self.suspects.extract_if(|offset, _| *offset < position) {
+        let gaps = self.settings.version_gaps;
+        batch.store_versions(store, gaps).await?;
+        let advanced = self.ownership.at(position);
+        let token = store.commit(&advanced, batch.dead_letters()).await?;
+        self.ownership = Ownership { token, ..advanced };
+        for (_, history) in self.failures.extract_if(|offset, _| *offset < position) {
             if !history.is_blamed() {
-                self.health.recovers(&history);
+                self.health.record_recovery(&history);
             }
         }
         self.backoff.reset();
-        self.cut = None;
-        let done = batch.into_done();
-        if !done.failed.is_empty() || self.singly_to.is_some_and(|to| to < position) {
-            self.singly_to = None;
-        }
-        Ok((SqlStep::Worked(done), true))
+        let summary = batch.into_summary();
+        self.mode = match self.mode {
+            Mode::OneByOne { last } | Mode::Prefix { last, .. } | Mode::Probing { last, .. }
+                if summary.failed.is_empty() && position <= last =>
+            {
+                Mode::OneByOne { last }
+            }
+            _ => Mode::Batch,
+        };
+        Ok(summary)
     }
 
-    /// Locks the letters that are due, and those behind them.
-    async fn read_letters<S: PartitionStore>(
+    /// Locks the dead letters that are due, and those that they hold.
+    async fn lock_letters<S: FunctionStore>(
         &mut self,
         store: &mut S,
         now: Instant,
     ) -> Result<Option<DeadLetterPage>, S::Error> {
-        let (most, gaps) = (self.page_rows, self.settings.version_gaps);
-        let must_wait = |letter: &DueDeadLetter| yields(letter, &self.queue);
-        let room = Room {
+        let most = self.sizes.letters_per_transaction();
+        let must_wait =
+            |it: &DueDeadLetter| it.is_gap && self.queue.iter().any(|record| it.yields_to(record));
+        let demand = LetterDemand {
             most,
-            running: &[],
+            in_flight: &[],
             must_wait,
         };
-        let heads = self.letters.next(store, room, &self.health, now).await?;
+        let heads = self
+            .scheduler
+            .lock_next(store, demand, &self.health, now)
+            .await?;
         if heads.is_empty() {
             return Ok(None);
         }
-        let page = DeadLetterPage::read(store, heads, most, gaps, must_wait);
+        let page = DeadLetterPage::read(store, heads, most, self.settings.version_gaps, must_wait);
         page.await.map(Some)
     }
 
-    /// Calls the function for a page of letters, and commits. Calls shrink until a failing letter is alone.
-    async fn run<S: PartitionStore>(
+    /// Calls the function for the locked dead letters, and commits. Calls shrink until a failing one is alone.
+    async fn retry_letters<S: FunctionStore>(
         &mut self,
         store: &mut S,
         mut page: DeadLetterPage,
         now: impl Fn() -> Instant,
-    ) -> Result<SqlStep, S::Error> {
+    ) -> Result<BatchSummary, S::Error> {
         // Records, operators and a shutdown all wait for this transaction.
         let deadline = now() + self.settings.transaction / 10;
-        // A failed call leaves no savepoint, and it shrinks the page or the next call.
-        while page.successful_calls() < SINGLY {
-            if !self.call_letters(store, &mut page, &now).await? || now() > deadline {
+        while page.successful_calls() < MOST_CALLS
+            && let Some((first, records)) = page.next_call(self.sizes.letters_per_call())
+        {
+            let rows = records.len();
+            let call = self.health.begin_call();
+            let began = now();
+            let result = store.call(&records).await?;
+            self.sizes.adapt_to_letter_call(rows, &result);
+            // The locks of this transaction may be the cause of a deadlock.
+            let must_commit = result.error_code() == Some(DEADLOCK);
+            if result == CallResult::Applied {
+                self.health.record_batch_answer(call, rows);
+                page.apply(rows);
+            } else if rows == 1 {
+                self.scheduler.record_failed_call(began, now());
+                match self.judge_letter(first, call, result, now()) {
+                    Some(outcome) => page.end_first(outcome),
+                    None => page.skip_first(),
+                }
+            }
+            if must_commit || now() > deadline {
                 break;
             }
         }
-        let rows = if page.is_finished() {
-            self.page_rows * 2
-        } else {
-            SINGLY.max(self.page_rows / 2)
-        };
-        self.page_rows = rows.min(self.settings.batch_rows);
-        let (ends, done) = page.commit(store, &mut self.ownership).await?;
-        for (id, end) in ends {
-            if end == RetryOutcome::Resolved {
-                self.letters.record_success(id, &mut self.health);
+        self.sizes.adapt_to_letter_transaction(page.is_finished());
+        let (outcomes, summary) = page.commit(store, &mut self.ownership).await?;
+        for (id, outcome) in outcomes {
+            if outcome == RetryOutcome::Resolved {
+                self.scheduler.record_success(id, &mut self.health);
             }
-            end.log(id);
-            self.letters.ends(id);
+            outcome.log(id);
+            self.scheduler.remove(id);
         }
-        Ok(SqlStep::Worked(done))
+        Ok(summary)
     }
 
-    /// Makes the page's next call. Returns whether the transaction may make another.
-    async fn call_letters<S: PartitionStore>(
+    /// Returns the outcome of a dead letter's failed call. `None`: it is not blamed, and stays due.
+    fn judge_letter(
         &mut self,
-        store: &mut S,
-        page: &mut DeadLetterPage,
-        now: impl Fn() -> Instant,
-    ) -> Result<bool, S::Error> {
-        let Some((first, records)) = page.next_call(self.letter_rows) else {
-            return Ok(false);
-        };
-        let count = records.len();
-        let call = self.health.begin();
-        let began = now();
-        let (fault, is_transient) = match store.call(&records).await? {
-            CallResult::Applied => {
-                self.health.answers_batch(call, count);
-                page.apply(count);
-                self.letter_streak += count;
-                self.letter_rows = self.letter_rows.max(self.letter_streak);
-                return Ok(true);
+        letter: &DueDeadLetter,
+        call: CallNumber,
+        result: CallResult,
+        now: Instant,
+    ) -> Option<RetryOutcome> {
+        let Self {
+            scheduler,
+            health,
+            settings,
+            ..
+        } = self;
+        if result.is_transient() {
+            let history =
+                scheduler.count_transient_failure(letter.id, health, now, settings.retry_limit);
+            if !history.is_blamed() {
+                scheduler.retry_later(letter.id, history, now);
+                return None;
             }
-            CallResult::Permanent(fault) => (fault, false),
-            CallResult::Transient(fault) => (fault, true),
-        };
-        // The locks of this transaction may be the cause.
-        let is_deadlock = fault.code == DEADLOCK;
-        self.letter_streak = 0;
-        self.letter_rows = if is_transient { 1 } else { count.div_ceil(4) };
-        if count > 1 {
-            return Ok(!is_deadlock);
-        }
-        self.letters.record_failure(began, now());
-        if !is_transient {
-            self.health.answers(call);
-        }
-        if !is_transient || self.blames(first.id, now()) {
-            let pause = self.settings.pause(first.attempts + 1, &mut self.random);
-            page.end_first(RetryOutcome::Failed(fault, pause));
         } else {
-            page.skip_first();
+            health.record_answer(call);
         }
-        Ok(!is_deadlock)
+        let delay = settings.retry_delay(letter.attempts + 1, &mut self.random);
+        Some(RetryOutcome::Failed(result.fault()?.clone(), delay))
     }
-
-    /// Counts a transient failure of a letter. Unless the letter is to blame, it stays due.
-    fn blames(&mut self, id: i64, now: Instant) -> bool {
-        let limit = self.settings.retry_limit;
-        let history = self.letters.judge(id, &mut self.health, now, limit);
-        if !history.is_blamed() {
-            self.letters.retry(id, history, now);
-        }
-        history.is_blamed()
-    }
-}
-
-fn yields(letter: &DueDeadLetter, queue: &VecDeque<ConsumerRecord>) -> bool {
-    letter.is_gap && queue.iter().any(|record| letter.yields_to(record))
-}
-
-/// Claims the records' events, and reads what is known of them and of their keys' versions.
-async fn claim<S: PartitionStore>(
-    store: &mut S,
-    records: &[ConsumerRecord],
-    gaps: VersionGaps,
-) -> Result<InboxFacts, S::Error> {
-    let records: Vec<_> = records.iter().collect();
-    let mut facts = store.claim(&records).await?;
-    facts.versions = VersionGuard::read(store, &records, gaps).await?;
-    Ok(facts)
 }

@@ -10,10 +10,11 @@
 use std::collections::BTreeMap;
 
 /// Why a partition with `has_gap` is not read.
-pub const REFUSED: &str = ": Kafka did not have the next record earlier, so the log was truncated";
+pub const TRUNCATED_EARLIER: &str =
+    ": Kafka did not have the next record earlier, so the log was truncated";
 
 /// What `--accept-gap` does about a gap.
-pub const GO_ON: &str = "To go on with what the topic has";
+pub const SKIP_THE_GAP: &str = "To go on with what the topic has";
 
 /// Where a partition of the topic begins and ends now.
 #[derive(Clone, Copy, Debug)]
@@ -87,7 +88,7 @@ pub enum StartPoint {
     End,
 }
 
-/// The answers of database and Kafka, in the order in which they are asked. Other members may apply
+/// The stored positions before and after Kafka was asked about the topic. Other members may apply
 /// events meanwhile, so `before` is compared with the topic's end, and `after` with its beginning.
 #[derive(Clone, Debug)]
 pub struct StartFacts {
@@ -123,9 +124,9 @@ pub struct MissingEvents {
 }
 
 impl MissingEvents {
-    /// Whether a running consumer has to stop although Kafka refused nothing. A recreated topic may look like the old one, and a
-    /// rebalance drops a refusal that was not read yet. `idle_at` returns the position of a partition that this
-    /// process owns and has no records of: what retention removed may still be in hand.
+    /// Whether a running consumer must stop although Kafka reported no error: a recreated topic may look
+    /// like the old one, and a rebalance drops an unread error. `idle_at` returns the position of a
+    /// partition whose worker has no records, as a busy one may have read what retention removed.
     pub fn is_final(&self, topic: &TopicFacts, idle_at: impl Fn(i32) -> Option<i64>) -> bool {
         self.gaps.iter().any(|gap| {
             // A broker may not list yet a partition that was added.
@@ -185,7 +186,7 @@ impl StartFacts {
         (!gaps.is_empty()).then_some(MissingEvents {
             gaps,
             why,
-            remedy: GO_ON,
+            remedy: SKIP_THE_GAP,
         })
     }
 
@@ -232,7 +233,9 @@ impl StartFacts {
                 ..gap(beginning, true, &why)
             })
         } else {
-            stored.has_gap.then(|| gap(beginning, true, REFUSED))
+            stored
+                .has_gap
+                .then(|| gap(beginning, true, TRUNCATED_EARLIER))
         }
     }
 }

@@ -1,6 +1,11 @@
-//! What a lane asks of the consumer's database. Each function is one statement, or several that nothing depends on in
-//! between; any of them may find the connection lost. One that returns nothing may be sent with the next, which then
-//! reports its error.
+//! What the consumer's decisions need of the database. PostgreSQL and the simulator implement it.
+//!
+//! Each partition has a row with its position and a fencing token. Every take-over and every commit
+//! stores a new token. A worker whose token is no longer there is *fenced*: another process has the
+//! partition, a commit succeeded unnoticed, or the database was restored.
+//!
+//! Any method may find the connection lost. One that returns no data may be sent together with the
+//! next, which then reports its error.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -14,12 +19,11 @@ use super::{
 };
 use crate::core::dead_letter::{messages::Fault, privacy::public, rule, state::Change};
 
-/// What the owner's last transaction left in the partition's row. Random: a database that was put back to a backup must
-/// not come to the same one again.
+/// It is random, so that a restored database never reaches the same token again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FencingToken(pub i64);
 
-/// A partition as its owner left it.
+/// A partition's row as its owner last committed it.
 #[derive(Clone, Copy, Debug)]
 pub struct Ownership {
     pub partition: i32,
@@ -31,9 +35,13 @@ pub struct Ownership {
 }
 
 impl Ownership {
-    /// No record comes before `to`: what is there ends transactions of producers. `false`: the partition is not as its owner
-    /// left it.
-    pub async fn pass<S: PartitionStore>(
+    pub fn at(self, position: i64) -> Ownership {
+        Ownership { position, ..self }
+    }
+
+    /// Moves the position past offsets without records, such as Kafka's transaction markers.
+    /// Returns `false` if fenced.
+    pub async fn advance_to<S: PartitionStore>(
         &mut self,
         store: &mut S,
         to: i64,
@@ -41,31 +49,36 @@ impl Ownership {
         if !store.begin(self).await? {
             return Ok(false);
         }
-        let passed = Ownership {
-            position: to,
-            ..*self
-        };
-        let token = store.commit(&passed, &[]).await?;
-        *self = Ownership { token, ..passed };
+        let advanced = self.at(to);
+        let token = store.commit(&advanced, &[]).await?;
+        *self = Ownership { token, ..advanced };
         Ok(true)
     }
 }
 
-/// What became of calls of the handler.
+/// The result of a call of the handler.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum CallResult {
     Applied,
-    /// It may do better later.
+    /// The same call may succeed later.
     Transient(Fault),
-    /// It would fail again.
+    /// The same call would fail again.
     Permanent(Fault),
 }
 
 impl CallResult {
+    pub fn is_transient(&self) -> bool {
+        matches!(self, CallResult::Transient(_))
+    }
+
     pub fn error_code(&self) -> Option<&str> {
+        Some(&self.fault()?.code)
+    }
+
+    pub fn fault(&self) -> Option<&Fault> {
         match self {
             CallResult::Applied => None,
-            CallResult::Transient(fault) | CallResult::Permanent(fault) => Some(&fault.code),
+            CallResult::Transient(fault) | CallResult::Permanent(fault) => Some(fault),
         }
     }
 }
@@ -77,14 +90,14 @@ pub enum IdOrder {
     NewestFirst,
 }
 
-/// A dead letter that is to be run.
+/// A dead letter that is locked for a retry.
 #[derive(Clone, Debug)]
 pub struct DueDeadLetter {
     pub id: i64,
-    /// Failed ones since it became a letter.
+    /// Its failed retries so far.
     pub attempts: u32,
     pub record: ConsumerRecord,
-    /// It has waited for a version: see [`super::VersionGuard`].
+    /// It is a gap letter: it has waited for an earlier version of its aggregate.
     pub is_gap: bool,
     /// An operator has replayed it although its version is out of order.
     pub is_accepted: bool,
@@ -101,7 +114,7 @@ impl DueDeadLetter {
             && record.version < own.version
     }
 
-    /// Returns its end if it must not be called.
+    /// Returns its outcome if it is invalid or its version forbids a call.
     pub(super) fn outcome_without_call(&self, versions: &VersionGuard) -> Option<RetryOutcome> {
         if let Some(fault) = &self.record.fault {
             return Some(RetryOutcome::Failed(fault.clone(), None));
@@ -122,12 +135,13 @@ impl DueDeadLetter {
     }
 }
 
+/// What the retry of a dead letter came to.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetryOutcome {
     Resolved,
     /// It is resolved without a call, because a higher version was applied.
     Stale,
-    /// `None`: it is dead.
+    /// With the delay until the next retry. `None`: its status becomes `dead`.
     Failed(Fault, Option<Duration>),
     /// It is a gap letter from now on, which costs no attempt.
     Waits {
@@ -146,7 +160,7 @@ impl RetryOutcome {
         }
     }
 
-    /// After the commit, so that the log agrees with the table.
+    /// Logs a failure. Call it after the commit, so that the log agrees with the table.
     pub(super) fn log(&self, id: i64) {
         if let RetryOutcome::Failed(fault, pause) = self {
             let (code, text, dead) = (&fault.code, public(fault), pause.is_none());
@@ -157,37 +171,34 @@ impl RetryOutcome {
 
 #[expect(
     async_fn_in_trait,
-    reason = "whether the future can change threads is up to the session"
+    reason = "whether the future can change threads is up to the store"
 )]
 pub trait PartitionStore {
-    /// The connection is lost, or the server refused a statement of ours: the transaction is over. If this was its commit, it
-    /// may have got through.
+    /// Ends the transaction. If it came from a commit, that commit may have succeeded.
     type Error;
 
-    /// Waits for the transaction of the last owner, and leaves a token of ours. The partition's open letters then have, and
-    /// claim, the event ids that today's configuration gives them.
+    /// Waits for the last owner's transaction, and stores a new token. It also gives the open dead
+    /// letters the event ids that the current configuration reads from them.
     async fn take_over(&mut self, partition: i32) -> Result<Ownership, Self::Error>;
 
-    /// Begins a transaction that locks the partition's row. `false`: the partition is not as its owner left it, and no
-    /// transaction is open.
+    /// Begins a transaction that locks the partition's row. `false`: fenced, and rolled back.
     async fn begin(&mut self, ownership: &Ownership) -> Result<bool, Self::Error>;
 
-    /// With no record to apply, and without a transaction: whether a letter can be run that is not one of `except`.
-    /// `None`: the partition is not as its owner left it.
+    /// Whether a dead letter other than `except` is due. It needs no transaction. `None`: fenced.
     async fn has_due_letter(
         &mut self,
         ownership: &Ownership,
         except: &[i64],
     ) -> Result<Option<bool>, Self::Error>;
 
-    /// Claims the ids of these records' events, and then reads what is known of them.
+    /// Inserts the records' event ids into the inbox, and then reads the facts about them.
     async fn claim(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts, Self::Error>;
 
     /// Takes back claims of this transaction.
     async fn unclaim(&mut self, records: &[&ConsumerRecord]) -> Result<(), Self::Error>;
 
-    /// Reads the highest applied version of each of these distinct aggregates that has one. In a transaction it locks them
-    /// all: after partitions were added, two owners may have events of one key.
+    /// Reads the highest applied versions of these distinct aggregates. In a transaction it locks them,
+    /// because after partitions were added, two workers may have events of one key.
     async fn read_versions(
         &mut self,
         of: &[Aggregate],
@@ -199,7 +210,7 @@ pub trait PartitionStore {
         versions: &HashMap<Aggregate, i64>,
     ) -> Result<(), Self::Error>;
 
-    /// Does what [`PartitionStore::read_versions`] does. If gaps hold, it also reads the range of each aggregate's open gap letters.
+    /// Also reads the range of each aggregate's open gap letters, if events wait at gaps.
     async fn read_version_guard(
         &mut self,
         of: &[Aggregate],
@@ -212,11 +223,8 @@ pub trait PartitionStore {
         applied: &HashMap<Aggregate, i64>,
     ) -> Result<(), Self::Error>;
 
-    /// Calls the handler for these records, in order. Unless all is done, no effect is left.
-    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, Self::Error>;
-
-    /// Locks up to `most` letters of the partition that are due or were asked for, each the first open one of its key, and
-    /// makes them `replaying`. None is one of `except`. Gap letters come after all others of their key, by version.
+    /// Locks up to `most` due dead letters other than `except`, and makes them `replaying`. Each is the
+    /// first open one of its key. Gap letters come after all others of their key, by version.
     async fn lock_due_letters(
         &mut self,
         except: &[i64],
@@ -224,19 +232,20 @@ pub trait PartitionStore {
         order: IdOrder,
     ) -> Result<Vec<DueDeadLetter>, Self::Error>;
 
-    /// Locks for each of `heads` up to `each` open letters that come next in its key, in order. They end before the first
-    /// that waits for its time or an operator, or that is of another partition. A gap letter is followed by the
-    /// next gap letters, due or not, and any other letter by none of them.
+    /// Locks for each of `heads` up to `each` open dead letters that come next in its key. They end
+    /// before the first that waits for its time or an operator, or is of another partition. Gap letters
+    /// follow only a gap letter, whether they are due or not.
     async fn lock_followers(
         &mut self,
         heads: &[DueDeadLetter],
         each: usize,
     ) -> Result<Vec<Vec<DueDeadLetter>>, Self::Error>;
 
-    /// Stores the ends of those letters that are still open, and releases the next one of each key.
-    async fn store_outcomes(&mut self, ends: &[(i64, RetryOutcome)]) -> Result<(), Self::Error>;
+    /// Stores the outcomes of dead letters that are still open, and releases the next of each key.
+    async fn store_outcomes(&mut self, outcomes: &[(i64, RetryOutcome)])
+    -> Result<(), Self::Error>;
 
-    /// Writes letters and position, and leaves a new token.
+    /// Stores the new dead letters, the position and a new token, and commits.
     async fn commit(
         &mut self,
         ownership: &Ownership,
@@ -246,11 +255,17 @@ pub trait PartitionStore {
     async fn rollback(&mut self) -> Result<(), Self::Error>;
 }
 
-/// For effects that are elsewhere.
+/// The store of handler `sql`, whose effects are part of the transaction.
+#[expect(async_fn_in_trait, reason = "see above")]
+pub trait FunctionStore: PartitionStore {
+    /// Calls the function for these records, in order. If one fails, none has an effect.
+    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, Self::Error>;
+}
+
+/// The store of handler `http`, whose effects happen between two transactions.
 #[expect(async_fn_in_trait, reason = "see above")]
 pub trait LookupStore: PartitionStore {
-    /// Reads what is known of these records' events and versions, without a transaction. `None`: the partition is not as
-    /// its owner left it.
+    /// Reads the facts about these records, without a claim or a transaction. `None`: fenced.
     async fn look_up(
         &mut self,
         ownership: &Ownership,
@@ -258,14 +273,13 @@ pub trait LookupStore: PartitionStore {
         gaps: VersionGaps,
     ) -> Result<Option<InboxFacts>, Self::Error>;
 
-    /// As [`PartitionStore::begin`], but it need not wait for the answer. So the transaction must have no effect outside the
-    /// database, and only [`LookupStore::commit_and_look_up`] may commit it.
+    /// Begins a transaction without waiting for the token's comparison. So it must have no effect outside
+    /// the database, and only [`LookupStore::commit_and_look_up`] may commit it.
     async fn begin_deferred(&mut self, ownership: &Ownership) -> Result<bool, Self::Error> {
         self.begin(ownership).await
     }
 
-    /// Commits, and then looks up `records` if there are any. `None`: the partition is not as its owner left it, and no
-    /// transaction is open.
+    /// Commits, and looks up `records` in the same round trip. `None`: fenced, with no open transaction.
     async fn commit_and_look_up(
         &mut self,
         ownership: &Ownership,

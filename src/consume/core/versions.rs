@@ -39,19 +39,19 @@ pub enum VersionVerdict {
     Stale,
     /// It waits for this version.
     Gap(i64),
-    /// This higher version was applied, and the event must not be passed over.
+    /// This higher version was applied, and the event must not be skipped.
     Late(i64),
 }
 
 /// The open gap letters of an aggregate.
 #[derive(Clone, Copy, Debug)]
 pub struct GapRange {
-    /// The place of the first one in their order: its version, then its id.
+    /// The version and the dead letter's id of the first one, which is how they are ordered.
     pub first: (i64, i64),
     pub last_version: i64,
 }
 
-/// The highest version of some aggregates.
+/// The highest applied version of some aggregates, and their open gap letters.
 #[derive(Clone, Debug, Default)]
 pub struct VersionGuard {
     applied: HashMap<Aggregate, i64>,
@@ -131,25 +131,27 @@ impl VersionGuard {
         Ok(stored)
     }
 
+    /// Judges a new record, which comes after all gap letters of its version.
     pub fn judge(&self, record: &ConsumerRecord) -> VersionVerdict {
-        self.judge_at(record, Some(i64::MAX))
+        self.judge_in_order(record, Some(i64::MAX))
     }
 
     pub fn judge_letter(&self, letter: &DueDeadLetter) -> VersionVerdict {
         if letter.is_accepted && self.gaps != VersionGaps::Allow {
             return VersionVerdict::Apply;
         }
-        // The session returns gap letters in their order.
-        self.judge_at(&letter.record, Some(letter.id).filter(|_| !letter.is_gap))
+        // The store returns gap letters in their order.
+        self.judge_in_order(&letter.record, Some(letter.id).filter(|_| !letter.is_gap))
     }
 
     /// Whether the record's predecessor is applied. That of a waiting tombstone is a gap letter, so it is not.
     pub fn has_no_gap(&self, record: &ConsumerRecord) -> bool {
-        record.version.is_some() && !matches!(self.judge_at(record, None), VersionVerdict::Gap(_))
+        record.version.is_some()
+            && !matches!(self.judge_in_order(record, None), VersionVerdict::Gap(_))
     }
 
-    /// `id`: its place among the gap letters of its version. `None`: it is their first.
-    fn judge_at(&self, record: &ConsumerRecord, id: Option<i64>) -> VersionVerdict {
+    /// `id` orders the record among the gap letters of its version. `None`: it is their first.
+    fn judge_in_order(&self, record: &ConsumerRecord, id: Option<i64>) -> VersionVerdict {
         let Some((aggregate, version)) = record.aggregate_and_version() else {
             let may_wait = id.is_some() && !self.gap_ranges.is_empty();
             let range = may_wait.then(|| self.gap_ranges.get(&record.aggregate()?));
@@ -178,7 +180,7 @@ impl VersionGuard {
         }
     }
 
-    /// Takes the record's version into account.
+    /// Counts the record's version as applied.
     pub fn raise(&mut self, record: &ConsumerRecord) {
         if let Some((aggregate, version)) = record.aggregate_and_version() {
             self.raise_to(aggregate, version);
@@ -188,6 +190,7 @@ impl VersionGuard {
     /// Takes into account that the record becomes a gap letter. `id`: of its dead letter, if it has one.
     pub fn add_gap_letter(&mut self, record: &ConsumerRecord, id: Option<i64>) {
         if let Some((aggregate, version)) = record.aggregate_and_version() {
+            // A dead letter without an id yet sorts after the stored ones, and before new records.
             let place = (version, id.unwrap_or(i64::MAX - 1));
             let range = self.gap_ranges.entry(aggregate).or_insert(GapRange {
                 first: place,

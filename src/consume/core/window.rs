@@ -1,16 +1,17 @@
-//! How many records of a partition are in hand.
+//! Bounds the memory of a partition's records that are read and not yet settled. The worker adds each
+//! record that it reads, and stops reading while the window is full.
 
 use std::collections::VecDeque;
 
 use super::record::ConsumerRecord;
 
-/// What records of a partition may take here. The Kafka client reads as many ahead.
+/// The window is full at this size. The Kafka client reads as much ahead.
 const MOST_BYTES: usize = 1 << 19;
 
-/// Records beyond that, at most.
+/// The most records that may exceed that size.
 const MOST_SPARE: usize = 16;
 
-/// Weights and times of the records from the position on.
+/// The size and the event time of each record from the position on.
 #[derive(Debug, Default)]
 pub struct ReadWindow {
     records: VecDeque<(usize, i64)>,
@@ -19,17 +20,17 @@ pub struct ReadWindow {
 
 impl ReadWindow {
     pub fn push(&mut self, record: &ConsumerRecord) {
-        let weight = weight(record);
-        self.bytes += weight;
-        self.records.push_back((weight, record.at));
+        let size = size(record);
+        self.bytes += size;
+        self.records.push_back((size, record.at));
     }
 
-    /// Only the answer for a later record tells a failing event from an outage. So each failure of the first record makes room for
-    /// one more.
+    /// Each failure of the first record makes room for one more, because only the result of a later
+    /// record distinguishes a bad event from an outage.
     pub fn is_full(&self, failures_of_first: u32) -> bool {
         let spare = MOST_SPARE.min(failures_of_first as usize);
         let spare = self.records.iter().rev().take(spare);
-        self.bytes - spare.map(|(weight, _)| weight).sum::<usize>() >= MOST_BYTES
+        self.bytes - spare.map(|(size, _)| size).sum::<usize>() >= MOST_BYTES
     }
 
     /// When the first record's event occurred.
@@ -37,14 +38,15 @@ impl ReadWindow {
         self.records.front().map(|(_, at)| *at)
     }
 
-    /// All but the last `count` records are settled.
+    /// Removes all but the last `count` records.
     pub fn keep(&mut self, count: usize) {
         let gone = self.records.drain(..self.records.len() - count);
-        self.bytes -= gone.map(|(weight, _)| weight).sum::<usize>();
+        self.bytes -= gone.map(|(size, _)| size).sum::<usize>();
     }
 }
 
-fn weight(record: &ConsumerRecord) -> usize {
+/// Estimates the record's bytes in memory, with the overhead of its structs.
+fn size(record: &ConsumerRecord) -> usize {
     let length = |bytes: &Option<Vec<u8>>| bytes.as_ref().map_or(0, Vec::len);
     let headers = record.headers.iter();
     let headers = headers.map(|(name, value)| name.len() + length(value) + 48);

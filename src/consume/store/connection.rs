@@ -24,8 +24,8 @@ use crate::{
         consumer::Consumer,
         core::{
             Aggregate, CallResult, ConsumerRecord, DeadLetterCause, DueDeadLetter, FencingToken,
-            IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore,
-            RetryOutcome, VersionGaps, VersionGuard, identity::EventIdentity,
+            FunctionStore, IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership,
+            PartitionStore, RetryOutcome, VersionGaps, VersionGuard, identity::EventIdentity,
         },
         handler::function,
         source::kafka::{group_offsets::PartitionOffsets, topics},
@@ -276,11 +276,11 @@ impl PartitionStore for StoreConnection {
                     "a gap was accepted during the take-over"
                 )));
             }
-            let why = format!("partition {partition}{}", topics::REFUSED);
+            let why = format!("partition {partition}{}", topics::TRUNCATED_EARLIER);
             return Err(StoreError(topics::missing(
                 &self.consumer,
                 &why,
-                topics::GO_ON,
+                topics::SKIP_THE_GAP,
             )));
         }
         let ownership = Ownership {
@@ -356,25 +356,6 @@ impl PartitionStore for StoreConnection {
         versions::wake_gap_letters(&self.client, &self.consumer, applied)
     }
 
-    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, StoreError> {
-        let began = Instant::now();
-        let spans: Vec<_> = records
-            .iter()
-            .filter_map(|it| self.begin_span(it))
-            .collect();
-        let answer = function::call(&self.client, &self.consumer, &self.deadlocks, records).await;
-        let is_repeated = matches!(answer, Ok(CallResult::Transient(_)) | Err(_));
-        self.consumer.calls.record(began, is_repeated);
-        // Any event of a refused batch may be the cause. The smaller calls that follow get the spans.
-        if records.len() == 1 || !matches!(answer, Ok(CallResult::Permanent(_))) {
-            let code = answer
-                .as_ref()
-                .map_or(Some("no_answer"), CallResult::error_code);
-            spans.into_iter().for_each(|span| span.end(code));
-        }
-        answer
-    }
-
     async fn lock_due_letters(
         &mut self,
         except: &[i64],
@@ -441,6 +422,27 @@ impl PartitionStore for StoreConnection {
 
     async fn rollback(&mut self) -> Result<(), StoreError> {
         self.end_with("ROLLBACK").await
+    }
+}
+
+impl FunctionStore for StoreConnection {
+    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, StoreError> {
+        let began = Instant::now();
+        let spans: Vec<_> = records
+            .iter()
+            .filter_map(|it| self.begin_span(it))
+            .collect();
+        let answer = function::call(&self.client, &self.consumer, &self.deadlocks, records).await;
+        let is_repeated = matches!(answer, Ok(CallResult::Transient(_)) | Err(_));
+        self.consumer.calls.record(began, is_repeated);
+        // Any event of a refused batch may be the cause. The smaller calls that follow get the spans.
+        if records.len() == 1 || !matches!(answer, Ok(CallResult::Permanent(_))) {
+            let code = answer
+                .as_ref()
+                .map_or(Some("no_answer"), CallResult::error_code);
+            spans.into_iter().for_each(|span| span.end(code));
+        }
+        answer
     }
 }
 

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use walpost::consume::core::{
-    ApplySettings, CallResult, ConsumerRecord, Ownership,
+    Applier as _, ApplySettings, CallResult, ConsumerRecord, Ownership,
     http::{EventRef, HttpApplier, HttpStep},
 };
 
@@ -136,7 +136,7 @@ impl Caller {
             answered.push(event);
         }
         let pause = world.dice.one_in(4).then_some(Duration::from_secs(5));
-        self.lane.answers(of, answer, pause, now);
+        self.lane.record_result(of, answer, pause, now);
         true
     }
 

@@ -11,8 +11,8 @@ use std::{
 use walpost::{
     consume::core::{
         Aggregate, CallResult, ConsumerRecord, DeadLetterCause, DueDeadLetter, FencingToken,
-        IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore, RetryOutcome,
-        VersionGaps, VersionGuard, decision::WaitReason,
+        FunctionStore, IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore,
+        RetryOutcome, VersionGaps, VersionGuard, decision::WaitReason,
     },
     core::dead_letter::{messages::Fault, rule, state::Change},
 };
@@ -599,31 +599,6 @@ impl PartitionStore for Connection {
         .await
     }
 
-    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, Lost> {
-        let id = self.id;
-        self.statement(|world| {
-            let mut done = Vec::new();
-            for record in records {
-                let event = record.event_id.parse().expect("a number");
-                let answer = world.outcome(event);
-                world.note(|| format!("session {id} calls for event {event}: {answer:?}"));
-                if answer != CallResult::Applied {
-                    return Some(answer);
-                }
-                done.push(event);
-            }
-            let is_letter = !world.open[&id].heads.is_empty();
-            if is_letter && !world.has(Rule::ResolveWithEffect) {
-                world.apply(&done);
-            } else {
-                let open = world.open.get_mut(&id).expect("a transaction");
-                open.effects.extend(done);
-            }
-            Some(CallResult::Applied)
-        })
-        .await
-    }
-
     async fn lock_due_letters(
         &mut self,
         except: &[i64],
@@ -721,6 +696,33 @@ impl PartitionStore for Connection {
         self.statement(|world| {
             world.open.remove(&self.id);
             Some(())
+        })
+        .await
+    }
+}
+
+impl FunctionStore for Connection {
+    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, Lost> {
+        let id = self.id;
+        self.statement(|world| {
+            let mut done = Vec::new();
+            for record in records {
+                let event = record.event_id.parse().expect("a number");
+                let answer = world.outcome(event);
+                world.note(|| format!("session {id} calls for event {event}: {answer:?}"));
+                if answer != CallResult::Applied {
+                    return Some(answer);
+                }
+                done.push(event);
+            }
+            let is_letter = !world.open[&id].heads.is_empty();
+            if is_letter && !world.has(Rule::ResolveWithEffect) {
+                world.apply(&done);
+            } else {
+                let open = world.open.get_mut(&id).expect("a transaction");
+                open.effects.extend(done);
+            }
+            Some(CallResult::Applied)
         })
         .await
     }

@@ -11,7 +11,8 @@ use std::{
 
 use walpost::{
     consume::core::{
-        ApplySettings, ConsumerRecord, PartitionStore, VersionGaps, sql, start::StartPlan,
+        Applier as _, ApplySettings, ConsumerRecord, PartitionStore, VersionGaps, sql,
+        start::StartPlan,
     },
     core::dead_letter::state::Change,
 };

@@ -13,9 +13,10 @@ use futures_util::FutureExt as _;
 use walpost::{
     consume::{
         core::{
-            Aggregate, ApplySettings, CallResult, ConsumerRecord, DueDeadLetter, FencingToken,
-            IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore, ReadWindow,
-            RetryOutcome, VersionGaps, VersionGuard, http, sql,
+            Aggregate, Applier as _, ApplySettings, CallResult, ConsumerRecord, DueDeadLetter,
+            FencingToken, FunctionStore, IdOrder, InboxFacts, LookupStore, NewDeadLetter,
+            Ownership, PartitionStore, ReadWindow, RetryOutcome, VersionGaps, VersionGuard, http,
+            sql,
         },
         status::{Component, ConsumerStatus},
     },
@@ -131,7 +132,7 @@ impl Bench {
             {
                 count += calls.len();
                 for (of, record) in calls {
-                    lane.answers(of, self.answer(&record), pause, now);
+                    lane.record_result(of, self.answer(&record), pause, now);
                 }
             }
             self.pass(TICK);
@@ -181,29 +182,6 @@ impl PartitionStore for Bench {
 
     async fn wake_gap_letters(&mut self, _: &HashMap<Aggregate, i64>) -> Result<(), ()> {
         unreachable!("events without versions cause no statement")
-    }
-
-    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, ()> {
-        self.calls += 1;
-        if let Some(code) = self.lacks
-            && records.iter().any(|record| record.offset % 2 == 0)
-        {
-            return Ok(CallResult::Transient(Fault::event(code, String::new())));
-        }
-        if let Some(at) = records.iter().position(|it| (self.is_broken)(it.offset)) {
-            self.pass(self.each * (at as u32 + 1));
-            return Ok(self.answer(records[at]));
-        }
-        let takes = self.each * records.len() as u32;
-        self.pass(takes.min(TIMEOUT));
-        if takes > TIMEOUT {
-            return Ok(CallResult::Transient(Fault::event("57014", String::new())));
-        }
-        let answer = self.answer(records[0]);
-        if answer != CallResult::Applied {
-            self.pass(TIMEOUT + TICK);
-        }
-        Ok(answer)
     }
 
     async fn lock_due_letters(
@@ -258,6 +236,31 @@ impl PartitionStore for Bench {
 
     async fn rollback(&mut self) -> Result<(), ()> {
         Ok(())
+    }
+}
+
+impl FunctionStore for Bench {
+    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, ()> {
+        self.calls += 1;
+        if let Some(code) = self.lacks
+            && records.iter().any(|record| record.offset % 2 == 0)
+        {
+            return Ok(CallResult::Transient(Fault::event(code, String::new())));
+        }
+        if let Some(at) = records.iter().position(|it| (self.is_broken)(it.offset)) {
+            self.pass(self.each * (at as u32 + 1));
+            return Ok(self.answer(records[at]));
+        }
+        let takes = self.each * records.len() as u32;
+        self.pass(takes.min(TIMEOUT));
+        if takes > TIMEOUT {
+            return Ok(CallResult::Transient(Fault::event("57014", String::new())));
+        }
+        let answer = self.answer(records[0]);
+        if answer != CallResult::Applied {
+            self.pass(TIMEOUT + TICK);
+        }
+        Ok(answer)
     }
 }
 

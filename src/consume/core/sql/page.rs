@@ -1,9 +1,15 @@
-//! The dead letters that one transaction of handler `sql` has locked, and their ends.
+//! The dead letters that one transaction of handler `sql` has locked for a retry, and their outcomes.
 //!
-//! Each key's letters are adjacent and in order. A letter that fails takes the rest of its key off
-//! the page. Letters without an end stay in the table as they are, so a page can be committed after any call.
+//! # Invariants
 //!
-//! With a1 a2 b1 b2: the call of all four fails, and so does that of a1 alone. That leaves b1 b2.
+//! - The dead letters of a key are adjacent and in order.
+//! - One that fails takes the rest of its key off the page, so none overtakes it.
+//! - Those without an outcome stay open in the table, so the page can be committed after any call.
+//!
+//! # Example
+//!
+//! The page has a1 a2 b1 b2, of keys a and b. The call for all four fails, and so does the one for a1
+//! alone. That leaves b1 b2 for the next call, and a2 stays held.
 
 use std::{collections::VecDeque, iter::once};
 
@@ -15,7 +21,7 @@ use crate::consume::core::{
 };
 
 pub struct DeadLetterPage {
-    /// Each with the id of its key's first letter.
+    /// The dead letters without an outcome. The id of each key's first one stands for the key.
     waiting: VecDeque<(i64, DueDeadLetter)>,
     ended: Vec<(DueDeadLetter, RetryOutcome)>,
     versions: VersionGuard,
@@ -25,7 +31,8 @@ pub struct DeadLetterPage {
 }
 
 impl DeadLetterPage {
-    /// Fills a page of up to `most` letters. `heads` must not be empty; they share the room equally.
+    /// Locks up to `most` dead letters. `heads` has the first one of each key, and must not be empty.
+    /// The keys get equal shares, and each ends before a dead letter that `must_wait`.
     pub async fn read<S: PartitionStore>(
         store: &mut S,
         heads: Vec<DueDeadLetter>,
@@ -60,13 +67,13 @@ impl DeadLetterPage {
     pub fn next_call(&mut self, most: usize) -> Option<(&DueDeadLetter, Vec<&ConsumerRecord>)> {
         loop {
             let (_, letter) = self.waiting.front()?;
-            let Some(end) = letter.outcome_without_call(&self.versions) else {
+            let Some(outcome) = letter.outcome_without_call(&self.versions) else {
                 break;
             };
-            if end == RetryOutcome::Stale {
+            if outcome == RetryOutcome::Stale {
                 self.batch.count_stale(&letter.record.event_id);
             }
-            self.end_first(end);
+            self.end_first(outcome);
         }
         let (mut versions, mut records) = (self.versions.clone(), Vec::new());
         for (_, letter) in self.waiting.iter().take(most) {
@@ -105,11 +112,11 @@ impl DeadLetterPage {
     }
 
     /// Ends the first letter, which was not applied.
-    pub fn end_first(&mut self, end: RetryOutcome) {
+    pub fn end_first(&mut self, outcome: RetryOutcome) {
         let Some((key, letter)) = self.waiting.pop_front() else {
             return;
         };
-        match end {
+        match outcome {
             RetryOutcome::Stale => {}
             // It no longer holds its key, and the missing version may be among its followers.
             RetryOutcome::Waits { .. } if !letter.is_gap => {
@@ -118,29 +125,29 @@ impl DeadLetterPage {
             }
             _ => self.waiting.retain(|(other, _)| *other != key),
         }
-        self.ended.push((letter, end));
+        self.ended.push((letter, outcome));
     }
 
-    /// Ends the transaction. Returns the ends that it has stored.
+    /// Ends the transaction, and returns the stored outcomes by the dead letter's id.
     pub async fn commit<S: PartitionStore>(
         mut self,
         store: &mut S,
         ownership: &mut Ownership,
     ) -> Result<(Vec<(i64, RetryOutcome)>, BatchSummary), S::Error> {
-        let mut ends = Vec::new();
-        for (letter, mut end) in self.ended {
-            if let RetryOutcome::Waits { is_due, .. } = &mut end {
+        let mut outcomes = Vec::new();
+        for (letter, mut outcome) in self.ended {
+            if let RetryOutcome::Waits { is_due, .. } = &mut outcome {
                 *is_due = self.versions.has_no_gap(&letter.record);
             }
-            ends.push((letter.id, end));
+            outcomes.push((letter.id, outcome));
         }
-        if ends.is_empty() {
+        if outcomes.is_empty() {
             store.rollback().await?;
         } else {
             self.batch.store_versions(store, self.gaps).await?;
-            store.store_outcomes(&ends).await?;
+            store.store_outcomes(&outcomes).await?;
             ownership.token = store.commit(ownership, &[]).await?;
         }
-        Ok((ends, self.batch.into_done()))
+        Ok((outcomes, self.batch.into_summary()))
     }
 }

@@ -11,7 +11,9 @@ use tokio::task::AbortHandle;
 use tokio_postgres::Client;
 
 use super::group_offsets;
-pub use crate::consume::core::start::{GO_ON, PartitionRange, REFUSED, TopicFacts};
+pub use crate::consume::core::start::{
+    PartitionRange, SKIP_THE_GAP, TRUNCATED_EARLIER, TopicFacts,
+};
 use crate::{
     base::error::{Exit, Failure, Stop},
     consume::consumer::Consumer,

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use futures_util::FutureExt as _;
-use walpost::consume::core::{CallResult, http, sql};
+use walpost::consume::core::{Applier as _, CallResult, http, sql};
 
 use super::{Bench, OWNED, record, settings};
 
@@ -66,7 +66,7 @@ impl Replay {
                 }
                 for (of, record) in calls {
                     bench.calls += 1;
-                    lane.answers(of, bench.answer(&record), None, clock.get());
+                    lane.record_result(of, bench.answer(&record), None, clock.get());
                 }
                 true
             }
@@ -144,7 +144,7 @@ fn a_reopened_dead_letter_waits_for_the_request_of_its_key() {
         );
         bench.due.insert(0, 1);
         assert_eq!(bench.run_http(&mut lane, 5, None), 0);
-        lane.answers(running, CallResult::Applied, None, bench.clock.get());
+        lane.record_result(running, CallResult::Applied, None, bench.clock.get());
         assert_eq!(bench.run_http(&mut lane, 1, None), 1);
     }
 }
@@ -166,6 +166,6 @@ fn new_records_of_a_key_that_catches_up_are_not_looked_up_after_each_letter() {
         lane.step(&mut bench, now).now_or_never();
         // After a few letters the records get their turn.
         assert_eq!(bench.lookups.len(), usize::from(id == 3));
-        lane.answers(letter, CallResult::Applied, None, now);
+        lane.record_result(letter, CallResult::Applied, None, now);
     }
 }

@@ -1,0 +1,96 @@
+//! What the response to an HTTP request means for its event, be it a record or a dead letter.
+//!
+//! | response | verdict |
+//! |---|---|
+//! | success | applied |
+//! | 409 | retry for a while, then failed |
+//! | any other permanent error | failed |
+//! | a transient error | retry, until the event is blamed because it keeps failing while others succeed |
+
+use std::time::{Duration, Instant};
+
+use super::EventRef;
+use crate::{
+    consume::core::{
+        blame::{CallNumber, FailureHistory, HandlerHealth},
+        scheduler::DeadLetterScheduler,
+        store::CallResult,
+    },
+    core::dead_letter::messages::Fault,
+};
+
+/// How long status 409 is retried. By the draft of `Idempotency-Key` it means that an earlier request
+/// is still at work, which is likely only after a request that failed.
+const CONFLICT_WAIT: Duration = Duration::from_secs(5);
+const CONFLICT_WAIT_AFTER_FAILURE: Duration = Duration::from_secs(300);
+
+pub enum RequestVerdict {
+    Applied,
+    /// A record becomes a dead letter, and a dead letter uses up a retry.
+    Failed(Fault),
+    /// The request is repeated after a pause, and nothing is stored.
+    Retry(FailureHistory),
+}
+
+pub struct SentRequest {
+    pub event: EventRef,
+    pub call: CallNumber,
+    /// The earlier transient failures of its event.
+    pub failures: Option<FailureHistory>,
+}
+
+impl SentRequest {
+    /// Returns the verdict, and counts the result in `health` and `scheduler`. `limit` is `retry_limit`.
+    pub fn judge(
+        &self,
+        result: CallResult,
+        health: &mut HandlerHealth,
+        scheduler: &mut DeadLetterScheduler,
+        limit: Duration,
+        now: Instant,
+    ) -> RequestVerdict {
+        let before = self.failures.as_ref();
+        match result {
+            CallResult::Applied => {
+                health.record_answer(self.call);
+                if let EventRef::DeadLetter(id) = self.event {
+                    scheduler.record_success(id, health);
+                } else if let Some(history) = before {
+                    health.record_recovery(history);
+                }
+                RequestVerdict::Applied
+            }
+            CallResult::Permanent(it)
+                if it.code == "409" && self.may_await_conflict(limit, now) =>
+            {
+                RequestVerdict::Retry(FailureHistory::postponed(before, now))
+            }
+            CallResult::Permanent(fault) => {
+                health.record_answer(self.call);
+                RequestVerdict::Failed(fault)
+            }
+            CallResult::Transient(fault) => {
+                let history = match self.event {
+                    EventRef::Offset(_) => health.record_request_failure(before, now, limit),
+                    EventRef::DeadLetter(id) => {
+                        scheduler.count_transient_failure(id, health, now, limit)
+                    }
+                };
+                if history.is_blamed() {
+                    return RequestVerdict::Failed(fault);
+                }
+                RequestVerdict::Retry(history)
+            }
+        }
+    }
+
+    fn may_await_conflict(&self, limit: Duration, now: Instant) -> bool {
+        self.failures.is_none_or(|history| {
+            let longest = match history.tries() {
+                0 => CONFLICT_WAIT,
+                _ => CONFLICT_WAIT_AFTER_FAILURE,
+            };
+            history.failing_for(now) < longest.min(limit)
+        })
+    }
+}
