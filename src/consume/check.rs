@@ -13,10 +13,10 @@ use tokio::{task::spawn_blocking, time::timeout};
 use tokio_postgres::Client;
 
 use super::{
-    consumer::{Consumer, Handler, reader},
+    consumer::{Consumer, Handler},
     core::start::TopicFacts,
     source::{
-        kafka::{startup, topics},
+        kafka::{client_settings, startup, topics},
         subscription::TopicSet,
     },
     store::queue_gap,
@@ -137,7 +137,8 @@ pub async fn check(
         group::check(config, &consumer, &found, client, findings).await?;
         sample::check(config, &consumer, &found, findings).await?;
         if let Some(client) = client {
-            let facts = startup::read_facts(client, &reader(config, &consumer)?, &consumer).await;
+            let facts =
+                startup::read_facts(client, &client_settings(config, &consumer)?, &consumer).await;
             let gaps = facts.and_then(|facts| match facts.missing() {
                 Some(missing) => Err(startup::stop_for(&consumer, &missing)),
                 None => Ok(()),
@@ -176,7 +177,7 @@ async fn ask<T: Send + 'static>(
     consumer: &Consumer,
     question: impl FnOnce(&BaseConsumer<LastFailure>) -> T + Send + 'static,
 ) -> anyhow::Result<T> {
-    let mut factory = reader(config, consumer)?;
+    let mut factory = client_settings(config, consumer)?;
     factory.settings.set("enable.partition.eof", "true");
     let client: kafka::Client<BaseConsumer<LastFailure>> = factory.create(LastFailure::default())?;
     let (answer, client) = spawn_blocking(move || (question(&client), client)).await?;
@@ -190,7 +191,7 @@ async fn topic(
     config: &Config,
     consumer: &Consumer,
 ) -> anyhow::Result<(TopicFacts, Option<Settings>)> {
-    let (reader, name) = (reader(config, consumer)?, consumer.topic.clone());
+    let (reader, name) = (client_settings(config, consumer)?, consumer.topic.clone());
     let topic = spawn_blocking(move || topics::query_topic(&reader, &name)).await??;
     let mut properties = producer_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);

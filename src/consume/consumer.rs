@@ -1,16 +1,12 @@
-//! One `[[consumer]]` with one of its topics, as all its parts need it.
+//! The settings of one consumer: a `[[consumer]]` section together with one of its topics, or its
+//! queue. Each consumer has its own Kafka group, positions, inbox and dead letters.
 
-use std::{
-    fmt,
-    sync::{Arc, Once},
-    time::Duration,
-};
+use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
     core::{ApplySettings, VersionGaps},
-    event::{attribute::Attribute, decoder::SchemaDecoder},
+    event::EventParser,
     handler::{http::HttpHandler, rate_limit::RateLimit},
-    source::rabbitmq::QueueSettings,
     status::call_stats::CallStats,
     store::statements,
 };
@@ -20,11 +16,9 @@ use crate::{
         table_name::TableName,
     },
     config::{
-        self, Config,
+        self, Config, RabbitMq,
         consumer::{BEFORE_TOPIC, CONCURRENCY, From},
-        kafka::{consumer_settings, read_property_files},
     },
-    kafka::{Factory, check_properties, settings::member},
     postgres::client::quote::table,
     stop,
 };
@@ -69,12 +63,7 @@ pub struct Consumer {
     /// A pattern has found the topic, which may be that of a publisher's receipts or copies of dead letters.
     pub skips_copies: bool,
     pub from: From,
-    pub event_id: Attribute,
-    pub event_type: Attribute,
-    /// `None`: no version guard.
-    pub version: Option<Attribute>,
-    /// `None`: records pass as they are.
-    pub decoder: Option<SchemaDecoder>,
+    pub parser: EventParser,
     pub handler: Handler,
     pub calls: CallStats,
     /// Of one statement.
@@ -85,21 +74,29 @@ pub struct Consumer {
     pub settings: ApplySettings,
 }
 
+#[derive(Clone)]
+pub struct QueueSettings {
+    pub broker: RabbitMq,
+    pub name: String,
+    /// The most unacknowledged messages.
+    pub prefetch: u16,
+}
+
 impl Consumer {
     /// Returns the consumer of `one.queue` or `one.topic`, which may be empty.
-    pub(super) fn new(config: &Config, one: &config::Consumer) -> Result<Consumer, Stop> {
+    pub(super) fn new(config: &Config, section: &config::Consumer) -> Result<Consumer, Stop> {
         if config.outbox.is_empty() && !config.dead_letters.topic.is_empty() {
             return Err(stop!(
                 Exit::Usage,
                 "dead_letters.topic: only dead letters of a publisher are copied; leave it out"
             ));
         }
-        let mut batch_rows = one.batch_rows;
-        let handler = match one.handler {
+        let mut batch_rows = section.batch_rows;
+        let handler = match section.handler {
             config::consumer::Handler::Sql => {
-                let function = one.function.clone().expect("it was checked");
+                let function = section.function.clone().expect("it was checked");
                 let call = statements::call(&table(&function));
-                let rate_limit = RateLimit::new(one.rate_limit).map(Arc::new);
+                let rate_limit = RateLimit::new(section.rate_limit).map(Arc::new);
                 if let Some(limit) = &rate_limit {
                     batch_rows = batch_rows.min(limit.batch_rows());
                 }
@@ -110,49 +107,48 @@ impl Consumer {
                 }
             }
             config::consumer::Handler::Http => {
-                let receiver = HttpHandler::new(one).map_err(|e| stop!(Exit::Usage, "{e:#}"))?;
+                let receiver =
+                    HttpHandler::new(section).map_err(|e| stop!(Exit::Usage, "{e:#}"))?;
                 Handler::Http {
                     receiver: Arc::new(receiver),
-                    concurrency: one.concurrency.unwrap_or(CONCURRENCY),
+                    concurrency: section.concurrency.unwrap_or(CONCURRENCY),
                 }
             }
         };
-        let broker = config.rabbitmq.as_ref().filter(|_| !one.queue.is_empty());
+        let broker = config
+            .rabbitmq
+            .as_ref()
+            .filter(|_| !section.queue.is_empty());
         let queue = broker.map(|broker| QueueSettings {
             broker: broker.clone(),
-            name: one.queue.clone(),
-            prefetch: one.prefetch,
-            key: (!one.key.is_empty()).then(|| Attribute::new(&one.key)),
-            no_key: Arc::new(Once::new()),
+            name: section.queue.clone(),
+            prefetch: section.prefetch,
         });
         Ok(Consumer {
-            name: one.name.clone(),
-            configured_name: one.name.clone(),
-            topic: one.source().clone(),
+            name: section.name.clone(),
+            configured_name: section.name.clone(),
+            topic: section.source().clone(),
             queue,
-            adds_topic_header: one.has_several_topics(),
+            adds_topic_header: section.has_several_topics(),
             skips_copies: false,
             // A queue begins with the messages that it has.
-            from: one.from.unwrap_or(From::Earliest),
-            event_id: Attribute::new(&one.event_id),
-            event_type: Attribute::new(&one.event_type),
-            version: (!one.version.is_empty()).then(|| Attribute::new(&one.version)),
-            decoder: SchemaDecoder::new(config, one),
+            from: section.from.unwrap_or(From::Earliest),
+            parser: EventParser::new(config, section, broker.is_some()),
             handler,
             calls: CallStats::default(),
-            timeout: one.timeout,
-            workers: one.workers,
-            keep: one.keep,
-            keep_versions: one.keep_versions,
+            timeout: section.timeout,
+            workers: section.workers,
+            keep: section.keep,
+            keep_versions: section.keep_versions,
             settings: ApplySettings {
                 batch_rows,
-                retry_limit: one.retry_limit,
-                transaction: one.timeout,
+                retry_limit: section.retry_limit,
+                transaction: section.timeout,
                 retry_after: config.dead_letters.retry_after.clone(),
-                version_gaps: match one.version_gaps {
+                version_gaps: match section.version_gaps {
                     config::consumer::VersionGaps::Allow => VersionGaps::Allow,
                     config::consumer::VersionGaps::Hold => VersionGaps::Hold {
-                        first: one.first_version,
+                        first: section.first_version,
                     },
                 },
             },
@@ -163,18 +159,4 @@ impl Consumer {
     pub fn name_with(&self, topic: &str) -> String {
         format!("{}{BEFORE_TOPIC}{topic}", self.configured_name)
     }
-}
-
-/// The settings of a Kafka client that reads the topic, with what the files of secrets say now.
-pub fn reader(config: &Config, consumer: &Consumer) -> anyhow::Result<Factory> {
-    let mut properties = consumer_settings(&config.kafka)?;
-    properties.extend(read_property_files(&config.kafka)?);
-    let mut settings = member(&config.kafka.brokers, &properties, &consumer.name);
-    // The group learns of added partitions only by this, and the default is five minutes.
-    let refresh = "topic.metadata.refresh.interval.ms";
-    if settings.get(refresh).is_none() {
-        settings.set(refresh, "30000");
-    }
-    check_properties(&settings)?;
-    Ok(Factory::new(settings, &config.kafka))
 }

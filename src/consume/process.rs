@@ -20,8 +20,8 @@ use tracing::{Instrument as _, Span, error, error_span, warn};
 
 use self::{running::RunningConsumers, supervisor::Supervisor};
 use super::{
-    consumer::{Consumer, reader},
-    source::{rabbitmq, subscription::TopicSet},
+    consumer::Consumer,
+    source::{kafka::client_settings, rabbitmq, subscription::TopicSet},
 };
 use crate::{
     base::error::Exit,
@@ -70,7 +70,7 @@ impl Launcher {
             let subscription = TopicSet::named(config, name)?;
             // A file that is missing at the start is a configuration error, not an outage.
             match &subscription.template().queue {
-                None => drop(reader(config, subscription.template())?),
+                None => drop(client_settings(config, subscription.template())?),
                 Some(queue) => rabbitmq::check_files(&queue.broker)
                     .map_err(|error| stop!(Exit::Usage, "{error:#}"))?,
             }

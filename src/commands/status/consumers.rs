@@ -15,10 +15,13 @@ use crate::{
     cli,
     config::Config,
     consume::{
-        consumer::{Consumer, reader},
+        consumer::{Consumer, QueueSettings},
         source::{
-            kafka::topics::{connect, query_topic},
-            rabbitmq::{self, QueueSettings},
+            kafka::{
+                client_settings,
+                topics::{connect, query_topic},
+            },
+            rabbitmq,
             subscription::TopicSet,
         },
         store::queue_gap,
@@ -161,7 +164,7 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
 }
 
 async fn ends_of(config: &Config, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {
-    let (settings, topic) = (reader(config, consumer)?, consumer.topic.clone());
+    let (settings, topic) = (client_settings(config, consumer)?, consumer.topic.clone());
     let queried = spawn_blocking(move || query_topic(&settings, &topic));
     let ends = timeout(Duration::from_secs(10), queried)
         .await???

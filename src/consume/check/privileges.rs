@@ -60,7 +60,7 @@ pub async fn find_missing(
     want("walpost", "inbox", &["SELECT", "INSERT", "DELETE"], true);
     want("walpost", "consumer_dead_letter", CHANGE, true);
     want("walpost", "consumer_release", &["EXECUTE"], true);
-    if consumer.version.is_some() {
+    if consumer.parser.version.is_some() {
         want("walpost", "consumer_version", CHANGE, true);
     }
     if consumer.queue.is_some() {

@@ -3,9 +3,9 @@
 use crate::{
     base::{finding::Findings, problem::Problem},
     consume::{
+        consumer::QueueSettings,
         source::rabbitmq::{
-            IS_STREAM, QueueArguments, QueueDepth, QueueSettings, STORE_AFTER_RETURNS, arguments,
-            depth, is_stream,
+            IS_STREAM, QueueArguments, QueueDepth, STORE_AFTER_RETURNS, arguments, depth, is_stream,
         },
         store::queue_gap::QueueDeleted,
     },

@@ -51,8 +51,9 @@ pub async fn check(
     partitions.sort_by_key(|ends| Reverse(ends.end - ends.beginning));
     partitions.truncate(PARTITIONS);
     let (name, topic) = (&consumer.name, consumer.topic.clone());
-    let event_id = consumer.event_id.clone();
+    let event_id = consumer.parser.event_id.clone();
     let decoder = consumer
+        .parser
         .decoder
         .clone()
         .filter(|_| event_id.is_in_payload());
@@ -73,7 +74,7 @@ pub async fn check(
         Some((sample, encoded)) => {
             judge(consumer, &sample, findings);
             let needs_json = matches!(consumer.handler, Handler::Sql { .. });
-            if encoded > 0 && needs_json && consumer.decoder.is_none() {
+            if encoded > 0 && needs_json && consumer.parser.decoder.is_none() {
                 let message = format!(
                     "consumer {name}: {encoded} of {} sampled records look like Confluent's wire format, and such records become dead letters",
                     sample.len()
@@ -141,7 +142,11 @@ fn headers(record: &Record<'_>) -> Headers {
 }
 
 fn judge(consumer: &Consumer, sample: &[Headers], findings: &mut Findings) {
-    let (id, name, attribute) = ("consumer.event_id", &consumer.name, &consumer.event_id);
+    let (id, name, attribute) = (
+        "consumer.event_id",
+        &consumer.name,
+        &consumer.parser.event_id,
+    );
     let lacking = sample.iter().filter(|one| !one.contains(attribute.name()));
     let lacking: Vec<_> = lacking.collect();
     let (count, all) = (lacking.len(), sample.len());

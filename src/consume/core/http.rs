@@ -30,8 +30,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rdkafka::Offset;
-
 use self::{
     dead_letters::{LetterRetry, store_ended, store_unsendable},
     queue::{QueueEntry, RecordQueue, RecordState},

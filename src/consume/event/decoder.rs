@@ -30,16 +30,16 @@ pub struct SchemaDecoder {
 /// The JSON, or why the record becomes a dead letter.
 type Decoded = Result<Vec<u8>, Fault>;
 
-/// A part that was in the wire format.
-type Part = Option<(Decoded, TypeNames)>;
+/// A decoded key or value, with the names of its types. `None`: it was not in the wire format.
+type DecodedPart = Option<(Decoded, TypeNames)>;
 
 impl SchemaDecoder {
     /// Returns `None` if this consumer decodes nothing.
-    pub fn new(config: &Config, one: &config::Consumer) -> Option<SchemaDecoder> {
-        let decodes = config.registry.is_set() && one.decode != Decode::None;
+    pub fn new(config: &Config, section: &config::Consumer) -> Option<SchemaDecoder> {
+        let decodes = config.registry.is_set() && section.decode != Decode::None;
         decodes.then(|| SchemaDecoder {
             source: Source::new(config),
-            decodes_keys: one.decode == Decode::KeyAndValue,
+            decodes_keys: section.decode == Decode::KeyAndValue,
             key_subject: None,
             value_subject: None,
         })
@@ -57,7 +57,7 @@ impl SchemaDecoder {
     }
 
     /// Returns whether the record has a part to decode.
-    pub fn concerns(&self, record: &ConsumerRecord) -> bool {
+    pub fn is_encoded(&self, record: &ConsumerRecord) -> bool {
         let value = record.value.as_deref();
         self.has_encoded_key(record) || value.and_then(schema_id).is_some()
     }
@@ -83,18 +83,18 @@ impl SchemaDecoder {
 
     async fn key_and_value(&self, record: &mut ConsumerRecord) -> Result<Option<Fault>, Failure> {
         let key = record.key.as_deref().filter(|_| self.decodes_keys);
-        let key = self.part(key, true).await?;
-        let value = self.part(record.value.as_deref(), false).await?;
+        let key = self.decode_part(key, true).await?;
+        let value = self.decode_part(record.value.as_deref(), false).await?;
         let of_key = replace(&mut record.key, key);
         Ok(replace_value(record, value).or(of_key))
     }
 
-    /// The same for a dead letter. Its key stays as it is stored, as others wait behind that key.
-    pub async fn decode_again(
+    /// Decodes a dead letter's value. Its key stays as it is stored, as others wait behind that key.
+    pub async fn decode_dead_letter(
         &self,
         record: &mut ConsumerRecord,
     ) -> Result<Option<Fault>, Failure> {
-        let value = self.part(record.value.as_deref(), false).await?;
+        let value = self.decode_part(record.value.as_deref(), false).await?;
         let of_key = self.has_encoded_key(record).then(|| {
             let text = "its key was stored without being decoded: ignore this dead letter, and send the event again";
             Fault::event(UNDECODABLE, text.into())
@@ -104,10 +104,14 @@ impl SchemaDecoder {
 
     /// Returns `None` for a value that is not in the wire format.
     pub async fn value(&self, value: Option<&[u8]>) -> Result<Option<Decoded>, Failure> {
-        Ok(self.part(value, false).await?.map(|(json, _)| json))
+        Ok(self.decode_part(value, false).await?.map(|(json, _)| json))
     }
 
-    async fn part(&self, bytes: Option<&[u8]>, is_key: bool) -> Result<Part, Failure> {
+    async fn decode_part(
+        &self,
+        bytes: Option<&[u8]>,
+        is_key: bool,
+    ) -> Result<DecodedPart, Failure> {
         let Some((bytes, id)) = bytes.zip(bytes.and_then(schema_id)) else {
             return Ok(None);
         };
@@ -146,7 +150,7 @@ impl SchemaDecoder {
 
 /// Also names the value's types in headers, and drops the encoded value's media type, which handler
 /// `http` would pass on.
-fn replace_value(record: &mut ConsumerRecord, decoded: Part) -> Option<Fault> {
+fn replace_value(record: &mut ConsumerRecord, decoded: DecodedPart) -> Option<Fault> {
     if let Some((Ok(_), names)) = &decoded {
         let headers = &mut record.headers;
         headers.retain(|(name, _)| !name.eq_ignore_ascii_case("content-type"));
@@ -164,6 +168,6 @@ fn replace_value(record: &mut ConsumerRecord, decoded: Part) -> Option<Fault> {
     replace(&mut record.value, decoded)
 }
 
-fn replace(part: &mut Option<Vec<u8>>, decoded: Part) -> Option<Fault> {
+fn replace(part: &mut Option<Vec<u8>>, decoded: DecodedPart) -> Option<Fault> {
     decoded?.0.map(|json| *part = Some(json)).err()
 }

@@ -20,10 +20,11 @@ use crate::{
     config::Config,
     consume::{
         check::{prerequisites::check, privileges},
-        consumer::{Consumer, reader},
+        consumer::Consumer,
         core::start::StartAttempts,
         source::{
             kafka::{
+                client_settings,
                 driver::{Driver, Ended},
                 startup::agree,
                 topics::{self, connect},
@@ -174,7 +175,7 @@ impl Supervisor {
             };
         }
         let files = Files::of(&config.kafka);
-        let mut kafka = reader(config, consumer)?;
+        let mut kafka = client_settings(config, consumer)?;
         let (renew, mut renewed) = channel(1);
         background.spawn(watch_files(config.clone(), consumer.clone(), files, renew));
         loop {
@@ -221,7 +222,7 @@ impl Retried for Supervisor {
                 guard::limit_held(held, self.config.dead_letters.max_held_rows)?;
                 return rabbitmq::agree(&client, consumer, source, self.accept_gap).await;
             }
-            let kafka = reader(&self.config, consumer)?;
+            let kafka = client_settings(&self.config, consumer)?;
             agree(&client, &kafka, consumer, self.accept_gap, self.attempts).await
         };
         let verified = timeout(topics::PATIENCE, verify).await;
@@ -259,7 +260,7 @@ async fn watch_files(
         sleep(FILE_POLL_INTERVAL).await;
         let usable = block_in_place(|| {
             has_changed |= files.changed();
-            let settings = has_changed.then(|| reader(&config, &consumer).ok())??;
+            let settings = has_changed.then(|| client_settings(&config, &consumer).ok())??;
             let client = settings.create::<BaseConsumer, _>(DefaultConsumerContext);
             client.ok().map(|_| settings)
         });

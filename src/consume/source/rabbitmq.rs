@@ -25,22 +25,19 @@ mod amqp;
 pub mod driver;
 mod lock;
 
-use std::{
-    collections::BTreeMap,
-    sync::{Arc, Once},
-};
+use std::{collections::BTreeMap, sync::Arc};
 
 use tokio_postgres::{Client, types::Type};
 use tokio_util::sync::CancellationToken;
-use tracing::warn;
 
 pub use self::amqp::{arguments, check_files, depth, is_stream, read};
 use crate::{
     base::error::Exit,
-    config::RabbitMq,
     consume::{
-        consumer::Consumer, core::ConsumerRecord, event::attribute::Attribute,
-        status::ConsumerStatus, store::queue_gap, worker::reader::Inlet,
+        consumer::{Consumer, QueueSettings},
+        status::ConsumerStatus,
+        store::queue_gap,
+        worker::reader::Inlet,
     },
     postgres::client::{conninfo::ConnInfo, error::explain},
     stop,
@@ -59,36 +56,6 @@ pub const IS_STREAM: &str =
 
 /// Column `topic_id` of a queue's position.
 const TOPIC_ID: &str = "rabbitmq";
-
-#[derive(Clone)]
-pub struct QueueSettings {
-    pub broker: RabbitMq,
-    pub name: String,
-    pub prefetch: u16,
-    /// `None`: the header that the publisher uses.
-    pub key: Option<Attribute>,
-    /// The warning that `key` finds nothing.
-    pub no_key: Arc<Once>,
-}
-
-impl QueueSettings {
-    /// Sets the record's key, if `key` is configured.
-    pub fn read_key(&self, record: &mut ConsumerRecord) {
-        let Some(key) = &self.key else {
-            return;
-        };
-        record.key = key.read(record).map(|text| text.as_bytes().to_vec());
-        if record.key.is_none() {
-            self.no_key.call_once(|| {
-                warn!(
-                    "a message of queue {} has no {key}, which consumer.key names: such messages have no order \
-                    and pass the version guard. This is logged once",
-                    self.name
-                );
-            });
-        }
-    }
-}
 
 #[derive(Clone, Copy, Debug)]
 pub struct QueueDepth {
@@ -185,7 +152,7 @@ mod amqp {
 
     const ABSENT: &str = "this build lacks the feature `rabbitmq`";
 
-    pub fn check_files(_: &super::RabbitMq) -> anyhow::Result<()> {
+    pub fn check_files(_: &crate::config::RabbitMq) -> anyhow::Result<()> {
         anyhow::bail!(ABSENT)
     }
 

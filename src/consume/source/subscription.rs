@@ -9,14 +9,14 @@ use anyhow::ensure;
 use regex::Regex;
 use tokio::task::spawn_blocking;
 
-use super::kafka::topics::list_topics;
+use super::kafka::{client_settings, topics::list_topics};
 use crate::{
     base::error::{Exit, Stop},
     config::{
         self, Config, RECEIPTS_PREFIX,
         consumer::{BEFORE_TOPIC, MOST_TOPICS},
     },
-    consume::consumer::{Consumer, reader},
+    consume::consumer::Consumer,
     stop,
 };
 
@@ -128,7 +128,7 @@ impl TopicSet {
 
     /// Asks Kafka for the topics that the pattern adds.
     pub async fn discover(&self, config: &Config) -> anyhow::Result<Vec<Consumer>> {
-        let factory = reader(config, &self.template)?;
+        let factory = client_settings(config, &self.template)?;
         let found = self.matching(&spawn_blocking(move || list_topics(&factory)).await??);
         let (name, count) = (&self.template.name, self.listed.len() + found.len());
         ensure!(
@@ -159,7 +159,7 @@ impl TopicSet {
             consumer.topic = topic.to_owned();
             consumer.skips_copies |= self.matches(topic);
         }
-        if let (Some(decoder), None) = (&mut consumer.decoder, &consumer.queue) {
+        if let (Some(decoder), None) = (&mut consumer.parser.decoder, &consumer.queue) {
             decoder.set_topic(topic);
         }
         consumer

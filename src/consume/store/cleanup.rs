@@ -227,7 +227,7 @@ impl Cleanup {
             (&keep as _, Type::FLOAT8),
         ];
         ask(client, retire(), &values).await?;
-        if self.consumer.version.is_some() {
+        if self.consumer.parser.version.is_some() {
             while self.forget_versions(client).await? == BATCH {}
         }
         Ok(rows)

@@ -227,7 +227,7 @@ impl StoreConnection {
             }
         }
         self.end_with("COMMIT").await?;
-        let (count, attribute) = (changed.len(), &self.consumer.event_id);
+        let (count, attribute) = (changed.len(), &self.consumer.parser.event_id);
         info!(
             partition = ownership.partition,
             "{count} dead letters have their ids in {attribute}; {repeats} of them are repeats, and are resolved"

@@ -1,7 +1,5 @@
 //! The consumer's rows of `walpost.dead_letter`.
 
-use std::borrow::Cow;
-
 use serde_json::Value;
 use tokio_postgres::{Row, types::Type};
 
@@ -17,7 +15,6 @@ use crate::{
             ConsumerRecord, DeadLetterCause, DueDeadLetter, NewDeadLetter, RetryOutcome,
             decision::WaitReason,
         },
-        source::kafka::reader::{LONGEST_ID, complete, reread},
     },
     core::{
         dead_letter::messages::Fault,
@@ -95,7 +92,7 @@ pub async fn from_row(
         Some(shared_id) => (shared_id, Some(name)),
         None => (name, None),
     };
-    let mut record = ConsumerRecord {
+    let record = ConsumerRecord {
         partition,
         offset: row.try_get("offset")?,
         event_id,
@@ -107,17 +104,11 @@ pub async fn from_row(
         value: row.try_get("value")?,
         ..ConsumerRecord::default()
     };
-    let mut fault = None;
-    if let Some(decoder) = &consumer.decoder {
-        let decoded = decoder.decode_again(&mut record).await;
-        fault = decoded.map_err(|failure| StoreError(failure.into()))?;
-    }
-    let mut record = reread(record, &consumer.event_id, &consumer.event_type);
-    record.fault = fault.or(record.fault);
+    let record = consumer.parser.parse_dead_letter(record).await;
     Ok(DueDeadLetter {
         id: row.try_get("id")?,
         attempts: attempts.unsigned_abs(),
-        record: complete(record, consumer),
+        record: record.map_err(|failure| StoreError(failure.into()))?,
         is_gap: row.try_get("is_gap")?,
         is_accepted: row.try_get("is_accepted")?,
     })
@@ -191,7 +182,7 @@ pub async fn changed_ids(
     partition: i32,
     after: i64,
 ) -> Result<Option<IdPage>, StoreError> {
-    let attribute = &consumer.event_id;
+    let attribute = &consumer.parser.event_id;
     let (name, with_values) = (attribute.name(), attribute.is_in_payload());
     let values: [Typed<'_>; 7] = [
         (&consumer.name, Type::TEXT),
@@ -211,20 +202,11 @@ pub async fn changed_ids(
         last = row.try_get(0)?;
         let (stored, header): (&str, Option<&str>) = (row.try_get(1)?, row.try_get(2)?);
         let value: Option<&[u8]> = row.try_get(3)?;
-        let mut json = None;
-        if let Some(decoder) = &consumer.decoder {
-            // An outage must not keep the partition's other events from being applied.
-            json = decoder.value(value).await.ok().flatten();
-        }
-        let today = header.map(Cow::Borrowed).or_else(|| match &json {
-            Some(Ok(json)) => Some(Cow::Owned(attribute.in_payload(json)?.into_owned())),
-            _ => attribute.in_payload(value?),
-        });
-        let today = today.filter(|id| *id != stored && (1..=LONGEST_ID).contains(&id.len()));
-        if let Some(event_id) = today {
+        let today = consumer.parser.read_id(header, value).await;
+        if let Some(event_id) = today.filter(|id| id != stored) {
             changed.push(ChangedId {
                 letter: last,
-                event_id: event_id.into_owned(),
+                event_id,
                 scope: row.try_get("scope")?,
                 key_hash: row.try_get("key_hash")?,
             });

@@ -11,7 +11,7 @@ use super::{
 use crate::consume::{
     consumer::{Consumer, Handler},
     core::{ConsumerRecord, identity::is_uuid},
-    source::kafka::reader::is_place,
+    event::has_fallback_id,
 };
 
 /// The scope that uses plain ids. It never changes, so each connection reads it once.
@@ -32,7 +32,7 @@ impl PlainScope {
     ) -> Result<Vec<bool>, StoreError> {
         let scopes = records.iter().map(|record| {
             deciding_scope(consumer, &record.event_id, record.scope.as_deref())
-                .filter(|_| !is_place(record))
+                .filter(|_| !has_fallback_id(record))
         });
         let scopes: Vec<_> = scopes.collect();
         let first = scopes.iter().flatten().next().copied();

@@ -25,7 +25,7 @@ use crate::{
         core::{BatchSummary, ConsumerRecord, Ownership, PartitionStore as _, ReadWindow},
         handler::{Next, Work},
         source::kafka::{
-            reader::{broken, decoded, is_final, is_gap},
+            reader::{broken, is_final, is_gap},
             topics::classify,
         },
         status::{Component, ConsumerStatus},
@@ -184,13 +184,7 @@ impl Owner {
         match next {
             // After a rebalance the client may return the last one again.
             Ok(record) if record.offset < waits.next => {}
-            Ok(record)
-                if self
-                    .consumer
-                    .decoder
-                    .as_ref()
-                    .is_some_and(|it| it.concerns(&record)) =>
-            {
+            Ok(record) if self.consumer.parser.is_encoded(&record) => {
                 waits.encoded = Some(record);
             }
             Ok(record) => {
@@ -221,13 +215,13 @@ impl Owner {
 
     /// Passes the encoded record on, unless the registry is down. Cancel-safe.
     async fn decode(&self, work: &mut Work, waits: &mut Waiting) {
-        let (Some(decoder), Some(record)) = (&self.consumer.decoder, &mut waits.encoded) else {
+        let Some(record) = &mut waits.encoded else {
             return;
         };
         let source = Component::Registry(self.partition);
-        match decoder.decode(record).await {
-            Ok(fault) => {
-                let record = decoded(std::mem::take(record), &self.consumer, fault);
+        match self.consumer.parser.decode(record).await {
+            Ok(()) => {
+                let record = std::mem::take(record);
                 waits.encoded = None;
                 waits.push(&record);
                 work.push(record);

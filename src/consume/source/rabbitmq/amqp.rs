@@ -17,11 +17,11 @@ use lapin::{
 use tokio::time::timeout;
 
 pub use self::{arguments::arguments, subscriber::read};
-use super::{QueueDepth, QueueSettings};
+use super::QueueDepth;
 pub use crate::sink::rabbitmq::connect::check_files;
 use crate::{
     base::problem::Problem,
-    consume::store::queue_gap::QueueDeleted,
+    consume::{consumer::QueueSettings, store::queue_gap::QueueDeleted},
     sink::rabbitmq::connect::{Client, connect, describe, reply_code},
 };
 

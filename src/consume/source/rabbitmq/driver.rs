@@ -14,11 +14,11 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, warn};
 
-use super::{PARTITION, QueueSettings, Reading, lock::QueueLock, read};
+use super::{PARTITION, Reading, lock::QueueLock, read};
 use crate::{
     base::error::{Exit, Stop},
     consume::{
-        consumer::Consumer,
+        consumer::{Consumer, QueueSettings},
         status::{Component, ConsumerStatus},
         store::pool::ConnectionPool,
         worker::{

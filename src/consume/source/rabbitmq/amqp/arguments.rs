@@ -12,7 +12,7 @@ use lapin::{
 
 use super::{ACCESS_REFUSED, ask, count, open};
 use crate::{
-    consume::source::rabbitmq::{QueueArguments, QueueSettings},
+    consume::{consumer::QueueSettings, source::rabbitmq::QueueArguments},
     sink::rabbitmq::connect::{describe, reply_code},
 };
 

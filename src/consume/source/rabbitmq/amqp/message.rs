@@ -10,10 +10,7 @@ use crate::{
     consume::{
         consumer::Consumer,
         core::ConsumerRecord,
-        source::{
-            kafka::reader::{complete, read_attributes},
-            rabbitmq::{PARTITION, QueueSettings, STORE_AFTER_RETURNS},
-        },
+        source::rabbitmq::{PARTITION, STORE_AFTER_RETURNS},
     },
     core::{
         record::stored::Header,
@@ -29,13 +26,7 @@ const DELIVERY_COUNT: &str = "x-delivery-count";
 const MOST_SECONDS: i64 = 100_000_000_000;
 
 /// `suffix` is random for each subscription.
-pub fn record(
-    consumer: &Consumer,
-    queue: &QueueSettings,
-    delivery: Delivery,
-    offset: i64,
-    suffix: u64,
-) -> ConsumerRecord {
+pub fn record(consumer: &Consumer, delivery: Delivery, offset: i64, suffix: u64) -> ConsumerRecord {
     let mut headers = headers(&delivery);
     let mut take = |name: &str| {
         let at = headers.iter().position(|(found, _)| found == name)?;
@@ -48,7 +39,7 @@ pub fn record(
     let at = (take(TIMESTAMP).and_then(number))
         .or(property.map(milliseconds))
         .unwrap_or_else(|| Timestamp::now().as_millisecond());
-    let mut record = ConsumerRecord {
+    let record = ConsumerRecord {
         partition: PARTITION,
         offset,
         key,
@@ -59,18 +50,7 @@ pub fn record(
         value: Some(without_bom(delivery.data)).filter(|body| !(is_tombstone && body.is_empty())),
         ..ConsumerRecord::default()
     };
-    let is_encoded = (consumer.decoder.as_ref()).is_some_and(|decoder| decoder.concerns(&record));
-    // Otherwise the key is read once the value is decoded.
-    if !(is_encoded && queue.key.as_ref().is_some_and(|key| key.is_in_payload())) {
-        queue.read_key(&mut record);
-    }
-    let mut record = read_attributes(record, &consumer.event_id, &consumer.event_type);
-    if record.fault.is_some() {
-        // Its id is its offset, which another message can get after a restart, and that one must
-        // not be taken for a duplicate.
-        record.event_id = format!("{}@{suffix:x}", record.event_id);
-    }
-    complete(record, consumer)
+    consumer.parser.parse_queue_message(record, suffix)
 }
 
 /// Drops the byte order mark before a JSON object or array. Any other body stays as it is.

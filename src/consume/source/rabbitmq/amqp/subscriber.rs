@@ -171,7 +171,7 @@ impl Subscriber {
         // A process that starts has no schemas, and each restart would cost the messages a delivery.
         // One that has had messages goes on with the schemas that it has.
         if self.next == self.reading.position
-            && let Some(decoder) = &consumer.decoder
+            && let Some(decoder) = &consumer.parser.decoder
             && let Err(failure) = decoder.reach().await
         {
             let name = &queue.name;

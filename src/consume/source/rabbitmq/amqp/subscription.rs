@@ -24,7 +24,8 @@ use super::{ask, count, explain, message::record, subscriber::store};
 use crate::{
     base::problem::Problem,
     consume::{
-        source::rabbitmq::{PARTITION, QueueSettings, Reading, admission::Admission},
+        consumer::QueueSettings,
+        source::rabbitmq::{PARTITION, Reading, admission::Admission},
         store::queue_gap::QueueDeleted,
     },
     sink::rabbitmq::connect::describe,
@@ -187,8 +188,7 @@ impl QueueSubscription {
             "RabbitMQ skipped delivery tag {tag}"
         );
         let must_be_stored = delivery.redelivered && self.admission.stores_returned();
-        let (consumer, queue) = (&reading.consumer, &reading.queue);
-        let mut record = record(consumer, queue, delivery, self.next, self.suffix);
+        let mut record = record(&reading.consumer, delivery, self.next, self.suffix);
         record.must_be_stored |= must_be_stored;
         let _ = reading.inlet.records.send(record);
         self.arrivals.push_back(Instant::now());
