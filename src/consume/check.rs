@@ -19,7 +19,7 @@ use super::{
         kafka::{client_settings, startup, topics},
         subscription::TopicSet,
     },
-    store::queue_gap,
+    store::{positions, queue_gap},
 };
 use crate::{
     base::finding::Findings,
@@ -140,7 +140,11 @@ pub async fn check(
             let facts =
                 startup::read_facts(client, &client_settings(config, &consumer)?, &consumer).await;
             let gaps = facts.and_then(|facts| match facts.missing() {
-                Some(missing) => Err(startup::stop_for(&consumer, &missing)),
+                Some(missing) => Err(positions::gap_error(
+                    &consumer,
+                    &missing.why,
+                    missing.remedy,
+                )),
                 None => Ok(()),
             });
             let well = |(): &()| format!("consumer {name}: the topic has all events that it needs");

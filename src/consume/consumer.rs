@@ -4,11 +4,10 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use super::{
-    core::{ApplySettings, VersionGaps},
+    core::{ApplySettings, ConsumerRecord, VersionGaps},
     event::EventParser,
     handler::{http::HttpHandler, rate_limit::RateLimit},
-    status::call_stats::CallStats,
-    store::statements,
+    status::{call_stats::CallStats, span::HandlerSpan},
 };
 use crate::{
     base::{
@@ -29,7 +28,6 @@ pub enum Handler {
     /// A function, and the statement that calls it.
     Sql {
         function: TableName,
-        call: String,
         rate_limit: Option<Arc<RateLimit>>,
     },
     Http {
@@ -64,6 +62,8 @@ pub struct Consumer {
     pub skips_copies: bool,
     pub from: From,
     pub parser: EventParser,
+    /// The function of handler `sql`. `None`: the handler is `http`.
+    pub function: Option<TableName>,
     pub handler: Handler,
     pub calls: CallStats,
     /// Of one statement.
@@ -95,14 +95,12 @@ impl Consumer {
         let handler = match section.handler {
             config::consumer::Handler::Sql => {
                 let function = section.function.clone().expect("it was checked");
-                let call = statements::call(&table(&function));
                 let rate_limit = RateLimit::new(section.rate_limit).map(Arc::new);
                 if let Some(limit) = &rate_limit {
                     batch_rows = batch_rows.min(limit.batch_rows());
                 }
                 Handler::Sql {
                     function,
-                    call,
                     rate_limit,
                 }
             }
@@ -134,6 +132,7 @@ impl Consumer {
             // A queue begins with the messages that it has.
             from: section.from.unwrap_or(From::Earliest),
             parser: EventParser::new(config, section, broker.is_some()),
+            function: section.function.clone(),
             handler,
             calls: CallStats::default(),
             timeout: section.timeout,
@@ -153,6 +152,11 @@ impl Consumer {
                 },
             },
         })
+    }
+
+    /// Returns `None` unless tracing is on and the record is sampled.
+    pub fn begin_span(&self, record: &ConsumerRecord) -> Option<HandlerSpan> {
+        HandlerSpan::begin(&self.name, &self.topic, record)
     }
 
     /// Returns the name that the topic has if it is in `topics` or matches `topic_pattern`.

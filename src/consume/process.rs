@@ -2,6 +2,7 @@
 //! finds later. A fatal error of one stops all, so that its exit code reaches the service manager.
 
 mod broker_watch;
+mod maintenance;
 pub mod running;
 pub mod supervisor;
 

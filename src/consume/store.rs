@@ -1,15 +1,69 @@
-//! The consumer's tables.
+//! The consumer's tables in schema `walpost`: positions, inbox, dead letters and versions.
+//!
+//! A worker borrows a `StoreConnection` from the pool for each transaction. All other work, such as
+//! the start and the clean-up, opens a plain connection with [`connect`].
+//!
+//! Each statement stands whole in `sql/queries/consumer/`. Names there are qualified, because the
+//! role's `search_path` stays as it is for the handler's function.
 
 pub mod cleanup;
 pub mod client;
 pub mod connection;
-pub mod dead_letters;
-pub mod deadlocks;
+mod dead_letters;
+mod deadlocks;
+mod event_ids;
 pub mod first_start;
-pub mod inbox;
+pub mod halt;
+mod inbox;
 pub mod pool;
+pub mod positions;
 pub mod queue_gap;
-pub mod scope;
+mod scope;
 pub mod statement;
-pub mod statements;
-pub mod versions;
+mod versions;
+
+use std::time::Duration;
+
+use anyhow::Context as _;
+use tokio::{task::AbortHandle, time::timeout};
+use tokio_postgres::Client;
+
+use super::consumer::Consumer;
+use crate::{
+    base::error::{Failure, Stop},
+    postgres::client::{conninfo::ConnInfo, sql},
+};
+
+/// At a stricter level, a statement that has waited for a row lock would fail with SQLSTATE 40001.
+const ISOLATION: &str = "-c default_transaction_isolation=read\\ committed";
+
+pub async fn connect(info: &ConnInfo, consumer: &Consumer) -> Result<Client, Failure> {
+    Ok(connect_with(info, consumer, "").await?.0)
+}
+
+/// Connects with more settings, each as `-c name=value`. Also returns the task that owns the socket.
+pub async fn connect_with(
+    info: &ConnInfo,
+    consumer: &Consumer,
+    settings: &str,
+) -> Result<(Client, AbortHandle), Failure> {
+    let name = format!("walpost:consume:{}", consumer.name);
+    sql::connect_to_abort(info, &name, &format!("{ISOLATION} {settings}")).await
+}
+
+/// Treats every error as transient, unless it is a [`Stop`].
+pub fn classify(error: anyhow::Error) -> Failure {
+    match error.downcast::<Stop>() {
+        Ok(stop) => Failure::Stop(stop),
+        Err(error) => Failure::Passing(error),
+    }
+}
+
+/// Fails if `work` on the database takes longer than `limit`.
+pub async fn within<T>(
+    limit: Duration,
+    work: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
+    let result = timeout(limit, work).await;
+    result.context("PostgreSQL does not answer")?
+}

@@ -28,7 +28,7 @@ pub use count::{
 };
 pub use detail::{AuditedAction, DeadLetter, DeadLetterContent, Listed, deeds};
 pub use fate::{DeadLetterOutcome, Resend, fared, held_behind, in_event_order, is_read, resends};
-pub use reach::{NEEDS_DECISION, Reach, replay_risk};
+pub use reach::{Reach, replay_risk};
 pub use review::{AuditEntry, Summary, audit_log, summaries};
 pub use select::{
     Candidate, ListOrder, Selection, candidates, content_bytes, count_undecided, one, page, window,

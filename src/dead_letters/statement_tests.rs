@@ -8,9 +8,11 @@ use std::{
 
 use regex::Regex;
 
-use super::operator::NEEDS_DECISION;
 use crate::{
-    core::dead_letter::state::{Change, Status},
+    core::dead_letter::{
+        rule::may_run,
+        state::{Change, Status},
+    },
     postgres::slot::timeline::TIMELINE,
 };
 
@@ -60,6 +62,8 @@ fn statuses_of(marker: &str) -> Vec<Status> {
         Some(("after", name)) => vec![change(name).target()],
         None if marker == "open" => each.filter(|it| it.is_open()).collect(),
         None if marker == "closed" => each.filter(|it| !it.is_open()).collect(),
+        None if marker == "runnable" => each.filter(|it| may_run(*it)).collect(),
+        None if marker == "scheduled" => Due.sources().chain([Due.target()]).collect(),
         _ => panic!("unknown marker {marker}"),
     }
 }
@@ -84,10 +88,7 @@ fn marked_statuses_are_those_of_the_state_machine() {
 #[test]
 fn shared_blocks_are_the_same_everywhere() {
     let words = |text: &str| Vec::from_iter(text.split_whitespace()).join(" ");
-    let mut first = BTreeMap::from([
-        ("timeline".to_owned(), words(TIMELINE)),
-        ("needs decision".to_owned(), words(NEEDS_DECISION)),
-    ]);
+    let mut first = BTreeMap::from([("timeline".to_owned(), words(TIMELINE))]);
     for (path, text) in all() {
         let mut open: Vec<(&str, String)> = Vec::new();
         for line in text.lines().map(str::trim) {

@@ -17,14 +17,11 @@ use crate::{
     consume::{
         consumer::{Consumer, QueueSettings},
         source::{
-            kafka::{
-                client_settings,
-                topics::{connect, query_topic},
-            },
+            kafka::{client_settings, topics::query_topic},
             rabbitmq,
             subscription::TopicSet,
         },
-        store::queue_gap,
+        store::{connect, queue_gap},
     },
     core::dead_letter::messages::DeadLetterCounts,
     observe::{backlog::Backlog, remote::ask_process},

@@ -13,7 +13,8 @@ use crate::{
     consume::{
         consumer::Consumer,
         core::start::TopicFacts,
-        source::kafka::group_offsets::{self, PartitionOffsets},
+        source::kafka::group_offsets,
+        store::positions::{self, PartitionOffsets},
     },
     kafka::{Tools, may_join},
 };
@@ -81,7 +82,7 @@ async fn check_offsets(
     findings: &mut Findings,
 ) {
     let id = "consumer.name";
-    match group_offsets::behind(client, name, group).await {
+    match positions::behind_group(client, name, group).await {
         Ok(behind) if behind.is_empty() => {}
         Ok(behind) => {
             let message = format!(

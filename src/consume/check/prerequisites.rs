@@ -1,13 +1,18 @@
-//! What the database must have before a consumer begins: its tables, its function, and no stored stop.
+//! What the database must have before a consumer begins: the current schema `walpost`, encoding UTF8,
+//! no conflicting use of its name, no stored stop, and its function. Each start and `walpost check`
+//! verify this.
 
-use tokio_postgres::{Client, error::SqlState, types::Type};
+use tokio_postgres::{Client, error::SqlState};
 
 use crate::{
-    base::{error::Exit, fix::Fix},
+    base::{error::Exit, fix::Fix, table_name::TableName},
     consume::{
-        consumer::{Consumer, Handler},
+        consumer::Consumer,
         source::rabbitmq,
-        worker::guard,
+        store::{
+            halt,
+            statement::{Statement, statement},
+        },
     },
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table},
@@ -16,108 +21,99 @@ use crate::{
     stop,
 };
 
-/// The schema is ours, the guard has not stopped the consumer, and the function is one that can be called.
 pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> anyhow::Result<()> {
-    let database = &info.database;
-    let version = match client.query_typed(&schema_version::version(), &[]).await {
-        Ok(rows) => rows.first().map(|row| row.try_get(0)).transpose()?,
+    check_schema(client, &info.database).await?;
+    check_encoding(client, &info.database).await?;
+    match consumer.queue {
+        Some(_) => check_queue_name(client, consumer).await?,
+        None => check_topic_name(client, consumer).await?,
+    }
+    halt::check(client, &consumer.name).await?;
+    if let Some(function) = &consumer.function {
+        check_function(client, &info.database, function).await?;
+    }
+    Ok(())
+}
+
+fn fail(exit: Exit, why: &str, fix: impl Into<Fix>) -> anyhow::Result<()> {
+    Err(stop!(exit, "{why}").with_fix(": ", fix).into())
+}
+
+async fn check_schema(client: &Client, database: &str) -> anyhow::Result<()> {
+    let why = format!("database {database} has no schema walpost");
+    let row = match client.query_typed(&schema_version::version(), &[]).await {
+        Ok(rows) => rows.into_iter().next(),
         Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => None,
         Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => {
-            let why = format!("database {database} has no schema walpost that this role can read");
-            return Err(stop!(Exit::Slot, "{why}")
-                .with_fix(": ", "`walpost check` prints the grants")
-                .into());
+            let why = format!("{why} that this role can read");
+            return fail(Exit::Slot, &why, "`walpost check` prints the grants");
         }
         Err(error) => return Err(explain(error)),
     };
-    let Some(version) = version else {
-        return Err(
-            stop!(Exit::Slot, "database {database} has no schema walpost")
-                .with_fix(": ", Fix::init())
-                .into(),
-        );
-    };
-    schema_version::check(version, database)?;
-    let text = "SELECT pg_catalog.getdatabaseencoding()";
-    let row = client.query_typed_one(text, &[]).await.map_err(explain)?;
-    let encoding: String = row.try_get(0)?;
-    if encoding != "UTF8" {
-        return Err(stop!(
-            Exit::Usage,
-            "database {database} has encoding {encoding}, and events may have any character"
-        )
-        .with_fix(": ", "walpost consume needs UTF8")
-        .into());
-    }
-    match consumer.queue {
-        Some(_) => rabbitmq::check_name(client, consumer).await?,
-        None => check_name(client, consumer).await?,
-    }
-    guard::check(client, consumer).await?;
-    let Handler::Sql { function, .. } = &consumer.handler else {
-        return Ok(());
-    };
-    let text = "SELECT (SELECT p.prorettype = 'pg_catalog.void'::pg_catalog.regtype
-        FROM pg_catalog.pg_proc p JOIN pg_catalog.pg_namespace n ON n.oid = p.pronamespace
-        WHERE n.nspname = $1 AND p.proname = $2 AND p.prokind = 'f' AND p.pronargs = 1
-          AND p.proargtypes[0] = 'walpost.event'::pg_catalog.regtype)";
-    let values = [
-        (&function.schema as _, Type::TEXT),
-        (&function.name as _, Type::TEXT),
-    ];
-    let row = client.query_typed_one(text, &values).await;
-    let row = row.map_err(explain)?;
-    let name = table(function);
-    match row.try_get(0)? {
-        Some(true) => Ok(()),
-        Some(false) => Err(stop!(
-            Exit::Usage,
-            "function {name}(walpost.event) returns a value, which nobody would read"
-        )
-        .with_fix(": ", "let it return void")
-        .into()),
-        None => Err(stop!(
-            Exit::Usage,
-            "there is no function {name}(walpost.event) in database {database}"
-        )
-        .with_fix(
-            ": ",
-            "create it, returning void, or change consumer.function",
-        )
-        .into()),
+    match row {
+        Some(row) => Ok(schema_version::check(row.try_get(0)?, database)?),
+        None => fail(Exit::Slot, &why, Fix::init()),
     }
 }
 
-/// Fails if the topic was moved between `topic` and `topics` or `topic_pattern`. Under its new name
-/// it would have an empty inbox, so its events would be applied again.
-async fn check_name(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
-    let (name, topic) = (&consumer.name, &consumer.topic);
-    let (other, fix) = if *name == consumer.configured_name {
-        (
-            consumer.name_with(topic),
-            format!("move it from `topic` to `topics = [\"{topic}\"]`"),
-        )
-    } else {
-        (
-            consumer.configured_name.clone(),
-            format!("keep `topic = \"{topic}\"`, and add only the other topics to `topics`"),
-        )
-    };
-    let text = "SELECT FROM walpost.consumer_position WHERE consumer = $1 AND topic = $2 LIMIT 1";
-    let values = [(&other as _, Type::TEXT), (topic as _, Type::TEXT)];
-    if client
-        .query_typed(text, &values)
-        .await
-        .map_err(explain)?
-        .is_empty()
-    {
+async fn check_encoding(client: &Client, database: &str) -> anyhow::Result<()> {
+    let read = Statement::command("SELECT pg_catalog.getdatabaseencoding() AS encoding");
+    let encoding: String = read.query_one(client).await?.try_get("encoding")?;
+    if encoding == "UTF8" {
         return Ok(());
     }
-    Err(stop!(
-        Exit::Usage,
-        "topic {topic} was read under the name {other}, and as {name} its events would be applied \
-         again"
-    )
-    .with_fix(": ", &fix)
-    .into())
+    let why =
+        format!("database {database} has encoding {encoding}, and events may have any character");
+    fail(Exit::Usage, &why, "walpost consume needs UTF8")
+}
+
+async fn check_function(client: &Client, database: &str, name: &TableName) -> anyhow::Result<()> {
+    let read = statement!("check/function", name.schema, name.name);
+    let function = format!("function {}(walpost.event)", table(name));
+    let (why, fix) = match read.query_one(client).await?.try_get("returns_void")? {
+        Some(true) => return Ok(()),
+        Some(false) => (
+            format!("{function} returns a value, which nobody would read"),
+            "let it return void",
+        ),
+        None => (
+            format!("there is no {function} in database {database}"),
+            "create it, returning void, or change consumer.function",
+        ),
+    };
+    fail(Exit::Usage, &why, fix)
+}
+
+/// Fails if the topic was moved between `topic` and `topics` or `topic_pattern`. That changes the
+/// consumer's name between `NAME` and `NAME:TOPIC`, so it would begin with an empty inbox.
+async fn check_topic_name(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
+    let Consumer { name, topic, .. } = consumer;
+    let (other, fix) = if *name == consumer.configured_name {
+        let fix = format!("move it from `topic` to `topics = [\"{topic}\"]`");
+        (consumer.name_with(topic), fix)
+    } else {
+        let fix = format!("keep `topic = \"{topic}\"`, and add only the other topics to `topics`");
+        (consumer.configured_name.clone(), fix)
+    };
+    let read = statement!("check/has_read_topic", other, topic);
+    if read.query(client).await?.is_empty() {
+        return Ok(());
+    }
+    let why = format!(
+        "topic {topic} was read under the name {other}, and as {name} its events would be applied again"
+    );
+    fail(Exit::Usage, &why, &fix)
+}
+
+/// Fails if the consumer's name belongs to a topic or to another queue. Only one of them would be read.
+async fn check_queue_name(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
+    let Consumer { name, topic, .. } = consumer;
+    let read = statement!("check/other_source", name, topic, rabbitmq::TOPIC_ID);
+    let Some(row) = read.query(client).await?.pop() else {
+        return Ok(());
+    };
+    let other: &str = row.try_get("source")?;
+    let why = format!("consumer {name} belongs to {other}");
+    let fix = format!("give the one of queue {topic} another name");
+    fail(Exit::Usage, &why, &fix)
 }

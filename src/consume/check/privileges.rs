@@ -1,8 +1,9 @@
-//! The privileges of a consumer's role, if another role owns schema `walpost` or the function.
+//! Finds the privileges that a consumer's role lacks, and builds the `GRANT` statements for them. That
+//! matters if another role owns schema `walpost` or the handler's function.
 
 use std::collections::BTreeMap;
 
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 
 use crate::{
     base::{
@@ -10,28 +11,12 @@ use crate::{
         fix::{Fix, FixId, RunAs},
     },
     config::consumer::From,
-    consume::consumer::{Consumer, Handler},
-    postgres::client::{error::explain, quote::ident},
+    consume::{consumer::Consumer, store::statement::statement},
+    postgres::client::quote::ident,
 };
 
 const WRITE: &[&str] = &["SELECT", "INSERT", "UPDATE"];
 const CHANGE: &[&str] = &["SELECT", "INSERT", "UPDATE", "DELETE"];
-
-/// Looks objects up in the catalog, because a cast of their names needs `USAGE` on the schema. One that does not exist has no row.
-const LACKING: &str = "WITH wanted AS (
-      SELECT w.*, n.oid AS namespace
-      FROM ROWS FROM (pg_catalog.unnest($1), pg_catalog.unnest($2), pg_catalog.unnest($3), pg_catalog.unnest($4))
-        AS w (schema, name, privilege, is_required) JOIN pg_catalog.pg_namespace n ON n.nspname = w.schema)
-    SELECT 'USAGE' AS privilege, pg_catalog.format('SCHEMA %I', schema) AS object, true AS is_required
-    FROM wanted WHERE NOT pg_catalog.has_schema_privilege(namespace, 'USAGE')
-    UNION SELECT privilege, pg_catalog.format('%I.%I', schema, name), is_required
-    FROM wanted JOIN pg_catalog.pg_class c ON c.relnamespace = namespace AND c.relname = name
-    WHERE NOT pg_catalog.has_table_privilege(c.oid, nullif(privilege, 'EXECUTE'))
-    UNION SELECT privilege, pg_catalog.format('FUNCTION %I.%I(%s)', schema, name, pg_catalog.oidvectortypes(p.proargtypes)), is_required
-    FROM wanted JOIN pg_catalog.pg_proc p ON p.pronamespace = namespace AND p.proname = name
-    WHERE privilege = 'EXECUTE' AND NOT pg_catalog.has_function_privilege(p.oid, 'EXECUTE')
-      AND (schema = 'walpost' OR pg_catalog.oidvectortypes(p.proargtypes) IN ('walpost.event', 'event'))
-    ORDER BY 1";
 
 /// The privileges that a role lacks.
 pub struct MissingGrants {
@@ -68,36 +53,25 @@ pub async fn find_missing(
     } else if consumer.from == From::Latest {
         want("walpost", "consumer_first_start", CHANGE, true);
     } else {
-        want(
-            "walpost",
-            "consumer_first_start",
-            &["SELECT", "DELETE"],
-            true,
-        );
+        let wanted = &["SELECT", "DELETE"];
+        want("walpost", "consumer_first_start", wanted, true);
     }
-    match &consumer.handler {
-        Handler::Sql { function, .. } => want(
-            function.schema.as_str(),
-            function.name.as_str(),
-            &["EXECUTE"],
-            true,
-        ),
-        Handler::Http { .. } => want("walpost", "consumer_scope", WRITE, true),
+    match &consumer.function {
+        Some(it) => want(it.schema.as_str(), it.name.as_str(), &["EXECUTE"], true),
+        None => want("walpost", "consumer_scope", WRITE, true),
     }
     want("walpost", "inbox", &["UPDATE"], false);
     want("walpost", "audit_log", &["SELECT", "INSERT"], false);
     want("walpost", "consumer_replay", &["EXECUTE"], false);
     want("walpost", "consumer_ignore", &["EXECUTE"], false);
-    let values = [
-        (&schemas as _, Type::TEXT_ARRAY),
-        (&names as _, Type::TEXT_ARRAY),
-        (&privileges as _, Type::TEXT_ARRAY),
-        (&required as _, Type::BOOL_ARRAY),
-    ];
-    let rows = client
-        .query_typed(LACKING, &values)
-        .await
-        .map_err(explain)?;
+    let find = statement!(
+        "check/missing_privileges",
+        schemas,
+        names,
+        privileges,
+        required
+    );
+    let rows = find.query(client).await?;
     let (mut by_object, mut is_required) = (BTreeMap::<&str, Vec<&str>>::new(), false);
     for row in &rows {
         by_object

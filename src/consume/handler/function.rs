@@ -1,23 +1,20 @@
-//! The call of a handler's function: what it gets of a record, and what its errors mean.
+//! Handler `sql`: calls the user's function with one `walpost.event` for each record, inside the
+//! partition's transaction. A savepoint surrounds each call, so a failure leaves no effect and the
+//! transaction can go on. The SQLSTATE decides whether a failure is transient or permanent.
 
-use std::borrow::Cow;
+use std::{borrow::Cow, time::Instant};
 
 use futures_util::future::join3;
 use serde_json::{Map, Value};
-use tokio_postgres::{
-    error::{Severity, SqlState},
-    types::Type,
-};
+use tokio_postgres::error::{Severity, SqlState};
 
 use crate::{
     consume::{
-        consumer::{Consumer, Handler},
-        core::{CallResult, ConsumerRecord},
+        core::{CallResult, ConsumerRecord, FunctionStore},
         store::{
             client::{PipelinedClient, StoreError},
-            deadlocks::DeadlockTracker,
-            statement::Typed,
-            statements,
+            connection::StoreConnection,
+            statement::{parameter, statement},
         },
     },
     core::{
@@ -25,92 +22,104 @@ use crate::{
         dead_letter::{messages::Fault, privacy::public},
         record::stored::headers_to_json,
     },
-    postgres::client::error::without_data,
+    postgres::client::{error::without_data, quote::table, script::sql_file},
 };
 
-/// Calls the function for these records, in order. Unless all is done, no effect is left.
-pub async fn call(
-    client: &PipelinedClient,
-    consumer: &Consumer,
-    deadlocks: &DeadlockTracker,
+impl FunctionStore for StoreConnection {
+    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, StoreError> {
+        let consumer = self.client().consumer();
+        let began = Instant::now();
+        let spans = Vec::from_iter(records.iter().filter_map(|it| consumer.begin_span(it)));
+        let result = call_in_savepoint(self, records).await;
+        let is_repeated = matches!(result, Ok(CallResult::Transient(_)) | Err(_));
+        consumer.calls.record(began, is_repeated);
+        // Any event of a rejected batch may be the cause. The smaller calls that follow get the spans.
+        if records.len() == 1 || !matches!(result, Ok(CallResult::Permanent(_))) {
+            let code = (result.as_ref()).map_or(Some("no_answer"), CallResult::error_code);
+            spans.into_iter().for_each(|span| span.end(code));
+        }
+        result
+    }
+}
+
+async fn call_in_savepoint(
+    store: &StoreConnection,
     records: &[&ConsumerRecord],
 ) -> Result<CallResult, StoreError> {
+    let client = store.client();
+    let function = client.consumer().function.as_ref().expect("handler sql");
+    let text = format!(
+        sql_file!("consumer/function/call"),
+        function = table(function)
+    );
     let ids: Vec<_> = records.iter().map(|record| &record.event_id).collect();
     let types: Vec<_> = records.iter().map(|record| &record.event_type).collect();
-    let keys = records.iter().map(|record| record.key.as_deref());
-    let keys: Vec<_> = keys.map(|bytes| bytes.map(key)).collect();
+    let keys = Vec::from_iter(records.iter().map(|record| record.key.as_deref().map(key)));
     let times: Vec<_> = records.iter().map(|record| record.at).collect();
     let headers: Vec<_> = records.iter().map(|record| headers(record)).collect();
-    let payloads: Vec<_> = records.iter().map(|record| &record.value).collect();
+    let values: Vec<_> = records.iter().map(|record| &record.value).collect();
     let partitions: Vec<_> = records.iter().map(|record| record.partition).collect();
     let offsets: Vec<_> = records.iter().map(|record| record.offset).collect();
-    let values: [Typed<'_>; 8] = [
-        (&ids, Type::TEXT_ARRAY),
-        (&types, Type::TEXT_ARRAY),
-        (&keys, Type::TEXT_ARRAY),
-        (&times, Type::INT8_ARRAY),
-        (&headers, Type::JSONB_ARRAY),
-        (&payloads, Type::BYTEA_ARRAY),
-        (&partitions, Type::INT4_ARRAY),
-        (&offsets, Type::INT8_ARRAY),
+    let parameters = [
+        parameter(&ids),
+        parameter(&types),
+        parameter(&keys),
+        parameter(&times),
+        parameter(&headers),
+        parameter(&values),
+        parameter(&partitions),
+        parameter(&offsets),
     ];
-    let Handler::Sql { call, .. } = &consumer.handler else {
-        return Err(StoreError(anyhow::anyhow!(
-            "the handler http calls by itself"
-        )));
-    };
-    let asked = join3(
-        client.client().batch_execute("SAVEPOINT walpost"),
-        client.client().query_typed(call, &values),
-        client.client().batch_execute(statements::CHECK_CONSTRAINTS),
+    let raw = client.raw();
+    let pipeline = join3(
+        raw.batch_execute("SAVEPOINT walpost"),
+        raw.query_typed(&text, &parameters),
+        raw.batch_execute(sql_file!("consumer/function/check_constraints")),
     );
-    let (saved, called, checked) = client.answer(2, asked).await?;
+    // Both the function and its deferred constraints may take up to `consumer.timeout`.
+    let (saved, called, checked) = client.with_deadline(2, pipeline).await?;
     saved?;
-    // What fails first says why.
-    let failed = called.map(drop).and(checked).err();
-    let Some(error) = failed else {
+    let Err(error) = called.and(checked) else {
         return Ok(CallResult::Applied);
     };
-    let Ok(mut answer) = answer(&error) else {
+    let Some(mut result) = result_of(&error) else {
         return Err(error.into());
     };
     if error.code() == Some(&SqlState::T_R_DEADLOCK_DETECTED) {
-        deadlocks.record();
+        store.record_deadlock();
     }
     // A data exception or an exceeded limit may have come before the function was called.
-    if let (CallResult::Permanent(fault), [record]) = (&mut answer, records)
+    if let (CallResult::Permanent(fault), [record]) = (&mut result, records)
         && matches!(&fault.code[..2], "22" | "54")
-        && refuses_value(client, record).await?
+        && is_no_jsonb(client, record.value.as_deref()).await?
     {
-        let what = "the record's value cannot become the jsonb of (walpost.event).payload";
-        let has_bom =
-            (record.value.as_deref()).is_some_and(|value| value.starts_with(b"\xef\xbb\xbf"));
-        let advice = if record.value.as_deref().and_then(schema_id).is_some() {
-            "; it looks like Confluent's wire format: add `[registry]`, and do not set `decode = \"none\"`"
-        } else if has_bom {
-            "; it begins with a byte order mark (BOM), which its producer must leave out"
-        } else {
-            ""
-        };
-        fault.summary = format!("{what}: {}{advice}", public(fault));
-        fault.text = format!("{what}: {}{advice}", fault.text);
+        explain_value(fault, record.value.as_deref().unwrap_or_default());
     }
-    client
-        .run("ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost")
-        .await?;
-    Ok(answer)
+    let undo = "ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost";
+    client.run(undo).await?;
+    Ok(result)
 }
 
-/// Whether PostgreSQL refuses the record's value as `jsonb`. It leaves savepoint `walpost` to be rolled back to.
-async fn refuses_value(
-    client: &PipelinedClient,
-    record: &ConsumerRecord,
-) -> Result<bool, StoreError> {
+/// Whether PostgreSQL rejects the value as `jsonb`. The caller must then roll back to the savepoint.
+async fn is_no_jsonb(client: &PipelinedClient, value: Option<&[u8]>) -> Result<bool, StoreError> {
     client.run("ROLLBACK TO SAVEPOINT walpost").await?;
-    let values: [Typed<'_>; 1] = [(&record.value, Type::BYTEA)];
-    let converted = client.client().query_typed(statements::PAYLOAD, &values);
-    let error = client.answer(1, converted).await?.err();
-    Ok(error.is_some_and(|error| matches!(answer(&error), Ok(CallResult::Permanent(_)))))
+    let convert = statement!("function/convert_value", value);
+    let converted = client.raw().query_typed(convert.text, convert.parameters);
+    let error = client.with_deadline(1, converted).await?.err();
+    Ok(error.is_some_and(|error| matches!(result_of(&error), Some(CallResult::Permanent(_)))))
+}
+
+fn explain_value(fault: &mut Fault, value: &[u8]) {
+    let what = "the record's value cannot become the jsonb of (walpost.event).payload";
+    let advice = if schema_id(value).is_some() {
+        "; it looks like Confluent's wire format: add `[registry]`, and do not set `decode = \"none\"`"
+    } else if value.starts_with(b"\xef\xbb\xbf") {
+        "; it begins with a byte order mark (BOM), which its producer must leave out"
+    } else {
+        ""
+    };
+    fault.summary = format!("{what}: {}{advice}", public(fault));
+    fault.text = format!("{what}: {}{advice}", fault.text);
 }
 
 /// Returns a key as text. One that PostgreSQL's `text` cannot hold is written as `bytea` is.
@@ -125,7 +134,7 @@ pub fn key(bytes: &[u8]) -> Cow<'_, str> {
     "\\x".chars().chain(digits).collect()
 }
 
-/// Names and values as the function of a handler has them.
+/// Returns the headers as a JSON object. Of several with one name the last counts.
 fn headers(record: &ConsumerRecord) -> Value {
     let Value::Array(entries) = headers_to_json(&record.headers) else {
         return Value::Null;
@@ -140,29 +149,25 @@ fn headers(record: &ConsumerRecord) -> Value {
     Value::Object(entries.into_iter().filter_map(entry).collect::<Map<_, _>>())
 }
 
-/// What a failed call means.
-fn answer(error: &tokio_postgres::Error) -> Result<CallResult, ()> {
-    // Without a SQLSTATE the connection is lost; so it is after an error that ends the session.
-    let code = error.code().ok_or(())?;
-    let db = error.as_db_error().ok_or(())?;
-    // A function may raise the codes of a lost connection, too: of another server that it asks.
-    if db.parsed_severity() != Some(Severity::Error) {
-        return Err(());
-    }
+/// Classifies the error of a call. `None`: the connection is lost. The severity shows that, because a
+/// function that queries another server can raise the SQLSTATEs of a lost connection too.
+fn result_of(error: &tokio_postgres::Error) -> Option<CallResult> {
+    let db = (error.as_db_error()).filter(|it| it.parsed_severity() == Some(Severity::Error))?;
     let mut text = db.message().to_owned();
     if let Some(detail) = db.detail() {
         text = format!("{text}: {detail}");
     }
-    let fault = Fault::quoting(code.code(), text, without_data(db));
-    Ok(match is_passing(code) {
-        true => CallResult::Transient(fault),
-        false => CallResult::Permanent(fault),
-    })
+    let fault = Fault::quoting(db.code().code(), text, without_data(db));
+    if is_transient(db.code()) {
+        return Some(CallResult::Transient(fault));
+    }
+    Some(CallResult::Permanent(fault))
 }
 
 /// Whether the same call may succeed later.
-fn is_passing(code: &SqlState) -> bool {
+fn is_transient(code: &SqlState) -> bool {
     let class = &code.code()[..2];
+    // Connections, missing objects or privileges, resources, and an operator's intervention.
     matches!(class, "08" | "42" | "53" | "57")
         || [
             SqlState::T_R_SERIALIZATION_FAILURE,
@@ -192,7 +197,7 @@ mod tests {
         let permanent = "P0001 23505 23514 22P02 22P05 22012 40002 55000 25001 54000 XX000 AB123";
         for (codes, expected) in [(passing, true), (permanent, false)] {
             for code in codes.split(' ') {
-                assert_eq!(is_passing(&SqlState::from_code(code)), expected, "{code}");
+                assert_eq!(is_transient(&SqlState::from_code(code)), expected, "{code}");
             }
         }
     }

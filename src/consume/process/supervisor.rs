@@ -15,6 +15,7 @@ use tokio::{
 };
 use tracing::{Instrument as _, info, warn};
 
+use super::maintenance::Cleanup;
 use crate::{
     base::{backoff::Backoff, error::Failure},
     config::Config,
@@ -26,13 +27,13 @@ use crate::{
             kafka::{
                 client_settings,
                 driver::{Driver, Ended},
-                startup::agree,
-                topics::{self, connect},
+                startup::prepare_positions,
+                topics,
             },
             rabbitmq,
         },
         status::{Component, ConsumerStatus},
-        store::cleanup::{Cleanup, count_held},
+        store::{classify, cleanup::count_held, connect},
         worker::guard::{self, persist},
     },
     core::dead_letter::circuit_breaker::CircuitBreaker,
@@ -218,16 +219,16 @@ impl Retried for Supervisor {
             }
             check(&client, info, consumer).await?;
             if let Some(source) = &consumer.queue {
-                let held = count_held(&client, consumer).await?;
+                let held = count_held(&client, consumer, false).await?;
                 guard::limit_held(held, self.config.dead_letters.max_held_rows)?;
                 return rabbitmq::agree(&client, consumer, source, self.accept_gap).await;
             }
             let kafka = client_settings(&self.config, consumer)?;
-            agree(&client, &kafka, consumer, self.accept_gap, self.attempts).await
+            prepare_positions(&client, &kafka, consumer, self.accept_gap, self.attempts).await
         };
         let verified = timeout(topics::PATIENCE, verify).await;
         let verified = verified.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        verified.map_err(|error| match topics::classify(error) {
+        verified.map_err(|error| match classify(error) {
             Failure::Passing(error) => {
                 let text = with_login_hint(format!("{error:#}"), &self.config.kafka);
                 Failure::Passing(anyhow::Error::msg(text))

@@ -27,7 +27,7 @@ mod lock;
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 use tokio_util::sync::CancellationToken;
 
 pub use self::amqp::{arguments, check_files, depth, is_stream, read};
@@ -36,10 +36,10 @@ use crate::{
     consume::{
         consumer::{Consumer, QueueSettings},
         status::ConsumerStatus,
-        store::queue_gap,
+        store::{queue_gap, statement::statement},
         worker::reader::Inlet,
     },
-    postgres::client::{conninfo::ConnInfo, error::explain},
+    postgres::client::conninfo::ConnInfo,
     stop,
 };
 
@@ -55,7 +55,7 @@ pub const IS_STREAM: &str =
     "is a stream: walpost would miss the messages that arrive while it is not connected";
 
 /// Column `topic_id` of a queue's position.
-const TOPIC_ID: &str = "rabbitmq";
+pub const TOPIC_ID: &str = "rabbitmq";
 
 #[derive(Clone, Copy, Debug)]
 pub struct QueueDepth {
@@ -107,42 +107,9 @@ pub async fn agree(
     if accept_gap {
         queue_gap::accept(client, consumer).await?;
     }
-    register(client, consumer).await
-}
-
-/// Writes the consumer's position at its first start.
-async fn register(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
-    let text = "INSERT INTO walpost.consumer_position (consumer, partition, topic, topic_id, next_offset, token)
-        VALUES ($1, $2, $3, $4, 0, 0) ON CONFLICT DO NOTHING";
-    let values = [
-        (&consumer.name as _, Type::TEXT),
-        (&PARTITION as _, Type::INT4),
-        (&consumer.topic as _, Type::TEXT),
-        (&TOPIC_ID as _, Type::TEXT),
-    ];
-    client.query_typed(text, &values).await.map_err(explain)?;
-    Ok(())
-}
-
-/// Fails if the consumer's name belongs to a topic or to another queue. Of two queues with one
-/// name only one would be read.
-pub async fn check_name(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
-    let text = "SELECT CASE WHEN topic_id = $3 THEN 'queue ' ELSE 'topic ' END || topic FROM walpost.consumer_position
-        WHERE consumer = $1 AND (topic <> $2 OR topic_id IS DISTINCT FROM $3) LIMIT 1";
-    let (name, queue) = (&consumer.name, &consumer.topic);
-    let values = [
-        (name as _, Type::TEXT),
-        (queue as _, Type::TEXT),
-        (&TOPIC_ID as _, Type::TEXT),
-    ];
-    let rows = client.query_typed(text, &values).await.map_err(explain)?;
-    let Some(row) = rows.first() else {
-        return Ok(());
-    };
-    let other: &str = row.try_get(0)?;
-    Err(stop!(Exit::Usage, "consumer {name} belongs to {other}")
-        .with_fix(": ", &format!("give the one of queue {queue} another name"))
-        .into())
+    let Consumer { name, topic, .. } = consumer;
+    let register = statement!("queue/register", name, PARTITION, topic, TOPIC_ID);
+    register.execute(client).await
 }
 
 /// The configuration of such a build has no queue, so nothing calls these.

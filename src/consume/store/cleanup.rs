@@ -1,264 +1,84 @@
-//! What is done beside the events. Dead letters are counted. The inbox forgets events after `keep`, and says up to when it has forgotten: an older one that comes later isn't applied.
+//! The periodic statements on a consumer's tables: they count open dead letters, and remove old rows.
+//!
+//! The inbox keeps an event for `consumer.keep`. Each removal also stores the time of the newest removed
+//! event. A record that is not newer than that could be a duplicate, so it waits for an operator.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
+use std::time::Duration;
+
+use tokio_postgres::Client;
+
+use super::{
+    statement::{Statement, statement},
+    within,
 };
-
-use anyhow::Context as _;
-use tokio::time::{sleep, timeout};
-use tokio_postgres::{
-    Client, Row,
-    types::{ToSql, Type},
-};
-use tracing::{info, warn};
-
-use super::statements::GAP;
 use crate::{
-    consume::{
-        consumer::Consumer, core::identity::scope_headers, source::kafka::topics::connect,
-        status::ConsumerStatus,
-    },
-    core::dead_letter::{messages::DeadLetterCounts, state::Status},
-    postgres::{
-        client::{conninfo::ConnInfo, error::explain},
-        slot::letter_status::{CLOSED, HELD, MAY_RUN, OPEN, PENDING, quoted, statement},
-    },
+    consume::{consumer::Consumer, core::identity::scope_headers},
+    core::dead_letter::messages::DeadLetterCounts,
 };
 
-/// Between two passes, and sooner where the inbox forgets sooner.
-const EVERY: Duration = Duration::from_secs(600);
-
-/// Dead letters are counted this often.
-const COUNT_EVERY: Duration = Duration::from_secs(10);
-
-/// A gap letter that is not due counts as held: no retry ends its wait, so an alert must find it.
-fn count_open() -> &'static str {
-    statement!(
-        "SELECT CASE WHEN {PENDING} AND {GAP} AND next_retry_at IS NULL THEN {held} ELSE status END, pg_catalog.count(*),
-          pg_catalog.date_part('epoch', pg_catalog.clock_timestamp() - pg_catalog.min(coalesce(first_failed_at, replaying_since))) AS seconds
-        FROM walpost.consumer_dead_letter WHERE consumer = $1 AND {OPEN} GROUP BY 1",
-        held = quoted(Status::Held)
-    )
-}
-
-/// Counts held letters, and with `$2` gap letters. A key that is being replayed is left out: `max_held_rows` must not end the process that works it off.
-fn count_stuck() -> &'static str {
-    statement!(
-        "SELECT coalesce(pg_catalog.sum(held), 0)::bigint FROM (
-          SELECT pg_catalog.count(*) AS held FROM walpost.consumer_dead_letter WHERE consumer = $1 AND ({MAY_RUN} OR $2 AND {PENDING} AND {GAP})
-          GROUP BY key HAVING pg_catalog.bool_and({HELD} OR {PENDING} AND next_retry_at IS NULL)) AS keys"
-    )
-}
-
-/// Rows that one transaction removes: the partition stands still meanwhile.
+/// The most rows that one transaction removes. The partition stands still meanwhile.
 const BATCH: i64 = 5000;
 
-/// Rows at the position or above it are what is settled out of order. An event that claims to occur in the future stays until then:
-/// nothing else would tell its repetition, or all others would look old.
-const FORGET: &str = r#"WITH mine AS MATERIALIZED (
-      SELECT next_offset FROM walpost.consumer_position WHERE consumer = $1 AND partition = $2 FOR UPDATE
-    ), old AS (
-      DELETE FROM walpost.inbox i WHERE i.consumer = $1 AND i.event_id = ANY (ARRAY(
-        SELECT o.event_id FROM walpost.inbox o, mine
-        WHERE o.consumer = $1 AND o.partition = $2 AND o."offset" < mine.next_offset
-          AND o.processed_at < pg_catalog.now() - $3 * interval '1 second' AND o.record_at < pg_catalog.now() - $3 * interval '1 second'
-        ORDER BY o.processed_at LIMIT $4))
-      RETURNING i.record_at
-    ), newest AS (SELECT pg_catalog.max(record_at) AS at, pg_catalog.count(*) AS rows FROM old)
-    UPDATE walpost.consumer_position p SET forgotten = greatest(p.forgotten, newest.at) FROM newest
-    WHERE p.consumer = $1 AND p.partition = $2 AND newest.rows > 0 RETURNING newest.rows"#;
+/// After this time without a result, the connection counts as lost.
+const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// The version of a key with an open letter stays, because a replay is compared with it.
-/// `$4`: the headers that can be the scope of a key.
-fn forget_versions() -> &'static str {
-    statement!(
-        "WITH old AS (
-          DELETE FROM walpost.consumer_version WHERE consumer = $1 AND key_sha256 = ANY (ARRAY(
-            SELECT v.key_sha256 FROM walpost.consumer_version v
-            WHERE v.consumer = $1 AND v.applied_at < pg_catalog.now() - $2 * interval '1 second'
-              AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter d
-                WHERE d.consumer = $1 AND pg_catalog.sha256(d.key) = v.key_sha256 AND d.{OPEN})
-              AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter d, pg_catalog.jsonb_array_elements(d.headers) AS h (pair)
-                WHERE d.consumer = $1 AND d.{OPEN} AND pair ->> 0 = ANY ($4)
-                  AND pg_catalog.sha256(pg_catalog.convert_to(pair ->> 1, 'UTF8') || pg_catalog.decode('00', 'hex') || d.key) = v.key_sha256)
-            ORDER BY v.applied_at LIMIT $3 FOR UPDATE SKIP LOCKED))
-          RETURNING 1)
-        SELECT pg_catalog.count(*) FROM old"
-    )
+/// Counts the open dead letters by status, and finds the age of the oldest.
+pub async fn count_open(client: &Client, consumer: &Consumer) -> anyhow::Result<DeadLetterCounts> {
+    let count = statement!("dead_letters/count_open", consumer.name);
+    let mut letters = DeadLetterCounts::default();
+    let mut oldest = 0;
+    for row in within(TIMEOUT, count.query(client)).await? {
+        let count: i64 = row.try_get("count")?;
+        letters = letters.plus(row.try_get("status")?, count.unsigned_abs());
+        let seconds: Option<f64> = row.try_get("seconds")?;
+        oldest = oldest.max(seconds.unwrap_or(0.0) as u64);
+    }
+    letters.oldest_open_seconds = Some(oldest);
+    Ok(letters)
 }
 
-/// Letters that are closed for so long.
-fn retire() -> &'static str {
-    statement!(
-        "DELETE FROM walpost.consumer_dead_letter WHERE consumer = $1 AND {CLOSED}
-        AND greatest(acted_at, last_failed_at, record_at) < pg_catalog.now() - $2 * interval '1 second'"
-    )
+/// Counts the events that `max_held_rows` limits. `gaps`: also those that wait for a version.
+pub async fn count_held(client: &Client, consumer: &Consumer, gaps: bool) -> anyhow::Result<u64> {
+    let count = statement!("dead_letters/count_held", consumer.name, gaps);
+    let row = within(TIMEOUT, count.query_one(client)).await?;
+    Ok(row.try_get::<_, i64>("held")?.unsigned_abs())
 }
 
-/// A server that says nothing for longer is not there any more.
-const SILENCE: Duration = Duration::from_secs(120);
-
-async fn ask(
-    client: &Client,
-    text: &str,
-    values: &[(&(dyn ToSql + Sync), Type)],
-) -> anyhow::Result<Vec<Row>> {
-    let asked = timeout(SILENCE, client.query_typed(text, values)).await;
-    asked
-        .context("PostgreSQL does not answer")?
-        .map_err(explain)
-}
-
-/// Counts the events that `max_held_rows` limits at a start.
-pub async fn count_held(client: &Client, consumer: &Consumer) -> anyhow::Result<u64> {
-    count_limited(client, consumer, false).await
-}
-
-/// Only reading on can close a gap. So gap letters count only once this process has made another event wait.
-async fn count_limited(
+/// Removes old events from the inbox of these partitions, and returns their number. Also removes
+/// old versions, and dead letters that have been closed for `keep_letters`.
+pub async fn remove_expired(
     client: &Client,
     consumer: &Consumer,
-    has_held: bool,
-) -> anyhow::Result<u64> {
-    let values = [
-        (&consumer.name as _, Type::TEXT),
-        (&has_held as _, Type::BOOL),
-    ];
-    let rows = ask(client, count_stuck(), &values).await?;
-    let held: i64 = rows.first().context("no answer")?.try_get(0)?;
-    Ok(held.unsigned_abs())
+    partitions: Vec<i32>,
+    keep_letters: Duration,
+) -> anyhow::Result<i64> {
+    let name = &consumer.name;
+    let mut events = 0;
+    let keep = consumer.keep.as_secs_f64();
+    for partition in partitions {
+        let remove = statement!("cleanup/inbox", name, partition, keep, BATCH);
+        events += remove_in_batches(client, remove).await?;
+    }
+    let keep = keep_letters.as_secs_f64();
+    let remove = statement!("cleanup/dead_letters", name, keep);
+    within(TIMEOUT, remove.execute(client)).await?;
+    if consumer.parser.version.is_some() {
+        let keep = consumer.keep_versions.as_secs_f64();
+        let scopes = scope_headers(consumer.queue.is_some());
+        let remove = statement!("cleanup/versions", name, keep, BATCH, scopes);
+        remove_in_batches(client, remove).await?;
+    }
+    Ok(events)
 }
 
-/// An error that lasts is logged once.
-#[derive(Default)]
-struct LastError(String);
-
-impl LastError {
-    fn warn(&mut self, what: &str, error: &anyhow::Error) {
-        let text = format!("{what}: {error:#}");
-        if text != self.0 {
-            warn!("{text}; trying again");
-            self.0 = text;
+async fn remove_in_batches(client: &Client, remove: Statement<'_>) -> anyhow::Result<i64> {
+    let mut total = 0;
+    loop {
+        let rows = within(TIMEOUT, remove.query(client)).await?;
+        let removed: i64 = rows.first().map_or(Ok(0), |row| row.try_get("rows"))?;
+        total += removed;
+        if removed < BATCH {
+            return Ok(total);
         }
-    }
-
-    fn clear(&mut self) {
-        self.0.clear();
-    }
-}
-
-pub struct Cleanup {
-    pub info: ConnInfo,
-    pub consumer: Arc<Consumer>,
-    pub status: Arc<ConsumerStatus>,
-    /// How long resolved and ignored letters stay.
-    pub keep_letters: Duration,
-}
-
-impl Cleanup {
-    /// For as long as the process runs, for the partitions that it has.
-    pub async fn work(self) {
-        let every = EVERY.min(self.consumer.keep.min(self.consumer.keep_versions) / 4);
-        let mut passed = Instant::now();
-        let (mut counting, mut cleaning) = (LastError::default(), LastError::default());
-        loop {
-            let error = match connect(&self.info, &self.consumer).await {
-                Err(failure) => failure.into(),
-                Ok(client) => loop {
-                    if let Err(error) = self.count(&client).await {
-                        break error;
-                    }
-                    counting.clear();
-                    if passed.elapsed() >= every {
-                        passed = Instant::now();
-                        match self.pass(&client).await {
-                            Ok(rows) => {
-                                cleaning.clear();
-                                if rows > 0 {
-                                    info!(rows, "the inbox has forgotten old events");
-                                }
-                            }
-                            Err(error) => cleaning.warn("cannot clean up the inbox", &error),
-                        }
-                    }
-                    sleep(COUNT_EVERY.min(every)).await;
-                },
-            };
-            counting.warn("cannot count dead letters or clean up the inbox", &error);
-            sleep(COUNT_EVERY).await;
-        }
-    }
-
-    async fn count(&self, client: &Client) -> anyhow::Result<()> {
-        let values = [(&self.consumer.name as _, Type::TEXT)];
-        let rows = ask(client, count_open(), &values).await?;
-        let mut letters = DeadLetterCounts::default();
-        let mut oldest = 0;
-        for row in rows {
-            let count: i64 = row.try_get(1)?;
-            letters = letters.plus(row.try_get(0)?, count.unsigned_abs());
-            let seconds: Option<f64> = row.try_get("seconds")?;
-            oldest = oldest.max(seconds.unwrap_or(0.0) as u64);
-        }
-        letters.oldest_open_seconds = Some(oldest);
-        let has_held = self.status.lock().held > 0;
-        let stuck = count_limited(client, &self.consumer, has_held).await?;
-        let mut seen = self.status.lock();
-        (seen.letters, seen.stuck) = (Some(letters), stuck);
-        Ok(())
-    }
-
-    async fn pass(&self, client: &Client) -> anyhow::Result<i64> {
-        let partitions: Vec<_> = self.status.lock().partitions.keys().copied().collect();
-        let mut rows = 0;
-        for partition in partitions {
-            loop {
-                let removed = self.forget(client, partition).await?;
-                rows += removed;
-                if removed < BATCH {
-                    break;
-                }
-            }
-        }
-        let keep = self.keep_letters.as_secs_f64();
-        let values = [
-            (&self.consumer.name as _, Type::TEXT),
-            (&keep as _, Type::FLOAT8),
-        ];
-        ask(client, retire(), &values).await?;
-        if self.consumer.parser.version.is_some() {
-            while self.forget_versions(client).await? == BATCH {}
-        }
-        Ok(rows)
-    }
-
-    async fn forget_versions(&self, client: &Client) -> anyhow::Result<i64> {
-        let keep = self.consumer.keep_versions.as_secs_f64();
-        let scopes = scope_headers(self.consumer.queue.is_some());
-        let values = [
-            (&self.consumer.name as _, Type::TEXT),
-            (&keep as _, Type::FLOAT8),
-            (&BATCH as _, Type::INT8),
-            (&scopes as _, Type::TEXT_ARRAY),
-        ];
-        let rows = ask(client, forget_versions(), &values).await?;
-        Ok(rows.first().context("no answer")?.try_get(0)?)
-    }
-
-    async fn forget(&self, client: &Client, partition: i32) -> anyhow::Result<i64> {
-        let keep = self.consumer.keep.as_secs_f64();
-        let values = [
-            (&self.consumer.name as _, Type::TEXT),
-            (&partition as _, Type::INT4),
-            (&keep as _, Type::FLOAT8),
-            (&BATCH as _, Type::INT8),
-        ];
-        let rows = ask(client, FORGET, &values).await?;
-        Ok(rows
-            .first()
-            .map(|row| row.try_get(0))
-            .transpose()?
-            .unwrap_or(0))
     }
 }

@@ -1,33 +1,34 @@
-//! A connection to PostgreSQL on which every statement has a deadline.
+//! A worker's connection to PostgreSQL. It pipelines statements, and gives each a deadline.
 //!
-//! The server gets statements in the order in which they are deferred or first polled. None waits
-//! for the answer to an earlier one, or for being prepared.
+//! A statement whose result is not needed is *deferred*, and goes out with the next query. So `BEGIN`,
+//! the partition's lock and the first query can share one round trip. The server gets statements in the
+//! order in which they are deferred or first polled. None waits for an earlier one's result.
 
 use std::{
     collections::HashMap,
     sync::{
-        Mutex, MutexGuard, PoisonError,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering},
     },
     time::{Duration, Instant},
 };
 
+use anyhow::anyhow;
 use futures_util::{FutureExt as _, future::join};
 use tokio::{
     task::AbortHandle,
     time::{sleep, timeout},
 };
-use tokio_postgres::{Client, Row, Statement};
+use tokio_postgres::{Client, Row};
 use tokio_util::sync::CancellationToken;
 
-use super::statement::Deferred;
-pub use super::statement::Typed;
+use super::{
+    classify, connect_with,
+    statement::{EncodedStatement, Statement},
+};
 use crate::{
     base::error::Failure,
-    consume::{
-        consumer::{Consumer, Handler},
-        source::kafka::topics,
-    },
+    consume::consumer::Consumer,
     postgres::client::{conninfo::ConnInfo, error::without_data},
 };
 
@@ -43,13 +44,13 @@ const PREPARED_SETTINGS: &str =
 /// The best index changes as a table grows, but the server plans again only after an `ANALYZE`.
 const KEEP_PLANS: Duration = Duration::from_secs(2);
 
-/// Beyond `statement_timeout`: a server that says nothing for longer is not there any more, whatever becomes of the connection.
-const SILENCE: Duration = Duration::from_secs(5);
+/// If no result has come this long after `statement_timeout`, the connection counts as lost.
+const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// How long after a stop PostgreSQL may take for an answer that no event depends on.
 const AFTER_STOP: Duration = Duration::from_millis(500);
 
-/// Gives such a wait up shortly after `stop`. A silent connection takes longer to detect than a stop may last.
+/// Gives up `wait` shortly after `stop`. A lost connection takes longer to detect than a stop may last.
 pub async fn unless_stopped<T>(
     stop: &CancellationToken,
     wait: impl Future<Output = T>,
@@ -65,7 +66,7 @@ pub async fn unless_stopped<T>(
     }
 }
 
-/// Why a transaction is over.
+/// An error that ends the transaction. Its text has no data of an event.
 #[derive(Debug)]
 pub struct StoreError(pub anyhow::Error);
 
@@ -78,55 +79,68 @@ impl From<tokio_postgres::Error> for StoreError {
     }
 }
 
+impl From<StoreError> for Failure {
+    fn from(error: StoreError) -> Self {
+        classify(error.0)
+    }
+}
+
 pub struct PipelinedClient {
     client: Client,
-    /// Of one statement.
-    timeout: Duration,
+    consumer: Arc<Consumer>,
     /// Owns the socket. It is aborted with the connection, so that the server ends a statement whose caller is gone.
     task: AbortHandle,
     /// A statement got no answer.
     hangs: AtomicBool,
     prepares: bool,
-    state: Mutex<LinkState>,
+    state: Mutex<PipelineState>,
 }
 
-struct LinkState {
-    prepared: HashMap<&'static str, Statement>,
+struct PipelineState {
+    prepared: HashMap<&'static str, tokio_postgres::Statement>,
     planned_at: Instant,
-    deferred: Vec<Deferred>,
+    /// Each with whether it is a fence.
+    deferred: Vec<(EncodedStatement, bool)>,
     /// Whether the last fence returned a row. `None`: it has no answer yet.
     is_fence_passed: Option<bool>,
 }
 
 impl PipelinedClient {
-    pub async fn open(info: &ConnInfo, consumer: &Consumer) -> Result<Self, Failure> {
-        let prepares = matches!(consumer.handler, Handler::Http { .. });
+    pub async fn open(info: &ConnInfo, consumer: Arc<Consumer>) -> Result<Self, Failure> {
+        let prepares = consumer.function.is_none();
         let planner = if prepares { PREPARED_SETTINGS } else { "" };
         let settings = format!(
             "{SETTINGS} {planner} -c statement_timeout={}",
             consumer.timeout.as_millis().max(1)
         );
-        let (client, task) = topics::connect_with(info, consumer, &settings).await?;
+        let (client, task) = connect_with(info, &consumer, &settings).await?;
         // A function whose caller is gone needn't run to its end. Not every platform can tell.
         let check = "SET client_connection_check_interval = '5s'";
-        if timeout(SILENCE, client.batch_execute(check)).await.is_err() {
+        if timeout(NETWORK_TIMEOUT, client.batch_execute(check))
+            .await
+            .is_err()
+        {
             task.abort();
-            let error = anyhow::anyhow!("PostgreSQL does not answer on a new connection");
+            let error = anyhow!("PostgreSQL does not answer on a new connection");
             return Err(Failure::Passing(error));
         }
         Ok(PipelinedClient {
             client,
-            timeout: consumer.timeout,
+            consumer,
             task,
             hangs: AtomicBool::new(false),
             prepares,
-            state: Mutex::new(LinkState {
+            state: Mutex::new(PipelineState {
                 prepared: HashMap::new(),
                 planned_at: Instant::now(),
                 deferred: Vec::new(),
                 is_fence_passed: None,
             }),
         })
+    }
+
+    pub fn consumer(&self) -> &Consumer {
+        &self.consumer
     }
 
     pub fn is_alive(&self) -> bool {
@@ -138,53 +152,45 @@ impl PipelinedClient {
         self.task.abort();
     }
 
-    /// For statements whose errors the caller reads itself. Wait for them with [`PipelinedClient::answer`].
-    pub fn client(&self) -> &Client {
+    /// For statements whose errors the caller reads itself. Wait for them with [`PipelinedClient::with_deadline`].
+    pub fn raw(&self) -> &Client {
         let deferred = self.state().deferred.len();
         assert_eq!(deferred, 0, "a statement would overtake deferred ones");
         &self.client
     }
 
-    /// Waits for the answer to statements that were sent together. `slow`: how many of them may take up to `consumer.timeout`.
-    pub async fn answer<T>(
+    /// Waits for statements that were sent together. `slow` of them may each take `consumer.timeout`.
+    pub async fn with_deadline<T>(
         &self,
         slow: u32,
-        asked: impl Future<Output = T>,
+        request: impl Future<Output = T>,
     ) -> Result<T, StoreError> {
-        let limit = self.timeout * slow + SILENCE;
-        timeout(limit, asked).await.map_err(|_| {
+        let limit = self.consumer.timeout * slow + NETWORK_TIMEOUT;
+        timeout(limit, request).await.map_err(|_| {
             self.hangs.store(true, Ordering::Relaxed);
             let seconds = limit.as_secs();
-            StoreError(anyhow::anyhow!(
-                "PostgreSQL has not answered for {seconds} s"
-            ))
+            StoreError(anyhow!("PostgreSQL has not answered for {seconds} s"))
         })
     }
 
-    fn state(&self) -> MutexGuard<'_, LinkState> {
+    fn state(&self) -> MutexGuard<'_, PipelineState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Keeps a statement of a transaction until the next query, which also reports its error.
-    pub fn defer(&self, text: &'static str, values: &[Typed<'_>]) -> Result<(), StoreError> {
-        self.push(text, values, false)
+    /// Keeps a statement until the next query, which also reports its error.
+    pub fn defer(&self, statement: Statement<'_>) -> Result<(), StoreError> {
+        self.push(statement, false)
     }
 
-    /// Defers a statement that must return a row: see [`PipelinedClient::is_fence_passed`].
-    pub fn defer_fence(&self, text: &'static str, values: &[Typed<'_>]) -> Result<(), StoreError> {
+    /// Defers a *fence*: a statement that must return a row, or else the transaction must not commit.
+    pub fn defer_fence(&self, statement: Statement<'_>) -> Result<(), StoreError> {
         self.state().is_fence_passed = None;
-        self.push(text, values, true)
+        self.push(statement, true)
     }
 
-    fn push(
-        &self,
-        text: &'static str,
-        values: &[Typed<'_>],
-        is_fence: bool,
-    ) -> Result<(), StoreError> {
-        let deferred = Deferred::new(text, values, is_fence);
-        let deferred = deferred.map_err(|error| StoreError(anyhow::anyhow!(error)))?;
-        self.state().deferred.push(deferred);
+    fn push(&self, statement: Statement<'_>, is_fence: bool) -> Result<(), StoreError> {
+        let encoded = statement.encode().map_err(|it| StoreError(anyhow!(it)))?;
+        self.state().deferred.push((encoded, is_fence));
         Ok(())
     }
 
@@ -202,24 +208,25 @@ impl PipelinedClient {
             return Ok(());
         }
         self.state().planned_at = Instant::now();
-        self.defer("DISCARD PLANS", &[])
+        self.defer(Statement::command("DISCARD PLANS"))
     }
 
     /// Sends the deferred statements, and waits for their answers.
     pub async fn flush(&self) -> Result<(), StoreError> {
         let deferred = std::mem::take(&mut self.state().deferred);
-        let values: Vec<_> = deferred.iter().map(Deferred::values).collect();
+        let values: Vec<_> = deferred.iter().map(|(it, _)| it.parameters()).collect();
         let mut sent = Vec::new();
         // The first poll sends a statement. `join_all` does not promise to poll all before it yields.
-        for (statement, values) in deferred.iter().zip(&values) {
-            let mut answer = Box::pin(self.send(statement.text, values));
+        for ((statement, is_fence), parameters) in deferred.iter().zip(&values) {
+            let text = statement.text;
+            let mut answer = Box::pin(self.send(Statement { text, parameters }));
             let early = answer.as_mut().now_or_never().transpose()?;
-            sent.push((statement.is_fence, early, answer));
+            sent.push((*is_fence, early, answer));
         }
         for (is_fence, early, answer) in sent {
             let rows = match early {
                 Some(rows) => rows,
-                None => self.answer(1, answer).await??,
+                None => self.with_deadline(1, answer).await??,
             };
             if is_fence {
                 self.state().is_fence_passed = Some(!rows.is_empty());
@@ -228,45 +235,36 @@ impl PipelinedClient {
         Ok(())
     }
 
-    pub async fn query(
-        &self,
-        text: &'static str,
-        values: &[Typed<'_>],
-    ) -> Result<Vec<Row>, StoreError> {
+    /// Sends the deferred statements and this one, and returns its rows.
+    pub async fn query(&self, statement: Statement<'_>) -> Result<Vec<Row>, StoreError> {
         // Boxed, because each caller's future would otherwise contain it.
-        let asked = self.answer(1, Box::pin(self.send(text, values)));
-        let (flushed, rows) = join(self.flush(), asked).await;
+        let rows = self.with_deadline(1, Box::pin(self.send(statement)));
+        let (flushed, rows) = join(self.flush(), rows).await;
         flushed?;
         Ok(rows??)
     }
 
-    async fn send(
-        &self,
-        text: &'static str,
-        values: &[Typed<'_>],
-    ) -> Result<Vec<Row>, tokio_postgres::Error> {
+    async fn send(&self, statement: Statement<'_>) -> Result<Vec<Row>, tokio_postgres::Error> {
+        let Statement { text, parameters } = statement;
         if !self.prepares {
-            return self.client.query_typed(text, values).await;
+            return self.client.query_typed(text, parameters).await;
         }
         let prepared = self.state().prepared.get(text).cloned();
-        let mut plain = Vec::with_capacity(values.len());
-        let mut types = Vec::with_capacity(values.len());
-        for (value, kind) in values {
-            plain.push(*value);
-            types.push(kind.clone());
+        let (values, types): (Vec<_>, Vec<_>) = parameters.iter().cloned().unzip();
+        if let Some(prepared) = prepared {
+            return self.client.query(&prepared, &values).await;
         }
-        if let Some(statement) = prepared {
-            return self.client.query(&statement, &plain).await;
-        }
-        let rows = self.client.query_typed(text, values);
-        let (rows, statement) = join(rows, self.client.prepare_typed(text, &types)).await;
+        let rows = self.client.query_typed(text, parameters);
+        let (rows, prepared) = join(rows, self.client.prepare_typed(text, &types)).await;
         let rows = rows?;
-        self.state().prepared.insert(text, statement?);
+        self.state().prepared.insert(text, prepared?);
         Ok(rows)
     }
 
     /// Runs statements without parameters. None may be deferred.
     pub async fn run(&self, text: &str) -> Result<(), StoreError> {
-        Ok(self.answer(1, self.client().batch_execute(text)).await??)
+        Ok(self
+            .with_deadline(1, self.raw().batch_execute(text))
+            .await??)
     }
 }

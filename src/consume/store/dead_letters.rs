@@ -1,18 +1,23 @@
-//! The consumer's rows of `walpost.dead_letter`.
+//! `walpost.consumer_dead_letter` within a partition's transaction: inserts new dead letters, locks
+//! due ones for a retry, and stores the outcomes. Writes are deferred to the next round trip.
+//!
+//! Column `event_id` has the event's name in the inbox. If that has a suffix, because several scopes
+//! use the id, column `shared_id` has the id itself.
+
+use std::time::Duration;
 
 use serde_json::Value;
-use tokio_postgres::{Row, types::Type};
+use tokio_postgres::Row;
 
 use super::{
     client::{PipelinedClient, StoreError},
-    statement::Typed,
-    statements,
+    statement::statement,
 };
 use crate::{
     consume::{
         consumer::Consumer,
         core::{
-            ConsumerRecord, DeadLetterCause, DueDeadLetter, NewDeadLetter, RetryOutcome,
+            ConsumerRecord, DeadLetterCause, DueDeadLetter, IdOrder, NewDeadLetter, RetryOutcome,
             decision::WaitReason,
         },
     },
@@ -20,67 +25,97 @@ use crate::{
         dead_letter::messages::Fault,
         record::stored::{headers_from_json, headers_to_json},
     },
+    postgres::client::script::sql_file,
 };
 
-/// Dead letters whose ids are looked at in one statement.
-const PAGE: i64 = 1000;
+/// The bytes that one statement reads. That is more than a batch of records has, so a held key catches up.
+const MOST_BYTES: i64 = 1 << 20;
 
-/// If the ids are in their values, a page ends with the dead letter that reaches this many bytes.
-const PAGE_BYTES: i64 = 1 << 20;
-
-/// `name`: under which its event was claimed.
 pub fn insert(
     client: &PipelinedClient,
-    consumer: &Consumer,
     letter: &NewDeadLetter<'_>,
-    name: &str,
+    name_in_inbox: &str,
 ) -> Result<(), StoreError> {
     let record = letter.record;
-    let headers = headers_to_json(&record.headers);
     let fault = match &letter.cause {
         DeadLetterCause::Failed(fault) => Some(fault.clone()),
-        DeadLetterCause::Waits(wait) => wait.fault(),
+        DeadLetterCause::Waits(reason) => reason.fault(),
     };
-    let is_held = fault.is_none();
-    let class = fault.as_ref().map(|fault| fault.class.name());
-    let code = fault.as_ref().map(|fault| &fault.code);
-    let text = fault.as_ref().map(|fault| &fault.text);
-    let summary = fault.as_ref().map(|fault| &fault.summary);
-    let retry_after = letter.retry_after.map(|after| after.as_secs_f64());
-    let status = letter.status().name();
     let version = match letter.cause {
+        // A tombstone without a version takes that of the event that it waits for.
         DeadLetterCause::Waits(WaitReason::Version(awaited)) => record.version.or(Some(awaited)),
         _ => record.version,
     };
-    let shared_id = Some(&record.event_id).filter(|id| *id != name);
-    client.defer(
-        statements::insert_letter(),
-        &[
-            (&consumer.name, Type::TEXT),
-            (&name, Type::TEXT),
-            (&record.event_type, Type::TEXT),
-            (&record.partition, Type::INT4),
-            (&record.offset, Type::INT8),
-            (&record.key, Type::BYTEA),
-            (&headers, Type::JSONB),
-            (&record.value, Type::BYTEA),
-            (&record.at, Type::INT8),
-            (&is_held, Type::BOOL),
-            (&class, Type::TEXT),
-            (&code, Type::TEXT),
-            (&text, Type::TEXT),
-            (&retry_after, Type::FLOAT8),
-            (&status, Type::TEXT),
-            (&record.scope, Type::TEXT),
-            (&shared_id, Type::TEXT),
-            (&version, Type::INT8),
-            (&summary, Type::TEXT),
-        ],
-    )
+    let shared_id = Some(&record.event_id).filter(|id| *id != name_in_inbox);
+    let is_only_held = fault.is_none();
+    client.defer(statement!(
+        "dead_letters/insert",
+        client.consumer().name,
+        name_in_inbox,
+        shared_id,
+        record.event_type,
+        record.scope,
+        version,
+        record.partition,
+        record.offset,
+        record.key,
+        headers_to_json(&record.headers),
+        record.value,
+        record.at,
+        fault.as_ref().map(|fault| fault.class.name()),
+        fault.as_ref().map(|fault| &fault.code),
+        fault.as_ref().map(|fault| &fault.text),
+        fault.as_ref().map(|fault| &fault.summary),
+        is_only_held,
+        letter.status().name(),
+        letter.retry_after.map(|delay| delay.as_secs_f64())
+    ))
 }
 
-/// Reads a row with the columns that a call needs of a dead letter.
-pub async fn from_row(
+/// Locks up to `most` due dead letters, each the first open one of its key.
+pub async fn lock_due(
+    client: &PipelinedClient,
+    partition: i32,
+    except: &[i64],
+    most: i64,
+    order: IdOrder,
+) -> Result<Vec<DueDeadLetter>, StoreError> {
+    let mut lock = statement!(
+        "dead_letters/lock_oldest_due",
+        client.consumer().name,
+        partition,
+        except,
+        most,
+        MOST_BYTES
+    );
+    if order == IdOrder::NewestFirst {
+        lock.text = sql_file!("consumer/dead_letters/lock_newest_due");
+    }
+    let mut due = Vec::new();
+    for row in client.query(lock).await? {
+        due.push(from_row(client.consumer(), partition, &row).await?);
+    }
+    Ok(due)
+}
+
+/// Locks for each of `heads` up to `each` dead letters that come next in its key.
+pub async fn lock_followers(
+    client: &PipelinedClient,
+    heads: &[DueDeadLetter],
+    each: i64,
+) -> Result<Vec<Vec<DueDeadLetter>>, StoreError> {
+    let ids: Vec<_> = heads.iter().map(|head| head.id).collect();
+    let lock = statement!("dead_letters/lock_followers", ids, each, MOST_BYTES);
+    let mut followers = vec![Vec::new(); heads.len()];
+    for row in client.query(lock).await? {
+        let head = row.try_get::<_, i64>("head")? as usize - 1;
+        followers[head]
+            .push(from_row(client.consumer(), heads[head].record.partition, &row).await?);
+    }
+    Ok(followers)
+}
+
+async fn from_row(
     consumer: &Consumer,
     partition: i32,
     row: &Row,
@@ -114,103 +149,43 @@ pub async fn from_row(
     })
 }
 
-/// Stores the ends of dead letters and releases those behind them.
-pub fn end(client: &PipelinedClient, ends: &[(i64, RetryOutcome)]) -> Result<(), StoreError> {
-    let (mut ids, mut statuses, mut pauses, mut versions) = (vec![], vec![], vec![], vec![]);
-    let (mut classes, mut codes, mut texts) = (vec![], vec![], vec![]);
-    let stale = Fault::event(
-        "version_stale",
-        "it was not applied, because its key already had a higher version".to_owned(),
-    );
-    let mut summaries = Vec::new();
-    for (id, end) in ends {
-        let (fault, pause, version) = match end {
+/// Stores the outcomes of retries, by id, and releases the next dead letter of each key.
+pub fn store_outcomes(
+    client: &PipelinedClient,
+    outcomes: &[(i64, RetryOutcome)],
+) -> Result<(), StoreError> {
+    let text = "it was not applied, because its key already had a higher version";
+    let stale = Fault::event("version_stale", text.to_owned());
+    let mut faults = Vec::new();
+    let mut delays = Vec::new();
+    let mut versions = Vec::new();
+    for (_, outcome) in outcomes {
+        let (fault, delay, version) = match outcome {
             RetryOutcome::Resolved => (None, None, None),
             RetryOutcome::Stale => (Some(&stale), None, None),
-            RetryOutcome::Failed(fault, pause) => {
-                (Some(fault), pause.map(|it| it.as_secs_f64()), None)
-            }
+            RetryOutcome::Failed(fault, delay) => (Some(fault), *delay, None),
             RetryOutcome::Waits {
                 fault,
                 version,
                 is_due,
-            } => (Some(fault), is_due.then_some(0.0), Some(version)),
+            } => (Some(fault), is_due.then_some(Duration::ZERO), Some(version)),
         };
-        ids.push(id);
-        statuses.push(end.change().target().name());
-        pauses.push(pause);
+        faults.push(fault);
+        delays.push(delay.map(|delay| delay.as_secs_f64()));
         versions.push(version);
-        classes.push(fault.map(|fault| fault.class.name()));
-        codes.push(fault.map(|fault| &fault.code));
-        texts.push(fault.map(|fault| &fault.text));
-        summaries.push(fault.map(|fault| &fault.summary));
     }
-    let values: [Typed<'_>; 8] = [
-        (&ids, Type::INT8_ARRAY),
-        (&statuses, Type::TEXT_ARRAY),
-        (&pauses, Type::FLOAT8_ARRAY),
-        (&versions, Type::INT8_ARRAY),
-        (&classes, Type::TEXT_ARRAY),
-        (&codes, Type::TEXT_ARRAY),
-        (&texts, Type::TEXT_ARRAY),
-        (&summaries, Type::TEXT_ARRAY),
-    ];
-    client.defer(statements::store_outcomes(), &values)?;
-    client.defer(statements::RELEASE, &values[..1])
-}
-
-/// One page of open dead letters.
-pub struct IdPage {
-    /// The next page begins after this dead letter.
-    pub last: i64,
-    pub changed: Vec<ChangedId>,
-}
-
-/// A dead letter whose event has another id today.
-pub struct ChangedId {
-    pub letter: i64,
-    pub event_id: String,
-    pub scope: Option<String>,
-    pub key_hash: Option<i32>,
-}
-
-/// Compares the stored event ids of the page after dead letter `after` with those that
-/// `consumer.event_id` names today. `None`: there is no further page.
-pub async fn changed_ids(
-    client: &PipelinedClient,
-    consumer: &Consumer,
-    partition: i32,
-    after: i64,
-) -> Result<Option<IdPage>, StoreError> {
-    let attribute = &consumer.parser.event_id;
-    let (name, with_values) = (attribute.name(), attribute.is_in_payload());
-    let values: [Typed<'_>; 7] = [
-        (&consumer.name, Type::TEXT),
-        (&partition, Type::INT4),
-        (&name, Type::TEXT),
-        (&after, Type::INT8),
-        (&PAGE, Type::INT8),
-        (&with_values, Type::BOOL),
-        (&PAGE_BYTES, Type::INT8),
-    ];
-    let page = client.query(statements::letter_ids(), &values).await?;
-    if page.is_empty() {
-        return Ok(None);
-    }
-    let (mut last, mut changed) = (after, Vec::new());
-    for row in &page {
-        last = row.try_get(0)?;
-        let (stored, header): (&str, Option<&str>) = (row.try_get(1)?, row.try_get(2)?);
-        let value: Option<&[u8]> = row.try_get(3)?;
-        let today = consumer.parser.read_id(header, value).await;
-        if let Some(event_id) = today.filter(|id| id != stored) {
-            changed.push(ChangedId {
-                letter: last,
-                event_id,
-                scope: row.try_get("scope")?,
-                key_hash: row.try_get("key_hash")?,
-            });
-        }
-    }
-    Ok(Some(IdPage { last, changed }))
+    let ids: Vec<_> = outcomes.iter().map(|(id, _)| id).collect();
+    let column = |field: fn(&Fault) -> &str| Vec::from_iter(faults.iter().map(|it| it.map(field)));
+    client.defer(statement!(
+        "dead_letters/store_outcomes",
+        ids,
+        Vec::from_iter(outcomes.iter().map(|(_, it)| it.change().target().name())),
+        delays,
+        versions,
+        column(|fault| fault.class.name()),
+        column(|fault| &fault.code),
+        column(|fault| &fault.text),
+        column(|fault| &fault.summary)
+    ))?;
+    client.defer(statement!("dead_letters/release_next", ids))
 }

@@ -1,171 +1,226 @@
-//! The inbox: claims of event ids, and what is known of an event before it is applied.
+//! `walpost.inbox`, which has a row for each settled event, and so detects duplicates. To *claim* an event
+//! is to insert that row. Handler `sql` claims before its call; handler `http` looks up before its
+//! request, and claims afterwards.
+//!
+//! A row's key is the event's *name*. That is its id, unless an event of another scope has the same
+//! id: order 7 is `7`, and payment 7 then gets the longer name `7@@payment`.
 
 use std::collections::{HashMap, HashSet};
 
 use anyhow::Context as _;
 use futures_util::future::{join, join3};
-use tokio_postgres::{Row, types::Type};
+use tokio_postgres::Row;
 use tracing::warn;
 
 use super::{
     client::{PipelinedClient, StoreError},
-    statement::Typed,
-    statements,
+    scope::{PlainScope, naming_scope},
+    statement::statement,
 };
 use crate::consume::{
-    consumer::Consumer,
     core::{
         ConsumerRecord, InboxFacts, Ownership,
         identity::{EventIdentity, StoredEvent, key_hash, may_equal, other_name},
     },
+    event::has_fallback_id,
 };
 
-/// Claims these records' events, and then reads what is known of them. It takes one round trip
-/// unless one of their ids is known already. `suffixes`: which records may not take a free id.
-pub async fn claim(
-    client: &PipelinedClient,
-    consumer: &Consumer,
-    partition: i32,
-    records: &[&ConsumerRecord],
-    suffixes: &[bool],
-) -> Result<InboxFacts, StoreError> {
-    let events = identities(consumer, records);
-    let (mut expected, mut unexpected) = (HashMap::new(), Vec::new());
-    for ((record, event), needs_suffix) in records.iter().zip(&events).zip(suffixes) {
-        if *needs_suffix {
-            expected.extend(event.longer_name().map(|name| (record.offset, name)));
-            unexpected.push(event.id.to_owned());
-        } else {
-            unexpected.extend(event.longer_name());
+type StoredEvents = HashMap<String, StoredEvent>;
+
+/// The records of one claim or lookup. The three lists are parallel.
+pub struct InboxBatch<'a> {
+    client: &'a PipelinedClient,
+    records: &'a [&'a ConsumerRecord],
+    events: Vec<EventIdentity<'a>>,
+    /// Whether the record gets its longer name even if its id is free.
+    needs_suffix: Vec<bool>,
+}
+
+impl<'a> InboxBatch<'a> {
+    pub async fn new(
+        client: &'a PipelinedClient,
+        plain_scope: &mut PlainScope,
+        records: &'a [&'a ConsumerRecord],
+    ) -> Result<Self, StoreError> {
+        let mut events = Vec::with_capacity(records.len());
+        let mut scopes = Vec::with_capacity(records.len());
+        for record in records {
+            let event = EventIdentity {
+                id: &record.event_id,
+                scope: record.scope.as_deref(),
+                key_hash: record.key.as_deref().map(key_hash),
+                is_from_queue: client.consumer().queue.is_some(),
+            };
+            scopes.push(naming_scope(client, event).filter(|_| !has_fallback_id(record)));
+            events.push(event);
+        }
+        let needs_suffix = plain_scope.need_suffixes(client, &scopes).await?;
+        Ok(InboxBatch {
+            client,
+            records,
+            events,
+            needs_suffix,
+        })
+    }
+
+    /// Claims the events, and reads the facts about them. It assumes that all ids are new, which takes
+    /// one round trip, and corrects the claim if one is not.
+    pub async fn claim(&self, partition: i32) -> Result<InboxFacts, StoreError> {
+        let client = self.client;
+        let mut assumed = HashMap::new();
+        let mut other_names = Vec::new();
+        for (at, event) in self.events.iter().enumerate() {
+            if self.needs_suffix[at] {
+                assumed.extend(event.longer_name().map(|it| (self.records[at].offset, it)));
+                other_names.push(event.id.to_owned());
+            } else {
+                other_names.extend(event.longer_name());
+            }
+        }
+        let names = self.names(&assumed);
+        let keys = self.distinct_keys();
+        let read = statement!(
+            "inbox/facts",
+            client.consumer().name,
+            partition,
+            names,
+            keys
+        );
+        // The server runs them in this order, so the facts include a clean-up that preceded the claim.
+        let insert = self.insert(partition, &names);
+        let results = join3(insert, client.query(read), find(client, &other_names)).await;
+        let (mut claimed, rows, others) = (results.0?, results.1?, results.2?);
+        let mut facts = facts_of(rows.first().context("no answer").map_err(StoreError)?)?;
+        if claimed.len() == names.len() && facts.with_letter.is_empty() && others.is_empty() {
+            facts.names = assumed;
+            return Ok(facts);
+        }
+
+        // Some id was stored before, for the same event or for one of another scope.
+        let ours = (self.records.iter()).filter(|it| claimed.contains(&it.offset));
+        let ours: HashSet<_> = ours.map(|record| name_of(&assumed, record)).collect();
+        let mut before = find(client, &possible_names(&self.events)).await?;
+        before.retain(|name, event| event.has_letter || !ours.contains(name.as_str()));
+        self.assign_names(before, &mut facts);
+        if facts.names != assumed {
+            unclaim(client, &Vec::from_iter(ours)).await?;
+            claimed = self.insert(partition, &self.names(&facts.names)).await?;
+        }
+        let offsets = self.records.iter().map(|record| record.offset);
+        facts.duplicates = offsets.filter(|it| !claimed.contains(it)).collect();
+        Ok(facts)
+    }
+
+    /// Reads the facts without a claim. `None`: the fencing token has changed.
+    pub async fn look_up(&self, ownership: &Ownership) -> Result<Option<InboxFacts>, StoreError> {
+        let client = self.client;
+        let names = possible_names(&self.events);
+        let keys = self.distinct_keys();
+        let read = statement!(
+            "inbox/facts_if_owner",
+            client.consumer().name,
+            ownership.partition,
+            names,
+            keys,
+            ownership.token.0
+        );
+        // The inbox is read first, so the facts include a clean-up that has removed one of the events.
+        let (stored, rows) = join(find(client, &names), client.query(read)).await;
+        let stored = stored?;
+        let Some(row) = rows?.pop() else {
+            return Ok(None);
+        };
+        let mut facts = facts_of(&row)?;
+        self.assign_names(stored, &mut facts);
+        Ok(Some(facts))
+    }
+
+    /// Returns the offsets of the records whose names were free.
+    async fn insert(&self, partition: i32, names: &[&str]) -> Result<HashSet<i64>, StoreError> {
+        let consumer = &self.client.consumer().name;
+        let offsets: Vec<_> = self.records.iter().map(|record| record.offset).collect();
+        let times: Vec<_> = self.records.iter().map(|record| record.at).collect();
+        let keys: Vec<_> = self.events.iter().map(|event| event.key_hash).collect();
+        let scopes: Vec<_> = self.events.iter().map(|event| event.scope).collect();
+        let claim = statement!(
+            "inbox/claim",
+            consumer,
+            partition,
+            names,
+            offsets,
+            times,
+            keys,
+            scopes
+        );
+        let rows = self.client.query(claim).await?;
+        rows.iter().map(|row| Ok(row.try_get("offset")?)).collect()
+    }
+
+    /// Fills in the records' names, and which of them are in the inbox or have a dead letter. Warns of
+    /// a duplicate with another key, which is probably another event.
+    fn assign_names(&self, mut stored: StoredEvents, facts: &mut InboxFacts) {
+        let mut with_other_key = Vec::new();
+        for (at, (record, event)) in self.records.iter().zip(&self.events).enumerate() {
+            let longer = other_name(event, self.needs_suffix[at], &stored);
+            facts.names.extend(longer.map(|name| (record.offset, name)));
+            let first = stored
+                .entry(name_of(&facts.names, record).to_owned())
+                .or_insert_with(|| StoredEvent::of(record, event.key_hash));
+            if first.is_in_inbox {
+                facts.duplicates.insert(record.offset);
+            }
+            if !may_equal(first.key_hash, event.key_hash) {
+                with_other_key.push((record, first.partition, first.offset));
+            }
+        }
+        let letters = stored.into_iter().filter(|(_, event)| event.has_letter);
+        facts.with_letter = letters.map(|(name, _)| name).collect();
+        if let Some((record, first_partition, first_offset)) = with_other_key.first() {
+            let (partition, offset) = (record.partition, record.offset);
+            warn!(
+                event_id = record.event_id,
+                records = with_other_key.len(),
+                "record {partition}/{offset} has the event id of record {first_partition}/{first_offset}, but another key, \
+                and is not applied: event ids must be unique in the topic; consumer.event_id names their header"
+            );
         }
     }
-    let ids: Vec<_> = records.iter().map(|it| name(&expected, it)).collect();
-    let keys = distinct_keys(records);
-    let values: [Typed<'_>; 4] = [
-        (&consumer.name, Type::TEXT),
-        (&partition, Type::INT4),
-        (&ids, Type::TEXT_ARRAY),
-        (&keys, Type::BYTEA_ARRAY),
-    ];
-    // One after the other on the server: what is known is read after the claim.
-    let (claimed, facts, others) = join3(
-        insert(client, consumer, records, &events, &ids),
-        client.query(statements::known(), &values),
-        stored(client, consumer, &unexpected),
-    )
-    .await;
-    let (mut claimed, rows, others) = (claimed?, facts?, others?);
-    let mut facts = read_known(rows.first().context("no answer").map_err(StoreError)?)?;
-    if claimed.len() == records.len() && facts.with_letter.is_empty() && others.is_empty() {
-        facts.names = expected;
-        return Ok(facts);
+
+    fn names<'b>(&'b self, longer_names: &'b HashMap<i64, String>) -> Vec<&'b str> {
+        Vec::from_iter(self.records.iter().map(|it| name_of(longer_names, it)))
     }
-    let ours = records.iter().filter(|it| claimed.contains(&it.offset));
-    let ours: HashSet<_> = ours.map(|record| name(&expected, record)).collect();
-    let mut before = stored(client, consumer, &all_names(&events)).await?;
-    before.retain(|name, event| event.has_letter || !ours.contains(name.as_str()));
-    assign_names(records, &events, suffixes, before, &mut facts);
-    if facts.names != expected {
-        unclaim(client, consumer, &Vec::from_iter(ours)).await?;
-        let names: Vec<_> = records.iter().map(|it| name(&facts.names, it)).collect();
-        claimed = insert(client, consumer, records, &events, &names).await?;
+
+    fn distinct_keys(&self) -> Vec<&[u8]> {
+        let mut keys = Vec::from_iter(self.records.iter().filter_map(|it| it.key.as_deref()));
+        keys.sort_unstable();
+        keys.dedup();
+        keys
     }
-    let offsets = records.iter().map(|record| record.offset);
-    facts.duplicates = offsets.filter(|it| !claimed.contains(it)).collect();
-    Ok(facts)
 }
 
-/// Returns the name under which the record is stored. `names`: of [`InboxFacts`].
-pub fn name<'a>(names: &'a HashMap<i64, String>, record: &'a ConsumerRecord) -> &'a str {
-    names.get(&record.offset).unwrap_or(&record.event_id)
+/// Returns the record's name, given the longer names by offset.
+pub fn name_of<'a>(longer_names: &'a HashMap<i64, String>, record: &'a ConsumerRecord) -> &'a str {
+    longer_names.get(&record.offset).unwrap_or(&record.event_id)
 }
 
-pub async fn unclaim(
-    client: &PipelinedClient,
-    consumer: &Consumer,
-    names: &[&str],
-) -> Result<(), StoreError> {
-    let values: [Typed<'_>; 2] = [(&consumer.name, Type::TEXT), (&names, Type::TEXT_ARRAY)];
-    client.query(statements::UNCLAIM, &values).await.map(drop)
+pub fn possible_names(events: &[EventIdentity<'_>]) -> Vec<String> {
+    let ids = events.iter().map(|event| event.id.to_owned());
+    Vec::from_iter(ids.chain(events.iter().filter_map(EventIdentity::longer_name)))
 }
 
-/// Reads what is known without a claim. `None`: the partition is not as its owner left it.
-pub async fn look_up(
-    client: &PipelinedClient,
-    consumer: &Consumer,
-    ownership: &Ownership,
-    records: &[&ConsumerRecord],
-    suffixes: &[bool],
-) -> Result<Option<InboxFacts>, StoreError> {
-    let (events, keys) = (identities(consumer, records), distinct_keys(records));
-    let names = all_names(&events);
-    let values: [Typed<'_>; 5] = [
-        (&consumer.name, Type::TEXT),
-        (&ownership.partition, Type::INT4),
-        (&names, Type::TEXT_ARRAY),
-        (&keys, Type::BYTEA_ARRAY),
-        (&ownership.token.0, Type::INT8),
-    ];
-    // The inbox first: what it forgets in between is then known to be forgotten.
-    let rows = client.query(statements::look_up(), &values);
-    let (stored, rows) = join(stored(client, consumer, &names), rows).await;
-    let (stored, rows) = (stored?, rows?);
-    let Some(row) = rows.first() else {
-        return Ok(None);
-    };
-    let mut facts = read_known(row)?;
-    assign_names(records, &events, suffixes, stored, &mut facts);
-    Ok(Some(facts))
-}
-
-/// Returns the name for an event that is to be stored, if that is not its id.
-pub async fn find_other_name(
-    client: &PipelinedClient,
-    consumer: &Consumer,
-    event: EventIdentity<'_>,
-    needs_suffix: bool,
-) -> Result<Option<String>, StoreError> {
-    let stored = stored(client, consumer, &all_names(&[event])).await?;
-    Ok(other_name(&event, needs_suffix, &stored))
-}
-
-/// Returns the offsets of the records whose names were free.
-async fn insert(
-    client: &PipelinedClient,
-    consumer: &Consumer,
-    records: &[&ConsumerRecord],
-    events: &[EventIdentity<'_>],
-    names: &[&str],
-) -> Result<HashSet<i64>, StoreError> {
-    let partition = records.first().map_or(0, |record| record.partition);
-    let offsets: Vec<_> = records.iter().map(|record| record.offset).collect();
-    let times: Vec<_> = records.iter().map(|record| record.at).collect();
-    let keys: Vec<_> = events.iter().map(|event| event.key_hash).collect();
-    let scopes: Vec<_> = events.iter().map(|event| event.scope).collect();
-    let values: [Typed<'_>; 7] = [
-        (&consumer.name, Type::TEXT),
-        (&partition, Type::INT4),
-        (&names, Type::TEXT_ARRAY),
-        (&offsets, Type::INT8_ARRAY),
-        (&times, Type::INT8_ARRAY),
-        (&keys, Type::INT4_ARRAY),
-        (&scopes, Type::TEXT_ARRAY),
-    ];
-    let rows = client.query(statements::CLAIM, &values).await?;
-    rows.iter().map(|row| Ok(row.try_get(0)?)).collect()
+pub async fn unclaim(client: &PipelinedClient, names: &[&str]) -> Result<(), StoreError> {
+    let delete = statement!("inbox/unclaim", client.consumer().name, names);
+    client.query(delete).await.map(drop)
 }
 
 /// Reads what the inbox and the dead letters have under these names.
-async fn stored(
-    client: &PipelinedClient,
-    consumer: &Consumer,
-    names: &[String],
-) -> Result<HashMap<String, StoredEvent>, StoreError> {
+pub async fn find(client: &PipelinedClient, names: &[String]) -> Result<StoredEvents, StoreError> {
+    let mut events = HashMap::new();
     if names.is_empty() {
-        return Ok(HashMap::new());
+        return Ok(events);
     }
-    let values: [Typed<'_>; 2] = [(&consumer.name, Type::TEXT), (&names, Type::TEXT_ARRAY)];
-    let read = |row: &Row| {
+    let read = statement!("inbox/find", client.consumer().name, names);
+    for row in client.query(read).await? {
         let event = StoredEvent {
             scope: row.try_get("scope")?,
             key_hash: row.try_get("key_hash")?,
@@ -174,83 +229,22 @@ async fn stored(
             is_in_inbox: row.try_get("is_in_inbox")?,
             has_letter: row.try_get("has_letter")?,
         };
-        Ok((row.try_get("event_id")?, event))
-    };
-    let rows = client.query(statements::stored(), &values).await?;
-    rows.iter().map(read).collect()
-}
-
-/// Fills in the names of the records, and which of them are in the inbox. Warns of duplicates that
-/// are probably other events: a repeat has the key of its first record.
-fn assign_names(
-    records: &[&ConsumerRecord],
-    events: &[EventIdentity<'_>],
-    suffixes: &[bool],
-    mut stored: HashMap<String, StoredEvent>,
-    facts: &mut InboxFacts,
-) {
-    let mut with_other_key = Vec::new();
-    for ((record, event), needs_suffix) in records.iter().zip(events).zip(suffixes) {
-        let other = other_name(event, *needs_suffix, &stored);
-        facts.names.extend(other.map(|name| (record.offset, name)));
-        let first = stored
-            .entry(name(&facts.names, record).to_owned())
-            .or_insert_with(|| StoredEvent::of(record, event.key_hash));
-        if first.is_in_inbox {
-            facts.duplicates.insert(record.offset);
-        }
-        if !may_equal(first.key_hash, event.key_hash) {
-            with_other_key.push((record, first.partition, first.offset));
-        }
+        events.insert(row.try_get("event_id")?, event);
     }
-    let letters = stored.into_iter().filter(|(_, event)| event.has_letter);
-    facts.with_letter = letters.map(|(name, _)| name).collect();
-    if let Some((record, first_partition, first_offset)) = with_other_key.first() {
-        let (partition, offset) = (record.partition, record.offset);
-        warn!(
-            event_id = record.event_id,
-            records = with_other_key.len(),
-            "record {partition}/{offset} has the event id of record {first_partition}/{first_offset}, but another key, \
-            and is not applied: event ids must be unique in the topic; consumer.event_id names their header"
-        );
-    }
+    Ok(events)
 }
 
-fn identities<'a>(consumer: &Consumer, records: &[&'a ConsumerRecord]) -> Vec<EventIdentity<'a>> {
-    let identity = |record: &&'a ConsumerRecord| EventIdentity {
-        id: &record.event_id,
-        scope: record.scope.as_deref(),
-        key_hash: record.key.as_deref().map(key_hash),
-        is_from_queue: consumer.queue.is_some(),
-    };
-    records.iter().map(identity).collect()
-}
-
-fn all_names(events: &[EventIdentity<'_>]) -> Vec<String> {
-    let ids = events.iter().map(|event| event.id.to_owned());
-    ids.chain(events.iter().filter_map(EventIdentity::longer_name))
-        .collect()
-}
-
-fn distinct_keys<'a>(records: &[&'a ConsumerRecord]) -> Vec<&'a [u8]> {
-    let mut keys: Vec<_> = records.iter().filter_map(|r| r.key.as_deref()).collect();
-    keys.sort_unstable();
-    keys.dedup();
-    keys
-}
-
-/// Reads the columns of [`statements::known`].
-fn read_known(row: &Row) -> Result<InboxFacts, StoreError> {
-    let keys: Option<Vec<Vec<u8>>> = row.try_get(3)?;
-    let scopes: Option<Vec<Option<String>>> = row.try_get(4)?;
+fn facts_of(row: &Row) -> Result<InboxFacts, StoreError> {
+    let keys: Option<Vec<Vec<u8>>> = row.try_get("held_keys")?;
+    let scopes: Option<Vec<Option<String>>> = row.try_get("held_scopes")?;
     let mut held: HashMap<_, Vec<_>> = HashMap::new();
     for (key, scope) in keys.into_iter().flatten().zip(scopes.into_iter().flatten()) {
         held.entry(key).or_default().push(scope);
     }
     Ok(InboxFacts {
-        forgotten: row.try_get(0)?,
-        forgotten_anywhere: row.try_get(1)?,
-        with_letter: row.try_get::<_, Vec<String>>(2)?.into_iter().collect(),
+        forgotten: row.try_get("forgotten")?,
+        forgotten_anywhere: row.try_get("forgotten_anywhere")?,
+        with_letter: HashSet::from_iter(row.try_get::<_, Vec<String>>("with_letter")?),
         held,
         ..InboxFacts::default()
     })

@@ -1,4 +1,6 @@
-//! The consumer's connections. Each partition borrows one for a transaction.
+//! A consumer's pool of at most `consumer.workers` connections to PostgreSQL. The worker of a partition
+//! borrows one for each transaction. After a deadlock in the handler's function, the pool lends only one
+//! at a time for a while.
 
 use std::{
     ops::{Deref, DerefMut},
@@ -7,7 +9,7 @@ use std::{
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use super::{connection::StoreConnection, deadlocks::DeadlockTracker};
+use super::{client::PipelinedClient, connection::StoreConnection, deadlocks::DeadlockTracker};
 use crate::{
     base::error::Failure, consume::consumer::Consumer, postgres::client::conninfo::ConnInfo,
 };
@@ -15,51 +17,51 @@ use crate::{
 pub struct ConnectionPool {
     info: ConnInfo,
     consumer: Arc<Consumer>,
-    turns: Semaphore,
+    permits: Semaphore,
     deadlocks: Arc<DeadlockTracker>,
-    free: Mutex<Vec<StoreConnection>>,
+    idle: Mutex<Vec<StoreConnection>>,
 }
 
-/// A connection until this is dropped. One that is left in a transaction is closed, which ends it.
+/// Returns to the pool when it is dropped. Within a transaction it is closed instead, which rolls back.
 pub struct PooledConnection<'p> {
     connection: Option<StoreConnection>,
     pool: &'p ConnectionPool,
-    _turn: SemaphorePermit<'p>,
+    _permit: SemaphorePermit<'p>,
 }
 
 impl ConnectionPool {
     pub fn new(info: &ConnInfo, consumer: Arc<Consumer>) -> Self {
         ConnectionPool {
             info: info.calling_functions(),
-            turns: Semaphore::new(consumer.workers),
+            permits: Semaphore::new(consumer.workers),
             deadlocks: Arc::default(),
-            free: Mutex::default(),
+            idle: Mutex::default(),
             consumer,
         }
     }
 
-    fn free(&self) -> std::sync::MutexGuard<'_, Vec<StoreConnection>> {
-        self.free.lock().unwrap_or_else(PoisonError::into_inner)
+    fn idle(&self) -> std::sync::MutexGuard<'_, Vec<StoreConnection>> {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     pub async fn borrow(&self) -> Result<PooledConnection<'_>, Failure> {
         // Waiting here, and not at the advisory lock, does not count for `statement_timeout`.
         let is_alone = self.deadlocks.is_recent();
         let permits = if is_alone { self.consumer.workers } else { 1 };
-        let turn = self.turns.acquire_many(permits as u32).await;
-        let turn = turn.expect("it is never closed");
-        let free = self.free().pop().filter(StoreConnection::is_free);
-        let connection = match free {
+        let permit = self.permits.acquire_many(permits as u32).await;
+        let permit = permit.expect("it is never closed");
+        let idle = self.idle().pop().filter(StoreConnection::is_reusable);
+        let connection = match idle {
             Some(connection) => connection,
             None => {
-                StoreConnection::open(&self.info, self.consumer.clone(), self.deadlocks.clone())
-                    .await?
+                let client = PipelinedClient::open(&self.info, self.consumer.clone()).await?;
+                StoreConnection::new(client, self.deadlocks.clone())
             }
         };
         Ok(PooledConnection {
             connection: Some(connection),
             pool: self,
-            _turn: turn,
+            _permit: permit,
         })
     }
 }
@@ -79,7 +81,7 @@ impl DerefMut for PooledConnection<'_> {
 
 impl Drop for PooledConnection<'_> {
     fn drop(&mut self) {
-        let connection = self.connection.take().filter(StoreConnection::is_free);
-        self.pool.free().extend(connection);
+        let connection = self.connection.take().filter(StoreConnection::is_reusable);
+        self.pool.idle().extend(connection);
     }
 }

@@ -1,46 +1,112 @@
-//! A statement that is sent with the next one whose answer is needed.
+//! A statement from `sql/queries/consumer/` together with its parameters. Each parameter's SQL type
+//! follows from its Rust type, so the statement can run in one round trip, without being prepared.
 
-use std::error::Error;
+use std::{borrow::Cow, error::Error};
 
 use bytes::BytesMut;
-use tokio_postgres::types::{IsNull, ToSql, Type, to_sql_checked};
+use tokio_postgres::{
+    Client, Row,
+    types::{IsNull, ToSql, Type, to_sql_checked},
+};
 
+use crate::postgres::client::error::explain;
+
+/// Makes a [`Statement`] of a file and its parameters from `$1` on: `statement!("inbox/find", name, ids)`.
+macro_rules! statement {
+    ($file:literal $(, $value:expr)*) => {
+        $crate::consume::store::statement::Statement {
+            text: include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/sql/queries/consumer/", $file, ".sql")),
+            parameters: &[$($crate::consume::store::statement::parameter(&$value)),*],
+        }
+    };
+}
+pub(crate) use statement;
+
+pub type Parameter<'a> = (&'a (dyn ToSql + Sync), Type);
 type EncodeError = Box<dyn Error + Sync + Send>;
 
-/// A parameter with its type, so that a statement can run before it is prepared.
-pub type Typed<'a> = (&'a (dyn ToSql + Sync), Type);
-
-pub struct Deferred {
+pub struct Statement<'a> {
     pub text: &'static str,
-    /// The transaction must not be committed unless this statement returns a row.
-    pub is_fence: bool,
+    pub parameters: &'a [Parameter<'a>],
+}
+
+impl Statement<'_> {
+    /// Returns a command without parameters, such as `BEGIN`.
+    pub fn command(text: &'static str) -> Self {
+        let parameters = &[];
+        Statement { text, parameters }
+    }
+
+    pub async fn query(&self, client: &Client) -> anyhow::Result<Vec<Row>> {
+        let rows = client.query_typed(self.text, self.parameters).await;
+        rows.map_err(explain)
+    }
+
+    pub async fn query_one(&self, client: &Client) -> anyhow::Result<Row> {
+        let row = client.query_typed_one(self.text, self.parameters).await;
+        row.map_err(explain)
+    }
+
+    pub async fn execute(&self, client: &Client) -> anyhow::Result<()> {
+        self.query(client).await.map(drop)
+    }
+
+    /// Copies the parameters, so that the statement can be sent later.
+    pub fn encode(&self) -> Result<EncodedStatement, EncodeError> {
+        let mut values = Vec::with_capacity(self.parameters.len());
+        for (value, kind) in self.parameters {
+            let mut bytes = BytesMut::new();
+            let has_value = matches!(value.to_sql_checked(kind, &mut bytes)?, IsNull::No);
+            values.push((Encoded(has_value.then_some(bytes)), kind.clone()));
+        }
+        let text = self.text;
+        Ok(EncodedStatement { text, values })
+    }
+}
+
+pub fn parameter<T: SqlType + ToSql + Sync>(value: &T) -> Parameter<'_> {
+    (value, T::TYPE)
+}
+
+/// The SQL type of a Rust type, and that of an array of it.
+pub trait SqlType {
+    const TYPE: Type;
+    const ARRAY: Type;
+}
+
+macro_rules! sql_type {
+    ($rust:ty $(where $inner:ident)? => $single:expr, $array:expr) => {
+        impl$(<$inner: SqlType>)? SqlType for $rust {
+            const TYPE: Type = $single;
+            const ARRAY: Type = $array;
+        }
+    };
+}
+
+sql_type!(bool => Type::BOOL, Type::BOOL_ARRAY);
+sql_type!(i32 => Type::INT4, Type::INT4_ARRAY);
+sql_type!(i64 => Type::INT8, Type::INT8_ARRAY);
+sql_type!(f64 => Type::FLOAT8, Type::FLOAT8_ARRAY);
+sql_type!(&str => Type::TEXT, Type::TEXT_ARRAY);
+sql_type!(String => Type::TEXT, Type::TEXT_ARRAY);
+sql_type!(Cow<'_, str> => Type::TEXT, Type::TEXT_ARRAY);
+sql_type!(&[u8] => Type::BYTEA, Type::BYTEA_ARRAY);
+sql_type!(Vec<u8> => Type::BYTEA, Type::BYTEA_ARRAY);
+sql_type!(serde_json::Value => Type::JSONB, Type::JSONB_ARRAY);
+sql_type!(&T where T => T::TYPE, T::ARRAY);
+sql_type!(Option<T> where T => T::TYPE, T::ARRAY);
+sql_type!(&[T] where T => T::ARRAY, T::ARRAY);
+sql_type!(Vec<T> where T => T::ARRAY, T::ARRAY);
+
+pub struct EncodedStatement {
+    pub text: &'static str,
     values: Vec<(Encoded, Type)>,
 }
 
-impl Deferred {
-    pub fn new(
-        text: &'static str,
-        values: &[Typed<'_>],
-        is_fence: bool,
-    ) -> Result<Self, EncodeError> {
-        let mut encoded = Vec::with_capacity(values.len());
-        for (value, kind) in values {
-            let mut bytes = BytesMut::new();
-            let has_value = matches!(value.to_sql_checked(kind, &mut bytes)?, IsNull::No);
-            encoded.push((Encoded(has_value.then_some(bytes)), kind.clone()));
-        }
-        Ok(Deferred {
-            text,
-            is_fence,
-            values: encoded,
-        })
-    }
-
-    pub fn values(&self) -> Vec<Typed<'_>> {
+impl EncodedStatement {
+    pub fn parameters(&self) -> Vec<Parameter<'_>> {
         let values = self.values.iter();
-        values
-            .map(|(value, kind)| (value as _, kind.clone()))
-            .collect()
+        values.map(|(it, kind)| (it as _, kind.clone())).collect()
     }
 }
 

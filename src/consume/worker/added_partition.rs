@@ -10,8 +10,8 @@ use crate::{
     base::error::Failure,
     consume::{
         consumer::Consumer,
-        source::kafka::{group_offsets::PartitionOffsets, reader::KafkaReader, topics::classify},
-        store::{client::StoreError, pool::ConnectionPool},
+        source::kafka::reader::KafkaReader,
+        store::{classify, client::StoreError, pool::ConnectionPool, positions::PartitionOffsets},
     },
 };
 

@@ -24,12 +24,10 @@ use crate::{
         consumer::{Consumer, Handler},
         core::{BatchSummary, ConsumerRecord, Ownership, PartitionStore as _, ReadWindow},
         handler::{Next, Work},
-        source::kafka::{
-            reader::{broken, is_final, is_gap},
-            topics::classify,
-        },
+        source::kafka::reader::{broken, is_final, is_gap},
         status::{Component, ConsumerStatus},
         store::{
+            classify,
             client::{StoreError, unless_stopped},
             pool::ConnectionPool,
         },
@@ -164,7 +162,7 @@ impl Owner {
         loop {
             let stored = async {
                 let session = self.pool.borrow().await?;
-                let stored = session.refused(ownership, offset).await;
+                let stored = session.mark_out_of_range(ownership, offset).await;
                 stored.map_err(|lost| classify(lost.0))
             };
             match stored.await {

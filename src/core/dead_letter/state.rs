@@ -20,7 +20,7 @@
 //! behind another resend of its key, and that of a skipped transaction as `ignored`.
 //!
 //! `dead_letters/statement_tests.rs` compares the statements in `sql/queries/` with this table, and `tests/it/dead_letters/states.rs` the functions
-//! and indexes. The consumer's statements take their conditions from here, through `postgres::slot::letter_status`.
+//! and indexes.
 
 use serde::Deserialize;
 

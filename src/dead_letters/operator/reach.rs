@@ -1,12 +1,8 @@
 //! What a selection may give up. A replay usually repeats a failed attempt. But some of a consumer's
 //! dead letters protect a guarantee, and their replay gives it up, so the operator has to name them.
 
-/// The SQL condition for the codes of [`replay_risk`]. `walpost.consumer_replay`, the operators'
-/// statements and the web UI have them too.
-pub const NEEDS_DECISION: &str =
-    "coalesce(error_code IN ('older_than_inbox', 'version_gap', 'version_late'), false)";
-
-/// Returns what the replay of dead letters with this code gives up, if anything.
+/// Returns what the replay of dead letters with this code gives up, if anything. Block "needs decision"
+/// of the statements, `walpost.consumer_replay` and the web UI have the same codes.
 pub fn replay_risk(code: &str) -> Option<&'static str> {
     match code {
         "older_than_inbox" => Some("may apply events twice"),

@@ -5,31 +5,13 @@ use std::{error::Error, fmt};
 
 use tokio_postgres::types::{FromSql, Type};
 
-use crate::core::dead_letter::{
-    rule,
-    state::{Change, Status},
-};
-
-/// As `format!`, but formatted once in a process.
-macro_rules! statement {
-    ($($format:tt)+) => {{
-        static TEXT: std::sync::LazyLock<String> = std::sync::LazyLock::new(|| format!($($format)+));
-        TEXT.as_str()
-    }};
-}
-pub(crate) use statement;
+use crate::core::dead_letter::state::{Change, Status};
 
 /// Prints as a condition that begins with column `status`, so that an alias can stand before it.
 #[derive(Clone, Copy)]
 pub struct Condition<F = fn(Status) -> bool>(F);
 
 pub const OPEN: Condition = Condition(Status::is_open);
-pub const CLOSED: Condition = Condition(|status| !status.is_open());
-pub const MAY_RUN: Condition = Condition(rule::may_run);
-pub const PENDING: Condition = Condition(|status| status == Status::Pending);
-pub const REPLAYING: Condition = Condition(|status| status == Status::Replaying);
-pub const HELD: Condition = Condition(|status| status == Status::Held);
-pub const IGNORED: Condition = Condition(|status| status == Status::Ignored);
 
 /// Runs now, or at its time.
 pub const SCHEDULED: Condition =
@@ -38,11 +20,6 @@ pub const SCHEDULED: Condition =
 /// The condition of a statement that makes this change.
 pub fn allows(change: Change) -> impl fmt::Display {
     Condition(move |status: Status| status.allows(change))
-}
-
-/// The value that it sets.
-pub fn target(change: Change) -> String {
-    quoted(change.target())
 }
 
 pub fn quoted(status: Status) -> String {

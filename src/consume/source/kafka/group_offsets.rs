@@ -3,7 +3,7 @@
 //! An owner copies its position to the group after the commit, so an offset is never beyond the
 //! position. If it is, a member that doesn't use this database has read the partition.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::time::Duration;
 
 use rdkafka::{
     Offset, TopicPartitionList,
@@ -11,15 +11,11 @@ use rdkafka::{
     error::{KafkaError, KafkaResult},
     types::RDKafkaErrorCode as Code,
 };
-use tokio_postgres::{Client, types::Type};
 
 use super::member::GroupMember;
-use crate::{kafka::reader::LastFailure, postgres::client::error::explain};
+use crate::{consume::store::positions::PartitionOffsets, kafka::reader::LastFailure};
 
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// An offset for each partition.
-pub type PartitionOffsets = BTreeMap<i32, i64>;
 
 /// Asks Kafka for the offsets that the member's group has of these partitions. Blocks.
 pub fn of_group(
@@ -75,23 +71,6 @@ fn query<C: ConsumerContext>(
         _ => None,
     });
     Ok(committed.collect())
-}
-
-/// The positions that are behind the group's offsets, which must have been read before. A partition
-/// without a position is at 0.
-pub async fn behind(
-    client: &Client,
-    consumer: &str,
-    group: &PartitionOffsets,
-) -> anyhow::Result<PartitionOffsets> {
-    let text = "SELECT partition, next_offset FROM walpost.consumer_position WHERE consumer = $1";
-    let rows = client.query_typed(text, &[(&consumer, Type::TEXT)]).await;
-    let mut positions: PartitionOffsets = group.keys().map(|partition| (*partition, 0)).collect();
-    for row in rows.map_err(explain)? {
-        positions.insert(row.try_get(0)?, row.try_get(1)?);
-    }
-    positions.retain(|partition, position| group.get(partition) > Some(position));
-    Ok(positions)
 }
 
 /// As "partition 1" or "partitions 1, 3".

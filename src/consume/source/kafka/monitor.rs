@@ -14,17 +14,17 @@ use tokio::{
 use tokio_postgres::Client;
 use tracing::warn;
 
-use super::{
-    group_offsets::{self, PartitionOffsets},
-    member::GroupMember,
-    startup, topics,
-};
+use super::{group_offsets, member::GroupMember, startup, topics};
 use crate::{
     base::error::{Exit, Failure, Stop},
     consume::{
         consumer::Consumer,
         core::start::TopicFacts,
         status::{Component, ConsumerStatus},
+        store::{
+            classify, connect,
+            positions::{self, PartitionOffsets},
+        },
     },
     kafka::Factory,
     postgres::client::conninfo::ConnInfo,
@@ -64,7 +64,7 @@ impl TopicMonitor {
             sleep(pause).await;
             let compared = timeout(topics::PATIENCE, self.compare(&mut behind)).await;
             let compared = compared.unwrap_or_else(|elapsed| Err(elapsed.into()));
-            pause = match compared.map_err(topics::classify) {
+            pause = match compared.map_err(classify) {
                 Err(Failure::Stop(stop)) => return stop,
                 Ok(()) if self.is_refused => {
                     let why = "Kafka refused an offset that the consumer has passed";
@@ -88,20 +88,20 @@ impl TopicMonitor {
     /// `behind`: the positions that were behind the group's offsets at the last comparison.
     async fn compare(&self, behind: &mut PartitionOffsets) -> anyhow::Result<()> {
         let consumer = &self.consumer;
-        let client = topics::connect(&self.info, consumer).await?;
+        let client = connect(&self.info, consumer).await?;
         let facts = startup::read_facts(&client, &self.kafka, consumer).await?;
         for ends in &facts.topic.partitions {
             self.status.sees_end(ends.partition, ends.end);
         }
         if let Some(missing) = facts.missing() {
-            startup::store_truncations(&client, consumer, &missing).await?;
+            positions::mark_truncated(&client, &consumer.name, &missing.gaps).await?;
             let idle_at = |partition| {
                 let seen = self.status.lock();
                 let ours = seen.partitions.get(&partition)?;
                 ours.oldest.is_none().then_some(ours.position)
             };
             if self.is_refused || missing.is_final(&facts.topic, idle_at) {
-                return Err(startup::stop_for(consumer, &missing));
+                return Err(positions::gap_error(consumer, &missing.why, missing.remedy));
             }
         }
         if self.is_refused {
@@ -133,7 +133,7 @@ impl TopicMonitor {
         let group =
             spawn_blocking(move || group_offsets::of_group(&member, &name, &others)).await?;
         let group = group.context("ask Kafka for the group's offsets")?;
-        group_offsets::behind(client, &self.consumer.name, &group).await
+        positions::behind_group(client, &self.consumer.name, &group).await
     }
 
     fn report(&self, missed: &PartitionOffsets, topic: &TopicFacts) {

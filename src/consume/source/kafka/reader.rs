@@ -18,13 +18,13 @@ use rdkafka::{
 };
 use tokio::task::spawn_blocking;
 
-use super::{
-    group_offsets::PartitionOffsets,
-    member::{GroupMember, MemberContext},
-};
+use super::member::{GroupMember, MemberContext};
 use crate::{
     base::error::{Exit, Stop},
-    consume::{consumer::Consumer, core::ConsumerRecord, event::LAST_TIME},
+    consume::{
+        consumer::Consumer, core::ConsumerRecord, event::LAST_TIME,
+        store::positions::PartitionOffsets,
+    },
     core::receipt::is_receipt,
     kafka::reader::headers_of,
     stop,

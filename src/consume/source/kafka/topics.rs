@@ -4,22 +4,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use rdkafka::{
+    Offset, TopicPartitionList,
     consumer::{BaseConsumer, Consumer as _},
     types::RDKafkaRespErr,
 };
-use tokio::task::AbortHandle;
-use tokio_postgres::Client;
 
 use super::group_offsets;
-pub use crate::consume::core::start::{
-    PartitionRange, SKIP_THE_GAP, TRUNCATED_EARLIER, TopicFacts,
-};
 use crate::{
-    base::error::{Exit, Failure, Stop},
-    consume::consumer::Consumer,
+    consume::core::start::{PartitionRange, TopicFacts},
     kafka::{self, Factory, reader::LastFailure, topic_id},
-    postgres::client::{conninfo::ConnInfo, sql},
-    stop,
 };
 
 /// How long it may take in all to find out where the topic and the positions are.
@@ -27,9 +20,6 @@ pub const PATIENCE: Duration = Duration::from_secs(120);
 
 /// How long Kafka may take to say where a partition begins and ends.
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Whatever the role's default is: at a stricter level a statement that waited for a claim or a position fails with 40001.
-const ISOLATION: &str = "-c default_transaction_isolation=read\\ committed";
 
 /// Kafka lists no partitions of a topic.
 #[derive(Debug, thiserror::Error)]
@@ -119,36 +109,27 @@ pub fn has_offsets(factory: &Factory, name: &str, topic: &TopicFacts) -> anyhow:
         .is_empty())
 }
 
-/// A connection of this consumer.
-pub async fn connect(info: &ConnInfo, consumer: &Consumer) -> Result<Client, Failure> {
-    Ok(connect_with(info, consumer, "").await?.0)
-}
-
-/// The same with more settings, each as `-c name=value`, and with the task that has the socket.
-pub async fn connect_with(
-    info: &ConnInfo,
-    consumer: &Consumer,
-    settings: &str,
-) -> Result<(Client, AbortHandle), Failure> {
-    let name = format!("walpost:consume:{}", consumer.name);
-    sql::connect_to_abort(info, &name, &format!("{ISOLATION} {settings}")).await
-}
-
-/// Ends the process. `what`: what `--accept-gap` does.
-pub fn missing(consumer: &Consumer, why: &str, what: &str) -> anyhow::Error {
-    let name = &consumer.name;
-    stop!(Exit::Slot, "events of consumer {name} are missing: {why}")
-        .with_fix(
-            ". ",
-            &format!("{what}: `walpost consume {name} --accept-gap`"),
-        )
-        .into()
-}
-
-/// Whether it is worth another try.
-pub fn classify(error: anyhow::Error) -> Failure {
-    match error.downcast::<Stop>() {
-        Ok(stop) => Failure::Stop(stop),
-        Err(error) => Failure::Passing(error),
+/// Asks Kafka for the first offset of each partition at this time or later. Blocks.
+pub fn offsets_since(
+    kafka: &Factory,
+    topic: &str,
+    partitions: &[PartitionRange],
+    time: i64,
+) -> anyhow::Result<Vec<i64>> {
+    let mut times = TopicPartitionList::new();
+    for ends in partitions {
+        times.add_partition_offset(topic, ends.partition, Offset::Offset(time))?;
     }
+    let what = "ask Kafka where the topic ended at the first start";
+    let found = client_without_group(kafka)?.offsets_for_times(times, KAFKA_TIMEOUT);
+    let found = found.context(what)?;
+    let offset = |ends: &PartitionRange| {
+        let one = found.find_partition(topic, ends.partition).context(what)?;
+        one.error().context(what)?;
+        Ok(match one.offset() {
+            Offset::Offset(offset) => offset.min(ends.end),
+            _ => ends.end,
+        })
+    };
+    partitions.iter().map(offset).collect()
 }

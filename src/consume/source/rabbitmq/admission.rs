@@ -8,12 +8,12 @@
 //! - A subscription takes all returned messages at once: `prefetch` goes down only when none is left.
 
 use anyhow::{Context as _, bail};
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 
 use super::{QueueDepth, STORE_AFTER_RETURNS};
 use crate::{
-    consume::consumer::Consumer,
-    postgres::client::{error::explain, quote::literal},
+    consume::{consumer::Consumer, store::statement::statement},
+    postgres::client::{error::explain, quote::literal, script::sql_file},
 };
 
 /// Attempts after which the next needs proof that the database takes events. That way a full disk
@@ -22,12 +22,6 @@ const PROBE_AFTER: i32 = 3;
 
 /// Enough to store messages without a call, and below the lowest limit that the manual allows.
 const MOST_ATTEMPTS: i32 = 8;
-
-const LAST: &str = "SELECT p.next_offset, coalesce(s.prefetch, 0) AS prefetch, CASE WHEN s.next_offset = p.next_offset THEN s.attempts ELSE 0 END AS attempts
-    FROM walpost.consumer_position p LEFT JOIN walpost.consumer_subscription s USING (consumer) WHERE consumer = $1";
-
-const STORE: &str = "INSERT INTO walpost.consumer_subscription (consumer, prefetch, attempts, next_offset) VALUES ($1, $2, $3, $4)
-    ON CONFLICT (consumer) DO UPDATE SET (prefetch, attempts, next_offset) = (excluded.prefetch, excluded.attempts, excluded.next_offset)";
 
 /// The terms of one subscription.
 #[derive(Clone, Copy, Debug)]
@@ -47,9 +41,8 @@ impl Admission {
         prefetch: u16,
         depth: Option<QueueDepth>,
     ) -> anyhow::Result<Admission> {
-        let values = [(&consumer.name as _, Type::TEXT)];
-        let row = client.query_typed_one(LAST, &values).await;
-        let row = row.map_err(explain)?;
+        let read = statement!("queue/last_subscription", consumer.name);
+        let row = read.query_one(client).await?;
         let mut admission = Admission {
             prefetch,
             attempts: 0,
@@ -70,7 +63,9 @@ impl Admission {
         }
         if admission.attempts >= PROBE_AFTER {
             let why = || format!("queue {queue} is not read until the database can store events");
-            probe(client, &name).await.with_context(why)?;
+            let probe = format!(sql_file!("consumer/queue/probe_storage"), consumer = name);
+            let probed = client.batch_execute(&probe).await;
+            probed.map_err(explain).with_context(why)?;
         }
         Ok(admission)
     }
@@ -89,31 +84,18 @@ impl Admission {
     ) -> anyhow::Result<()> {
         let prefetch = i32::from(self.prefetch);
         let attempts = self.attempts + i32::from(has_messages);
-        let values = [
-            (&consumer.name as _, Type::TEXT),
-            (&prefetch as _, Type::INT4),
-            (&attempts as _, Type::INT4),
-            (&self.position as _, Type::INT8),
-        ];
-        client.query_typed(STORE, &values).await.map_err(explain)?;
-        Ok(())
+        let store = statement!(
+            "queue/store_subscription",
+            consumer.name,
+            prefetch,
+            attempts,
+            self.position
+        );
+        store.execute(client).await
     }
 
     /// Returns the terms once all returned messages are settled.
     pub fn lowered_to(self, prefetch: u16) -> Admission {
         Admission { prefetch, ..self }
     }
-}
-
-/// Writes what a stored message needs, and rolls it back. `name`: of the consumer, as a literal.
-async fn probe(client: &Client, name: &str) -> anyhow::Result<()> {
-    let text = format!(
-        r#"BEGIN;
-        INSERT INTO walpost.inbox (consumer, event_id, partition, "offset", record_at)
-        VALUES ({name}, pg_catalog.gen_random_uuid(), 0, 0, pg_catalog.now());
-        INSERT INTO walpost.consumer_dead_letter (id, consumer, event_id, partition, "offset", headers, record_at, status)
-        OVERRIDING SYSTEM VALUE VALUES (-pg_catalog.pg_backend_pid(), {name}, pg_catalog.gen_random_uuid(), 0, 0, '[]', pg_catalog.now(), 'resolved');
-        ROLLBACK"#
-    );
-    client.batch_execute(&text).await.map_err(explain)
 }

@@ -7,17 +7,17 @@ use tokio::{
     task::AbortHandle,
     time::{sleep, timeout},
 };
-use tokio_postgres::{Client, types::Type};
+use tokio_postgres::Client;
 use tracing::{info, warn};
 
 use crate::{
     base::error::{Failure, Stop},
     consume::{
         consumer::Consumer,
-        source::kafka::topics::connect_with,
         status::{Component, ConsumerStatus},
+        store::{connect_with, statement::statement},
     },
-    postgres::client::{conninfo::ConnInfo, error::explain},
+    postgres::client::conninfo::ConnInfo,
 };
 
 /// A process that is paused or cut off loses the lock.
@@ -28,9 +28,6 @@ const EVERY: Duration = Duration::from_secs(1);
 
 /// A session that gives no answer for this long is replaced.
 const SILENCE: Duration = Duration::from_secs(10);
-
-/// Also true for a session that holds the lock already.
-const TRY: &str = "SELECT pg_catalog.pg_try_advisory_lock(pg_catalog.hashtext('walpost.queue'), pg_catalog.hashtext($1))";
 
 /// Dropping it releases the lock.
 pub struct QueueLock<'a> {
@@ -107,10 +104,9 @@ impl<'a> QueueLock<'a> {
                 Session(client, task)
             }
         };
-        let values = [(&self.consumer.name as _, Type::TEXT)];
-        let answer = timeout(SILENCE, session.0.query_typed_one(TRY, &values)).await;
-        let is_ours = match answer {
-            Ok(row) => row.and_then(|row| row.try_get(0)).map_err(explain),
+        let lock = statement!("queue/try_lock", self.consumer.name);
+        let is_ours = match timeout(SILENCE, lock.query_one(&session.0)).await {
+            Ok(row) => row.and_then(|row| Ok(row.try_get("is_ours")?)),
             Err(_) => Err(anyhow::anyhow!("PostgreSQL does not answer")),
         };
         // Only a session that works is kept.

@@ -18,12 +18,12 @@ use crate::{
         error::{Failure, Stop},
     },
     consume::{
-        source::{
-            kafka::topics::{classify, connect},
-            rabbitmq::{Reading, admission::Admission},
-        },
+        source::rabbitmq::{Reading, admission::Admission},
         status::Component,
-        store::queue_gap::{self, QueueDeleted},
+        store::{
+            classify, connect,
+            queue_gap::{self, QueueDeleted},
+        },
     },
     os::shutdown::{Vital, until},
     sink::rabbitmq::connect::Client,

@@ -1,0 +1,8 @@
+-- Makes this worker a partition's owner by storing a new fencing token. A partition that was added to the topic
+-- begins at offset 0. Returns no row if the consumer has no position at all.
+-- $1 consumer, $2 partition, $3 topic, $4 token
+INSERT INTO walpost.consumer_position AS p (consumer, partition, topic, next_offset, token, added_at)
+SELECT $1, $2, $3, 0, $4, pg_catalog.clock_timestamp()
+WHERE EXISTS (SELECT FROM walpost.consumer_position WHERE consumer = $1)
+ON CONFLICT (consumer, partition) DO UPDATE SET token = excluded.token, updated_at = pg_catalog.clock_timestamp()
+RETURNING p.next_offset, p.has_gap, p.gaps_accepted

@@ -1,0 +1,115 @@
+//! `walpost.consumer_position` outside a worker's transaction: reads the positions for a comparison
+//! with Kafka, and records or accepts *gaps*, which are unapplied records that Kafka no longer has.
+
+use std::collections::BTreeMap;
+
+use anyhow::ensure;
+use tokio_postgres::{Client, Row};
+use tracing::warn;
+
+use super::statement::statement;
+use crate::{
+    base::error::Exit,
+    consume::{
+        consumer::Consumer,
+        core::start::{MissingEvents, OffsetGap, StoredPosition, StoredPositions, TopicFacts},
+    },
+    stop,
+};
+
+/// An offset for each partition.
+pub type PartitionOffsets = BTreeMap<i32, i64>;
+
+/// Reads the positions. Fails if the consumer's name was used for another topic.
+pub async fn read(client: &Client, consumer: &Consumer) -> anyhow::Result<StoredPositions> {
+    let Consumer { name, topic, .. } = consumer;
+    let mut positions = StoredPositions::new();
+    for row in statement!("positions/read", name).query(client).await? {
+        let stored_topic: &str = row.try_get("topic")?;
+        if stored_topic != topic {
+            let why = format!("consumer {name} belongs to topic {stored_topic}");
+            let fix = format!("give the one of topic {topic} another name");
+            return Err(stop!(Exit::Usage, "{why}: {fix}").into());
+        }
+        let stored = StoredPosition {
+            position: row.try_get("next_offset")?,
+            topic_id: row.try_get("topic_id")?,
+            has_gap: row.try_get("has_gap")?,
+            gaps_accepted: row.try_get("gaps_accepted")?,
+        };
+        positions.insert(row.try_get("partition")?, stored);
+    }
+    Ok(positions)
+}
+
+pub(super) fn offsets_of(rows: &[Row]) -> Result<PartitionOffsets, tokio_postgres::Error> {
+    let offset = |row: &Row| Ok((row.try_get("partition")?, row.try_get("next_offset")?));
+    rows.iter().map(offset).collect()
+}
+
+/// Returns the positions that are behind these offsets of the Kafka group. A missing one counts as 0.
+pub async fn behind_group(
+    client: &Client,
+    consumer: &str,
+    group: &PartitionOffsets,
+) -> anyhow::Result<PartitionOffsets> {
+    let read = statement!("positions/offsets", consumer);
+    let mut positions: PartitionOffsets = group.keys().map(|partition| (*partition, 0)).collect();
+    positions.extend(offsets_of(&read.query(client).await?)?);
+    positions.retain(|partition, position| group.get(partition) > Some(position));
+    Ok(positions)
+}
+
+/// Stores the topic's id where it is missing: in added partitions, and if Kafka had none at first.
+pub async fn fill_topic_id(client: &Client, name: &str, topic: &TopicFacts) -> anyhow::Result<()> {
+    let fill = statement!("positions/fill_topic_id", name, topic.id);
+    fill.execute(client).await
+}
+
+/// Records which partitions end before their positions. That no longer shows once they have grown.
+pub async fn mark_truncated(client: &Client, name: &str, gaps: &[OffsetGap]) -> anyhow::Result<()> {
+    for gap in gaps {
+        if let Some(accepted) = gap.truncated_after {
+            let mark = statement!("positions/mark_truncated", name, gap.partition, accepted);
+            let rows = mark.query(client).await?;
+            ensure!(!rows.is_empty(), "a gap was accepted during the comparison");
+        }
+    }
+    Ok(())
+}
+
+/// Moves each position with a gap to the first record that Kafka has, and writes the audit log.
+pub async fn accept_gaps(
+    client: &Client,
+    name: &str,
+    topic: &TopicFacts,
+    missing: &MissingEvents,
+) -> anyhow::Result<()> {
+    let MissingEvents { gaps, why, .. } = missing;
+    let partition_count = topic.partitions.len() as i64;
+    let token: i64 = rand::random();
+    statement!(
+        "positions/accept_gaps",
+        name,
+        topic.id,
+        partition_count,
+        token,
+        why,
+        Vec::from_iter(gaps.iter().map(|gap| gap.partition)),
+        Vec::from_iter(gaps.iter().map(|gap| gap.position)),
+        Vec::from_iter(gaps.iter().map(|gap| gap.beginning)),
+        Vec::from_iter(gaps.iter().map(|gap| gap.is_recreated))
+    )
+    .execute(client)
+    .await?;
+    warn!("gap accepted: {why}");
+    Ok(())
+}
+
+/// Returns the error that ends the process at a gap. `remedy` says what `--accept-gap` does.
+pub fn gap_error(consumer: &Consumer, why: &str, remedy: &str) -> anyhow::Error {
+    let name = &consumer.name;
+    let fix = format!("{remedy}: `walpost consume {name} --accept-gap`");
+    let stop = stop!(Exit::Slot, "events of consumer {name} are missing: {why}");
+    stop.with_fix(". ", &fix).into()
+}
