@@ -41,7 +41,7 @@ impl fmt::Display for Handler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Handler::Sql { function, .. } => write!(f, "function {}", table(function)),
-            Handler::Http { receiver, .. } => write!(f, "{}", receiver.shown()),
+            Handler::Http { receiver, .. } => write!(f, "{}", receiver.describe()),
         }
     }
 }

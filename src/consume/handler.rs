@@ -12,11 +12,10 @@ use std::{
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use self::http::{HttpHandler, RequestOutcome};
+use self::http::{HttpHandler, response::RequestOutcome};
 use super::{
     consumer::{Consumer, Handler},
     core::{self, Applier as _, BatchSummary, CallResult, ConsumerRecord, Ownership, sql},
-    status::span::HandlerSpan,
     store::{client::StoreError, connection::StoreConnection},
 };
 use crate::core::dead_letter::privacy::describe;
@@ -166,8 +165,7 @@ impl Calls {
                     let (receiver, finishing) = (self.receiver.clone(), self.finishing.clone());
                     let consumer = self.consumer.clone();
                     self.under_way.spawn(async move {
-                        let span = || HandlerSpan::begin(&consumer.name, &consumer.topic, &record);
-                        let call = receiver.call(&record, &finishing, &consumer.calls, span);
+                        let call = receiver.call(&record, &finishing, &consumer);
                         (of, call.await)
                     });
                 }

@@ -1,4 +1,5 @@
-//! `consumer.rate_limit`: the pace of one consumer's handler, for all partitions of this process.
+//! `consumer.rate_limit`: the most events a second for one handler, over all partitions of this process.
+//! Handler `http` waits before each request, and handler `sql` after each batch.
 
 use std::time::{Duration, Instant};
 

@@ -1,4 +1,5 @@
-//! The request for a record: its value as the body, and its headers under names that are safe.
+//! Builds the HTTP request for a record. The value becomes the body, and the event id `Idempotency-Key`.
+//! The record's headers get the prefix `walpost-header-`, so that none can pose as `Authorization`.
 
 use std::{collections::BTreeMap, path::PathBuf};
 
@@ -19,7 +20,7 @@ pub const MOST_HEADERS: usize = 10_000;
 /// Headers that get aliases, for the same reason.
 const MOST_ALIASED: usize = 1000;
 
-/// What a header's value or name cannot have, and the sign itself.
+/// The bytes that are percent-encoded in a header's value, and in its name.
 const UNSAFE: &AsciiSet = &CONTROLS.add(b'%');
 const NOT_IN_NAME: &AsciiSet = &UNSAFE
     .add(b' ')
@@ -55,9 +56,9 @@ pub struct RequestBuilder {
 }
 
 impl RequestBuilder {
-    pub fn new(url: Uri, one: &config::Consumer) -> anyhow::Result<RequestBuilder> {
+    pub fn new(url: Uri, section: &config::Consumer) -> anyhow::Result<RequestBuilder> {
         let mut headers = HeaderMap::new();
-        for (name, value) in &one.headers {
+        for (name, value) in &section.headers {
             let what = || format!("consumer.headers.{name}");
             let value = HeaderValue::from_str(value).with_context(what)?;
             headers.insert(
@@ -65,21 +66,21 @@ impl RequestBuilder {
                 value,
             );
         }
-        for name in one.header_files.keys() {
+        for name in section.header_files.keys() {
             let name = HeaderName::from_bytes(name.as_bytes());
             name.context("consumer.header_files")?;
         }
         Ok(RequestBuilder {
             url,
-            method: method(one.method),
-            tombstone_method: method(one.tombstone_method.or(one.method)),
+            method: method(section.method),
+            tombstone_method: method(section.tombstone_method.or(section.method)),
             headers,
-            header_files: one.header_files.clone(),
+            header_files: section.header_files.clone(),
         })
     }
 
     /// `target`: the path and the query.
-    pub fn of<'a>(
+    pub fn build<'a>(
         &self,
         record: &'a ConsumerRecord,
         target: &str,
@@ -227,7 +228,7 @@ mod tests {
         };
         let header = |(name, value): &(&str, Option<&str>)| ((*name).into(), value.map(Into::into));
         let headers = headers.iter().map(header).collect();
-        let request = requests.of(&ConsumerRecord { headers, ..record }, "/events");
+        let request = requests.build(&ConsumerRecord { headers, ..record }, "/events");
         request.unwrap().into_parts().0.headers
     }
 

@@ -1,8 +1,8 @@
-//! The pace of all calls of a process while the receiver limits its rate.
+//! Slows a consumer's HTTP requests down while the service limits its rate, by status 429, or 503 with
+//! `Retry-After`. All partitions of the process share one throttle.
 //!
-//! A refusal pauses all calls and doubles the gap between two of them. Answers shrink the gap until
-//! it is gone. Lowering the concurrency would not do: a single caller outruns most limits, and
-//! would spend its time in pauses.
+//! Such a refusal pauses all requests, and doubles the gap between two of them. Other responses shrink the
+//! gap until it is gone. Lowering the concurrency would not do, as a single caller outruns most limits.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -20,13 +20,13 @@ const LONGEST_GAP: Duration = Duration::from_secs(1);
 /// A shorter gap is no limit.
 const SHORTEST_GAP: Duration = Duration::from_micros(100);
 
-/// What a second of answers leaves of the gap: it halves in about five.
+/// The gap shrinks by this factor for each second without a refusal, so it halves in about five.
 const SHRINK: f64 = 0.87;
 
 /// Timers are late by some milliseconds. Calls make up for that much.
 const SLACK: Duration = Duration::from_millis(5);
 
-/// Pauses of a receiver that names none.
+/// The least pause after a refusal, whatever its `Retry-After` is.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
 #[derive(Default)]
@@ -42,25 +42,25 @@ pub struct ThrottlePermit(u64);
 
 impl Throttle {
     /// Waits until a call may begin.
-    pub async fn turn(&self) -> ThrottlePermit {
+    pub async fn acquire(&self) -> ThrottlePermit {
         let _first = self.queue.lock().await;
         loop {
-            let turn = self.pace().turn(Instant::now());
-            match turn {
-                Ok(turn) => return turn,
+            let permit = self.pace().acquire(Instant::now());
+            match permit {
+                Ok(permit) => return permit,
                 Err(at) => sleep_until(at.into()).await,
             }
         }
     }
 
     /// The receiver refused the call for its rate. `pause`: its `Retry-After`.
-    pub fn slow_down(&self, turn: ThrottlePermit, pause: Option<Duration>) {
-        self.pace().slow_down(turn, pause, Instant::now());
+    pub fn slow_down(&self, permit: ThrottlePermit, pause: Option<Duration>) {
+        self.pace().slow_down(permit, pause, Instant::now());
     }
 
     /// The receiver gave any other answer.
-    pub fn speed_up(&self, turn: ThrottlePermit) {
-        self.pace().speed_up(turn, Instant::now());
+    pub fn speed_up(&self, permit: ThrottlePermit) {
+        self.pace().speed_up(permit, Instant::now());
     }
 
     fn pace(&self) -> MutexGuard<'_, Pace> {
@@ -84,8 +84,8 @@ struct Limit {
 }
 
 impl Pace {
-    /// A turn, or when to ask again.
-    fn turn(&mut self, now: Instant) -> Result<ThrottlePermit, Instant> {
+    /// Returns a permit, or the time at which to try again.
+    fn acquire(&mut self, now: Instant) -> Result<ThrottlePermit, Instant> {
         if let Some(limit) = &mut self.limit {
             if now < limit.next {
                 return Err(limit.next);
@@ -95,7 +95,7 @@ impl Pace {
         Ok(ThrottlePermit(self.slowdowns))
     }
 
-    fn slow_down(&mut self, turn: ThrottlePermit, pause: Option<Duration>, now: Instant) {
+    fn slow_down(&mut self, permit: ThrottlePermit, pause: Option<Duration>, now: Instant) {
         let limit = self.limit.get_or_insert(Limit {
             gap: Duration::ZERO,
             next: now,
@@ -104,7 +104,7 @@ impl Pace {
         });
         let mut pause = pause.unwrap_or_default();
         // Calls that were in flight together slow down once.
-        if turn == ThrottlePermit(self.slowdowns) {
+        if permit == ThrottlePermit(self.slowdowns) {
             self.slowdowns += 1;
             limit.gap = (limit.gap * 2).clamp(FIRST_GAP, LONGEST_GAP);
             pause = pause.max(limit.pauses.longest());
@@ -113,9 +113,10 @@ impl Pace {
         limit.shrunk_at = limit.next;
     }
 
-    fn speed_up(&mut self, turn: ThrottlePermit, now: Instant) {
+    fn speed_up(&mut self, permit: ThrottlePermit, now: Instant) {
         // The answer to a call from before the last slowdown says nothing about the present pace.
-        let (Some(limit), true) = (&mut self.limit, turn == ThrottlePermit(self.slowdowns)) else {
+        let (Some(limit), true) = (&mut self.limit, permit == ThrottlePermit(self.slowdowns))
+        else {
             return;
         };
         let seconds = now.saturating_duration_since(limit.shrunk_at).as_secs_f64();
@@ -141,17 +142,17 @@ mod tests {
         let (mut left, mut taken, mut refused) = (5.0, 0.0, 0.0);
         while *now < end {
             *now += Duration::from_micros(200);
-            let Ok(turn) = pace.turn(*now).map_err(|at| *now = at) else {
+            let Ok(permit) = pace.acquire(*now).map_err(|at| *now = at) else {
                 continue;
             };
             left = f64::min(5.0, left + (*now - filled_at).as_secs_f64() * rate);
             filled_at = *now;
             if left >= 1.0 {
                 (left, taken) = (left - 1.0, taken + 1.0);
-                pace.speed_up(turn, *now);
+                pace.speed_up(permit, *now);
             } else {
                 refused += 1.0;
-                pace.slow_down(turn, Some(SECOND), *now);
+                pace.slow_down(permit, Some(SECOND), *now);
             }
         }
         (taken, refused)
@@ -174,13 +175,13 @@ mod tests {
     #[test]
     fn a_pause_holds_whatever_calls_in_flight_are_answered() {
         let (mut pace, now) = (Pace::default(), Instant::now());
-        let turn = pace.turn(now).unwrap();
+        let permit = pace.acquire(now).unwrap();
         for _ in 0..48 {
-            pace.slow_down(turn, Some(SECOND), now);
-            pace.speed_up(turn, now);
+            pace.slow_down(permit, Some(SECOND), now);
+            pace.speed_up(permit, now);
         }
-        assert_eq!(pace.turn(now), Err(now + SECOND));
-        assert!(pace.turn(now + SECOND).is_ok());
-        assert_eq!(pace.turn(now + SECOND), Err(now + SECOND + FIRST_GAP));
+        assert_eq!(pace.acquire(now), Err(now + SECOND));
+        assert!(pace.acquire(now + SECOND).is_ok());
+        assert_eq!(pace.acquire(now + SECOND), Err(now + SECOND + FIRST_GAP));
     }
 }

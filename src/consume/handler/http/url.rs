@@ -1,8 +1,10 @@
-//! The path and query of `consumer.url`, with placeholders for values of the record. Scheme, host
-//! and port have none, and a value can add no segment or parameter.
+//! Parses `consumer.url`, and fills its placeholders from a record: `/orders/{key}` becomes `/orders/7`.
+//! Only path and query can have placeholders. Values are percent-encoded, so none adds a segment or a parameter.
 
 use std::borrow::Cow;
 
+use anyhow::bail;
+use axum::http::Uri;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
 
 use crate::consume::{core::ConsumerRecord, event::attribute::Attribute};
@@ -28,11 +30,11 @@ pub struct UrlTemplate {
 
 struct Placeholder {
     name: String,
-    value: Value,
+    value: PlaceholderValue,
     is_in_path: bool,
 }
 
-enum Value {
+enum PlaceholderValue {
     Id,
     Type,
     Key,
@@ -48,7 +50,7 @@ impl UrlTemplate {
             let Some((name, _)) = inner.filter(|(name, _)| is_name(name)) else {
                 continue;
             };
-            let Some(value) = Value::named(name) else {
+            let Some(value) = PlaceholderValue::named(name) else {
                 unknown_names.push(name.to_owned());
                 continue;
             };
@@ -81,7 +83,7 @@ impl UrlTemplate {
     }
 
     /// Returns the path and query for this record, or why it has none.
-    pub fn of(&self, record: &ConsumerRecord) -> Result<Cow<'_, str>, String> {
+    pub fn expand(&self, record: &ConsumerRecord) -> Result<Cow<'_, str>, String> {
         if self.placeholders.is_empty() {
             return Ok(Cow::Borrowed(&self.end));
         }
@@ -90,7 +92,7 @@ impl UrlTemplate {
             let name = &placeholder.name;
             let Some(value) = placeholder
                 .value
-                .of(record)
+                .read(record)
                 .filter(|value| !value.is_empty())
             else {
                 return Err(format!(
@@ -116,25 +118,29 @@ impl UrlTemplate {
     }
 }
 
-impl Value {
+impl PlaceholderValue {
     fn named(name: &str) -> Option<Self> {
         let header = name.strip_prefix("header.").filter(|name| !name.is_empty());
         let attribute = Attribute::new(header.unwrap_or(name));
         Some(match name {
-            "id" => Value::Id,
-            "type" => Value::Type,
-            "key" => Value::Key,
-            _ if header.is_some() || attribute.is_in_payload() => Value::Attribute(attribute),
+            "id" => PlaceholderValue::Id,
+            "type" => PlaceholderValue::Type,
+            "key" => PlaceholderValue::Key,
+            _ if header.is_some() || attribute.is_in_payload() => {
+                PlaceholderValue::Attribute(attribute)
+            }
             _ => return None,
         })
     }
 
-    fn of<'a>(&self, record: &'a ConsumerRecord) -> Option<Cow<'a, [u8]>> {
+    fn read<'a>(&self, record: &'a ConsumerRecord) -> Option<Cow<'a, [u8]>> {
         Some(match self {
-            Value::Id => Cow::Borrowed(record.event_id.as_bytes()),
-            Value::Type => Cow::Borrowed(record.event_type.as_ref()?.as_bytes()),
-            Value::Key => Cow::Borrowed(record.key.as_deref()?),
-            Value::Attribute(attribute) => Cow::Owned(attribute.read(record)?.as_bytes().to_vec()),
+            PlaceholderValue::Id => Cow::Borrowed(record.event_id.as_bytes()),
+            PlaceholderValue::Type => Cow::Borrowed(record.event_type.as_ref()?.as_bytes()),
+            PlaceholderValue::Key => Cow::Borrowed(record.key.as_deref()?),
+            PlaceholderValue::Attribute(attribute) => {
+                Cow::Owned(attribute.read(record)?.as_bytes().to_vec())
+            }
         })
     }
 }
@@ -142,6 +148,35 @@ impl Value {
 fn is_name(text: &str) -> bool {
     let is_allowed = |c: char| c.is_alphanumeric() || "_-.>'".contains(c);
     !text.is_empty() && text.chars().all(is_allowed)
+}
+
+/// Returns the URL with `*` for each placeholder, and the template of its path and query.
+pub fn parse_url(text: &str) -> anyhow::Result<(Uri, UrlTemplate)> {
+    let after_scheme = text.split_once("://").map_or(text, |(_, rest)| rest);
+    let authority = after_scheme
+        .split(['/', '?', '#'])
+        .next()
+        .unwrap_or_default();
+    if authority.contains('{') {
+        bail!("the host and the port cannot have a placeholder: move it to the path or the query");
+    }
+    let (origin, rest) = text.split_at(text.len() - after_scheme.len() + authority.len());
+    let template = rest.split('#').next().unwrap_or_default();
+    let slash = if template.starts_with('/') { "" } else { "/" };
+    let target = UrlTemplate::parse(&format!("{slash}{template}"));
+    let url: Uri = format!("{origin}{}", target.outline()).parse()?;
+    if !matches!(url.scheme_str(), Some("http" | "https")) || url.host().is_none() {
+        bail!("write it as \"http://localhost:8080/events\"");
+    }
+    if url
+        .authority()
+        .is_some_and(|all| all.as_str().contains('@'))
+    {
+        bail!(
+            "a user or password in the URL is not sent: leave them out, and set the header authorization with consumer.header_files"
+        );
+    }
+    Ok((url, target))
 }
 
 #[cfg(test)]
@@ -157,7 +192,7 @@ mod tests {
             ..ConsumerRecord::default()
         };
         UrlTemplate::parse(template)
-            .of(&record)
+            .expand(&record)
             .map(Cow::into_owned)
     }
 
@@ -200,6 +235,34 @@ mod tests {
         ] {
             let error = target(template, key).unwrap_err();
             assert!(error.contains(expected), "{error}");
+        }
+    }
+
+    #[test]
+    fn only_path_and_query_have_placeholders() {
+        let outline = |text| {
+            parse_url(text)
+                .map(|(url, _)| url.to_string())
+                .map_err(|e| e.to_string())
+        };
+        for (text, expected) in [
+            ("http://localhost", "http://localhost/"),
+            ("http://localhost?a={key}#b", "http://localhost/?a=*"),
+            ("https://[::1]:8/{payload->a}/b", "https://[::1]:8/*/b"),
+        ] {
+            assert_eq!(outline(text).as_deref(), Ok(expected));
+        }
+        for text in [
+            "http://{key}.localhost/",
+            "http://localhost{key}",
+            "http://localhost:{key}/",
+        ] {
+            assert!(
+                outline(text)
+                    .unwrap_err()
+                    .contains("cannot have a placeholder"),
+                "{text}"
+            );
         }
     }
 }
