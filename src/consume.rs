@@ -1,10 +1,21 @@
-//! `walpost consume`: the effect of each event of a topic happens once.
+//! `walpost consume` applies each event of a Kafka topic or a RabbitMQ queue once. The event's id, its
+//! effect and the new offset commit in one transaction. An HTTP handler's effect comes before that commit,
+//! so its request has an idempotency key.
 //!
-//! The [`launcher`] starts a [`supervisor`] for each topic of each [`subscription`]; all below it has one topic.
+//! Each module imports only those below it. A record goes from `source` down to `store`.
 //!
-//! [`driver`] is a member of the group in Kafka. Each partition that it is given has an [`owner`], who takes it over in the
-//! database, reads from the position there, and applies its records over one of the connections of the [`pool`]. What is
-//! applied when is decided in [`mod@core`], and nowhere else. A RabbitMQ [`queue`] has a driver of its own, and one owner.
+//! | module | job |
+//! |---|---|
+//! | `process` | Starts and stops the consumers of a process |
+//! | `check` | What a start and `walpost check` verify |
+//! | `source` | Kafka and RabbitMQ: gets partitions, and delivers their records |
+//! | `worker` | One partition: take over, read, apply, release |
+//! | `handler` | Calls the SQL function or the HTTP service |
+//! | `store` | Positions, inbox, dead letters and versions in PostgreSQL |
+//! | `consumer` | The settings of one consumer |
+//! | `event` | Decodes a record, and reads its id, type and version |
+//! | `status` | Readiness, metrics and spans |
+//! | `core` | The decisions, without I/O |
 
 pub(crate) mod check;
 pub(crate) mod consumer;

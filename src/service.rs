@@ -17,7 +17,7 @@ use self::{
 };
 use crate::{
     config::Config,
-    consume::process::Launcher,
+    consume::process::ConsumerProcess,
     observe::spans,
     os::env::Env,
     pipeline::{OnStop, Pipeline},
@@ -51,8 +51,8 @@ pub async fn consume(
     accept_gap: bool,
 ) -> anyhow::Result<()> {
     let exporter = spans::start(config, env);
-    let launcher = Launcher::new(config, env, names, accept_gap)?;
-    let roster = launcher.roster();
+    let launcher = ConsumerProcess::new(config, env, names, accept_gap)?;
+    let roster = launcher.running();
     let info = launcher.info().clone();
     let routes = |guard| {
         let sampler = ConsumerSampler::new(roster.clone());

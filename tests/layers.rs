@@ -87,7 +87,14 @@ const GROUND: [&str; 3] = ["net", "os", "base"];
 
 /// The layers inside a folder, from the top down. A layer imports only those after it; the
 /// folder's other files are its lowest layer.
-const LAYERS: [(&str, &[&str]); 3] = [
+const LAYERS: [(&str, &[&str]); 4] = [
+    (
+        "consume",
+        &[
+            "process", "check", "source", "worker", "handler", "store", "consumer", "event",
+            "status", "core",
+        ],
+    ),
     ("tools", &["debezium", "check", "slot", "audit"]),
     (
         "postgres",
@@ -126,11 +133,12 @@ const NOT_IN_CORE: [&str; 9] = [
 ];
 
 /// Where the Kafka client may be named.
-const KAFKA_CLIENT: [&str; 6] = [
+const KAFKA_CLIENT: [&str; 7] = [
     "tools/debezium/shadow/topics",
     "kafka",
     "sink/kafka",
-    "consume",
+    "consume/source/kafka",
+    "consume/check",
     "config",
     "cli/version",
 ];
@@ -154,8 +162,7 @@ fn folders_import_only_what_lies_below_them() {
         let ground = |top: &str| GROUND.iter().position(|name| *name == top);
         let (from_top, to_top) = (step(&from, 0), step(&to, 0));
         let is_allowed = if from_top == to_top {
-            let leaves_core = is_in(&from, "consume/core") && !is_in(&to, "consume/core");
-            layer(&from) <= layer(&to) && !leaves_core
+            layer(&from) <= layer(&to)
         } else if ground(to_top).is_some() {
             ground(from_top) < ground(to_top)
         } else if is_in(&from, "consume/core") {
@@ -169,6 +176,13 @@ fn folders_import_only_what_lies_below_them() {
         }
     }
     assert_none(found);
+}
+
+#[test]
+fn each_module_of_the_consumer_has_its_place_in_the_order() {
+    let (_, order) = LAYERS.iter().find(|(top, _)| *top == "consume").unwrap();
+    let modules = modules().into_keys();
+    assert_none(modules.filter(|it| it.starts_with("consume/") && !order.contains(&step(it, 1))));
 }
 
 /// Holds at every depth, also where [`FOLDERS`] and [`LAYERS`] name no order.
@@ -185,8 +199,6 @@ fn folders_import_each_other_in_no_cycle() {
         });
         arrows.extend(from.zip(to).filter(|(a, b)| is_folder(a) && is_folder(b)));
     }
-    // The consumer's files have just been sorted into folders, and their old cycles are still to be removed.
-    arrows.retain(|(from, _)| !from.starts_with("consume/"));
     // An arrow is part of no cycle if no arrow leads to its start, or none from its end.
     loop {
         let before = arrows.clone();

@@ -13,11 +13,12 @@ use tokio::{task::spawn_blocking, time::timeout};
 use tokio_postgres::Client;
 
 use super::{
-    consumer::{Consumer, Handler},
+    consumer::Consumer,
     core::start::TopicFacts,
+    handler::Handler,
     source::{
         kafka::{client_settings, startup, topics},
-        subscription::TopicSet,
+        topic_set::TopicSet,
     },
     store::{positions, queue_gap},
 };
@@ -45,7 +46,7 @@ pub async fn check(
     ask_process: impl AsyncFn(&str) -> Option<serde_json::Value>,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
-    for consumer in consumers(config, findings).await? {
+    for (consumer, handler) in consumers(config, findings).await? {
         let name = &consumer.name;
         let mut is_ready = false;
         if let Some(client) = client
@@ -57,8 +58,8 @@ pub async fn check(
                 .judge("consumer.function", name, checked, well)
                 .is_some();
         }
-        if let Handler::Http { receiver, .. } = &consumer.handler {
-            let well = |(): &()| format!("consumer {name}: {} can be reached", consumer.handler);
+        if let Handler::Http(receiver) = &handler {
+            let well = |(): &()| format!("consumer {name}: {handler} can be reached");
             findings.judge("consumer.receiver", name, receiver.reach().await, well);
             for word in receiver.unknown_placeholders() {
                 let message = format!(
@@ -155,21 +156,21 @@ pub async fn check(
 }
 
 /// Returns the consumer of each topic, also of those that match a pattern now.
-async fn consumers(config: &Config, findings: &mut Findings) -> anyhow::Result<Vec<Consumer>> {
+async fn consumers(
+    config: &Config,
+    findings: &mut Findings,
+) -> anyhow::Result<Vec<(Consumer, Handler)>> {
     let mut all = Vec::new();
     for one in &config.consumer {
         let (subscription, name) = (TopicSet::new(config, one)?, &one.name);
-        all.extend(subscription.listed());
+        all.extend(subscription.with_handler(subscription.listed()));
         if subscription.has_pattern() {
             let found = subscription.discover(config).await;
             let well = |found: &Vec<Consumer>| {
                 format!("consumer {name}: its pattern adds {} topics", found.len())
             };
-            all.extend(
-                findings
-                    .judge("consumer.topic_pattern", name, found, well)
-                    .unwrap_or_default(),
-            );
+            let found = findings.judge("consumer.topic_pattern", name, found, well);
+            all.extend(subscription.with_handler(found.unwrap_or_default()));
         }
     }
     Ok(all)

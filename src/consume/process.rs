@@ -1,10 +1,11 @@
-//! Starts a supervisor for each consumer and topic of the process, also for topics that a pattern
-//! finds later. A fatal error of one stops all, so that its exit code reaches the service manager.
+//! The process of `walpost consume`. It starts a supervisor for each topic or queue of the selected
+//! `[[consumer]]` sections, also for topics that a `topic_pattern` finds later. A fatal error of one
+//! stops all, so that its exit code reaches the service manager.
 
 mod broker_watch;
 mod maintenance;
 pub mod running;
-pub mod supervisor;
+mod supervisor;
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,10 +20,12 @@ use tokio::{
 };
 use tracing::{Instrument as _, Span, error, error_span, warn};
 
-use self::{running::RunningConsumers, supervisor::Supervisor};
+use self::{running::RunningConsumers, supervisor::ConsumerSupervisor};
 use super::{
     consumer::Consumer,
-    source::{kafka::client_settings, rabbitmq, subscription::TopicSet},
+    handler::Handler,
+    source::{self, topic_set::TopicSet},
+    worker::runtime::{ConsumerRuntime, ProcessResources},
 };
 use crate::{
     base::error::Exit,
@@ -40,18 +43,17 @@ const SEARCH_EVERY: Duration = Duration::from_secs(60);
 const SEARCH_AGAIN: Duration = Duration::from_secs(5);
 
 /// The consumers of a process, whose configuration is valid, before any connects to a server.
-pub struct Launcher {
-    config: Arc<Config>,
-    info: ConnInfo,
-    roster: Arc<RunningConsumers>,
-    /// In the roster, and not started yet.
-    waiting: Vec<Supervisor>,
+pub struct ConsumerProcess {
+    resources: Arc<ProcessResources>,
+    running: Arc<RunningConsumers>,
+    /// Listed as running, and not started yet.
+    waiting: Vec<ConsumerSupervisor>,
     patterns: Vec<TopicSet>,
-    /// Has a receiver for each consumer that has yet to check itself.
+    /// A barrier, which has a receiver for each consumer that has yet to attempt its checks.
     unchecked: watch::Sender<()>,
 }
 
-impl Launcher {
+impl ConsumerProcess {
     /// `names`: each `NAME` or `NAME:TOPIC`. Without any it is the only `[[consumer]]`.
     pub fn new(
         config: &Config,
@@ -68,84 +70,75 @@ impl Launcher {
         }
         let (mut consumers, mut patterns) = (Vec::new(), Vec::new());
         for name in names {
-            let subscription = TopicSet::named(config, name)?;
-            // A file that is missing at the start is a configuration error, not an outage.
-            match &subscription.template().queue {
-                None => drop(client_settings(config, subscription.template())?),
-                Some(queue) => rabbitmq::check_files(&queue.broker)
-                    .map_err(|error| stop!(Exit::Usage, "{error:#}"))?,
-            }
+            let topics = TopicSet::named(config, name)?;
+            source::check_credentials(config, topics.template())?;
             if accept_gap {
-                consumers.push(TopicSet::one_topic(config, name)?);
+                consumers.extend(topics.with_handler(vec![TopicSet::one_topic(config, name)?]));
                 continue;
             }
-            consumers.extend(subscription.listed());
-            if subscription.has_pattern() {
-                patterns.push(subscription);
+            consumers.extend(topics.with_handler(topics.listed()));
+            if topics.has_pattern() {
+                patterns.push(topics);
             }
         }
-        let roster = RunningConsumers::new(consumers.len() == 1 && patterns.is_empty());
-        for subscription in &patterns {
-            let name = &subscription.template().name;
-            roster.search_fails(name, &format!("looking for the topics of consumer {name}"));
+        let running = RunningConsumers::new(consumers.len() == 1 && patterns.is_empty());
+        for topics in &patterns {
+            let name = &topics.template().name;
+            running
+                .record_search_failure(name, &format!("looking for the topics of consumer {name}"));
         }
-        let mut launcher = Launcher {
-            config: Arc::new(config.clone()),
-            info: ConnInfo::resolve(&config.postgres, env)?,
-            roster: Arc::new(roster),
+        let mut process = ConsumerProcess {
+            resources: Arc::new(ProcessResources {
+                config: config.clone(),
+                database: ConnInfo::resolve(&config.postgres, env)?,
+            }),
+            running: Arc::new(running),
             waiting: Vec::new(),
             patterns,
             unchecked: watch::Sender::new(()),
         };
-        launcher.add(consumers, accept_gap);
-        Ok(launcher)
+        process.add(consumers, accept_gap);
+        Ok(process)
     }
 
     pub fn info(&self) -> &ConnInfo {
-        &self.info
+        &self.resources.database
     }
 
-    pub fn roster(&self) -> Arc<RunningConsumers> {
-        self.roster.clone()
+    pub fn running(&self) -> Arc<RunningConsumers> {
+        self.running.clone()
     }
 
     /// Applies events until a signal or a fatal error.
     pub async fn run(mut self, shutdown: &Shutdown) -> anyhow::Result<()> {
         let (sender, mut found) = channel(1);
         // Dropping the set aborts its tasks.
-        let mut searches = JoinSet::new();
-        let names = self.waiting.iter().map(Supervisor::name);
+        let mut background = JoinSet::new();
+        let names = self.waiting.iter().map(ConsumerSupervisor::name);
         let mut names = names.chain(self.patterns.iter().map(|it| it.template().name.as_str()));
         let name = names.next().unwrap_or_default().to_owned();
         drop(names);
-        searches.spawn(broker_watch::watch(
-            self.config.clone(),
-            name,
-            self.roster(),
-        ));
-        for subscription in std::mem::take(&mut self.patterns) {
-            searches.spawn(search(
-                self.config.clone(),
-                subscription,
-                self.roster(),
-                sender.clone(),
-            ));
+        let resources = &self.resources;
+        background.spawn(broker_watch::watch(resources.clone(), name, self.running()));
+        for topics in std::mem::take(&mut self.patterns) {
+            let search = search(resources.clone(), topics, self.running(), sender.clone());
+            background.spawn(search);
         }
-        let mut running = JoinSet::new();
+        let mut tasks = JoinSet::new();
         let mut result = loop {
-            self.start_waiting(&mut running, shutdown);
+            self.start_waiting(&mut tasks, shutdown);
             tokio::select! {
                 () = shutdown.requested.cancelled() => break Ok(()),
-                Some(ended) = running.join_next() => break outcome(ended),
+                Some(ended) = tasks.join_next() => break outcome(ended),
                 Some((name, consumers)) = found.recv() => {
                     self.add(consumers, false);
                     // Only now: the process is not ready before these consumers are.
-                    self.roster.search_works(&name);
+                    self.running.clear_search_failure(&name);
                 }
             }
         };
         shutdown.requested.cancel();
-        while let Some(ended) = running.join_next().await {
+        while let Some(ended) = tasks.join_next().await {
             match outcome(ended) {
                 Err(later) if result.is_err() => error!("{later:#}"),
                 ended => result = result.and(ended),
@@ -154,25 +147,20 @@ impl Launcher {
         result
     }
 
-    fn add(&mut self, consumers: Vec<Consumer>, accept_gap: bool) {
-        for consumer in consumers {
-            let supervisor = Supervisor::new(
-                self.config.clone(),
-                self.info.clone(),
-                consumer,
-                accept_gap,
-                &self.unchecked,
-            );
-            if self.roster.add(supervisor.handle()) {
+    fn add(&mut self, consumers: Vec<(Consumer, Handler)>, accept_gap: bool) {
+        for (consumer, handler) in consumers {
+            let runtime = ConsumerRuntime::new(self.resources.clone(), consumer, handler);
+            if self.running.add(&runtime) {
+                let supervisor = ConsumerSupervisor::new(runtime, accept_gap, &self.unchecked);
                 self.waiting.push(supervisor);
             }
         }
     }
 
     /// Where there are several, log lines and errors name their consumer.
-    fn start_waiting(&mut self, running: &mut JoinSet<anyhow::Result<()>>, shutdown: &Shutdown) {
+    fn start_waiting(&mut self, tasks: &mut JoinSet<anyhow::Result<()>>, shutdown: &Shutdown) {
         for supervisor in self.waiting.drain(..) {
-            let name = (!self.roster.is_single()).then(|| supervisor.name().to_owned());
+            let name = (!self.running.is_single()).then(|| supervisor.name().to_owned());
             // At this level the span is also shown when only warnings are logged.
             let span = name
                 .as_deref()
@@ -185,7 +173,7 @@ impl Launcher {
                     None => result,
                 }
             };
-            running.spawn(run.instrument(span));
+            tasks.spawn(run.instrument(span));
         }
     }
 }
@@ -194,22 +182,21 @@ fn outcome(ended: Result<anyhow::Result<()>, JoinError>) -> anyhow::Result<()> {
     ended.context("run a consumer")?
 }
 
-/// Sends the subscription's name and the consumers of all topics that match, again and again.
+/// Periodically sends the section's name, and a consumer for each topic that matches its pattern.
 async fn search(
-    config: Arc<Config>,
-    subscription: TopicSet,
-    roster: Arc<RunningConsumers>,
-    found: Sender<(String, Vec<Consumer>)>,
+    resources: Arc<ProcessResources>,
+    topics: TopicSet,
+    running: Arc<RunningConsumers>,
+    found: Sender<(String, Vec<(Consumer, Handler)>)>,
 ) {
     let _vital = Vital;
-    let name = &subscription.template().name;
-    let every = config
-        .http
-        .not_ready_after
-        .clamp(SEARCH_AGAIN, SEARCH_EVERY);
+    let name = &topics.template().name;
+    let config = &resources.config;
+    let every = (config.http.not_ready_after).clamp(SEARCH_AGAIN, SEARCH_EVERY);
     loop {
-        let pause = match subscription.discover(&config).await {
+        let pause = match topics.discover(config).await {
             Ok(consumers) => {
+                let consumers = topics.with_handler(consumers);
                 if found.send((name.clone(), consumers)).await.is_err() {
                     return;
                 }
@@ -217,7 +204,7 @@ async fn search(
             }
             Err(error) => {
                 let why = format!("{error:#}");
-                if roster.search_fails(name, &why) {
+                if running.record_search_failure(name, &why) {
                     warn!(consumer = name, "{why}; trying again");
                 }
                 SEARCH_AGAIN

@@ -1,4 +1,6 @@
-//! How far this process is, for those who ask: `/ready`, `/metrics`, `/api/status`.
+//! What a running consumer reports through `/ready`, `/live`, `/metrics` and `/api/status`: counters, the
+//! lag of each partition, and its current failures. Its tasks update one [`ConsumerStatus`], and the HTTP
+//! server reads snapshots. It serves reports and log lines only; no event's fate depends on it.
 
 pub(crate) mod call_stats;
 pub(crate) mod span;
@@ -9,13 +11,13 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rdkafka::Statistics;
+use tracing::warn;
 
 use super::core::BatchSummary;
 use crate::{core::dead_letter::messages::DeadLetterCounts, observe::backlog::LagSamples};
 
 /// A handler may fail for so long before the process isn't ready.
-const HANDLER_PATIENCE: Duration = Duration::from_secs(2);
+const HANDLER_GRACE: Duration = Duration::from_secs(2);
 
 /// One partition that this process has.
 #[derive(Clone, Copy, Debug, Default)]
@@ -27,7 +29,7 @@ pub struct PartitionStatus {
     /// When the oldest event that waits here occurred, in milliseconds since 1970.
     pub oldest: Option<i64>,
     /// Since when records wait, here or in Kafka, while the position has not moved.
-    stands_since: Option<Instant>,
+    stalled_since: Option<Instant>,
 }
 
 impl PartitionStatus {
@@ -35,9 +37,9 @@ impl PartitionStatus {
         self.end.map(|end| (end - self.position).max(0))
     }
 
-    fn watch(&mut self) {
+    fn update_stall(&mut self) {
         let waits = self.oldest.is_some() || self.lag() > Some(0);
-        self.stands_since = waits.then(|| self.stands_since.unwrap_or_else(Instant::now));
+        self.stalled_since = waits.then(|| self.stalled_since.unwrap_or_else(Instant::now));
     }
 }
 
@@ -46,7 +48,7 @@ impl PartitionStatus {
 pub enum Component {
     /// The checks before the group is joined.
     Start,
-    /// For this partition.
+    /// This and the next two are kept for each partition.
     Database(i32),
     Handler(i32),
     /// The schema registry.
@@ -68,7 +70,7 @@ pub enum Component {
 #[derive(Clone, Debug, Default)]
 pub struct StatusSnapshot {
     pub partitions: BTreeMap<i32, PartitionStatus>,
-    /// Partitions whose events a member of the group applies elsewhere.
+    /// Partitions that a member of the group applies to another database, by mistake.
     missed: BTreeMap<i32, PartitionStatus>,
     pub applied: u64,
     pub duplicates: u64,
@@ -78,77 +80,112 @@ pub struct StatusSnapshot {
     /// Assignments by the group, or subscriptions to the queue.
     pub rebalances: u64,
     pub lag_samples: LagSamples,
-    /// Of all processes.
+    /// The open dead letters of all processes of this consumer.
     pub letters: Option<DeadLetterCounts>,
-    /// Held letters of keys that have no letter in replay.
-    pub stuck: u64,
     /// Why events are not applied, and since when.
     failures: BTreeMap<Component, (String, Instant)>,
     /// The source is a RabbitMQ queue.
-    pub is_queue: bool,
+    is_queue: bool,
     /// The group has given it partitions, or none are left for it.
     pub has_joined: bool,
     /// The Kafka client's last error, until the group is joined or an event is settled.
     pub kafka_error: Option<String>,
     /// Why the broker does not answer. That explains all else, so it is reported first.
-    pub silence: Option<String>,
-    /// When the driver's loop last turned, while it runs.
-    pub turned: Option<Instant>,
+    pub broker_outage: Option<String>,
+    /// The last iteration of the driver's loop, while that runs.
+    heartbeat: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
 pub struct ConsumerStatus(Mutex<StatusSnapshot>);
 
 impl ConsumerStatus {
-    pub fn lock(&self) -> MutexGuard<'_, StatusSnapshot> {
+    pub fn new(is_queue: bool) -> Self {
+        let status = Self::default();
+        status.lock().is_queue = is_queue;
+        status
+    }
+
+    fn lock(&self) -> MutexGuard<'_, StatusSnapshot> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub fn has_done(&self, done: &BatchSummary) {
-        let mut seen = self.lock();
-        seen.kafka_error = None;
-        seen.applied += done.applied;
-        seen.duplicates += done.duplicates.count() + done.copies.count();
-        seen.stale += done.stale.count();
-        seen.held += done.held + done.gaps.count();
-        seen.failed += done.failed.len() as u64;
+    pub fn snapshot(&self) -> StatusSnapshot {
+        self.lock().clone()
     }
 
-    pub fn moves(&self, partition: i32, position: i64, oldest: Option<i64>) {
+    pub fn has_joined(&self) -> bool {
+        self.lock().has_joined
+    }
+
+    pub fn heartbeat(&self) -> Option<Instant> {
+        self.lock().heartbeat
+    }
+
+    pub fn set_heartbeat(&self, at: Option<Instant>) {
+        self.lock().heartbeat = at;
+    }
+
+    pub fn set_dead_letters(&self, counts: DeadLetterCounts) {
+        self.lock().letters = Some(counts);
+    }
+
+    /// Adds the current lag to the samples from which the time to catch up is estimated.
+    pub fn sample_lag(&self) {
+        sample_lag(&mut self.lock());
+    }
+
+    /// Counts an assignment by the group, which may be empty, or a subscription to the queue.
+    pub fn count_assignment(&self) {
+        self.mark_joined();
+        self.lock().rebalances += 1;
+    }
+
+    pub fn count_settled(&self, batch: &BatchSummary) {
+        let mut state = self.lock();
+        state.kafka_error = None;
+        state.applied += batch.applied;
+        state.duplicates += batch.duplicates.count() + batch.copies.count();
+        state.stale += batch.stale.count();
+        state.held += batch.held + batch.gaps.count();
+        state.failed += batch.failed.len() as u64;
+    }
+
+    pub fn set_position(&self, partition: i32, position: i64, oldest: Option<i64>) {
         let mut all = self.lock();
-        let seen = all.partitions.entry(partition).or_default();
-        if position != seen.position {
-            seen.stands_since = None;
+        let state = all.partitions.entry(partition).or_default();
+        if position != state.position {
+            state.stalled_since = None;
         }
         // After a gap was accepted the log may be shorter.
-        if position < seen.position {
-            seen.end = None;
+        if position < state.position {
+            state.end = None;
         }
-        (seen.position, seen.oldest) = (position, oldest);
-        seen.watch();
+        (state.position, state.oldest) = (position, oldest);
+        state.update_stall();
         sample_lag(&mut all);
     }
 
     /// The largest end counts: a client that may not fetch keeps reporting an old one.
-    pub fn sees_end(&self, partition: i32, end: i64) {
-        if let Some(seen) = self.lock().partitions.get_mut(&partition) {
-            seen.end = seen.end.max(Some(end));
-            seen.watch();
+    pub fn raise_end(&self, partition: i32, end: i64) {
+        if let Some(state) = self.lock().partitions.get_mut(&partition) {
+            state.end = state.end.max(Some(end));
+            state.update_stall();
         }
     }
 
-    /// The same for a queue, which can also shrink.
-    pub fn sets_end(&self, partition: i32, end: Option<i64>) {
+    /// Sets the end of a queue, which can also shrink.
+    pub fn set_end(&self, partition: i32, end: Option<i64>) {
         let mut all = self.lock();
-        if let Some(seen) = all.partitions.get_mut(&partition) {
-            seen.end = end;
-            seen.watch();
+        if let Some(state) = all.partitions.get_mut(&partition) {
+            state.end = end;
+            state.update_stall();
         }
         sample_lag(&mut all);
     }
 
     /// Sets the partitions whose events do not reach this database, each with its position and end.
-    pub fn misses(&self, partitions: impl Iterator<Item = (i32, i64, i64)>) {
+    pub fn set_missed(&self, partitions: impl Iterator<Item = (i32, i64, i64)>) {
         let missed = partitions.map(|(number, position, end)| {
             let partition = PartitionStatus {
                 position,
@@ -160,35 +197,38 @@ impl ConsumerStatus {
         self.lock().missed = missed.collect();
     }
 
-    /// The group has made an assignment, which may be empty.
-    pub fn joins(&self) {
-        let mut seen = self.lock();
-        (seen.has_joined, seen.kafka_error) = (true, None);
-        seen.failures.remove(&Component::Group);
+    pub fn mark_joined(&self) {
+        let mut state = self.lock();
+        (state.has_joined, state.kafka_error) = (true, None);
+        state.failures.remove(&Component::Group);
     }
 
     /// Sets why the broker does not answer. Its first answer outdates the errors of that time.
-    pub fn set_silence(&self, why: Option<String>) {
-        let mut seen = self.lock();
-        if seen.silence.is_some() && why.is_none() && seen.has_joined {
-            seen.kafka_error = None;
-            seen.failures.remove(&Component::Group);
+    pub fn set_broker_outage(&self, why: Option<String>) {
+        let mut state = self.lock();
+        if state.broker_outage.is_some() && why.is_none() && state.has_joined {
+            state.kafka_error = None;
+            state.failures.remove(&Component::Group);
         }
-        seen.silence = why;
+        state.broker_outage = why;
     }
 
     /// Keeps an error of the Kafka client. Returns whether it is new, and so worth a line in the log.
-    pub fn kafka_reports(&self, error: &str) -> bool {
+    pub fn record_kafka_error(&self, error: &str) -> bool {
         let before = self.lock().kafka_error.replace(error.to_owned());
         before.as_deref() != Some(error)
     }
 
-    /// Forgets the partitions that this process no longer has.
-    pub fn keeps(&self, is_kept: impl Fn(&i32) -> bool) {
-        let mut seen = self.lock();
-        seen.partitions.retain(|partition, _| is_kept(partition));
-        sample_lag(&mut seen);
-        seen.failures.retain(|source, _| match source {
+    pub fn clear_kafka_error(&self) {
+        self.lock().kafka_error = None;
+    }
+
+    /// Removes the partitions that this process no longer has.
+    pub fn retain_partitions(&self, is_kept: impl Fn(&i32) -> bool) {
+        let mut state = self.lock();
+        state.partitions.retain(|partition, _| is_kept(partition));
+        sample_lag(&mut state);
+        state.failures.retain(|component, _| match component {
             Component::Database(partition)
             | Component::Handler(partition)
             | Component::Registry(partition) => is_kept(partition),
@@ -196,44 +236,35 @@ impl ConsumerStatus {
         });
     }
 
-    /// Whether the reason is new, and so worth a line in the log.
-    pub fn fails(&self, source: Component, why: String) -> bool {
+    /// Makes the consumer unready until the failure is cleared. Returns whether the reason is new.
+    pub fn record_failure(&self, component: Component, why: String) -> bool {
         let failures = &mut self.lock().failures;
-        let is_news = failures.values().all(|(other, _)| *other != why);
-        let since = failures.get(&source).map(|(_, since)| *since);
-        failures.insert(source, (why, since.unwrap_or_else(Instant::now)));
-        is_news
+        let is_new = failures.values().all(|(other, _)| *other != why);
+        let since = failures.get(&component).map(|(_, since)| *since);
+        failures.insert(component, (why, since.unwrap_or_else(Instant::now)));
+        is_new
     }
 
-    pub fn is_failing(&self, source: Component) -> bool {
-        self.lock().failures.contains_key(&source)
-    }
-
-    pub fn works(&self, source: Component) {
-        self.lock().failures.remove(&source);
-    }
-
-    /// What the client library knows of the ends of partitions.
-    pub fn sees_ends(&self, statistics: &Statistics) {
-        let mut brokers = statistics.brokers.values();
-        if brokers.any(|broker| broker.state == "UP") {
-            self.works(Component::Kafka);
+    /// Records a transient failure, and logs it if its reason is new.
+    pub fn warn_once(&self, component: Component, why: String) {
+        if self.record_failure(component, why.clone()) {
+            warn!("{why}; trying again");
         }
-        let topics = statistics.topics.values();
-        for (number, partition) in topics.flat_map(|topic| &topic.partitions) {
-            // With `read_committed` nothing behind the last stable offset can be read.
-            if partition.ls_offset >= 0 {
-                self.sees_end(*number, partition.ls_offset);
-            }
-        }
-        sample_lag(&mut self.lock());
+    }
+
+    pub fn is_failing(&self, component: Component) -> bool {
+        self.lock().failures.contains_key(&component)
+    }
+
+    pub fn clear_failure(&self, component: Component) {
+        self.lock().failures.remove(&component);
     }
 }
 
-fn sample_lag(seen: &mut StatusSnapshot) {
-    let lags = seen.partitions.values().filter_map(PartitionStatus::lag);
+fn sample_lag(state: &mut StatusSnapshot) {
+    let lags = state.partitions.values().filter_map(PartitionStatus::lag);
     let (lag, partitions) = lags.fold((0, 0), |(sum, count), lag| (sum + lag, count + 1));
-    seen.lag_samples.add(Instant::now(), lag, partitions);
+    state.lag_samples.add(Instant::now(), lag, partitions);
 }
 
 impl StatusSnapshot {
@@ -245,33 +276,33 @@ impl StatusSnapshot {
         all
     }
 
-    /// Why it isn't ready.
+    /// Returns why the consumer is not ready, if it is not.
     pub fn trouble(&self, not_ready_after: Duration) -> Option<String> {
-        let trouble = self.failures.iter().find_map(|(source, (why, since))| {
-            // A lost lock is no outage.
+        let trouble = self.failures.iter().find_map(|(component, (why, since))| {
+            // A single failure, such as a lock timeout, is no outage.
             let is_brief =
-                matches!(source, Component::Handler(_)) && since.elapsed() < HANDLER_PATIENCE;
+                matches!(component, Component::Handler(_)) && since.elapsed() < HANDLER_GRACE;
             (!is_brief).then(|| why.clone())
         });
-        let stands = self.partitions.iter().find_map(|(number, partition)| {
-            let stood = partition.stands_since?.elapsed();
+        let stalled = self.partitions.iter().find_map(|(number, partition)| {
+            let stalled_for = partition.stalled_since?.elapsed();
             let what = match partition.oldest {
                 Some(_) => "its position has not moved",
                 None if self.is_queue => "RabbitMQ has delivered none to this consumer",
                 None => "Kafka has delivered none",
             };
-            let seconds = stood.as_secs();
+            let seconds = stalled_for.as_secs();
             let why = format!("events wait in partition {number}, and {what} for {seconds} s");
             let cause = self
                 .kafka_error
                 .as_ref()
                 .filter(|_| partition.oldest.is_none());
-            (stood >= not_ready_after).then(|| match cause {
+            (stalled_for >= not_ready_after).then(|| match cause {
                 Some(cause) => format!("{why}: {cause}"),
                 None => why,
             })
         });
-        let joins = || {
+        let not_joined = || {
             let what = if self.is_queue {
                 "the subscription to the queue"
             } else {
@@ -279,9 +310,9 @@ impl StatusSnapshot {
             };
             format!("waiting for {what}")
         };
-        (self.silence.clone())
+        (self.broker_outage.clone())
             .or(trouble)
-            .or(stands)
-            .or_else(|| (!self.has_joined).then(joins))
+            .or(stalled)
+            .or_else(|| (!self.has_joined).then(not_joined))
     }
 }

@@ -17,7 +17,7 @@ use crate::{
         progress::Progress,
     },
     config::Config,
-    consume::{core::VersionGaps, source::subscription::TopicSet},
+    consume::{core::VersionGaps, source::topic_set::TopicSet},
     core::dead_letter::state::{Change, Status},
     dead_letters::operator::{
         Acted, ActionOutcome, BatchVerb, Batches, Candidate, DeadLetterOwner, Reach, Refusal,

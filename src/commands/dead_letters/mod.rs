@@ -16,7 +16,7 @@ use crate::{
     cli::dead_letters::{DeadLetters, Selectors, Verb},
     commands::output::Out,
     config::Config,
-    consume::source::subscription::TopicSet,
+    consume::source::topic_set::TopicSet,
     dead_letters::operator::{DeadLetterOwner, LOCK_TIMEOUT, Selection, prepare, trouble},
     os::env::Env,
     postgres::client::{conninfo::ConnInfo, sql},

@@ -19,7 +19,7 @@ use crate::{
         source::{
             kafka::{client_settings, topics::query_topic},
             rabbitmq,
-            subscription::TopicSet,
+            topic_set::TopicSet,
         },
         store::{connect, queue_gap},
     },

@@ -18,7 +18,7 @@ use crate::{
     },
     config::{Config, consumer::From},
     consume::{
-        consumer::{Consumer, Handler},
+        consumer::Consumer,
         core::start::{PartitionRange, TopicFacts},
         event::{attribute::Attribute, decoder::SchemaDecoder},
     },
@@ -73,7 +73,7 @@ pub async fn check(
     match sample? {
         Some((sample, encoded)) => {
             judge(consumer, &sample, findings);
-            let needs_json = matches!(consumer.handler, Handler::Sql { .. });
+            let needs_json = consumer.function.is_some();
             if encoded > 0 && needs_json && consumer.parser.decoder.is_none() {
                 let message = format!(
                     "consumer {name}: {encoded} of {} sampled records look like Confluent's wire format, and such records become dead letters",

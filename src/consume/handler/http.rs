@@ -28,7 +28,7 @@ use self::{
 use super::rate_limit::RateLimit;
 use crate::{
     base::problem::Problem,
-    config,
+    config::{self, consumer::CONCURRENCY},
     consume::{
         consumer::Consumer,
         core::{CallResult, ConsumerRecord},
@@ -47,6 +47,8 @@ const LONGEST_BODY: usize = 64 << 10;
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
 pub struct HttpHandler {
+    /// The most requests in flight for one partition.
+    pub concurrency: usize,
     url: Uri,
     timeout: Duration,
     target: UrlTemplate,
@@ -62,6 +64,7 @@ impl HttpHandler {
         // The error leaves the URL out: it may contain a secret.
         let (url, target) = parse_url(&section.url).context("consumer.url")?;
         Ok(HttpHandler {
+            concurrency: section.concurrency.unwrap_or(CONCURRENCY),
             requests: RequestBuilder::new(url.clone(), section)?,
             url,
             target,

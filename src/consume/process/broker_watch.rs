@@ -1,4 +1,5 @@
-//! Asks the broker whether it answers, once for all consumers of a process.
+//! Detects an outage of Kafka or RabbitMQ, which an idle consumer could not distinguish from an empty topic.
+//! One task probes the broker for all consumers of the process, and sets the result in each one's status.
 
 use std::sync::{
     Arc,
@@ -10,10 +11,8 @@ use tracing::{info, warn};
 
 use super::running::RunningConsumers;
 use crate::{
-    config::{
-        Config,
-        kafka::{consumer_settings, read_property_files},
-    },
+    config::kafka::{consumer_settings, read_property_files},
+    consume::worker::runtime::ProcessResources,
     kafka::{Factory, settings::probe_producer},
     observe::snapshot::UNANSWERED,
     sink::{
@@ -22,21 +21,22 @@ use crate::{
     },
 };
 
-/// Watches for ever. `name`: of a consumer, for the broker's lists of clients.
-pub async fn watch(config: Arc<Config>, name: String, roster: Arc<RunningConsumers>) {
+/// Runs for ever. `name` identifies the probe in the broker's list of clients.
+pub async fn watch(process: Arc<ProcessResources>, name: String, consumers: Arc<RunningConsumers>) {
+    let config = &process.config;
     let answered = Arc::new(Notify::new());
     #[cfg(feature = "rabbitmq")]
     if let Some(broker) = &config.rabbitmq {
         let title = format!("RabbitMQ {}", broker.address());
-        let report = reporter(title, roster, answered.clone());
+        let report = reporter(title, consumers, answered.clone());
         let name = format!("walpost:consume:{name}");
         return crate::sink::rabbitmq::contact::watch(broker.clone(), name, answered, report).await;
     }
     let title = format!("Kafka {}", config.kafka.brokers);
-    let report = reporter(title, roster, answered.clone());
+    let report = reporter(title, consumers, answered.clone());
     let section = config.kafka.clone();
     let settings = move || {
-        let section = &config.kafka;
+        let section = &process.config.kafka;
         let mut properties = consumer_settings(section)?;
         properties.extend(read_property_files(section)?);
         let mut settings =
@@ -48,15 +48,16 @@ pub async fn watch(config: Arc<Config>, name: String, roster: Arc<RunningConsume
     kafka::contact::watch(section, settings, answered, report).await;
 }
 
-/// Tells each consumer why the broker does not answer, and logs each silence once.
-fn reporter(broker: String, roster: Arc<RunningConsumers>, answered: Arc<Notify>) -> OnContact {
+/// Returns the callback for the probe's results, which logs each outage once. `answered` tells the
+/// probe that another client has reached the broker.
+fn reporter(broker: String, consumers: Arc<RunningConsumers>, answered: Arc<Notify>) -> OnContact {
     let was_silent = AtomicBool::new(false);
     Box::new(move |contact| {
-        let handles = roster.handles();
+        let handles = consumers.handles();
         let text = match contact {
             Contact::Answered => None,
-            // A limit on connections may refuse only this one.
-            Contact::Never(_) if handles.iter().any(|one| one.status.lock().has_joined) => {
+            // A consumer is connected, so a limit on connections may refuse only the probe.
+            Contact::Never(_) if handles.iter().any(|one| one.status.has_joined()) => {
                 answered.notify_one();
                 None
             }
@@ -74,7 +75,7 @@ fn reporter(broker: String, roster: Arc<RunningConsumers>, answered: Arc<Notify>
             _ => {}
         }
         for handle in handles {
-            handle.status.set_silence(text.clone());
+            handle.status.set_broker_outage(text.clone());
         }
     })
 }

@@ -1,4 +1,5 @@
-//! Counts dead letters and runs the clean-up.
+//! A consumer's background task. It counts the dead letters for the metrics and for
+//! `dead_letters.max_held_rows`, and less often removes expired rows. It has a connection of its own.
 
 use std::{
     sync::Arc,
@@ -9,92 +10,65 @@ use tokio::time::sleep;
 use tokio_postgres::Client;
 use tracing::{info, warn};
 
-use crate::{
-    consume::{
-        consumer::Consumer,
-        status::ConsumerStatus,
-        store::{cleanup, connect},
-    },
-    postgres::client::conninfo::ConnInfo,
-};
+use crate::consume::{store::cleanup, worker::runtime::ConsumerRuntime};
 
-/// Between two passes, and sooner where the inbox forgets sooner.
-const EVERY: Duration = Duration::from_secs(600);
-
-/// Dead letters are counted this often.
 const COUNT_EVERY: Duration = Duration::from_secs(10);
 
-/// An error that lasts is logged once.
-#[derive(Default)]
-struct LastError(String);
+/// The pause between two clean-ups, unless a short `keep` needs them more often.
+const CLEAN_EVERY: Duration = Duration::from_secs(600);
 
-impl LastError {
-    fn warn(&mut self, what: &str, error: &anyhow::Error) {
-        let text = format!("{what}: {error:#}");
-        if text != self.0 {
-            warn!("{text}; trying again");
-            self.0 = text;
-        }
-    }
-
-    fn clear(&mut self) {
-        self.0.clear();
+pub async fn run(runtime: Arc<ConsumerRuntime>) {
+    let consumer = &runtime.consumer;
+    let every = CLEAN_EVERY.min(consumer.keep.min(consumer.keep_versions) / 4);
+    let mut cleaned_at = Instant::now();
+    let mut count_error = String::new();
+    let mut clean_error = String::new();
+    loop {
+        let error = match runtime.connect().await {
+            Err(failure) => failure.into(),
+            Ok(client) => loop {
+                if let Err(error) = count(&runtime, &client).await {
+                    break error;
+                }
+                count_error.clear();
+                if cleaned_at.elapsed() >= every {
+                    cleaned_at = Instant::now();
+                    match clean_up(&runtime, &client).await {
+                        Ok(()) => clean_error.clear(),
+                        Err(error) => warn_once(&mut clean_error, "clean up the inbox", &error),
+                    }
+                }
+                sleep(COUNT_EVERY.min(every)).await;
+            },
+        };
+        let what = "count dead letters or clean up the inbox";
+        warn_once(&mut count_error, what, &error);
+        sleep(COUNT_EVERY).await;
     }
 }
 
-pub struct Cleanup {
-    pub info: ConnInfo,
-    pub consumer: Arc<Consumer>,
-    pub status: Arc<ConsumerStatus>,
-    /// How long resolved and ignored letters stay.
-    pub keep_letters: Duration,
+async fn count(runtime: &ConsumerRuntime, client: &Client) -> anyhow::Result<()> {
+    let open = cleanup::count_open(client, &runtime.consumer).await?;
+    runtime.guard.count_held(client, &runtime.consumer).await?;
+    runtime.status.set_dead_letters(open);
+    Ok(())
 }
 
-impl Cleanup {
-    /// For as long as the process runs, for the partitions that it has.
-    pub async fn work(self) {
-        let every = EVERY.min(self.consumer.keep.min(self.consumer.keep_versions) / 4);
-        let mut passed = Instant::now();
-        let (mut counting, mut cleaning) = (LastError::default(), LastError::default());
-        loop {
-            let error = match connect(&self.info, &self.consumer).await {
-                Err(failure) => failure.into(),
-                Ok(client) => loop {
-                    if let Err(error) = self.count(&client).await {
-                        break error;
-                    }
-                    counting.clear();
-                    if passed.elapsed() >= every {
-                        passed = Instant::now();
-                        match self.pass(&client).await {
-                            Ok(rows) => {
-                                cleaning.clear();
-                                if rows > 0 {
-                                    info!(rows, "the inbox has forgotten old events");
-                                }
-                            }
-                            Err(error) => cleaning.warn("cannot clean up the inbox", &error),
-                        }
-                    }
-                    sleep(COUNT_EVERY.min(every)).await;
-                },
-            };
-            counting.warn("cannot count dead letters or clean up the inbox", &error);
-            sleep(COUNT_EVERY).await;
-        }
+async fn clean_up(runtime: &ConsumerRuntime, client: &Client) -> anyhow::Result<()> {
+    let partitions = runtime.partitions().into_keys().collect();
+    let keep_letters = runtime.config().dead_letters.keep_resolved;
+    let rows = cleanup::remove_expired(client, &runtime.consumer, partitions, keep_letters).await?;
+    if rows > 0 {
+        info!(rows, "the inbox has forgotten old events");
     }
+    Ok(())
+}
 
-    async fn count(&self, client: &Client) -> anyhow::Result<()> {
-        let letters = cleanup::count_open(client, &self.consumer).await?;
-        let has_held = self.status.lock().held > 0;
-        let stuck = cleanup::count_held(client, &self.consumer, has_held).await?;
-        let mut seen = self.status.lock();
-        (seen.letters, seen.stuck) = (Some(letters), stuck);
-        Ok(())
-    }
-
-    async fn pass(&self, client: &Client) -> anyhow::Result<i64> {
-        let partitions: Vec<_> = self.status.lock().partitions.keys().copied().collect();
-        cleanup::remove_expired(client, &self.consumer, partitions, self.keep_letters).await
+/// Logs an error unless it is the same as the `last` one.
+fn warn_once(last: &mut String, what: &str, error: &anyhow::Error) {
+    let text = format!("cannot {what}: {error:#}");
+    if text != *last {
+        warn!("{text}; trying again");
+        *last = text;
     }
 }

@@ -1,12 +1,24 @@
-//! The consumers that a process runs, for `/ready`, `/metrics` and the API. A pattern adds to them.
+//! The list of the consumers that a process runs, for `/ready`, `/metrics` and the API. It grows when a
+//! `topic_pattern` finds a new topic. While the search for such topics fails, the process is not ready.
 
 use std::{
     collections::BTreeMap,
-    sync::{Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
     time::Duration,
 };
 
-use super::supervisor::ConsumerHandle;
+use crate::{
+    consume::{consumer::Consumer, status::ConsumerStatus, worker::runtime::ConsumerRuntime},
+    dead_letters::operator_session::OperatorSession,
+};
+
+/// What the HTTP server needs to report on a consumer and to manage its dead letters.
+#[derive(Clone)]
+pub struct ConsumerHandle {
+    pub consumer: Arc<Consumer>,
+    pub status: Arc<ConsumerStatus>,
+    pub operator: Arc<OperatorSession>,
+}
 
 pub struct RunningConsumers {
     /// The process runs one consumer of one topic, and never more.
@@ -42,27 +54,28 @@ impl RunningConsumers {
     }
 
     /// Returns whether it was added: no consumer runs twice in a process.
-    pub fn add(&self, handle: ConsumerHandle) -> bool {
+    pub fn add(&self, runtime: &ConsumerRuntime) -> bool {
+        let name = &runtime.consumer.name;
         let handles = &mut self.state().handles;
-        let is_new = handles
-            .iter()
-            .all(|other| other.consumer.name != handle.consumer.name);
-        if is_new {
-            handles.push(handle);
+        if handles.iter().any(|other| other.consumer.name == *name) {
+            return false;
         }
-        is_new
+        let operator = OperatorSession::of_consumer(runtime.process.database.clone(), name.clone());
+        handles.push(ConsumerHandle {
+            consumer: runtime.consumer.clone(),
+            status: runtime.status.clone(),
+            operator: Arc::new(operator),
+        });
+        true
     }
 
     /// Records why a pattern's topics are not known. Returns whether that is new.
-    pub fn search_fails(&self, name: &str, why: &str) -> bool {
-        let before = self
-            .state()
-            .searches
-            .insert(name.to_owned(), why.to_owned());
+    pub fn record_search_failure(&self, name: &str, why: &str) -> bool {
+        let before = self.state().searches.insert(name.into(), why.into());
         before.as_deref() != Some(why)
     }
 
-    pub fn search_works(&self, name: &str) {
+    pub fn clear_search_failure(&self, name: &str) {
         self.state().searches.remove(name);
     }
 
@@ -74,7 +87,7 @@ impl RunningConsumers {
     /// Returns why the process is not ready. It is ready if all its consumers are.
     pub fn trouble(&self, not_ready_after: Duration) -> Option<String> {
         let of_consumer = self.handles().into_iter().find_map(|handle| {
-            let why = handle.status.lock().trouble(not_ready_after)?;
+            let why = handle.status.snapshot().trouble(not_ready_after)?;
             if self.is_single {
                 return Some(why);
             }

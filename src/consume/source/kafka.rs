@@ -1,21 +1,42 @@
-//! A Kafka topic as the source.
+//! A Kafka topic as a consumer's source. The consumer group only distributes the partitions; the
+//! positions come from the database.
+//!
+//! A Kafka client reads its credential files once. So when they change, the consumer leaves the group,
+//! and joins it again with a new client.
 
-pub mod driver;
+mod driver;
+mod errors;
 pub mod group_offsets;
-pub mod member;
+mod member;
 mod monitor;
-pub mod reader;
+mod reader;
 pub mod startup;
 pub mod topics;
 
+use std::{sync::Arc, time::Duration};
+
+use rdkafka::consumer::{BaseConsumer, DefaultConsumerContext};
+use tokio::{
+    sync::mpsc::{Sender, channel},
+    task::{JoinSet, block_in_place},
+    time::sleep,
+};
+
+use self::driver::KafkaDriver;
 use crate::{
     config::{
         Config,
         kafka::{consumer_settings, read_property_files},
     },
-    consume::consumer::Consumer,
-    kafka::{Factory, check_properties},
+    consume::{consumer::Consumer, worker::runtime::ConsumerRuntime},
+    kafka::{Factory, Files, check_properties},
+    os::shutdown::Shutdown,
 };
+
+/// How long Kafka may take to answer a request.
+pub const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
+
+const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns the settings of the consumer's Kafka clients. It reads the credential files anew.
 pub fn client_settings(config: &Config, consumer: &Consumer) -> anyhow::Result<Factory> {
@@ -30,4 +51,41 @@ pub fn client_settings(config: &Config, consumer: &Consumer) -> anyhow::Result<F
     }
     check_properties(&settings)?;
     Ok(Factory::new(settings, &config.kafka))
+}
+
+/// Applies events until a signal or a fatal error.
+pub async fn run(runtime: &Arc<ConsumerRuntime>, shutdown: &Shutdown) -> anyhow::Result<()> {
+    let files = Files::of(&runtime.config().kafka);
+    let mut next = Some(client_settings(runtime.config(), &runtime.consumer)?);
+    let (renew, mut renewed) = channel(1);
+    // Dropping the set aborts its task.
+    let mut watcher = JoinSet::new();
+    watcher.spawn(watch_files(runtime.clone(), files, renew));
+    while let Some(settings) = next {
+        next = KafkaDriver::run(runtime, settings, shutdown, &mut renewed).await?;
+    }
+    Ok(())
+}
+
+/// Sends the settings for a new Kafka client after the credential files have changed. The files
+/// change one at a time, so the working client is replaced only once a new one can be created.
+async fn watch_files(runtime: Arc<ConsumerRuntime>, mut files: Files, renew: Sender<Factory>) {
+    let mut has_changed = false;
+    loop {
+        sleep(FILE_POLL_INTERVAL).await;
+        let usable = block_in_place(|| {
+            has_changed |= files.changed();
+            let settings = has_changed
+                .then(|| client_settings(runtime.config(), &runtime.consumer))?
+                .ok()?;
+            let client = settings.create::<BaseConsumer, _>(DefaultConsumerContext);
+            client.ok().map(|_| settings)
+        });
+        if let Some(settings) = usable {
+            has_changed = false;
+            if renew.send(settings).await.is_err() {
+                return;
+            }
+        }
+    }
 }

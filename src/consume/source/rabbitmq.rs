@@ -1,22 +1,24 @@
-//! A RabbitMQ queue as the source of a consumer.
+//! A RabbitMQ queue as a consumer's source.
 //!
-//! To the owner and the core, a queue is a topic with one partition, whose offsets are given to
-//! the messages as they arrive. A message that is delivered again gets another offset, and the
-//! inbox recognises it by its id.
+//! To the worker, a queue is a topic with one partition. Messages get their offsets as they arrive. One
+//! that is delivered again gets another offset, and the inbox recognises it by its id.
+//!
+//! A subscription that ends *returns* its unacknowledged messages, and a quorum queue drops a message
+//! that was returned too often. Most rules protect against that delivery limit.
 //!
 //! | rule | where |
 //! |---|---|
-//! | one process at a time subscribes, because AMQP does not tell a consumer whether it is the active one | `lock.rs` |
-//! | it subscribes only after a take-over, so a database that is down costs no delivery | `driver.rs` |
-//! | it subscribes first only when the schema registry answers, for the same reason | `amqp/reader.rs` |
-//! | it subscribes only when no other consumer of the process is about to stop it | `../supervisor.rs` |
-//! | subscriptions that settle nothing are counted, and end before the delivery limit | `admission.rs` |
-//! | a subscription takes all returned messages, also after `prefetch` was lowered | `admission.rs`, `amqp/pump.rs` |
-//! | a queue that was deleted is a gap | `../queue_gap.rs` |
-//! | a message is acknowledged after the commit that settles it, and never rejected | `amqp/pump.rs` |
-//! | after a lost channel, the messages in hand are settled before the next subscription | `amqp/reader.rs` |
-//! | a message that nears a quorum queue's delivery limit is stored as a dead letter that is due at once | [`STORE_AFTER_RETURNS`] |
-//! | if such a message cannot be decoded yet, its dead letter waits for a replay | `../decoder.rs` |
+//! | One process at a time subscribes, because AMQP does not say which consumer is active | `lock.rs` |
+//! | It subscribes only after a take-over, so a database that is down costs no delivery | `driver.rs` |
+//! | Likewise, its first subscription waits for the schema registry | `amqp/subscriber.rs` |
+//! | It also waits for the first checks of the process's other consumers | `process/supervisor.rs` |
+//! | Subscriptions that settle nothing are counted, and end before the limit | `admission.rs` |
+//! | A subscription takes all returned messages, also after `prefetch` was lowered | `admission.rs` |
+//! | A message is acknowledged after the commit that settles it, and never rejected | `amqp/subscription.rs` |
+//! | After a lost channel, its messages are settled before the next subscription | `amqp/subscriber.rs` |
+//! | A message near the limit is stored as a dead letter that is due at once | [`STORE_AFTER_RETURNS`] |
+//! | If it cannot be decoded yet, that dead letter waits for a replay | `event/decoder.rs` |
+//! | A deleted queue is a gap, which stops the consumer | `store/queue_gap.rs` |
 
 #[cfg(feature = "rabbitmq")]
 mod admission;
@@ -25,21 +27,17 @@ mod amqp;
 pub mod driver;
 mod lock;
 
-use std::{collections::BTreeMap, sync::Arc};
+use std::collections::BTreeMap;
 
 use tokio_postgres::Client;
-use tokio_util::sync::CancellationToken;
 
-pub use self::amqp::{arguments, check_files, depth, is_stream, read};
+pub use self::amqp::{arguments, check_files, depth, is_stream, run_subscriber};
 use crate::{
     base::error::Exit,
     consume::{
         consumer::{Consumer, QueueSettings},
-        status::ConsumerStatus,
         store::{queue_gap, statement::statement},
-        worker::reader::Inlet,
     },
-    postgres::client::conninfo::ConnInfo,
     stop,
 };
 
@@ -47,7 +45,7 @@ use crate::{
 pub const PARTITION: i32 = 0;
 
 /// A quorum queue drops a message that was returned more than 20 times, by default. Each restart
-/// during an outage of the handler returns all messages in hand.
+/// during an outage of the handler returns all unacknowledged messages.
 pub const STORE_AFTER_RETURNS: i64 = 5;
 
 /// Follows the name of a queue that is refused.
@@ -67,21 +65,8 @@ pub struct QueueDepth {
 /// The arguments with which a queue was declared, and its `durable` and `auto_delete`, as text.
 pub type QueueArguments = BTreeMap<String, String>;
 
-/// What [`read`] works with.
-pub struct Reading {
-    pub consumer: Arc<Consumer>,
-    pub queue: QueueSettings,
-    pub info: ConnInfo,
-    pub status: Arc<ConsumerStatus>,
-    pub inlet: Inlet,
-    /// The offset of the first message.
-    pub position: i64,
-    /// Acknowledge what is committed, and disconnect.
-    pub stop: CancellationToken,
-}
-
 /// Verifies the queue before the consumer begins. With `accept_gap` it goes on after a gap.
-pub async fn agree(
+pub async fn prepare_queue(
     client: &Client,
     consumer: &Consumer,
     queue: &QueueSettings,
@@ -90,16 +75,13 @@ pub async fn agree(
     // A standby does not subscribe, and must not be ready with a wrong login.
     let found = depth(queue).await;
     if !accept_gap {
-        if found
-            .as_ref()
-            .is_err_and(|it| it.is::<queue_gap::QueueDeleted>())
-        {
+        if (found.as_ref()).is_err_and(|it| it.is::<queue_gap::QueueDeleted>()) {
             queue_gap::record(client, consumer).await?;
         }
         queue_gap::check(client, consumer).await?;
     }
     found?;
-    // The reader reports what keeps the broker from answering.
+    // The subscriber reports what keeps the broker from answering.
     if matches!(is_stream(queue).await, Ok(true)) {
         let name = &queue.name;
         return Err(stop!(Exit::Usage, "queue {name} {IS_STREAM}; use a quorum queue").into());
@@ -115,7 +97,7 @@ pub async fn agree(
 /// The configuration of such a build has no queue, so nothing calls these.
 #[cfg(not(feature = "rabbitmq"))]
 mod amqp {
-    use super::{QueueArguments, QueueDepth, QueueSettings, Reading};
+    use super::{QueueArguments, QueueDepth, QueueSettings};
 
     const ABSENT: &str = "this build lacks the feature `rabbitmq`";
 
@@ -135,7 +117,9 @@ mod amqp {
         anyhow::bail!(ABSENT)
     }
 
-    pub async fn read(_: Reading) -> Result<(), crate::base::error::Stop> {
+    pub async fn run_subscriber(
+        _: super::driver::QueueFeed,
+    ) -> Result<(), crate::base::error::Stop> {
         unreachable!("{ABSENT}")
     }
 }

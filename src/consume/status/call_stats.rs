@@ -1,4 +1,4 @@
-//! How long the calls of a handler take, and how many have to be repeated.
+//! The metrics of a consumer's handler: how long its calls take, and how many have to be repeated.
 
 use std::time::Instant;
 
@@ -9,7 +9,7 @@ const BUCKETS: [f64; 14] = [
     0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0, 30.0, 60.0,
 ];
 
-/// A clone counts in the same place.
+/// Clones share their counters.
 #[derive(Clone, Debug)]
 pub struct CallStats {
     seconds: Histogram,

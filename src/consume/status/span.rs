@@ -1,4 +1,5 @@
-//! The span of one sampled event in one call of a handler.
+//! The OpenTelemetry span of one event in one call of a handler. Its parent is the record's header
+//! `traceparent`, so the call appears in the trace of the transaction that produced the event.
 
 use std::time::Instant;
 

@@ -1,47 +1,45 @@
-//! The wait of a partition that was added to the topic. Its keys come from partitions with lower
-//! numbers, which may still have earlier events of them.
+//! Keeps a key's events in order after partitions were added to a Kafka topic. A new partition gets keys
+//! from those with lower numbers, which may still have earlier events of them. So its worker first waits
+//! until their backlog is applied.
 
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
 use tracing::{info, warn};
 
+use super::reader::PartitionReader;
 use crate::{
     base::error::Failure,
     consume::{
         consumer::Consumer,
-        source::kafka::reader::KafkaReader,
-        store::{classify, client::StoreError, pool::ConnectionPool, positions::PartitionOffsets},
+        store::{pool::ConnectionPool, positions::PartitionOffsets},
     },
 };
 
-const LOOK_EVERY: Duration = Duration::from_millis(500);
+const POLL_EVERY: Duration = Duration::from_millis(500);
 
 /// If the partition was added, waits until the lower ones are applied as far as they reach now. To
 /// be called once it has its first record: producers use the old partitions until they notice it.
 ///
 /// It gives up when those have stood still for twice `retry_limit`, longer than one event can fail.
-pub async fn wait(
+pub async fn wait_if_added(
     partition: i32,
-    records: &KafkaReader,
+    reader: &impl PartitionReader,
     pool: &ConnectionPool,
     consumer: &Consumer,
 ) -> Result<(), Failure> {
-    let failure = |lost: StoreError| classify(lost.0);
-    let was_added = pool.borrow().await?.was_added(partition).await;
-    if !was_added.map_err(failure)? {
+    if !pool.borrow().await?.was_added(partition).await? {
         return Ok(());
     }
-    let ends = records.ends_of(0..partition).await;
-    let ends = ends.map_err(Failure::Passing)?;
+    let ends = reader.ends_of_lower().await.map_err(Failure::Passing)?;
     warn!(
         "partition {partition} was added to the topic, so keys have moved: it waits for the backlog of the older partitions, \
          but a key that has moved between two of those can be applied out of order; see `walpost docs consume-failures`"
     );
     let (mut least, mut moved_at) = (i64::MAX, Instant::now());
     loop {
-        let positions = pool.borrow().await?.positions().await;
-        let left = backlog(&ends, &positions.map_err(failure)?);
+        let positions = pool.borrow().await?.positions().await?;
+        let left = backlog(&ends, &positions);
         if left == 0 {
             info!(partition, "the older partitions have caught up");
             return Ok(());
@@ -54,7 +52,7 @@ pub async fn wait(
             );
             return Ok(());
         }
-        sleep(LOOK_EVERY).await;
+        sleep(POLL_EVERY).await;
     }
 }
 

@@ -1,84 +1,91 @@
-//! `dead_letters.guard` of a consumer. Its stop is stored, or a supervisor's restarts would turn
-//! the whole topic into dead letters. The newest dead letter carries it, so the operator's replay
-//! or ignore, which follows the repair anyway, also lifts the stop.
+//! The two limits that stop a consumer before it turns a whole topic into dead letters.
+//! `dead_letters.guard` bounds the events that fail within a time, and `dead_letters.max_held_rows`
+//! those that wait behind a dead letter of their key.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::{
+        Mutex, PoisonError,
+        atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
+    },
+    time::Instant,
+};
 
+use tokio_postgres::Client;
 use tracing::warn;
 
 use crate::{
     base::error::{Exit, Stop},
+    config::Config,
     consume::{
         consumer::Consumer,
         core::BatchSummary,
-        status::ConsumerStatus,
-        store::{connect, halt::GuardTripped, within},
+        store::{cleanup, halt::GuardTripped},
     },
     core::dead_letter::{
         circuit_breaker::CircuitBreaker,
         privacy::{describe, public},
     },
-    postgres::client::conninfo::ConnInfo,
     stop,
 };
 
-/// How long a process that ends tries to store why.
-const STORE_WITHIN: Duration = Duration::from_secs(15);
+pub struct DeadLetterGuard {
+    failures: Mutex<CircuitBreaker>,
+    max_held: u64,
+    /// The held events of all processes, as last counted in the database.
+    held: AtomicU64,
+    has_held_any: AtomicBool,
+}
 
-/// Logs and counts the events that became dead letters. Too many end the process.
-pub fn count(guard: &mut CircuitBreaker, done: &BatchSummary) -> Result<(), Stop> {
-    for (event, fault) in &done.failed {
-        let (code, text) = (&fault.code, public(fault));
-        warn!(event_id = event, code, "event became a dead letter: {text}");
-        let what = || format!("event {event}: {}", describe(fault));
-        if !done.old_replays.contains(event) && guard.fails(Instant::now(), what) {
-            return Err(Stop::new(
-                Exit::Policy,
-                GuardTripped {
-                    reason: guard.text(),
-                    code: code.to_string(),
-                },
-            ));
+impl DeadLetterGuard {
+    pub fn new(config: &Config) -> Self {
+        let guard = config.dead_letters.guard;
+        DeadLetterGuard {
+            failures: Mutex::new(CircuitBreaker::new(guard.count, guard.within)),
+            max_held: config.dead_letters.max_held_rows,
+            held: AtomicU64::new(0),
+            has_held_any: AtomicBool::new(false),
         }
     }
-    Ok(())
-}
 
-/// Ends the process if more than `most` events wait behind dead letters of their keys.
-pub fn count_held(status: &ConsumerStatus, most: u64) -> Result<(), Stop> {
-    let held = status.lock().stuck;
-    limit_held(held, most)
-}
-
-/// The same for a number that was just counted.
-pub fn limit_held(held: u64, most: u64) -> Result<(), Stop> {
-    if held <= most {
-        return Ok(());
-    }
-    Err(stop!(
-        Exit::Policy,
-        "{held} events wait behind dead letters of their keys, more than dead_letters.max_held_rows = {most}: replay or ignore the dead letters that they wait for. \
-        If they wait for a version (code version_gap), a replay would skip it: raise dead_letters.max_held_rows until that version has arrived"
-    ))
-}
-
-/// Stores a stop that came from [`count`], and adds the way on to it. Returns any other as it is.
-pub async fn persist(stop: Stop, info: &ConnInfo, consumer: &Consumer) -> Stop {
-    let Some(tripped) = stop.cause.downcast_ref::<GuardTripped>() else {
-        return stop;
-    };
-    let store = async {
-        tripped
-            .store(&connect(info, consumer).await?, &consumer.name)
-            .await
-    };
-    match within(STORE_WITHIN, store).await {
-        Ok(Some(stored)) => stored,
-        // An operator has acted on all of them already.
-        Ok(None) => stop,
-        Err(error) => {
-            warn!("cannot store the stop, so the next start goes on: {error:#}");
-            stop
+    /// Logs and counts the events that a transaction made dead letters. Fails if there are too many.
+    pub fn count_batch(&self, batch: &BatchSummary) -> Result<(), Stop> {
+        if batch.held + batch.gaps.count() > 0 {
+            self.has_held_any.store(true, Relaxed);
         }
+        let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
+        for (event, fault) in &batch.failed {
+            let code = fault.code.to_string();
+            let text = public(fault);
+            warn!(event_id = event, code, "event became a dead letter: {text}");
+            let what = || format!("event {event}: {}", describe(fault));
+            if !batch.old_replays.contains(event) && failures.fails(Instant::now(), what) {
+                let reason = failures.text();
+                return Err(Stop::new(Exit::Policy, GuardTripped { reason, code }));
+            }
+        }
+        Ok(())
+    }
+
+    /// Counts the held events in the database. Only reading on can bring a missing version, so events
+    /// that wait for one count only once this process has made another event wait.
+    pub async fn count_held(&self, client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
+        let held = cleanup::count_held(client, consumer, self.has_held_any.load(Relaxed)).await?;
+        self.held.store(held, Relaxed);
+        Ok(())
+    }
+
+    /// Fails if the last count exceeds the limit.
+    pub fn check_held(&self) -> Result<(), Stop> {
+        let held = self.held.load(Relaxed);
+        let most = self.max_held;
+        if held <= most {
+            return Ok(());
+        }
+        Err(stop!(
+            Exit::Policy,
+            "{held} events wait behind dead letters of their keys, more than dead_letters.max_held_rows = {most}: \
+            replay or ignore the dead letters that they wait for. If they wait for a version (code version_gap), \
+            a replay would skip it: raise dead_letters.max_held_rows until that version has arrived"
+        ))
     }
 }

@@ -1,4 +1,12 @@
-//! One partition while it is ours: taken over in the database, read from the position there, and applied.
+//! The task that owns one partition.
+//!
+//! 1. **Take over**: store a new fencing token, and read the position from the database.
+//! 2. **Read**: ask the source's driver for the records from there on.
+//! 3. **Apply**: pass records to the applier, and lend it a connection for each step.
+//! 4. **Release**, on a stop: wait for the requests in flight, and commit their results.
+//!
+//! A step that finds another token goes back to 1. That also covers a commit whose result was lost with
+//! its connection: if it succeeded, the token has changed. So a failed step is simply repeated.
 
 use std::{
     ops::ControlFlow,
@@ -6,7 +14,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rdkafka::error::{KafkaError, KafkaResult};
 use tokio::{
     sync::{mpsc::UnboundedSender, oneshot},
     time::sleep,
@@ -14,20 +21,20 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
-use super::{added_partition, reader::Feed};
+use super::{
+    WorkerEvent, WorkerReport, added_partition::wait_if_added, read_ahead::ReadAhead,
+    reader::PartitionReader, runtime::ConsumerRuntime,
+};
 use crate::{
     base::{
         backoff::Backoff,
         error::{Failure, Stop},
     },
     consume::{
-        consumer::{Consumer, Handler},
-        core::{BatchSummary, ConsumerRecord, Ownership, PartitionStore as _, ReadWindow},
-        handler::{Next, Work},
-        source::kafka::reader::{broken, is_final, is_gap},
-        status::{Component, ConsumerStatus},
+        core::{BatchSummary, Ownership, PartitionStore as _},
+        handler::executor::{PartitionExecutor, StepResult},
+        status::Component,
         store::{
-            classify,
             client::{StoreError, unless_stopped},
             pool::ConnectionPool,
         },
@@ -38,121 +45,203 @@ use crate::{
     },
 };
 
-/// With nothing to do, the partition is looked at this often: for letters that are due or that operators act on, and
-/// whether it is still as it was left.
-const LOOK: Duration = Duration::from_secs(2);
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// How often an idle worker polls for due dead letters, and verifies its fencing token.
+const IDLE_POLL: Duration = Duration::from_secs(2);
 
-/// What the driver is told.
-#[derive(Debug)]
-pub enum News {
-    /// The partition is ours, and is to be read from this offset on. `begins` gets the answer once the Kafka client does so.
-    TakenOver {
-        partition: i32,
-        position: i64,
-        begins: oneshot::Sender<()>,
-    },
-    /// The Kafka client returned this instead of a record.
-    Refused(KafkaError),
-    Settled(BatchSummary),
-    Ends(Stop),
-}
+/// How often it takes a step while records wait for a response or a retry.
+const BUSY_POLL: Duration = Duration::from_millis(100);
 
-pub struct Owner {
+pub struct PartitionWorker<R> {
     pub partition: i32,
-    pub records: Feed,
-    pub consumer: Arc<Consumer>,
+    pub reader: R,
+    pub runtime: Arc<ConsumerRuntime>,
     pub pool: Arc<ConnectionPool>,
-    pub status: Arc<ConsumerStatus>,
-    pub news: UnboundedSender<News>,
-    /// Finish the transaction that is open, and no other.
+    pub reports: UnboundedSender<WorkerReport>,
+    /// Asks it to finish the open transaction, and to release the partition.
     pub stop: CancellationToken,
 }
 
-impl Retried for &Owner {
-    async fn attempt(&mut self, pauses: &mut Backoff) -> Attempted {
-        let Some(ownership) = unless_stopped(&self.stop, self.take_over())
-            .await
-            .transpose()?
-        else {
+/// One attempt lasts from a take-over until the worker is fenced or stopped.
+impl<R: PartitionReader> Retried for &PartitionWorker<R> {
+    async fn attempt(&mut self, backoff: &mut Backoff) -> Attempted {
+        let Some(ownership) = unless_stopped(&self.stop, self.take_over()).await else {
             return Ok(ControlFlow::Break(()));
         };
-        self.apply(ownership, pauses)
-            .await
-            .map(ControlFlow::Continue)
+        let ownership = ownership?;
+        self.start_reading(ownership.position).await;
+        self.apply(ownership, backoff).await?;
+        Ok(ControlFlow::Continue(()))
     }
 
     fn failed(&mut self, error: &str) -> bool {
-        self.is_news(error)
+        let database = Component::Database(self.partition);
+        self.runtime.status.record_failure(database, error.into())
     }
 }
 
-impl Owner {
-    /// Until it is told to stop.
-    pub async fn work(self) {
+impl<R: PartitionReader> PartitionWorker<R> {
+    pub async fn run(self) {
+        // If this task panics, the process ends.
         let _vital = Vital;
-        let pauses = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
-        if let Err(stop) = keep_trying(&mut &self, pauses, &self.stop).await {
-            let _ = self.news.send(News::Ends(stop));
-        }
-    }
-
-    async fn rest(&self, pause: Duration) {
-        until(&self.stop, sleep(pause)).await;
-    }
-
-    /// Pauses after a batch of a function. Requests of handler `http` wait one by one instead.
-    async fn keep_rate(&self, applied: u64, began: Instant) {
-        if let Handler::Sql {
-            rate_limit: Some(limit),
-            ..
-        } = &self.consumer.handler
-            && applied > 0
-        {
-            until(&self.stop, limit.pause_after(applied, began)).await;
-        }
-    }
-
-    fn is_news(&self, error: &str) -> bool {
-        self.status
-            .fails(Component::Database(self.partition), error.into())
-    }
-
-    fn complains(&self, error: &anyhow::Error) {
-        let text = format!("{error:#}");
-        if self.is_news(&text) {
-            warn!("{text}; trying again");
+        let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
+        if let Err(stop) = keep_trying(&mut &self, backoff, &self.stop).await {
+            let _ = self.reports.send(WorkerReport::Fatal(stop));
         }
     }
 
     async fn take_over(&self) -> Result<Ownership, Failure> {
-        let mut session = self.pool.borrow().await?;
-        let ownership = session.take_over(self.partition).await;
-        ownership.map_err(|lost| classify(lost.0))
+        Ok(self.pool.borrow().await?.take_over(self.partition).await?)
     }
 
-    /// Returns once the Kafka client reads from there on, or when told to stop.
-    async fn begin(&self, position: i64) {
+    /// Waits until the source delivers from `position` on, or until the stop.
+    async fn start_reading(&self, position: i64) {
         let partition = self.partition;
+        self.runtime.set_position(partition, position, None);
         info!(partition, position, "partition taken over");
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
         while !self.stop.is_cancelled() {
-            let (begins, begun) = oneshot::channel();
-            let news = News::TakenOver {
+            let (started, confirmation) = oneshot::channel();
+            self.send(WorkerEvent::TakenOver {
                 partition,
                 position,
-                begins,
-            };
-            let _ = self.news.send(news);
-            match until(&self.stop, begun).await {
-                None | Some(Ok(())) => return,
-                // It cannot yet.
-                Some(Err(_)) => self.rest(backoff.pause()).await,
+                started,
+            });
+            if until(&self.stop, confirmation).await == Some(Ok(())) {
+                return;
             }
+            until(&self.stop, sleep(backoff.pause())).await;
         }
     }
 
-    /// Kafka's refusal may be the only sign of a truncated log, so it is stored before the process ends.
+    async fn apply(&self, ownership: Ownership, backoff: &mut Backoff) -> Result<(), Failure> {
+        let partition = self.partition;
+        let runtime = &*self.runtime;
+        let mut input = ReadAhead::new(ownership, &self.reader, runtime);
+        let mut executor = runtime.handler.executor(&runtime.consumer, ownership);
+        let mut may_be_new =
+            partition > 0 && ownership.position == 0 && ownership.gaps_accepted == 0;
+        while !self.stop.is_cancelled() {
+            let applier = executor.applier();
+            input.fill(applier, &self.stop).await?;
+            if input.missing_offset().is_some() {
+                break;
+            }
+            runtime.set_position(partition, applier.position(), input.oldest());
+            if may_be_new && applier.waiting() > 0 {
+                let wait = wait_if_added(partition, &self.reader, &self.pool, &runtime.consumer);
+                until(&self.stop, wait).await.transpose()?;
+                may_be_new = false;
+                continue;
+            }
+            let began = Instant::now();
+            match self.step(&mut executor, backoff).await? {
+                None => {}
+                Some(StepResult::Worked(summary)) => {
+                    self.reader.acknowledge(executor.applier().position());
+                    let pause = runtime.handler.pause_after(summary.applied, began);
+                    self.report_settled(summary);
+                    until(&self.stop, pause).await;
+                }
+                Some(StepResult::Failing(pause, why)) => {
+                    let why = format!("{} fails: {why}", runtime.handler);
+                    runtime.status.warn_once(Component::Handler(partition), why);
+                    until(&self.stop, sleep(pause)).await;
+                }
+                Some(StepResult::Idle) => self.wait_for_work(&mut executor, &mut input).await?,
+                Some(StepResult::Fenced) => {
+                    warn!(
+                        partition,
+                        "the partition was taken over by another process, a transaction was interrupted, \
+                         or the database was put back: reading again from its position"
+                    );
+                    // A key must not have two requests in flight.
+                    executor.drain().await;
+                    return Ok(());
+                }
+            }
+        }
+        if let Some(offset) = input.missing_offset() {
+            let offset = offset.max(executor.applier().position());
+            self.store_gap(&ownership, offset, backoff).await?;
+            // The driver reports what is missing, and ends the process.
+            self.send(WorkerEvent::GapStored);
+            self.stop.cancelled().await;
+        }
+        self.release(executor).await
+    }
+
+    /// Runs one step on a pooled connection. `None`: the stop came first, or the database failed.
+    async fn step(
+        &self,
+        executor: &mut PartitionExecutor,
+        backoff: &mut Backoff,
+    ) -> Result<Option<StepResult>, Stop> {
+        let partition = self.partition;
+        let result = match until(&self.stop, self.pool.borrow()).await {
+            None => return Ok(None),
+            Some(Ok(mut connection)) => {
+                connection.set_stop(&self.stop);
+                executor.step(&mut connection).await
+            }
+            Some(Err(Failure::Passing(error))) => Err(StoreError(error)),
+            Some(Err(Failure::Stop(stop))) => return Err(stop),
+        };
+        match &result {
+            Ok(_) => {
+                backoff.reset();
+                let status = &self.runtime.status;
+                status.clear_failure(Component::Database(partition));
+            }
+            Err(StoreError(error)) if self.stop.is_cancelled() => warn!(partition, "{error:#}"),
+            Err(StoreError(error)) => {
+                self.report_database_error(error);
+                until(&self.stop, sleep(backoff.pause())).await;
+            }
+        }
+        Ok(result.ok())
+    }
+
+    /// Waits for a record, a response, the next poll or the stop.
+    async fn wait_for_work(
+        &self,
+        executor: &mut PartitionExecutor,
+        input: &mut ReadAhead<'_, R>,
+    ) -> Result<(), Failure> {
+        if !executor.is_failing() {
+            let status = &self.runtime.status;
+            status.clear_failure(Component::Handler(self.partition));
+        }
+        let has_room = input.has_room(executor.applier());
+        let is_empty = executor.applier().waiting() == 0;
+        tokio::select! {
+            () = self.stop.cancelled() => {}
+            () = executor.wait_for_response() => {}
+            next = self.reader.next(), if has_room => input.accept(next, executor.applier())?,
+            () = sleep(if is_empty { IDLE_POLL } else { BUSY_POLL }) => {
+                if is_empty && !input.is_decoding() {
+                    let skip = self.skip_empty_offsets(executor.applier().ownership());
+                    unless_stopped(&self.stop, skip).await.transpose()?;
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Moves the position past offsets without a record, which would otherwise count as lag.
+    async fn skip_empty_offsets(&self, ownership: &mut Ownership) -> Result<(), Failure> {
+        if let Some(to) = self.reader.read_position()
+            && to > ownership.position
+        {
+            let mut connection = self.pool.borrow().await?;
+            // If the worker is fenced, its next step shows that.
+            if let Err(StoreError(error)) = ownership.advance_to(&mut *connection, to).await {
+                self.report_database_error(&error);
+            }
+        }
+        Ok(())
+    }
+
+    /// An offset out of range may be the only sign of a truncated log, so this outlasts a stop.
     async fn store_gap(
         &self,
         ownership: &Ownership,
@@ -160,248 +249,50 @@ impl Owner {
         backoff: &mut Backoff,
     ) -> Result<(), Failure> {
         loop {
-            let stored = async {
-                let session = self.pool.borrow().await?;
-                let stored = session.mark_out_of_range(ownership, offset).await;
-                stored.map_err(|lost| classify(lost.0))
+            let store = async {
+                let connection = self.pool.borrow().await?;
+                Ok(connection.mark_out_of_range(ownership, offset).await?)
             };
-            match stored.await {
-                Err(Failure::Passing(error)) => self.complains(&error),
+            match store.await {
+                Err(Failure::Passing(error)) => self.report_database_error(&error),
                 stored => return stored,
             }
             sleep(backoff.pause()).await;
         }
     }
 
-    fn takes(
-        &self,
-        next: KafkaResult<ConsumerRecord>,
-        work: &mut Work,
-        waits: &mut Waiting,
-    ) -> Result<(), Failure> {
-        match next {
-            // After a rebalance the client may return the last one again.
-            Ok(record) if record.offset < waits.next => {}
-            Ok(record) if self.consumer.parser.is_encoded(&record) => {
-                waits.encoded = Some(record);
+    async fn release(&self, mut executor: PartitionExecutor) -> Result<(), Failure> {
+        while executor.drain().await {
+            let mut connection = self.pool.borrow().await?;
+            match executor.step(&mut connection).await {
+                Err(StoreError(error)) => return Err(Failure::Passing(error)),
+                Ok(StepResult::Fenced) => break,
+                Ok(StepResult::Worked(summary)) => summary.log_skipped(self.partition),
+                Ok(StepResult::Idle | StepResult::Failing(..)) => {}
             }
-            Ok(record) => {
-                waits.push(&record);
-                work.push(record);
-            }
-            Err(error) if is_final(&error) => return Err(Failure::Stop(broken(&error))),
-            Err(error) if is_gap(&error) => waits.refused = Some(error),
-            Err(error) => {
-                let _ = self.news.send(News::Refused(error));
-            }
+            let position = executor.applier().position();
+            self.reader.acknowledge(position);
+            self.runtime.set_position(self.partition, position, None);
         }
         Ok(())
     }
 
-    /// Takes the records that are there, as far as there is room and they can be decoded.
-    async fn take_ready(&self, work: &mut Work, waits: &mut Waiting) -> Result<(), Failure> {
-        loop {
-            if waits.encoded.is_some() {
-                until(&self.stop, self.decode(work, waits)).await;
-            }
-            match waits.has_room(work).then(|| self.records.ready()).flatten() {
-                Some(next) => self.takes(next, work, waits)?,
-                None => return Ok(()),
-            }
+    fn send(&self, event: WorkerEvent) {
+        let _ = self.reports.send(WorkerReport::Event(event));
+    }
+
+    fn report_settled(&self, summary: BatchSummary) {
+        if summary != BatchSummary::default() {
+            let status = &self.runtime.status;
+            status.clear_failure(Component::Handler(self.partition));
+            status.count_settled(&summary);
+            summary.log_skipped(self.partition);
+            let _ = self.reports.send(WorkerReport::Settled(summary));
         }
     }
 
-    /// Passes the encoded record on, unless the registry is down. Cancel-safe.
-    async fn decode(&self, work: &mut Work, waits: &mut Waiting) {
-        let Some(record) = &mut waits.encoded else {
-            return;
-        };
-        let source = Component::Registry(self.partition);
-        match self.consumer.parser.decode(record).await {
-            Ok(()) => {
-                let record = std::mem::take(record);
-                waits.encoded = None;
-                waits.push(&record);
-                work.push(record);
-                self.status.works(source);
-            }
-            Err(failure) => {
-                if self.status.fails(source, failure.text.clone()) {
-                    warn!("{failure}; trying again");
-                }
-            }
-        }
-    }
-
-    /// Moves the position past offsets that have no record. If the partition was lost, the next step says so.
-    async fn pass(&self, work: &mut Work, to: i64) -> Result<(), Failure> {
-        let mut session = self.pool.borrow().await?;
-        if let Err(lost) = work.pass(&mut session, to).await {
-            self.complains(&lost.0);
-        }
-        Ok(())
-    }
-
-    /// Until the partition isn't as it was left.
-    async fn apply(&self, ownership: Ownership, backoff: &mut Backoff) -> Result<(), Failure> {
-        let partition = self.partition;
-        self.status.moves(partition, ownership.position, None);
-        self.begin(ownership.position).await;
-        // Another owner may have got past the record that waited.
-        self.status.works(Component::Registry(partition));
-        let mut waits = Waiting::new(ownership.position);
-        let mut work = Work::new(ownership, &self.consumer);
-        let mut may_be_new =
-            partition > 0 && ownership.position == 0 && ownership.gaps_accepted == 0;
-        while !self.stop.is_cancelled() {
-            waits.window.keep(work.waiting());
-            self.take_ready(&mut work, &mut waits).await?;
-            if waits.refused.is_some() {
-                break;
-            }
-            self.status
-                .moves(partition, work.position(), waits.window.oldest());
-            if may_be_new
-                && work.waiting() > 0
-                && let Feed::Topic(records) = &self.records
-            {
-                let wait = added_partition::wait(partition, records, &self.pool, &self.consumer);
-                until(&self.stop, wait).await.transpose()?;
-                may_be_new = false;
-                continue;
-            }
-            let began = Instant::now();
-            let Some(borrowed) = until(&self.stop, self.pool.borrow()).await else {
-                break;
-            };
-            let stepped = match borrowed {
-                Ok(mut session) => {
-                    session.set_stop(&self.stop);
-                    work.step(&mut session).await
-                }
-                Err(Failure::Passing(error)) => Err(StoreError(error)),
-                Err(stop) => return Err(stop),
-            };
-            let next = match stepped {
-                Ok(next) => next,
-                Err(lost) if self.stop.is_cancelled() => {
-                    warn!(partition, "{:#}", lost.0);
-                    break;
-                }
-                Err(lost) => {
-                    // The transaction may have got through: then the partition isn't as it was left.
-                    self.complains(&lost.0);
-                    self.rest(backoff.pause()).await;
-                    continue;
-                }
-            };
-            backoff.reset();
-            self.status.works(Component::Database(partition));
-            match next {
-                Next::Fenced => {
-                    warn!(
-                        partition,
-                        "the partition was taken over by another process, a transaction was interrupted, or the database was put back: reading again from its position"
-                    );
-                    // Calls of its keys must not come twice at a time.
-                    work.finish().await;
-                    return Ok(());
-                }
-                Next::Again(done) => {
-                    self.records.acknowledge(work.position());
-                    let applied = done.applied;
-                    if done != BatchSummary::default() {
-                        self.status.works(Component::Handler(partition));
-                        self.status.has_done(&done);
-                        done.log_skipped(partition);
-                        let _ = self.news.send(News::Settled(done));
-                    }
-                    self.keep_rate(applied, began).await;
-                }
-                Next::Wait(pause, why) => {
-                    let why = format!("{} fails: {why}", self.consumer.handler);
-                    if self
-                        .status
-                        .fails(Component::Handler(partition), why.clone())
-                    {
-                        warn!("{why}; trying again");
-                    }
-                    self.rest(pause).await;
-                }
-                Next::Rest => {
-                    if !work.is_failing() {
-                        self.status.works(Component::Handler(partition));
-                    }
-                    // Records that wait for another try have pauses of their own.
-                    let look = if work.waiting() == 0 {
-                        LOOK
-                    } else {
-                        LOOK_AGAIN
-                    };
-                    let has_none = work.waiting() == 0 && waits.encoded.is_none();
-                    tokio::select! {
-                        () = self.stop.cancelled() => {}
-                        () = sleep(look) => {
-                            let read_to = self.records.position().filter(|_| has_none);
-                            if let Some(to) = read_to.filter(|to| *to > work.position()) {
-                                unless_stopped(&self.stop, self.pass(&mut work, to)).await.transpose()?;
-                            }
-                        }
-                        () = work.answered() => {}
-                        next = self.records.next(), if waits.has_room(&work) => self.takes(next, &mut work, &mut waits)?,
-                    }
-                }
-            }
-        }
-        if let Some(error) = waits.refused {
-            self.store_gap(&ownership, waits.next.max(work.position()), backoff)
-                .await?;
-            // The driver reports what is missing, and ends the process.
-            let _ = self.news.send(News::Refused(error));
-            self.stop.cancelled().await;
-        }
-        while work.finish().await {
-            let mut session = self.pool.borrow().await?;
-            let written = work.step(&mut session).await;
-            match written.map_err(|lost| Failure::Passing(lost.0))? {
-                Next::Fenced => break,
-                Next::Again(done) => done.log_skipped(partition),
-                Next::Rest | Next::Wait(..) => {}
-            }
-            self.records.acknowledge(work.position());
-            self.status.moves(partition, work.position(), None);
-        }
-        Ok(())
-    }
-}
-
-/// What was read of the partition.
-struct Waiting {
-    window: ReadWindow,
-    /// No earlier offset comes.
-    next: i64,
-    /// Kafka does not have what comes next.
-    refused: Option<KafkaError>,
-    /// The next record, until it is decoded. No later one is read meanwhile.
-    encoded: Option<ConsumerRecord>,
-}
-
-impl Waiting {
-    fn new(position: i64) -> Self {
-        Waiting {
-            window: ReadWindow::default(),
-            next: position,
-            refused: None,
-            encoded: None,
-        }
-    }
-
-    fn push(&mut self, record: &ConsumerRecord) {
-        self.next = record.offset + 1;
-        self.window.push(record);
-    }
-
-    fn has_room(&self, work: &Work) -> bool {
-        self.encoded.is_none() && !self.window.is_full(work.head_failures())
+    fn report_database_error(&self, error: &anyhow::Error) {
+        let status = &self.runtime.status;
+        status.warn_once(Component::Database(self.partition), format!("{error:#}"));
     }
 }

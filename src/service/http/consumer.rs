@@ -31,7 +31,7 @@ use super::{
 use crate::{
     config::Config,
     consume::{
-        process::{running::RunningConsumers, supervisor::ConsumerHandle},
+        process::running::{ConsumerHandle, RunningConsumers},
         status::{StatusSnapshot, call_stats::CallStats},
     },
     observe::metrics::{process, register_build_info},
@@ -70,7 +70,7 @@ impl ConsumerApi {
     }
 
     fn status_of(&self, handle: &ConsumerHandle, shows_errors: bool) -> Value {
-        let seen = handle.status.lock().clone();
+        let seen = handle.status.snapshot();
         let partitions = seen.reported().into_iter().map(|(partition, seen)| {
             json!({ "partition": partition, "position": seen.position, "end": seen.end, "lag": seen.lag() })
         });
@@ -100,7 +100,7 @@ impl Probed for ConsumerApi {
         let handles = self.roster.handles();
         handles
             .iter()
-            .filter_map(|handle| handle.status.lock().turned)
+            .filter_map(|handle| handle.status.heartbeat())
             .min()
     }
 
@@ -111,7 +111,7 @@ impl Probed for ConsumerApi {
     fn metrics_text(&self) -> String {
         let mut metrics = Metrics::default();
         for handle in self.roster.handles() {
-            let seen = handle.status.lock().clone();
+            let seen = handle.status.snapshot();
             let is_ready = seen.trouble(self.not_ready_after).is_none();
             metrics.add(&handle.consumer.name, &seen, is_ready);
             metrics.add_calls(&handle.consumer.name, &handle.consumer.calls);
@@ -159,7 +159,7 @@ impl HasLetters for ConsumerApi {
 impl Reviewed for ConsumerApi {
     fn overview(&self, _: bool) -> Value {
         let consumers = self.roster.handles().into_iter().map(|handle| {
-            let seen = handle.status.lock();
+            let seen = handle.status.snapshot();
             json!({
                 "consumer": handle.consumer.name,
                 "applied": seen.applied,

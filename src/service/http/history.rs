@@ -158,7 +158,7 @@ impl Sampler for ConsumerSampler {
 
     fn sample(&mut self, seconds: f64) -> Vec<Option<f64>> {
         let handles = self.roster.handles();
-        let all = handles.iter().map(|one| one.status.lock().clone());
+        let all = handles.iter().map(|one| one.status.snapshot());
         let all: Vec<_> = all.collect();
         let applied = all.iter().map(|seen| seen.applied).sum();
         let events = applied - std::mem::replace(&mut self.applied, applied);

@@ -343,7 +343,7 @@ fn a_slow_event_in_a_full_window_becomes_a_letter_long_before_the_limit() {
         value: Some(vec![0; 1 << 20]),
         ..record(offset)
     };
-    // `feed` is how `Owner::apply` reads; the two lanes share no trait.
+    // `feed` is how `ReadAhead::fill` reads.
     macro_rules! feed {
         ($lane:ident, $run:expr) => {
             let (mut window, mut records) = (ReadWindow::default(), (0..5).map(large));
@@ -436,21 +436,21 @@ fn letters_that_succeed_go_faster_than_a_backlog_and_do_not_stop_it() {
 #[test]
 fn a_busy_partition_does_not_hide_one_that_stands() {
     let progress = ConsumerStatus::default();
-    progress.lock().has_joined = true;
-    let trouble = || progress.lock().trouble(Duration::ZERO);
-    progress.moves(1, 7, None);
-    progress.sees_end(1, 7);
+    progress.mark_joined();
+    let trouble = || progress.snapshot().trouble(Duration::ZERO);
+    progress.set_position(1, 7, None);
+    progress.raise_end(1, 7);
     assert_eq!(trouble(), None);
     // The comparison sees the new end, and the client that cannot fetch repeats the old one.
-    progress.sees_end(1, 9);
-    progress.sees_end(1, 7);
-    progress.moves(0, 100, None);
+    progress.raise_end(1, 9);
+    progress.raise_end(1, 7);
+    progress.set_position(0, 100, None);
     assert!(trouble().is_some_and(|why| why.contains("partition 1")));
-    progress.moves(1, 9, None);
+    progress.set_position(1, 9, None);
     assert_eq!(trouble(), None);
-    progress.fails(Component::Database(1), "locked".into());
-    progress.works(Component::Database(0));
+    progress.record_failure(Component::Database(1), "locked".into());
+    progress.clear_failure(Component::Database(0));
     assert_eq!(trouble().as_deref(), Some("locked"));
-    progress.keeps(|partition| *partition == 0);
+    progress.retain_partitions(|partition| *partition == 0);
     assert_eq!(trouble(), None);
 }

@@ -141,7 +141,7 @@ impl Servers {
         }
     }
 
-    /// Takes one step of `consume::positions::agree`, or reads one record of each partition.
+    /// Takes one step of `startup::prepare_positions`, or reads one record of each partition.
     fn step(&mut self, process: &mut Process) -> Result<(), String> {
         process.stage = match std::mem::take(&mut process.stage) {
             Stage::New => {

@@ -1,7 +1,7 @@
-//! The group's offsets in Kafka, held against the positions in the database.
+//! Reads the offsets that the consumer's group has committed in Kafka. Reading never starts from them.
 //!
-//! An owner copies its position to the group after the commit, so an offset is never beyond the
-//! position. If it is, a member that doesn't use this database has read the partition.
+//! walpost copies a position to the group after its commit, so an offset is never beyond the position.
+//! If it is, a member that does not use this database has read the partition.
 
 use std::time::Duration;
 
@@ -12,13 +12,11 @@ use rdkafka::{
     types::RDKafkaErrorCode as Code,
 };
 
-use super::member::GroupMember;
+use super::{KAFKA_TIMEOUT, member::GroupMember};
 use crate::{consume::store::positions::PartitionOffsets, kafka::reader::LastFailure};
 
-const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// Asks Kafka for the offsets that the member's group has of these partitions. Blocks.
-pub fn of_group(
+pub(super) fn of_group(
     member: &GroupMember,
     topic: &str,
     partitions: &[i32],
@@ -26,7 +24,7 @@ pub fn of_group(
     query(&**member, topic, partitions, KAFKA_TIMEOUT)
 }
 
-/// The same with a client that has the group's name and is no member.
+/// Reads them with a client that has the group's name, but has not joined it. Blocks.
 pub fn from_outside(
     client: &BaseConsumer<LastFailure>,
     topic: &str,
@@ -73,7 +71,7 @@ fn query<C: ConsumerContext>(
     Ok(committed.collect())
 }
 
-/// As "partition 1" or "partitions 1, 3".
+/// Returns "partition 1" or "partitions 1, 3", for a message.
 pub fn named(offsets: &PartitionOffsets) -> String {
     let numbers: Vec<_> = offsets.keys().map(i32::to_string).collect();
     let plural = if numbers.len() == 1 { "" } else { "s" };

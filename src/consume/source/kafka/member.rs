@@ -1,4 +1,5 @@
-//! The consumer as a member of its group in Kafka: what it is given and what it must give up.
+//! The Kafka client that is a member of the consumer's group, and the callbacks that librdkafka makes.
+//! They forward each rebalance to the driver's loop, and record errors and end offsets in the status.
 
 use std::{
     sync::{
@@ -20,7 +21,10 @@ use tokio::sync::mpsc::UnboundedSender;
 use tracing::debug;
 
 use crate::{
-    consume::status::{Component, ConsumerStatus},
+    consume::{
+        status::{Component, ConsumerStatus},
+        worker::runtime::ConsumerRuntime,
+    },
     kafka::{
         Client, Factory,
         log_line::{failure, is_refused_login, without_guess},
@@ -29,7 +33,7 @@ use crate::{
     net::token::issuer::ISSUER,
 };
 
-/// What the group decided. The member's client waits until it is done: `incremental_assign` or `incremental_unassign`.
+/// The client waits until the driver answers with `incremental_assign` or `incremental_unassign`.
 #[derive(Debug)]
 pub enum Rebalance {
     Assign(Vec<i32>),
@@ -38,7 +42,7 @@ pub enum Rebalance {
 
 /// What the client library calls, from whatever thread polls it.
 pub struct MemberContext {
-    changes: UnboundedSender<Rebalance>,
+    rebalances: UnboundedSender<Rebalance>,
     status: Arc<ConsumerStatus>,
     /// The client ends: the group's decisions are no longer carried out.
     is_closing: AtomicBool,
@@ -47,6 +51,7 @@ pub struct MemberContext {
 }
 
 impl MemberContext {
+    /// Returns why the last connection failed. An outage of the token issuer comes first.
     pub fn last_failure(&self) -> Option<String> {
         let outage = self.factory.token_outage();
         outage.or_else(|| match self.last_failure.get()? {
@@ -55,13 +60,13 @@ impl MemberContext {
         })
     }
 
-    pub fn forget_failure(&self) {
+    pub fn clear_failure(&self) {
         self.last_failure.set(None);
     }
 
-    /// Settings with which the group was joined are not the cause of a failure.
+    /// Removes librdkafka's guess at a wrong setting, if the group was already joined with these settings.
     fn without_guess(&self, failure: String) -> String {
-        if self.status.lock().has_joined {
+        if self.status.has_joined() {
             return without_guess(failure);
         }
         failure
@@ -72,19 +77,18 @@ pub type GroupMember = Client<StreamConsumer<MemberContext>>;
 
 pub fn join(
     factory: &Factory,
-    topic: &str,
-    changes: UnboundedSender<Rebalance>,
-    status: Arc<ConsumerStatus>,
+    runtime: &ConsumerRuntime,
+    rebalances: UnboundedSender<Rebalance>,
 ) -> KafkaResult<Arc<GroupMember>> {
     let context = MemberContext {
-        changes,
-        status,
+        rebalances,
+        status: runtime.status.clone(),
         is_closing: AtomicBool::new(false),
         last_failure: LastFailure::default(),
         factory: factory.clone(),
     };
     let member: GroupMember = factory.create(context)?;
-    member.subscribe(&[topic])?;
+    member.subscribe(&[&runtime.consumer.topic])?;
     Ok(Arc::new(member))
 }
 
@@ -95,7 +99,8 @@ pub fn leave(member: Arc<GroupMember>) {
     let none = TopicPartitionList::new();
     let _ = member.incremental_unassign(&none);
     let _ = member.incremental_assign(&none);
-    // Owners that were given up let go of it within a moment. Whoever drops the last one waits until the group is left.
+    // Dropping the last reference blocks until the group is left, so that must happen in this thread.
+    // Aborted workers drop theirs within a moment.
     let since = Instant::now();
     let is_shared = || Arc::strong_count(&member) > 1 || Arc::strong_count(member.shared()) > 1;
     while is_shared() && since.elapsed() < Duration::from_secs(1) {
@@ -113,11 +118,20 @@ impl ClientContext for MemberContext {
         debug!(%error, "{reason}");
         let last = self.last_failure();
         let reason = last.unwrap_or_else(|| self.without_guess(failure(reason).into_owned()));
-        self.status.fails(Component::Kafka, reason);
+        self.status.record_failure(Component::Kafka, reason);
     }
 
     fn stats(&self, statistics: Statistics) {
-        self.status.sees_ends(&statistics);
+        if statistics.brokers.values().any(|it| it.state == "UP") {
+            self.status.clear_failure(Component::Kafka);
+        }
+        for (number, partition) in statistics.topics.values().flat_map(|it| &it.partitions) {
+            // With `read_committed`, a partition ends at its last stable offset.
+            if partition.ls_offset >= 0 {
+                self.status.raise_end(*number, partition.ls_offset);
+            }
+        }
+        self.status.sample_lag();
     }
 }
 
@@ -128,18 +142,15 @@ impl ConsumerContext for MemberContext {
         what: RDKafkaRespErr,
         partitions: &mut TopicPartitionList,
     ) {
-        let numbers = partitions
-            .elements()
-            .iter()
-            .map(|p| p.partition())
-            .collect();
+        let numbers = Vec::from_iter(partitions.elements().iter().map(|it| it.partition()));
         let change = match what {
             RDKafkaRespErr::RD_KAFKA_RESP_ERR__ASSIGN_PARTITIONS => Rebalance::Assign(numbers),
             _ => Rebalance::Revoke(numbers),
         };
         debug!(?change, "the group has changed");
-        let is_left = self.is_closing.load(Ordering::Relaxed) || self.changes.send(change).is_err();
-        if is_left && let Err(error) = client.incremental_unassign(partitions) {
+        let is_unserved =
+            self.is_closing.load(Ordering::Relaxed) || self.rebalances.send(change).is_err();
+        if is_unserved && let Err(error) = client.incremental_unassign(partitions) {
             debug!(%error, "partitions not given up");
         }
     }

@@ -1,7 +1,11 @@
-//! The comparison of the positions with Kafka: whether the topic still has what comes next, and
-//! whether all members of the group use this database.
+//! Compares a running consumer's positions with Kafka, to find what reading alone does not show:
+//!
+//! - The topic was recreated or truncated, or retention removed unread records. That stops the consumer.
+//! - Records wait that the client cannot fetch. It learns end offsets only by fetching.
+//! - The group's offsets pass the positions, so a member applies events to another database.
 
 use std::{
+    mem,
     sync::{Arc, Weak},
     time::Duration,
 };
@@ -14,143 +18,131 @@ use tokio::{
 use tokio_postgres::Client;
 use tracing::warn;
 
-use super::{group_offsets, member::GroupMember, startup, topics};
+use super::{group_offsets, member::GroupMember, startup};
 use crate::{
     base::error::{Exit, Failure, Stop},
     consume::{
-        consumer::Consumer,
-        core::start::TopicFacts,
-        status::{Component, ConsumerStatus},
+        core::start::{PartitionRange, TopicFacts},
+        source::VERIFY_TIMEOUT,
+        status::Component,
         store::{
-            classify, connect,
+            classify,
             positions::{self, PartitionOffsets},
         },
+        worker::runtime::ConsumerRuntime,
     },
     kafka::Factory,
-    postgres::client::conninfo::ConnInfo,
     stop,
 };
 
-/// A topic that is recreated while its events are read may look like the old one: it is asked for its id. The client learns
-/// the ends of partitions only by fetching, so this also shows that records wait which it cannot fetch.
+/// The longest pause between two comparisons.
 const EVERY: Duration = Duration::from_secs(60);
 
-/// After a comparison that failed or found something, because the process isn't ready until one is clean.
+/// The pause after one that failed or found something, because the process is unready until one is clean.
 const AGAIN: Duration = Duration::from_secs(5);
 
+#[derive(PartialEq)]
+pub enum MonitorMode {
+    Periodic,
+    /// Kafka has reported an offset out of range. Compare at once, and stop with the reason.
+    ExplainGap,
+}
+
 pub struct TopicMonitor {
-    pub info: ConnInfo,
+    pub runtime: Arc<ConsumerRuntime>,
     pub kafka: Factory,
-    pub consumer: Arc<Consumer>,
-    pub status: Arc<ConsumerStatus>,
-    /// Weak, because whoever drops the member last waits until the group is left.
+    /// Weak, because dropping the last reference blocks until the group is left.
     pub member: Weak<GroupMember>,
-    pub not_ready_after: Duration,
-    /// Kafka has refused an offset, and no longer reads its partition: compare at once, and stop.
-    pub is_refused: bool,
+    pub mode: MonitorMode,
 }
 
 impl TopicMonitor {
-    /// Compares regularly, until the consumer has to stop.
-    pub async fn work(self) -> Stop {
-        let every = self.not_ready_after.clamp(AGAIN, EVERY);
-        let mut pause = if self.is_refused {
-            Duration::ZERO
-        } else {
-            every
-        };
+    /// Compares until the consumer has to stop.
+    pub async fn run(self) -> Stop {
+        let status = &self.runtime.status;
+        let every = (self.runtime.config().http.not_ready_after).clamp(AGAIN, EVERY);
+        if self.mode == MonitorMode::Periodic {
+            sleep(every).await;
+        }
         let mut behind = PartitionOffsets::new();
         loop {
-            sleep(pause).await;
-            let compared = timeout(topics::PATIENCE, self.compare(&mut behind)).await;
+            let compared = timeout(VERIFY_TIMEOUT, self.compare(&mut behind)).await;
             let compared = compared.unwrap_or_else(|elapsed| Err(elapsed.into()));
-            pause = match compared.map_err(classify) {
+            let is_clean = compared.is_ok() && behind.is_empty();
+            match compared.map_err(classify) {
+                Ok(()) => status.clear_failure(Component::Comparison),
                 Err(Failure::Stop(stop)) => return stop,
-                Ok(()) if self.is_refused => {
-                    let why = "Kafka refused an offset that the consumer has passed";
-                    return stop!(Exit::Error, "{why}: start again");
-                }
-                Ok(()) => {
-                    self.status.works(Component::Comparison);
-                    if behind.is_empty() { every } else { AGAIN }
-                }
                 Err(Failure::Passing(error)) => {
                     let why = format!("cannot compare the positions with the topic: {error:#}");
-                    if self.status.fails(Component::Comparison, why.clone()) {
-                        warn!("{why}; trying again");
-                    }
-                    AGAIN
+                    status.warn_once(Component::Comparison, why);
                 }
-            };
+            }
+            sleep(if is_clean { every } else { AGAIN }).await;
         }
     }
 
     /// `behind`: the positions that were behind the group's offsets at the last comparison.
     async fn compare(&self, behind: &mut PartitionOffsets) -> anyhow::Result<()> {
-        let consumer = &self.consumer;
-        let client = connect(&self.info, consumer).await?;
+        let consumer = &self.runtime.consumer;
+        let client = self.runtime.connect().await?;
         let facts = startup::read_facts(&client, &self.kafka, consumer).await?;
-        for ends in &facts.topic.partitions {
-            self.status.sees_end(ends.partition, ends.end);
+        for range in &facts.topic.partitions {
+            self.runtime.status.raise_end(range.partition, range.end);
         }
         if let Some(missing) = facts.missing() {
             positions::mark_truncated(&client, &consumer.name, &missing.gaps).await?;
-            let idle_at = |partition| {
-                let seen = self.status.lock();
-                let ours = seen.partitions.get(&partition)?;
-                ours.oldest.is_none().then_some(ours.position)
-            };
-            if self.is_refused || missing.is_final(&facts.topic, idle_at) {
+            // A busy worker may already have read the records that retention has removed.
+            let owned = self.runtime.partitions();
+            let idle_at = |number| Some(owned.get(&number).filter(|it| it.is_idle)?.position);
+            if self.mode == MonitorMode::ExplainGap || missing.is_final(&facts.topic, idle_at) {
                 return Err(positions::gap_error(consumer, &missing.why, missing.remedy));
             }
         }
-        if self.is_refused {
-            return Ok(());
+        if self.mode == MonitorMode::ExplainGap {
+            let why = "Kafka refused an offset that the consumer has passed";
+            return Err(stop!(Exit::Error, "{why}: start again").into());
         }
         let mut missed = self.behind_group(&client, &facts.topic).await?;
-        let before = std::mem::replace(behind, missed.clone());
+        let before = mem::replace(behind, missed.clone());
         // After a database is restored its positions are behind, too, but then they move.
         missed.retain(|partition, position| before.get(partition) == Some(position));
-        self.report(&missed, &facts.topic);
+        self.report_missed(&missed, &facts.topic);
         Ok(())
     }
 
-    /// The positions of other members' partitions that are behind the group's offsets.
+    /// Returns the positions of other members' partitions that are behind the group's offsets.
     async fn behind_group(
         &self,
         client: &Client,
         topic: &TopicFacts,
     ) -> anyhow::Result<PartitionOffsets> {
-        let mut others: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
-        {
-            let seen = self.status.lock();
-            others.retain(|partition| seen.has_joined && !seen.partitions.contains_key(partition));
-        }
-        let Some(member) = self.member.upgrade().filter(|_| !others.is_empty()) else {
+        let owned = self.runtime.partitions();
+        let mut others: Vec<_> = topic.partitions.iter().map(|it| it.partition).collect();
+        others.retain(|partition| !owned.contains_key(partition));
+        let has_others = self.runtime.status.has_joined() && !others.is_empty();
+        let Some(member) = self.member.upgrade().filter(|_| has_others) else {
             return Ok(PartitionOffsets::new());
         };
-        let name = self.consumer.topic.clone();
-        let group =
-            spawn_blocking(move || group_offsets::of_group(&member, &name, &others)).await?;
-        let group = group.context("ask Kafka for the group's offsets")?;
-        positions::behind_group(client, &self.consumer.name, &group).await
+        let name = self.runtime.consumer.topic.clone();
+        let group = spawn_blocking(move || group_offsets::of_group(&member, &name, &others));
+        let group = group.await?.context("ask Kafka for the group's offsets")?;
+        positions::behind_group(client, &self.runtime.consumer.name, &group).await
     }
 
-    fn report(&self, missed: &PartitionOffsets, topic: &TopicFacts) {
-        let ends = topic.partitions.iter();
-        self.status.misses(
-            ends.filter_map(|ends| Some((ends.partition, *missed.get(&ends.partition)?, ends.end))),
-        );
+    fn report_missed(&self, missed: &PartitionOffsets, topic: &TopicFacts) {
+        let status = &self.runtime.status;
+        let lag = |it: &PartitionRange| Some((it.partition, *missed.get(&it.partition)?, it.end));
+        status.set_missed(topic.partitions.iter().filter_map(lag));
         if missed.is_empty() {
-            return self.status.works(Component::OtherDatabase);
+            return status.clear_failure(Component::OtherDatabase);
         }
         let why = format!(
-            "events of {} do not reach this database: a member of group {} that uses another database, or another program, reads them; \
-             give each consumer a name of its own",
+            "events of {} do not reach this database: a member of group {} that uses another database, \
+             or another program, reads them; give each consumer a name of its own",
             group_offsets::named(missed),
-            self.consumer.name
+            self.runtime.consumer.name
         );
-        if self.status.fails(Component::OtherDatabase, why.clone()) {
+        if status.record_failure(Component::OtherDatabase, why.clone()) {
             warn!("{why}");
         }
     }

@@ -1,105 +1,88 @@
-//! The records of one partition, as the Kafka client has read them ahead. They have a queue of their own there: a partition
-//! whose handler is slow holds up no other.
+//! Reads one Kafka partition for its worker. The partition has a queue of its own in the Kafka client,
+//! so one whose handler is slow holds up no other.
 
-use std::{
-    ops::Range,
-    sync::Arc,
-    time::{Duration, SystemTime},
-};
+use std::sync::Arc;
 
 use anyhow::Context as _;
 use futures_util::FutureExt as _;
+use jiff::Timestamp;
 use rdkafka::{
     Message as _, Offset,
     consumer::{Consumer as _, stream_consumer::StreamPartitionQueue},
     error::{KafkaError, KafkaResult},
     message::BorrowedMessage,
-    types::RDKafkaErrorCode as Code,
 };
-use tokio::task::spawn_blocking;
+use tokio::{sync::mpsc::UnboundedSender, task::spawn_blocking};
 
-use super::member::{GroupMember, MemberContext};
+use super::{
+    KAFKA_TIMEOUT,
+    errors::classify_kafka_error,
+    member::{GroupMember, MemberContext},
+};
 use crate::{
-    base::error::{Exit, Stop},
     consume::{
-        consumer::Consumer, core::ConsumerRecord, event::LAST_TIME,
+        consumer::Consumer,
+        core::ConsumerRecord,
+        event::LAST_TIME,
         store::positions::PartitionOffsets,
+        worker::reader::{PartitionReader, ReadError, ReadResult},
     },
     core::receipt::is_receipt,
     kafka::reader::headers_of,
-    stop,
 };
 
 /// Comes last, so it counts even if the record has a header of this name.
 const TOPIC_HEADER: &str = "walpost_topic";
-
-/// How long Kafka may take to say where a partition ends.
-const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
-
-/// Errors at which the client library skips a damaged batch. Reading on would lose its events.
-pub fn is_final(error: &KafkaError) -> bool {
-    let is_damaged = matches!(
-        error.rdkafka_error_code(),
-        Some(Code::BadMessage | Code::NotImplemented | Code::BadCompression)
-    );
-    is_damaged || matches!(error, KafkaError::MessageConsumptionFatal(_))
-}
-
-/// Kafka does not have the offset that comes next, and the client no longer reads the partition.
-pub fn is_gap(error: &KafkaError) -> bool {
-    let code = error.rdkafka_error_code();
-    matches!(code, Some(Code::AutoOffsetReset | Code::OffsetOutOfRange))
-}
 
 pub struct KafkaReader {
     queue: StreamPartitionQueue<MemberContext>,
     member: Arc<GroupMember>,
     consumer: Arc<Consumer>,
     partition: i32,
+    /// Takes transient errors to the driver, which reports them.
+    errors: UnboundedSender<KafkaError>,
 }
 
 impl KafkaReader {
-    /// To be made before the partition is assigned to the client.
+    /// Call it before the partition is assigned to the client, or records would reach the common queue.
     pub fn new(
         member: &Arc<GroupMember>,
-        consumer: Arc<Consumer>,
+        consumer: &Arc<Consumer>,
         partition: i32,
-    ) -> Option<KafkaReader> {
-        Some(KafkaReader {
-            queue: member
-                .shared()
-                .split_partition_queue(&consumer.topic, partition)?,
+        errors: &UnboundedSender<KafkaError>,
+    ) -> KafkaResult<Self> {
+        let topic = &consumer.topic;
+        let queue = member.shared().split_partition_queue(topic, partition);
+        Ok(KafkaReader {
+            queue: queue.ok_or_else(|| KafkaError::Subscription(topic.clone()))?,
             member: member.clone(),
-            consumer,
+            consumer: consumer.clone(),
             partition,
+            errors: errors.clone(),
         })
     }
+}
 
-    /// Whoever gives up waiting loses none.
-    pub async fn next(&self) -> KafkaResult<ConsumerRecord> {
-        let message = self.queue.recv().await?;
-        Ok(record(&self.consumer, &message))
+impl PartitionReader for KafkaReader {
+    async fn next(&self) -> ReadResult {
+        let message = self.queue.recv().await.map_err(|error| {
+            let class = classify_kafka_error(&error);
+            if let ReadError::Transient = class {
+                let _ = self.errors.send(error);
+            }
+            class
+        })?;
+        Ok(to_record(&self.consumer, &message))
     }
 
-    /// One that is there already.
-    pub fn ready(&self) -> Option<KafkaResult<ConsumerRecord>> {
+    fn try_next(&self) -> Option<ReadResult> {
         self.next().now_or_never()
     }
 
-    /// Asks Kafka where these partitions of the topic end.
-    pub async fn ends_of(&self, partitions: Range<i32>) -> anyhow::Result<PartitionOffsets> {
-        let (member, topic) = (self.member.clone(), self.consumer.topic.clone());
-        let end = move |partition| {
-            let ends = member.fetch_watermarks(&topic, partition, KAFKA_TIMEOUT);
-            let what = || format!("ask Kafka where partition {partition} ends");
-            Ok((partition, ends.with_context(what)?.1))
-        };
-        spawn_blocking(move || partitions.map(end).collect()).await?
-    }
+    /// Kafka needs none, because the position in the database says where to go on.
+    fn acknowledge(&self, _: i64) {}
 
-    /// No record comes before this offset but those that were returned. It may be behind the last one: markers of transactions
-    /// are no records.
-    pub fn position(&self) -> Option<i64> {
+    fn read_position(&self) -> Option<i64> {
         let all = self.member.position().ok()?;
         let ours = all.find_partition(&self.consumer.topic, self.partition)?;
         match ours.offset() {
@@ -107,35 +90,38 @@ impl KafkaReader {
             _ => None,
         }
     }
+
+    async fn ends_of_lower(&self) -> anyhow::Result<PartitionOffsets> {
+        let (member, topic) = (self.member.clone(), self.consumer.topic.clone());
+        let ends = (0..self.partition).map(move |partition| {
+            let watermarks = member.fetch_watermarks(&topic, partition, KAFKA_TIMEOUT);
+            let what = || format!("ask Kafka where partition {partition} ends");
+            Ok((partition, watermarks.with_context(what)?.1))
+        });
+        spawn_blocking(move || ends.collect()).await?
+    }
 }
 
-/// The record, owned, with the attributes of its event.
-fn record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> ConsumerRecord {
+/// Copies the message, and reads the attributes of its event.
+fn to_record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> ConsumerRecord {
     let (partition, offset) = (message.partition(), message.offset());
     let headers = headers_of(message).map(|(name, value)| (name.into(), value.map(Vec::from)));
     let mut headers: Vec<_> = headers.collect();
     if consumer.adds_topic_header {
-        headers.push((
-            TOPIC_HEADER.to_owned(),
-            Some(consumer.topic.clone().into_bytes()),
-        ));
+        headers.push((TOPIC_HEADER.into(), Some(consumer.topic.clone().into())));
     }
     let sent_at = message.timestamp().to_millis().filter(|at| *at >= 0);
-    let now = || {
-        let now = SystemTime::now().duration_since(SystemTime::UNIX_EPOCH);
-        now.map_or(0, |now| now.as_millis() as i64)
-    };
     let record = ConsumerRecord {
         partition,
         offset,
         key: message.key().map(<[u8]>::to_vec),
-        at: sent_at.unwrap_or_else(now),
+        at: sent_at.unwrap_or_else(|| Timestamp::now().as_millisecond()),
         headers,
         value: message.payload().map(<[u8]>::to_vec),
         ..ConsumerRecord::default()
     };
     if consumer.skips_copies && (is_copy(&record, &consumer.topic) || has_receipt(&record)) {
-        // Under its place, so that it never claims the id of its event.
+        // It is skipped. With its event's id it would make the real event a duplicate.
         return ConsumerRecord {
             partition,
             offset,
@@ -154,14 +140,9 @@ fn is_copy(record: &ConsumerRecord, topic: &str) -> bool {
     record.header("dead_letter_id").is_some() && record.header("dead_letter_topic") != Some(topic)
 }
 
-/// A consumer cannot know the `receipts_topic` of every publisher.
+/// Recognises a receipt by its value, as the publishers' `receipts_topic` is not configured here.
 fn has_receipt(record: &ConsumerRecord) -> bool {
     record.key.is_none() && record.value.as_deref().is_some_and(is_receipt)
-}
-
-/// The stop for an error after which the client is of no use.
-pub fn broken(error: &KafkaError) -> Stop {
-    stop!(Exit::Error, "the Kafka client cannot go on: {error}")
 }
 
 #[cfg(test)]
@@ -171,8 +152,6 @@ mod tests {
     fn with(headers: &[(&str, &str)]) -> ConsumerRecord {
         let header = |(name, value): &(&str, &str)| (name.to_string(), Some((*value).into()));
         ConsumerRecord {
-            partition: 2,
-            offset: 7,
             headers: headers.iter().map(header).collect(),
             ..ConsumerRecord::default()
         }

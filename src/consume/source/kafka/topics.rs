@@ -1,6 +1,5 @@
-//! A consumer's first contact with its servers: connecting to the database, and asking Kafka about the topic.
-
-use std::time::Duration;
+//! Asks Kafka about topics without joining the consumer's group: their names, ids and offsets. Each
+//! function makes a client of its own and blocks, so callers use `spawn_blocking`.
 
 use anyhow::Context as _;
 use rdkafka::{
@@ -9,17 +8,11 @@ use rdkafka::{
     types::RDKafkaRespErr,
 };
 
-use super::group_offsets;
+use super::{KAFKA_TIMEOUT, group_offsets};
 use crate::{
     consume::core::start::{PartitionRange, TopicFacts},
     kafka::{self, Factory, reader::LastFailure, topic_id},
 };
-
-/// How long it may take in all to find out where the topic and the positions are.
-pub const PATIENCE: Duration = Duration::from_secs(120);
-
-/// How long Kafka may take to say where a partition begins and ends.
-const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Kafka lists no partitions of a topic.
 #[derive(Debug, thiserror::Error)]
@@ -38,7 +31,7 @@ pub fn is_topic_missing(error: &anyhow::Error) -> bool {
 }
 
 /// Makes a client for questions about topics. Blocks.
-pub fn client_without_group(
+fn client_without_group(
     factory: &Factory,
 ) -> anyhow::Result<kafka::Client<BaseConsumer<LastFailure>>> {
     factory.wait_for_token()?;
@@ -56,16 +49,12 @@ pub fn list_topics(factory: &Factory) -> anyhow::Result<Vec<String>> {
     let metadata = client.fetch_metadata(None, KAFKA_TIMEOUT);
     let metadata = metadata.map_err(|error| LastFailure::explain(&client, error));
     let metadata = metadata.context("ask Kafka for its topics")?;
-    let mut names: Vec<_> = metadata
-        .topics()
-        .iter()
-        .map(|topic| topic.name().to_owned())
-        .collect();
+    let mut names = Vec::from_iter(metadata.topics().iter().map(|it| it.name().to_owned()));
     names.sort_unstable();
     Ok(names)
 }
 
-/// Asks Kafka; blocks.
+/// Returns the topic's id, and where each partition begins and ends.
 pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts> {
     let client = client_without_group(factory)?;
     let metadata = client.fetch_metadata(Some(topic), KAFKA_TIMEOUT);
@@ -81,7 +70,7 @@ pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts>
     }
     // Before the offsets: if the topic is recreated meanwhile, the old id reveals that later.
     let id = topic_id(&client, topic, KAFKA_TIMEOUT)?;
-    let ends = partitions.iter().map(|partition| {
+    let ranges = partitions.iter().map(|partition| {
         let partition = partition.id();
         let (beginning, end) = client
             .fetch_watermarks(topic, partition, KAFKA_TIMEOUT)
@@ -93,7 +82,7 @@ pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts>
         })
     });
     Ok(TopicFacts {
-        partitions: ends.collect::<anyhow::Result<_>>()?,
+        partitions: ranges.collect::<anyhow::Result<_>>()?,
         id,
     })
 }
@@ -102,7 +91,11 @@ pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts>
 pub fn has_offsets(factory: &Factory, name: &str, topic: &TopicFacts) -> anyhow::Result<bool> {
     let client = factory.create(LastFailure::default());
     let client: kafka::Client<BaseConsumer<LastFailure>> = client.context("make a Kafka client")?;
-    let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
+    let partitions: Vec<_> = topic
+        .partitions
+        .iter()
+        .map(|range| range.partition)
+        .collect();
     let found = group_offsets::from_outside(&client, name, &partitions);
     Ok(!found
         .context("ask Kafka for the group's offsets")?
@@ -117,18 +110,18 @@ pub fn offsets_since(
     time: i64,
 ) -> anyhow::Result<Vec<i64>> {
     let mut times = TopicPartitionList::new();
-    for ends in partitions {
-        times.add_partition_offset(topic, ends.partition, Offset::Offset(time))?;
+    for range in partitions {
+        times.add_partition_offset(topic, range.partition, Offset::Offset(time))?;
     }
     let what = "ask Kafka where the topic ended at the first start";
     let found = client_without_group(kafka)?.offsets_for_times(times, KAFKA_TIMEOUT);
     let found = found.context(what)?;
-    let offset = |ends: &PartitionRange| {
-        let one = found.find_partition(topic, ends.partition).context(what)?;
+    let offset = |range: &PartitionRange| {
+        let one = found.find_partition(topic, range.partition).context(what)?;
         one.error().context(what)?;
         Ok(match one.offset() {
-            Offset::Offset(offset) => offset.min(ends.end),
-            _ => ends.end,
+            Offset::Offset(offset) => offset.min(range.end),
+            _ => range.end,
         })
     };
     partitions.iter().map(offset).collect()

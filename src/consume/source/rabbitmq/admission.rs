@@ -7,12 +7,16 @@
 //! - While the position stands still, only [`MOST_ATTEMPTS`] subscriptions get messages.
 //! - A subscription takes all returned messages at once: `prefetch` goes down only when none is left.
 
+use std::time::Duration;
+
 use anyhow::{Context as _, bail};
+use tokio::time::timeout;
 use tokio_postgres::Client;
+use tracing::warn;
 
 use super::{QueueDepth, STORE_AFTER_RETURNS};
 use crate::{
-    consume::{consumer::Consumer, store::statement::statement},
+    consume::{consumer::Consumer, store::statement::statement, worker::runtime::ConsumerRuntime},
     postgres::client::{error::explain, quote::literal, script::sql_file},
 };
 
@@ -22,6 +26,14 @@ const PROBE_AFTER: i32 = 3;
 
 /// Enough to store messages without a call, and below the lowest limit that the manual allows.
 const MOST_ATTEMPTS: i32 = 8;
+
+const DATABASE_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Bounds the subscriber's wait for the database.
+pub async fn in_time<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+    let result = timeout(DATABASE_TIMEOUT, work).await;
+    result.ok().context("PostgreSQL does not answer")?
+}
 
 /// The terms of one subscription.
 #[derive(Clone, Copy, Debug)]
@@ -92,6 +104,18 @@ impl Admission {
             self.position
         );
         store.execute(client).await
+    }
+
+    /// Does the same on a new connection. A failure is only logged, because ending the subscription
+    /// would return its messages.
+    pub async fn store_or_warn(&self, runtime: &ConsumerRuntime, has_messages: bool) {
+        let store = async {
+            let client = runtime.connect().await?;
+            self.store(&client, &runtime.consumer, has_messages).await
+        };
+        if let Err(error) = in_time(store).await {
+            warn!("cannot store the subscription: {error:#}");
+        }
     }
 
     /// Returns the terms once all returned messages are settled.

@@ -1,4 +1,5 @@
-//! All that a queue's consumer asks of the AMQP client.
+//! All of a queue's consumer that uses the AMQP client. This file connects, inspects a queue without
+//! taking a message, and turns the broker's errors into advice. `subscriber` reads the messages.
 
 mod arguments;
 mod message;
@@ -16,7 +17,7 @@ use lapin::{
 };
 use tokio::time::timeout;
 
-pub use self::{arguments::arguments, subscriber::read};
+pub use self::{arguments::arguments, subscriber::run_subscriber};
 use super::QueueDepth;
 pub use crate::sink::rabbitmq::connect::check_files;
 use crate::{

@@ -1,167 +1,165 @@
-//! The loop of a queue's consumer: it waits for the lock, and then runs an owner and a reader.
+//! The event loop of a queue's consumer. It waits for the advisory lock that makes this process the
+//! queue's only reader, and then runs two tasks for one *term*:
+//!
+//! ```text
+//! RabbitMQ ── messages ──▶ subscriber ── records ──▶ worker ──▶ handler and database
+//!          ◀──── acks ────            ◀─ position ──
+//! ```
+//!
+//! The subscriber starts once the worker has its position, so a database that is down costs no delivery.
+//! It reconnects by itself. A term ends when the lock is lost or the worker is fenced.
 
-use std::{
-    pin::pin,
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{mem, pin::pin, sync::Arc, time::Duration};
 
 use tokio::{
-    sync::mpsc::unbounded_channel,
+    sync::{
+        Mutex,
+        mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel},
+        watch,
+    },
     task::JoinSet,
-    time::{interval, sleep, timeout},
+    time::{sleep, timeout},
 };
 use tokio_util::sync::CancellationToken;
 use tracing::{Instrument as _, warn};
 
-use super::{PARTITION, Reading, lock::QueueLock, read};
+use super::{PARTITION, lock::QueueLock, run_subscriber};
 use crate::{
     base::error::{Exit, Stop},
     consume::{
-        consumer::{Consumer, QueueSettings},
-        status::{Component, ConsumerStatus},
-        store::pool::ConnectionPool,
+        consumer::QueueSettings,
+        core::ConsumerRecord,
+        source::DISCONNECT_TIMEOUT,
+        status::Component,
         worker::{
-            guard,
-            partition::{News, Owner},
-            reader::Feed,
+            WorkerEvent, WorkerSet,
+            reader::{PartitionReader, ReadResult},
+            runtime::ConsumerRuntime,
         },
     },
-    core::dead_letter::circuit_breaker::CircuitBreaker,
     os::shutdown::Shutdown,
-    postgres::client::conninfo::ConnInfo,
     stop,
 };
 
-/// How often the held events are compared with their limit.
-const COUNT_EVERY: Duration = Duration::from_secs(5);
-
-/// How long the last acknowledgement and the disconnect may take.
-const LEAVE_TIMEOUT: Duration = Duration::from_secs(3);
-
-/// Between two terms, so that the server has released the lock of the first.
+/// The pause between two terms, in which the server releases the lock of the first.
 const PAUSE: Duration = Duration::from_secs(1);
 
-pub struct Driver<'a> {
-    pub consumer: &'a Arc<Consumer>,
-    pub queue: &'a QueueSettings,
-    pub info: &'a ConnInfo,
-    pub status: &'a Arc<ConsumerStatus>,
-    /// Events that may wait behind dead letters of their keys.
-    pub max_held: u64,
-    /// How long the owner may take to finish.
-    pub stop_within: Duration,
+/// The subscriber's end of its channels to the worker, and what else it needs.
+pub struct QueueFeed {
+    pub runtime: Arc<ConsumerRuntime>,
+    pub queue: QueueSettings,
+    /// The offset of the first message.
+    pub position: i64,
+    /// Bounded by `consumer.prefetch`.
+    pub records: UnboundedSender<ConsumerRecord>,
+    /// The position of this worker's last commit, or 0 before the first.
+    pub committed: watch::Receiver<i64>,
+    /// Asks the subscriber to acknowledge what is committed, and to disconnect.
+    pub stop: CancellationToken,
 }
 
-/// The owner and the reader of one term. Dropping it aborts them.
-#[derive(Default)]
-struct Tasks {
-    owner: JoinSet<()>,
-    stop_owner: CancellationToken,
-    reader: JoinSet<Result<(), Stop>>,
-    stop_reader: CancellationToken,
+/// The worker's end. It never fails, because the subscriber handles all errors.
+struct QueueReader {
+    records: Mutex<UnboundedReceiver<ConsumerRecord>>,
+    committed: watch::Sender<i64>,
 }
 
-impl Driver<'_> {
-    /// Applies events until a signal or a fatal error.
-    pub async fn run(&self, guard: &mut CircuitBreaker, shutdown: &Shutdown) -> Result<(), Stop> {
-        let pool = Arc::new(ConnectionPool::new(self.info, self.consumer.clone()));
-        loop {
-            let mut lock = QueueLock::new(self.info, self.consumer, self.status);
-            let Some(taken) = shutdown.until_requested(lock.take()).await else {
-                return Ok(());
-            };
-            taken?;
-            self.term(&mut lock, &pool, guard, shutdown).await?;
-            drop(lock);
-            shutdown.until_requested(sleep(PAUSE)).await;
+impl PartitionReader for QueueReader {
+    async fn next(&self) -> ReadResult {
+        let next = self.records.lock().await.recv().await;
+        match next {
+            Some(record) => Ok(record),
+            None => std::future::pending().await,
         }
     }
 
-    /// Reads the queue from one take-over until the position or the lock is lost.
-    async fn term(
-        &self,
-        lock: &mut QueueLock<'_>,
-        pool: &Arc<ConnectionPool>,
-        guard: &mut CircuitBreaker,
-        shutdown: &Shutdown,
-    ) -> Result<(), Stop> {
-        let (news, mut inbox) = unbounded_channel();
-        let (records, inlet) = Feed::of_queue();
-        let mut inlet = Some(inlet);
-        let mut tasks = Tasks::default();
-        let owner = Owner {
-            partition: PARTITION,
-            records,
-            consumer: self.consumer.clone(),
-            pool: pool.clone(),
-            status: self.status.clone(),
-            news,
-            stop: tasks.stop_owner.clone(),
-        };
-        tasks.owner.spawn(owner.work().in_current_span());
-        let (mut held, mut count) = (pin!(lock.hold()), interval(COUNT_EVERY));
-        let result = loop {
-            self.status.lock().turned = Some(Instant::now());
-            let next = tokio::select! {
-                biased;
-                () = shutdown.requested.cancelled() => break Ok(()),
-                lost = &mut held => break lost.inspect(|()| warn!("another process has taken the queue")),
-                Some(news) = inbox.recv() => match news {
-                    News::TakenOver { position, begins, .. } => {
-                        // After a second take-over, the offsets of the messages in hand are void.
-                        let Some(inlet) = inlet.take() else {
-                            break Ok(());
-                        };
-                        let reading = Reading {
-                            consumer: self.consumer.clone(),
-                            queue: self.queue.clone(),
-                            info: self.info.clone(),
-                            status: self.status.clone(),
-                            inlet,
-                            position,
-                            stop: tasks.stop_reader.clone(),
-                        };
-                        tasks.reader.spawn(read(reading).in_current_span());
-                        let _ = begins.send(());
-                        Ok(())
-                    }
-                    News::Settled(done) => guard::count(guard, &done),
-                    News::Ends(stop) => Err(stop),
-                    News::Refused(error) => unreachable!("a queue's feed returned {error}"),
-                },
-                Some(Ok(ended)) = tasks.reader.join_next() => ended,
-                _ = count.tick() => guard::count_held(self.status, self.max_held),
-            };
-            if next.is_err() {
-                break next;
-            }
-        };
-        self.status.lock().turned = None;
-        let is_finished = shutdown.until_forced(tasks.finish(self.stop_within)).await;
-        self.status.keeps(|_| false);
-        self.status.works(Component::Queue);
-        result?;
-        if is_finished != Some(true) && shutdown.requested.is_cancelled() {
-            return Err(stop!(
-                Exit::Grace,
-                "the handler or PostgreSQL did not return in time, so messages go back to the queue; the next `walpost consume` applies them"
-            ));
-        }
-        Ok(())
+    fn try_next(&self) -> Option<ReadResult> {
+        self.records.try_lock().ok()?.try_recv().ok().map(Ok)
+    }
+
+    fn acknowledge(&self, position: i64) {
+        self.committed
+            .send_if_modified(|last| mem::replace(last, position) != position);
     }
 }
 
-impl Tasks {
-    /// Ends the owner first, so that the reader acknowledges its last commit. Returns whether the
-    /// owner ended by itself.
-    async fn finish(mut self, within: Duration) -> bool {
-        self.stop_owner.cancel();
-        let is_finished = timeout(within, self.owner.join_next()).await.is_ok();
-        self.owner.shutdown().await;
-        self.stop_reader.cancel();
-        let _ = timeout(LEAVE_TIMEOUT, self.reader.join_next()).await;
-        self.reader.shutdown().await;
-        is_finished
+/// Applies events until a signal or a fatal error.
+pub async fn run(
+    runtime: &Arc<ConsumerRuntime>,
+    queue: &QueueSettings,
+    shutdown: &Shutdown,
+) -> Result<(), Stop> {
+    let pool = runtime.new_pool();
+    loop {
+        let mut lock = QueueLock::new(runtime);
+        let Some(acquired) = shutdown.until_requested(lock.acquire()).await else {
+            return Ok(());
+        };
+        acquired?;
+        let workers = WorkerSet::new(runtime.clone(), pool.clone());
+        run_term(runtime, queue, lock, workers, shutdown).await?;
+        shutdown.until_requested(sleep(PAUSE)).await;
     }
+}
+
+async fn run_term(
+    runtime: &Arc<ConsumerRuntime>,
+    queue: &QueueSettings,
+    mut lock: QueueLock<'_>,
+    mut workers: WorkerSet,
+    shutdown: &Shutdown,
+) -> Result<(), Stop> {
+    let (to_worker, records) = unbounded_channel();
+    let (committed, from_worker) = watch::channel(0);
+    let records = Mutex::new(records);
+    workers.start(PARTITION, QueueReader { records, committed });
+    let stop_subscriber = CancellationToken::new();
+    let mut feed = Some(QueueFeed {
+        runtime: runtime.clone(),
+        queue: queue.clone(),
+        position: 0,
+        records: to_worker,
+        committed: from_worker,
+        stop: stop_subscriber.clone(),
+    });
+    let mut subscriber = JoinSet::new();
+    let mut held = pin!(lock.hold());
+    let result = loop {
+        tokio::select! {
+            biased;
+            () = shutdown.requested.cancelled() => break Ok(()),
+            lost = &mut held => break lost.inspect(|()| warn!("another process has taken the queue")),
+            event = workers.next_event() => match event {
+                Ok(WorkerEvent::TakenOver { position, started, .. }) => {
+                    // After a second take-over, the offsets of the delivered messages are void.
+                    let Some(feed) = feed.take() else { break Ok(()) };
+                    subscriber.spawn(run_subscriber(QueueFeed { position, ..feed }).in_current_span());
+                    let _ = started.send(());
+                }
+                Ok(WorkerEvent::Tick | WorkerEvent::GapStored) => {}
+                Err(stop) => break Err(stop),
+            },
+            Some(Ok(Err(stop))) = subscriber.join_next() => break Err(stop),
+        }
+    };
+    // The worker ends first, so that the subscriber acknowledges its last commit.
+    let stopped = workers.stop_all();
+    let finish = async move {
+        let is_clean = stopped.await;
+        stop_subscriber.cancel();
+        let _ = timeout(DISCONNECT_TIMEOUT, subscriber.join_next()).await;
+        subscriber.shutdown().await;
+        is_clean
+    };
+    let is_clean = shutdown.until_forced(finish).await.unwrap_or(false);
+    runtime.retain_partitions(|_| false);
+    runtime.status.clear_failure(Component::Queue);
+    if result.is_ok() && !is_clean && shutdown.requested.is_cancelled() {
+        return Err(stop!(
+            Exit::Grace,
+            "the handler or PostgreSQL did not return in time, so messages go back to the queue; \
+             the next `walpost consume` applies them"
+        ));
+    }
+    result
 }

@@ -1,5 +1,5 @@
-//! The advisory lock that decides which process reads a queue; the others are standbys. It only
-//! prevents a fight for the position. The position's token is what fences a process.
+//! The PostgreSQL advisory lock that decides which process reads a queue; the others are standbys. It only
+//! keeps them from taking the position from each other. Safety comes from the position's fencing token.
 
 use std::time::Duration;
 
@@ -8,7 +8,7 @@ use tokio::{
     time::{sleep, timeout},
 };
 use tokio_postgres::Client;
-use tracing::{info, warn};
+use tracing::info;
 
 use crate::{
     base::error::{Failure, Stop},
@@ -16,6 +16,7 @@ use crate::{
         consumer::Consumer,
         status::{Component, ConsumerStatus},
         store::{connect_with, statement::statement},
+        worker::runtime::ConsumerRuntime,
     },
     postgres::client::conninfo::ConnInfo,
 };
@@ -27,39 +28,39 @@ const SETTINGS: &str = "-c idle_session_timeout=15s";
 const EVERY: Duration = Duration::from_secs(1);
 
 /// A session that gives no answer for this long is replaced.
-const SILENCE: Duration = Duration::from_secs(10);
+const TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Dropping it releases the lock.
 pub struct QueueLock<'a> {
     info: &'a ConnInfo,
     consumer: &'a Consumer,
     status: &'a ConsumerStatus,
-    session: Option<Session>,
+    session: Option<LockSession>,
 }
 
-struct Session(Client, AbortHandle);
+struct LockSession(Client, AbortHandle);
 
-impl Drop for Session {
+impl Drop for LockSession {
     fn drop(&mut self) {
         self.1.abort();
     }
 }
 
 impl<'a> QueueLock<'a> {
-    pub fn new(info: &'a ConnInfo, consumer: &'a Consumer, status: &'a ConsumerStatus) -> Self {
+    pub fn new(runtime: &'a ConsumerRuntime) -> Self {
         QueueLock {
-            info,
-            consumer,
-            status,
+            info: &runtime.process.database,
+            consumer: &runtime.consumer,
+            status: &runtime.status,
             session: None,
         }
     }
 
     /// Waits until this process has the lock.
-    pub async fn take(&mut self) -> Result<(), Stop> {
+    pub async fn acquire(&mut self) -> Result<(), Stop> {
         if !self.is_ours().await? {
             info!("another process reads the queue; standing by");
-            self.status.joins();
+            self.status.mark_joined();
             while !self.is_ours().await? {
                 sleep(EVERY).await;
             }
@@ -68,7 +69,7 @@ impl<'a> QueueLock<'a> {
     }
 
     /// Returns when another session has the lock. An outage of the database does not end it, so
-    /// that the messages in hand are not returned to the queue.
+    /// that unacknowledged messages are not returned to the queue.
     pub async fn hold(&mut self) -> Result<(), Stop> {
         while self.is_ours().await? {
             sleep(EVERY).await;
@@ -79,33 +80,30 @@ impl<'a> QueueLock<'a> {
     /// Asks for the lock until the database answers.
     async fn is_ours(&mut self) -> Result<bool, Stop> {
         loop {
-            match self.ask().await {
+            match self.try_lock().await {
                 Ok(is_ours) => {
-                    self.status.works(Component::Lock);
+                    self.status.clear_failure(Component::Lock);
                     return Ok(is_ours);
                 }
                 Err(Failure::Stop(stop)) => return Err(stop),
                 Err(Failure::Passing(error)) => {
-                    let why = format!("{error:#}");
-                    if self.status.fails(Component::Lock, why.clone()) {
-                        warn!("{why}; trying again");
-                    }
+                    self.status.warn_once(Component::Lock, format!("{error:#}"));
                 }
             }
             sleep(EVERY).await;
         }
     }
 
-    async fn ask(&mut self) -> Result<bool, Failure> {
+    async fn try_lock(&mut self) -> Result<bool, Failure> {
         let session = match self.session.take() {
             Some(session) => session,
             None => {
                 let (client, task) = connect_with(self.info, self.consumer, SETTINGS).await?;
-                Session(client, task)
+                LockSession(client, task)
             }
         };
         let lock = statement!("queue/try_lock", self.consumer.name);
-        let is_ours = match timeout(SILENCE, lock.query_one(&session.0)).await {
+        let is_ours = match timeout(TIMEOUT, lock.query_one(&session.0)).await {
             Ok(row) => row.and_then(|row| Ok(row.try_get("is_ours")?)),
             Err(_) => Err(anyhow::anyhow!("PostgreSQL does not answer")),
         };

@@ -1,8 +1,8 @@
-//! One subscription: it hands messages to the owner, and acknowledges those that are committed.
+//! One AMQP subscription. It numbers the messages, passes them to the worker, and acknowledges those that
+//! the worker has committed.
 //!
-//! A subscription with more than the configured `prefetch` exists only for the messages that a
-//! larger one has returned. It acknowledges nothing until it has them all, so that no more arrive.
-//! Then it cancels itself, and ends once they are settled.
+//! After `prefetch` was lowered, the queue may have more returned messages than fit. Taking only some could
+//! reorder them. So one subscription has the old, larger `prefetch`, and goes through three [`Phase`]s.
 
 use std::{
     collections::VecDeque,
@@ -20,12 +20,12 @@ use lapin::{
 };
 use tokio::time::sleep;
 
-use super::{ask, count, explain, message::record, subscriber::store};
+use super::{ask, count, explain, message::record};
 use crate::{
     base::problem::Problem,
     consume::{
         consumer::QueueSettings,
-        source::rabbitmq::{PARTITION, Reading, admission::Admission},
+        source::rabbitmq::{PARTITION, admission::Admission, driver::QueueFeed},
         store::queue_gap::QueueDeleted,
     },
     sink::rabbitmq::connect::describe,
@@ -58,10 +58,13 @@ pub enum SubscriptionEnd {
 
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Phase {
+    /// The only phase of a subscription with the configured `prefetch`.
     Steady,
-    /// The three phases of a subscription with a larger `prefetch`.
+    /// It takes the returned messages. It acknowledges none, so that no more arrive.
     Collecting,
+    /// It has them all, and reads until RabbitMQ confirms the cancellation.
     Cancelled,
+    /// It ends once the worker has committed them.
     Settling,
 }
 
@@ -121,14 +124,15 @@ impl QueueSubscription {
         self.next
     }
 
-    /// `is_counted`: the subscription is stored as an attempt already. Otherwise its first message does that.
+    /// Runs until the stop, the last phase or an error. A subscription that gets messages must be counted
+    /// in the database. Unless it `is_counted` already, its first message does that.
     pub async fn run(
         &mut self,
         connection: &Connection,
-        reading: &mut Reading,
+        feed: &mut QueueFeed,
         mut is_counted: bool,
     ) -> anyhow::Result<SubscriptionEnd> {
-        let (queue, began) = (&reading.queue.clone(), Instant::now());
+        let (queue, began) = (&feed.queue.clone(), Instant::now());
         let mut depths = pin!(unfold(Duration::ZERO, |pause| async move {
             sleep(pause).await;
             let depth = ask(queue, count(connection, queue)).await;
@@ -136,8 +140,8 @@ impl QueueSubscription {
         }));
         loop {
             // In this order, so that the last commit is acknowledged before the stop.
-            let is_stopping = reading.stop.is_cancelled();
-            let position = *reading.inlet.committed.borrow_and_update();
+            let is_stopping = feed.stop.is_cancelled();
+            let position = *feed.committed.borrow_and_update();
             if is_stopping || self.phase != Phase::Collecting {
                 self.acknowledge(position).await;
             }
@@ -149,19 +153,19 @@ impl QueueSubscription {
             }
             let mut has_all = false;
             tokio::select! {
-                () = reading.stop.cancelled() => {}
-                Ok(()) = reading.inlet.committed.changed() => {}
+                () = feed.stop.cancelled() => {}
+                Ok(()) = feed.committed.changed() => {}
                 Some(depth) = depths.next() => {
-                    reading.status.sets_end(PARTITION, depth.map(|depth| self.next + depth.ready));
+                    feed.runtime.status.set_end(PARTITION, depth.map(|depth| self.next + depth.ready));
                     has_all = began.elapsed() >= COUNT_EVERY
                         && depth.is_none_or(|depth| depth.ready == 0 && depth.consumers == 1);
                 }
                 delivery = self.deliveries.next(), if self.phase != Phase::Settling => match delivery {
                     Some(Ok(delivery)) => {
                         if !std::mem::replace(&mut is_counted, true) {
-                            store(reading, self.admission, true).await;
+                            self.admission.store_or_warn(&feed.runtime, true).await;
                         }
-                        self.hand_over(reading, delivery)?;
+                        self.hand_over(feed, delivery)?;
                         has_all = self.arrivals.len() >= self.admission.prefetch.into();
                     }
                     Some(Err(error)) => return Err(failure(queue, &error)),
@@ -171,26 +175,23 @@ impl QueueSubscription {
             }
             if has_all && self.phase == Phase::Collecting {
                 let options = BasicCancelOptions::default();
-                ask(
-                    queue,
-                    self.channel.basic_cancel(CONSUMER_TAG.into(), options),
-                )
-                .await?;
+                let cancel = self.channel.basic_cancel(CONSUMER_TAG.into(), options);
+                ask(queue, cancel).await?;
                 self.phase = Phase::Cancelled;
             }
         }
     }
 
-    fn hand_over(&mut self, reading: &Reading, delivery: Delivery) -> anyhow::Result<()> {
+    fn hand_over(&mut self, feed: &QueueFeed, delivery: Delivery) -> anyhow::Result<()> {
         let tag = (self.next - self.first + 1).cast_unsigned();
         anyhow::ensure!(
             delivery.delivery_tag == tag,
             "RabbitMQ skipped delivery tag {tag}"
         );
         let must_be_stored = delivery.redelivered && self.admission.stores_returned();
-        let mut record = record(&reading.consumer, delivery, self.next, self.suffix);
+        let mut record = record(&feed.runtime.consumer, delivery, self.next, self.suffix);
         record.must_be_stored |= must_be_stored;
-        let _ = reading.inlet.records.send(record);
+        let _ = feed.records.send(record);
         self.arrivals.push_back(Instant::now());
         self.next += 1;
         Ok(())

@@ -16,7 +16,7 @@ use crate::{
         self, Config, RECEIPTS_PREFIX,
         consumer::{BEFORE_TOPIC, MOST_TOPICS},
     },
-    consume::consumer::Consumer,
+    consume::{consumer::Consumer, handler::Handler, status::call_stats::CallStats},
     stop,
 };
 
@@ -26,6 +26,7 @@ pub struct TopicSet {
     /// Those in `topic` and `topics`.
     listed: Vec<String>,
     pattern: Option<Regex>,
+    handler: Handler,
 }
 
 impl TopicSet {
@@ -33,6 +34,7 @@ impl TopicSet {
         let topics = [one.source()].into_iter().chain(&one.topics);
         Ok(TopicSet {
             template: Consumer::new(config, one)?,
+            handler: Handler::new(one)?,
             listed: topics.filter(|topic| !topic.is_empty()).cloned().collect(),
             pattern: one.pattern().expect("it was checked"),
         })
@@ -74,6 +76,7 @@ impl TopicSet {
                     },
                     listed: vec![topic.to_owned()],
                     pattern: None,
+                    handler: all.handler,
                 });
             }
         }
@@ -83,7 +86,7 @@ impl TopicSet {
         ))
     }
 
-    /// The same for what concerns the state of exactly one topic.
+    /// Finds the consumer for a command that works on one topic. Fails if the name stands for several.
     pub fn one_topic(config: &Config, name: Option<&str>) -> Result<Consumer, Stop> {
         let all = Self::named(config, name)?;
         let mut listed = all.listed();
@@ -108,16 +111,17 @@ impl TopicSet {
         &self.template
     }
 
+    pub fn with_handler(&self, consumers: Vec<Consumer>) -> Vec<(Consumer, Handler)> {
+        Vec::from_iter(consumers.into_iter().map(|it| (it, self.handler.clone())))
+    }
+
     pub fn has_pattern(&self) -> bool {
         self.pattern.is_some()
     }
 
     /// Returns the consumers of the topics in `topic` and `topics`.
     pub fn listed(&self) -> Vec<Consumer> {
-        self.listed
-            .iter()
-            .map(|topic| self.consumer_of(topic))
-            .collect()
+        Vec::from_iter(self.listed.iter().map(|topic| self.consumer_of(topic)))
     }
 
     /// Returns the consumers of those of `topics` that the pattern adds to the listed ones.
@@ -154,6 +158,8 @@ impl TopicSet {
 
     fn consumer_of(&self, topic: &str) -> Consumer {
         let mut consumer = self.template.clone();
+        // Each topic has its own metrics.
+        consumer.calls = CallStats::default();
         if consumer.topic != topic {
             consumer.name = consumer.name_with(topic);
             consumer.topic = topic.to_owned();

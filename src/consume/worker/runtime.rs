@@ -1,0 +1,93 @@
+//! The state that tasks share. [`ProcessResources`] exists once in a process. [`ConsumerRuntime`] exists
+//! once for each topic or queue, and its driver, its workers and its background tasks all hold it.
+
+use std::{
+    collections::BTreeMap,
+    sync::{Arc, Mutex, MutexGuard, PoisonError},
+};
+
+use tokio_postgres::Client;
+
+use super::guard::DeadLetterGuard;
+use crate::{
+    base::error::Failure,
+    config::Config,
+    consume::{
+        consumer::Consumer,
+        handler::Handler,
+        status::ConsumerStatus,
+        store::{connect, pool::ConnectionPool},
+    },
+    postgres::client::conninfo::ConnInfo,
+};
+
+/// What all consumers and partitions of the process have in common.
+pub struct ProcessResources {
+    pub config: Config,
+    pub database: ConnInfo,
+}
+
+pub struct ConsumerRuntime {
+    pub process: Arc<ProcessResources>,
+    pub consumer: Arc<Consumer>,
+    pub handler: Handler,
+    pub status: Arc<ConsumerStatus>,
+    pub guard: DeadLetterGuard,
+    partitions: Mutex<BTreeMap<i32, OwnedPartition>>,
+}
+
+#[derive(Clone, Copy)]
+pub struct OwnedPartition {
+    /// The first offset that is not settled.
+    pub position: i64,
+    /// Its worker has no unsettled record in memory.
+    pub is_idle: bool,
+}
+
+impl ConsumerRuntime {
+    pub fn new(process: Arc<ProcessResources>, consumer: Consumer, handler: Handler) -> Self {
+        ConsumerRuntime {
+            status: Arc::new(ConsumerStatus::new(consumer.queue.is_some())),
+            guard: DeadLetterGuard::new(&process.config),
+            process,
+            consumer: Arc::new(consumer),
+            handler,
+            partitions: Mutex::default(),
+        }
+    }
+
+    pub fn config(&self) -> &Config {
+        &self.process.config
+    }
+
+    /// Opens a connection outside the workers' pool, so that it waits for no transaction.
+    pub async fn connect(&self) -> Result<Client, Failure> {
+        connect(&self.process.database, &self.consumer).await
+    }
+
+    pub fn new_pool(&self) -> Arc<ConnectionPool> {
+        ConnectionPool::new(&self.process.database, self.consumer.clone()).into()
+    }
+
+    /// Returns the partitions that this process has taken over and not yet released.
+    pub fn partitions(&self) -> BTreeMap<i32, OwnedPartition> {
+        self.lock().clone()
+    }
+
+    /// `oldest`: the event time of the first unsettled record in memory, if there is one.
+    pub fn set_position(&self, partition: i32, position: i64, oldest: Option<i64>) {
+        let is_idle = oldest.is_none();
+        let owned = OwnedPartition { position, is_idle };
+        self.lock().insert(partition, owned);
+        self.status.set_position(partition, position, oldest);
+    }
+
+    pub fn retain_partitions(&self, is_kept: impl Fn(&i32) -> bool) {
+        self.lock().retain(|partition, _| is_kept(partition));
+        self.status.retain_partitions(is_kept);
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<i32, OwnedPartition>> {
+        (self.partitions.lock()).unwrap_or_else(PoisonError::into_inner)
+    }
+}
