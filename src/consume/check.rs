@@ -1,10 +1,14 @@
-//! The consumers' part of `walpost check`: their function, their topic, and all events since their positions.
+//! The consumers' part of `walpost check`. For each topic or queue it checks the database, the handler, a
+//! running process and the source. It calls no handler, joins no group and takes no message.
+//!
+//! `Findings::judge` adds a failure for an error, or else a pass with the given text and returns the value.
 
 mod group;
 pub mod prerequisites;
 pub mod privileges;
 mod queue;
 mod sample;
+mod topic;
 
 use std::time::Duration;
 
@@ -14,31 +18,19 @@ use tokio_postgres::Client;
 
 use super::{
     consumer::Consumer,
-    core::start::TopicFacts,
     handler::Handler,
-    source::{
-        kafka::{client_settings, startup, topics},
-        topic_set::TopicSet,
-    },
-    store::{positions, queue_gap},
+    source::{kafka::client_settings, topic_set::TopicSet},
+    store::queue_gap,
 };
 use crate::{
     base::finding::Findings,
-    config::{
-        Config,
-        kafka::{producer_settings, read_property_files},
-    },
-    kafka::{
-        self, Cluster, Factory, Settings, Tools, reader::LastFailure, settings::main_producer,
-    },
+    config::Config,
+    kafka::{self, reader::LastFailure},
     postgres::client::conninfo::ConnInfo,
 };
 
-/// How long the brokers may take to answer.
-const PATIENCE: Duration = Duration::from_secs(10);
-
-/// `client`: of the consumers' database, if it answers. `ask_process` returns the status of a
-/// consumer that is running.
+/// `client` is connected to the consumers' database, if that answers. `ask_process` returns the status
+/// of a consumer that is running.
 pub async fn check(
     config: &Config,
     info: &ConnInfo,
@@ -53,106 +45,57 @@ pub async fn check(
             && privileges::check(client, &info.user, &consumer, findings).await
         {
             let checked = prerequisites::check(client, info, &consumer).await;
-            let well = |(): &()| format!("consumer {name}: its database is ready");
+            let passed = |(): &()| format!("consumer {name}: its database is ready");
             is_ready = findings
-                .judge("consumer.function", name, checked, well)
+                .judge("consumer.function", name, checked, passed)
                 .is_some();
         }
-        if let Handler::Http(receiver) = &handler {
-            let well = |(): &()| format!("consumer {name}: {handler} can be reached");
-            findings.judge("consumer.receiver", name, receiver.reach().await, well);
-            for word in receiver.unknown_placeholders() {
-                let message = format!(
-                    "consumer {name}: {{{word}}} in its url is no placeholder, and is sent as it is"
-                );
-                let fix = "if it is misspelled, use {id}, {type}, {key}, {header.NAME} or {payload->FIELD}; otherwise write the braces as %7B and %7D";
-                findings.warn("consumer.url", name, message, fix);
-            }
-        }
+
+        check_receiver(name, &handler, findings).await;
         // Only a call with an event shows how the handler answers, and `check` makes none.
         if let Some(answer) = ask_process(name).await
             && let Some(reason) = answer["reason"].as_str()
         {
-            let message = format!("consumer {name} runs and is not ready: {reason}");
-            let fix = "repair that; after a change of the configuration, start the consumer again";
-            // RabbitMQ's words for a login or a permission that waiting does not repair.
-            if reason.contains("ACCESS_REFUSED") || reason.contains("NOT_ALLOWED") {
-                findings.fail("consumer.ready", name, message, fix);
-            } else {
-                findings.warn("consumer.ready", name, message, fix);
-            }
-        }
-        if let Some(source) = &consumer.queue {
-            queue::check(name, source, findings).await;
-            if let Some(client) = client.filter(|_| is_ready) {
-                let gap = queue_gap::check(client, &consumer).await;
-                let well = |(): &()| format!("consumer {name}: no gap is recorded");
-                findings.judge("consumer.gap", name, gap, well);
-            }
-            continue;
-        }
-        let found = topic(config, &consumer).await;
-        let topic = &consumer.topic;
-        let well = |found: &(TopicFacts, Option<Settings>)| {
-            format!(
-                "consumer {name}: topic {topic} has {} partitions",
-                found.0.partitions.len()
-            )
-        };
-        let Some((found, settings)) = findings.judge("consumer.topic", name, found, well) else {
-            continue;
-        };
-        let settings = settings.unwrap_or_else(|| {
-            let message = format!(
-                "consumer {name}: the settings of topic {topic} cannot be read, so its compaction and timestamps were not checked"
-            );
-            let fix = Tools::new(&config.kafka, 0).allow_topic_settings(topic);
-            findings.warn("consumer.settings", name, message, fix);
-            Settings::new()
-        });
-        let has =
-            |setting: &str, value: &str| settings.get(setting).is_some_and(|v| v.contains(value));
-        if has("cleanup.policy", "compact") {
-            let message = format!(
-                "topic {topic} is compacted: of the events of a key only the last one may be left when consumer {name} comes to them"
-            );
-            findings.warn(
-                "consumer.compaction",
-                name,
-                message,
-                "set cleanup.policy=delete on the topic",
-            );
-        }
-        if has("message.timestamp.type", "LogAppendTime") {
-            let message = format!(
-                "topic {topic} has the broker's times: an event that is repeated after `keep` looks new, unless it has header occurred_at"
-            );
-            findings.warn(
-                "consumer.timestamps",
-                name,
-                message,
-                "set message.timestamp.type=CreateTime on the topic",
-            );
+            report_unready(name, reason, findings);
         }
         let client = client.filter(|_| is_ready);
-        group::check(config, &consumer, &found, client, findings).await?;
-        sample::check(config, &consumer, &found, findings).await?;
-        if let Some(client) = client {
-            let facts =
-                startup::read_facts(client, &client_settings(config, &consumer)?, &consumer).await;
-            let gaps = facts.and_then(|facts| match facts.missing() {
-                Some(missing) => Err(positions::gap_error(
-                    &consumer,
-                    &missing.why,
-                    missing.remedy,
-                )),
-                None => Ok(()),
-            });
-            let well = |(): &()| format!("consumer {name}: the topic has all events that it needs");
-            findings.judge("consumer.gap", name, gaps, well);
+        if let Some(source) = &consumer.queue {
+            queue::check(name, source, findings).await;
+            if let Some(client) = client {
+                let gap = queue_gap::check(client, &consumer).await;
+                let passed = |(): &()| format!("consumer {name}: no gap is recorded");
+                findings.judge("consumer.gap", name, gap, passed);
+            }
+        } else {
+            topic::check(config, &consumer, client, findings).await?;
         }
     }
     Ok(())
+}
+
+async fn check_receiver(name: &str, handler: &Handler, findings: &mut Findings) {
+    if let Handler::Http(receiver) = handler {
+        let passed = |(): &()| format!("consumer {name}: {handler} can be reached");
+        findings.judge("consumer.receiver", name, receiver.reach().await, passed);
+        for word in receiver.unknown_placeholders() {
+            let message = format!(
+                "consumer {name}: {{{word}}} in its url is no placeholder, and is sent as it is"
+            );
+            let fix = "if it is misspelled, use {id}, {type}, {key}, {header.NAME} or {payload->FIELD}; otherwise write the braces as %7B and %7D";
+            findings.warn("consumer.url", name, message, fix);
+        }
+    }
+}
+
+fn report_unready(name: &str, reason: &str, findings: &mut Findings) {
+    let message = format!("consumer {name} runs and is not ready: {reason}");
+    let fix = "repair that; after a change of the configuration, start the consumer again";
+    // RabbitMQ's words for a login or a permission that waiting does not repair.
+    if reason.contains("ACCESS_REFUSED") || reason.contains("NOT_ALLOWED") {
+        findings.fail("consumer.ready", name, message, fix);
+    } else {
+        findings.warn("consumer.ready", name, message, fix);
+    }
 }
 
 /// Returns the consumer of each topic, also of those that match a pattern now.
@@ -161,23 +104,24 @@ async fn consumers(
     findings: &mut Findings,
 ) -> anyhow::Result<Vec<(Consumer, Handler)>> {
     let mut all = Vec::new();
-    for one in &config.consumer {
-        let (subscription, name) = (TopicSet::new(config, one)?, &one.name);
-        all.extend(subscription.with_handler(subscription.listed()));
-        if subscription.has_pattern() {
-            let found = subscription.discover(config).await;
-            let well = |found: &Vec<Consumer>| {
+    for section in &config.consumer {
+        let topic_set = TopicSet::new(config, section)?;
+        let name = &section.name;
+        all.extend(topic_set.with_handler(topic_set.listed()));
+        if topic_set.has_pattern() {
+            let found = topic_set.discover(config).await;
+            let passed = |found: &Vec<Consumer>| {
                 format!("consumer {name}: its pattern adds {} topics", found.len())
             };
-            let found = findings.judge("consumer.topic_pattern", name, found, well);
-            all.extend(subscription.with_handler(found.unwrap_or_default()));
+            let found = findings.judge("consumer.topic_pattern", name, found, passed);
+            all.extend(topic_set.with_handler(found.unwrap_or_default()));
         }
     }
     Ok(all)
 }
 
 /// Asks Kafka with a client that has the consumer's group, and never joins it.
-async fn ask<T: Send + 'static>(
+async fn ask_kafka<T: Send + 'static>(
     config: &Config,
     consumer: &Consumer,
     question: impl FnOnce(&BaseConsumer<LastFailure>) -> T + Send + 'static,
@@ -189,24 +133,4 @@ async fn ask<T: Send + 'static>(
     // Closing it waits for the group's coordinator, without a limit.
     let _ = timeout(Duration::from_secs(1), spawn_blocking(move || drop(client))).await;
     Ok(answer)
-}
-
-/// Where its partitions begin and end, and its settings if they can be read.
-async fn topic(
-    config: &Config,
-    consumer: &Consumer,
-) -> anyhow::Result<(TopicFacts, Option<Settings>)> {
-    let (reader, name) = (client_settings(config, consumer)?, consumer.topic.clone());
-    let topic = spawn_blocking(move || topics::query_topic(&reader, &name)).await??;
-    let mut properties = producer_settings(&config.kafka)?;
-    properties.extend(read_property_files(&config.kafka)?);
-    let brokers = &config.kafka.brokers;
-    let producer = main_producer(brokers, &properties, &config.delivery, "walpost-check");
-    let producer = Factory::new(producer, &config.kafka);
-    let cluster = spawn_blocking(move || Cluster::open(&producer)).await??;
-    let settings = cluster.settings(&[&consumer.topic], PATIENCE).await;
-    let settings = settings.unwrap_or_default().remove(&consumer.topic);
-    // Ending a client waits for brokers.
-    spawn_blocking(move || drop(cluster));
-    Ok((topic, settings))
 }

@@ -1,9 +1,10 @@
-//! A consumer's group: whether the login may join it, and whether somebody else uses it.
+//! The part of `walpost check` for a consumer's Kafka group: whether the login may join it, and whether
+//! another program uses it. That shows as committed offsets beyond the positions in this database.
 
 use rdkafka::error::KafkaResult;
 use tokio_postgres::Client;
 
-use super::{PATIENCE, ask};
+use super::ask_kafka;
 use crate::{
     base::{
         finding::Findings,
@@ -13,13 +14,13 @@ use crate::{
     consume::{
         consumer::Consumer,
         core::start::TopicFacts,
-        source::kafka::group_offsets,
+        source::kafka::{KAFKA_TIMEOUT, group_offsets},
         store::positions::{self, PartitionOffsets},
     },
     kafka::{Tools, may_join},
 };
 
-/// `client`: of the consumer's database, if that is ready.
+/// `client` is connected to the consumer's database, if that is ready.
 pub async fn check(
     config: &Config,
     consumer: &Consumer,
@@ -30,12 +31,13 @@ pub async fn check(
     let (id, name) = ("consumer.group", &consumer.name);
     let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
     let (group, topic) = (name.clone(), consumer.topic.clone());
-    let asked = ask(config, consumer, move |kafka| -> KafkaResult<_> {
+    // `None`: access is denied. Otherwise the offsets, and whether the brokers confirmed the right to join.
+    let asked = ask_kafka(config, consumer, move |kafka| -> KafkaResult<_> {
         match group_offsets::from_outside(kafka, &topic, &partitions) {
             Err(error) if group_offsets::is_denied(&error) => Ok(None),
             Err(error) => Err(error),
             // For the offsets the right Describe is enough.
-            Ok(offsets) => Ok(match may_join(kafka, &group, PATIENCE) {
+            Ok(offsets) => Ok(match may_join(kafka, &group, KAFKA_TIMEOUT) {
                 Some(false) => None,
                 answer => Some((offsets, answer.is_some())),
             }),

@@ -1,4 +1,5 @@
-//! A queue's part of `walpost check`. It takes no message, because returning one counts as a delivery.
+//! The part of `walpost check` for a consumer's RabbitMQ queue: it may be read, is durable, keeps the order,
+//! and drops no message. The check takes no message, because returning one counts as a delivery.
 
 use crate::{
     base::{finding::Findings, problem::Problem},
@@ -13,15 +14,15 @@ use crate::{
 
 const CREATE: &str = "create the queue as `walpost docs consume-rabbitmq` shows; the arguments of an existing queue cannot change";
 
-/// `name`: of the consumer.
+/// `name` is that of the consumer.
 pub async fn check(name: &str, queue: &QueueSettings, findings: &mut Findings) {
     let what = format!("consumer {name}: queue {}", queue.name);
     let found = depth(queue).await.map_err(problem);
-    let well = |depth: &Option<QueueDepth>| match depth {
+    let passed = |depth: &Option<QueueDepth>| match depth {
         Some(depth) => format!("{what} has {} messages ready", depth.ready),
         None => format!("{what}: RabbitMQ accepts the login"),
     };
-    let Some(depth) = findings.judge("consumer.queue", name, found, well) else {
+    let Some(depth) = findings.judge("consumer.queue", name, found, passed) else {
         return;
     };
     let probed = is_stream(queue).await.map_err(problem);
@@ -29,20 +30,12 @@ pub async fn check(name: &str, queue: &QueueSettings, findings: &mut Findings) {
     match findings.judge("consumer.queue_read", name, probed, may_read) {
         None => return,
         Some(true) => {
-            return findings.fail(
-                "consumer.queue_type",
-                name,
-                format!("{what} {IS_STREAM}"),
-                CREATE,
-            );
+            let message = format!("{what} {IS_STREAM}");
+            return findings.fail("consumer.queue_type", name, message, CREATE);
         }
         Some(false) => {}
     }
-    if let Some(QueueDepth {
-        consumers: consumers @ 2..,
-        ..
-    }) = depth
-    {
+    if let Some(consumers @ 2..) = depth.map(|depth| depth.consumers) {
         let message = format!(
             "{what} has {consumers} consumers, and walpost subscribes once: the messages that the others get do not reach this database"
         );
@@ -50,7 +43,7 @@ pub async fn check(name: &str, queue: &QueueSettings, findings: &mut Findings) {
         findings.warn("consumer.queue_shared", name, message, fix);
     }
     match arguments(queue).await {
-        Ok(arguments) => judge(name, &what, &arguments, findings),
+        Ok(arguments) => check_arguments(name, &what, &arguments, findings),
         Err(error) => {
             let message =
                 format!("{what}: cannot tell whether it has a single active consumer: {error:#}");
@@ -61,18 +54,15 @@ pub async fn check(name: &str, queue: &QueueSettings, findings: &mut Findings) {
     }
 }
 
-fn judge(name: &str, what: &str, arguments: &QueueArguments, findings: &mut Findings) {
+fn check_arguments(name: &str, what: &str, arguments: &QueueArguments, findings: &mut Findings) {
     let has = |key: &str, value: &str| arguments.get(key).is_some_and(|found| found == value);
     if has("x-queue-type", "stream") {
         let message = format!("{what} {IS_STREAM}");
         return findings.fail("consumer.queue_type", name, message, CREATE);
     }
     if has("x-single-active-consumer", "true") {
-        findings.pass(
-            "consumer.queue_order",
-            name,
-            format!("{what} has a single active consumer"),
-        );
+        let message = format!("{what} has a single active consumer");
+        findings.pass("consumer.queue_order", name, message);
     } else {
         let message = format!(
             "{what} lacks x-single-active-consumer: after a crash or a lost connection, later events of a key can be applied before earlier ones"

@@ -1,5 +1,5 @@
-//! The last records of a consumer's topic: whether they may be read, and have their ids where the
-//! configuration says.
+//! The part of `walpost check` that reads the last records of a consumer's topic. It shows whether they may
+//! be read, whether they have an id where `consumer.event_id` says, and whether they need decoding.
 
 use std::{
     cmp::Reverse,
@@ -10,7 +10,7 @@ use std::{
 use rdkafka::{Offset, TopicPartitionList, consumer::BaseConsumer, error::KafkaResult};
 use tokio::runtime::Handle;
 
-use super::ask;
+use super::ask_kafka;
 use crate::{
     base::{
         finding::Findings,
@@ -20,7 +20,6 @@ use crate::{
     consume::{
         consumer::Consumer,
         core::start::{PartitionRange, TopicFacts},
-        event::{attribute::Attribute, decoder::SchemaDecoder},
     },
     core::{codec::schema_id, receipt::is_receipt},
     kafka::{
@@ -39,7 +38,7 @@ const MOST_NAMED: usize = 10;
 
 /// The names of a record's headers whose values are text, which an id must be, and the configured
 /// path if it finds an id.
-type Headers = BTreeSet<String>;
+type IdCandidates = BTreeSet<String>;
 
 pub async fn check(
     config: &Config,
@@ -48,31 +47,15 @@ pub async fn check(
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
     let mut partitions = topic.partitions.clone();
-    partitions.sort_by_key(|ends| Reverse(ends.end - ends.beginning));
+    partitions.sort_by_key(|range| Reverse(range.end - range.beginning));
     partitions.truncate(PARTITIONS);
-    let (name, topic) = (&consumer.name, consumer.topic.clone());
-    let event_id = consumer.parser.event_id.clone();
-    let decoder = consumer
-        .parser
-        .decoder
-        .clone()
-        .filter(|_| event_id.is_in_payload());
-    let skips_receipts = consumer.skips_copies;
-    let sample = ask(config, consumer, move |kafka| {
-        read(
-            kafka,
-            &topic,
-            &partitions,
-            &event_id,
-            decoder.as_ref(),
-            skips_receipts,
-        )
-    })
-    .await?;
-    let topic = &consumer.topic;
+    let Consumer { name, topic, .. } = consumer;
+    let copy = consumer.clone();
+    let read = move |kafka: &_| read(kafka, &copy, &partitions);
+    let sample = ask_kafka(config, consumer, read).await?;
     match sample? {
         Some((sample, encoded)) => {
-            judge(consumer, &sample, findings);
+            check_ids(consumer, &sample, findings);
             let needs_json = consumer.function.is_some();
             if encoded > 0 && needs_json && consumer.parser.decoder.is_none() {
                 let message = format!(
@@ -99,21 +82,21 @@ pub async fn check(
 /// Reads the last records of these partitions, and counts those in the wire format. Blocks. `None`: reading is denied.
 fn read(
     client: &BaseConsumer<LastFailure>,
-    topic: &str,
+    consumer: &Consumer,
     partitions: &[PartitionRange],
-    event_id: &Attribute,
-    decoder: Option<&SchemaDecoder>,
-    skips_receipts: bool,
-) -> KafkaResult<Option<(Vec<Headers>, usize)>> {
+) -> KafkaResult<Option<(Vec<IdCandidates>, usize)>> {
+    let Consumer { topic, parser, .. } = consumer;
+    let event_id = &parser.event_id;
+    let decoder = parser.decoder.as_ref().filter(|_| event_id.is_in_payload());
     let mut list = TopicPartitionList::new();
-    for ends in partitions {
-        let first = ends.beginning.max(ends.end - RECORDS);
-        list.add_partition_offset(topic, ends.partition, Offset::Offset(first))?;
+    for range in partitions {
+        let first = range.beginning.max(range.end - RECORDS);
+        list.add_partition_offset(topic, range.partition, Offset::Offset(first))?;
     }
     let (mut sample, mut encoded) = (Vec::new(), 0);
     let (deadline, most) = (Instant::now() + READ_WITHIN, RECORDS as usize * PARTITIONS);
     let may_read = read_sample(client, &list, most, deadline, |record| {
-        if skips_receipts && record.value().is_some_and(is_receipt) {
+        if consumer.skips_copies && record.value().is_some_and(is_receipt) {
             return;
         }
         let mut names = headers(&record);
@@ -132,7 +115,7 @@ fn read(
     Ok(may_read.then_some((sample, encoded)))
 }
 
-fn headers(record: &Record<'_>) -> Headers {
+fn headers(record: &Record<'_>) -> IdCandidates {
     let texts = record.headers().filter_map(|(name, value)| {
         let text = std::str::from_utf8(value?).ok()?;
         let is_text = !text.is_empty() && !text.contains('\0');
@@ -141,7 +124,7 @@ fn headers(record: &Record<'_>) -> Headers {
     texts.collect()
 }
 
-fn judge(consumer: &Consumer, sample: &[Headers], findings: &mut Findings) {
+fn check_ids(consumer: &Consumer, sample: &[IdCandidates], findings: &mut Findings) {
     let (id, name, attribute) = (
         "consumer.event_id",
         &consumer.name,
@@ -159,9 +142,10 @@ fn judge(consumer: &Consumer, sample: &[Headers], findings: &mut Findings) {
     }
     let names: BTreeSet<_> = lacking.iter().copied().flatten().collect();
     let names: Vec<_> = names.into_iter().take(MOST_NAMED).cloned().collect();
-    let has = match names.is_empty() {
-        true => "no header with text".to_owned(),
-        false => format!("the headers {}", names.join(", ")),
+    let has = if names.is_empty() {
+        "no header with text".to_owned()
+    } else {
+        format!("the headers {}", names.join(", "))
     };
     let message = format!(
         "consumer {name}: {count} of {all} sampled records have no id in {attribute}, and such records become dead letters; they have {has}"
@@ -180,7 +164,7 @@ fn judge(consumer: &Consumer, sample: &[Headers], findings: &mut Findings) {
 
 /// A header that all these records have and that is called like an event's id. `aggregate_id` or
 /// `correlation_id` would make repeats of different events.
-fn likely_id<'a>(records: &[&'a Headers]) -> Option<&'a String> {
+fn likely_id<'a>(records: &[&'a IdCandidates]) -> Option<&'a String> {
     let is_usual = |name: &str| {
         let name = name.to_lowercase().replace(['_', '-', '.'], "");
         // Debezium's and CloudEvents'.
@@ -206,7 +190,7 @@ mod tests {
             (&["aggregate_id", "correlation_id"], None),
         ] {
             let record = names.iter().map(|name| (*name).into());
-            let record: Headers = record.collect();
+            let record: IdCandidates = record.collect();
             assert_eq!(likely_id(&[&record]).map(String::as_str), expected);
         }
     }

@@ -37,7 +37,7 @@ pub async fn in_time<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow
 
 /// The terms of one subscription.
 #[derive(Clone, Copy, Debug)]
-pub struct Admission {
+pub struct SubscriptionTerms {
     /// Above the configured one while messages of a larger subscription may be in the queue.
     pub prefetch: u16,
     /// Subscriptions that got messages at this position.
@@ -45,17 +45,17 @@ pub struct Admission {
     position: i64,
 }
 
-impl Admission {
+impl SubscriptionTerms {
     /// Fails if a subscription now would only bring the messages closer to their delivery limit.
-    pub async fn ask(
+    pub async fn request(
         client: &Client,
         consumer: &Consumer,
         prefetch: u16,
         depth: Option<QueueDepth>,
-    ) -> anyhow::Result<Admission> {
+    ) -> anyhow::Result<SubscriptionTerms> {
         let read = statement!("queue/last_subscription", consumer.name);
         let row = read.query_one(client).await?;
-        let mut admission = Admission {
+        let mut admission = SubscriptionTerms {
             prefetch,
             attempts: 0,
             position: row.try_get("next_offset")?,
@@ -119,7 +119,7 @@ impl Admission {
     }
 
     /// Returns the terms once all returned messages are settled.
-    pub fn lowered_to(self, prefetch: u16) -> Admission {
-        Admission { prefetch, ..self }
+    pub fn lowered_to(self, prefetch: u16) -> SubscriptionTerms {
+        SubscriptionTerms { prefetch, ..self }
     }
 }

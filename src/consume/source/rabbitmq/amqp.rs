@@ -27,7 +27,7 @@ use crate::{
 };
 
 /// How long the broker may take to answer a request.
-const PATIENCE: Duration = Duration::from_secs(10);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
 const ACCESS_REFUSED: u16 = 403;
 const NOT_FOUND: u16 = 404;
@@ -41,13 +41,13 @@ async fn open(queue: &QueueSettings, name: &str, first_host: usize) -> anyhow::R
 /// Counts the queue's messages over a connection of its own. `None`: this login may not.
 pub async fn depth(queue: &QueueSettings) -> anyhow::Result<Option<QueueDepth>> {
     let client = open(queue, "walpost:queue", 0).await?;
-    let depth = ask(queue, count(client.connection(), queue)).await;
+    let depth = await_reply(queue, count_messages(client.connection(), queue)).await;
     client.close().await;
     depth
 }
 
 /// Uses a channel of its own, because a refusal closes it.
-async fn count(
+async fn count_messages(
     connection: &Connection,
     queue: &QueueSettings,
 ) -> lapin::Result<Option<QueueDepth>> {
@@ -75,7 +75,7 @@ async fn count(
 /// Fails if this login may not read the queue. Takes no message.
 pub async fn is_stream(queue: &QueueSettings) -> anyhow::Result<bool> {
     let client = open(queue, "walpost:queue", 0).await?;
-    let is_stream = ask(queue, probe(client.connection(), queue)).await;
+    let is_stream = await_reply(queue, probe(client.connection(), queue)).await;
     client.close().await;
     is_stream
 }
@@ -101,11 +101,11 @@ async fn probe(connection: &Connection, queue: &QueueSettings) -> lapin::Result<
 }
 
 /// Bounds the wait for an answer, and explains a refusal.
-async fn ask<T>(
+async fn await_reply<T>(
     queue: &QueueSettings,
     request: impl Future<Output = lapin::Result<T>>,
 ) -> anyhow::Result<T> {
-    let answer = timeout(PATIENCE, request).await.ok();
+    let answer = timeout(REQUEST_TIMEOUT, request).await.ok();
     let answer =
         answer.with_context(|| format!("queue {}: RabbitMQ does not answer", queue.name))?;
     answer.map_err(|error| explain(queue, &error))

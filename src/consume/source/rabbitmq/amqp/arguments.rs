@@ -10,7 +10,7 @@ use lapin::{
     types::{AMQPValue, FieldTable, ShortString},
 };
 
-use super::{ACCESS_REFUSED, ask, count, open};
+use super::{ACCESS_REFUSED, await_reply, count_messages, open};
 use crate::{
     consume::{consumer::QueueSettings, source::rabbitmq::QueueArguments},
     sink::rabbitmq::connect::{describe, reply_code},
@@ -38,12 +38,12 @@ pub async fn arguments(queue: &QueueSettings) -> anyhow::Result<QueueArguments> 
 
 async fn find(connection: &Connection, queue: &QueueSettings) -> anyhow::Result<QueueArguments> {
     // A declaration would create a queue that is missing.
-    ask(queue, count(connection, queue))
+    await_reply(queue, count_messages(connection, queue))
         .await?
         .context(NOT_ALLOWED)?;
     let mut guess = QueueArguments::from(USUAL.map(|(name, value)| (name.into(), value.into())));
     for _ in 0..MOST_ATTEMPTS {
-        let Some(refusal) = ask(queue, declare(connection, queue, &guess)).await? else {
+        let Some(refusal) = await_reply(queue, declare(connection, queue, &guess)).await? else {
             return Ok(guess);
         };
         if reply_code(&refusal) == Some(ACCESS_REFUSED) {

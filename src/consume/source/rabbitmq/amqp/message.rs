@@ -1,5 +1,6 @@
-//! The record of a message. Its properties become headers, so that the configuration can name
-//! them and a dead letter keeps them.
+//! Converts an AMQP message into a record. The headers in which walpost's publisher sends key, time and
+//! tombstone become those fields. The message's properties become headers, so that the configuration can
+//! name them and a dead letter keeps them.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
@@ -25,7 +26,7 @@ const DELIVERY_COUNT: &str = "x-delivery-count";
 /// the year 5138, and as milliseconds 1973.
 const MOST_SECONDS: i64 = 100_000_000_000;
 
-/// `suffix` is random for each subscription.
+/// `suffix` is random for each subscription. It goes into the fallback id of a message without an id.
 pub fn record(consumer: &Consumer, delivery: Delivery, offset: i64, suffix: u64) -> ConsumerRecord {
     let mut headers = headers(&delivery);
     let mut take = |name: &str| {

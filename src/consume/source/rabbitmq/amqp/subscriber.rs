@@ -17,7 +17,7 @@ use tokio::time::sleep;
 use tracing::{error, info, warn};
 
 use super::{
-    ask, count, open,
+    await_reply, count_messages, open,
     subscription::{QueueSubscription, SubscriptionEnd, UnreadableMessage},
 };
 use crate::{
@@ -27,7 +27,7 @@ use crate::{
     },
     consume::{
         source::rabbitmq::{
-            admission::{Admission, in_time},
+            admission::{SubscriptionTerms, in_time},
             driver::QueueFeed,
         },
         status::Component,
@@ -183,9 +183,9 @@ impl Subscriber {
         let consumer = &runtime.consumer;
         let connection = client.connection();
         let admitted = until(&self.feed.stop, async {
-            let depth = ask(queue, count(connection, queue)).await?;
+            let depth = await_reply(queue, count_messages(connection, queue)).await?;
             let database = in_time(async { Ok(runtime.connect().await?) }).await?;
-            let asked = Admission::ask(&database, consumer, queue.prefetch, depth);
+            let asked = SubscriptionTerms::request(&database, consumer, queue.prefetch, depth);
             anyhow::Ok((in_time(asked).await?, depth, database))
         });
         let Some((admission, depth, database)) = admitted.await.transpose()? else {
@@ -194,7 +194,7 @@ impl Subscriber {
         // Subscriptions are counted in the database, to stay below the delivery limit. No stop may
         // come between this one and its count.
         let subscribed = QueueSubscription::subscribe(connection, queue, admission, self.next);
-        let subscription = subscription.insert(ask(queue, subscribed).await?);
+        let subscription = subscription.insert(await_reply(queue, subscribed).await?);
         let has_messages = depth.is_some_and(|depth| depth.ready > 0 && depth.consumers == 0);
         let stored = in_time(admission.store(&database, consumer, has_messages)).await;
         drop(database);

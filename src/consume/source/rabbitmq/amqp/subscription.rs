@@ -20,12 +20,12 @@ use lapin::{
 };
 use tokio::time::sleep;
 
-use super::{ask, count, explain, message::record};
+use super::{await_reply, count_messages, explain, message::record};
 use crate::{
     base::problem::Problem,
     consume::{
         consumer::QueueSettings,
-        source::rabbitmq::{PARTITION, admission::Admission, driver::QueueFeed},
+        source::rabbitmq::{PARTITION, admission::SubscriptionTerms, driver::QueueFeed},
         store::queue_gap::QueueDeleted,
     },
     sink::rabbitmq::connect::describe,
@@ -71,7 +71,7 @@ enum Phase {
 pub struct QueueSubscription {
     channel: Channel,
     deliveries: lapin::Consumer,
-    admission: Admission,
+    admission: SubscriptionTerms,
     phase: Phase,
     /// A channel numbers its deliveries from 1, so the message at this offset has tag 1.
     first: i64,
@@ -88,7 +88,7 @@ impl QueueSubscription {
     pub async fn subscribe(
         connection: &Connection,
         queue: &QueueSettings,
-        admission: Admission,
+        admission: SubscriptionTerms,
         first: i64,
     ) -> lapin::Result<QueueSubscription> {
         let channel = connection.create_channel().await?;
@@ -135,7 +135,7 @@ impl QueueSubscription {
         let (queue, began) = (&feed.queue.clone(), Instant::now());
         let mut depths = pin!(unfold(Duration::ZERO, |pause| async move {
             sleep(pause).await;
-            let depth = ask(queue, count(connection, queue)).await;
+            let depth = await_reply(queue, count_messages(connection, queue)).await;
             Some((depth.ok().flatten(), COUNT_EVERY))
         }));
         loop {
@@ -176,7 +176,7 @@ impl QueueSubscription {
             if has_all && self.phase == Phase::Collecting {
                 let options = BasicCancelOptions::default();
                 let cancel = self.channel.basic_cancel(CONSUMER_TAG.into(), options);
-                ask(queue, cancel).await?;
+                await_reply(queue, cancel).await?;
                 self.phase = Phase::Cancelled;
             }
         }
@@ -228,7 +228,7 @@ impl QueueSubscription {
             "queue {}: RabbitMQ has cancelled the subscription",
             queue.name
         );
-        match ask(queue, count(connection, queue)).await {
+        match await_reply(queue, count_messages(connection, queue)).await {
             Err(error) if error.is::<QueueDeleted>() => error,
             Ok(_) if may_have_timed_out => anyhow!(
                 "{why}, after its consumer_timeout or because the queue was deleted; in that case send its events again with `walpost replay`"
