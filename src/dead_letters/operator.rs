@@ -8,10 +8,10 @@
 
 mod act;
 mod batch;
-mod book;
 mod count;
 mod detail;
-mod fate;
+mod outcome;
+mod owner;
 mod reach;
 mod review;
 mod select;
@@ -22,13 +22,15 @@ use tokio_postgres::{Client, error::SqlState, types::Type};
 
 pub use act::{ActionOutcome, Actor, Refusal, Verb, act_for, act_together, resend_from_table};
 pub use batch::{Acted, BatchVerb, Batches};
-pub use book::DeadLetterOwner;
 pub use count::{
     Counted, LetterOrder, Sizes, count, holding, ignored_events, letter_order, open, open_of, sizes,
 };
-pub use detail::{AuditedAction, DeadLetter, DeadLetterContent, Listed, deeds};
-pub use fate::{DeadLetterOutcome, Resend, fared, held_behind, in_event_order, is_read, resends};
-pub use reach::{Reach, replay_risk};
+pub use detail::{AuditedAction, DeadLetter, DeadLetterContent, Listed, audited_actions};
+pub use outcome::{
+    DeadLetterOutcome, Resend, held_behind, in_event_order, is_read, replay_outcomes, resends,
+};
+pub use owner::DeadLetterOwner;
+pub use reach::{ReplayReach, replay_risk};
 pub use review::{AuditEntry, Summary, audit_log, summaries};
 pub use select::{
     Candidate, ListOrder, Selection, candidates, content_bytes, count_undecided, one, page, window,

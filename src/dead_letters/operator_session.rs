@@ -26,7 +26,7 @@ const STATEMENT_TIMEOUT: &str = "SET statement_timeout = '9s'";
 
 pub struct OperatorSession {
     info: ConnInfo,
-    book: DeadLetterOwner,
+    owner: DeadLetterOwner,
     /// Tables whose dead letters hold their keys.
     holding: Vec<String>,
     operators: ConnectionCache,
@@ -54,7 +54,7 @@ impl OperatorSession {
     pub fn new(info: ConnInfo, slot: String, holding: Vec<String>) -> OperatorSession {
         OperatorSession {
             info,
-            book: DeadLetterOwner::Slot(slot),
+            owner: DeadLetterOwner::Slot(slot),
             holding,
             operators: Arc::default(),
             others: Arc::default(),
@@ -63,7 +63,7 @@ impl OperatorSession {
 
     pub fn of_consumer(info: ConnInfo, name: String) -> OperatorSession {
         OperatorSession {
-            book: DeadLetterOwner::Consumer(name),
+            owner: DeadLetterOwner::Consumer(name),
             ..OperatorSession::new(info, String::new(), Vec::new())
         }
     }
@@ -92,7 +92,7 @@ impl OperatorSession {
 
     async fn open(&self) -> anyhow::Result<Client> {
         let client = sql::connect(&self.info, "walpost:http").await?;
-        prepare(&client, &self.info, self.book.name()).await?;
+        prepare(&client, &self.info, self.owner.name()).await?;
         let limited = client.batch_execute(STATEMENT_TIMEOUT).await;
         limited.map_err(explain)?;
         Ok(client)
@@ -107,7 +107,7 @@ impl OperatorSession {
         let (_, counted, unlimited) = tokio::join!(
             biased;
             client.batch_execute(&limit),
-            count(client, self.book.name(), &self.holding),
+            count(client, self.owner.name(), &self.holding),
             client.batch_execute(STATEMENT_TIMEOUT),
         );
         unlimited.map_err(explain)?;
@@ -123,8 +123,8 @@ impl OperatorSession {
         &self.info
     }
 
-    pub fn book(&self) -> &DeadLetterOwner {
-        &self.book
+    pub fn owner(&self) -> &DeadLetterOwner {
+        &self.owner
     }
 
     pub fn trouble(&self, error: tokio_postgres::Error) -> anyhow::Error {

@@ -20,7 +20,7 @@ use crate::{
     consume::{core::VersionGaps, source::topic_set::TopicSet},
     core::dead_letter::state::{Change, Status},
     dead_letters::operator::{
-        Acted, ActionOutcome, BatchVerb, Batches, Candidate, DeadLetterOwner, Reach, Refusal,
+        Acted, ActionOutcome, BatchVerb, Batches, Candidate, DeadLetterOwner, Refusal, ReplayReach,
         Resend, count_undecided, held_behind, resends,
     },
     os::terminal::quantity,
@@ -34,16 +34,16 @@ pub(super) async fn replay(operator: &Operator, options: &Replay) -> anyhow::Res
     let mut report = Report::new(options.json);
     let selection = operator.selection(&options.selectors);
     let reach = selection.reach();
-    if reach == Reach::Failed {
+    if reach == ReplayReach::Failed {
         let counts = count_undecided(&operator.client, &selection).await;
         report.leave_out(counts.map_err(|error| operator.trouble(error))?);
     }
     let letters = choose_letters(operator, &options.selectors, Change::Replay, &mut report).await?;
     let ids: Vec<_> = letters.iter().map(|letter| letter.id).collect();
-    let behind = held_behind(&operator.client, &operator.book, &ids).await;
+    let behind = held_behind(&operator.client, &operator.owner, &ids).await;
     let behind = behind.map_err(|error| operator.trouble(error))?;
     // Of two operators who replay the same dead letter, the second is told who was first.
-    let is_single = reach == Reach::Named && ids.len() == 1;
+    let is_single = reach == ReplayReach::Named && ids.len() == 1;
     let mut replayed = Vec::new();
     let results = act_on_all(operator, BatchVerb::Replay(reach), &ids).await?;
     for (letter, acted) in letters.iter().zip(results) {
@@ -76,7 +76,7 @@ async fn act_on_all(
     ids: &[i64],
 ) -> anyhow::Result<Vec<Acted>> {
     let mut progress = Progress::of(ids.len() as u64, "dead letters", "changing dead letters")?;
-    let batches = Batches::new(&operator.client, &operator.book, verb, ids).await;
+    let batches = Batches::new(&operator.client, &operator.owner, verb, ids).await;
     let mut batches = batches.map_err(|error| operator.trouble(error))?;
     let mut results = Vec::<Acted>::new();
     while !batches.is_done() {
@@ -106,7 +106,7 @@ pub(super) async fn ignore(
     let letters = choose_letters(operator, &options.selectors, Change::Ignore, &mut report).await?;
     if !options.yes
         && !options.json
-        && operator.selection(&options.selectors).reach() != Reach::Named
+        && operator.selection(&options.selectors).reach() != ReplayReach::Named
     {
         confirm(&letters)?;
     }
@@ -119,7 +119,7 @@ pub(super) async fn ignore(
     let is_any_ignored = results
         .iter()
         .any(|it| matches!(it.outcome, ActionOutcome::Done { .. }));
-    let resends = resends(&operator.client, &operator.book, &ids).await;
+    let resends = resends(&operator.client, &operator.owner, &ids).await;
     let resends = resends.map_err(|error| operator.trouble(error))?;
     let resent: HashSet<_> = resends.iter().map(|resend| resend.original).collect();
     let mut never_failed = Vec::new();
@@ -135,14 +135,14 @@ pub(super) async fn ignore(
             ActionOutcome::Refused(refusal) => report.refused(Some(acted.id), refusal.text),
         }
     }
-    report.summarize(operator.book.done(), "")?;
+    report.summarize(operator.owner.done(), "")?;
     report.set_never_failed(never_failed.len());
     let out = Out::new(options.json);
     if !never_failed.is_empty() {
-        out.print_line(&advise_undo(&operator.book, &never_failed))?;
+        out.print_line(&advise_undo(&operator.owner, &never_failed))?;
     }
     warn_of_open_resends(&resends);
-    if is_any_ignored && holds_gaps(config, &operator.book) {
+    if is_any_ignored && holds_gaps(config, &operator.owner) {
         out.print_line(
             "an ignored version does not count as applied, so its key still waits for it (version_gap). \
              A replay of a waiting event by its id accepts the gap",
@@ -174,14 +174,14 @@ fn confirm(letters: &[Candidate]) -> anyhow::Result<()> {
     .into())
 }
 
-fn advise_undo(book: &DeadLetterOwner, never_failed: &[i64]) -> String {
+fn advise_undo(owner: &DeadLetterOwner, never_failed: &[i64]) -> String {
     let ids = if never_failed.len() > SHOWN_IDS {
         "ID...".to_owned()
     } else {
         let ids: Vec<_> = never_failed.iter().map(i64::to_string).collect();
         ids.join(" ")
     };
-    let verb = match book {
+    let verb = match owner {
         DeadLetterOwner::Slot(_) => "resend".to_owned(),
         DeadLetterOwner::Consumer(name) => format!("--consumer {} replay", shell_word(name)),
     };
@@ -191,8 +191,8 @@ fn advise_undo(book: &DeadLetterOwner, never_failed: &[i64]) -> String {
     )
 }
 
-fn holds_gaps(config: &Config, book: &DeadLetterOwner) -> bool {
-    let consumer = book
+fn holds_gaps(config: &Config, owner: &DeadLetterOwner) -> bool {
+    let consumer = owner
         .consumer()
         .and_then(|name| TopicSet::one_topic(config, Some(name)).ok());
     consumer.is_some_and(|it| it.settings.version_gaps != VersionGaps::Allow)

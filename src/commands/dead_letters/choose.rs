@@ -12,7 +12,7 @@ use crate::{
 };
 
 pub(super) fn no_letter(operator: &Operator, id: i64) -> String {
-    format!("{} has no dead letter {id}", operator.book)
+    format!("{} has no dead letter {id}", operator.owner)
 }
 
 /// The letters to try: those named by id or status whatever they are, otherwise those that the
@@ -34,7 +34,7 @@ pub(super) async fn choose_letters(
         if found.is_empty() {
             tracing::warn!(
                 "{} has no matching dead letter, so nothing was done",
-                operator.book
+                operator.owner
             );
         }
         return Ok(found);
@@ -46,7 +46,7 @@ pub(super) async fn choose_letters(
         selection.statuses = None;
         found = select(operator, &selection, change).await?;
         if !found.is_empty() && selectors.event_id.is_none() && !report.is_json() {
-            return Err(none_fits(&operator.book, change, found.len()).into());
+            return Err(none_fits(&operator.owner, change, found.len()).into());
         }
     }
     // With a limit the rest was not looked for.
@@ -57,8 +57,8 @@ pub(super) async fn choose_letters(
         report.refused(Some(*id), no_letter(operator, *id));
     }
     if found.is_empty() && selectors.ids.is_empty() {
-        let book = &operator.book;
-        return Err(stop!(Exit::Error, "{book} has no matching dead letter").into());
+        let owner = &operator.owner;
+        return Err(stop!(Exit::Error, "{owner} has no matching dead letter").into());
     }
     Ok(found)
 }
@@ -71,7 +71,7 @@ async fn closed_by_resends(
     selection.statuses = Some(vec![Status::Ignored]);
     let mut found = select(operator, &selection, Change::Ignore).await?;
     let ids = Vec::from_iter(found.iter().map(|letter| letter.id));
-    let all = resends(&operator.client, &operator.book, &ids).await;
+    let all = resends(&operator.client, &operator.owner, &ids).await;
     let all = all.map_err(|error| operator.trouble(error))?;
     let published = all
         .iter()
@@ -81,9 +81,9 @@ async fn closed_by_resends(
     Ok(found)
 }
 
-fn none_fits(book: &DeadLetterOwner, change: Change, matches: usize) -> Stop {
+fn none_fits(owner: &DeadLetterOwner, change: Change, matches: usize) -> Stop {
     let statuses: Vec<_> = change.sources().map(|status| status.name()).collect();
-    let instead = match (book, change) {
+    let instead = match (owner, change) {
         (DeadLetterOwner::Slot(_), Change::Replay) => {
             ". To publish rows of the table again, use `walpost replay`"
         }
@@ -91,7 +91,7 @@ fn none_fits(book: &DeadLetterOwner, change: Change, matches: usize) -> Stop {
     };
     stop!(
         Exit::Error,
-        "no matching dead letter of {book} is {} ({matches} with another status){instead}",
+        "no matching dead letter of {owner} is {} ({matches} with another status){instead}",
         statuses.join(" or ")
     )
 }

@@ -12,7 +12,9 @@ use super::{Operator, report::Report};
 use crate::{
     base::command_line::walpost,
     commands::progress::Progress,
-    dead_letters::operator::{DeadLetterOutcome, DeadLetterOwner, fared, held_behind, is_read},
+    dead_letters::operator::{
+        DeadLetterOutcome, DeadLetterOwner, held_behind, is_read, replay_outcomes,
+    },
     os::terminal::quantity,
 };
 
@@ -52,16 +54,19 @@ pub(super) async fn report_fates(
     behind: &HashMap<i64, i64>,
     report: &mut Report,
 ) -> anyhow::Result<()> {
-    let Operator { client, book, .. } = operator;
+    let Operator { client, owner, .. } = operator;
     let trouble = |error| operator.trouble(error);
-    let is_read = is_read(client, book).await.map_err(trouble)?;
+    let is_read = is_read(client, owner).await.map_err(trouble)?;
     let (mut waiting, mut fates) = (BTreeSet::from_iter(ids), Vec::new());
     let mut held = BTreeSet::new();
     if is_read {
         wait(waiting.len() as u64, "dead letters", async || {
             let ids: Vec<_> = waiting.iter().copied().collect();
             held.clear();
-            for letter in fared(client, book, &ids).await.map_err(trouble)? {
+            for letter in replay_outcomes(client, owner, &ids)
+                .await
+                .map_err(trouble)?
+            {
                 if letter.is_resend && letter.status == "held" {
                     held.insert(letter.id);
                 } else {
@@ -84,9 +89,9 @@ pub(super) async fn report_fates(
         .unsigned_abs();
     for letter in fates {
         let held = behind.get(&letter.id).copied();
-        report_fate(book, letter, held, report)?;
+        report_fate(owner, letter, held, report)?;
     }
-    let text = match (is_read, book) {
+    let text = match (is_read, owner) {
         (true, DeadLetterOwner::Slot(_)) => format!(
             "replaying; it is not published yet, see `{}`",
             walpost("status")
@@ -114,11 +119,11 @@ pub(super) async fn report_fates(
         }
     }
     if released == 0 {
-        return report.summarize(book.done(), "");
+        return report.summarize(owner.done(), "");
     }
     if io::stderr().is_terminal() {
         wait(released, "held events", async || {
-            let held = held_behind(client, book, &resolved)
+            let held = held_behind(client, owner, &resolved)
                 .await
                 .map_err(trouble)?;
             Ok(held.values().sum::<i64>().unsigned_abs())
@@ -126,13 +131,13 @@ pub(super) async fn report_fates(
         .await?;
     }
     report.summarize(
-        book.done(),
+        owner.done(),
         &format!("; {} released", quantity(released, "held event")),
     )
 }
 
 fn report_fate(
-    book: &DeadLetterOwner,
+    owner: &DeadLetterOwner,
     letter: DeadLetterOutcome,
     held: Option<i64>,
     report: &mut Report,
@@ -140,18 +145,18 @@ fn report_fate(
     let id = letter.id;
     let text = match (letter.status.as_str(), &letter.error_text, held) {
         ("resolved", ..) if letter.is_stale => return report.add_stale(id, letter.status),
-        ("resolved", _, None) => book.done().to_owned(),
+        ("resolved", _, None) => owner.done().to_owned(),
         ("resolved", _, Some(1)) => {
-            format!("{}; the event that waited for it follows", book.done())
+            format!("{}; the event that waited for it follows", owner.done())
         }
         ("resolved", _, Some(held)) => {
-            format!("{}; {held} events that waited for it follow", book.done())
+            format!("{}; {held} events that waited for it follow", owner.done())
         }
         ("pending", Some(text), _) if letter.is_outage => {
             format!("pending; {text}. It is published as soon as that is over")
         }
         ("pending" | "dead", ..) => {
-            report.refused(Some(id), failure(book, &letter));
+            report.refused(Some(id), failure(owner, &letter));
             return Ok(());
         }
         _ => return report.done(id, letter.status),
@@ -160,7 +165,7 @@ fn report_fate(
 }
 
 /// Says why a dead letter was not published, and what to do next.
-fn failure(book: &DeadLetterOwner, letter: &DeadLetterOutcome) -> String {
+fn failure(owner: &DeadLetterOwner, letter: &DeadLetterOutcome) -> String {
     let id = letter.id;
     let text = letter.error_text.as_deref();
     let text = text.unwrap_or("for an unknown reason");
@@ -181,7 +186,7 @@ fn failure(book: &DeadLetterOwner, letter: &DeadLetterOutcome) -> String {
             "dead letter {id} failed again: {text}. A replay uses the stored copy of the row. If you have corrected the row in its table, run \
              `{resend}`. Otherwise see `walpost docs dead-letters`"
         )
-    } else if book.consumer().is_none() {
+    } else if owner.consumer().is_none() {
         format!(
             "dead letter {id} failed again: {text}. Repair the cause first: `walpost docs dead-letters`. To publish the row \
              as it is in its table now, run `{resend} --from-table`"

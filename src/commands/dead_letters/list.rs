@@ -65,7 +65,7 @@ fn require_found(operator: &Operator, unseen: &[i64]) -> Result<(), Stop> {
     Err(stop!(
         Exit::Error,
         "{} has no dead letter {}",
-        operator.book,
+        operator.owner,
         ids.join(", ")
     ))
 }

@@ -37,7 +37,7 @@ pub async fn dead_letters(
     let is_for_consumers = config.outbox.is_empty()
         && !config.consumer.is_empty()
         && !matches!(options.verb, Verb::Resend(_));
-    let book = match &options.consumer {
+    let owner = match &options.consumer {
         Some(name) => DeadLetterOwner::Consumer(TopicSet::one_topic(config, Some(name))?.name),
         None if is_for_consumers => match config.consumer.as_slice() {
             [only] if only.has_several_topics() => {
@@ -53,18 +53,22 @@ pub async fn dead_letters(
         },
         None => DeadLetterOwner::Slot(config.postgres.slot.clone()),
     };
-    if book.consumer().is_some() && matches!(options.verb, Verb::Resend(_)) {
+    if owner.consumer().is_some() && matches!(options.verb, Verb::Resend(_)) {
         let why = "resend publishes events again: leave out --consumer, or use replay";
         return Err(stop!(Exit::Usage, "{why}").into());
     }
     prepare(&client, &info, &config.postgres.slot).await?;
-    if let Some(name) = book.consumer()
+    if let Some(name) = owner.consumer()
         && let Ok(consumer) = TopicSet::one_topic(config, Some(name))
     {
         // A change waits for the partition's transaction, in which several calls can reach the timeout.
         sql::set_lock_timeout(&client, LOCK_TIMEOUT + 3 * consumer.timeout).await?;
     }
-    let operator = Operator { client, info, book };
+    let operator = Operator {
+        client,
+        info,
+        owner,
+    };
     match &options.verb {
         Verb::List(options) => list::list(&operator, options).await,
         Verb::Show(options) => show::show(&operator, options).await,
@@ -78,14 +82,14 @@ pub async fn dead_letters(
 struct Operator {
     client: Client,
     info: ConnInfo,
-    book: DeadLetterOwner,
+    owner: DeadLetterOwner,
 }
 
 impl Operator {
     fn selection(&self, selectors: &Selectors) -> Selection {
         let some = |list: &Vec<_>| (!list.is_empty()).then(|| list.clone());
         Selection {
-            book: self.book.clone(),
+            owner: self.owner.clone(),
             ids: (!selectors.ids.is_empty()).then(|| selectors.ids.clone()),
             event_id: selectors.event_id.clone(),
             key: selectors.key.clone(),

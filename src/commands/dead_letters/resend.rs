@@ -55,7 +55,7 @@ async fn find_events(
     let ids = in_event_order(&operator.client, &options.ids).await;
     let mut events = Vec::new();
     for id in ids.map_err(trouble)? {
-        let found = one(&operator.client, &operator.book, id, false).await;
+        let found = one(&operator.client, &operator.owner, id, false).await;
         let Some(found) = found.map_err(trouble)? else {
             report.refused(Some(id), no_letter(operator, id));
             continue;
@@ -97,7 +97,7 @@ async fn request(
         event_id: &event.id,
         outbox: &event.outbox,
     });
-    let outcomes = act_together(client, &operator.book, verbs).await?;
+    let outcomes = act_together(client, &operator.owner, verbs).await?;
     let mut created = Vec::new();
     for (event, outcome) in events.iter().zip(outcomes) {
         match outcome {

@@ -19,7 +19,7 @@ use crate::{
     cli::dead_letters::Show,
     commands::output::TO_STDOUT,
     consume::handler::function,
-    dead_letters::operator::{AuditedAction, DeadLetterContent, Listed, deeds, one},
+    dead_letters::operator::{AuditedAction, DeadLetterContent, Listed, audited_actions, one},
     os::terminal::shown,
     stop,
 };
@@ -35,12 +35,12 @@ struct Shown {
 }
 
 pub(super) async fn show(operator: &Operator, options: &Show) -> anyhow::Result<Exit> {
-    let found = one(&operator.client, &operator.book, options.id, true).await;
+    let found = one(&operator.client, &operator.owner, options.id, true).await;
     let Some(letter) = found.map_err(|error| operator.trouble(error))? else {
-        let book = &operator.book;
-        return Err(stop!(Exit::Error, "{book} has no dead letter {}", options.id).into());
+        let owner = &operator.owner;
+        return Err(stop!(Exit::Error, "{owner} has no dead letter {}", options.id).into());
     };
-    let audit_log = deeds(&operator.client, &operator.book, options.id).await;
+    let audit_log = audited_actions(&operator.client, &operator.owner, options.id).await;
     let audit_log = audit_log.map_err(|error| operator.trouble(error))?;
     let found = Shown { letter, audit_log };
     let text = match options.json {

@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
-use super::book::DeadLetterOwner;
+use super::owner::DeadLetterOwner;
 use crate::{dead_letters::store::Values, postgres::client::script::sql_file};
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

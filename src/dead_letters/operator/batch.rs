@@ -10,8 +10,8 @@ use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 
 use super::{
     act::{ActionOutcome, Actor, CurrentStatus, Refusal, begin_for, end_for},
-    book::DeadLetterOwner,
-    reach::Reach,
+    owner::DeadLetterOwner,
+    reach::ReplayReach,
 };
 use crate::{
     dead_letters::store::Values,
@@ -27,7 +27,7 @@ const SLOW: Duration = Duration::from_secs(2);
 /// What is done with each dead letter of a selection.
 #[derive(Clone, Copy, Debug)]
 pub enum BatchVerb<'a> {
-    Replay(Reach),
+    Replay(ReplayReach),
     Ignore { reason: &'a str },
 }
 
@@ -47,7 +47,7 @@ pub struct Acted {
 /// A statement passes over those whose status forbids the verb. If a status changes while it runs,
 /// the function fails the whole statement. It is then repeated with half as many, down to one.
 pub struct Batches<'a> {
-    book: &'a DeadLetterOwner,
+    owner: &'a DeadLetterOwner,
     verb: BatchVerb<'a>,
     /// A statement takes dead letters of one group only.
     groups: VecDeque<Vec<i64>>,
@@ -57,17 +57,17 @@ pub struct Batches<'a> {
 impl<'a> Batches<'a> {
     pub async fn new(
         client: &Client,
-        book: &'a DeadLetterOwner,
+        owner: &'a DeadLetterOwner,
         verb: BatchVerb<'a>,
         ids: &[i64],
     ) -> Result<Self, Error> {
-        let groups = match book {
+        let groups = match owner {
             _ if ids.is_empty() => VecDeque::new(),
             DeadLetterOwner::Slot(_) => VecDeque::from([ids.to_vec()]),
             DeadLetterOwner::Consumer(_) => group_by_partition(client, ids).await?,
         };
         Ok(Batches {
-            book,
+            owner,
             verb,
             groups,
             size: MOST,
@@ -125,7 +125,7 @@ impl<'a> Batches<'a> {
     }
 
     async fn query(&self, client: &Client, ids: &[i64]) -> Result<Vec<Row>, Error> {
-        let text = match (self.book, self.verb) {
+        let text = match (self.owner, self.verb) {
             (DeadLetterOwner::Slot(_), BatchVerb::Replay(_)) => {
                 sql_file!("dead_letters/operator/replay")
             }

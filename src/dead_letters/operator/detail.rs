@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 use serde_json::Value;
 use tokio_postgres::{Client, Error, Row, types::Type};
 
-use super::book::DeadLetterOwner;
+use super::owner::DeadLetterOwner;
 use crate::{
     core::wal::position::Lsn,
     dead_letters::store::Values,
@@ -155,7 +155,7 @@ pub struct AuditedAction {
 }
 
 /// Returns all that was done to this dead letter, in order.
-pub async fn deeds(
+pub async fn audited_actions(
     client: &Client,
     owner: &DeadLetterOwner,
     id: i64,
@@ -164,8 +164,8 @@ pub async fn deeds(
     let rows = client
         .query_typed(sql_file!("dead_letters/operator/history"), values)
         .await?;
-    let deed = |row: &Row| row.try_get("entry").map(|FromJson(deed)| deed);
-    rows.iter().map(deed).collect()
+    let action = |row: &Row| row.try_get("entry").map(|FromJson(action)| action);
+    rows.iter().map(action).collect()
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ pub fn replay_risk(code: &str) -> Option<&'static str> {
 
 /// Which of a consumer's selected dead letters are replayed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Reach {
+pub enum ReplayReach {
     /// Only those that failed.
     Failed,
     /// The selection names a code: also those that wait for a decision.
@@ -23,13 +23,13 @@ pub enum Reach {
     Named,
 }
 
-impl Reach {
+impl ReplayReach {
     /// Returns the value of setting `walpost.replay_reach`.
     pub(super) fn name(self) -> &'static str {
         match self {
-            Reach::Failed => "failed",
-            Reach::Open => "open",
-            Reach::Named => "named",
+            ReplayReach::Failed => "failed",
+            ReplayReach::Open => "open",
+            ReplayReach::Named => "named",
         }
     }
 }

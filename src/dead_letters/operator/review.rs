@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio_postgres::{Client, Error, Row, types::Type};
 
-use super::book::DeadLetterOwner;
+use super::owner::DeadLetterOwner;
 use crate::{
     dead_letters::store::Values,
     postgres::client::{script::sql_file, sql::FromJson},

@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use tokio_postgres::{Client, Error, Row, types::Type};
 
-use super::{book::DeadLetterOwner, detail::Listed, reach::Reach};
+use super::{detail::Listed, owner::DeadLetterOwner, reach::ReplayReach};
 use crate::{
     core::dead_letter::{
         messages::DeadLetterCounts,
@@ -23,7 +23,7 @@ const PAGE_WITH_CONTENT: u64 = 20;
 /// The dead letters of one owner that meet all of these conditions. `None` excludes nothing.
 #[derive(Clone, Debug, Default)]
 pub struct Selection {
-    pub book: DeadLetterOwner,
+    pub owner: DeadLetterOwner,
     pub ids: Option<Vec<i64>>,
     pub event_id: Option<String>,
     /// The record's key, as text or as `\x` and hex digits.
@@ -39,19 +39,19 @@ pub struct Selection {
 }
 
 impl Selection {
-    pub fn reach(&self) -> Reach {
+    pub fn reach(&self) -> ReplayReach {
         if self.ids.is_some() || self.event_id.is_some() {
-            Reach::Named
-        } else if self.code.is_some() || self.book.consumer().is_none() {
-            Reach::Open
+            ReplayReach::Named
+        } else if self.code.is_some() || self.owner.consumer().is_none() {
+            ReplayReach::Open
         } else {
-            Reach::Failed
+            ReplayReach::Failed
         }
     }
 
     /// Returns whether the change leaves out the dead letters that need a decision.
     fn leaves_out_undecided(&self, change: Change) -> bool {
-        change == Change::Replay && self.reach() == Reach::Failed
+        change == Change::Replay && self.reach() == ReplayReach::Failed
     }
 
     /// Runs a statement on the first `limit` selected dead letters after id `after`. `more`: its own
@@ -69,7 +69,7 @@ impl Selection {
         let statuses = statuses.map(|all| Vec::from_iter(all.iter().map(|it| it.name())));
         let limit = limit.map(|limit| i64::try_from(limit).unwrap_or(i64::MAX));
         let values: Values = &[
-            (&self.book.name(), Type::TEXT),
+            (&self.owner.name(), Type::TEXT),
             (&self.ids, Type::INT8_ARRAY),
             (&self.event_id, Type::TEXT),
             (&more_ids, Type::INT8_ARRAY),
@@ -82,7 +82,7 @@ impl Selection {
             (&after, Type::INT8),
             (&limit, Type::INT8),
         ];
-        let statement = self.book.adapt(statement);
+        let statement = self.owner.adapt(statement);
         client
             .query_typed(&statement, &[values, more].concat())
             .await
@@ -90,7 +90,7 @@ impl Selection {
 
     /// A consumer adds a suffix to an event id that several aggregate types share.
     async fn ids_under_longer_event_id(&self, client: &Client) -> Result<Option<Vec<i64>>, Error> {
-        let Some((consumer, event_id)) = self.book.consumer().zip(self.event_id.as_ref()) else {
+        let Some((consumer, event_id)) = self.owner.consumer().zip(self.event_id.as_ref()) else {
             return Ok(None);
         };
         let values: Values = &[(&consumer, Type::TEXT), (event_id, Type::TEXT)];
@@ -226,12 +226,12 @@ pub async fn page(
 /// Returns the owner's dead letter with this id, if it has one.
 pub async fn one(
     client: &Client,
-    book: &DeadLetterOwner,
+    owner: &DeadLetterOwner,
     id: i64,
     with_content: bool,
 ) -> Result<Option<Listed>, Error> {
     let selection = Selection {
-        book: book.clone(),
+        owner: owner.clone(),
         ids: Some(vec![id]),
         ..Selection::default()
     };

@@ -76,8 +76,8 @@ async fn change_all<P: HasLetters>(
     }
     query.extend(flags(select).map_err(bad)?);
     let operator = process.letters(&mut query)?.operator;
-    let book = operator.book();
-    let (selection, with_content) = selection(book, &query).map_err(bad)?;
+    let owner = operator.owner();
+    let (selection, with_content) = selection(owner, &query).map_err(bad)?;
     if with_content {
         return Err(bad("select: payload selects nothing; leave it out".into()));
     }
@@ -97,7 +97,7 @@ async fn change_all<P: HasLetters>(
             Change::Replay => BatchVerb::Replay(selection.reach()),
             _ => BatchVerb::Ignore { reason: &reason },
         };
-        let batches = Batches::new(&session.client, book, verb, &ids).await;
+        let batches = Batches::new(&session.client, owner, verb, &ids).await;
         let mut batches = batches.map_err(|error| operator.trouble(error))?;
         while count == expect && !batches.is_done() && began.elapsed() < ACT_FOR {
             // All waits for a busy consumer's partitions share one limit.

@@ -52,7 +52,7 @@ pub type Flags = Vec<(String, String)>;
 
 /// A process with one or more books of dead letters.
 pub trait HasLetters: Probed {
-    /// Returns the book that a request names, and takes the parameters for that out of `flags`.
+    /// Returns the owner that a request names, and takes the parameters for that out of `flags`.
     fn letters(&self, flags: &mut Flags) -> Result<Letters, Refused>;
 
     /// Returns the configuration of a process that publishes.
@@ -166,7 +166,7 @@ pub async fn list<P: HasLetters>(
     let letters = shared.letters(&mut flags)?;
     let operator = &letters.operator;
     let (selection, with_content) =
-        selection(operator.book(), &flags).map_err(|why| refused(StatusCode::BAD_REQUEST, why))?;
+        selection(operator.owner(), &flags).map_err(|why| refused(StatusCode::BAD_REQUEST, why))?;
     let is_operator = has_token(&shared, (&headers, &client), &selection, with_content)?;
     if !is_operator {
         letters.wait_for_turn(&client).await?;
@@ -242,11 +242,11 @@ pub fn hide_quotes(listed: &mut Listed) {
 
 /// The flags of the command as query parameters.
 pub fn selection(
-    book: &DeadLetterOwner,
+    owner: &DeadLetterOwner,
     flags: &[(String, String)],
 ) -> Result<(Selection, bool), String> {
     let mut selection = Selection {
-        book: book.clone(),
+        owner: owner.clone(),
         ..Selection::default()
     };
     let mut with_content = false;
@@ -329,7 +329,7 @@ async fn change<P: HasLetters>(
     let body: Asked = read(&head.headers, body).await?;
     let number: i64 = id.parse().map_err(|_| unknown())?;
     let reason = match verb.as_str() {
-        "resend" if operator.book().consumer().is_some() => {
+        "resend" if operator.owner().consumer().is_some() => {
             let why = "resend is for a publisher's dead letters: use replay or ignore";
             return Err(refused(StatusCode::NOT_FOUND, why));
         }
@@ -345,7 +345,7 @@ async fn change<P: HasLetters>(
     let actor = shared.guard().actor(&head.headers, client);
     let outcome = answer(true, async {
         let session = operator.session(true).await?;
-        let found = one(&session.client, operator.book(), number, false).await;
+        let found = one(&session.client, operator.owner(), number, false).await;
         let Some(found) = found.map_err(|error| operator.trouble(error))? else {
             session.give_back();
             return Ok(None);
@@ -364,7 +364,7 @@ async fn change<P: HasLetters>(
             session.give_back();
             return Ok(Some(ActionOutcome::Refused(Refusal { text, letter: None })));
         }
-        let outcome = act_for(&session.client, operator.book(), verb, &actor).await;
+        let outcome = act_for(&session.client, operator.owner(), verb, &actor).await;
         let outcome = outcome.map_err(|error| operator.trouble(error))?;
         session.give_back();
         Ok(Some(outcome))

@@ -92,7 +92,7 @@ async fn entries<P: Reviewed>(
     let operator = &letters.operator;
     let mut entries = answer(is_operator, async {
         let session = operator.session(is_operator).await?;
-        let entries = audit_log(&session.client, operator.book(), letter, limit).await;
+        let entries = audit_log(&session.client, operator.owner(), letter, limit).await;
         let entries = entries.map_err(|error| operator.trouble(error))?;
         session.give_back();
         Ok(entries)
@@ -136,10 +136,10 @@ async fn browse<P: Reviewed>(
 ) -> Result<Json<Browsed>, Refused> {
     let letters = process.letters(&mut flags)?;
     let operator = &letters.operator;
-    let book = operator.book();
+    let owner = operator.owner();
     let offset = take_number(&mut flags, "offset")?.unwrap_or(0);
     let bad = |why: String| refused(StatusCode::BAD_REQUEST, why);
-    let (selection, with_content) = selection(book, &flags).map_err(bad)?;
+    let (selection, with_content) = selection(owner, &flags).map_err(bad)?;
     if with_content {
         return Err(bad("payloads are in /api/dead-letters only".into()));
     }
@@ -164,17 +164,17 @@ async fn read_page(
     with_summaries: bool,
 ) -> Result<Browsed, tokio_postgres::Error> {
     let (counts, ids) = window(client, &selection, ListOrder::NewestFailure, offset, PAGE).await?;
-    let book = &selection.book;
+    let owner = &selection.owner;
     let by_id = Selection {
-        book: book.clone(),
+        owner: owner.clone(),
         ids: Some(ids.clone()),
         ..Selection::default()
     };
     let mut listed = page(client, &by_id, false, 0, 0).await?;
     listed.sort_by_key(|listed| ids.iter().position(|id| *id == listed.letter.id));
-    let held = held_behind(client, book, &ids).await?;
+    let held = held_behind(client, owner, &ids).await?;
     let mut contents = if with_summaries {
-        summaries(client, book, &ids).await?
+        summaries(client, owner, &ids).await?
     } else {
         listed.iter_mut().for_each(hide_quotes);
         Default::default()

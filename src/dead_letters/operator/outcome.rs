@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use tokio_postgres::{Client, Error, types::Type};
 
-use super::book::DeadLetterOwner;
+use super::owner::DeadLetterOwner;
 use crate::{
     core::dead_letter::state::Status, dead_letters::store::Values,
     postgres::client::script::sql_file,
@@ -30,7 +30,7 @@ pub struct DeadLetterOutcome {
 }
 
 /// Returns those of the dead letters that are no longer being sent.
-pub async fn fared(
+pub async fn replay_outcomes(
     client: &Client,
     owner: &DeadLetterOwner,
     ids: &[i64],
@@ -39,7 +39,7 @@ pub async fn fared(
     let rows = client
         .query_typed(&text, &[(&ids, Type::INT8_ARRAY)])
         .await?;
-    let fared = rows.iter().map(|row| {
+    let outcomes = rows.iter().map(|row| {
         Ok(DeadLetterOutcome {
             id: row.try_get("id")?,
             status: row.try_get("status")?,
@@ -51,7 +51,7 @@ pub async fn fared(
             is_stale: row.try_get("is_stale")?,
         })
     });
-    fared.collect()
+    outcomes.collect()
 }
 
 /// A request to resend an event, and the event's own dead letter.
