@@ -10,7 +10,7 @@ use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 
 use super::{
     act::{ActionOutcome, Actor, CurrentStatus, Refusal, begin_for, end_for},
-    owner::DeadLetterOwner,
+    owner::{DeadLetterOwner, statement_for},
     reach::ReplayReach,
 };
 use crate::{
@@ -125,17 +125,9 @@ impl<'a> Batches<'a> {
     }
 
     async fn query(&self, client: &Client, ids: &[i64]) -> Result<Vec<Row>, Error> {
-        let text = match (self.owner, self.verb) {
-            (DeadLetterOwner::Slot(_), BatchVerb::Replay(_)) => {
-                sql_file!("dead_letters/operator/replay")
-            }
-            (DeadLetterOwner::Slot(_), _) => sql_file!("dead_letters/operator/ignore"),
-            (_, BatchVerb::Replay(_)) => sql_file!("dead_letters/operator/consumer_replay"),
-            _ => sql_file!("dead_letters/operator/consumer_ignore"),
-        };
-        let argument = match self.verb {
-            BatchVerb::Replay(reach) => reach.name(),
-            BatchVerb::Ignore { reason } => reason,
+        let (text, argument) = match self.verb {
+            BatchVerb::Replay(reach) => (statement_for!(self.owner, "replay"), reach.name()),
+            BatchVerb::Ignore { reason } => (statement_for!(self.owner, "ignore"), reason),
         };
         let values: Values = &[(&ids, Type::INT8_ARRAY), (&argument, Type::TEXT)];
         client.query_typed(text, values).await

@@ -59,7 +59,7 @@ pub struct DeadLetterContent {
     pub raw: Value,
 }
 
-/// A dead letter in the form of `dead-dead letters list --json`: with its content if that was asked for.
+/// A dead letter in the form of `walpost dead-letters list --json`: with its content if that was asked for.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Listed {
     pub letter: DeadLetter,

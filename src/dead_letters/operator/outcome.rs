@@ -5,7 +5,7 @@ use std::collections::HashMap;
 
 use tokio_postgres::{Client, Error, types::Type};
 
-use super::owner::DeadLetterOwner;
+use super::owner::{DeadLetterOwner, statement_for};
 use crate::{
     core::dead_letter::state::Status, dead_letters::store::Values,
     postgres::client::script::sql_file,
@@ -35,9 +35,9 @@ pub async fn replay_outcomes(
     owner: &DeadLetterOwner,
     ids: &[i64],
 ) -> Result<Vec<DeadLetterOutcome>, Error> {
-    let text = owner.adapt(sql_file!("dead_letters/operator/replay_results"));
+    let text = statement_for!(owner, "replay_results");
     let rows = client
-        .query_typed(&text, &[(&ids, Type::INT8_ARRAY)])
+        .query_typed(text, &[(&ids, Type::INT8_ARRAY)])
         .await?;
     let outcomes = rows.iter().map(|row| {
         Ok(DeadLetterOutcome {
@@ -101,9 +101,9 @@ pub async fn held_behind(
     owner: &DeadLetterOwner,
     ids: &[i64],
 ) -> Result<HashMap<i64, i64>, Error> {
-    let text = owner.adapt(sql_file!("dead_letters/operator/count_held_behind"));
+    let text = statement_for!(owner, "count_held_behind");
     let values: Values = &[(&owner.name(), Type::TEXT), (&ids, Type::INT8_ARRAY)];
-    let rows = client.query_typed(&text, values).await?;
+    let rows = client.query_typed(text, values).await?;
     let count = |row: &tokio_postgres::Row| Ok((row.try_get("id")?, row.try_get("count")?));
     rows.iter().map(count).collect()
 }

@@ -1,9 +1,22 @@
 //! Whose dead letters an operator works on: those of a publisher's slot, or those of a consumer. They are
 //! in two tables, whose actions have the same rules.
 
-use std::{borrow::Cow, fmt};
+use std::fmt;
 
-use crate::postgres::client::script::sql_file;
+/// Returns the statement for the owner's table from `sql/queries/dead_letters/operator/`: `NAME.sql` for
+/// a slot, and `consumer_NAME.sql` for a consumer. Both have the same parameters and columns.
+macro_rules! statement_for {
+    ($owner:expr, $name:literal) => {
+        match $owner.consumer() {
+            None => statement_for!(@file "", $name),
+            Some(_) => statement_for!(@file "consumer_", $name),
+        }
+    };
+    (@file $prefix:literal, $name:literal) => {
+        include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/sql/queries/dead_letters/operator/", $prefix, $name, ".sql"))
+    };
+}
+pub(super) use statement_for;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum DeadLetterOwner {
@@ -41,16 +54,6 @@ impl DeadLetterOwner {
             DeadLetterOwner::Slot(_) => None,
             DeadLetterOwner::Consumer(name) => Some(name),
         }
-    }
-
-    /// Adapts a statement that reads `walpost.dead_letter l` to the owner's table.
-    pub(super) fn adapt<'a>(&self, statement: &'a str) -> Cow<'a, str> {
-        if self.consumer().is_none() {
-            return statement.into();
-        }
-        let table = format!("(\n{}) l", sql_file!("dead_letters/operator/of_consumers"));
-        let statement = statement.replace("NULL AS \"offset\"", "l.\"offset\"");
-        statement.replace("walpost.dead_letter l", &table).into()
     }
 
     /// Returns the word for a dead letter that is resolved.

@@ -1,5 +1,8 @@
-//! What a selection may give up. A replay usually repeats a failed attempt. But some of a consumer's
-//! dead letters protect a guarantee, and their replay gives it up, so the operator has to name them.
+//! Which of a consumer's dead letters `dead-letters replay` may touch.
+//!
+//! Most have failed, and their replay is only another attempt. Others were stored because applying their
+//! event could repeat it or break the order of versions. `replay --all` leaves those out: the operator
+//! accepts the risk by naming their error code, or their ids.
 
 /// Returns what the replay of dead letters with this code gives up, if anything. Block "needs decision"
 /// of the statements, `walpost.consumer_replay` and the web UI have the same codes.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 use tokio_postgres::{Client, Error, Row, types::Type};
 
-use super::owner::DeadLetterOwner;
+use super::owner::{DeadLetterOwner, statement_for};
 use crate::{
     dead_letters::store::Values,
     postgres::client::{script::sql_file, sql::FromJson},
@@ -36,14 +36,14 @@ pub async fn summaries(
     owner: &DeadLetterOwner,
     ids: &[i64],
 ) -> Result<HashMap<i64, Summary>, Error> {
-    let text = owner.adapt(sql_file!("dead_letters/operator/summaries"));
+    let text = statement_for!(owner, "summaries");
     let values: Values = &[
         (&owner.name(), Type::TEXT),
         (&ids, Type::INT8_ARRAY),
         (&KEY_BYTES, Type::INT4),
         (&HEADER_BYTES, Type::INT4),
     ];
-    let rows = client.query_typed(&text, values).await?;
+    let rows = client.query_typed(text, values).await?;
     let summary = |row: &Row| {
         let key: Option<&[u8]> = row.try_get("key")?;
         let is_key_cut = row.try_get("is_key_cut")?;

@@ -6,7 +6,11 @@ use std::collections::BTreeMap;
 use jiff::Timestamp;
 use tokio_postgres::{Client, Error, Row, types::Type};
 
-use super::{detail::Listed, owner::DeadLetterOwner, reach::ReplayReach};
+use super::{
+    detail::Listed,
+    owner::{DeadLetterOwner, statement_for},
+    reach::ReplayReach,
+};
 use crate::{
     core::dead_letter::{
         messages::DeadLetterCounts,
@@ -39,6 +43,7 @@ pub struct Selection {
 }
 
 impl Selection {
+    /// Returns which dead letters a replay of this selection may touch. The more specific it is, the more.
     pub fn reach(&self) -> ReplayReach {
         if self.ids.is_some() || self.event_id.is_some() {
             ReplayReach::Named
@@ -49,7 +54,8 @@ impl Selection {
         }
     }
 
-    /// Returns whether the change leaves out the dead letters that need a decision.
+    /// Whether the change leaves out a consumer's *undecided* dead letters: those whose replay could apply
+    /// an event twice or out of order, so that the operator must name their code or id.
     fn leaves_out_undecided(&self, change: Change) -> bool {
         change == Change::Replay && self.reach() == ReplayReach::Failed
     }
@@ -82,9 +88,8 @@ impl Selection {
             (&after, Type::INT8),
             (&limit, Type::INT8),
         ];
-        let statement = self.owner.adapt(statement);
         client
-            .query_typed(&statement, &[values, more].concat())
+            .query_typed(statement, &[values, more].concat())
             .await
     }
 
@@ -114,7 +119,7 @@ pub async fn candidates(
     selection: &Selection,
     change: Change,
 ) -> Result<Vec<Candidate>, Error> {
-    let text = sql_file!("dead_letters/operator/candidates");
+    let text = statement_for!(selection.owner, "candidates");
     let more: Values = &[(&selection.leaves_out_undecided(change), Type::BOOL)];
     let rows = selection
         .query(client, text, 0, selection.limit, more)
@@ -136,7 +141,7 @@ pub async fn count_undecided(
 ) -> Result<BTreeMap<String, u64>, Error> {
     let mut counts = BTreeMap::new();
     if selection.leaves_out_undecided(Change::Replay) {
-        let text = sql_file!("dead_letters/operator/count_undecided");
+        let text = sql_file!("dead_letters/operator/consumer_count_undecided");
         for row in selection.query(client, text, 0, None, &[]).await? {
             let count: i64 = row.try_get("count")?;
             counts.insert(row.try_get("error_code")?, count.cast_unsigned());
@@ -177,7 +182,7 @@ pub async fn window(
         (&i64::from(offset), Type::INT8),
         (&i64::from(length), Type::INT8),
     ];
-    let text = sql_file!("dead_letters/operator/window");
+    let text = statement_for!(selection.owner, "window");
     let rows = selection
         .query(client, text, 0, selection.limit, more)
         .await?;
@@ -187,7 +192,7 @@ pub async fn window(
 
 /// Returns about how many bytes of content the selected dead letters have.
 pub async fn content_bytes(client: &Client, selection: &Selection) -> Result<u64, Error> {
-    let text = sql_file!("dead_letters/operator/content_bytes");
+    let text = statement_for!(selection.owner, "content_bytes");
     let rows = selection
         .query(client, text, 0, selection.limit, &[])
         .await?;
@@ -204,11 +209,11 @@ pub async fn page(
 ) -> Result<Vec<Listed>, Error> {
     let (text, size) = if with_content {
         (
-            sql_file!("dead_letters/operator/list_with_content"),
+            statement_for!(selection.owner, "list_with_content"),
             PAGE_WITH_CONTENT,
         )
     } else {
-        (sql_file!("dead_letters/operator/list"), PAGE)
+        (statement_for!(selection.owner, "list"), PAGE)
     };
     let left = selection.limit.map(|limit| limit.saturating_sub(so_far));
     let size = left.map_or(size, |left| left.min(size));

@@ -1,7 +1,19 @@
--- Counts by error code the selected dead letters whose replay needs a decision.
+-- For a consumer: counts by error code the selected dead letters whose replay needs a decision.
 SELECT error_code, pg_catalog.count(*) AS count
 FROM (
-  SELECT l.error_code FROM walpost.dead_letter l
+  SELECT l.error_code FROM (
+    -- shared: dead letters of consumers
+    -- They get the columns of walpost.dead_letter. It is no view, because the sessions of commands read none.
+    SELECT d.id, d.consumer AS slot, ''::text AS outbox, d.event_id, NULL::integer AS life,
+      NULL::pg_catalog.pg_lsn AS position_lsn, NULL::integer AS position_ordinal, d.record_at AS committed_at,
+      coalesce(p.topic, '') AS topic, d.partition, d."offset", d.key, d.headers, d.value AS payload, NULL::jsonb AS raw,
+      (extract(epoch FROM d.record_at) * 1000)::bigint AS record_ms,
+      d.status, d.error_class, d.error_code, d.error_text, d.error_summary, d.attempts,
+      d.first_failed_at, d.last_failed_at, d.next_retry_at, d.held_behind, d.acted_by, d.acted_at
+    FROM walpost.consumer_dead_letter d
+      LEFT JOIN walpost.consumer_position p ON p.consumer = d.consumer AND p.partition = d.partition
+    -- end
+  ) l
   WHERE status IN ('pending', 'dead') /* allows Replay */ AND
     -- shared: needs decision
     coalesce(error_code IN ('older_than_inbox', 'version_gap', 'version_late'), false)
