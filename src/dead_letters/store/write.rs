@@ -317,8 +317,12 @@ async fn write_failure(
         (&plain(&fault.summary, ascii), Type::TEXT),
     ];
     let changed = noted(transaction.query_typed_opt(text, values).await?)?;
-    if changed.is_some() && failure.holds {
-        let text = sql_file!("dead_letters/point_held_at");
+    if changed.is_some() {
+        let text = if failure.holds {
+            sql_file!("dead_letters/point_held_at")
+        } else {
+            sql_file!("dead_letters/point_held_at_resend")
+        };
         transaction
             .execute_typed(text, &[(&failure.id, Type::INT8)])
             .await?;

@@ -32,6 +32,7 @@ fn the_resends_of_a_key_go_in_order_and_a_failure_holds_the_rest_on_every_versio
         &[&originals[..], &["resolved", "resolved", "dead", "held"]].concat(),
     );
     assert_eq!(seqs(&scene, "K"), [1, 2]);
+    assert_eq!(letters(&scene)[3].held_behind, Some(8));
     until("the held resend names the failed one", 60, || {
         (letters(&scene)[8].held_behind == Some(8)).then_some(())
     });
