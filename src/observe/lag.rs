@@ -151,7 +151,9 @@ fn blocker_on_server(state: &Snapshot, stream: &Streaming) -> Option<String> {
 /// Returns why the slot is behind although events are published.
 fn delay(state: &Snapshot, stream: &Streaming, backlog: Option<Backlog>) -> Option<String> {
     if let Some(awaited) = &stream.standbys.waits_for {
-        return Some(format!("the slot waits for {awaited}"));
+        return Some(format!(
+            "the slot waits for {awaited}: see `walpost docs failover`"
+        ));
     }
     let is_late = state.oldest_unpublished() >= Some(BEHIND.as_secs_f64());
     let is_at_work = backlog.is_some() && stream.in_flight_rows > 0;

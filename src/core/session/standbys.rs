@@ -86,7 +86,7 @@ impl fmt::Display for Awaited {
             ),
             Awaited::UnseenCopy => write!(
                 f,
-                "a standby that copies this failover slot; while none shows, it passes only dead letters that are {} s old",
+                "the newest dead letters to be {} s old, because a standby may have a copy of this failover slot that the primary does not show",
                 PATIENCE.as_secs()
             ),
         }
