@@ -47,11 +47,15 @@ impl DeadLetterGuard {
         }
     }
 
-    /// Logs and counts the events that a transaction made dead letters. Fails if there are too many.
-    pub fn count_batch(&self, batch: &BatchSummary) -> Result<(), Stop> {
+    /// Notes whether a transaction has made an event wait.
+    pub fn note_held(&self, batch: &BatchSummary) {
         if batch.held + batch.gaps.count() > 0 {
             self.has_held_any.store(true, Relaxed);
         }
+    }
+
+    /// Logs and counts the events that a transaction made dead letters. Fails if there are too many.
+    pub fn count_batch(&self, batch: &BatchSummary) -> Result<(), Stop> {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         for (event, fault) in &batch.failed {
             let code = fault.code.to_string();

@@ -286,6 +286,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
             let status = &self.runtime.status;
             status.clear_failure(Component::Handler(self.partition));
             status.count_settled(&summary);
+            self.runtime.guard.note_held(&summary);
             summary.log_skipped(self.partition);
             let _ = self.reports.send(WorkerReport::Settled(summary));
         }

@@ -124,6 +124,7 @@ impl KafkaDriver<'_> {
                     return Ok(Some(settings));
                 }
                 Some(Ok(partitions)) = self.revoking.join_next() => self.unassign(&partitions).map_err(fatal)?,
+                Some(error) = reader_errors.recv() => self.reporter.report(&error),
                 event = self.workers.next_event() => match event? {
                     WorkerEvent::TakenOver { partition, position, started } => {
                         // It may have been revoked since.
@@ -139,7 +140,6 @@ impl KafkaDriver<'_> {
                         self.reporter.report_slow_join();
                     }
                 },
-                Some(error) = reader_errors.recv() => self.reporter.report(&error),
                 Some(Ok(stop)) = self.monitors.join_next() => return Err(stop),
                 // Polling runs the client's callbacks.
                 message = member.recv() => match message {
@@ -235,6 +235,7 @@ impl KafkaDriver<'_> {
             is_clean
         };
         let is_clean = shutdown.until_forced(finish).await.unwrap_or(false);
+        self.revoking.abort_all();
         // The next client may have other credentials.
         self.monitors.shutdown().await;
         self.runtime.status.clear_failure(Component::Comparison);
