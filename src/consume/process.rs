@@ -50,6 +50,8 @@ pub struct ConsumerProcess {
     waiting: Vec<ConsumerSupervisor>,
     patterns: Vec<TopicSet>,
     /// A barrier, which has a receiver for each consumer that has yet to attempt its checks.
+    /// A queue's consumer waits for it before it subscribes: if another's checks stop the process, each
+    /// start would use up a delivery of its messages.
     unchecked: watch::Sender<()>,
 }
 
@@ -82,6 +84,7 @@ impl ConsumerProcess {
             }
         }
         let running = RunningConsumers::new(consumers.len() == 1 && patterns.is_empty());
+        // This keeps the process unready until the first search for each pattern has succeeded.
         for topics in &patterns {
             let name = &topics.template().name;
             running
@@ -114,6 +117,7 @@ impl ConsumerProcess {
         let (sender, mut found) = channel(1);
         // Dropping the set aborts its tasks.
         let mut background = JoinSet::new();
+        // One watch reports a silent broker to all consumers. Its client is named after the first.
         let names = self.waiting.iter().map(ConsumerSupervisor::name);
         let mut names = names.chain(self.patterns.iter().map(|it| it.template().name.as_str()));
         let name = names.next().unwrap_or_default().to_owned();
@@ -150,7 +154,8 @@ impl ConsumerProcess {
     fn add(&mut self, consumers: Vec<(Consumer, Handler)>, accept_gap: bool) {
         for (consumer, handler) in consumers {
             let runtime = ConsumerRuntime::new(self.resources.clone(), consumer, handler);
-            if self.running.add(&runtime) {
+            // Each search returns the known topics too.
+            if self.running.add_if_new(&runtime) {
                 let supervisor = ConsumerSupervisor::new(runtime, accept_gap, &self.unchecked);
                 self.waiting.push(supervisor);
             }
@@ -189,6 +194,7 @@ async fn search(
     running: Arc<RunningConsumers>,
     found: Sender<(String, Vec<(Consumer, Handler)>)>,
 ) {
+    // If this task panics, the process ends.
     let _vital = Vital;
     let name = &topics.template().name;
     let config = &resources.config;

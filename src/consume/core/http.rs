@@ -8,7 +8,11 @@
 //! - Results are committed before anything new is looked up. So a lookup finds every settled event, and a
 //!   key's next event is sent only after the result before it is durable.
 //! - The position is the first offset that is not settled. Settled records above it are in the inbox.
-//! - While the handler is down, one record at a time probes it, with growing pauses.
+//! - While the handler is down, one record at a time probes it, with growing pauses. It is *down* after
+//!   three transient failures of records with no answer between them.
+//! - A lookup of records begins the dead letters' *turn*. They go first for up to four steps, or until one fails.
+//!
+//! A *gap letter* is the dead letter of an event that waits for an earlier version of its aggregate.
 //!
 //! # Example
 //!
@@ -196,6 +200,7 @@ impl HttpApplier {
         room: usize,
         now: Instant,
     ) -> Result<HttpStep, S::Error> {
+        // This may not await the comparison of the fencing token. The commit below does, before it commits.
         if !store.begin_deferred(&self.ownership).await? {
             return Ok(HttpStep::Fenced);
         }
@@ -236,6 +241,7 @@ impl HttpApplier {
         }
 
         let new_letters = batch.dead_letters();
+        // A new dead letter may be due at once, and one that ended unsent may have released the next of its key.
         if !new_letters.is_empty() || due.len() < locked {
             self.next_poll = None;
         }
@@ -329,6 +335,7 @@ impl HttpApplier {
 
     fn candidates(&self, room: usize, now: Instant) -> Vec<usize> {
         // Storing a held key's new records one by one would halve the rate of its dead letters.
+        // A gap letter does not hold its key in the database, so its key's records always wait here.
         let goes_first = |it: &&LetterRetry| it.is_gap || self.scheduler.has_turn();
         let letters = self.letters_in_flight().filter(goes_first);
         let keys = letters.filter_map(|it| it.key.clone()).collect();
@@ -347,6 +354,7 @@ impl HttpApplier {
         if result.is_transient() {
             // Requests that were in flight together lengthen the pause once.
             if matches!(event, EventRef::Offset(_)) && self.next_probe <= Some(now) {
+                // Each call of `longest` doubles the bound.
                 self.next_probe = Some(now + self.random.up_to(self.backoff.longest()));
             }
             self.next_probe = self.next_probe.max(pause.map(|pause| now + pause));
@@ -413,6 +421,7 @@ impl HttpApplier {
             EventRef::Offset(offset) => self.queue.entry(offset),
             EventRef::DeadLetter(id) => return self.apply_letter_verdict(id, verdict, now),
         };
+        // A gap letter has waited for this record, and may be due now.
         if entry.is_awaited {
             self.next_poll = None;
         }

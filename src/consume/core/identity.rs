@@ -105,7 +105,7 @@ impl StoredEvent {
 
 /// Returns the event's longer name if it is, or has to be, stored under that one. `stored` must
 /// have what exists under both of its names. `needs_suffix`: its scope may not take a free id.
-pub fn other_name(
+pub fn longer_name_if_needed(
     event: &EventIdentity<'_>,
     needs_suffix: bool,
     stored: &HashMap<String, StoredEvent>,
@@ -148,7 +148,8 @@ mod tests {
                 key_hash: Some(key),
                 is_from_queue,
             };
-            let found = other_name(&event, false, &HashMap::from([(name.into(), stored)]));
+            let found =
+                longer_name_if_needed(&event, false, &HashMap::from([(name.into(), stored)]));
             assert_eq!(found.as_deref(), expected, "{event:?} after {first:?}");
         }
     }

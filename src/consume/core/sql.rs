@@ -11,6 +11,10 @@
 //! - Only a call for a single event makes a dead letter. After a transient failure the event must also
 //!   be *blamed*: it has failed several times while the function worked for others.
 //! - Calls behind a failing head only probe the function, and are always rolled back.
+//! - After a step for records, dead letters go first for up to four steps. One that resolves none ends their *turn*.
+//! - A transaction has at most `MOST_CALLS` successful calls. Each leaves a subtransaction, and more than 64
+//!   slow the server down.
+//! - Its *deadline* is `settings.transaction`, the configured `timeout`. Only probes begin after it.
 //!
 //! # Example
 //!
@@ -386,6 +390,8 @@ impl SqlApplier {
         position: i64,
         mut batch: SettledBatch<'_>,
     ) -> Result<BatchSummary, S::Error> {
+        // Receipts, copies of the publisher's dead letters, and forgotten events that still have a dead letter
+        // were claimed with the rest, but stay out of the inbox.
         if !batch.unclaimed().is_empty() {
             store.unclaim(batch.unclaimed()).await?;
         }
@@ -419,6 +425,8 @@ impl SqlApplier {
         now: Instant,
     ) -> Result<Option<DeadLetterPage>, S::Error> {
         let most = self.sizes.letters_per_transaction();
+        // An event that waits for a missing version lets queued records with a lower version go first.
+        // Otherwise they would become dead letters with code `version_late`.
         let must_wait =
             |it: &DueDeadLetter| it.is_gap && self.queue.iter().any(|record| it.yields_to(record));
         let demand = LetterDemand {

@@ -54,7 +54,7 @@ impl RunningConsumers {
     }
 
     /// Returns whether it was added: no consumer runs twice in a process.
-    pub fn add(&self, runtime: &ConsumerRuntime) -> bool {
+    pub fn add_if_new(&self, runtime: &ConsumerRuntime) -> bool {
         let name = &runtime.consumer.name;
         let handles = &mut self.state().handles;
         if handles.iter().any(|other| other.consumer.name == *name) {

@@ -14,7 +14,7 @@ use crate::consume::{
     consumer::Consumer,
     core::{
         RetryOutcome,
-        identity::{EventIdentity, other_name},
+        identity::{EventIdentity, longer_name_if_needed},
     },
 };
 
@@ -103,7 +103,7 @@ impl ChangedIds {
             let scopes = [naming_scope(client, event)];
             let needs_suffix = plain_scope.need_suffixes(client, &scopes).await?[0];
             let stored = inbox::find(client, &inbox::possible_names(&[event])).await?;
-            let longer_name = other_name(&event, needs_suffix, &stored);
+            let longer_name = longer_name_if_needed(&event, needs_suffix, &stored);
             let name = longer_name.as_ref().unwrap_or(new_id);
             let shared_id = longer_name.is_some().then_some(new_id);
             let rename = statement!("dead_letters/rename", letter, name, shared_id, key_hash);

@@ -3,7 +3,16 @@
 //! request, and claims afterwards.
 //!
 //! A row's key is the event's *name*. That is its id, unless an event of another scope has the same
-//! id: order 7 is `7`, and payment 7 then gets the longer name `7@@payment`.
+//! id: order 7 is `7`, and payment 7 then gets the longer name `7@@payment`. A *scope* is the
+//! kind of aggregate within which ids are unique.
+//!
+//! With handler `http` the name is the `Idempotency-Key`, so it must not depend on which event came
+//! first. One recorded *plain scope* uses bare ids. The others get the longer name even if the id is free,
+//! except for uuids and for fallback ids, which are made of partition and offset.
+//!
+//! Claim and lookup return the *facts*: duplicates, longer names, names with a dead letter, held keys,
+//! and the newest event time that the clean-up has *forgotten*. An event that is no newer may be a
+//! duplicate without a row.
 
 use std::collections::{HashMap, HashSet};
 
@@ -20,7 +29,7 @@ use super::{
 use crate::consume::{
     core::{
         ConsumerRecord, InboxFacts, Ownership,
-        identity::{EventIdentity, StoredEvent, key_hash, may_equal, other_name},
+        identity::{EventIdentity, StoredEvent, key_hash, longer_name_if_needed, may_equal},
     },
     event::has_fallback_id,
 };
@@ -68,13 +77,13 @@ impl<'a> InboxBatch<'a> {
     pub async fn claim(&self, partition: i32) -> Result<InboxFacts, StoreError> {
         let client = self.client;
         let mut assumed = HashMap::new();
-        let mut other_names = Vec::new();
+        let mut unused_names = Vec::new();
         for (at, event) in self.events.iter().enumerate() {
             if self.needs_suffix[at] {
                 assumed.extend(event.longer_name().map(|it| (self.records[at].offset, it)));
-                other_names.push(event.id.to_owned());
+                unused_names.push(event.id.to_owned());
             } else {
-                other_names.extend(event.longer_name());
+                unused_names.extend(event.longer_name());
             }
         }
         let names = self.names(&assumed);
@@ -88,7 +97,7 @@ impl<'a> InboxBatch<'a> {
         );
         // The server runs them in this order, so the facts include a clean-up that preceded the claim.
         let insert = self.insert(partition, &names);
-        let results = join3(insert, client.query(read), find(client, &other_names)).await;
+        let results = join3(insert, client.query(read), find(client, &unused_names)).await;
         let (mut claimed, rows, others) = (results.0?, results.1?, results.2?);
         let mut facts = facts_of(rows.first().context("no answer").map_err(StoreError)?)?;
         if claimed.len() == names.len() && facts.with_letter.is_empty() && others.is_empty() {
@@ -100,6 +109,7 @@ impl<'a> InboxBatch<'a> {
         let ours = (self.records.iter()).filter(|it| claimed.contains(&it.offset));
         let ours: HashSet<_> = ours.map(|record| name_of(&assumed, record)).collect();
         let mut before = find(client, &possible_names(&self.events)).await?;
+        // Our own new rows are no earlier events. A dead letter of such a name is one: it has outlived its row.
         before.retain(|name, event| event.has_letter || !ours.contains(name.as_str()));
         self.assign_names(before, &mut facts);
         if facts.names != assumed {
@@ -161,7 +171,7 @@ impl<'a> InboxBatch<'a> {
     fn assign_names(&self, mut stored: StoredEvents, facts: &mut InboxFacts) {
         let mut with_other_key = Vec::new();
         for (at, (record, event)) in self.records.iter().zip(&self.events).enumerate() {
-            let longer = other_name(event, self.needs_suffix[at], &stored);
+            let longer = longer_name_if_needed(event, self.needs_suffix[at], &stored);
             facts.names.extend(longer.map(|name| (record.offset, name)));
             let first = stored
                 .entry(name_of(&facts.names, record).to_owned())

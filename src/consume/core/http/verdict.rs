@@ -40,18 +40,21 @@ pub struct SentRequest {
 }
 
 impl SentRequest {
-    /// Returns the verdict, and counts the result in `health` and `scheduler`. `limit` is `retry_limit`.
+    /// Returns the verdict, and counts the result in `health` and `scheduler`.
+    /// After it has failed for `retry_limit`, an event is blamed even in an outage.
     pub fn judge(
         &self,
         result: CallResult,
         health: &mut HandlerHealth,
         scheduler: &mut DeadLetterScheduler,
-        limit: Duration,
+        retry_limit: Duration,
         now: Instant,
     ) -> RequestVerdict {
         let before = self.failures.as_ref();
         match result {
             CallResult::Applied => {
+                // An answer, even a refusal, shows that the handler works, so other events can be blamed.
+                // A success after failures shows that it is flaky, and blame then takes more tries.
                 health.record_answer(self.call);
                 if let EventRef::DeadLetter(id) = self.event {
                     scheduler.record_success(id, health);
@@ -61,7 +64,7 @@ impl SentRequest {
                 RequestVerdict::Applied
             }
             CallResult::Permanent(it)
-                if it.code == "409" && self.may_await_conflict(limit, now) =>
+                if it.code == "409" && self.may_await_conflict(retry_limit, now) =>
             {
                 RequestVerdict::Retry(FailureHistory::postponed(before, now))
             }
@@ -71,9 +74,9 @@ impl SentRequest {
             }
             CallResult::Transient(fault) => {
                 let history = match self.event {
-                    EventRef::Offset(_) => health.record_request_failure(before, now, limit),
+                    EventRef::Offset(_) => health.record_request_failure(before, now, retry_limit),
                     EventRef::DeadLetter(id) => {
-                        scheduler.count_transient_failure(id, health, now, limit)
+                        scheduler.count_transient_failure(id, health, now, retry_limit)
                     }
                 };
                 if history.is_blamed() {
@@ -84,13 +87,14 @@ impl SentRequest {
         }
     }
 
-    fn may_await_conflict(&self, limit: Duration, now: Instant) -> bool {
+    fn may_await_conflict(&self, retry_limit: Duration, now: Instant) -> bool {
         self.failures.is_none_or(|history| {
+            // A 409 or a rate limit postpones an event and is no try. So 0 means that no request has failed.
             let longest = match history.tries() {
                 0 => CONFLICT_WAIT,
                 _ => CONFLICT_WAIT_AFTER_FAILURE,
             };
-            history.failing_for(now) < longest.min(limit)
+            history.failing_for(now) < longest.min(retry_limit)
         })
     }
 }

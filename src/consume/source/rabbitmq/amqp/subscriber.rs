@@ -8,6 +8,13 @@
 //! | a message that the client cannot parse | The task ends, and the consumer stays unready |
 //! | a deleted queue | The gap is stored, and the process stops |
 //! | any other error | A new subscription, once the delivered messages are settled |
+//!
+//! The end of a subscription returns its unsettled messages to the queue, which has two consequences:
+//!
+//! - A quorum queue drops a message that is returned too often. So the database counts the subscriptions
+//!   that get messages without moving the position, and `SubscriptionTerms::request` fails after eight.
+//! - Taking only some of the returned messages could reorder them. So after `prefetch` was lowered, one
+//!   subscription keeps the old value, and ends as `Drained` once those messages are settled.
 
 use std::time::Duration;
 
@@ -51,6 +58,7 @@ struct Subscriber {
 
 /// Reads until `feed.stop`, over as many connections as that takes. Fails at a gap.
 pub async fn run_subscriber(feed: QueueFeed) -> Result<(), Stop> {
+    // If this task panics, the process ends.
     let _vital = Vital;
     let stop = feed.stop.clone();
     let mut subscriber = Subscriber {
@@ -188,19 +196,20 @@ impl Subscriber {
             let asked = SubscriptionTerms::request(&database, consumer, queue.prefetch, depth);
             anyhow::Ok((in_time(asked).await?, depth, database))
         });
-        let Some((admission, depth, database)) = admitted.await.transpose()? else {
+        let Some((terms, depth, database)) = admitted.await.transpose()? else {
             return Ok(SubscriptionEnd::Stopped);
         };
         // Subscriptions are counted in the database, to stay below the delivery limit. No stop may
         // come between this one and its count.
-        let subscribed = QueueSubscription::subscribe(connection, queue, admission, self.next);
+        let subscribed = QueueSubscription::subscribe(connection, queue, terms, self.next);
         let subscription = subscription.insert(await_reply(queue, subscribed).await?);
         let has_messages = depth.is_some_and(|depth| depth.ready > 0 && depth.consumers == 0);
-        let stored = in_time(admission.store(&database, consumer, has_messages)).await;
+        let stored = in_time(terms.store(&database, consumer, has_messages)).await;
         drop(database);
         info!(host = client.host(), "subscribed to the queue");
         runtime.status.count_assignment();
         runtime.status.clear_failure(Component::Queue);
+        // Otherwise the subscription counts itself at its first delivery.
         let is_counted = has_messages && stored.is_ok();
         let ended = subscription
             .run(connection, &mut self.feed, is_counted)
@@ -213,7 +222,7 @@ impl Subscriber {
                 .await;
         }
         if matches!(ended, Ok(SubscriptionEnd::Drained)) {
-            let lowered = admission.lowered_to(self.feed.queue.prefetch);
+            let lowered = terms.lowered_to(self.feed.queue.prefetch);
             lowered.store_or_warn(&self.feed.runtime, false).await;
         }
         ended
