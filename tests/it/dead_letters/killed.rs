@@ -21,7 +21,7 @@ const HOLDS: &str = "SET held_behind = $1";
 const RETURN: &str = "/* after Return */";
 const RETIRE: &str = "DELETE FROM walpost.dead_letter";
 /// What follows the commit of a write.
-const WRITTEN: &str = "pg_current_wal_insert_lsn()::text";
+const WRITTEN: &str = "pg_current_wal_lsn()::text";
 
 /// The topic takes no record of so many bytes; an event's id is at the end of its record, and has to
 /// come in one piece.

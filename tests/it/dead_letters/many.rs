@@ -125,6 +125,11 @@ fn a_due_letter_that_somebody_has_locked_is_not_looked_for_without_a_pause() {
     let mut run = scene.started(&walpost);
     let transactions =
         "SELECT xact_commit FROM pg_stat_database WHERE datname = current_database()";
+    // The server counts the statements of the start only with a later one of the same session.
+    for _ in 0..2 {
+        scene.insert("free", 1);
+        scene.wait_confirmed(60);
+    }
     let before = scene.sql.number(transactions);
     pass(3_000);
     let count = scene.sql.number(transactions) - before;

@@ -1,7 +1,7 @@
 //! The rejected one alone is kept, and its neighbours arrive once each, in order.
 
 use super::{LARGE, act, heal, large, letters, patient, seqs, small_topic, wait_statuses};
-use crate::harness::{Scene, always, until};
+use crate::harness::{Scene, until};
 
 /// Hundred rows, a large one and hundred again, in one transaction; the large one's event id.
 fn two_hundred_and_one(scene: &Scene) -> String {
@@ -244,9 +244,9 @@ fn letters_of_a_missing_topic_die_and_follow_when_it_is_made() {
     run.stop(0);
 }
 
-/// Or a standby could get the slot's position without the letter.
+/// `slot::standbys` has the case with one.
 #[test]
-fn after_a_restart_too_the_slot_passes_a_row_only_together_with_the_commit_of_its_letter() {
+fn without_a_standby_the_slot_passes_a_row_before_the_stream_reaches_its_letter() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
     scene.observe();
@@ -255,17 +255,14 @@ fn after_a_restart_too_the_slot_passes_a_row_only_together_with_the_commit_of_it
     late(&scene, "s");
     scene.insert("a", 1);
     let limit = scene.positions()[&bad].commit;
-    for count in [1, 2] {
-        let mut run = walpost.start();
-        wait_statuses(&scene, &["pending"]);
-        scene.wait_records(count);
-        always("the slot stays before the row", 1, || {
-            scene.confirmed() <= limit
-        });
-        run.kill();
-    }
-    scene.create_topic("late", 1, &[]);
+    let after_late = scene.current_lsn();
     let _run = walpost.start();
+    until("the slot passes the row", 60, || {
+        (scene.confirmed() > limit).then_some(())
+    });
+    wait_statuses(&scene, &["pending"]);
+    assert!(scene.confirmed() < after_late);
+    scene.create_topic("late", 1, &[]);
     scene.wait_confirmed(60);
 }
 

@@ -182,10 +182,22 @@ impl Scene {
             pass(50);
             passed = self.slot().is_some_and(|slot| slot.confirmed >= target);
         }
-        let mut records = self.records();
-        records.retain(|record| !record.is_asked_for());
-        let arrived: Vec<_> = records.iter().map(Record::arrived).collect();
-        let verdict = judge(&self.committed(), &arrived);
+        let compare = || {
+            let mut records = self.records();
+            records.retain(|record| !record.is_asked_for());
+            let arrived: Vec<_> = records.iter().map(Record::arrived).collect();
+            judge(&self.committed(), &arrived)
+        };
+        let mut verdict = compare();
+        // The slot passes a held event once it is stored, so its release may still be under way.
+        let letters = "SELECT 1 FROM walpost.dead_letter";
+        if !verdict.is_clean() && self.sql.value(letters).is_some() {
+            let releasing = format!("{letters} WHERE status IN ('replaying', 'held')");
+            while self.sql.value(&releasing).is_some() && Instant::now() < deadline {
+                pass(50);
+            }
+            verdict = compare();
+        }
         // What is missing says more than a slot that did not pass it.
         assert!(
             verdict.is_clean(),
