@@ -161,7 +161,10 @@ impl StandbyWait {
         }
         if self.obstacle(newest, copies).is_none() {
             self.clear(newest);
-        } else if self.oldest.is_none() || fault!(KeepNewestCandidate) {
+            self.awaited = None;
+            return newest.position;
+        }
+        if self.oldest.is_none() || fault!(KeepNewestCandidate) {
             self.oldest = Some(WaitingCandidate {
                 candidate: newest,
                 since: began,
