@@ -1,7 +1,12 @@
 //! However many and however large letters are: the publisher starts, goes on, and stays small.
 
 use super::{heal, patient, seq, small_topic};
-use crate::harness::{Scene, pass, proxy::Proxy, sql::Sql, until};
+use crate::harness::{
+    Scene, pass,
+    proxy::{Proxy, Side},
+    sql::Sql,
+    until,
+};
 
 /// So many letters as a publisher would write them; columns as SQL, of `i`.
 fn write(scene: &Scene, count: u64, topic: &str, status: &str, class: &str, key: &str, bytes: u64) {
@@ -115,7 +120,11 @@ fn a_giant_row_costs_twice_its_bytes_for_a_moment() {
 #[test]
 fn a_due_letter_that_somebody_has_locked_is_not_looked_for_without_a_pause() {
     let scene = Scene::new();
-    let walpost = small_topic(&scene);
+    let mut walpost = small_topic(&scene);
+    let proxy = Proxy::new(scene.server.socket_address());
+    let url = scene.server.url_at("127.0.0.1", proxy.port, &scene.tag);
+    walpost.set("postgres.url", url);
+    proxy.trap("no statement has these words", Side::Before);
     write(&scene, 1, "order", "pending", "event", "NULL", 1);
     scene
         .sql
@@ -123,17 +132,16 @@ fn a_due_letter_that_somebody_has_locked_is_not_looked_for_without_a_pause() {
     let operator = Sql::new(scene.server.superuser(&scene.tag));
     operator.run("BEGIN; SELECT walpost.ignore(id, 'looking') FROM walpost.dead_letter");
     let mut run = scene.started(&walpost);
-    let transactions =
-        "SELECT xact_commit FROM pg_stat_database WHERE datname = current_database()";
-    // The server counts the statements of the start only with a later one of the same session.
-    for _ in 0..2 {
-        scene.insert("free", 1);
-        scene.wait_confirmed(60);
-    }
-    let before = scene.sql.number(transactions);
+    // Each poll takes the fence once.
+    let polls = || {
+        let statements = proxy.statements().into_iter();
+        statements.filter(|it| it.contains("FOR KEY SHARE")).count()
+    };
+    let before = until("a poll", 60, || Some(polls()).filter(|count| *count > 0));
     pass(3_000);
-    let count = scene.sql.number(transactions) - before;
-    assert!(count < 150, "{count} transactions in 3 s");
+    let count = polls() - before;
+    println!("{count} polls in 3 s");
+    assert!(count < 15);
     // It is its turn as soon as nobody holds it.
     operator.run("COMMIT");
     until("the operator's word counts", 60, || {
