@@ -68,6 +68,8 @@ pub struct Promise {
     pub topic_rule: usize,
     /// Events that a doubt has covered since they last arrived. Each may arrive once more.
     pub doubted: BTreeSet<usize>,
+    /// Events that had arrived and whose dead letter was open, here or on the standby, when a doubt discarded its receipt.
+    pub doubted_letters: BTreeSet<usize>,
     /// Events that only an earlier cluster or topic has, and that the slot had not passed at the change.
     pub elsewhere: BTreeSet<usize>,
 }
@@ -78,13 +80,22 @@ impl Outside<'_> {
         let first = self.postgres.first_event(start);
         let first = first.min(first_row.unwrap_or(first));
         let mut kafka = self.kafka.borrow_mut();
-        let doubted = &mut kafka.once.doubted;
-        doubted.extend(first..self.postgres.disk.events);
+        let once = &mut kafka.once;
+        once.doubted.extend(first..self.postgres.disk.events);
         let letters = self
             .postgres
             .disks()
             .flat_map(|it| it.letters.rows.values());
-        doubted.extend(letters.filter(|it| it.status.is_open()).map(|it| it.event));
+        let open: Vec<usize> = letters
+            .filter(|it| it.status.is_open())
+            .map(|it| it.event)
+            .collect();
+        once.doubted.extend(&open);
+        let arrived: Vec<usize> = open
+            .into_iter()
+            .filter(|it| kafka.events[*it].has_arrived)
+            .collect();
+        kafka.once.doubted_letters.extend(arrived);
         kafka.doubt_left_records();
     }
 }
