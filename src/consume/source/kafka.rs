@@ -38,7 +38,7 @@ pub const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the settings of the consumer's Kafka clients. It reads the credential files anew.
+/// Returns the settings of the consumer's Kafka clients. It reads the credential files again.
 pub fn client_settings(config: &Config, consumer: &Consumer) -> anyhow::Result<Factory> {
     let mut properties = consumer_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);

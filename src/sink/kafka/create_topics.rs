@@ -235,7 +235,7 @@ fn send(
         config: config.clone(),
     });
     let new_topics: Vec<_> = new_topics.collect();
-    // Each attempt connects anew, so on a slow link a short timeout would fail them all.
+    // Each attempt reconnects, so on a slow link a short timeout would fail them all.
     let timeout = match mode {
         Mode::Create => LONGEST_REQUEST,
         Mode::Validate => REQUEST_TIMEOUT,
