@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use tokio_postgres::error::SqlState;
-use tracing::warn;
+use tracing::{info, warn};
 
 use super::slot::Slot;
 use crate::{
@@ -48,7 +48,7 @@ pub async fn take_locks(
         wait.check_if_due(slot).await?;
         let name = &slot.names().slot;
         let text = format!("{reason}; slot {name} is not read meanwhile and retains WAL");
-        wait.pause(slot, text, true).await;
+        wait.pause(slot, text, Reader::Nobody).await;
         last = reason;
     }
     Ok(())
@@ -64,7 +64,12 @@ async fn take_slot_lock(slot: &mut Slot, session: &mut ReplicationSession) -> Re
             None => lock.holder(session).await?,
         };
         let reason = format!("slot {} is held by {holder}", slot.names().slot);
-        wait.pause(slot, reason, !is_publisher).await;
+        let reader = if is_publisher {
+            Reader::Publisher
+        } else {
+            Reader::Nobody
+        };
+        wait.pause(slot, reason, reader).await;
     }
     Ok(())
 }
@@ -130,7 +135,7 @@ pub async fn start_replication(
             Some(reader) => format!("slot {} is held by {reader}", names.slot),
             None => format!("{error:#}"),
         };
-        wait.pause(slot, reason, false).await;
+        wait.pause(slot, reason, Reader::Unknown).await;
         wait.check_if_due(slot).await?;
     }
 }
@@ -152,22 +157,32 @@ fn describe_reader(slot: &Slot) -> Option<String> {
     ))
 }
 
+/// The process that reads the slot while this one waits.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Reader {
+    /// Another publisher, which is the normal case for a standby.
+    Publisher,
+    /// Another program, or a dead connection.
+    Unknown,
+    Nobody,
+}
+
 /// The timers of one wait for a lock or for the slot.
 struct Wait {
     checked_at: Instant,
-    warned_at: Option<Instant>,
+    logged_at: Option<Instant>,
 }
 
 impl Wait {
     fn new() -> Self {
         Wait {
             checked_at: Instant::now(),
-            warned_at: None,
+            logged_at: None,
         }
     }
 
     fn warn_again(&mut self) {
-        self.warned_at = None;
+        self.logged_at = None;
     }
 
     async fn check_if_due(&mut self, slot: &mut Slot) -> Result<(), Failure> {
@@ -179,13 +194,17 @@ impl Wait {
     }
 
     /// Reports the reason and sleeps until the next attempt. The warning is repeated only while
-    /// the slot `is_unread`, because only then does WAL pile up.
-    async fn pause(&mut self, slot: &Slot, reason: String, is_unread: bool) {
+    /// nobody reads the slot, because only then does WAL pile up.
+    async fn pause(&mut self, slot: &Slot, reason: String, reader: Reader) {
         slot.state().set_role(Role::Standby, Some(reason.clone()));
-        let is_due = |at: Instant| is_unread && at.elapsed() >= WARN_INTERVAL;
-        if self.warned_at.is_none_or(is_due) {
-            warn!("standby: {reason}");
-            self.warned_at = Some(Instant::now());
+        let is_due = |at: Instant| reader == Reader::Nobody && at.elapsed() >= WARN_INTERVAL;
+        if self.logged_at.is_none_or(is_due) {
+            if reader == Reader::Publisher {
+                info!("standby: {reason}");
+            } else {
+                warn!("standby: {reason}");
+            }
+            self.logged_at = Some(Instant::now());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
     }
