@@ -123,18 +123,17 @@ fn head() -> Table {
 
 fn row(letter: &DeadLetter) -> [String; 9] {
     let text = |text: &Option<String>| text.clone().unwrap_or_else(|| "-".into());
+    // A resend has no position, and its class marks it as a resend instead of naming an error.
+    let is_resend = letter.error_class.as_deref() == Some("resend");
+    let no_position = if is_resend { "(resend)" } else { "-" };
+    let class = letter.error_class.clone().filter(|_| !is_resend);
     [
         letter.id.to_string(),
         letter.status.clone(),
         text(&letter.event_id),
         letter.topic.clone(),
-        position(letter).unwrap_or_else(|| "-".into()),
-        text(
-            &letter
-                .error_code
-                .clone()
-                .or_else(|| letter.error_class.clone()),
-        ),
+        position(letter).unwrap_or_else(|| no_position.into()),
+        text(&letter.error_code.clone().or(class)),
         letter.attempts.to_string(),
         seconds(letter.first_failed_at).unwrap_or_else(|| "-".into()),
         next(letter),
@@ -156,18 +155,19 @@ pub(super) fn seconds(at: Option<Timestamp>) -> Option<String> {
     at.map(|at| format!("{at:.0}"))
 }
 
-/// What happens to it next, or by whom it was acted on.
+/// Says what happens to the dead letter next.
 pub(super) fn next(letter: &DeadLetter) -> String {
     if let Some(at) = seconds(letter.next_retry_at) {
         return format!("retry at {at}");
     }
-    match (letter.status.as_str(), letter.held_behind, &letter.acted_by) {
-        ("held", Some(behind), _) => format!("behind {behind}"),
-        ("pending", _, _) if letter.error_code.as_deref() == Some("version_gap") => {
+    match (letter.status.as_str(), letter.held_behind) {
+        ("held", Some(behind)) => format!("behind {behind}"),
+        ("pending", _) if letter.error_code.as_deref() == Some("version_gap") => {
             "waits for a version".into()
         }
-        ("pending" | "dead", _, _) => "replay or ignore".into(),
-        (_, _, Some(who)) => format!("by {who}"),
+        ("pending" | "dead", _) => "replay or ignore".into(),
+        ("replaying", _) => "queued".into(),
+        ("resolved" | "ignored", _) => "nothing (closed)".into(),
         _ => "-".into(),
     }
 }

@@ -26,6 +26,9 @@ pub(super) struct Report {
     /// How many of the ignored events only waited for another.
     #[serde(skip_serializing_if = "Option::is_none")]
     never_failed: Option<usize>,
+    /// What the operator asked to resend, by the id of the dead letter that stores the request.
+    #[serde(skip)]
+    resends: BTreeMap<i64, String>,
     #[serde(skip)]
     json: bool,
 }
@@ -70,9 +73,19 @@ impl Report {
         self.push(Done { id, status, stale }, text)
     }
 
+    /// Records that dead letter `id` resends `original`, so that its line names both.
+    pub fn name_resend(&mut self, id: i64, original: String) {
+        self.resends.insert(id, original);
+    }
+
     fn push(&mut self, done: Done, text: &str) -> anyhow::Result<()> {
         if !self.json {
-            writeln!(io::stdout(), "dead letter {}: {text}", done.id).context(TO_STDOUT)?;
+            let id = done.id;
+            let subject = match self.resends.get(&id) {
+                Some(original) => format!("resend of {original} (stored as dead letter {id})"),
+                None => format!("dead letter {id}"),
+            };
+            writeln!(io::stdout(), "{}: {text}", shown(&subject)).context(TO_STDOUT)?;
         }
         self.done.push(done);
         Ok(())

@@ -101,7 +101,14 @@ async fn request(
     let mut created = Vec::new();
     for (event, outcome) in events.iter().zip(outcomes) {
         match outcome {
-            ActionOutcome::Done { id, .. } => created.push(id),
+            ActionOutcome::Done { id, .. } => {
+                let original = match event.letter {
+                    Some(letter) => format!("dead letter {letter}"),
+                    None => format!("event {}", event.id),
+                };
+                report.name_resend(id, original);
+                created.push(id);
+            }
             ActionOutcome::Refused(refusal) => report.refused(event.letter, refusal.text),
         }
     }

@@ -38,7 +38,8 @@ fn the_resends_of_a_key_go_in_order_and_a_failure_holds_the_rest_on_every_versio
     });
 
     scene.sql.run(shorten);
-    verb("resend 3 --from-table").expect(0, &[": published"]);
+    verb("resend 3 --from-table").expect(0, &["resend of dead letter 3 ", ": published"]);
+    verb("list 6").expect(0, &["(resend)", "closed"]);
     scene.wait_records(5);
     for script in ["1 2 3", &format!("--event-id {third}"), "--key K"] {
         verb(&format!("ignore {script} --reason resent")).expect(0, &[]);
