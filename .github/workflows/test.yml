@@ -1,8 +1,10 @@
-# Runs all tests for a pull request. release.yml calls it before a release.
+# Runs all tests for a pull request and for a push to main. release.yml calls it before a release.
 name: test
 
 on:
   pull_request:
+  push:
+    branches: [main]
   workflow_call:
 
 permissions:
