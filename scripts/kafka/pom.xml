@@ -20,7 +20,7 @@
       <artifactId>kafka-tools</artifactId>
       <version>${kafka.version}</version>
     </dependency>
-    <!-- Of the receiver in Java in docs/consume.md, which a test runs. -->
+    <!-- For docs/examples/Receiver.java, which a test runs. -->
     <dependency>
       <groupId>org.postgresql</groupId>
       <artifactId>postgresql</artifactId>

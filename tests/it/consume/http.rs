@@ -432,9 +432,9 @@ fn the_manuals_receiver_in_python_applies_an_event_once_though_it_comes_again() 
 }
 
 /// `start`: a command, to be run in this folder.
-fn applies_once(language: &str, file: &str, start: impl FnOnce(&Path) -> Command) {
+fn applies_once(code: &str, file: &str, start: impl FnOnce(&Path) -> Command) {
     let (port, folder) = (free_port(), tempfile::tempdir().expect("a folder"));
-    let code = example(language, port);
+    let code = code.replace("8080", &port.to_string());
     std::fs::write(folder.path().join(file), code).expect("write the example");
     let shop = shop_at(port);
     let manual = include_str!("../../../docs/consume.md");
@@ -481,7 +481,8 @@ fn the_manuals_receiver_in_java_applies_an_event_once_though_it_comes_again() {
         not_run("javac");
         return;
     }
-    applies_once("java", "Receiver.java", |_| {
+    let code = include_str!("../../../docs/examples/Receiver.java");
+    applies_once(code, "Receiver.java", |_| {
         let libraries = Path::new(&services::setting("WALPOST_TEST_KAFKA_LIBS")).join("*");
         let mut java = Command::new("java");
         java.arg("-cp").arg(libraries).arg("Receiver.java");
@@ -495,7 +496,8 @@ fn the_manuals_receiver_in_go_applies_an_event_once_though_it_comes_again() {
         not_run("go");
         return;
     }
-    applies_once("go", "main.go", |folder| {
+    let code = include_str!("../../../docs/examples/receiver.go");
+    applies_once(code, "main.go", |folder| {
         for arguments in [
             &["mod", "init", "receiver"][..],
             &["get", "github.com/lib/pq@v1.10.9"],
