@@ -1,0 +1,1143 @@
+-- Schema walpost, version 8. scripts/schema-sql generates this file from sql/migrations.
+--
+-- It is for reading. To create or upgrade the schema, run `walpost init`, or the SQL of `walpost init --print-sql`.
+-- `init` also writes the row of walpost.meta, and from PostgreSQL 15 on creates an unlogged sequence for each slot.
+-- The glossary in docs/architecture.md explains terms such as epoch, life and mark.
+-- Every table has a primary key, so that a publication FOR ALL TABLES does not make updates fail.
+
+-- A function may call one that is defined further down.
+SET check_function_bodies = off;
+
+CREATE SCHEMA walpost;
+
+--
+-- Tables
+--
+
+CREATE TABLE walpost.meta (
+  version integer PRIMARY KEY,
+  -- The oldest version that a walpost may have been built for and still work with it; NULL: only this one. Migrations add to the schema; one
+  -- that an older publisher would not survive sets it.
+  readable_from integer
+);
+COMMENT ON TABLE walpost.meta IS 'version of this schema, and which walpost can work with it; one row';
+CREATE UNIQUE INDEX meta_one ON walpost.meta ((true));
+
+CREATE TABLE walpost.slot (
+  slot text PRIMARY KEY,
+  state text NOT NULL CHECK (state IN ('creating', 'ready')),
+  -- The slot's cluster: distinguishes a copy of the database from the original.
+  system_identifier text,
+  database text,
+  plugin text,
+  -- The slot contains the rows committed after this position.
+  consistent_point pg_catalog.pg_lsn,
+  -- Fingerprint of the publication, to detect changes.
+  publication jsonb,
+  -- Incremented whenever the slot is created again, because positions may then repeat.
+  life integer NOT NULL DEFAULT 1,
+  -- Incremented by each publisher that takes over the slot.
+  epoch bigint NOT NULL DEFAULT 0,
+  confirmed_lsn pg_catalog.pg_lsn,
+  committed_at timestamptz,
+  reserved_lsn pg_catalog.pg_lsn,
+  holder text,
+  -- Why the publisher stands still until `walpost resume`: at, reason.
+  halted jsonb,
+  updated_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
+  quiet_key uuid NOT NULL DEFAULT pg_catalog.gen_random_uuid(),
+  noted_in text,
+  noted_epoch bigint,
+  noted_timeline integer,
+  outboxes jsonb,
+  takes_messages boolean,
+  turn bigint,
+  init_options text,
+  group_name text NOT NULL DEFAULT '',
+  database_oid oid,
+  published_before timestamptz,
+  streamed_xid bigint,
+  streamed_epoch bigint,
+  repeats_to pg_catalog.pg_lsn,
+  once_epochs bigint,
+  last_once_epoch bigint
+);
+COMMENT ON TABLE walpost.slot IS 'slots created by walpost init, with the position confirmed by walpost run';
+COMMENT ON COLUMN walpost.slot.quiet_key IS 'tells a message of walpost.quiet from one that another role wrote; a role that can read it can make its transactions quiet';
+COMMENT ON COLUMN walpost.slot.noted_in IS 'the unlogged sequence that has the settled position; a slot beyond it was moved by another program';
+COMMENT ON COLUMN walpost.slot.noted_epoch IS 'the sequence counts only in this epoch, because an earlier release does not set it';
+COMMENT ON COLUMN walpost.slot.noted_timeline IS 'the sequence counts only on this timeline, because a promotion can leave it unreadable';
+COMMENT ON COLUMN walpost.slot.outboxes IS 'the names of the tables that the slot publishes, by their oids';
+COMMENT ON COLUMN walpost.slot.takes_messages IS 'whether its last publisher published the events of walpost.emit';
+COMMENT ON COLUMN walpost.slot.turn IS 'rises with each hand-over between numbers of shards; the number with the highest one publishes the table';
+COMMENT ON COLUMN walpost.slot.init_options IS 'the options of walpost init that chose where the slot begins; its other shards need the same';
+COMMENT ON COLUMN walpost.slot.group_name IS 'postgres.group; slots of a table exclude and continue each other only within a group';
+COMMENT ON COLUMN walpost.slot.database_oid IS 'positions and oids count only in this database of the cluster; 0: the row was restored from a dump';
+COMMENT ON COLUMN walpost.slot.published_before IS 'what the restored marks showed: transactions that first wrote before this time were published';
+COMMENT ON COLUMN walpost.slot.streamed_xid IS 'older transactions had ended when a check found the publication unchanged, so the stream lacks none of their rows';
+COMMENT ON COLUMN walpost.slot.streamed_epoch IS 'streamed_xid counts only in this epoch';
+COMMENT ON COLUMN walpost.slot.repeats_to IS 'up to here the stream may bring events that have a dead letter of an earlier generation';
+COMMENT ON COLUMN walpost.slot.once_epochs IS 'take-overs with guarantee = "exactly-once"; any other rise of the epoch ends the trust in earlier receipts';
+COMMENT ON COLUMN walpost.slot.last_once_epoch IS 'the epoch that the last of those take-overs began';
+
+CREATE TABLE walpost.timeline (
+  slot text PRIMARY KEY,
+  timeline integer NOT NULL
+);
+COMMENT ON TABLE walpost.timeline IS 'the timeline on which a slot was last read; a promoted standby has a different one';
+
+CREATE TABLE walpost.mark (
+  -- Every transaction older than xid has ended before lsn.
+  lsn pg_catalog.pg_lsn PRIMARY KEY,
+  xid pg_catalog.xid8 NOT NULL,
+  at timestamptz NOT NULL,
+  -- The last value of each sequence of an outbox table, by the sequence's oid.
+  numbers jsonb,
+  -- The transaction that wrote this row. After a dump and restore another one did, and xid means nothing.
+  written_by pg_catalog.xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id()
+);
+COMMENT ON TABLE walpost.mark IS 'WAL positions with the oldest transaction open there; show which rows of the table precede a lost position';
+
+CREATE TABLE walpost.passed (
+  slot text NOT NULL,
+  life integer NOT NULL,
+  at timestamptz NOT NULL,
+  -- Everything that committed below it was published or became a dead letter by then.
+  lsn pg_catalog.pg_lsn NOT NULL,
+  PRIMARY KEY (slot, at)
+);
+COMMENT ON TABLE walpost.passed IS 'where each slot stood when; shows which rows were published for how long';
+
+CREATE TABLE walpost.covered (
+  slot text NOT NULL,
+  -- The outbox table, with its schema.
+  outbox text NOT NULL,
+  -- Rows of older transactions may have been there before the slot: then it does not bring them. 0: it has all rows.
+  since_xid pg_catalog.xid8 NOT NULL,
+  -- The highest order_by at that time: an UPDATE or ALTER TABLE gives a row another transaction, but not another number. Empty: there was no row; NULL: not known.
+  above text,
+  order_by text,
+  PRIMARY KEY (slot, outbox)
+);
+COMMENT ON TABLE walpost.covered IS 'from which transaction on each slot brings the rows of an outbox table';
+COMMENT ON COLUMN walpost.covered.order_by IS 'the column that above is a value of; NULL: not recorded';
+
+CREATE TABLE walpost.cleanup (
+  outbox text PRIMARY KEY,
+  -- No row with a lower order_by was left to be removed.
+  low text,
+  -- The highest order_by that was removed, where it is a number.
+  removed_to bigint,
+  -- When the whole table was last looked through.
+  swept_at timestamptz,
+  last_at timestamptz,
+  removed_rows bigint NOT NULL DEFAULT 0,
+  order_by text,
+  succeeded_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
+  has_updates boolean NOT NULL DEFAULT false
+);
+COMMENT ON TABLE walpost.cleanup IS 'how far walpost cleanup is with each outbox table';
+COMMENT ON COLUMN walpost.cleanup.order_by IS 'the column that low and removed_to are values of; NULL: not recorded';
+COMMENT ON COLUMN walpost.cleanup.succeeded_at IS 'when the last pass ended that was complete and not held back; before the first one, when this row was made';
+COMMENT ON COLUMN walpost.cleanup.has_updates IS 'the statistics have shown an UPDATE of the table; they are lost in a crash, and this is not';
+
+CREATE TABLE walpost.backfill (
+  slot text NOT NULL,
+  -- The outbox table, with its schema.
+  outbox text NOT NULL,
+  reason text NOT NULL CHECK (reason IN ('backfill', 'recover')),
+  -- Begins with the first row that a transaction from this number on wrote, or that has this time or a later one; both NULL: with the first row.
+  since_xid pg_catalog.xid8,
+  since_time timestamptz,
+  -- Transactions below this number may have committed before the slot was created and not be visible yet.
+  open_below pg_catalog.xid8,
+  requested_at timestamptz NOT NULL DEFAULT pg_catalog.clock_timestamp(),
+  -- Values of order_by of the first row and of the last one that is read; what comes behind it comes from the slot.
+  first text,
+  last text,
+  -- The last row that is done: order_by, then what tells rows with the same value apart.
+  reached jsonb,
+  rows_sent bigint NOT NULL DEFAULT 0,
+  rows_left bigint,
+  -- Where the WAL ended when the table was read to its end; NULL: it was not.
+  read_to pg_catalog.pg_lsn,
+  is_chosen boolean NOT NULL DEFAULT false,
+  reads_again boolean NOT NULL DEFAULT false,
+  PRIMARY KEY (slot, outbox)
+);
+COMMENT ON TABLE walpost.backfill IS 'rows of the outbox tables that walpost run publishes before it reads the slot, as walpost init or walpost recover requested';
+COMMENT ON COLUMN walpost.backfill.is_chosen IS 'an operator chose the rows, so they may be of any age; otherwise they are those of a gap';
+COMMENT ON COLUMN walpost.backfill.reads_again IS 'the slot may lack rows, so the table is read once more when the slot has passed read_to';
+
+CREATE TABLE walpost.dead_letter (
+  id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+  slot text NOT NULL,
+  -- The outbox table, with its schema.
+  outbox text NOT NULL,
+  event_id text,
+  -- NULL for an event that an operator resends.
+  position_lsn pg_catalog.pg_lsn,
+  position_ordinal integer,
+  committed_at timestamptz,
+  -- Empty if the row gives no valid topic.
+  topic text NOT NULL DEFAULT '',
+  partition integer,
+  key bytea,
+  -- [name, text | null | {"base64": text}] each, in the record's order.
+  headers jsonb,
+  -- The record's timestamp, in milliseconds since 1970.
+  record_ms bigint,
+  payload bytea,
+  -- The columns of a row that could not be mapped to a record: name to text or null. A value of more than 1 MiB is in payload.
+  raw jsonb,
+  status text NOT NULL CHECK (status IN ('pending', 'replaying', 'held', 'dead', 'resolved', 'ignored')),
+  error_class text,
+  error_code text,
+  error_text text,
+  -- Number of attempts to publish this dead letter.
+  attempts integer NOT NULL DEFAULT 0,
+  first_failed_at timestamptz,
+  last_failed_at timestamptz,
+  -- Time of the next automatic retry of a pending dead letter.
+  next_retry_at timestamptz,
+  -- The dead letter that a held one waits for.
+  held_behind bigint,
+  acted_by text,
+  acted_at timestamptz,
+  life integer,
+  -- The row's value of the column order_by.
+  order_by text,
+  former_group text,
+  source_row jsonb,
+  mapped_by bigint,
+  former_topic text,
+  former_key bytea,
+  -- A setting, like walpost.outbox, so that the privilege on walpost.resend covers it.
+  from_table boolean DEFAULT nullif(pg_catalog.current_setting('walpost.from_table', true), '')::boolean,
+  error_summary text,
+  UNIQUE (slot, life, position_lsn, position_ordinal)
+);
+COMMENT ON TABLE walpost.dead_letter IS 'events that could not be published yet; walpost.replay(id), walpost.ignore(id, reason), walpost.resend(event_id) act on them';
+COMMENT ON COLUMN walpost.dead_letter.life IS 'life of the slot: positions may repeat in another life';
+COMMENT ON COLUMN walpost.dead_letter.former_group IS 'the group of its slot when that was uninstalled; NULL: the empty one';
+COMMENT ON COLUMN walpost.dead_letter.source_row IS 'the types and order of the row''s columns, and their values unless raw has them';
+COMMENT ON COLUMN walpost.dead_letter.mapped_by IS 'a hash of the table''s settings; NULL if the dead letter is not known to follow them';
+COMMENT ON COLUMN walpost.dead_letter.former_topic IS 'the topic before the mapping changed';
+COMMENT ON COLUMN walpost.dead_letter.former_key IS 'the key before the mapping changed';
+COMMENT ON COLUMN walpost.dead_letter.from_table IS 'whether a resend publishes the row in the outbox table, and never a stored copy';
+COMMENT ON COLUMN walpost.dead_letter.error_summary IS 'error_text without what it quotes of the event; NULL: all of it is private';
+-- An index entry is at most 2,704 bytes long; keys, event ids and topic names may be longer.
+CREATE INDEX dead_letter_event ON walpost.dead_letter USING hash (event_id);
+-- The dead letters of a key in their order.
+CREATE INDEX dead_letter_key ON walpost.dead_letter (slot, pg_catalog.sha256(key), life, position_lsn, position_ordinal)
+  WHERE status IN ('pending', 'replaying', 'held', 'dead');
+-- Dead letters are read in pages by id, so that the time of a statement does not grow with their number.
+CREATE INDEX dead_letter_open ON walpost.dead_letter (slot, id) WHERE status IN ('pending', 'replaying', 'held', 'dead');
+CREATE INDEX dead_letter_due ON walpost.dead_letter (next_retry_at) WHERE status = 'pending';
+CREATE INDEX dead_letter_row ON walpost.dead_letter USING hash (order_by);
+CREATE INDEX dead_letter_nameless ON walpost.dead_letter (outbox)
+  WHERE event_id IS NULL AND order_by IS NULL AND status IN ('pending', 'replaying', 'held', 'dead');
+CREATE INDEX dead_letter_status ON walpost.dead_letter (slot, status, id);
+-- Kafka accepts topic names up to this length.
+CREATE INDEX dead_letter_setup ON walpost.dead_letter (slot, topic, id)
+  WHERE pg_catalog.length(topic) <= 249 AND error_class = 'setup' AND status IN ('pending', 'replaying', 'held', 'dead');
+-- An event is ignored for its table, so a publisher also reads those of other slots.
+CREATE INDEX dead_letter_ignored ON walpost.dead_letter (id) WHERE status = 'ignored';
+-- A dead letter that cannot follow the mapping keeps its place among those of its former key. Both indexes are usually empty.
+CREATE INDEX dead_letter_stranded ON walpost.dead_letter (slot, pg_catalog.sha256(coalesce(former_key, key)), life, position_lsn, position_ordinal)
+  WHERE mapped_by IS NULL AND status IN ('pending', 'replaying', 'held', 'dead');
+CREATE INDEX dead_letter_former ON walpost.dead_letter (slot, pg_catalog.sha256(former_key), life, position_lsn, position_ordinal)
+  WHERE former_key IS NOT NULL AND status IN ('pending', 'replaying', 'held', 'dead');
+
+CREATE TABLE walpost.audit_log (
+  id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+  at timestamptz NOT NULL DEFAULT pg_catalog.now(),
+  who text NOT NULL DEFAULT session_user,
+  verb text NOT NULL,
+  dead_letter_id bigint,
+  event_id text,
+  detail jsonb
+);
+COMMENT ON TABLE walpost.audit_log IS 'actions of operators';
+
+CREATE TABLE walpost.consumer_position (
+  consumer text NOT NULL,
+  partition integer NOT NULL,
+  topic text NOT NULL,
+  -- A topic that is recreated has another id; NULL: not known.
+  topic_id text,
+  -- Every event before it is applied or a dead letter. The offset in Kafka is a copy for tools.
+  next_offset bigint NOT NULL,
+  -- Random; each transaction of the partition's owner needs the one that its last transaction left, and leaves a new one.
+  token bigint NOT NULL,
+  -- The inbox may have forgotten events that occurred up to then.
+  forgotten timestamptz,
+  -- When the partition was added, or its topic recreated; NULL: it was there at the first start. Keys have moved between all partitions.
+  added_at timestamptz,
+  -- Kafka did not have the next offset. It stays set until --accept-gap, because a truncated log grows back with other records.
+  has_gap boolean NOT NULL DEFAULT false,
+  -- Incremented by --accept-gap. What Kafka refused to an owner from before is not a new gap.
+  gaps_accepted integer NOT NULL DEFAULT 0,
+  updated_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
+  PRIMARY KEY (consumer, partition)
+);
+COMMENT ON TABLE walpost.consumer_position IS 'how far walpost consume is with each partition of a topic';
+
+CREATE TABLE walpost.inbox (
+  consumer text NOT NULL,
+  event_id text NOT NULL,
+  partition integer NOT NULL,
+  "offset" bigint NOT NULL,
+  -- When the event occurred.
+  record_at timestamptz NOT NULL,
+  processed_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
+  key_hash integer,
+  scope text,
+  PRIMARY KEY (consumer, event_id)
+);
+COMMENT ON TABLE walpost.inbox IS 'events that walpost consume has applied or made dead letters of; a repeated one is passed over';
+COMMENT ON COLUMN walpost.inbox.key_hash IS 'of the record''s key, to tell another event with this id from a repeat; NULL: no key, or not known';
+COMMENT ON COLUMN walpost.inbox.scope IS 'the event''s aggregate type, or in a queue otherwise its topic; NULL: not known, so it matches any';
+CREATE INDEX inbox_old ON walpost.inbox (consumer, partition, processed_at);
+
+CREATE TABLE walpost.consumer_dead_letter (
+  id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+  consumer text NOT NULL,
+  event_id text NOT NULL,
+  event_type text,
+  partition integer NOT NULL,
+  "offset" bigint NOT NULL,
+  key bytea,
+  -- [name, text | null | {"base64": text}] each, in the record's order.
+  headers jsonb NOT NULL,
+  value bytea,
+  record_at timestamptz NOT NULL,
+  status text NOT NULL CHECK (status IN ('pending', 'replaying', 'held', 'dead', 'resolved', 'ignored')),
+  error_class text,
+  error_code text,
+  error_text text,
+  -- Failed attempts to apply this dead letter.
+  attempts integer NOT NULL DEFAULT 0,
+  first_failed_at timestamptz,
+  last_failed_at timestamptz,
+  -- Time of the next automatic retry of a pending dead letter; NULL: it waits for an operator.
+  next_retry_at timestamptz,
+  -- Since when it is replaying.
+  replaying_since timestamptz,
+  -- The dead letter that a held one waits for.
+  held_behind bigint,
+  acted_by text,
+  acted_at timestamptz,
+  halt_reason text,
+  scope text,
+  shared_id text,
+  version bigint,
+  is_accepted boolean NOT NULL DEFAULT false,
+  error_summary text,
+  UNIQUE (consumer, event_id)
+);
+COMMENT ON TABLE walpost.consumer_dead_letter IS 'events that could not be applied yet; walpost.consumer_replay(id) and walpost.consumer_ignore(id, reason) act on them';
+COMMENT ON COLUMN walpost.consumer_dead_letter.halt_reason IS 'dead_letters.guard stopped the consumer here; it does not start until this dead letter is replayed or ignored';
+COMMENT ON COLUMN walpost.consumer_dead_letter.scope IS 'as in walpost.inbox; a dead letter holds its key only in this scope';
+COMMENT ON COLUMN walpost.consumer_dead_letter.shared_id IS 'the id that the handler gets, if another event had it first and event_id has a suffix';
+COMMENT ON COLUMN walpost.consumer_dead_letter.version IS 'the event''s version; dead letters with code version_gap are applied in this order';
+COMMENT ON COLUMN walpost.consumer_dead_letter.is_accepted IS 'an operator has replayed it although its version is out of order';
+COMMENT ON COLUMN walpost.consumer_dead_letter.error_summary IS 'error_text without what it quotes of the event; NULL: all of it is private';
+-- The dead letters of a key in their order. A key may be longer than an index entry.
+CREATE INDEX consumer_dead_letter_key ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), id)
+  WHERE status IN ('pending', 'replaying', 'held', 'dead');
+CREATE INDEX consumer_dead_letter_open ON walpost.consumer_dead_letter (consumer, partition, id)
+  WHERE status IN ('pending', 'replaying');
+-- One missing event can leave very many with code version_gap, and no statement may read them all.
+CREATE INDEX consumer_dead_letter_gap ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), version, id)
+  WHERE status IN ('pending', 'replaying', 'held', 'dead') AND error_code = 'version_gap';
+CREATE INDEX consumer_dead_letter_holding ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), id)
+  WHERE status IN ('pending', 'replaying', 'held', 'dead') AND error_code IS DISTINCT FROM 'version_gap';
+CREATE INDEX consumer_dead_letter_due ON walpost.consumer_dead_letter (consumer, partition, id)
+  WHERE status IN ('pending', 'replaying') AND (status = 'replaying' OR next_retry_at IS NOT NULL);
+
+CREATE TABLE walpost.covered_partition (
+  partition oid PRIMARY KEY,
+  -- The result of walpost.attached. It changes if the partition is attached again, and this row is then void.
+  attached pg_catalog.xid8 NOT NULL,
+  -- As in walpost.covered. 0: the rows that the partition held were published from the table, or given up.
+  since_xid pg_catalog.xid8 NOT NULL,
+  above text,
+  order_by text
+);
+COMMENT ON TABLE walpost.covered_partition IS 'which rows each partition may have held before it was attached; the stream does not contain them';
+
+CREATE TABLE walpost.idempotency_key (
+  scope text NOT NULL,
+  key text NOT NULL,
+  request_sha256 bytea NOT NULL,
+  status integer,
+  answer text,
+  expires_at timestamptz NOT NULL,
+  PRIMARY KEY (scope, key)
+);
+COMMENT ON TABLE walpost.idempotency_key IS 'the answers of finished requests; see walpost.idempotency_begin';
+COMMENT ON COLUMN walpost.idempotency_key.status IS 'NULL until walpost.idempotency_finish, which comes before the commit';
+CREATE INDEX ON walpost.idempotency_key (expires_at);
+
+CREATE TABLE walpost.consumer_version (
+  consumer text NOT NULL,
+  -- A key may be longer than an index entry.
+  key_sha256 bytea NOT NULL,
+  version bigint,
+  applied_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
+  scope text,
+  PRIMARY KEY (consumer, key_sha256)
+);
+COMMENT ON TABLE walpost.consumer_version IS 'the highest version that walpost consume has applied of each key; an event with a lower one is passed over';
+COMMENT ON COLUMN walpost.consumer_version.version IS 'NULL: none was applied yet; the row exists to be locked';
+COMMENT ON COLUMN walpost.consumer_version.scope IS 'the aggregate type that uses the row of a plain key; NULL: any';
+CREATE INDEX consumer_version_old ON walpost.consumer_version (consumer, applied_at);
+
+CREATE TABLE walpost.consumer_first_start (
+  consumer text PRIMARY KEY,
+  -- The brokers and the topic. A start with others is a new first start.
+  source text NOT NULL,
+  started_at timestamptz NOT NULL,
+  topic_was_missing boolean NOT NULL DEFAULT false
+);
+COMMENT ON TABLE walpost.consumer_first_start IS 'consumers with from = "latest" that were started, and have no positions yet';
+
+-- Not columns of walpost.consumer_position, whose row is locked for as long as a function runs.
+CREATE TABLE walpost.consumer_subscription (
+  consumer text PRIMARY KEY,
+  -- The queue may have this many messages that were returned to it.
+  prefetch integer NOT NULL,
+  -- Subscriptions that got messages while the position stood at next_offset.
+  attempts integer NOT NULL,
+  next_offset bigint NOT NULL
+);
+COMMENT ON TABLE walpost.consumer_subscription IS 'the last subscription of walpost consume to each RabbitMQ queue';
+
+CREATE TABLE walpost.consumer_scope (
+  consumer text PRIMARY KEY,
+  plain_scope text
+);
+COMMENT ON TABLE walpost.consumer_scope IS 'for handler http: the scope whose event ids are sent without a suffix; a change would change Idempotency-Keys';
+COMMENT ON COLUMN walpost.consumer_scope.plain_scope IS 'NULL: none, because several scopes had used plain ids before this row was written';
+
+--
+-- Views
+--
+
+CREATE VIEW walpost.open_event AS
+  SELECT c.outbox, d.event_id FROM walpost.dead_letter d JOIN (SELECT DISTINCT outbox FROM walpost.covered) c ON d.outbox IN (c.outbox, '')
+  WHERE d.event_id IS NOT NULL AND d.status IN ('pending', 'replaying', 'held', 'dead');
+COMMENT ON VIEW walpost.open_event IS 'events of each outbox table that are not published yet because of a dead letter; their rows stay';
+
+--
+-- Types
+--
+
+CREATE TYPE walpost.event AS (
+  id text,
+  type text,
+  key text,
+  occurred_at timestamptz,
+  -- Name to text; bytes that are not UTF-8 as {"base64": text}.
+  headers jsonb,
+  -- NULL only for a tombstone.
+  payload jsonb,
+  partition integer,
+  "offset" bigint
+);
+COMMENT ON TYPE walpost.event IS 'what walpost consume passes to the function of a handler';
+
+CREATE TYPE walpost.bounds AS (
+  partition oid,
+  outbox text,
+  -- Transaction numbers of 64 bits. The next one completes the 32 bits of a row's xmin.
+  next_xid bigint,
+  -- Rows of older transactions may precede the slot or the partition.
+  since_xid bigint,
+  -- Rows of older transactions are published, or dead letters. NULL: no row may be removed.
+  published_xid bigint,
+  -- The same, as of keep ago.
+  old_xid bigint,
+  -- The type of order_by, if it is a number or a time.
+  order_type oid,
+  -- Rows up to this order_by may precede the slot or the partition, whatever their xmin. NULL: none does. Infinity: any may.
+  above numeric,
+  -- Rows up to this order_by are older than keep, whatever their xmin.
+  old_number numeric,
+  -- The event ids and values of order_by of open dead letters, as keys; they spare most rows a look-up. NULL: there are too many.
+  letter_keys jsonb
+);
+COMMENT ON TYPE walpost.bounds IS 'what walpost.proof passes to walpost.verdict; only partition is meant for your statements';
+
+--
+-- Functions
+--
+
+-- Raises the error for a refused action, with the status of the dead letter and the last action on it. The detail has the same as JSON.
+CREATE FUNCTION walpost.refuse(id bigint, status text, held_behind bigint, acted_by text, acted timestamptz, verb text) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  acted_at text := to_char(acted AT TIME ZONE 'UTC', 'YYYY-MM-DD"T"HH24:MI:SS"Z"');
+BEGIN
+  RAISE EXCEPTION USING ERRCODE = 'P0001',
+    MESSAGE = format('dead letter %s cannot be %s: it is %s%s%s', id, verb, status,
+      CASE WHEN status = 'held' AND held_behind IS NOT NULL THEN format(' and waits behind %s', held_behind) ELSE '' END,
+      CASE WHEN acted_by IS NOT NULL THEN format(' (by %s at %s)', acted_by, acted_at) ELSE '' END),
+    DETAIL = json_build_object('id', id, 'status', status, 'held_behind', held_behind, 'acted_by', acted_by, 'acted_at', acted_at);
+END $$;
+
+-- Locks the dead letter if its status allows the action. Of two concurrent actions the second waits, then fails with the status that the
+-- first one set. If setting walpost.slot names a slot, dead letters of others are not found.
+CREATE FUNCTION walpost.seize(letter_id bigint, verb text, allowed text[]) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  l walpost.dead_letter%ROWTYPE;
+BEGIN
+  SELECT * INTO l FROM walpost.dead_letter d WHERE d.id = letter_id AND d.slot = coalesce(nullif(current_setting('walpost.slot', true), ''), d.slot)
+  FOR UPDATE;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('there is no dead letter %s', coalesce(letter_id::text, 'NULL'));
+  END IF;
+  IF l.status <> ALL (allowed) THEN
+    PERFORM walpost.refuse(l.id, l.status, l.held_behind, l.acted_by, l.acted_at, verb);
+  END IF;
+END $$;
+
+-- Logs the action and notifies the publisher, which then reads the dead letter. The message itself has no effect.
+CREATE FUNCTION walpost.acted(letter walpost.dead_letter, verb text, detail jsonb) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  -- Over HTTP everybody acts as the publisher's role.
+  client text := nullif(current_setting('walpost.client', true), '');
+BEGIN
+  IF client IS NOT NULL THEN
+    detail := coalesce(detail, '{}') || jsonb_build_object('client', client);
+  END IF;
+  INSERT INTO walpost.audit_log (who, verb, dead_letter_id, event_id, detail)
+  VALUES (session_user, verb, letter.id, letter.event_id, detail);
+  PERFORM pg_logical_emit_message(true, 'walpost.command', json_build_object('v', 1, 'slot', letter.slot, 'id', letter.id)::text);
+END $$;
+
+CREATE FUNCTION walpost.replay(id bigint) RETURNS text
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  l walpost.dead_letter%ROWTYPE;
+BEGIN
+  PERFORM walpost.seize(replay.id, 'replayed', ARRAY['pending', 'dead']);
+  UPDATE walpost.dead_letter d SET status = 'replaying', next_retry_at = NULL, acted_by = session_user, acted_at = clock_timestamp()
+  WHERE d.id = replay.id RETURNING d.* INTO l;
+  PERFORM walpost.acted(l, 'replay', NULL);
+  RETURN l.status;
+END $$;
+COMMENT ON FUNCTION walpost.replay(bigint) IS 'publishes a dead letter with status pending or dead again; returns its new status';
+
+-- Also accepts a dead letter that has been replaying for a minute: no publisher runs, or its partition accepts no records. If it arrives
+-- later, it stays ignored.
+-- It also accepts an original that its resend has closed, because scripts resend and then ignore.
+CREATE FUNCTION walpost.ignore(id bigint, reason text) RETURNS text
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  l walpost.dead_letter%ROWTYPE;
+  allowed text[] := ARRAY['pending', 'dead', 'held'];
+BEGIN
+  IF coalesce(btrim(reason), '') = '' THEN
+    RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('cannot ignore dead letter %s without a reason', ignore.id);
+  END IF;
+  IF EXISTS (SELECT FROM walpost.dead_letter d WHERE d.id = ignore.id AND d.status = 'replaying'
+      AND coalesce(d.acted_at, d.last_failed_at, d.committed_at) < clock_timestamp() - interval '1 minute') THEN
+    allowed := allowed || 'replaying'::text;
+  END IF;
+  -- The lock comes first, because the publisher may be closing it.
+  SELECT * INTO l FROM walpost.dead_letter d WHERE d.id = ignore.id FOR UPDATE;
+  IF l.status = 'ignored' AND l.position_lsn IS NOT NULL AND EXISTS (
+      SELECT FROM (SELECT * FROM walpost.dead_letter d WHERE d.event_id = l.event_id OFFSET 0) r
+      WHERE r.position_lsn IS NULL AND r.id > l.id AND r.slot = l.slot AND r.outbox IN (l.outbox, '') AND r.status = 'resolved') THEN
+    allowed := allowed || 'ignored'::text;
+  END IF;
+  PERFORM walpost.seize(ignore.id, 'ignored', allowed);
+  UPDATE walpost.dead_letter d SET status = 'ignored', next_retry_at = NULL, acted_by = session_user, acted_at = clock_timestamp()
+  WHERE d.id = ignore.id RETURNING d.* INTO l;
+  PERFORM walpost.acted(l, 'ignore', jsonb_build_object('reason', reason));
+  RETURN l.status;
+END $$;
+COMMENT ON FUNCTION walpost.ignore(bigint, text) IS 'ignores a dead letter with status pending, dead or held, for a reason; returns its new status';
+
+-- Setting walpost.outbox names the event's table, because several tables may use the same id.
+--
+-- If the first dead letter of the original's key has an open resend, this one is held. The publisher releases the resends of a key
+-- one by one, in the order of their originals. An earlier release leaves them held.
+CREATE FUNCTION walpost.resend(event_id text) RETURNS text
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  l walpost.dead_letter%ROWTYPE;
+  original walpost.dead_letter%ROWTYPE;
+  older walpost.dead_letter%ROWTYPE;
+  slots text[];
+  -- Without a table the publisher searches for the event, and refuses it if several tables have it.
+  wanted text := nullif(current_setting('walpost.outbox', true), '');
+  tables text[];
+  first_id bigint;
+  behind bigint;
+BEGIN
+  IF coalesce(resend.event_id, '') = '' THEN
+    RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = 'resend needs an event id';
+  END IF;
+  SELECT array_agg(s.slot ORDER BY s.slot) INTO slots FROM walpost.slot s;
+  IF current_setting('walpost.slot', true) = ANY (slots) THEN
+    slots := ARRAY[current_setting('walpost.slot')];
+  END IF;
+  -- One at a time for each event, so that a concurrent call sees the dead letter of the first one. The server has room for only
+  -- a few thousand advisory locks, so the original's row serves where there is one.
+  SELECT * INTO original FROM walpost.dead_letter o WHERE o.id = (
+    SELECT max(d.id) FROM (SELECT * FROM walpost.dead_letter e WHERE e.event_id = resend.event_id OFFSET 0) d
+    WHERE d.slot = ANY (slots) AND d.position_lsn IS NOT NULL AND (wanted IS NULL OR d.outbox = wanted)) FOR UPDATE;
+  IF NOT FOUND THEN
+    PERFORM pg_advisory_xact_lock(hashtext('walpost.resend'), hashtext(resend.event_id));
+  END IF;
+  IF wanted IS NULL THEN
+    SELECT array_agg(DISTINCT d.outbox ORDER BY d.outbox) INTO tables FROM walpost.dead_letter d
+    WHERE d.event_id = resend.event_id AND d.slot = ANY (slots) AND d.outbox <> '';
+    IF cardinality(tables) > 1 THEN
+      RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('event %s is in several tables: %s; name one: SET walpost.outbox = %L',
+        resend.event_id, array_to_string(tables, ', '), tables[1]);
+    END IF;
+  END IF;
+  IF original.status IN ('pending', 'held', 'dead') THEN
+    SELECT d.id INTO first_id FROM walpost.dead_letter d
+    WHERE d.slot = original.slot AND sha256(d.key) = sha256(original.key) AND d.key = original.key AND d.topic = original.topic
+      AND d.status IN ('pending', 'replaying', 'held', 'dead') AND d.position_lsn IS NOT NULL
+    ORDER BY d.life, d.position_lsn, d.position_ordinal LIMIT 1;
+    -- After a change of the mapping it can wait behind another key. A held original is itself the first if its own resend has failed.
+    SELECT f.id INTO behind FROM walpost.dead_letter f
+    WHERE f.id IN (first_id, original.held_behind) AND (f.id <> original.id OR f.status = 'held') AND EXISTS (
+      SELECT FROM (SELECT * FROM walpost.dead_letter d WHERE d.event_id = f.event_id OFFSET 0) r
+      WHERE r.position_lsn IS NULL AND r.id > f.id AND r.slot = f.slot AND r.outbox IN (f.outbox, '')
+        AND r.status IN ('pending', 'replaying', 'held', 'dead'))
+    ORDER BY f.life, f.position_lsn, f.position_ordinal LIMIT 1;
+  END IF;
+  -- Already being published, or waiting for an older event of its key that nobody has resent.
+  SELECT * INTO l FROM walpost.dead_letter d WHERE d.event_id = resend.event_id AND d.slot = ANY (slots) AND d.status IN ('held', 'replaying')
+    AND (wanted IS NULL OR d.outbox IN (wanted, '')) AND (behind IS NULL OR d.id <> original.id) ORDER BY d.status, d.id DESC LIMIT 1;
+  IF FOUND THEN
+    PERFORM walpost.refuse(l.id, l.status, l.held_behind, l.acted_by, l.acted_at, 'resent');
+  END IF;
+  -- The event's own dead letter has more data than that of an earlier resend.
+  SELECT * INTO older FROM walpost.dead_letter d WHERE d.event_id = resend.event_id AND d.slot = ANY (slots) AND (wanted IS NULL OR d.outbox IN (wanted, ''))
+  ORDER BY d.error_class = 'resend' NULLS FIRST, d.id DESC LIMIT 1;
+  IF NOT FOUND THEN
+    IF slots IS NULL THEN
+      RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = 'no slot publishes from this database';
+    ELSIF cardinality(slots) = 1 THEN
+      older.slot := slots[1];
+    ELSE
+      RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('several slots publish from this database: %s', array_to_string(slots, ', ')),
+        HINT = 'Select the slot: SET walpost.slot = ''name''.';
+    END IF;
+  END IF;
+  INSERT INTO walpost.dead_letter AS d (slot, outbox, event_id, topic, status, held_behind, error_class, acted_by, acted_at)
+  VALUES (older.slot, coalesce(wanted, ''), resend.event_id, coalesce(older.topic, ''), CASE WHEN behind IS NULL THEN 'replaying' ELSE 'held' END,
+    nullif(behind, original.id), 'resend', session_user, clock_timestamp())
+  RETURNING d.* INTO l;
+  PERFORM walpost.acted(l, 'resend', NULL);
+  RETURN l.status;
+END $$;
+COMMENT ON FUNCTION walpost.resend(text) IS 'publishes an event once more, from its dead letter or the outbox table; returns the status of the new dead letter';
+
+-- Writes one line of JSON, then the payload's bytes. Values have the format in which the publisher receives those of a row.
+CREATE FUNCTION walpost.emit_event(aggregate_type text, aggregate_id text, event_type text, payload_is text, payload bytea, headers jsonb, event_id uuid,
+  schema_version integer, aggregate_version bigint, occurred_at timestamptz) RETURNS uuid
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET timezone = 'UTC' SET datestyle = 'ISO' AS $$
+DECLARE
+  id uuid := event_id;
+  line text;
+BEGIN
+  IF id IS NULL AND current_setting('server_version_num')::integer >= 180000 THEN
+    id := uuidv7();
+  ELSIF id IS NULL THEN
+    id := gen_random_uuid();
+  END IF;
+  SELECT row_to_json(e)::text INTO line FROM (SELECT 1 AS v, id AS event_id, emit_event.aggregate_type, emit_event.aggregate_id,
+    emit_event.aggregate_version, emit_event.event_type, emit_event.schema_version, emit_event.occurred_at::text AS occurred_at, emit_event.headers,
+    CASE WHEN emit_event.payload IS NOT NULL THEN payload_is END AS payload) AS e;
+  PERFORM pg_logical_emit_message(true, 'walpost',
+    convert_to(line, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END) || '\x0a'::bytea || coalesce(emit_event.payload, ''));
+  RETURN id;
+END $$;
+
+-- SECURITY DEFINER: the right to write messages directly (by default of all roles) can then be limited to the owner of these functions.
+CREATE FUNCTION walpost.emit(aggregate_type text, aggregate_id text, event_type text, payload jsonb, headers jsonb DEFAULT NULL, event_id uuid DEFAULT NULL,
+  schema_version integer DEFAULT 1, aggregate_version bigint DEFAULT NULL, occurred_at timestamptz DEFAULT now()) RETURNS uuid
+LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+  SELECT walpost.emit_event(aggregate_type, aggregate_id, event_type, 'json',
+    convert_to(payload::text, CASE getdatabaseencoding() WHEN 'SQL_ASCII' THEN 'SQL_ASCII' ELSE 'UTF8' END), headers, event_id, schema_version,
+    aggregate_version, occurred_at)
+$$;
+COMMENT ON FUNCTION walpost.emit IS 'publishes an event with this transaction, without a row; returns its id';
+
+CREATE FUNCTION walpost.emit_bytes(aggregate_type text, aggregate_id text, event_type text, payload bytea, headers jsonb DEFAULT NULL, event_id uuid DEFAULT NULL,
+  schema_version integer DEFAULT 1, aggregate_version bigint DEFAULT NULL, occurred_at timestamptz DEFAULT now()) RETURNS uuid
+LANGUAGE sql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+  SELECT walpost.emit_event(aggregate_type, aggregate_id, event_type, 'bytes', payload, headers, event_id, schema_version, aggregate_version, occurred_at)
+$$;
+COMMENT ON FUNCTION walpost.emit_bytes IS 'publishes an event of any bytes with this transaction, without a row; returns its id';
+
+-- A row has the last 32 bits of the number; none is newer than the next one.
+CREATE FUNCTION walpost.writer(row_xmin xid) RETURNS xid8
+LANGUAGE sql STABLE AS $$
+  SELECT (pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint
+    - ((pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint - row_xmin::text::bigint) & 4294967295))::text::pg_catalog.xid8
+$$;
+COMMENT ON FUNCTION walpost.writer IS 'the transaction that wrote a row, by the row''s xmin';
+
+-- What a table held before it became a partition was not published.
+-- A partition also joins the outbox when a partitioned table above it is attached.
+CREATE FUNCTION walpost.attached(partition oid) RETURNS xid8
+LANGUAGE sql STABLE SET search_path = pg_catalog, pg_temp AS $$
+  SELECT (max(walpost.writer(i.xmin)::text::bigint) + 1)::text::xid8 FROM pg_inherits i
+  WHERE i.inhrelid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(attached.partition)) || attached.partition)
+$$;
+COMMENT ON FUNCTION walpost.attached IS 'the first transaction whose rows of a partition were published; NULL of other tables';
+
+-- Where each slot of a table, or of the table that a partition belongs to, stood that long ago. Without a position nothing may be removed: the slot
+-- is lost, is about to publish rows of the table again, or did not yet exist.
+-- It also returns a row without a position for each shard that has no slot.
+-- That applies to each group.
+-- A slot that has the table's name with another oid, as after a restore, holds all rows back until it is recovered.
+CREATE FUNCTION walpost.horizon(outbox regclass, keep interval DEFAULT '0') RETURNS TABLE (slot text, lsn pg_lsn, at timestamptz)
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH related AS MATERIALIZED (
+    -- The table itself, those that it is a partition of, and its partitions.
+    SELECT array_agg(c.oid::bigint) AS oids, array_agg(n.nspname || '.' || c.relname) AS names
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.oid = ANY (ARRAY(SELECT horizon.outbox::oid UNION SELECT relid FROM pg_partition_ancestors(horizon.outbox) UNION SELECT relid FROM pg_partition_tree(horizon.outbox)))
+  ), recorded AS MATERIALIZED (
+    SELECT s.slot, p.lsn, p.at, s.group_name
+    FROM walpost.slot s CROSS JOIN related t
+      CROSS JOIN LATERAL (SELECT s.system_identifier = (SELECT system_identifier::text FROM pg_control_system()) AS is_local,
+        -- A slot without a fingerprint may publish any table.
+        s.publication IS NULL OR NOT jsonb_path_exists(s.publication, '$.**.table')
+          OR jsonb_path_exists(s.publication, '$.**.table ? (@ == $oids[*])', jsonb_build_object('oids', t.oids)) AS has_oid OFFSET 0) k
+      LEFT JOIN LATERAL (
+        SELECT s.confirmed_lsn, s.updated_at WHERE horizon.keep <= '0' AND s.confirmed_lsn IS NOT NULL
+        UNION ALL (SELECT p.lsn, p.at FROM walpost.passed p WHERE horizon.keep > '0' AND p.slot = s.slot AND p.at <= now() - horizon.keep
+          -- Positions of earlier lives count, so that a recovery does not start keep again.
+          AND (p.life = s.life
+            -- A position above the slot's start and from before its creation was restored from another cluster.
+            OR (p.lsn <= s.consistent_point OR p.at > (SELECT m.at FROM walpost.mark m WHERE m.lsn <= s.consistent_point ORDER BY m.lsn DESC LIMIT 1))
+              -- A backfill of all rows does start keep again: it may publish old rows for the first time.
+              AND NOT EXISTS (SELECT FROM walpost.backfill b
+                WHERE b.slot = s.slot AND b.since_xid IS NULL AND b.since_time IS NULL AND b.requested_at > p.at))
+          ORDER BY p.at DESC LIMIT 1)
+      ) p (lsn, at) ON s.state = 'ready' AND k.is_local AND k.has_oid
+        AND EXISTS (SELECT FROM pg_replication_slots r WHERE r.slot_name = s.slot AND r.database = current_database() AND r.wal_status <> 'lost'
+          AND r.confirmed_flush_lsn <= s.reserved_lsn)
+        AND NOT EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND (b.read_to IS NULL OR b.reads_again OR b.read_to > coalesce(s.confirmed_lsn, '0/0')))
+    WHERE CASE WHEN NOT k.is_local THEN s.outboxes IS NULL ELSE k.has_oid END OR jsonb_path_query_array(s.outboxes, '$.*') ?| t.names
+  ), shards AS (
+    SELECT n.count, array_agg(n.number) AS numbers, regexp_replace(min(r.slot), '[0-9]+_of_[0-9]+$', '') AS stem
+    FROM recorded r, walpost.shard(r.slot) n GROUP BY r.group_name, n.count
+  )
+  SELECT r.slot, r.lsn, r.at FROM recorded r
+  UNION ALL SELECT s.stem || n || '_of_' || s.count, NULL, NULL FROM shards s, generate_series(1, s.count) n WHERE n <> ALL (s.numbers)
+$$;
+COMMENT ON FUNCTION walpost.horizon IS 'where each slot of an outbox table stood that long ago; NULL: no row may be removed';
+
+-- No row: nothing may be removed.
+CREATE FUNCTION walpost.published(outbox regclass, keep interval DEFAULT '0') RETURNS TABLE (after xid8, before xid8)
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT greatest(c.since_xid, walpost.attached(published.outbox),
+      -- One range serves all partitions, so it begins after the last one that may have been attached with rows.
+      (SELECT p.since_xid FROM walpost.partition_coverage(published.outbox) p WHERE p.above IS DISTINCT FROM '' ORDER BY p.since_xid DESC LIMIT 1)),
+    m.xid
+  FROM walpost.coverage(published.outbox) c, walpost.passed_mark(published.outbox, published.keep) m
+  WHERE m.xid > c.since_xid AND walpost.nameless_letter(published.outbox) IS NULL
+$$;
+COMMENT ON FUNCTION walpost.published IS 'transactions whose rows of an outbox table were published that long ago: after <= walpost.writer(xmin) < before';
+
+-- After a dead letter is closed, or has begun to wait for a version: the next one of its aggregate no longer waits.
+-- Statistics from before an incident make the indexes of open dead letters look empty, and the planner would read them whole.
+-- So each statement has either a key, or an id and no condition that such an index matches.
+CREATE FUNCTION walpost.consumer_release(letter_id bigint) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+  closed record;
+  following record;
+  candidates bigint[];
+BEGIN
+  SELECT d.consumer, d.key, d.scope INTO closed FROM walpost.consumer_dead_letter d WHERE d.id = letter_id;
+  SELECT o.id, o.scope INTO following FROM walpost.consumer_dead_letter o
+  WHERE o.consumer = closed.consumer AND sha256(o.key) = sha256(closed.key) AND o.key = closed.key
+    AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.error_code IS DISTINCT FROM 'version_gap' AND coalesce(o.scope = closed.scope, true)
+  ORDER BY o.id LIMIT 1;
+  IF NOT FOUND THEN
+    RETURN;
+  END IF;
+  candidates := ARRAY[following.id];
+  -- One without a scope holds the key in every scope. Only this case reads all dead letters of the key.
+  IF closed.scope IS DISTINCT FROM following.scope THEN
+    candidates := ARRAY(WITH first AS (
+        SELECT min(o.id) AS id, o.scope FROM walpost.consumer_dead_letter o
+        WHERE o.consumer = closed.consumer AND sha256(o.key) = sha256(closed.key) AND o.key = closed.key
+          AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.error_code IS DISTINCT FROM 'version_gap' GROUP BY o.scope)
+      SELECT n.id FROM first n WHERE NOT EXISTS (SELECT FROM first o WHERE o.id < n.id AND coalesce(o.scope = n.scope, true)));
+  END IF;
+  UPDATE walpost.consumer_dead_letter n SET status = 'replaying', replaying_since = clock_timestamp(), held_behind = NULL
+  WHERE n.id = ANY (candidates) AND n.status IS NOT DISTINCT FROM 'held';
+END $$;
+
+CREATE FUNCTION walpost.consumer_act(letter_id bigint, verb text, allowed text[], becomes text, detail jsonb) RETURNS text
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  l walpost.consumer_dead_letter%ROWTYPE;
+BEGIN
+  -- As the partition's owner does: an event that it is about to hold behind this dead letter is there when the key is released.
+  PERFORM FROM walpost.consumer_position p JOIN walpost.consumer_dead_letter d ON d.consumer = p.consumer AND d.partition = p.partition
+  WHERE d.id = letter_id FOR UPDATE OF p;
+  SELECT * INTO l FROM walpost.consumer_dead_letter d WHERE d.id = letter_id FOR UPDATE;
+  IF NOT FOUND THEN
+    RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('there is no dead letter %s', coalesce(letter_id::text, 'NULL'));
+  END IF;
+  IF l.status <> ALL (allowed) THEN
+    PERFORM walpost.refuse(l.id, l.status, l.held_behind, l.acted_by, l.acted_at, CASE verb WHEN 'replay' THEN 'replayed' ELSE 'ignored' END);
+  END IF;
+  UPDATE walpost.consumer_dead_letter d SET status = becomes, replaying_since = clock_timestamp(), next_retry_at = NULL, acted_by = session_user, acted_at = clock_timestamp()
+  WHERE d.id = letter_id;
+  IF becomes = 'ignored' THEN
+    PERFORM walpost.consumer_release(letter_id);
+  END IF;
+  INSERT INTO walpost.audit_log (who, verb, dead_letter_id, event_id, detail)
+  VALUES (session_user, verb, l.id, l.event_id, detail || jsonb_build_object('consumer', l.consumer));
+  RETURN becomes;
+END $$;
+
+-- The replay of an event whose version is out of order accepts that, and the replay of an ignored one opens it again.
+-- A selection limits this by setting walpost.replay_reach: 'open' refuses an ignored dead letter, and 'failed' also one that waits for a
+-- decision. The caller cannot test that itself, because an operator has no privilege to lock the row.
+-- Undoing an ignore accepts no gap: the event waits for its version again.
+CREATE FUNCTION walpost.consumer_replay(id bigint) RETURNS text
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  l record;
+  earlier bigint;
+  reach text := current_setting('walpost.replay_reach', true);
+  allowed text[] := CASE WHEN reach IN ('failed', 'open') THEN ARRAY['pending', 'dead'] ELSE ARRAY['pending', 'dead', 'ignored'] END;
+BEGIN
+  -- As in consumer_act. The error's code is read under this lock, because the partition's owner may change it.
+  PERFORM FROM walpost.consumer_position p JOIN walpost.consumer_dead_letter d ON d.consumer = p.consumer AND d.partition = p.partition
+  WHERE d.id = consumer_replay.id FOR UPDATE OF p;
+  SELECT d.id, d.consumer, d.key, d.scope, d.version, d.error_code, d.status, d.is_accepted INTO l
+  FROM walpost.consumer_dead_letter d WHERE d.id = consumer_replay.id;
+  IF reach = 'failed' AND l.error_code IN ('older_than_inbox', 'version_gap', 'version_late') THEN
+    RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('dead letter %s has code %s: replay it by its id or its code', l.id, l.error_code);
+  END IF;
+  IF coalesce(l.error_code, '') NOT IN ('version_gap', 'version_late') THEN
+    RETURN walpost.consumer_act(id, 'replay', allowed, 'replaying', '{}');
+  END IF;
+  IF l.status = 'ignored' AND l.error_code = 'version_gap' THEN
+    PERFORM walpost.consumer_act(id, 'replay', allowed, 'pending', '{}');
+    -- It is due, because its predecessor may have been applied meanwhile.
+    UPDATE walpost.consumer_dead_letter d SET is_accepted = false, next_retry_at = clock_timestamp() WHERE d.id = l.id;
+    RETURN 'pending';
+  END IF;
+  IF l.is_accepted AND l.status = 'replaying' THEN
+    RETURN l.status;
+  END IF;
+  -- The lower versions that wait go first, or they would be late.
+  FOR earlier IN
+    SELECT o.id FROM walpost.consumer_dead_letter o
+    WHERE l.error_code = 'version_gap' AND o.consumer = l.consumer AND sha256(o.key) = sha256(l.key) AND o.key = l.key
+      AND o.status = 'pending' AND o.error_code = 'version_gap' AND coalesce(o.scope = l.scope, true) AND (o.version, o.id) < (l.version, l.id)
+    UNION ALL SELECT l.id
+  LOOP
+    PERFORM walpost.consumer_act(earlier, 'replay', allowed, 'replaying', jsonb_build_object('accepted', l.error_code));
+    UPDATE walpost.consumer_dead_letter d SET is_accepted = true WHERE d.id = earlier;
+  END LOOP;
+  RETURN 'replaying';
+END $$;
+COMMENT ON FUNCTION walpost.consumer_replay(bigint) IS 'applies a consumer''s dead letter with status pending, dead or ignored; returns its new status';
+
+-- Also accepts a dead letter that has been replaying for a minute: no consumer runs, or its handler gives no answer.
+CREATE FUNCTION walpost.consumer_ignore(id bigint, reason text) RETURNS text
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  allowed text[] := ARRAY['pending', 'held', 'dead'];
+BEGIN
+  IF coalesce(btrim(reason), '') = '' THEN
+    RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('cannot ignore dead letter %s without a reason', id);
+  END IF;
+  IF EXISTS (SELECT FROM walpost.consumer_dead_letter d WHERE d.id = consumer_ignore.id AND d.replaying_since < clock_timestamp() - interval '1 minute') THEN
+    allowed := allowed || 'replaying'::text;
+  END IF;
+  RETURN walpost.consumer_act(id, 'ignore', allowed, 'ignored', jsonb_build_object('reason', reason));
+END $$;
+COMMENT ON FUNCTION walpost.consumer_ignore(bigint, text) IS 'ignores an open dead letter of a consumer, for a reason; returns its new status';
+
+-- Within a group, any slot without shards may have published a row, and so may any set of shards. Such a set has all rows only from its latest
+-- beginning on. Slots with different conditions do not have the same rows, so then the latest beginning of all counts. So does the latest one of the
+-- groups, because each must have published the row. Shards of one set whose filters differ leave rows out, and cover nothing.
+CREATE FUNCTION walpost.coverage(outbox regclass) RETURNS TABLE (root oid, name text, since_xid xid8, above text, order_by text)
+LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH recorded AS MATERIALIZED (
+    SELECT t.oid, c.*, s.count, r.group_name, row_number() OVER (PARTITION BY t.oid, r.group_name, s.count ORDER BY c.since_xid DESC, c.slot) AS lateness,
+      regexp_replace(f.filter, '( & 2147483647\) % \d+\)), \d+\)', '\1') AS common,
+      coalesce(CASE WHEN s.count = 1 THEN f.filter ELSE substring(f.filter FROM ' & 2147483647\) % \d+\), \d+\) AND (.*)\)$') END, '') AS condition
+    FROM pg_class t JOIN pg_namespace n ON n.oid = t.relnamespace JOIN walpost.covered c ON c.outbox = n.nspname || '.' || t.relname
+      CROSS JOIN walpost.shard(c.slot) s
+      LEFT JOIN walpost.slot r ON r.slot = c.slot
+      CROSS JOIN LATERAL (SELECT jsonb_path_query_first(r.publication, '$[*] ? (@.table == $oid)', jsonb_build_object('oid', t.oid::bigint)) ->> 'filter' AS filter
+        OFFSET 0) f
+    WHERE t.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(coverage.outbox)) || coverage.outbox::oid)
+      AND c.slot = ANY (ARRAY(SELECT h.slot FROM walpost.horizon(coverage.outbox) h))
+  ), of_group AS (
+    SELECT DISTINCT ON (w.group_name) w.* FROM recorded w WHERE w.count = 1 OR w.lateness = 1
+    ORDER BY w.group_name,
+      CASE WHEN (SELECT count(DISTINCT r.condition) > 1 FROM recorded r WHERE r.group_name = w.group_name) THEN w.since_xid END DESC, w.since_xid
+  )
+  SELECT w.oid, w.outbox, w.since_xid, CASE WHEN w.since_xid = '0' THEN '' ELSE w.above END, w.order_by
+  FROM of_group w
+  WHERE NOT EXISTS (SELECT FROM recorded r WHERE r.count > 1 GROUP BY r.oid, r.group_name, r.count HAVING count(DISTINCT r.common) > 1)
+  ORDER BY w.since_xid DESC LIMIT 1
+$$;
+COMMENT ON FUNCTION walpost.coverage IS 'internal: which rows an outbox table may have held before its first slot';
+
+-- One row for each table that stores rows of the outbox. Reads pg_inherits, because pg_partition_tree also returns partitions that the
+-- statement's snapshot does not show as attached.
+CREATE FUNCTION walpost.partition_coverage(outbox regclass)
+RETURNS TABLE (partition oid, attached xid8, since_xid xid8, above text, order_by text, is_recorded boolean)
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH RECURSIVE tree (oid) AS (
+    SELECT partition_coverage.outbox::oid
+    UNION ALL SELECT i.inhrelid FROM tree t JOIN pg_inherits i ON i.inhparent = t.oid
+      WHERE (SELECT c.relispartition FROM pg_class c WHERE c.oid = i.inhrelid)
+  ), leaf AS MATERIALIZED (
+    SELECT t.oid, walpost.attached(t.oid) AS attached,
+      -- No DDL updates the catalogue rows of system columns.
+      (SELECT walpost.writer(a.xmin) FROM pg_attribute a WHERE a.attrelid = t.oid AND a.attnum = -1) AS created
+    FROM tree t WHERE (SELECT c.relkind <> 'p' FROM pg_class c WHERE c.oid = t.oid)
+  )
+  SELECT l.oid, l.attached, coalesce(r.since_xid, l.attached, '0'),
+    CASE WHEN r.partition IS NOT NULL THEN r.above
+      -- The table's own coverage includes what was attached before the slot.
+      WHEN l.attached IS NULL OR l.attached <= (SELECT c.since_xid FROM walpost.coverage(partition_coverage.outbox) c) THEN ''
+      -- Created as a partition, or attached by the transaction that created it: since_xid excludes what that one wrote.
+      WHEN l.attached::text::bigint = l.created::text::bigint + 1 THEN '' END,
+    r.order_by, r.partition IS NOT NULL
+  FROM leaf l LEFT JOIN walpost.covered_partition r ON r.partition = l.oid AND r.attached = l.attached
+$$;
+COMMENT ON FUNCTION walpost.partition_coverage IS 'internal: which rows each partition of an outbox table may have held before it was attached';
+
+-- No row: a slot holds all rows back. xid is NULL if no mark of this cluster lies at or below lsn.
+CREATE FUNCTION walpost.passed_mark(outbox regclass, keep interval) RETURNS TABLE (lsn pg_lsn, xid xid8)
+LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT h.lsn, (SELECT m.xid FROM walpost.mark m
+    WHERE m.lsn <= h.lsn AND m.xmin = m.written_by::xid AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn)
+    ORDER BY m.lsn DESC LIMIT 1)
+  FROM (SELECT min(lsn) AS lsn FROM walpost.horizon(passed_mark.outbox, passed_mark.keep) HAVING bool_and(lsn IS NOT NULL)) h
+$$;
+COMMENT ON FUNCTION walpost.passed_mark IS 'internal: the LSN that every slot of an outbox table had passed that long ago, and the transaction of the last mark there';
+
+-- A message has no row, and any role may write one that is malformed. So its dead letter does not count.
+CREATE FUNCTION walpost.nameless_letter(outbox regclass) RETURNS bigint
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT d.id FROM walpost.dead_letter d WHERE d.event_id IS NULL AND d.order_by IS NULL
+    AND d.outbox IN (SELECT n.nspname || '.' || t.relname FROM pg_class t JOIN pg_namespace n ON n.oid = t.relnamespace
+      WHERE t.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(nameless_letter.outbox)) || nameless_letter.outbox::oid))
+    AND d.status IN ('pending', 'replaying', 'held', 'dead') AND NOT EXISTS (SELECT FROM jsonb_object_keys(d.raw) k WHERE k LIKE 'walpost.%')
+  LIMIT 1
+$$;
+COMMENT ON FUNCTION walpost.nameless_letter IS 'internal: an open dead letter whose row cannot be identified; it holds all rows of the table back';
+
+CREATE FUNCTION walpost.order_number(value text, type oid) RETURNS numeric
+LANGUAGE sql STABLE RETURN CASE
+  WHEN type = 1184 THEN extract(epoch FROM value::timestamptz)
+  WHEN type = 1114 THEN extract(epoch FROM value::timestamp)
+  WHEN type IS NOT NULL THEN value::numeric END;
+COMMENT ON FUNCTION walpost.order_number IS 'internal: a value of order_by as a number';
+
+CREATE FUNCTION walpost.has_open_letter(outbox text, event_id text, order_by text) RETURNS boolean
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+  SELECT EXISTS (SELECT FROM walpost.dead_letter d WHERE d.event_id = has_open_letter.event_id AND d.outbox IN (has_open_letter.outbox, '')
+      AND d.status IN ('pending', 'replaying', 'held', 'dead'))
+    OR EXISTS (SELECT FROM walpost.dead_letter d WHERE d.order_by = has_open_letter.order_by AND d.outbox IN (has_open_letter.outbox, '')
+      AND d.status IN ('pending', 'replaying', 'held', 'dead'))
+$$;
+COMMENT ON FUNCTION walpost.has_open_letter IS 'internal: whether a row has an open dead letter';
+
+CREATE FUNCTION walpost.proof(outbox regclass, keep interval, order_by text) RETURNS SETOF walpost.bounds
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH covered AS MATERIALIZED (
+    SELECT * FROM walpost.coverage(proof.outbox)
+  ), ordering AS MATERIALIZED (
+    -- Other types may hold random values.
+    SELECT a.attnum, a.atttypid FROM pg_attribute a
+    WHERE a.attrelid = (SELECT root FROM covered) AND a.attname = proof.order_by AND a.atttypid IN (20, 21, 23, 1114, 1184, 1700)
+  ), numbers AS MATERIALIZED (
+    SELECT m.lsn, (m.numbers ->> s.oid::text)::numeric AS number
+    FROM walpost.mark m, (SELECT q.seqrelid AS oid FROM pg_depend d JOIN pg_sequence q ON q.seqrelid = d.objid
+      WHERE d.refclassid = 'pg_class'::regclass AND d.refobjid = (SELECT root FROM covered) AND d.refobjsubid = (SELECT attnum FROM ordering)
+        AND d.classid = d.refclassid AND d.deptype IN ('a', 'i') AND q.seqincrement > 0 AND NOT q.seqcycle LIMIT 1) s
+    WHERE m.numbers ? s.oid::text
+  ), old AS MATERIALIZED (
+    SELECT * FROM walpost.passed_mark(proof.outbox, proof.keep)
+  ), letters AS MATERIALIZED (
+    SELECT ARRAY[d.event_id, d.order_by] AS keys FROM walpost.dead_letter d
+    WHERE d.outbox IN ((SELECT name FROM covered), '') AND d.status IN ('pending', 'replaying', 'held', 'dead') LIMIT 1001
+  )
+  SELECT p.partition, c.name, pg_snapshot_xmax(pg_current_snapshot())::text::bigint,
+    CASE WHEN c.since_xid IS NULL THEN 9223372036854775807 ELSE greatest(c.since_xid, p.since_xid)::text::bigint END,
+    (SELECT m.xid::text::bigint FROM walpost.passed_mark(proof.outbox, '0') m
+      WHERE m.xid > (SELECT since_xid FROM covered) AND walpost.nameless_letter(proof.outbox) IS NULL),
+    (SELECT xid::text::bigint FROM old),
+    o.atttypid,
+    (SELECT max(coalesce(CASE WHEN b.order_by = proof.order_by THEN walpost.order_number(b.above, o.atttypid) END, 'Infinity'))
+      FROM (VALUES (c.above, c.order_by), (p.above, p.order_by)) b (above, order_by) WHERE b.above IS DISTINCT FROM ''),
+    -- The sequence's value at the last mark that every slot had passed keep ago; a lower one if the sequence was restarted since.
+    (SELECT min(number) FROM numbers WHERE lsn >= (SELECT max(lsn) FROM numbers WHERE lsn <= (SELECT lsn FROM old))),
+    CASE WHEN (SELECT count(*) FROM letters) <= 1000
+      THEN (SELECT coalesce(jsonb_object_agg(k, NULL::int), '{}') FROM letters, unnest(keys) k WHERE k IS NOT NULL) END
+  FROM walpost.partition_coverage(proof.outbox) p LEFT JOIN covered c ON true LEFT JOIN ordering o ON true
+$$;
+COMMENT ON FUNCTION walpost.proof IS 'the first argument of walpost.verdict, for each partition of an outbox table; join on partition = tableoid';
+
+-- A rewrite or an UPDATE gives a row a new xmin, but no new order_by. So xmin alone proves that a row is published, either proves its age,
+-- and both must show that the stream contained it.
+CREATE FUNCTION walpost.verdict(p walpost.bounds, row_xmin xid, order_by text, event_id text) RETURNS text
+LANGUAGE sql STABLE RETURN CASE
+  WHEN p.next_xid - ((p.next_xid - row_xmin::text::bigint) & 4294967295) >= p.since_xid
+    AND (p.next_xid - ((p.next_xid - row_xmin::text::bigint) & 4294967295) < p.published_xid
+      AND (p.next_xid - ((p.next_xid - row_xmin::text::bigint) & 4294967295) < p.old_xid
+        OR walpost.order_number(order_by, p.order_type) <= p.old_number)) IS NOT true THEN 'not_old_enough'
+  WHEN (p.letter_keys IS NULL OR p.letter_keys ?| ARRAY[event_id, order_by]) AND walpost.has_open_letter(p.outbox, event_id, order_by) THEN 'with_letter'
+  WHEN p.next_xid - ((p.next_xid - row_xmin::text::bigint) & 4294967295) >= p.since_xid
+    AND (p.above IS NULL OR walpost.order_number(order_by, p.order_type) > p.above) THEN 'removable'
+  ELSE 'before_slot' END;
+COMMENT ON FUNCTION walpost.verdict IS 'whether a row of an outbox table may be removed: removable, not_old_enough, with_letter or before_slot';
+
+CREATE FUNCTION walpost.quiet() RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  written regclass;
+BEGIN
+  -- The publisher sends rows as they arrive, so the message cannot take back earlier ones.
+  IF pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    SELECT l.relation INTO written FROM pg_locks l
+    WHERE l.pid = pg_backend_pid() AND l.mode = 'RowExclusiveLock' AND pg_stat_get_xact_tuples_inserted(l.relation) > 0
+      AND EXISTS (SELECT FROM walpost.slot s, (SELECT l.relation AS oid UNION SELECT relid FROM pg_partition_ancestors(l.relation)) t
+        WHERE jsonb_path_exists(s.publication, '$.**.table ? (@ == $oid)', jsonb_build_object('oid', t.oid::bigint)))
+    LIMIT 1;
+  END IF;
+  IF written IS NOT NULL THEN
+    RAISE WARNING 'rows that this transaction inserted into % before its first call of walpost.quiet() are published', written
+      USING HINT = 'If they must not be, roll back and call walpost.quiet() first.';
+  END IF;
+  -- Twice: the server orders a message by the LSN of its end and a row by that of its start. So a row that directly follows, in another
+  -- subtransaction, may be sent first.
+  PERFORM pg_logical_emit_message(true, 'walpost.quiet', s.quiet_key::text) FROM walpost.slot s, generate_series(1, 2) n ORDER BY n;
+END $$;
+COMMENT ON FUNCTION walpost.quiet IS 'rows that this transaction inserts into outbox tables from now on are not published';
+
+-- The key commits together with the request's effects, so a crash leaves both or neither, and no key needs a time-out.
+-- Under SERIALIZABLE a sequential scan locks the whole table, so requests with different keys would fail each other.
+CREATE FUNCTION walpost.idempotency_begin(key text, request text, scope text DEFAULT '', keep interval DEFAULT '24 hours',
+  OUT state text, OUT status integer, OUT answer text)
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
+#variable_conflict use_variable
+DECLARE
+  digest bytea := sha256(convert_to(coalesce(request, ''), getdatabaseencoding()));
+  stored walpost.idempotency_key;
+BEGIN
+  IF coalesce(octet_length(key), 0) NOT BETWEEN 1 AND 255 THEN
+    RAISE 'an idempotency key must have 1 to 255 bytes' USING ERRCODE = 'invalid_parameter_value',
+      HINT = 'Refuse the request, or handle it without walpost.idempotency_begin.';
+  END IF;
+  IF coalesce(octet_length(scope) > 255, true) THEN
+    RAISE 'the scope of an idempotency key must be text of at most 255 bytes' USING ERRCODE = 'invalid_parameter_value',
+      HINT = 'Pass the id of the client, or leave the scope out.';
+  END IF;
+  IF coalesce(keep <= interval '0', true) THEN
+    RAISE 'an idempotency key must be kept for some time' USING ERRCODE = 'invalid_parameter_value',
+      HINT = 'Pass a positive interval as keep, or leave it out.';
+  END IF;
+  -- The first look takes no lock, so that repeats of a finished request do not see each other as running. The second one finds a request
+  -- that committed between the first look and the lock.
+  FOR look IN 1..2 LOOP
+    SELECT * INTO stored FROM walpost.idempotency_key k WHERE (k.scope, k.key) = (scope, key) AND (k.expires_at > clock_timestamp() OR k.status IS NULL);
+    IF FOUND THEN
+      state := CASE WHEN stored.request_sha256 <> digest THEN 'conflict' WHEN stored.status IS NULL THEN 'running' ELSE 'done' END;
+      IF state = 'done' THEN
+        SELECT stored.status, stored.answer INTO status, answer;
+      END IF;
+      RETURN;
+    END IF;
+    IF look = 1 AND NOT pg_try_advisory_xact_lock(hashtextextended(ARRAY['walpost.idempotency', scope, key]::text, 0)) THEN
+      state := 'running';
+      RETURN;
+    END IF;
+  END LOOP;
+  -- A conflict is an expired key. Above READ COMMITTED it can also be a row that the snapshot lacks, which is a serialization failure.
+  INSERT INTO walpost.idempotency_key VALUES (scope, key, digest, NULL, NULL, clock_timestamp() + keep)
+  ON CONFLICT ON CONSTRAINT idempotency_key_pkey DO UPDATE
+    SET (request_sha256, status, answer, expires_at) = (excluded.request_sha256, NULL, NULL, excluded.expires_at);
+  state := 'new';
+END $$;
+COMMENT ON FUNCTION walpost.idempotency_begin IS 'state new: handle the request and call walpost.idempotency_finish in this transaction; done: send status and answer; running: try later; conflict: the key belongs to another request';
+
+CREATE FUNCTION walpost.idempotency_finish(key text, status integer, answer text, scope text DEFAULT '') RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
+#variable_conflict use_variable
+BEGIN
+  IF status IS NULL THEN
+    RAISE 'the status of an answer must not be NULL' USING ERRCODE = 'invalid_parameter_value', HINT = 'Pass any number, such as 200.';
+  END IF;
+  IF octet_length(answer) > 1048576 THEN
+    RAISE 'the answer has % bytes; at most 1 MiB is stored', octet_length(answer) USING ERRCODE = 'program_limit_exceeded',
+      HINT = 'Store the id of the result, and build the answer from that.';
+  END IF;
+  -- No row without a status is ever committed, so such a row is this transaction's.
+  UPDATE walpost.idempotency_key k SET status = status, answer = answer WHERE (k.scope, k.key) = (scope, key) AND k.status IS NULL;
+  IF NOT FOUND THEN
+    RAISE 'this transaction has no unfinished request with this idempotency key and scope' USING ERRCODE = 'object_not_in_prerequisite_state',
+      HINT = 'Call walpost.idempotency_finish once, with the key and scope for which walpost.idempotency_begin returned state new.';
+  END IF;
+END $$;
+COMMENT ON FUNCTION walpost.idempotency_finish IS 'stores the answer that repeats of the request get';
+
+CREATE FUNCTION walpost.idempotency_must_finish() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET enable_seqscan = off AS $$
+BEGIN
+  IF EXISTS (SELECT FROM walpost.idempotency_key WHERE (scope, key) = (NEW.scope, NEW.key) AND status IS NULL) THEN
+    RAISE 'walpost.idempotency_begin was called without walpost.idempotency_finish' USING ERRCODE = 'invalid_transaction_termination',
+      HINT = 'Call both in one transaction, with the work between them; turn autocommit off. To give the request up, roll back.';
+  END IF;
+  RETURN NULL;
+END $$;
+
+CREATE FUNCTION walpost.shard(slot text) RETURNS TABLE (number integer, count integer)
+LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $$
+  SELECT coalesce(min(m[1]::integer), 1), coalesce(min(m[2]::integer), 1)
+  FROM regexp_match(shard.slot, '_shard_([1-9][0-9]?)_of_([1-9][0-9]?)$') m
+  WHERE m[1]::integer <= m[2]::integer AND m[2]::integer <= 64
+    -- A slot without a shard may have such a name too. While the fingerprint is replaced by a fault, the name decides: that keeps more rows.
+    AND NOT EXISTS (SELECT FROM walpost.slot s WHERE s.slot = shard.slot
+      AND (s.publication IS NULL OR jsonb_path_exists(s.publication, '$.**.table') AND strpos(s.publication::text, 'hash_array(') = 0))
+$$;
+COMMENT ON FUNCTION walpost.shard IS 'internal: which shard a slot publishes, by its name and its row filter; 1 of 1 without shards';
+
+CREATE FUNCTION walpost.schema_version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 8';
+COMMENT ON FUNCTION walpost.schema_version IS 'the version of this schema, from which walpost init restores the row of walpost.meta';
+
+--
+-- Triggers
+--
+
+CREATE CONSTRAINT TRIGGER must_finish AFTER INSERT OR UPDATE ON walpost.idempotency_key DEFERRABLE INITIALLY DEFERRED
+  FOR EACH ROW WHEN (NEW.status IS NULL) EXECUTE FUNCTION walpost.idempotency_must_finish();
+
+--
+-- Privileges
+--
+
+REVOKE ALL ON ALL TABLES IN SCHEMA walpost FROM PUBLIC;
+
+REVOKE ALL ON ALL FUNCTIONS IN SCHEMA walpost FROM PUBLIC;
