@@ -325,6 +325,8 @@ fn without_postgresql_status_tells_what_the_publisher_knows_and_each_stop_tells_
     standby.wait_says("is held by", 20);
     standby.stop(0);
     let said = standby.log();
+    let waiting = said.lines().find(|line| line.contains("standby: slot"));
+    assert!(waiting.is_some_and(|line| line.contains("INFO")), "{said}");
     assert!(said.contains("in_flight_rows=0 wal_behind_it="), "{said}");
     assert!(!said.contains("wal_behind_it=\"0 B\""), "{said}");
 
