@@ -10,7 +10,7 @@
 
 use std::collections::{HashMap, HashSet};
 
-use tokio_postgres::{Client, Error, Row, types::Type};
+use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 
 use super::{OutboxSource, StoreError, Values, position_of, wal_end};
 use crate::{
@@ -256,10 +256,11 @@ impl DeadLetterLoader {
             (&self.confirmed.to_string(), Type::TEXT),
         ];
         let text = sql_file!("dead_letters/has_recently_resolved");
-        self.has_recently_resolved = client
-            .query_typed_one(text, values)
-            .await?
-            .try_get("has_any")?;
+        self.has_recently_resolved = match client.query_typed_one(text, values).await {
+            // Grants on single columns do not include `xmin`. A wrong yes only waits for the standbys.
+            Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => true,
+            row => row?.try_get("has_any")?,
+        };
         Ok(())
     }
 
