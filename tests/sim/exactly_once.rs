@@ -68,7 +68,7 @@ pub struct Promise {
     pub topic_rule: usize,
     /// Events that a doubt has covered since they last arrived. Each may arrive once more.
     pub doubted: BTreeSet<usize>,
-    /// Events that had arrived and whose dead letter was open, here or on the standby, when a doubt discarded its receipt.
+    /// Events that had arrived and whose dead letter was closed here but open on the standby, when a doubt discarded its receipt.
     pub doubted_letters: BTreeSet<usize>,
     /// Events that only an earlier cluster or topic has, and that the slot had not passed at the change.
     pub elsewhere: BTreeSet<usize>,
@@ -91,9 +91,14 @@ impl Outside<'_> {
             .map(|it| it.event)
             .collect();
         once.doubted.extend(&open);
+        let here = &self.postgres.disk.letters.rows;
+        let is_open_here = |event| {
+            here.values()
+                .any(|it| it.event == event && it.status.is_open())
+        };
         let arrived: Vec<usize> = open
             .into_iter()
-            .filter(|it| kafka.events[*it].has_arrived)
+            .filter(|it| kafka.events[*it].has_arrived && !is_open_here(*it))
             .collect();
         kafka.once.doubted_letters.extend(arrived);
         kafka.doubt_left_records();

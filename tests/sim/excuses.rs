@@ -173,8 +173,7 @@ impl World {
             let on_primary = self.postgres.disk.letters.rows.get(id);
             if on_primary.is_none_or(|it| !it.status.is_open())
                 && kafka.events[letter.event].has_arrived
-                && (kafka.once.doubted_letters.remove(&letter.event)
-                    || kafka.once.doubted.contains(&letter.event))
+                && kafka.once.doubted_letters.remove(&letter.event)
             {
                 // The doubt covers the letter as well as the row, which the stream may have sent again since.
                 kafka.once.doubted.insert(letter.event);
