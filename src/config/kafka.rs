@@ -130,10 +130,6 @@ fn client_settings(kafka: &Kafka, all: &Properties) -> Result<Vec<(String, Strin
     if kafka.token.source().is_some() && all.get("sasl.mechanism").is_none() {
         settings.push(("sasl.mechanism".into(), "OAUTHBEARER".into()));
     }
-    // Azure drops a connection that is idle for 240 s without telling the client.
-    if brokers::is_event_hubs(&kafka.brokers) && all.get("connections.max.idle.ms").is_none() {
-        settings.push(("connections.max.idle.ms".into(), "230000".into()));
-    }
     Ok(settings)
 }
 
@@ -540,15 +536,14 @@ mod tests {
     }
 
     #[test]
-    fn event_hubs_get_no_compression_and_no_idle_connections() {
+    fn event_hubs_get_no_compression() {
         let mut hubs = Kafka {
             brokers: "shop.servicebus.windows.net:9093".into(),
             ..Kafka::default()
         };
-        let idle = ("connections.max.idle.ms".to_owned(), "230000".to_owned());
         let none = ("compression.type".into(), "none".into());
-        assert_eq!(producer_settings(&hubs).unwrap(), [idle.clone(), none]);
-        assert_eq!(consumer_settings(&hubs).unwrap(), [idle]);
+        assert_eq!(producer_settings(&hubs).unwrap(), [none]);
+        assert_eq!(consumer_settings(&hubs).unwrap(), []);
         let own = [
             ("compression.type", "gzip"),
             ("connections.max.idle.ms", "9"),

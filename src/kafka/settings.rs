@@ -117,10 +117,7 @@ pub fn copy_producer(
 /// Settings of a reader of topics. The user's are a producer's; what doesn't concern a reader is
 /// passed over by the client library.
 pub fn reader(brokers: &str, properties: &[(String, String)], client_id: &str) -> ClientConfig {
-    let mut settings = ClientConfig::new();
-    settings
-        .set("client.id", client_id)
-        .set("socket.keepalive.enable", "true");
+    let mut settings = for_any_client(client_id);
     pass_on(properties, &mut settings);
     settings
         .set("bootstrap.servers", brokers)
@@ -137,10 +134,8 @@ pub fn reader(brokers: &str, properties: &[(String, String)], client_id: &str) -
 /// Settings of a member of a group that keeps its positions elsewhere. The user's are a producer's, too: what doesn't
 /// concern a reader is passed over by the client library.
 pub fn member(brokers: &str, properties: &[(String, String)], group: &str) -> ClientConfig {
-    let mut settings = ClientConfig::new();
+    let mut settings = for_any_client(&format!("walpost-{group}"));
     settings
-        .set("client.id", format!("walpost-{group}"))
-        .set("socket.keepalive.enable", "true")
         .set("isolation.level", "read_committed")
         // Read ahead of each partition, and at a time, as compressed: it may be ten times as much here.
         .set("queued.max.messages.kbytes", "512")
@@ -166,6 +161,18 @@ pub fn member(brokers: &str, properties: &[(String, String)], group: &str) -> Cl
     settings
 }
 
+/// Returns the defaults of producers and readers alike.
+fn for_any_client(client_id: &str) -> ClientConfig {
+    let mut settings = ClientConfig::new();
+    settings
+        .set("client.id", client_id)
+        .set("socket.keepalive.enable", "true")
+        // Gateways such as Azure's silently forget a connection after 240 idle seconds, and the system's
+        // keep-alive probes begin only after hours.
+        .set("connections.max.idle.ms", "230000");
+    settings
+}
+
 /// The user's own. The wrapper would keep from us what `debug` asks the library to tell, and with a
 /// quiet log of ours also why connections end.
 fn pass_on(properties: &[(String, String)], settings: &mut ClientConfig) {
@@ -181,15 +188,12 @@ fn pass_on(properties: &[(String, String)], settings: &mut ClientConfig) {
 }
 
 fn common(brokers: &str, properties: &[(String, String)], client_id: &str) -> ClientConfig {
-    let mut settings = ClientConfig::new();
+    let mut settings = for_any_client(client_id);
     settings
-        .set("client.id", client_id)
         .set("partitioner", PARTITIONER)
         .set("allow.auto.create.topics", "false")
         // librdkafka's 5 ms would be most of an event's latency. The sink collects a backlog into batches itself.
         .set("linger.ms", "0")
-        // A half-open connection is noticed without waiting for a request to time out.
-        .set("socket.keepalive.enable", "true")
         // One request that gets no answer holds up a whole producer. Brokers wait for their replicas for 30 s.
         .set("socket.timeout.ms", LONGEST_REQUEST.as_millis().to_string());
     pass_on(properties, &mut settings);
@@ -200,4 +204,20 @@ fn common(brokers: &str, properties: &[(String, String)], client_id: &str) -> Cl
         // An outage pauses; it never fails a record.
         .set("message.timeout.ms", "0");
     settings
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn each_client_closes_idle_connections_unless_the_user_says_otherwise() {
+        const IDLE: &str = "connections.max.idle.ms";
+        for settings in [common, reader, member] {
+            let default = duration(&settings("broker", &[], "id"), IDLE).unwrap();
+            assert!((1..240).contains(&default.as_secs()));
+            let own = [(IDLE.to_owned(), "0".to_owned())];
+            assert_eq!(settings("broker", &own, "id").get(IDLE), Some("0"));
+        }
+    }
 }
