@@ -437,13 +437,13 @@ pub fn unchanged(
         ));
     }
     let today = facts.fingerprint().unwrap_or_default();
-    if record
+    let Some(was) = record
         .publication
         .as_ref()
-        .is_none_or(|was| is_same(was, &today))
-    {
+        .filter(|was| !is_same(was, &today))
+    else {
         return Ok(());
-    }
+    };
     table_change::check(facts, names)?;
     let after = after(slot);
     let fix = Fix::steps(FixId::Recover).walpost("recover").text(&format!(
@@ -451,10 +451,15 @@ pub fn unchanged(
          know that nothing is missing, `walpost init --accept-publication` only records the \
          change. Nothing after {after} is confirmed"
     ));
+    let what = if is_same_but_for_its_row(was, &today) {
+        "it has the same tables, but got a new owner, as by REASSIGN OWNED, or its name or an \
+         option was set. A new owner alone loses nothing; otherwise"
+    } else {
+        "it was altered, or dropped and created again, so"
+    };
     let stop = stop!(
         Exit::Slot,
-        "publication {} has changed since init recorded it: it was altered, or dropped and \
-         created again, so rows may be missing from the stream",
+        "publication {} has changed since init recorded it: {what} rows may be missing from the stream",
         names.publication
     );
     Err(stop.with_fix(". ", fix))
@@ -519,6 +524,18 @@ pub(super) fn is_same(recorded: &Value, today: &Value) -> bool {
         None => was == now,
     };
     recorded.len() == today.len() && recorded.iter().zip(today).all(same)
+}
+
+/// Whether only the publication's row in `pg_publication` was updated. A fingerprint does not have the
+/// owner, because a released version would take a part that it does not know for a change.
+fn is_same_but_for_its_row(recorded: &Value, today: &Value) -> bool {
+    let mut today = of_tables(today).to_vec();
+    for (now, was) in today.iter_mut().zip(of_tables(recorded)) {
+        if let Some(version) = now.pointer_mut("/publication/xmin") {
+            *version = was["publication"]["xmin"].clone();
+        }
+    }
+    is_same(recorded, &Value::Array(today))
 }
 
 /// A fingerprint of several tables is an array.
