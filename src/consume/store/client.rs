@@ -19,7 +19,7 @@ use tokio::{
     task::AbortHandle,
     time::{sleep, timeout},
 };
-use tokio_postgres::{Client, Row};
+use tokio_postgres::{Client, Row, error::SqlState};
 use tokio_util::sync::CancellationToken;
 
 use super::{
@@ -90,8 +90,8 @@ pub struct PipelinedClient {
     consumer: Arc<Consumer>,
     /// Owns the socket. It is aborted with the connection, so that the server ends a statement whose caller is gone.
     task: AbortHandle,
-    /// A statement got no answer.
-    hangs: AtomicBool,
+    /// A statement got no answer, or the prepared ones are outdated.
+    is_broken: AtomicBool,
     prepares: bool,
     state: Mutex<PipelineState>,
 }
@@ -128,7 +128,7 @@ impl PipelinedClient {
             client,
             consumer,
             task,
-            hangs: AtomicBool::new(false),
+            is_broken: AtomicBool::new(false),
             prepares,
             state: Mutex::new(PipelineState {
                 prepared: HashMap::new(),
@@ -144,11 +144,11 @@ impl PipelinedClient {
     }
 
     pub fn is_alive(&self) -> bool {
-        !self.client.is_closed() && !self.hangs.load(Ordering::Relaxed)
+        !self.client.is_closed() && !self.is_broken.load(Ordering::Relaxed)
     }
 
     pub fn abort(&self) {
-        self.hangs.store(true, Ordering::Relaxed);
+        self.is_broken.store(true, Ordering::Relaxed);
         self.task.abort();
     }
 
@@ -167,7 +167,7 @@ impl PipelinedClient {
     ) -> Result<T, StoreError> {
         let limit = self.consumer.timeout * slow + NETWORK_TIMEOUT;
         timeout(limit, request).await.map_err(|_| {
-            self.hangs.store(true, Ordering::Relaxed);
+            self.is_broken.store(true, Ordering::Relaxed);
             let seconds = limit.as_secs();
             StoreError(anyhow!("PostgreSQL has not answered for {seconds} s"))
         })
@@ -252,7 +252,14 @@ impl PipelinedClient {
         let prepared = self.state().prepared.get(text).cloned();
         let (values, types): (Vec<_>, Vec<_>) = parameters.iter().cloned().unzip();
         if let Some(prepared) = prepared {
-            return self.client.query(&prepared, &values).await;
+            let rows = self.client.query(&prepared, &values).await;
+            // After an ALTER TABLE, "cached plan must not change result type" would recur for ever.
+            if rows.as_ref().err().and_then(|it| it.code())
+                == Some(&SqlState::FEATURE_NOT_SUPPORTED)
+            {
+                self.is_broken.store(true, Ordering::Relaxed);
+            }
+            return rows;
         }
         let rows = self.client.query_typed(text, parameters);
         let (rows, prepared) = join(rows, self.client.prepare_typed(text, &types)).await;
