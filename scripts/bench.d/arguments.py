@@ -11,6 +11,7 @@ CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "headline"
 PARTS = {
     "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
     "exactly-once": ["memory", "drain", "latency", "start", "slow-link", "replicated"],
+    "memory": ["publisher", "https", "partitions-240", "partitions-1000"],
     "unrelated": ["small", "batch-job"],
 }
 # Where the defaults of a case differ.

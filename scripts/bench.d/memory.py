@@ -4,6 +4,7 @@ import os
 import signal
 import time
 
+import consumer_memory
 import report
 from publisher import Walpost
 
@@ -47,6 +48,12 @@ def drain(bench, walpost, topic, rows, end, stall):
 
 
 def run(bench):
+    if "publisher" in bench.options.parts:
+        run_publisher(bench)
+    bench.result["reader_memory"] = consumer_memory.peaks(bench)
+
+
+def run_publisher(bench):
     # A cold broker is slow, so more rows would be in flight.
     peak(bench, "warm-up", SMALL, 100)
     bench.result["memory"] = [
@@ -60,6 +67,10 @@ def run(bench):
 
 
 def table(result):
+    if result["reader_memory"]:
+        report.text_table(["what", "peak MiB"], [[name, report.number(peak / 2**20, 0)] for name, peak in result["reader_memory"].items()])
+    if "memory" not in result:
+        return
     names = {"small": "backlog", "middle": "backlog", "large": "backlog", "one-transaction": "one transaction", "stalled": f"broker stopped for {result['options']['stall']} s"}
     rows = [[f"{names[m['name']]}, {m['rows']:,} rows", report.number(m["peak_bytes"] / 2**20, 0), report.number(m["us_per_row"], 1)] for m in result["memory"]]
     report.text_table(["what", "peak MiB", "CPU µs/row"], rows)
