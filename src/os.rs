@@ -2,6 +2,7 @@
 
 pub mod env;
 pub(crate) mod memory;
+pub(crate) mod open_files;
 pub(crate) mod reactor;
 pub(crate) mod retry;
 pub(crate) mod shutdown;

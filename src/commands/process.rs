@@ -38,6 +38,7 @@ pub fn main(allocator: Option<(&'static str, String)>) -> ExitCode {
             | Command::Preview(Preview { follow: true, .. })
     );
     logging::start(cli.log_format, cli.log_level, reader);
+    crate::os::open_files::raise_limit();
     let outcome = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()

@@ -5,8 +5,13 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use regex::Regex;
 use serde::Deserialize;
 
-use super::{Problem, schemas::Decode, units};
-use crate::{base::table_name::TableName, core::record::topic_template::is_valid_topic};
+use super::{Problem, http_client, schemas::Decode, units};
+use crate::{
+    base::table_name::TableName,
+    core::record::topic_template::is_valid_topic,
+    net::{http_client::ClientSettings, tls::TlsFiles},
+    os::env::Secret,
+};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(deny_unknown_fields, expecting = "a table")]
@@ -50,7 +55,7 @@ pub struct Consumer {
     pub handler: Handler,
     /// Of handler `sql`: it takes a `walpost.event`.
     pub function: Option<TableName>,
-    /// This key and those up to `header_files` are for handler `http`. Path and query may have placeholders.
+    /// This key and those up to `key_file` are for handler `http`. Path and query may have placeholders.
     #[serde(default)]
     pub url: String,
     /// `None`: POST.
@@ -67,6 +72,17 @@ pub struct Consumer {
     /// Headers whose values are in files, read for each call.
     #[serde(default)]
     pub header_files: BTreeMap<String, PathBuf>,
+    /// A URL, or `environment`.
+    #[serde(default, deserialize_with = "units::secret_or_empty")]
+    pub proxy: Option<Secret>,
+    /// Certificates in PEM that are trusted instead of the system's.
+    #[serde(default, deserialize_with = "units::path_or_empty")]
+    pub ca_file: Option<PathBuf>,
+    /// A client certificate and its key, in PEM.
+    #[serde(default, deserialize_with = "units::path_or_empty")]
+    pub cert_file: Option<PathBuf>,
+    #[serde(default, deserialize_with = "units::path_or_empty")]
+    pub key_file: Option<PathBuf>,
     /// Of one statement, which is one call for all events of a batch.
     #[serde(default = "timeout", deserialize_with = "units::duration")]
     pub timeout: Duration,
@@ -238,6 +254,21 @@ impl Consumer {
         Ok(())
     }
 
+    pub fn client_settings(&self) -> ClientSettings {
+        let tls = TlsFiles {
+            ca_file: self.ca_file.clone(),
+            cert_file: self.cert_file.clone(),
+            key_file: self.key_file.clone(),
+        };
+        ClientSettings {
+            section: Some("consumer"),
+            proxy: self.proxy.clone(),
+            tls,
+            timeout: self.timeout,
+            ..ClientSettings::default()
+        }
+    }
+
     /// Compiles `topic_pattern`.
     pub fn pattern(&self) -> Result<Option<Regex>, regex::Error> {
         if self.topic_pattern.is_empty() {
@@ -360,6 +391,11 @@ impl Consumer {
         ] {
             sound(key, !(is_sql && is_set), "is for handler \"http\" alone")?;
         }
+        let client = self.client_settings();
+        for key in http_client::set_keys(&client) {
+            sound(key, !is_sql, "is for handler \"http\" alone")?;
+        }
+        http_client::check(&client, &format!("consumer.{index}"), &self.url)?;
         let may_be_done =
             |status: &u16| (300..500).contains(status) && ![401, 403, 408, 429].contains(status);
         sound(

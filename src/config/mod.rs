@@ -6,6 +6,7 @@ pub(crate) mod condition;
 pub(crate) mod consumer;
 mod dead_letters;
 mod exactly_once;
+mod http_client;
 pub mod kafka;
 mod layers;
 mod limits;
@@ -90,16 +91,28 @@ impl Config {
         limits::check(self)
     }
 
+    /// Whether this key is a `proxy` whose URL has a login.
+    pub fn has_proxy_login(&self, key: &str) -> bool {
+        let mut consumers = self.consumer.iter().enumerate();
+        let proxy = match consumers.find(|(index, _)| key == format!("consumer.{index}.proxy")) {
+            Some((_, consumer)) => &consumer.proxy,
+            None if key == "registry.proxy" => &self.registry.proxy,
+            None => &None,
+        };
+        proxy.as_ref().is_some_and(|url| url.reveal().contains('@'))
+    }
+
     /// Returns the files with secrets that the configuration names.
     pub fn secret_files(&self) -> impl Iterator<Item = &Path> {
         let headers = self
             .consumer
             .iter()
-            .flat_map(|one| one.header_files.values());
+            .flat_map(|one| one.header_files.values().chain(&one.key_file));
         let files = headers
             .chain(&self.postgres.password_file)
             .chain(&self.registry.password_file)
             .chain(&self.registry.token_file)
+            .chain(&self.registry.key_file)
             .chain(&self.http.admin_token_file);
         files
             .map(PathBuf::as_path)

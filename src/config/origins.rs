@@ -70,6 +70,7 @@ impl Walk<'_> {
             ["postgres", "url"] | ["consumer", _, "url"] | ["consumer", _, "headers", ..] => true,
             ["postgres", "password_command"] | ["kafka", "token", "command"] => true,
             ["rabbitmq", "url"] => true,
+            ["registry", "proxy"] | ["consumer", _, "proxy"] => true,
             ["registry", "url" | "password" | "token"] => true,
             ["kafka", "properties", name] => !HARMLESS.contains(name),
             _ => false,

@@ -5,8 +5,12 @@ use std::{path::PathBuf, time::Duration};
 use hyper::Uri;
 use serde::{Deserialize, Deserializer, de::Error as _};
 
-use super::{Consumer, Outbox, Problem, schemas::Decode, token::at_most_one, units};
-use crate::{core::codec, os::env::Secret};
+use super::{Consumer, Outbox, Problem, http_client, schemas::Decode, token::at_most_one, units};
+use crate::{
+    core::codec,
+    net::{http_client::ClientSettings, tls::TlsFiles},
+    os::env::Secret,
+};
 
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
@@ -27,6 +31,14 @@ pub struct Registry {
     /// Certificates in PEM that are trusted instead of the system's.
     #[serde(deserialize_with = "units::path_or_empty")]
     pub ca_file: Option<PathBuf>,
+    /// A client certificate and its key, in PEM.
+    #[serde(deserialize_with = "units::path_or_empty")]
+    pub cert_file: Option<PathBuf>,
+    #[serde(deserialize_with = "units::path_or_empty")]
+    pub key_file: Option<PathBuf>,
+    /// A URL, or `environment`.
+    #[serde(deserialize_with = "secret")]
+    pub proxy: Option<Secret>,
     /// Of one request.
     #[serde(deserialize_with = "units::duration")]
     pub timeout: Duration,
@@ -45,6 +57,9 @@ impl Default for Registry {
             token: None,
             token_file: None,
             ca_file: None,
+            cert_file: None,
+            key_file: None,
+            proxy: None,
             timeout: Duration::from_secs(10),
             refresh: Duration::from_secs(60),
         }
@@ -60,6 +75,21 @@ impl Registry {
         !self.username.is_empty() || self.token.is_some() || self.token_file.is_some()
     }
 
+    pub fn client_settings(&self) -> ClientSettings {
+        let tls = TlsFiles {
+            ca_file: self.ca_file.clone(),
+            cert_file: self.cert_file.clone(),
+            key_file: self.key_file.clone(),
+        };
+        ClientSettings {
+            section: Some("registry"),
+            proxy: self.proxy.clone(),
+            tls,
+            timeout: self.timeout,
+            ..ClientSettings::default()
+        }
+    }
+
     pub(super) fn check(&self, outboxes: &[Outbox], consumers: &[Consumer]) -> Result<(), Problem> {
         let problem = |key: &str, why: &str| Err(Problem::new(format!("registry.{key}"), why));
         if self.refresh < Duration::from_secs(1) {
@@ -69,8 +99,9 @@ impl Registry {
             return problem("timeout", "must be longer than zero");
         }
         let has_password = self.password.is_some() || self.password_file.is_some();
+        let client = self.client_settings();
         if !self.is_set() {
-            if self.has_login() || has_password || self.ca_file.is_some() {
+            if self.has_login() || has_password || http_client::set_keys(&client).count() > 0 {
                 return problem("url", "is missing: set it, or remove [registry]");
             }
             return check_unused(outboxes, consumers);
@@ -78,10 +109,8 @@ impl Registry {
         if !codec::AVAILABLE {
             return problem("url", super::schemas::NO_FEATURE);
         }
-        let is_tls = check_url(&self.url).map_err(|why| Problem::new("registry.url", why))?;
-        if self.ca_file.is_some() && !is_tls {
-            return problem("ca_file", "has no effect without https:// in `url`");
-        }
+        check_url(&self.url).map_err(|why| Problem::new("registry.url", why))?;
+        http_client::check(&client, "registry", &self.url)?;
         at_most_one([
             ("registry.password", self.password.is_some()),
             ("registry.password_file", self.password_file.is_some()),
@@ -113,8 +142,8 @@ fn check_unused(outboxes: &[Outbox], consumers: &[Consumer]) -> Result<(), Probl
     }
 }
 
-/// Returns whether the URL has TLS. An error leaves the URL out, which may contain a secret.
-fn check_url(text: &str) -> Result<bool, &'static str> {
+/// An error leaves the URL out, which may contain a secret.
+fn check_url(text: &str) -> Result<(), &'static str> {
     const FORM: &str = "write one URL, such as \"http://localhost:8081\", without a query";
     if text.contains('@') {
         return Err("cannot have a login: set `username`, and `password` or `password_file`");
@@ -126,7 +155,7 @@ fn check_url(text: &str) -> Result<bool, &'static str> {
         return Err(FORM);
     }
     match url.scheme_str() {
-        Some(scheme @ ("http" | "https")) => Ok(scheme == "https"),
+        Some("http" | "https") => Ok(()),
         _ => Err(FORM),
     }
 }

@@ -35,12 +35,14 @@ pub enum Handler {
 }
 
 impl Handler {
-    pub fn new(section: &config::Consumer) -> Result<Handler, Stop> {
+    /// `http_handlers`: how many of that kind the process runs.
+    pub fn new(section: &config::Consumer, http_handlers: usize) -> Result<Handler, Stop> {
         if let Some(function) = &section.function {
             let rate_limit = RateLimit::new(section.rate_limit).map(Arc::new);
             return Ok(Handler::Function(function.clone(), rate_limit));
         }
-        let http = HttpHandler::new(section).map_err(|error| stop!(Exit::Usage, "{error:#}"))?;
+        let http = HttpHandler::new(section, http_handlers)
+            .map_err(|error| stop!(Exit::Usage, "{error:#}"))?;
         Ok(Handler::Http(Arc::new(http)))
     }
 

@@ -25,7 +25,10 @@ use super::{
     consumer::Consumer,
     handler::Handler,
     source::{self, topic_set::TopicSet},
-    worker::runtime::{ConsumerRuntime, ProcessResources},
+    worker::{
+        budget::ReadBudget,
+        runtime::{ConsumerRuntime, ProcessResources},
+    },
 };
 use crate::{
     base::error::Exit,
@@ -71,8 +74,10 @@ impl ConsumerProcess {
             return Err(stop!(Exit::Usage, "--accept-gap gives up events, so it takes one consumer: name the one that has the gap").into());
         }
         let (mut consumers, mut patterns) = (Vec::new(), Vec::new());
-        for name in names {
-            let topics = TopicSet::named(config, name)?;
+        let sets = names.iter().map(|name| TopicSet::named(config, *name));
+        let mut sets = sets.collect::<Result<Vec<_>, _>>()?;
+        TopicSet::share_connections(&mut sets, config)?;
+        for (name, topics) in names.into_iter().zip(sets) {
             source::check_credentials(config, topics.template())?;
             if accept_gap {
                 consumers.extend(topics.with_handler(vec![TopicSet::one_topic(config, name)?]));
@@ -94,6 +99,7 @@ impl ConsumerProcess {
             resources: Arc::new(ProcessResources {
                 config: config.clone(),
                 database: ConnInfo::resolve(&config.postgres, env)?,
+                read_budget: ReadBudget::default(),
             }),
             running: Arc::new(running),
             waiting: Vec::new(),

@@ -166,6 +166,13 @@ impl ConsumerStatus {
         sample_lag(&mut all);
     }
 
+    /// Restarts the clock of a partition that stands still only because others are read first.
+    pub fn excuse_stall(&self, partition: i32) {
+        if let Some(state) = self.lock().partitions.get_mut(&partition) {
+            state.stalled_since = None;
+        }
+    }
+
     /// The largest end counts: a client that may not fetch keeps reporting an old one.
     pub fn raise_end(&self, partition: i32, end: i64) {
         if let Some(state) = self.lock().partitions.get_mut(&partition) {

@@ -5,6 +5,8 @@
 //! Meanwhile the set enforces the limits on dead letters, and shows `/live` that the driver's loop runs.
 
 mod added_partition;
+pub mod budget;
+mod fetch;
 pub mod guard;
 mod partition;
 mod read_ahead;

@@ -1,50 +1,77 @@
-//! The one HTTP client: HTTP/1.1, plain or with OpenSSL, over connections that are kept. It follows
-//! no redirect and uses no proxy. Callers set the time limits.
+//! The one HTTP client: HTTP/1.1, plain or with OpenSSL, directly or through a proxy, over connections
+//! that are kept for a minute. It follows no redirect. Callers limit the time of a request.
+//!
+//! It is made of `hyper-util`'s parts, because `reqwest` normalises a request's path and adds a header.
+
+mod connector;
+#[cfg(test)]
+mod tests;
 
 use std::{
     error::Error,
-    path::{Path, PathBuf},
-    pin::Pin,
-    sync::{
-        Arc,
-        atomic::{AtomicBool, Ordering},
-    },
-    task::{Context, Poll},
-    time::Duration,
+    sync::{Arc, Mutex, PoisonError},
+    time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, anyhow, ensure};
+use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
-use hyper::{HeaderMap, Request, StatusCode, Uri, http::Extensions};
+use hyper::{
+    HeaderMap, Request, StatusCode, Uri,
+    header::{CONTENT_LENGTH, PROXY_AUTHORIZATION},
+    http::Extensions,
+};
 use hyper_util::{
-    client::legacy::{
-        self,
-        connect::{Connected, Connection},
-    },
-    rt::{TokioExecutor, TokioIo, TokioTimer},
+    client::legacy,
+    rt::{TokioExecutor, TokioTimer},
 };
-use openssl::{
-    ssl::{SslConnector, SslMethod},
-    x509::{
-        X509,
-        store::{X509Store, X509StoreBuilder},
-    },
-};
-use tokio::{
-    io::{AsyncRead, AsyncWrite},
-    net::TcpStream,
-    time::timeout,
-};
-use tokio_openssl::SslStream;
 
-use crate::os::text_file;
+use self::connector::{ConnectService, Connector, HasAnswered, address};
+use super::tls::TlsFiles;
+use crate::os::env::Secret;
+
+/// No request begins on an older connection, so that requests follow a name to its new address.
+const LONGEST_AGE: Duration = Duration::from_secs(60);
+
+/// nginx completes the handshake without a valid client certificate, and then answers 400 with one of these.
+const CERTIFICATE_REFUSALS: [&str; 2] = [
+    "No required SSL certificate was sent",
+    "The SSL certificate error",
+];
+
+/// How a client reaches its server.
+#[derive(Clone, Debug)]
+pub struct ClientSettings {
+    /// The section of the configuration that has these settings, for messages.
+    pub section: Option<&'static str>,
+    /// A URL, or `environment`.
+    pub proxy: Option<Secret>,
+    pub tls: TlsFiles,
+    /// All addresses of a name are tried within this time.
+    pub timeout: Duration,
+    pub most_connections: usize,
+}
+
+impl Default for ClientSettings {
+    fn default() -> Self {
+        ClientSettings {
+            section: None,
+            proxy: None,
+            tls: TlsFiles::default(),
+            timeout: Duration::from_secs(10),
+            most_connections: 256,
+        }
+    }
+}
+
+type Pool = legacy::Client<ConnectService, Full<Bytes>>;
 
 pub struct Client {
-    pooled: legacy::Client<Connector, Full<Bytes>>,
+    /// The pool, and until when it is used. The library cannot limit the age of a single connection.
+    pooled: Mutex<(Pool, Instant)>,
     /// Opens a connection for each request.
-    unpooled: legacy::Client<Connector, Full<Bytes>>,
-    connector: Connector,
+    unpooled: Pool,
+    connector: Arc<Connector>,
 }
 
 pub struct Response {
@@ -55,147 +82,122 @@ pub struct Response {
 }
 
 impl Client {
-    /// `ca_file` has the certificates to trust instead of the system's. It is read for each connection.
-    pub fn new(ca_file: Option<PathBuf>) -> Self {
-        Client::of(Connector {
-            ca_file,
-            timeout: Duration::MAX,
-        })
-    }
-
-    /// For an address at which nothing may answer.
-    pub fn with_connect_timeout(timeout: Duration) -> Self {
-        let ca_file = None;
-        Client::of(Connector { ca_file, timeout })
-    }
-
-    fn of(connector: Connector) -> Self {
-        let mut builder = legacy::Client::builder(TokioExecutor::new());
-        builder.pool_timer(TokioTimer::new());
+    pub fn new(settings: ClientSettings) -> Self {
+        let connector = Arc::new(Connector::new(settings));
+        let unpooled = new_pool(&connector, 0);
         Client {
-            pooled: builder.build(connector.clone()),
-            unpooled: builder.pool_max_idle_per_host(0).build(connector.clone()),
+            // The first request replaces it.
+            pooled: Mutex::new((unpooled.clone(), Instant::now())),
+            unpooled,
             connector,
         }
     }
 
-    /// Opens a connection to the URL's server, and closes it.
+    /// Opens a connection to the URL's server. A server refuses a client certificate, and a proxy
+    /// its login, only after a request. So with such settings it also sends `OPTIONS /`.
     pub async fn reach(&self, url: &Uri) -> anyhow::Result<()> {
-        self.connector.connect(url).await.map(drop)
+        let proxy = self.connector.proxy_for(url)?.filter(|_| !is_tls(url));
+        if proxy.is_none() && self.connector.settings().tls.iter().next().is_none() {
+            return self.connector.connect(url).await.map(drop);
+        }
+        let mut root = url.clone().into_parts();
+        root.path_and_query = Some("/".parse()?);
+        let request = Request::options(Uri::from_parts(root)?).header(CONTENT_LENGTH, 0);
+        let response = self.send(request.body(Full::default())?, 1 << 16).await?;
+        if let (Some(proxy), 500 | 502..=504) = (proxy, response.status.as_u16()) {
+            let proxy = address(proxy.uri());
+            bail!("OPTIONS through proxy {proxy} gets {}", response.status);
+        }
+        Ok(())
     }
 
     /// Sends a request whose URL is absolute, and reads at most `longest` bytes of the answer's body.
+    /// A refused proxy login or client certificate is an error, because it is no answer to the request.
     pub async fn send(
         &self,
-        request: Request<Full<Bytes>>,
+        mut request: Request<Full<Bytes>>,
         longest: usize,
     ) -> anyhow::Result<Response> {
-        let response = match self.pooled.request(request.clone()).await {
+        let is_tls = is_tls(request.uri());
+        // Inside a tunnel, the proxy's login would reach the server.
+        let proxy = (!is_tls).then(|| self.connector.proxy_for(request.uri()));
+        let proxy = proxy.transpose()?.flatten();
+        if let Some(login) = proxy.as_ref().and_then(|it| it.basic_auth()) {
+            let headers = request.headers_mut();
+            headers.insert(PROXY_AUTHORIZATION, login.clone());
+        }
+        let response = match self.send_pooled(request.clone()).await {
             // The server may have closed a kept connection at this moment. The one more try is on a
             // new connection: a request that ends each connection must not use up all kept ones.
             Err(error) if was_kept(&error) => self.unpooled.request(request).await,
             response => response,
         };
         let (head, body) = response.map_err(|error| cause(&error))?.into_parts();
-        if let Some(HasAnswered(flag)) = head.extensions.get() {
-            flag.store(true, Ordering::Relaxed);
+        if let Some(has_answered) = head.extensions.get::<HasAnswered>() {
+            has_answered.set();
+        }
+        if let (Some(proxy), 407) = (proxy, head.status.as_u16()) {
+            bail!("proxy {} answers {}", address(proxy.uri()), head.status);
         }
         let body = Limited::new(body, longest).collect().await;
+        let body = body.map(|it| it.to_bytes()).map_err(|error| anyhow!(error));
+        if is_tls
+            && head.status == StatusCode::BAD_REQUEST
+            && let Some(refusal) = body.as_deref().ok().and_then(certificate_refusal)
+        {
+            bail!("it needs a valid client certificate in `cert_file`: {refusal}");
+        }
         Ok(Response {
             status: head.status,
             headers: head.headers,
-            body: body.map(|it| it.to_bytes()).map_err(|error| anyhow!(error)),
+            body,
         })
+    }
+
+    fn send_pooled(&self, request: Request<Full<Bytes>>) -> legacy::ResponseFuture {
+        let mut pooled = self.pooled.lock().unwrap_or_else(PoisonError::into_inner);
+        let (pool, expires_at) = &mut *pooled;
+        if Instant::now() >= *expires_at {
+            // A slow request keeps the old pool alive, whose idle connections must leave room for new ones.
+            let most_idle = self.connector.settings().most_connections / 2;
+            *pool = new_pool(&self.connector, most_idle);
+            *expires_at = Instant::now() + LONGEST_AGE;
+        }
+        pool.request(request)
     }
 }
 
-/// Belongs to a connection, and is set by its first response.
-#[derive(Clone, Default)]
-struct HasAnswered(Arc<AtomicBool>);
+fn new_pool(connector: &Arc<Connector>, most_idle: usize) -> Pool {
+    legacy::Client::builder(TokioExecutor::new())
+        .pool_timer(TokioTimer::new())
+        .pool_idle_timeout(LONGEST_AGE / 2)
+        .pool_max_idle_per_host(most_idle)
+        .build(ConnectService(connector.clone()))
+}
+
+fn is_tls(url: &Uri) -> bool {
+    url.scheme_str() == Some("https")
+}
+
+fn certificate_refusal(page: &[u8]) -> Option<&'static str> {
+    let title = page.strip_prefix(b"<html>\r\n<head><title>400 ")?;
+    let mut refusals = CERTIFICATE_REFUSALS.into_iter();
+    refusals.find(|it| title.starts_with(it.as_bytes()))
+}
 
 fn was_kept(error: &legacy::Error) -> bool {
     let mut extras = Extensions::new();
     if let Some(connection) = error.connect_info() {
         connection.get_extras(&mut extras);
     }
-    let flag = extras.get::<HasAnswered>();
-    flag.is_some_and(|flag| flag.0.load(Ordering::Relaxed))
+    extras.get().is_some_and(HasAnswered::get)
 }
 
 /// Leaves out the library's own text, which only names a step.
 fn cause(error: &legacy::Error) -> anyhow::Error {
     let first = error.source().unwrap_or(error);
     let chain = std::iter::successors(Some(first), |&error| error.source());
-    let texts: Vec<_> = chain.map(ToString::to_string).collect();
+    let mut texts: Vec<_> = chain.map(ToString::to_string).collect();
+    texts.dedup();
     anyhow!(texts.join(": "))
-}
-
-trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
-
-impl Connection for Box<dyn Stream> {
-    fn connected(&self) -> Connected {
-        Connected::new().extra(HasAnswered::default())
-    }
-}
-
-#[derive(Clone)]
-struct Connector {
-    ca_file: Option<PathBuf>,
-    timeout: Duration,
-}
-
-impl Connector {
-    async fn connect(&self, url: &Uri) -> anyhow::Result<Box<dyn Stream>> {
-        let host = url.host().context("no host in the URL")?;
-        let is_tls = url.scheme_str() == Some("https");
-        let port = url.port_u16().unwrap_or(if is_tls { 443 } else { 80 });
-        let name = host.trim_matches(['[', ']']);
-        let stream = timeout(self.timeout, TcpStream::connect((name, port))).await;
-        let stream = stream.unwrap_or_else(|elapsed| Err(elapsed.into()));
-        let stream = stream.with_context(|| format!("connect to {host}:{port}"))?;
-        stream.set_nodelay(true)?;
-        if !is_tls {
-            return Ok(Box::new(stream));
-        }
-        let mut settings = SslConnector::builder(SslMethod::tls_client())?;
-        if let Some(file) = &self.ca_file {
-            let store = authorities(file).with_context(|| format!("read {}", file.display()))?;
-            settings.set_cert_store(store);
-        }
-        let ssl = settings.build().configure()?.into_ssl(name)?;
-        let mut stream = SslStream::new(ssl, stream)?;
-        let shaken = Pin::new(&mut stream).connect().await;
-        shaken.with_context(|| format!("TLS with {host}:{port}"))?;
-        Ok(Box::new(stream))
-    }
-}
-
-impl tower_service::Service<Uri> for Connector {
-    type Response = TokioIo<Box<dyn Stream>>;
-    type Error = String;
-    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, String>> + Send>>;
-
-    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), String>> {
-        Poll::Ready(Ok(()))
-    }
-
-    fn call(&mut self, url: Uri) -> Self::Future {
-        let connector = self.clone();
-        Box::pin(async move {
-            let stream = connector.connect(&url).await;
-            stream.map(TokioIo::new).map_err(|why| format!("{why:#}"))
-        })
-    }
-}
-
-fn authorities(file: &Path) -> anyhow::Result<X509Store> {
-    let certificates = X509::stack_from_pem(text_file::read(file)?.as_bytes())?;
-    ensure!(!certificates.is_empty(), "it has no certificate in PEM");
-    let mut store = X509StoreBuilder::new()?;
-    for certificate in certificates {
-        store.add_cert(certificate)?;
-    }
-    Ok(store.build())
 }

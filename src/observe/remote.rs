@@ -58,7 +58,7 @@ pub async fn get(listen: &str, path: &str) -> anyhow::Result<String> {
     let address = lookup_host(listen).await?.next().context("no address")?;
     let request = Request::get(format!("http://{}{path}", reachable(address)));
     let request = request.header(HOST, listen).body(Default::default())?;
-    let client = http_client::Client::new(None);
+    let client = http_client::Client::new(http_client::ClientSettings::default());
     let answer = client.send(request, LONGEST_ANSWER).await?;
     anyhow::ensure!(answer.status == 200, "answered {}", answer.status);
     Ok(String::from_utf8(answer.body?.into())?)

@@ -156,7 +156,7 @@ struct Refusal {
 
 impl Api {
     pub fn new(settings: Registry) -> Self {
-        let client = Client::new(settings.ca_file.clone());
+        let client = Client::new(settings.client_settings());
         Api { settings, client }
     }
 
@@ -347,7 +347,12 @@ impl Api {
     }
 
     async fn send(&self, path: &str) -> Result<Response, Failure> {
-        const FIX: &str = "start it, or correct `registry.url` or `registry.ca_file`";
+        let fix = match self.settings.proxy {
+            Some(_) => {
+                "start it, or correct `registry.url`, `registry.proxy` or `registry.ca_file`"
+            }
+            None => "start it, or correct `registry.url` or `registry.ca_file`",
+        };
         let failed = |why: anyhow::Error, fix| self.unavailable(&format!("{why:#}"), fix);
         let mut request = Request::get(format!("{}/{path}", self.url())).header(
             ACCEPT,
@@ -358,13 +363,13 @@ impl Api {
             request = request.header(AUTHORIZATION, login);
         }
         let request = request.body(Default::default());
-        let request = request.map_err(|why| failed(why.into(), FIX))?;
+        let request = request.map_err(|why| failed(why.into(), fix))?;
         let limit = self.settings.timeout;
         match timeout(limit, self.client.send(request, LONGEST_ANSWER)).await {
-            Ok(response) => response.map_err(|why| failed(why, FIX)),
+            Ok(response) => response.map_err(|why| failed(why, fix)),
             Err(_) => {
                 let why = format!("no answer within {} s", limit.as_secs_f64());
-                Err(self.unavailable(&why, FIX))
+                Err(self.unavailable(&why, fix))
             }
         }
     }

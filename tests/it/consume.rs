@@ -1,11 +1,13 @@
 //! `walpost consume`: the effect of each event happens once, in order, whatever is killed.
 
+mod budget;
 mod crashes;
 mod function;
 mod gaps;
 mod http;
 mod ids;
 mod late;
+mod network;
 mod pooler;
 mod privacy;
 mod privileges;

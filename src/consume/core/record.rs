@@ -36,6 +36,14 @@ pub struct ConsumerRecord {
 }
 
 impl ConsumerRecord {
+    /// Estimates its bytes in memory, with the overhead of its structs.
+    pub fn size(&self) -> usize {
+        let length = |bytes: &Option<Vec<u8>>| bytes.as_ref().map_or(0, Vec::len);
+        let headers = self.headers.iter();
+        let headers = headers.map(|(name, value)| name.len() + length(value) + 48);
+        length(&self.key) + length(&self.value) + headers.sum::<usize>() + 200
+    }
+
     /// Returns both if the version guard applies to this record.
     pub fn aggregate_and_version(&self) -> Option<(Aggregate, i64)> {
         let version = self.version?;

@@ -229,6 +229,10 @@ impl SqlApplier {
                 let position = records[count - 1].offset + 1;
                 let summary = self.commit(store, position, batch).await?;
                 queue.drain(..count);
+                // A process may have a thousand queues, of which few are long at a time.
+                if queue.is_empty() {
+                    queue.shrink_to(16);
+                }
                 Ok(SqlStep::Worked(summary))
             }
             Attempt::Retry(mode) => {

@@ -5,10 +5,7 @@ use std::collections::VecDeque;
 
 use super::record::ConsumerRecord;
 
-/// The window is full at this size. The Kafka client reads as much ahead.
-const MOST_BYTES: usize = 1 << 19;
-
-/// The most records that may exceed that size.
+/// The most records that may exceed a limit.
 const MOST_SPARE: usize = 16;
 
 /// The size and the event time of each record from the position on.
@@ -19,18 +16,29 @@ pub struct ReadWindow {
 }
 
 impl ReadWindow {
+    /// The window is full at this size.
+    pub const MOST_BYTES: usize = 1 << 19;
+
     pub fn push(&mut self, record: &ConsumerRecord) {
-        let size = size(record);
+        let size = record.size();
         self.bytes += size;
         self.records.push_back((size, record.at));
     }
 
-    /// Each failure of the first record makes room for one more, because only the result of a later
-    /// record distinguishes a bad event from an outage.
-    pub fn is_full(&self, failures_of_first: u32) -> bool {
+    pub fn bytes(&self) -> usize {
+        self.bytes
+    }
+
+    /// Returns the bytes that count towards a limit. Each failure of the first record exempts a later
+    /// one, because only the result of that distinguishes a bad event from an outage.
+    pub fn counted_bytes(&self, failures_of_first: u32) -> usize {
         let spare = MOST_SPARE.min(failures_of_first as usize);
         let spare = self.records.iter().rev().take(spare);
-        self.bytes - spare.map(|(size, _)| size).sum::<usize>() >= MOST_BYTES
+        self.bytes - spare.map(|(size, _)| size).sum::<usize>()
+    }
+
+    pub fn is_full(&self, failures_of_first: u32) -> bool {
+        self.counted_bytes(failures_of_first) >= Self::MOST_BYTES
     }
 
     /// When the first record's event occurred.
@@ -43,12 +51,4 @@ impl ReadWindow {
         let gone = self.records.drain(..self.records.len() - count);
         self.bytes -= gone.map(|(size, _)| size).sum::<usize>();
     }
-}
-
-/// Estimates the record's bytes in memory, with the overhead of its structs.
-fn size(record: &ConsumerRecord) -> usize {
-    let length = |bytes: &Option<Vec<u8>>| bytes.as_ref().map_or(0, Vec::len);
-    let headers = record.headers.iter();
-    let headers = headers.map(|(name, value)| name.len() + length(value) + 48);
-    length(&record.key) + length(&record.value) + headers.sum::<usize>() + 200
 }

@@ -12,7 +12,7 @@ use std::{
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::http::{HttpHandler, response::RequestOutcome};
+use super::http::{HttpHandler, connections::FirstRequest, response::RequestOutcome};
 use crate::{
     consume::{
         consumer::Consumer,
@@ -95,7 +95,8 @@ pub struct HttpExecutor {
     handler: Arc<HttpHandler>,
     consumer: Arc<Consumer>,
     in_flight: JoinSet<(EventRef, RequestOutcome)>,
-    /// Ends the requests that still wait for the rate limit.
+    first_request: Arc<FirstRequest>,
+    /// Ends the requests that still wait for a connection or the rate limit.
     finishing: CancellationToken,
     /// The last transient failure, until it is reported.
     last_failure: Option<String>,
@@ -110,6 +111,7 @@ impl HttpExecutor {
             handler: handler.clone(),
             consumer: consumer.clone(),
             in_flight: JoinSet::new(),
+            first_request: Arc::default(),
             finishing: CancellationToken::new(),
             last_failure: None,
             has_panicked: false,
@@ -127,10 +129,14 @@ impl HttpExecutor {
             HttpStep::Worked(summary, requests) => {
                 for (event, record) in requests {
                     let handler = self.handler.clone();
+                    let first = self.first_request.clone();
                     let finishing = self.finishing.clone();
                     let consumer = self.consumer.clone();
                     self.in_flight.spawn(async move {
-                        (event, handler.call(&record, &finishing, &consumer).await)
+                        (
+                            event,
+                            handler.call(&record, &first, &finishing, &consumer).await,
+                        )
                     });
                 }
                 StepResult::Worked(summary)

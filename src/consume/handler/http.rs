@@ -1,9 +1,10 @@
 //! Handler `http`: sends one request for each event to the user's service, the *receiver*, over kept-alive
 //! connections. All topics and partitions of a `[[consumer]]` share one [`HttpHandler`].
 //!
-//! A request first waits for `consumer.rate_limit`, and for the throttle that follows the receiver's own
-//! limit. This file sends it once. The core decides about order and retries.
+//! A request first waits for a connection, for `consumer.rate_limit`, and for the throttle that follows the
+//! receiver's own limit. This file sends it once. The core decides about order and retries.
 
+pub mod connections;
 mod request;
 pub mod response;
 mod throttle;
@@ -20,6 +21,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::{
+    connections::{FirstRequest, RequestLimit, connections_for_each},
     request::{MOST_HEADERS, RequestBuilder},
     response::{HandlerResponse, RequestOutcome},
     throttle::{Throttle, ThrottlePermit},
@@ -35,15 +37,15 @@ use crate::{
         status::span::HandlerSpan,
     },
     core::dead_letter::messages::Fault,
-    net::http_client::Client,
+    net::http_client::{Client, ClientSettings},
     os::shutdown::until,
 };
 
 /// The bytes of a response that are read, for an error's text. A longer one ends the connection.
 const LONGEST_BODY: usize = 64 << 10;
 
-/// A call waits so long for the rate limit. Then its event is looked up again, as the partition may
-/// have another owner by now.
+/// A call waits so long for a connection or the throttle. Then its event is looked up again, as the
+/// partition may have another owner by now.
 const LONGEST_WAIT: Duration = Duration::from_secs(5);
 
 pub struct HttpHandler {
@@ -56,13 +58,25 @@ pub struct HttpHandler {
     done_statuses: Vec<u16>,
     throttle: Throttle,
     rate_limit: Option<RateLimit>,
+    in_flight: RequestLimit,
     client: Client,
+    /// The advice for a receiver that cannot be reached.
+    fix: &'static str,
 }
 
 impl HttpHandler {
-    pub fn new(section: &config::Consumer) -> anyhow::Result<HttpHandler> {
+    /// `handlers`: the number of HTTP handlers that share the connections of the process.
+    pub fn new(section: &config::Consumer, handlers: usize) -> anyhow::Result<HttpHandler> {
         // The error leaves the URL out: it may contain a secret.
         let (url, target) = parse_url(&section.url).context("consumer.url")?;
+        let most_connections = connections_for_each(handlers);
+        let fix = match (&section.proxy, url.scheme_str()) {
+            (Some(_), _) => "start it, or correct `consumer.url` or `consumer.proxy`",
+            (None, Some("https")) => {
+                "start it, or correct `consumer.url`, `ca_file` or `cert_file`"
+            }
+            (None, _) => "start it, or correct `consumer.url`",
+        };
         Ok(HttpHandler {
             concurrency: section.concurrency.unwrap_or(CONCURRENCY),
             requests: RequestBuilder::new(url.clone(), section)?,
@@ -72,7 +86,12 @@ impl HttpHandler {
             timeout: section.timeout,
             throttle: Throttle::default(),
             rate_limit: RateLimit::new(section.rate_limit),
-            client: Client::new(None),
+            in_flight: RequestLimit::new(most_connections),
+            client: Client::new(ClientSettings {
+                most_connections,
+                ..section.client_settings()
+            }),
+            fix,
         })
     }
 
@@ -91,7 +110,7 @@ impl HttpHandler {
         self.target.unknown_names()
     }
 
-    /// Verifies that the receiver accepts connections. It sends no request.
+    /// Verifies that the receiver accepts connections. It sends no event.
     pub async fn reach(&self) -> anyhow::Result<()> {
         let reached = timeout(self.timeout, self.client.reach(&self.url)).await;
         let error = match reached {
@@ -100,13 +119,14 @@ impl HttpHandler {
             Err(_) => "no answer".into(),
         };
         let cause = format!("{}: {error}", self.describe());
-        Err(Problem::new(cause, "; ", "start it, or correct `consumer.url`").into())
+        Err(Problem::new(cause, "; ", self.fix).into())
     }
 
     /// Sends the record, unless `finishing` is cancelled while it waits for its permit.
     pub async fn call(
         &self,
         record: &ConsumerRecord,
+        first: &FirstRequest,
         finishing: &CancellationToken,
         consumer: &Consumer,
     ) -> RequestOutcome {
@@ -118,6 +138,10 @@ impl HttpHandler {
                 }
                 return RequestOutcome::Answered(CallResult::Permanent(fault), None);
             }
+        };
+        let place = timeout(LONGEST_WAIT, self.in_flight.acquire(first));
+        let Some(Ok(_place)) = until(finishing, place).await else {
+            return RequestOutcome::NotSent;
         };
         let Some(permit) = until(finishing, self.wait_for_permit()).await.flatten() else {
             return RequestOutcome::NotSent;

@@ -34,7 +34,7 @@ impl TopicSet {
         let topics = [one.source()].into_iter().chain(&one.topics);
         Ok(TopicSet {
             template: Consumer::new(config, one)?,
-            handler: Handler::new(one)?,
+            handler: Handler::new(one, 1)?,
             listed: topics.filter(|topic| !topic.is_empty()).cloned().collect(),
             pattern: one.pattern().expect("it was checked"),
         })
@@ -84,6 +84,18 @@ impl TopicSet {
             Exit::Usage,
             "there is no consumer {name}; configured: {names}"
         ))
+    }
+
+    /// Divides the connections of the process between the HTTP handlers of these sets.
+    pub fn share_connections(sets: &mut [TopicSet], config: &Config) -> Result<(), Stop> {
+        let is_http = |set: &&TopicSet| matches!(set.handler, Handler::Http(_));
+        let http_handlers = sets.iter().filter(is_http).count();
+        for set in sets {
+            let name = &set.template.configured_name;
+            let section = config.consumer.iter().find(|it| it.name == *name);
+            set.handler = Handler::new(section.expect("the set is made of it"), http_handlers)?;
+        }
+        Ok(())
     }
 
     /// Finds the consumer for a command that works on one topic. Fails if the name stands for several.

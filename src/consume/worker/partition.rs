@@ -69,7 +69,12 @@ impl<R: PartitionReader> Retried for &PartitionWorker<R> {
         };
         let ownership = ownership?;
         self.start_reading(ownership.position).await;
-        self.apply(ownership, backoff).await?;
+        let applied = self.apply(ownership, backoff).await;
+        if !self.stop.is_cancelled() {
+            // Nothing bounds the source until the next take-over, which resumes it.
+            self.reader.set_paused(true)?;
+        }
+        applied?;
         Ok(ControlFlow::Continue(()))
     }
 
@@ -127,25 +132,28 @@ impl<R: PartitionReader> PartitionWorker<R> {
                 break;
             }
             runtime.set_position(partition, applier.position(), input.oldest());
+            if input.waits_for_turn() {
+                runtime.status.excuse_stall(partition);
+            }
             if may_be_new && applier.waiting() > 0 {
                 let wait = wait_if_added(partition, &self.reader, &self.pool, &runtime.consumer);
-                until(&self.stop, wait).await.transpose()?;
+                input.during(until(&self.stop, wait)).await.transpose()?;
                 may_be_new = false;
                 continue;
             }
             let began = Instant::now();
-            match self.step(&mut executor, backoff).await? {
+            match input.during(self.step(&mut executor, backoff)).await? {
                 None => {}
                 Some(StepResult::Worked(summary)) => {
                     self.reader.acknowledge(executor.applier().position());
                     let pause = runtime.handler.pause_after(summary.applied, began);
                     self.report_settled(summary);
-                    until(&self.stop, pause).await;
+                    input.during(until(&self.stop, pause)).await;
                 }
                 Some(StepResult::Failing(pause, why)) => {
                     let why = format!("{} fails: {why}", runtime.handler);
                     runtime.status.warn_once(Component::Handler(partition), why);
-                    until(&self.stop, sleep(pause)).await;
+                    input.during(until(&self.stop, sleep(pause))).await;
                 }
                 Some(StepResult::Idle) => self.wait_for_work(&mut executor, &mut input).await?,
                 Some(StepResult::Fenced) => {
@@ -155,7 +163,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
                          or the database was put back: reading again from its position"
                     );
                     // A key must not have two requests in flight.
-                    executor.drain().await;
+                    input.during(executor.drain()).await;
                     return Ok(());
                 }
             }
@@ -167,7 +175,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
             self.send(WorkerEvent::GapStored);
             self.stop.cancelled().await;
         }
-        self.release(executor).await
+        input.during(self.release(executor)).await
     }
 
     /// Runs one step on a pooled connection. `None`: the stop came first, or the database failed.
@@ -211,16 +219,15 @@ impl<R: PartitionReader> PartitionWorker<R> {
             let status = &self.runtime.status;
             status.clear_failure(Component::Handler(self.partition));
         }
-        let has_room = input.has_room(executor.applier());
         let is_empty = executor.applier().waiting() == 0;
         tokio::select! {
             () = self.stop.cancelled() => {}
             () = executor.wait_for_response() => {}
-            next = self.reader.next(), if has_room => input.accept(next, executor.applier())?,
+            () = input.wait_for_news() => {}
             () = sleep(if is_empty { IDLE_POLL } else { BUSY_POLL }) => {
-                if is_empty && !input.is_decoding() {
-                    let skip = self.skip_empty_offsets(executor.applier().ownership());
-                    unless_stopped(&self.stop, skip).await.transpose()?;
+                if is_empty && let Some(to) = input.read_position() {
+                    let skip = self.skip_empty_offsets(executor.applier().ownership(), to);
+                    input.during(unless_stopped(&self.stop, skip)).await.transpose()?;
                 }
             }
         }
@@ -228,10 +235,8 @@ impl<R: PartitionReader> PartitionWorker<R> {
     }
 
     /// Moves the position past offsets without a record, which would otherwise count as lag.
-    async fn skip_empty_offsets(&self, ownership: &mut Ownership) -> Result<(), Failure> {
-        if let Some(to) = self.reader.read_position()
-            && to > ownership.position
-        {
+    async fn skip_empty_offsets(&self, ownership: &mut Ownership, to: i64) -> Result<(), Failure> {
+        if to > ownership.position {
             let mut connection = self.pool.borrow().await?;
             // If the worker is fenced, its next step shows that.
             if let Err(StoreError(error)) = ownership.advance_to(&mut *connection, to).await {

@@ -1,12 +1,19 @@
 //! Moves a partition's records from its source to its applier, and decodes them on the way.
 //!
-//! Every record enters the consumer's memory here, and only while [`ReadAhead::has_room`]. If the schema
-//! registry is down, the record that needs it waits here, and no later one is read.
+//! Every record enters the worker's memory here, and only while the partition's window and the process's
+//! budget have room. Records also come while the worker is busy, so it does all its waiting inside
+//! [`ReadAhead::during`]. That collects them as *arrived*, and pauses the source in time.
+//!
+//! If the schema registry is down, the record that needs it waits here, and no later one is passed on.
+
+use std::{collections::VecDeque, mem, pin::pin, time::Instant};
 
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
 use super::{
+    budget::BudgetShare,
+    fetch::{Demand, FetchControl},
     reader::{PartitionReader, ReadError, ReadResult},
     runtime::ConsumerRuntime,
 };
@@ -23,11 +30,22 @@ pub struct ReadAhead<'a, R> {
     partition: i32,
     reader: &'a R,
     runtime: &'a ConsumerRuntime,
-    /// The sizes of the records that the applier has.
+    /// The sizes of the records that the applier has, and how often its first one has failed.
     window: ReadWindow,
+    head_failures: u32,
+    /// The records that the applier does not have yet.
+    arrived: VecDeque<ConsumerRecord>,
+    arrived_bytes: usize,
+    /// A record or an error has come since the last [`ReadAhead::fill`].
+    has_news: bool,
     next_offset: i64,
-    undecoded: Option<ConsumerRecord>,
-    is_out_of_range: bool,
+    /// Ends the reading.
+    error: Option<ReadError>,
+    share: BudgetShare<'a>,
+    fetch: FetchControl<'a>,
+    is_paused: bool,
+    /// A record has come since `fetch` was last updated.
+    has_read: bool,
 }
 
 impl<'a, R: PartitionReader> ReadAhead<'a, R> {
@@ -35,23 +53,23 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         let partition = ownership.partition;
         // Another worker may have got past the record that waited for the registry.
         runtime.status.clear_failure(Component::Registry(partition));
+        let budget = &runtime.process.read_budget;
         ReadAhead {
             partition,
             reader,
             runtime,
             window: ReadWindow::default(),
+            head_failures: 0,
+            arrived: VecDeque::new(),
+            arrived_bytes: 0,
+            has_news: false,
             next_offset: ownership.position,
-            undecoded: None,
-            is_out_of_range: false,
+            error: None,
+            share: budget.add_partition(),
+            fetch: FetchControl::new(budget.turns()),
+            is_paused: false,
+            has_read: false,
         }
-    }
-
-    pub fn has_room(&self, applier: &dyn Applier) -> bool {
-        self.undecoded.is_none() && !self.window.is_full(applier.head_failures())
-    }
-
-    pub fn is_decoding(&self) -> bool {
-        self.undecoded.is_some()
     }
 
     /// Returns the event time of the first record that is not settled.
@@ -59,9 +77,21 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         self.window.oldest()
     }
 
+    /// Whether the partition has nothing to apply only because other partitions have the turns.
+    pub fn waits_for_turn(&self) -> bool {
+        self.is_paused && self.window.bytes() + self.arrived_bytes == 0
+    }
+
+    /// Returns an offset before which the applier has got all records.
+    pub fn read_position(&self) -> Option<i64> {
+        self.arrived
+            .is_empty()
+            .then(|| self.reader.read_position())?
+    }
+
     /// Returns the next offset if the broker has reported that it no longer has it.
     pub fn missing_offset(&self) -> Option<i64> {
-        self.is_out_of_range.then_some(self.next_offset)
+        matches!(self.error, Some(ReadError::OutOfRange)).then_some(self.next_offset)
     }
 
     /// Passes on the records that have arrived, as far as there is room and they can be decoded.
@@ -71,51 +101,144 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         stop: &CancellationToken,
     ) -> Result<(), Stop> {
         self.window.keep(applier.waiting());
-        loop {
-            if self.is_decoding() {
-                until(stop, self.decode(applier)).await;
+        self.head_failures = applier.head_failures();
+        self.charge_budget();
+        self.read_available();
+        let parser = &self.runtime.consumer.parser;
+        while let Some(mut record) = self.arrived.pop_front() {
+            let size = record.size();
+            // Decoding makes a record larger, so that needs room again.
+            if parser.is_encoded(&record)
+                && !(self.has_room(0) && self.decode(&mut record, stop).await)
+            {
+                self.arrived.push_front(record);
+                break;
             }
-            match self.has_room(applier).then(|| self.reader.try_next()) {
-                Some(Some(next)) => self.accept(next, applier)?,
-                _ => return Ok(()),
+            self.arrived_bytes -= size;
+            self.window.push(&record);
+            self.charge_budget();
+            applier.push(record);
+        }
+        self.arrived.shrink_to(16);
+        self.has_news = false;
+        match self.error.take_if(|it| matches!(it, ReadError::Fatal(_))) {
+            Some(ReadError::Fatal(stop)) => Err(stop),
+            _ => Ok(()),
+        }
+    }
+
+    /// Reads ahead until `work` has ended.
+    pub async fn during<T>(&mut self, work: impl Future<Output = T>) -> T {
+        let mut work = pin!(work);
+        loop {
+            let may_read = self.control_fetching();
+            tokio::select! {
+                biased;
+                result = &mut work => return result,
+                () = self.advance(may_read) => {}
             }
         }
     }
 
-    /// Takes one result of the reader. An encoded record waits for the next [`ReadAhead::fill`].
-    pub fn accept(&mut self, next: ReadResult, applier: &mut dyn Applier) -> Result<(), Stop> {
-        let parser = &self.runtime.consumer.parser;
+    /// Waits until the next [`ReadAhead::fill`] has something new. Cancel-safe.
+    pub async fn wait_for_news(&mut self) {
+        while !self.has_news {
+            let may_read = self.control_fetching();
+            self.advance(may_read).await;
+        }
+    }
+
+    /// Waits for records, or for a change of turn. Cancel-safe.
+    async fn advance(&mut self, may_read: bool) {
+        tokio::select! {
+            next = self.reader.next(), if may_read => self.accept(next),
+            () = self.fetch.changed() => {}
+        }
+        self.read_available();
+    }
+
+    fn read_available(&mut self) {
+        while self.may_read()
+            && let Some(next) = self.reader.try_next()
+        {
+            self.accept(next);
+        }
+    }
+
+    fn accept(&mut self, next: ReadResult) {
+        self.has_news = true;
         match next {
             // After a rebalance, Kafka's client may return the last record again.
             Ok(record) if record.offset < self.next_offset => {}
-            Ok(record) if parser.is_encoded(&record) => self.undecoded = Some(record),
-            Ok(record) => self.push(record, applier),
+            Ok(record) => {
+                self.has_read = true;
+                self.next_offset = record.offset + 1;
+                self.arrived_bytes += record.size();
+                self.arrived.push_back(record);
+                self.charge_budget();
+            }
             Err(ReadError::Transient) => {}
-            Err(ReadError::OutOfRange) => self.is_out_of_range = true,
-            Err(ReadError::Fatal(stop)) => return Err(stop),
+            Err(error) => self.error = Some(error),
         }
-        Ok(())
     }
 
-    /// Passes the undecoded record on, unless the registry is down. Cancel-safe.
-    async fn decode(&mut self, applier: &mut dyn Applier) {
+    fn may_read(&self) -> bool {
+        self.error.is_none() && self.has_room(self.arrived_bytes)
+    }
+
+    /// Whether the window, with `more_bytes` added, is below its own limit and that of the budget.
+    fn has_room(&self, more_bytes: usize) -> bool {
+        let spare = self.share.spare_records(self.head_failures);
+        let bytes = self.window.counted_bytes(spare) + more_bytes;
+        bytes < ReadWindow::MOST_BYTES && self.share.allows(bytes)
+    }
+
+    fn charge_budget(&mut self) {
+        self.share
+            .set_used(self.window.bytes() + self.arrived_bytes);
+    }
+
+    /// Pauses or resumes the source. Returns whether it relies on the worker to take the next record.
+    fn control_fetching(&mut self) -> bool {
+        let may_read = self.may_read();
+        if !R::IS_PAUSABLE {
+            return may_read;
+        }
+        let demand = match self.head_failures {
+            _ if may_read => Demand::Room,
+            0 => Demand::Full,
+            _ => Demand::Blocked,
+        };
+        let has_read = mem::take(&mut self.has_read);
+        self.fetch.update(demand, has_read, Instant::now());
+        if self.is_paused != self.fetch.must_pause() {
+            self.is_paused = !self.is_paused;
+            if let Err(stop) = self.reader.set_paused(self.is_paused) {
+                self.accept(Err(ReadError::Fatal(stop)));
+            }
+        }
+        may_read
+    }
+
+    /// Returns `false` if the registry is down, or the stop came first.
+    async fn decode(&mut self, record: &mut ConsumerRecord, stop: &CancellationToken) -> bool {
+        let ConsumerRuntime {
+            consumer, status, ..
+        } = self.runtime;
         let registry = Component::Registry(self.partition);
-        let status = &self.runtime.status;
-        if let Some(record) = &mut self.undecoded
-            && let Err(failure) = self.runtime.consumer.parser.decode(record).await
+        match self
+            .during(until(stop, consumer.parser.decode(record)))
+            .await
         {
-            if status.record_failure(registry, failure.text.clone()) {
+            Some(Ok(())) => {
+                status.clear_failure(registry);
+                return true;
+            }
+            Some(Err(failure)) if status.record_failure(registry, failure.text.clone()) => {
                 warn!("{failure}; trying again");
             }
-        } else if let Some(record) = self.undecoded.take() {
-            self.push(record, applier);
-            status.clear_failure(registry);
+            _ => {}
         }
-    }
-
-    fn push(&mut self, record: ConsumerRecord, applier: &mut dyn Applier) {
-        self.next_offset = record.offset + 1;
-        self.window.push(&record);
-        applier.push(record);
+        false
     }
 }

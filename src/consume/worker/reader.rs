@@ -18,6 +18,14 @@ pub enum ReadError {
 pub type ReadResult = Result<ConsumerRecord, ReadError>;
 
 pub trait PartitionReader: Send + Sync + 'static {
+    /// Whether the source needs [`PartitionReader::set_paused`] to bound its memory. A queue has `prefetch`.
+    const IS_PAUSABLE: bool = false;
+
+    /// A pause drops the records that were fetched and not returned. They are fetched again after it.
+    fn set_paused(&self, _is_paused: bool) -> Result<(), Stop> {
+        Ok(())
+    }
+
     /// Waits for the next record. Offsets rise, but a record may come twice. Cancel-safe.
     fn next(&self) -> impl Future<Output = ReadResult> + Send;
 

@@ -8,7 +8,7 @@ use std::{
 
 use tokio_postgres::Client;
 
-use super::guard::DeadLetterGuard;
+use super::{budget::ReadBudget, guard::DeadLetterGuard};
 use crate::{
     base::error::Failure,
     config::Config,
@@ -25,6 +25,7 @@ use crate::{
 pub struct ProcessResources {
     pub config: Config,
     pub database: ConnInfo,
+    pub read_budget: ReadBudget,
 }
 
 pub struct ConsumerRuntime {

@@ -29,7 +29,10 @@ use tracing::{info, warn};
 use super::{Collector, variables::Settings};
 use crate::{
     core::record::span::{Operation, Span},
-    net::http_client::Client,
+    net::{
+        http_client::{Client, ClientSettings},
+        tls::TlsFiles,
+    },
 };
 
 const VERSION: &str = env!("CARGO_PKG_VERSION");
@@ -51,7 +54,13 @@ pub(super) struct Otlp {
 impl Otlp {
     pub fn new(settings: &Settings, is_rabbitmq: bool) -> anyhow::Result<Otlp> {
         let transport = Arc::new(Transport {
-            client: Client::new(settings.ca_file.clone()),
+            client: Client::new(ClientSettings {
+                tls: TlsFiles {
+                    ca_file: settings.ca_file.clone(),
+                    ..TlsFiles::default()
+                },
+                ..ClientSettings::default()
+            }),
             last: Mutex::default(),
         });
         let mut exporter = opentelemetry_otlp::SpanExporter::builder()

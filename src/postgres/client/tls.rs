@@ -110,9 +110,17 @@ pub fn check_files(tls: &Tls) -> anyhow::Result<()> {
 }
 
 fn connector(tls: &Tls) -> anyhow::Result<SslConnector> {
-    let mut builder = SslConnector::builder(SslMethod::tls_client())?;
-    configure(&mut builder, tls)?;
-    Ok(builder.build())
+    let root = match &tls.root {
+        Root::File(file) => Some(file),
+        Root::None | Root::System => None,
+    };
+    let identity = tls.identity.iter().flat_map(|(cert, key)| [cert, key]);
+    let files = identity.chain(root).chain(&tls.revoked);
+    tls.context.get(files, || {
+        let mut builder = SslConnector::builder(SslMethod::tls_client())?;
+        configure(&mut builder, tls)?;
+        Ok(builder.build())
+    })
 }
 
 /// Reads root certificates, revocations, certificate and key.

@@ -2,24 +2,18 @@
 //! publisher and the consumer share it.
 
 use std::{
-    fs, io,
+    io,
     net::Shutdown,
-    path::Path,
     sync::{Arc, Mutex, OnceLock},
     time::Duration,
 };
 
-use anyhow::{Context, anyhow, ensure};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use lapin::{
     AsyncTcpStream, Connection, ConnectionProperties, ErrorKind,
     uri::{AMQPUri, AMQPUserInfo, SASLMechanism},
 };
-use openssl::{
-    pkey::PKey,
-    ssl::{SslConnector, SslContextBuilder, SslMethod, SslVerifyMode, SslVersion},
-    x509::{X509, store::X509StoreBuilder},
-};
+use openssl::ssl::{SslConnector, SslContextBuilder, SslMethod, SslVerifyMode, SslVersion};
 use socket2::{SockRef, Socket};
 use tokio::time::timeout;
 
@@ -27,6 +21,7 @@ use super::tools::admit;
 use crate::{
     config::{RabbitMq, rabbitmq::url::Host},
     core::sink::rabbitmq::message::FRAME_MAX,
+    net::tls::TlsFiles,
     os::text_file,
 };
 
@@ -266,43 +261,12 @@ fn connector(
 }
 
 fn load_certificates(builder: &mut SslContextBuilder, config: &RabbitMq) -> anyhow::Result<()> {
-    if let Some(file) = &config.ca_file {
-        // A store of its own, because the builder's also trusts the system's authorities.
-        let mut store = X509StoreBuilder::new()?;
-        for certificate in certificates("ca_file", file)? {
-            store.add_cert(certificate)?;
-        }
-        builder.set_cert_store(store.build());
-    }
-    let (Some(cert_file), Some(key_file)) = (&config.cert_file, &config.key_file) else {
-        return Ok(());
+    let files = TlsFiles {
+        ca_file: config.ca_file.clone(),
+        cert_file: config.cert_file.clone(),
+        key_file: config.key_file.clone(),
     };
-    let mut chain = certificates("cert_file", cert_file)?;
-    builder.set_certificate(&chain.remove(0))?;
-    for certificate in chain {
-        builder.add_extra_chain_cert(certificate)?;
-    }
-    let name = key_file.display();
-    // Without a passphrase, OpenSSL would ask for one on the terminal.
-    let key = PKey::private_key_from_pem_passphrase(&read("key_file", key_file)?, b"")
-        .map_err(|_| anyhow!("rabbitmq.key_file {name} has no unencrypted key in PEM form"))?;
-    let matching = builder.set_private_key(&key);
-    matching.map_err(|_| anyhow!("rabbitmq.key_file {name} is not the key of rabbitmq.cert_file"))
-}
-
-fn read(key: &str, file: &Path) -> anyhow::Result<Vec<u8>> {
-    fs::read(file).with_context(|| format!("cannot read rabbitmq.{key} {}", file.display()))
-}
-
-/// Returns at least one certificate.
-fn certificates(key: &str, file: &Path) -> anyhow::Result<Vec<X509>> {
-    let certificates = X509::stack_from_pem(&read(key, file)?).unwrap_or_default();
-    let name = file.display();
-    ensure!(
-        !certificates.is_empty(),
-        "rabbitmq.{key} {name} has no certificate in PEM form"
-    );
-    Ok(certificates)
+    files.load(Some("rabbitmq"), builder)
 }
 
 fn tls_error(error: &io::Error, rejection: Option<&&str>) -> ConnectError {

@@ -44,7 +44,7 @@ fn with_secret<'a>(config: &Config, settings: &'a [Setting], info: &ConnInfo) ->
     let is_secret = |key: &str| match key {
         "postgres.url" => info.has_password_in_string(),
         "rabbitmq.url" => config.rabbitmq.iter().any(|one| one.url.password.is_some()),
-        key => holds_secret(key),
+        key => holds_secret(key) || config.has_proxy_login(key),
     };
     let secrets = settings.iter().filter(|setting| is_secret(&setting.key));
     // file:line:column; a variable has no such place.

@@ -266,6 +266,10 @@ impl RecordQueue {
             .entries
             .partition_point(|it| it.record.offset < position);
         self.entries.drain(..count);
+        // A process may have a thousand queues, of which few are long at a time.
+        if self.entries.is_empty() {
+            self.entries.shrink_to(16);
+        }
     }
 }
 

@@ -27,7 +27,7 @@ pub enum RequestOutcome {
     Answered(CallResult, Option<Duration>),
     /// The receiver limits its rate, which says nothing about the event.
     Throttled(Fault),
-    /// The request waited too long for the rate limit, or the worker is stopping.
+    /// The request waited too long for a connection or the rate limit, or the worker is stopping.
     NotSent,
 }
 
@@ -65,7 +65,7 @@ impl HandlerResponse {
                 return RequestOutcome::Throttled(self.fault());
             }
             // Credentials, the address or a deployment may be wrong for a while: that is no event's fault.
-            300..=399 | 401 | 403 | 404 | 405 | 408 | 425 | 500.. => {
+            300..=399 | 401 | 403 | 404 | 405 | 407 | 408 | 425 | 500.. => {
                 CallResult::Transient(self.fault())
             }
             _ => CallResult::Permanent(self.fault()),

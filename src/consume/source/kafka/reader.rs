@@ -7,19 +7,23 @@ use anyhow::Context as _;
 use futures_util::FutureExt as _;
 use jiff::Timestamp;
 use rdkafka::{
-    Message as _, Offset,
+    Message as _, Offset, TopicPartitionList,
     consumer::{Consumer as _, stream_consumer::StreamPartitionQueue},
     error::{KafkaError, KafkaResult},
     message::BorrowedMessage,
 };
-use tokio::{sync::mpsc::UnboundedSender, task::spawn_blocking};
+use tokio::{
+    sync::mpsc::UnboundedSender,
+    task::{block_in_place, spawn_blocking},
+};
 
 use super::{
     KAFKA_TIMEOUT,
-    errors::classify_kafka_error,
+    errors::{classify_kafka_error, fatal},
     member::{GroupMember, MemberContext},
 };
 use crate::{
+    base::error::Stop,
     consume::{
         consumer::Consumer,
         core::ConsumerRecord,
@@ -64,6 +68,22 @@ impl KafkaReader {
 }
 
 impl PartitionReader for KafkaReader {
+    const IS_PAUSABLE: bool = true;
+
+    fn set_paused(&self, is_paused: bool) -> Result<(), Stop> {
+        let mut list = TopicPartitionList::new();
+        list.add_partition(&self.consumer.topic, self.partition);
+        // Both wait for the client's main thread, but for no broker.
+        let result = block_in_place(|| {
+            if is_paused {
+                self.member.pause(&list)
+            } else {
+                self.member.resume(&list)
+            }
+        });
+        result.map_err(fatal)
+    }
+
     async fn next(&self) -> ReadResult {
         let message = self.queue.recv().await.map_err(|error| {
             let class = classify_kafka_error(&error);

@@ -12,7 +12,7 @@ use reqsign_core::{
 };
 
 use crate::net::{
-    http_client::Client,
+    http_client::{Client, ClientSettings},
     token::{Command, MAX_BYTES, read_file},
 };
 
@@ -52,7 +52,10 @@ impl HttpSend for System {
 }
 
 async fn send(request: Request<Bytes>) -> anyhow::Result<Response<Bytes>> {
-    let client = Client::with_connect_timeout(CONNECT_TIMEOUT);
+    let client = Client::new(ClientSettings {
+        timeout: CONNECT_TIMEOUT,
+        ..ClientSettings::default()
+    });
     let answer = client.send(request.map(Full::new), MAX_BYTES).await?;
     let mut response = Response::new(answer.body.context("read the response")?);
     (*response.status_mut(), *response.headers_mut()) = (answer.status, answer.headers);

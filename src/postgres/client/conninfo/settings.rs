@@ -11,6 +11,7 @@ use tokio_postgres::config::ChannelBinding;
 use super::keywords::Parameters;
 use crate::{
     base::{error::Stop, growing_timeout::GrowingTimeout},
+    net::tls::SharedContext,
     os::env::Secret,
     postgres::client::authentication::RequireAuth,
 };
@@ -83,6 +84,7 @@ pub struct Tls {
     pub key_password: Option<Secret>,
     /// Revoked certificates; only with a root.
     pub revoked: Option<PathBuf>,
+    pub context: SharedContext,
 }
 
 /// Who may sign the server's certificate.
@@ -117,7 +119,9 @@ impl Tcp {
     /// noticed after that time also on a connection that is not read.
     pub fn read(given: &Parameters, receive_timeout: Duration) -> Result<Tcp, Stop> {
         let seconds = |number| positive(number).map(Duration::from_secs);
-        let part = |of: u32| Some((receive_timeout / of).max(Duration::from_secs(1)));
+        // A gateway may forget a connection that is silent for four minutes.
+        let longest = Duration::from_secs(120);
+        let part = |of: u32| Some((receive_timeout / of).clamp(Duration::from_secs(1), longest));
         let count = given.number("keepalives_count")?;
         let user_timeout = given.number("tcp_user_timeout")?;
         Ok(Tcp {
@@ -195,6 +199,7 @@ impl Tls {
             identity,
             key_password,
             revoked,
+            context: SharedContext::default(),
         })
     }
 }

@@ -139,13 +139,8 @@ fn judge_option(part: &str, name: &str, option: &str, keys: &mut Keys) {
             fix,
         );
     } else if option.contains("ssl.") {
-        let fix = "set `registry.ca_file` to the authority's certificate in PEM";
-        keys.warn(
-            ID,
-            name,
-            "is left out; walpost sends no client certificate",
-            fix,
-        );
+        let fix = "set `registry.ca_file`, and for a client certificate `registry.cert_file` and `registry.key_file`, to files in PEM";
+        keys.warn(ID, name, "is left out", fix);
     } else if option == "use.schema.id" {
         let fix = format!("set `{subject}_version` to the version that has this id");
         keys.fail(ID, name, "chooses a schema by its id", &fix);

@@ -1,0 +1,273 @@
+//! Opens the HTTP client's connections: TCP to the server or its proxy, a tunnel through that, and TLS.
+
+use std::{
+    error::Error,
+    io::{self, IoSlice},
+    pin::Pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering},
+    },
+    task::{Context, Poll},
+    time::Duration,
+};
+
+use anyhow::{Context as _, anyhow};
+use hyper::Uri;
+use hyper_util::{
+    client::{
+        legacy::connect::{Connected, Connection, HttpConnector, proxy::Tunnel},
+        proxy::matcher::Intercept,
+    },
+    rt::TokioIo,
+};
+use openssl::{
+    ssl::{SslConnector, SslMethod},
+    x509::X509VerifyResult,
+};
+use tokio::{
+    io::{AsyncRead, AsyncWrite, ReadBuf},
+    net::TcpStream,
+    sync::{OwnedSemaphorePermit, Semaphore},
+    time::timeout,
+};
+use tokio_openssl::SslStream;
+use tower_service::Service;
+
+use super::{ClientSettings, is_tls};
+use crate::{
+    net::{proxy, tls::SharedContext},
+    os::env::Env,
+};
+
+/// The addresses of a name share this time.
+const LONGEST_CONNECT: Duration = Duration::from_secs(10);
+
+/// Probes keep a gateway from forgetting a connection while its request takes long.
+const KEEP_ALIVE: Duration = Duration::from_secs(60);
+
+pub struct Connector {
+    settings: ClientSettings,
+    env: Env,
+    tcp: HttpConnector,
+    tls: SharedContext,
+    sockets: Arc<Semaphore>,
+}
+
+impl Connector {
+    pub fn new(settings: ClientSettings) -> Self {
+        let mut tcp = HttpConnector::new();
+        tcp.enforce_http(false);
+        tcp.set_nodelay(true);
+        tcp.set_keepalive(Some(KEEP_ALIVE));
+        // It ends before the caller gives up, so that the error has a cause.
+        tcp.set_connect_timeout(Some(LONGEST_CONNECT.min(settings.timeout / 10 * 9)));
+        Connector {
+            env: Env::of_process(),
+            tcp,
+            tls: SharedContext::default(),
+            sockets: Arc::new(Semaphore::new(settings.most_connections)),
+            settings,
+        }
+    }
+
+    pub fn settings(&self) -> &ClientSettings {
+        &self.settings
+    }
+
+    pub fn proxy_for(&self, url: &Uri) -> anyhow::Result<Option<Intercept>> {
+        let setting = self.settings.proxy.as_ref();
+        setting.map_or(Ok(None), |it| proxy::choose(it, url, &self.env))
+    }
+
+    pub async fn connect(&self, url: &Uri) -> anyhow::Result<HttpStream> {
+        let permit = self.sockets.clone().acquire_owned().await?;
+        let tls = is_tls(url).then(|| self.tls_context()).transpose()?;
+        let proxy = self.proxy_for(url)?;
+        let tcp = match &proxy {
+            Some(proxy) if tls.is_some() => self.open_tunnel(proxy, url).await?,
+            Some(proxy) => (self.open_tcp(proxy.uri()).await)
+                .with_context(|| format!("connect to proxy {}", address(proxy.uri())))?,
+            None => (self.open_tcp(url).await)
+                .map_err(|error| self.name_unused_proxy(url, error))
+                .with_context(|| format!("connect to {}", address(url)))?,
+        };
+        let transport: Box<dyn Transport> = match &tls {
+            Some(context) => Box::new(
+                (handshake(context, url, tcp).await)
+                    .map_err(|error| self.name_unused_proxy(url, error))
+                    .with_context(|| format!("TLS with {}", address(url)))?,
+            ),
+            None => Box::new(tcp),
+        };
+        Ok(HttpStream {
+            transport,
+            is_to_proxy: proxy.is_some() && tls.is_none(),
+            _permit: permit,
+        })
+    }
+
+    async fn open_tcp(&self, url: &Uri) -> anyhow::Result<TcpStream> {
+        let opened = self.tcp.clone().call(url.clone()).await;
+        Ok(opened.map_err(|it| root_cause(&it))?.into_inner())
+    }
+
+    async fn open_tunnel(&self, proxy: &Intercept, url: &Uri) -> anyhow::Result<TcpStream> {
+        let mut tunnel = Tunnel::new(proxy.uri().clone(), self.tcp.clone());
+        if let Some(login) = proxy.basic_auth() {
+            tunnel = tunnel.with_auth(login.clone());
+        }
+        let opened = tunnel.call(url.clone()).await.map_err(|it| root_cause(&it));
+        let proxy = address(proxy.uri());
+        let what = || format!("connect to {} through proxy {proxy}", address(url));
+        Ok(opened.with_context(what)?.into_inner())
+    }
+
+    fn tls_context(&self) -> anyhow::Result<SslConnector> {
+        let files = &self.settings.tls;
+        self.tls.get(files.iter(), || {
+            let mut builder = SslConnector::builder(SslMethod::tls_client())?;
+            files.load(self.settings.section, &mut builder)?;
+            Ok(builder.build())
+        })
+    }
+
+    fn name_unused_proxy(&self, url: &Uri, error: anyhow::Error) -> anyhow::Error {
+        let variable = proxy::variable_for(url, &self.env);
+        match (self.settings.section, &self.settings.proxy, variable) {
+            (Some(section), None, Some((name, _))) => anyhow!(
+                "{error:#}; {name} is set, but used only with `{section}.proxy = \"environment\"`"
+            ),
+            _ => error,
+        }
+    }
+}
+
+async fn handshake(
+    context: &SslConnector,
+    url: &Uri,
+    tcp: TcpStream,
+) -> anyhow::Result<SslStream<TcpStream>> {
+    let name = url.host().unwrap_or_default().trim_matches(['[', ']']);
+    let mut stream = SslStream::new(context.configure()?.into_ssl(name)?, tcp)?;
+    let Err(error) = Pin::new(&mut stream).connect().await else {
+        return Ok(stream);
+    };
+    Err(match stream.ssl().verify_result() {
+        X509VerifyResult::OK => root_cause(&error),
+        reason => anyhow!("certificate verify failed: {}", reason.error_string()),
+    })
+}
+
+/// Leaves out the libraries' outer errors, which only name a step.
+fn root_cause(mut error: &dyn Error) -> anyhow::Error {
+    while let Some(source) = error.source() {
+        error = source;
+    }
+    anyhow!("{error}")
+}
+
+/// Returns host and port, which have no secret.
+pub fn address(url: &Uri) -> String {
+    let port = url.port_u16().unwrap_or(if is_tls(url) { 443 } else { 80 });
+    format!("{}:{port}", url.host().unwrap_or_default())
+}
+
+/// A connector in the form that the library's pool takes.
+#[derive(Clone)]
+pub struct ConnectService(pub Arc<Connector>);
+
+impl Service<Uri> for ConnectService {
+    type Response = TokioIo<HttpStream>;
+    type Error = String;
+    type Future = Pin<Box<dyn Future<Output = Result<Self::Response, String>> + Send>>;
+
+    fn poll_ready(&mut self, _: &mut Context<'_>) -> Poll<Result<(), String>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn call(&mut self, url: Uri) -> Self::Future {
+        let connector = self.0.clone();
+        // If the request gets a kept connection first, the pool goes on with this one, and no caller limits it.
+        let limit = connector.settings.timeout.saturating_add(LONGEST_CONNECT);
+        Box::pin(async move {
+            match timeout(limit, connector.connect(&url)).await {
+                Ok(stream) => stream.map(TokioIo::new).map_err(|why| format!("{why:#}")),
+                Err(_) => Err(format!("connect to {}: no answer", address(&url))),
+            }
+        })
+    }
+}
+
+/// Belongs to a connection, and is set by its first response.
+#[derive(Clone, Default)]
+pub struct HasAnswered(Arc<AtomicBool>);
+
+impl HasAnswered {
+    pub fn set(&self) {
+        self.0.store(true, Ordering::Relaxed);
+    }
+
+    pub fn get(&self) -> bool {
+        self.0.load(Ordering::Relaxed)
+    }
+}
+
+trait Transport: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Transport for S {}
+
+pub struct HttpStream {
+    transport: Box<dyn Transport>,
+    /// The proxy reads the requests, so each needs its whole URL.
+    is_to_proxy: bool,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Connection for HttpStream {
+    fn connected(&self) -> Connected {
+        let connected = Connected::new().proxy(self.is_to_proxy);
+        connected.extra(HasAnswered::default())
+    }
+}
+
+impl AsyncRead for HttpStream {
+    fn poll_read(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        buffer: &mut ReadBuf<'_>,
+    ) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.transport).poll_read(cx, buffer)
+    }
+}
+
+impl AsyncWrite for HttpStream {
+    fn poll_write(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bytes: &[u8],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.transport).poll_write(cx, bytes)
+    }
+
+    fn poll_write_vectored(
+        mut self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        slices: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        Pin::new(&mut self.transport).poll_write_vectored(cx, slices)
+    }
+
+    /// Otherwise hyper copies each body into a buffer that the connection keeps.
+    fn is_write_vectored(&self) -> bool {
+        true
+    }
+
+    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.transport).poll_flush(cx)
+    }
+
+    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Pin::new(&mut self.transport).poll_shutdown(cx)
+    }
+}

@@ -1,0 +1,56 @@
+use futures_util::future::join_all;
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
+    net::TcpListener,
+};
+
+use super::*;
+
+/// Starts a server whose answer is the number of the connection. Returns its URL.
+async fn serve() -> String {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let url = format!("http://{}/", listener.local_addr().unwrap());
+    tokio::spawn(async move {
+        for number in 0..100 {
+            let (socket, _) = listener.accept().await.unwrap();
+            let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n{number:4}");
+            tokio::spawn(async move {
+                let mut lines = BufReader::new(socket).lines();
+                while let Ok(Some(line)) = lines.next_line().await {
+                    if line.is_empty() {
+                        lines.get_mut().write_all(answer.as_bytes()).await.unwrap();
+                    }
+                }
+            });
+        }
+    });
+    url
+}
+
+async fn get(client: &Client, url: &str) -> Bytes {
+    let request = Request::get(url).body(Full::default()).unwrap();
+    client.send(request, 4).await.unwrap().body.unwrap()
+}
+
+#[tokio::test]
+async fn a_connection_is_kept_until_it_is_old() {
+    let url = serve().await;
+    let client = Client::new(ClientSettings::default());
+    let first = get(&client, &url).await;
+    assert_eq!(get(&client, &url).await, first);
+    client.pooled.lock().unwrap().1 -= LONGEST_AGE;
+    assert_ne!(get(&client, &url).await, first);
+}
+
+#[tokio::test]
+async fn requests_wait_while_all_connections_are_taken() {
+    let url = serve().await;
+    let client = Client::new(ClientSettings {
+        most_connections: 2,
+        ..ClientSettings::default()
+    });
+    let mut used = join_all((0..20).map(|_| get(&client, &url))).await;
+    used.sort();
+    used.dedup();
+    assert!(used.len() <= 2, "{used:?}");
+}
