@@ -82,6 +82,8 @@ pub struct StatusSnapshot {
     pub lag_samples: LagSamples,
     /// The open dead letters of all processes of this consumer.
     pub letters: Option<DeadLetterCounts>,
+    /// The size of the inbox, which all consumers of the database share.
+    pub inbox_bytes: Option<u64>,
     /// Why events are not applied, and since when.
     failures: BTreeMap<Component, (String, Instant)>,
     /// The source is a RabbitMQ queue.
@@ -128,6 +130,10 @@ impl ConsumerStatus {
 
     pub fn set_dead_letters(&self, counts: DeadLetterCounts) {
         self.lock().letters = Some(counts);
+    }
+
+    pub fn set_inbox_bytes(&self, bytes: Option<u64>) {
+        self.lock().inbox_bytes = bytes;
     }
 
     /// Adds the current lag to the samples from which the time to catch up is estimated.

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeMap, io::Write, time::Duration};
 
+use bytesize::ByteSize;
 use comfy_table::{Table, presets};
 use serde::{Deserialize as _, Serialize};
 use tokio::{
@@ -27,7 +28,7 @@ use crate::{
     observe::{backlog::Backlog, remote::ask_process},
     os::{env::Env, terminal::shown},
     postgres::{
-        admin::consumers::{count_dead_letters, positions, topics},
+        admin::consumers::{count_dead_letters, inbox_bytes, positions, topics},
         client::conninfo::ConnInfo,
     },
 };
@@ -46,6 +47,8 @@ pub struct Seen {
     /// Empty before the first start.
     partitions: Vec<Partition>,
     dead_letters: DeadLetterCounts,
+    /// For all consumers of the database, with the indexes. `null` if it cannot be read.
+    inbox_bytes: Option<u64>,
     /// As the process says that answers at `http.listen`; `null` without one.
     ready: Option<bool>,
     reason: Option<String>,
@@ -152,6 +155,7 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
         gap,
         partitions,
         dead_letters,
+        inbox_bytes: inbox_bytes(&client).await,
         backlog: answer
             .as_ref()
             .and_then(|answer| Backlog::deserialize(&answer["backlog"]).ok()),
@@ -222,6 +226,12 @@ pub fn text(all: &[Seen]) -> String {
         texts.push(format!(
             "consumer {consumer} of {kind} {topic}: {state}\n{}\n{backlog}dead letters: {pending} pending, {replaying} replaying, {held} held, {dead} dead",
             table.trim_fmt()
+        ));
+    }
+    if let Some(bytes) = all.iter().find_map(|seen| seen.inbox_bytes) {
+        texts.push(format!(
+            "inbox: {} with its indexes, for all consumers of the database",
+            ByteSize(bytes)
         ));
     }
     texts.join("\n\n")

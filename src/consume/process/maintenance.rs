@@ -1,16 +1,20 @@
 //! A consumer's background task. It counts the dead letters for the metrics and for
-//! `dead_letters.max_held_rows`, and less often removes expired rows. It has a connection of its own.
+//! `dead_letters.max_held_rows`, measures the inbox, and less often removes expired rows. It has a
+//! connection of its own.
 
 use std::{
     sync::Arc,
     time::{Duration, Instant},
 };
 
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 use tokio_postgres::Client;
 use tracing::{info, warn};
 
-use crate::consume::{store::cleanup, worker::runtime::ConsumerRuntime};
+use crate::{
+    consume::{store::cleanup, worker::runtime::ConsumerRuntime},
+    postgres::admin::consumers::inbox_bytes,
+};
 
 const COUNT_EVERY: Duration = Duration::from_secs(10);
 
@@ -51,6 +55,8 @@ async fn count(runtime: &ConsumerRuntime, client: &Client) -> anyhow::Result<()>
     let open = cleanup::count_open(client, &runtime.consumer).await?;
     runtime.guard.count_held(client, &runtime.consumer).await?;
     runtime.status.set_dead_letters(open);
+    let bytes = timeout(COUNT_EVERY, inbox_bytes(client)).await;
+    runtime.status.set_inbox_bytes(bytes.ok().flatten());
     Ok(())
 }
 

@@ -23,6 +23,15 @@ pub async fn topics(client: &Client, prefix: &str) -> anyhow::Result<Vec<String>
         .collect()
 }
 
+/// Returns the bytes of `walpost.inbox` with its indexes, which all consumers of the database share. It only
+/// reports, so it gives up if the table is locked or the role may not ask.
+pub async fn inbox_bytes(client: &Client) -> Option<u64> {
+    let text = "SELECT pg_catalog.pg_total_relation_size('walpost.inbox')
+        WHERE pg_catalog.set_config('lock_timeout', '200ms', true) IS NOT NULL";
+    let row = client.query_typed_one(text, &[]).await.ok()?;
+    row.try_get(0).ok().map(i64::unsigned_abs)
+}
+
 /// Counts the consumer's dead letters by status.
 pub async fn count_dead_letters(
     client: &Client,

@@ -214,6 +214,7 @@ struct Metrics {
     events: Family<Labels, Counter>,
     letters: Family<Labels, Gauge>,
     oldest_letter: Family<Labels, Gauge>,
+    inbox_bytes: Family<Labels, Gauge>,
     handler_seconds: Histograms,
     retries: Family<Labels, Counter>,
     rebalances: Family<Labels, Counter>,
@@ -278,6 +279,11 @@ impl Metrics {
                 .get_or_create(&with("result", result))
                 .inc_by(count);
         }
+        if let Some(bytes) = seen.inbox_bytes {
+            self.inbox_bytes
+                .get_or_create(&vec![consumer()])
+                .set(bytes.cast_signed());
+        }
         let Some(letters) = seen.letters else {
             return;
         };
@@ -319,6 +325,11 @@ impl Metrics {
             "consumer_oldest_dead_letter_seconds",
             "Age of the oldest open dead letter; 0 without one",
             self.oldest_letter,
+        );
+        all.register(
+            "consumer_inbox_bytes",
+            "Size of the inbox with its indexes, for all consumers of the database",
+            self.inbox_bytes,
         );
         all.register(
             "consumer_handler_seconds",

@@ -54,6 +54,11 @@ fn paused_partitions_lose_no_event_and_failing_ones_hold_up_no_other() {
         "INSERT INTO mended SELECT p || '-' || n FROM generate_series(0, {FAILING}) p, generate_series(0, {EVENTS}) n"
     ));
     wait_for(PARTITIONS);
+    let inbox = shop.walpost.metric("walpost_consumer_inbox_bytes", "");
+    assert!(inbox > Some(0.0), "{inbox:?}");
+    shop.walpost
+        .command(&["status"])
+        .expect(0, &["KiB with its indexes"]);
     run.stop(0);
     let orders = "SELECT DISTINCT string_agg(split_part(event, '-', 2), '' ORDER BY n) FROM effect GROUP BY key";
     assert_eq!(sql.column(orders), ["012345"]);
