@@ -326,3 +326,30 @@ fn the_stream_follows_a_backfill_and_is_not_fenced_by_a_replay() {
     assert!(!run.says("fenced"));
     run.stop(0);
 }
+
+#[test]
+fn a_closed_idle_connection_is_no_warning_and_no_doubt() {
+    let scene = Scene::new();
+    let (mut walpost, _receipts) = (once(&scene), Receipts::of(&scene, ""));
+    scene.create_topic("order", 1, &[]);
+    walpost.set("kafka.properties.connections.max.idle.ms", "7000");
+    walpost.set("kafka.properties.debug", "broker").init();
+    walpost.environment("WALPOST_LOG_LEVEL", "debug");
+    let (run, mut ids) = (scene.started(&walpost), Vec::new());
+    expect_next(&scene, &mut ids);
+    scene.wait_confirmed(60);
+    let before = run.log().len();
+    until("the coordinator's idle connection is closed", 60, || {
+        let is_closed =
+            |line: &str| line.contains("TxnCoordinator") && line.contains("max idle time");
+        run.log()[before..].lines().any(is_closed).then_some(())
+    });
+    assert_eq!(walpost.ready(), Some(200));
+    expect_next(&scene, &mut ids);
+    scene.wait_confirmed(60);
+    let log = run.log();
+    assert_eq!(
+        log[before..].lines().find(|line| line.contains(" WARN ")),
+        None
+    );
+}

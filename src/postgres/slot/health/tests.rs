@@ -457,3 +457,23 @@ fn a_slot_behind_its_record_warns_after_a_failover_or_when_it_is_far() {
             .contains("kept its own slot")
     );
 }
+
+#[test]
+fn a_new_owner_is_named_only_if_nothing_else_has_changed() {
+    let print = |oid, xmin, table| json!({"publication": {"oid": oid, "xmin": xmin}, "tables": [{"xmin": table}]});
+    for (today, names_owner) in [
+        (print(1, "8", "7"), true),
+        (print(1, "8", "8"), false),
+        (print(2, "8", "7"), false),
+    ] {
+        let mut facts = good();
+        facts["record"]["publication"] = print(1, "7", "7");
+        facts["tables"][0]["published"]["fingerprint"] = today;
+        let stop = health(&serde_json::from_value(facts).unwrap(), &names()).unwrap_err();
+        assert_eq!(
+            stop.to_string().contains("REASSIGN OWNED"),
+            names_owner,
+            "{stop}"
+        );
+    }
+}
