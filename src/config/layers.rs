@@ -117,7 +117,7 @@ fn no_file() -> Stop {
     stop!(
         Exit::Usage,
         "no configuration file: there is no {}. `walpost --config FILE` reads another one. \
-         To begin, write these two lines into it, with the name of your table:\n[[outbox]]\ntable = \"public.outbox\"",
+         To begin, write into it an [[outbox]] to publish (`walpost docs install`), or a [[consumer]] to consume (`walpost docs consume`)",
         folder.join(DEFAULT_FILE).display()
     )
 }

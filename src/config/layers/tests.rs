@@ -682,7 +682,10 @@ fn files_that_cannot_be_read_are_named() {
         looked_for.display()
     );
     assert!(error.starts_with(&text), "{error}");
-    assert!(error.ends_with(OUTBOX.trim_end()), "{error}");
+    assert!(
+        error.contains("[[consumer]]") && !error.contains('\n'),
+        "{error}"
+    );
     let env = [("WALPOST_OUTBOX__0__TABLE", "outbox")]
         .into_iter()
         .collect();
