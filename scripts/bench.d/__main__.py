@@ -17,6 +17,7 @@ import consume
 import dead_letters
 import drain
 import exactly_once
+import growth
 import headline
 import held_key
 import latency
@@ -95,6 +96,7 @@ def main():
         "dead-letters": (dead_letters.run, pairs.table),
         "drain": (drain.run, report.drains),
         "exactly-once": (exactly_once.run, exactly_once.table),
+        "growth": (growth.run, growth.table),
         "headline": (headline.run, headline.table),
         "held-key": (held_key.run, held_key.table),
         "latency": (latency.run, pairs.table),

@@ -7,7 +7,7 @@ from typing import Any
 # The cases that compare builds, and those that can have distant servers.
 PAIRED = ["backfill", "catch-up", "consume", "dead-letters", "drain", "latency", "rabbitmq"]
 DISTANT = [*PAIRED, "memory", "steady"]
-CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "headline", "held-key", "scale", "settings", "unrelated"])
+CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "growth", "headline", "held-key", "scale", "settings", "unrelated"])
 PARTS = {
     "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
     "exactly-once": ["memory", "drain", "latency", "start", "slow-link", "replicated"],
@@ -82,13 +82,13 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "payload": (without(CASES, "audit", "catch-up", "consume", "held-key"), 320, {"type": above_zero}),
     "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
-    "runs": (without(CASES, "audit", "cleanup", "held-key"), 3, {"type": above_zero}),
+    "runs": (without(CASES, "audit", "cleanup", "growth", "held-key"), 3, {"type": above_zero}),
     "peer": (list(PEERS), "none", {}),
     "against": ([*PAIRED, "exactly-once"], None, {"type": program}),
-    "property": (without(CASES, "rabbitmq"), [], {"type": pair, "action": "append"}),
+    "property": (without(CASES, "growth", "rabbitmq"), [], {"type": pair, "action": "append"}),
     "round-trip": (DISTANT, 0, {"type": milliseconds}),
     "postgres-round-trip": ([*DISTANT, "held-key"], 0, {"type": milliseconds}),
-    "partitions": (without(CASES, "headline", "held-key", "rabbitmq"), 8, {"type": above_zero}),
+    "partitions": (without(CASES, "growth", "headline", "held-key", "rabbitmq"), 8, {"type": above_zero}),
     "brokers": (without(PAIRED, "rabbitmq"), 1, {"type": int, "choices": [1, 3]}),
     "tls": (without(DISTANT, "rabbitmq"), False, {"action": "store_true"}),
     "rate": (["cleanup", "exactly-once", "latency"], 1000, {"type": above_zero}),
@@ -107,7 +107,7 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "batch-job": (["unrelated"], 3_000_000, {"type": above_zero}),
     "old": (["backfill", "cleanup"], 2_000_000, {"type": above_zero}),
     "audited": (["audit"], 5_000_000, {"type": above_zero}),
-    "idle-wait": (without(CASES, "audit", "cleanup", "memory", "backfill"), 20, {"type": whole}),
+    "idle-wait": (without(CASES, "audit", "cleanup", "growth", "memory", "backfill"), 20, {"type": whole}),
     "json": (CASES, None, {}),
     "plot": (["drain", "steady"], None, {}),
 }

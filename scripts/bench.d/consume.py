@@ -5,6 +5,7 @@ import os
 import signal
 import subprocess
 import time
+import uuid
 from contextlib import contextmanager
 from functools import cache
 
@@ -20,6 +21,8 @@ TABLE = "CREATE TABLE {} (id bigint PRIMARY KEY, customer text, cents integer)"
 FUNCTION = """CREATE FUNCTION on_order(e walpost.event) RETURNS void LANGUAGE sql AS $$
   INSERT INTO applied SELECT (o->>'id')::bigint, o->>'customer', (o->>'cents')::integer FROM (SELECT (e).payload->'payload') AS p (o) $$"""
 POLL = 0.25
+# Only the second tolerates a duplicate, as walpost does.
+SINK_MODES = {"insert": {}, "upsert": {"insert.mode": "upsert", "primary.key.mode": "record_value", "primary.key.fields": "id"}}
 
 
 def load(kafka, topic, rows, batch):
@@ -29,7 +32,7 @@ def load(kafka, topic, rows, batch):
     schema = json.dumps(SCHEMA)
     for n in range(rows):
         value = f'{{"schema": {schema}, "payload": {{"id": {n}, "customer": "customer-{n % 1000}", "cents": {n % 9000 + 500}}}}}'
-        headers = {"event_id": f"00000000-0000-4000-8000-{n:012}", "event_type": "OrderPlaced"}
+        headers = {"event_id": str(uuid.uuid4()), "event_type": "OrderPlaced"}
         producer.produce(topic, value, str(n % 50_000), headers=headers)
         if n % 10_000 == 0:
             producer.poll(0)
@@ -103,28 +106,30 @@ listen = ""
 def resident_sink(bench):
     resident = Resident(bench, "debezium")
     with resident.turn():
-        bench.postgres.sql(TABLE.format("sunk"))
-        bench.kafka.make(resident.topic)
         # The group would drop a frozen member.
         patient = {f"consumer.override.{name}": 1_800_000 for name in ("session.timeout.ms", "max.poll.interval.ms")}
-        resident.worker.create("sink.properties", {"TOPIC": resident.topic}, patient)
-        load(bench.kafka, resident.topic, 100, bench.options.batch)
-        resident.worker.wait("insert the first rows", lambda: bench.postgres.one("SELECT count(*) FROM sunk") == 100)
+        for mode, settings in SINK_MODES.items():
+            topic, table = f"{resident.topic}-{mode}", f"sunk_{mode}"
+            bench.postgres.sql(TABLE.format(table))
+            bench.kafka.make(topic)
+            resident.worker.create("sink.properties", {"TOPIC": topic, "TABLE": table}, patient | settings)
+            load(bench.kafka, topic, 100, bench.options.batch)
+            resident.worker.wait("insert the first rows", lambda: bench.postgres.one(f"SELECT count(*) FROM {table}") == 100)
     return resident
 
 
-def sink(bench, rows):
+def sink(bench, rows, mode):
     resident = resident_sink(bench)
     process = resident.worker.process
     with resident.turn():
-        bench.postgres.sql("TRUNCATE sunk")
-        load(bench.kafka, resident.topic, rows, bench.options.batch)
+        bench.postgres.sql(f"TRUNCATE sunk_{mode}")
+        load(bench.kafka, f"{resident.topic}-{mode}", rows, bench.options.batch)
         bench.postgres.sql("CHECKPOINT")
         bench.postgres.set(fsync="on", autovacuum="on")
         bench.quiet()
         watch, before = bench.stopwatch(), processes.cpu(process.pid)
         resident.thaw()
-        figures = measured(bench, watch, process, "sunk", rows, resident.worker.log)
+        figures = measured(bench, watch, process, f"sunk_{mode}", rows, resident.worker.log)
     return figures | {"client_cpu": figures["client_cpu"] - before}
 
 
@@ -143,11 +148,11 @@ def prepare(bench) -> None:
 
 
 def run(bench):
-    options, results = bench.options, {"ours": [], "peer": []}
+    options, results = bench.options, {"ours": [], "peer": [], "upsert": []}
     topic = fill_topic(bench)
     has_peer = options.peer == "debezium"
-    if has_peer:
-        warming.warm(bench, "JDBC sink", lambda: sink(bench, options.rows), ["warm_rows_per_second"], ["warm_us_per_row"])
+    for mode in SINK_MODES if has_peer else ():
+        warming.warm(bench, f"JDBC sink, {mode}", lambda: sink(bench, options.rows, mode), ["warm_rows_per_second"], ["warm_us_per_row"])
 
     def note(who, n, figures):
         results[who].append(figures)
@@ -155,7 +160,8 @@ def run(bench):
 
     for n in range(1 + options.runs):
         if has_peer:
-            note("peer", n, sink(bench, options.rows))
+            note("peer", n, sink(bench, options.rows, "insert"))
+            note("upsert", n, sink(bench, options.rows, "upsert"))
         prepare(bench)
         note("ours", n, ours(bench, topic, options.rows, f"bench_{bench.stamp}_{n}"))
     bench.kafka.drop(topic)
@@ -168,7 +174,7 @@ def table(result):
     lines = []
     for who, runs in result["consume"].items():
         if runs:
-            name = {"ours": "walpost", "peer": "JDBC sink"}[who]
+            name = {"ours": "walpost", "peer": "JDBC sink, insert", "upsert": "JDBC sink, upsert"}[who]
             lines.append([
                 name, report.number(rows / report.median(runs, "seconds"), 0), report.number(report.median(runs, "warm_rows_per_second"), 0),
                 report.number(report.spread(runs, "seconds")), report.number(report.median(runs, "warm_us_per_row"), 1),

@@ -80,8 +80,7 @@ def command_peak(bench: Any, command: list[str], meanwhile: Callable[[], object]
     log, peak = bench.work / f"{command[3]}.log", 0
     with consume.running(command, log) as process:
         while process.poll() is None:
-            with contextlib.suppress(OSError, TypeError, StopIteration):
-                peak = max(peak, processes.peak(process.pid))
+            peak = processes.peak(process.pid) or peak
             meanwhile()
             time.sleep(0.2)
     if process.returncode == 2:

@@ -99,14 +99,20 @@ postgres_parent() {
 }
 
 postgres_create() {
-  local folder=$1 bin=$2 password
+  local folder=$1 bin=$2 locale=${POSTGRES_LOCALE:-C} password
   password=$(head -c 18 /dev/urandom | base64 | tr '+/' 'xy')
   postgres_parent "$folder"
   rm -rf "$folder"
   mkdir -m 700 "$folder"
   (umask 077 && echo "$password" > "$folder/password")
+  if [ "$locale" != C ]; then
+    # In the cluster's folder, which needs no right to change the system's locales.
+    mkdir "$folder/locales"
+    localedef -i "${locale%.*}" -f UTF-8 "$folder/locales/$locale"
+    local -x LOCPATH=$folder/locales
+  fi
   [ "$(id -u)" != 0 ] || chown -R postgres:postgres "$folder"
-  as_postgres "$bin/initdb" -D "$folder/data" -U postgres -E UTF8 --locale=C -A trust
+  as_postgres "$bin/initdb" -D "$folder/data" -U postgres -E UTF8 --locale="$locale" -A trust
   # Single-user mode, one statement a line: needs no client and no running server.
   as_postgres "$bin/postgres" --single -D "$folder/data" -c exit_on_error=on postgres << SQL
 ALTER ROLE postgres PASSWORD '$password'
@@ -122,6 +128,7 @@ postgres_start() {
   local major=$1 folder bin port
   folder=$(postgres_folder "$major")
   bin=$(postgres_bin "$major")
+  [ "${POSTGRES_LOCALE:-C}" = C ] || need locales
   if [ ! -e "$folder/created" ]; then slowly "creating a PostgreSQL $major cluster" postgres_create "$folder" "$bin"; fi
   port=$(port_for postgres)
   # Left over from a crash, the numbers in the first ones may belong to other processes by now. That none of ours runs, we know.
@@ -130,6 +137,7 @@ postgres_start() {
   as_postgres tee "$folder/data/pg_hba.conf" < "$root/scripts/postgres/pg_hba.conf" > /dev/null
   { cat "$root/scripts/postgres/walpost.conf"; printf "port = %s\nunix_socket_directories = '%s'\n" "$port" "$folder"; } |
     as_postgres tee "$folder/data/walpost.conf" > /dev/null
+  if [ -d "$folder/locales" ]; then local -x LOCPATH=$folder/locales; fi
   as_postgres "$bin/pg_ctl" start -w -t 60 -s -D "$folder/data" -l "$folder/log" 9>&- < /dev/null ||
     { tail -n 20 "$folder/log" >&2; die "PostgreSQL $major did not start; its log is $folder/log"; }
 }
