@@ -76,17 +76,22 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         warn!("{warning}");
     }
     let mut selection = Selection::all(reader);
-    selection.reader().begin().await?;
     let key = options.key.as_deref();
     if let Some(key) = key {
-        restrict_to_key(&mut selection, config, key).await?;
+        restrict_to_key(&mut selection, key)?;
     }
-    let nulls = restrict(&mut selection, outbox, options).await?;
-    let asked = Chosen::of(&selection);
+    let columns = restrict(&mut selection, outbox, options).await?;
     selection.only_present().await?;
+    let found = selection.search(&columns).await?;
+    if key.is_some() && found.rows == 0 {
+        check_shard(&selection, config).await?;
+    }
+    let nulls = Nulls {
+        columns: columns.join(" or "),
+        rows: found.nulls,
+    };
+    let asked = Chosen::asked(&selection);
     let replayed = Chosen::of(&selection);
-    let total = selection.count().await?;
-    selection.reader().end().await?;
     let (from_seq, to_seq) = (options.bounds.from_seq, options.bounds.to_seq);
     if let Some((from, to)) = from_seq.zip(to_seq).filter(|(from, to)| from > to) {
         warn!(
@@ -128,7 +133,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         pace: Pace::new(options.rate, std::time::Instant::now()),
     };
     let shutdown = Shutdown::on_signals()?;
-    let mut progress = Progress::new(total)?;
+    let mut progress = Progress::new(found.rows)?;
     let report = |rows| progress.report(rows);
     let done = replay::run(Arc::new(config.clone()), mappings, from, &shutdown, report).await;
     progress.end();
@@ -170,17 +175,19 @@ fn chosen_table(config: &Config, names: &Names, options: &cli::Replay) -> Result
     })
 }
 
-/// Refuses a table without keys, and a key of another shard: to publish nothing would look like success.
-async fn restrict_to_key(
-    selection: &mut Selection,
-    config: &Config,
-    key: &str,
-) -> anyhow::Result<()> {
+/// Refuses a table without keys.
+fn restrict_to_key(selection: &mut Selection, key: &str) -> anyhow::Result<()> {
     let name = selection.reader().table().quoted();
     if !selection.only_key(key) {
         let fix = "select them by --from or --from-seq";
         return Err(stop!(Exit::Usage, "the records of {name} have no key: {fix}").into());
     }
+    Ok(())
+}
+
+/// Refuses a key of another shard: to publish nothing would look like success.
+async fn check_shard(selection: &Selection, config: &Config) -> anyhow::Result<()> {
+    let name = selection.reader().table().quoted();
     if let Some(shard) = config.postgres.shard
         && selection.is_key_excluded().await?
     {
@@ -193,12 +200,12 @@ async fn restrict_to_key(
     Ok(())
 }
 
-/// To the rows that were asked for. Returns how many rows are in no range, whatever it is.
-async fn restrict(
+/// Keeps the rows that were asked for. Returns the columns in which a NULL leaves a row out of any range.
+async fn restrict<'a>(
     selection: &mut Selection,
-    outbox: &Outbox,
+    outbox: &'a Outbox,
     options: &cli::Replay,
-) -> anyhow::Result<Nulls> {
+) -> anyhow::Result<Vec<&'a str>> {
     let name = table(&outbox.table);
     if options.from.is_none() && options.bounds.to.is_none() {
         let has_range = options.bounds.from_seq.or(options.bounds.to_seq).is_some();
@@ -211,7 +218,7 @@ async fn restrict(
             .into());
         }
         selection.only_numbers(options.bounds.from_seq, options.bounds.to_seq);
-        return Nulls::count(selection, &[&outbox.order_by]).await;
+        return Ok(vec![&outbox.order_by]);
     }
     let timestamp = Some(outbox.timestamp_column.as_str()).filter(|column| !column.is_empty());
     let column = outbox.columns.occurred_at.as_deref().or(timestamp);
@@ -229,22 +236,13 @@ async fn restrict(
     })?;
     let mut columns = vec![column, &outbox.order_by];
     columns.dedup();
-    Nulls::count(selection, &columns).await
+    Ok(columns)
 }
 
 /// Rows without a value in a column that ranges are made of.
 struct Nulls {
     columns: String,
     rows: u64,
-}
-
-impl Nulls {
-    async fn count(selection: &Selection, columns: &[&str]) -> anyhow::Result<Nulls> {
-        Ok(Nulls {
-            columns: columns.join(" or "),
-            rows: selection.count_nulls(columns).await?,
-        })
-    }
 }
 
 /// Waits until the publisher has passed the selected rows, so that each is published or has a dead

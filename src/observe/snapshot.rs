@@ -83,6 +83,8 @@ pub struct Snapshot {
     pub stream: Option<Streaming>,
     /// Why there is no stream, or why the slot check fails; cleared when it works again.
     pub trouble: Option<String>,
+    /// How far the search for the first row of a backfill is.
+    pub search: Option<String>,
     /// Commit LSN of a transaction that the server cannot decode, and what to do about it; cleared once
     /// the slot is past it.
     pub stuck: Option<(Lsn, String)>,
@@ -197,6 +199,7 @@ impl Default for State {
             role: Role::None,
             stream: None,
             trouble: Some("starting".into()),
+            search: None,
             stuck: None,
             sink_name: "sink",
             sink_error: None,
@@ -355,6 +358,11 @@ impl Snapshot {
                 Some(error) => format!("standby: {why}; {} {error}", self.sink_name),
                 None => format!("standby: {why}"),
             });
+        }
+        if let Some(search) = &self.search {
+            return Some(format!(
+                "rows of the table are to be published first; {search}"
+            ));
         }
         if let Some(trouble) = &self.trouble {
             return Some(trouble.clone());

@@ -15,5 +15,6 @@ pub mod preview;
 pub mod recover;
 pub mod replay;
 mod replay_key;
+mod search;
 pub mod shadow;
 pub mod status;

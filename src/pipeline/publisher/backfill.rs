@@ -69,7 +69,9 @@ impl Backfills {
         else {
             return Ok(());
         };
-        match self.publish(slot, driver, shutdown, owned, &table).await {
+        let result = self.publish(slot, driver, shutdown, owned, &table).await;
+        slot.state().lock().search = None;
+        match result {
             Err(Failure::Passing(error)) => {
                 let what = format!("cannot publish rows of table {table}");
                 Err(Failure::Passing(error.context(what)))
@@ -171,7 +173,7 @@ impl Backfills {
                 .bound(selection.only_since_init(&slot.names().slot, gap))
                 .await?;
         }
-        let start = find_start(&mut selection, &work, &slot.names().slot, table, limit).await?;
+        let start = find_start(&mut selection, &work, slot, table, limit).await?;
         Ok((selection, work, start))
     }
 }
@@ -195,7 +197,7 @@ async fn wait_for_open_transactions(work: &BackfillRun, limit: &TimeLimit) -> an
 async fn find_start(
     selection: &mut Selection,
     work: &BackfillRun,
-    slot: &str,
+    slot: &Slot,
     table: &str,
     limit: &TimeLimit,
 ) -> anyhow::Result<ranges::Start> {
@@ -210,7 +212,10 @@ async fn find_start(
     let last = limit.bound(selection.reader().last()).await?;
     selection.only_until(last.as_deref(), work.since)?;
     let mut pass = Pass::new(selection.reader(), work.since)?;
-    while limit.bound(pass.step()).await? {}
+    while limit.bound(pass.step()).await? {
+        slot.state().lock().search = pass.progress();
+    }
+    slot.state().lock().search = None;
     let (start, rows) = match pass.extent() {
         Some(extent) => (extent.start, extent.rows),
         // No row qualifies. Reading an empty range completes the request.
@@ -226,7 +231,7 @@ async fn find_start(
         && limit
             .bound(begins_at_rewritten(
                 selection.reader(),
-                slot,
+                &slot.names().slot,
                 work.since,
                 first,
             ))

@@ -15,8 +15,13 @@ use crate::{
     postgres::client::quote::literal,
 };
 
-/// Some rows of a table, as an SQL condition.
-pub struct Chosen(String);
+/// Some rows of a table.
+pub struct Chosen {
+    /// As SQL.
+    condition: String,
+    /// A condition with the same first row, which is quicker to find by it.
+    first_among: String,
+}
 
 #[derive(Clone, Copy)]
 pub enum Side {
@@ -27,7 +32,22 @@ pub enum Side {
 
 impl Chosen {
     pub fn of(selection: &Selection) -> Chosen {
-        Chosen(selection.condition())
+        Chosen::by(selection.condition())
+    }
+
+    /// Includes the rows that were written since the selection was made.
+    pub fn asked(selection: &Selection) -> Chosen {
+        Chosen {
+            condition: selection.asked(),
+            first_among: selection.first_among(),
+        }
+    }
+
+    fn by(condition: String) -> Chosen {
+        Chosen {
+            first_among: condition.clone(),
+            condition,
+        }
     }
 
     /// Chooses the row of an event. `None`: the table has no such row.
@@ -37,25 +57,32 @@ impl Chosen {
         let row = by_id(reader, &select, mapping.condition.as_deref(), &[id.into()]).await?;
         let column = row.and(mapping.column(Role::EventId));
         let has_id = |column| format!("{} = {}", table.value("", column), literal(id));
-        Ok(column.map(|column| Chosen(table.events(&has_id(column)))))
+        Ok(column.map(|column| Chosen::by(table.events(&has_id(column)))))
     }
 
     /// Reads the chosen rows in any order, in the open transaction.
     pub async fn rows(&self, reader: &Reader) -> anyhow::Result<Rows> {
         let (columns, source) = (columns(reader, false), reader.table().source());
-        let select = format!("SELECT {columns} FROM {source} WHERE {}", self.0);
+        let select = format!("SELECT {columns} FROM {source} WHERE {}", self.condition);
         reader.copy(&select).await
     }
 
     /// Returns whether an event that is not chosen lies on this side of the first chosen one.
     pub async fn has_others(&self, reader: &Reader, side: Side) -> anyhow::Result<bool> {
         let (source, side) = (reader.table().source(), self.side(reader, side));
+        // Without an order the server hopes for an early hit, and reads the table from its start.
+        let sorted = match reader.order() {
+            Order::Indexed => format!("ORDER BY {}", order(reader)),
+            Order::None | Order::There => String::new(),
+        };
         let others = format!(
-            "SELECT FROM {source} WHERE {side} AND ({}) IS NOT TRUE",
-            self.0
+            "SELECT FROM {source} WHERE {side} AND ({}) IS NOT TRUE {sorted} LIMIT 1",
+            self.condition
         );
         let row = reader
-            .read_one(&format!("SELECT EXISTS ({others})"))
+            .read_one(&format!(
+                "SELECT pg_catalog.count(*) > 0 FROM ({others}) AS r"
+            ))
             .await?;
         Ok(row.try_get(0)?)
     }
@@ -65,7 +92,7 @@ impl Chosen {
     pub async fn rows_from_first(&self, reader: &Reader) -> anyhow::Result<Rows> {
         let (columns, source) = (columns(reader, false), reader.table().source());
         let (later, order) = (self.side(reader, Side::After), order(reader));
-        let is_chosen = format!("({}) IS TRUE", self.0);
+        let is_chosen = format!("({}) IS TRUE", self.condition);
         let select = format!(
             "SELECT {columns}, {is_chosen} FROM {source} WHERE {later} ORDER BY {order}, {is_chosen} DESC"
         );
@@ -105,7 +132,7 @@ impl Chosen {
         let first = format!(
             "SELECT {order} FROM {} WHERE {} ORDER BY 1 LIMIT 1",
             table.source(),
-            self.0
+            self.first_among
         );
         let operator = match side {
             Side::Before => "<",

@@ -278,6 +278,9 @@ impl Cleaner {
     /// What would go, and what stays. Reads the whole table; `None`: that took longer than `within`.
     pub async fn count(&self, within: Option<Duration>) -> anyhow::Result<Option<Kept>> {
         self.record_coverage(true).await?;
+        if within.is_none() {
+            super::long_read::LongRead::of_whole_table(&self.reader).await;
+        }
         // OFFSET has the verdict computed once for a row.
         let text = format!(
             "SELECT count(*) FILTER (WHERE verdict = 'removable'), count(*) FILTER (WHERE verdict = 'with_letter'),

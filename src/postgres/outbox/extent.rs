@@ -9,9 +9,10 @@ use tokio_postgres::types::Type;
 use crate::postgres::{
     client::{error::explain, quote::literal},
     outbox::{
+        long_read::LongRead,
         ranges::Start,
         reader::Reader,
-        slices::{Window, scan},
+        slices::{self, Window, scan},
         table::{Order, time_literal},
     },
     slot::{backfill::BackfillStart, horizon},
@@ -42,6 +43,8 @@ pub struct Pass<'a> {
     /// Where the rows that are left begin.
     left: Option<Start>,
     extent: Option<Extent>,
+    /// Begins once a pass from the first row needs a second slice.
+    progress: Option<LongRead>,
 }
 
 impl<'a> Pass<'a> {
@@ -52,6 +55,7 @@ impl<'a> Pass<'a> {
             nulls: wanted_nulls(reader, since)?,
             left: Some(Start::First),
             extent: None,
+            progress: None,
         })
     }
 
@@ -72,11 +76,22 @@ impl<'a> Pass<'a> {
             self.extent.get_or_insert(Extent { start, rows: 0 }).rows += scanned.rows;
             self.wanted = "true".into();
         }
+        if left == Start::First && scanned.edge.is_some() {
+            self.progress = Some(LongRead::of_whole_table(reader).await);
+        }
+        if let Some(progress) = &mut self.progress {
+            progress.add(slices::ROWS);
+        }
         self.left = match scanned.edge {
             Some(edge) => Some(Start::Above(edge)),
             None => (reader.order_by().is_nullable && !is_last).then_some(Start::Nulls),
         };
         Ok(true)
+    }
+
+    /// Describes how far the pass is, unless the table is small.
+    pub fn progress(&self) -> Option<String> {
+        self.progress.as_ref().map(LongRead::to_string)
     }
 
     /// Returns what the steps so far have found; `None`: no wanted row.

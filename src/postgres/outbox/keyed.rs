@@ -26,6 +26,17 @@ pub fn condition(reader: &Reader, key: &str) -> Option<String> {
     ))
 }
 
+/// Returns the key's column or path as SQL, if an index on it serves [`condition`].
+pub fn indexable(reader: &Reader) -> Option<String> {
+    let column = reader.shape().mapping.key.as_deref()?;
+    let value = reader.table().value("", column);
+    match reader.table().base_type(column) {
+        None => Some(format!("({value})")),
+        Some(UUID | INT2 | INT4 | INT8 | BYTEA | TEXT | VARCHAR) => Some(value),
+        Some(_) => None,
+    }
+}
+
 /// Returns the value inside a key that Kafka Connect's `JsonConverter` would write.
 fn decoded(key: &str, encoding: Encoding) -> Option<String> {
     let json: Value = key.parse().ok()?;

@@ -7,7 +7,7 @@ use super::{
     keyed,
     ranges::{Ranges, Start},
     reader::Reader,
-    table::time_literal,
+    search::{Bounds, FoundRows, Search},
 };
 use crate::postgres::{
     client::{
@@ -24,6 +24,11 @@ pub struct Selection {
     conditions: Vec<String>,
     /// The one among them that selects a record key, or `true`.
     has_key: String,
+    /// An index on this expression would find the rows.
+    indexable: Option<String>,
+    /// The condition of [`Selection::only_present`]. It is kept apart, for [`Selection::asked`].
+    is_present: Option<String>,
+    bounds: Option<Bounds>,
 }
 
 impl Selection {
@@ -37,6 +42,9 @@ impl Selection {
             reader,
             conditions,
             has_key: "true".into(),
+            indexable: None,
+            is_present: None,
+            bounds: None,
         }
     }
 
@@ -52,14 +60,20 @@ impl Selection {
         };
         self.conditions.push(condition.clone());
         self.has_key = condition;
+        self.indexable = keyed::indexable(&self.reader);
         true
     }
 
-    /// Returns whether the table has rows of the key, but none of them is an event, in the open transaction.
+    /// Returns whether the table has rows of the key, but none of them is an event.
     pub async fn is_key_excluded(&self) -> anyhow::Result<bool> {
-        let events = self.reader.table().events(&self.has_key);
-        Ok(self.reader.count_where(&events).await? == 0
-            && self.reader.count_where(&self.has_key).await? > 0)
+        let table = self.reader.table();
+        let text = format!(
+            "SELECT pg_catalog.bool_and(({}) IS NOT TRUE) IS TRUE FROM {} WHERE {}",
+            table.events("true"),
+            table.source(),
+            self.has_key
+        );
+        Ok(self.reader.read_one(&text).await?.try_get(0)?)
     }
 
     /// Keeps the rows with these numbers in `order_by`, both bounds included.
@@ -70,14 +84,14 @@ impl Selection {
         self.conditions.extend(from.into_iter().chain(to));
     }
 
-    /// Keeps the rows up to the highest `order_by` that the open transaction sees. Later rows are
-    /// left to the publisher.
+    /// Keeps the rows up to the highest `order_by` of this moment. Later rows are left to the
+    /// publisher. It must come before [`Selection::search`].
     pub async fn only_present(&mut self) -> anyhow::Result<()> {
-        let condition = match self.reader.highest_value().await? {
+        let condition = match self.reader.last().await? {
             Some(highest) => format!("{} <= {}", self.order_by(), literal(&highest)),
             None => "false".into(),
         };
-        self.conditions.push(condition);
+        self.is_present = Some(condition);
         Ok(())
     }
 
@@ -118,28 +132,33 @@ impl Selection {
         from: Option<Timestamp>,
         to: Option<Timestamp>,
     ) -> Result<(), String> {
-        let time = self.reader.table().time(column)?;
-        let from = from.map(|from| format!("{time} >= {}", time_literal(from)));
-        let to = to.map(|to| format!("{time} < {}", time_literal(to)));
+        let table = self.reader.table();
+        table.time(column)?;
+        let name = ident(column);
+        let from = from.map(|from| format!("{name} >= {}", table.time_for(column, from)));
+        let to = to.map(|to| format!("{name} < {}", table.time_for(column, to)));
+        self.indexable.get_or_insert(name);
         self.conditions.extend(from.into_iter().chain(to));
         Ok(())
     }
 
-    /// Counts the selected rows, in the open transaction.
-    pub async fn count(&self) -> anyhow::Result<u64> {
-        self.reader.count_where(&self.condition()).await
-    }
-
-    /// Counts the events of the table or the key with a NULL in one of the columns, in the open
-    /// transaction. No bounds on those columns select such a row.
-    pub async fn count_nulls(&self, columns: &[&str]) -> anyhow::Result<u64> {
-        let nulls = columns.iter().map(|c| format!("{} IS NULL", ident(c)));
-        let nulls = nulls.collect::<Vec<_>>().join(" OR ");
-        let events = self
-            .reader
-            .table()
-            .events(&format!("({nulls}) AND {}", self.has_key));
-        self.reader.count_where(&events).await
+    /// Counts the selected rows, and remembers where they are. It also counts the events of the table or
+    /// the key with a NULL in one of `columns`, which no bounds on those columns select.
+    pub async fn search(&mut self, columns: &[&str]) -> anyhow::Result<FoundRows> {
+        let table = self.reader.table();
+        let nullable = columns
+            .iter()
+            .filter(|it| **it != table.order_by.name || table.order_by.is_nullable);
+        let nulls = Vec::from_iter(nullable.map(|it| format!("{} IS NULL OR ", ident(it))));
+        let search = Search {
+            reader: &self.reader,
+            condition: self.asked(),
+            has_null: table.events(&format!("({}false) AND {}", nulls.concat(), self.has_key)),
+            indexable: self.indexable.as_deref(),
+        };
+        let mut found = search.run().await?;
+        self.bounds = found.bounds.take();
+        Ok(found)
     }
 
     /// Starts to read the selected rows from `start` on, sorted by `order_by`.
@@ -150,10 +169,29 @@ impl Selection {
 
     /// Returns all conditions as one, in SQL.
     pub(super) fn condition(&self) -> String {
-        match self.conditions.as_slice() {
-            [] => "true".into(),
-            all => all.join(" AND "),
+        let Some(is_present) = &self.is_present else {
+            return self.asked();
+        };
+        let found = self.bounds.as_ref().map_or("true", |it| &it.found);
+        self.conditions_with(&format!("{is_present} AND {found}"))
+    }
+
+    /// Returns the same, but includes the rows that [`Selection::only_present`] leaves out.
+    pub(super) fn asked(&self) -> String {
+        match &self.bounds {
+            Some(Bounds { found, later }) => self.conditions_with(&format!("({found} OR {later})")),
+            None => self.conditions_with("true"),
         }
+    }
+
+    /// Returns a condition that the first selected row meets, and that the index of `order_by` serves in order.
+    pub(super) fn first_among(&self) -> String {
+        self.conditions_with(self.bounds.as_ref().map_or("true", |it| &it.found))
+    }
+
+    fn conditions_with(&self, last: &str) -> String {
+        let all = self.conditions.iter().map(String::as_str).chain([last]);
+        Vec::from_iter(all).join(" AND ")
     }
 
     fn order_by(&self) -> String {

@@ -7,7 +7,7 @@ use crate::postgres::{
 };
 
 /// Rows in a slice. The server does not send them, so a slice may have more than a range.
-const ROWS: u64 = 20_000;
+pub(super) const ROWS: u64 = 20_000;
 
 /// Rows in a slice that only probes one end of the index.
 const FEW_ROWS: u64 = 1_000;

@@ -187,6 +187,14 @@ impl OutboxTable {
         }
     }
 
+    /// Returns `at` in SQL, in the form that an index on this time column can compare with.
+    pub fn time_for(&self, column: &str, at: Timestamp) -> String {
+        match self.base_type(column) {
+            Some(TIMESTAMPTZ) => time_literal(at),
+            _ => format!("({} AT TIME ZONE 'UTC')", time_literal(at)),
+        }
+    }
+
     /// Returns the SQL condition for rows whose time is `at` or later.
     pub fn since_time(&self, at: Timestamp) -> Result<String, Stop> {
         let column = self.time_column.as_deref();

@@ -46,6 +46,7 @@ use crate::{
             around::{Chosen, Side},
             audited::{self, RowFacts, is_numbered},
             reader::Reader,
+            search::FoundRows,
             selection::Selection,
         },
         slot::{facts::Names, health, query::query_facts},
@@ -193,18 +194,16 @@ impl<'a, O: Observer> Audit<'a, O> {
 
     /// Also returns where the slot was at the beginning.
     pub async fn run(mut self) -> anyhow::Result<(OfOutbox, Vec<OfTopic>, Option<Lsn>)> {
-        let reader = self.selection.reader();
-        reader.begin().await?;
-        let rows = self.selection.count().await?;
-        if let Some(column) = &self.column {
-            let nulls = self.selection.count_nulls(&[column]).await?;
+        let column = self.column.as_deref();
+        let FoundRows { rows, nulls, .. } = self.selection.search(column.as_slice()).await?;
+        if let Some(column) = column {
             let note =
                 format!("{nulls} rows have NULL in column {column}, and are in no window of it");
             self.result.notes.extend((nulls > 0).then_some(note));
         }
-        reader.end().await?;
+        let reader = self.selection.reader();
         // Clean-up removes the oldest rows, so a row from before the window shows that it has not come so far.
-        let chosen = Chosen::of(&self.selection);
+        let chosen = Chosen::asked(&self.selection);
         self.result.cleaned_up = audited::was_cleaned(reader).await.unwrap_or(false)
             && !chosen.has_others(reader, Side::Before).await?;
         let mut next = Some(0);

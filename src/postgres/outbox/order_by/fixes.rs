@@ -19,17 +19,17 @@ const COLUMN_NAMES: [&str; 2] = ["seq", "walpost_seq"];
 
 /// Returns the fix that indexes `order_by`.
 pub fn add_index(table: &OutboxTable) -> Fix {
+    create_index(table, &table.order_by.quoted())
+}
+
+pub fn create_index(table: &OutboxTable, expression: &str) -> Fix {
     // PostgreSQL cannot build the index of a partitioned table concurrently.
     let (how, locks) = if table.is_partitioned() {
         ("", ", which blocks inserts until it ends")
     } else {
         (" CONCURRENTLY", ", which blocks neither reads nor inserts")
     };
-    let create = format!(
-        "CREATE INDEX{how} ON {} ({})",
-        table.quoted(),
-        table.order_by.quoted()
-    );
+    let create = format!("CREATE INDEX{how} ON {} ({expression})", table.quoted());
     Fix::steps(FixId::IndexOrderColumn)
         .text("let its owner run ")
         .sql(RunAs::TableOwner, create)
