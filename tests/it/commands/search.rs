@@ -69,9 +69,19 @@ fn a_row_that_commits_after_the_search_is_still_replayed() {
     let late = Sql::new(scene.server.superuser(&scene.tag));
     late.run("BEGIN; INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', 'late', 'T', '{}')");
     scene.insert("late", 1);
-    let mut replay = walpost.spawn(&["replay", "--key", "late"]);
-    // After the search it waits for the slot, which no publisher moves.
+    let mut replay = walpost.spawn(&["replay", "--dry-run", "--key", "late"]);
+    // It waits 3 s for this writer, and reads the dead letters between the search and the rows.
+    late.run(
+        "DO $$ BEGIN FOR n IN 1..6000 LOOP
+           PERFORM pg_sleep(0.02), pg_stat_clear_snapshot();
+           EXIT WHEN EXISTS (SELECT FROM pg_stat_activity WHERE datname = current_database() AND pid <> pg_backend_pid() AND query LIKE '%AS writers%');
+         END LOOP; END $$; LOCK walpost.dead_letter",
+    );
     replay.wait_says("stays open", 60);
+    let waiting = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND wait_event_type = 'Lock'";
+    until("the search is over", 60, || {
+        (scene.sql.number(waiting) > 0).then_some(())
+    });
     late.run("COMMIT");
     replay.expect_end(0, &[], 60);
     assert!(replay.out().contains("2 of 2 rows"), "{}", replay.out());
