@@ -358,7 +358,8 @@ fn table(seen: &Seen) -> Table {
         row(
             "  initialised",
             match &facts.record {
-                None => "no: run `walpost init`".into(),
+                // The first line has the advice, which depends on shards and on other databases.
+                None => "no".into(),
                 Some(record) if record.state == "ready" => "yes".into(),
                 Some(_) => {
                     "not completely: `walpost init` or `walpost recover` has not ended".into()

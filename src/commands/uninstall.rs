@@ -37,8 +37,14 @@ pub async fn uninstall(
     }
     admitted?;
     if let Some(question) = question {
-        let force = if flags.force { " --force" } else { "" };
-        let unasked = format!("walpost uninstall --yes{force}");
+        let needs_force = flags.force || uninstall.admit(false).is_err();
+        let force = if needs_force { " --force" } else { "" };
+        let schema = if flags.drop_schema {
+            " --drop-schema"
+        } else {
+            ""
+        };
+        let unasked = format!("walpost uninstall --yes{force}{schema}");
         if flags.json || !agreed(&question, "the slot's name", uninstall.slot(), &unasked)? {
             let exit = if flags.json { Exit::Usage } else { Exit::Error };
             return Err(stop!(exit, "nothing was dropped; `{unasked}` does not ask").into());

@@ -129,7 +129,7 @@ pub(super) async fn ignore(
                 if acted.has_never_failed && !resent.contains(&id) =>
             {
                 never_failed.push(id);
-                report.add(id, status, "ignored; it never failed")?;
+                report.add(id, status, "ignored; it waited for another event")?;
             }
             ActionOutcome::Done { id, status } => report.done(id, status)?,
             ActionOutcome::Refused(refusal) => report.refused(Some(acted.id), refusal.text),
@@ -186,7 +186,7 @@ fn advise_undo(owner: &DeadLetterOwner, never_failed: &[i64]) -> String {
         DeadLetterOwner::Consumer(name) => format!("--consumer {} replay", shell_word(name)),
     };
     format!(
-        "{} never failed, and only waited for another. To deliver them after all: `walpost dead-letters {verb} {ids}`",
+        "{} never failed in delivery, but waited for another. To deliver them after all: `walpost dead-letters {verb} {ids}`",
         quantity(never_failed.len() as u64, "ignored event")
     )
 }

@@ -66,6 +66,8 @@ fn human(shown: &Shown, is_short: bool) -> String {
     };
     row("dead letter", Some(letter.id.to_string()));
     row("status", Some(letter.status.clone()));
+    let meaning = "discarded by an operator, or closed because its event was published by another dead letter, such as its resend";
+    row("", (letter.status == "ignored").then(|| meaning.into()));
     row(
         "waits behind",
         letter

@@ -75,7 +75,7 @@ pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotBo
         }
         return Err(stop!(
             Exit::Slot,
-            "slot {slot} was never initialised in database {database}"
+            "slot {slot} was never initialised in database {database}, or was uninstalled"
         )
         .with_fix(": ", init_fix(facts, slot)));
     };

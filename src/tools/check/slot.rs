@@ -200,7 +200,10 @@ fn initialised(
                  copy for going back",
                 names.slot
             ),
-            None => format!("slot {} was never initialised", names.slot),
+            None => format!(
+                "slot {} was never initialised, or was uninstalled",
+                names.slot
+            ),
             Some(_) => format!("slot {}: `walpost init` did not finish", names.slot),
         };
         match is_connectors(facts) {
