@@ -1,6 +1,6 @@
 //! Collects what one transaction settles. [`SettledBatch`] has what must be stored before the commit:
 //! new dead letters and applied versions. [`BatchSummary`] has the counts for the log, the metrics and
-//! `dead_letters.guard`, which are reported after the commit.
+//! `dead_letters.guard`, which stops a consumer if too many events fail. They are reported after the commit.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -115,6 +115,7 @@ impl<'a> SettledBatch<'a> {
     ) -> Result<(), S::Error> {
         let waiting = self.letters.iter().filter(|letter| letter.is_gap());
         let waiting: Vec<_> = waiting.map(|letter| letter.record).collect();
+        // `stored` has the applied versions of the waiting records' aggregates, including this batch's.
         let stored = self.versions.store(store, &waiting, gaps).await?;
         for letter in self.letters.iter_mut().filter(|letter| letter.is_gap()) {
             letter.retry_after = stored.has_no_gap(letter.record).then_some(Duration::ZERO);
@@ -126,7 +127,8 @@ impl<'a> SettledBatch<'a> {
         &self.letters
     }
 
-    /// Returns the records whose ids must not stay in the inbox, as the real event may still come.
+    /// Returns the records whose ids must not stay in the inbox: the publisher's receipts and copies, and
+    /// repeats of events that are older than the inbox. The original record may still come.
     pub fn unclaimed(&self) -> &[&'a ConsumerRecord] {
         &self.unclaimed
     }
@@ -155,10 +157,13 @@ impl<'a> SettledBatch<'a> {
             }
             RecordAction::Wait(wait @ WaitReason::Version(_)) => {
                 self.summary.gaps.add(&record.event_id);
-                facts.versions.add_gap_letter(record, None);
+                // A gap letter does not hold its key, or the missing version could not pass.
+                let letter_id = None;
+                facts.versions.add_gap_letter(record, letter_id);
                 self.add_letter(record, DeadLetterCause::Waits(wait), None);
             }
             RecordAction::Wait(wait) => {
+                // An event that waits for an operator has a fault. One behind a dead letter has none.
                 match wait.fault() {
                     Some(fault) => self.summary.failed.push((record.event_id.clone(), fault)),
                     None => self.summary.held += 1,
@@ -177,7 +182,8 @@ impl<'a> SettledBatch<'a> {
         }
     }
 
-    /// Makes the record a dead letter, which holds the later records of its key.
+    /// Makes the record a dead letter, which holds the later records of its key. Without `retry_after`
+    /// it gets no automatic retry.
     pub fn fail(
         &mut self,
         record: &'a ConsumerRecord,

@@ -39,7 +39,7 @@ const OUTAGE_EVENTS: u32 = 8;
 const LETTERS_PER_ANSWER: usize = 16;
 
 /// SQLSTATE classes that name something that the function needs: another server, a writable
-/// database, a table or a right, room.
+/// database, a table or a privilege, and disk space or memory.
 const RESOURCE_CLASSES: [&str; 4] = ["08", "25", "42", "53"];
 
 /// Events that one SQLSTATE may blame within `retry_limit`: one of these classes, and any other.
@@ -76,7 +76,7 @@ pub struct FailureHistory {
     tries: u32,
     /// Calls that the handler asked to repeat later. They are no tries.
     postponed: u32,
-    /// The newest call at that time. An answer to it, or to an older one, may predate the failure.
+    /// The newest call when the event first failed. An answer to it, or to an older one, may predate the failure.
     call_at_first_failure: u64,
     answers_at_first_failure: usize,
     since: Instant,
@@ -123,7 +123,8 @@ impl HandlerHealth {
         now: Instant,
         limit: Duration,
     ) -> FailureHistory {
-        self.record_failure(before, true, now, limit)
+        let may_compare = true;
+        self.record_failure(before, may_compare, now, limit)
     }
 
     /// Does the same for a function. Events that the function ignores succeed even while its table is

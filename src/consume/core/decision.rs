@@ -18,7 +18,8 @@ use crate::core::dead_letter::{messages::Fault, rule, state::Status};
 pub struct InboxFacts {
     /// The offsets of the records whose ids are in the inbox, or earlier in the batch.
     pub duplicates: HashSet<i64>,
-    /// By offset, the longer name under which a record is stored if another event has its id.
+    /// By offset, the *longer name* under which a record is stored if an event of another scope has its
+    /// id. For example, payment 7 is stored as `7@@payment` after order 7.
     pub names: HashMap<i64, String>,
     /// The ids, or longer names, that have a dead letter, open or closed.
     pub with_letter: HashSet<String>,
@@ -52,13 +53,14 @@ pub enum RecordAction {
 /// What a dead letter waits for if the handler was not called for it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum WaitReason {
-    /// A letter of its key before it. If there is none, it is due at once.
+    /// It waits for an earlier dead letter of its key. If there is none, it is due at once.
     Held,
-    /// An operator: whether its event was applied is forgotten.
+    /// It waits for an operator, because the inbox no longer shows whether its event was applied.
     OlderThanInbox,
-    /// This version of its aggregate.
+    /// It waits for this version of its aggregate, as a gap letter.
     Version(i64),
-    /// An operator: this higher version was applied first.
+    /// It waits for an operator, because this higher version was applied first. With
+    /// `version_gaps = "hold"` this replaces [`RecordAction::Stale`], so that no event is skipped.
     Late(i64),
 }
 
@@ -103,7 +105,8 @@ impl NewDeadLetter<'_> {
     /// Returns its first status. Without an automatic retry it is `dead`, so that an alert finds it.
     pub fn status(&self) -> Status {
         if self.cause == DeadLetterCause::Waits(WaitReason::Held) {
-            return rule::first_status(true);
+            let is_held = true;
+            return rule::first_status(is_held);
         }
         if self.is_gap() {
             return Status::Pending;
@@ -125,7 +128,8 @@ impl InboxFacts {
         if self.duplicates.contains(&record.offset) {
             return RecordAction::Duplicate;
         }
-        // Whether it was applied before makes no difference, so no operator has to decide that.
+        // A stale event is skipped whether or not it was applied before. So this test precedes that of
+        // the event's age, which would involve an operator.
         let verdict = self.versions.judge(record);
         if verdict == VersionVerdict::Stale {
             return RecordAction::Stale;
@@ -136,7 +140,7 @@ impl InboxFacts {
             None => self.forgotten_anywhere,
         };
         if forgotten.is_some_and(|forgotten| record.is_undated || record.at <= forgotten) {
-            // An event has one letter, ever.
+            // An event never gets a second dead letter, even if its first one is closed.
             let name = self.names.get(&record.offset).unwrap_or(&record.event_id);
             if self.with_letter.contains(name) {
                 return RecordAction::Repeated;
@@ -148,8 +152,10 @@ impl InboxFacts {
         }
         let holds = |scope: &&Option<String>| may_equal(scope.as_ref(), record.scope.as_ref());
         let holder = |key: &[u8]| self.held.get(key)?.iter().find(holds);
+        // `behind` returns what `holder` finds, and `None` for a record without a key.
         match rule::behind(record.key.as_deref(), holder) {
             Some(_) => RecordAction::Wait(WaitReason::Held),
+            // The broker may soon drop this record. Nothing holds its key, so its dead letter is due at once.
             None if record.must_be_stored => RecordAction::Wait(WaitReason::Held),
             None => match verdict {
                 VersionVerdict::Gap(missing) => RecordAction::Wait(WaitReason::Version(missing)),

@@ -193,18 +193,19 @@ impl HttpApplier {
     }
 
     /// Commits all results. The same transaction takes up to `room` due dead letters, or its commit
-    /// shares a round trip with the next lookup. So a held event costs no more than any other.
+    /// shares a round trip with the next lookup.
     async fn run_transaction<S: LookupStore>(
         &mut self,
         store: &mut S,
         room: usize,
         now: Instant,
     ) -> Result<HttpStep, S::Error> {
-        // This may not await the comparison of the fencing token. The commit below does, before it commits.
+        // The store may postpone the comparison of the fencing token until `commit_and_look_up` below.
         if !store.begin_deferred(&self.ownership).await? {
             return Ok(HttpStep::Fenced);
         }
-        let retry_delay = || self.settings.retry_delay(0, &mut self.random);
+        let failed_retries = 0;
+        let retry_delay = || self.settings.retry_delay(failed_retries, &mut self.random);
         let (mut batch, claims) = self.queue.uncommitted(retry_delay);
         if !claims.is_empty() {
             store.claim(&claims).await?;
@@ -234,6 +235,7 @@ impl HttpApplier {
         }
         if locked > 0 {
             self.scheduler.count_step();
+            // This removes from `due` the dead letters that are invalid or whose version forbids a request.
             outcomes.extend(store_unsendable(store, &mut due, &mut batch, gaps).await?);
         } else if !self.has_uncommitted_results() {
             store.rollback().await?;
@@ -246,7 +248,8 @@ impl HttpApplier {
             self.next_poll = None;
         }
         let mut next = Vec::new();
-        // Gap letters get their turn first, or each further event of their keys would become one.
+        // After a new gap letter the lookup waits for the next step, where due gap letters can run first.
+        // No event overtakes a gap letter, so each further event of its key would otherwise become one too.
         if locked == 0 && !new_letters.iter().any(|letter| letter.is_gap()) {
             next = self.next_lookup(now);
         }
@@ -276,6 +279,8 @@ impl HttpApplier {
         self.queue.mark_committed();
     }
 
+    /// Returns the requests for the records at these indexes in the queue. A record that needs no
+    /// request, such as a duplicate, gets its result at once.
     fn start_records(&mut self, looked_up: &[usize], facts: InboxFacts, now: Instant) -> Requests {
         if looked_up.is_empty() {
             return Vec::new();
@@ -333,8 +338,10 @@ impl HttpApplier {
         }
     }
 
+    /// Returns the indexes of the records that may be sent next, if `room` requests may begin.
     fn candidates(&self, room: usize, now: Instant) -> Vec<usize> {
-        // Storing a held key's new records one by one would halve the rate of its dead letters.
+        // During the dead letters' turn, a record stays queued while a dead letter of its key is in flight.
+        // A lookup would only store it as held, and those transactions would halve the rate of the retries.
         // A gap letter does not hold its key in the database, so its key's records always wait here.
         let goes_first = |it: &&LetterRetry| it.is_gap || self.scheduler.has_turn();
         let letters = self.letters_in_flight().filter(goes_first);
@@ -392,6 +399,7 @@ impl HttpApplier {
         }
     }
 
+    /// Returns `None` if no request was sent for this event.
     fn sent_request(&mut self, event: EventRef) -> Option<SentRequest> {
         let (call, failures) = match event {
             EventRef::Offset(offset) => {

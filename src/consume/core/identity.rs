@@ -62,7 +62,7 @@ pub struct EventIdentity<'a> {
 }
 
 impl EventIdentity<'_> {
-    /// Returns the name under which it is stored if another event has its id.
+    /// Returns the name under which it is stored if another event has its id. Without a scope it has none.
     pub fn longer_name(&self) -> Option<String> {
         let scope = self.scope?;
         let end = scope.char_indices().nth(SCOPE_IN_NAME);
@@ -104,7 +104,8 @@ impl StoredEvent {
 }
 
 /// Returns the event's longer name if it is, or has to be, stored under that one. `stored` must
-/// have what exists under both of its names. `needs_suffix`: its scope may not take a free id.
+/// have what exists under both of its names. With `needs_suffix` the event gets the longer name even
+/// if its id is free, as handler `http` requires for all scopes but one.
 pub fn longer_name_if_needed(
     event: &EventIdentity<'_>,
     needs_suffix: bool,

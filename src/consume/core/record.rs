@@ -10,7 +10,8 @@ pub struct ConsumerRecord {
     pub offset: i64,
     /// Unique in the topic and the scope.
     pub event_id: String,
-    /// Its longer name in the inbox, if another event has the same id. Set only for a call.
+    /// Its name in the inbox, such as `7@@payment`, if that differs from its id because ids can repeat
+    /// across scopes. Set only for a call.
     pub stored_as: Option<String>,
     pub event_type: Option<String>,
     /// Events of a key are applied in order; those without one in any.
@@ -25,7 +26,8 @@ pub struct ConsumerRecord {
     pub is_undated: bool,
     /// The publisher sends it from the table or from a dead letter, so it is expected to be old.
     pub is_replay: bool,
-    /// The broker may drop it soon, so it becomes a dead letter that is due at once.
+    /// RabbitMQ has redelivered it, and may drop it at the queue's delivery limit. So it becomes a dead
+    /// letter that is due at once.
     pub must_be_stored: bool,
     /// It is a publisher's receipt or copy of a dead letter, whose events have topics of their own.
     pub is_copy: bool,

@@ -129,12 +129,15 @@ impl DeadLetterScheduler {
         health: &HandlerHealth,
         now: Instant,
     ) -> Result<Vec<DueDeadLetter>, S::Error> {
+        // First come the dead letters that are not failing, or whose failures do not count.
         let excused = self.failing_ids(|letter| letter.is_excused);
         let letters = self.lock(store, &demand, excused).await?;
         if !letters.is_empty() || self.failing.is_empty() {
             return Ok(letters);
         }
+        // Next come failing ones whose pause is over, unless an outage may explain their failures.
         let ready = self.failing_ids(|letter| {
+            // A call that the handler asked to repeat later, as at a rate limit, counts as no try.
             let is_postponed = letter.history.tries() == 0;
             letter.not_before <= now
                 && (is_postponed || health.works_for_others(&letter.history, self.failing.len()))
@@ -146,7 +149,8 @@ impl DeadLetterScheduler {
         if probes.is_empty() || !demand.in_flight.is_empty() || self.next_probe > Some(now) {
             return Ok(letters);
         }
-        // Those after the drawn one stand in for it if it was closed.
+        // One dead letter probes the handler. The store returns the first allowed one in `self.order`, so
+        // dropping a random prefix draws it. If an operator has closed that one, the next takes its place.
         if self.order == IdOrder::NewestFirst {
             probes.reverse();
         }
@@ -209,7 +213,7 @@ impl DeadLetterScheduler {
             is_excused: false,
         };
         self.failing.insert(id, letter);
-        // Calls that fail together lengthen the pause once.
+        // Each call of `longest` doubles the bound. Retries that fail together double it only once.
         if self.next_probe <= Some(now) {
             self.next_probe = Some(now + self.random.up_to(self.probe_pauses.longest()));
         }

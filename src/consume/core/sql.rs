@@ -159,6 +159,7 @@ impl SqlApplier {
         now: impl Fn() -> Instant,
     ) -> Result<SqlStep, S::Error> {
         if self.queue.is_empty() {
+            // The empty list excludes no dead letter: none is in flight between two steps.
             let Some(is_due) = store.has_due_letter(&self.ownership, &[]).await? else {
                 return Ok(SqlStep::Fenced);
             };
@@ -170,7 +171,8 @@ impl SqlApplier {
         if !store.begin(&self.ownership).await? {
             return Ok(SqlStep::Fenced);
         }
-        // Records that the broker may soon drop are stored without a call, so they wait for none.
+        // Records that the broker may soon drop are stored without a call. They go before due dead
+        // letters, whose calls could be slow.
         let urgent = self.queue.iter().take_while(|it| it.must_be_stored).count();
         if urgent == 0
             && (self.scheduler.has_turn() || self.queue.is_empty())
@@ -243,12 +245,14 @@ impl SqlApplier {
             Attempt::RetryLater(mode, fault) => {
                 store.rollback().await?;
                 self.mode = mode;
+                // Each call of `longest` doubles the bound, until a commit resets it.
                 let pause = self.random.up_to(self.backoff.longest());
                 Ok(SqlStep::Wait(pause, fault))
             }
         }
     }
 
+    /// Passes all records that need the function to one call, and settles the others without it.
     async fn call_batch<'a, S: FunctionStore>(
         &mut self,
         store: &mut S,
@@ -322,7 +326,8 @@ impl SqlApplier {
                     _ => return Ok(Attempt::RetryLater(Mode::OneByOne { last }, fault)),
                 },
             };
-            let delay = self.settings.retry_delay(0, &mut self.random);
+            let failed_retries = 0;
+            let delay = self.settings.retry_delay(failed_retries, &mut self.random);
             batch.fail(record, fault, delay, &mut facts);
         }
         Ok(Attempt::Settled(batch))
@@ -404,6 +409,7 @@ impl SqlApplier {
         let advanced = self.ownership.at(position);
         let token = store.commit(&advanced, batch.dead_letters()).await?;
         self.ownership = Ownership { token, ..advanced };
+        // Failures that ended without blame show a flaky function, so later events get more tries.
         for (_, history) in self.failures.extract_if(|offset, _| *offset < position) {
             if !history.is_blamed() {
                 self.health.record_recovery(&history);
@@ -422,7 +428,7 @@ impl SqlApplier {
         Ok(summary)
     }
 
-    /// Locks the dead letters that are due, and those that they hold.
+    /// Locks the dead letters that are due, and those that they hold. Returns `None` if none may run now.
     async fn lock_letters<S: FunctionStore>(
         &mut self,
         store: &mut S,
@@ -473,6 +479,7 @@ impl SqlApplier {
                 page.apply(rows);
             } else if rows == 1 {
                 self.scheduler.record_failed_call(began, now());
+                // Either way, the later dead letters of its key leave the page and stay held.
                 match self.judge_letter(first, call, result, now()) {
                     Some(outcome) => page.end_first(outcome),
                     None => page.skip_first(),

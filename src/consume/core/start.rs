@@ -1,5 +1,8 @@
 //! The plan of a consumer's start: where it begins, and whether the topic still has what comes next.
 //!
+//! A *gap* here is an offset gap: Kafka no longer has the record at a partition's position, because of
+//! retention, a truncated log or a recreated topic. The consumer stops until an operator accepts the loss.
+//!
 //! - A position passes unread records only at a first start with `from = "latest"`, or with `--accept-gap`.
 //! - `latest` means the end that the topic had at the first attempt, which can be long before the first success.
 //! - A position counts only in the topic that has its id.
@@ -45,7 +48,9 @@ impl TopicFacts {
 pub struct StoredPosition {
     pub position: i64,
     pub topic_id: Option<String>,
+    /// A gap was found earlier, and is not accepted yet.
     pub has_gap: bool,
+    /// How often `--accept-gap` has moved this position.
     pub gaps_accepted: i64,
 }
 
@@ -54,13 +59,16 @@ pub type StoredPositions = BTreeMap<i32, StoredPosition>;
 /// This process's attempts to start the consumer. Times are milliseconds since 1970.
 #[derive(Clone, Copy, Debug)]
 pub struct StartAttempts {
+    /// When this process made its first attempt.
     pub since: i64,
+    /// An attempt has failed, so the topic may have grown since the first one.
     pub has_failed: bool,
 }
 
 /// A row of `walpost.consumer_first_start`.
 #[derive(Clone, Copy, Debug)]
 pub struct FirstStart {
+    /// The `since` of the first process that tried to start the consumer.
     pub started_at: i64,
     pub was_topic_missing: bool,
 }
@@ -69,7 +77,7 @@ impl FirstStart {
     /// Returns where `from = "latest"` begins.
     pub fn beginning(self, attempts: StartAttempts) -> StartPoint {
         if self.was_topic_missing {
-            // Not by time: a publisher that has waited for the topic sends older events.
+            // A search by time would skip events: a publisher that has waited for the topic sends older ones.
             StartPoint::First
         } else if attempts.has_failed || self.started_at != attempts.since {
             StartPoint::Since(self.started_at)
@@ -94,7 +102,8 @@ pub enum StartPoint {
 pub struct StartFacts {
     pub before: StoredPositions,
     pub topic: TopicFacts,
-    /// Asked only with `from = "latest"`, and only if `before` is empty.
+    /// Whether the group has committed offsets in Kafka. That is asked only with `from = "latest"`, and
+    /// only if `before` is empty.
     pub has_group_offsets: bool,
     pub after: StoredPositions,
 }
@@ -108,8 +117,9 @@ pub struct OffsetGap {
     pub beginning: i64,
     /// Other records may have the offsets of those that were read.
     pub is_recreated: bool,
-    /// If the partition ends before the position: how many of its gaps were accepted until then.
-    /// Such a gap must be stored, because it no longer shows once the partition has grown.
+    /// Set if the partition ends before the position. Such a gap must be stored, because it no longer shows
+    /// once the partition has grown. The value is the row's `gaps_accepted`: if that has changed, an
+    /// operator has accepted the gap meanwhile, and it is not stored.
     pub truncated_after: Option<i64>,
     why: String,
 }
@@ -124,9 +134,11 @@ pub struct MissingEvents {
 }
 
 impl MissingEvents {
-    /// Whether a running consumer must stop although Kafka reported no error: a recreated topic may look
-    /// like the old one, and a rebalance drops an unread error. `idle_at` returns the position of a
-    /// partition whose worker has no records, as a busy one may have read what retention removed.
+    /// Whether a running consumer must stop although Kafka reported no error. A recreated topic may look
+    /// like the old one, and a rebalance drops an unread error.
+    ///
+    /// `idle_at` returns a partition's position if its worker has no records. Only then is a loss to
+    /// retention certain, because a busy worker may have read the records before Kafka removed them.
     pub fn is_final(&self, topic: &TopicFacts, idle_at: impl Fn(i32) -> Option<i64>) -> bool {
         self.gaps.iter().any(|gap| {
             // A broker may not list yet a partition that was added.
@@ -151,7 +163,8 @@ pub enum StartPlan {
 }
 
 impl StartFacts {
-    /// `beginning`: where a first start begins. `None`: there were positions after these facts were read.
+    /// Decides how the consumer starts. `beginning` is where a first start would begin. It is `None` if the
+    /// database had positions when it was asked for that. `accepts_gap` is the flag `--accept-gap`.
     pub fn plan(&self, beginning: Option<StartPoint>, accepts_gap: bool) -> StartPlan {
         let is_first = self.after.is_empty();
         match (self.missing(), beginning) {
@@ -212,7 +225,8 @@ impl StartFacts {
         let before = self.before.get(&partition);
         let was = before.map_or(0, |before| before.position);
         let Some(&PartitionRange { beginning, end, .. }) = self.topic.ends_of(partition) else {
-            // Once that is accepted its row stands at 0, with the new id.
+            // The topic lacks this partition. Accepting that gap leaves the row at position 0 with the
+            // topic's current id, so such a row is no gap.
             let is_gap = was > 0 || stored.has_gap || is_other_topic;
             return is_gap.then(|| gap(0, is_other_topic, " doesn't exist any more"));
         };

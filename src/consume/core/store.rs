@@ -6,6 +6,10 @@
 //!
 //! Any method may find the connection lost. One that returns no data may be sent together with the
 //! next, which then reports its error.
+//!
+//! A consumer can guard the versions of each aggregate. An event below the applied version is then *stale*,
+//! and is skipped. With `version_gaps = "hold"` it is *late* instead, and waits for an operator.
+//! That setting also makes an event that is ahead wait for the missing version, as a *gap letter*.
 
 use std::{collections::HashMap, time::Duration};
 
@@ -19,7 +23,8 @@ use super::{
 };
 use crate::core::dead_letter::{messages::Fault, privacy::public, rule, state::Change};
 
-/// It is random, so that a restored database never reaches the same token again.
+/// Identifies a partition's last take-over or commit. It is random, so that a restored database never
+/// reaches the same token again.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct FencingToken(pub i64);
 
@@ -30,7 +35,8 @@ pub struct Ownership {
     pub token: FencingToken,
     /// The first offset that is not settled.
     pub position: i64,
-    /// Gaps that operators had accepted in the partition when it was taken over.
+    /// How often `--accept-gap` had skipped lost records of the partition when it was taken over. The store
+    /// ignores this owner's report of lost records if the count has changed since.
     pub gaps_accepted: i32,
 }
 
@@ -104,8 +110,10 @@ pub struct DueDeadLetter {
 }
 
 impl DueDeadLetter {
-    /// Whether this record, which is read and not settled, goes first. A change can have several
-    /// events, and a gap letter would make all but the first of them late.
+    /// Whether `record`, which is read but not settled, must be applied before this gap letter.
+    ///
+    /// Several events can have one version. The first event of version 2 makes a gap letter of version 3
+    /// due. If that ran at once, the remaining events of version 2 would be late.
     pub fn yields_to(&self, record: &ConsumerRecord) -> bool {
         let own = &self.record;
         self.is_gap
@@ -114,11 +122,13 @@ impl DueDeadLetter {
             && record.version < own.version
     }
 
-    /// Returns its outcome if it is invalid or its version forbids a call.
+    /// Returns the outcome of a dead letter that is invalid, or whose version forbids a call.
+    /// Returns `None` if the handler must be called.
     pub(super) fn outcome_without_call(&self, versions: &VersionGuard) -> Option<RetryOutcome> {
         if let Some(fault) = &self.record.fault {
             return Some(RetryOutcome::Failed(fault.clone(), None));
         }
+        // `fault()` builds the error to store. Both reasons below have one, so neither `?` returns.
         match versions.judge_letter(self) {
             VersionVerdict::Apply => None,
             VersionVerdict::Stale => Some(RetryOutcome::Stale),
@@ -141,17 +151,21 @@ pub enum RetryOutcome {
     Resolved,
     /// It is resolved without a call, because a higher version was applied.
     Stale,
-    /// With the delay until the next retry. `None`: its status becomes `dead`.
+    /// It has failed, and is retried after this delay. Without a delay it is `dead`, and waits for an operator.
     Failed(Fault, Option<Duration>),
     /// It is a gap letter from now on, which costs no attempt.
     Waits {
         fault: Fault,
+        /// Orders it among its aggregate's gap letters. A tombstone without a version takes the awaited one.
         version: i64,
+        /// No version is missing any more, so it runs as soon as the dead letters before it have run.
         is_due: bool,
     },
 }
 
 impl RetryOutcome {
+    /// Returns the transition of the dead letter's status. `Change::Fail` leads to `pending`, and a
+    /// failure without a further retry leads to `dead`.
     pub fn change(&self) -> Change {
         match self {
             RetryOutcome::Resolved | RetryOutcome::Stale => Change::Resolve,
@@ -163,7 +177,10 @@ impl RetryOutcome {
     /// Logs a failure. Call it after the commit, so that the log agrees with the table.
     pub(super) fn log(&self, id: i64) {
         if let RetryOutcome::Failed(fault, pause) = self {
-            let (code, text, dead) = (&fault.code, public(fault), pause.is_none());
+            let code = &fault.code;
+            // The full text may quote the event. `public` returns a summary that does not.
+            let text = public(fault);
+            let dead = pause.is_none();
             warn!(code, dead, "dead letter {id} failed: {text}");
         }
     }
@@ -210,7 +227,8 @@ pub trait PartitionStore {
         versions: &HashMap<Aggregate, i64>,
     ) -> Result<(), Self::Error>;
 
-    /// Also reads the range of each aggregate's open gap letters, if events wait at gaps.
+    /// Reads the versions as `read_versions` does. With [`VersionGaps::Hold`] it also reads the lowest and
+    /// the highest version among each aggregate's open gap letters.
     async fn read_version_guard(
         &mut self,
         of: &[Aggregate],

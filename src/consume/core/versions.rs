@@ -32,14 +32,15 @@ pub enum VersionGaps {
     Hold { first: Option<i64> },
 }
 
-/// What an event's version says about it.
+/// What happens to an event because of its version.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum VersionVerdict {
     Apply,
+    /// A higher version was applied, so the event is skipped. Only with [`VersionGaps::Allow`].
     Stale,
     /// It waits for this version.
     Gap(i64),
-    /// This higher version was applied, and the event must not be skipped.
+    /// This higher version was applied. [`VersionGaps::Hold`] skips no event, so an operator decides.
     Late(i64),
 }
 
@@ -137,14 +138,16 @@ impl VersionGuard {
     }
 
     pub fn judge_letter(&self, letter: &DueDeadLetter) -> VersionVerdict {
+        // An operator has replayed it although its version is out of order.
         if letter.is_accepted && self.gaps != VersionGaps::Allow {
             return VersionVerdict::Apply;
         }
-        // The store returns gap letters in their order.
+        // The store returns gap letters in their order, so a gap letter is the first and needs no id.
         self.judge_in_order(&letter.record, Some(letter.id).filter(|_| !letter.is_gap))
     }
 
-    /// Whether the record's predecessor is applied. That of a waiting tombstone is a gap letter, so it is not.
+    /// Whether the version before the record's is applied. It is `false` for a tombstone without a
+    /// version, which waits for the last gap letter instead.
     pub fn has_no_gap(&self, record: &ConsumerRecord) -> bool {
         record.version.is_some()
             && !matches!(self.judge_in_order(record, None), VersionVerdict::Gap(_))
@@ -153,6 +156,7 @@ impl VersionGuard {
     /// `id` orders the record among the gap letters of its version. `None`: it is their first.
     fn judge_in_order(&self, record: &ConsumerRecord, id: Option<i64>) -> VersionVerdict {
         let Some((aggregate, version)) = record.aggregate_and_version() else {
+            // A tombstone without a version waits behind its aggregate's gap letters, if there are any.
             let may_wait = id.is_some() && !self.gap_ranges.is_empty();
             let range = may_wait.then(|| self.gap_ranges.get(&record.aggregate()?));
             let behind = |range: &GapRange| VersionVerdict::Gap(range.last_version);

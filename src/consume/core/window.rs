@@ -29,8 +29,9 @@ impl ReadWindow {
         self.bytes
     }
 
-    /// Returns the bytes that count towards a limit. Each failure of the first record exempts a later
-    /// one, because only the result of that distinguishes a bad event from an outage.
+    /// Returns the bytes that count towards a limit. Each failure of the first record exempts one record at
+    /// the end, so that the worker can read another. The applier needs calls for other records to
+    /// distinguish a bad event from an outage.
     pub fn counted_bytes(&self, failures_of_first: u32) -> usize {
         let spare = MOST_SPARE.min(failures_of_first as usize);
         let spare = self.records.iter().rev().take(spare);

@@ -37,12 +37,13 @@ const LOOKUPS_PER_REQUEST: usize = 8;
 
 #[derive(Debug)]
 pub enum RecordState {
-    /// With the earliest time of its next try, after a failure.
+    /// It waits to be sent. After a failure it has the earliest time of its next try.
     Queued(Option<Instant>),
     InFlight(CallNumber),
     // The three results that are not committed yet.
     Applied,
     Failed(Fault),
+    /// The lookup showed that it needs no request: it is skipped, or becomes a dead letter.
     NotCalled(RecordAction),
     Committed,
 }
@@ -146,7 +147,7 @@ impl RecordQueue {
             match state {
                 Queued(not_before) if *not_before <= Some(now) => {
                     if busy.contains(record) {
-                        // It may wait for another event with its id, and its key must not pass it.
+                        // If only its id is busy, later records of its key must still not overtake it.
                         busy.add_key(record);
                         continue;
                     }
@@ -198,9 +199,11 @@ impl RecordQueue {
                 continue;
             }
             entry.state = NotCalled(action);
+            // A new dead letter affects the later records of its key in this lookup.
             match action {
                 RecordAction::Wait(WaitReason::Version(_)) => {
-                    facts.versions.add_gap_letter(record, None)
+                    let letter_id = None;
+                    facts.versions.add_gap_letter(record, letter_id);
                 }
                 RecordAction::Wait(_) | RecordAction::Reject => facts.hold(record),
                 _ => {}
@@ -214,12 +217,15 @@ impl RecordQueue {
         requests
     }
 
-    /// Whether a record of its key goes before this dead letter. Neither a gap letter nor one that was
-    /// ignored has held its key, so a request may be in flight, or its result not yet committed.
+    /// Whether this dead letter must wait for a record of its key.
+    ///
+    /// Most dead letters hold their key, so none of its records is sent. A gap letter does not, nor did one
+    /// that was ignored and then replayed. So a request may be in flight, or its result not yet committed.
     pub fn blocks(&self, letter: &DueDeadLetter) -> bool {
         let mut of_key = (self.entries.iter()).filter(|it| it.record.key == letter.record.key);
         of_key.any(|entry| match entry.state {
             Committed | Applied => false,
+            // Only a gap letter yields, and only to a lower version of its aggregate.
             Queued(_) => letter.yields_to(&entry.record),
             InFlight(_) => true,
             Failed(_) | NotCalled(_) => letter.is_gap,
@@ -232,6 +238,7 @@ impl RecordQueue {
         mut retry_delay: impl FnMut() -> Option<Duration>,
     ) -> (SettledBatch<'_>, Vec<&ConsumerRecord>) {
         let mut batch = SettledBatch::default();
+        // `settle` and `fail` record held keys here. All these records are decided, so nothing reads them.
         let mut facts = InboxFacts::default();
         let mut claims = Vec::new();
         for QueueEntry { record, state, .. } in &self.entries {
@@ -273,6 +280,8 @@ impl RecordQueue {
     }
 }
 
+/// Whether the record's id goes into the inbox. A `Duplicate` is there already, a `Repeated` event is older
+/// than the inbox and has a dead letter, and a `Copy` is a publisher's receipt or copy of a dead letter.
 fn enters_inbox(action: RecordAction) -> bool {
     !matches!(
         action,

@@ -63,7 +63,9 @@ impl DeadLetterPage {
     }
 
     /// Ends the leading letters that need no call. Returns the first letter of the next call, and
-    /// that call's records, which are at most `most`.
+    /// that call's records, which are at most `most`. Returns `None` once no letter waits.
+    ///
+    /// A letter needs no call if it is invalid, or if its version is out of order.
     pub fn next_call(&mut self, most: usize) -> Option<(&DueDeadLetter, Vec<&ConsumerRecord>)> {
         loop {
             let (_, letter) = self.waiting.front()?;
@@ -75,7 +77,9 @@ impl DeadLetterPage {
             }
             self.end_first(outcome);
         }
-        let (mut versions, mut records) = (self.versions.clone(), Vec::new());
+        // Each letter is judged as if those before it were applied. The call may fail, so this uses a copy.
+        let mut versions = self.versions.clone();
+        let mut records = Vec::new();
         for (_, letter) in self.waiting.iter().take(most) {
             if letter.outcome_without_call(&versions).is_some() {
                 break;
@@ -117,8 +121,10 @@ impl DeadLetterPage {
             return;
         };
         match outcome {
+            // A higher version was applied, so the letter is resolved, and the rest of its key goes on.
             RetryOutcome::Stale => {}
-            // It no longer holds its key, and the missing version may be among its followers.
+            // It becomes a gap letter, which does not hold its key. The rest of the key stays on the page,
+            // because the missing version may be among them.
             RetryOutcome::Waits { .. } if !letter.is_gap => {
                 self.versions
                     .add_gap_letter(&letter.record, Some(letter.id));
@@ -136,6 +142,7 @@ impl DeadLetterPage {
     ) -> Result<(Vec<(i64, RetryOutcome)>, BatchSummary), S::Error> {
         let mut outcomes = Vec::new();
         for (letter, mut outcome) in self.ended {
+            // A later call of this transaction may have applied the version that a gap letter waits for.
             if let RetryOutcome::Waits { is_due, .. } = &mut outcome {
                 *is_due = self.versions.has_no_gap(&letter.record);
             }
