@@ -37,7 +37,8 @@ pub async fn count_open(client: &Client, consumer: &Consumer) -> anyhow::Result<
     Ok(letters)
 }
 
-/// Counts the events that `max_held_rows` limits. `gaps`: also those that wait for a version.
+/// Counts the events that wait behind dead letters, which `max_held_rows` limits. With `gaps` it also
+/// counts gap letters, which wait for a version.
 pub async fn count_held(client: &Client, consumer: &Consumer, gaps: bool) -> anyhow::Result<u64> {
     let count = statement!("dead_letters/count_held", consumer.name, gaps);
     let row = within(TIMEOUT, count.query_one(client)).await?;

@@ -32,12 +32,12 @@ use crate::{
     postgres::client::{conninfo::ConnInfo, error::without_data},
 };
 
-/// A paused process must not keep its partitions.
+/// A process that is paused within a transaction must not keep the lock on its partition's row.
 const SETTINGS: &str = "-c idle_in_transaction_session_timeout=10s";
 
-/// Handler `http` prepares its statements, because planning would be most of an event's cost. A plan
-/// for an empty table must use an index too. A function would inherit these settings, and its batches
-/// need no prepared statements.
+/// Handler `http` prepares its statements, because planning would be most of an event's cost. A plan that
+/// is made while a table is empty must still use an index. Handler `sql` does without these settings,
+/// because its function would inherit them, and its batches need no prepared statements.
 const PREPARED_SETTINGS: &str =
     "-c plan_cache_mode=force_generic_plan -c enable_seqscan=off -c jit=off";
 
@@ -114,7 +114,8 @@ impl PipelinedClient {
             consumer.timeout.as_millis().max(1)
         );
         let (client, task) = connect_with(info, &consumer, &settings).await?;
-        // A function whose caller is gone needn't run to its end. Not every platform can tell.
+        // This lets the server cancel a function whose client is gone. Some platforms refuse the setting,
+        // so its error is ignored, and only a timeout counts.
         let check = "SET client_connection_check_interval = '5s'";
         if timeout(NETWORK_TIMEOUT, client.batch_execute(check))
             .await
@@ -152,7 +153,8 @@ impl PipelinedClient {
         self.task.abort();
     }
 
-    /// For statements whose errors the caller reads itself. Wait for them with [`PipelinedClient::with_deadline`].
+    /// Returns the plain client, for statements whose errors the caller reads itself. Wait for them with
+    /// [`PipelinedClient::with_deadline`].
     pub fn raw(&self) -> &Client {
         let deferred = self.state().deferred.len();
         assert_eq!(deferred, 0, "a statement would overtake deferred ones");
@@ -179,13 +181,15 @@ impl PipelinedClient {
 
     /// Keeps a statement until the next query, which also reports its error.
     pub fn defer(&self, statement: Statement<'_>) -> Result<(), StoreError> {
-        self.push(statement, false)
+        let is_fence = false;
+        self.push(statement, is_fence)
     }
 
     /// Defers a *fence*: a statement that must return a row, or else the transaction must not commit.
     pub fn defer_fence(&self, statement: Statement<'_>) -> Result<(), StoreError> {
         self.state().is_fence_passed = None;
-        self.push(statement, true)
+        let is_fence = true;
+        self.push(statement, is_fence)
     }
 
     fn push(&self, statement: Statement<'_>, is_fence: bool) -> Result<(), StoreError> {
@@ -261,6 +265,7 @@ impl PipelinedClient {
             }
             return rows;
         }
+        // The first use runs unprepared. If it waited for the preparation, later statements would overtake it.
         let rows = self.client.query_typed(text, parameters);
         let (rows, prepared) = join(rows, self.client.prepare_typed(text, &types)).await;
         let rows = rows?;

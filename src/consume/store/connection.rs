@@ -8,6 +8,9 @@
 //! | `commit` | New dead letters, the position with a new token, and `COMMIT` |
 //!
 //! A statement whose result is not needed is *deferred*: it shares the round trip of the next query.
+//!
+//! The lock on the partition's row is the *fence*: it returns no row if the token has changed. The traits'
+//! methods report a changed token as `false` or `None`, and the worker then takes the partition over again.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -85,7 +88,8 @@ impl StoreConnection {
         self.stop = stop.clone();
     }
 
-    /// Records a gap, because Kafka does not have this offset.
+    /// Records that events are lost, because Kafka does not have this offset. It has no effect if an operator
+    /// has run `--accept-gap` since the take-over, which changes `gaps_accepted`.
     pub async fn mark_out_of_range(&self, ownership: &Ownership, offset: i64) -> Result<()> {
         let name = &self.client.consumer().name;
         let mark = statement!(
@@ -141,7 +145,8 @@ impl StoreConnection {
         Ok(FencingToken(token))
     }
 
-    /// Waits until the transaction has ended. New dead letters that had no call then get a failed span.
+    /// Waits until the transaction has ended. New dead letters that had no call then get a failed
+    /// OpenTelemetry span, if their records are traced.
     async fn await_end(&mut self, new: &[NewDeadLetter<'_>]) -> Result<()> {
         self.client.flush().await?;
         self.open = None;
@@ -149,6 +154,8 @@ impl StoreConnection {
             let Some(span) = self.client.consumer().begin_span(letter.record) else {
                 continue;
             };
+            // A record has a fault only if it is invalid. A failed call has had its own span, and an event
+            // that is only held has not failed.
             let fault = match letter.cause {
                 DeadLetterCause::Waits(reason) => reason.fault(),
                 DeadLetterCause::Failed(_) => letter.record.fault.clone(),
@@ -187,6 +194,7 @@ impl StoreConnection {
             let why = format!("partition {partition}{TRUNCATED_EARLIER}");
             return StoreError(positions::gap_error(consumer, &why, SKIP_THE_GAP));
         }
+        // `check` fails with the explanation as long as the queue's loss is recorded.
         let check = queue_gap::check(self.client.raw(), consumer);
         match self.client.with_deadline(1, check).await {
             Ok(Ok(())) => StoreError(anyhow!("a gap was accepted during the take-over")),
@@ -270,7 +278,8 @@ impl PartitionStore for StoreConnection {
     }
 
     async fn read_versions(&mut self, of: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>> {
-        versions::read(&self.client, of, self.open.is_some()).await
+        let must_lock = self.open.is_some();
+        versions::read(&self.client, of, must_lock).await
     }
 
     async fn raise_versions(&mut self, applied: &HashMap<Aggregate, i64>) -> Result<()> {
@@ -282,7 +291,8 @@ impl PartitionStore for StoreConnection {
         of: &[Aggregate],
         gaps: VersionGaps,
     ) -> Result<VersionGuard> {
-        versions::read_guard(&self.client, of, gaps, self.open.is_some()).await
+        let must_lock = self.open.is_some();
+        versions::read_guard(&self.client, of, gaps, must_lock).await
     }
 
     async fn wake_gap_letters(&mut self, applied: &HashMap<Aggregate, i64>) -> Result<()> {
@@ -331,7 +341,8 @@ impl LookupStore for StoreConnection {
     ) -> Result<Option<InboxFacts>> {
         let batch = InboxBatch::new(&self.client, &mut self.plain_scope, records).await?;
         let aggregates = VersionGuard::guarded(records, gaps);
-        let versions = versions::read_guard(&self.client, &aggregates, gaps, false);
+        let must_lock = false;
+        let versions = versions::read_guard(&self.client, &aggregates, gaps, must_lock);
         let (facts, versions) = join(batch.look_up(ownership), versions).await;
         let facts = facts?;
         let versions = versions?;
@@ -345,11 +356,13 @@ impl LookupStore for StoreConnection {
         client.expire_plans()?;
         client.defer(Statement::command("BEGIN"))?;
         if self.deadlocks.is_recent() {
-            // The topics of a consumer share its function, and so the rows that it changes.
+            // After a deadlock in the function, transactions take turns at an advisory lock. All topics of a
+            // consumer share that lock, because they share the function and the rows that it changes.
             client.defer(statement!("function/serialize", consumer.configured_name))?;
         }
         let lock = statement!("positions/lock", consumer.name, of.partition, of.token.0);
         client.defer_fence(lock)?;
+        // Nothing was sent yet. `confirm_owner` reads the result of the fence.
         Ok(true)
     }
 

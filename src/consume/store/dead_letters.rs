@@ -28,7 +28,8 @@ use crate::{
     postgres::client::script::sql_file,
 };
 
-/// The bytes that one statement reads. That is more than a batch of records has, so a held key catches up.
+/// The most bytes of dead letters that one statement reads. That is more than a batch of records has, so
+/// the retries of a held key outpace its new events.
 const MOST_BYTES: i64 = 1 << 20;
 
 pub fn insert(
@@ -47,6 +48,7 @@ pub fn insert(
         _ => record.version,
     };
     let shared_id = Some(&record.event_id).filter(|id| *id != name_in_inbox);
+    // An event that only waits behind an earlier dead letter of its key has no fault of its own.
     let is_only_held = fault.is_none();
     client.defer(statement!(
         "dead_letters/insert",
@@ -108,6 +110,7 @@ pub async fn lock_followers(
     let lock = statement!("dead_letters/lock_followers", ids, each, MOST_BYTES);
     let mut followers = vec![Vec::new(); heads.len()];
     for row in client.query(lock).await? {
+        // Column `head` is a position in `ids`, counted from 1.
         let head = row.try_get::<_, i64>("head")? as usize - 1;
         followers[head]
             .push(from_row(client.consumer(), heads[head].record.partition, &row).await?);
@@ -139,6 +142,7 @@ async fn from_row(
         value: row.try_get("value")?,
         ..ConsumerRecord::default()
     };
+    // This decodes the value, and reads type, scope and version. It fails while the schema registry is down.
     let record = consumer.parser.parse_dead_letter(record).await;
     Ok(DueDeadLetter {
         id: row.try_get("id")?,
@@ -164,6 +168,7 @@ pub fn store_outcomes(
             RetryOutcome::Resolved => (None, None, None),
             RetryOutcome::Stale => (Some(&stale), None, None),
             RetryOutcome::Failed(fault, delay) => (Some(fault), *delay, None),
+            // It becomes a gap letter. Unless it is due, it has no delay: the missing version wakes it.
             RetryOutcome::Waits {
                 fault,
                 version,

@@ -9,7 +9,8 @@ use std::{
 
 use tracing::warn;
 
-/// Trying side by side again costs a few deadlocks of `deadlock_timeout` each, about 1% of this.
+/// Each return to concurrent transactions may cost a few deadlocks of `deadlock_timeout` each, which is
+/// about 1% of this time.
 const TAKE_TURNS_FOR: Duration = Duration::from_secs(300);
 
 /// When a call of this process last ended in a deadlock.

@@ -99,7 +99,8 @@ impl ChangedIds {
                 key_hash: *key_hash,
                 is_from_queue: client.consumer().queue.is_some(),
             };
-            // An id that another scope uses too is stored under a longer name.
+            // An id that another scope uses too is stored under a longer name, such as `7@@payment`.
+            // With handler `http`, all scopes but the plain one need that suffix even for a free id.
             let scopes = [naming_scope(client, event)];
             let needs_suffix = plain_scope.need_suffixes(client, &scopes).await?[0];
             let stored = inbox::find(client, &inbox::possible_names(&[event])).await?;
@@ -107,6 +108,7 @@ impl ChangedIds {
             let name = longer_name.as_ref().unwrap_or(new_id);
             let shared_id = longer_name.is_some().then_some(new_id);
             let rename = statement!("dead_letters/rename", letter, name, shared_id, key_hash);
+            // The statement returns no row if the inbox or another dead letter already has that name.
             if client.query(rename).await?.is_empty() {
                 dead_letters::store_outcomes(client, &[(*letter, RetryOutcome::Resolved)])?;
                 duplicates += 1;

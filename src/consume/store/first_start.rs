@@ -17,6 +17,8 @@ use crate::{
 
 /// Records the first attempt unless one is recorded, and returns where reading begins. With
 /// `from = "latest"` that is `None` once the consumer has positions.
+///
+/// `attempts.since` is when this process first tried. A row for other brokers or another topic is replaced.
 pub async fn record_attempt(
     client: &Client,
     consumer: &Consumer,

@@ -24,6 +24,8 @@ pub struct GuardTripped {
 impl GuardTripped {
     /// Stores the stop, and returns it with advice. `None`: an operator has acted on all dead letters.
     pub async fn store(&self, client: &Client, name: &str) -> anyhow::Result<Option<Stop>> {
+        // The replay of some codes has a risk, such as applying an event twice, and `replay --all` omits
+        // those. For any other code the statement prefers a dead letter that `replay --all` reaches.
         let is_replay_safe = replay_risk(&self.code).is_none();
         let store = statement!("dead_letters/store_halt", name, self.reason, is_replay_safe);
         let row = store.query(client).await?.pop();
@@ -37,7 +39,7 @@ pub async fn check(client: &Client, name: &str) -> anyhow::Result<()> {
     let Some(row) = read.query(client).await?.pop() else {
         return Ok(());
     };
-    // In a reason that an earlier release stored, the errors may quote events.
+    // An earlier release appended the first errors to the reason. They may quote events, so they are cut off.
     let reason: &str = row.try_get("halt_reason")?;
     let reason = reason.split("; the first ones").next().unwrap_or_default();
     Err(stop_of(name, &row, reason)?.into())

@@ -76,6 +76,8 @@ impl<'a> InboxBatch<'a> {
     /// one round trip, and corrects the claim if one is not.
     pub async fn claim(&self, partition: i32) -> Result<InboxFacts, StoreError> {
         let client = self.client;
+        // An event has up to two names. `assumed` has, by offset, the longer names that are claimed.
+        // `unused_names` has each event's other name, under which it may have been stored before.
         let mut assumed = HashMap::new();
         let mut unused_names = Vec::new();
         for (at, event) in self.events.iter().enumerate() {
@@ -109,7 +111,8 @@ impl<'a> InboxBatch<'a> {
         let ours = (self.records.iter()).filter(|it| claimed.contains(&it.offset));
         let ours: HashSet<_> = ours.map(|record| name_of(&assumed, record)).collect();
         let mut before = find(client, &possible_names(&self.events)).await?;
-        // Our own new rows are no earlier events. A dead letter of such a name is one: it has outlived its row.
+        // The rows that were just inserted are not earlier events. But a dead letter with such a name is an
+        // earlier event, whose row the clean-up has removed from the inbox.
         before.retain(|name, event| event.has_letter || !ours.contains(name.as_str()));
         self.assign_names(before, &mut facts);
         if facts.names != assumed {

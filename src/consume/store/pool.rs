@@ -32,6 +32,8 @@ pub struct PooledConnection<'p> {
 impl ConnectionPool {
     pub fn new(info: &ConnInfo, consumer: Arc<Consumer>) -> Self {
         ConnectionPool {
+            // The handler's function may rely on the role's own settings, such as `search_path`. So these
+            // sessions omit the settings that walpost pins on its other connections.
             info: info.calling_functions(),
             permits: Semaphore::new(consumer.workers),
             deadlocks: Arc::default(),
@@ -45,7 +47,9 @@ impl ConnectionPool {
     }
 
     pub async fn borrow(&self) -> Result<PooledConnection<'_>, Failure> {
-        // Waiting here, and not at the advisory lock, does not count for `statement_timeout`.
+        // After a deadlock, each transaction takes an advisory lock, so that all processes take turns.
+        // A wait for that lock counts towards `statement_timeout`. So a worker takes all permits, and the
+        // other workers of this process wait here instead.
         let is_alone = self.deadlocks.is_recent();
         let permits = if is_alone { self.consumer.workers } else { 1 };
         let permit = self.permits.acquire_many(permits as u32).await;

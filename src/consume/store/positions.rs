@@ -69,6 +69,8 @@ pub async fn fill_topic_id(client: &Client, name: &str, topic: &TopicFacts) -> a
 /// Records which partitions end before their positions. That no longer shows once they have grown.
 pub async fn mark_truncated(client: &Client, name: &str, gaps: &[OffsetGap]) -> anyhow::Result<()> {
     for gap in gaps {
+        // Only a truncated partition has this value: its count of accepted gaps when the position was
+        // read. The statement returns no row if that count has changed.
         if let Some(accepted) = gap.truncated_after {
             let mark = statement!("positions/mark_truncated", name, gap.partition, accepted);
             let rows = mark.query(client).await?;
@@ -87,6 +89,7 @@ pub async fn accept_gaps(
 ) -> anyhow::Result<()> {
     let MissingEvents { gaps, why, .. } = missing;
     let partition_count = topic.partitions.len() as i64;
+    // A new fencing token stops any worker that still has one of these partitions.
     let token: i64 = rand::random();
     statement!(
         "positions/accept_gaps",
@@ -107,6 +110,9 @@ pub async fn accept_gaps(
 }
 
 /// Returns the error that ends the process at a gap. `remedy` says what `--accept-gap` does.
+///
+/// A consumer has no slot, but it shares `Exit::Slot` with the publisher: events are missing, and an
+/// operator must act.
 pub fn gap_error(consumer: &Consumer, why: &str, remedy: &str) -> anyhow::Error {
     let name = &consumer.name;
     let fix = format!("{remedy}: `walpost consume {name} --accept-gap`");

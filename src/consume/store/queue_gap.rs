@@ -1,5 +1,6 @@
-//! The gap that a deleted queue leaves: its messages, and those that were published until it was
-//! bound again. It stops the consumer, as a gap in a topic does, until an operator accepts it.
+//! A *queue gap* is what a deleted RabbitMQ queue has lost: its messages, and those that were published until
+//! it was bound again. It is recorded in `walpost.consumer_position`, and stops the consumer until an
+//! operator passes `--accept-gap`.
 
 use jiff::Timestamp;
 use tokio_postgres::Client;
@@ -29,6 +30,7 @@ async fn find(client: &Client, consumer: &Consumer) -> anyhow::Result<Option<Str
     let Some(row) = read.query(client).await?.pop() else {
         return Ok(None);
     };
+    // This is shortly before the last settled event, or NULL if there was none.
     let since: Option<i64> = row.try_get("since")?;
     let since = since.map(Timestamp::from_second).transpose()?;
     let since = since.map_or("TIME_OF_THE_FIRST_EVENT".into(), |at| at.to_string());
@@ -50,7 +52,8 @@ pub async fn describe(client: &Client, consumer: &Consumer) -> anyhow::Result<Op
     }))
 }
 
-/// Ends the process while a gap is recorded.
+/// Returns an error that ends the process while a gap is recorded. A consumer has no slot, but it shares
+/// `Exit::Slot` with the publisher: events may be missing, and an operator must act.
 pub async fn check(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
     match describe(client, consumer).await? {
         Some(gap) => Err(stop!(Exit::Slot, "{gap}").into()),

@@ -17,7 +17,7 @@ use crate::consume::core::identity::{EventIdentity, is_uuid};
 pub enum PlainScope {
     #[default]
     Unread,
-    /// `None`: every scope gets a suffix.
+    /// `None`: several scopes had already sent plain ids, so every scope gets a suffix.
     Read(Option<String>),
 }
 
@@ -48,7 +48,8 @@ impl PlainScope {
     }
 }
 
-/// Returns the event's scope if its key depends on it. A uuid is unique anyway, and a function gets no key.
+/// Returns the event's scope if its `Idempotency-Key` depends on it. A uuid is unique anyway, and a
+/// function gets no such key.
 pub fn naming_scope<'a>(client: &PipelinedClient, event: EventIdentity<'a>) -> Option<&'a str> {
     let is_http = client.consumer().function.is_none();
     event.scope.filter(|_| is_http && !is_uuid(event.id))

@@ -1,10 +1,13 @@
 //! `walpost.consumer_version`, which has the highest applied version of each aggregate, and the *gap
 //! letters*: dead letters that wait for an earlier version.
 //!
-//! An aggregate is a key within a scope. Its *own* row is named by scope, a zero byte and key. In a
-//! topic it *first* tries the row that is named by the key alone, which belongs to the scope that
-//! came first. So a topic with one aggregate type has only such rows, as earlier releases expect. A
-//! row without a scope counts for every scope.
+//! An aggregate is a key within a scope. Its version is in one of two rows:
+//!
+//! - The *first* row is named by the key alone, and belongs to the first scope that used the key.
+//! - Any other scope has its *own* row, which is named by scope, a zero byte and key.
+//!
+//! So a topic with one aggregate type has only first rows, as earlier releases expect. A queue uses only
+//! own rows. A row without a scope counts for every scope.
 
 use std::collections::HashMap;
 
@@ -63,7 +66,8 @@ pub async fn read(
     rows.iter().map(version).collect()
 }
 
-/// Reads the versions, and if events wait at gaps also the gap letters, in one round trip.
+/// Reads the versions in one round trip. With `version_gaps = "hold"` it also reads the lowest and the
+/// highest version among each aggregate's gap letters.
 pub async fn read_guard(
     client: &PipelinedClient,
     aggregates: &[Aggregate],
@@ -98,6 +102,7 @@ async fn read_gap_ranges(
     Ok(ranges)
 }
 
+/// Returns the aggregate of a result row. Column `number` is its position in `aggregates`, counted from 1.
 fn aggregate_of(row: &Row, aggregates: &[Aggregate]) -> Result<Aggregate, StoreError> {
     Ok(aggregates[row.try_get::<_, i64>("number")? as usize - 1].clone())
 }
