@@ -93,6 +93,7 @@ impl EventParser {
         let Some(decoder) = &self.decoder else {
             return Ok(());
         };
+        // A fault means that the key or the value cannot be decoded, so the record becomes a dead letter.
         let fault = decoder.decode(record).await?;
         if self.key_in_payload().is_some() {
             self.read_key(record);
@@ -125,7 +126,8 @@ impl EventParser {
     /// Returns the id of a stored dead letter, given the text of its id header and its value.
     pub async fn read_id(&self, header: Option<&str>, value: Option<&[u8]>) -> Option<String> {
         let mut json = None;
-        // An outage of the registry must not keep the partition's other events from being applied.
+        // If the registry is down or the value cannot be decoded, the value is read as it is stored. An
+        // error here would keep the partition's other events from being applied.
         if let Some(decoder) = &self.decoder
             && let Ok(Some(decoded)) = decoder.value(value).await
         {
@@ -158,7 +160,8 @@ impl EventParser {
     fn read_scope_and_version(&self, mut record: ConsumerRecord) -> ConsumerRecord {
         let mut scopes = scope_headers(self.queue.is_some()).iter();
         record.scope = scopes.find_map(|name| Some(record.header(name)?.to_owned()));
-        // A dead letter that was stored undecoded lacks such a key, and would pass the version guard.
+        // If the key is a field of the value, a dead letter that was stored undecoded has no key yet.
+        // Without one it would bypass the version guard.
         if let (None, Some(key)) = (&record.key, self.key_in_payload()) {
             record.key = key.read(&record).map(|text| text.as_bytes().to_vec());
         }
@@ -172,7 +175,7 @@ impl EventParser {
     }
 }
 
-/// Fills in the event's id, type and time.
+/// Fills in the event's id, type and time. The result has a `fault` only if it lacks a valid id.
 fn read_attributes(
     record: ConsumerRecord,
     id: &Attribute,
@@ -198,7 +201,8 @@ fn read_attributes(
 /// Reads a dead letter's type by the current configuration, and keeps the stored one if that finds
 /// none. Its id was already updated when the partition was taken over.
 fn reread(record: ConsumerRecord, id: &Attribute, event_type: &Attribute) -> ConsumerRecord {
-    // No configuration gives such a tombstone an id, so a replay applies it under its fallback id.
+    // A dead letter that still has its fallback id fails again, unless that text is its real id. A tombstone
+    // is exempt if ids are in the value: it can never have one, so a replay applies it under the fallback id.
     let lacks_id = has_fallback_id(&record)
         && !cannot_have(&record, id)
         && id.read(&record).as_deref() != Some(record.event_id.as_str());

@@ -1,5 +1,8 @@
 //! Turns a record in Confluent's wire format into JSON before a handler gets it. Any other record
 //! passes unchanged, so a topic may change its format while it is read.
+//!
+//! There are two kinds of error. A `Failure` means that the schema registry is down, and the record waits.
+//! A `Fault` means that the record cannot be decoded, and it becomes a dead letter.
 
 use std::sync::Arc;
 
@@ -14,7 +17,8 @@ use crate::{
     registry::Source,
 };
 
-/// The headers with the names that a value's JSON lacks.
+/// The headers for the type names that a value's JSON lacks: that of its message or record, and that of
+/// the chosen record in an Avro envelope's union.
 const MESSAGE_HEADER: &str = "walpost_message";
 const BRANCH_HEADER: &str = "walpost_branch";
 
@@ -25,6 +29,12 @@ pub struct SchemaDecoder {
     /// The topic's subjects, by which the registry finds the context of an id. A queue has none.
     key_subject: Option<Arc<str>>,
     value_subject: Option<Arc<str>>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum RecordPart {
+    Key,
+    Value,
 }
 
 /// The JSON, or why the record becomes a dead letter.
@@ -83,8 +93,10 @@ impl SchemaDecoder {
 
     async fn key_and_value(&self, record: &mut ConsumerRecord) -> Result<Option<Fault>, Failure> {
         let key = record.key.as_deref().filter(|_| self.decodes_keys);
-        let key = self.decode_part(key, true).await?;
-        let value = self.decode_part(record.value.as_deref(), false).await?;
+        let key = self.decode_part(key, RecordPart::Key).await?;
+        let value = self
+            .decode_part(record.value.as_deref(), RecordPart::Value)
+            .await?;
         let of_key = replace(&mut record.key, key);
         Ok(replace_value(record, value).or(of_key))
     }
@@ -94,7 +106,9 @@ impl SchemaDecoder {
         &self,
         record: &mut ConsumerRecord,
     ) -> Result<Option<Fault>, Failure> {
-        let value = self.decode_part(record.value.as_deref(), false).await?;
+        let value = self
+            .decode_part(record.value.as_deref(), RecordPart::Value)
+            .await?;
         let of_key = self.has_encoded_key(record).then(|| {
             let text = "its key was stored without being decoded: ignore this dead letter, and send the event again";
             Fault::event(UNDECODABLE, text.into())
@@ -104,17 +118,21 @@ impl SchemaDecoder {
 
     /// Returns `None` for a value that is not in the wire format.
     pub async fn value(&self, value: Option<&[u8]>) -> Result<Option<Decoded>, Failure> {
-        Ok(self.decode_part(value, false).await?.map(|(json, _)| json))
+        Ok(self
+            .decode_part(value, RecordPart::Value)
+            .await?
+            .map(|(json, _)| json))
     }
 
     async fn decode_part(
         &self,
         bytes: Option<&[u8]>,
-        is_key: bool,
+        part: RecordPart,
     ) -> Result<DecodedPart, Failure> {
         let Some((bytes, id)) = bytes.zip(bytes.and_then(schema_id)) else {
             return Ok(None);
         };
+        let is_key = part == RecordPart::Key;
         let (part, subject) = if is_key {
             ("key", &self.key_subject)
         } else {
@@ -148,8 +166,8 @@ impl SchemaDecoder {
     }
 }
 
-/// Also names the value's types in headers, and drops the encoded value's media type, which handler
-/// `http` would pass on.
+/// Replaces the value by its JSON, or returns its fault. It also names the value's types in headers, and
+/// drops the encoded value's media type, which handler `http` would pass on.
 fn replace_value(record: &mut ConsumerRecord, decoded: DecodedPart) -> Option<Fault> {
     if let Some((Ok(_), names)) = &decoded {
         let headers = &mut record.headers;
@@ -168,6 +186,7 @@ fn replace_value(record: &mut ConsumerRecord, decoded: DecodedPart) -> Option<Fa
     replace(&mut record.value, decoded)
 }
 
+/// Replaces `part` by its JSON if it was decoded. Returns the fault if decoding failed.
 fn replace(part: &mut Option<Vec<u8>>, decoded: DecodedPart) -> Option<Fault> {
     decoded?.0.map(|json| *part = Some(json)).err()
 }
