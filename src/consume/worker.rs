@@ -45,7 +45,8 @@ pub enum WorkerEvent {
         position: i64,
         started: oneshot::Sender<()>,
     },
-    /// The broker no longer has a worker's next record, and the worker has stored that gap.
+    /// Kafka no longer has a worker's next record. The worker has stored that in the database, and waits
+    /// for the driver to stop the consumer.
     GapStored,
     /// It is time for periodic work.
     Tick,
@@ -54,6 +55,7 @@ pub enum WorkerEvent {
 /// What a worker sends to its set.
 pub enum WorkerReport {
     Event(WorkerEvent),
+    /// A transaction has committed. Its dead letters count towards `dead_letters.guard`.
     Settled(BatchSummary),
     Fatal(Stop),
 }

@@ -18,8 +18,8 @@ use crate::{
 
 const POLL_EVERY: Duration = Duration::from_millis(500);
 
-/// If the partition was added, waits until the lower ones are applied as far as they reach now. To
-/// be called once it has its first record: producers use the old partitions until they notice it.
+/// If the partition was added, waits until the lower ones are applied up to their current ends. Call it
+/// once the partition has its first record, because producers use the old partitions until they notice it.
 ///
 /// It gives up when those have stood still for twice `retry_limit`, longer than one event can fail.
 pub async fn wait_if_added(
@@ -56,7 +56,8 @@ pub async fn wait_if_added(
     }
 }
 
-/// A partition without a position is at 0.
+/// Returns the number of offsets between the positions and the ends. A partition without a position is at
+/// 0.
 fn backlog(ends: &PartitionOffsets, positions: &PartitionOffsets) -> i64 {
     let left = |(partition, end): (&i32, &i64)| end - positions.get(partition).unwrap_or(&0);
     ends.iter().map(|one| left(one).max(0)).sum()

@@ -68,8 +68,9 @@ impl BudgetShare<'_> {
             || bytes <= RESERVED_BYTES / budget.partitions.load(Relaxed)
     }
 
-    /// Returns how many records a partition may read beyond its share, to compare them with a failing one.
-    /// In an outage all partitions want that.
+    /// Returns how many records a partition may read beyond its share. While its first record fails, the
+    /// results of later ones distinguish a bad event from an outage. In an outage all partitions ask for
+    /// such records, so each gets only one once memory is short.
     pub fn spare_records(&self, wanted: u32) -> u32 {
         if self.budget.bytes.load(Relaxed) < 2 * COMMON_BYTES {
             return wanted;

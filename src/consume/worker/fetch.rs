@@ -1,5 +1,6 @@
 //! Decides when the Kafka client may fetch a partition. The client bounds only each partition's own queue,
-//! so hundreds of backlogs would fill the memory. A process therefore has a few *turns*.
+//! so hundreds of backlogs would fill the memory. A process therefore has a few *turns*. A turn lets one
+//! partition keep fetched records in the client while its worker is full.
 //!
 //! # Invariants
 //!
@@ -81,6 +82,7 @@ impl<'a> FetchControl<'a> {
         matches!(self.state, FetchState::Paused | FetchState::Queued(_))
     }
 
+    /// Ends, takes or requests a turn. The caller then applies [`FetchControl::must_pause`] to the client.
     /// `has_read`: records have come since the last call.
     pub fn update(&mut self, demand: Demand, has_read: bool, now: Instant) {
         if has_read || self.demand != Demand::Room {
@@ -91,7 +93,8 @@ impl<'a> FetchControl<'a> {
             .turn_end()
             .is_some_and(|end| end <= now || demand == Demand::Blocked)
         {
-            // This passes the turn to the first in the queue.
+            // Dropping the permit passes the turn to the first partition that waits. If none waits, a full
+            // worker takes it again below.
             self.state = FetchState::Open;
         }
         self.state = match (&self.state, demand) {
@@ -117,6 +120,7 @@ impl<'a> FetchControl<'a> {
         }
     }
 
+    /// Returns when the turn ends unless another record comes. `None`: the partition has no turn.
     fn turn_end(&self) -> Option<Instant> {
         let FetchState::Turn { ends_at, .. } = self.state else {
             return None;

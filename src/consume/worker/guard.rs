@@ -1,6 +1,10 @@
 //! The two limits that stop a consumer before it turns a whole topic into dead letters.
 //! `dead_letters.guard` bounds the events that fail within a time, and `dead_letters.max_held_rows`
 //! those that wait behind a dead letter of their key.
+//!
+//! An event that waits for an earlier version of its aggregate also counts as held, but only once this
+//! process has itself made an event wait. Otherwise a consumer above the limit would stop at each start,
+//! before it could read the missing version.
 
 use std::{
     sync::{
@@ -33,6 +37,7 @@ pub struct DeadLetterGuard {
     max_held: u64,
     /// The held events of all processes, as last counted in the database.
     held: AtomicU64,
+    /// This process has made an event wait, behind a dead letter or for a version.
     has_held_any: AtomicBool,
 }
 
@@ -49,7 +54,8 @@ impl DeadLetterGuard {
 
     /// Notes whether a transaction has made an event wait.
     pub fn note_held(&self, batch: &BatchSummary) {
-        if batch.held + batch.gaps.count() > 0 {
+        let waiting_for_version = batch.gaps.count();
+        if batch.held + waiting_for_version > 0 {
             self.has_held_any.store(true, Relaxed);
         }
     }
@@ -59,9 +65,12 @@ impl DeadLetterGuard {
         let mut failures = self.failures.lock().unwrap_or_else(PoisonError::into_inner);
         for (event, fault) in &batch.failed {
             let code = fault.code.to_string();
+            // `public` returns the error without the event's data. `describe` adds the code to that.
             let text = public(fault);
             warn!(event_id = event, code, "event became a dead letter: {text}");
             let what = || format!("event {event}: {}", describe(fault));
+            // A replayed event that is older than the inbox is expected to fail, so it is not counted.
+            // `fails` counts one failure, and returns whether there are now too many.
             if !batch.old_replays.contains(event) && failures.fails(Instant::now(), what) {
                 let reason = failures.text();
                 return Err(Stop::new(Exit::Policy, GuardTripped { reason, code }));
@@ -70,10 +79,10 @@ impl DeadLetterGuard {
         Ok(())
     }
 
-    /// Counts the held events in the database. Only reading on can bring a missing version, so events
-    /// that wait for one count only once this process has made another event wait.
+    /// Counts the held events in the database, for [`DeadLetterGuard::check_held`].
     pub async fn count_held(&self, client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
-        let held = cleanup::count_held(client, consumer, self.has_held_any.load(Relaxed)).await?;
+        let includes_version_gaps = self.has_held_any.load(Relaxed);
+        let held = cleanup::count_held(client, consumer, includes_version_gaps).await?;
         self.held.store(held, Relaxed);
         Ok(())
     }

@@ -7,6 +7,9 @@
 //!
 //! A step that finds another token goes back to 1. That also covers a commit whose result was lost with
 //! its connection: if it succeeded, the token has changed. So a failed step is simply repeated.
+//!
+//! `until` and `unless_stopped` return `None` if the stop ends their wait. The second leaves the database a
+//! moment to answer first. `input.during(work)` awaits `work`, and reads further records meanwhile.
 
 use std::{
     ops::ControlFlow,
@@ -61,7 +64,9 @@ pub struct PartitionWorker<R> {
     pub stop: CancellationToken,
 }
 
-/// One attempt lasts from a take-over until the worker is fenced or stopped.
+/// One attempt lasts from a take-over until the worker is fenced or stopped. `keep_trying` begins the next
+/// at once after `Continue`, and with a pause after a transient error. `Break`, a fatal error or the stop
+/// ends it.
 impl<R: PartitionReader> Retried for &PartitionWorker<R> {
     async fn attempt(&mut self, backoff: &mut Backoff) -> Attempted {
         let Some(ownership) = unless_stopped(&self.stop, self.take_over()).await else {
@@ -71,13 +76,14 @@ impl<R: PartitionReader> Retried for &PartitionWorker<R> {
         self.start_reading(ownership.position).await;
         let applied = self.apply(ownership, backoff).await;
         if !self.stop.is_cancelled() {
-            // Nothing bounds the source until the next take-over, which resumes it.
+            // No one reads the source until the next take-over resumes it, so it must not fetch.
             self.reader.set_paused(true)?;
         }
         applied?;
         Ok(ControlFlow::Continue(()))
     }
 
+    /// Records the error for `/ready`. Returns whether it is new, in which case `keep_trying` warns.
     fn failed(&mut self, error: &str) -> bool {
         let database = Component::Database(self.partition);
         self.runtime.status.record_failure(database, error.into())
@@ -118,12 +124,15 @@ impl<R: PartitionReader> PartitionWorker<R> {
         }
     }
 
+    /// Applies records until the worker is fenced or stopped.
     async fn apply(&self, ownership: Ownership, backoff: &mut Backoff) -> Result<(), Failure> {
         let partition = self.partition;
         let runtime = &*self.runtime;
         let mut input = ReadAhead::new(ownership, &self.reader, runtime);
         let mut executor = runtime.handler.executor(&runtime.consumer, ownership);
-        let mut may_be_new =
+        // A partition that was added to the topic takes keys from the older ones, so its first record waits
+        // for their backlog. That does not apply if `--accept-gap` has put the position at 0.
+        let mut may_be_added =
             partition > 0 && ownership.position == 0 && ownership.gaps_accepted == 0;
         while !self.stop.is_cancelled() {
             let applier = executor.applier();
@@ -133,12 +142,13 @@ impl<R: PartitionReader> PartitionWorker<R> {
             }
             runtime.set_position(partition, applier.position(), input.oldest());
             if input.waits_for_turn() {
+                // The partition is paused so that others can fetch. `/ready` must not report a stall.
                 runtime.status.excuse_stall(partition);
             }
-            if may_be_new && applier.waiting() > 0 {
+            if may_be_added && applier.waiting() > 0 {
                 let wait = wait_if_added(partition, &self.reader, &self.pool, &runtime.consumer);
                 input.during(until(&self.stop, wait)).await.transpose()?;
-                may_be_new = false;
+                may_be_added = false;
                 continue;
             }
             let began = Instant::now();
@@ -246,7 +256,8 @@ impl<R: PartitionReader> PartitionWorker<R> {
         Ok(())
     }
 
-    /// An offset out of range may be the only sign of a truncated log, so this outlasts a stop.
+    /// Stores that Kafka no longer has `offset`. It retries even after a stop: once a truncated log has
+    /// grown again, nothing else shows that events are missing.
     async fn store_gap(
         &self,
         ownership: &Ownership,
@@ -266,6 +277,8 @@ impl<R: PartitionReader> PartitionWorker<R> {
         }
     }
 
+    /// Waits for the HTTP requests in flight, and commits their results. `drain` returns whether any result
+    /// is still uncommitted.
     async fn release(&self, mut executor: PartitionExecutor) -> Result<(), Failure> {
         while executor.drain().await {
             let mut connection = self.pool.borrow().await?;

@@ -5,6 +5,9 @@
 //! [`ReadAhead::during`]. That collects them as *arrived*, and pauses the source in time.
 //!
 //! If the schema registry is down, the record that needs it waits here, and no later one is passed on.
+//!
+//! The *window* counts the records that the applier has and has not settled. A Kafka partition without room
+//! is paused, unless it has one of the process's few *turns* to keep records in the Kafka client.
 
 use std::{collections::VecDeque, mem, pin::pin, time::Instant};
 
@@ -30,8 +33,9 @@ pub struct ReadAhead<'a, R> {
     partition: i32,
     reader: &'a R,
     runtime: &'a ConsumerRuntime,
-    /// The sizes of the records that the applier has, and how often its first one has failed.
+    /// The sizes of the records that the applier has.
     window: ReadWindow,
+    /// How often the applier's first record has failed.
     head_failures: u32,
     /// The records that the applier does not have yet.
     arrived: VecDeque<ConsumerRecord>,
@@ -39,7 +43,7 @@ pub struct ReadAhead<'a, R> {
     /// A record or an error has come since the last [`ReadAhead::fill`].
     has_news: bool,
     next_offset: i64,
-    /// Ends the reading.
+    /// A fatal error, or an offset out of range. No record is read after it.
     error: Option<ReadError>,
     share: BudgetShare<'a>,
     fetch: FetchControl<'a>,
@@ -82,7 +86,8 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         self.is_paused && self.window.bytes() + self.arrived_bytes == 0
     }
 
-    /// Returns an offset before which the applier has got all records.
+    /// Returns an offset before which the applier has got all records. `None`: records still wait here, or
+    /// the source reports no such offset.
     pub fn read_position(&self) -> Option<i64> {
         self.arrived
             .is_empty()
@@ -100,6 +105,7 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         applier: &mut dyn Applier,
         stop: &CancellationToken,
     ) -> Result<(), Stop> {
+        // Remove the records that the applier has settled since the last call.
         self.window.keep(applier.waiting());
         self.head_failures = applier.head_failures();
         self.charge_budget();
@@ -121,6 +127,7 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         }
         self.arrived.shrink_to(16);
         self.has_news = false;
+        // An offset out of range stays, for `missing_offset`.
         match self.error.take_if(|it| matches!(it, ReadError::Fatal(_))) {
             Some(ReadError::Fatal(stop)) => Err(stop),
             _ => Ok(()),
@@ -188,6 +195,8 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
 
     /// Whether the window, with `more_bytes` added, is below its own limit and that of the budget.
     fn has_room(&self, more_bytes: usize) -> bool {
+        // Each failure of the first record exempts one record from the limits, up to a bound. The results
+        // of later records distinguish a bad event from an outage.
         let spare = self.share.spare_records(self.head_failures);
         let bytes = self.window.counted_bytes(spare) + more_bytes;
         bytes < ReadWindow::MOST_BYTES && self.share.allows(bytes)
@@ -198,7 +207,8 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
             .set_used(self.window.bytes() + self.arrived_bytes);
     }
 
-    /// Pauses or resumes the source. Returns whether it relies on the worker to take the next record.
+    /// Pauses or resumes the source. Returns whether there is room for a record. If so, the caller must
+    /// wait for one, because the source may be fetching without a turn.
     fn control_fetching(&mut self) -> bool {
         let may_read = self.may_read();
         if !R::IS_PAUSABLE {
@@ -234,6 +244,7 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
                 status.clear_failure(registry);
                 return true;
             }
+            // `record_failure` returns whether the reason is new.
             Some(Err(failure)) if status.record_failure(registry, failure.text.clone()) => {
                 warn!("{failure}; trying again");
             }

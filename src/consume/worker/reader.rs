@@ -41,7 +41,8 @@ pub trait PartitionReader: Send + Sync + 'static {
         None
     }
 
-    /// Returns the end offsets of the partitions with lower numbers.
+    /// Returns the end offsets of the partitions with lower numbers. A partition that was added to a topic
+    /// takes keys from those, so its worker waits until they are applied that far.
     fn ends_of_lower(&self) -> impl Future<Output = anyhow::Result<PartitionOffsets>> + Send {
         async { Ok(PartitionOffsets::new()) }
     }
