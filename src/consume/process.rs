@@ -52,14 +52,15 @@ pub struct ConsumerProcess {
     /// Listed as running, and not started yet.
     waiting: Vec<ConsumerSupervisor>,
     patterns: Vec<TopicSet>,
-    /// A barrier, which has a receiver for each consumer that has yet to attempt its checks.
-    /// A queue's consumer waits for it before it subscribes: if another's checks stop the process, each
-    /// start would use up a delivery of its messages.
+    /// A barrier, which has a receiver for each consumer that has yet to attempt its checks. A queue's
+    /// consumer waits for it before it subscribes. Otherwise another consumer's failed check would stop the
+    /// process and return the messages, and RabbitMQ drops a message that is returned too often.
     unchecked: watch::Sender<()>,
 }
 
 impl ConsumerProcess {
-    /// `names`: each `NAME` or `NAME:TOPIC`. Without any it is the only `[[consumer]]`.
+    /// `names`: each `NAME` or `NAME:TOPIC`. Without any, the only `[[consumer]]` runs. `accept_gap`: the
+    /// operator lets the consumer go on although the broker has lost events that it has not applied.
     pub fn new(
         config: &Config,
         env: &Env,
@@ -88,7 +89,8 @@ impl ConsumerProcess {
                 patterns.push(topics);
             }
         }
-        let running = RunningConsumers::new(consumers.len() == 1 && patterns.is_empty());
+        let is_single = consumers.len() == 1 && patterns.is_empty();
+        let running = RunningConsumers::new(is_single);
         // This keeps the process unready until the first search for each pattern has succeeded.
         for topics in &patterns {
             let name = &topics.template().name;
@@ -141,8 +143,9 @@ impl ConsumerProcess {
                 () = shutdown.requested.cancelled() => break Ok(()),
                 Some(ended) = tasks.join_next() => break outcome(ended),
                 Some((name, consumers)) = found.recv() => {
-                    self.add(consumers, false);
-                    // Only now: the process is not ready before these consumers are.
+                    let accept_gap = false;
+                    self.add(consumers, accept_gap);
+                    // This follows `add`, so that the process is not ready before the new consumers are.
                     self.running.clear_search_failure(&name);
                 }
             }
@@ -168,7 +171,7 @@ impl ConsumerProcess {
         }
     }
 
-    /// Where there are several, log lines and errors name their consumer.
+    /// Starts the waiting consumers. If the process has several, log lines and errors name their consumer.
     fn start_waiting(&mut self, tasks: &mut JoinSet<anyhow::Result<()>>, shutdown: &Shutdown) {
         for supervisor in self.waiting.drain(..) {
             let name = (!self.running.is_single()).then(|| supervisor.name().to_owned());

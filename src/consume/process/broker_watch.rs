@@ -41,7 +41,8 @@ pub async fn watch(process: Arc<ProcessResources>, name: String, consumers: Arc<
         properties.extend(read_property_files(section)?);
         let mut settings =
             probe_producer(&section.brokers, &properties, &format!("walpost-{name}"));
-        // It needs no producer id, and so no right.
+        // The probe is a producer that sends nothing. With idempotence it would request a producer id,
+        // which a consumer's login may not be allowed to do.
         settings.set("enable.idempotence", "false");
         Ok(Factory::new(settings, section))
     };
@@ -56,7 +57,8 @@ fn reporter(broker: String, consumers: Arc<RunningConsumers>, answered: Arc<Noti
         let handles = consumers.handles();
         let text = match contact {
             Contact::Answered => None,
-            // A consumer is connected, so a limit on connections may refuse only the probe.
+            // The probe has never connected, but a consumer has. So the broker is up, and may only have
+            // reached its limit on connections.
             Contact::Never(_) if handles.iter().any(|one| one.status.has_joined()) => {
                 answered.notify_one();
                 None

@@ -33,7 +33,10 @@ const STORE_HALT_WITHIN: Duration = Duration::from_secs(15);
 
 pub struct ConsumerSupervisor {
     runtime: Arc<ConsumerRuntime>,
+    /// `--accept-gap`: go on although the broker has lost events that were not applied.
     accept_gap: bool,
+    /// When the first attempt at the checks began, and whether one has failed. With `from = "latest"`, a
+    /// first start that an outage delays reads from that time on, so it skips no event of the outage.
     attempts: StartAttempts,
     /// A barrier for all consumers of the process. It closes when each has dropped its `first_check`,
     /// after its first attempt at the checks.
@@ -76,13 +79,16 @@ impl ConsumerSupervisor {
         let backoff = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
         let verify = keep_trying(&mut self, backoff, &shutdown.requested);
         // No event is in progress yet, so a signal may cancel an attempt.
-        if shutdown.until_requested(verify).await.transpose()? != Some(true) {
+        let verified = shutdown.until_requested(verify).await.transpose()?;
+        // A signal gives `None` or `Some(false)`. `Some(true)` means that the checks have passed.
+        if verified != Some(true) {
             return Ok(());
         }
         // Dropping the set aborts its task.
         let mut background = JoinSet::new();
         background.spawn(maintenance::run(runtime.clone()).in_current_span());
-        // If another consumer's checks stop the process, each start would cost a queue's messages a delivery.
+        // A queue's consumer waits for the other consumers' checks. If one of those stopped the process,
+        // the messages would return to the queue, and RabbitMQ drops a message that is returned too often.
         let all_checked = shutdown.until_requested(self.unchecked.closed());
         if consumer.queue.is_some() && all_checked.await.is_none() {
             return Ok(());
@@ -109,7 +115,9 @@ impl ConsumerSupervisor {
         source::prepare(&self.runtime, &client, self.accept_gap, self.attempts).await
     }
 
-    /// If the error is that of `dead_letters.guard`, makes it outlast restarts, and returns it with advice.
+    /// If `dead_letters.guard` has stopped the consumer, stores that so that a restart stops too, and
+    /// returns the error with advice. `None`: nothing was stored, because the error is another one, the
+    /// database failed, or an operator has already acted on all dead letters.
     async fn store_halt(&self, error: &anyhow::Error) -> Option<Stop> {
         let tripped: &GuardTripped = error.downcast_ref::<Stop>()?.cause.downcast_ref()?;
         let store = async {
@@ -124,7 +132,8 @@ impl ConsumerSupervisor {
     }
 }
 
-/// One attempt at the checks.
+/// One attempt at the checks. `keep_trying` repeats it after each transient error, until it returns
+/// `Break`. `classify` treats every error but a [`Stop`] as transient.
 impl Retried for ConsumerSupervisor {
     async fn attempt(&mut self, _: &mut Backoff) -> Attempted {
         let verified = timeout(source::VERIFY_TIMEOUT, self.verify()).await;
@@ -141,6 +150,8 @@ impl Retried for ConsumerSupervisor {
         Ok(ControlFlow::Break(()))
     }
 
+    /// Records a transient error for `/ready`. Returns whether it is new, in which case `keep_trying`
+    /// warns.
     fn failed(&mut self, error: &str) -> bool {
         // An outage of one consumer must not hold up the others.
         self.first_check = None;
