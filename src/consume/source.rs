@@ -28,7 +28,8 @@ pub fn check_credentials(config: &Config, consumer: &Consumer) -> anyhow::Result
     rabbitmq::check_files(&queue.broker).map_err(|error| stop!(Exit::Usage, "{error:#}").into())
 }
 
-/// Creates the positions at the first start. Fails if events are missing, unless it `accepts_gap`.
+/// Creates the positions at the first start. Fails if the broker has lost events that were not applied,
+/// unless the operator has passed `--accept-gap`.
 pub async fn prepare(
     runtime: &ConsumerRuntime,
     client: &Client,
@@ -37,7 +38,8 @@ pub async fn prepare(
 ) -> anyhow::Result<()> {
     let consumer = &runtime.consumer;
     if let Some(queue) = &consumer.queue {
-        // A stop after subscribing would count towards the messages' delivery limit.
+        // Check `dead_letters.max_held_rows` before subscribing. A later stop would return the messages to
+        // the queue, and RabbitMQ drops a message that is returned too often.
         runtime.guard.count_held(client, consumer).await?;
         runtime.guard.check_held()?;
         return rabbitmq::prepare_queue(client, consumer, queue, accepts_gap).await;

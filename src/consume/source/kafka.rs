@@ -62,6 +62,7 @@ pub async fn run(runtime: &Arc<ConsumerRuntime>, shutdown: &Shutdown) -> anyhow:
     let mut watcher = JoinSet::new();
     watcher.spawn(watch_files(runtime.clone(), files, renew));
     while let Some(settings) = next {
+        // The driver returns the settings from `renewed`, or `None` after a signal.
         next = KafkaDriver::run(runtime, settings, shutdown, &mut renewed).await?;
     }
     Ok(())
@@ -73,6 +74,7 @@ async fn watch_files(runtime: Arc<ConsumerRuntime>, mut files: Files, renew: Sen
     let mut has_changed = false;
     loop {
         sleep(FILE_POLL_INTERVAL).await;
+        // `None`: no file has changed, or the files do not make a valid client yet.
         let usable = block_in_place(|| {
             has_changed |= files.changed();
             let settings = has_changed

@@ -18,7 +18,7 @@
 //! | After a lost channel, its messages are settled before the next subscription | `amqp/subscriber.rs` |
 //! | A message near the limit is stored as a dead letter that is due at once | [`STORE_AFTER_RETURNS`] |
 //! | If it cannot be decoded yet, that dead letter waits for a replay | `event/decoder.rs` |
-//! | A deleted queue is a gap, which stops the consumer | `store/queue_gap.rs` |
+//! | A deleted queue has lost messages. That *gap* stops the consumer | `store/queue_gap.rs` |
 
 #[cfg(feature = "rabbitmq")]
 mod admission;
@@ -44,15 +44,15 @@ use crate::{
 /// The partition that stands for the queue in tables, status and metrics.
 pub const PARTITION: i32 = 0;
 
-/// A quorum queue drops a message that was returned more than 20 times, by default. Each restart
-/// during an outage of the handler returns all unacknowledged messages.
+/// A message that was returned this often is stored as a dead letter, and retried from there. By default a
+/// quorum queue drops it after 20 returns, and each restart during an outage of the handler is one.
 pub const STORE_AFTER_RETURNS: i64 = 5;
 
 /// Follows the name of a queue that is refused.
 pub const IS_STREAM: &str =
     "is a stream: walpost would miss the messages that arrive while it is not connected";
 
-/// Column `topic_id` of a queue's position.
+/// Marks a position as a queue's. It stands in column `topic_id`, where a topic has its id from Kafka.
 pub const TOPIC_ID: &str = "rabbitmq";
 
 #[derive(Clone, Copy, Debug)]
@@ -72,16 +72,17 @@ pub async fn prepare_queue(
     queue: &QueueSettings,
     accept_gap: bool,
 ) -> anyhow::Result<()> {
-    // A standby does not subscribe, and must not be ready with a wrong login.
+    // This also tests the login. A standby never subscribes, and would otherwise be ready with a wrong one.
     let found = depth(queue).await;
     if !accept_gap {
         if (found.as_ref()).is_err_and(|it| it.is::<queue_gap::QueueDeleted>()) {
             queue_gap::record(client, consumer).await?;
         }
+        // This fails while a gap is recorded, even if the queue exists again.
         queue_gap::check(client, consumer).await?;
     }
     found?;
-    // The subscriber reports what keeps the broker from answering.
+    // An error is ignored here, because the subscriber meets it again and reports it.
     if matches!(is_stream(queue).await, Ok(true)) {
         let name = &queue.name;
         return Err(stop!(Exit::Usage, "queue {name} {IS_STREAM}; use a quorum queue").into());

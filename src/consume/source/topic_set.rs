@@ -32,9 +32,11 @@ pub struct TopicSet {
 impl TopicSet {
     pub fn new(config: &Config, one: &config::Consumer) -> Result<Self, Stop> {
         let topics = [one.source()].into_iter().chain(&one.topics);
+        // `share_connections` replaces the handler once the real number is known.
+        let http_handlers = 1;
         Ok(TopicSet {
             template: Consumer::new(config, one)?,
-            handler: Handler::new(one, 1)?,
+            handler: Handler::new(one, http_handlers)?,
             listed: topics.filter(|topic| !topic.is_empty()).cloned().collect(),
             pattern: one.pattern().expect("it was checked"),
         })
@@ -118,7 +120,7 @@ impl TopicSet {
         ))
     }
 
-    /// Has the configured name, and the settings that all topics share.
+    /// Returns a consumer with the configured name, and the settings that all topics share.
     pub fn template(&self) -> &Consumer {
         &self.template
     }
@@ -175,6 +177,7 @@ impl TopicSet {
         if consumer.topic != topic {
             consumer.name = consumer.name_with(topic);
             consumer.topic = topic.to_owned();
+            // A pattern may also match a topic with a publisher's receipts or copies of dead letters.
             consumer.skips_copies |= self.matches(topic);
         }
         if let (Some(decoder), None) = (&mut consumer.parser.decoder, &consumer.queue) {

@@ -6,6 +6,7 @@
 //! | The group assigns a partition | Start its worker, and accept the partition paused |
 //! | The worker has read its position from the database | Seek there, and resume the partition |
 //! | The group revokes it | Stop the worker, and give the partition back once that has ended |
+//! | Kafka no longer has a worker's next offset (a *gap*) | Start a monitor, which finds the cause and stops the consumer |
 //! | A tick | Copy the positions to the group's offsets, for tools that show the lag |
 //!
 //! Records do not pass through here: each worker reads its partition's own queue in the client.
@@ -141,7 +142,8 @@ impl KafkaDriver<'_> {
                     }
                 },
                 Some(Ok(stop)) = self.monitors.join_next() => return Err(stop),
-                // Polling runs the client's callbacks.
+                // Polling the common queue runs the client's callbacks. A record here has bypassed its
+                // worker, so reading on would skip it.
                 message = member.recv() => match message {
                     Ok(message) => return Err(stop!(
                         Exit::Error,

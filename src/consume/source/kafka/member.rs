@@ -95,7 +95,8 @@ pub fn join(
 /// Leaves the group, so that others needn't wait for the session's end.
 pub fn leave(member: Arc<GroupMember>) {
     member.context().is_closing.store(true, Ordering::Relaxed);
-    // The client does not close while a rebalance waits for our answer.
+    // The client does not close while a rebalance waits for an answer. Either kind may be waiting, so both
+    // get an empty one.
     let none = TopicPartitionList::new();
     let _ = member.incremental_unassign(&none);
     let _ = member.incremental_assign(&none);
@@ -157,7 +158,7 @@ impl ConsumerContext for MemberContext {
 
     fn commit_callback(&self, result: KafkaResult<()>, _: &TopicPartitionList) {
         if let Err(error) = result {
-            // Only tools read it.
+            // Only tools that show the lag need these offsets. Reading starts from the database.
             debug!(%error, "the group's offsets were not written");
         }
     }

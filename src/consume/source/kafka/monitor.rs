@@ -90,8 +90,10 @@ impl TopicMonitor {
             self.runtime.status.raise_end(range.partition, range.end);
         }
         if let Some(missing) = facts.missing() {
+            // Store which partitions end before their positions, as that no longer shows once they grow.
             positions::mark_truncated(&client, &consumer.name, &missing.gaps).await?;
-            // A busy worker may already have read the records that retention has removed.
+            // A busy worker may already have read the records that retention has removed. So `is_final`
+            // holds only if the topic was recreated, or a worker is idle at a missing offset.
             let owned = self.runtime.partitions();
             let idle_at = |number| Some(owned.get(&number).filter(|it| it.is_idle)?.position);
             if self.mode == MonitorMode::ExplainGap || missing.is_final(&facts.topic, idle_at) {
@@ -104,7 +106,8 @@ impl TopicMonitor {
         }
         let mut missed = self.behind_group(&client, &facts.topic).await?;
         let before = mem::replace(behind, missed.clone());
-        // After a database is restored its positions are behind, too, but then they move.
+        // Report only positions that have not moved since the last comparison. Those of a restored database
+        // are behind too, but they move.
         missed.retain(|partition, position| before.get(partition) == Some(position));
         self.report_missed(&missed, &facts.topic);
         Ok(())

@@ -35,7 +35,7 @@ use crate::{
     kafka::reader::headers_of,
 };
 
-/// Comes last, so it counts even if the record has a header of this name.
+/// Names the record's topic. It is appended last, so it overrides a header of the same name.
 const TOPIC_HEADER: &str = "walpost_topic";
 
 pub struct KafkaReader {
@@ -102,6 +102,7 @@ impl PartitionReader for KafkaReader {
     /// Kafka needs none, because the position in the database says where to go on.
     fn acknowledge(&self, _: i64) {}
 
+    /// `None`: the client has passed no offset since the last seek, or cannot report its position.
     fn read_position(&self) -> Option<i64> {
         let all = self.member.position().ok()?;
         let ours = all.find_partition(&self.consumer.topic, self.partition)?;
@@ -141,7 +142,8 @@ fn to_record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> ConsumerReco
         ..ConsumerRecord::default()
     };
     if consumer.skips_copies && (is_copy(&record, &consumer.topic) || has_receipt(&record)) {
-        // It is skipped. With its event's id it would make the real event a duplicate.
+        // The applier skips this record. It gets an id of its own, because the event's id would make the
+        // real event a duplicate.
         return ConsumerRecord {
             partition,
             offset,

@@ -28,20 +28,24 @@ pub async fn prepare_positions(
     attempts: StartAttempts,
 ) -> anyhow::Result<()> {
     let brokers = kafka.settings.get("bootstrap.servers").unwrap_or_default();
-    // This comes first, so that `from = "latest"` keeps its meaning if Kafka is down.
+    // With `from = "latest"`, store the time of the first attempt before asking Kafka. If Kafka is down,
+    // reading later begins at that time.
     first_start::record_attempt(client, consumer, brokers, attempts).await?;
     let facts = read_facts(client, kafka, consumer).await;
     if consumer.from == From::Latest && facts.as_ref().is_err_and(topics::is_topic_missing) {
+        // All records of a topic that is created later are new, so it will be read from its beginning.
         first_start::mark_topic_missing(client, consumer).await?;
     }
     let facts = facts?;
-    // Read it again: another member may have found the topic missing just before it was created.
+    // The second call returns where a first start begins, or `None` if positions exist by now. Meanwhile
+    // another member may have found the topic missing, just before it was created.
     let start = first_start::record_attempt(client, consumer, brokers, attempts).await?;
     let topic = &facts.topic;
     match facts.plan(start, accepts_gap) {
         StartPlan::Resume => positions::fill_topic_id(client, &consumer.name, topic).await,
         StartPlan::Begin(start) => create_positions(client, kafka, consumer, topic, start).await,
         StartPlan::Stop(missing) => {
+            // Store which partitions end before their positions, as that no longer shows once they grow.
             positions::mark_truncated(client, &consumer.name, &missing.gaps).await?;
             Err(positions::gap_error(consumer, &missing.why, missing.remedy))
         }
@@ -63,6 +67,8 @@ pub async fn read_facts(
 ) -> anyhow::Result<StartFacts> {
     let before = positions::read(client, consumer).await?;
     let (kafka, name) = (kafka.clone(), consumer.topic.clone());
+    // If the group has offsets and the database has no positions, the topic was read before. Beginning at
+    // its end could then skip events.
     let asks_group = before.is_empty() && consumer.from == From::Latest;
     let asked = spawn_blocking(move || {
         let topic = topics::query_topic(&kafka, &name)?;

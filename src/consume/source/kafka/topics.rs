@@ -68,7 +68,8 @@ pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts>
         let topic = topic.to_owned();
         return Err(NoPartitions { topic, is_missing }.into());
     }
-    // Before the offsets: if the topic is recreated meanwhile, the old id reveals that later.
+    // The id is read before the offsets. If the topic is recreated in between, the old id reveals that
+    // later.
     let id = topic_id(&client, topic, KAFKA_TIMEOUT)?;
     let ranges = partitions.iter().map(|partition| {
         let partition = partition.id();

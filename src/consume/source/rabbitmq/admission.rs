@@ -24,7 +24,8 @@ use crate::{
 /// leaves attempts for the time after its repair.
 const PROBE_AFTER: i32 = 3;
 
-/// Enough to store messages without a call, and below the lowest limit that the manual allows.
+/// More than [`STORE_AFTER_RETURNS`], so that the last attempts can save the messages as dead letters, and
+/// less than the lowest delivery limit that the manual allows.
 const MOST_ATTEMPTS: i32 = 8;
 
 const DATABASE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -46,7 +47,8 @@ pub struct SubscriptionTerms {
 }
 
 impl SubscriptionTerms {
-    /// Fails if a subscription now would only bring the messages closer to their delivery limit.
+    /// Returns the terms of the next subscription. Fails if it would only bring the messages closer to
+    /// their delivery limit. `depth` is `None` if the login may not count the queue's messages.
     pub async fn request(
         client: &Client,
         consumer: &Consumer,
@@ -55,34 +57,36 @@ impl SubscriptionTerms {
     ) -> anyhow::Result<SubscriptionTerms> {
         let read = statement!("queue/last_subscription", consumer.name);
         let row = read.query_one(client).await?;
-        let mut admission = SubscriptionTerms {
+        let mut terms = SubscriptionTerms {
             prefetch,
             attempts: 0,
             position: row.try_get("next_offset")?,
         };
+        // An empty queue without consumers has no returned message, so earlier subscriptions do not matter.
         if depth.is_some_and(|depth| depth.ready == 0 && depth.consumers == 0) {
-            return Ok(admission);
+            return Ok(terms);
         }
         let last: i32 = row.try_get("prefetch")?;
-        admission.prefetch = prefetch.max(last.try_into()?);
-        admission.attempts = row.try_get("attempts")?;
+        terms.prefetch = prefetch.max(last.try_into()?);
+        terms.attempts = row.try_get("attempts")?;
         let (queue, name) = (&consumer.topic, literal(&consumer.name));
-        if admission.attempts >= MOST_ATTEMPTS {
+        if terms.attempts >= MOST_ATTEMPTS {
             bail!(
                 "queue {queue} is not read: {MOST_ATTEMPTS} subscriptions in a row settled no message, and more could use up its delivery limit. \
                  Repair what ended them, then run `UPDATE walpost.consumer_subscription SET attempts = 0 WHERE consumer = {name}`"
             );
         }
-        if admission.attempts >= PROBE_AFTER {
+        if terms.attempts >= PROBE_AFTER {
             let why = || format!("queue {queue} is not read until the database can store events");
             let probe = format!(sql_file!("consumer/queue/probe_storage"), consumer = name);
             let probed = client.batch_execute(&probe).await;
             probed.map_err(explain).with_context(why)?;
         }
-        Ok(admission)
+        Ok(terms)
     }
 
-    /// Whether returned messages are stored without a call, also if the queue does not count their returns.
+    /// Whether returned messages become dead letters without a call of the handler, before the queue drops
+    /// them. This also covers a queue that does not count their returns.
     pub fn stores_returned(&self) -> bool {
         i64::from(self.attempts) >= STORE_AFTER_RETURNS
     }

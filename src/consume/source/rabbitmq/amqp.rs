@@ -33,6 +33,7 @@ const ACCESS_REFUSED: u16 = 403;
 const NOT_FOUND: u16 = 404;
 const PRECONDITION_FAILED: u16 = 406;
 
+/// Connects under `name`, and tries the broker's hosts from index `first_host` on.
 async fn open(queue: &QueueSettings, name: &str, first_host: usize) -> anyhow::Result<Client> {
     let client = connect(&queue.broker, name, first_host).await;
     client.with_context(|| format!("no connection to RabbitMQ at {}", queue.broker.address()))
@@ -46,7 +47,8 @@ pub async fn depth(queue: &QueueSettings) -> anyhow::Result<Option<QueueDepth>> 
     depth
 }
 
-/// Uses a channel of its own, because a refusal closes it.
+/// Returns `None` if the login may not count them. It uses a channel of its own, because a refusal closes
+/// it.
 async fn count_messages(
     connection: &Connection,
     queue: &QueueSettings,
@@ -80,8 +82,9 @@ pub async fn is_stream(queue: &QueueSettings) -> anyhow::Result<bool> {
     is_stream
 }
 
-/// Subscribes with an invalid argument. RabbitMQ tests the permission first, and its refusal of the
-/// argument names the type of a stream.
+/// Returns whether the queue is a stream. It subscribes with an invalid argument, so that RabbitMQ refuses
+/// and delivers no message. A login that may not read gets `ACCESS_REFUSED`. Any other gets
+/// `PRECONDITION_FAILED`, whose text ends with the queue's type if that is a stream.
 async fn probe(connection: &Connection, queue: &QueueSettings) -> lapin::Result<bool> {
     let channel = connection.create_channel().await?;
     channel.basic_qos(1, BasicQosOptions::default()).await?;

@@ -6,8 +6,9 @@
 //!          ◀──── acks ────            ◀─ position ──
 //! ```
 //!
-//! The subscriber starts once the worker has its position, so a database that is down costs no delivery.
-//! It reconnects by itself. A term ends when the lock is lost or the worker is fenced.
+//! The subscriber starts once the worker has its position, because RabbitMQ limits how often it delivers a
+//! message, and none could be settled while the database is down.
+//! The subscriber reconnects by itself. A term ends when the lock is lost or the worker is fenced.
 
 use std::{mem, pin::pin, sync::Arc, time::Duration};
 
@@ -69,6 +70,7 @@ impl PartitionReader for QueueReader {
         let next = self.records.lock().await.recv().await;
         match next {
             Some(record) => Ok(record),
+            // The subscriber has ended. The worker goes on until the driver stops it.
             None => std::future::pending().await,
         }
     }
@@ -123,6 +125,7 @@ async fn run_term(
         stop: stop_subscriber.clone(),
     });
     let mut subscriber = JoinSet::new();
+    // `hold` returns `Ok` once another process has the lock.
     let mut held = pin!(lock.hold());
     let result = loop {
         tokio::select! {
@@ -131,7 +134,8 @@ async fn run_term(
             lost = &mut held => break lost.inspect(|()| warn!("another process has taken the queue")),
             event = workers.next_event() => match event {
                 Ok(WorkerEvent::TakenOver { position, started, .. }) => {
-                    // After a second take-over, the offsets of the delivered messages are void.
+                    // A second take-over ends the term, because the delivered messages were numbered from
+                    // the position of the first.
                     let Some(feed) = feed.take() else { break Ok(()) };
                     subscriber.spawn(run_subscriber(QueueFeed { position, ..feed }).in_current_span());
                     let _ = started.send(());

@@ -38,6 +38,7 @@ pub struct QueueLock<'a> {
     session: Option<LockSession>,
 }
 
+/// A client and the task of its connection. Aborting the task closes the session, which frees the lock.
 struct LockSession(Client, AbortHandle);
 
 impl Drop for LockSession {
@@ -60,6 +61,7 @@ impl<'a> QueueLock<'a> {
     pub async fn acquire(&mut self) -> Result<(), Stop> {
         if !self.is_ours().await? {
             info!("another process reads the queue; standing by");
+            // A standby counts as ready.
             self.status.mark_joined();
             while !self.is_ours().await? {
                 sleep(EVERY).await;

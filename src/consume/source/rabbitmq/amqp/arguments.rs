@@ -76,7 +76,7 @@ async fn declare(
         let value = (text.parse().ok().map(AMQPValue::Boolean))
             .or_else(|| text.parse().ok().map(AMQPValue::LongLongInt))
             .unwrap_or_else(|| AMQPValue::LongString(text.as_str().into()));
-        // It comes from a reply text, which is a short string itself.
+        // The name fits in a short string, because it comes from a reply text, which is one itself.
         table.insert(ShortString::from(name.as_str()), value);
     }
     let channel = connection.create_channel().await?;
@@ -84,7 +84,8 @@ async fn declare(
     Ok(declared.await.err())
 }
 
-/// Reads `inequivalent arg 'NAME' for queue …: received … but current is the value 'VALUE' …`.
+/// Returns the argument that differs, with its value or `None` if the queue lacks it. The refusal reads
+/// `inequivalent arg 'NAME' for queue …: received … but current is the value 'VALUE' …`.
 fn difference(refusal: &str) -> Option<(&str, Option<&str>)> {
     let (_, rest) = refusal.split_once("inequivalent arg '")?;
     let (name, rest) = rest.split_once('\'')?;

@@ -46,7 +46,8 @@ pub fn record(consumer: &Consumer, delivery: Delivery, offset: i64, suffix: u64)
         key,
         at,
         headers,
-        // A shovel may have copied the header from another queue.
+        // A message that was returned this often is saved as a dead letter before the queue drops it. The
+        // count is ignored on a first delivery, as a shovel may have copied it from another queue.
         must_be_stored: delivery.redelivered && returns >= Some(STORE_AFTER_RETURNS),
         value: Some(without_bom(delivery.data)).filter(|body| !(is_tombstone && body.is_empty())),
         ..ConsumerRecord::default()

@@ -4,9 +4,9 @@
 //! | the subscription ends by | what follows |
 //! |---|---|
 //! | a stop | The task ends |
-//! | settling the messages that a larger `prefetch` returned | A subscription with the configured one |
+//! | `Drained`, see below | A subscription with the configured `prefetch` |
 //! | a message that the client cannot parse | The task ends, and the consumer stays unready |
-//! | a deleted queue | The gap is stored, and the process stops |
+//! | a deleted queue | The loss of its messages is stored as a *gap*, and the process stops |
 //! | any other error | A new subscription, once the delivered messages are settled |
 //!
 //! The end of a subscription returns its unsettled messages to the queue, which has two consequences:
@@ -56,7 +56,7 @@ struct Subscriber {
     host: usize,
 }
 
-/// Reads until `feed.stop`, over as many connections as that takes. Fails at a gap.
+/// Reads until `feed.stop`, over as many connections as that takes. Fails if the queue was deleted.
 pub async fn run_subscriber(feed: QueueFeed) -> Result<(), Stop> {
     // If this task panics, the process ends.
     let _vital = Vital;
@@ -117,14 +117,17 @@ impl Subscriber {
         sleep(self.pauses.pause()).await;
     }
 
-    /// Records the gap, and fails once the delivered messages are settled: no other copy of them is
-    /// left. It returns if the queue was never read.
+    /// Records that the queue was deleted. Then it waits until the delivered messages are settled, as no
+    /// other copy of them is left, and returns the error that stops the process. It returns `Ok` if the
+    /// queue was never read, so that the caller waits for it to be created.
     async fn stop_at_gap(&mut self, first: i64) -> Result<(), Stop> {
         loop {
             let runtime = &self.feed.runtime;
             let consumer = &runtime.consumer;
             let recorded = in_time(async {
                 let client = runtime.connect().await?;
+                // `record` stores nothing for a queue that was never read. `check` fails with a `Stop` if a
+                // gap is stored, so `Failure::Stop` is the usual result here.
                 queue_gap::record(&client, consumer).await?;
                 queue_gap::check(&client, consumer).await
             });
@@ -165,8 +168,8 @@ impl Subscriber {
     async fn connect(&mut self) -> anyhow::Result<Client> {
         let QueueFeed { runtime, queue, .. } = &self.feed;
         let consumer = &runtime.consumer;
-        // A process that starts has no schemas, and each restart would cost the messages a delivery.
-        // One that has had messages goes on with the schemas that it has.
+        // Until the first message, wait for the schema registry. A new process has no schemas, so it would
+        // settle nothing, and each restart would return the messages. Later it has cached schemas.
         if self.next == self.feed.position
             && let Some(decoder) = &consumer.parser.decoder
             && let Err(failure) = decoder.reach().await
@@ -181,7 +184,16 @@ impl Subscriber {
         Ok(client)
     }
 
-    /// Leaves the subscription in `subscription`, so that the caller can drop it last.
+    /// Runs one subscription:
+    ///
+    /// 1. Read its *terms* from the database: the `prefetch` to use, and how many subscriptions have got
+    ///    messages at this position. That fails if there were too many.
+    /// 2. Subscribe, and store the terms. The count rises now if messages are sure to come, and otherwise
+    ///    at the first delivery.
+    /// 3. Pass messages to the worker and acknowledge them, until the subscription ends.
+    /// 4. After `Drained`, store the configured `prefetch` for the next subscription.
+    ///
+    /// It leaves the subscription in `subscription`, so that the caller can drop it last.
     async fn subscribe_and_read(
         &mut self,
         client: &Client,
@@ -191,6 +203,7 @@ impl Subscriber {
         let consumer = &runtime.consumer;
         let connection = client.connection();
         let admitted = until(&self.feed.stop, async {
+            // `None`: the login may not count messages. `await_reply` and `in_time` add timeouts.
             let depth = await_reply(queue, count_messages(connection, queue)).await?;
             let database = in_time(async { Ok(runtime.connect().await?) }).await?;
             let asked = SubscriptionTerms::request(&database, consumer, queue.prefetch, depth);
@@ -199,8 +212,8 @@ impl Subscriber {
         let Some((terms, depth, database)) = admitted.await.transpose()? else {
             return Ok(SubscriptionEnd::Stopped);
         };
-        // Subscriptions are counted in the database, to stay below the delivery limit. No stop may
-        // come between this one and its count.
+        // A stop does not cancel step 2, because the subscription would return messages without being
+        // counted.
         let subscribed = QueueSubscription::subscribe(connection, queue, terms, self.next);
         let subscription = subscription.insert(await_reply(queue, subscribed).await?);
         let has_messages = depth.is_some_and(|depth| depth.ready > 0 && depth.consumers == 0);
@@ -209,7 +222,6 @@ impl Subscriber {
         info!(host = client.host(), "subscribed to the queue");
         runtime.status.count_assignment();
         runtime.status.clear_failure(Component::Queue);
-        // Otherwise the subscription counts itself at its first delivery.
         let is_counted = has_messages && stored.is_ok();
         let ended = subscription
             .run(connection, &mut self.feed, is_counted)
@@ -223,7 +235,10 @@ impl Subscriber {
         }
         if matches!(ended, Ok(SubscriptionEnd::Drained)) {
             let lowered = terms.lowered_to(self.feed.queue.prefetch);
-            lowered.store_or_warn(&self.feed.runtime, false).await;
+            let raises_count = false;
+            lowered
+                .store_or_warn(&self.feed.runtime, raises_count)
+                .await;
         }
         ended
     }

@@ -3,6 +3,9 @@
 //!
 //! After `prefetch` was lowered, the queue may have more returned messages than fit. Taking only some could
 //! reorder them. So one subscription has the old, larger `prefetch`, and goes through three [`Phase`]s.
+//!
+//! A message is *returned* if its subscription ends before it is acknowledged. A quorum queue drops one
+//! that is returned too often, so the database counts the subscriptions that get messages.
 
 use std::{
     collections::VecDeque,
@@ -71,7 +74,7 @@ enum Phase {
 pub struct QueueSubscription {
     channel: Channel,
     deliveries: lapin::Consumer,
-    admission: SubscriptionTerms,
+    terms: SubscriptionTerms,
     phase: Phase,
     /// A channel numbers its deliveries from 1, so the message at this offset has tag 1.
     first: i64,
@@ -88,22 +91,22 @@ impl QueueSubscription {
     pub async fn subscribe(
         connection: &Connection,
         queue: &QueueSettings,
-        admission: SubscriptionTerms,
+        terms: SubscriptionTerms,
         first: i64,
     ) -> lapin::Result<QueueSubscription> {
         let channel = connection.create_channel().await?;
         channel
-            .basic_qos(admission.prefetch, BasicQosOptions::default())
+            .basic_qos(terms.prefetch, BasicQosOptions::default())
             .await?;
         let (name, options) = (queue.name.as_str().into(), BasicConsumeOptions::default());
         let deliveries = channel
             .basic_consume(name, CONSUMER_TAG.into(), options, FieldTable::default())
             .await?;
-        let is_larger = admission.prefetch > queue.prefetch;
+        let is_larger = terms.prefetch > queue.prefetch;
         Ok(QueueSubscription {
             channel,
             deliveries,
-            admission,
+            terms,
             phase: if is_larger {
                 Phase::Collecting
             } else {
@@ -139,7 +142,7 @@ impl QueueSubscription {
             Some((depth.ok().flatten(), COUNT_EVERY))
         }));
         loop {
-            // In this order, so that the last commit is acknowledged before the stop.
+            // The stop is read before the position, so that the worker's last commit is acknowledged.
             let is_stopping = feed.stop.is_cancelled();
             let position = *feed.committed.borrow_and_update();
             if is_stopping || self.phase != Phase::Collecting {
@@ -151,6 +154,8 @@ impl QueueSubscription {
             if self.phase == Phase::Settling && (self.next == self.first || position >= self.next) {
                 return Ok(SubscriptionEnd::Drained);
             }
+            // All returned messages have arrived once `prefetch` is used up, or once the queue is empty and
+            // has no other consumer. If the queue cannot be counted, `COUNT_EVERY` has to suffice.
             let mut has_all = false;
             tokio::select! {
                 () = feed.stop.cancelled() => {}
@@ -163,10 +168,11 @@ impl QueueSubscription {
                 delivery = self.deliveries.next(), if self.phase != Phase::Settling => match delivery {
                     Some(Ok(delivery)) => {
                         if !std::mem::replace(&mut is_counted, true) {
-                            self.admission.store_or_warn(&feed.runtime, true).await;
+                            let has_messages = true;
+                            self.terms.store_or_warn(&feed.runtime, has_messages).await;
                         }
                         self.hand_over(feed, delivery)?;
-                        has_all = self.arrivals.len() >= self.admission.prefetch.into();
+                        has_all = self.arrivals.len() >= self.terms.prefetch.into();
                     }
                     Some(Err(error)) => return Err(failure(queue, &error)),
                     None if self.phase == Phase::Cancelled => self.phase = Phase::Settling,
@@ -188,7 +194,8 @@ impl QueueSubscription {
             delivery.delivery_tag == tag,
             "RabbitMQ skipped delivery tag {tag}"
         );
-        let must_be_stored = delivery.redelivered && self.admission.stores_returned();
+        // After many subscriptions without progress, a returned message is saved as a dead letter.
+        let must_be_stored = delivery.redelivered && self.terms.stores_returned();
         let mut record = record(&feed.runtime.consumer, delivery, self.next, self.suffix);
         record.must_be_stored |= must_be_stored;
         let _ = feed.records.send(record);
@@ -212,7 +219,7 @@ impl QueueSubscription {
         let sent = self
             .channel
             .basic_ack(tag, BasicAckOptions { multiple: true });
-        // The deliveries end with the reason why the channel is closed.
+        // A failure means that the channel is closed. `run` gets the reason from `deliveries`.
         if sent.await.is_ok() {
             self.arrivals.drain(..(position - acknowledged) as usize);
         }
