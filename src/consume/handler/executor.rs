@@ -95,6 +95,7 @@ pub struct HttpExecutor {
     handler: Arc<HttpHandler>,
     consumer: Arc<Consumer>,
     in_flight: JoinSet<(EventRef, RequestOutcome)>,
+    /// Lets one request of this partition at a time use the connections that the handler keeps in reserve.
     first_request: Arc<FirstRequest>,
     /// Ends the requests that still wait for a connection or the rate limit.
     finishing: CancellationToken,
@@ -122,6 +123,7 @@ impl HttpExecutor {
         let first = self.in_flight.try_join_next();
         self.collect(first);
         if self.has_panicked {
+            // A new take-over reads the event of the lost request again.
             return Ok(StepResult::Fenced);
         }
         Ok(match self.applier.step(store, Instant::now()).await? {

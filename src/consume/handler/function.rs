@@ -33,7 +33,8 @@ impl FunctionStore for StoreConnection {
         let result = call_in_savepoint(self, records).await;
         let is_repeated = matches!(result, Ok(CallResult::Transient(_)) | Err(_));
         consumer.calls.record(began, is_repeated);
-        // Any event of a rejected batch may be the cause. The smaller calls that follow get the spans.
+        // Any event of a rejected batch may be the cause, so its spans are dropped. The applier repeats the
+        // events in smaller calls, which get spans of their own.
         if records.len() == 1 || !matches!(result, Ok(CallResult::Permanent(_))) {
             let code = (result.as_ref()).map_or(Some("no_answer"), CallResult::error_code);
             spans.into_iter().for_each(|span| span.end(code));
@@ -77,7 +78,8 @@ async fn call_in_savepoint(
         raw.batch_execute(sql_file!("consumer/function/check_constraints")),
     );
     // Both the function and its deferred constraints may take up to `consumer.timeout`.
-    let (saved, called, checked) = client.with_deadline(2, pipeline).await?;
+    let slow_statements = 2;
+    let (saved, called, checked) = client.with_deadline(slow_statements, pipeline).await?;
     saved?;
     let Err(error) = called.and(checked) else {
         return Ok(CallResult::Applied);
@@ -88,7 +90,8 @@ async fn call_in_savepoint(
     if error.code() == Some(&SqlState::T_R_DEADLOCK_DETECTED) {
         store.record_deadlock();
     }
-    // A data exception or an exceeded limit may have come before the function was called.
+    // A data exception (class 22) or an exceeded limit (54) may come from converting the value to `jsonb`,
+    // before the function was called.
     if let (CallResult::Permanent(fault), [record]) = (&mut result, records)
         && matches!(&fault.code[..2], "22" | "54")
         && is_no_jsonb(client, record.value.as_deref()).await?
@@ -105,7 +108,11 @@ async fn is_no_jsonb(client: &PipelinedClient, value: Option<&[u8]>) -> Result<b
     client.run("ROLLBACK TO SAVEPOINT walpost").await?;
     let convert = statement!("function/convert_value", value);
     let converted = client.raw().query_typed(convert.text, convert.parameters);
-    let error = client.with_deadline(1, converted).await?.err();
+    let slow_statements = 1;
+    let error = client
+        .with_deadline(slow_statements, converted)
+        .await?
+        .err();
     Ok(error.is_some_and(|error| matches!(result_of(&error), Some(CallResult::Permanent(_)))))
 }
 
@@ -157,6 +164,7 @@ fn result_of(error: &tokio_postgres::Error) -> Option<CallResult> {
     if let Some(detail) = db.detail() {
         text = format!("{text}: {detail}");
     }
+    // The text may quote the event, and goes into the dead letter. The log gets the summary without data.
     let fault = Fault::quoting(db.code().code(), text, without_data(db));
     if is_transient(db.code()) {
         return Some(CallResult::Transient(fault));

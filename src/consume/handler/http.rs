@@ -122,7 +122,8 @@ impl HttpHandler {
         Err(Problem::new(cause, "; ", self.fix).into())
     }
 
-    /// Sends the record, unless `finishing` is cancelled while it waits for its permit.
+    /// Sends the record. Returns `NotSent` if a wait exceeds `LONGEST_WAIT`, or `finishing` is cancelled
+    /// before the request begins. `first` lets one request of the partition use the reserved connections.
     pub async fn call(
         &self,
         record: &ConsumerRecord,
@@ -169,11 +170,11 @@ impl HttpHandler {
                 unanswered("timeout", format!("no answer within {seconds} s"))
             }
         };
-        let is_final = matches!(
+        let is_repeated = !matches!(
             outcome,
             RequestOutcome::Answered(CallResult::Applied | CallResult::Permanent(_), _)
         );
-        consumer.calls.record(began, !is_final);
+        consumer.calls.record(began, is_repeated);
         if let Some(span) = span {
             span.end(outcome.error_code());
         }
@@ -191,8 +192,8 @@ impl HttpHandler {
         target.map_err(|text| Fault::event("bad_url_value", text))
     }
 
-    /// Waits for the configured rate and for the receiver's. The first wait has no timeout, which
-    /// would let some calls lose their place again and again; `concurrency` bounds it.
+    /// Waits for `consumer.rate_limit`, and then for the throttle. `None`: the throttle took too long. The
+    /// first wait has no timeout, because some calls would lose their place in its queue again and again.
     async fn wait_for_permit(&self) -> Option<ThrottlePermit> {
         let permit = async { timeout(LONGEST_WAIT, self.throttle.acquire()).await.ok() };
         match &self.rate_limit {

@@ -1,7 +1,8 @@
 //! Bounds the requests that one HTTP handler has in flight over all its partitions, and so its connections.
 //!
-//! Each partition's first request may take any free place. Its further ones leave a quarter of the
-//! places free. So partitions whose requests hang do not keep the others from sending.
+//! A request needs a *place*. One request of each partition, its *first*, may take any free place. The
+//! further requests of all partitions together get at most three quarters of the places. So partitions whose
+//! requests hang keep the others from sending only once their first requests fill the last quarter.
 
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -19,7 +20,9 @@ pub fn connections_for_each(handlers: usize) -> usize {
 
 /// The semaphores are fair, so no partition starves.
 pub struct RequestLimit {
+    /// One permit for each place.
     any: Semaphore,
+    /// A request that is not its partition's first needs one of these too.
     further: Semaphore,
 }
 

@@ -14,10 +14,10 @@ use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use crate::{config, consume::core::ConsumerRecord, core::record::stored::Header, os::text_file};
 
-/// Headers of a record, at most. The library for HTTP panics at some more.
+/// The most headers that a record may have. `HeaderMap` panics if it grows much larger.
 pub const MOST_HEADERS: usize = 10_000;
 
-/// Headers that get aliases, for the same reason.
+/// Only so many headers get aliases, which take room in the same map.
 const MOST_ALIASED: usize = 1000;
 
 /// The bytes that are percent-encoded in a header's value, and in its name.
@@ -108,7 +108,8 @@ impl RequestBuilder {
         headers
             .entry(CONTENT_TYPE)
             .or_insert(HeaderValue::from_static("application/json"));
-        // A receiver would drop an event whose key another one has used.
+        // If another event has the same id, `stored_as` has a longer, unique name. With the id alone, the
+        // receiver would drop this event as a duplicate.
         let name = record.stored_as.as_ref().unwrap_or(&record.event_id);
         headers.insert("idempotency-key", encoded(name.as_bytes(), UNSAFE)?);
         if let Some(key) = &record.key {

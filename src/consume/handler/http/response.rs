@@ -92,7 +92,7 @@ impl HandlerResponse {
         } else if self.leads_to_same_path {
             text.clone()
         } else {
-            // Any other location may be made of the event.
+            // Any other location may contain data of the event, which must not be logged.
             "a redirect, which is not followed: correct consumer.url".into()
         };
         Fault::quoting(code, text, summary)

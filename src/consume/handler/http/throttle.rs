@@ -1,8 +1,8 @@
 //! Slows a consumer's HTTP requests down while the service limits its rate, by status 429, or 503 with
 //! `Retry-After`. All partitions of the process share one throttle.
 //!
-//! Such a refusal pauses all requests, and doubles the gap between two of them. Other responses shrink the
-//! gap until it is gone. Lowering the concurrency would not do, as a single caller outruns most limits.
+//! Such a refusal pauses all requests, and doubles the interval between two of them. Other responses shrink the
+//! interval until it is gone. Lowering the concurrency would not do, as a single caller outruns most limits.
 
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
@@ -13,14 +13,15 @@ use tokio::time::sleep_until;
 
 use crate::base::backoff::Backoff;
 
-/// The gap after the first refusal, and the longest one. Below a call a second the pauses set the pace.
-const FIRST_GAP: Duration = Duration::from_millis(2);
-const LONGEST_GAP: Duration = Duration::from_secs(1);
+/// The interval after the first refusal, and the longest one. If the service allows less than one call a
+/// second, the pauses after its refusals set the pace.
+const FIRST_INTERVAL: Duration = Duration::from_millis(2);
+const LONGEST_INTERVAL: Duration = Duration::from_secs(1);
 
-/// A shorter gap is no limit.
-const SHORTEST_GAP: Duration = Duration::from_micros(100);
+/// The throttle ends once the interval is shorter than this.
+const SHORTEST_INTERVAL: Duration = Duration::from_micros(100);
 
-/// The gap shrinks by this factor for each second without a refusal, so it halves in about five.
+/// The interval shrinks by this factor for each second without a refusal, so it halves in about five.
 const SHRINK: f64 = 0.87;
 
 /// Timers are late by some milliseconds. Calls make up for that much.
@@ -75,10 +76,10 @@ struct Pace {
 }
 
 struct Limit {
-    gap: Duration,
+    interval: Duration,
     /// No call begins before this.
     next: Instant,
-    /// When the gap last shrank, or the last pause ends.
+    /// When the interval last shrank, or the last pause ends.
     shrunk_at: Instant,
     pauses: Backoff,
 }
@@ -90,14 +91,14 @@ impl Pace {
             if now < limit.next {
                 return Err(limit.next);
             }
-            limit.next = now + limit.gap - (now - limit.next).min(SLACK);
+            limit.next = now + limit.interval - (now - limit.next).min(SLACK);
         }
         Ok(ThrottlePermit(self.slowdowns))
     }
 
     fn slow_down(&mut self, permit: ThrottlePermit, pause: Option<Duration>, now: Instant) {
         let limit = self.limit.get_or_insert(Limit {
-            gap: Duration::ZERO,
+            interval: Duration::ZERO,
             next: now,
             shrunk_at: now,
             pauses: PAUSES,
@@ -106,7 +107,8 @@ impl Pace {
         // Calls that were in flight together slow down once.
         if permit == ThrottlePermit(self.slowdowns) {
             self.slowdowns += 1;
-            limit.gap = (limit.gap * 2).clamp(FIRST_GAP, LONGEST_GAP);
+            limit.interval = (limit.interval * 2).clamp(FIRST_INTERVAL, LONGEST_INTERVAL);
+            // `longest` returns the backoff's pause without jitter, and doubles the next one.
             pause = pause.max(limit.pauses.longest());
         }
         limit.next = limit.next.max(now + pause);
@@ -120,10 +122,10 @@ impl Pace {
             return;
         };
         let seconds = now.saturating_duration_since(limit.shrunk_at).as_secs_f64();
-        limit.gap = limit.gap.mul_f64(SHRINK.powf(seconds));
+        limit.interval = limit.interval.mul_f64(SHRINK.powf(seconds));
         limit.shrunk_at = limit.shrunk_at.max(now);
         limit.pauses.reset();
-        if limit.gap < SHORTEST_GAP {
+        if limit.interval < SHORTEST_INTERVAL {
             self.limit = None;
         }
     }
@@ -182,6 +184,9 @@ mod tests {
         }
         assert_eq!(pace.acquire(now), Err(now + SECOND));
         assert!(pace.acquire(now + SECOND).is_ok());
-        assert_eq!(pace.acquire(now + SECOND), Err(now + SECOND + FIRST_GAP));
+        assert_eq!(
+            pace.acquire(now + SECOND),
+            Err(now + SECOND + FIRST_INTERVAL)
+        );
     }
 }
