@@ -40,13 +40,13 @@ pub async fn check(
 ) -> anyhow::Result<()> {
     for (consumer, handler) in consumers(config, findings).await? {
         let name = &consumer.name;
-        let mut is_ready = false;
+        let mut is_database_ready = false;
         if let Some(client) = client
             && privileges::check(client, &info.user, &consumer, findings).await
         {
             let checked = prerequisites::check(client, info, &consumer).await;
             let passed = |(): &()| format!("consumer {name}: its database is ready");
-            is_ready = findings
+            is_database_ready = findings
                 .judge("consumer.function", name, checked, passed)
                 .is_some();
         }
@@ -58,10 +58,12 @@ pub async fn check(
         {
             report_unready(name, reason, findings);
         }
-        let client = client.filter(|_| is_ready);
+        let client = client.filter(|_| is_database_ready);
         if let Some(source) = &consumer.queue {
             queue::check(name, source, findings).await;
             if let Some(client) = client {
+                // This fails if the queue was deleted with its messages, until an operator accepts that
+                // gap.
                 let gap = queue_gap::check(client, &consumer).await;
                 let passed = |(): &()| format!("consumer {name}: no gap is recorded");
                 findings.judge("consumer.gap", name, gap, passed);

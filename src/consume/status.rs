@@ -61,7 +61,7 @@ pub enum Component {
     Comparison,
     /// A member of the group applies events elsewhere.
     OtherDatabase,
-    /// The session with the advisory lock of a queue.
+    /// The session with the advisory lock that decides which process reads a queue.
     Lock,
     /// The subscription to a queue.
     Queue,
@@ -151,8 +151,10 @@ impl ConsumerStatus {
         let mut state = self.lock();
         state.kafka_error = None;
         state.applied += batch.applied;
+        // `copies` are a publisher's receipts and copies of dead letters, which are skipped.
         state.duplicates += batch.duplicates.count() + batch.copies.count();
         state.stale += batch.stale.count();
+        // `gaps` are the events that wait for an earlier version of their aggregate.
         state.held += batch.held + batch.gaps.count();
         state.failed += batch.failed.len() as u64;
     }
@@ -163,7 +165,8 @@ impl ConsumerStatus {
         if position != state.position {
             state.stalled_since = None;
         }
-        // After a gap was accepted the log may be shorter.
+        // A position can move back, as when `--accept-gap` follows a truncated log. The end is then
+        // outdated.
         if position < state.position {
             state.end = None;
         }
@@ -179,7 +182,8 @@ impl ConsumerStatus {
         }
     }
 
-    /// The largest end counts: a client that may not fetch keeps reporting an old one.
+    /// Raises a partition's end offset. It never lowers it, because a client that may not fetch keeps
+    /// reporting an old one.
     pub fn raise_end(&self, partition: i32, end: i64) {
         if let Some(state) = self.lock().partitions.get_mut(&partition) {
             state.end = state.end.max(Some(end));

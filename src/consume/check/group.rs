@@ -36,7 +36,8 @@ pub async fn check(
         match group_offsets::from_outside(kafka, &topic, &partitions) {
             Err(error) if group_offsets::is_denied(&error) => Ok(None),
             Err(error) => Err(error),
-            // For the offsets the right Describe is enough.
+            // Reading the offsets needs only the right Describe, so the right to join is tested separately.
+            // `may_join` returns `None` if the brokers do not say.
             Ok(offsets) => Ok(match may_join(kafka, &group, KAFKA_TIMEOUT) {
                 Some(false) => None,
                 answer => Some((offsets, answer.is_some())),

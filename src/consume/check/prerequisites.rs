@@ -1,6 +1,6 @@
 //! What the database must have before a consumer begins: the current schema `walpost`, encoding UTF8,
-//! no conflicting use of its name, no stored stop, and its function. Each start and `walpost check`
-//! verify this.
+//! no conflicting use of its name, no stop stored by `dead_letters.guard`, and its function. Each start and
+//! `walpost check` verify this.
 
 use tokio_postgres::{Client, error::SqlState};
 
@@ -39,6 +39,8 @@ fn fail(exit: Exit, why: &str, fix: impl Into<Fix>) -> anyhow::Result<()> {
     Err(stop!(exit, "{why}").with_fix(": ", fix).into())
 }
 
+/// Fails if schema `walpost` is missing, unreadable or of another version. A consumer has no slot, but
+/// shares `Exit::Slot` (4) with the publisher: it means that an operator must act on the database.
 async fn check_schema(client: &Client, database: &str) -> anyhow::Result<()> {
     let why = format!("database {database} has no schema walpost");
     let row = match client.query_typed(&schema_version::version(), &[]).await {
@@ -108,6 +110,7 @@ async fn check_topic_name(client: &Client, consumer: &Consumer) -> anyhow::Resul
 /// Fails if the consumer's name belongs to a topic or to another queue. Only one of them would be read.
 async fn check_queue_name(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
     let Consumer { name, topic, .. } = consumer;
+    // A queue's position has the constant `TOPIC_ID` where a topic's has its id from Kafka.
     let read = statement!("check/other_source", name, topic, rabbitmq::TOPIC_ID);
     let Some(row) = read.query(client).await?.pop() else {
         return Ok(());

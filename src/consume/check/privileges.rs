@@ -18,6 +18,10 @@ use crate::{
 const WRITE: &[&str] = &["SELECT", "INSERT", "UPDATE"];
 const CHANGE: &[&str] = &["SELECT", "INSERT", "UPDATE", "DELETE"];
 
+/// The values of `is_required`.
+const REQUIRED: bool = true;
+const FOR_OPERATOR: bool = false;
+
 /// The privileges that a role lacks.
 pub struct MissingGrants {
     /// Events or dead letters cannot be applied without one of them. The others are for an operator's actions.
@@ -40,30 +44,35 @@ pub async fn find_missing(
             required.push(is_required);
         }
     };
-    want("walpost", "meta", &["SELECT"], true);
-    want("walpost", "consumer_position", WRITE, true);
-    want("walpost", "inbox", &["SELECT", "INSERT", "DELETE"], true);
-    want("walpost", "consumer_dead_letter", CHANGE, true);
-    want("walpost", "consumer_release", &["EXECUTE"], true);
+    want("walpost", "meta", &["SELECT"], REQUIRED);
+    want("walpost", "consumer_position", WRITE, REQUIRED);
+    want(
+        "walpost",
+        "inbox",
+        &["SELECT", "INSERT", "DELETE"],
+        REQUIRED,
+    );
+    want("walpost", "consumer_dead_letter", CHANGE, REQUIRED);
+    want("walpost", "consumer_release", &["EXECUTE"], REQUIRED);
     if consumer.parser.version.is_some() {
-        want("walpost", "consumer_version", CHANGE, true);
+        want("walpost", "consumer_version", CHANGE, REQUIRED);
     }
     if consumer.queue.is_some() {
-        want("walpost", "consumer_subscription", WRITE, true);
+        want("walpost", "consumer_subscription", WRITE, REQUIRED);
     } else if consumer.from == From::Latest {
-        want("walpost", "consumer_first_start", CHANGE, true);
+        want("walpost", "consumer_first_start", CHANGE, REQUIRED);
     } else {
         let wanted = &["SELECT", "DELETE"];
-        want("walpost", "consumer_first_start", wanted, true);
+        want("walpost", "consumer_first_start", wanted, REQUIRED);
     }
     match &consumer.function {
-        Some(it) => want(it.schema.as_str(), it.name.as_str(), &["EXECUTE"], true),
-        None => want("walpost", "consumer_scope", WRITE, true),
+        Some(it) => want(it.schema.as_str(), it.name.as_str(), &["EXECUTE"], REQUIRED),
+        None => want("walpost", "consumer_scope", WRITE, REQUIRED),
     }
-    want("walpost", "inbox", &["UPDATE"], false);
-    want("walpost", "audit_log", &["SELECT", "INSERT"], false);
-    want("walpost", "consumer_replay", &["EXECUTE"], false);
-    want("walpost", "consumer_ignore", &["EXECUTE"], false);
+    want("walpost", "inbox", &["UPDATE"], FOR_OPERATOR);
+    want("walpost", "audit_log", &["SELECT", "INSERT"], FOR_OPERATOR);
+    want("walpost", "consumer_replay", &["EXECUTE"], FOR_OPERATOR);
+    want("walpost", "consumer_ignore", &["EXECUTE"], FOR_OPERATOR);
     let find = statement!(
         "check/missing_privileges",
         schemas,

@@ -18,10 +18,13 @@ const CREATE: &str = "create the queue as `walpost docs consume-rabbitmq` shows;
 pub async fn check(name: &str, queue: &QueueSettings, findings: &mut Findings) {
     let what = format!("consumer {name}: queue {}", queue.name);
     let found = depth(queue).await.map_err(problem);
+    // The depth is `None` if the login may not count the messages.
     let passed = |depth: &Option<QueueDepth>| match depth {
         Some(depth) => format!("{what} has {} messages ready", depth.ready),
         None => format!("{what}: RabbitMQ accepts the login"),
     };
+    // `judge` adds a failure and returns `None` for an error. Otherwise it adds a pass and returns the
+    // value.
     let Some(depth) = findings.judge("consumer.queue", name, found, passed) else {
         return;
     };
@@ -82,6 +85,7 @@ fn check_arguments(name: &str, what: &str, arguments: &QueueArguments, findings:
     let message = match limit {
         Some(..0) => return,
         None if !has("x-queue-type", "quorum") => return,
+        // walpost saves a message as a dead letter after `STORE_AFTER_RETURNS` returns, and needs a margin.
         Some(limit) if limit < 2 * STORE_AFTER_RETURNS => format!(
             "{what} has x-delivery-limit = {limit}: a few restarts during an outage can make RabbitMQ drop messages"
         ),

@@ -102,6 +102,7 @@ fn read(
         let mut names = headers(&record);
         let decoded = decoder.map(|it| Handle::current().block_on(it.value(record.value())));
         let json = match decoded.transpose() {
+            // `None`: there is no decoder, the value is not encoded, or it cannot be decoded.
             Ok(json) => json.flatten().and_then(Result::ok),
             // The registry's own finding says that it is down.
             Err(_) => return,
@@ -162,8 +163,8 @@ fn check_ids(consumer: &Consumer, sample: &[IdCandidates], findings: &mut Findin
     }
 }
 
-/// A header that all these records have and that is called like an event's id. `aggregate_id` or
-/// `correlation_id` would make repeats of different events.
+/// Returns a header that all these records have, and whose name is usual for an event's id. Different
+/// events share an `aggregate_id` or a `correlation_id`, and would be skipped as duplicates.
 fn likely_id<'a>(records: &[&'a IdCandidates]) -> Option<&'a String> {
     let is_usual = |name: &str| {
         let name = name.to_lowercase().replace(['_', '-', '.'], "");

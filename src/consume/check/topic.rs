@@ -34,6 +34,8 @@ pub async fn check(
         let count = found.0.partitions.len();
         format!("consumer {name}: topic {topic} has {count} partitions")
     };
+    // `judge` adds a failure and returns `None` for an error. Otherwise it adds a pass and returns the
+    // value.
     let Some((found, settings)) = findings.judge("consumer.topic", name, found, passed) else {
         return Ok(());
     };
