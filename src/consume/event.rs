@@ -3,7 +3,8 @@
 //! pass through here, so a corrected configuration also repairs dead letters.
 //!
 //! A record that lacks its id or its version gets a `fault`, and becomes a dead letter. Without an
-//! id it is stored under the *fallback id* `PARTITION/OFFSET`.
+//! id it is stored under the *fallback id* `PARTITION/OFFSET`. Once `consumer.event_id` is corrected,
+//! the partition's next take-over replaces that by the real id, which [`EventParser::read_id`] finds.
 
 pub mod attribute;
 pub mod decoder;
@@ -116,6 +117,7 @@ impl EventParser {
     ) -> Result<ConsumerRecord, RegistryFailure> {
         let mut fault = None;
         if let Some(decoder) = &self.decoder {
+            // Unlike a record, it keeps its stored key, because other dead letters wait behind that key.
             fault = decoder.decode_dead_letter(&mut record).await?;
         }
         let mut record = reread(record, &self.event_id, &self.event_type);
@@ -169,6 +171,7 @@ impl EventParser {
             && fault.code == "no_event_id"
             && self.event_id.name() == "event_id"
         {
+            // The source has already copied that property to the header, if the message had it.
             fault.text += ", and property message_id counts if that header is missing";
         }
         read_version(record, self.version.as_ref())
@@ -191,6 +194,8 @@ fn read_attributes(
         event_id: event_id.map_or_else(fallback, Cow::into_owned),
         event_type: event_type.read(&record).map(Cow::into_owned),
         at: at.clamp(0, LAST_TIME),
+        // The publisher sets these headers on an event that it sends again. They matter if that event may be
+        // older than the inbox.
         is_undated: record.header("walpost_time") == Some("unknown"),
         is_replay: record.header(WALPOST_REPLAY).is_some(),
         fault,

@@ -13,6 +13,14 @@
 //! - A lookup of records begins the dead letters' *turn*. They go first for up to four steps, or until one fails.
 //!
 //! A *gap letter* is the dead letter of an event that waits for an earlier version of its aggregate.
+//! An *urgent* record is a RabbitMQ message near its delivery limit. It is stored as a dead letter that is due at once.
+//!
+//! Two helpers decide about failures:
+//!
+//! - `judge` turns a response into applied, failed or retry. It retries a transient error until the event is
+//!   blamed, and status 409 for a while, because an earlier request for the event may still run.
+//! - The `scheduler` counts the steps of the dead letters' turn, and remembers those that fail transiently,
+//!   with their pauses. It forgets one that has an outcome (`remove`), and all that are no longer due (`reset`).
 //!
 //! # Example
 //!

@@ -7,7 +7,8 @@
 //! - Any other scope has its *own* row, which is named by scope, a zero byte and key.
 //!
 //! So a topic with one aggregate type has only first rows, as earlier releases expect. A queue uses only
-//! own rows. A row without a scope counts for every scope.
+//! own rows. A row without a scope counts for every scope. A new version goes into the first row, unless
+//! another scope has that.
 
 use std::collections::HashMap;
 
@@ -50,6 +51,9 @@ impl<'a> RowNames<'a> {
 }
 
 /// Returns the versions of those aggregates that have one.
+///
+/// A transaction `must_lock` them, so that no other raises a version between this read and its commit.
+/// The lock on the first row suffices, because all transactions for an aggregate take that one.
 pub async fn read(
     client: &PipelinedClient,
     aggregates: &[Aggregate],

@@ -121,7 +121,8 @@ impl RecordQueue {
         (self.entries.iter()).any(|it| it.failures.is_some() && !it.has_result())
     }
 
-    /// Returns the indexes of the leading records that the broker may soon drop.
+    /// Returns the indexes of the leading messages that are near RabbitMQ's delivery limit. The lookup
+    /// makes each a dead letter that is due at once, so none is sent from here.
     pub fn urgent(&self) -> Vec<usize> {
         let urgent = (0..self.len()).take_while(|at| self.entries[*at].record.must_be_stored);
         urgent
@@ -193,6 +194,7 @@ impl RecordQueue {
                     entry.state = InFlight(health.begin_call());
                     entry.is_awaited = facts.versions.has_gap_letters(record);
                     let mut record = record.clone();
+                    // Its longer name, if another event has its id. That becomes the `Idempotency-Key`.
                     record.stored_as = facts.names.get(&record.offset).cloned();
                     requests.push((EventRef::Offset(record.offset), record));
                 }
@@ -205,7 +207,9 @@ impl RecordQueue {
                     let letter_id = None;
                     facts.versions.add_gap_letter(record, letter_id);
                 }
+                // It is held, waits for an operator, or is invalid.
                 RecordAction::Wait(_) | RecordAction::Reject => facts.hold(record),
+                // It is skipped, as a duplicate is.
                 _ => {}
             }
             if enters_inbox(action) {
@@ -224,10 +228,12 @@ impl RecordQueue {
     pub fn blocks(&self, letter: &DueDeadLetter) -> bool {
         let mut of_key = (self.entries.iter()).filter(|it| it.record.key == letter.record.key);
         of_key.any(|entry| match entry.state {
+            // The transaction that takes the dead letter has stored these results first.
             Committed | Applied => false,
             // Only a gap letter yields, and only to a lower version of its aggregate.
             Queued(_) => letter.yields_to(&entry.record),
             InFlight(_) => true,
+            // It may become a dead letter that a gap letter has to follow, but only the commit stores that.
             Failed(_) | NotCalled(_) => letter.is_gap,
         })
     }
