@@ -56,7 +56,7 @@ impl Walk<'_> {
             scalar => {
                 let setting = Setting {
                     key: self.path.join("."),
-                    value: (!self.is_secret()).then(|| text(scalar)),
+                    value: Some(text(scalar)).filter(|text| !self.is_secret(text)),
                     from: self.origin(value),
                 };
                 self.found.push(setting);
@@ -64,7 +64,7 @@ impl Walk<'_> {
         }
     }
 
-    fn is_secret(&self) -> bool {
+    fn is_secret(&self, value: &str) -> bool {
         let path: Vec<&str> = self.path.iter().map(String::as_str).collect();
         match path.as_slice() {
             ["postgres", "url"] | ["consumer", _, "url"] | ["consumer", _, "headers", ..] => true,
@@ -73,6 +73,7 @@ impl Walk<'_> {
             ["registry", "proxy"] | ["consumer", _, "proxy"] => true,
             ["registry", "url" | "password" | "token"] => true,
             ["kafka", "properties", name] => !HARMLESS.contains(name),
+            [.., key] if key.ends_with("_file") => crate::net::tls::may_be_content(value),
             _ => false,
         }
     }

@@ -18,7 +18,7 @@ use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{
     HeaderMap, Request, StatusCode, Uri,
-    header::{CONTENT_LENGTH, PROXY_AUTHORIZATION},
+    header::{CONTENT_LENGTH, PROXY_AUTHORIZATION, SERVER},
     http::Extensions,
 };
 use hyper_util::{
@@ -93,6 +93,28 @@ impl Client {
         }
     }
 
+    /// Says what to correct after a request to `url` got no answer.
+    pub fn advice(&self, url: &str) -> String {
+        let ClientSettings {
+            section,
+            proxy,
+            tls,
+            ..
+        } = self.connector.settings();
+        if tls.iter().next().is_some() && self.connector.tls_context().is_err() {
+            return "correct that file".into();
+        }
+        let keys = [
+            ("url", true),
+            ("proxy", proxy.is_some()),
+            ("ca_file", url.starts_with("https")),
+            ("cert_file", tls.cert_file.is_some()),
+        ];
+        let keys = keys.iter().filter(|(_, matters)| *matters);
+        let keys = keys.map(|(key, _)| format!("`{}.{key}`", section.unwrap_or_default()));
+        format!("start it, or correct {}", Vec::from_iter(keys).join(" or "))
+    }
+
     /// Opens a connection to the URL's server. A server refuses a client certificate, and a proxy
     /// its login, only after a request. So with such settings it also sends `OPTIONS /`.
     pub async fn reach(&self, url: &Uri) -> anyhow::Result<()> {
@@ -136,7 +158,7 @@ impl Client {
         if let Some(has_answered) = head.extensions.get::<HasAnswered>() {
             has_answered.set();
         }
-        if let (Some(proxy), 407) = (proxy, head.status.as_u16()) {
+        if let Some(proxy) = proxy.filter(|_| is_proxy_refusal(head.status, &head.headers)) {
             bail!("proxy {} answers {}", address(proxy.uri()), head.status);
         }
         let body = Limited::new(body, longest).collect().await;
@@ -177,6 +199,16 @@ fn new_pool(connector: &Arc<Connector>, most_idle: usize) -> Pool {
 
 fn is_tls(url: &Uri) -> bool {
     url.scheme_str() == Some("https")
+}
+
+/// tinyproxy answers 401 to a wrong password. It and Squid answer 403 to a forbidden server, in their own names.
+fn is_proxy_refusal(status: StatusCode, headers: &HeaderMap) -> bool {
+    let server = headers.get(SERVER).and_then(|it| it.to_str().ok());
+    let product = server.and_then(|it| it.split('/').next());
+    matches!(
+        (status.as_u16(), product),
+        (407, _) | (401 | 403, Some("tinyproxy" | "squid"))
+    )
 }
 
 fn certificate_refusal(page: &[u8]) -> Option<&'static str> {

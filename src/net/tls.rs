@@ -119,14 +119,19 @@ impl TlsFiles {
     }
 }
 
+/// Whether a path may be a private key that was pasted in its place, as PEM or in base64.
+pub fn may_be_content(path: &str) -> bool {
+    path.contains("-----BEGIN") || path.split('.').any(|part| part.len() > 120)
+}
+
 fn read_pem(key: &str, file: &Path) -> anyhow::Result<Vec<u8>> {
     let path = file.to_string_lossy();
-    // The next error would print a private key that was pasted in place of its path.
+    let bytes = fs::read(file);
     ensure!(
-        !path.contains("-----BEGIN"),
-        "{key} must be the path of a file, not its content"
+        bytes.is_ok() || !may_be_content(&path),
+        "cannot read {key}, which must be the path of a file and not its content"
     );
-    let bytes = fs::read(file).with_context(|| format!("cannot read {key} {path}"))?;
+    let bytes = bytes.with_context(|| format!("cannot read {key} {path}"))?;
     // The text between two certificates may have any encoding.
     Ok(text_file::decode(&bytes).map_or(bytes, String::into_bytes))
 }
@@ -147,6 +152,17 @@ mod tests {
     use openssl::ssl::SslMethod;
 
     use super::*;
+
+    #[test]
+    fn a_pasted_key_is_not_printed() {
+        for pasted in [
+            "-----BEGIN PRIVATE KEY-----\nMIGH".into(),
+            "MIGH".repeat(40),
+        ] {
+            let error = read_pem("key_file", Path::new(&pasted)).unwrap_err();
+            assert!(!format!("{error:#}").contains("MIGH"), "{error:#}");
+        }
+    }
 
     #[test]
     fn a_context_is_built_once_for_each_version_of_its_files() {

@@ -347,13 +347,8 @@ impl Api {
     }
 
     async fn send(&self, path: &str) -> Result<Response, Failure> {
-        let fix = match self.settings.proxy {
-            Some(_) => {
-                "start it, or correct `registry.url`, `registry.proxy` or `registry.ca_file`"
-            }
-            None => "start it, or correct `registry.url` or `registry.ca_file`",
-        };
-        let failed = |why: anyhow::Error, fix| self.unavailable(&format!("{why:#}"), fix);
+        let fix = || self.client.advice(self.url());
+        let failed = |why: anyhow::Error, fix: &str| self.unavailable(&format!("{why:#}"), fix);
         let mut request = Request::get(format!("{}/{path}", self.url())).header(
             ACCEPT,
             "application/vnd.schemaregistry.v1+json, application/json",
@@ -363,13 +358,13 @@ impl Api {
             request = request.header(AUTHORIZATION, login);
         }
         let request = request.body(Default::default());
-        let request = request.map_err(|why| failed(why.into(), fix))?;
+        let request = request.map_err(|why| failed(why.into(), &fix()))?;
         let limit = self.settings.timeout;
         match timeout(limit, self.client.send(request, LONGEST_ANSWER)).await {
-            Ok(response) => response.map_err(|why| failed(why, fix)),
+            Ok(response) => response.map_err(|why| failed(why, &fix())),
             Err(_) => {
                 let why = format!("no answer within {} s", limit.as_secs_f64());
-                Err(self.unavailable(&why, fix))
+                Err(self.unavailable(&why, &fix()))
             }
         }
     }

@@ -60,8 +60,6 @@ pub struct HttpHandler {
     rate_limit: Option<RateLimit>,
     in_flight: RequestLimit,
     client: Client,
-    /// The advice for a receiver that cannot be reached.
-    fix: &'static str,
 }
 
 impl HttpHandler {
@@ -70,13 +68,6 @@ impl HttpHandler {
         // The error leaves the URL out: it may contain a secret.
         let (url, target) = parse_url(&section.url).context("consumer.url")?;
         let most_connections = connections_for_each(handlers);
-        let fix = match (&section.proxy, url.scheme_str()) {
-            (Some(_), _) => "start it, or correct `consumer.url` or `consumer.proxy`",
-            (None, Some("https")) => {
-                "start it, or correct `consumer.url`, `ca_file` or `cert_file`"
-            }
-            (None, _) => "start it, or correct `consumer.url`",
-        };
         Ok(HttpHandler {
             concurrency: section.concurrency.unwrap_or(CONCURRENCY),
             requests: RequestBuilder::new(url.clone(), section)?,
@@ -91,7 +82,6 @@ impl HttpHandler {
                 most_connections,
                 ..section.client_settings()
             }),
-            fix,
         })
     }
 
@@ -119,7 +109,12 @@ impl HttpHandler {
             Err(_) => "no answer".into(),
         };
         let cause = format!("{}: {error}", self.describe());
-        Err(Problem::new(cause, "; ", self.fix).into())
+        Err(Problem::new(
+            cause,
+            "; ",
+            self.client.advice(&self.url.to_string()).as_str(),
+        )
+        .into())
     }
 
     /// Sends the record. Returns `NotSent` if a wait exceeds `LONGEST_WAIT`, or `finishing` is cancelled

@@ -7,8 +7,8 @@
 //! - Any other scope has its *own* row, which is named by scope, a zero byte and key.
 //!
 //! So a topic with one aggregate type has only first rows, as earlier releases expect. A queue uses only
-//! own rows. A row without a scope counts for every scope. A new version goes into the first row, unless
-//! another scope has that.
+//! own rows. A row without a scope counts for every scope, and of two rows the higher version counts.
+//! A new version goes into the first row, unless another scope has that.
 
 use std::collections::HashMap;
 

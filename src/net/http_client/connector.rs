@@ -118,12 +118,19 @@ impl Connector {
             tunnel = tunnel.with_auth(login.clone());
         }
         let opened = tunnel.call(url.clone()).await.map_err(|it| root_cause(&it));
+        // The library keeps the status of a refusal to itself.
+        let opened = opened.map_err(|error| match error.to_string().as_str() {
+            "tunnel error: unsuccessful" => anyhow!(
+                "the proxy refuses the login or this server, or cannot reach it: see its log"
+            ),
+            _ => error,
+        });
         let proxy = address(proxy.uri());
         let what = || format!("connect to {} through proxy {proxy}", address(url));
         Ok(opened.with_context(what)?.into_inner())
     }
 
-    fn tls_context(&self) -> anyhow::Result<SslConnector> {
+    pub fn tls_context(&self) -> anyhow::Result<SslConnector> {
         let files = &self.settings.tls;
         self.tls.get(files.iter(), || {
             let mut builder = SslConnector::builder(SslMethod::tls_client())?;

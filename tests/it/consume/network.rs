@@ -84,7 +84,7 @@ fn a_tunnel_carries_a_client_certificate_that_is_replaced_without_a_restart() {
         return;
     };
     for (password, words) in [
-        ("mistyped", "through proxy"),
+        ("mistyped", "refuses the login"),
         ("sesame", "client certificate"),
     ] {
         shop.configure(&format!(
@@ -139,6 +139,17 @@ fn the_environments_proxy_is_used_on_request_and_its_refusal_is_an_outage() {
     let mut run = shop.consume();
     run.wait_says("answers 407", 60);
     run.stop(0);
+    shop.walpost
+        .environment("http_proxy", &format!("team:mistyped@127.0.0.1:{port}"));
+    let said = shop
+        .walpost
+        .command(&["check", "--json"])
+        .json()
+        .to_string();
+    assert!(
+        said.contains(&format!("proxy 127.0.0.1:{port} answers 40")),
+        "{said}"
+    );
     shop.walpost.environment(
         "http_proxy",
         &format!("http://team:sesame@127.0.0.1:{port}/"),
