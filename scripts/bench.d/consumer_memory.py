@@ -44,6 +44,7 @@ def backlog(bench: Any, topics: int, partitions: int, values: list[str]) -> Iter
                 key = f"{name}/{partition}:{number}"
                 producer.produce(name, value, key, partition=partition, headers={"event_id": key})
         producer.flush()
+    del producer
     yield names
     for name in names:
         bench.kafka.drop(name)

@@ -8,19 +8,25 @@
 //!
 //! The test for room comes before a record is read, so a record of any size passes.
 
-use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+use std::{
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::Duration,
+};
 
-use tokio::sync::Semaphore;
+use tokio::{sync::Semaphore, time::sleep};
 
-const RESERVED_BYTES: usize = 12 << 20;
-const COMMON_BYTES: usize = 24 << 20;
+const RESERVED_BYTES: usize = 8 << 20;
+const COMMON_BYTES: usize = 32 << 20;
 const TURNS: usize = 16;
+
+const BETWEEN_STARTS: Duration = Duration::from_millis(5);
 
 pub struct ReadBudget {
     partitions: AtomicUsize,
     bytes: AtomicUsize,
     /// Fair, so no partition starves.
     turns: Semaphore,
+    starting: Semaphore,
 }
 
 impl Default for ReadBudget {
@@ -29,11 +35,19 @@ impl Default for ReadBudget {
             partitions: AtomicUsize::new(0),
             bytes: AtomicUsize::new(0),
             turns: Semaphore::new(TURNS),
+            starting: Semaphore::new(1),
         }
     }
 }
 
 impl ReadBudget {
+    /// Lets partitions begin to read one after the other. If hundreds began at once, the Kafka clients
+    /// would fetch a batch for each before its worker could pause it.
+    pub async fn wait_to_start(&self) {
+        let _alone = self.starting.acquire().await;
+        sleep(BETWEEN_STARTS).await;
+    }
+
     pub fn turns(&self) -> &Semaphore {
         &self.turns
     }

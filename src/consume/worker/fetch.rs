@@ -6,7 +6,7 @@
 //!
 //! - A partition whose worker takes no more records either has a turn, or is paused. A pause drops what
 //!   the client has fetched, and the client fetches it again later.
-//! - A turn ends after [`TURN`], once no more records come, or when the handler fails. It is renewed if
+//! - A turn ends after [`TURN`], once the worker reads no more, or when the handler fails. It is renewed if
 //!   nobody waits, so a process with few partitions never pauses one.
 //! - A paused partition asks for a turn only when it has room, so a stuck one holds up no other.
 //!
@@ -36,14 +36,17 @@ use tokio::{
 /// Each change of turn fetches a batch twice, so it should be rare.
 const TURN: Duration = Duration::from_secs(2);
 
-/// A partition that has room and gets no record for so long has caught up.
+/// A partition that reads no record for so long has caught up, or has enough for its slow handler.
 const QUIET: Duration = Duration::from_millis(250);
 
 /// Whether a worker takes more records.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Demand {
     Room,
+    /// Its own window is full.
     Full,
+    /// The process has no room for it. Passing the turn on would only fetch more that finds none.
+    OverBudget,
     /// It is full, and its first record has failed.
     Blocked,
 }
@@ -63,7 +66,7 @@ enum FetchState<'a> {
 pub struct FetchControl<'a> {
     turns: &'a Semaphore,
     state: FetchState<'a>,
-    /// Since when the worker has waited for a record. `None` until the first one after a pause.
+    /// Since when the worker has read no record. `None` until the first one after a pause.
     quiet_since: Option<Instant>,
     demand: Demand,
 }
@@ -85,7 +88,7 @@ impl<'a> FetchControl<'a> {
     /// Ends, takes or requests a turn. The caller then applies [`FetchControl::must_pause`] to the client.
     /// `has_read`: records have come since the last call.
     pub fn update(&mut self, demand: Demand, has_read: bool, now: Instant) {
-        if has_read || self.demand != Demand::Room {
+        if has_read || self.demand != demand {
             self.quiet_since = Some(now);
         }
         self.demand = demand;
@@ -96,12 +99,15 @@ impl<'a> FetchControl<'a> {
             // Dropping the permit passes the turn to the first partition that waits. If none waits, a full
             // worker takes it again below.
             self.state = FetchState::Open;
+            self.quiet_since = Some(now);
         }
         self.state = match (&self.state, demand) {
-            (FetchState::Open, Demand::Full | Demand::Blocked) => match self.turns.try_acquire() {
-                Ok(permit) => begin_turn(permit, now),
-                Err(_) => FetchState::Paused,
-            },
+            (FetchState::Open, Demand::Full | Demand::OverBudget | Demand::Blocked) => {
+                match self.turns.try_acquire() {
+                    Ok(permit) => begin_turn(permit, now),
+                    Err(_) => FetchState::Paused,
+                }
+            }
             (FetchState::Paused, Demand::Room) => FetchState::Queued(self.turns.acquire().boxed()),
             _ => return,
         };
@@ -125,7 +131,9 @@ impl<'a> FetchControl<'a> {
         let FetchState::Turn { ends_at, .. } = self.state else {
             return None;
         };
-        let quiet_since = self.quiet_since.filter(|_| self.demand == Demand::Room);
+        let quiet_since = self
+            .quiet_since
+            .filter(|_| self.demand != Demand::OverBudget);
         Some(quiet_since.map_or(ends_at, |since| ends_at.min(since + QUIET)))
     }
 }
@@ -143,7 +151,12 @@ mod tests {
 
     #[test]
     fn a_turn_passes_on_when_it_is_over_or_of_no_use() {
-        for (demand, after) in [(Full, TURN), (Room, QUIET), (Blocked, Duration::ZERO)] {
+        for (demand, after) in [
+            (OverBudget, TURN),
+            (Full, QUIET),
+            (Room, QUIET),
+            (Blocked, Duration::ZERO),
+        ] {
             let turns = Semaphore::new(1);
             let now = Instant::now();
             let [mut a, mut b] = [&turns, &turns].map(FetchControl::new);
@@ -165,7 +178,8 @@ mod tests {
         let turns = Semaphore::new(1);
         let mut alone = FetchControl::new(&turns);
         alone.update(Full, true, Instant::now());
-        alone.update(Full, true, Instant::now() + TURN);
+        alone.update(Full, false, Instant::now() + TURN);
+        assert!(alone.turn_end() > Some(Instant::now() + TURN / 2));
         assert!(!alone.must_pause() && turns.available_permits() == 0);
     }
 }

@@ -75,9 +75,11 @@ impl<R: PartitionReader> Retried for &PartitionWorker<R> {
         let ownership = ownership?;
         self.start_reading(ownership.position).await;
         let applied = self.apply(ownership, backoff).await;
-        if !self.stop.is_cancelled() {
+        if R::IS_PAUSABLE && !self.stop.is_cancelled() {
             // No one reads the source until the next take-over resumes it, so it must not fetch.
             self.reader.set_paused(true)?;
+            // Reading frees what it has fetched.
+            while self.reader.try_next().is_some() {}
         }
         applied?;
         Ok(ControlFlow::Continue(()))
@@ -109,6 +111,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
         let partition = self.partition;
         self.runtime.set_position(partition, position, None);
         info!(partition, position, "partition taken over");
+        until(&self.stop, self.runtime.process.read_budget.wait_to_start()).await;
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
         while !self.stop.is_cancelled() {
             let (started, confirmation) = oneshot::channel();

@@ -207,8 +207,8 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
             .set_used(self.window.bytes() + self.arrived_bytes);
     }
 
-    /// Pauses or resumes the source. Returns whether there is room for a record. If so, the caller must
-    /// wait for one, because the source may be fetching without a turn.
+    /// Pauses or resumes the source. Returns whether the caller must wait for a record. That is so if
+    /// there is room, because the source may be fetching without a turn.
     fn control_fetching(&mut self) -> bool {
         let may_read = self.may_read();
         if !R::IS_PAUSABLE {
@@ -216,6 +216,9 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         }
         let demand = match self.head_failures {
             _ if may_read => Demand::Room,
+            0 if self.window.bytes() + self.arrived_bytes < ReadWindow::MOST_BYTES => {
+                Demand::OverBudget
+            }
             0 => Demand::Full,
             _ => Demand::Blocked,
         };
@@ -227,7 +230,8 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
                 self.accept(Err(ReadError::Fatal(stop)));
             }
         }
-        may_read
+        // A paused source returns no record, but frees those that it has fetched only when it is read.
+        may_read || self.is_paused
     }
 
     /// Returns `false` if the registry is down, or the stop came first.
