@@ -1,4 +1,4 @@
-//! What the client library reports: outcomes of records, and its state. The
+//! What the client library reports from its own thread: outcomes of records, and its state. The
 //! driver collects both; nothing here waits, and nothing here panics.
 
 use std::{
@@ -21,7 +21,7 @@ use rdkafka::{
 use tokio::sync::Notify;
 use tracing::{debug, warn};
 
-use super::{poller::ReportQueue, receipt_writer::QueuedReceipts, throttle};
+use super::{receipt_writer::QueuedReceipts, throttle};
 use crate::{
     core::{
         ledger::Seq,
@@ -80,29 +80,11 @@ impl Inbox {
 pub struct Deliveries {
     inbox: Mutex<Inbox>,
     wake: Notify,
-    /// The producers whose reports the driver takes out of librdkafka.
-    queues: Mutex<Vec<Arc<ReportQueue>>>,
 }
 
 impl Deliveries {
     fn lock(&self) -> MutexGuard<'_, Inbox> {
         self.inbox.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn queues(&self) -> MutexGuard<'_, Vec<Arc<ReportQueue>>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    pub fn add_queue(&self, queue: Arc<ReportQueue>) {
-        self.queues().push(queue);
-    }
-
-    pub fn remove_queue(&self, queue: &Arc<ReportQueue>) {
-        self.queues().retain(|other| !Arc::ptr_eq(other, queue));
-    }
-
-    pub fn wake(&self) {
-        self.wake.notify_one();
     }
 
     fn settled(&self, settled: DeliveryReport) {
@@ -119,7 +101,7 @@ impl Deliveries {
         }
     }
 
-    /// Waits until something may have been reported; cancel-safe.
+    /// Waits until something was reported; cancel-safe.
     pub async fn ready(&self) {
         self.wake.notified().await;
     }
@@ -132,7 +114,6 @@ impl Deliveries {
 
     /// Swaps `settled`, which must be empty, for what was reported; both keep their memory.
     pub fn take(&self, settled: &mut Vec<DeliveryReport>) -> Vec<ClientReport> {
-        self.queues().iter().for_each(|queue| queue.serve_briefly());
         let mut inbox = self.lock();
         std::mem::swap(&mut inbox.settled, settled);
         std::mem::take(&mut inbox.reports)
@@ -176,10 +157,6 @@ impl Context {
         if let Some(index) = lent.iter().position(|lent| std::ptr::eq(&lent[..], value)) {
             lent.swap_remove(index);
         }
-    }
-
-    pub fn deliveries(&self) -> &Deliveries {
-        &self.deliveries
     }
 
     pub fn receipts(&self) -> &QueuedReceipts {

@@ -39,7 +39,7 @@ use crate::{
         record::mapper::Record,
         sink::kafka::{Enqueue, ProducerFailure, ProducerRole, error_code::Code},
     },
-    kafka::{Client, Factory, code_name},
+    kafka::{Bootstrap, Client, Factory, code_name},
 };
 
 /// librdkafka's `RD_KAFKA_PARTITION_UA`: the partitioner chooses by the key.
@@ -84,7 +84,7 @@ impl Producer {
         let brokers = settings.get("bootstrap.servers").unwrap_or_default();
         Ok(Producer {
             topics: HashMap::new(),
-            poller: Poller::start(client.clone(), settings)?,
+            poller: Poller::start(client.clone(), Bootstrap::new(settings))?,
             inquiry: Inquiry::new(client.clone(), brokers.into()),
             client,
             purges: Arc::default(),
