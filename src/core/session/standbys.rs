@@ -170,6 +170,12 @@ impl StandbyWait {
                 since: began,
             });
         }
+        // A later position that needs no further write costs no further wait.
+        if let Some(WaitingCandidate { candidate, .. }) = &mut self.oldest
+            && candidate.dead_letters_end == newest.dead_letters_end
+        {
+            candidate.position = candidate.position.max(newest.position);
+        }
         let waiting = self.oldest.filter(|_| newest.position > self.cleared);
         self.awaited = waiting.and_then(|oldest| self.obstacle(oldest.candidate, copies));
         self.warn_of_wait(began);
@@ -303,6 +309,14 @@ mod tests {
             );
             assert_eq!(got, [20, 20, 20, 40]);
         }
+    }
+
+    /// Streams that end at an undecodable transaction would otherwise confirm only where they began.
+    #[test]
+    fn a_later_position_with_the_same_writes_takes_the_place_of_the_waiting_one() {
+        let checks: [(_, _, _, &[_]); 3] =
+            [(0, 10, 75, &[70]), (1, 40, 75, &[70]), (20, 40, 95, &[80])];
+        assert_eq!(confirmed(true, &checks), [0, 0, 40]);
     }
 
     #[test]
