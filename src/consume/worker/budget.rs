@@ -17,6 +17,8 @@ use tokio::{sync::Semaphore, time::sleep};
 
 const RESERVED_BYTES: usize = 8 << 20;
 const COMMON_BYTES: usize = 32 << 20;
+/// Those with a turn read on up to this sum, because full windows make fewer and cheaper transactions.
+const BYTES_WITH_TURN: usize = 48 << 20;
 const TURNS: usize = 16;
 
 const BETWEEN_STARTS: Duration = Duration::from_millis(5);
@@ -75,10 +77,19 @@ impl BudgetShare<'_> {
         self.bytes = bytes;
     }
 
+    pub fn has_common_bytes(&self) -> bool {
+        self.budget.bytes.load(Relaxed) < COMMON_BYTES
+    }
+
     /// Whether a partition with so many bytes may read another record.
-    pub fn allows(&self, bytes: usize) -> bool {
+    pub fn allows(&self, bytes: usize, has_turn: bool) -> bool {
         let budget = self.budget;
-        budget.bytes.load(Relaxed) < COMMON_BYTES
+        let most = if has_turn {
+            BYTES_WITH_TURN
+        } else {
+            COMMON_BYTES
+        };
+        budget.bytes.load(Relaxed) < most
             || bytes <= RESERVED_BYTES / budget.partitions.load(Relaxed)
     }
 
@@ -110,7 +121,7 @@ mod tests {
         let budget = ReadBudget::default();
         let mut shares = Vec::from_iter((0..1000).map(|_| budget.add_partition()));
         for share in &mut shares {
-            while share.allows(share.bytes) {
+            while share.allows(share.bytes, false) {
                 share.set_used(share.bytes + RECORD);
             }
             assert!(share.bytes >= RECORD);

@@ -45,7 +45,7 @@ pub enum Demand {
     Room,
     /// Its own window is full.
     Full,
-    /// The process has no room for it. Passing the turn on would only fetch more that finds none.
+    /// It is full, and so is the process. Passing the turn on would only fetch more that finds no room.
     OverBudget,
     /// It is full, and its first record has failed.
     Blocked,
@@ -79,6 +79,10 @@ impl<'a> FetchControl<'a> {
             quiet_since: None,
             demand: Demand::Room,
         }
+    }
+
+    pub fn has_turn(&self) -> bool {
+        matches!(self.state, FetchState::Turn { .. })
     }
 
     pub fn must_pause(&self) -> bool {

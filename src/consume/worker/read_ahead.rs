@@ -199,7 +199,7 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         // of later records distinguish a bad event from an outage.
         let spare = self.share.spare_records(self.head_failures);
         let bytes = self.window.counted_bytes(spare) + more_bytes;
-        bytes < ReadWindow::MOST_BYTES && self.share.allows(bytes)
+        bytes < ReadWindow::MOST_BYTES && self.share.allows(bytes, self.fetch.has_turn())
     }
 
     fn charge_budget(&mut self) {
@@ -216,10 +216,8 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         }
         let demand = match self.head_failures {
             _ if may_read => Demand::Room,
-            0 if self.window.bytes() + self.arrived_bytes < ReadWindow::MOST_BYTES => {
-                Demand::OverBudget
-            }
-            0 => Demand::Full,
+            0 if self.share.has_common_bytes() => Demand::Full,
+            0 => Demand::OverBudget,
             _ => Demand::Blocked,
         };
         let has_read = mem::take(&mut self.has_read);

@@ -11,8 +11,8 @@ use crate::harness::{block_on, until};
 /// The failing partitions alone exceed the turns and the common bytes. Each record exceeds a share.
 #[test]
 fn paused_partitions_lose_no_event_and_failing_ones_hold_up_no_other() {
-    const PARTITIONS: i64 = 64;
-    const FAILING: i64 = 44;
+    const PARTITIONS: i64 = 80;
+    const FAILING: i64 = 60;
     const EVENTS: i64 = 6;
     let shop = Shop::new(PARTITIONS as i32);
     let topic = shop.scene.topic("order");
