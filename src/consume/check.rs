@@ -30,7 +30,7 @@ use crate::{
 };
 
 /// `client` is connected to the consumers' database, if that answers. `ask_process` returns the status
-/// of a consumer that is running.
+/// of the consumer of that name, or `None` if no process answers. Its `reason` is set only while it is not ready.
 pub async fn check(
     config: &Config,
     info: &ConnInfo,
@@ -41,6 +41,7 @@ pub async fn check(
     for (consumer, handler) in consumers(config, findings).await? {
         let name = &consumer.name;
         let mut is_database_ready = false;
+        // If a required privilege is missing, the other checks of the database would only fail for that reason.
         if let Some(client) = client
             && privileges::check(client, &info.user, &consumer, findings).await
         {
@@ -129,10 +130,12 @@ async fn ask_kafka<T: Send + 'static>(
     question: impl FnOnce(&BaseConsumer<LastFailure>) -> T + Send + 'static,
 ) -> anyhow::Result<T> {
     let mut factory = client_settings(config, consumer)?;
+    // With this, reading a sample ends at a partition's end instead of at its deadline.
     factory.settings.set("enable.partition.eof", "true");
+    // `LastFailure` is the client's context, which keeps the reason of the last failed connection.
     let client: kafka::Client<BaseConsumer<LastFailure>> = factory.create(LastFailure::default())?;
     let (answer, client) = spawn_blocking(move || (question(&client), client)).await?;
-    // Closing it waits for the group's coordinator, without a limit.
+    // Closing the client waits for the group's coordinator without a limit, so the check does not wait for long.
     let _ = timeout(Duration::from_secs(1), spawn_blocking(move || drop(client))).await;
     Ok(answer)
 }

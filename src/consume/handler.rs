@@ -30,12 +30,13 @@ use crate::{
 
 #[derive(Clone)]
 pub enum Handler {
+    /// The function's name, and `consumer.rate_limit` if that is set.
     Function(TableName, Option<Arc<RateLimit>>),
     Http(Arc<HttpHandler>),
 }
 
 impl Handler {
-    /// `http_handlers`: how many of that kind the process runs.
+    /// `http_handlers`: the number of HTTP handlers in the process, which share its limit on connections.
     pub fn new(section: &config::Consumer, http_handlers: usize) -> Result<Handler, Stop> {
         if let Some(function) = &section.function {
             let rate_limit = RateLimit::new(section.rate_limit).map(Arc::new);
@@ -52,6 +53,7 @@ impl Handler {
         let seed = rand::random();
         match self {
             Handler::Function(_, rate_limit) => {
+                // The pause comes after a whole batch, so smaller batches keep the load even.
                 if let Some(limit) = rate_limit {
                     settings.batch_rows = settings.batch_rows.min(limit.batch_rows());
                 }
@@ -65,6 +67,7 @@ impl Handler {
     }
 
     /// Keeps a function's rate limit by pausing after its batch. HTTP requests wait one by one instead.
+    /// `applied` is the number of the batch's applied events, and `began` its start.
     pub async fn pause_after(&self, applied: u64, began: Instant) {
         if let (Handler::Function(_, Some(limit)), 1..) = (self, applied) {
             limit.pause_after(applied, began).await;

@@ -38,10 +38,13 @@ use crate::{
 const ISOLATION: &str = "-c default_transaction_isolation=read\\ committed";
 
 pub async fn connect(info: &ConnInfo, consumer: &Consumer) -> Result<Client, Failure> {
-    Ok(connect_with(info, consumer, "").await?.0)
+    let more_settings = "";
+    let (client, _socket_task) = connect_with(info, consumer, more_settings).await?;
+    Ok(client)
 }
 
-/// Connects with more settings, each as `-c name=value`. Also returns the task that owns the socket.
+/// Connects with more settings, each as `-c name=value`. Also returns the task that owns the socket:
+/// while a statement runs, only aborting that task closes the connection.
 pub async fn connect_with(
     info: &ConnInfo,
     consumer: &Consumer,

@@ -30,9 +30,12 @@ pub async fn check(
 ) -> anyhow::Result<()> {
     let (id, name) = ("consumer.group", &consumer.name);
     let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
-    let (group, topic) = (name.clone(), consumer.topic.clone());
+    // The consumer's name is also that of its group.
+    let group = name.clone();
+    let topic = consumer.topic.clone();
     // `None`: access is denied. Otherwise the offsets, and whether the brokers confirmed the right to join.
     let asked = ask_kafka(config, consumer, move |kafka| -> KafkaResult<_> {
+        // This reads the group's committed offsets without joining it.
         match group_offsets::from_outside(kafka, &topic, &partitions) {
             Err(error) if group_offsets::is_denied(&error) => Ok(None),
             Err(error) => Err(error),
@@ -44,6 +47,8 @@ pub async fn check(
             }),
         }
     });
+    // `Tools` writes commands for Kafka's own tools. Only those that create a topic use this count.
+    let broker_count = 0;
     match asked.await? {
         Ok(Some((offsets, is_answered))) => {
             if is_answered {
@@ -52,7 +57,7 @@ pub async fn check(
                 let message = format!(
                     "consumer {name}: the brokers do not say whether it may join its group"
                 );
-                let allow = Tools::new(&config.kafka, 0).allow_group(name);
+                let allow = Tools::new(&config.kafka, broker_count).allow_group(name);
                 findings.warn(id, name, message, &format!("if they use ACLs: `{allow}`"));
             }
             if let Some(client) = client {
@@ -62,7 +67,8 @@ pub async fn check(
         Ok(None) => {
             let message =
                 format!("consumer {name}: Kafka denies this login the right Read on group {name}");
-            let tools = Tools::new(&config.kafka, 0);
+            let tools = Tools::new(&config.kafka, broker_count);
+            // Without a configured user the command has a placeholder, and cannot be run as it is.
             let fix = Fix::steps(FixId::AllowGroup)
                 .command(tools.allow_group(name))
                 .runnable_if(tools.names_user());
@@ -78,6 +84,8 @@ pub async fn check(
     Ok(())
 }
 
+/// Warns if the group's offsets are beyond the stored positions. walpost commits an offset only after it has stored
+/// that position, so another reader has committed them, or the database was restored.
 async fn check_offsets(
     name: &str,
     group: &PartitionOffsets,

@@ -43,6 +43,8 @@ fn fail(exit: Exit, why: &str, fix: impl Into<Fix>) -> anyhow::Result<()> {
 /// shares `Exit::Slot` (4) with the publisher: it means that an operator must act on the database.
 async fn check_schema(client: &Client, database: &str) -> anyhow::Result<()> {
     let why = format!("database {database} has no schema walpost");
+    // `version()` is the SQL that reads the schema's version. `schema_version::check` below fails unless this
+    // program can work with it.
     let row = match client.query_typed(&schema_version::version(), &[]).await {
         Ok(rows) => rows.into_iter().next(),
         Err(error) if error.code() == Some(&SqlState::UNDEFINED_TABLE) => None,
@@ -72,6 +74,7 @@ async fn check_encoding(client: &Client, database: &str) -> anyhow::Result<()> {
 async fn check_function(client: &Client, database: &str, name: &TableName) -> anyhow::Result<()> {
     let read = statement!("check/function", name.schema, name.name);
     let function = format!("function {}(walpost.event)", table(name));
+    // The column is NULL if the function does not exist.
     let (why, fix) = match read.query_one(client).await?.try_get("returns_void")? {
         Some(true) => return Ok(()),
         Some(false) => (
@@ -90,6 +93,7 @@ async fn check_function(client: &Client, database: &str, name: &TableName) -> an
 /// consumer's name between `NAME` and `NAME:TOPIC`, so it would begin with an empty inbox.
 async fn check_topic_name(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
     let Consumer { name, topic, .. } = consumer;
+    // `other` is the name that this topic would have under the other kind of setting.
     let (other, fix) = if *name == consumer.configured_name {
         let fix = format!("move it from `topic` to `topics = [\"{topic}\"]`");
         (consumer.name_with(topic), fix)

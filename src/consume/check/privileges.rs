@@ -57,6 +57,7 @@ pub async fn find_missing(
     if consumer.parser.version.is_some() {
         want("walpost", "consumer_version", CHANGE, REQUIRED);
     }
+    // Only `from = "latest"` records a first attempt, but each first start of a topic deletes that record.
     if consumer.queue.is_some() {
         want("walpost", "consumer_subscription", WRITE, REQUIRED);
     } else if consumer.from == From::Latest {
@@ -67,12 +68,15 @@ pub async fn find_missing(
     }
     match &consumer.function {
         Some(it) => want(it.schema.as_str(), it.name.as_str(), &["EXECUTE"], REQUIRED),
+        // Handler `http` records there which scope's ids it sends without a longer name.
         None => want("walpost", "consumer_scope", WRITE, REQUIRED),
     }
     want("walpost", "inbox", &["UPDATE"], FOR_OPERATOR);
     want("walpost", "audit_log", &["SELECT", "INSERT"], FOR_OPERATOR);
     want("walpost", "consumer_replay", &["EXECUTE"], FOR_OPERATOR);
     want("walpost", "consumer_ignore", &["EXECUTE"], FOR_OPERATOR);
+    // The statement returns a row for each missing privilege, and adds `USAGE` on the schemas. It skips objects
+    // that do not exist.
     let find = statement!(
         "check/missing_privileges",
         schemas,
@@ -99,7 +103,8 @@ pub async fn find_missing(
     Ok((!rows.is_empty()).then_some(MissingGrants { is_required, fix }))
 }
 
-/// Adds a finding of `walpost check`. Returns whether the role has all that it requires.
+/// Adds a finding of `walpost check`. Returns `false` if the role lacks a required privilege. If the query
+/// fails, it reports that and returns `true`, so that the other checks still run.
 pub async fn check(
     client: &Client,
     role: &str,

@@ -28,6 +28,7 @@ pub async fn check(name: &str, queue: &QueueSettings, findings: &mut Findings) {
     let Some(depth) = findings.judge("consumer.queue", name, found, passed) else {
         return;
     };
+    // This probe subscribes in a way that RabbitMQ refuses. It fails if the login may not read the queue.
     let probed = is_stream(queue).await.map_err(problem);
     let may_read = |_: &bool| format!("{what} may be read");
     match findings.judge("consumer.queue_read", name, probed, may_read) {
@@ -45,6 +46,8 @@ pub async fn check(name: &str, queue: &QueueSettings, findings: &mut Findings) {
         let fix = "give each service a queue of its own";
         findings.warn("consumer.queue_shared", name, message, fix);
     }
+    // This returns the queue's declared arguments, with `durable` and `auto_delete`, as text. It needs the
+    // permission `configure`, which a consumer can do without, so an error is only a warning.
     match arguments(queue).await {
         Ok(arguments) => check_arguments(name, &what, &arguments, findings),
         Err(error) => {
@@ -83,6 +86,7 @@ fn check_arguments(name: &str, what: &str, arguments: &QueueArguments, findings:
     let fix = "switch the limit off, as walpost has dead letters of its own: `walpost docs consume-rabbitmq` shows the argument and a policy. \
                Not needed if a policy does that already";
     let message = match limit {
+        // A negative limit means none, and only a quorum queue has one by default.
         Some(..0) => return,
         None if !has("x-queue-type", "quorum") => return,
         // walpost saves a message as a dead letter after `STORE_AFTER_RETURNS` returns, and needs a margin.
@@ -96,6 +100,7 @@ fn check_arguments(name: &str, what: &str, arguments: &QueueArguments, findings:
     findings.warn("consumer.queue_limit", name, message, fix);
 }
 
+/// Returns an error's cause and advice. `QueueDeleted` wraps them, so they are taken out.
 fn problem(error: anyhow::Error) -> Problem {
     match error.downcast() {
         Ok(QueueDeleted(problem)) => problem,

@@ -36,8 +36,8 @@ const READ_WITHIN: Duration = Duration::from_secs(5);
 /// Names of headers in a message, at most.
 const MOST_NAMED: usize = 10;
 
-/// The names of a record's headers whose values are text, which an id must be, and the configured
-/// path if it finds an id.
+/// Where one record could have its id: the names of its headers whose values are text, which an id must be. If
+/// `consumer.event_id` is a path into the value and finds an id, that path is in the set too.
 type IdCandidates = BTreeSet<String>;
 
 pub async fn check(
@@ -56,6 +56,7 @@ pub async fn check(
     match sample? {
         Some((sample, encoded)) => {
             check_ids(consumer, &sample, findings);
+            // A function gets the value as `jsonb`. An HTTP service gets the bytes, and may decode them itself.
             let needs_json = consumer.function.is_some();
             if encoded > 0 && needs_json && consumer.parser.decoder.is_none() {
                 let message = format!(
@@ -69,7 +70,10 @@ pub async fn check(
         None => {
             let message =
                 format!("consumer {name}: Kafka denies this login the right Read on topic {topic}");
-            let tools = Tools::new(&config.kafka, 0);
+            // `Tools` writes commands for Kafka's own tools. Only those that create a topic use this count.
+            let broker_count = 0;
+            let tools = Tools::new(&config.kafka, broker_count);
+            // Without a configured user the command has a placeholder, and cannot be run as it is.
             let fix = Fix::steps(FixId::AllowReading)
                 .command(tools.allow_reading(topic))
                 .runnable_if(tools.names_user());
@@ -79,7 +83,8 @@ pub async fn check(
     Ok(())
 }
 
-/// Reads the last records of these partitions, and counts those in the wire format. Blocks. `None`: reading is denied.
+/// Reads the last records of these partitions. Returns the id candidates of each, and the number of records in
+/// Confluent's wire format. Blocks. `None`: reading is denied.
 fn read(
     client: &BaseConsumer<LastFailure>,
     consumer: &Consumer,
@@ -87,6 +92,7 @@ fn read(
 ) -> KafkaResult<Option<(Vec<IdCandidates>, usize)>> {
     let Consumer { topic, parser, .. } = consumer;
     let event_id = &parser.event_id;
+    // Values are decoded only if the id is in them.
     let decoder = parser.decoder.as_ref().filter(|_| event_id.is_in_payload());
     let mut list = TopicPartitionList::new();
     for range in partitions {
@@ -96,6 +102,8 @@ fn read(
     let (mut sample, mut encoded) = (Vec::new(), 0);
     let (deadline, most) = (Instant::now() + READ_WITHIN, RECORDS as usize * PARTITIONS);
     let may_read = read_sample(client, &list, most, deadline, |record| {
+        // A topic that a pattern has found may hold a publisher's receipts. They have no event id, and the consumer
+        // skips them.
         if consumer.skips_copies && record.value().is_some_and(is_receipt) {
             return;
         }
@@ -104,7 +112,7 @@ fn read(
         let json = match decoded.transpose() {
             // `None`: there is no decoder, the value is not encoded, or it cannot be decoded.
             Ok(json) => json.flatten().and_then(Result::ok),
-            // The registry's own finding says that it is down.
+            // The schema registry is down, which another check reports. The record is left out.
             Err(_) => return,
         };
         let value = json.as_deref().or(record.value());
@@ -151,11 +159,12 @@ fn check_ids(consumer: &Consumer, sample: &[IdCandidates], findings: &mut Findin
     let message = format!(
         "consumer {name}: {count} of {all} sampled records have no id in {attribute}, and such records become dead letters; they have {has}"
     );
+    // Another header is proposed only if no record has the configured id, as the others would lose theirs.
     let fix = match likely_id(&lacking).filter(|_| count == all) {
         Some(other) => format!("set `event_id = {other:?}` in this [[consumer]]"),
         None => "let the producers send a unique id as text in one header, and name it by `event_id` in this [[consumer]]; for an id in the JSON value, write a path such as `event_id = \"payload->id\"`".to_owned(),
     };
-    // With `latest` these very records may never be read.
+    // With `from = "latest"` the sampled records may never be read, so that is only a warning.
     if count == all && consumer.from == From::Earliest {
         findings.fail(id, name, message, &fix);
     } else {

@@ -31,7 +31,8 @@ pub async fn check(
     let found = describe_topic(config, consumer).await;
     let topic = &consumer.topic;
     let passed = |found: &(TopicFacts, Option<Settings>)| {
-        let count = found.0.partitions.len();
+        let (facts, _settings) = found;
+        let count = facts.partitions.len();
         format!("consumer {name}: topic {topic} has {count} partitions")
     };
     // `judge` adds a failure and returns `None` for an error. Otherwise it adds a pass and returns the
@@ -43,7 +44,9 @@ pub async fn check(
             let message = format!(
                 "consumer {name}: the settings of topic {topic} cannot be read, so its compaction and timestamps were not checked"
             );
-            let fix = Tools::new(&config.kafka, 0).allow_topic_settings(topic);
+            // `Tools` writes commands for Kafka's own tools. Only those that create a topic use this count.
+            let broker_count = 0;
+            let fix = Tools::new(&config.kafka, broker_count).allow_topic_settings(topic);
             findings.warn("consumer.settings", name, message, fix);
             Settings::new()
         });
@@ -51,6 +54,7 @@ pub async fn check(
     group::check(config, consumer, &found, client, findings).await?;
     sample::check(config, consumer, &found, findings).await?;
     if let Some(client) = client {
+        // This compares the stored positions with the topic as a start does, but it writes nothing.
         let facts =
             startup::read_facts(client, &client_settings(config, consumer)?, consumer).await;
         let gaps = facts.and_then(|facts| match facts.missing() {
@@ -88,6 +92,7 @@ async fn describe_topic(
 ) -> anyhow::Result<(TopicFacts, Option<Settings>)> {
     let (reader, name) = (client_settings(config, consumer)?, consumer.topic.clone());
     let topic = spawn_blocking(move || topics::query_topic(&reader, &name)).await??;
+    // Only an admin client can read a topic's settings. `Cluster` is one, and takes a producer's properties.
     let mut properties = producer_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);
     let brokers = &config.kafka.brokers;
@@ -95,8 +100,9 @@ async fn describe_topic(
     let producer = Factory::new(producer, &config.kafka);
     let cluster = spawn_blocking(move || Cluster::open(&producer)).await??;
     let settings = cluster.settings(&[&consumer.topic], KAFKA_TIMEOUT).await;
+    // Both an error and a refusal leave the topic out of the map.
     let settings = settings.unwrap_or_default().remove(&consumer.topic);
-    // Ending a client waits for brokers.
+    // Closing the client waits for the brokers, so it runs in the background.
     spawn_blocking(move || drop(cluster));
     Ok((topic, settings))
 }

@@ -86,6 +86,7 @@ impl PartitionExecutor {
         while !http.in_flight.is_empty() {
             http.wait_for_response().await;
         }
+        // After a panic the next step returns `Fenced`, and commits nothing.
         http.applier.has_uncommitted_results() && !http.has_panicked
     }
 }
@@ -95,11 +96,12 @@ pub struct HttpExecutor {
     handler: Arc<HttpHandler>,
     consumer: Arc<Consumer>,
     in_flight: JoinSet<(EventRef, RequestOutcome)>,
-    /// Lets one request of this partition at a time use the connections that the handler keeps in reserve.
+    /// Lets one request of this partition at a time use the connections that the handler keeps in reserve, so
+    /// that other partitions' hanging requests do not block it.
     first_request: Arc<FirstRequest>,
     /// Ends the requests that still wait for a connection or the rate limit.
     finishing: CancellationToken,
-    /// The last transient failure, until it is reported.
+    /// The last transient failure, until it is reported. `describe` gives a text without data of the event.
     last_failure: Option<String>,
     /// A request's task has panicked, so its event would wait for ever.
     has_panicked: bool,
@@ -120,6 +122,7 @@ impl HttpExecutor {
     }
 
     async fn step(&mut self, store: &mut StoreConnection) -> Result<StepResult, StoreError> {
+        // The applier needs the outcomes of all requests that have ended, so that this step commits them.
         let first = self.in_flight.try_join_next();
         self.collect(first);
         if self.has_panicked {
@@ -166,12 +169,13 @@ impl HttpExecutor {
                     self.last_failure = Some(why);
                     self.applier.record_throttled(event, now);
                 }
+                // The applier looks the event up again, and then sends it.
                 Ok((event, RequestOutcome::NotSent)) => self.applier.record_not_sent(event),
-                Ok((event, RequestOutcome::Answered(result, pause))) => {
+                Ok((event, RequestOutcome::Answered(result, retry_after))) => {
                     if let CallResult::Transient(fault) = &result {
                         self.last_failure = Some(describe(fault));
                     }
-                    self.applier.record_result(event, result, pause, now);
+                    self.applier.record_result(event, result, retry_after, now);
                 }
                 Err(_) => self.has_panicked = true,
             }

@@ -31,8 +31,9 @@ impl FunctionStore for StoreConnection {
         let began = Instant::now();
         let spans = Vec::from_iter(records.iter().filter_map(|it| consumer.begin_span(it)));
         let result = call_in_savepoint(self, records).await;
-        let is_repeated = matches!(result, Ok(CallResult::Transient(_)) | Err(_));
-        consumer.calls.record(began, is_repeated);
+        // The metrics record each call's duration, and count those that must be made again.
+        let needs_retry = matches!(result, Ok(CallResult::Transient(_)) | Err(_));
+        consumer.calls.record(began, needs_retry);
         // Any event of a rejected batch may be the cause, so its spans are dropped. The applier repeats the
         // events in smaller calls, which get spans of their own.
         if records.len() == 1 || !matches!(result, Ok(CallResult::Permanent(_))) {
@@ -71,6 +72,8 @@ async fn call_in_savepoint(
         parameter(&partitions),
         parameter(&offsets),
     ];
+    // The three statements share a round trip. The last checks deferred constraints now, because at the commit
+    // their error would not show which call caused it. It also releases the savepoint.
     let raw = client.raw();
     let pipeline = join3(
         raw.batch_execute("SAVEPOINT walpost"),
@@ -88,6 +91,7 @@ async fn call_in_savepoint(
         return Err(error.into());
     };
     if error.code() == Some(&SqlState::T_R_DEADLOCK_DETECTED) {
+        // This makes the partitions take turns for a while.
         store.record_deadlock();
     }
     // A data exception (class 22) or an exceeded limit (54) may come from converting the value to `jsonb`,
@@ -96,6 +100,7 @@ async fn call_in_savepoint(
         && matches!(&fault.code[..2], "22" | "54")
         && is_no_jsonb(client, record.value.as_deref()).await?
     {
+        // PostgreSQL accepts NULL as `jsonb`, so the record has a value.
         explain_value(fault, record.value.as_deref().unwrap_or_default());
     }
     let undo = "ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost";
@@ -105,6 +110,7 @@ async fn call_in_savepoint(
 
 /// Whether PostgreSQL rejects the value as `jsonb`. The caller must then roll back to the savepoint.
 async fn is_no_jsonb(client: &PipelinedClient, value: Option<&[u8]>) -> Result<bool, StoreError> {
+    // The failed call has aborted the transaction, which accepts no query before this.
     client.run("ROLLBACK TO SAVEPOINT walpost").await?;
     let convert = statement!("function/convert_value", value);
     let converted = client.raw().query_typed(convert.text, convert.parameters);
@@ -116,6 +122,8 @@ async fn is_no_jsonb(client: &PipelinedClient, value: Option<&[u8]>) -> Result<b
     Ok(error.is_some_and(|error| matches!(result_of(&error), Some(CallResult::Permanent(_)))))
 }
 
+/// Rewrites the fault to say that the value is the cause. `text` goes into the dead letter, and may quote the
+/// event. `summary`, which `public` returns, goes into the log, and must not.
 fn explain_value(fault: &mut Fault, value: &[u8]) {
     let what = "the record's value cannot become the jsonb of (walpost.event).payload";
     let advice = if schema_id(value).is_some() {
@@ -143,6 +151,7 @@ pub fn key(bytes: &[u8]) -> Cow<'_, str> {
 
 /// Returns the headers as a JSON object. Of several with one name the last counts.
 fn headers(record: &ConsumerRecord) -> Value {
+    // This is always an array of `[name, value]`. A value is text, null, or `{"base64": …}` for other bytes.
     let Value::Array(entries) = headers_to_json(&record.headers) else {
         return Value::Null;
     };

@@ -51,10 +51,13 @@ const LONGEST_WAIT: Duration = Duration::from_secs(5);
 pub struct HttpHandler {
     /// The most requests in flight for one partition.
     pub concurrency: usize,
+    /// `consumer.url`, with `*` for each placeholder.
     url: Uri,
     timeout: Duration,
+    /// The URL's path and query, whose placeholders each record fills.
     target: UrlTemplate,
     requests: RequestBuilder,
+    /// The statuses that count as success besides 2xx.
     done_statuses: Vec<u16>,
     throttle: Throttle,
     rate_limit: Option<RateLimit>,
@@ -118,7 +121,13 @@ impl HttpHandler {
     }
 
     /// Sends the record. Returns `NotSent` if a wait exceeds `LONGEST_WAIT`, or `finishing` is cancelled
-    /// before the request begins. `first` lets one request of the partition use the reserved connections.
+    /// before the request begins. The applier then tries again, and counts no failure.
+    ///
+    /// `Answered` is any result that counts for the event, even without a response. Its second field is the
+    /// response's `Retry-After`.
+    ///
+    /// Some connections are reserved, so that partitions whose requests hang do not block the others. `first` is
+    /// the partition's right to use them for one request at a time.
     pub async fn call(
         &self,
         record: &ConsumerRecord,
@@ -132,9 +141,12 @@ impl HttpHandler {
                 if let Some(span) = consumer.begin_span(record) {
                     span.end(Some(&fault.code));
                 }
-                return RequestOutcome::Answered(CallResult::Permanent(fault), None);
+                // No request can ever be made of this record, so it becomes a dead letter.
+                let retry_after = None;
+                return RequestOutcome::Answered(CallResult::Permanent(fault), retry_after);
             }
         };
+        // `_place` counts as a request in flight until this function returns.
         let place = timeout(LONGEST_WAIT, self.in_flight.acquire(first));
         let Some(Ok(_place)) = until(finishing, place).await else {
             return RequestOutcome::NotSent;
@@ -146,11 +158,13 @@ impl HttpHandler {
         let span = consumer.begin_span(record);
         let sent = self.send(record, &target, span.as_ref());
         let unanswered = |code, text| {
-            RequestOutcome::Answered(CallResult::Transient(Fault::event(code, text)), None)
+            let retry_after = None;
+            RequestOutcome::Answered(CallResult::Transient(Fault::event(code, text)), retry_after)
         };
         let outcome = match timeout(self.timeout, sent).await {
             Ok(Ok(response)) => {
                 let outcome = response.outcome(&self.done_statuses);
+                // The permit tells the throttle whether this request began before its last slowdown.
                 match outcome {
                     RequestOutcome::Throttled(_) => {
                         self.throttle.slow_down(permit, response.retry_after())
@@ -165,11 +179,12 @@ impl HttpHandler {
                 unanswered("timeout", format!("no answer within {seconds} s"))
             }
         };
-        let is_repeated = !matches!(
+        // The metrics record each call's duration, and count a transient failure or a throttled call as a retry.
+        let needs_retry = !matches!(
             outcome,
             RequestOutcome::Answered(CallResult::Applied | CallResult::Permanent(_), _)
         );
-        consumer.calls.record(began, is_repeated);
+        consumer.calls.record(began, needs_retry);
         if let Some(span) = span {
             span.end(outcome.error_code());
         }
@@ -192,6 +207,8 @@ impl HttpHandler {
     async fn wait_for_permit(&self) -> Option<ThrottlePermit> {
         let permit = async { timeout(LONGEST_WAIT, self.throttle.acquire()).await.ok() };
         match &self.rate_limit {
+            // `admit` keeps later calls waiting until `permit` is ready. Otherwise they would gather at a paused
+            // throttle, and exceed the rate when its pause ends.
             Some(limit) => limit.admit(permit).await,
             None => permit.await,
         }
@@ -209,10 +226,13 @@ impl HttpHandler {
                 .headers_mut()
                 .insert("traceparent", span.traceparent().parse()?);
         }
+        // `build` sets only path and query, and the client needs an absolute URL.
         let mut url = self.url.clone().into_parts();
         url.path_and_query = request.uri().path_and_query().cloned();
         *request.uri_mut() = Uri::from_parts(url)?;
         let response = self.client.send(request, LONGEST_BODY).await?;
+        // A redirect is not followed, and its `Location` may be logged only if it has no data of the event. So it
+        // is compared with the configured path, not with `target`, whose placeholders the event has filled.
         let location = response.headers.get(LOCATION);
         let location = location.and_then(|text| Uri::try_from(text.as_bytes()).ok());
         let path = self.url.path().trim_end_matches('/');
@@ -220,6 +240,7 @@ impl HttpHandler {
             leads_to_same_path: location.is_some_and(|to| to.path().trim_end_matches('/') == path),
             status: response.status,
             headers: response.headers,
+            // A body that is too long or breaks off counts as empty, because the status alone decides the outcome.
             text: String::from_utf8_lossy(&response.body.unwrap_or_default()).into_owned(),
         })
     }

@@ -24,7 +24,7 @@ impl RateLimit {
     }
 
     /// The most events of a batch: those of a tenth of a second, so that the load is even. It is
-    /// at least 10 if the rate allows, because a failing event is compared with others of its batch.
+    /// at least 10 if the rate allows, because an event is blamed by comparing it with others of its batch.
     pub fn batch_rows(&self) -> usize {
         (self.per_second / 10).max(self.per_second.min(10)) as usize
     }
@@ -38,6 +38,7 @@ impl RateLimit {
         }
         let ready = ready.await;
         let now = Instant::now();
+        // If this call begins late, the next one may follow that much sooner, by at most `SLACK`.
         *next = now + self.time_of(1) - now.saturating_duration_since(*next).min(SLACK);
         ready
     }

@@ -16,7 +16,8 @@ use crate::{
     core::dead_letter::messages::DeadLetterCounts,
 };
 
-/// The most rows that one transaction removes. The partition stands still meanwhile.
+/// The most rows that one transaction removes. Removing events locks the partition's row, so its worker
+/// waits meanwhile.
 const BATCH: i64 = 5000;
 
 /// After this time without a result, the connection counts as lost.
@@ -46,7 +47,7 @@ pub async fn count_held(client: &Client, consumer: &Consumer, gaps: bool) -> any
 }
 
 /// Removes old events from the inbox of these partitions, and returns their number. Also removes
-/// old versions, and dead letters that have been closed for `keep_letters`.
+/// old versions, and closed dead letters that are older than `keep_letters`.
 pub async fn remove_expired(
     client: &Client,
     consumer: &Consumer,
@@ -65,8 +66,11 @@ pub async fn remove_expired(
     within(TIMEOUT, remove.execute(client)).await?;
     if consumer.parser.version.is_some() {
         let keep = consumer.keep_versions.as_secs_f64();
-        let scopes = scope_headers(consumer.queue.is_some());
-        let remove = statement!("cleanup/versions", name, keep, BATCH, scopes);
+        // An aggregate with an open dead letter keeps its version, because a replay is compared with it. The
+        // statement finds a dead letter's scope under these header names.
+        let is_queue = consumer.queue.is_some();
+        let header_names = scope_headers(is_queue);
+        let remove = statement!("cleanup/versions", name, keep, BATCH, header_names);
         remove_in_batches(client, remove).await?;
     }
     Ok(events)
@@ -76,6 +80,7 @@ async fn remove_in_batches(client: &Client, remove: Statement<'_>) -> anyhow::Re
     let mut total = 0;
     loop {
         let rows = within(TIMEOUT, remove.query(client)).await?;
+        // A statement that has removed nothing may return no row.
         let removed: i64 = rows.first().map_or(Ok(0), |row| row.try_get("rows"))?;
         total += removed;
         if removed < BATCH {

@@ -50,7 +50,8 @@ const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long after a stop PostgreSQL may take for an answer that no event depends on.
 const AFTER_STOP: Duration = Duration::from_millis(500);
 
-/// Gives up `wait` shortly after `stop`. A lost connection takes longer to detect than a stop may last.
+/// Gives up `wait` shortly after `stop`, and then returns `None`. A lost connection takes longer to detect than
+/// a stop may last.
 pub async fn unless_stopped<T>(
     stop: &CancellationToken,
     wait: impl Future<Output = T>,
@@ -73,6 +74,7 @@ pub struct StoreError(pub anyhow::Error);
 impl From<tokio_postgres::Error> for StoreError {
     fn from(error: tokio_postgres::Error) -> Self {
         match error.as_db_error() {
+            // The server's message and detail may quote an event, so `without_data` leaves that out.
             Some(db) => StoreError(anyhow::Error::msg(without_data(db))),
             None => StoreError(error.into()),
         }
@@ -92,6 +94,7 @@ pub struct PipelinedClient {
     task: AbortHandle,
     /// A statement got no answer, or the prepared ones are outdated.
     is_broken: AtomicBool,
+    /// Whether statements are prepared, which only handler `http` does.
     prepares: bool,
     state: Mutex<PipelineState>,
 }
@@ -107,8 +110,10 @@ struct PipelineState {
 
 impl PipelinedClient {
     pub async fn open(info: &ConnInfo, consumer: Arc<Consumer>) -> Result<Self, Failure> {
-        let prepares = consumer.function.is_none();
+        let is_http = consumer.function.is_none();
+        let prepares = is_http;
         let planner = if prepares { PREPARED_SETTINGS } else { "" };
+        // `statement_timeout` is at least 1 ms, because 0 would switch it off.
         let settings = format!(
             "{SETTINGS} {planner} -c statement_timeout={}",
             consumer.timeout.as_millis().max(1)
@@ -162,6 +167,7 @@ impl PipelinedClient {
     }
 
     /// Waits for statements that were sent together. `slow` of them may each take `consumer.timeout`.
+    /// After the deadline the connection counts as broken.
     pub async fn with_deadline<T>(
         &self,
         slow: u32,
@@ -220,6 +226,7 @@ impl PipelinedClient {
         let deferred = std::mem::take(&mut self.state().deferred);
         let values: Vec<_> = deferred.iter().map(|(it, _)| it.parameters()).collect();
         let mut sent = Vec::new();
+        let slow_statements = 1;
         // The first poll sends a statement. `join_all` does not promise to poll all before it yields.
         for ((statement, is_fence), parameters) in deferred.iter().zip(&values) {
             let text = statement.text;
@@ -230,7 +237,7 @@ impl PipelinedClient {
         for (is_fence, early, answer) in sent {
             let rows = match early {
                 Some(rows) => rows,
-                None => self.with_deadline(1, answer).await??,
+                None => self.with_deadline(slow_statements, answer).await??,
             };
             if is_fence {
                 self.state().is_fence_passed = Some(!rows.is_empty());
@@ -241,8 +248,10 @@ impl PipelinedClient {
 
     /// Sends the deferred statements and this one, and returns its rows.
     pub async fn query(&self, statement: Statement<'_>) -> Result<Vec<Row>, StoreError> {
+        let slow_statements = 1;
         // Boxed, because each caller's future would otherwise contain it.
-        let rows = self.with_deadline(1, Box::pin(self.send(statement)));
+        let rows = self.with_deadline(slow_statements, Box::pin(self.send(statement)));
+        // `join` polls `flush` first, so the deferred statements go out before this one.
         let (flushed, rows) = join(self.flush(), rows).await;
         flushed?;
         Ok(rows??)
@@ -275,8 +284,9 @@ impl PipelinedClient {
 
     /// Runs statements without parameters. None may be deferred.
     pub async fn run(&self, text: &str) -> Result<(), StoreError> {
+        let slow_statements = 1;
         Ok(self
-            .with_deadline(1, self.raw().batch_execute(text))
+            .with_deadline(slow_statements, self.raw().batch_execute(text))
             .await??)
     }
 }

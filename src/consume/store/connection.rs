@@ -51,10 +51,13 @@ pub struct StoreConnection {
     client: PipelinedClient,
     /// The partition of the open transaction.
     open: Option<i32>,
-    /// By offset, the names that this transaction has claimed in place of ids that other events have.
+    /// By offset, the longer names that the last claim has stored in place of event ids.
     names: HashMap<i64, String>,
+    /// Caches the one scope whose ids handler `http` sends without a longer name. The first use stores that choice
+    /// for good. The cache cannot outlive a rollback of that write: a lookup outside a transaction precedes each
+    /// claim, and `update_event_ids` either commits or fails, which closes the connection.
     plain_scope: PlainScope,
-    /// Ends the wait for an idle worker's poll.
+    /// The stop of the borrowing worker. It ends the wait in `has_due_letter`.
     stop: CancellationToken,
     deadlocks: Arc<DeadlockTracker>,
 }
@@ -75,6 +78,7 @@ impl StoreConnection {
         &self.client
     }
 
+    /// Makes the partitions' transactions take turns for a while.
     pub fn record_deadlock(&self) {
         self.deadlocks.record();
     }
@@ -89,7 +93,8 @@ impl StoreConnection {
     }
 
     /// Records that events are lost, because Kafka does not have this offset. It has no effect if an operator
-    /// has run `--accept-gap` since the take-over, which changes `gaps_accepted`.
+    /// has run `--accept-gap` since the take-over, which changes `gaps_accepted`, or if the position is past
+    /// this offset.
     pub async fn mark_out_of_range(&self, ownership: &Ownership, offset: i64) -> Result<()> {
         let name = &self.client.consumer().name;
         let mark = statement!(
@@ -134,6 +139,7 @@ impl StoreConnection {
     /// Defers the last statements. If one fails, the server turns the commit into a rollback.
     fn defer_commit(&self, to: &Ownership, new: &[NewDeadLetter<'_>]) -> Result<FencingToken> {
         for letter in new {
+            // A dead letter has the name that its event has in the inbox: the longer name, or else the id.
             let name = inbox::name_of(&self.names, letter.record);
             dead_letters::insert(&self.client, letter, name)?;
         }
@@ -145,8 +151,8 @@ impl StoreConnection {
         Ok(FencingToken(token))
     }
 
-    /// Waits until the transaction has ended. New dead letters that had no call then get a failed
-    /// OpenTelemetry span, if their records are traced.
+    /// Sends what is still deferred, and waits until the transaction has ended. New dead letters that had no
+    /// call then get a failed OpenTelemetry span, if their records are traced.
     async fn await_end(&mut self, new: &[NewDeadLetter<'_>]) -> Result<()> {
         self.client.flush().await?;
         self.open = None;
@@ -167,13 +173,19 @@ impl StoreConnection {
         Ok(())
     }
 
-    /// Gives the open dead letters the ids that `consumer.event_id` names now.
+    /// Gives the open dead letters the ids that `consumer.event_id` names now. An operator may have corrected
+    /// that setting since they were stored. Under its old id, an event would not be recognised as a duplicate.
+    ///
+    /// These transactions keep the fencing token, so `ownership` stays valid.
     async fn update_event_ids(&mut self, ownership: &Ownership) -> Result<()> {
         let partition = ownership.partition;
         let mut after = 0;
         while let Some(page) = ChangedIds::read(&self.client, partition, after).await? {
             after = page.last_read;
+            // `count` is the number of changed ids. If the worker is fenced, the page is skipped: the new owner
+            // updates the ids at its own take-over, and this worker's next step finds the changed token.
             if page.count() > 0 && self.begin(ownership).await? {
+                // A dead letter whose new id is taken repeats another event, so `store` resolves it.
                 let repeats = page.store(&self.client, &mut self.plain_scope).await?;
                 self.end_with("COMMIT").await?;
                 let count = page.count();
@@ -191,12 +203,14 @@ impl StoreConnection {
     async fn explain_gap(&self, partition: i32) -> StoreError {
         let consumer = self.client.consumer();
         if consumer.queue.is_none() {
+            // The two constants are parts of the message: the cause, and what `--accept-gap` does.
             let why = format!("partition {partition}{TRUNCATED_EARLIER}");
             return StoreError(positions::gap_error(consumer, &why, SKIP_THE_GAP));
         }
         // `check` fails with the explanation as long as the queue's loss is recorded.
         let check = queue_gap::check(self.client.raw(), consumer);
-        match self.client.with_deadline(1, check).await {
+        let slow_statements = 1;
+        match self.client.with_deadline(slow_statements, check).await {
             Ok(Ok(())) => StoreError(anyhow!("a gap was accepted during the take-over")),
             Ok(Err(error)) => StoreError(error),
             Err(timed_out) => timed_out,
@@ -207,6 +221,7 @@ impl StoreConnection {
 impl Drop for StoreConnection {
     fn drop(&mut self) {
         if !self.is_reusable() {
+            // Closing the socket makes the server roll back, and release the lock on the partition's row.
             self.client.abort();
         }
     }
@@ -218,6 +233,7 @@ impl PartitionStore for StoreConnection {
     async fn take_over(&mut self, partition: i32) -> Result<Ownership> {
         let Consumer { name, topic, .. } = self.client.consumer();
         let token: i64 = rand::random();
+        // The statement creates the row of an added partition. It returns none if the consumer has no row at all.
         let Some(row) = self
             .client
             .query(statement!(
@@ -258,16 +274,21 @@ impl PartitionStore for StoreConnection {
         let name = &self.client.consumer().name;
         let token = of.token.0;
         let poll = statement!("dead_letters/has_due", name, of.partition, except, token);
+        // `None`: the worker is stopping, and the answer has not come within a short grace period. The connection
+        // may be lost, and waiting for its deadline would delay the stop.
         let Some(rows) = unless_stopped(&self.stop, self.client.query(poll)).await else {
             self.client.abort();
             return Err(StoreError(anyhow!("PostgreSQL does not answer")));
         };
+        // The statement returns no row if the token has changed.
         Ok(rows?.first().map(|row| row.try_get("is_due")).transpose()?)
     }
 
     async fn claim(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts> {
         let batch = InboxBatch::new(&self.client, &mut self.plain_scope, records).await?;
-        let facts = batch.claim(self.open.unwrap_or_default()).await?;
+        // Appliers claim only within a transaction, so `open` is set.
+        let partition = self.open.unwrap_or_default();
+        let facts = batch.claim(partition).await?;
         self.names.clone_from(&facts.names);
         Ok(facts)
     }
@@ -305,6 +326,7 @@ impl PartitionStore for StoreConnection {
         most: usize,
         order: IdOrder,
     ) -> Result<Vec<DueDeadLetter>> {
+        // Appliers lock dead letters only within a transaction, so `open` is set.
         let partition = self.open.unwrap_or_default();
         dead_letters::lock_due(&self.client, partition, except, most as i64, order).await
     }
@@ -341,6 +363,8 @@ impl LookupStore for StoreConnection {
     ) -> Result<Option<InboxFacts>> {
         let batch = InboxBatch::new(&self.client, &mut self.plain_scope, records).await?;
         let aggregates = VersionGuard::guarded(records, gaps);
+        // A lookup runs outside a transaction, even if `open` is still set because the `COMMIT` before it is
+        // deferred.
         let must_lock = false;
         let versions = versions::read_guard(&self.client, &aggregates, gaps, must_lock);
         let (facts, versions) = join(batch.look_up(ownership), versions).await;
@@ -353,6 +377,8 @@ impl LookupStore for StoreConnection {
         let client = &self.client;
         let consumer = client.consumer();
         self.open = Some(of.partition);
+        // The best index changes as the tables grow. So every few seconds this discards the prepared statements'
+        // plans, in the same round trip.
         client.expire_plans()?;
         client.defer(Statement::command("BEGIN"))?;
         if self.deadlocks.is_recent() {
@@ -378,11 +404,15 @@ impl LookupStore for StoreConnection {
         }
         let token = self.defer_commit(to, new)?;
         let committed = Ownership { token, ..*to };
+        // The lookup sends the deferred `COMMIT` ahead of its own queries, so both share a round trip. The server
+        // runs it after the commit, so it needs the new token.
         let facts = match records {
             [] => Some(InboxFacts::default()),
             _ => self.look_up(&committed, records, gaps).await?,
         };
         self.await_end(new).await?;
+        // Here `None` means that the commit succeeded, and another owner took over before the lookup. Above,
+        // nothing was committed. The caller treats both alike, as its next take-over reads the stored position.
         Ok(facts.map(|facts| (token, facts)))
     }
 }

@@ -1,8 +1,8 @@
 //! `walpost.consumer_dead_letter` within a partition's transaction: inserts new dead letters, locks
 //! due ones for a retry, and stores the outcomes. Writes are deferred to the next round trip.
 //!
-//! Column `event_id` has the event's name in the inbox. If that has a suffix, because several scopes
-//! use the id, column `shared_id` has the id itself.
+//! Column `event_id` has the event's name in the inbox: its id, or its longer name. With a longer name,
+//! column `shared_id` has the id itself.
 
 use std::time::Duration;
 
@@ -32,6 +32,7 @@ use crate::{
 /// the retries of a held key outpace its new events.
 const MOST_BYTES: i64 = 1 << 20;
 
+/// Stores a new dead letter, unless its event already has one.
 pub fn insert(
     client: &PipelinedClient,
     letter: &NewDeadLetter<'_>,
@@ -43,12 +44,13 @@ pub fn insert(
         DeadLetterCause::Waits(reason) => reason.fault(),
     };
     let version = match letter.cause {
-        // A tombstone without a version takes that of the event that it waits for.
+        // Gap letters are ordered by version. A tombstone without one takes the version that it waits for.
         DeadLetterCause::Waits(WaitReason::Version(awaited)) => record.version.or(Some(awaited)),
         _ => record.version,
     };
     let shared_id = Some(&record.event_id).filter(|id| *id != name_in_inbox);
-    // An event that only waits behind an earlier dead letter of its key has no fault of its own.
+    // An event that only waits behind an earlier dead letter of its key has no fault of its own. The statement
+    // then chooses the status itself, because that dead letter may have been closed since it was read.
     let is_only_held = fault.is_none();
     client.defer(statement!(
         "dead_letters/insert",
@@ -74,7 +76,8 @@ pub fn insert(
     ))
 }
 
-/// Locks up to `most` due dead letters, each the first open one of its key.
+/// Locks up to `most` due dead letters, each the first open one of its key, and makes them `replaying`.
+/// It leaves out those whose ids are in `except`.
 pub async fn lock_due(
     client: &PipelinedClient,
     partition: i32,
@@ -100,7 +103,8 @@ pub async fn lock_due(
     Ok(due)
 }
 
-/// Locks for each of `heads` up to `each` dead letters that come next in its key.
+/// Locks for each of `heads` up to `each` dead letters that come next in its key and can be retried right
+/// after it. Returns one list for each head.
 pub async fn lock_followers(
     client: &PipelinedClient,
     heads: &[DueDeadLetter],
@@ -143,17 +147,21 @@ async fn from_row(
         ..ConsumerRecord::default()
     };
     // This decodes the value, and reads type, scope and version. It fails while the schema registry is down.
+    // An invalid record is no error here: it comes back with its `fault` set.
     let record = consumer.parser.parse_dead_letter(record).await;
     Ok(DueDeadLetter {
         id: row.try_get("id")?,
         attempts: attempts.unsigned_abs(),
         record: record.map_err(|failure| StoreError(failure.into()))?,
+        // `is_gap`: it is a gap letter. `is_accepted`: an operator has replayed it although its version is out of
+        // order.
         is_gap: row.try_get("is_gap")?,
         is_accepted: row.try_get("is_accepted")?,
     })
 }
 
-/// Stores the outcomes of retries, by id, and releases the next dead letter of each key.
+/// Stores the outcomes of retries, by id, and lets the next held dead letter of each key run once those before
+/// it are closed.
 pub fn store_outcomes(
     client: &PipelinedClient,
     outcomes: &[(i64, RetryOutcome)],
@@ -167,6 +175,7 @@ pub fn store_outcomes(
         let (fault, delay, version) = match outcome {
             RetryOutcome::Resolved => (None, None, None),
             RetryOutcome::Stale => (Some(&stale), None, None),
+            // Without a delay it is not retried again, and waits for an operator.
             RetryOutcome::Failed(fault, delay) => (Some(fault), *delay, None),
             // It becomes a gap letter. Unless it is due, it has no delay: the missing version wakes it.
             RetryOutcome::Waits {
@@ -181,10 +190,11 @@ pub fn store_outcomes(
     }
     let ids: Vec<_> = outcomes.iter().map(|(id, _)| id).collect();
     let column = |field: fn(&Fault) -> &str| Vec::from_iter(faults.iter().map(|it| it.map(field)));
+    let new_statuses = Vec::from_iter(outcomes.iter().map(|(_, it)| it.change().target().name()));
     client.defer(statement!(
         "dead_letters/store_outcomes",
         ids,
-        Vec::from_iter(outcomes.iter().map(|(_, it)| it.change().target().name())),
+        new_statuses,
         delays,
         versions,
         column(|fault| fault.class.name()),

@@ -30,6 +30,7 @@ pub struct ChangedIds {
 }
 
 struct IdChange {
+    /// The dead letter's own id, not its event's.
     letter: i64,
     new_id: String,
     scope: Option<String>,
@@ -37,7 +38,7 @@ struct IdChange {
 }
 
 impl ChangedIds {
-    /// Reads the page after dead letter `after`. `None`: there is none.
+    /// Reads the page after dead letter `after`. `None`: no open dead letter follows. A page may have no changes.
     pub async fn read(
         client: &PipelinedClient,
         partition: i32,
@@ -60,6 +61,7 @@ impl ChangedIds {
         let mut changes = Vec::new();
         for row in &rows {
             let stored_id: &str = row.try_get("event_id")?;
+            // `None`: the record has no valid id under the current setting either, so it keeps the stored one.
             let id = parser.read_id(row.try_get("header")?, row.try_get("value")?);
             if let Some(new_id) = id.await.filter(|id| id != stored_id) {
                 changes.push(IdChange {
@@ -100,12 +102,15 @@ impl ChangedIds {
                 is_from_queue: client.consumer().queue.is_some(),
             };
             // An id that another scope uses too is stored under a longer name, such as `7@@payment`.
-            // With handler `http`, all scopes but the plain one need that suffix even for a free id.
+            // With handler `http` the name is the `Idempotency-Key`, and must not depend on which event came
+            // first. So only one recorded *plain scope* uses bare ids, and the others need the suffix for any id.
             let scopes = [naming_scope(client, event)];
             let needs_suffix = plain_scope.need_suffixes(client, &scopes).await?[0];
+            // This reads what the inbox and the dead letters have under the id and under the longer name.
             let stored = inbox::find(client, &inbox::possible_names(&[event])).await?;
             let longer_name = longer_name_if_needed(&event, needs_suffix, &stored);
             let name = longer_name.as_ref().unwrap_or(new_id);
+            // A dead letter with a longer name keeps its event id in column `shared_id`.
             let shared_id = longer_name.is_some().then_some(new_id);
             let rename = statement!("dead_letters/rename", letter, name, shared_id, key_hash);
             // The statement returns no row if the inbox or another dead letter already has that name.

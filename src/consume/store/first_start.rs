@@ -37,6 +37,9 @@ pub async fn record_attempt(
         started_at: row.try_get("started_at")?,
         was_topic_missing: row.try_get("topic_was_missing")?,
     };
+    // Reading begins at the first record if the topic was missing, and at the end if this is the very first
+    // attempt. After a failed attempt, or another process's, the topic may have grown, so it begins at
+    // `started_at`.
     Ok(Some(first.beginning(attempts)))
 }
 
@@ -46,7 +49,8 @@ pub async fn mark_topic_missing(client: &Client, consumer: &Consumer) -> anyhow:
     mark.execute(client).await
 }
 
-/// Replaces the row by the first positions. `offsets` has one for each of the topic's partitions.
+/// Replaces the row by the first positions. `offsets` has one for each of the topic's partitions, in their
+/// order. If another process has written positions meanwhile, those stay.
 pub async fn finish(
     client: &Client,
     consumer: &Consumer,

@@ -13,6 +13,7 @@ use crate::{
     stop,
 };
 
+/// `dead_letters.guard` has found too many failures. This ends the consumer, and `store` makes it last.
 #[derive(Debug, thiserror::Error)]
 #[error("{reason}")]
 pub struct GuardTripped {
@@ -22,7 +23,8 @@ pub struct GuardTripped {
 }
 
 impl GuardTripped {
-    /// Stores the stop, and returns it with advice. `None`: an operator has acted on all dead letters.
+    /// Stores the stop, and returns it with advice. `None`: nothing was stored, because an operator has
+    /// already replayed or ignored each dead letter that could carry it. `name` is the consumer's.
     pub async fn store(&self, client: &Client, name: &str) -> anyhow::Result<Option<Stop>> {
         // The replay of some codes has a risk, such as applying an event twice, and `replay --all` omits
         // those. For any other code the statement prefers a dead letter that `replay --all` reaches.

@@ -60,6 +60,8 @@ impl<'a> InboxBatch<'a> {
                 key_hash: record.key.as_deref().map(key_hash),
                 is_from_queue: client.consumer().queue.is_some(),
             };
+            // `None`: the event needs no suffix while its id is free. That holds for handler `sql`, a uuid, a
+            // fallback id, and an event without a scope.
             scopes.push(naming_scope(client, event).filter(|_| !has_fallback_id(record)));
             events.push(event);
         }
@@ -100,9 +102,12 @@ impl<'a> InboxBatch<'a> {
         // The server runs them in this order, so the facts include a clean-up that preceded the claim.
         let insert = self.insert(partition, &names);
         let results = join3(insert, client.query(read), find(client, &unused_names)).await;
-        let (mut claimed, rows, others) = (results.0?, results.1?, results.2?);
+        let mut claimed = results.0?;
+        let rows = results.1?;
+        let under_unused_names = results.2?;
         let mut facts = facts_of(rows.first().context("no answer").map_err(StoreError)?)?;
-        if claimed.len() == names.len() && facts.with_letter.is_empty() && others.is_empty() {
+        let is_all_claimed = claimed.len() == names.len();
+        if is_all_claimed && facts.with_letter.is_empty() && under_unused_names.is_empty() {
             facts.names = assumed;
             return Ok(facts);
         }
@@ -115,6 +120,7 @@ impl<'a> InboxBatch<'a> {
         // earlier event, whose row the clean-up has removed from the inbox.
         before.retain(|name, event| event.has_letter || !ours.contains(name.as_str()));
         self.assign_names(before, &mut facts);
+        // If an event needs another name than the assumed one, the whole claim is made again.
         if facts.names != assumed {
             unclaim(client, &Vec::from_iter(ours)).await?;
             claimed = self.insert(partition, &self.names(&facts.names)).await?;
@@ -174,14 +180,18 @@ impl<'a> InboxBatch<'a> {
     fn assign_names(&self, mut stored: StoredEvents, facts: &mut InboxFacts) {
         let mut with_other_key = Vec::new();
         for (at, (record, event)) in self.records.iter().zip(&self.events).enumerate() {
+            // An event gets its longer name if another event has its id, if it is already stored under that name,
+            // or if its id is free and it `needs_suffix`.
             let longer = longer_name_if_needed(event, self.needs_suffix[at], &stored);
             facts.names.extend(longer.map(|name| (record.offset, name)));
+            // A new name enters `stored`, so that later records of this batch find it taken.
             let first = stored
                 .entry(name_of(&facts.names, record).to_owned())
                 .or_insert_with(|| StoredEvent::of(record, event.key_hash));
             if first.is_in_inbox {
                 facts.duplicates.insert(record.offset);
             }
+            // A missing key counts as equal to any.
             if !may_equal(first.key_hash, event.key_hash) {
                 with_other_key.push((record, first.partition, first.offset));
             }
@@ -216,11 +226,13 @@ pub fn name_of<'a>(longer_names: &'a HashMap<i64, String>, record: &'a ConsumerR
     longer_names.get(&record.offset).unwrap_or(&record.event_id)
 }
 
+/// Returns each event's id, and the longer name of each event that has a scope.
 pub fn possible_names(events: &[EventIdentity<'_>]) -> Vec<String> {
     let ids = events.iter().map(|event| event.id.to_owned());
     Vec::from_iter(ids.chain(events.iter().filter_map(EventIdentity::longer_name)))
 }
 
+/// Removes names from the inbox that this transaction has claimed.
 pub async fn unclaim(client: &PipelinedClient, names: &[&str]) -> Result<(), StoreError> {
     let delete = statement!("inbox/unclaim", client.consumer().name, names);
     client.query(delete).await.map(drop)
@@ -248,6 +260,7 @@ pub async fn find(client: &PipelinedClient, names: &[String]) -> Result<StoredEv
 }
 
 fn facts_of(row: &Row) -> Result<InboxFacts, StoreError> {
+    // The arrays are parallel, with the key and scope of open dead letters. Both are NULL if no key is held.
     let keys: Option<Vec<Vec<u8>>> = row.try_get("held_keys")?;
     let scopes: Option<Vec<Option<String>>> = row.try_get("held_scopes")?;
     let mut held: HashMap<_, Vec<_>> = HashMap::new();
@@ -255,6 +268,7 @@ fn facts_of(row: &Row) -> Result<InboxFacts, StoreError> {
         held.entry(key).or_default().push(scope);
     }
     Ok(InboxFacts {
+        // The first counts the partitions in which these events can have been, and the second all partitions.
         forgotten: row.try_get("forgotten")?,
         forgotten_anywhere: row.try_get("forgotten_anywhere")?,
         with_letter: HashSet::from_iter(row.try_get::<_, Vec<String>>("with_letter")?),

@@ -24,6 +24,7 @@ pub struct ConnectionPool {
 
 /// Returns to the pool when it is dropped. Within a transaction it is closed instead, which rolls back.
 pub struct PooledConnection<'p> {
+    /// `None` only after `drop` has taken it.
     connection: Option<StoreConnection>,
     pool: &'p ConnectionPool,
     _permit: SemaphorePermit<'p>,

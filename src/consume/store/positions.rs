@@ -48,6 +48,9 @@ pub(super) fn offsets_of(rows: &[Row]) -> Result<PartitionOffsets, tokio_postgre
 }
 
 /// Returns the positions that are behind these offsets of the Kafka group. A missing one counts as 0.
+///
+/// walpost commits an offset to the group only after it has stored that position. So a position that is behind
+/// shows that another program or another database's consumer uses the group, or that this database was restored.
 pub async fn behind_group(
     client: &Client,
     consumer: &str,
@@ -69,8 +72,8 @@ pub async fn fill_topic_id(client: &Client, name: &str, topic: &TopicFacts) -> a
 /// Records which partitions end before their positions. That no longer shows once they have grown.
 pub async fn mark_truncated(client: &Client, name: &str, gaps: &[OffsetGap]) -> anyhow::Result<()> {
     for gap in gaps {
-        // Only a truncated partition has this value: its count of accepted gaps when the position was
-        // read. The statement returns no row if that count has changed.
+        // `truncated_after` is not an offset: the partition was truncated after so many accepted gaps. Other
+        // kinds of gap have `None`. The statement returns no row if `--accept-gap` has raised that count since.
         if let Some(accepted) = gap.truncated_after {
             let mark = statement!("positions/mark_truncated", name, gap.partition, accepted);
             let rows = mark.query(client).await?;
@@ -88,9 +91,18 @@ pub async fn accept_gaps(
     missing: &MissingEvents,
 ) -> anyhow::Result<()> {
     let MissingEvents { gaps, why, .. } = missing;
+    // Only a partition's owner retries its dead letters. So those of partitions beyond this count, which no longer
+    // exist, move to partition 0.
     let partition_count = topic.partitions.len() as i64;
     // A new fencing token stops any worker that still has one of these partitions.
     let token: i64 = rand::random();
+    let partitions = Vec::from_iter(gaps.iter().map(|gap| gap.partition));
+    // The statement compares these, so that it leaves a position alone that another process has moved since.
+    let old_positions = Vec::from_iter(gaps.iter().map(|gap| gap.position));
+    let new_positions = Vec::from_iter(gaps.iter().map(|gap| gap.beginning));
+    // A record without an event id is stored as `PARTITION/OFFSET`. A recreated or truncated partition reuses
+    // offsets, so the statement gives such stored ids a suffix. Otherwise new records would look like duplicates.
+    let reuses_offsets = Vec::from_iter(gaps.iter().map(|gap| gap.is_recreated));
     statement!(
         "positions/accept_gaps",
         name,
@@ -98,10 +110,10 @@ pub async fn accept_gaps(
         partition_count,
         token,
         why,
-        Vec::from_iter(gaps.iter().map(|gap| gap.partition)),
-        Vec::from_iter(gaps.iter().map(|gap| gap.position)),
-        Vec::from_iter(gaps.iter().map(|gap| gap.beginning)),
-        Vec::from_iter(gaps.iter().map(|gap| gap.is_recreated))
+        partitions,
+        old_positions,
+        new_positions,
+        reuses_offsets
     )
     .execute(client)
     .await?;

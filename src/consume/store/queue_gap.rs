@@ -18,7 +18,7 @@ use crate::{
 #[error("{0}")]
 pub struct QueueDeleted(pub Problem);
 
-/// Records the gap, unless the queue was never read.
+/// Records the gap, unless the queue was never read: such a queue may just not be created yet.
 pub async fn record(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
     let record = statement!("queue/record_gap", consumer.name);
     record.execute(client).await
@@ -30,7 +30,8 @@ async fn find(client: &Client, consumer: &Consumer) -> anyhow::Result<Option<Str
     let Some(row) = read.query(client).await?.pop() else {
         return Ok(None);
     };
-    // This is shortly before the last settled event, or NULL if there was none.
+    // This is shortly before the last settled event, as the queue may have had a backlog. It is NULL if no event
+    // was settled, and the command then has a placeholder for the operator to fill in.
     let since: Option<i64> = row.try_get("since")?;
     let since = since.map(Timestamp::from_second).transpose()?;
     let since = since.map_or("TIME_OF_THE_FIRST_EVENT".into(), |at| at.to_string());
@@ -61,6 +62,7 @@ pub async fn check(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
     }
 }
 
+/// Clears the recorded gap, if there is one, and writes the audit log.
 pub async fn accept(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
     let Some(gap) = find(client, consumer).await? else {
         return Ok(());

@@ -22,8 +22,10 @@ pub enum PlainScope {
 }
 
 impl PlainScope {
-    /// Returns whether each event needs a suffix, given its [`naming_scope`]. The first scope that a
-    /// consumer meets is proposed as the plain one.
+    /// Returns whether each event needs a suffix, given its [`naming_scope`]. An event without one needs none.
+    ///
+    /// If no plain scope is recorded yet, this records the first of `scopes`, unless the inbox shows that another
+    /// scope has already used plain ids.
     pub async fn need_suffixes(
         &mut self,
         client: &PipelinedClient,
@@ -37,6 +39,7 @@ impl PlainScope {
                 let record = statement!("inbox/record_plain_scope", name, first);
                 rows = client.query(record).await?;
             }
+            // If another worker has recorded a plain scope meanwhile, the statement returns that one.
             let row = rows.first().context("no answer").map_err(StoreError)?;
             *self = PlainScope::Read(row.try_get("plain_scope")?);
         }

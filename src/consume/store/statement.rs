@@ -39,6 +39,7 @@ impl Statement<'_> {
 
     pub async fn query(&self, client: &Client) -> anyhow::Result<Vec<Row>> {
         let rows = client.query_typed(self.text, self.parameters).await;
+        // `explain` adds the SQLSTATE and the detail, which tokio-postgres leaves out of its text.
         rows.map_err(explain)
     }
 
@@ -123,6 +124,7 @@ impl ToSql for Encoded {
         Ok(IsNull::No)
     }
 
+    // `encode` has already checked the value against its type.
     fn accepts(_: &Type) -> bool {
         true
     }

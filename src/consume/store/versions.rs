@@ -41,6 +41,7 @@ impl<'a> RowNames<'a> {
                 Some(scope) => [scope.as_bytes(), &[0], key].concat(),
                 None => key.clone(),
             };
+            // A queue has no first rows, so its own row stands in for both.
             let first = if consumer.queue.is_some() { &own } else { key };
             names.first.push(first.clone());
             names.own.push(own);
@@ -83,7 +84,8 @@ pub async fn read_guard(
     }
     let applied = read(client, aggregates, must_lock);
     if gaps == VersionGaps::Allow {
-        return Ok(VersionGuard::new(gaps, applied.await?, Vec::new()));
+        let gap_ranges = Vec::new();
+        return Ok(VersionGuard::new(gaps, applied.await?, gap_ranges));
     }
     let (applied, ranges) = join(applied, read_gap_ranges(client, aggregates)).await;
     Ok(VersionGuard::new(gaps, applied?, ranges?))
@@ -98,6 +100,7 @@ async fn read_gap_ranges(
     let mut ranges = Vec::new();
     for row in client.query(read).await? {
         let range = GapRange {
+            // Gap letters are ordered by version, and then by their own id.
             first: (row.try_get("version")?, row.try_get("id")?),
             last_version: row.try_get("last_version")?,
         };
@@ -111,6 +114,7 @@ fn aggregate_of(row: &Row, aggregates: &[Aggregate]) -> Result<Aggregate, StoreE
     Ok(aggregates[row.try_get::<_, i64>("number")? as usize - 1].clone())
 }
 
+/// Stores that these versions are applied. A stored version never goes down.
 pub fn raise(client: &PipelinedClient, to: &HashMap<Aggregate, i64>) -> Result<(), StoreError> {
     let name = &client.consumer().name;
     let RowNames { first, own, scopes } = RowNames::new(client.consumer(), to.keys());

@@ -49,6 +49,7 @@ const NOT_IN_ATTRIBUTE: &AsciiSet = &UNSAFE.add(b' ').add(b'"');
 pub struct RequestBuilder {
     url: Uri,
     method: Method,
+    /// The method for a record without a value.
     tombstone_method: Method,
     headers: HeaderMap,
     /// Headers whose values are in files, read for each call.
@@ -125,6 +126,7 @@ impl RequestBuilder {
         headers.insert("walpost-position", position.parse()?);
         let host = self.url.authority().context("no host in the URL")?;
         headers.insert(HOST, host.as_str().parse()?);
+        // Configured headers replace those of the same name above.
         headers.extend(self.headers.clone());
         for (name, file) in &self.header_files {
             let text = text_file::read(file).with_context(|| {
@@ -137,7 +139,7 @@ impl RequestBuilder {
         if record.value.is_none() {
             headers.insert("walpost-tombstone", HeaderValue::from_static("true"));
         }
-        // The library leaves it out for an empty body.
+        // hyper would leave this header out for an empty body.
         headers.insert(CONTENT_LENGTH, length.into());
         Ok(request)
     }
@@ -178,19 +180,20 @@ fn add_aliases(name: &str, value: Option<&[u8]>, headers: &mut HeaderMap) -> any
         let alias: HeaderName = format!("walpost-header-{plain}").parse()?;
         headers.insert(alias, encoded(value.unwrap_or_default(), UNSAFE)?);
     }
-    // It is encoded already, as `tracestate` is. Handlers may also read `walpost-header-baggage`.
+    // Baggage is percent-encoded already, so its `%` stays. Handlers may also read `walpost-header-baggage`.
     if name == "baggage" {
         match value.filter(|value| !value.is_empty()) {
             Some(value) => headers.insert("baggage", encoded(value, CONTROLS)?),
             None => headers.remove("baggage"),
         };
     }
+    // A RabbitMQ message has its property `content_encoding` in this header.
     if name == "amqp_content_encoding"
         && let Some(coding) = value.and_then(content_coding)
     {
         headers.insert(CONTENT_ENCODING, HeaderValue::from_static(coding));
     }
-    // The HTTP binding forbids a header for the content type: `Content-Type` has it.
+    // CloudEvents' HTTP binding forbids a header for the content type: `Content-Type` has it.
     if name.starts_with("ce_")
         && name != "ce_datacontenttype"
         && let Some(value) = value

@@ -23,7 +23,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(3600);
 
 #[derive(Debug)]
 pub enum RequestOutcome {
-    /// With the response's `Retry-After`. A timeout or a lost connection is a transient result.
+    /// A result that counts for the event, and the response's `Retry-After`. There may have been no response: a
+    /// timeout or a lost connection is transient, and a record of which no request can be made is permanent.
     Answered(CallResult, Option<Duration>),
     /// The receiver limits its rate, which says nothing about the event.
     Throttled(Fault),
@@ -46,7 +47,8 @@ pub struct HandlerResponse {
     pub status: StatusCode,
     pub headers: HeaderMap,
     pub text: String,
-    /// Its `Location` has the path of `consumer.url`, give or take a slash at the end.
+    /// Its `Location` has the path of `consumer.url`, give or take a slash at the end. Such a location has no data
+    /// of the event, so it may be logged.
     pub leads_to_same_path: bool,
 }
 
@@ -84,10 +86,12 @@ impl HandlerResponse {
             None if self.text.trim().is_empty() => reason.to_owned(),
             None => self.text.trim().to_owned(),
         };
+        // PostgreSQL's `text` cannot store a zero byte.
         let text = text.chars().filter(|c| *c != '\0').take(LONGEST_TEXT);
         let text: String = text.collect();
         let code = self.status.as_str();
         let summary = if !self.status.is_redirection() {
+            // This names only the status, because the body may quote the event.
             summary_of_code(code)
         } else if self.leads_to_same_path {
             text.clone()
@@ -110,7 +114,7 @@ fn shown_location(location: &str) -> String {
     format!("{scheme}//{}", &rest[host..])
 }
 
-/// `Retry-After`: seconds, or a date.
+/// Parses `Retry-After`, which has seconds or a date. `None`: it is invalid, or the date has passed.
 fn parse_retry_after(value: &HeaderValue) -> Option<Duration> {
     let text = value.to_str().ok()?.trim();
     if let Ok(seconds) = text.parse() {

@@ -27,7 +27,7 @@ const SHRINK: f64 = 0.87;
 /// Timers are late by some milliseconds. Calls make up for that much.
 const SLACK: Duration = Duration::from_millis(5);
 
-/// The least pause after a refusal, whatever its `Retry-After` is.
+/// The least pause after a refusal, whatever its `Retry-After` is. It doubles with each slowdown in a row.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
 
 #[derive(Default)]
@@ -72,6 +72,7 @@ impl Throttle {
 #[derive(Default)]
 struct Pace {
     slowdowns: u64,
+    /// `None`: calls are not throttled.
     limit: Option<Limit>,
 }
 
@@ -91,6 +92,7 @@ impl Pace {
             if now < limit.next {
                 return Err(limit.next);
             }
+            // If this call begins late, the next one may follow that much sooner, by at most `SLACK`.
             limit.next = now + limit.interval - (now - limit.next).min(SLACK);
         }
         Ok(ThrottlePermit(self.slowdowns))

@@ -31,6 +31,7 @@ pub struct UrlTemplate {
 struct Placeholder {
     name: String,
     value: PlaceholderValue,
+    /// `false`: it is in the query.
     is_in_path: bool,
 }
 
@@ -38,6 +39,7 @@ enum PlaceholderValue {
     Id,
     Type,
     Key,
+    /// A header, as in `{header.NAME}`, or a field of the JSON value, as in `{payload->FIELD}`.
     Attribute(Attribute),
 }
 
@@ -121,6 +123,7 @@ impl UrlTemplate {
 impl PlaceholderValue {
     fn named(name: &str) -> Option<Self> {
         let header = name.strip_prefix("header.").filter(|name| !name.is_empty());
+        // `Attribute` takes a name such as `payload->shop` as a path into the value, and any other as a header.
         let attribute = Attribute::new(header.unwrap_or(name));
         Some(match name {
             "id" => PlaceholderValue::Id,
@@ -145,6 +148,7 @@ impl PlaceholderValue {
     }
 }
 
+/// Whether the text in braces can be a placeholder's name. `-`, `>` and `'` occur in paths into the value.
 fn is_name(text: &str) -> bool {
     let is_allowed = |c: char| c.is_alphanumeric() || "_-.>'".contains(c);
     !text.is_empty() && text.chars().all(is_allowed)
