@@ -32,12 +32,15 @@ pub struct Consumer {
     pub queue: Option<QueueSettings>,
     /// The handler gets the events of several topics, so each record gets a header with its topic.
     pub adds_topic_header: bool,
-    /// A pattern has found the topic, so it may have a publisher's receipts or copies of dead letters.
+    /// Skip a publisher's receipts and copies of dead letters. A topic that `topic_pattern` found may have them.
     pub skips_copies: bool,
+    /// Where the first start begins.
     pub from: From,
+    /// Reads an event's id, type, scope and version from its record, and decodes it.
     pub parser: EventParser,
     /// The function of handler `sql`. `None`: the handler is `http`.
     pub function: Option<TableName>,
+    /// The metrics of the handler's calls.
     pub calls: CallStats,
     /// The limit for one statement.
     pub timeout: Duration,
@@ -45,6 +48,7 @@ pub struct Consumer {
     pub workers: usize,
     /// How long the inbox keeps an event's id.
     pub keep: Duration,
+    /// How long a key's version is kept after its last applied event.
     pub keep_versions: Duration,
     pub settings: ApplySettings,
 }
@@ -58,8 +62,10 @@ pub struct QueueSettings {
 }
 
 impl Consumer {
-    /// Returns the consumer of the section's `queue` or `topic`, which may be empty.
+    /// Returns the consumer of the section's `queue` or `topic`. If the section has only `topics` or `topic_pattern`,
+    /// its topic is empty, and it serves only as the template for their consumers.
     pub(super) fn new(config: &Config, section: &config::Consumer) -> Result<Consumer, Stop> {
+        // A file without an outbox configures no publisher, so this key would have no effect.
         if config.outbox.is_empty() && !config.dead_letters.topic.is_empty() {
             return Err(stop!(
                 Exit::Usage,
@@ -91,6 +97,7 @@ impl Consumer {
             settings: ApplySettings {
                 batch_rows: section.batch_rows,
                 retry_limit: section.retry_limit,
+                // A transaction begins no further call after this time.
                 transaction: section.timeout,
                 retry_after: config.dead_letters.retry_after.clone(),
                 version_gaps: match section.version_gaps {

@@ -51,6 +51,7 @@ pub struct ConsumerProcess {
     running: Arc<RunningConsumers>,
     /// Listed as running, and not started yet.
     waiting: Vec<ConsumerSupervisor>,
+    /// The sections with a `topic_pattern`, whose topics are searched for while the process runs.
     patterns: Vec<TopicSet>,
     /// A barrier, which has a receiver for each consumer that has yet to attempt its checks. A queue's
     /// consumer waits for it before it subscribes. Otherwise another consumer's failed check would stop the
@@ -80,6 +81,7 @@ impl ConsumerProcess {
         TopicSet::share_connections(&mut sets, config)?;
         for (name, topics) in names.into_iter().zip(sets) {
             source::check_credentials(config, topics.template())?;
+            // The flag gives up events, so it must name exactly one topic. `one_topic` fails otherwise.
             if accept_gap {
                 consumers.extend(topics.with_handler(vec![TopicSet::one_topic(config, name)?]));
                 continue;
@@ -128,6 +130,7 @@ impl ConsumerProcess {
         // One watch reports a silent broker to all consumers. Its client is named after the first.
         let names = self.waiting.iter().map(ConsumerSupervisor::name);
         let mut names = names.chain(self.patterns.iter().map(|it| it.template().name.as_str()));
+        // There is always a name, because each section has a listed topic, a queue or a pattern.
         let name = names.next().unwrap_or_default().to_owned();
         drop(names);
         let resources = &self.resources;
@@ -141,6 +144,7 @@ impl ConsumerProcess {
             self.start_waiting(&mut tasks, shutdown);
             tokio::select! {
                 () = shutdown.requested.cancelled() => break Ok(()),
+                // A consumer ends only after a signal or with a fatal error.
                 Some(ended) = tasks.join_next() => break outcome(ended),
                 Some((name, consumers)) = found.recv() => {
                     let accept_gap = false;
@@ -150,6 +154,7 @@ impl ConsumerProcess {
                 }
             }
         };
+        // Stop the other consumers as a signal would. The first error decides the exit code.
         shutdown.requested.cancel();
         while let Some(ended) = tasks.join_next().await {
             match outcome(ended) {
@@ -219,7 +224,8 @@ async fn search(
             }
             Err(error) => {
                 let why = format!("{error:#}");
-                if running.record_search_failure(name, &why) {
+                let is_new = running.record_search_failure(name, &why);
+                if is_new {
                     warn!(consumer = name, "{why}; trying again");
                 }
                 SEARCH_AGAIN

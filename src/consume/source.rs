@@ -23,13 +23,15 @@ pub const VERIFY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Fails if a credential file is missing. At the start that is a configuration error, not an outage.
 pub fn check_credentials(config: &Config, consumer: &Consumer) -> anyhow::Result<()> {
     let Some(queue) = &consumer.queue else {
+        // Building the settings reads the files.
         return kafka::client_settings(config, consumer).map(drop);
     };
     rabbitmq::check_files(&queue.broker).map_err(|error| stop!(Exit::Usage, "{error:#}").into())
 }
 
 /// Creates the positions at the first start. Fails if the broker has lost events that were not applied,
-/// unless the operator has passed `--accept-gap`.
+/// unless the operator has passed `--accept-gap`. With Kafka and `from = "latest"`, `attempts` lets a start that
+/// an outage has delayed read from the time of its first attempt.
 pub async fn prepare(
     runtime: &ConsumerRuntime,
     client: &Client,

@@ -24,7 +24,7 @@ const HANDLER_GRACE: Duration = Duration::from_secs(2);
 pub struct PartitionStatus {
     /// The first offset that is not settled.
     pub position: i64,
-    /// Where the topic ends; `None` until Kafka said it.
+    /// The offset after the broker's last record. `None` while that is unknown.
     pub end: Option<i64>,
     /// When the oldest event that waits here occurred, in milliseconds since 1970.
     pub oldest: Option<i64>,
@@ -53,9 +53,9 @@ pub enum Component {
     Handler(i32),
     /// The schema registry.
     Registry(i32),
-    /// The wait for partitions.
+    /// The wait for partitions from Kafka's group. [`ConsumerStatus::mark_joined`] clears it.
     Group,
-    /// The connections to the brokers.
+    /// An error of the Kafka client. It is cleared when the client's statistics show a connected broker.
     Kafka,
     /// The regular comparison of the positions with the topic.
     Comparison,
@@ -72,6 +72,7 @@ pub struct StatusSnapshot {
     pub partitions: BTreeMap<i32, PartitionStatus>,
     /// Partitions that a member of the group applies to another database, by mistake.
     missed: BTreeMap<i32, PartitionStatus>,
+    /// This and the next four count the events that this process has settled, by their outcome.
     pub applied: u64,
     pub duplicates: u64,
     pub stale: u64,
@@ -80,7 +81,7 @@ pub struct StatusSnapshot {
     /// Assignments by the group, or subscriptions to the queue.
     pub rebalances: u64,
     pub lag_samples: LagSamples,
-    /// The open dead letters of all processes of this consumer.
+    /// The open dead letters of all processes of this consumer. `None` until they were counted.
     pub letters: Option<DeadLetterCounts>,
     /// The size of the inbox, which all consumers of the database share.
     pub inbox_bytes: Option<u64>,
@@ -88,11 +89,13 @@ pub struct StatusSnapshot {
     failures: BTreeMap<Component, (String, Instant)>,
     /// The source is a RabbitMQ queue.
     is_queue: bool,
-    /// The group has given it partitions, or none are left for it.
+    /// The consumer has got an assignment (perhaps an empty one), subscribed to its queue, or become a standby for
+    /// it. This never goes back to false.
     pub has_joined: bool,
-    /// The Kafka client's last error, until the group is joined or an event is settled.
+    /// The Kafka client's last error, until a join begins or ends, or an event is settled. It only explains a stall
+    /// or a slow join; unlike `failures`, it does not make the consumer unready.
     pub kafka_error: Option<String>,
-    /// Why the broker does not answer. That explains all else, so it is reported first.
+    /// Why the broker does not answer the process's probe. That explains all else, so it is reported first.
     pub broker_outage: Option<String>,
     /// The last iteration of the driver's loop, while that runs.
     heartbeat: Option<Instant>,
@@ -159,6 +162,8 @@ impl ConsumerStatus {
         state.failed += batch.failed.len() as u64;
     }
 
+    /// Sets a partition's progress, and restarts its stall clock if the position has moved. `oldest` is `None` if
+    /// the worker has no unsettled record.
     pub fn set_position(&self, partition: i32, position: i64, oldest: Option<i64>) {
         let mut all = self.lock();
         let state = all.partitions.entry(partition).or_default();
@@ -214,13 +219,15 @@ impl ConsumerStatus {
         self.lock().missed = missed.collect();
     }
 
+    /// Ends the wait for partitions, and clears the errors that explained it.
     pub fn mark_joined(&self) {
         let mut state = self.lock();
         (state.has_joined, state.kafka_error) = (true, None);
         state.failures.remove(&Component::Group);
     }
 
-    /// Sets why the broker does not answer. Its first answer outdates the errors of that time.
+    /// Sets why the broker does not answer, or `None` if it does. The end of an outage clears the errors of that
+    /// time. Before the first join they stay, because they may say why the consumer cannot join.
     pub fn set_broker_outage(&self, why: Option<String>) {
         let mut state = self.lock();
         if state.broker_outage.is_some() && why.is_none() && state.has_joined {
@@ -253,7 +260,8 @@ impl ConsumerStatus {
         });
     }
 
-    /// Makes the consumer unready until the failure is cleared. Returns whether the reason is new.
+    /// Makes the consumer unready until the failure is cleared. Returns whether the reason is new among all
+    /// components, so that an outage that hits many partitions is logged once.
     pub fn record_failure(&self, component: Component, why: String) -> bool {
         let failures = &mut self.lock().failures;
         let is_new = failures.values().all(|(other, _)| *other != why);
@@ -293,7 +301,8 @@ impl StatusSnapshot {
         all
     }
 
-    /// Returns why the consumer is not ready, if it is not.
+    /// Returns why the consumer is not ready, if it is not. `not_ready_after` is how long a partition with waiting
+    /// events may stand still.
     pub fn trouble(&self, not_ready_after: Duration) -> Option<String> {
         let trouble = self.failures.iter().find_map(|(component, (why, since))| {
             // A single failure, such as a lock timeout, is no outage.
@@ -310,6 +319,7 @@ impl StatusSnapshot {
             };
             let seconds = stalled_for.as_secs();
             let why = format!("events wait in partition {number}, and {what} for {seconds} s");
+            // An error of the client explains a stall only if the worker has no record to apply.
             let cause = self
                 .kafka_error
                 .as_ref()

@@ -63,7 +63,7 @@ pub enum WorkerReport {
 pub struct WorkerSet {
     runtime: Arc<ConsumerRuntime>,
     pool: Arc<ConnectionPool>,
-    /// By partition, a worker's stop and its task. Dropping the `JoinSet` aborts that task.
+    /// By partition, the token that stops a worker, and its task. Dropping the `JoinSet` aborts that task.
     workers: BTreeMap<i32, (CancellationToken, JoinSet<()>)>,
     sender: UnboundedSender<WorkerReport>,
     reports: UnboundedReceiver<WorkerReport>,
@@ -102,10 +102,12 @@ impl WorkerSet {
         self.workers.contains_key(&partition)
     }
 
-    /// Waits for the next event. Fails if the consumer must stop. Cancel-safe.
+    /// Waits for the next event. Fails if a worker has a fatal error, or if too many events have failed
+    /// (`count_batch`) or are held (`check_held`). Cancel-safe.
     pub async fn next_event(&mut self) -> Result<WorkerEvent, Stop> {
         let ConsumerRuntime { status, guard, .. } = &*self.runtime;
         loop {
+            // The tick renews the heartbeat for `/live` even if no worker reports.
             status.set_heartbeat(Some(Instant::now()));
             tokio::select! {
                 biased;
@@ -141,6 +143,7 @@ impl WorkerSet {
 
     /// Does the same for all workers, when the driver's loop has ended.
     pub fn stop_all(&mut self) -> impl Future<Output = bool> + use<> {
+        // Without a heartbeat, `/live` does not take the ended loop for a stuck one.
         self.runtime.status.set_heartbeat(None);
         let partitions = Vec::from_iter(self.workers.keys().copied());
         self.stop(&partitions, self.runtime.config().delivery.shutdown_grace)

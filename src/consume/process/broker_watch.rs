@@ -25,6 +25,7 @@ use crate::{
 pub async fn watch(process: Arc<ProcessResources>, name: String, consumers: Arc<RunningConsumers>) {
     let config = &process.config;
     let answered = Arc::new(Notify::new());
+    // All consumers of a process read from one kind of broker. Neither `watch` below returns.
     #[cfg(feature = "rabbitmq")]
     if let Some(broker) = &config.rabbitmq {
         let title = format!("RabbitMQ {}", broker.address());
@@ -55,6 +56,7 @@ fn reporter(broker: String, consumers: Arc<RunningConsumers>, answered: Arc<Noti
     let was_silent = AtomicBool::new(false);
     Box::new(move |contact| {
         let handles = consumers.handles();
+        // This is why the broker counts as down, or `None` if it is up. A text makes every consumer unready.
         let text = match contact {
             Contact::Answered => None,
             // The probe has never connected, but a consumer has. So the broker is up, and may only have

@@ -23,6 +23,7 @@ const CLEAN_EVERY: Duration = Duration::from_secs(600);
 
 pub async fn run(runtime: Arc<ConsumerRuntime>) {
     let consumer = &runtime.consumer;
+    // Ids expire after `keep`, and versions after `keep_versions`. A clean-up runs at least four times in that time.
     let every = CLEAN_EVERY.min(consumer.keep.min(consumer.keep_versions) / 4);
     let mut cleaned_at = Instant::now();
     let mut count_error = String::new();
@@ -53,6 +54,7 @@ pub async fn run(runtime: Arc<ConsumerRuntime>) {
 
 async fn count(runtime: &ConsumerRuntime, client: &Client) -> anyhow::Result<()> {
     let open = cleanup::count_open(client, &runtime.consumer).await?;
+    // The guard only keeps this count. The driver's loop compares it with the limit.
     runtime.guard.count_held(client, &runtime.consumer).await?;
     runtime.status.set_dead_letters(open);
     let bytes = timeout(COUNT_EVERY, inbox_bytes(client)).await;
@@ -60,6 +62,8 @@ async fn count(runtime: &ConsumerRuntime, client: &Client) -> anyhow::Result<()>
     Ok(())
 }
 
+/// Removes expired ids from the inbox of this process's partitions, and the consumer's expired versions and closed
+/// dead letters. `rows` counts only the ids.
 async fn clean_up(runtime: &ConsumerRuntime, client: &Client) -> anyhow::Result<()> {
     let partitions = runtime.partitions().into_keys().collect();
     let keep_letters = runtime.config().dead_letters.keep_resolved;

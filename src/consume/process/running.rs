@@ -17,6 +17,7 @@ use crate::{
 pub struct ConsumerHandle {
     pub consumer: Arc<Consumer>,
     pub status: Arc<ConsumerStatus>,
+    /// Runs the API's requests on the consumer's dead letters.
     pub operator: Arc<OperatorSession>,
 }
 
@@ -84,7 +85,8 @@ impl RunningConsumers {
         self.state().searches.clone()
     }
 
-    /// Returns why the process is not ready. It is ready if all its consumers are.
+    /// Returns why the process is not ready, or `None` if all its consumers are ready and no search fails.
+    /// `not_ready_after` is how long a partition with waiting events may stand still.
     pub fn trouble(&self, not_ready_after: Duration) -> Option<String> {
         let of_consumer = self.handles().into_iter().find_map(|handle| {
             let why = handle.status.snapshot().trouble(not_ready_after)?;

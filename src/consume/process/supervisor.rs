@@ -38,7 +38,7 @@ pub struct ConsumerSupervisor {
     /// When the first attempt at the checks began, and whether one has failed. With `from = "latest"`, a
     /// first start that an outage delays reads from that time on, so it skips no event of the outage.
     attempts: StartAttempts,
-    /// A barrier for all consumers of the process. It closes when each has dropped its `first_check`,
+    /// A barrier for all consumers of the process. `closed` returns when each has dropped its `first_check`,
     /// after its first attempt at the checks.
     unchecked: watch::Sender<()>,
     first_check: Option<watch::Receiver<()>>,
@@ -99,11 +99,12 @@ impl ConsumerSupervisor {
         Err(self.store_halt(&error).await.map_or(error, Into::into))
     }
 
+    /// Checks the database, and compares the stored positions with the broker. A first start creates them.
     async fn verify(&self) -> anyhow::Result<()> {
         let database = &self.runtime.process.database;
         let consumer = &self.runtime.consumer;
         let client = self.runtime.connect().await?;
-        // This is only a warning, as events may flow until a statement needs the privilege.
+        // This is only a warning, as events may flow until a statement needs the privilege. Retries do not repeat it.
         if !self.attempts.has_failed
             && let Some(missing) =
                 privileges::find_missing(&client, &database.user, consumer).await?
@@ -140,6 +141,7 @@ impl Retried for ConsumerSupervisor {
         let verified = verified.unwrap_or_else(|elapsed| Err(elapsed.into()));
         verified.map_err(|error| match classify(error) {
             Failure::Passing(error) => {
+                // If Kafka has refused the login, this adds the probable cause.
                 let text = with_login_hint(format!("{error:#}"), &self.runtime.config().kafka);
                 Failure::Passing(anyhow::Error::msg(text))
             }

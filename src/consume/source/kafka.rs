@@ -38,7 +38,7 @@ pub const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 
 const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Returns the settings of the consumer's Kafka clients. It reads the credential files again.
+/// Returns a factory with the settings of the consumer's Kafka clients. Each call reads the credential files again.
 pub fn client_settings(config: &Config, consumer: &Consumer) -> anyhow::Result<Factory> {
     let mut properties = consumer_settings(&config.kafka)?;
     properties.extend(read_property_files(&config.kafka)?);
@@ -76,6 +76,7 @@ async fn watch_files(runtime: Arc<ConsumerRuntime>, mut files: Files, renew: Sen
         sleep(FILE_POLL_INTERVAL).await;
         // `None`: no file has changed, or the files do not make a valid client yet.
         let usable = block_in_place(|| {
+            // `changed` reports each change only once, so the flag keeps it until the files are usable.
             has_changed |= files.changed();
             let settings = has_changed
                 .then(|| client_settings(runtime.config(), &runtime.consumer))?

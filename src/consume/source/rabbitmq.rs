@@ -48,7 +48,7 @@ pub const PARTITION: i32 = 0;
 /// quorum queue drops it after 20 returns, and each restart during an outage of the handler is one.
 pub const STORE_AFTER_RETURNS: i64 = 5;
 
-/// Follows the name of a queue that is refused.
+/// The text after the queue's name in the error that refuses a RabbitMQ stream.
 pub const IS_STREAM: &str =
     "is a stream: walpost would miss the messages that arrive while it is not connected";
 
@@ -65,17 +65,20 @@ pub struct QueueDepth {
 /// The arguments with which a queue was declared, and its `durable` and `auto_delete`, as text.
 pub type QueueArguments = BTreeMap<String, String>;
 
-/// Verifies the queue before the consumer begins. With `accept_gap` it goes on after a gap.
+/// Verifies the queue before the consumer begins, and creates its position at the first start. With `accept_gap`
+/// it clears a recorded gap, once the queue exists again.
 pub async fn prepare_queue(
     client: &Client,
     consumer: &Consumer,
     queue: &QueueSettings,
     accept_gap: bool,
 ) -> anyhow::Result<()> {
-    // This also tests the login. A standby never subscribes, and would otherwise be ready with a wrong one.
+    // Counting the messages tests the queue and the login. A process that stands by never subscribes, and would
+    // otherwise be ready with a wrong login.
     let found = depth(queue).await;
     if !accept_gap {
         if (found.as_ref()).is_err_and(|it| it.is::<queue_gap::QueueDeleted>()) {
+            // This records nothing for a queue that was never read, which may just not be created yet.
             queue_gap::record(client, consumer).await?;
         }
         // This fails while a gap is recorded, even if the queue exists again.

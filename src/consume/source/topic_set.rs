@@ -21,9 +21,9 @@ use crate::{
 };
 
 pub struct TopicSet {
-    /// The consumer of key `topic`, of which the others are copies.
+    /// The consumer of key `topic` or `queue`, of which the others are copies. Without either, its topic is empty.
     template: Consumer,
-    /// Those in `topic` and `topics`.
+    /// The names in `topic` and `topics`, or the name of the queue.
     listed: Vec<String>,
     pattern: Option<Regex>,
     handler: Handler,
@@ -31,8 +31,10 @@ pub struct TopicSet {
 
 impl TopicSet {
     pub fn new(config: &Config, one: &config::Consumer) -> Result<Self, Stop> {
+        // `source` is the value of `topic` or `queue`, and empty if neither is set.
         let topics = [one.source()].into_iter().chain(&one.topics);
-        // `share_connections` replaces the handler once the real number is known.
+        // The HTTP handlers of a process divide its connections. `share_connections` replaces this handler once
+        // their real number is known.
         let http_handlers = 1;
         Ok(TopicSet {
             template: Consumer::new(config, one)?,
@@ -73,6 +75,7 @@ impl TopicSet {
             if one.topics.iter().any(|listed| listed == topic) || all.matches(topic) {
                 return Ok(TopicSet {
                     template: Consumer {
+                        // The new set has no pattern, so `consumer_of` could not find this out.
                         skips_copies: all.matches(topic),
                         ..all.template
                     },
@@ -125,6 +128,7 @@ impl TopicSet {
         &self.template
     }
 
+    /// Pairs each consumer with the handler that all topics share.
     pub fn with_handler(&self, consumers: Vec<Consumer>) -> Vec<(Consumer, Handler)> {
         Vec::from_iter(consumers.into_iter().map(|it| (it, self.handler.clone())))
     }
@@ -160,6 +164,7 @@ impl TopicSet {
         Ok(found)
     }
 
+    /// Whether the pattern adds this topic. It never adds a listed one, so that no topic is read twice.
     fn matches(&self, topic: &str) -> bool {
         // Kafka's own topics begin with two underscores.
         self.pattern
@@ -180,6 +185,7 @@ impl TopicSet {
             // A pattern may also match a topic with a publisher's receipts or copies of dead letters.
             consumer.skips_copies |= self.matches(topic);
         }
+        // The decoder derives the registry's subjects from a Kafka topic's name.
         if let (Some(decoder), None) = (&mut consumer.parser.decoder, &consumer.queue) {
             decoder.set_topic(topic);
         }

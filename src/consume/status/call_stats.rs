@@ -26,7 +26,7 @@ impl Default for CallStats {
 }
 
 impl CallStats {
-    /// Counts a call that has just ended.
+    /// Counts a call that has just ended. `is_repeated`: it had no final result, so it must be made again.
     pub fn record(&self, began: Instant, is_repeated: bool) {
         self.seconds.observe(began.elapsed().as_secs_f64());
         self.retries.inc_by(is_repeated.into());

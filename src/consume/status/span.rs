@@ -14,6 +14,7 @@ use crate::{
 pub struct HandlerSpan {
     event: TracedEvent,
     operation: Operation,
+    /// The id of this span, as in `operation`.
     id: u64,
     began: Instant,
 }
@@ -26,6 +27,7 @@ impl HandlerSpan {
         }
         let parent = Parent::if_sampled(record.header("traceparent")?.as_bytes())?;
         let state = record.header("tracestate").map(str::as_bytes);
+        // W3C Trace Context forbids a span id of 0.
         let id = rand::random_range(1..=u64::MAX);
         Some(HandlerSpan {
             event: TracedEvent::new(parent, state, source, &record.event_id),
@@ -45,6 +47,7 @@ impl HandlerSpan {
         self.event.parent.header_for(self.id)
     }
 
+    /// Exports the span. `error_code` is `None` if the call succeeded.
     pub fn end(self, error_code: Option<&str>) {
         spans::export(Span {
             event: self.event,

@@ -21,13 +21,15 @@ const POLL_EVERY: Duration = Duration::from_millis(500);
 /// If the partition was added, waits until the lower ones are applied up to their current ends. Call it
 /// once the partition has its first record, because producers use the old partitions until they notice it.
 ///
-/// It gives up when those have stood still for twice `retry_limit`, longer than one event can fail.
+/// It gives up when the lower ones have stood still for twice `retry_limit`. One failing event cannot cause that, as
+/// it becomes a dead letter after `retry_limit`.
 pub async fn wait_if_added(
     partition: i32,
     reader: &impl PartitionReader,
     pool: &ConnectionPool,
     consumer: &Consumer,
 ) -> Result<(), Failure> {
+    // The partition's row says whether it appeared after the consumer's first start.
     if !pool.borrow().await?.was_added(partition).await? {
         return Ok(());
     }
@@ -38,6 +40,7 @@ pub async fn wait_if_added(
     );
     let (mut least, mut moved_at) = (i64::MAX, Instant::now());
     loop {
+        // The positions come from the database, because other processes may own the lower partitions.
         let positions = pool.borrow().await?.positions().await?;
         let left = backlog(&ends, &positions);
         if left == 0 {

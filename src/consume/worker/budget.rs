@@ -17,7 +17,8 @@ use tokio::{sync::Semaphore, time::sleep};
 
 const RESERVED_BYTES: usize = 8 << 20;
 const COMMON_BYTES: usize = 32 << 20;
-/// Those with a turn read on up to this sum, because full windows make fewer and cheaper transactions.
+/// A partition with a turn reads on until the process has this many bytes, because a worker with more records needs
+/// fewer transactions for them.
 const BYTES_WITH_TURN: usize = 48 << 20;
 const TURNS: usize = 16;
 
@@ -25,8 +26,9 @@ const BETWEEN_STARTS: Duration = Duration::from_millis(5);
 
 pub struct ReadBudget {
     partitions: AtomicUsize,
+    /// The unsettled records in all workers.
     bytes: AtomicUsize,
-    /// Fair, so no partition starves.
+    /// A permit is a turn. The semaphore is fair, so no partition starves.
     turns: Semaphore,
     starting: Semaphore,
 }
@@ -93,9 +95,9 @@ impl BudgetShare<'_> {
             || bytes <= RESERVED_BYTES / budget.partitions.load(Relaxed)
     }
 
-    /// Returns how many records a partition may read beyond its share. While its first record fails, the
-    /// results of later ones distinguish a bad event from an outage. In an outage all partitions ask for
-    /// such records, so each gets only one once memory is short.
+    /// Returns how many records a partition may read beyond its share. It wants one for each failure of its first
+    /// record, because the results of later ones distinguish a bad event from an outage. In an outage all partitions
+    /// ask for such records, so each gets only one once memory is short.
     pub fn spare_records(&self, wanted: u32) -> u32 {
         if self.budget.bytes.load(Relaxed) < 2 * COMMON_BYTES {
             return wanted;

@@ -42,8 +42,9 @@ const QUIET: Duration = Duration::from_millis(250);
 /// Whether a worker takes more records.
 #[derive(Clone, Copy, PartialEq)]
 pub enum Demand {
+    /// It has room for another record.
     Room,
-    /// Its own window is full.
+    /// It has as many unsettled records as one partition may have.
     Full,
     /// It is full, and so is the process. Passing the turn on would only fetch more that finds no room.
     OverBudget,
@@ -135,6 +136,7 @@ impl<'a> FetchControl<'a> {
         let FetchState::Turn { ends_at, .. } = self.state else {
             return None;
         };
+        // A worker that is over budget reads nothing, yet it keeps its turn to the end.
         let quiet_since = self
             .quiet_since
             .filter(|_| self.demand != Demand::OverBudget);

@@ -33,6 +33,7 @@ use crate::{
 };
 
 pub struct DeadLetterGuard {
+    /// Counts the recent failures, for `dead_letters.guard`.
     failures: Mutex<CircuitBreaker>,
     max_held: u64,
     /// The held events of all processes, as last counted in the database.
@@ -69,10 +70,12 @@ impl DeadLetterGuard {
             let text = public(fault);
             warn!(event_id = event, code, "event became a dead letter: {text}");
             let what = || format!("event {event}: {}", describe(fault));
-            // A replayed event that is older than the inbox is expected to fail, so it is not counted.
+            // A replayed event that is older than the inbox could be a duplicate, and always becomes a dead letter.
+            // That is expected, so it is not counted.
             // `fails` counts one failure, and returns whether there are now too many.
             if !batch.old_replays.contains(event) && failures.fails(Instant::now(), what) {
                 let reason = failures.text();
+                // The supervisor recognises `GuardTripped`, and stores the stop so that a restart stops too.
                 return Err(Stop::new(Exit::Policy, GuardTripped { reason, code }));
             }
         }

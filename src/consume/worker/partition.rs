@@ -109,8 +109,11 @@ impl<R: PartitionReader> PartitionWorker<R> {
     /// Waits until the source delivers from `position` on, or until the stop.
     async fn start_reading(&self, position: i64) {
         let partition = self.partition;
-        self.runtime.set_position(partition, position, None);
+        let oldest_unsettled = None;
+        self.runtime
+            .set_position(partition, position, oldest_unsettled);
         info!(partition, position, "partition taken over");
+        // Partitions start a few milliseconds apart, so that they do not all fetch a batch at once.
         until(&self.stop, self.runtime.process.read_budget.wait_to_start()).await;
         let mut backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(5));
         while !self.stop.is_cancelled() {
@@ -120,6 +123,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
                 position,
                 started,
             });
+            // The driver drops `started` if the source cannot deliver yet.
             if until(&self.stop, confirmation).await == Some(Ok(())) {
                 return;
             }
@@ -132,6 +136,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
         let partition = self.partition;
         let runtime = &*self.runtime;
         let mut input = ReadAhead::new(ownership, &self.reader, runtime);
+        // The executor owns the applier, and makes its calls of the handler.
         let mut executor = runtime.handler.executor(&runtime.consumer, ownership);
         // A partition that was added to the topic takes keys from the older ones, so its first record waits
         // for their backlog. That does not apply if `--accept-gap` has put the position at 0.
@@ -139,7 +144,9 @@ impl<R: PartitionReader> PartitionWorker<R> {
             partition > 0 && ownership.position == 0 && ownership.gaps_accepted == 0;
         while !self.stop.is_cancelled() {
             let applier = executor.applier();
+            // This passes the records that have arrived to the applier, where `waiting` counts them until they settle.
             input.fill(applier, &self.stop).await?;
+            // Kafka no longer has the next record: an offset gap.
             if input.missing_offset().is_some() {
                 break;
             }
@@ -159,6 +166,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
                 None => {}
                 Some(StepResult::Worked(summary)) => {
                     self.reader.acknowledge(executor.applier().position());
+                    // The pause keeps a function's rate limit. Without one it ends at once.
                     let pause = runtime.handler.pause_after(summary.applied, began);
                     self.report_settled(summary);
                     input.during(until(&self.stop, pause)).await;
@@ -175,13 +183,15 @@ impl<R: PartitionReader> PartitionWorker<R> {
                         "the partition was taken over by another process, a transaction was interrupted, \
                          or the database was put back: reading again from its position"
                     );
-                    // A key must not have two requests in flight.
+                    // Wait for the HTTP requests in flight. The next take-over sends their events again, and a key
+                    // must not have two requests at once.
                     input.during(executor.drain()).await;
                     return Ok(());
                 }
             }
         }
         if let Some(offset) = input.missing_offset() {
+            // `skip_empty_offsets` may have moved the position further, and the store ignores an offset before it.
             let offset = offset.max(executor.applier().position());
             self.store_gap(&ownership, offset, backoff).await?;
             // The driver reports what is missing, and ends the process.
@@ -201,6 +211,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
         let result = match until(&self.stop, self.pool.borrow()).await {
             None => return Ok(None),
             Some(Ok(mut connection)) => {
+                // The stop may then abandon a poll for due dead letters that gets no answer.
                 connection.set_stop(&self.stop);
                 executor.step(&mut connection).await
             }
@@ -228,6 +239,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
         executor: &mut PartitionExecutor,
         input: &mut ReadAhead<'_, R>,
     ) -> Result<(), Failure> {
+        // An HTTP applier is also idle while an event waits for its retry. Its failure then stays recorded.
         if !executor.is_failing() {
             let status = &self.runtime.status;
             status.clear_failure(Component::Handler(self.partition));
@@ -238,6 +250,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
             () = executor.wait_for_response() => {}
             () = input.wait_for_news() => {}
             () = sleep(if is_empty { IDLE_POLL } else { BUSY_POLL }) => {
+                // The source has returned all records before `to`, and all are settled.
                 if is_empty && let Some(to) = input.read_position() {
                     let skip = self.skip_empty_offsets(executor.applier().ownership(), to);
                     input.during(unless_stopped(&self.stop, skip)).await.transpose()?;
@@ -293,7 +306,9 @@ impl<R: PartitionReader> PartitionWorker<R> {
             }
             let position = executor.applier().position();
             self.reader.acknowledge(position);
-            self.runtime.set_position(self.partition, position, None);
+            let oldest_unsettled = None;
+            self.runtime
+                .set_position(self.partition, position, oldest_unsettled);
         }
         Ok(())
     }
@@ -303,10 +318,12 @@ impl<R: PartitionReader> PartitionWorker<R> {
     }
 
     fn report_settled(&self, summary: BatchSummary) {
+        // A step may only have started requests. That settles nothing, and does not show that the handler works.
         if summary != BatchSummary::default() {
             let status = &self.runtime.status;
             status.clear_failure(Component::Handler(self.partition));
             status.count_settled(&summary);
+            // Once this process has held an event, gap letters count towards `max_held_rows` too.
             self.runtime.guard.note_held(&summary);
             summary.log_skipped(self.partition);
             let _ = self.reports.send(WorkerReport::Settled(summary));

@@ -42,10 +42,13 @@ pub struct ReadAhead<'a, R> {
     arrived_bytes: usize,
     /// A record or an error has come since the last [`ReadAhead::fill`].
     has_news: bool,
+    /// The offset after the last record that has arrived.
     next_offset: i64,
     /// A fatal error, or an offset out of range. No record is read after it.
     error: Option<ReadError>,
+    /// This partition's part of the process's budget.
     share: BudgetShare<'a>,
+    /// Holds or awaits the turn, and decides when the source must pause.
     fetch: FetchControl<'a>,
     is_paused: bool,
     /// A record has come since `fetch` was last updated.
@@ -113,7 +116,8 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         let parser = &self.runtime.consumer.parser;
         while let Some(mut record) = self.arrived.pop_front() {
             let size = record.size();
-            // Decoding makes a record larger, so that needs room again.
+            // Decoding makes a record larger, so that needs room again. Only the window counts (0 more bytes),
+            // because the arrived records can leave only through here.
             if parser.is_encoded(&record)
                 && !(self.has_room(0) && self.decode(&mut record, stop).await)
             {
@@ -125,6 +129,7 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
             self.charge_budget();
             applier.push(record);
         }
+        // Free the capacity that a burst has left, which the budget does not count.
         self.arrived.shrink_to(16);
         self.has_news = false;
         // An offset out of range stays, for `missing_offset`.
@@ -207,13 +212,15 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
             .set_used(self.window.bytes() + self.arrived_bytes);
     }
 
-    /// Pauses or resumes the source. Returns whether the caller must wait for a record. That is so if
-    /// there is room, because the source may be fetching without a turn.
+    /// Pauses or resumes the source. Returns whether the caller must keep reading it. With room it must, because the
+    /// source may be fetching without a turn, and its records would pile up in the Kafka client.
     fn control_fetching(&mut self) -> bool {
         let may_read = self.may_read();
         if !R::IS_PAUSABLE {
             return may_read;
         }
+        // Without room, the cause decides how long the partition keeps a turn. `Full` (its own window) keeps it
+        // while records come, `OverBudget` (the process's budget) for the whole time, and `Blocked` not at all.
         let demand = match self.head_failures {
             _ if may_read => Demand::Room,
             0 if self.share.has_common_bytes() => Demand::Full,

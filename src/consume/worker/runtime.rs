@@ -25,6 +25,7 @@ use crate::{
 pub struct ProcessResources {
     pub config: Config,
     pub database: ConnInfo,
+    /// Bounds the memory of all unsettled records.
     pub read_budget: ReadBudget,
 }
 
@@ -33,6 +34,7 @@ pub struct ConsumerRuntime {
     pub consumer: Arc<Consumer>,
     pub handler: Handler,
     pub status: Arc<ConsumerStatus>,
+    /// Stops the consumer if too many events fail or are held.
     pub guard: DeadLetterGuard,
     partitions: Mutex<BTreeMap<i32, OwnedPartition>>,
 }
@@ -75,7 +77,8 @@ impl ConsumerRuntime {
         self.lock().clone()
     }
 
-    /// `oldest`: the event time of the first unsettled record in memory, if there is one.
+    /// Records that this process owns the partition at `position`, also in the status. `oldest` is the event time of
+    /// the first unsettled record in memory, in milliseconds since 1970, or `None` if the worker is idle.
     pub fn set_position(&self, partition: i32, position: i64, oldest: Option<i64>) {
         let is_idle = oldest.is_none();
         let owned = OwnedPartition { position, is_idle };
@@ -83,6 +86,7 @@ impl ConsumerRuntime {
         self.status.set_position(partition, position, oldest);
     }
 
+    /// Forgets all other partitions, with their lag and failures in the status.
     pub fn retain_partitions(&self, is_kept: impl Fn(&i32) -> bool) {
         self.lock().retain(|partition, _| is_kept(partition));
         self.status.retain_partitions(is_kept);

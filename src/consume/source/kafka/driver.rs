@@ -52,6 +52,7 @@ const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub struct KafkaDriver<'a> {
     runtime: &'a Arc<ConsumerRuntime>,
+    /// Makes clients with the member's settings, for the monitors.
     kafka: Factory,
     member: &'a Arc<GroupMember>,
     workers: WorkerSet,
@@ -88,11 +89,13 @@ impl KafkaDriver<'_> {
         let runtime = runtime.clone();
         let leave = spawn_blocking(move || {
             commit_offsets(&member, &runtime, CommitMode::Sync);
+            // This drops the positions from memory, so it follows their commit to the group.
             runtime.retain_partitions(|_| false);
             member::leave(member);
         });
         let _ = timeout(DISCONNECT_TIMEOUT, leave).await;
         match result {
+            // Only a shutdown reports an aborted worker. A new client's workers simply apply its events again.
             Ok(None) if !is_clean => Err(stop!(
                 Exit::Grace,
                 "the handler or PostgreSQL did not return in time, so a transaction was given up; \
@@ -128,7 +131,7 @@ impl KafkaDriver<'_> {
                 Some(error) = reader_errors.recv() => self.reporter.report(&error),
                 event = self.workers.next_event() => match event? {
                     WorkerEvent::TakenOver { partition, position, started } => {
-                        // It may have been revoked since.
+                        // The partition may have been revoked since. If `started` is dropped, the worker asks again.
                         if self.workers.contains(partition) && self.resume_at(partition, position).map_err(fatal)? {
                             let _ = started.send(());
                         }
@@ -160,6 +163,7 @@ impl KafkaDriver<'_> {
         }
     }
 
+    /// Starts a worker for each partition. The readers send their transient errors to `errors`.
     fn assign(
         &mut self,
         partitions: &[i32],
@@ -167,6 +171,7 @@ impl KafkaDriver<'_> {
     ) -> KafkaResult<()> {
         self.reporter.end_join();
         for &partition in partitions {
+            // The reader splits off the partition's queue, which must happen before the assignment.
             let reader = KafkaReader::new(self.member, &self.runtime.consumer, partition, errors)?;
             self.workers.start(partition, reader);
         }
@@ -189,7 +194,7 @@ impl KafkaDriver<'_> {
         Ok(true)
     }
 
-    /// Gives the workers a third of the session timeout to finish their transactions.
+    /// Stops the workers, and aborts those whose transactions take more than a third of the session timeout.
     fn revoke(&mut self, partitions: Vec<i32>) {
         let session = self.kafka.settings.get("session.timeout.ms");
         let session = session.and_then(|ms| ms.parse().ok());
@@ -201,6 +206,7 @@ impl KafkaDriver<'_> {
         });
     }
 
+    /// Completes a revocation after its workers have ended. The member then waits for its next assignment.
     fn unassign(&mut self, revoked: &[i32]) -> KafkaResult<()> {
         self.runtime.retain_partitions(|it| !revoked.contains(it));
         self.reporter.begin_join();
@@ -236,15 +242,18 @@ impl KafkaDriver<'_> {
             }
             is_clean
         };
+        // A second signal ends this wait, with `None`.
         let is_clean = shutdown.until_forced(finish).await.unwrap_or(false);
         self.revoking.abort_all();
-        // The next client may have other credentials.
+        // The next client may have other credentials, so the monitors and their failure end with this one.
         self.monitors.shutdown().await;
         self.runtime.status.clear_failure(Component::Comparison);
         is_clean
     }
 }
 
+/// Copies the positions of this process's partitions to the group's offsets. Reading never starts from those, so a
+/// failure is harmless.
 fn commit_offsets(member: &GroupMember, runtime: &ConsumerRuntime, mode: CommitMode) {
     let mut list = TopicPartitionList::new();
     for (partition, owned) in runtime.partitions() {

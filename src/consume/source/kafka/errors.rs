@@ -1,5 +1,15 @@
 //! The errors of a consumer's Kafka client. A few are fatal, or mean that events are missing. The client
 //! recovers from all others by itself, so [`KafkaErrorReporter`] only explains them in the log and `/ready`.
+//!
+//! The explanation is kept in five places, because each lasts for a different time:
+//!
+//! | place | use | cleared when |
+//! |---|---|---|
+//! | failure `Component::Kafka` | Makes the consumer unready | The client's statistics show a connected broker |
+//! | failure `Component::Group` | Likewise, during a join | The join ends, or an outage after the first join ends |
+//! | the status's `kafka_error` | Explains a slow join or a stall | Likewise, or a join begins, or an event settles |
+//! | the status's `broker_outage` | Hides all other reasons | The process's probe, which sets it, gets an answer |
+//! | the client's `last_failure` | Says why a connection failed | A join begins, and throughout an outage |
 
 use std::time::{Duration, Instant};
 
@@ -53,6 +63,7 @@ impl<'a> KafkaErrorReporter<'a> {
         }
     }
 
+    /// Starts the clock of a join, unless one is in progress.
     pub fn begin_join(&mut self) {
         if self.joining_since.is_none() {
             self.joining_since = Some(Instant::now());
@@ -64,9 +75,11 @@ impl<'a> KafkaErrorReporter<'a> {
 
     pub fn end_join(&mut self) {
         self.joining_since = None;
+        // This also clears `Component::Group` and `kafka_error`.
         self.status.count_assignment();
     }
 
+    /// Logs a transient error, and makes the consumer unready with it.
     pub fn report(&self, error: &KafkaError) {
         let Consumer { name, topic, .. } = self.consumer;
         let advice = "`walpost check` prints the command that grants it";
@@ -77,7 +90,7 @@ impl<'a> KafkaErrorReporter<'a> {
         };
         let code = error.rdkafka_error_code();
         let why = match code {
-            // The client's callback has recorded these for `/ready`, with their cause.
+            // The client's error callback has already recorded these as `Component::Kafka`, with their cause.
             Some(Code::BrokerTransportFailure | Code::Resolve) => {
                 return debug!(%error, "the client library goes on by itself");
             }
@@ -88,10 +101,13 @@ impl<'a> KafkaErrorReporter<'a> {
             Some(code) => format!("Kafka reports {code}"),
             None => error.to_string(),
         };
-        if self.status.record_kafka_error(&why) {
+        let differs_from_last = self.status.record_kafka_error(&why);
+        if differs_from_last {
             warn!("{why}; trying again");
         }
-        // The client reports most errors once, so the cause is kept until the group is joined.
+        // The client reports most errors only once, and any connected broker would clear `Component::Kafka`. So an
+        // error during a join goes to `Component::Group`, where it stays until `end_join`. `AllBrokersDown` is the
+        // exception, because a connected broker does prove that it is over.
         if self.joining_since.is_some() && code != Some(Code::AllBrokersDown) {
             let why = format!("cannot join group {name}: {why}");
             self.status.record_failure(Component::Group, why);
@@ -104,11 +120,13 @@ impl<'a> KafkaErrorReporter<'a> {
     pub fn report_slow_join(&mut self) {
         let snapshot = self.status.snapshot();
         if snapshot.broker_outage.is_some() {
-            // The group is not the cause of this wait.
+            // No broker answers, so the group is not the cause of this wait, and the join's clock starts again. The
+            // connection failures of the outage must not explain a join that is slow afterwards.
             self.joining_since = self.joining_since.map(|_| Instant::now());
             return self.client.clear_failure();
         }
         let is_long = |since: Instant| since.elapsed() >= LONG_JOIN;
+        // If `Component::Group` is failing, an error or an earlier call has explained this join.
         if !self.joining_since.is_some_and(is_long) || self.status.is_failing(Component::Group) {
             return;
         }

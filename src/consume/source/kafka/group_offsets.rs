@@ -15,7 +15,7 @@ use rdkafka::{
 use super::{KAFKA_TIMEOUT, member::GroupMember};
 use crate::{consume::store::positions::PartitionOffsets, kafka::reader::LastFailure};
 
-/// Asks Kafka for the offsets that the member's group has of these partitions. Blocks.
+/// Asks Kafka for the offsets that the member's group has committed in these partitions. Blocks.
 pub(super) fn of_group(
     member: &GroupMember,
     topic: &str,
@@ -24,7 +24,7 @@ pub(super) fn of_group(
     query(&**member, topic, partitions, KAFKA_TIMEOUT)
 }
 
-/// Reads them with a client that has the group's name, but has not joined it. Blocks.
+/// Reads the same offsets with a client that has the group's name, but has not joined it. Blocks.
 pub fn from_outside(
     client: &BaseConsumer<LastFailure>,
     topic: &str,
@@ -52,6 +52,7 @@ pub fn is_denied(error: &KafkaError) -> bool {
     error.rdkafka_error_code() == Some(Code::GroupAuthorizationFailed)
 }
 
+/// Omits the partitions in which the group has committed no offset.
 fn query<C: ConsumerContext>(
     client: &impl Consumer<C>,
     topic: &str,

@@ -46,7 +46,9 @@ pub struct MemberContext {
     status: Arc<ConsumerStatus>,
     /// The client ends: the group's decisions are no longer carried out.
     is_closing: AtomicBool,
+    /// Keeps the last failed connection from the client's log lines, the only place where its cause appears.
     last_failure: LastFailure,
+    /// Has the state of the client's OAuth tokens.
     factory: Factory,
 }
 
@@ -55,6 +57,7 @@ impl MemberContext {
     pub fn last_failure(&self) -> Option<String> {
         let outage = self.factory.token_outage();
         outage.or_else(|| match self.last_failure.get()? {
+            // If the OIDC issuer has failed recently, `explain` puts that cause before the broker's refusal.
             refusal if is_refused_login(&refusal) => Some(ISSUER.explain(refusal, Instant::now())),
             failure => Some(self.without_guess(failure)),
         })
@@ -64,7 +67,8 @@ impl MemberContext {
         self.last_failure.set(None);
     }
 
-    /// Removes librdkafka's guess at a wrong setting, if the group was already joined with these settings.
+    /// Removes the guess at a wrong setting ("it probably expects …") that `log_line::failure` adds to a disconnect,
+    /// if this consumer has already joined the group.
     fn without_guess(&self, failure: String) -> String {
         if self.status.has_joined() {
             return without_guess(failure);
@@ -75,6 +79,7 @@ impl MemberContext {
 
 pub type GroupMember = Client<StreamConsumer<MemberContext>>;
 
+/// Makes the client and subscribes to the topic. The assignment arrives later, through `rebalances`.
 pub fn join(
     factory: &Factory,
     runtime: &ConsumerRuntime,
@@ -103,6 +108,7 @@ pub fn leave(member: Arc<GroupMember>) {
     // Dropping the last reference blocks until the group is left, so that must happen in this thread.
     // Aborted workers drop theirs within a moment.
     let since = Instant::now();
+    // The client has an `Arc` of its own inside the member, which the partitions' queues hold.
     let is_shared = || Arc::strong_count(&member) > 1 || Arc::strong_count(member.shared()) > 1;
     while is_shared() && since.elapsed() < Duration::from_secs(1) {
         sleep(Duration::from_millis(5));
@@ -115,6 +121,7 @@ impl ClientContext for MemberContext {
         self.last_failure.log(level, facility, message);
     }
 
+    /// Makes the consumer unready until `stats` sees a connected broker.
     fn error(&self, error: KafkaError, reason: &str) {
         debug!(%error, "{reason}");
         let last = self.last_failure();
@@ -122,12 +129,13 @@ impl ClientContext for MemberContext {
         self.status.record_failure(Component::Kafka, reason);
     }
 
+    /// The client calls this every five seconds.
     fn stats(&self, statistics: Statistics) {
         if statistics.brokers.values().any(|it| it.state == "UP") {
             self.status.clear_failure(Component::Kafka);
         }
         for (number, partition) in statistics.topics.values().flat_map(|it| &it.partitions) {
-            // With `read_committed`, a partition ends at its last stable offset.
+            // With `read_committed`, a partition ends at its last stable offset. That is negative while unknown.
             if partition.ls_offset >= 0 {
                 self.status.raise_end(*number, partition.ls_offset);
             }
@@ -149,6 +157,7 @@ impl ConsumerContext for MemberContext {
             _ => Rebalance::Revoke(numbers),
         };
         debug!(?change, "the group has changed");
+        // The client waits for an answer. If the driver can no longer give one, the partitions are given up here.
         let is_unserved =
             self.is_closing.load(Ordering::Relaxed) || self.rebalances.send(change).is_err();
         if is_unserved && let Err(error) = client.incremental_unassign(partitions) {

@@ -60,6 +60,7 @@ impl TopicMonitor {
     /// Compares until the consumer has to stop.
     pub async fn run(self) -> Stop {
         let status = &self.runtime.status;
+        // The pause follows the time after which `/ready` reports a stall, as a stall may only show by a comparison.
         let every = (self.runtime.config().http.not_ready_after).clamp(AGAIN, EVERY);
         if self.mode == MonitorMode::Periodic {
             sleep(every).await;
@@ -81,7 +82,8 @@ impl TopicMonitor {
         }
     }
 
-    /// `behind`: the positions that were behind the group's offsets at the last comparison.
+    /// Compares once. An error with a [`Stop`] ends the consumer, and any other is transient. `behind` has the
+    /// positions that were behind the group's offsets at the last comparison, and gets those of this one.
     async fn compare(&self, behind: &mut PartitionOffsets) -> anyhow::Result<()> {
         let consumer = &self.runtime.consumer;
         let client = self.runtime.connect().await?;
@@ -89,11 +91,12 @@ impl TopicMonitor {
         for range in &facts.topic.partitions {
             self.runtime.status.raise_end(range.partition, range.end);
         }
+        // `missing` has the offset gaps: the partitions that Kafka cannot deliver from their stored positions.
         if let Some(missing) = facts.missing() {
             // Store which partitions end before their positions, as that no longer shows once they grow.
             positions::mark_truncated(&client, &consumer.name, &missing.gaps).await?;
             // A busy worker may already have read the records that retention has removed. So `is_final`
-            // holds only if the topic was recreated, or a worker is idle at a missing offset.
+            // holds only if the topic was recreated or truncated, or a worker is idle at a missing offset.
             let owned = self.runtime.partitions();
             let idle_at = |number| Some(owned.get(&number).filter(|it| it.is_idle)?.position);
             if self.mode == MonitorMode::ExplainGap || missing.is_final(&facts.topic, idle_at) {
@@ -101,6 +104,7 @@ impl TopicMonitor {
             }
         }
         if self.mode == MonitorMode::ExplainGap {
+            // No stored position has a gap, so the refused offset was outdated. A restart reads from the positions.
             let why = "Kafka refused an offset that the consumer has passed";
             return Err(stop!(Exit::Error, "{why}: start again").into());
         }
@@ -132,6 +136,8 @@ impl TopicMonitor {
         positions::behind_group(client, &self.runtime.consumer.name, &group).await
     }
 
+    /// Reports the lag of the `missed` partitions, whose events go to another database, and keeps the consumer
+    /// unready while there are any.
     fn report_missed(&self, missed: &PartitionOffsets, topic: &TopicFacts) {
         let status = &self.runtime.status;
         let lag = |it: &PartitionRange| Some((it.partition, *missed.get(&it.partition)?, it.end));
@@ -145,7 +151,8 @@ impl TopicMonitor {
             group_offsets::named(missed),
             self.runtime.consumer.name
         );
-        if status.record_failure(Component::OtherDatabase, why.clone()) {
+        let is_new = status.record_failure(Component::OtherDatabase, why.clone());
+        if is_new {
             warn!("{why}");
         }
     }

@@ -99,9 +99,10 @@ impl PartitionReader for KafkaReader {
         self.next().now_or_never()
     }
 
-    /// Kafka needs none, because the position in the database says where to go on.
+    /// Kafka needs no acknowledgement, because the position in the database says where to go on.
     fn acknowledge(&self, _: i64) {}
 
+    /// Returns the client's own position, which also passes offsets without a record, such as transaction markers.
     /// `None`: the client has passed no offset since the last seek, or cannot report its position.
     fn read_position(&self) -> Option<i64> {
         let all = self.member.position().ok()?;
@@ -112,12 +113,14 @@ impl PartitionReader for KafkaReader {
         }
     }
 
+    /// Asks Kafka for the end offsets of the partitions with lower numbers than this one.
     async fn ends_of_lower(&self) -> anyhow::Result<PartitionOffsets> {
         let (member, topic) = (self.member.clone(), self.consumer.topic.clone());
         let ends = (0..self.partition).map(move |partition| {
             let watermarks = member.fetch_watermarks(&topic, partition, KAFKA_TIMEOUT);
             let what = || format!("ask Kafka where partition {partition} ends");
-            Ok((partition, watermarks.with_context(what)?.1))
+            let (_beginning, end) = watermarks.with_context(what)?;
+            Ok((partition, end))
         });
         spawn_blocking(move || ends.collect()).await?
     }
@@ -141,6 +144,7 @@ fn to_record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> ConsumerReco
         value: message.payload().map(<[u8]>::to_vec),
         ..ConsumerRecord::default()
     };
+    // `skips_copies` is set if a `topic_pattern` found the topic, which may then be one of the publisher's own.
     if consumer.skips_copies && (is_copy(&record, &consumer.topic) || has_receipt(&record)) {
         // The applier skips this record. It gets an id of its own, because the event's id would make the
         // real event a duplicate.
@@ -148,6 +152,7 @@ fn to_record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> ConsumerReco
             partition,
             offset,
             event_id: format!("{partition}/{offset}"),
+            // The parser, which this record bypasses, also cuts times at the year 9999.
             at: record.at.min(LAST_TIME),
             is_copy: true,
             ..ConsumerRecord::default()
@@ -156,8 +161,8 @@ fn to_record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> ConsumerReco
     consumer.parser.parse_kafka_record(record)
 }
 
-/// Whether it is the publisher's copy of a dead letter. One that was sent on to the event's own
-/// topic is that event.
+/// Whether the record is the publisher's copy of a dead letter. Header `dead_letter_topic` names the topic that the
+/// event was meant for. A copy that someone has forwarded to that topic counts as the event itself.
 fn is_copy(record: &ConsumerRecord, topic: &str) -> bool {
     record.header("dead_letter_id").is_some() && record.header("dead_letter_topic") != Some(topic)
 }

@@ -27,6 +27,7 @@ pub async fn prepare_positions(
     accepts_gap: bool,
     attempts: StartAttempts,
 ) -> anyhow::Result<()> {
+    // The setting is always there. The record of the first attempt counts only for the same brokers and topic.
     let brokers = kafka.settings.get("bootstrap.servers").unwrap_or_default();
     // With `from = "latest"`, store the time of the first attempt before asking Kafka. If Kafka is down,
     // reading later begins at that time.
@@ -37,11 +38,12 @@ pub async fn prepare_positions(
         first_start::mark_topic_missing(client, consumer).await?;
     }
     let facts = facts?;
-    // The second call returns where a first start begins, or `None` if positions exist by now. Meanwhile
-    // another member may have found the topic missing, just before it was created.
+    // The call returns where a first start begins; with `from = "latest"` that is `None` once positions exist. It is
+    // repeated because another member may meanwhile have found the topic missing, just before it was created.
     let start = first_start::record_attempt(client, consumer, brokers, attempts).await?;
     let topic = &facts.topic;
     match facts.plan(start, accepts_gap) {
+        // The id reveals a recreated topic later. Added partitions and those of an old cluster still lack it.
         StartPlan::Resume => positions::fill_topic_id(client, &consumer.name, topic).await,
         StartPlan::Begin(start) => create_positions(client, kafka, consumer, topic, start).await,
         StartPlan::Stop(missing) => {
@@ -50,16 +52,19 @@ pub async fn prepare_positions(
             Err(positions::gap_error(consumer, &missing.why, missing.remedy))
         }
         StartPlan::Accept(missing, start) => {
+            // `start` is set if the database has no positions although the group has offsets.
             if let Some(start) = start {
                 create_positions(client, kafka, consumer, topic, start).await?;
             }
+            // This moves each position with a gap to the first record that Kafka has.
             positions::accept_gaps(client, &consumer.name, topic, &missing).await
         }
         StartPlan::AskAgain => bail!("the positions have changed during the start"),
     }
 }
 
-/// Reads the positions both before and after it asks Kafka, because other members may move them.
+/// Reads the positions both before and after it asks Kafka, because other members may move them. The plan compares
+/// the earlier ones with the topic's end and the later ones with its beginning, so progress never looks like a gap.
 pub async fn read_facts(
     client: &Client,
     kafka: &Factory,
@@ -101,6 +106,7 @@ async fn create_positions(
             spawn_blocking(move || topics::offsets_since(&kafka, &name, &ranges, time)).await??
         }
     };
+    // This stores the positions, and removes the record of the first attempt.
     first_start::finish(client, consumer, topic, &offsets).await?;
     info!(consumer = consumer.name, from = ?consumer.from, ?beginning, partitions = offsets.len(), "first start");
     Ok(())

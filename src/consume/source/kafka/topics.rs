@@ -30,10 +30,12 @@ pub fn is_topic_missing(error: &anyhow::Error) -> bool {
         .is_some_and(|it| it.is_missing)
 }
 
-/// Makes a client for questions about topics. Blocks.
+/// Makes a client for questions about topics. Its context, `LastFailure`, keeps why a connection failed, and
+/// `LastFailure::explain` adds that cause to an error. Blocks.
 fn client_without_group(
     factory: &Factory,
 ) -> anyhow::Result<kafka::Client<BaseConsumer<LastFailure>>> {
+    // With token authentication, a request without the first token would time out and name no cause.
     factory.wait_for_token()?;
     // Closing a client with a group waits for its coordinator, without a limit.
     let mut factory = factory.clone();
@@ -46,7 +48,8 @@ fn client_without_group(
 /// Asks Kafka for the topics that the login may describe, and sorts them. Blocks.
 pub fn list_topics(factory: &Factory) -> anyhow::Result<Vec<String>> {
     let client = client_without_group(factory)?;
-    let metadata = client.fetch_metadata(None, KAFKA_TIMEOUT);
+    let all_topics = None;
+    let metadata = client.fetch_metadata(all_topics, KAFKA_TIMEOUT);
     let metadata = metadata.map_err(|error| LastFailure::explain(&client, error));
     let metadata = metadata.context("ask Kafka for its topics")?;
     let mut names = Vec::from_iter(metadata.topics().iter().map(|it| it.name().to_owned()));
@@ -54,7 +57,7 @@ pub fn list_topics(factory: &Factory) -> anyhow::Result<Vec<String>> {
     Ok(names)
 }
 
-/// Returns the topic's id, and where each partition begins and ends.
+/// Returns the topic's id if the brokers report one, and where each partition begins and ends.
 pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts> {
     let client = client_without_group(factory)?;
     let metadata = client.fetch_metadata(Some(topic), KAFKA_TIMEOUT);
@@ -88,7 +91,8 @@ pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts>
     })
 }
 
-/// Whether somebody has read the topic as the consumer's group, by the group's offsets. Blocks.
+/// Whether the consumer's group has committed an offset in the topic `name`, and so has read it before. This client
+/// keeps the factory's `group.id`, but does not join the group. Blocks.
 pub fn has_offsets(factory: &Factory, name: &str, topic: &TopicFacts) -> anyhow::Result<bool> {
     let client = factory.create(LastFailure::default());
     let client: kafka::Client<BaseConsumer<LastFailure>> = client.context("make a Kafka client")?;
@@ -103,7 +107,8 @@ pub fn has_offsets(factory: &Factory, name: &str, topic: &TopicFacts) -> anyhow:
         .is_empty())
 }
 
-/// Asks Kafka for the first offset of each partition at this time or later. Blocks.
+/// Asks Kafka for the first offset of each partition at `time` or later, in milliseconds since 1970. The result has
+/// the order of `partitions`. A partition without such a record before its range's end gets that end. Blocks.
 pub fn offsets_since(
     kafka: &Factory,
     topic: &str,
@@ -112,6 +117,7 @@ pub fn offsets_since(
 ) -> anyhow::Result<Vec<i64>> {
     let mut times = TopicPartitionList::new();
     for range in partitions {
+        // `offsets_for_times` takes the time in the place of the offset.
         times.add_partition_offset(topic, range.partition, Offset::Offset(time))?;
     }
     let what = "ask Kafka where the topic ended at the first start";

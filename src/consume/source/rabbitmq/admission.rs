@@ -41,8 +41,9 @@ pub async fn in_time<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow
 pub struct SubscriptionTerms {
     /// Above the configured one while messages of a larger subscription may be in the queue.
     pub prefetch: u16,
-    /// Subscriptions that got messages at this position.
+    /// The earlier subscriptions that got messages at `position`.
     attempts: i32,
+    /// The stored position when these terms were read.
     position: i64,
 }
 
@@ -55,6 +56,8 @@ impl SubscriptionTerms {
         prefetch: u16,
         depth: Option<QueueDepth>,
     ) -> anyhow::Result<SubscriptionTerms> {
+        // The row has 0 `attempts` if the position has moved since they were stored, and a `prefetch` of 0 if there
+        // was no subscription yet.
         let read = statement!("queue/last_subscription", consumer.name);
         let row = read.query_one(client).await?;
         let mut terms = SubscriptionTerms {
@@ -78,6 +81,7 @@ impl SubscriptionTerms {
         }
         if terms.attempts >= PROBE_AFTER {
             let why = || format!("queue {queue} is not read until the database can store events");
+            // The script inserts an inbox row and a dead letter, and rolls back.
             let probe = format!(sql_file!("consumer/queue/probe_storage"), consumer = name);
             let probed = client.batch_execute(&probe).await;
             probed.map_err(explain).with_context(why)?;
@@ -122,7 +126,7 @@ impl SubscriptionTerms {
         }
     }
 
-    /// Returns the terms once all returned messages are settled.
+    /// Returns these terms with a lower `prefetch`. Call it only once all returned messages are settled.
     pub fn lowered_to(self, prefetch: u16) -> SubscriptionTerms {
         SubscriptionTerms { prefetch, ..self }
     }

@@ -47,8 +47,8 @@ pub async fn depth(queue: &QueueSettings) -> anyhow::Result<Option<QueueDepth>> 
     depth
 }
 
-/// Returns `None` if the login may not count them. It uses a channel of its own, because a refusal closes
-/// it.
+/// Counts the queue's messages by a passive declaration, which creates nothing. Returns `None` if the login may not
+/// do that. It uses a channel of its own, because a refusal closes the channel.
 async fn count_messages(
     connection: &Connection,
     queue: &QueueSettings,
@@ -74,7 +74,7 @@ async fn count_messages(
     }
 }
 
-/// Fails if this login may not read the queue. Takes no message.
+/// Returns whether the queue is a RabbitMQ stream. Fails if this login may not read it. Takes no message.
 pub async fn is_stream(queue: &QueueSettings) -> anyhow::Result<bool> {
     let client = open(queue, "walpost:queue", 0).await?;
     let is_stream = await_reply(queue, probe(client.connection(), queue)).await;
@@ -114,6 +114,7 @@ async fn await_reply<T>(
     answer.map_err(|error| explain(queue, &error))
 }
 
+/// Adds advice to the broker's error. For a missing queue it returns [`QueueDeleted`], which callers take as a gap.
 fn explain(queue: &QueueSettings, error: &lapin::Error) -> anyhow::Error {
     let cause = format!("queue {}: {}", queue.name, describe(error));
     let fix = match reply_code(error) {

@@ -49,7 +49,7 @@ const PAUSE: Duration = Duration::from_secs(1);
 pub struct QueueFeed {
     pub runtime: Arc<ConsumerRuntime>,
     pub queue: QueueSettings,
-    /// The offset of the first message.
+    /// The offset that the subscriber gives to the first message: the worker's position at its take-over.
     pub position: i64,
     /// Bounded by `consumer.prefetch`.
     pub records: UnboundedSender<ConsumerRecord>,
@@ -94,6 +94,7 @@ pub async fn run(
     let pool = runtime.new_pool();
     loop {
         let mut lock = QueueLock::new(runtime);
+        // After a signal this returns `None` at once, so it also ends the loop after a term.
         let Some(acquired) = shutdown.until_requested(lock.acquire()).await else {
             return Ok(());
         };
@@ -119,6 +120,7 @@ async fn run_term(
     let mut feed = Some(QueueFeed {
         runtime: runtime.clone(),
         queue: queue.clone(),
+        // The take-over replaces this placeholder.
         position: 0,
         records: to_worker,
         committed: from_worker,
@@ -140,9 +142,11 @@ async fn run_term(
                     subscriber.spawn(run_subscriber(QueueFeed { position, ..feed }).in_current_span());
                     let _ = started.send(());
                 }
+                // A queue has no periodic work here, and only a Kafka reader reports an offset gap.
                 Ok(WorkerEvent::Tick | WorkerEvent::GapStored) => {}
                 Err(stop) => break Err(stop),
             },
+            // A subscriber that ends with `Ok` has met an unreadable message. The term goes on, and stays unready.
             Some(Ok(Err(stop))) = subscriber.join_next() => break Err(stop),
         }
     };
@@ -155,6 +159,7 @@ async fn run_term(
         subscriber.shutdown().await;
         is_clean
     };
+    // Clean means that the worker ended within its grace. A second signal ends the wait, with `None`.
     let is_clean = shutdown.until_forced(finish).await.unwrap_or(false);
     runtime.retain_partitions(|_| false);
     runtime.status.clear_failure(Component::Queue);

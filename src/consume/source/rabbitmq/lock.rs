@@ -24,7 +24,7 @@ use crate::{
 /// A process that is paused or cut off loses the lock.
 const SETTINGS: &str = "-c idle_session_timeout=15s";
 
-/// Between two requests for the lock. For its holder they keep the session alive.
+/// The pause between two requests for the lock. The holder repeats them to keep its session from going idle.
 const EVERY: Duration = Duration::from_secs(1);
 
 /// A session that gives no answer for this long is replaced.
@@ -43,7 +43,8 @@ struct LockSession(Client, AbortHandle);
 
 impl Drop for LockSession {
     fn drop(&mut self) {
-        self.1.abort();
+        let LockSession(_, connection_task) = self;
+        connection_task.abort();
     }
 }
 
@@ -61,7 +62,7 @@ impl<'a> QueueLock<'a> {
     pub async fn acquire(&mut self) -> Result<(), Stop> {
         if !self.is_ours().await? {
             info!("another process reads the queue; standing by");
-            // A standby counts as ready.
+            // A standby counts as ready, and `/ready` otherwise waits for a subscription.
             self.status.mark_joined();
             while !self.is_ours().await? {
                 sleep(EVERY).await;
@@ -96,6 +97,7 @@ impl<'a> QueueLock<'a> {
         }
     }
 
+    /// Runs `pg_try_advisory_lock`, which also returns true if this session has the lock already.
     async fn try_lock(&mut self) -> Result<bool, Failure> {
         let session = match self.session.take() {
             Some(session) => session,

@@ -16,7 +16,7 @@ use crate::{
     sink::rabbitmq::connect::{describe, reply_code},
 };
 
-/// More than a queue can have arguments that the broker compares.
+/// Each declaration corrects one argument, and the broker compares fewer arguments than this.
 const MOST_ATTEMPTS: usize = 20;
 
 /// The first guess, as the manual recommends it: each refusal is a line in the broker's log.
@@ -37,7 +37,8 @@ pub async fn arguments(queue: &QueueSettings) -> anyhow::Result<QueueArguments> 
 }
 
 async fn find(connection: &Connection, queue: &QueueSettings) -> anyhow::Result<QueueArguments> {
-    // A declaration would create a queue that is missing.
+    // A declaration would create a queue that is missing, so count its messages first, which fails then. The count
+    // is `None` if the login is refused.
     await_reply(queue, count_messages(connection, queue))
         .await?
         .context(NOT_ALLOWED)?;
@@ -59,7 +60,7 @@ async fn find(connection: &Connection, queue: &QueueSettings) -> anyhow::Result<
     bail!("RabbitMQ refuses each declaration of it")
 }
 
-/// Returns the refusal, if there is one.
+/// Declares the queue with the guessed arguments. Returns the broker's refusal, or `None` if they match.
 async fn declare(
     connection: &Connection,
     queue: &QueueSettings,

@@ -26,7 +26,8 @@ const DELIVERY_COUNT: &str = "x-delivery-count";
 /// the year 5138, and as milliseconds 1973.
 const MOST_SECONDS: i64 = 100_000_000_000;
 
-/// `suffix` is random for each subscription. It goes into the fallback id of a message without an id.
+/// Converts the message. `suffix` is random for each subscription. It makes the fallback id of a message without an
+/// id unique, as offsets can repeat after a restart.
 pub fn record(consumer: &Consumer, delivery: Delivery, offset: i64, suffix: u64) -> ConsumerRecord {
     let mut headers = headers(&delivery);
     let mut take = |name: &str| {
@@ -52,6 +53,7 @@ pub fn record(consumer: &Consumer, delivery: Delivery, offset: i64, suffix: u64)
         value: Some(without_bom(delivery.data)).filter(|body| !(is_tombstone && body.is_empty())),
         ..ConsumerRecord::default()
     };
+    // The parser reads the event's id, type, scope and version, and the key if it is configured elsewhere.
     consumer.parser.parse_queue_message(record, suffix)
 }
 
@@ -156,6 +158,7 @@ fn to_json(value: &AMQPValue) -> Value {
     }
 }
 
+/// Converts a timestamp in any unit from seconds to nanoseconds. Its magnitude shows the unit.
 fn milliseconds(timestamp: u64) -> i64 {
     let mut time = i64::try_from(timestamp).unwrap_or(i64::MAX);
     if time < MOST_SECONDS {

@@ -56,7 +56,8 @@ struct Subscriber {
     host: usize,
 }
 
-/// Reads until `feed.stop`, over as many connections as that takes. Fails if the queue was deleted.
+/// Reads until `feed.stop`, over as many connections as that takes. Fails if the queue was deleted. At an unreadable
+/// message it returns `Ok` early, and leaves the failure recorded for `/ready`.
 pub async fn run_subscriber(feed: QueueFeed) -> Result<(), Stop> {
     // If this task panics, the process ends.
     let _vital = Vital;
@@ -90,6 +91,7 @@ pub async fn run_subscriber(feed: QueueFeed) -> Result<(), Stop> {
         if is_new {
             warn!("{why}; trying again");
         }
+        // `until` returns `None` if the stop comes first.
         if until(&stop, subscriber.pause(first)).await.is_none() {
             return Ok(());
         }
@@ -103,6 +105,7 @@ impl Subscriber {
     async fn wait_until_settled(&mut self, first: i64) {
         let next = self.next;
         if next > first {
+            // This channel has the position of the worker's last commit.
             let committed = &mut self.feed.committed;
             if committed.wait_for(|at| *at >= next).await.is_err() {
                 // The worker has ended, and the driver stops this task next.
@@ -216,12 +219,16 @@ impl Subscriber {
         // counted.
         let subscribed = QueueSubscription::subscribe(connection, queue, terms, self.next);
         let subscription = subscription.insert(await_reply(queue, subscribed).await?);
+        // Messages are sure to come if some are ready, and no other consumer can take them.
         let has_messages = depth.is_some_and(|depth| depth.ready > 0 && depth.consumers == 0);
         let stored = in_time(terms.store(&database, consumer, has_messages)).await;
         drop(database);
         info!(host = client.host(), "subscribed to the queue");
+        // This ends the wait of `/ready` for a subscription.
         runtime.status.count_assignment();
         runtime.status.clear_failure(Component::Queue);
+        // A failed store does not end the subscription, which would return its messages. `run` tries it again at the
+        // first delivery.
         let is_counted = has_messages && stored.is_ok();
         let ended = subscription
             .run(connection, &mut self.feed, is_counted)

@@ -74,6 +74,7 @@ enum Phase {
 pub struct QueueSubscription {
     channel: Channel,
     deliveries: lapin::Consumer,
+    /// Has the `prefetch` in use, which can exceed the configured one, and the count of earlier subscriptions.
     terms: SubscriptionTerms,
     phase: Phase,
     /// A channel numbers its deliveries from 1, so the message at this offset has tag 1.
@@ -82,7 +83,7 @@ pub struct QueueSubscription {
     next: i64,
     /// When each unacknowledged message arrived.
     arrivals: VecDeque<Instant>,
-    /// Makes the names of messages without an id unique.
+    /// Makes the fallback ids of messages without an id unique, as offsets can repeat after a restart.
     suffix: u64,
 }
 
@@ -136,6 +137,7 @@ impl QueueSubscription {
         mut is_counted: bool,
     ) -> anyhow::Result<SubscriptionEnd> {
         let (queue, began) = (&feed.queue.clone(), Instant::now());
+        // This stream counts the queue at once, and then periodically. It yields `None` if a count fails or is denied.
         let mut depths = pin!(unfold(Duration::ZERO, |pause| async move {
             sleep(pause).await;
             let depth = await_reply(queue, count_messages(connection, queue)).await;
@@ -151,6 +153,7 @@ impl QueueSubscription {
             if is_stopping {
                 return Ok(SubscriptionEnd::Stopped);
             }
+            // `next == first`: no message came, so the worker has nothing to commit.
             if self.phase == Phase::Settling && (self.next == self.first || position >= self.next) {
                 return Ok(SubscriptionEnd::Drained);
             }
@@ -161,6 +164,7 @@ impl QueueSubscription {
                 () = feed.stop.cancelled() => {}
                 Ok(()) = feed.committed.changed() => {}
                 Some(depth) = depths.next() => {
+                    // For the lag, the queue ends after the messages that are not delivered yet.
                     feed.runtime.status.set_end(PARTITION, depth.map(|depth| self.next + depth.ready));
                     has_all = began.elapsed() >= COUNT_EVERY
                         && depth.is_none_or(|depth| depth.ready == 0 && depth.consumers == 1);
@@ -188,6 +192,8 @@ impl QueueSubscription {
         }
     }
 
+    /// Passes the message to the worker under the next offset. Fails if its tag does not match that offset, because
+    /// `acknowledge` computes tags from offsets.
     fn hand_over(&mut self, feed: &QueueFeed, delivery: Delivery) -> anyhow::Result<()> {
         let tag = (self.next - self.first + 1).cast_unsigned();
         anyhow::ensure!(
@@ -248,6 +254,7 @@ impl QueueSubscription {
     }
 }
 
+/// Returns [`UnreadableMessage`] if a message has broken the connection, and otherwise the broker's error with advice.
 fn failure(queue: &QueueSettings, error: &lapin::Error) -> anyhow::Error {
     let cause = if matches!(error.kind(), ErrorKind::ParsingError(_)) {
         "probably with a property or a header's name that is not UTF-8"
