@@ -5,6 +5,9 @@
 //! A record that lacks its id or its version gets a `fault`, and becomes a dead letter. Without an
 //! id it is stored under the *fallback id* `PARTITION/OFFSET`. Once `consumer.event_id` is corrected,
 //! the partition's next take-over replaces that by the real id, which [`EventParser::read_id`] finds.
+//!
+//! A key or a value is *encoded* if it is in Confluent's wire format. The parse functions take it as it is, and
+//! [`EventParser::decode`] later turns it into JSON. An [`Attribute`] names a header or a field of that JSON.
 
 pub mod attribute;
 pub mod decoder;
@@ -31,7 +34,7 @@ use crate::{
     },
 };
 
-/// In bytes. An id and its suffix must fit into an index entry.
+/// In bytes. An id's longer name must fit into an index entry.
 const LONGEST_ID: usize = 1000;
 
 /// Later times are cut to this one: 9999-12-31, in milliseconds.
@@ -49,11 +52,13 @@ pub struct EventParser {
     queue: Option<String>,
     /// Where a queue's messages have their key. `None`: in the header that the publisher uses.
     key: Option<Attribute>,
+    /// Shared by the clones, so that the warning is logged once.
     no_key_warning: Arc<Once>,
 }
 
 impl EventParser {
     pub fn new(config: &Config, section: &config::Consumer, is_queue: bool) -> Self {
+        // An empty name means that the setting is not used.
         let optional = |name: &str| (!name.is_empty()).then(|| Attribute::new(name));
         EventParser {
             event_id: Attribute::new(&section.event_id),
@@ -77,6 +82,7 @@ impl EventParser {
             self.read_key(&mut record);
         }
         let mut record = read_attributes(record, &self.event_id, &self.event_type);
+        // A fault here means that it has the fallback id.
         if record.fault.is_some() {
             record.event_id = format!("{}@{suffix:x}", record.event_id);
         }
@@ -125,7 +131,8 @@ impl EventParser {
         Ok(self.read_scope_and_version(record))
     }
 
-    /// Returns the id of a stored dead letter, given the text of its id header and its value.
+    /// Returns the id of a stored dead letter, given the text of its id header and its value. `None`: neither has a
+    /// valid id, or the value cannot be decoded now.
     pub async fn read_id(&self, header: Option<&str>, value: Option<&[u8]>) -> Option<String> {
         let mut json = None;
         // If the registry is down or the value cannot be decoded, the value is read as it is stored. An
@@ -144,6 +151,7 @@ impl EventParser {
         self.key.as_ref().filter(|key| key.is_in_payload())
     }
 
+    /// Replaces a queue message's key by the attribute that `consumer.key` names, if that is set.
     fn read_key(&self, record: &mut ConsumerRecord) {
         let (Some(queue), Some(key)) = (&self.queue, &self.key) else {
             return;
@@ -160,6 +168,7 @@ impl EventParser {
     }
 
     fn read_scope_and_version(&self, mut record: ConsumerRecord) -> ConsumerRecord {
+        // The scope is header `aggregate_type`. In a queue, `walpost_topic` stands in if that is missing.
         let mut scopes = scope_headers(self.queue.is_some()).iter();
         record.scope = scopes.find_map(|name| Some(record.header(name)?.to_owned()));
         // If the key is a field of the value, a dead letter that was stored undecoded has no key yet.
@@ -189,13 +198,14 @@ fn read_attributes(
     let fallback = || format!("{}/{}", record.partition, record.offset);
     let occurred_at = record.header(OCCURRED_AT);
     let occurred_at = occurred_at.and_then(|text| text.parse::<Timestamp>().ok());
+    // `record.at` is the broker's timestamp, or else the time at which the record was read.
     let at = occurred_at.map_or(record.at, |at| at.as_millisecond());
     ConsumerRecord {
         event_id: event_id.map_or_else(fallback, Cow::into_owned),
         event_type: event_type.read(&record).map(Cow::into_owned),
         at: at.clamp(0, LAST_TIME),
-        // The publisher sets these headers on an event that it sends again. They matter if that event may be
-        // older than the inbox.
+        // The publisher sets these headers on an event that it sends again; the first says that it lacks the
+        // original time. They matter if that event may be older than the inbox.
         is_undated: record.header("walpost_time") == Some("unknown"),
         is_replay: record.header(WALPOST_REPLAY).is_some(),
         fault,
@@ -241,9 +251,10 @@ fn cannot_have(record: &ConsumerRecord, attribute: &Attribute) -> bool {
     attribute.is_in_payload() && record.value.is_none()
 }
 
-/// Whether the id is `PARTITION/OFFSET`. `--accept-gap` may have appended `@…`, and moved the dead
-/// letter to another partition.
+/// Whether the id is `PARTITION/OFFSET`. A queue or `--accept-gap` may have appended `@…`. The latter may also have
+/// moved the dead letter to another partition, so only the offset is compared.
 pub fn has_fallback_id(record: &ConsumerRecord) -> bool {
+    // `split` always has a first part.
     let fallback = record.event_id.split('@').next().unwrap_or_default();
     fallback.split_once('/').is_some_and(|(partition, offset)| {
         partition.parse::<u32>().is_ok() && offset.parse() == Ok(record.offset)

@@ -21,10 +21,12 @@ pub trait Applier: Send {
     /// Returns the number of queued records from the position on.
     fn waiting(&self) -> usize;
 
-    /// Returns how often the record at the position has failed.
+    /// Returns how often the record at the position has failed transiently. The worker reads further ahead by that,
+    /// so that calls for other records can tell a bad event from an outage.
     fn head_failures(&self) -> u32;
 
-    /// Lets the caller advance the position while no record is queued.
+    /// Lets the caller move the position past offsets without records, such as Kafka's transaction markers. It may
+    /// do so only while no record is queued.
     fn ownership(&mut self) -> &mut Ownership;
 }
 
@@ -38,12 +40,14 @@ pub struct ApplySettings {
     pub transaction: Duration,
     /// The longest delay before each automatic retry of a dead letter.
     pub retry_after: Vec<Duration>,
+    /// Whether an event waits for the missing versions of its aggregate.
     pub version_gaps: VersionGaps,
 }
 
 impl ApplySettings {
     /// Draws the delay for a dead letter with this many failed retries. `None`: no retry is left.
     pub(super) fn retry_delay(&self, attempts: u32, random: &mut Random) -> Option<Duration> {
+        // The delay is random, between zero and `retry_after[attempts]`.
         rule::pause(&self.retry_after, attempts as usize, random)
     }
 }

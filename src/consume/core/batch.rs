@@ -1,6 +1,9 @@
 //! Collects what one transaction settles. [`SettledBatch`] has what must be stored before the commit:
 //! new dead letters and applied versions. [`BatchSummary`] has the counts for the log, the metrics and
 //! `dead_letters.guard`, which stops a consumer if too many events fail. They are reported after the commit.
+//!
+//! A *copy* is a record that is no event: a publisher's receipt, or the copy of a dead letter that a publisher
+//! sends to `dead_letters.topic`. A consumer meets copies if its topic pattern matches such a topic, and skips them.
 
 use std::{collections::HashSet, time::Duration};
 
@@ -18,7 +21,6 @@ use crate::core::dead_letter::messages::Fault;
 pub struct BatchSummary {
     pub applied: u64,
     pub duplicates: SkippedEvents,
-    /// Copies of a publisher's dead letters, and its receipts.
     pub copies: SkippedEvents,
     /// Events and dead letters that were skipped because a higher version was applied.
     pub stale: SkippedEvents,
@@ -86,18 +88,19 @@ impl SkippedEvents {
 pub(super) struct SettledBatch<'a> {
     letters: Vec<NewDeadLetter<'a>>,
     unclaimed: Vec<&'a ConsumerRecord>,
-    /// The versions of the applied events.
+    /// The highest version of each aggregate among the events that this batch has applied.
     versions: VersionGuard,
     summary: BatchSummary,
 }
 
 impl<'a> SettledBatch<'a> {
+    /// Counts a record that the handler has applied, and keeps its version for `store_versions`.
     pub fn apply(&mut self, record: &ConsumerRecord) {
         self.summary.applied += 1;
         self.versions.raise(record);
     }
 
-    /// Counts a letter that was applied, with its version.
+    /// Does the same for a dead letter. `version` has only that letter's aggregate and version, if it has one.
     pub fn apply_letter(&mut self, version: &VersionGuard) {
         self.summary.applied += 1;
         self.versions.merge(version);
@@ -115,9 +118,12 @@ impl<'a> SettledBatch<'a> {
     ) -> Result<(), S::Error> {
         let waiting = self.letters.iter().filter(|letter| letter.is_gap());
         let waiting: Vec<_> = waiting.map(|letter| letter.record).collect();
-        // `stored` has the applied versions of the waiting records' aggregates, including this batch's.
+        // This writes the batch's versions, and makes the stored gap letters due that waited for them. The new gap
+        // letters are not in the table yet, so it also locks and reads the versions of their aggregates: this batch
+        // or another partition's worker may have applied the missing one meanwhile.
         let stored = self.versions.store(store, &waiting, gaps).await?;
         for letter in self.letters.iter_mut().filter(|letter| letter.is_gap()) {
+            // Without a delay, a gap letter waits until a later transaction stores the missing version.
             letter.retry_after = stored.has_no_gap(letter.record).then_some(Duration::ZERO);
         }
         Ok(())
@@ -127,8 +133,9 @@ impl<'a> SettledBatch<'a> {
         &self.letters
     }
 
-    /// Returns the records whose ids must not stay in the inbox: the publisher's receipts and copies, and
-    /// repeats of events that are older than the inbox. The original record may still come.
+    /// Returns the records whose ids must not stay in the inbox: copies, and repeats of events that are older than
+    /// the inbox. A repeat without a key can go to another partition than its original, and be read first. Its id
+    /// would then make the original a duplicate.
     pub fn unclaimed(&self) -> &[&'a ConsumerRecord] {
         &self.unclaimed
     }
@@ -137,7 +144,8 @@ impl<'a> SettledBatch<'a> {
         self.summary
     }
 
-    /// Settles a record without a call, and updates `facts` for the later records of its key.
+    /// Settles a record without a call, and updates `facts` for the later records of its key. `action` is what
+    /// `facts` decided for the record, and must not be `Call`.
     pub fn settle(
         &mut self,
         action: RecordAction,
@@ -157,10 +165,14 @@ impl<'a> SettledBatch<'a> {
             }
             RecordAction::Wait(wait @ WaitReason::Version(_)) => {
                 self.summary.gaps.add(&record.event_id);
-                // A gap letter does not hold its key, or the missing version could not pass.
+                // A gap letter does not hold its key, or the missing version could not pass. But later records of
+                // its aggregate with the same version or a higher one must now wait behind it, as gap letters too.
+                // It gets its id only when it is inserted.
                 let letter_id = None;
                 facts.versions.add_gap_letter(record, letter_id);
-                self.add_letter(record, DeadLetterCause::Waits(wait), None);
+                // `store_versions` decides whether it is due.
+                let retry_after = None;
+                self.add_letter(record, DeadLetterCause::Waits(wait), retry_after);
             }
             RecordAction::Wait(wait) => {
                 // An event that waits for an operator has a fault. One behind a dead letter has none.
@@ -172,11 +184,15 @@ impl<'a> SettledBatch<'a> {
                     self.summary.old_replays.insert(record.event_id.clone());
                 }
                 facts.hold(record);
-                self.add_letter(record, DeadLetterCause::Waits(wait), None);
+                // No timer starts its retry: the end of the dead letter before it does, or an operator.
+                let retry_after = None;
+                self.add_letter(record, DeadLetterCause::Waits(wait), retry_after);
             }
             RecordAction::Reject => {
                 let fault = record.fault.clone().expect("it was refused for its fault");
-                self.fail(record, fault, None, facts);
+                // An invalid record would fail an automatic retry in the same way.
+                let retry_after = None;
+                self.fail(record, fault, retry_after, facts);
             }
             RecordAction::Call => unreachable!("a record that is called is settled by its answer"),
         }

@@ -78,7 +78,10 @@ pub struct FailureHistory {
     postponed: u32,
     /// The newest call when the event first failed. An answer to it, or to an older one, may predate the failure.
     call_at_first_failure: u64,
+    /// The value of `HandlerHealth::events_answered` at that time.
     answers_at_first_failure: usize,
+    /// When `retry_limit` began to count: at the first failure or the last rate limit. Without either, when the
+    /// event was first postponed.
     since: Instant,
     /// It stays blamed if the transaction of its letter is rolled back.
     is_blamed: bool,
@@ -111,6 +114,7 @@ impl HandlerHealth {
         }
     }
 
+    /// Whether so many calls for records have failed in a row that handler `http` sends only one at a time.
     pub fn is_down(&self) -> bool {
         self.failures_in_a_row >= MINIMUM_TRIES
     }
@@ -136,6 +140,7 @@ impl HandlerHealth {
         now: Instant,
         limit: Duration,
     ) -> FailureHistory {
+        // The code is a SQLSTATE, whose first two characters are its class. A shorter code is in no resource class.
         let class = fault.code.get(..2).unwrap_or_default();
         let most = if RESOURCE_CLASSES.contains(&class) {
             MOST_BLAMED_FOR_RESOURCE
@@ -172,7 +177,8 @@ impl HandlerHealth {
             && answers >= failing.div_ceil(LETTERS_PER_ANSWER)
     }
 
-    /// `may_compare`: whether answers to other events can blame this one.
+    /// Counts a record's failure towards an outage, and as a try. `may_compare`: whether answers to other events
+    /// can blame this one.
     fn record_failure(
         &mut self,
         before: Option<&FailureHistory>,
@@ -188,6 +194,7 @@ impl HandlerHealth {
         self.count_try(before, may_compare && !is_outage, now, limit)
     }
 
+    /// Returns the history with one more try. It is blamed by comparison with other events, or else after `limit`.
     fn count_try(
         &mut self,
         before: Option<&FailureHistory>,
@@ -196,6 +203,7 @@ impl HandlerHealth {
         limit: Duration,
     ) -> FailureHistory {
         let mut history = before.copied().unwrap_or(FailureHistory::new(now));
+        // This is its first failure. An earlier history has only postponed calls.
         if history.tries == 0 {
             (history.call_at_first_failure, history.since) = (self.last_begun, now);
             history.answers_at_first_failure = self.events_answered;

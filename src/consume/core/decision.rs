@@ -3,6 +3,9 @@
 //!
 //! The inbox has the ids of settled events. The clean-up removes them after `consumer.keep`, so an
 //! older event cannot be recognised as a duplicate, and waits for an operator.
+//!
+//! An event's time is `record.at`: its header `occurred_at`, or else the broker's timestamp. A record is *undated*
+//! if the publisher has sent it again without knowing its original time, so its event may be of any age.
 
 use std::collections::{HashMap, HashSet};
 
@@ -23,12 +26,16 @@ pub struct InboxFacts {
     pub names: HashMap<i64, String>,
     /// The ids, or longer names, that have a dead letter, open or closed.
     pub with_letter: HashSet<String>,
-    /// Keys with an open letter other than a gap letter, and the scopes of those letters.
+    /// Keys with an open letter other than a gap letter, and the scopes of those letters. `None`: a letter without
+    /// a scope.
     pub held: HashMap<Vec<u8>, Vec<Option<String>>>,
-    /// The time of the newest event that the clean-up removed from this partition's inbox, and from
-    /// that of any partition. In milliseconds since 1970.
+    /// The time of the newest event that the clean-up removed from this partition's inbox, in milliseconds since
+    /// 1970. `None`: it has removed none. Once partitions were added, keys have moved, and this covers all
+    /// partitions.
     pub forgotten: Option<i64>,
+    /// The same for all partitions.
     pub forgotten_anywhere: Option<i64>,
+    /// The highest applied versions of the records' aggregates, and their gap letters.
     pub versions: VersionGuard,
 }
 
@@ -36,10 +43,12 @@ pub struct InboxFacts {
 pub enum RecordAction {
     /// Its event is in the inbox.
     Duplicate,
-    /// It is older than the inbox, but its event has a dead letter. Its id must not stay in the inbox:
-    /// without a key, the record that it repeats may still come in another partition.
+    /// It is older than the inbox, but its event has a dead letter. Its id must not stay in the inbox. Without a
+    /// key, a repeat can go to another partition than the original record, and be read first. The id would then
+    /// make the original a duplicate.
     Repeated,
-    /// It is a publisher's receipt or copy of a dead letter. Its id does not stay in the inbox either.
+    /// It is no event, but a publisher's receipt, or the copy of a dead letter that a publisher sends to
+    /// `dead_letters.topic`. It is skipped, and its id does not stay in the inbox either.
     Copy,
     /// A higher version of its aggregate was applied, so it is skipped.
     Stale,
@@ -105,12 +114,15 @@ impl NewDeadLetter<'_> {
     /// Returns its first status. Without an automatic retry it is `dead`, so that an alert finds it.
     pub fn status(&self) -> Status {
         if self.cause == DeadLetterCause::Waits(WaitReason::Held) {
+            // This is `held`. The store makes it `replaying` instead if no open dead letter holds its key.
             let is_held = true;
             return rule::first_status(is_held);
         }
+        // A gap letter needs no retry time, because storing the missing version makes it due.
         if self.is_gap() {
             return Status::Pending;
         }
+        // This is `pending` with a delay, and `dead` without one.
         rule::after_failure(self.retry_after).target()
     }
 
@@ -121,6 +133,7 @@ impl NewDeadLetter<'_> {
 }
 
 impl InboxFacts {
+    /// Returns what happens to the record. The first rule that matches decides.
     pub fn decide(&self, record: &ConsumerRecord) -> RecordAction {
         if record.is_copy {
             return RecordAction::Copy;
@@ -150,16 +163,21 @@ impl InboxFacts {
         if record.fault.is_some() {
             return RecordAction::Reject;
         }
+        // A missing scope matches any scope, so a dead letter that was stored without one still holds its key.
         let holds = |scope: &&Option<String>| may_equal(scope.as_ref(), record.scope.as_ref());
         let holder = |key: &[u8]| self.held.get(key)?.iter().find(holds);
         // `behind` returns what `holder` finds, and `None` for a record without a key.
         match rule::behind(record.key.as_deref(), holder) {
+            // Its version is judged only at its retry, as the dead letter before it may have the missing one.
             Some(_) => RecordAction::Wait(WaitReason::Held),
-            // The broker may soon drop this record. Nothing holds its key, so its dead letter is due at once.
+            // RabbitMQ has redelivered this message so often that the queue's delivery limit may drop it, so it is
+            // saved before any call. Nothing holds its key, so its dead letter is due at once. That retry judges
+            // its version, so `Gap` and `Late` are only postponed.
             None if record.must_be_stored => RecordAction::Wait(WaitReason::Held),
             None => match verdict {
                 VersionVerdict::Gap(missing) => RecordAction::Wait(WaitReason::Version(missing)),
                 VersionVerdict::Late(applied) => RecordAction::Wait(WaitReason::Late(applied)),
+                // `Stale` has returned above.
                 VersionVerdict::Apply | VersionVerdict::Stale => RecordAction::Call,
             },
         }

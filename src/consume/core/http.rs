@@ -92,6 +92,7 @@ pub struct HttpApplier {
     scheduler: DeadLetterScheduler,
     /// When to poll for due dead letters. `None`: at once, because a result may have made some due.
     next_poll: Option<Instant>,
+    /// Numbers the requests, and tells from their results whether the handler is down or an event is to blame.
     health: HandlerHealth,
     /// While the handler is down, no record is sent before this.
     next_probe: Option<Instant>,
@@ -164,6 +165,7 @@ impl HttpApplier {
         store: &mut S,
         now: Instant,
     ) -> Result<HttpStep, S::Error> {
+        // `None` compares below any time, here and for `next_probe`.
         let must_poll = self.next_poll <= Some(now);
         let room = self.room_for_letters(now);
         if self.has_uncommitted_results() {
@@ -177,10 +179,12 @@ impl HttpApplier {
             let in_flight: Vec<_> = self.letters.keys().copied().collect();
             match store.has_due_letter(&self.ownership, &in_flight).await? {
                 None => return Ok(HttpStep::Fenced),
+                // No other dead letter is due.
                 Some(false) => {
                     self.scheduler.reset(&in_flight);
                     self.next_poll = Some(now + POLL_EVERY);
                 }
+                // One is due, but no request may begin for it now.
                 Some(true) if room == 0 => {}
                 Some(true) => match self.run_transaction(store, room, now).await? {
                     HttpStep::Idle => {}
@@ -214,6 +218,8 @@ impl HttpApplier {
         }
         let failed_retries = 0;
         let retry_delay = || self.settings.retry_delay(failed_retries, &mut self.random);
+        // `batch` has the records' results, and `claims` the records whose ids go into the inbox. The claim's facts
+        // are not needed: the lookups have already decided about these records.
         let (mut batch, claims) = self.queue.uncommitted(retry_delay);
         if !claims.is_empty() {
             store.claim(&claims).await?;
@@ -224,6 +230,8 @@ impl HttpApplier {
 
         let mut due = Vec::new();
         if room > 0 {
+            // A dead letter waits while a request of its key is in flight. A gap letter also waits for queued
+            // records with a lower version, and for new dead letters of its key that are not stored yet.
             let must_wait = |letter: &DueDeadLetter| {
                 let key = &letter.record.key;
                 let has_key = |it: &LetterRetry| it.key == *key && it.outcome.is_none();
@@ -238,6 +246,7 @@ impl HttpApplier {
             due = locked.await?;
         }
         let locked = due.len();
+        // The scheduler has returned fewer than were asked for, so the next poll can wait.
         if locked < room {
             self.next_poll = Some(now + POLL_EVERY);
         }
@@ -261,6 +270,7 @@ impl HttpApplier {
         if locked == 0 && !new_letters.iter().any(|letter| letter.is_gap()) {
             next = self.next_lookup(now);
         }
+        // The position passes the leading records that have a result, and stays if the first has none.
         let position = self.queue.next_position().unwrap_or(self.position());
         let advanced = self.ownership.at(position);
         let records = self.queue.records(&next);
@@ -274,6 +284,7 @@ impl HttpApplier {
         self.mark_committed(outcomes);
         let mut requests = self.start_records(&next, facts, now);
         requests.extend(due.into_iter().map(|it| self.start_letter(it, now)));
+        // This comes last, because it shifts the indexes that `next` has.
         self.queue.remove_before(position);
         Ok(HttpStep::Worked(summary, requests))
     }
@@ -287,8 +298,8 @@ impl HttpApplier {
         self.queue.mark_committed();
     }
 
-    /// Returns the requests for the records at these indexes in the queue. A record that needs no
-    /// request, such as a duplicate, gets its result at once.
+    /// Returns the requests for the records at these indexes in the queue. A record that needs no request, such as
+    /// a duplicate, gets its result at once. One that finds no room stays queued for another lookup.
     fn start_records(&mut self, looked_up: &[usize], facts: InboxFacts, now: Instant) -> Requests {
         if looked_up.is_empty() {
             return Vec::new();
@@ -328,8 +339,10 @@ impl HttpApplier {
     /// Returns how many requests for dead letters may begin.
     fn room_for_letters(&self, now: Instant) -> usize {
         let is_urgent = self.queue.head().is_some_and(|it| it.record.must_be_stored);
+        // Dead letters also run outside their turn if no record could be sent instead.
         let has_turn =
             self.scheduler.has_turn() || self.is_paused(now) || self.candidates(1, now).is_empty();
+        // `may_run` is false during a `Retry-After` that pauses all dead letters.
         if is_urgent || !has_turn || !self.scheduler.may_run(now) {
             return 0;
         }
@@ -338,7 +351,7 @@ impl HttpApplier {
 
     /// Returns the indexes in the queue of the records to look up.
     fn next_lookup(&self, now: Instant) -> Vec<usize> {
-        // Records that the broker may soon drop are stored without a request, even in an outage.
+        // Urgent records are stored without a request, even in an outage.
         let urgent = self.queue.urgent();
         match self.room_for_records(now) {
             room if room > 0 && urgent.is_empty() => self.candidates(room, now),
@@ -382,6 +395,7 @@ impl HttpApplier {
         };
         let limit = self.settings.retry_limit;
         let verdict = request.judge(result, &mut self.health, &mut self.scheduler, limit, now);
+        // `Retry-After` pauses all dead letters if it answers one of them, or if the handler is down.
         if let (RequestVerdict::Retry(_), Some(pause)) = (&verdict, pause)
             && (matches!(event, EventRef::DeadLetter(_)) || self.health.is_down())
         {
@@ -401,6 +415,7 @@ impl HttpApplier {
 
     /// Takes back a request that was not sent. Its event is looked up again.
     pub fn record_not_sent(&mut self, event: EventRef) {
+        // `Queued(None)` has no pause. A dead letter is still due in the table.
         match event {
             EventRef::Offset(offset) => self.queue.entry(offset).state = RecordState::Queued(None),
             EventRef::DeadLetter(id) => drop(self.letters.remove(&id)),
@@ -426,6 +441,8 @@ impl HttpApplier {
         })
     }
 
+    /// Keeps the event's result for the next commit, or schedules its next try. A record waits at least
+    /// `least_pause` for that.
     fn apply_verdict(
         &mut self,
         event: EventRef,
@@ -456,6 +473,7 @@ impl HttpApplier {
         self.next_poll = None;
         if !matches!(verdict, RequestVerdict::Applied) {
             self.scheduler.end_turn();
+            // After a long run of failures, the scheduler takes the due dead letters from the other end.
             self.scheduler.record_failed_call(letter.began, now);
         }
         letter.outcome = Some(match verdict {

@@ -23,12 +23,14 @@ use crate::core::sink::rabbitmq::message::SCOPES;
 /// Characters of a scope in a name, which must fit into an index entry.
 const SCOPE_IN_NAME: usize = 200;
 
-/// Returns the headers that can be a record's scope; the first that it has counts.
+/// Returns the headers that can be a record's scope; the first that it has counts. They are `aggregate_type` and,
+/// only in a queue, `walpost_topic`.
 pub fn scope_headers(is_queue: bool) -> &'static [&'static str] {
     if is_queue { &SCOPES } else { &SCOPES[..1] }
 }
 
-/// Whether two scopes, or two keys, can be equal. In SQL it is `coalesce(a = b, true)`.
+/// Whether two scopes, or two keys, can be equal. `None` is not known, and matches anything. In SQL it is
+/// `coalesce(a = b, true)`.
 pub fn may_equal<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
     one.zip(other).is_none_or(|(one, other)| one == other)
 }
@@ -57,6 +59,7 @@ pub struct Aggregate {
 pub struct EventIdentity<'a> {
     pub id: &'a str,
     pub scope: Option<&'a str>,
+    /// `None`: it has no key.
     pub key_hash: Option<i32>,
     pub is_from_queue: bool,
 }
@@ -73,6 +76,7 @@ impl EventIdentity<'_> {
         })
     }
 
+    /// Whether `stored`, which has this event's id, may be the same event.
     fn is(&self, stored: &StoredEvent) -> bool {
         may_equal(self.scope, stored.scope.as_deref())
             && (!self.is_from_queue || may_equal(self.key_hash, stored.key_hash))
@@ -84,6 +88,7 @@ impl EventIdentity<'_> {
 pub struct StoredEvent {
     pub scope: Option<String>,
     pub key_hash: Option<i32>,
+    /// With `offset`, the record that was stored under this name.
     pub partition: i32,
     pub offset: i64,
     pub is_in_inbox: bool,
@@ -106,6 +111,7 @@ impl StoredEvent {
 /// Returns the event's longer name if it is, or has to be, stored under that one. `stored` must
 /// have what exists under both of its names. With `needs_suffix` the event gets the longer name even
 /// if its id is free, as handler `http` requires for all scopes but one.
+/// Returns `None` if its name is its id.
 pub fn longer_name_if_needed(
     event: &EventIdentity<'_>,
     needs_suffix: bool,

@@ -8,10 +8,10 @@ use crate::core::{dead_letter::messages::Fault, record::stored::Header};
 pub struct ConsumerRecord {
     pub partition: i32,
     pub offset: i64,
-    /// Unique in the topic and the scope.
+    /// Unique in the topic and the scope. A record without a valid id gets one that begins with `PARTITION/OFFSET`.
     pub event_id: String,
-    /// Its name in the inbox, such as `7@@payment`, if that differs from its id because ids can repeat
-    /// across scopes. Set only for a call.
+    /// Its longer name in the inbox, such as `7@@payment`, if it has one. Handler `http` sends that instead of the
+    /// id as `Idempotency-Key`. It is set only in a request's record and in a dead letter that is read for a retry.
     pub stored_as: Option<String>,
     pub event_type: Option<String>,
     /// Events of a key are applied in order; those without one in any.
@@ -20,18 +20,21 @@ pub struct ConsumerRecord {
     pub version: Option<i64>,
     /// The namespace of its key and its id, usually the aggregate type.
     pub scope: Option<String>,
-    /// When the event occurred, in milliseconds since 1970.
+    /// When the event occurred, in milliseconds since 1970: header `occurred_at`, or else the broker's timestamp,
+    /// or else the time at which the record was read.
     pub at: i64,
-    /// `at` is only when it was sent again: the event may be of any age.
+    /// The publisher has sent it again without knowing its original time, so the event may be much older than `at`.
     pub is_undated: bool,
     /// The publisher sends it from the table or from a dead letter, so it is expected to be old.
     pub is_replay: bool,
     /// RabbitMQ has redelivered it, and may drop it at the queue's delivery limit. So it becomes a dead
     /// letter that is due at once.
     pub must_be_stored: bool,
-    /// It is a publisher's receipt or copy of a dead letter, whose events have topics of their own.
+    /// It is no event, but a publisher's receipt, or the copy of a dead letter that a publisher sends to
+    /// `dead_letters.topic`. It is set only in a topic that a pattern has matched, and the record is skipped.
     pub is_copy: bool,
     pub headers: Vec<Header>,
+    /// `None`: it is a tombstone.
     pub value: Option<Vec<u8>>,
     /// Why it is invalid. It then becomes a dead letter without a call.
     pub fault: Option<Fault>,
@@ -42,16 +45,18 @@ impl ConsumerRecord {
     pub fn size(&self) -> usize {
         let length = |bytes: &Option<Vec<u8>>| bytes.as_ref().map_or(0, Vec::len);
         let headers = self.headers.iter();
+        // 48 bytes are a header's `String` and `Vec`. 200 is a rough allowance for the other fields.
         let headers = headers.map(|(name, value)| name.len() + length(value) + 48);
         length(&self.key) + length(&self.value) + headers.sum::<usize>() + 200
     }
 
-    /// Returns both if the version guard applies to this record.
+    /// Returns `None` if the record lacks a key or a version.
     pub fn aggregate_and_version(&self) -> Option<(Aggregate, i64)> {
         let version = self.version?;
         Some((self.aggregate()?, version))
     }
 
+    /// Returns `None` if the record has no key.
     pub fn aggregate(&self) -> Option<Aggregate> {
         let (key, scope) = (self.key.clone()?, self.scope.clone());
         Some(Aggregate { key, scope })
@@ -59,6 +64,7 @@ impl ConsumerRecord {
 
     /// Returns the text of a header. Of several with one name the last counts, as in Kafka's Java
     /// client: a service may copy the headers of an event's cause and append its own.
+    /// A value that is empty, is not UTF-8, or has a zero byte, which PostgreSQL cannot store, counts as missing.
     pub fn header(&self, name: &str) -> Option<&str> {
         let (_, value) = self.headers.iter().rfind(|(found, _)| found == name)?;
         let text = std::str::from_utf8(value.as_deref()?).ok()?;

@@ -4,6 +4,8 @@
 //! A dead letter whose retry fails transiently stays due, and is *failing*. It uses up a retry only
 //! once it is blamed, that is, once the handler evidently works for other events.
 //!
+//! A *step* of an applier is at most one transaction. The handler *answers* with a success or a permanent failure.
+//!
 //! # Invariants
 //!
 //! - Dead letters get at most four steps in a row while records wait. A failure ends their turn.
@@ -43,14 +45,18 @@ const REVERSE_AFTER_FAILURES: u32 = 3;
 
 #[derive(Debug)]
 pub(super) struct DeadLetterScheduler {
+    /// What remains of the dead letters' turn.
     steps_left: u32,
     /// By the dead letter's id.
     failing: BTreeMap<i64, FailingLetter>,
     /// The handler has asked for no call before this.
     paused_until: Option<Instant>,
+    /// No failing dead letter probes the handler before this. `None`, which compares below any time: at once.
     next_probe: Option<Instant>,
     probe_pauses: Backoff,
+    /// The end from which due dead letters are taken.
     order: IdOrder,
+    /// When `order` was last reversed.
     reversed_at: Option<Instant>,
     /// When the present run of failures began, and their number.
     failures: Option<(Instant, u32)>,
@@ -69,6 +75,7 @@ struct FailingLetter {
 pub(super) struct LetterDemand<'a, F> {
     pub most: usize,
     pub in_flight: &'a [i64],
+    /// Returns whether a due dead letter has to let another event of its key go first.
     pub must_wait: F,
 }
 
@@ -105,6 +112,7 @@ impl DeadLetterScheduler {
         self.steps_left = 0;
     }
 
+    /// Whether the pause is over that the handler has asked for with `Retry-After`.
     pub fn may_run(&self, now: Instant) -> bool {
         self.paused_until.is_none_or(|until| until <= now)
     }
@@ -121,7 +129,8 @@ impl DeadLetterScheduler {
         self.failing.get(&id).map(|letter| letter.history)
     }
 
-    /// Locks the dead letters whose turn it is.
+    /// Locks the dead letters whose turn it is, each the first open one of its key. Returns none if none may run
+    /// now.
     pub async fn lock_next<S: PartitionStore>(
         &mut self,
         store: &mut S,
@@ -145,6 +154,7 @@ impl DeadLetterScheduler {
         if !ready.is_empty() {
             return self.lock(store, &demand, ready).await;
         }
+        // An outage may explain all the failures. A probe needs the end of its pause, and no other retry in flight.
         let mut probes = self.failing_ids(|letter| letter.not_before <= now);
         if probes.is_empty() || !demand.in_flight.is_empty() || self.next_probe > Some(now) {
             return Ok(letters);
@@ -174,6 +184,7 @@ impl DeadLetterScheduler {
         let allowed: HashSet<_> = allowed.into_iter().collect();
         let mut except = demand.in_flight.to_vec();
         except.extend(self.failing.keys().filter(|id| !allowed.contains(id)));
+        // If all that the store returns must wait, it is asked again without them.
         loop {
             let mut letters = store
                 .lock_due_letters(&except, demand.most, self.order)
@@ -192,7 +203,8 @@ impl DeadLetterScheduler {
         }
     }
 
-    /// Counts a transient failure. Unless the result is blamed, pass it to [`DeadLetterScheduler::retry_later`].
+    /// Counts a transient failure, and returns the new history. Unless that is blamed, pass it to
+    /// [`DeadLetterScheduler::retry_later`]. After failing for `limit`, a dead letter is blamed even in an outage.
     pub fn count_transient_failure(
         &self,
         id: i64,
@@ -221,6 +233,7 @@ impl DeadLetterScheduler {
 
     /// Counts a failed call, whatever its error, and reverses the order after a long run of them.
     pub fn record_failed_call(&mut self, began: Instant, now: Instant) {
+        // A call from before the reversal says nothing about the new order.
         if Some(began) < self.reversed_at {
             return;
         }
@@ -236,6 +249,7 @@ impl DeadLetterScheduler {
         }
     }
 
+    /// Counts a dead letter that was applied. If it had failed, that was an outage, which excuses all failing ones.
     pub fn record_success(&mut self, id: i64, health: &mut HandlerHealth) {
         self.failures = None;
         self.probe_pauses.reset();
@@ -243,6 +257,7 @@ impl DeadLetterScheduler {
             && !letter.is_excused
             && letter.history.tries() > 0
         {
+            // The handler is flaky, so blame takes more tries from now on.
             health.record_recovery(&letter.history);
             for other in self.failing.values_mut() {
                 other.is_excused = true;
@@ -250,6 +265,7 @@ impl DeadLetterScheduler {
         }
     }
 
+    /// Drops the history of a dead letter whose retry has an outcome.
     pub fn remove(&mut self, id: i64) {
         self.failing.remove(&id);
     }

@@ -16,6 +16,14 @@
 //!   slow the server down.
 //! - Its *deadline* is `settings.transaction`, the configured `timeout`. Only probes begin after it.
 //!
+//! Three helpers keep what earlier calls have shown:
+//!
+//! - `health` decides about blame. It numbers the calls, because only an *answer* (a success or a permanent failure)
+//!   to a call that began after an event's first failure shows that the function works for others.
+//! - `sizes` shrinks the calls after failures, and lets them grow again with success.
+//! - `scheduler` counts the steps of the dead letters' turn, and chooses among the due ones. It keeps the history
+//!   and the pause of each that fails transiently.
+//!
 //! # Example
 //!
 //! Records 1 to 3 wait, and 2 always times out.
@@ -164,6 +172,7 @@ impl SqlApplier {
                 return Ok(SqlStep::Fenced);
             };
             if !is_due {
+                // No dead letter is due or in flight, so the scheduler drops all histories.
                 self.scheduler.reset(&[]);
                 return Ok(SqlStep::Idle);
             }
@@ -171,8 +180,8 @@ impl SqlApplier {
         if !store.begin(&self.ownership).await? {
             return Ok(SqlStep::Fenced);
         }
-        // Records that the broker may soon drop are stored without a call. They go before due dead
-        // letters, whose calls could be slow.
+        // RabbitMQ messages near their queue's delivery limit are stored as dead letters without a call. They go
+        // before due dead letters, whose calls could be slow.
         let urgent = self.queue.iter().take_while(|it| it.must_be_stored).count();
         if urgent == 0
             && (self.scheduler.has_turn() || self.queue.is_empty())
@@ -191,12 +200,14 @@ impl SqlApplier {
             return Ok(SqlStep::Idle);
         }
         let count = self.transaction_size(urgent);
+        // The queue leaves `self`, so that its records can be borrowed while `self` changes.
         let mut queue = mem::take(&mut self.queue);
         let step = self.apply_records(store, &mut queue, count, now).await;
         self.queue = queue;
         step
     }
 
+    /// Returns how many records the next transaction takes. `urgent` leading records must be stored without a call.
     fn transaction_size(&self, urgent: usize) -> usize {
         let mut size = match self.mode {
             _ if urgent > 0 => urgent,
@@ -218,6 +229,7 @@ impl SqlApplier {
         now: impl Fn() -> Instant,
     ) -> Result<SqlStep, S::Error> {
         let records: Vec<_> = queue.iter().take(count).collect();
+        // `facts` decides for each record whether it is skipped, becomes a dead letter, or needs a call.
         let mut facts = store.claim(&records).await?;
         facts.versions = VersionGuard::read(store, &records, self.settings.version_gaps).await?;
         let attempt = match self.mode {
@@ -265,7 +277,8 @@ impl SqlApplier {
         for &record in records {
             match facts.decide(record) {
                 RecordAction::Call => {
-                    // If the call fails, the whole batch is decided again.
+                    // The record counts as applied before the call, so that the next ones are judged against its
+                    // version. If the call fails, the whole batch is decided again.
                     facts.versions.raise(record);
                     batch.apply(record);
                     called.push(record);
@@ -278,6 +291,7 @@ impl SqlApplier {
             let call = self.health.begin_call();
             let began = now();
             let result = store.call(&called).await?;
+            // After a quick call, one of twice the size would still end well before the timeout.
             let is_quick = now() - began < self.settings.transaction / 4;
             self.sizes.adapt_to_record_call(rows, &result, is_quick);
             if result != CallResult::Applied {
@@ -318,7 +332,9 @@ impl SqlApplier {
                 CallResult::Permanent(fault) => fault,
                 CallResult::Transient(fault) => match self.count_failure(record, &fault, now()) {
                     history if history.is_blamed() => fault,
+                    // The records before this one commit first, which makes it the head.
                     _ if count > 0 => return Ok(Attempt::Retry(Mode::Prefix { last, count })),
+                    // After three tries, an answer for another record can get it blamed.
                     history if history.has_minimum_tries() => {
                         let others = &records[1..];
                         return self.probe(store, others, facts, last, fault, now).await;
@@ -378,6 +394,7 @@ impl SqlApplier {
         Ok(result)
     }
 
+    /// Counts a record's transient failure, and returns its new history, which says whether it is blamed now.
     fn count_failure(
         &mut self,
         of: &ConsumerRecord,
@@ -393,14 +410,16 @@ impl SqlApplier {
         history
     }
 
+    /// Commits the batch with the new position, and chooses the next mode.
     async fn commit<S: FunctionStore>(
         &mut self,
         store: &mut S,
         position: i64,
         mut batch: SettledBatch<'_>,
     ) -> Result<BatchSummary, S::Error> {
-        // Receipts, copies of the publisher's dead letters, and forgotten events that still have a dead letter
-        // were claimed with the rest, but stay out of the inbox.
+        // Some skipped records were claimed with the rest, but stay out of the inbox: a publisher's receipts and
+        // its copies of dead letters, which are no events, and repeats of a dead letter's event that is older than
+        // the inbox.
         if !batch.unclaimed().is_empty() {
             store.unclaim(batch.unclaimed()).await?;
         }
@@ -417,6 +436,7 @@ impl SqlApplier {
         }
         self.backoff.reset();
         let summary = batch.into_summary();
+        // The search goes on until a dead letter explains the failed batch, or all its records are settled.
         self.mode = match self.mode {
             Mode::OneByOne { last } | Mode::Prefix { last, .. } | Mode::Probing { last, .. }
                 if summary.failed.is_empty() && position <= last =>
@@ -451,6 +471,7 @@ impl SqlApplier {
         if heads.is_empty() {
             return Ok(None);
         }
+        // `heads` has the first dead letter of each key. The page also locks those that come next in these keys.
         let page = DeadLetterPage::read(store, heads, most, self.settings.version_gaps, must_wait);
         page.await.map(Some)
     }
@@ -464,6 +485,8 @@ impl SqlApplier {
     ) -> Result<BatchSummary, S::Error> {
         // Records, operators and a shutdown all wait for this transaction.
         let deadline = now() + self.settings.transaction / 10;
+        // `next_call` itself ends the dead letters that are invalid or out of order. `first` is that of
+        // `records[0]`.
         while page.successful_calls() < MOST_CALLS
             && let Some((first, records)) = page.next_call(self.sizes.letters_per_call())
         {
@@ -471,6 +494,7 @@ impl SqlApplier {
             let call = self.health.begin_call();
             let began = now();
             let result = store.call(&records).await?;
+            // If a call for several fails, they all stay on the page, and this makes the next call smaller.
             self.sizes.adapt_to_letter_call(rows, &result);
             // The locks of this transaction may be the cause of a deadlock.
             let must_commit = result.error_code() == Some(DEADLOCK);
@@ -478,6 +502,7 @@ impl SqlApplier {
                 self.health.record_batch_answer(call, rows);
                 page.apply(rows);
             } else if rows == 1 {
+                // After a long run of failures, the scheduler takes the due dead letters from the other end.
                 self.scheduler.record_failed_call(began, now());
                 // Either way, the later dead letters of its key leave the page and stay held.
                 match self.judge_letter(first, call, result, now()) {
@@ -493,6 +518,8 @@ impl SqlApplier {
         let (outcomes, summary) = page.commit(store, &mut self.ownership).await?;
         for (id, outcome) in outcomes {
             if outcome == RetryOutcome::Resolved {
+                // If it had failed transiently, that was an outage, and the other dead letters' failures no longer
+                // count.
                 self.scheduler.record_success(id, &mut self.health);
             }
             outcome.log(id);
@@ -526,6 +553,8 @@ impl SqlApplier {
             health.record_answer(call);
         }
         let delay = settings.retry_delay(letter.attempts + 1, &mut self.random);
+        // The call has failed, so it has a fault. Without a delay no retry is left, and the dead letter becomes
+        // `dead`.
         Some(RetryOutcome::Failed(result.fault()?.clone(), delay))
     }
 }

@@ -12,7 +12,7 @@
 
 use std::collections::BTreeMap;
 
-/// Why a partition with `has_gap` is not read.
+/// Why a partition with `has_gap` is not read. The text follows "partition N".
 pub const TRUNCATED_EARLIER: &str =
     ": Kafka did not have the next record earlier, so the log was truncated";
 
@@ -46,7 +46,9 @@ impl TopicFacts {
 /// A row of `walpost.consumer_position`.
 #[derive(Clone, Debug, Default)]
 pub struct StoredPosition {
+    /// The offset of the next record to apply.
     pub position: i64,
+    /// The id of the topic in which the position counts. `None`: it is not known, and matches any.
     pub topic_id: Option<String>,
     /// A gap was found earlier, and is not accepted yet.
     pub has_gap: bool,
@@ -54,6 +56,7 @@ pub struct StoredPosition {
     pub gaps_accepted: i64,
 }
 
+/// By partition.
 pub type StoredPositions = BTreeMap<i32, StoredPosition>;
 
 /// This process's attempts to start the consumer. Times are milliseconds since 1970.
@@ -70,6 +73,7 @@ pub struct StartAttempts {
 pub struct FirstStart {
     /// The `since` of the first process that tried to start the consumer.
     pub started_at: i64,
+    /// An attempt has found that the topic does not exist, so all its records are newer than the first start.
     pub was_topic_missing: bool,
 }
 
@@ -80,6 +84,7 @@ impl FirstStart {
             // A search by time would skip events: a publisher that has waited for the topic sends older ones.
             StartPoint::First
         } else if attempts.has_failed || self.started_at != attempts.since {
+            // This process or another has tried before. A search by time finds the end that the topic had then.
             StartPoint::Since(self.started_at)
         } else {
             StartPoint::End
@@ -115,7 +120,7 @@ pub struct OffsetGap {
     pub position: i64,
     /// Where the topic goes on.
     pub beginning: i64,
-    /// Other records may have the offsets of those that were read.
+    /// Other records may have the offsets of those that were read: the topic was recreated, or the log truncated.
     pub is_recreated: bool,
     /// Set if the partition ends before the position. Such a gap must be stored, because it no longer shows
     /// once the partition has grown. The value is the row's `gaps_accepted`: if that has changed, an
@@ -127,6 +132,7 @@ pub struct OffsetGap {
 /// Events that the consumer cannot get.
 #[derive(Debug)]
 pub struct MissingEvents {
+    /// Empty if the database has no positions although the group has offsets.
     pub gaps: Vec<OffsetGap>,
     pub why: String,
     /// What `--accept-gap` does.
@@ -156,7 +162,7 @@ pub enum StartPlan {
     Begin(StartPoint),
     /// Store the gaps of truncated partitions, and end the process.
     Stop(MissingEvents),
-    /// Write the first positions if there are none, and move those with a gap.
+    /// Move the positions with a gap. If the database has no positions, first write them at the start point.
     Accept(MissingEvents, Option<StartPoint>),
     /// The positions appeared or vanished between two reads, so the facts do not belong together.
     AskAgain,
@@ -179,6 +185,7 @@ impl StartFacts {
         }
     }
 
+    /// Returns `None` if the consumer can start without losing an event.
     pub fn missing(&self) -> Option<MissingEvents> {
         if self.has_group_offsets && self.after.is_empty() {
             // A new first start would pass over what came since the real one.
@@ -207,6 +214,8 @@ impl StartFacts {
         matches!((&stored.topic_id, &self.topic.id), (Some(stored), Some(now)) if stored != now)
     }
 
+    /// Returns the partition's gap, if it has one. `stored` is its row in `after`. `is_other_topic` means that some
+    /// row has another topic id, so that no position counts.
     fn find_gap(
         &self,
         partition: i32,
@@ -223,33 +232,40 @@ impl StartFacts {
             why: format!("partition {partition}{why}"),
         };
         let before = self.before.get(&partition);
+        // The position before Kafka was asked. The later one may have passed `end` without any gap.
         let was = before.map_or(0, |before| before.position);
         let Some(&PartitionRange { beginning, end, .. }) = self.topic.ends_of(partition) else {
             // The topic lacks this partition. Accepting that gap leaves the row at position 0 with the
             // topic's current id, so such a row is no gap.
             let is_gap = was > 0 || stored.has_gap || is_other_topic;
-            return is_gap.then(|| gap(0, is_other_topic, " doesn't exist any more"));
+            let beginning = 0;
+            return is_gap.then(|| gap(beginning, is_other_topic, " doesn't exist any more"));
         };
         if is_other_topic {
             let why = format!(": the topic was recreated since record {position}");
-            Some(gap(beginning, true, &why))
+            let is_recreated = true;
+            Some(gap(beginning, is_recreated, &why))
         } else if position < beginning {
             let last = beginning - 1;
             let why =
                 format!(": records {position} to {last} were removed before they were applied");
-            Some(gap(beginning, false, &why))
+            let is_recreated = false;
+            Some(gap(beginning, is_recreated, &why))
         } else if was > end {
             let why = format!(
                 ": the next record is {was}, but the partition ends at {end}: the log was truncated, or the topic recreated"
             );
+            let is_recreated = true;
             Some(OffsetGap {
                 truncated_after: before.map(|before| before.gaps_accepted),
-                ..gap(beginning, true, &why)
+                ..gap(beginning, is_recreated, &why)
             })
         } else {
+            // With `has_gap`, a truncated partition has grown to the position again, with other records.
+            let is_recreated = true;
             stored
                 .has_gap
-                .then(|| gap(beginning, true, TRUNCATED_EARLIER))
+                .then(|| gap(beginning, is_recreated, TRUNCATED_EARLIER))
         }
     }
 }

@@ -56,6 +56,7 @@ impl Ownership {
             return Ok(false);
         }
         let advanced = self.at(to);
+        // The commit has no new dead letter.
         let token = store.commit(&advanced, &[]).await?;
         *self = Ownership { token, ..advanced };
         Ok(true)
@@ -116,6 +117,7 @@ impl DueDeadLetter {
     /// due. If that ran at once, the remaining events of version 2 would be late.
     pub fn yields_to(&self, record: &ConsumerRecord) -> bool {
         let own = &self.record;
+        // A record without a version compares as lower, so it goes first too.
         self.is_gap
             && record.key == own.key
             && record.scope == own.scope
@@ -125,8 +127,10 @@ impl DueDeadLetter {
     /// Returns the outcome of a dead letter that is invalid, or whose version forbids a call.
     /// Returns `None` if the handler must be called.
     pub(super) fn outcome_without_call(&self, versions: &VersionGuard) -> Option<RetryOutcome> {
+        // An invalid or late dead letter would fail an automatic retry in the same way.
+        let no_retry = None;
         if let Some(fault) = &self.record.fault {
-            return Some(RetryOutcome::Failed(fault.clone(), None));
+            return Some(RetryOutcome::Failed(fault.clone(), no_retry));
         }
         // `fault()` builds the error to store. Both reasons below have one, so neither `?` returns.
         match versions.judge_letter(self) {
@@ -134,7 +138,7 @@ impl DueDeadLetter {
             VersionVerdict::Stale => Some(RetryOutcome::Stale),
             VersionVerdict::Late(applied) => Some(RetryOutcome::Failed(
                 WaitReason::Late(applied).fault()?,
-                None,
+                no_retry,
             )),
             VersionVerdict::Gap(missing) => Some(RetryOutcome::Waits {
                 fault: WaitReason::Version(missing).fault()?,
@@ -145,7 +149,7 @@ impl DueDeadLetter {
     }
 }
 
-/// What the retry of a dead letter came to.
+/// The outcome of a dead letter's retry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum RetryOutcome {
     Resolved,
@@ -208,14 +212,15 @@ pub trait PartitionStore {
         except: &[i64],
     ) -> Result<Option<bool>, Self::Error>;
 
-    /// Inserts the records' event ids into the inbox, and then reads the facts about them.
+    /// Inserts the records' event ids into the inbox, and then reads the facts about them: duplicates, held keys,
+    /// and how far the inbox was cleaned up. It leaves `InboxFacts::versions` empty.
     async fn claim(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts, Self::Error>;
 
     /// Takes back claims of this transaction.
     async fn unclaim(&mut self, records: &[&ConsumerRecord]) -> Result<(), Self::Error>;
 
-    /// Reads the highest applied versions of these distinct aggregates. In a transaction it locks them,
-    /// because after partitions were added, two workers may have events of one key.
+    /// Reads the highest applied versions of these distinct aggregates, and omits those that have none. In a
+    /// transaction it locks them, because after partitions were added, two workers may have events of one key.
     async fn read_versions(
         &mut self,
         of: &[Aggregate],
@@ -252,14 +257,15 @@ pub trait PartitionStore {
 
     /// Locks for each of `heads` up to `each` open dead letters that come next in its key. They end
     /// before the first that waits for its time or an operator, or is of another partition. Gap letters
-    /// follow only a gap letter, whether they are due or not.
+    /// follow only a gap letter, whether they are due or not. Returns one list for each head, in their order.
     async fn lock_followers(
         &mut self,
         heads: &[DueDeadLetter],
         each: usize,
     ) -> Result<Vec<Vec<DueDeadLetter>>, Self::Error>;
 
-    /// Stores the outcomes of dead letters that are still open, and releases the next of each key.
+    /// Stores the outcomes, by id, of dead letters that are still open. If that closes a key's first one, the held
+    /// one behind it becomes due.
     async fn store_outcomes(&mut self, outcomes: &[(i64, RetryOutcome)])
     -> Result<(), Self::Error>;
 
@@ -283,7 +289,7 @@ pub trait FunctionStore: PartitionStore {
 /// The store of handler `http`, whose effects happen between two transactions.
 #[expect(async_fn_in_trait, reason = "see above")]
 pub trait LookupStore: PartitionStore {
-    /// Reads the facts about these records, without a claim or a transaction. `None`: fenced.
+    /// Reads the facts about these records, with their versions, without a claim or a transaction. `None`: fenced.
     async fn look_up(
         &mut self,
         ownership: &Ownership,
@@ -293,6 +299,7 @@ pub trait LookupStore: PartitionStore {
 
     /// Begins a transaction without waiting for the token's comparison. So it must have no effect outside
     /// the database, and only [`LookupStore::commit_and_look_up`] may commit it.
+    /// `false`: fenced. After `true`, the commit may still find that.
     async fn begin_deferred(&mut self, ownership: &Ownership) -> Result<bool, Self::Error> {
         self.begin(ownership).await
     }

@@ -26,9 +26,11 @@ use super::{
 /// What becomes of an event whose version is not the next one.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum VersionGaps {
+    /// A higher version is applied at once, and a lower one is skipped.
     #[default]
     Allow,
-    /// `first`: the version that an aggregate begins with. `None`: any.
+    /// A higher version waits for those before it, and a lower one for an operator. `first` is the version that an
+    /// aggregate begins with. `None`: any.
     Hold { first: Option<i64> },
 }
 
@@ -73,7 +75,8 @@ impl VersionGuard {
         }
     }
 
-    /// Reads the stored versions of these records' aggregates.
+    /// Reads the stored versions and gap letters of these records' aggregates. In a transaction it locks the
+    /// versions.
     pub async fn read<S: PartitionStore>(
         store: &mut S,
         records: &[&ConsumerRecord],
@@ -88,6 +91,7 @@ impl VersionGuard {
 
     /// Returns the distinct aggregates whose versions decide about these records.
     pub fn guarded(records: &[&ConsumerRecord], gaps: VersionGaps) -> Vec<Aggregate> {
+        // With `Hold` a record without a version counts too: a tombstone must wait behind the gap letters.
         let is_guarded = |it: &&&ConsumerRecord| it.version.is_some() || gaps != VersionGaps::Allow;
         let guarded = records.iter().filter(is_guarded);
         distinct(guarded.filter_map(|it| it.aggregate()))
@@ -100,8 +104,9 @@ impl VersionGuard {
                 .is_some_and(|it| self.gap_ranges.contains_key(&it))
     }
 
-    /// Stores these versions as applied, and makes due what has waited for them. Returns the stored
-    /// versions of `waiting`, the records that become gap letters in this transaction.
+    /// Stores these versions as applied, and makes due the stored gap letters that have waited for them. `waiting`
+    /// has the records that become gap letters in this transaction. Returns the applied versions of their
+    /// aggregates, including these, so that the caller can make due those whose gap has closed.
     pub async fn store<S: PartitionStore>(
         &self,
         store: &mut S,
@@ -134,9 +139,11 @@ impl VersionGuard {
 
     /// Judges a new record, which comes after all gap letters of its version.
     pub fn judge(&self, record: &ConsumerRecord) -> VersionVerdict {
+        // No dead letter has a higher id than this.
         self.judge_in_order(record, Some(i64::MAX))
     }
 
+    /// Judges a dead letter that is locked for a retry.
     pub fn judge_letter(&self, letter: &DueDeadLetter) -> VersionVerdict {
         // An operator has replayed it although its version is out of order.
         if letter.is_accepted && self.gaps != VersionGaps::Allow {
@@ -149,11 +156,13 @@ impl VersionGuard {
     /// Whether the version before the record's is applied. It is `false` for a tombstone without a
     /// version, which waits for the last gap letter instead.
     pub fn has_no_gap(&self, record: &ConsumerRecord) -> bool {
+        // Without an id the other gap letters do not count, and only the applied version decides.
         record.version.is_some()
             && !matches!(self.judge_in_order(record, None), VersionVerdict::Gap(_))
     }
 
-    /// `id` orders the record among the gap letters of its version. `None`: it is their first.
+    /// `id` orders the record among the gap letters of its version. `None`: no gap letter counts as being before
+    /// it.
     fn judge_in_order(&self, record: &ConsumerRecord, id: Option<i64>) -> VersionVerdict {
         let Some((aggregate, version)) = record.aggregate_and_version() else {
             // A tombstone without a version waits behind its aggregate's gap letters, if there are any.
@@ -170,6 +179,8 @@ impl VersionGuard {
                 VersionVerdict::Apply
             };
         };
+        // `last` below is the applied version, or else the one before `first`. Without either, any version may
+        // begin.
         let waiting = self.gap_ranges.get(&aggregate).zip(id);
         match (
             applied.or(first.map(|first| first.saturating_sub(1))),
@@ -177,6 +188,7 @@ impl VersionGuard {
         ) {
             (Some(last), _) if version < last => VersionVerdict::Late(last),
             (Some(last), _) if version > last.saturating_add(1) => VersionVerdict::Gap(last + 1),
+            // No version is missing, but a gap letter comes first.
             (_, Some((range, id))) if range.first < (version, id) => {
                 VersionVerdict::Gap(range.first.0)
             }
@@ -191,7 +203,8 @@ impl VersionGuard {
         }
     }
 
-    /// Takes into account that the record becomes a gap letter. `id`: of its dead letter, if it has one.
+    /// Notes in memory that the record becomes a gap letter, so that later ones of its version or a higher one wait
+    /// behind it. `id` is that of its dead letter, or `None` if that is not inserted yet.
     pub fn add_gap_letter(&mut self, record: &ConsumerRecord, id: Option<i64>) {
         if let Some((aggregate, version)) = record.aggregate_and_version() {
             // A dead letter without an id yet sorts after the stored ones, and before new records.
@@ -205,6 +218,7 @@ impl VersionGuard {
         }
     }
 
+    /// Counts the other guard's applied versions as applied here too. Its gap letters are not copied.
     pub fn merge(&mut self, other: &VersionGuard) {
         for (aggregate, version) in &other.applied {
             self.raise_to(aggregate.clone(), *version);

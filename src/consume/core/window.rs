@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 
 use super::record::ConsumerRecord;
 
-/// The most records that may exceed a limit.
+/// The most records that `counted_bytes` exempts.
 const MOST_SPARE: usize = 16;
 
 /// The size and the event time of each record from the position on.
@@ -42,12 +42,12 @@ impl ReadWindow {
         self.counted_bytes(failures_of_first) >= Self::MOST_BYTES
     }
 
-    /// When the first record's event occurred.
+    /// Returns when the first record's event occurred, in milliseconds since 1970.
     pub fn oldest(&self) -> Option<i64> {
         self.records.front().map(|(_, at)| *at)
     }
 
-    /// Removes all but the last `count` records.
+    /// Removes the settled records. `count` is the number of those that still wait, which are the last ones.
     pub fn keep(&mut self, count: usize) {
         let gone = self.records.drain(..self.records.len() - count);
         self.bytes -= gone.map(|(size, _)| size).sum::<usize>();

@@ -18,7 +18,10 @@ pub struct Attribute {
 }
 
 impl Attribute {
+    /// Takes a path into the value, such as `payload->a->0` or `payload->>'id'`. Any other name is that of a
+    /// header.
     pub fn new(name: &str) -> Self {
+        // `column` is the part before the first arrow. A name without an arrow is no path.
         let path = Path::parse(name).filter(|path| path.column == PAYLOAD);
         let steps = path.into_iter().flat_map(|path| path.steps);
         Attribute {
@@ -35,14 +38,15 @@ impl Attribute {
         !self.steps.is_empty()
     }
 
-    /// Returns the attribute's text, which is not empty and has no zero byte. A header of exactly
-    /// this name takes precedence over the path, as a column does for the publisher.
+    /// Returns the attribute's text, which is not empty and has no zero byte, as PostgreSQL cannot store one. A
+    /// header of exactly this name takes precedence over the path, as a column does for the publisher.
     pub fn read<'a>(&self, record: &'a ConsumerRecord) -> Option<Cow<'a, str>> {
         let header = record.header(&self.name).map(Cow::Borrowed);
         header.or_else(|| self.in_payload(record.value.as_deref()?))
     }
 
-    /// Returns the string or the number at the end of the path.
+    /// Returns the string or the number at the end of the path. `None`: the attribute is a header, the value is not
+    /// JSON, or the path finds no valid text.
     pub fn in_payload<'a>(&self, value: &'a [u8]) -> Option<Cow<'a, str>> {
         if !self.is_in_payload() {
             return None;

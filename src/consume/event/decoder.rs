@@ -3,6 +3,9 @@
 //!
 //! There are two kinds of error. A `Failure` means that the schema registry is down, and the record waits.
 //! A `Fault` means that the record cannot be decoded, and it becomes a dead letter.
+//!
+//! The wire format is a zero byte, the schema's id in four bytes, and the data. `schema_id` returns `None` for any
+//! other bytes.
 
 use std::sync::Arc;
 
@@ -24,9 +27,11 @@ const BRANCH_HEADER: &str = "walpost_branch";
 
 #[derive(Clone)]
 pub struct SchemaDecoder {
+    /// The client of the schema registry, which keeps the schemas that it has found.
     source: Source,
     decodes_keys: bool,
-    /// The topic's subjects, by which the registry finds the context of an id. A queue has none.
+    /// The topic's subjects. A schema id is unique only within a context of the registry, which the subject
+    /// identifies. A queue has none.
     key_subject: Option<Arc<str>>,
     value_subject: Option<Arc<str>>,
 }
@@ -81,6 +86,7 @@ impl SchemaDecoder {
     /// is unchanged.
     pub async fn decode(&self, record: &mut ConsumerRecord) -> Result<Option<Fault>, Failure> {
         match self.key_and_value(record).await {
+            // RabbitMQ has redelivered this message so often that it must be saved now, as a dead letter.
             Err(failure) if record.must_be_stored => {
                 let text = format!(
                     "stored undecoded before the queue's delivery limit drops it, so replay it when the registry works: {failure}"
@@ -91,6 +97,7 @@ impl SchemaDecoder {
         }
     }
 
+    /// Fetches both schemas before it changes the record. If both parts fail, it returns the value's fault.
     async fn key_and_value(&self, record: &mut ConsumerRecord) -> Result<Option<Fault>, Failure> {
         let key = record.key.as_deref().filter(|_| self.decodes_keys);
         let key = self.decode_part(key, RecordPart::Key).await?;
@@ -101,7 +108,8 @@ impl SchemaDecoder {
         Ok(replace_value(record, value).or(of_key))
     }
 
-    /// Decodes a dead letter's value. Its key stays as it is stored, as others wait behind that key.
+    /// Decodes a dead letter's value. Its key stays as it is stored, as others wait behind that key. Returns the
+    /// fault of a value that cannot be decoded, or of a key that is still encoded.
     pub async fn decode_dead_letter(
         &self,
         record: &mut ConsumerRecord,
@@ -142,10 +150,12 @@ impl SchemaDecoder {
         let schema = match self.source.by_id(id, subject.as_ref()).await {
             Ok(schema) => schema,
             Err(failure) if failure.kind == Kind::Unavailable => return Err(failure),
+            // The registry has answered, but the schema is missing or unusable, so waiting would not help.
             Err(Failure { text, .. }) => return Ok(refuse(Fault::event(UNDECODABLE, text))),
         };
         let mut json = Vec::new();
         let decoded = if is_key {
+            // A key that is a string gets no quotes.
             let decoded = schema.decode_key(bytes, &mut json);
             decoded.map(|()| TypeNames::default())
         } else {
@@ -155,6 +165,7 @@ impl SchemaDecoder {
             Ok(names) => Some((Ok(json), names)),
             Err(why) => {
                 let what = format!("the {part} does not fit the schema with id {id}");
+                // The full text may quote the record. The summary does not, and may be logged.
                 let summary = format!("{what}: {}", why.summary());
                 refuse(Fault::quoting(
                     UNDECODABLE,

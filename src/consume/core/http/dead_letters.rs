@@ -12,6 +12,7 @@ use crate::consume::core::{
 
 #[derive(Debug)]
 pub struct LetterRetry {
+    /// The number of its request. An answer can blame only those events that first failed before it began.
     pub call: CallNumber,
     pub began: Instant,
     /// Its failed retries before this one.
@@ -21,7 +22,7 @@ pub struct LetterRetry {
     pub key: Option<Vec<u8>>,
     /// It has waited for an earlier version, so it does not hold its key in the database.
     pub is_gap: bool,
-    /// Its version, to be stored if it is applied.
+    /// Has only its aggregate and its version, if it has one. That is stored if it is applied.
     version: VersionGuard,
 }
 
@@ -41,7 +42,8 @@ impl LetterRetry {
     }
 }
 
-/// Stores and returns the outcomes of the retries that have ended, by id. Adds the applied ones to `batch`.
+/// Stores and returns the outcomes of the retries that have ended, by id. Adds the applied ones to `batch`, with
+/// which the caller stores their versions.
 pub async fn store_ended<S: PartitionStore>(
     store: &mut S,
     retries: &HashMap<i64, LetterRetry>,
@@ -60,8 +62,8 @@ pub async fn store_ended<S: PartitionStore>(
     Ok(outcomes)
 }
 
-/// Removes from `letters` those that are invalid or whose version forbids a request. Stores their
-/// outcomes while the versions are locked, and returns them.
+/// Removes from `letters` those that are invalid or whose version forbids a request: they are stale, late, or wait
+/// for a missing version. Stores their outcomes, and returns them by id.
 pub async fn store_unsendable<S: PartitionStore>(
     store: &mut S,
     letters: &mut Vec<DueDeadLetter>,
@@ -69,6 +71,8 @@ pub async fn store_unsendable<S: PartitionStore>(
     gaps: VersionGaps,
 ) -> Result<Vec<(i64, RetryOutcome)>, S::Error> {
     let records: Vec<_> = letters.iter().map(|letter| &letter.record).collect();
+    // This also locks the versions until the commit, so no other worker can raise one before the outcomes are
+    // stored.
     let versions = VersionGuard::read(store, &records, gaps).await?;
     let mut outcomes = Vec::new();
     letters.retain(|letter| {

@@ -52,8 +52,9 @@ pub enum RecordState {
 pub struct QueueEntry {
     pub record: ConsumerRecord,
     pub state: RecordState,
+    /// Its transient failures and postponed requests. `None`: it has had neither.
     pub failures: Option<FailureHistory>,
-    /// Dead letters of its aggregate may wait for its version.
+    /// Its aggregate had gap letters when it was sent, so its result may make one due.
     pub is_awaited: bool,
 }
 
@@ -132,6 +133,7 @@ impl RecordQueue {
 
     /// Returns the indexes of the records to look up, if `free` requests may begin. While the handler
     /// `is_down`, that is the one with the fewest tries: the head's failures may be its own fault.
+    /// Records with one of `busy_keys` wait, because a dead letter of that key is in flight.
     pub fn candidates(
         &self,
         busy_keys: HashSet<Vec<u8>>,
@@ -170,7 +172,8 @@ impl RecordQueue {
         found
     }
 
-    /// Applies the `facts` of a lookup to its records. Returns up to `free` that are now in flight.
+    /// Applies the `facts` of a lookup to its records, and returns up to `free` that are now in flight. Those that
+    /// need no request get their result. Those that are busy or find no room stay queued for another lookup.
     pub fn decide(
         &mut self,
         indexes: &[usize],
@@ -204,6 +207,8 @@ impl RecordQueue {
             // A new dead letter affects the later records of its key in this lookup.
             match action {
                 RecordAction::Wait(WaitReason::Version(_)) => {
+                    // It becomes a gap letter, which gets its id only at the commit. Records with its version or a
+                    // higher one wait behind it, and lower ones pass.
                     let letter_id = None;
                     facts.versions.add_gap_letter(record, letter_id);
                 }
@@ -238,7 +243,8 @@ impl RecordQueue {
         })
     }
 
-    /// Returns the results to commit, and the records whose ids go into the inbox.
+    /// Returns the results to commit, and the records whose ids go into the inbox. `retry_delay` draws the delay
+    /// before the first automatic retry of a failed record's dead letter. `None`: it gets no such retry.
     pub fn uncommitted(
         &self,
         mut retry_delay: impl FnMut() -> Option<Duration>,
@@ -286,8 +292,9 @@ impl RecordQueue {
     }
 }
 
-/// Whether the record's id goes into the inbox. A `Duplicate` is there already, a `Repeated` event is older
-/// than the inbox and has a dead letter, and a `Copy` is a publisher's receipt or copy of a dead letter.
+/// Whether the record's id goes into the inbox. A `Duplicate` is there already. A `Copy` is no event, but a
+/// publisher's receipt or copy of a dead letter. A `Repeated` event is older than the inbox and has a dead letter;
+/// its id would make a duplicate of the original record, which may still be unread in another partition.
 fn enters_inbox(action: RecordAction) -> bool {
     !matches!(
         action,

@@ -34,8 +34,9 @@ pub enum RequestVerdict {
 
 pub struct SentRequest {
     pub event: EventRef,
+    /// The number of its request. An answer can blame only those events that first failed before it began.
     pub call: CallNumber,
-    /// The earlier transient failures of its event.
+    /// The earlier transient failures and postponed requests of its event. `None`: this is its first request.
     pub failures: Option<FailureHistory>,
 }
 
@@ -57,6 +58,7 @@ impl SentRequest {
                 // A success after failures shows that it is flaky, and blame then takes more tries.
                 health.record_answer(self.call);
                 if let EventRef::DeadLetter(id) = self.event {
+                    // This records the recovery too, and then discounts the failures of the other dead letters.
                     scheduler.record_success(id, health);
                 } else if let Some(history) = before {
                     health.record_recovery(history);
@@ -73,6 +75,7 @@ impl SentRequest {
                 RequestVerdict::Failed(fault)
             }
             CallResult::Transient(fault) => {
+                // A dead letter has failed before, so only a record's failure counts towards an outage.
                 let history = match self.event {
                     EventRef::Offset(_) => health.record_request_failure(before, now, retry_limit),
                     EventRef::DeadLetter(id) => {
@@ -87,6 +90,8 @@ impl SentRequest {
         }
     }
 
+    /// Whether status 409 is still retried. The time counts from the event's first failure, or else from its first
+    /// 409. A rate limit starts it again.
     fn may_await_conflict(&self, retry_limit: Duration, now: Instant) -> bool {
         self.failures.is_none_or(|history| {
             // A 409 or a rate limit postpones an event and is no try. So 0 means that no request has failed.

@@ -21,11 +21,13 @@ use crate::consume::core::{
 };
 
 pub struct DeadLetterPage {
-    /// The dead letters without an outcome. The id of each key's first one stands for the key.
+    /// The dead letters without an outcome, each with the id of its key's first one, which stands for the key.
     waiting: VecDeque<(i64, DueDeadLetter)>,
     ended: Vec<(DueDeadLetter, RetryOutcome)>,
+    /// The applied versions and the gap letters of these aggregates, including this transaction's changes.
     versions: VersionGuard,
     gaps: VersionGaps,
+    /// The counts for the summary, and the versions to store. It gets no new dead letter, so it borrows no record.
     batch: SettledBatch<'static>,
     successful_calls: usize,
 }
@@ -40,6 +42,7 @@ impl DeadLetterPage {
         gaps: VersionGaps,
         must_wait: impl Fn(&DueDeadLetter) -> bool,
     ) -> Result<Self, S::Error> {
+        // A key's share includes its head. `followers` has one list for each head, in the order of `heads`.
         let followers = match most / heads.len() {
             0 | 1 => vec![Vec::new(); heads.len()],
             share => store.lock_followers(&heads, share - 1).await?,
@@ -126,15 +129,18 @@ impl DeadLetterPage {
             // It becomes a gap letter, which does not hold its key. The rest of the key stays on the page,
             // because the missing version may be among them.
             RetryOutcome::Waits { .. } if !letter.is_gap => {
+                // Later ones with its version or a higher one then wait behind it.
                 self.versions
                     .add_gap_letter(&letter.record, Some(letter.id));
             }
+            // It has failed and holds its key, or it stays a gap letter, and only gap letters follow it.
             _ => self.waiting.retain(|(other, _)| *other != key),
         }
         self.ended.push((letter, outcome));
     }
 
-    /// Ends the transaction, and returns the stored outcomes by the dead letter's id.
+    /// Ends the transaction, and returns the stored outcomes by the dead letter's id. A commit puts its new fencing
+    /// token into `ownership`.
     pub async fn commit<S: PartitionStore>(
         mut self,
         store: &mut S,
@@ -153,6 +159,7 @@ impl DeadLetterPage {
         } else {
             self.batch.store_versions(store, self.gaps).await?;
             store.store_outcomes(&outcomes).await?;
+            // The position stays, and a retry makes no new dead letter.
             ownership.token = store.commit(ownership, &[]).await?;
         }
         Ok((outcomes, self.batch.into_summary()))

@@ -1,5 +1,8 @@
 //! How many events handler `sql` takes at once. Large calls are fastest, but one bad or slow event
 //! fails its whole call. So each size shrinks after a failure, and grows again with success.
+//!
+//! New records have one size. Retries of dead letters have two: how many a transaction locks, and how many of those
+//! share a call.
 
 use std::mem;
 
@@ -21,6 +24,7 @@ pub struct CallSizes {
     records_per_call: usize,
     letters_per_transaction: usize,
     letters_per_call: usize,
+    /// The dead letters that were applied since a call for dead letters last failed.
     letters_since_failure: usize,
 }
 
@@ -47,9 +51,11 @@ impl CallSizes {
         self.letters_per_call
     }
 
-    /// Halves the calls for records after one that timed out, and doubles them while they are quick.
+    /// Halves the calls for records after one that timed out, and doubles them while they are quick. `rows` is the
+    /// call's size, and `is_quick` means that it took less than a quarter of `consumer.timeout`.
     pub fn adapt_to_record_call(&mut self, rows: usize, result: &CallResult, is_quick: bool) {
         match result {
+            // A quick call with this SQLSTATE was cancelled for another reason than its size.
             CallResult::Transient(fault) if fault.code == TIMED_OUT && rows > 1 && !is_quick => {
                 self.records_per_call = rows / 2;
                 warn!(
@@ -72,12 +78,14 @@ impl CallSizes {
                 self.letters_since_failure = applied;
                 self.letters_per_call = self.letters_per_call.max(applied);
             }
+            // A transient failure may take a whole timeout, so a search in several steps would be slow.
             CallResult::Transient(_) => self.letters_per_call = 1,
             CallResult::Permanent(_) => self.letters_per_call = rows.div_ceil(4),
         }
     }
 
-    /// Locks fewer dead letters after a transaction that left some untried.
+    /// Halves the number of locked dead letters after a transaction that left some untried, and else doubles it.
+    /// Halving stops at `MOST_CALLS`, which a transaction can apply even with one dead letter in each call.
     pub fn adapt_to_letter_transaction(&mut self, has_tried_all: bool) {
         let rows = if has_tried_all {
             self.letters_per_transaction * 2
