@@ -12,13 +12,15 @@
 //!   three transient failures of records with no answer between them.
 //! - A lookup of records begins the dead letters' *turn*. They go first for up to four steps, or until one fails.
 //!
-//! A *gap letter* is the dead letter of an event that waits for an earlier version of its aggregate.
-//! An *urgent* record is a RabbitMQ message near its delivery limit. It is stored as a dead letter that is due at once.
+//! A record in the `queue` is first `Queued`, then `InFlight`, then has a result, and at last is `Committed`. A
+//! transient failure makes it `Queued` again. It blocks the later records of its key until it has a result. So a step
+//! can choose those before it commits that result, as their lookup runs after the commit.
 //!
 //! Two helpers decide about failures:
 //!
 //! - `judge` turns a response into applied, failed or retry. It retries a transient error until the event is
-//!   blamed, and status 409 for a while, because an earlier request for the event may still run.
+//!   blamed, and status 409 for a while, because an earlier request for the event may still run. It also
+//!   records each result in `health`, and a dead letter's success or transient failure in the `scheduler`.
 //! - The `scheduler` counts the steps of the dead letters' turn, and remembers those that fail transiently,
 //!   with their pauses. It forgets one that has an outcome (`remove`), and all that are no longer due (`reset`).
 //!
@@ -224,6 +226,8 @@ impl HttpApplier {
         if !claims.is_empty() {
             store.claim(&claims).await?;
         }
+        // This writes the outcomes of the dead letters whose requests have ended, and adds the applied ones to `batch`.
+        // It comes before `lock_next`, because closing a dead letter makes the next one of its key due.
         let mut outcomes = store_ended(store, &self.letters, &mut batch).await?;
         let gaps = self.settings.version_gaps;
         batch.store_versions(store, gaps).await?;
@@ -367,6 +371,7 @@ impl HttpApplier {
         let goes_first = |it: &&LetterRetry| it.is_gap || self.scheduler.has_turn();
         let letters = self.letters_in_flight().filter(goes_first);
         let keys = letters.filter_map(|it| it.key.clone()).collect();
+        // While the handler is down, the result is one probe: the record with the fewest tries.
         self.queue
             .candidates(keys, room, self.health.is_down(), now)
     }
@@ -454,7 +459,7 @@ impl HttpApplier {
             EventRef::Offset(offset) => self.queue.entry(offset),
             EventRef::DeadLetter(id) => return self.apply_letter_verdict(id, verdict, now),
         };
-        // A gap letter has waited for this record, and may be due now.
+        // The record's lookup has found gap letters of its aggregate, and one of them may be due now.
         if entry.is_awaited {
             self.next_poll = None;
         }

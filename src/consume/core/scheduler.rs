@@ -10,7 +10,8 @@
 //!
 //! - Dead letters get at most four steps in a row while records wait. A failure ends their turn.
 //! - Those that are not failing come first, and without a pause.
-//! - Failing ones get their remaining tries once the handler has answered for enough other events.
+//! - A failing one gets its remaining tries once the handler has answered for enough other events since its first
+//!   failure: one for each 16 that are failing. So a single answer in an outage cannot blame thousands.
 //! - Until then it may be an outage. One at a time, drawn at random, probes the handler.
 //! - A failing one that succeeds shows that it was an outage, and all others start afresh.
 //!
@@ -214,6 +215,7 @@ impl DeadLetterScheduler {
     ) -> FailureHistory {
         let before = self.failing.get(&id).filter(|letter| !letter.is_excused);
         let before = before.map(|letter| &letter.history);
+        // It is blamed after at least three tries, with enough answers for this number of failing ones.
         health.record_letter_failure(before, self.failing.len(), now, limit)
     }
 

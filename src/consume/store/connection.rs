@@ -8,9 +8,11 @@
 //! | `commit` | New dead letters, the position with a new token, and `COMMIT` |
 //!
 //! A statement whose result is not needed is *deferred*: it shares the round trip of the next query.
+//! That query also returns its error.
 //!
 //! The lock on the partition's row is the *fence*: it returns no row if the token has changed. The traits'
 //! methods report a changed token as `false` or `None`, and the worker then takes the partition over again.
+//! Queries after a failed fence run normally, but `confirm_owner` then rolls the transaction back.
 
 use std::{collections::HashMap, sync::Arc};
 
@@ -53,9 +55,11 @@ pub struct StoreConnection {
     open: Option<i32>,
     /// By offset, the longer names that the last claim has stored in place of event ids.
     names: HashMap<i64, String>,
-    /// Caches the one scope whose ids handler `http` sends without a longer name. The first use stores that choice
-    /// for good. The cache cannot outlive a rollback of that write: a lookup outside a transaction precedes each
-    /// claim, and `update_event_ids` either commits or fails, which closes the connection.
+    /// Only for handler `http`, whose service needs different keys for order 7 and payment 7. The first scope that a
+    /// consumer meets keeps its plain ids, and all others get longer names. This caches that scope.
+    ///
+    /// `InboxBatch::new` or `update_event_ids` stores it at its first use, and no rollback can leave the cache wrong:
+    /// a lookup outside a transaction precedes each claim, and a failed `update_event_ids` closes the connection.
     plain_scope: PlainScope,
     /// The stop of the borrowing worker. It ends the wait in `has_due_letter`.
     stop: CancellationToken,
@@ -367,6 +371,7 @@ impl LookupStore for StoreConnection {
         // deferred.
         let must_lock = false;
         let versions = versions::read_guard(&self.client, &aggregates, gaps, must_lock);
+        // The first of the two sends what is deferred, and so returns the error of a failed commit.
         let (facts, versions) = join(batch.look_up(ownership), versions).await;
         let facts = facts?;
         let versions = versions?;

@@ -3,6 +3,14 @@
 //!
 //! Column `event_id` has the event's name in the inbox: its id, or its longer name. With a longer name,
 //! column `shared_id` has the id itself.
+//!
+//! | status | the dead letter |
+//! |---|---|
+//! | `held` | waits behind an earlier open one of its key |
+//! | `pending` | waits for the time of its retry, or for a missing version |
+//! | `replaying` | is due, and stays so until an outcome is stored |
+//! | `dead` | has no automatic retry left, and waits for an operator |
+//! | `resolved`, `ignored` | is closed: it was applied, or an operator has given it up |
 
 use std::time::Duration;
 
@@ -50,7 +58,8 @@ pub fn insert(
     };
     let shared_id = Some(&record.event_id).filter(|id| *id != name_in_inbox);
     // An event that only waits behind an earlier dead letter of its key has no fault of its own. The statement
-    // then chooses the status itself, because that dead letter may have been closed since it was read.
+    // then ignores `status()`. It stores `held`, or `replaying` if that dead letter has been closed since it was read.
+    // The statement's file lists its parameters in this order: the event, its record, the error, and the retry.
     let is_only_held = fault.is_none();
     client.defer(statement!(
         "dead_letters/insert",
@@ -103,8 +112,8 @@ pub async fn lock_due(
     Ok(due)
 }
 
-/// Locks for each of `heads` up to `each` dead letters that come next in its key and can be retried right
-/// after it. Returns one list for each head.
+/// Locks for each of `heads` up to `each` dead letters that come next in its key. Returns one list for each head.
+/// A list ends before the first dead letter that has its own reason to wait, or has another partition or scope.
 pub async fn lock_followers(
     client: &PipelinedClient,
     heads: &[DueDeadLetter],
@@ -190,6 +199,7 @@ pub fn store_outcomes(
     }
     let ids: Vec<_> = outcomes.iter().map(|(id, _)| id).collect();
     let column = |field: fn(&Fault) -> &str| Vec::from_iter(faults.iter().map(|it| it.map(field)));
+    // Each is `resolved`, `pending` or `dead`.
     let new_statuses = Vec::from_iter(outcomes.iter().map(|(_, it)| it.change().target().name()));
     client.defer(statement!(
         "dead_letters/store_outcomes",

@@ -140,6 +140,7 @@ async fn run_term(
                     // the position of the first.
                     let Some(feed) = feed.take() else { break Ok(()) };
                     subscriber.spawn(run_subscriber(QueueFeed { position, ..feed }).in_current_span());
+                    // The worker waits for this before it reads.
                     let _ = started.send(());
                 }
                 // A queue has no periodic work here, and only a Kafka reader reports an offset gap.
