@@ -55,6 +55,9 @@ pub struct GapRange {
 }
 
 /// The highest applied version of some aggregates, and their open gap letters.
+///
+/// One that was read judges events. A transaction collects the versions that it applies in a second one, which begins
+/// as the default and so lacks the `gaps` setting, and calls `store` on that.
 #[derive(Clone, Debug, Default)]
 pub struct VersionGuard {
     applied: HashMap<Aggregate, i64>,
@@ -118,7 +121,8 @@ impl VersionGuard {
             ..VersionGuard::default()
         };
         if !waiting.is_empty() {
-            // Read again under the lock: another partition's owner may have closed the gap.
+            // Read again under the lock: another partition's owner may have closed the gap. The applied aggregates
+            // are included so that one statement takes all locks, in the order that prevents deadlocks.
             let guarded = waiting.iter().filter_map(|it| it.aggregate_and_version());
             let all = guarded
                 .map(|(aggregate, _)| aggregate)

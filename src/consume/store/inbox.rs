@@ -4,7 +4,8 @@
 //!
 //! A row's key is the event's *name*. That is its id, unless an event of another scope has the same
 //! id: order 7 is `7`, and payment 7 then gets the longer name `7@@payment`. A *scope* is the
-//! kind of aggregate within which ids are unique.
+//! kind of aggregate within which ids are unique. A missing scope matches any. A RabbitMQ queue can carry several
+//! topics, so there another key also makes another event, and the longer name includes the key's hash.
 //!
 //! With handler `http` the name is the `Idempotency-Key`, so it must not depend on which event came
 //! first. One recorded *plain scope* uses bare ids. The others get the longer name even if the id is free,
@@ -125,6 +126,7 @@ impl<'a> InboxBatch<'a> {
             unclaim(client, &Vec::from_iter(ours)).await?;
             claimed = self.insert(partition, &self.names(&facts.names)).await?;
         }
+        // `assign_names` has marked only what was stored before. The insert also shows repeats within this batch.
         let offsets = self.records.iter().map(|record| record.offset);
         facts.duplicates = offsets.filter(|it| !claimed.contains(it)).collect();
         Ok(facts)
@@ -154,7 +156,8 @@ impl<'a> InboxBatch<'a> {
         Ok(Some(facts))
     }
 
-    /// Returns the offsets of the records whose names were free.
+    /// Returns the offsets of the records whose names were free. Of two records with one name, only the first gets
+    /// it. A name that only a dead letter has is free, and `with_letter` in the facts shows that case.
     async fn insert(&self, partition: i32, names: &[&str]) -> Result<HashSet<i64>, StoreError> {
         let consumer = &self.client.consumer().name;
         let offsets: Vec<_> = self.records.iter().map(|record| record.offset).collect();
@@ -184,7 +187,8 @@ impl<'a> InboxBatch<'a> {
             // or if its id is free and it `needs_suffix`.
             let longer = longer_name_if_needed(event, self.needs_suffix[at], &stored);
             facts.names.extend(longer.map(|name| (record.offset, name)));
-            // A new name enters `stored`, so that later records of this batch find it taken.
+            // A new name enters `stored`, so that later records of this batch find it taken. It is not in the
+            // inbox yet, so a repeat within the batch is not marked as a duplicate here.
             let first = stored
                 .entry(name_of(&facts.names, record).to_owned())
                 .or_insert_with(|| StoredEvent::of(record, event.key_hash));
@@ -268,7 +272,8 @@ fn facts_of(row: &Row) -> Result<InboxFacts, StoreError> {
         held.entry(key).or_default().push(scope);
     }
     Ok(InboxFacts {
-        // The first counts the partitions in which these events can have been, and the second all partitions.
+        // Both are times. The first is this partition's, or the newest of all once partitions were added and keys
+        // have moved. The second is always the newest of all, for events without a key, which can be in any.
         forgotten: row.try_get("forgotten")?,
         forgotten_anywhere: row.try_get("forgotten_anywhere")?,
         with_letter: HashSet::from_iter(row.try_get::<_, Vec<String>>("with_letter")?),

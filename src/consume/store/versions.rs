@@ -54,7 +54,8 @@ impl<'a> RowNames<'a> {
 /// Returns the versions of those aggregates that have one.
 ///
 /// A transaction `must_lock` them, so that no other raises a version between this read and its commit.
-/// The lock on the first row suffices, because all transactions for an aggregate take that one.
+/// The lock on the first row suffices, because all transactions for an aggregate take that one. For a new aggregate
+/// the statement inserts that row, without a version.
 pub async fn read(
     client: &PipelinedClient,
     aggregates: &[Aggregate],
@@ -63,6 +64,7 @@ pub async fn read(
     let name = &client.consumer().name;
     let RowNames { first, own, scopes } = RowNames::new(client.consumer(), aggregates.iter());
     if must_lock {
+        // A deferred statement is sent just before the next query, which also returns its error.
         client.defer(statement!("versions/lock", name, first))?;
     }
     let read = statement!("versions/read", name, first, own, scopes);
@@ -87,6 +89,7 @@ pub async fn read_guard(
         let gap_ranges = Vec::new();
         return Ok(VersionGuard::new(gaps, applied.await?, gap_ranges));
     }
+    // The server gets them in this order, so the ranges are read under the lock too.
     let (applied, ranges) = join(applied, read_gap_ranges(client, aggregates)).await;
     Ok(VersionGuard::new(gaps, applied?, ranges?))
 }

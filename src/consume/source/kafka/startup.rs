@@ -20,6 +20,8 @@ use crate::{
     kafka::Factory,
 };
 
+/// The caller tries again after a transient error. `attempts` says when this process first tried, and whether a try
+/// has failed since.
 pub async fn prepare_positions(
     client: &Client,
     kafka: &Factory,
@@ -38,12 +40,14 @@ pub async fn prepare_positions(
         first_start::mark_topic_missing(client, consumer).await?;
     }
     let facts = facts?;
-    // The call returns where a first start begins; with `from = "latest"` that is `None` once positions exist. It is
-    // repeated because another member may meanwhile have found the topic missing, just before it was created.
+    // The call is repeated for its result, as another member may meanwhile have found the topic missing. `start` is
+    // where a consumer without positions begins: at the first record, at the end, or at the recorded time. It is
+    // `None` with `from = "latest"` once positions exist, and the plan then needs none.
     let start = first_start::record_attempt(client, consumer, brokers, attempts).await?;
     let topic = &facts.topic;
     match facts.plan(start, accepts_gap) {
-        // The id reveals a recreated topic later. Added partitions and those of an old cluster still lack it.
+        // The id reveals a recreated topic later. A position lacks it if its partition was added, or if the
+        // brokers were too old for topic ids.
         StartPlan::Resume => positions::fill_topic_id(client, &consumer.name, topic).await,
         StartPlan::Begin(start) => create_positions(client, kafka, consumer, topic, start).await,
         StartPlan::Stop(missing) => {
@@ -59,6 +63,7 @@ pub async fn prepare_positions(
             // This moves each position with a gap to the first record that Kafka has.
             positions::accept_gaps(client, &consumer.name, topic, &missing).await
         }
+        // Another member has written the first positions between the two reads, or an operator has deleted them.
         StartPlan::AskAgain => bail!("the positions have changed during the start"),
     }
 }

@@ -38,7 +38,7 @@ pub async fn arguments(queue: &QueueSettings) -> anyhow::Result<QueueArguments> 
 
 async fn find(connection: &Connection, queue: &QueueSettings) -> anyhow::Result<QueueArguments> {
     // A declaration would create a queue that is missing, so count its messages first, which fails then. The count
-    // is `None` if the login is refused.
+    // is `None` if the user may not access the queue.
     await_reply(queue, count_messages(connection, queue))
         .await?
         .context(NOT_ALLOWED)?;
