@@ -10,7 +10,7 @@
 //! - Gap letters run by version, and only while their aggregate has no other open dead letter.
 //! - No event overtakes a gap letter of its own version or a lower one.
 //! - The transaction that stores a version makes the gap letters of the next one due.
-//! - A tombstone without a version waits behind the last gap letter, and is stored with its version.
+//! - A tombstone without a version waits behind the last gap letter, and is stored with that one's version.
 //!
 //! After 1, the versions 4 and 3 wait. 2 is applied and makes 3 due, and 3 makes 4 due. If 5 arrives
 //! meanwhile, it waits too.

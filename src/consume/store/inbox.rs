@@ -8,8 +8,9 @@
 //! topics, so there another key also makes another event, and the longer name includes the key's hash.
 //!
 //! With handler `http` the name is the `Idempotency-Key`, so it must not depend on which event came
-//! first. One recorded *plain scope* uses bare ids. The others get the longer name even if the id is free,
-//! except for uuids and for fallback ids, which are made of partition and offset.
+//! first. The first scope that a consumer meets is recorded as its *plain scope*, which `InboxBatch::new` may
+//! write, and uses bare ids. The others get the longer name even if the id is free, except for uuids and for
+//! fallback ids, which are made of partition and offset.
 //!
 //! Claim and lookup return the *facts*: duplicates, longer names, names with a dead letter, held keys,
 //! and the newest event time that the clean-up has *forgotten*. An event that is no newer may be a
@@ -107,6 +108,7 @@ impl<'a> InboxBatch<'a> {
         let rows = results.1?;
         let under_unused_names = results.2?;
         let mut facts = facts_of(rows.first().context("no answer").map_err(StoreError)?)?;
+        // No earlier event has one of the names: neither in the inbox, nor as a dead letter, nor an unused one.
         let is_all_claimed = claimed.len() == names.len();
         if is_all_claimed && facts.with_letter.is_empty() && under_unused_names.is_empty() {
             facts.names = assumed;
@@ -118,7 +120,8 @@ impl<'a> InboxBatch<'a> {
         let ours: HashSet<_> = ours.map(|record| name_of(&assumed, record)).collect();
         let mut before = find(client, &possible_names(&self.events)).await?;
         // The rows that were just inserted are not earlier events. But a dead letter with such a name is an
-        // earlier event, whose row the clean-up has removed from the inbox.
+        // earlier event, whose row the clean-up has removed from the inbox. `find` then has the dead letter's scope
+        // and key.
         before.retain(|name, event| event.has_letter || !ours.contains(name.as_str()));
         self.assign_names(before, &mut facts);
         // If an event needs another name than the assumed one, the whole claim is made again.

@@ -1,14 +1,16 @@
 //! `walpost.consumer_version`, which has the highest applied version of each aggregate, and the *gap
 //! letters*: dead letters that wait for an earlier version.
 //!
-//! An aggregate is a key within a scope. Its version is in one of two rows:
+//! An aggregate is a key within a scope. A row has a name, a version, and the scope that has stored that version.
+//! An aggregate's version is in one of two rows:
 //!
 //! - The *first* row is named by the key alone, and belongs to the first scope that used the key.
 //! - Any other scope has its *own* row, which is named by scope, a zero byte and key.
 //!
 //! So a topic with one aggregate type has only first rows, as earlier releases expect. A queue uses only
-//! own rows. A row without a scope counts for every scope, and of two rows the higher version counts.
-//! A new version goes into the first row, unless another scope has that.
+//! own rows. Of its two rows, an aggregate reads the higher version whose scope equals its own; a NULL scope on
+//! either side matches any. A new version goes into the first row, unless another scope has that. An aggregate
+//! without a scope has no other row, so it always writes the first.
 
 use std::collections::HashMap;
 
