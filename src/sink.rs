@@ -34,6 +34,8 @@ pub(crate) mod sample;
 
 use std::{collections::BTreeMap, pin::Pin, sync::Arc};
 
+use jiff::Timestamp;
+
 use self::{contact::OnContact, profile::Profile, sample::Sample};
 use crate::{
     base::{error::Stop, finding::Findings},
@@ -116,6 +118,15 @@ pub trait SinkIo: Sized + Send + 'static {
     /// Returns the next event of the batch that [`Self::next_event`] began, so that many
     /// acknowledgements cost one wake-up.
     fn buffered_event(&mut self) -> Option<Event<Self>>;
+
+    /// Sets whether acknowledgements may wait until something else wakes the task. Even then,
+    /// [`Self::next_event`] returns them as soon as it is polled.
+    fn set_may_defer(&mut self, _may_defer: bool) {}
+
+    /// Returns when the last acknowledgement that was returned had arrived, if it was deferred.
+    fn deferred_at(&self) -> Option<Timestamp> {
+        None
+    }
 
     /// Looks for changes that cause no wake-up, such as new credentials. Is called at each tick.
     fn tick(&mut self, sink: &Self::Sink) -> Result<Option<Event<Self>>, Stop>;

@@ -394,6 +394,11 @@ impl DeadLetters {
         self.schedule.is_busy()
     }
 
+    /// Returns whether dead letters are being sent again.
+    pub fn is_redelivering(&self) -> bool {
+        self.parts.redelivery.has_in_flight()
+    }
+
     /// Returns whether writes wait for a request.
     pub fn has_writes(&self) -> bool {
         self.parts.writes.has_queued()

@@ -70,6 +70,9 @@ use crate::{
     fault,
 };
 
+/// With more open rows, one wake-up serves many acknowledgements anyway.
+const FEW_ROWS: usize = 100;
+
 /// An input from PostgreSQL, a task or a timer. Each message of the stream is one, so large
 /// variants are boxed.
 pub enum Event {
@@ -384,6 +387,20 @@ impl<S: Sink> Engine<S> {
             && ledger.window().has_room(0)
             && !self.dead_letters.pauses_reading(ledger)
             && self.session.may_read_next(now, ledger)
+    }
+
+    /// Returns whether acknowledgements may wait for the next row or tick, which saves a wake-up for
+    /// each. That holds while they only settle rows: no row, dead letter, span or stop waits for one.
+    pub fn may_defer_acknowledgements(&self, now: Now) -> bool {
+        let window = self.rows.ledger.window();
+        window.rows() <= FEW_ROWS
+            && window.rows() == window.rows_in_sink()
+            && self.table.is_none()
+            && self.session.is_streaming()
+            && self.is_reading(now)
+            && !self.dead_letters.is_redelivering()
+            && !self.rows.mapper.records_spans()
+            && !self.sink.awaits_acknowledgement()
     }
 
     /// Returns the OID of a table that the stream has described since the last call, and whether

@@ -695,6 +695,11 @@ impl Session {
         !matches!(self.state.stop_reason(), Some(StopReason::Undecodable(_)))
     }
 
+    /// Returns whether the stream is open in both directions, and nobody is stopping.
+    pub fn is_streaming(&self) -> bool {
+        matches!(self.state, StreamState::Streaming)
+    }
+
     pub fn is_stopping(&self) -> bool {
         self.state.is_stopping()
     }

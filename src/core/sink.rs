@@ -89,6 +89,11 @@ pub trait Sink {
     #[inline]
     fn set_lag(&mut self, _lag: Duration) {}
 
+    /// Returns whether the sink has work that an acknowledgement lets it continue.
+    fn awaits_acknowledgement(&self) -> bool {
+        true
+    }
+
     /// Gives out the commands that follow from the offers and events since the last call.
     fn poll(
         &mut self,

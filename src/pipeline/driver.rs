@@ -50,6 +50,9 @@ use crate::{
 /// The most items that are read from the source before the sink's events are polled again.
 const READ_BATCH: usize = 512;
 
+/// In events a second. Below this rate the wake-ups for acknowledgements cost little, and each is handled at once.
+const BUSY_FROM: f64 = 100.0;
+
 /// The engine with its I/O. It outlives each stream, and so do the sink's connections.
 pub struct Driver<Io: SinkIo> {
     config: Arc<Config>,
@@ -58,6 +61,8 @@ pub struct Driver<Io: SinkIo> {
     writer: DeadLetterWriter,
     observer: Observer,
     ticks: Interval,
+    /// The rate at the last tick was at least [`BUSY_FROM`].
+    is_busy: bool,
     /// `None`: no table has schemas.
     schemas: Option<Source>,
     /// Lookups of schemas and conversions of giant payloads, also those that earlier streams left.
@@ -103,6 +108,7 @@ impl<Io: SinkIo> Driver<Io> {
             io,
             writer,
             ticks,
+            is_busy: false,
             tasks: JoinSet::new(),
             contact: JoinSet::new(),
             confirmed: Lsn::ZERO,
@@ -198,6 +204,8 @@ impl<Io: SinkIo> Driver<Io> {
             }
             let (reading, status) = (self.engine.is_reading(now), self.engine.status(now));
             let (has_stream, is_stop_requested) = (status.has_stream, status.is_stop_requested);
+            let may_defer = self.is_busy && self.engine.may_defer_acknowledgements(now);
+            self.io.set_may_defer(may_defer);
             tokio::select! {
                 biased; // The order is the priority: what frees memory comes before what takes it.
                 () = shutdown.forced.cancelled() => return Err(self.engine.abort("second stop signal")),
@@ -262,9 +270,10 @@ impl<Io: SinkIo> Driver<Io> {
     }
 
     fn on_sink_event(&mut self, now: Now, event: sink::Event<Io>) {
+        let arrived_at = self.io.deferred_at().unwrap_or(now.time);
         let observer = &mut self.observer;
         self.engine.handle_sink(now, event, |lanes, outcome| {
-            observer.on_outcome(lanes, outcome, now)
+            observer.on_outcome(lanes, outcome, arrived_at)
         });
     }
 
@@ -276,6 +285,7 @@ impl<Io: SinkIo> Driver<Io> {
         let (heard, is_sent) = (source.last_received_at(), source.is_flushed());
         self.engine.handle(now, Event::Tick { heard, is_sent })?;
         self.observer.tick(&mut self.engine, now);
+        self.is_busy = self.observer.events_per_second() >= BUSY_FROM;
         Ok(())
     }
 

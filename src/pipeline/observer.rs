@@ -13,6 +13,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use jiff::Timestamp;
 use tracing::{debug, info, warn};
 
 use self::{
@@ -140,18 +141,18 @@ impl Observer {
 
     /// Counts the outcome of one record.
     #[inline]
-    pub fn on_outcome(&mut self, lanes: &Lanes, outcome: &Outcome, now: Now) {
+    pub fn on_outcome(&mut self, lanes: &Lanes, outcome: &Outcome, arrived_at: Timestamp) {
         match outcome {
-            Outcome::Delivered(record) => self.on_delivered(lanes, record, now),
+            Outcome::Delivered(record) => self.on_delivered(lanes, record, arrived_at),
             Outcome::Failed(attempt) => self.on_failed(attempt),
         }
     }
 
-    fn on_delivered(&mut self, lanes: &Lanes, record: &Delivered, now: Now) {
+    fn on_delivered(&mut self, lanes: &Lanes, record: &Delivered, arrived_at: Timestamp) {
         self.record_rate.count(1);
         // The event of a dead letter may be weeks old, which is no latency of the pipeline.
         if record.is_row {
-            let latency = record.committed_at.seconds_until(now.time.into()) + self.clock_skew;
+            let latency = record.committed_at.seconds_until(arrived_at.into()) + self.clock_skew;
             self.metrics.observe_latency(latency.max(0.0));
         } else {
             self.redelivered += 1;
@@ -309,6 +310,10 @@ impl Observer {
         stream.dead_letters = status.dead_letter_counts;
         stream.held_keys = status.held_keys as u64;
         update_text(&mut stream.dead_letter_error, status.dead_letter_error);
+    }
+
+    pub fn events_per_second(&mut self) -> f64 {
+        self.record_rate.per_second()
     }
 
     /// Updates the rates, and logs the conditions that begin or end with time.

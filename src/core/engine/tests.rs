@@ -457,6 +457,25 @@ fn bytes_of_the_stream_become_records_and_a_confirmed_position() {
 }
 
 #[test]
+fn acknowledgements_are_deferred_only_while_nothing_waits_for_them() {
+    let mut run = Run::new();
+    let may_defer = |run: &mut Run| {
+        run.turn();
+        run.engine.may_defer_acknowledgements(run.now)
+    };
+    run.turn();
+    run.check(Some(7));
+    run.read_transaction();
+    run.turn();
+    assert!(!may_defer(&mut run), "rows wait for the partition's first");
+    run.flush();
+    run.read_transaction();
+    assert!(may_defer(&mut run));
+    run.handle(Event::Stop);
+    assert!(!may_defer(&mut run), "a stop waits");
+}
+
+#[test]
 fn a_position_is_confirmed_by_a_check_that_began_after_it_was_received_and_by_no_other() {
     let mut run = Run::new();
     run.turn();

@@ -566,6 +566,10 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         }
     }
 
+    fn awaits_acknowledgement(&self) -> bool {
+        self.mode.is_exactly_once() || !self.is_working() || !self.staging.is_empty()
+    }
+
     fn poll(
         &mut self,
         now: Now,

@@ -41,7 +41,7 @@ fn a_failed_attempt_counts_as_a_failure_only_in_an_outage() {
             is_outage,
             may_have_arrived: is_outage,
         });
-        observer.on_outcome(&Lanes::default(), &Outcome::Failed(attempt), clock());
+        observer.on_outcome(&Lanes::default(), &Outcome::Failed(attempt), clock().time);
     }
     let failures = samples(&observer, "walpost_delivery_failures_total");
     assert_eq!(failures, ["{class=\"passing\",code=\"TIMED_OUT\"} 1"]);
@@ -75,10 +75,28 @@ async fn a_redelivered_dead_letter_causes_neither_latency_nor_lag() {
         lane: None,
         is_row: false,
     });
-    observer.on_outcome(&Lanes::default(), &delivered, now);
+    observer.on_outcome(&Lanes::default(), &delivered, now.time);
     assert_eq!(samples(&observer, "walpost_published_bytes_total"), [" 2"]);
     let text = observer.metrics.text(&observer.state, "s", LIMIT);
     assert!(text.contains("latency_seconds_count 0"), "{text}");
+}
+
+#[tokio::test]
+async fn a_row_that_only_waits_for_a_standby_is_not_unpublished() {
+    let (mut observer, mut ledger, now) = (observer(), ledger(), clock());
+    observer.begin(now);
+    let mut age = |ledger: &Ledger| {
+        observer.update_snapshot(ledger, &idle_engine().status(now), Vec::new(), now.instant);
+        observer.state.lock().oldest_unpublished()
+    };
+    ledger.begin(Lsn::new(10), PgTime::new(0)).unwrap();
+    let row = ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
+    ledger.commit(Lsn::new(20)).unwrap();
+    assert!(age(&ledger) > Some(60.0));
+    ledger.settle_written(row, Lsn::new(500));
+    ledger.progress_mut().verify_to(Some(Lsn::new(20)));
+    assert!(ledger.progress().waits_for_standby());
+    assert_eq!(age(&ledger), None);
 }
 
 /// The slot stays before the row that waits, so they come again.

@@ -3,12 +3,16 @@
 
 use std::{
     collections::{HashMap, HashSet},
+    future::poll_fn,
     mem::discriminant,
+    pin::pin,
     sync::{Arc, Mutex, MutexGuard, PoisonError},
+    task::Poll,
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
+use jiff::Timestamp;
 use rdkafka::{
     ClientContext, Message as _,
     bindings::rd_kafka_message_latency,
@@ -40,9 +44,19 @@ const NO_OFFSET: i64 = -1001;
 /// The client library repeats a connection's failure after 30 s, or as long as an attempt takes beyond that.
 const FAILURE_HOLDS: Duration = Duration::from_secs(65);
 
+/// Delivery reports in the order of their arrival.
+#[derive(Default)]
+pub struct Batch {
+    pub reports: Vec<DeliveryReport>,
+    /// When each of the first reports arrived, as far as they did not wake the driver.
+    pub deferred_at: Vec<Timestamp>,
+}
+
 #[derive(Default)]
 struct Inbox {
-    settled: Vec<DeliveryReport>,
+    settled: Batch,
+    /// Nothing waits for acknowledgements, so they do not wake the driver.
+    may_defer: bool,
     /// The newest of each kind: while there is no stream they are not taken for long.
     reports: Vec<ClientReport>,
     /// The newest connection error: the reason when no broker is left. None since a record or an
@@ -89,21 +103,43 @@ impl Deliveries {
 
     fn settled(&self, settled: DeliveryReport) {
         let mut inbox = self.lock();
-        if settled.outcome == DeliveryOutcome::Delivered {
+        let is_delivered = settled.outcome == DeliveryOutcome::Delivered;
+        if is_delivered {
             (inbox.last_error, inbox.has_worked) = (None, true);
         }
-        inbox.settled.push(settled);
+        let may_defer = is_delivered && inbox.may_defer;
+        let batch = &mut inbox.settled;
         // One wake-up for all that arrives before the driver looks.
-        let first = inbox.settled.len() == 1;
-        drop(inbox);
-        if first {
+        let has_woken = batch.reports.len() > batch.deferred_at.len();
+        batch.reports.push(settled);
+        if has_woken {
+            return;
+        }
+        if may_defer {
+            batch.deferred_at.push(Timestamp::now());
+        } else {
+            drop(inbox);
             self.wake.notify_one();
         }
     }
 
-    /// Waits until something was reported; cancel-safe.
+    /// Sets whether acknowledgements may wait until something else wakes the driver.
+    pub fn set_may_defer(&self, may_defer: bool) {
+        self.lock().may_defer = may_defer;
+    }
+
+    /// Waits until something was reported; cancel-safe. A deferred acknowledgement ends the wait
+    /// as soon as the task is polled, so it is handled before the event that woke the task.
     pub async fn ready(&self) {
-        self.wake.notified().await;
+        let mut woken = pin!(self.wake.notified());
+        poll_fn(|context| {
+            if self.lock().settled.deferred_at.is_empty() {
+                woken.as_mut().poll(context)
+            } else {
+                Poll::Ready(())
+            }
+        })
+        .await;
     }
 
     /// The brokers answered: what was wrong before explains nothing any more.
@@ -112,8 +148,10 @@ impl Deliveries {
         (inbox.last_error, inbox.has_worked) = (None, true);
     }
 
-    /// Swaps `settled`, which must be empty, for what was reported; both keep their memory.
-    pub fn take(&self, settled: &mut Vec<DeliveryReport>) -> Vec<ClientReport> {
+    /// Replaces the contents of `settled` with what was reported; both sides keep their memory.
+    pub fn take(&self, settled: &mut Batch) -> Vec<ClientReport> {
+        settled.reports.clear();
+        settled.deferred_at.clear();
         let mut inbox = self.lock();
         std::mem::swap(&mut inbox.settled, settled);
         std::mem::take(&mut inbox.reports)
@@ -279,7 +317,12 @@ fn micros(micros: i64) -> Duration {
 
 #[cfg(test)]
 mod tests {
-    use std::{io::Read as _, net::TcpListener};
+    use std::{
+        io::Read as _,
+        net::TcpListener,
+        sync::atomic::{AtomicUsize, Ordering::Relaxed},
+        task::{Wake, Waker},
+    };
 
     use rdkafka::{
         mocking::MockCluster,
@@ -302,8 +345,17 @@ mod tests {
 
     const DOWN: KafkaError = KafkaError::Global(Code::AllBrokersDown);
 
+    const DELIVERED: DeliveryReport = DeliveryReport {
+        source: ProducerRole::Main,
+        seq: Seq(1),
+        partition: 0,
+        offset: 0,
+        outcome: DeliveryOutcome::Delivered,
+        waited: Duration::ZERO,
+    };
+
     fn down(deliveries: &Deliveries) -> Option<String> {
-        let mut reports = deliveries.take(&mut Vec::new()).into_iter();
+        let mut reports = deliveries.take(&mut Batch::default()).into_iter();
         reports.find_map(|report| match report {
             ClientReport::Down(reason) => Some(reason),
             _ => None,
@@ -315,23 +367,50 @@ mod tests {
         let deliveries = Arc::new(Deliveries::default());
         let context = Context::new(ProducerRole::Main, deliveries.clone());
         let wrong_password = "[thrd:a:1/1]: a:1/1: SASL authentication error";
-        let delivered = DeliveryReport {
-            source: ProducerRole::Main,
-            seq: Seq(1),
-            partition: 0,
-            offset: 0,
-            outcome: DeliveryOutcome::Delivered,
-            waited: Duration::ZERO,
-        };
         let news: [fn(&Deliveries, DeliveryReport); 2] = [Deliveries::settled, |d, _| d.answered()];
         for arrives in news {
             context.log(RDKafkaLogLevel::Error, "FAIL", wrong_password);
             context.error(DOWN, "1/1 brokers are down");
             let reason = down(&deliveries).unwrap();
             assert_eq!(reason, "a:1/1: SASL authentication error");
-            arrives(&deliveries, delivered);
+            arrives(&deliveries, DELIVERED);
             context.error(DOWN, "1/1 brokers are down");
             assert_eq!(down(&deliveries).unwrap(), "1/1 brokers are down");
+        }
+    }
+
+    #[test]
+    fn a_deferred_acknowledgement_wakes_nobody_and_is_found_by_the_next_poll() {
+        #[derive(Default)]
+        struct WakeUps(AtomicUsize);
+        impl Wake for WakeUps {
+            fn wake(self: Arc<Self>) {
+                self.0.fetch_add(1, Relaxed);
+            }
+        }
+        let failed = DeliveryOutcome::Failed(Code::MessageTimedOut.into());
+        for (may_defer, outcome, is_deferred) in [
+            (true, DeliveryOutcome::Delivered, true),
+            (true, failed, false),
+            (false, DeliveryOutcome::Delivered, false),
+        ] {
+            let deliveries = Deliveries::default();
+            deliveries.set_may_defer(may_defer);
+            let wake_ups = Arc::new(WakeUps::default());
+            let waker = Waker::from(wake_ups.clone());
+            let context = &mut std::task::Context::from_waker(&waker);
+            let mut ready = pin!(deliveries.ready());
+            assert!(ready.as_mut().poll(context).is_pending());
+            deliveries.settled(DeliveryReport {
+                outcome,
+                ..DELIVERED
+            });
+            assert_eq!(wake_ups.0.load(Relaxed), usize::from(!is_deferred));
+            assert!(ready.poll(context).is_ready());
+            let mut batch = Batch::default();
+            deliveries.take(&mut batch);
+            assert_eq!(batch.reports.len(), 1);
+            assert_eq!(batch.deferred_at.len(), usize::from(is_deferred));
         }
     }
 
@@ -363,7 +442,7 @@ mod tests {
             let context = Context::new(source, deliveries.clone());
             context.error(DOWN, &format!("attempt {attempt}"));
         }
-        let reports = deliveries.take(&mut Vec::new());
+        let reports = deliveries.take(&mut Batch::default());
         assert_eq!(reports.len(), 3);
         let newest = |report: &ClientReport| matches!(report, ClientReport::Down(why) if why == "attempt 99");
         assert!(reports.iter().any(newest));
@@ -397,14 +476,14 @@ mod tests {
         let asked = tokio::task::spawn_blocking(move || inquiry.ask("t", Duration::from_secs(5)));
         assert_eq!(asked.await.unwrap().unwrap().0.partitions, 1);
         producer.purge_queue();
-        let mut settled = Vec::new();
-        while settled.is_empty() {
+        let mut settled = Batch::default();
+        while settled.reports.is_empty() {
             deliveries.ready().await;
             deliveries.take(&mut settled);
         }
         let purged =
             DeliveryOutcome::Failed(crate::core::sink::kafka::error_code::Code::PurgeQueue);
-        assert_eq!(settled[0].outcome, purged);
+        assert_eq!(settled.reports[0].outcome, purged);
     }
 
     /// What the main producer reports of two batches in flight, if the broker answers the first with `error`.
@@ -439,9 +518,9 @@ mod tests {
         let mut outcomes = Vec::new();
         while outcomes.len() < 2 {
             deliveries.ready().await;
-            let mut settled = Vec::new();
+            let mut settled = Batch::default();
             deliveries.take(&mut settled);
-            outcomes.extend(settled.iter().map(|settled| settled.outcome));
+            outcomes.extend(settled.reports.iter().map(|settled| settled.outcome));
         }
         outcomes
     }

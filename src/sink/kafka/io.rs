@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use jiff::Timestamp;
 use tokio::{sync::Notify, task::JoinSet};
 use tokio_util::sync::CancellationToken;
 
@@ -14,7 +15,7 @@ use super::{
     check,
     clients::{Clients, discard},
     contact,
-    context::Deliveries,
+    context::{Batch, Deliveries},
     copies::{Copies, ROOM_KIBIBYTES},
     create_topics::TopicCreator,
     metadata::{Metadata, Response},
@@ -39,9 +40,8 @@ use crate::{
         dead_letter::copy::DeadLetterCopy,
         receipt::{Found, Subject},
         sink::kafka::{
-            ClientReport, DeliveryOutcome, DeliveryReport, KafkaCommand, KafkaEvent, KafkaSink,
-            KafkaSinkSettings, ProducerRole, partitioner::Partitioner, pool::Pool,
-            transaction::TransactionEvent,
+            ClientReport, DeliveryOutcome, KafkaCommand, KafkaEvent, KafkaSink, KafkaSinkSettings,
+            ProducerRole, partitioner::Partitioner, pool::Pool, transaction::TransactionEvent,
         },
     },
     kafka::{
@@ -79,7 +79,7 @@ pub struct KafkaIo {
     /// Is notified whenever a broker answers a producer's question, or acknowledges a record.
     answered: Arc<Notify>,
     /// The current batch of delivery reports, and how many of them were returned as events.
-    batch: Vec<DeliveryReport>,
+    batch: Batch,
     returned: usize,
     /// These follow the batch.
     client_reports: VecDeque<ClientReport>,
@@ -88,8 +88,7 @@ pub struct KafkaIo {
 impl KafkaIo {
     /// Replaces the batch, which must be exhausted, with what was reported since.
     fn take_batch(&mut self) {
-        debug_assert_eq!(self.returned, self.batch.len());
-        self.batch.clear();
+        debug_assert_eq!(self.returned, self.batch.reports.len());
         self.returned = 0;
         for mut report in self.deliveries.take(&mut self.batch) {
             if let ClientReport::Down(reason) | ClientReport::Refused(reason) = &mut report {
@@ -102,6 +101,7 @@ impl KafkaIo {
         }
         if self
             .batch
+            .reports
             .iter()
             .any(|one| one.outcome == DeliveryOutcome::Delivered)
         {
@@ -185,7 +185,7 @@ impl SinkIo for KafkaIo {
             open_transactions: OpenTransactions::default(),
             purging: JoinSet::new(),
             answered: Arc::default(),
-            batch: Vec::new(),
+            batch: Batch::default(),
             returned: 0,
             client_reports: VecDeque::new(),
         };
@@ -271,11 +271,21 @@ impl SinkIo for KafkaIo {
 
     #[inline]
     fn buffered_event(&mut self) -> Option<KafkaEvent<Pool<Producer>>> {
-        let Some(&settled) = self.batch.get(self.returned) else {
+        let Some(&settled) = self.batch.reports.get(self.returned) else {
             return self.client_reports.pop_front().map(KafkaEvent::Client);
         };
         self.returned += 1;
         Some(KafkaEvent::Delivery(settled))
+    }
+
+    fn set_may_defer(&mut self, may_defer: bool) {
+        self.deliveries.set_may_defer(may_defer);
+    }
+
+    #[inline]
+    fn deferred_at(&self) -> Option<Timestamp> {
+        let last = self.returned.checked_sub(1)?;
+        self.batch.deferred_at.get(last).copied()
     }
 
     fn tick(&mut self, sink: &Self::Sink) -> Result<Option<KafkaEvent<Pool<Producer>>>, Stop> {

@@ -88,6 +88,10 @@ impl Staging {
         !self.max_wait.is_zero()
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.queues.is_empty()
+    }
+
     #[inline]
     pub fn has(&self, lane: LaneId, partition: usize) -> bool {
         self.queues.contains_key(&(lane, partition))
