@@ -49,6 +49,7 @@ fn a_command_reads_the_table_once_or_not_at_all_with_an_index() {
             ("audit --from 1h", "100 rows"),
             ("replay --dry-run --from 1h", "100 of 100 rows"),
             ("replay --dry-run --key rare", "100 of 100 rows"),
+            ("replay --from 1h", "100 of 100 rows"),
         ] {
             let before = rows_read(&scene);
             walpost
@@ -61,6 +62,24 @@ fn a_command_reads_the_table_once_or_not_at_all_with_an_index() {
             );
         }
     }
+}
+
+#[test]
+fn a_long_search_says_so_and_prints_the_index_that_spares_it() {
+    let (scene, walpost) = large_table();
+    let superuser = Sql::new(scene.server.superuser(&scene.tag));
+    let search = || {
+        // walpost goes by the planner's estimate.
+        superuser.run("UPDATE pg_class SET reltuples = 2e6 WHERE oid = 'outbox'::regclass");
+        let replay = walpost.command(&["replay", "--dry-run", "--from", "1h"]);
+        replay.expect(0, &["100 of 100 rows"]).err
+    };
+    let log = search();
+    assert!(log.contains("reading about 2,000,000 rows"), "{log}");
+    let advice = &log[log.find("CREATE INDEX CONCURRENTLY").expect(&log)..];
+    scene.sql.run(&advice[..=advice.find(')').unwrap()]);
+    let log = search();
+    assert!(!log.contains("reading about"), "{log}");
 }
 
 #[test]

@@ -1,5 +1,7 @@
 //! More partitions have a backlog than the process reads at a time.
 
+use std::net::TcpListener;
+
 use rdkafka::{
     message::{Header, OwnedHeaders},
     producer::FutureRecord,
@@ -54,12 +56,39 @@ fn paused_partitions_lose_no_event_and_failing_ones_hold_up_no_other() {
         "INSERT INTO mended SELECT p || '-' || n FROM generate_series(0, {FAILING}) p, generate_series(0, {EVENTS}) n"
     ));
     wait_for(PARTITIONS);
-    let inbox = shop.walpost.metric("walpost_consumer_inbox_bytes", "");
-    assert!(inbox > Some(0.0), "{inbox:?}");
+    until("the inbox is measured", 60, || {
+        let bytes = shop.walpost.metric("walpost_consumer_inbox_bytes", "");
+        bytes.filter(|bytes| *bytes > 0.0)
+    });
     shop.walpost
         .command(&["status"])
         .expect(0, &["KiB with its indexes"]);
     run.stop(0);
     let orders = "SELECT DISTINCT string_agg(split_part(event, '-', 2), '' ORDER BY n) FROM effect GROUP BY key";
     assert_eq!(sql.column(orders), ["012345"]);
+}
+
+/// The partitions would open 256 connections, because the handler never answers.
+#[test]
+fn handlers_get_half_of_the_hard_limit_of_open_files() {
+    let handler = TcpListener::bind("127.0.0.1:0").unwrap();
+    handler.set_nonblocking(true).unwrap();
+    let address = handler.local_addr().unwrap();
+    let keys = format!("handler = 'http'\nurl = 'http://{address}/'\ntimeout = '5m'");
+    let shop = Shop::with(16, &keys);
+    for key in (0..500).map(|number| number.to_string()) {
+        shop.send(&key, &key, "{}");
+    }
+    let line = "ulimit -Sn 64; ulimit -Hn 256; exec walpost --config walpost.toml consume";
+    let run = shop.walpost.spawn_in_shell(line);
+    let mut connections = Vec::new();
+    let mut count = || {
+        connections.extend(handler.incoming().map_while(Result::ok));
+        connections.len()
+    };
+    // Each partition has its first request, and the further ones share three quarters of 128.
+    until("112 requests hang", 120, || (count() >= 112).then_some(()));
+    assert_eq!(shop.walpost.get("/live").unwrap().0, 200);
+    assert_eq!(count(), 112);
+    assert!(!run.says("Too many open files"));
 }

@@ -225,10 +225,15 @@ impl Walpost {
     /// A line for a shell that finds the binary as `walpost`, to its end.
     #[track_caller]
     pub fn in_shell(&self, line: &str) -> Output {
+        finish(line.to_owned(), self.spawn_in_shell(line))
+    }
+
+    /// The same in the background.
+    pub fn spawn_in_shell(&self, line: &str) -> Run {
         let mut command = Command::new("/bin/sh");
         command.args(["-c", line]);
         command.env("PATH", BINARY.parent().expect("a folder"));
-        finish(line.to_owned(), self.launch(command))
+        self.launch(command)
     }
 
     fn launch(&self, mut command: Command) -> Run {
