@@ -358,6 +358,12 @@ fn closed_letters_and_the_audit_log_go_in_time_and_open_ones_stay() {
     let mut run = scene.started(&walpost);
     crate::harness::pass(1_500);
     assert_eq!((letters(&scene).len(), log()), (3, 2), "kept for 30 days");
+    // A start removes only those whose rows cannot come again, and other tests' transactions hold `restart_lsn` back.
+    let has_passed = "SELECT 1 FROM pg_replication_slots, walpost.mark m
+        WHERE database = current_database() AND restart_lsn >= m.lsn AND m.at > ALL (SELECT committed_at FROM walpost.dead_letter)";
+    until("restart_lsn has passed a later horizon", 120, || {
+        scene.sql.value(has_passed)
+    });
     run.stop(0);
     walpost.set("dead_letters.keep_resolved", "1s");
     let mut run = scene.started(&walpost);
