@@ -4,8 +4,9 @@
 //! so `tests/sim/consume` can run it against a model that fails at any statement.
 //!
 //! One worker at a time owns a partition. Its [`Applier`] keeps the records that were read, and
-//! settles them in steps of at most one transaction. A record is *settled* by its effect, by a dead
-//! letter, or because its event already has one of the two.
+//! settles them in steps of at most one transaction. A record is *settled* by its effect, by a dead letter, or by
+//! being skipped. It is skipped if its event already has one of the two, or is *stale*: a higher version was
+//! applied. A publisher's receipts and its copies of dead letters are no events, and are skipped too.
 //!
 //! # Invariants
 //!
@@ -17,14 +18,14 @@
 //! | Ids and keys are compared within their scope | `identity.rs` |
 //! | An event whose id is in the inbox, or earlier in its batch, is a duplicate | [`PartitionStore::claim`] |
 //! | Ids, effects, dead letters and position commit together. A dead letter claims its id too | [`PartitionStore::commit`] |
-//! | An event that may be older than the inbox is not applied. That bound is read after the claim | [`InboxFacts::decide`] |
+//! | The inbox forgets ids after `consumer.keep`. An event that it may have forgotten waits for an operator. That bound is read after the claim | [`InboxFacts::decide`] |
 //! | An event with a future time stays in the inbox until then | `sql/queries/consumer/cleanup/inbox.sql` |
 //! | An open dead letter holds the later events of its aggregate | [`InboxFacts::decide`] |
 //! | An event with a lower version than the last applied one is skipped | [`VersionGuard`] |
 //! | With `version_gaps = "hold"`, an event waits for the version before its own | [`VersionGuard`] |
 //! | Only the first open dead letter of a key is retried, under a row lock | [`PartitionStore::lock_due_letters`] |
 //! | The next ones join it, up to one that waits for its time or an operator | [`PartitionStore::lock_followers`] |
-//! | A transient failure makes a dead letter only if other events succeed, or after `retry_limit` | `blame.rs` |
+//! | A transient failure makes a dead letter only if other events succeed or fail permanently, or after `retry_limit` | `blame.rs` |
 
 mod applier;
 mod batch;

@@ -14,7 +14,8 @@
 //! - After a step for records, dead letters go first for up to four steps. One that resolves none ends their *turn*.
 //! - A transaction has at most `MOST_CALLS` successful calls. Each leaves a subtransaction, and more than 64
 //!   slow the server down.
-//! - Its *deadline* is `settings.transaction`, the configured `timeout`. Only probes begin after it.
+//! - Its *deadline* is `settings.transaction`, the configured `timeout`, or a tenth of that for dead letters. Only
+//!   probes begin after it.
 //!
 //! Three helpers keep what earlier calls have shown:
 //!
@@ -485,8 +486,12 @@ impl SqlApplier {
     ) -> Result<BatchSummary, S::Error> {
         // Records, operators and a shutdown all wait for this transaction.
         let deadline = now() + self.settings.transaction / 10;
-        // `next_call` itself ends the dead letters that are invalid or out of order. `first` is that of
-        // `records[0]`.
+        // The page is a queue. `next_call` returns the records at its front, and they stay there until `apply`,
+        // `end_first` or `skip_first` removes them. `first` is the dead letter at the very front.
+        //
+        // Before that, `next_call` removes the leading dead letters that need no call. An invalid one becomes
+        // `dead`. One behind a missing version waits for it. One below the applied version is resolved as stale, or
+        // becomes `dead` if `version_gaps` is `hold`.
         while page.successful_calls() < MOST_CALLS
             && let Some((first, records)) = page.next_call(self.sizes.letters_per_call())
         {
@@ -502,9 +507,11 @@ impl SqlApplier {
                 self.health.record_batch_answer(call, rows);
                 page.apply(rows);
             } else if rows == 1 {
-                // After a long run of failures, the scheduler takes the due dead letters from the other end.
+                // After at least three failures in a row over at least three seconds, the scheduler switches
+                // between oldest first and newest first. Dead letters of one cause tend to be adjacent, and their
+                // slow failures would delay all others.
                 self.scheduler.record_failed_call(began, now());
-                // Either way, the later dead letters of its key leave the page and stay held.
+                // With or without an outcome, the later dead letters of its key leave the page and stay held.
                 match self.judge_letter(first, call, result, now()) {
                     Some(outcome) => page.end_first(outcome),
                     None => page.skip_first(),
@@ -514,6 +521,9 @@ impl SqlApplier {
                 break;
             }
         }
+        // The page is finished once it is empty, even if some were skipped. The next transaction may then lock
+        // twice as many, up to `batch_rows`. Otherwise some were locked in vain, so the number halves, down to
+        // `MOST_CALLS`.
         self.sizes.adapt_to_letter_transaction(page.is_finished());
         let (outcomes, summary) = page.commit(store, &mut self.ownership).await?;
         for (id, outcome) in outcomes {

@@ -120,8 +120,9 @@ impl HttpHandler {
         .into())
     }
 
-    /// Sends the record. Returns `NotSent` if a wait exceeds `LONGEST_WAIT`, or `finishing` is cancelled
-    /// before the request begins. The applier then tries again, and counts no failure.
+    /// Sends the record. Returns `NotSent` if the wait for a connection or for the throttle exceeds `LONGEST_WAIT`,
+    /// or `finishing` is cancelled before the request begins. The applier then tries again, and counts no failure.
+    /// The wait for `consumer.rate_limit` has no timeout.
     ///
     /// `Answered` is any result that counts for the event, even without a response. Its second field is the
     /// response's `Retry-After`.

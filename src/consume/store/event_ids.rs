@@ -80,8 +80,11 @@ impl ChangedIds {
         self.changes.len()
     }
 
-    /// Stores the new ids in the open transaction. A dead letter whose event is already in the inbox
-    /// is a duplicate, and is resolved. Returns the number of those.
+    /// Stores the new ids in the open transaction. A dead letter whose event is already in the inbox, or has
+    /// another dead letter, is a duplicate, and is resolved. Returns the number of those.
+    ///
+    /// An id is unique only within its *scope*, usually the aggregate type. So a stored event with the same id is
+    /// the same event unless both have a scope and the scopes differ.
     pub async fn store(
         &self,
         client: &PipelinedClient,
@@ -95,16 +98,21 @@ impl ChangedIds {
             key_hash,
         } in &self.changes
         {
+            // A RabbitMQ queue can carry two topics with the same scope. So there an event with a scope also
+            // differs from a stored one if both have a key and the hashes differ. With Kafka the key is ignored.
             let event = EventIdentity {
                 id: new_id,
                 scope: scope.as_deref(),
                 key_hash: *key_hash,
                 is_from_queue: client.consumer().queue.is_some(),
             };
-            // An id that another scope uses too is stored under a longer name, such as `7@@payment`.
-            // With handler `http` the name is the `Idempotency-Key`, and must not depend on which event came
-            // first. So only one recorded *plain scope* uses bare ids, and the others need the suffix for any id.
+            // If a different event has the id, this one is stored under a longer name, such as `7@@payment`.
+            // With handler `http` the name is the `Idempotency-Key`, and must not depend on which event came first.
+            // So only one recorded *plain scope* uses bare ids, and the others need the suffix even for a free id.
+            // `naming_scope` is `event.scope` where that rule applies, and `None` for handler `sql` or a uuid.
             let scopes = [naming_scope(client, event)];
+            // Given a scope, this also records the plain scope if there is none yet. It chooses this one, unless
+            // the inbox shows that another has used bare ids.
             let needs_suffix = plain_scope.need_suffixes(client, &scopes).await?[0];
             // This reads what the inbox and the dead letters have under the id and under the longer name.
             let stored = inbox::find(client, &inbox::possible_names(&[event])).await?;
@@ -113,7 +121,9 @@ impl ChangedIds {
             // A dead letter with a longer name keeps its event id in column `shared_id`.
             let shared_id = longer_name.is_some().then_some(new_id);
             let rename = statement!("dead_letters/rename", letter, name, shared_id, key_hash);
-            // The statement returns no row if the inbox or another dead letter already has that name.
+            // The statement replaces the old row in the inbox too. If the name is taken, the event is a duplicate,
+            // and it changes nothing and returns no row. So a duplicate keeps its old id, and its old row stays in
+            // the inbox until the clean-up.
             if client.query(rename).await?.is_empty() {
                 dead_letters::store_outcomes(client, &[(*letter, RetryOutcome::Resolved)])?;
                 duplicates += 1;

@@ -3,9 +3,12 @@
 //! | response | verdict |
 //! |---|---|
 //! | success | applied |
-//! | 409 | retry for a while, then failed |
+//! | 409 | retry for a while, at most for `retry_limit`, then failed |
 //! | any other permanent error | failed |
-//! | a transient error | retry, until the event is blamed because it keeps failing while others succeed |
+//! | a transient error | retry until the event is blamed, then failed |
+//!
+//! An event is *blamed* if it keeps failing while others succeed or fail permanently; both show that the handler
+//! works. After `retry_limit`, one event is blamed whatever the others do.
 
 use std::time::{Duration, Instant};
 

@@ -39,7 +39,8 @@ enum PlaceholderValue {
     Id,
     Type,
     Key,
-    /// A header, as in `{header.NAME}`, or a field of the JSON value, as in `{payload->FIELD}`.
+    /// A header, as in `{header.NAME}`, or a field of the JSON value, as in `{payload->FIELD}`. A header that is
+    /// named like the path takes precedence over the field.
     Attribute(Attribute),
 }
 
@@ -123,7 +124,8 @@ impl UrlTemplate {
 impl PlaceholderValue {
     fn named(name: &str) -> Option<Self> {
         let header = name.strip_prefix("header.").filter(|name| !name.is_empty());
-        // `Attribute` takes a name such as `payload->shop` as a path into the value, and any other as a header.
+        // `Attribute` takes a name such as `payload->shop` as a path into the value, and any other as a header. It
+        // does not see the prefix, so `{header.payload->shop}` means the same as `{payload->shop}`.
         let attribute = Attribute::new(header.unwrap_or(name));
         Some(match name {
             "id" => PlaceholderValue::Id,

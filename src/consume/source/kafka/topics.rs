@@ -1,5 +1,5 @@
-//! Asks Kafka about topics without joining the consumer's group: their names, ids and offsets. Each
-//! function makes a client of its own and blocks, so callers use `spawn_blocking`.
+//! Asks Kafka about topics without joining the consumer's group: their names, ids and offsets. Each function that
+//! asks makes a client of its own and blocks, so callers use `spawn_blocking`.
 
 use anyhow::Context as _;
 use rdkafka::{
@@ -91,8 +91,12 @@ pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts>
     })
 }
 
-/// Whether the consumer's group has committed an offset in the topic `name`, and so has read it before. This client
-/// keeps the factory's `group.id`, but does not join the group. Blocks.
+/// Whether the consumer's group has committed an offset in the topic `name`, and so has read it before. Blocks.
+///
+/// Call it right after [`query_topic`], which has waited for the token that all clients of the factory share.
+///
+/// The question needs the factory's `group.id`, so this client keeps it, but does not join the group. Closing it
+/// can therefore wait without a limit if the group's coordinator does not answer.
 pub fn has_offsets(factory: &Factory, name: &str, topic: &TopicFacts) -> anyhow::Result<bool> {
     let client = factory.create(LastFailure::default());
     let client: kafka::Client<BaseConsumer<LastFailure>> = client.context("make a Kafka client")?;
