@@ -5,6 +5,7 @@ the lag constant. Rows of another table fill the WAL up to one fixed rate, so al
 
 Any transaction that is open at a record of running transactions keeps restart_lsn at the record before, 15 s further back.
 That includes a write of dead letters. So there are two runs to compare with: in the busy one, a short transaction is always open.
+One such record adds 15 s of WAL for 15 s, so a run needs many of them for its mean to repeat.
 """
 
 import bisect
