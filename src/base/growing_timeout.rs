@@ -31,14 +31,18 @@ impl GrowingTimeout {
         self.first.saturating_mul(factor).min(self.longest)
     }
 
+    /// Returns a limit with which the server gives up just before we do. Its failure counts as a timeout.
+    pub fn for_server(&self) -> Duration {
+        self.get() * 9 / 10
+    }
+
     /// Adapts the timeout to an attempt that took this long. An early failure changes nothing.
     pub fn record(&self, took: Duration, is_success: bool) {
-        let current = self.get();
         if is_success && took < self.first / QUICK_DIVISOR {
             self.doublings.store(0, Relaxed);
         }
-        // A client library may give up a little early.
-        if !is_success && took >= current * 9 / 10 && current < self.longest {
+        // A client library may give up a little early, too.
+        if !is_success && took >= self.for_server() && self.get() < self.longest {
             self.doublings.fetch_add(1, Relaxed);
         }
     }

@@ -25,7 +25,7 @@ use tokio_postgres::{
 pub use self::{
     fetch::fetch,
     find::{OutboxSource, find_event},
-    giant::{BytesMoved, STATEMENT_TIMEOUT},
+    giant::BytesMoved,
     load::{DeadLetterLoader, load},
     poll::{ClosedCounts, opened, poll, retire},
     receipted::resolve_receipted,

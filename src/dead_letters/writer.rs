@@ -20,8 +20,8 @@ use tokio_postgres::Client;
 use tracing::debug;
 
 use super::store::{
-    self, BytesMoved, ClosedCounts, DeadLetterLoader, OutboxSource, Remapping, STATEMENT_TIMEOUT,
-    StoreError, find_event,
+    self, BytesMoved, ClosedCounts, DeadLetterLoader, OutboxSource, Remapping, StoreError,
+    find_event,
 };
 use crate::{
     base::{error::Failure, growing_timeout::GrowingTimeout},
@@ -46,10 +46,10 @@ use crate::{
 /// its statement, so it is not cut short.
 const LOCK_TIMEOUT: &str = "SET lock_timeout = '5s'";
 
-/// A request that takes longer is given up and the connection with it: longer than the server's own
-/// limit, so it is the connection that fails.
-const TIMEOUT: Duration = Duration::from_secs(20);
-const LONGEST_TIMEOUT: Duration = Duration::from_secs(80);
+/// The server's limit for a statement, and how far it grows. It includes the time to send the result. A request
+/// that takes twice as long is given up, and the connection with it.
+const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
+const LONGEST_TIMEOUT: Duration = Duration::from_secs(40);
 
 /// In bytes: the buffers of a connection that moved more are not kept.
 const LARGE: u64 = 16 << 20;
@@ -196,7 +196,7 @@ impl WriterTask {
         disconnect: Arc<Notify>,
     ) {
         let _vital = Vital;
-        let timeout = GrowingTimeout::new(TIMEOUT, LONGEST_TIMEOUT);
+        let timeout = GrowingTimeout::new(STATEMENT_TIMEOUT, LONGEST_TIMEOUT);
         loop {
             let next = tokio::select! {
                 biased;
@@ -214,8 +214,8 @@ impl WriterTask {
                 std::mem::swap(&mut self.relations, relations);
             }
             let done = loop {
-                let moved = BytesMoved::default();
-                let limit = timeout.get();
+                let moved = BytesMoved::new(timeout.get());
+                let limit = 2 * timeout.get();
                 let began = Instant::now();
                 let done = tokio::select! {
                     biased;
@@ -277,7 +277,7 @@ impl WriterTask {
         if self.client.as_ref().is_none_or(Client::is_closed) {
             let client = sql::connect(&self.info, &self.application).await?;
             let refused = |error| of_statement(error, "write dead letters", &self.info);
-            let timeout = STATEMENT_TIMEOUT.as_millis();
+            let timeout = moved.statement_timeout().as_millis();
             // Compiling a statement for many keys would take longer than running it.
             let limits =
                 format!("{LOCK_TIMEOUT}; SET statement_timeout = {timeout}; SET jit = off");

@@ -11,6 +11,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tracing::{debug, info, warn};
 
 use crate::{
+    base::growing_timeout::GrowingTimeout,
     config::Delayed,
     observe::{
         delayed::DelayedStatus,
@@ -34,8 +35,10 @@ const TURN: Duration = Duration::from_millis(250);
 /// The least time between two logins.
 const RECONNECT: Duration = Duration::from_secs(5);
 
-/// A server that stays silent beyond its own limit for a statement is gone.
+/// A server that stays silent beyond its own limit for a statement is gone, unless the link is slow: a batch takes
+/// several round trips.
 const ANSWER_TIMEOUT: Duration = STATEMENT_TIMEOUT.saturating_add(Duration::from_secs(5));
+const LONGEST_TIMEOUT: Duration = ANSWER_TIMEOUT.saturating_mul(4);
 
 const BATCH_ROWS: u32 = 1000;
 
@@ -66,13 +69,14 @@ async fn serve(tables: &[Delayed], info: &ConnInfo, state: &State) {
         state.lock().delayed = tables.iter().map(|table| table.status.clone()).collect();
     };
     report(&tables);
+    let patience = GrowingTimeout::new(ANSWER_TIMEOUT, LONGEST_TIMEOUT);
     loop {
         let next_login = Instant::now() + RECONNECT;
         let served = async {
-            let mover = answered(Mover::connect(info)).await??;
+            let mover = answered(&patience, Mover::connect(info)).await??;
             while !mover.is_closed() {
                 let next_round = Instant::now() + ROUND;
-                let has_more = round(&mover, &mut tables).await?;
+                let has_more = round(&mover, &mut tables, &patience).await?;
                 report(&tables);
                 if !has_more {
                     sleep_until(next_round).await;
@@ -90,24 +94,33 @@ async fn serve(tables: &[Delayed], info: &ConnInfo, state: &State) {
 }
 
 /// Gives each table a turn. Returns whether due rows are left, and fails if the server is silent.
-async fn round(mover: &Mover, tables: &mut [Table<'_>]) -> anyhow::Result<bool> {
+async fn round(
+    mover: &Mover,
+    tables: &mut [Table<'_>],
+    patience: &GrowingTimeout,
+) -> anyhow::Result<bool> {
     // Sent together, so that many tables cost one round trip.
     let queries = tables.iter().map(|table| mover.backlog(table.delayed));
-    let backlogs = answered(join_all(queries)).await?;
+    let backlogs = answered(patience, join_all(queries)).await?;
     let mut has_more = false;
     for (table, backlog) in tables.iter_mut().zip(backlogs) {
         match backlog {
-            Ok(backlog) => has_more |= table.take_turn(mover, backlog).await?,
+            Ok(backlog) => has_more |= table.take_turn(mover, backlog, patience).await?,
             Err(error) => table.on_unread(&error),
         }
     }
     Ok(has_more)
 }
 
-async fn answered<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {
-    let seconds = ANSWER_TIMEOUT.as_secs();
-    let answer = timeout(ANSWER_TIMEOUT, work).await;
-    answer.map_err(|_| anyhow!("PostgreSQL did not answer within {seconds} s"))
+async fn answered<T>(
+    patience: &GrowingTimeout,
+    work: impl Future<Output = T>,
+) -> anyhow::Result<T> {
+    let limit = patience.get();
+    let began = Instant::now();
+    let answer = timeout(limit, work).await;
+    patience.record(began.elapsed(), answer.is_ok());
+    answer.map_err(|_| anyhow!("PostgreSQL did not answer within {} s", limit.as_secs()))
 }
 
 struct Table<'a> {
@@ -131,7 +144,12 @@ impl<'a> Table<'a> {
 
     /// Moves the rows that are due, and then retries refused ones. Returns whether rows of the first
     /// kind are left, and fails if the server is silent.
-    async fn take_turn(&mut self, mover: &Mover, backlog: Backlog) -> anyhow::Result<bool> {
+    async fn take_turn(
+        &mut self,
+        mover: &Mover,
+        backlog: Backlog,
+        patience: &GrowingTimeout,
+    ) -> anyhow::Result<bool> {
         self.on_read(backlog);
         let attempts = [
             (Attempt::First, backlog.overdue_seconds.is_some()),
@@ -142,7 +160,8 @@ impl<'a> Table<'a> {
             while has_rows {
                 // After a failure one row goes alone, which gets large ones through in time.
                 let limit = std::mem::replace(&mut self.limits[attempt as usize], 1);
-                let batch = answered(mover.move_batch(self.delayed, attempt, limit)).await?;
+                let batch =
+                    answered(patience, mover.move_batch(self.delayed, attempt, limit)).await?;
                 if let Ok(batch) = batch {
                     self.limits[attempt as usize] = next_limit(limit, batch);
                 }

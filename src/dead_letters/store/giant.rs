@@ -16,20 +16,32 @@ const PART: usize = 1 << 20;
 /// The bytes that are read at once. They are more, because the server may decompress all that lies before a part.
 const PART_BACK: i32 = 16 << 20;
 
-/// The server ends a statement after this, if it moves little.
-pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
-
 /// The bytes of dead letters that one request has moved so far.
-#[derive(Debug, Default)]
-pub struct BytesMoved(AtomicU64);
+#[derive(Debug)]
+pub struct BytesMoved {
+    bytes: AtomicU64,
+    /// The server ends a statement after this, if it moves little.
+    statement_timeout: Duration,
+}
 
 impl BytesMoved {
+    pub fn new(statement_timeout: Duration) -> Self {
+        BytesMoved {
+            bytes: AtomicU64::new(0),
+            statement_timeout,
+        }
+    }
+
+    pub fn statement_timeout(&self) -> Duration {
+        self.statement_timeout
+    }
+
     pub fn bytes(&self) -> u64 {
-        self.0.load(Relaxed)
+        self.bytes.load(Relaxed)
     }
 
     fn add(&self, bytes: u64) {
-        self.0.fetch_add(bytes, Relaxed);
+        self.bytes.fetch_add(bytes, Relaxed);
     }
 
     /// Returns the extra time that the request gets for them.
@@ -48,7 +60,7 @@ impl BytesMoved {
         if time.is_zero() {
             return Ok(());
         }
-        let limit = (STATEMENT_TIMEOUT + time).as_millis().to_string();
+        let limit = (self.statement_timeout + time).as_millis().to_string();
         let text = "SELECT pg_catalog.set_config('statement_timeout', $1, true)";
         transaction.execute(text, &[&limit]).await.map(drop)
     }

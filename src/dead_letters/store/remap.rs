@@ -19,7 +19,7 @@ use tokio_postgres::{
 use tracing::{debug, info, warn};
 
 use super::{
-    BytesMoved, Durability, OutboxSource, STATEMENT_TIMEOUT, StoreError, Values, begin,
+    BytesMoved, Durability, OutboxSource, StoreError, Values, begin,
     find::{in_table, is_of_table},
     giant,
     read::{StoredDeadLetter, read},
@@ -147,7 +147,7 @@ impl Remapping {
             let (mut letter, mut source) = stored.into_parts(&*client, moved).await?;
             let mut remapped = remap(relations, &mut letter, &mut source, mapped_by);
             if source.obstacle().is_some()
-                && let Some(row) = self.look_up(client, sources, &letter).await?
+                && let Some(row) = self.look_up(client, sources, &letter, moved).await?
             {
                 remapped = remap_by_table(relations, &mut letter, &mut source, &row);
             }
@@ -217,6 +217,7 @@ impl Remapping {
         client: &Client,
         sources: &[OutboxSource],
         letter: &DeadLetter,
+        moved: &BytesMoved,
     ) -> Result<Option<KeptRow>, Error> {
         let source = sources.iter().find(|source| source.outbox == letter.outbox);
         let id_column = source.and_then(|source| source.event_id.as_ref());
@@ -233,7 +234,9 @@ impl Remapping {
         let limit = |time: Duration| format!("SET statement_timeout = {}", time.as_millis());
         client.batch_execute(&limit(LOOKUP)).await?;
         let found = in_table(client, source, id_column, event).await;
-        client.batch_execute(&limit(STATEMENT_TIMEOUT)).await?;
+        client
+            .batch_execute(&limit(moved.statement_timeout()))
+            .await?;
         self.lookup_time += began.elapsed();
         match found {
             Ok(Some(DeadLetterBody::Row { row, .. })) => Ok(Some(row)),

@@ -79,6 +79,24 @@ fn with_a_full_disk_nothing_passes_until_there_is_room() {
 }
 
 #[test]
+fn a_write_that_outlasts_the_statement_timeout_gets_more_time() {
+    let scene = Scene::new();
+    let walpost = small_topic(&scene);
+    // It is too slow for the first limit, and does not make the test wait under a longer one.
+    scene.sql.run(
+        "CREATE FUNCTION slow() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+           PERFORM pg_sleep(15) WHERE current_setting('statement_timeout')::interval < '15s'; RETURN NULL; END $$;
+         CREATE TRIGGER slow BEFORE INSERT ON walpost.dead_letter EXECUTE FUNCTION slow()",
+    );
+    let mut run = scene.started(&walpost);
+    large(&scene, "K");
+    run.wait_says("statement timeout", 60);
+    scene.wait_confirmed(60);
+    assert_eq!(letters(&scene).len(), 1);
+    run.stop(0);
+}
+
+#[test]
 fn a_key_of_any_length_is_kept_and_a_letter_that_the_table_refuses_holds_up_no_other() {
     let scene = Scene::new();
     let walpost = small_topic(&scene);

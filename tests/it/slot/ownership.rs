@@ -163,6 +163,7 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
         generation: 1,
     };
     let take = all_of_key_k(&topic);
+    let moved = BytesMoved::new(Duration::from_secs(10));
     let mut client = block_on(connect(&scene.server.superuser(&scene.tag))).expect("a connection");
 
     // The epoch alone is not enough.
@@ -170,34 +171,17 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
         timeline: 2,
         ..owner.clone()
     };
-    let refused = block_on(store::take(
-        &mut client,
-        &elsewhere,
-        &take,
-        &BytesMoved::default(),
-    ));
+    let refused = block_on(store::take(&mut client, &elsewhere, &take, &moved));
     assert!(matches!(refused, Err(store::StoreError::Fenced)));
 
     let operator = Sql::new(scene.server.superuser(&scene.tag));
     operator.run(&format!(
         "BEGIN; SELECT FROM walpost.dead_letter WHERE id = {id} FOR UPDATE"
     ));
-    let taken = soon(store::take(
-        &mut client,
-        &owner,
-        &take,
-        &BytesMoved::default(),
-    ))
-    .remove(0);
+    let taken = soon(store::take(&mut client, &owner, &take, &moved)).remove(0);
     assert_eq!((taken.letters.len(), taken.left), (0, 1));
     operator.run("ROLLBACK");
-    let taken = soon(store::take(
-        &mut client,
-        &owner,
-        &take,
-        &BytesMoved::default(),
-    ))
-    .remove(0);
+    let taken = soon(store::take(&mut client, &owner, &take, &moved)).remove(0);
     assert_eq!((taken.letters.len(), taken.left), (1, 0));
     let ignored = format!("SELECT walpost.ignore({id}, 'late')");
     assert!(scene.sql.try_rows(&ignored).is_err(), "it may have arrived");
@@ -212,7 +196,7 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
         &owner,
         &[failure(id, true)],
         false,
-        &BytesMoved::default(),
+        &moved,
     ));
     operator.run("ROLLBACK");
 
@@ -220,13 +204,7 @@ fn a_letter_that_is_taken_is_on_its_way_and_one_that_is_locked_keeps_nobody_wait
     scene.sql.run("SELECT walpost.resend('e99')");
     let resent = "FROM walpost.dead_letter WHERE event_id = 'e99'";
     let failed = failure(scene.sql.number(&format!("SELECT id {resent}")), false);
-    soon(store::write(
-        &mut client,
-        &owner,
-        &[failed],
-        false,
-        &BytesMoved::default(),
-    ));
+    soon(store::write(&mut client, &owner, &[failed], false, &moved));
     let now = scene.sql.value(&format!(
         "SELECT concat_ws(' ', status, error_class, error_code) {resent}"
     ));
@@ -243,7 +221,7 @@ fn closed_letters_are_kept_for_their_time_and_found_when_their_events_are_sent_o
         timeline: 1,
         generation: 1,
     };
-    let moved = BytesMoved::default();
+    let moved = BytesMoved::new(Duration::from_secs(10));
     let mut client = block_on(connect(&scene.server.superuser(&scene.tag))).expect("a connection");
     // Rows of 40 days ago that could not be mapped, and are gone from the table.
     scene.sql.run(&format!(

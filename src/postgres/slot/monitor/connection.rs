@@ -59,14 +59,14 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(10);
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// The timeouts end an abandoned statement or session on the server too. Otherwise each attempt
-/// would leave a session behind.
+/// The timeouts, and the growing one that `connect` adds, end an abandoned statement or session on the
+/// server too. Otherwise each attempt would leave a session behind.
 ///
 /// No event depends on a commit of this connection, so none waits for a synchronous standby. If the
 /// server took walpost for that standby, it would wait for itself.
 ///
 /// The last two settings save planning the check's query each time.
-const SETTINGS: &str = "-c lock_timeout=5s -c statement_timeout=8s -c idle_session_timeout=60s -c synchronous_commit=local \
+const SETTINGS: &str = "-c lock_timeout=5s -c idle_session_timeout=60s -c synchronous_commit=local \
     -c plan_cache_mode=force_generic_plan -c jit=off";
 
 /// More hints than this on one connection cannot all be take-overs, and they delay its replies.
@@ -511,7 +511,10 @@ impl SideConnection {
                 });
             }
         };
-        let connecting = sql::connect_and_hear(&self.info, &application, SETTINGS, on_notification);
+        let statement_timeout = self.timeout.for_server().as_millis();
+        let settings = format!("{SETTINGS} -c statement_timeout={statement_timeout}");
+        let connecting =
+            sql::connect_and_hear(&self.info, &application, &settings, on_notification);
         let client = connecting.await.map_err(|failure| match failure {
             Failure::Passing(error) if error.is::<CannotConnectNow>() => {
                 Failure::Passing(ServerStopping.into())
