@@ -1,4 +1,4 @@
-//! An HTTP handler in a company's network: behind tinyproxy, and behind nginx with client certificates.
+//! An HTTP handler or a registry in a company's network: behind tinyproxy, and behind nginx with client certificates.
 
 use std::{fs, io::ErrorKind, net::TcpStream, path::Path, process::Command};
 
@@ -107,6 +107,44 @@ fn a_tunnel_carries_a_client_certificate_that_is_replaced_without_a_restart() {
     );
     wait_applied(&shop, 1);
     run.stop(0);
+}
+
+#[cfg(feature = "schemas")]
+#[test]
+fn the_registry_is_reached_through_a_tunnel_with_a_client_certificate() {
+    let scene = crate::harness::Scene::new();
+    let mut walpost = scene.ready(1);
+    scene.insert("k", 1);
+    let folder = walpost.folder.clone();
+    let authority = issue("authority", None);
+    fs::write(folder.join("ca.pem"), authority.pem()).unwrap();
+    for (file, name) in [("server.pem", "localhost"), ("client.pem", "client")] {
+        save(&folder.join(file), &issue(name, Some(&authority)));
+    }
+    save(&folder.join("stranger.pem"), &issue("stranger", None));
+    let Some(((_proxy, proxy), (_server, port))) = tinyproxy(&folder).zip(nginx(&folder)) else {
+        return;
+    };
+    for (password, certificate, words) in [
+        ("mistyped", "client.pem", "refuses the login"),
+        ("sesame", "stranger.pem", "client certificate"),
+        (
+            "sesame",
+            "client.pem",
+            "its answer is not that of a registry",
+        ),
+    ] {
+        let proxy = format!("http://team:{password}@127.0.0.1:{proxy}");
+        walpost
+            .set("outbox.format", "avro")
+            .set("registry.url", format!("https://localhost:{port}"))
+            .set("registry.proxy", proxy)
+            .set("registry.ca_file", "ca.pem")
+            .set("registry.cert_file", certificate)
+            .set("registry.key_file", certificate);
+        let said = walpost.command(&["check", "--json"]).json().to_string();
+        assert!(said.contains(words) && !said.contains(password), "{said}");
+    }
 }
 
 #[test]
