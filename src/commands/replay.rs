@@ -50,6 +50,9 @@ use crate::{
 
 const APPLICATION: &str = "walpost:replay";
 
+/// The progress includes the rows that are left out, such as those of other topics.
+const READING: &str = "reading the selected rows";
+
 /// The publisher confirms what it published within this, unless something is in its way.
 const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(10);
 
@@ -124,7 +127,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         nulls,
     };
     if options.dry_run {
-        return printer.dry_run(config, selection, filter).await;
+        return printer.dry_run(config, selection, filter, found.rows).await;
     }
     let from = Replay {
         shape: selection.reader().shape().clone(),
@@ -133,7 +136,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         pace: Pace::new(options.rate, std::time::Instant::now()),
     };
     let shutdown = Shutdown::on_signals()?;
-    let mut progress = Progress::new(found.rows)?;
+    let mut progress = Progress::of(found.rows, "rows", READING)?;
     let report = |rows| progress.report(rows);
     let done = replay::run(Arc::new(config.clone()), mappings, from, &shutdown, report).await;
     progress.end();
@@ -338,12 +341,17 @@ impl Printer<'_> {
         config: &Config,
         selection: Selection,
         mut filter: Filter,
+        total: u64,
     ) -> anyhow::Result<Exit> {
+        let mut progress = Progress::of(total, "rows", READING)?;
         let shape = selection.reader().shape().clone();
         let mut rows = selection.ranges(Start::First);
         while let Some(TableRow { tuple, .. }) = rows.next().await? {
             filter.apply(&shape, &tuple);
+            let counts = filter.counts();
+            progress.report(counts.rows + counts.other_topics);
         }
+        progress.end();
         let summary = Summary {
             filtered: filter.counts(),
             topics: filter.into_topics(),
