@@ -108,11 +108,13 @@ impl Client {
             ("url", true),
             ("proxy", proxy.is_some()),
             ("ca_file", url.starts_with("https")),
-            ("cert_file", tls.cert_file.is_some()),
+            // A server that wants a client certificate may just close the connection.
+            ("cert_file", url.starts_with("https")),
         ];
         let keys = keys.iter().filter(|(_, matters)| *matters);
         let keys = keys.map(|(key, _)| format!("`{}.{key}`", section.unwrap_or_default()));
-        format!("start it, or correct {}", Vec::from_iter(keys).join(" or "))
+        let keys = Vec::from_iter(keys).join(" or ");
+        format!("correct {keys}, or start the server if it is down")
     }
 
     /// Opens a connection to the URL's server. A server refuses a client certificate, and a proxy

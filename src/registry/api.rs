@@ -340,6 +340,9 @@ impl Api {
         };
         let fix = match status.as_u16() {
             401 | 403 => LOGIN,
+            500.. if self.settings.proxy.is_some() => {
+                "see its log, and that of `registry.proxy`, which may have answered in its place"
+            }
             429 | 500.. => "see its log",
             _ => ADDRESS,
         };

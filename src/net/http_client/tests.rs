@@ -54,3 +54,10 @@ async fn requests_wait_while_all_connections_are_taken() {
     used.dedup();
     assert!(used.len() <= 2, "{used:?}");
 }
+
+#[test]
+fn the_advice_for_https_names_a_client_certificate_that_is_not_set() {
+    let client = Client::new(ClientSettings::default());
+    assert!(client.advice("https://handler/").contains("cert_file"));
+    assert!(!client.advice("http://handler/").contains("cert_file"));
+}
