@@ -116,7 +116,11 @@ impl Decoder {
     pub fn follow(&mut self, history: &History) {
         // Under load no look is empty, and each decodes from the slot's restart LSN. A change of shards needs that CPU to
         // catch up, and has no fault that could take this slot.
-        while history.pass(if history.is_renumbering() { 20_000 } else { 1_000 }) {
+        while history.pass(if history.is_renumbering() {
+            20_000
+        } else {
+            1_000
+        }) {
             while !history.is_over() && self.look().unwrap_or(0) >= LOOK {}
         }
     }
