@@ -71,8 +71,7 @@ pub async fn init(config: &Config, env: &Env, options: &cli::Init) -> anyhow::Re
         };
         let (schema, function) = (ident(&function.schema), table(function));
         out.print_line(&format!(
-            "consumer {}: the owner of {function}(walpost.event) needs `GRANT USAGE ON SCHEMA walpost`, and role {role} `GRANT USAGE ON SCHEMA {schema}`; \
-             once the function exists, `walpost check` shows whether one is missing",
+            "consumer {}: the owner of {function}(walpost.event) needs `GRANT USAGE ON SCHEMA walpost`, and role {role} `GRANT USAGE ON SCHEMA {schema}`",
             consumer.name
         ))?;
     }
