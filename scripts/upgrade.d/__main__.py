@@ -15,14 +15,21 @@ from harness.deployment import Deployment, Service
 from harness.load import WRITE
 from harness.processes import BINARY, free_port
 from harness.topics import CLIENT
+from receiver import receiving
 
 OLD, NEW = sys.argv[1], BINARY
 IS_EXACTLY_ONCE = sys.argv[2] == "exactly-once"
-# Two of the load's keys: Kafka refuses an event of the first, and the consumer's function those of the second.
+IS_HTTP = sys.argv[3] == "http"
+# Two of the load's keys: Kafka refuses an event of the first, and the consumer's handler those of the second.
 HELD = TOO_LARGE, REFUSED = "0", "1"
 # No automatic retry, so that the dead letters wait for their replay.
 SETTINGS = "[dead_letters]\nretry_after = []"
 WRONG_SCHEMA = 2  # An exit code.
+
+
+class HttpDeployment(Deployment):
+    def open_handler(self, cleanup: ExitStack) -> str:
+        return f'handler = "http"\nurl = "{cleanup.enter_context(receiving(self.target.url))}"'
 
 
 def beside(service: Service, binary: str) -> Service:
@@ -126,7 +133,8 @@ def migrate(deployment: Deployment) -> None:
 
 def main() -> bool:
     with ExitStack() as cleanup:
-        deployment = Deployment(cleanup, OLD, 2, SETTINGS, SETTINGS, is_exactly_once=IS_EXACTLY_ONCE)
+        deploy = HttpDeployment if IS_HTTP else Deployment
+        deployment = deploy(cleanup, OLD, 2, SETTINGS, SETTINGS, is_exactly_once=IS_EXACTLY_ONCE)
         with deployment.load.writing():
             expect_work(deployment, "start")
             with keys_held(deployment):

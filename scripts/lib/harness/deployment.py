@@ -65,9 +65,9 @@ class Deployment:
         for service in self.publishers:
             service.configure(self.publisher_url(), f'slot = "{name}"\n{self.postgres_settings}\n'
                                                     f'[[outbox]]\ntable = "public.outbox"\ntopic = "{name}"\n{outbox_settings}')
+        handler = self.open_handler(cleanup)
         for service in self.consumers:
-            service.configure(self.target.url, f'[[consumer]]\nname = "{name}"\ntopic = "{name}"\nfrom = "earliest"\nfunction = "public.apply"\n'
-                                               f'{consumer_settings}')
+            service.configure(self.target.url, f'[[consumer]]\nname = "{name}"\ntopic = "{name}"\nfrom = "earliest"\n{handler}\n{consumer_settings}')
         for service in self.services:
             service.binary = binary
         self.install()
@@ -78,6 +78,10 @@ class Deployment:
 
     def open_source(self, cleanup: ExitStack) -> Database:
         return cleanup.enter_context(new_database(f"{self.name}_source"))
+
+    def open_handler(self, cleanup: ExitStack) -> str:
+        """Returns the lines of [[consumer]] that name the handler."""
+        return 'function = "public.apply"'
 
     def publisher_url(self) -> str:
         return self.source.url
