@@ -17,8 +17,8 @@ PARTS = {
 # Where the defaults of a case differ.
 CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "catch-up": {"round-trip": 5, "postgres-round-trip": 5, "partitions": 3, "held": 500, "seconds": 60},
-    "exactly-once": {"rows": 200_000, "rate": 300, "seconds": 6, "warm-up": 15_000, "idle-wait": 2},
-    "headline": {"rows": 200_000, "seconds": 6, "warm-up": 45_000, "idle-wait": 3},
+    "exactly-once": {"rows": 200_000, "rate": 300, "seconds": 30, "warm-up": 15_000, "idle-wait": 2},
+    "headline": {"rows": 200_000, "seconds": 30, "warm-up": 45_000, "idle-wait": 3},
     "held-key": {"postgres-round-trip": 10, "partitions": 1, "seconds": 120, "idle-wait": 3},
 }
 # Rows in each transaction of the backlogs of headline and exactly-once.

@@ -175,12 +175,13 @@ def summary_column(result: dict[str, Any], who: str) -> dict[str, str]:
 def detail_row(result: dict[str, Any], setup: Setup, who: str) -> dict[str, str]:
     """Returns a row of the table in docs/performance.md, by the headings of its columns."""
     figures = medians(result, setup, who)
+    p99s = [run["p99 ms"] for run in result["setups"][setup.label()]["runs"][who]]
     return {
         "round trip to Kafka, partitions, events a second": setup.label() if who == "walpost" else "",
         "publisher": PUBLISHERS[who],
         "backlog, rows/s": backlog_rate(figures),
         "p50": f"{figures['p50 ms']:.1f} ms",
-        "p99": f"{figures['p99 ms']:.1f} ms",
+        "p99, and its range": f"{figures['p99 ms']:,.0f} ms ({min(p99s):,.0f} to {max(p99s):,.0f})",
         "its CPU an event": f"{figures['publisher µs']:,.0f} µs",
         "the brokers'": f"{figures['brokers µs']:,.0f} µs",
         "peak memory": f"{figures['peak MiB']:,.0f} MiB",
