@@ -2,9 +2,9 @@
 
 use std::{
     io::{ErrorKind, Read, Write},
-    net::{SocketAddr, TcpListener, TcpStream},
+    net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
-        Arc, Mutex,
+        Arc, Mutex, Once,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed},
     },
     thread,
@@ -50,6 +50,8 @@ struct Shared {
 /// A client's connection and ours to the target.
 struct Pair {
     fate: AtomicU8,
+    /// Completes with `CLOSED` or `RESET`. A torture has hundreds of idle pairs, so none polls its fate.
+    ended: Once,
     /// The trap looks at the server's answer.
     awaited: AtomicBool,
     /// The server has sent the last bytes.
@@ -64,7 +66,7 @@ const CLOSED: u8 = 2;
 /// To be closed with a reset.
 const RESET: u8 = 3;
 
-/// How soon a change of mind reaches a thread that waits for bytes.
+/// How soon a change of mind reaches the thread that accepts.
 const TICK: Duration = Duration::from_millis(20);
 
 impl Proxy {
@@ -188,7 +190,7 @@ impl Proxy {
 impl Shared {
     fn change_all(&self, from: u8, to: u8) {
         for pair in self.pairs.lock().expect("no panic under this lock").iter() {
-            let _ = pair.fate.compare_exchange(from, to, Relaxed, Relaxed);
+            pair.change(from, to);
         }
     }
 }
@@ -196,15 +198,8 @@ impl Shared {
 impl Drop for Proxy {
     fn drop(&mut self) {
         self.shared.closed.store(true, Relaxed);
-        for pair in self
-            .shared
-            .pairs
-            .lock()
-            .expect("no panic under this lock")
-            .iter()
-        {
-            pair.fate.store(CLOSED, Relaxed);
-        }
+        self.shared.change_all(ALIVE, CLOSED);
+        self.shared.change_all(SWALLOWED, CLOSED);
     }
 }
 
@@ -242,6 +237,7 @@ impl Shared {
         };
         let pair = Arc::new(Pair {
             fate: AtomicU8::new(fate),
+            ended: Once::new(),
             awaited: AtomicBool::new(false),
             is_answered: AtomicBool::new(false),
         });
@@ -259,7 +255,8 @@ impl Shared {
                 Some(server) => self.run(&pair, client, server),
                 // Dropping the client tells it that the target refuses.
                 None if fate == ALIVE => {}
-                None => pair.hold(client),
+                // A swallowed client stays open until the end.
+                None => pair.ended.wait(),
             }
             self.pairs
                 .lock()
@@ -268,23 +265,26 @@ impl Shared {
         });
     }
 
-    fn run(self: &Arc<Self>, pair: &Arc<Pair>, client: TcpStream, server: TcpStream) {
+    fn run(&self, pair: &Pair, client: TcpStream, server: TcpStream) {
         for stream in [&client, &server] {
             stream.set_nonblocking(false).expect("a socket that blocks");
-            stream.set_read_timeout(Some(TICK)).expect("a timeout");
+            stream.set_read_timeout(None).expect("no timeout");
             stream.set_nodelay(true).expect("no delay");
         }
-        let (client, server) = (Arc::new(client), Arc::new(server));
-        let up = {
-            let (shared, pair, client, server) =
-                (self.clone(), pair.clone(), client.clone(), server.clone());
-            thread::spawn(move || shared.pump(&pair, &client, &server, Way::Up))
-        };
-        self.pump(pair, &server, &client, Way::Down);
-        let _ = up.join();
+        thread::scope(|threads| {
+            threads.spawn(|| self.pump(pair, &client, &server, Way::Up));
+            threads.spawn(|| self.pump(pair, &server, &client, Way::Down));
+            pair.ended.wait();
+            // Bytes that are on their way get read first. Unread ones would turn the end into a reset.
+            thread::sleep(TICK / 2);
+            for stream in [&client, &server] {
+                // This wakes its pump, and sends nothing.
+                let _ = stream.shutdown(Shutdown::Read);
+            }
+        });
         if pair.fate.load(Relaxed) == RESET {
             for stream in [&client, &server] {
-                let _ = SockRef::from(&**stream).set_linger(Some(Duration::ZERO));
+                let _ = SockRef::from(stream).set_linger(Some(Duration::ZERO));
             }
         }
     }
@@ -292,14 +292,11 @@ impl Shared {
     fn pump(&self, pair: &Pair, from: &TcpStream, to: &TcpStream, way: Way) {
         let mut buffer = vec![0; 65_536];
         let mut free_at = Instant::now();
-        loop {
-            match pair.fate.load(Relaxed) {
-                ALIVE => {}
-                SWALLOWED => {
-                    thread::sleep(TICK);
-                    continue;
-                }
-                _ => return,
+        while pair.fate.load(Relaxed) == ALIVE {
+            // The wait for bytes comes first, because fate and rate may change during it.
+            let _ = from.peek(&mut [0]);
+            if pair.fate.load(Relaxed) == SWALLOWED {
+                return;
             }
             let rate = self.rate.load(Relaxed);
             // A twentieth of a second's worth at a time keeps the flow even.
@@ -310,15 +307,7 @@ impl Shared {
             } else {
                 buffer.len()
             };
-            let count = match (&*from).read(&mut buffer[..most]) {
-                Ok(count) => count,
-                Err(error)
-                    if matches!(error.kind(), ErrorKind::WouldBlock | ErrorKind::TimedOut) =>
-                {
-                    continue;
-                }
-                Err(_) => 0,
-            };
+            let count = (&*from).read(&mut buffer[..most]).unwrap_or(0);
             self.be_late(pair);
             if count > 0 {
                 self.spring(pair, way, &buffer[..count]);
@@ -329,7 +318,7 @@ impl Shared {
             }
             // What came after the fault does not pass any more.
             if pair.fate.load(Relaxed) != ALIVE {
-                continue;
+                return;
             }
             if rate > 0 {
                 free_at = free_at.max(Instant::now())
@@ -337,7 +326,7 @@ impl Shared {
                 thread::sleep(free_at.saturating_duration_since(Instant::now()));
             }
             if count == 0 || (&*to).write_all(&buffer[..count]).is_err() {
-                let _ = pair.fate.compare_exchange(ALIVE, CLOSED, Relaxed, Relaxed);
+                pair.change(ALIVE, CLOSED);
                 return;
             }
         }
@@ -362,7 +351,7 @@ impl Shared {
         match then {
             Then::Forward => {}
             Then::Await => pair.awaited.store(true, Relaxed),
-            Then::Stop if self.alone.load(Relaxed) => pair.fate.store(SWALLOWED, Relaxed),
+            Then::Stop if self.alone.load(Relaxed) => pair.change(ALIVE, SWALLOWED),
             Then::Stop => self.change_all(ALIVE, SWALLOWED),
         }
     }
@@ -379,10 +368,10 @@ impl Shared {
 }
 
 impl Pair {
-    /// Keeps a swallowed connection open until the end.
-    fn hold(&self, _client: TcpStream) {
-        while self.fate.load(Relaxed) == SWALLOWED {
-            thread::sleep(TICK);
+    fn change(&self, from: u8, to: u8) {
+        let changed = self.fate.compare_exchange(from, to, Relaxed, Relaxed);
+        if changed.is_ok() && to != SWALLOWED {
+            self.ended.call_once(|| {});
         }
     }
 }

@@ -5,10 +5,9 @@ use std::{
     fmt::Write as _,
     ops::Range,
     sync::{
-        Mutex,
+        Condvar, Mutex,
         atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed},
     },
-    thread::sleep,
     time::{Duration, SystemTime, UNIX_EPOCH},
 };
 
@@ -38,7 +37,8 @@ pub struct History {
     counts: Mutex<BTreeMap<String, usize>>,
     findings: Mutex<Vec<Finding>>,
     calm_periods: Mutex<Vec<Range<Moment>>>,
-    over: AtomicBool,
+    over: Mutex<bool>,
+    ended: Condvar,
     truce: AtomicBool,
     renumbering: AtomicBool,
     /// Faults of servers and wires that last.
@@ -54,7 +54,8 @@ impl History {
             counts: Mutex::default(),
             findings: Mutex::default(),
             calm_periods: Mutex::default(),
-            over: AtomicBool::new(false),
+            over: Mutex::new(false),
+            ended: Condvar::new(),
             truce: AtomicBool::new(false),
             renumbering: AtomicBool::new(false),
             acting: AtomicUsize::new(0),
@@ -110,11 +111,12 @@ impl History {
 
     /// No new fault from now on; those that last are lifted.
     pub fn end(&self) {
-        self.over.store(true, Relaxed);
+        *self.over.lock().expect("no panic under this lock") = true;
+        self.ended.notify_all();
     }
 
     pub fn is_over(&self) -> bool {
-        self.over.load(Relaxed)
+        *self.over.lock().expect("no panic under this lock")
     }
 
     /// While it lasts nothing new is done to servers and wires: something has to get through.
@@ -170,13 +172,10 @@ impl History {
 
     /// Waits; false as soon as the run is over.
     pub fn pass(&self, milliseconds: u64) -> bool {
-        let end = now() + milliseconds.cast_signed();
-        while !self.is_over() && now() < end {
-            sleep(Duration::from_millis(
-                10.min((end - now()).max(1).cast_unsigned()),
-            ));
-        }
-        !self.is_over()
+        let over = self.over.lock().expect("no panic under this lock");
+        let time = Duration::from_millis(milliseconds);
+        let waited = self.ended.wait_timeout_while(over, time, |over| !*over);
+        !*waited.expect("no panic under this lock").0
     }
 
     pub fn second(&self, at: Moment) -> String {

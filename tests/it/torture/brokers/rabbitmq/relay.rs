@@ -3,7 +3,7 @@
 //! RabbitMQ tells a consumer neither who sent a message nor when. The verdict needs both.
 
 use std::{
-    io::{self, BufReader, Read as _, Write as _},
+    io::{self, BufReader, BufWriter, Read as _, Write as _},
     net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
         Arc,
@@ -116,11 +116,20 @@ fn pass_frames(
     let mut protocol = [0; 8];
     client.read_exact(&mut protocol)?;
     node.write_all(&protocol)?;
+    // A write for each frame would wake the node three times for a message.
+    let mut node = BufWriter::with_capacity(1 << 16, node);
     loop {
-        let mut frame = vec![0; 7];
-        client.read_exact(&mut frame)?;
-        frame.resize(7 + size_at(&frame, 3) + 1, 0);
-        client.read_exact(&mut frame[7..])?;
+        let mut read = |bytes: &mut [u8]| {
+            if client.buffer().len() < bytes.len() {
+                node.flush()?;
+            }
+            client.read_exact(bytes)
+        };
+        let mut start = [0; 7];
+        read(&mut start)?;
+        let mut frame = vec![0; 7 + size_at(&start, 3) + 1];
+        frame[..7].copy_from_slice(&start);
+        read(&mut frame[7..])?;
         if frame[0] == CONTENT_HEADER {
             stamp.at = jiff::Timestamp::now().as_microsecond().max(stamp.at + 1);
             add_stamp(&mut frame, stamp);
