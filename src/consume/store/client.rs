@@ -149,6 +149,10 @@ impl PipelinedClient {
         &self.consumer
     }
 
+    pub fn prepares(&self) -> bool {
+        self.prepares
+    }
+
     pub fn is_alive(&self) -> bool {
         !self.client.is_closed() && !self.is_broken.load(Ordering::Relaxed)
     }

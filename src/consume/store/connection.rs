@@ -53,6 +53,8 @@ pub struct StoreConnection {
     client: PipelinedClient,
     /// The partition of the open transaction.
     open: Option<i32>,
+    /// `begin` has found that no dead letter is due, so this transaction need not try to lock one.
+    has_none_due: bool,
     /// By offset, the longer names that the last claim has stored in place of event ids.
     names: HashMap<i64, String>,
     /// Only for handler `http`, whose service needs different keys for order 7 and payment 7. The first scope that a
@@ -71,6 +73,7 @@ impl StoreConnection {
         StoreConnection {
             client,
             open: None,
+            has_none_due: false,
             names: HashMap::new(),
             plain_scope: PlainScope::default(),
             stop: CancellationToken::new(),
@@ -271,21 +274,22 @@ impl PartitionStore for StoreConnection {
     }
 
     async fn begin(&mut self, ownership: &Ownership) -> Result<bool> {
-        Ok(self.begin_deferred(ownership).await? && self.confirm_owner().await?)
+        self.begin_deferred(ownership).await?;
+        // This shares the round trip of the fence.
+        let may_have_due = dead_letters::may_have_due(&self.client, ownership).await?;
+        self.has_none_due = may_have_due == Some(false);
+        self.confirm_owner().await
     }
 
     async fn has_due_letter(&mut self, of: &Ownership, except: &[i64]) -> Result<Option<bool>> {
-        let name = &self.client.consumer().name;
-        let token = of.token.0;
-        let poll = statement!("dead_letters/has_due", name, of.partition, except, token);
+        let poll = dead_letters::has_due(&self.client, of, except);
         // `None`: the worker is stopping, and the answer has not come within a short grace period. The connection
         // may be lost, and waiting for its deadline would delay the stop.
-        let Some(rows) = unless_stopped(&self.stop, self.client.query(poll)).await else {
+        let Some(answer) = unless_stopped(&self.stop, poll).await else {
             self.client.abort();
             return Err(StoreError(anyhow!("PostgreSQL does not answer")));
         };
-        // The statement returns no row if the token has changed.
-        Ok(rows?.first().map(|row| row.try_get("is_due")).transpose()?)
+        answer
     }
 
     async fn claim(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts> {
@@ -330,6 +334,9 @@ impl PartitionStore for StoreConnection {
         most: usize,
         order: IdOrder,
     ) -> Result<Vec<DueDeadLetter>> {
+        if self.has_none_due {
+            return Ok(Vec::new());
+        }
         // Appliers lock dead letters only within a transaction, so `open` is set.
         let partition = self.open.unwrap_or_default();
         dead_letters::lock_due(&self.client, partition, except, most as i64, order).await
@@ -382,6 +389,7 @@ impl LookupStore for StoreConnection {
         let client = &self.client;
         let consumer = client.consumer();
         self.open = Some(of.partition);
+        self.has_none_due = false;
         // The best index changes as the tables grow. So every few seconds this discards the prepared statements'
         // plans, in the same round trip.
         client.expire_plans()?;

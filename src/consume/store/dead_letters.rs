@@ -25,8 +25,8 @@ use crate::{
     consume::{
         consumer::Consumer,
         core::{
-            ConsumerRecord, DeadLetterCause, DueDeadLetter, IdOrder, NewDeadLetter, RetryOutcome,
-            decision::WaitReason,
+            ConsumerRecord, DeadLetterCause, DueDeadLetter, IdOrder, NewDeadLetter, Ownership,
+            RetryOutcome, decision::WaitReason,
         },
     },
     core::{
@@ -83,6 +83,37 @@ pub fn insert(
         letter.status().name(),
         letter.retry_after.map(|delay| delay.as_secs_f64())
     ))
+}
+
+/// Whether the partition has a due dead letter apart from `except`. `None`: the fencing token has changed.
+pub async fn has_due(
+    client: &PipelinedClient,
+    of: &Ownership,
+    except: &[i64],
+) -> Result<Option<bool>, StoreError> {
+    // Each idle partition polls, and planning is most of the cost of an unprepared poll.
+    if !client.prepares() {
+        let answer = may_have_due(client, of).await?;
+        if answer != Some(true) {
+            return Ok(answer);
+        }
+    }
+    let name = &client.consumer().name;
+    let token = of.token.0;
+    let poll = statement!("dead_letters/has_due", name, of.partition, except, token);
+    let rows = client.query(poll).await?;
+    Ok(rows.first().map(|row| row.try_get("is_due")).transpose()?)
+}
+
+/// A cheaper [`has_due`], which also counts dead letters that must wait for an earlier one of their key.
+pub async fn may_have_due(
+    client: &PipelinedClient,
+    of: &Ownership,
+) -> Result<Option<bool>, StoreError> {
+    let name = &client.consumer().name;
+    let poll = statement!("dead_letters/may_have_due", name, of.partition, of.token.0);
+    let rows = client.query(poll).await?;
+    Ok(rows.first().map(|row| row.try_get("is_due")).transpose()?)
 }
 
 /// Locks up to `most` due dead letters, each the first open one of its key, and makes them `replaying`.

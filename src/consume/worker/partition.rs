@@ -39,7 +39,7 @@ use crate::{
         status::Component,
         store::{
             client::{StoreError, unless_stopped},
-            pool::ConnectionPool,
+            pool::{ConnectionPool, PooledConnection},
         },
     },
     os::{
@@ -162,7 +162,16 @@ impl<R: PartitionReader> PartitionWorker<R> {
                 continue;
             }
             let began = Instant::now();
-            match input.during(self.step(&mut executor, backoff)).await? {
+            let Some(borrowed) = input.during(until(&self.stop, self.pool.borrow())).await else {
+                break;
+            };
+            // With many partitions that wait takes seconds. Records that came meanwhile join this transaction.
+            if !may_be_added {
+                input.top_up(applier);
+                runtime.set_position(partition, applier.position(), input.oldest());
+            }
+            let step = self.step(borrowed, &mut executor, backoff);
+            match input.during(step).await? {
                 None => {}
                 Some(StepResult::Worked(summary)) => {
                     self.reader.acknowledge(executor.applier().position());
@@ -201,22 +210,22 @@ impl<R: PartitionReader> PartitionWorker<R> {
         input.during(self.release(executor)).await
     }
 
-    /// Runs one step on a pooled connection. `None`: the stop came first, or the database failed.
+    /// Runs one step on a pooled connection. `None`: the database failed.
     async fn step(
         &self,
+        borrowed: Result<PooledConnection<'_>, Failure>,
         executor: &mut PartitionExecutor,
         backoff: &mut Backoff,
     ) -> Result<Option<StepResult>, Stop> {
         let partition = self.partition;
-        let result = match until(&self.stop, self.pool.borrow()).await {
-            None => return Ok(None),
-            Some(Ok(mut connection)) => {
+        let result = match borrowed {
+            Ok(mut connection) => {
                 // The stop may then abandon a poll for due dead letters that gets no answer.
                 connection.set_stop(&self.stop);
                 executor.step(&mut connection).await
             }
-            Some(Err(Failure::Passing(error))) => Err(StoreError(error)),
-            Some(Err(Failure::Stop(stop))) => return Err(stop),
+            Err(Failure::Passing(error)) => Err(StoreError(error)),
+            Err(Failure::Stop(stop)) => return Err(stop),
         };
         match &result {
             Ok(_) => {

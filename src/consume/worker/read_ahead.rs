@@ -125,9 +125,7 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
                 break;
             }
             self.arrived_bytes -= size;
-            self.window.push(&record);
-            self.charge_budget();
-            applier.push(record);
+            self.pass_on(record, applier);
         }
         // Free the capacity that a burst has left, which the budget does not count.
         self.arrived.shrink_to(16);
@@ -137,6 +135,26 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
             Some(ReadError::Fatal(stop)) => Err(stop),
             _ => Ok(()),
         }
+    }
+
+    /// Passes on the records that have arrived since [`ReadAhead::fill`]. It stops at an encoded one, because the
+    /// caller has a pooled connection and must not wait for the registry.
+    pub fn top_up(&mut self, applier: &mut dyn Applier) {
+        self.read_available();
+        let parser = &self.runtime.consumer.parser;
+        while let Some(record) = self.arrived.pop_front() {
+            if parser.is_encoded(&record) {
+                return self.arrived.push_front(record);
+            }
+            self.arrived_bytes -= record.size();
+            self.pass_on(record, applier);
+        }
+    }
+
+    fn pass_on(&mut self, record: ConsumerRecord, applier: &mut dyn Applier) {
+        self.window.push(&record);
+        self.charge_budget();
+        applier.push(record);
     }
 
     /// Reads ahead until `work` has ended.

@@ -1,6 +1,6 @@
 -- Calls the handler's function for each event, in order. Its quoted name replaces the word in braces.
 -- For each event: $1 id, $2 type, $3 key, $4 time in milliseconds, $5 headers, $6 value, $7 partition, $8 offset
-SELECT {function}(ROW(e.id, e.type, e.key, pg_catalog.to_timestamp(e.at / 1000.0), e.headers,
+SELECT {function}(ROW(e.id, e.type, e.key, pg_catalog.to_timestamp(e.at / 1000::pg_catalog.float8), e.headers,
   pg_catalog.convert_from(e.value, 'UTF8')::pg_catalog.jsonb, e.partition, e."offset")::walpost.event)
 FROM ROWS FROM (pg_catalog.unnest($1), pg_catalog.unnest($2), pg_catalog.unnest($3), pg_catalog.unnest($4),
   pg_catalog.unnest($5), pg_catalog.unnest($6), pg_catalog.unnest($7), pg_catalog.unnest($8))
