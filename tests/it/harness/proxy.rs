@@ -278,7 +278,7 @@ impl Shared {
             // Bytes that are on their way get read first. Unread ones would turn the end into a reset.
             thread::sleep(TICK / 2);
             for stream in [&client, &server] {
-                // This wakes its pump, and sends nothing.
+                // This ends a blocked read, and sends nothing to the peer.
                 let _ = stream.shutdown(Shutdown::Read);
             }
         });
