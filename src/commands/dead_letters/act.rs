@@ -200,7 +200,20 @@ fn holds_gaps(config: &Config, owner: &DeadLetterOwner) -> bool {
 
 fn warn_of_open_resends(resends: &[Resend]) {
     for resend in resends {
-        if resend.original_status == Status::Ignored && resend.request_status.is_open() {
+        if resend.original_status != Status::Ignored {
+            continue;
+        }
+        if resend.request_status == Status::Dead {
+            tracing::warn!(
+                "the failed resend of dead letter {} is still open, so `replay --all` can publish the event behind later ones. \
+                 To give it up, also run `{}`",
+                resend.original,
+                walpost(&format!(
+                    "dead-letters ignore {} --reason withdrawn",
+                    resend.request
+                ))
+            );
+        } else if resend.request_status.is_open() {
             tracing::warn!(
                 "the resend of dead letter {} is not published yet, so later events of its key can pass it: see `{}`",
                 resend.original,

@@ -54,7 +54,7 @@ pub async fn dead_letters(
         None => DeadLetterOwner::Slot(config.postgres.slot.clone()),
     };
     if owner.consumer().is_some() && matches!(options.verb, Verb::Resend(_)) {
-        let why = "resend publishes events again: leave out --consumer, or use replay";
+        let why = "a consumer has no resend: use replay. The publisher's dead letters have numbers of their own";
         return Err(stop!(Exit::Usage, "{why}").into());
     }
     prepare(&client, &info, &config.postgres.slot).await?;

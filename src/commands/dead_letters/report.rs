@@ -92,7 +92,10 @@ impl Report {
     }
 
     pub fn refused(&mut self, id: Option<i64>, error: String) {
-        tracing::error!("{error}");
+        match id.and_then(|id| self.resends.get(&id)) {
+            Some(original) => tracing::error!("{original}: {error}"),
+            None => tracing::error!("{error}"),
+        }
         self.refused.push(Refused { id, error });
     }
 

@@ -2,13 +2,17 @@
 
 use std::collections::HashMap;
 
+use tokio_postgres::error::SqlState;
+
 use super::{Operator, choose::no_letter, fates::report_fates, report::Report};
 use crate::{
     base::error::Exit,
     cli::dead_letters::Resend,
     config::Config,
+    consume::source::topic_set::TopicSet,
     dead_letters::operator::{
-        ActionOutcome, Verb, act_together, in_event_order, one, resend_from_table,
+        ActionOutcome, DeadLetterOwner, Refusal, Verb, act_together, in_event_order, one,
+        resend_from_table,
     },
     tools::audit::resend_refusal,
 };
@@ -29,7 +33,7 @@ pub(super) async fn resend(
 ) -> anyhow::Result<Exit> {
     let mut report = Report::new(options.json);
     let mut events = Vec::new();
-    for event in find_events(operator, options, &mut report).await? {
+    for event in find_events(operator, config, options, &mut report).await? {
         if !options.force
             && let Some(why) =
                 resend_refusal(config, &operator.info, &event.id, &event.outbox).await
@@ -48,6 +52,7 @@ pub(super) async fn resend(
 /// Returns the events in their order, because a held one is accepted only after the first of its key.
 async fn find_events(
     operator: &Operator,
+    config: &Config,
     options: &Resend,
     report: &mut Report,
 ) -> anyhow::Result<Vec<Event>> {
@@ -65,6 +70,14 @@ async fn find_events(
             report.refused(Some(id), error);
             continue;
         };
+        if means_another_event(operator, config, id, &event_id).await? {
+            let error = format!(
+                "dead letter {id} was not resent: with this configuration it is the consumer's, and the publisher's \
+                 dead letter {id} is another event. Use replay for the consumer's, or the publisher's configuration"
+            );
+            report.refused(Some(id), error);
+            continue;
+        }
         events.push(Event {
             id: event_id,
             outbox: found.letter.outbox,
@@ -77,6 +90,27 @@ async fn find_events(
         letter: None,
     }));
     Ok(events)
+}
+
+/// Whether `list` and `show` give this number to another event than the publisher does. Without an outbox they
+/// show the dead letters of the only consumer, which are numbered separately.
+async fn means_another_event(
+    operator: &Operator,
+    config: &Config,
+    id: i64,
+    event_id: &str,
+) -> anyhow::Result<bool> {
+    let consumer = TopicSet::one_topic(config, None).ok();
+    let Some(consumer) = consumer.filter(|_| config.outbox.is_empty()) else {
+        return Ok(false);
+    };
+    let owner = DeadLetterOwner::Consumer(consumer.name);
+    match one(&operator.client, &owner, id, false).await {
+        Ok(found) => Ok(found.is_some_and(|it| it.letter.event_id.as_deref() != Some(event_id))),
+        // Such a role cannot list the consumer's dead letters either.
+        Err(error) if error.code() == Some(&SqlState::INSUFFICIENT_PRIVILEGE) => Ok(false),
+        Err(error) => Err(operator.trouble(error)),
+    }
 }
 
 /// Returns the dead letters that the publisher is to send, and reports the refusals.
@@ -109,8 +143,20 @@ async fn request(
                 report.name_resend(id, original);
                 created.push(id);
             }
-            ActionOutcome::Refused(refusal) => report.refused(event.letter, refusal.text),
+            ActionOutcome::Refused(refusal) => {
+                report.refused(event.letter, explain(event, refusal))
+            }
         }
     }
     Ok(created)
+}
+
+/// The database names the dead letter that is in the way, which can be an earlier resend of the event.
+fn explain(event: &Event, Refusal { text, letter }: Refusal) -> String {
+    match (event.letter, letter.map(|letter| letter.id)) {
+        (Some(given), Some(other)) if given != other => {
+            format!("dead letter {given} has the same event as {other}, and {text}")
+        }
+        _ => text,
+    }
 }

@@ -92,6 +92,10 @@ fn human(shown: &Shown, is_short: bool) -> String {
     row("attempts", Some(letter.attempts.to_string()));
     row("first failed", seconds(letter.first_failed_at));
     row("last failed", seconds(letter.last_failed_at));
+    // A resend closes its original without an entry in that one's audit log.
+    if shown.audit_log.is_empty() {
+        row("changed by", letter.acted_by.clone());
+    }
     for deed in &shown.audit_log {
         let detail = deed.detail.as_ref().and_then(|detail| detail.get("reason"));
         let reason = detail.and_then(Value::as_str).map(|why| format!(": {why}"));

@@ -25,7 +25,13 @@ fn the_resends_of_a_key_go_in_order_and_a_failure_holds_the_rest_on_every_versio
         .run(&format!("{shorten} WHERE event_id <> '{third}'"));
 
     // Event 4 is not resent, so its original goes between its neighbours.
-    verb("resend 5 3 2 1 --from-table").expect(1, &["was not resent", "held; it follows"]);
+    verb("resend 5 3 2 1 --from-table").expect(
+        1,
+        &[
+            "dead letter 3: the event was not resent",
+            "held; it follows",
+        ],
+    );
     let originals = ["ignored", "ignored", "held", "held", "held"];
     wait_statuses(
         &scene,
@@ -38,6 +44,8 @@ fn the_resends_of_a_key_go_in_order_and_a_failure_holds_the_rest_on_every_versio
     });
 
     scene.sql.run(shorten);
+    verb("resend 5").expect(1, &["dead letter 5 has the same event as 9"]);
+    verb("show 1").expect(0, &["changed by"]);
     verb("resend 3 --from-table").expect(0, &["resend of dead letter 3 ", ": published"]);
     verb("list 6").expect(0, &["(resend)", "closed"]);
     scene.wait_records(5);
@@ -51,6 +59,26 @@ fn the_resends_of_a_key_go_in_order_and_a_failure_holds_the_rest_on_every_versio
     scene.wait_records(6);
     assert_eq!(seqs(&scene, "K"), [1, 2, 3, 4, 5, 6]);
     run.stop(0);
+}
+
+#[test]
+fn ignore_names_a_failed_resend_that_would_still_publish_the_event() {
+    let scene = Scene::new();
+    let walpost = small_topic(&scene);
+    let mut run = scene.started(&walpost);
+    let command = |line: &str| walpost.command(&Vec::from_iter(line.split(' ')));
+    large(&scene, "K");
+    scene.insert("K", 1);
+    wait_statuses(&scene, &["pending", "held"]);
+    command("dead-letters resend 1").expect(1, &["was not resent"]);
+    let advice = "dead-letters ignore 3 --reason withdrawn";
+    command("dead-letters ignore 1 --reason never").expect(0, &[advice]);
+    command(advice).expect(0, &[]);
+    wait_statuses(&scene, &["ignored", "resolved", "ignored"]);
+    heal(&scene);
+    command("dead-letters replay --all").expect(0, &["nothing was done"]);
+    run.stop(0);
+    assert_eq!(seqs(&scene, "K"), [2]);
 }
 
 #[test]
