@@ -1,6 +1,6 @@
 -- Schema walpost, version 8. scripts/schema-sql generates this file from sql/migrations.
 --
--- It is for reading. To create or upgrade the schema, run `walpost init`, or the SQL of `walpost init --print-sql`.
+-- It is for reading. To create or upgrade the schema, run `walpost init`, or the SQL of `walpost init --print-sql --as schema`.
 -- `init` also writes the row of walpost.meta, and from PostgreSQL 15 on creates an unlogged sequence for each slot.
 -- The glossary in docs/architecture.md explains terms such as epoch, life and mark.
 -- Every table has a primary key, so that a publication FOR ALL TABLES does not make updates fail.

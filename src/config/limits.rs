@@ -81,7 +81,7 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
     sound(
         "outbox",
         !outbox.is_empty() || !consumer.is_empty(),
-        "name the table to publish: `[[outbox]]` with `table = \"public.outbox\"`",
+        "name the table to publish: `[[outbox]]` with `table = \"public.outbox\"`. To consume, add a `[[consumer]]` instead",
     )?;
     for (index, one) in consumer.iter().enumerate() {
         one.check_source(index, rabbitmq.is_some())?;

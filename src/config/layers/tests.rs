@@ -405,7 +405,7 @@ fn limits_name_the_place_too() {
     }
     assert_eq!(
         bad("", &[]),
-        "configuration: outbox: name the table to publish: `[[outbox]]` with `table = \"public.outbox\"`"
+        "configuration: outbox: name the table to publish: `[[outbox]]` with `table = \"public.outbox\"`. To consume, add a `[[consumer]]` instead"
     );
     let env = [("WALPOST_POSTGRES__SLOT", "a-b")];
     let error = "WALPOST_POSTGRES__SLOT: postgres.slot: a slot's name has 1 to 63 lower-case letters, digits and underscores";
