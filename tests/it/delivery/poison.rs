@@ -226,27 +226,25 @@ fn a_topic_name_that_kafka_cannot_have_stops_it() {
 #[test]
 fn rows_of_other_topics_that_were_on_their_way_come_again_in_order_after_the_stop() {
     let scene = Scene::new();
-    scene.create_topic("order", 1, &[("max.message.bytes", "20000")]);
     scene.create_topic("other", 1, &[]);
     let mut walpost = scene.walpost();
     walpost
         .set("outbox.on_poison", "stop")
-        .set("kafka.properties.linger.ms", 1000)
-        // The other topic's rows fill batches and leave at once; the poison waits for its linger.
-        .set("kafka.properties.batch.num.messages", 50)
         .set("kafka.properties.compression.type", "none");
     walpost.init();
     scene.observe();
     let mut run = scene.started(&walpost);
     scene.insert("K", 3);
     scene.insert_row(&[("aggregate_type", "'other'"), ("aggregate_id", "'M'")]);
-    scene.wait_confirmed(60);
     let other = scene.rows("L", 100, 20).replacen("'order'", "'other'", 1);
     let (bad, behind) = (scene.rows("K", 1, 30_000), scene.rows("K", 50, 20));
     let ids = scene
         .sql
         .column(&format!("BEGIN; {bad}; {other}; {behind}; COMMIT"));
-    run.expect_end(5, &[&ids[0]], 60);
+    // The large row waits for its topic, so the broker refuses it only after the other topic has its rows.
+    scene.kafka.wait(&scene.topic("other"), 101, 60);
+    scene.create_topic("order", 1, &[("max.message.bytes", "20000")]);
+    run.expect_end(5, &[&ids[0], "too large|size"], 60);
     assert_eq!(seqs(&scene), [1, 2, 3], "its own key waits");
     let position = scene.positions()[&ids[0]];
     assert!(scene.confirmed() <= position.commit, "the slot passed it");
@@ -256,7 +254,7 @@ fn rows_of_other_topics_that_were_on_their_way_come_again_in_order_after_the_sto
         .configure(&scene.topic("order"), &[("max.message.bytes", "1000000")]);
     let _run = scene.started(&walpost);
     let verdict = scene.judge(155);
-    assert!(verdict.repeats > 0, "nothing was on its way: {verdict}");
+    assert!(verdict.repeats >= 100, "not all came again: {verdict}");
 }
 
 /// The `seq` of what is in topic `order`, in its order.
