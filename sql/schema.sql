@@ -1,4 +1,4 @@
--- Schema walpost, version 8. scripts/schema-sql generates this file from sql/migrations.
+-- Schema walpost, version 9. scripts/schema-sql generates this file from sql/migrations.
 --
 -- It is for reading. To create or upgrade the schema, run `walpost init`, or the SQL of `walpost init --print-sql --as schema`.
 -- `init` also writes the row of walpost.meta, and from PostgreSQL 15 on creates an unlogged sequence for each slot.
@@ -655,7 +655,9 @@ BEGIN
   IF id IS NULL AND current_setting('server_version_num')::integer >= 180000 THEN
     id := uuidv7();
   ELSIF id IS NULL THEN
-    id := gen_random_uuid();
+    -- 48 bits of milliseconds, the version, 12 bits within the millisecond, and the end of a random uuid.
+    id := (overlay(lpad(to_hex((extract(epoch FROM clock_timestamp()) * 4096000)::bigint), 15, '0')
+      PLACING '7' FROM 13 FOR 0) || substr(gen_random_uuid()::text, 20))::uuid;
   END IF;
   SELECT row_to_json(e)::text INTO line FROM (SELECT 1 AS v, id AS event_id, emit_event.aggregate_type, emit_event.aggregate_id,
     emit_event.aggregate_version, emit_event.event_type, emit_event.schema_version, emit_event.occurred_at::text AS occurred_at, emit_event.headers,
@@ -1124,7 +1126,7 @@ LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $$
 $$;
 COMMENT ON FUNCTION walpost.shard IS 'internal: which shard a slot publishes, by its name and its row filter; 1 of 1 without shards';
 
-CREATE FUNCTION walpost.schema_version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 8';
+CREATE FUNCTION walpost.schema_version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 9';
 COMMENT ON FUNCTION walpost.schema_version IS 'the version of this schema, from which walpost init restores the row of walpost.meta';
 
 --

@@ -3,5 +3,6 @@
 pub mod audit;
 pub(crate) mod check;
 pub(crate) mod debezium;
+pub(crate) mod replay_guard;
 pub mod slot;
 pub(crate) mod slot_copy;

@@ -95,7 +95,10 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "status", "core",
         ],
     ),
-    ("tools", &["debezium", "check", "slot", "audit"]),
+    (
+        "tools",
+        &["debezium", "check", "slot", "replay_guard", "audit"],
+    ),
     (
         "postgres",
         &["admin", "outbox", "slot", "replication", "client"],

@@ -4,6 +4,7 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
+import audit
 import backfill
 import consume
 import drain
@@ -73,6 +74,8 @@ def measures(bench: Any) -> dict[str, Callable[[str], Figures]]:
     options = bench.options
     if options.what == "drain":
         return {f"{size} in a transaction": partial(drain_to_kafka, bench, options.rows if size == "all" else int(size)) for size in options.per_tx}
+    if options.what == "audit":
+        return {"audit": audit.of_both_builds(bench)}
     if options.what == "consume":
         return {"consume": partial(apply_topic, bench, consume.fill_topic(bench))}
     return {options.what: partial({"rabbitmq": drain_to_rabbitmq, "backfill": publish_table}[options.what], bench)}

@@ -82,9 +82,9 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "payload": (without(CASES, "audit", "catch-up", "consume", "held-key"), 320, {"type": above_zero}),
     "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
-    "runs": (without(CASES, "audit", "cleanup", "growth", "held-key"), 3, {"type": above_zero}),
+    "runs": (without(CASES, "cleanup", "growth", "held-key"), 3, {"type": above_zero}),
     "peer": (list(PEERS), "none", {}),
-    "against": ([*PAIRED, "exactly-once"], None, {"type": program}),
+    "against": ([*PAIRED, "audit", "exactly-once"], None, {"type": program}),
     "property": (without(CASES, "growth", "rabbitmq"), [], {"type": pair, "action": "append"}),
     "round-trip": (DISTANT, 0, {"type": milliseconds}),
     "postgres-round-trip": ([*DISTANT, "held-key"], 0, {"type": milliseconds}),
@@ -120,8 +120,8 @@ def parse() -> argparse.Namespace:
     for name, (_, _, reading) in OPTIONS.items():
         parser.add_argument(f"--{name}", default=None, **reading)
     given = parser.parse_args()
-    if given.what == "backfill" and given.runs and not given.against:
-        parser.error("backfill takes --runs only with --against")
+    if given.what in ("audit", "backfill") and given.runs and not given.against:
+        parser.error(f"{given.what} takes --runs only with --against")
     if given.what == "drain" and not given.peer and not given.against:
         given.peer = "pg_recvlogical"
     for name, (cases, default, _) in OPTIONS.items():

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from typing import Any
 
 import report
+from pairs import Figures
 from publisher import Walpost
 
 RUNS, RATE, WAITING = 10, 2000, 50_000
@@ -49,10 +50,10 @@ def command(walpost: Any, *arguments: str, code: int = 0) -> Run:
     return Run(json.loads(out), time.monotonic() - began, usage.ru_maxrss / 1024)
 
 
-def fresh(bench: Any, name: str) -> tuple[Any, str]:
+def fresh(bench: Any, name: str, binary: str | None = None) -> tuple[Any, str]:
     bench.postgres.fresh()
     topic = f"bench-{bench.stamp}-audit-{name}"
-    walpost = Walpost(bench.work, bench.postgres, bench.kafka, "walpost", topic, bench.properties)
+    walpost = Walpost(bench.work, bench.postgres, bench.kafka, "walpost", topic, bench.properties, binary=binary)
     walpost.init()
     bench.kafka.make(topic)
     return walpost, topic
@@ -112,9 +113,13 @@ def broker_stopped(bench: Any) -> list[list[str]]:
     return [row(f"Kafka stopped, {WAITING:,} pending", run)]
 
 
-def large(bench: Any) -> list[list[str]]:
-    postgres, half = bench.postgres, max(1, bench.options.audited // 2000) * 1000
-    walpost, topic = fresh(bench, "large")
+def half_of_rows(bench: Any) -> int:
+    return max(1, int(bench.options.audited) // 2000) * 1000
+
+
+def fill(bench: Any, walpost: Any) -> str:
+    """Publishes the large table but for one row, and returns that row's event id."""
+    postgres, half = bench.postgres, half_of_rows(bench)
     bench.say(f"loading and publishing {2 * half:,} rows")
     postgres.sql(LOAD.format(first=1, batches=half // 1000))
     publish(bench, walpost)
@@ -124,6 +129,31 @@ def large(bench: Any) -> list[list[str]]:
     postgres.sql("UPDATE walpost.slot SET reserved_lsn = pg_current_wal_lsn()")
     postgres.sql(LOAD.format(first=half + 1, batches=half // 1000))
     publish(bench, walpost)
+    return str(lost)
+
+
+def of_both_builds(bench: Any) -> Callable[[str], Figures]:
+    """Returns the function that audits the large table with a binary. The earlier build can also read the migrated schema."""
+    walpost, _ = fresh(bench, "large", bench.options.against)
+    walpost.binary = os.environ["BENCH_WALPOST"]
+    walpost.init()
+    fill(bench, walpost)
+
+    def measure(binary: str) -> Figures:
+        walpost.binary = binary
+        bench.quiet()
+        whole = command(walpost, "audit", code=3)
+        expect(whole.answer["outboxes"][0]["found"] == 2 * half_of_rows(bench), whole.answer)
+        sound = command(walpost, "audit", "--to-seq", str(half_of_rows(bench)))
+        return {"all rows, one missing, seconds": whole.seconds, "first half, no fault, seconds": sound.seconds, "peak MiB": whole.peak_mib}
+
+    return measure
+
+
+def large(bench: Any) -> list[list[str]]:
+    postgres, half = bench.postgres, half_of_rows(bench)
+    walpost, topic = fresh(bench, "large")
+    lost = fill(bench, walpost)
     rows = []
     for memory in ("512MiB", "64MiB"):
         run = command(walpost, "audit", "--memory", memory, code=3)

@@ -5,6 +5,7 @@ SELECT pg_catalog.json_build_object(
   'slots', (SELECT pg_catalog.count(*) FROM pg_catalog.pg_replication_slots),
   -- In milliseconds.
   'wal_sender_timeout', (SELECT setting::bigint FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout'),
+  'is_sender_timeout_ours', (SELECT source = 'client' FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout'),
   -- Functions of the server, so that only a superuser takes them from everybody.
   'public_messages', (SELECT coalesce(pg_catalog.json_agg(p.oid::pg_catalog.regprocedure::text ORDER BY p.oid), '[]') FROM pg_catalog.pg_proc p
     WHERE p.proname = 'pg_logical_emit_message' AND p.pronamespace = 'pg_catalog'::pg_catalog.regnamespace

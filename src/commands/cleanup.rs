@@ -82,7 +82,7 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
     for (outbox, mapping) in wanted {
         let reader = Reader::describe(&info, mapping, APPLICATION).await?;
         let cleaner = Cleaner::new(
-            reader,
+            reader.giving_up(options.dry_run),
             outbox.columns.event_id.as_deref(),
             limits(config, outbox),
         )

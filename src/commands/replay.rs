@@ -30,6 +30,7 @@ use crate::{
             order_by,
             ranges::Start,
             reader::Reader,
+            search::LateRows,
             selection::Selection,
             sequence_gaps::{self, SequenceGaps},
         },
@@ -43,7 +44,7 @@ use crate::{
     sink::{SinkIo, with_sink},
     stop,
     tools::{
-        audit::Repeat,
+        replay_guard::Repeat,
         slot::{GapReport, named},
     },
 };
@@ -74,7 +75,9 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     }
     let mappings = mappings(&free)?;
     let outbox = &config.outbox[index];
-    let reader = Reader::open(&info, &mappings[index], APPLICATION).await?;
+    let reader = Reader::open(&info, &mappings[index], APPLICATION)
+        .await?
+        .giving_up(true);
     for warning in order_by::warnings(&reader).await? {
         warn!("{warning}");
     }
@@ -85,7 +88,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     }
     let columns = restrict(&mut selection, outbox, options).await?;
     selection.only_present().await?;
-    let found = selection.search(&columns).await?;
+    let found = selection.search(&columns, LateRows::Included).await?;
     if key.is_some() && found.rows == 0 {
         check_shard(&selection, config).await?;
     }
@@ -103,7 +106,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     }
     let gaps = match key {
         Some(_) => Err("a gap in the numbers does not tell its key".to_owned()),
-        None => sequence_gaps::between(&selection, from_seq, to_seq).await?,
+        None => sequence_gaps::between(selection.reader(), &found, from_seq, to_seq).await?,
     };
     if !options.dry_run {
         caught_up(&client, &names.slot).await?;
@@ -115,6 +118,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         config,
         info: &info,
         mapping,
+        has_begun: false,
     };
     if !options.force {
         compaction::check_range(&repeat, &asked, options, &mut filter).await?;
@@ -131,7 +135,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     }
     let from = Replay {
         shape: selection.reader().shape().clone(),
-        rows: selection.ranges(Start::First),
+        rows: selection.begun().ranges(Start::First),
         filter,
         pace: Pace::new(options.rate, std::time::Instant::now()),
     };
@@ -148,6 +152,10 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         // The first connection has been idle for as long as the replay took.
         let client = sql::connect(&info, APPLICATION).await?;
         let mut filter = load_filter(&client, &names.slot, outbox, options).await?;
+        let repeat = Repeat {
+            has_begun: true,
+            ..repeat
+        };
         compaction::check_afterwards(&repeat, &replayed, options, &mut filter).await
     };
     let checked = shutdown.until_requested(check).await;

@@ -43,6 +43,7 @@ use crate::{
             conninfo::ConnInfo,
             error::{explain, row_security_fix},
             quote::ident,
+            settings,
         },
         slot::schema_version,
     },
@@ -55,14 +56,10 @@ pub const LOCK_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// Prepares a connection for the dead letters of this slot, and checks the schema's version.
 pub async fn prepare(client: &Client, info: &ConnInfo, slot: &str) -> anyhow::Result<()> {
-    // The slot is that of a resend whose event has no dead letter. With `read committed`, an action
-    // sees what another one did while it waited for its lock.
-    let settings = "SELECT pg_catalog.set_config('walpost.slot', $1, false), pg_catalog.set_config('lock_timeout', $2, false),
-        pg_catalog.set_config('default_transaction_isolation', 'read committed', false)";
     let lock_timeout = LOCK_TIMEOUT.as_millis().to_string();
     client
         .query_typed(
-            settings,
+            settings::OPERATOR,
             &[(&slot, Type::TEXT), (&lock_timeout, Type::TEXT)],
         )
         .await

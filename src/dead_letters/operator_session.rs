@@ -15,14 +15,11 @@ use tokio_postgres::{Client, error::SqlState};
 
 use crate::{
     dead_letters::operator::{Counted, DeadLetterOwner, count, prepare, trouble},
-    postgres::client::{conninfo::ConnInfo, error::explain, sql},
+    postgres::client::{conninfo::ConnInfo, error::explain, settings, sql},
 };
 
 /// An idle connection is kept for so long.
 const IDLE: Duration = Duration::from_secs(30);
-
-/// A statement that takes longer is ended by the server.
-const STATEMENT_TIMEOUT: &str = "SET statement_timeout = '9s'";
 
 pub struct OperatorSession {
     info: ConnInfo,
@@ -93,7 +90,7 @@ impl OperatorSession {
     async fn open(&self) -> anyhow::Result<Client> {
         let client = sql::connect(&self.info, "walpost:http").await?;
         prepare(&client, &self.info, self.owner.name()).await?;
-        let limited = client.batch_execute(STATEMENT_TIMEOUT).await;
+        let limited = client.batch_execute(settings::HTTP).await;
         limited.map_err(explain)?;
         Ok(client)
     }
@@ -103,12 +100,12 @@ impl OperatorSession {
     pub async fn count(&self, within: Duration) -> anyhow::Result<Option<Counted>> {
         let session = self.session(false).await?;
         let client = &session.client;
-        let limit = format!("SET statement_timeout = {}", within.as_millis());
+        let limit = settings::statement_timeout(within);
         let (_, counted, unlimited) = tokio::join!(
             biased;
             client.batch_execute(&limit),
             count(client, self.owner.name(), &self.holding),
-            client.batch_execute(STATEMENT_TIMEOUT),
+            client.batch_execute(settings::HTTP),
         );
         unlimited.map_err(explain)?;
         let counted = match counted {

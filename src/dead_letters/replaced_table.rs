@@ -23,7 +23,7 @@ use crate::{
 /// Dead letters of one statement.
 const PAGE: i64 = 1000;
 
-/// Takes the value of `order_by` from each dead letter whose row `new_table` does not show. The reader must have a connection of its own.
+/// Takes the value of `order_by` from each dead letter whose row `new_table` does not show.
 pub async fn forget_order(client: &Client, slot: &str, new_table: &Reader) -> anyhow::Result<()> {
     let outbox = new_table.table().name.to_string();
     let mut after = 0_i64;
@@ -46,7 +46,6 @@ pub async fn forget_order(client: &Client, slot: &str, new_table: &Reader) -> an
         if let Err(error) = remove_present(new_table, &page, &mut lacking).await {
             debug!("cannot look for the rows of dead letters in {outbox}: {error:#}");
         }
-        new_table.end().await?;
         let ids = Vec::from_iter(lacking);
         let unranked = client
             .query_typed(
@@ -79,12 +78,12 @@ async fn remove_present(
         events.add(letter.try_get::<_, &str>("event")?.as_bytes(), known);
         values.push(order_by);
     }
-    let mut rows = table.rows_at(&values).await?;
-    while let Some(tuple) = rows.next().await? {
+    let on_row = |tuple: Vec<u8>| {
         let row = OutboxRow::new(table.shape(), Tuple::from_bytes(&tuple));
         if let Some(id) = row.ok().and_then(|row| events.of(&row)?.open()) {
             ids.remove(&id);
         }
-    }
-    Ok(())
+        Ok(())
+    };
+    table.read_at(&values, on_row).await
 }

@@ -24,7 +24,7 @@ use tokio_postgres::{
 
 pub use self::{
     fetch::fetch,
-    find::{OutboxSource, find_event},
+    find::{OutboxSource, OutboxTables, find_event},
     giant::BytesMoved,
     load::{DeadLetterLoader, load},
     poll::{ClosedCounts, opened, poll, retire},

@@ -20,8 +20,8 @@ use tokio_postgres::Client;
 use tracing::debug;
 
 use super::store::{
-    self, BytesMoved, ClosedCounts, DeadLetterLoader, OutboxSource, Remapping, StoreError,
-    find_event,
+    self, BytesMoved, ClosedCounts, DeadLetterLoader, OutboxSource, OutboxTables, Remapping,
+    StoreError, find_event,
 };
 use crate::{
     base::{error::Failure, growing_timeout::GrowingTimeout},
@@ -37,17 +37,13 @@ use crate::{
     postgres::client::{
         conninfo::ConnInfo,
         error::{of_statement, of_write},
-        sql,
+        settings, sql,
     },
 };
 
-/// Nothing here waits for locks of others for long. The server ends what takes too long itself: a
-/// statement that only we gave up would go on there. A commit that waits for a standby is no part of
-/// its statement, so it is not cut short.
-const LOCK_TIMEOUT: &str = "SET lock_timeout = '5s'";
-
 /// The server's limit for a statement, and how far it grows. It includes the time to send the result. A request
-/// that takes twice as long is given up, and the connection with it.
+/// that takes twice as long is given up, and the connection with it. A commit that waits for a standby is no
+/// part of its statement, so it is not cut short.
 const STATEMENT_TIMEOUT: Duration = Duration::from_secs(10);
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(40);
 
@@ -277,10 +273,8 @@ impl WriterTask {
         if self.client.as_ref().is_none_or(Client::is_closed) {
             let client = sql::connect(&self.info, &self.application).await?;
             let refused = |error| of_statement(error, "write dead letters", &self.info);
-            let timeout = moved.statement_timeout().as_millis();
-            // Compiling a statement for many keys would take longer than running it.
-            let limits =
-                format!("{LOCK_TIMEOUT}; SET statement_timeout = {timeout}; SET jit = off");
+            let timeout = settings::statement_timeout(moved.statement_timeout());
+            let limits = format!("{}; {timeout}", settings::WRITER);
             client.batch_execute(&limits).await.map_err(refused)?;
             let row = client.query_one(ENCODING, &[]).await.map_err(refused)?;
             self.ascii = row.get("lacks_characters");
@@ -320,7 +314,10 @@ impl WriterTask {
             StoreRequest::Fetch { ids, max_bytes } => fetch(
                 client,
                 owner,
-                &self.sources,
+                OutboxTables {
+                    sources: &self.sources,
+                    info: &self.info,
+                },
                 &self.relations,
                 ids,
                 *max_bytes,
@@ -361,7 +358,17 @@ impl WriterTask {
             loading.next_page(client, owner, &self.sources).await?;
         } else {
             remapping
-                .next_page(client, owner, &self.sources, relations, self.ascii, moved)
+                .next_page(
+                    client,
+                    owner,
+                    OutboxTables {
+                        sources: &self.sources,
+                        info: &self.info,
+                    },
+                    relations,
+                    self.ascii,
+                    moved,
+                )
                 .await?;
         }
         if loading.is_done() {
@@ -385,7 +392,7 @@ async fn overdue(limit: Duration, moved: &BytesMoved) {
 async fn fetch(
     client: &mut Client,
     owner: &SlotOwner,
-    sources: &[OutboxSource],
+    tables: OutboxTables<'_>,
     relations: &Relations,
     ids: &[i64],
     max_bytes: u64,
@@ -400,7 +407,7 @@ async fn fetch(
         if bytes >= max_bytes || began.elapsed() >= FINDING {
             break;
         }
-        find_event(client, sources, relations, &owner.slot, &mut letter, moved).await?;
+        find_event(client, tables, relations, &owner.slot, &mut letter, moved).await?;
         bytes += letter.body.weight();
         ready.push(letter);
     }

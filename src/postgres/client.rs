@@ -9,6 +9,7 @@ pub(crate) mod error;
 pub(crate) mod quote;
 pub(crate) mod script;
 pub(crate) mod server_error;
+pub(crate) mod settings;
 pub(crate) mod socket;
 pub mod sql;
 pub(crate) mod tls;

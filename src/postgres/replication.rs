@@ -2,7 +2,7 @@
 
 pub mod connect;
 pub(crate) mod framed;
-pub(crate) mod session;
+pub mod session;
 pub(crate) mod stream;
 pub(crate) mod transactions;
 pub(crate) mod truncate;

@@ -8,22 +8,19 @@
 //!
 //! A row that has neither a dead letter nor a record waits if it comes out of the copy. Otherwise it was confirmed, and is
 //! missing unless Kafka may have removed its record, which [`evidence`] decides for both. Nothing is decided by waiting.
-//!
-//! [`repeat`] tells what publishing rows again would do to a compacted topic.
 
 // Public for the test that compares its verdicts with those of `tests/checker`.
 pub mod book;
 mod evidence;
 mod find;
-mod identity;
+pub(super) mod identity;
 mod intake;
-mod letters;
-mod repeat;
+pub(super) mod letters;
 mod report;
 mod rows;
 mod rules;
-mod scope;
-mod slot_proof;
+pub(super) mod scope;
+pub(super) mod slot_proof;
 mod table;
 mod topics;
 mod values;
@@ -37,9 +34,8 @@ pub use self::{
     },
 };
 pub(crate) use self::{
-    find::{Answer, Limits, NEWEST_RECORDS, WITHIN, find, find_with},
+    find::{Answer, Limits, NEWEST_RECORDS, WITHIN, are_different_events, find, find_with},
     identity::{RESEND_IS_LATE, Repair},
-    repeat::{Repeat, SetBack, resend_refusal},
     report::{Bound, Example, FAULTS, OfOutbox, Report, Window},
     rules::content::CONNECTOR_HEADERS,
     table::{Asked, Audit, Observer, Options, possible},

@@ -47,7 +47,6 @@ pub enum FixId {
     GrantCreatePublication,
     NarrowPublication,
     SetWalLevel,
-    SetWalSenderTimeout,
     LimitWal,
     RaiseDecodingMemory,
     DropForgottenSlot,

@@ -14,7 +14,7 @@ use crate::{
         ActionOutcome, DeadLetterOwner, Refusal, Verb, act_together, in_event_order, one,
         resend_from_table,
     },
-    tools::audit::resend_refusal,
+    tools::replay_guard::resend_refusal,
 };
 
 /// An event that the operator has named.

@@ -49,7 +49,9 @@ pub async fn from_table(
         ordinal: 0,
     };
     for mapping in &mappings(config)? {
-        let reader = Reader::describe(info, mapping, APPLICATION).await?;
+        let reader = Reader::describe(info, mapping, APPLICATION)
+            .await?
+            .giving_up(true);
         reader.may_read(&info.user).await?;
         let name = table(&mapping.table);
         let column = &reader.order_by().name;
@@ -62,16 +64,8 @@ pub async fn from_table(
                 "no B-tree index of {name} begins with its order_by column, so these are any rows, not the newest"
             );
         }
-        let mut rows = Vec::new();
-        let read = async {
-            let mut found = reader.some_rows(limit, READ_WITHIN).await?;
-            while let Some(tuple) = found.next().await? {
-                rows.push(tuple);
-            }
-            anyhow::Ok(())
-        };
-        let doing = || format!("cannot read the newest rows of {name}");
-        read.await.with_context(doing)?;
+        let rows = reader.some_rows(limit, usize::MAX, READ_WITHIN).await;
+        let rows = rows.with_context(|| format!("cannot read the newest rows of {name}"))?;
         // The newest one came first.
         for tuple in rows.iter().rev() {
             let (mut line, tuple) = (Vec::new(), Tuple::from_bytes(tuple));

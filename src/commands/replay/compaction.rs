@@ -9,7 +9,10 @@ use crate::{
     pipeline::replay::{Filter, Filtered},
     postgres::outbox::around::Chosen,
     stop,
-    tools::audit::{Repair, Repeat, SetBack},
+    tools::{
+        audit::Repair,
+        replay_guard::{Repeat, SetBack},
+    },
 };
 
 /// Refuses a range that ends before the newest row of one of its keys.

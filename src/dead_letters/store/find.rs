@@ -30,11 +30,12 @@ use crate::{
     },
     postgres::{
         client::{
+            conninfo::ConnInfo,
             error::{OUR_ROLE, row_security_fix},
             quote::{ident, literal, table, value},
             script::sql_file,
         },
-        outbox::{copy::Rows, read_only},
+        outbox::read::{Patience, ReadError, TableAccess},
         slot::condition,
     },
 };
@@ -65,6 +66,13 @@ impl From<&Outbox> for OutboxSource {
     }
 }
 
+/// The publisher's outbox tables, and the way to a connection that watches a long search of one.
+#[derive(Clone, Copy)]
+pub struct OutboxTables<'a> {
+    pub sources: &'a [OutboxSource],
+    pub info: &'a ConnInfo,
+}
+
 /// An event's content, and the table that it belongs to.
 struct FoundEvent {
     outbox: String,
@@ -78,7 +86,7 @@ struct FoundEvent {
 /// Gives a resend the content of its event.
 pub async fn find_event(
     client: &Client,
-    sources: &[OutboxSource],
+    OutboxTables { sources, info }: OutboxTables<'_>,
     relations: &Relations,
     slot: &str,
     letter: &mut DeadLetter,
@@ -106,7 +114,7 @@ pub async fn find_event(
             continue;
         }
         let event = letter.event_id.as_deref().unwrap_or_default();
-        match in_table(client, source, id_column, event).await {
+        match in_table(client, info, source, id_column, event).await {
             Ok(None) => {}
             Ok(Some(body)) => {
                 found.retain(|f| f.outbox != source.outbox);
@@ -272,9 +280,10 @@ fn follow_mapping(
     }
 }
 
-/// Reads the event's row.
+/// Reads the event's row. A search that keeps giving way fails as one that takes too long does.
 pub(super) async fn in_table(
     client: &Client,
+    info: &ConnInfo,
     source: &OutboxSource,
     id_column: &str,
     event: &str,
@@ -283,32 +292,44 @@ pub(super) async fn in_table(
         schema: source.schema.clone(),
         name: source.table.clone(),
     };
-    let found = match read_only::begin(client, &name).await {
-        Ok(true) => row_of(client, source, &name, id_column, event).await,
-        Ok(false) => Ok(None),
-        Err(error) => Err(error),
+    let access = TableAccess {
+        client,
+        info,
+        table: &name,
     };
-    client.batch_execute("ROLLBACK").await?;
-    match found {
-        // No id of this table looks like this one. A path is compared as text, so there the error is of a row.
-        Err(error) if is_of_class(&error, "22") && Path::parse(id_column).is_none() => Ok(None),
-        found => found,
+    let mut patience = Patience::giving_up();
+    loop {
+        return match row_of(access, &patience, source, id_column, event).await {
+            Ok(found) => Ok(found),
+            Err(ReadError::GaveWay(_)) if patience.try_again(&name) => continue,
+            // No id of this table looks like this one. A path is compared as text, so there the error is of a row.
+            Err(ReadError::Sql(error))
+                if is_of_class(&error, "22") && Path::parse(id_column).is_none() =>
+            {
+                Ok(None)
+            }
+            Err(ReadError::GaveWay(error) | ReadError::Sql(error)) => Err(error),
+            Err(ReadError::Other(error)) => Ok(Some(DeadLetterBody::Broken(format!("{error:#}")))),
+        };
     }
 }
 
-/// The table is locked, so its columns are the same in both statements.
 async fn row_of(
-    client: &Client,
+    access: TableAccess<'_>,
+    patience: &Patience,
     source: &OutboxSource,
-    name: &TableName,
     id_column: &str,
     event: &str,
-) -> Result<Option<DeadLetterBody>, Error> {
-    let name = table(name);
+) -> Result<Option<DeadLetterBody>, ReadError> {
+    // The table is then locked, so its columns are the same in both statements.
+    let Some(transaction) = access.try_begin("", patience).await? else {
+        return Ok(None);
+    };
+    let name = table(access.table);
     let text = "SELECT attname::text AS name, atttypid AS type FROM pg_catalog.pg_attribute
         WHERE attrelid = $1::text::pg_catalog.regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
     let mut columns: Vec<(String, u32)> = Vec::new();
-    for row in client.query(text, &[&name]).await? {
+    for row in access.client.query(text, &[&name]).await? {
         columns.push((row.try_get("name")?, row.try_get("type")?));
     }
     let id = value("", id_column, |name| {
@@ -319,15 +340,11 @@ async fn row_of(
     let has_id = format!("{id} = {}", literal(event));
     let is_event = condition::and(&has_id, source.condition.as_deref());
     let select = format!("SELECT * FROM {name} WHERE {is_event} LIMIT 1");
-    let tuple = Rows::of(client, &select).await?.tuple().await;
-    match tuple.map_err(anyhow::Error::downcast) {
-        Ok(tuple) => Ok(tuple.map(|tuple| DeadLetterBody::Row {
-            row: KeptRow::of_table(columns, tuple),
-            origin: Origin::Table(Reread::Resend),
-        })),
-        Err(Ok(error)) => Err(error),
-        Err(Err(other)) => Ok(Some(DeadLetterBody::Broken(format!("{other:#}")))),
-    }
+    let tuple = transaction.tuples(&select).await?.pop();
+    Ok(tuple.map(|tuple| DeadLetterBody::Row {
+        row: KeptRow::of_table(columns, tuple),
+        origin: Origin::Table(Reread::Resend),
+    }))
 }
 
 #[cfg(test)]

@@ -19,7 +19,7 @@ use tokio_postgres::{
 use tracing::{debug, info, warn};
 
 use super::{
-    BytesMoved, Durability, OutboxSource, StoreError, Values, begin,
+    BytesMoved, Durability, OutboxTables, StoreError, Values, begin,
     find::{in_table, is_of_table},
     giant,
     read::{StoredDeadLetter, read},
@@ -40,7 +40,7 @@ use crate::{
             stored::{KeptRow, Raw, SourceRow, headers_from_json},
         },
     },
-    postgres::client::script::sql_file,
+    postgres::client::{script::sql_file, settings},
 };
 
 /// The time for reading the rows of stranded dead letters: for one of them or a page, and for a start.
@@ -131,7 +131,7 @@ impl Remapping {
         &mut self,
         client: &mut Client,
         owner: &SlotOwner,
-        sources: &[OutboxSource],
+        tables: OutboxTables<'_>,
         relations: &Relations,
         ascii: bool,
         moved: &BytesMoved,
@@ -147,7 +147,7 @@ impl Remapping {
             let (mut letter, mut source) = stored.into_parts(&*client, moved).await?;
             let mut remapped = remap(relations, &mut letter, &mut source, mapped_by);
             if source.obstacle().is_some()
-                && let Some(row) = self.look_up(client, sources, &letter, moved).await?
+                && let Some(row) = self.look_up(client, tables, &letter, moved).await?
             {
                 remapped = remap_by_table(relations, &mut letter, &mut source, &row);
             }
@@ -215,11 +215,14 @@ impl Remapping {
     async fn look_up(
         &mut self,
         client: &Client,
-        sources: &[OutboxSource],
+        tables: OutboxTables<'_>,
         letter: &DeadLetter,
         moved: &BytesMoved,
     ) -> Result<Option<KeptRow>, Error> {
-        let source = sources.iter().find(|source| source.outbox == letter.outbox);
+        let source = tables
+            .sources
+            .iter()
+            .find(|source| source.outbox == letter.outbox);
         let id_column = source.and_then(|source| source.event_id.as_ref());
         let (Some(source), Some(id_column), Some(event)) = (source, id_column, &letter.event_id)
         else {
@@ -231,11 +234,12 @@ impl Remapping {
             return Ok(None);
         }
         let began = Instant::now();
-        let limit = |time: Duration| format!("SET statement_timeout = {}", time.as_millis());
-        client.batch_execute(&limit(LOOKUP)).await?;
-        let found = in_table(client, source, id_column, event).await;
         client
-            .batch_execute(&limit(moved.statement_timeout()))
+            .batch_execute(&settings::statement_timeout(LOOKUP))
+            .await?;
+        let found = in_table(client, tables.info, source, id_column, event).await;
+        client
+            .batch_execute(&settings::statement_timeout(moved.statement_timeout()))
             .await?;
         self.lookup_time += began.elapsed();
         match found {

@@ -193,7 +193,7 @@ async fn wait_for_open_transactions(work: &BackfillRun, limit: &TimeLimit) -> an
 }
 
 /// Returns where reading begins. For a new request it also fixes the last row and counts the rows.
-/// The limit applies to each slice, so that a large table is not mistaken for a silent server.
+/// The limit applies to each range, so that a large table is not mistaken for a silent server.
 async fn find_start(
     selection: &mut Selection,
     work: &BackfillRun,

@@ -170,7 +170,7 @@ pub async fn start_stream(
     let schema = stream_schema::read(&mut session, &facts).await?;
     let letters = driver.load_letters(owner, confirmed, facts.repeats_to(), schema.clone());
     let letters = keep_alive_during(&mut session, letters).await?;
-    let wal_sender_timeout = session.wal_sender_timeout().await?;
+    let wal_sender_timeout = session.ensure_wal_sender_timeout().await?;
     let (tables, types) = schema;
     standby::start_replication(slot, &mut session, confirmed).await?;
     let checked = Instant::now();

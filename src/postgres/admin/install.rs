@@ -23,6 +23,11 @@ use crate::{
     stop,
 };
 
+/// A uuid of version 7, as SQL: 48 bits of milliseconds, the version, 12 bits within the millisecond, and the end of a
+/// random uuid. It calls no function of ours, on which the table and its writers would then depend.
+const UUID_V7: &str = "(overlay(pg_catalog.lpad(pg_catalog.to_hex((extract(epoch FROM pg_catalog.clock_timestamp()) * 4096000)::bigint), 15, '0')
+    PLACING '7' FROM 13 FOR 0) || pg_catalog.substr(pg_catalog.gen_random_uuid()::text, 20))::uuid";
+
 /// Who we are there, for the commands in messages.
 pub struct Place<'a> {
     pub role: &'a str,
@@ -47,7 +52,7 @@ pub fn outbox_sql(mapping: &Mapping, version_num: Option<i32>) -> Result<String,
     // Time-ordered ids keep the unique index's writes together.
     let event_id = match version_num {
         Some(180_000..) => "pg_catalog.uuidv7()",
-        _ => "pg_catalog.gen_random_uuid()",
+        _ => UUID_V7,
     };
     Ok(text
         .replace("{table}", &table(&mapping.table))

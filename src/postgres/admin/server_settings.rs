@@ -23,6 +23,8 @@ pub struct ServerSettings {
     pub slots: i64,
     /// In milliseconds; 0: none.
     pub wal_sender_timeout: i64,
+    /// The connection's `options` set it.
+    pub is_sender_timeout_ours: bool,
     /// What every role may write messages into the log with.
     pub public_messages: Vec<String>,
     /// Of the outbox tables that exist.

@@ -30,6 +30,7 @@ pub use password::Password;
 use password::Passwords;
 pub use settings::{Root, SessionAttrs, SslMode, Tcp, Tls};
 
+use super::settings::PINNED;
 use super::{authentication::RequireAuth, tls};
 use crate::{
     base::{
@@ -41,22 +42,6 @@ use crate::{
     os::env::{Env, Secret, Setting},
     stop,
 };
-
-/// Start-up parameters of every connection, so that neither a role's nor a database's settings
-/// change how a value is written. The first five are what PostgreSQL's own subscriber sends.
-/// `row_security`: a policy's function would run with our rights; the server refuses such a table
-/// instead.
-const PINNED: [(&str, &str); 9] = [
-    ("client_encoding", "UTF8"),
-    ("DateStyle", "ISO"),
-    ("IntervalStyle", "postgres"),
-    ("extra_float_digits", "3"),
-    ("TimeZone", "UTC"),
-    ("bytea_output", "hex"),
-    ("search_path", "pg_catalog"),
-    ("standard_conforming_strings", "on"),
-    ("row_security", "off"),
-];
 
 #[derive(Clone, Debug)]
 pub struct ConnInfo {

@@ -190,11 +190,27 @@ pub fn explain(error: tokio_postgres::Error) -> anyhow::Error {
     let detail = db
         .detail()
         .map_or_else(String::new, |detail| format!(": {detail}"));
-    let text = format!("{} ({}){detail}", db.message(), db.code().code());
+    let place = place_of_unknown_name(db).unwrap_or_default();
+    let text = format!("{} ({}){detail}{place}", db.message(), db.code().code());
     if *db.code() == SqlState::INSUFFICIENT_PRIVILEGE {
         return PermissionDenied(text).into();
     }
     anyhow!(text)
+}
+
+/// Says in which function the server missed a name. A trigger's function runs with our `search_path`,
+/// so it can miss what other sessions find.
+fn place_of_unknown_name(error: &DbError) -> Option<String> {
+    let unknown = [
+        SqlState::UNDEFINED_TABLE,
+        SqlState::UNDEFINED_FUNCTION,
+        SqlState::UNDEFINED_OBJECT,
+    ];
+    let context = error.where_().filter(|_| unknown.contains(error.code()))?;
+    Some(format!(
+        ", in {}. walpost sets its own search_path, so a trigger's function must name the schema",
+        context.lines().next()?
+    ))
 }
 
 /// Describes the error of a statement that has an event's data, without that data. The server's

@@ -16,38 +16,21 @@ use super::{
     conninfo::ConnInfo,
     copy_chunks::Pieces,
     error::{Refused, explain},
+    settings::{DURABLE, IDLE_IN_TRANSACTION, NO_TIME_LIMITS, NO_VIEWS, WRITABLE},
     socket::Reading,
     tls::Done,
 };
 use crate::base::error::{Exit, Failure, Stop};
 
-/// Besides what every connection pins: a paused publisher must not hold row locks for ever.
-const IDLE_IN_TRANSACTION: &str = "-c idle_in_transaction_session_timeout=5s";
-/// Whether that option has reached the server. A pooler that drops it also shares the session, so
+/// Whether [`IDLE_IN_TRANSACTION`] has reached the server. A pooler that drops it also shares the session, so
 /// what we set there would stay for the application's clients.
 const HAS_OPTIONS: &str = "SELECT FROM pg_catalog.pg_settings \
     WHERE name = 'idle_in_transaction_session_timeout' AND source = 'client'";
-/// What lets a position pass must be on disk before it passes. Stronger settings stay.
-const DURABLE: &str = "SELECT pg_catalog.set_config('synchronous_commit', 'on', false) \
-    WHERE pg_catalog.current_setting('synchronous_commit') = 'off'";
-/// A view in the place of an outbox table would run its owner's functions with our rights. As in
-/// pg_dump; servers since August 2024 have the setting (14.13, 15.8, 16.4, 17).
-const NO_VIEWS: &str = "SELECT pg_catalog.set_config('restrict_nonsystem_relation_kind', 'view, foreign-table', false) \
-    WHERE pg_catalog.current_setting('restrict_nonsystem_relation_kind', true) IS NOT NULL";
-
-/// Providers make a database read-only when its disk is full. The slot frees its WAL only if walpost
-/// can record its progress. Not a start-up option, which would hide the default from `target_session_attrs`.
-const WRITABLE: &str = "SET default_transaction_read_only = off";
-
-/// Not every version has each of them.
-const TIME_LIMITS: &str =
-    "SELECT pg_catalog.set_config(name, '0', false) FROM pg_catalog.pg_settings
-    WHERE name IN ('statement_timeout', 'transaction_timeout', 'idle_session_timeout')";
 
 /// A session that reads a large table, or waits while its rows are published, must not end half-way
 /// because of a limit of its role.
 pub async fn without_time_limits(client: &Client) -> Result<(), tokio_postgres::Error> {
-    client.simple_query(TIME_LIMITS).await.map(drop)
+    client.simple_query(NO_TIME_LIMITS).await.map(drop)
 }
 
 /// Limits how long each statement of this session waits for a lock.

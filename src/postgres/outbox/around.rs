@@ -1,8 +1,8 @@
 //! The rows before and after some rows of an outbox table. All are read without their payloads.
 
 use super::{
-    audited::{age, by_id, columns, select},
-    copy::Rows,
+    audited::{age, by_id, columns},
+    read::{Direction, Scope, Walk},
     reader::Reader,
     selection::Selection,
     table::Order,
@@ -19,8 +19,8 @@ use crate::{
 pub struct Chosen {
     /// As SQL.
     condition: String,
-    /// A condition with the same first row, which is quicker to find by it.
-    first_among: String,
+    /// Finds those that the table had when they were chosen.
+    scope: Scope,
 }
 
 #[derive(Clone, Copy)]
@@ -30,76 +30,83 @@ pub enum Side {
     After,
 }
 
+impl Side {
+    fn direction(self) -> Direction {
+        match self {
+            Side::Before => Direction::Down,
+            Side::After => Direction::Up,
+        }
+    }
+
+    /// Returns the SQL clause that sorts the nearest rows first.
+    pub fn nearest_first(self, reader: &Reader) -> String {
+        format!("ORDER BY {} {}", order(reader), self.direction().keyword())
+    }
+}
+
 impl Chosen {
     pub fn of(selection: &Selection) -> Chosen {
-        Chosen::by(selection.condition())
+        let scope = selection.scope();
+        Chosen {
+            condition: format!("{} AND {}", scope.values, scope.filter),
+            scope,
+        }
     }
 
     /// Includes the rows that were written since the selection was made.
     pub fn asked(selection: &Selection) -> Chosen {
         Chosen {
             condition: selection.asked(),
-            first_among: selection.first_among(),
-        }
-    }
-
-    fn by(condition: String) -> Chosen {
-        Chosen {
-            first_among: condition.clone(),
-            condition,
+            scope: selection.scope(),
         }
     }
 
     /// Chooses the row of an event. `None`: the table has no such row.
     pub async fn event(reader: &Reader, id: &str) -> anyhow::Result<Option<Chosen>> {
         let (table, mapping) = (reader.table(), &reader.shape().mapping);
-        let select = format!("SELECT 1 FROM {}", table.source());
-        let row = by_id(reader, &select, mapping.condition.as_deref(), &[id.into()]).await?;
-        let column = row.and(mapping.column(Role::EventId));
-        let has_id = |column| format!("{} = {}", table.value("", column), literal(id));
-        Ok(column.map(|column| Chosen::by(table.events(&has_id(column)))))
+        let row = by_id(reader, "1", mapping.condition.as_deref(), &[id.into()]).await?;
+        Ok(row.and(mapping.column(Role::EventId)).map(|column| {
+            let condition = table.events(&format!("{} = {}", table.value("", column), literal(id)));
+            Chosen {
+                scope: Scope::all(condition.clone(), true),
+                condition,
+            }
+        }))
     }
 
-    /// Reads the chosen rows in any order, in the open transaction.
-    pub async fn rows(&self, reader: &Reader) -> anyhow::Result<Rows> {
-        let (columns, source) = (columns(reader, false), reader.table().source());
-        let select = format!("SELECT {columns} FROM {source} WHERE {}", self.condition);
-        reader.copy(&select).await
+    /// Passes on the chosen rows in any order, some perhaps twice.
+    pub async fn read(
+        &self,
+        reader: &Reader,
+        on_row: impl FnMut(Vec<u8>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
+        let walk = Walk::new(reader, self.scope.clone(), Direction::Up);
+        walk.copy_all(&columns(reader, false), "", on_row).await
     }
 
     /// Returns whether an event that is not chosen lies on this side of the first chosen one.
     pub async fn has_others(&self, reader: &Reader, side: Side) -> anyhow::Result<bool> {
-        let (source, side) = (reader.table().source(), self.side(reader, side));
-        // Without an order the server hopes for an early hit, and reads the table from its start.
-        let sorted = match reader.order() {
-            Order::Indexed => format!("ORDER BY {}", order(reader)),
-            Order::None | Order::There => String::new(),
-        };
-        let others = format!(
-            "SELECT FROM {source} WHERE {side} AND ({}) IS NOT TRUE {sorted} LIMIT 1",
-            self.condition
-        );
-        let row = reader
-            .read_one(&format!(
-                "SELECT pg_catalog.count(*) > 0 FROM ({others}) AS r"
-            ))
-            .await?;
-        Ok(row.try_get(0)?)
+        let mut scope = self.side(reader, side).await?;
+        scope.filter += &format!(" AND ({}) IS NOT TRUE", self.condition);
+        Ok(Walk::new(reader, scope, side.direction()).any().await?)
     }
 
-    /// Reads all events from the first chosen one on, in order and in the open transaction. [`Chosen::includes`] tells the
-    /// chosen ones, which come first among rows with the same `order_by`.
-    pub async fn rows_from_first(&self, reader: &Reader) -> anyhow::Result<Rows> {
-        let (columns, source) = (columns(reader, false), reader.table().source());
-        let (later, order) = (self.side(reader, Side::After), order(reader));
+    /// Passes on all events from the first chosen one to the table's end, in order. It may go back, and
+    /// repeat the events from there. [`Chosen::includes`] tells the chosen ones, which come first among
+    /// rows with the same `order_by`.
+    pub async fn read_from_first(
+        &self,
+        reader: &Reader,
+        on_row: impl FnMut(Vec<u8>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let is_chosen = format!("({}) IS TRUE", self.condition);
-        let select = format!(
-            "SELECT {columns}, {is_chosen} FROM {source} WHERE {later} ORDER BY {order}, {is_chosen} DESC"
-        );
-        reader.copy(&select).await
+        let columns = format!("{}, {is_chosen}", columns(reader, false));
+        let order = format!("{}, {is_chosen} DESC", Side::After.nearest_first(reader));
+        let walk = self.neighbours(reader, Side::After).await?;
+        walk.copy_all(&columns, &order, on_row).await
     }
 
-    /// Returns whether a tuple of [`Chosen::rows_from_first`] is a chosen row.
+    /// Returns whether a tuple of [`Chosen::read_from_first`] is a chosen row.
     pub fn includes(tuple: &[u8]) -> bool {
         matches!(
             Tuple::from_bytes(tuple).values().last(),
@@ -107,38 +114,41 @@ impl Chosen {
         )
     }
 
-    /// Reads at most `limit` events on one side of the first chosen one, the nearest first and in the open transaction. Each
-    /// has its [`super::audited::RowFacts`].
-    pub async fn neighbours(
-        &self,
-        reader: &Reader,
-        slot: &str,
-        side: Side,
-        limit: usize,
-    ) -> anyhow::Result<Rows> {
-        let (select, condition) = (select(reader, slot, false).await?, self.side(reader, side));
-        let direction = match side {
-            Side::Before => "DESC",
-            Side::After => "ASC",
-        };
-        let order = order(reader);
-        let select =
-            format!("{select} WHERE {condition} ORDER BY {order} {direction} LIMIT {limit}");
-        reader.copy(&select).await
+    /// Returns a walk over the events on one side of the first chosen one, the nearest range first.
+    pub async fn neighbours<'a>(&self, reader: &'a Reader, side: Side) -> anyhow::Result<Walk<'a>> {
+        let scope = self.side(reader, side).await?;
+        Ok(Walk::new(reader, scope, side.direction()))
     }
 
-    fn side(&self, reader: &Reader, side: Side) -> String {
-        let (table, order) = (reader.table(), order(reader));
-        let first = format!(
-            "SELECT {order} FROM {} WHERE {} ORDER BY 1 LIMIT 1",
-            table.source(),
-            self.first_among
-        );
-        let operator = match side {
-            Side::Before => "<",
-            Side::After => ">=",
+    async fn side(&self, reader: &Reader, side: Side) -> anyhow::Result<Scope> {
+        let order = order(reader);
+        let values = match (self.first(reader).await?.as_deref().map(literal), side) {
+            (None, _) => "false".into(),
+            (Some(first), Side::Before) => format!("{order} < {first}"),
+            // On a slow link, ranges might never catch up with the application's inserts.
+            (Some(first), Side::After) if reader.order() == Order::Indexed => {
+                format!(
+                    "{order} >= {first} AND {}",
+                    reader.up_to(reader.last().await?.as_deref())
+                )
+            }
+            (Some(first), Side::After) => format!("{order} >= {first}"),
         };
-        table.events(&format!("{order} {operator} ({first})"))
+        Ok(Scope::events(reader, values))
+    }
+
+    /// Returns the value by which the first chosen row is sorted.
+    async fn first(&self, reader: &Reader) -> anyhow::Result<Option<String>> {
+        let column = format!("{} AS n", order(reader));
+        // OFFSET keeps the planner from trying the whole index of `order_by` for an early hit.
+        let select = "SELECT (SELECT n FROM (SELECT n FROM wanted OFFSET 0) AS r ORDER BY 1 LIMIT 1)::text AS first";
+        let mut walk = Walk::new(reader, self.scope.clone(), Direction::Up);
+        while let Some(row) = walk.aggregate(&column, select).await? {
+            if let Some(first) = row.try_get("first")? {
+                return Ok(Some(first));
+            }
+        }
+        Ok(None)
     }
 }
 

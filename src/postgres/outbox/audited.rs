@@ -3,7 +3,7 @@
 use anyhow::Context as _;
 use tokio_postgres::{error::SqlState, types::Type};
 
-use super::{copy::Rows, reader::Reader, selection::Selection, table::Order};
+use super::{read::ReadError, reader::Reader, table::Order};
 use crate::{
     base::fix::Fix,
     core::{
@@ -61,16 +61,6 @@ pub fn is_numbered(reader: &Reader) -> bool {
     [INT2, INT4, INT8].contains(&reader.order_by().type_oid)
 }
 
-/// Reads the selected rows in any order, in the open transaction. Without `has_payload` a payload that nothing else
-/// depends on is left empty, which spares the server its large values.
-pub async fn rows(selection: &Selection, slot: &str, has_payload: bool) -> anyhow::Result<Rows> {
-    let reader = selection.reader();
-    let select = select(reader, slot, has_payload).await?;
-    reader
-        .copy(&format!("{select} WHERE {}", selection.condition()))
-        .await
-}
-
 /// Returns the row of an event, by one of the spellings of its id; of several rows one that has the first spelling.
 pub async fn row_of(
     reader: &Reader,
@@ -78,7 +68,7 @@ pub async fn row_of(
     spellings: &[String],
 ) -> anyhow::Result<Option<Vec<u8>>> {
     let table = reader.table();
-    let select = select(reader, slot, false).await?;
+    let select = columns_and_facts(reader, slot, false).await?;
     by_id(
         reader,
         &select,
@@ -92,10 +82,7 @@ pub async fn row_of(
 pub async fn age_of(reader: &Reader, id: &str) -> anyhow::Result<Option<Option<i64>>> {
     let table = reader.table();
     let (is_own, age) = (table.events("true"), age(reader));
-    let select = format!(
-        "SELECT CASE WHEN {is_own} THEN {age} END FROM {}",
-        table.source()
-    );
+    let select = format!("CASE WHEN {is_own} THEN {age} END");
     let tuple = by_id(reader, &select, None, &[id.into()]).await?;
     Ok(tuple.map(|tuple| {
         text(Tuple::from_bytes(&tuple).values().next()?)?
@@ -126,11 +113,7 @@ pub async fn first_met(
         .iter()
         .enumerate()
         .map(|(index, condition)| format!("WHEN {condition} THEN {index}"));
-    let select = format!(
-        "SELECT CASE {} END FROM {}",
-        cases.collect::<Vec<_>>().join(" "),
-        table.source()
-    );
+    let select = format!("CASE {} END", cases.collect::<Vec<_>>().join(" "));
     let tuple = by_id(
         reader,
         &select,
@@ -160,19 +143,13 @@ pub(super) async fn by_id(
     let ids: Vec<_> = spellings.iter().map(|text| literal(text)).collect();
     let has_id = condition::and(&format!("{id} IN ({})", ids.join(", ")), events);
     let first = ids.first().context("no event id")?;
-    let select = format!("{columns} WHERE {has_id} ORDER BY {id} = {first} DESC LIMIT 1");
-    reader.begin().await?;
-    let read = async {
-        let mut rows = Rows::of(reader.client(), &select).await?;
-        let tuple = rows.tuple().await?;
-        while rows.tuple().await?.is_some() {}
-        anyhow::Ok(tuple)
-    };
-    let read = read.await;
-    reader.end().await?;
-    let error = match read.map_err(anyhow::Error::downcast::<tokio_postgres::Error>) {
-        Ok(tuple) => return Ok(tuple),
-        Err(error) => error?,
+    let source = table.source();
+    let select = format!(
+        "SELECT {columns} FROM {source} WHERE {has_id} ORDER BY {id} = {first} DESC LIMIT 1"
+    );
+    let error = match reader.look_up(&select, &id).await {
+        Err(ReadError::Sql(error)) => error,
+        tuples => return Ok(tuples?.pop()),
     };
     let name = table.quoted();
     match error.code() {
@@ -193,7 +170,9 @@ pub(super) async fn by_id(
     }
 }
 
-pub(super) async fn select(
+/// Returns the mapped columns and the [`RowFacts`], as SQL. Without `has_payload` a payload that nothing else
+/// depends on is left empty, which spares the server its large values.
+pub async fn columns_and_facts(
     reader: &Reader,
     slot: &str,
     has_payload: bool,
@@ -202,9 +181,10 @@ pub(super) async fn select(
         columns(reader, has_payload),
         before_slot(reader, slot).await?,
     );
-    let (xid, age, source) = (writer("xmin"), age(reader), reader.table().source());
     Ok(format!(
-        "SELECT {columns}, {xid}, {age}, {before_slot} FROM {source}"
+        "{columns}, {}, {}, {before_slot}",
+        writer("xmin"),
+        age(reader)
     ))
 }
 

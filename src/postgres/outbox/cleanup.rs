@@ -9,7 +9,7 @@ pub mod hold;
 pub mod updates;
 pub mod vacuum;
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use jiff::Timestamp;
 use tokio_postgres::{Client, Row, error::SqlState, types::Type};
@@ -19,7 +19,13 @@ pub use self::{
     coverage::note_before,
 };
 use self::{coverage::Coverage, hold::Hold};
-use super::{read_only, reader::Reader, table::Order};
+use super::{
+    long_read::LongRead,
+    read::{ReadError, Scope, Walk},
+    read_only,
+    reader::Reader,
+    table::Order,
+};
 use crate::{
     base::{error::Exit, problem::Problem},
     config::{Config, Outbox},
@@ -28,6 +34,7 @@ use crate::{
         client::{
             error::{OUR_ROLE, explain, row_security_fix},
             quote::{ident, literal},
+            settings,
         },
         slot::tables::no_table,
     },
@@ -105,6 +112,8 @@ pub struct Cleaner {
     oid: u32,
     /// The result of `walpost.verdict` for row `o` with proof `p`, as SQL; `no_event` for a row that is none.
     verdict: String,
+    /// The column with the events' ids.
+    event_id: Option<String>,
 }
 
 impl Cleaner {
@@ -114,12 +123,7 @@ impl Cleaner {
         event_id: Option<&str>,
         limits: Limits,
     ) -> anyhow::Result<Cleaner> {
-        let settings = format!(
-            // Rows that come back after a crash are removed again. A read-only database keeps its rows.
-            "RESET default_transaction_read_only; SET synchronous_commit = off; SET lock_timeout = {}; SET statement_timeout = {}; SET row_security = off; SET jit = off",
-            limits.lock_timeout.as_millis(),
-            STATEMENT_TIMEOUT.as_millis()
-        );
+        let settings = settings::cleanup(limits.lock_timeout, STATEMENT_TIMEOUT);
         let client = reader.client();
         client.batch_execute(&settings).await.map_err(explain)?;
         let text = "SELECT c.oid FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
@@ -128,29 +132,14 @@ impl Cleaner {
             .map(|name| (name as _, Type::TEXT));
         let rows = client.query_typed(text, &values).await.map_err(explain)?;
         let row = rows.first().ok_or_else(|| no_table(&reader.table().name))?;
-        // As the stream has them, which for some types is not what a cast to text gives.
-        let as_text =
-            |column: Option<&str>| match column.map(|name| reader.table().value("o.", name)) {
-                Some(value) => format!("nullif(pg_catalog.format('%s', {value}), '')"),
-                None => "NULL".into(),
-            };
-        let order_by = (reader.order() != Order::None).then_some(reader.order_by().name.as_str());
-        let is_path = event_id.is_some_and(|name| reader.table().base_type(name).is_none());
-        let (order_by, mut event_id) = (as_text(order_by), as_text(event_id));
-        if is_path {
-            // A dead letter is found by either. Parsing each row is slow, and fails at one that is not JSON.
-            event_id = format!("CASE WHEN {order_by} IS NULL THEN {event_id} END");
-        }
-        let verdict = format!("walpost.verdict(p, o.xmin, {order_by}, {event_id})");
         let oid = row.try_get(0)?;
-        let verdict = if limits.minds_updates {
-            let were_seen = updates::were_seen(oid, &reader.table().name);
-            format!(
-                "CASE WHEN {were_seen} THEN replace({verdict}, 'removable', 'not_old_enough') ELSE {verdict} END"
-            )
-        } else {
-            verdict
-        };
+        let [order_text, id_text] = identifying_texts(&reader, "o.", event_id);
+        let verdict = verdict_sql(
+            &reader,
+            oid,
+            &limits,
+            &format!("o.xmin, {order_text}, {id_text}"),
+        );
         // The proof covers all shards, so whichever of them has the lock cleans the whole table.
         let verdict = match &reader.shape().mapping.table_condition {
             // In a query of its own, where a name cannot be taken for a column of the proof.
@@ -165,6 +154,7 @@ impl Cleaner {
             reader,
             limits,
             verdict,
+            event_id: event_id.map(str::to_owned),
         })
     }
 
@@ -267,8 +257,7 @@ impl Cleaner {
 
     /// Refuses what is no table, and one whose rows cannot go without others.
     pub async fn check(&self) -> anyhow::Result<()> {
-        self.reader.begin().await?;
-        self.reader.end().await?;
+        self.reader.query("", "SELECT").await?;
         match referring(self.client(), &self.name()).await? {
             Some(why) => Err(stop!(Exit::Usage, "{why}").into()),
             None => Ok(()),
@@ -278,40 +267,64 @@ impl Cleaner {
     /// What would go, and what stays. Reads the whole table; `None`: that took longer than `within`.
     pub async fn count(&self, within: Option<Duration>) -> anyhow::Result<Option<Kept>> {
         self.record_coverage(true).await?;
-        if within.is_none() {
-            super::long_read::LongRead::of_whole_table(&self.reader).await;
+        let client = self.client();
+        // DDL may come between two ranges, and the next one then waits for it.
+        let counting = settings::cleanup(Duration::ZERO, within.unwrap_or_default());
+        client.batch_execute(&counting).await.map_err(explain)?;
+        let counted = self
+            .count_until(within.map(|within| Instant::now() + within))
+            .await;
+        let usual = settings::cleanup(self.limits.lock_timeout, STATEMENT_TIMEOUT);
+        client.batch_execute(&usual).await.map_err(explain)?;
+        counted
+    }
+
+    async fn count_until(&self, deadline: Option<Instant>) -> anyhow::Result<Option<Kept>> {
+        let reader = &self.reader;
+        if deadline.is_none() {
+            LongRead::of_whole_table(reader).await;
         }
+        let [order_text, id_text] = identifying_texts(reader, "", self.event_id.as_deref());
+        let is_event = reader
+            .shape()
+            .mapping
+            .table_condition
+            .as_deref()
+            .unwrap_or("true");
+        let columns = format!(
+            "tableoid AS part, xmin AS written_by, ({is_event}) AS is_event, {order_text} AS order_text,
+             CASE WHEN ({is_event}) THEN {id_text} END AS id_text"
+        );
         // OFFSET has the verdict computed once for a row.
-        let text = format!(
-            "SELECT count(*) FILTER (WHERE verdict = 'removable'), count(*) FILTER (WHERE verdict = 'with_letter'),
-               count(*) FILTER (WHERE verdict = 'not_old_enough'), count(*) FILTER (WHERE verdict = 'before_slot'),
-               count(*) FILTER (WHERE verdict = 'before_slot' AND walpost.writer(xmin) < published_xid::text::pg_catalog.xid8),
-               count(*) FILTER (WHERE verdict = 'no_event')
-             FROM (SELECT {verdict} AS verdict, o.xmin, p.published_xid FROM {source} AS o LEFT JOIN {proof} ON p.partition = o.tableoid OFFSET 0) AS r",
-            verdict = self.verdict,
-            source = self.reader.table().source(),
+        let select = format!(
+            "SELECT count(*) FILTER (WHERE verdict = 'removable') AS removable, count(*) FILTER (WHERE verdict = 'with_letter') AS with_letter,
+               count(*) FILTER (WHERE verdict = 'not_old_enough') AS not_old_enough, count(*) FILTER (WHERE verdict = 'before_slot') AS before_slot,
+               count(*) FILTER (WHERE verdict = 'before_slot' AND walpost.writer(written_by) < published_xid::text::pg_catalog.xid8) AS passed,
+               count(*) FILTER (WHERE verdict = 'no_event') AS no_event
+             FROM (SELECT CASE WHEN o.is_event THEN {verdict} ELSE 'no_event' END AS verdict, o.written_by, p.published_xid
+               FROM wanted AS o LEFT JOIN {proof} ON p.partition = o.part OFFSET 0) AS r",
+            verdict = verdict_sql(reader, self.oid, &self.limits, "o.written_by, o.order_text, o.id_text"),
             proof = self.proof(),
         );
-        let client = self.client();
-        let limit = |limit: Duration| format!("SET statement_timeout = {}", limit.as_millis());
-        let counting = limit(within.unwrap_or_default());
-        client.batch_execute(&counting).await.map_err(explain)?;
-        let counted = client.query_typed_one(&text, &[]).await;
-        let usual = limit(STATEMENT_TIMEOUT);
-        client.batch_execute(&usual).await.map_err(explain)?;
-        let row = match counted {
-            Err(error) if error.code() == Some(&SqlState::QUERY_CANCELED) => return Ok(None),
-            counted => counted.map_err(|error| self.explain(error))?,
-        };
-        let count = |n| -> anyhow::Result<u64> { Ok(row.try_get::<_, i64>(n)?.try_into()?) };
-        Ok(Some(Kept {
-            removable: count(0)?,
-            with_letter: count(1)?,
-            not_old_enough: count(2)?,
-            before_slot: count(3)?,
-            before_slot_passed: count(4)?,
-            no_event: count(5)?,
-        }))
+        let mut walk = Walk::to_the_end(reader, Scope::all("true".into(), false));
+        let mut kept = Kept::default();
+        loop {
+            let row = match walk.aggregate(&columns, &select).await {
+                Ok(None) => return Ok(Some(kept)),
+                _ if deadline.is_some_and(|deadline| Instant::now() >= deadline) => {
+                    return Ok(None);
+                }
+                Ok(Some(row)) => row,
+                Err(error) => return Err(self.explain_read(error)),
+            };
+            let count = |name| row.try_get(name).map(i64::unsigned_abs);
+            kept.removable += count("removable")?;
+            kept.with_letter += count("with_letter")?;
+            kept.not_old_enough += count("not_old_enough")?;
+            kept.before_slot += count("before_slot")?;
+            kept.before_slot_passed += count("passed")?;
+            kept.no_event += count("no_event")?;
+        }
     }
 
     /// Where the table's slots stood `keep` ago, the one that is furthest behind first.
@@ -357,6 +370,13 @@ impl Cleaner {
             dead_rows: number(1)?,
             bytes: number(2)?,
         })
+    }
+
+    fn explain_read(&self, error: ReadError) -> anyhow::Error {
+        match error {
+            ReadError::Sql(error) => self.explain(error),
+            error => error.into(),
+        }
     }
 
     /// What to do about an error of a statement that removes rows.
@@ -405,4 +425,34 @@ pub async fn referring(client: &Client, name: &str) -> anyhow::Result<Option<Pro
     let fix = "drop the foreign key, or set `cleanup.mode = \"none\"` and remove the rows of both \
         yourself";
     Ok(Some(Problem::new(cause, ": ", fix)))
+}
+
+/// Returns a row's `order_by` and event id in SQL, by which its dead letter is found. `row` qualifies
+/// the columns, as `"o."` does.
+fn identifying_texts(reader: &Reader, row: &str, event_id: Option<&str>) -> [String; 2] {
+    // As the stream has them, which for some types is not what a cast to text gives.
+    let as_text = |column: Option<&str>| match column.map(|name| reader.table().value(row, name)) {
+        Some(value) => format!("nullif(pg_catalog.format('%s', {value}), '')"),
+        None => "NULL".into(),
+    };
+    let order_by =
+        as_text((reader.order() != Order::None).then_some(reader.order_by().name.as_str()));
+    let mut id = as_text(event_id);
+    if event_id.is_some_and(|name| reader.table().base_type(name).is_none()) {
+        // Either suffices. Parsing each row for a path is slow, and fails at one that is not JSON.
+        id = format!("CASE WHEN {order_by} IS NULL THEN {id} END");
+    }
+    [order_by, id]
+}
+
+/// Returns the verdict on an event with proof `p`, as SQL. `row` lists its `xmin` and its [`identifying_texts`].
+fn verdict_sql(reader: &Reader, oid: u32, limits: &Limits, row: &str) -> String {
+    let verdict = format!("walpost.verdict(p, {row})");
+    if !limits.minds_updates {
+        return verdict;
+    }
+    let were_seen = updates::were_seen(oid, &reader.table().name);
+    format!(
+        "CASE WHEN {were_seen} THEN replace({verdict}, 'removable', 'not_old_enough') ELSE {verdict} END"
+    )
 }

@@ -39,7 +39,11 @@ pub struct Sequence {
 impl ColumnFacts {
     pub fn has_random_default(&self) -> bool {
         let functions = ["gen_random_uuid", "uuidv4", "uuid_generate_v4"];
-        functions.iter().any(|name| self.default.contains(name))
+        // The default of `init --create-table` takes only its last bits from a random uuid.
+        let begins_with_time = self.default.starts_with(
+            "((OVERLAY(lpad(to_hex(((EXTRACT(epoch FROM clock_timestamp()) * (4096000)",
+        );
+        !begins_with_time && functions.iter().any(|name| self.default.contains(name))
     }
 }
 

@@ -5,10 +5,7 @@ use std::collections::BTreeMap;
 use tokio_postgres::Row;
 
 use super::{reader::Reader, table::Order};
-use crate::{
-    core::record::column_types::Form,
-    postgres::client::{error::explain, quote::ident},
-};
+use crate::{core::record::column_types::Form, postgres::client::quote::ident};
 
 const SAMPLE_ROWS: u32 = 1000;
 
@@ -95,15 +92,9 @@ pub async fn rises_within_keys(
 
 /// Runs a query in a transaction of its own, for at most two seconds.
 pub async fn read(reader: &Reader, query: &str) -> anyhow::Result<Vec<Row>> {
-    reader.begin().await?;
-    let rows = async {
-        let limit = "SET LOCAL statement_timeout = 2000";
-        reader.client().batch_execute(limit).await?;
-        reader.client().query_typed(query, &[]).await
-    };
-    let rows = rows.await;
-    reader.end().await?;
-    rows.map_err(explain)
+    Ok(reader
+        .query("SET LOCAL statement_timeout = 2000", query)
+        .await?)
 }
 
 /// Returns a query for these expressions in the sampled events.

@@ -8,10 +8,7 @@ use anyhow::ensure;
 use futures_util::{StreamExt as _, stream::Fuse};
 use tokio_postgres::{Client, CopyOutStream, Error};
 
-use crate::{
-    os::memory,
-    postgres::client::{copy_chunks::announced, error::explain},
-};
+use crate::{os::memory, postgres::client::copy_chunks::announced};
 
 /// Of a value: its tag, and room for its length.
 const HEAD: [u8; 5] = *b"t\0\0\0\0";
@@ -28,14 +25,8 @@ impl Rows {
         Ok(Rows(Box::pin(client.copy_out(&text).await?.fuse())))
     }
 
-    /// The next row's tuple; `None` behind the last one. Not cancel-safe.
+    /// The next row's tuple; `None` behind the last one. Errors of the client library stay as they are. Not cancel-safe.
     pub async fn next(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
-        let tuple = self.tuple().await;
-        tuple.map_err(|error| error.downcast().map_or_else(|other| other, explain))
-    }
-
-    /// The same, with errors of the client library as they are.
-    pub async fn tuple(&mut self) -> anyhow::Result<Option<Vec<u8>>> {
         let Some(first) = self.0.next().await.transpose()? else {
             return Ok(None);
         };

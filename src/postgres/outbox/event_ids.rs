@@ -108,7 +108,7 @@ pub async fn reuse_warnings(
         let Some(id) = mapping.column(Role::EventId) else {
             continue;
         };
-        let reader = Reader::describe_on(client.clone(), mapping).await?;
+        let reader = Reader::describe_on(client.clone(), info, mapping).await?;
         let sequence = column::facts(&reader, id).await?.sequence;
         let Some(sequence) = sequence.filter(|it| it.increment > 0 && seen.insert(it.oid)) else {
             continue;

@@ -11,12 +11,15 @@ use crate::postgres::{
     outbox::{
         long_read::LongRead,
         ranges::Start,
+        read::{Direction, Scope, Walk},
         reader::Reader,
-        slices::{self, Window, scan},
         table::{Order, time_literal},
     },
     slot::{backfill::BackfillStart, horizon},
 };
+
+/// A probe of one end of the index looks at this many events.
+const PROBED_EVENTS: u64 = 1_000;
 
 pub struct Extent {
     pub start: Start,
@@ -38,54 +41,62 @@ pub struct Pass<'a> {
     reader: &'a Reader,
     /// As SQL.
     wanted: String,
-    /// Selects the requested rows whose `order_by` is NULL, as SQL.
-    nulls: String,
-    /// Where the rows that are left begin.
-    left: Option<Start>,
+    /// Selects the requested rows whose `order_by` is NULL, as SQL, until they are counted.
+    nulls: Option<String>,
+    /// Reads the rows that have a value.
+    walk: Walk<'a>,
+    is_whole_table: bool,
     extent: Option<Extent>,
-    /// Begins once a pass from the first row needs a second slice.
+    /// Begins once a pass over the whole table needs a second range.
     progress: Option<LongRead>,
 }
 
 impl<'a> Pass<'a> {
     pub fn new(reader: &'a Reader, since: BackfillStart) -> anyhow::Result<Self> {
+        Pass::beginning_at(reader, &Start::First, since)
+    }
+
+    fn beginning_at(
+        reader: &'a Reader,
+        start: &Start,
+        since: BackfillStart,
+    ) -> anyhow::Result<Self> {
+        let values = match start {
+            Start::Nulls => "false".into(),
+            start => start.condition(reader.order_by()),
+        };
         Ok(Pass {
             reader,
             wanted: wanted_rows(reader, since)?,
-            nulls: wanted_nulls(reader, since)?,
-            left: Some(Start::First),
+            nulls: Some(wanted_nulls(reader, since)?),
+            walk: Walk::to_the_end(reader, Scope::events(reader, values)),
+            is_whole_table: *start == Start::First,
             extent: None,
             progress: None,
         })
     }
 
-    /// Reads one slice, so that the caller can limit the time of each. `false`: none was left.
+    /// Reads one range, so that the caller can limit the time of each. `false`: none was left.
     pub async fn step(&mut self) -> anyhow::Result<bool> {
         let reader = self.reader;
-        let Some(left) = self.left.take() else {
+        let range_rows = self.walk.next_rows();
+        let found = if let Some(scanned) = scan(reader, &mut self.walk, &self.wanted).await? {
+            scanned.extent
+        } else if let Some(nulls) = self.nulls.take() {
+            scan_nulls(reader, &nulls).await?
+        } else {
             return Ok(false);
         };
-        let is_last = left == Start::Nulls;
-        let scanned = if is_last {
-            scan(reader, &self.nulls, "true", Window::All).await?
-        } else {
-            let among = left.condition(reader.order_by());
-            scan(reader, &among, &self.wanted, Window::Next).await?
-        };
-        if let Some(start) = scanned.first {
-            self.extent.get_or_insert(Extent { start, rows: 0 }).rows += scanned.rows;
+        if let Some(Extent { start, rows }) = found {
+            self.extent.get_or_insert(Extent { start, rows: 0 }).rows += rows;
             self.wanted = "true".into();
         }
-        if left == Start::First && scanned.edge.is_some() {
+        if self.is_whole_table && self.progress.is_none() && !self.walk.is_done() {
             self.progress = Some(LongRead::of_whole_table(reader).await);
         }
         if let Some(progress) = &mut self.progress {
-            progress.add(slices::ROWS);
+            progress.add(range_rows);
         }
-        self.left = match scanned.edge {
-            Some(edge) => Some(Start::Above(edge)),
-            None => (reader.order_by().is_nullable && !is_last).then_some(Start::Nulls),
-        };
         Ok(true)
     }
 
@@ -110,6 +121,71 @@ impl<'a> Pass<'a> {
     }
 }
 
+/// What one range holds.
+struct Scanned {
+    /// Its lowest wanted event, and the number of its events from there on.
+    extent: Option<Extent>,
+    events: u64,
+}
+
+/// Reads the next range of a walk; `None` after the last one.
+async fn scan(
+    reader: &Reader,
+    walk: &mut Walk<'_>,
+    wanted: &str,
+) -> anyhow::Result<Option<Scanned>> {
+    let columns = format!(
+        "{} AS n, ({wanted}) AS may_be_first",
+        reader.order_by().quoted()
+    );
+    let select = "WITH first AS (SELECT n FROM wanted WHERE may_be_first ORDER BY 1 LIMIT 1)
+        SELECT (SELECT n::text FROM first) AS first, count(*) FILTER (WHERE n >= (SELECT n FROM first)) AS rows, count(*) AS events
+        FROM wanted";
+    let Some(row) = walk.aggregate(&columns, select).await? else {
+        return Ok(None);
+    };
+    let rows = row.try_get::<_, i64>("rows")?.unsigned_abs();
+    let first: Option<String> = row.try_get("first")?;
+    Ok(Some(Scanned {
+        extent: first.map(Start::At).map(|start| Extent { start, rows }),
+        events: row.try_get::<_, i64>("events")?.unsigned_abs(),
+    }))
+}
+
+/// Counts the wanted events whose `order_by` is NULL.
+async fn scan_nulls(reader: &Reader, wanted: &str) -> anyhow::Result<Option<Extent>> {
+    if !reader.order_by().is_nullable {
+        return Ok(None);
+    }
+    let scope = Scope {
+        values: "false".into(),
+        ..Scope::all(reader.table().events(&format!("({wanted})")), false)
+    };
+    let rows = Walk::to_the_end(reader, scope).count().await?;
+    Ok((rows > 0).then_some(Extent {
+        start: Start::Nulls,
+        rows,
+    }))
+}
+
+/// Returns the lowest wanted row of the next range that has one, unless [`PROBED_EVENTS`] others come first.
+async fn probe(
+    reader: &Reader,
+    walk: &mut Walk<'_>,
+    wanted: &str,
+) -> anyhow::Result<Option<Start>> {
+    let mut events = 0;
+    while events < PROBED_EVENTS
+        && let Some(scanned) = scan(reader, walk, wanted).await?
+    {
+        if let Some(extent) = scanned.extent {
+            return Ok(Some(extent.start));
+        }
+        events += scanned.events;
+    }
+    Ok(None)
+}
+
 /// Finds where the rows begin, without a pass unless the ends of the index are not enough or the
 /// caller needs the `exact` row: statistics that a crash has reset hide a row that was updated.
 pub async fn find_start(
@@ -131,7 +207,9 @@ pub async fn find_start(
         Start::First.condition(reader.order_by()),
         wanted_rows(reader, since)?,
     );
-    match scan(reader, &among, &wanted, Window::Lowest).await?.first {
+    let mut walk = Walk::new(reader, Scope::events(reader, among), Direction::Up);
+    walk.set_next_rows(PROBED_EVENTS);
+    match probe(reader, &mut walk, &wanted).await? {
         None => extend_down(reader, None, &wanted).await,
         first => Ok(first),
     }
@@ -144,10 +222,12 @@ pub async fn count_from(
     start: Option<Start>,
     since: BackfillStart,
 ) -> anyhow::Result<u64> {
+    let Some(start) = extend_down(reader, start, &wanted_rows(reader, since)?).await? else {
+        return Ok(0);
+    };
     let pass = Pass {
-        left: extend_down(reader, start, &wanted_rows(reader, since)?).await?,
         wanted: "true".into(),
-        ..Pass::new(reader, since)?
+        ..Pass::beginning_at(reader, &start, since)?
     };
     pass.count().await
 }
@@ -159,24 +239,23 @@ pub(super) async fn extend_down(
     mut start: Option<Start>,
     wanted: &str,
 ) -> anyhow::Result<Option<Start>> {
-    let below = |value: &str| format!("{} < {}", reader.order_by().quoted(), literal(value));
-    let mut left = Some(match &start {
-        Some(Start::At(value)) => below(value),
+    let below = match &start {
+        Some(Start::At(value)) => format!("{} < {}", reader.order_by().quoted(), literal(value)),
         _ => Start::First.condition(reader.order_by()),
-    });
-    // Most searches end at once. In a long one, the round trips of small slices would take most of the time.
-    let mut small = std::iter::repeat_n(Window::Highest, 5);
-    while let Some(among) = left.take() {
-        let window = small.next().unwrap_or(Window::Previous);
-        let scanned = scan(reader, &among, wanted, window).await?;
-        if scanned.first.is_some() {
-            start = scanned.first;
-            left = scanned.edge.as_deref().map(below);
+    };
+    let mut walk = Walk::new(reader, Scope::events(reader, below), Direction::Down);
+    for probes in 0_u64.. {
+        // Most searches end at once. In a long one, the round trips of small ranges would take most of the time.
+        if probes < 5 {
+            walk.set_next_rows(PROBED_EVENTS);
+        }
+        match probe(reader, &mut walk, wanted).await? {
+            None => break,
+            lower => start = lower,
         }
     }
-    if start.is_none() && reader.order_by().is_nullable {
-        let nulls = Start::Nulls.condition(reader.order_by());
-        start = scan(reader, &nulls, wanted, Window::All).await?.first;
+    if start.is_none() {
+        start = scan_nulls(reader, wanted).await?.map(|nulls| nulls.start);
     }
     Ok(start)
 }

@@ -3,13 +3,12 @@
 use std::{fmt, sync::Arc, time::Duration};
 
 use tokio::time::timeout;
-use tokio_postgres::types::Type;
 use tracing::debug;
 
 use crate::{
     core::{record::relation::Mapping, wal::position::Lsn},
     postgres::{
-        client::{conninfo::ConnInfo, error::explain, quote::table, sql},
+        client::{conninfo::ConnInfo, error::explain, quote::table, settings, sql},
         outbox::{
             read_only::{self, COUNT_TO, is_owned_by_us, may_read},
             reader::Reader,
@@ -19,7 +18,6 @@ use crate::{
             facts::{Names, SlotBookkeeping, SlotFacts},
             horizon::{self, Horizon},
             position::lost_position,
-            tables::no_table,
         },
     },
 };
@@ -107,7 +105,7 @@ async fn count(
 ) -> anyhow::Result<Vec<Counted>> {
     let client = sql::connect(info, "walpost:run").await?;
     let horizon = horizon::of_slot(&client, facts, None).await?;
-    let limit = format!("SET statement_timeout = {}", COUNT_WITHIN.as_millis());
+    let limit = settings::statement_timeout(COUNT_WITHIN);
     client.batch_execute(&limit).await.map_err(explain)?;
     let mut counted = Vec::new();
     for ((outbox, found), mapping) in names.tables.iter().zip(&facts.tables).zip(mappings) {
@@ -122,16 +120,8 @@ async fn count(
         if !may_read(&client, outbox).await || !is_owned_by_us(&client, outbox).await? {
             continue;
         }
-        let is_table = read_only::begin(&client, outbox).await;
-        anyhow::ensure!(is_table.map_err(explain)?, no_table(outbox));
+        let rows = read_only::count_rows(&client, info, outbox, &since).await?;
         let outbox = table(outbox);
-        let text = format!(
-            "SELECT pg_catalog.count(*) FROM (SELECT FROM {outbox} WHERE {since} LIMIT $1) AS rows"
-        );
-        let values = [(&COUNT_TO as _, Type::INT8)];
-        let rows = client.query_typed(&text, &values).await.map_err(explain)?;
-        let rows = rows[0].try_get(0)?;
-        client.batch_execute("ROLLBACK").await.map_err(explain)?;
         let without_row = match horizon.filter(|_| rows < COUNT_TO) {
             Some(horizon) => count_deleted(info, mapping, horizon).await,
             None => None,

@@ -13,7 +13,7 @@ use crate::{
     },
     core::record::column_types::{INT2, INT4, INT8, TIMESTAMP, TIMESTAMPTZ},
     postgres::{
-        client::{error::explain, quote::ident},
+        client::quote::ident,
         outbox::{
             column::{self, Sequence},
             reader::Reader,
@@ -199,9 +199,7 @@ async fn sample_rows(reader: &Reader, n: &str, order: &str) -> anyhow::Result<Ve
         horizon::writer("xmin"),
         time.as_deref().unwrap_or("0"),
     );
-    reader.begin().await?;
-    let rows = reader.client().query_typed(&text, &[]).await;
-    reader.end().await?;
+    let rows = reader.query("", &text).await?;
     let row = |row: &tokio_postgres::Row| {
         Ok(Row {
             page: (row.try_get(0)?, row.try_get(1)?),
@@ -211,7 +209,7 @@ async fn sample_rows(reader: &Reader, n: &str, order: &str) -> anyhow::Result<Ve
             text: row.try_get(5)?,
         })
     };
-    rows.map_err(explain)?.iter().map(row).collect()
+    rows.iter().map(row).collect()
 }
 
 fn doubt_of_sequence(sequence: &Sequence, sample: &Sample) -> Option<String> {

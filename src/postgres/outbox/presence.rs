@@ -1,12 +1,16 @@
 //! Compares the rows of a slot with those of their table, one by one.
 
-use std::{collections::HashMap, mem::take};
+use std::{collections::HashMap, mem::take, ops::ControlFlow};
 
 use anyhow::ensure;
 use openssl::sha::Sha256;
 use tokio_postgres::{Client, types::Type};
 
-use super::{copy::Rows, read_only, reader::Reader, slices::Slices, table::UNIQUE};
+use super::{
+    read::{Direction, Patience, RangeEnd, ReadError, Scope, TableAccess, Walk},
+    reader::Reader,
+    table::UNIQUE,
+};
 use crate::{
     base::table_name::TableName,
     core::{
@@ -18,10 +22,11 @@ use crate::{
     },
     postgres::{
         client::{
+            conninfo::ConnInfo,
             error::explain,
             quote::{ident, literal, table},
         },
-        slot::{condition, tables::no_table},
+        slot::condition,
     },
 };
 
@@ -46,7 +51,7 @@ impl RowDigest {
 }
 
 /// Rows by their digests. Equal rows count separately.
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct RowSet {
     counts: HashMap<RowDigest, u32>,
     rows: u64,
@@ -170,25 +175,25 @@ impl RowLookup {
     pub async fn look_up(
         &mut self,
         client: &Client,
+        info: &ConnInfo,
         filter: Option<&str>,
     ) -> anyhow::Result<Presence> {
         let mut left = take(&mut self.sought);
         let sought = left.rows();
         if sought > 0 {
             let searched = self.take_condition();
-            let select = self.select(&condition::and(&searched, filter));
-            let read = async {
-                let is_table = read_only::begin(client, &self.table).await;
-                ensure!(is_table.map_err(explain)?, no_table(&self.table));
-                let mut rows = Rows::of(client, &select).await.map_err(explain)?;
-                while let Some(tuple) = rows.next().await? {
-                    left.remove(RowDigest::of(Tuple::from_bytes(&tuple).values()));
-                }
-                Ok(())
+            let select = format!(
+                "SELECT {} FROM {} WHERE {}",
+                self.select_list(),
+                self.source,
+                condition::and(&searched, filter)
+            );
+            let access = TableAccess {
+                client,
+                info,
+                table: &self.table,
             };
-            let read = read.await;
-            client.batch_execute("ROLLBACK").await.map_err(explain)?;
-            read?;
+            left = without_present(access, &select, &left).await?;
         }
         Ok(Presence {
             found: sought - left.rows(),
@@ -217,35 +222,58 @@ impl RowLookup {
         first: Option<&str>,
         most: u64,
     ) -> anyhow::Result<RowSet> {
-        let mut all = RowSet::default();
-        let mut read = async |range: String| {
-            let events = reader.table().events(&format!("{range} AND ({wanted})"));
-            let mut rows = reader.copy(&self.select(&events)).await?;
-            while let Some(tuple) = rows.next().await? {
-                ensure!(all.rows() < most, "the gap has too many rows");
-                all.insert(RowDigest::of(Tuple::from_bytes(&tuple).values()));
-            }
-            Ok(())
-        };
         let n = reader.order_by().quoted();
-        let mut left = first.map_or("false".into(), |first| format!("{n} >= {}", literal(first)));
-        let mut slices = Slices::new(reader, left.clone());
-        while let Some(slice) = slices.next().await? {
-            if let Some(last) = slice.last.as_deref().map(literal) {
-                read(format!("{left} AND {n} <= {last}")).await?;
-                left = format!("{n} > {last}");
-            } else {
-                read(left.clone()).await?;
-                read(format!("{n} IS NULL")).await?;
+        let scope = Scope {
+            values: first.map_or("false".into(), |first| format!("{n} >= {}", literal(first))),
+            ..Scope::all(reader.table().events(&format!("({wanted})")), false)
+        };
+        let mut walk = Walk::new(reader, scope, Direction::Up);
+        let mut all = RowSet::default();
+        while !walk.is_done() {
+            let mut range = Vec::new();
+            let keep = |tuple: Vec<u8>| {
+                range.push(RowDigest::of(Tuple::from_bytes(&tuple).values()));
+                ensure!(
+                    all.rows() + range.len() as u64 <= most,
+                    "the gap has too many rows"
+                );
+                Ok(())
+            };
+            if walk.copy(&self.select_list(), "", keep).await? == Some(RangeEnd::Complete) {
+                range.into_iter().for_each(|row| all.insert(row));
             }
         }
         Ok(all)
     }
 
-    fn select(&self, condition: &str) -> String {
-        let columns: Vec<_> = self.columns.iter().map(|name| ident(name)).collect();
-        let columns = columns.join(", ");
-        format!("SELECT {columns} FROM {} WHERE {condition}", self.source)
+    fn select_list(&self) -> String {
+        Vec::from_iter(self.columns.iter().map(|name| ident(name))).join(", ")
+    }
+}
+
+/// Returns the `sought` rows that `select` does not find.
+async fn without_present(
+    access: TableAccess<'_>,
+    select: &str,
+    sought: &RowSet,
+) -> anyhow::Result<RowSet> {
+    let mut patience = Patience::doubling();
+    loop {
+        let mut left = sought.clone();
+        let remove = |tuple: Vec<u8>| {
+            left.remove(RowDigest::of(Tuple::from_bytes(&tuple).values()));
+            Ok(ControlFlow::Continue(()))
+        };
+        match access
+            .begin("", &patience)
+            .await?
+            .copy(select, remove)
+            .await
+        {
+            Ok(_) => return Ok(left),
+            Err(ReadError::GaveWay(_)) if patience.try_again(access.table) => {}
+            Err(error) => return Err(error.into()),
+        }
     }
 }
 

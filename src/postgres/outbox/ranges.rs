@@ -1,14 +1,18 @@
-//! Reads a [`Selection`](super::selection::Selection) in ranges of `order_by`, each in a transaction
-//! of its own. DDL on the table then waits for one range at most, and so does the application that
-//! is queued behind the DDL.
+//! Reads a [`Selection`](super::selection::Selection) for publishing: sorted, within a bound on
+//! memory, and from any saved place. Unlike a [`Walk`](super::read::Walk), it therefore ends a range
+//! after a number of selected rows, even among equal values.
 //!
 //! Rows with a value in `order_by` come first, then those with NULL. With the values 1 to 250 and
-//! one NULL, the ranges are 1 to 100, 101 to 250 (less than the doubled limit, so the values end),
+//! one NULL, the ranges are 1 to 100, 101 to 250 (less than the grown limit, so the values end),
 //! and the NULL row.
 
 mod position;
 
-use std::vec;
+use std::{
+    ops::ControlFlow,
+    time::{Duration, Instant},
+    vec,
+};
 
 use anyhow::Context as _;
 use tokio::sync::{mpsc, oneshot};
@@ -22,16 +26,20 @@ use crate::{
     },
     postgres::{
         client::quote::literal,
-        outbox::{order_by, reader::Reader, table::OrderColumn},
+        outbox::{
+            order_by,
+            read::{
+                self, BY_INDEX, Direction, RangeSize, ReadError, SCANNED_ROWS, Scope, Transaction,
+            },
+            reader::Reader,
+            table::{Order, OrderColumn},
+        },
     },
 };
 
 /// A range has at most this many rows, and about this many bytes.
-const ROWS: usize = 5_000;
+const ROWS: u64 = 5_000;
 const BYTES: usize = 4 << 20;
-
-/// The first range is small, because the size of the rows is unknown.
-const FIRST_ROWS: usize = 100;
 
 /// The receiving end of the ranges. It reads one range ahead, but not beyond a giant row.
 pub struct Ranges {
@@ -63,12 +71,13 @@ impl Range {
 }
 
 impl Ranges {
-    /// Spawns the task that reads the rows which meet an SQL condition. It ends when this is dropped.
-    pub(super) fn spawn(reader: Reader, condition: String, start: Start) -> Ranges {
+    /// Spawns the task that reads the rows. It ends when this is dropped. `nulls` selects the rows
+    /// without a value, as SQL.
+    pub(super) fn spawn(reader: Reader, scope: Scope, nulls: String, start: Start) -> Ranges {
         let (sender, ranges) = mpsc::channel(1);
         tokio::spawn(async move {
             let opened = tokio::select! {
-                opened = Cursor::open(reader, condition, start) => opened,
+                opened = Cursor::open(reader, scope, nulls, start) => opened,
                 () = sender.closed() => return,
             };
             match opened {
@@ -193,20 +202,32 @@ fn take_place(tuple: &mut Vec<u8>, values: usize) -> anyhow::Result<RowPlace> {
 /// Reads one range after another, each in a transaction of its own.
 struct Cursor {
     reader: Reader,
-    /// Selects the rows, as SQL.
-    condition: String,
+    scope: Scope,
+    nulls: String,
     position: ReadPosition,
-    /// How many rows the next range asks for: doubled until a range reaches [`BYTES`] or [`ROWS`].
-    limit: usize,
+    /// How many selected rows the next range asks for.
+    limit: RangeSize,
+    /// A value at which ranges end, however few rows the filter has left of them.
+    edge: Option<String>,
+    /// How many rows of the table lie before the next edge.
+    to_edge: RangeSize,
 }
 
 impl Cursor {
-    async fn open(reader: Reader, condition: String, start: Start) -> anyhow::Result<Cursor> {
+    async fn open(
+        reader: Reader,
+        scope: Scope,
+        nulls: String,
+        start: Start,
+    ) -> anyhow::Result<Cursor> {
         Ok(Cursor {
             position: ReadPosition::new(start, order_by::random_key(&reader).await?),
             reader,
-            condition,
-            limit: FIRST_ROWS,
+            scope,
+            nulls,
+            limit: RangeSize::default(),
+            edge: None,
+            to_edge: RangeSize::of(SCANNED_ROWS),
         })
     }
 
@@ -232,50 +253,117 @@ impl Cursor {
     }
 
     async fn next(&mut self) -> anyhow::Result<Range> {
-        self.reader.begin().await?;
-        let range = self.fetch().await?;
-        self.reader.end().await?;
-        Ok(range)
+        let mut patience = self.reader.patience();
+        loop {
+            let follows_index = self.follows_index();
+            if follows_index && self.edge.is_none() && self.scope.filter != "true" {
+                let start = self.position.start().condition(self.reader.order_by());
+                let among = format!("{} AND {start}", self.scope.values);
+                self.edge =
+                    read::edge(&self.reader, &among, Direction::Up, self.to_edge.rows()).await?;
+            }
+            let settings = if follows_index { BY_INDEX } else { "" };
+            let transaction = self.reader.access().begin(settings, &patience).await?;
+            match self.fetch(transaction).await {
+                Err(ReadError::GaveWay(_)) => {}
+                fetched => return Ok(self.advance(fetched?)),
+            }
+            self.scope.is_quick = false;
+            self.edge = None;
+            // Without an index, a smaller range reads the whole table too.
+            if !(self.follows_index() && (self.limit.shrink() | self.to_edge.shrink())) {
+                self.reader.try_again(&mut patience, None)?;
+            }
+        }
     }
 
-    /// Reads the next rows. A range that is not full is the last one with the position's condition.
-    async fn fetch(&mut self) -> anyhow::Result<Range> {
-        let (table, limit) = (self.reader.table(), self.limit);
-        let (order_by, key) = (&table.order_by, table.order_by.sort_key());
-        let select = format!(
-            "SELECT {}, {key} FROM {} WHERE {} AND {} LIMIT {limit}",
-            table.select_list(),
-            table.source(),
-            self.condition,
-            self.position.sql(order_by),
-        );
-        let mut places = Vec::new();
-        let mut rows = self.reader.copy(&select).await?;
-        let (mut range, mut bytes) = (Range::default(), 0);
-        // What the server sends beyond this is read again.
-        while bytes < BYTES
-            && let Some(mut tuple) = rows.next().await?
-        {
-            bytes += tuple.len();
-            places.push(take_place(&mut tuple, 1 + order_by.tie_breakers.len())?);
-            range.rows.push(tuple);
-        }
-        let is_full = bytes >= BYTES || range.rows.len() == limit;
-        if is_full {
-            range.last = self.position.advance(places);
-        } else {
-            range.last = places
-                .pop()
-                .and_then(|last| self.position.final_place(last));
-            range.is_end = !self.position.next_condition(order_by);
-        }
-        self.limit = if bytes >= BYTES {
-            range.rows.len()
-        } else {
-            (limit * 2).min(ROWS)
-        };
-        Ok(range)
+    /// Whether the next range is a stretch of the index of `order_by`.
+    fn follows_index(&self) -> bool {
+        self.reader.order() == Order::Indexed
+            && !(self.scope.is_quick
+                || self.position.is_at_nulls()
+                || self.position.reads_ties_by_key())
     }
+
+    async fn fetch(&self, transaction: Transaction<'_>) -> Result<Fetched, ReadError> {
+        let table = self.reader.table();
+        let order_by = &table.order_by;
+        let among = match &self.edge {
+            _ if self.position.is_at_nulls() => &self.nulls,
+            Some(edge) => &format!(
+                "{} AND {}",
+                self.scope.values,
+                self.reader.up_to(Some(edge))
+            ),
+            None => &self.scope.values,
+        };
+        let select = format!(
+            "SELECT {}, {} FROM {} WHERE {} AND {among} AND {} LIMIT {}",
+            table.select_list(),
+            order_by.sort_key(),
+            table.source(),
+            self.scope.filter,
+            self.position.sql(order_by),
+            self.limit.rows(),
+        );
+        let mut fetched = Fetched::default();
+        let keep = |mut tuple: Vec<u8>| {
+            fetched.bytes += tuple.len();
+            fetched
+                .places
+                .push(take_place(&mut tuple, 1 + order_by.tie_breakers.len())?);
+            fetched.rows.push(tuple);
+            // What the server sends beyond this is read again.
+            Ok(if fetched.bytes < BYTES {
+                ControlFlow::Continue(())
+            } else {
+                ControlFlow::Break(())
+            })
+        };
+        let began = Instant::now();
+        fetched.transfer = transaction.copy(&select, keep).await?;
+        fetched.statement = began.elapsed();
+        Ok(fetched)
+    }
+
+    /// Moves past the rows. A range that is not full is the last one before the edge, or with the position's condition.
+    fn advance(&mut self, mut fetched: Fetched) -> Range {
+        let rows = fetched.rows.len() as u64;
+        let mut range = Range {
+            rows: fetched.rows,
+            ..Range::default()
+        };
+        if fetched.bytes >= BYTES || rows == self.limit.rows() {
+            range.last = self.position.advance(fetched.places);
+            let fitting = rows * BYTES as u64 / fetched.bytes as u64;
+            self.limit
+                .adapt(Duration::ZERO, fetched.transfer, fitting.clamp(1, ROWS));
+            return range;
+        }
+        range.last = fetched
+            .places
+            .pop()
+            .and_then(|last| self.position.final_place(last));
+        self.to_edge
+            .adapt(fetched.statement, fetched.transfer, SCANNED_ROWS);
+        match self.edge.take_if(|_| !self.position.reads_ties_by_key()) {
+            Some(edge) => self.position.skip_to(edge),
+            None => range.is_end = !self.position.next_condition(self.reader.order_by()),
+        }
+        range
+    }
+}
+
+/// The result of one statement.
+#[derive(Default)]
+struct Fetched {
+    rows: Vec<Vec<u8>>,
+    /// The sort key of each row.
+    places: Vec<RowPlace>,
+    bytes: usize,
+    statement: Duration,
+    /// The time from the first row on.
+    transfer: Duration,
 }
 
 #[cfg(test)]

@@ -10,14 +10,16 @@
 use tokio_postgres::{Client, Error, SimpleQueryMessage, types::Type};
 use tracing::warn;
 
+use super::read::{Patience, ReadError, TableAccess};
 use crate::{
     base::table_name::TableName,
     postgres::{
         client::{
+            conninfo::ConnInfo,
             error::explain,
             quote::{literal, table},
         },
-        slot::{condition, facts::Outbox, tables::no_table},
+        slot::{condition, facts::Outbox},
     },
 };
 
@@ -73,42 +75,53 @@ pub fn or_more(count: i64) -> &'static str {
 }
 
 /// How many rows the table holds, counted to [`COUNT_TO`]; `None` where they may not be looked at.
-pub async fn count(client: &Client, outbox: &TableName) -> anyhow::Result<Option<i64>> {
-    count_where(client, outbox, "true").await
+pub async fn count(client: &Client, info: &ConnInfo, outbox: &TableName) -> Option<i64> {
+    count_where(client, info, outbox, "true").await
 }
 
 /// The same of the rows that are events.
-pub async fn count_events(client: &Client, outbox: &Outbox) -> anyhow::Result<Option<i64>> {
+pub async fn count_events(client: &Client, info: &ConnInfo, outbox: &Outbox) -> Option<i64> {
     let events = condition::and("true", outbox.condition());
-    count_where(client, &outbox.table, &events).await
+    count_where(client, info, &outbox.table, &events).await
 }
 
 /// The same of the rows that meet a condition.
 pub async fn count_where(
     client: &Client,
+    info: &ConnInfo,
     outbox: &TableName,
     rows: &str,
-) -> anyhow::Result<Option<i64>> {
+) -> Option<i64> {
     if !may_read(client, outbox).await {
-        return Ok(None);
+        return None;
     }
-    let counted = count_rows(client, outbox, rows).await;
-    client.batch_execute("ROLLBACK").await.map_err(explain)?;
+    let counted = count_rows(client, info, outbox, rows).await;
     if let Err(error) = &counted {
         warn!("the rows of {} cannot be counted: {error:#}", table(outbox));
     }
-    Ok(counted.ok())
+    counted.ok()
 }
 
-async fn count_rows(client: &Client, outbox: &TableName, rows: &str) -> anyhow::Result<i64> {
-    let is_table = begin(client, outbox).await;
-    if !is_table.map_err(explain)? {
-        return Err(no_table(outbox).into());
-    }
+pub(super) async fn count_rows(
+    client: &Client,
+    info: &ConnInfo,
+    outbox: &TableName,
+    rows: &str,
+) -> anyhow::Result<i64> {
     let text = format!(
-        "SELECT pg_catalog.count(*) FROM (SELECT FROM {} WHERE {rows} LIMIT $1) AS rows",
+        "SELECT pg_catalog.count(*) FROM (SELECT FROM {} WHERE {rows} LIMIT {COUNT_TO}) AS rows",
         table(outbox)
     );
-    let counted = client.query_typed(&text, &[(&COUNT_TO, Type::INT8)]).await;
-    Ok(counted.map_err(explain)?[0].try_get(0)?)
+    let access = TableAccess {
+        client,
+        info,
+        table: outbox,
+    };
+    let mut patience = Patience::doubling();
+    loop {
+        match access.begin("", &patience).await?.query(&text).await {
+            Err(ReadError::GaveWay(_)) if patience.try_again(outbox) => {}
+            counted => return Ok(counted?[0].try_get(0)?),
+        }
+    }
 }

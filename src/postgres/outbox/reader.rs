@@ -1,15 +1,22 @@
 //! A connection that reads one outbox table, each row as the tuple that the stream would carry.
 //!
-//! The other modules of this folder build their queries on a [`Reader`]. Rows are read only between
-//! [`Reader::begin`] and [`Reader::end`], for the reasons in [`read_only`].
+//! The other modules of this folder build their queries on a [`Reader`]. Its rows are read by the
+//! rules of [`read`](super::read).
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
+use anyhow::Context as _;
 use tokio_postgres::{Client, Row, error::SqlState};
 
 use super::{
-    copy::Rows,
-    read_only,
+    order_by::fixes,
+    read::{Direction, Patience, RangeEnd, ReadError, Scope, TableAccess, Walk},
     table::{Order, OrderColumn, OutboxTable},
 };
 use crate::{
@@ -23,17 +30,23 @@ use crate::{
             conninfo::ConnInfo,
             error::{explain, row_security_fix},
             quote::{ident, literal, table},
-            sql,
+            settings, sql,
         },
         slot::tables::no_table,
     },
     stop,
 };
 
+/// A sample of rows ends after this many bytes.
+pub const SAMPLE_BYTES: usize = 64 << 20;
+
 pub struct Reader {
     /// Readers that take turns may share it, so that many tables need only one connection.
     client: Arc<Client>,
+    info: ConnInfo,
     table: OutboxTable,
+    may_give_up: bool,
+    has_given_way: AtomicBool,
 }
 
 impl Reader {
@@ -80,10 +93,7 @@ impl Reader {
 
     /// Lets the server end a statement, an idle transaction or a write after `limit`.
     pub async fn limit_time(&self, limit: Duration) -> anyhow::Result<()> {
-        let limit = i32::try_from(limit.as_millis()).unwrap_or(i32::MAX);
-        let limits = format!(
-            "SET statement_timeout = {limit}; SET idle_in_transaction_session_timeout = {limit}; SET tcp_user_timeout = {limit}"
-        );
+        let limits = settings::reader_limits(limit);
         self.client.batch_execute(&limits).await.map_err(explain)
     }
 
@@ -93,24 +103,37 @@ impl Reader {
         mapping: &Arc<Mapping>,
         application: &str,
     ) -> anyhow::Result<Reader> {
-        Reader::describe_on(Reader::connect(info, application).await?, mapping).await
+        Reader::describe_on(Reader::connect(info, application).await?, info, mapping).await
     }
 
     /// Like [`Reader::describe`], on a connection whose time limits the caller has set.
     pub async fn describe_on(
         client: impl Into<Arc<Client>>,
+        info: &ConnInfo,
         mapping: &Arc<Mapping>,
     ) -> anyhow::Result<Reader> {
         let client = client.into();
-        // A transaction may wait for a slow caller. The bytes of an SQL_ASCII database are taken as
-        // they are, as in the stream.
-        let settings =
-            "SELECT pg_catalog.set_config('idle_in_transaction_session_timeout', '0', false),
-            CASE WHEN pg_catalog.current_setting('server_encoding') = 'SQL_ASCII'
-              THEN pg_catalog.set_config('client_encoding', 'SQL_ASCII', false) END";
-        client.query_typed(settings, &[]).await.map_err(explain)?;
+        client
+            .query_typed(settings::READER, &[])
+            .await
+            .map_err(explain)?;
         let table = OutboxTable::describe(&client, mapping).await?;
-        Ok(Reader { client, table })
+        Ok(Reader {
+            client,
+            info: info.clone(),
+            table,
+            may_give_up: false,
+            has_given_way: AtomicBool::new(false),
+        })
+    }
+
+    /// Lets a read fail that keeps giving way, which suits a command that has sent and changed nothing.
+    /// Otherwise the read doubles its patience.
+    pub fn giving_up(self, may_give_up: bool) -> Reader {
+        Reader {
+            may_give_up,
+            ..self
+        }
     }
 
     pub fn client(&self) -> &Client {
@@ -136,14 +159,16 @@ impl Reader {
     /// Checks that `role` may read the rows. The server checks rights even for `LIMIT 0`.
     pub async fn may_read(&self, role: &str) -> anyhow::Result<()> {
         let select = format!("{} LIMIT 0", self.select_events());
-        let tried = match read_only::begin(&self.client, &self.table.name).await {
-            Ok(true) => self.client.batch_execute(&select).await,
-            Ok(false) => return Err(no_table(&self.table.name).into()),
-            Err(error) => Err(error),
+        let tried = match self.access().try_begin("", &self.patience()).await {
+            Ok(Some(transaction)) => transaction.query(&select).await,
+            Ok(None) => return Err(no_table(&self.table.name).into()),
+            Err(error) => Err(error.into()),
         };
-        self.end().await?;
-        let Err(error) = tried else {
-            return Ok(());
+        let error = match tried {
+            // After giving way, the first read checks the rights.
+            Ok(_) | Err(ReadError::GaveWay(_)) => return Ok(()),
+            Err(ReadError::Sql(error)) => error,
+            Err(ReadError::Other(error)) => return Err(error),
         };
         let (outbox, schema) = (table(&self.table.name), ident(&self.table.name.schema));
         let role = ident(role);
@@ -176,85 +201,167 @@ impl Reader {
         })
     }
 
-    /// Begins a read-only transaction with one snapshot.
-    pub async fn begin(&self) -> anyhow::Result<()> {
-        let is_table = read_only::begin(&self.client, &self.table.name).await;
-        match is_table.map_err(explain) {
-            Ok(true) => Ok(()),
-            Ok(false) => Err(no_table(&self.table.name).into()),
-            Err(error) => Err(error.context(format!("cannot read table {}", self.table.quoted()))),
+    pub(super) fn access(&self) -> TableAccess<'_> {
+        TableAccess {
+            client: &self.client,
+            info: &self.info,
+            table: &self.table.name,
         }
     }
 
-    /// Ends the transaction, which releases its snapshot and its locks.
-    pub async fn end(&self) -> anyhow::Result<()> {
-        let ended = self.client.batch_execute("ROLLBACK").await;
-        ended.map_err(explain)
+    pub(super) fn patience(&self) -> Patience {
+        if self.may_give_up {
+            Patience::giving_up()
+        } else {
+            Patience::doubling()
+        }
     }
 
-    /// Runs a query of the table that returns one row, in a transaction of its own.
-    pub(super) async fn read_one(&self, query: &str) -> anyhow::Result<Row> {
-        self.begin().await?;
-        let row = self.client.query_typed_one(query, &[]).await;
-        self.end().await?;
-        row.map_err(explain)
+    pub(super) fn note_giving_way(&self) {
+        self.has_given_way.store(true, Relaxed);
     }
 
-    /// Returns the highest value of `order_by`, read in a transaction of its own. A backfill ends
-    /// there and leaves later rows to the slot: a row that commits later may follow another that no
-    /// range contained.
+    /// Whether any read gave way. A later error may follow from that, as a timeout behind the DDL does.
+    pub fn has_given_way(&self) -> bool {
+        self.has_given_way.load(Relaxed)
+    }
+
+    /// Counts a read that gave way, and fails after its last try. An index on `searched` would serve the read.
+    pub(super) fn try_again(
+        &self,
+        patience: &mut Patience,
+        searched: Option<&str>,
+    ) -> anyhow::Result<()> {
+        self.note_giving_way();
+        if patience.try_again(&self.table.name) {
+            return Ok(());
+        }
+        let stop = stop!(
+            Exit::Error,
+            "a long read of table {} gave way three times to a session that waited for its lock, as a migration does. \
+             Try again later",
+            self.table.quoted()
+        );
+        let fix = match (searched, self.order()) {
+            (Some(searched), _) => fixes::create_index(&self.table, searched),
+            (None, Order::There) => fixes::add_index(&self.table),
+            (None, Order::None) => "set `outbox.order_by` to a column with an index".into(),
+            (None, Order::Indexed) => return Err(stop.into()),
+        };
+        Err(stop.with_fix(", or ", fix).into())
+    }
+
+    /// Runs a query of the table that is short, or cannot be divided. `settings`: `SET LOCAL` statements, or nothing.
+    pub(super) async fn query(&self, settings: &str, text: &str) -> Result<Vec<Row>, ReadError> {
+        let mut patience = self.patience();
+        loop {
+            match self
+                .access()
+                .begin(settings, &patience)
+                .await?
+                .query(text)
+                .await
+            {
+                Err(ReadError::GaveWay(_)) => self.try_again(&mut patience, None)?,
+                rows => return rows,
+            }
+        }
+    }
+
+    /// Like [`Reader::query`], for a query that returns one row.
+    pub(super) async fn read_one(&self, text: &str) -> anyhow::Result<Row> {
+        self.query("", text)
+            .await?
+            .pop()
+            .context("internal error: a query returned no row")
+    }
+
+    /// Returns the few rows that `select` finds by their values of the expression `searched`.
+    pub(super) async fn look_up(
+        &self,
+        select: &str,
+        searched: &str,
+    ) -> Result<Vec<Vec<u8>>, ReadError> {
+        let mut patience = self.patience();
+        loop {
+            match self
+                .access()
+                .begin("", &patience)
+                .await?
+                .tuples(select)
+                .await
+            {
+                Err(ReadError::GaveWay(_)) => self.try_again(&mut patience, Some(searched))?,
+                tuples => return tuples,
+            }
+        }
+    }
+
+    /// Returns the highest value of `order_by`. A backfill ends there and leaves later rows to the
+    /// slot: a row that commits later may follow another that no range contained.
     pub async fn last(&self) -> anyhow::Result<Option<String>> {
-        self.begin().await?;
-        let last = self.highest_value().await?;
-        self.end().await?;
-        Ok(last)
-    }
-
-    /// Returns the highest value of `order_by` in the open transaction.
-    pub(super) async fn highest_value(&self) -> anyhow::Result<Option<String>> {
         let n = self.table.order_by.quoted();
-        // Not every type that has an order has max(). A bare name would order by the text.
+        // Not every type that has an order has max().
         let text = format!(
-            "SELECT {n}::text FROM {} AS r WHERE {n} IS NOT NULL ORDER BY r.{n} DESC LIMIT 1",
+            "SELECT (SELECT {n} FROM {} WHERE {n} IS NOT NULL ORDER BY 1 DESC LIMIT 1)::text AS last",
             self.table.source()
         );
-        let rows = self.client.query_typed(&text, &[]).await.map_err(explain)?;
-        Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+        Ok(self.read_one(&text).await?.try_get("last")?)
     }
 
-    /// Counts the rows that meet an SQL condition, in the open transaction.
-    pub(super) async fn count_where(&self, condition: &str) -> anyhow::Result<u64> {
-        let source = self.table.source();
-        let text = format!("SELECT pg_catalog.count(*) FROM {source} WHERE {condition}");
-        let rows = self.client.query_typed(&text, &[]).await.map_err(explain)?;
-        Ok(rows[0].try_get::<_, i64>(0)?.try_into()?)
+    /// Returns the SQL condition for the rows up to a result of [`Reader::last`].
+    pub(super) fn up_to(&self, last: Option<&str>) -> String {
+        let n = self.table.order_by.quoted();
+        last.map_or("false".into(), |last| format!("{n} <= {}", literal(last)))
     }
 
-    /// Begins a transaction and reads at most `limit` events: the newest ones first, if an index
-    /// finds them. The server cancels the query after `within`.
-    pub async fn some_rows(&self, limit: u32, within: Duration) -> anyhow::Result<Rows> {
-        self.begin().await?;
-        let timeout = format!("SET statement_timeout = {}", within.as_millis());
-        self.client.batch_execute(&timeout).await.map_err(explain)?;
+    /// Returns at most `limit` events, and no further one after `most_bytes`: the newest ones first, if
+    /// an index finds them. The server cancels a statement after `within`.
+    pub async fn some_rows(
+        &self,
+        limit: u32,
+        most_bytes: usize,
+        within: Duration,
+    ) -> anyhow::Result<Vec<Vec<u8>>> {
         let order = match self.order() {
-            Order::Indexed => format!(" ORDER BY {} DESC", self.table.order_by.quoted()),
+            Order::Indexed => format!("ORDER BY {} DESC", self.table.order_by.quoted()),
             Order::None | Order::There => String::new(),
         };
-        self.copy(&format!("{}{order} LIMIT {limit}", self.select_events()))
-            .await
+        let scope = Scope::all(self.table.events("true"), true);
+        let mut walk = Walk::new(self, scope, Direction::Down).with_timeout(within);
+        let mut rows: Vec<Vec<u8>> = Vec::new();
+        let mut bytes = 0;
+        while rows.len() < limit as usize && bytes < most_bytes && !walk.is_done() {
+            let complete = rows.len();
+            let clauses = format!("{order} LIMIT {}", limit as usize - complete);
+            let keep = |tuple: Vec<u8>| {
+                if bytes < most_bytes {
+                    bytes += tuple.len();
+                    rows.push(tuple);
+                }
+                Ok(())
+            };
+            if walk.copy(&self.table.select_list(), &clauses, keep).await?
+                == Some(RangeEnd::GaveWay)
+            {
+                bytes -= rows.drain(complete..).map(|row| row.len()).sum::<usize>();
+            }
+        }
+        Ok(rows)
     }
 
-    /// Begins a transaction and reads the events that have one of these values of `order_by`.
-    pub async fn rows_at(&self, values: &[&str]) -> anyhow::Result<Rows> {
-        self.begin().await?;
+    /// Passes on the events that have one of these values of `order_by`, some perhaps twice.
+    pub async fn read_at(
+        &self,
+        values: &[&str],
+        on_row: impl FnMut(Vec<u8>) -> anyhow::Result<()>,
+    ) -> anyhow::Result<()> {
         let n = self.table.order_by.quoted();
         let values = Vec::from_iter(values.iter().map(|value| literal(value))).join(", ");
-        self.copy(&format!("{} AND {n} IN ({values})", self.select_events()))
+        let scope = Scope::events(self, format!("{n} IN ({values})"));
+        Walk::new(self, scope, Direction::Up)
+            .copy_all(&self.table.select_list(), "", on_row)
             .await
-    }
-
-    pub(super) async fn copy(&self, select: &str) -> anyhow::Result<Rows> {
-        Rows::of(&self.client, select).await.map_err(explain)
     }
 
     fn select_events(&self) -> String {

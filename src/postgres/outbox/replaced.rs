@@ -4,7 +4,7 @@ use tokio_postgres::{Client, types::Type};
 
 use super::{read_only, reader::Reader};
 use crate::postgres::{
-    client::{error::explain, quote::literal},
+    client::{conninfo::ConnInfo, error::explain, quote::literal},
     slot::{
         facts::{Names, SlotFacts},
         horizon::{Horizon, writer},
@@ -16,6 +16,7 @@ use crate::postgres::{
 /// from before the horizon in another one. The horizon separates their published rows as before.
 pub async fn continued(
     client: &Client,
+    info: &ConnInfo,
     facts: &SlotFacts,
     names: &Names,
     horizon: Option<&Horizon>,
@@ -47,7 +48,8 @@ pub async fn continued(
                 "tableoid::bigint IN ({others}) AND NOT {}",
                 horizon.is_recent()
             );
-            is_continued = read_only::count_where(client, &outbox.table, &old).await? == Some(0);
+            is_continued =
+                read_only::count_where(client, info, &outbox.table, &old).await == Some(0);
         }
         tables.extend(is_continued.then(|| outbox.table.to_string()));
     }

@@ -8,13 +8,11 @@ use jiff::SignedDuration;
 use tokio_postgres::error::SqlState;
 
 use crate::postgres::{
-    client::{
-        error::explain,
-        quote::{ident, literal},
-    },
+    client::quote::{ident, literal},
     outbox::{
         column::{self, Sequence},
         old_rows,
+        read::{ReadError, Scope, Walk},
         reader::Reader,
         sequence_gaps::removed_to,
     },
@@ -139,18 +137,18 @@ pub(super) async fn is_at_most(reader: &Reader, row: &str, bound: &str) -> anyho
 }
 
 pub(super) async fn exists(reader: &Reader, row: &str) -> anyhow::Result<bool> {
-    let text = format!(
-        "SELECT FROM {} WHERE {row} LIMIT 1",
-        reader.table().source()
-    );
-    reader.begin().await?;
-    let rows = reader.client().query_typed(&text, &[]).await;
-    reader.end().await?;
-    match rows {
+    match Walk::to_the_end(reader, Scope::all(row.into(), true))
+        .any()
+        .await
+    {
         // A data exception: the bound was noted for another column, of another type.
-        Err(error) if error.code().is_some_and(|c| c.code().starts_with("22")) => Ok(false),
-        Err(error) if error.code() == Some(&SqlState::UNDEFINED_COLUMN) => Ok(false),
-        rows => Ok(!rows.map_err(explain)?.is_empty()),
+        Err(ReadError::Sql(error)) if error.code().is_some_and(|c| c.code().starts_with("22")) => {
+            Ok(false)
+        }
+        Err(ReadError::Sql(error)) if error.code() == Some(&SqlState::UNDEFINED_COLUMN) => {
+            Ok(false)
+        }
+        has_rows => Ok(has_rows?),
     }
 }
 

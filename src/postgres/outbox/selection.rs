@@ -1,4 +1,4 @@
-//! The events of an outbox table that a replay or a backfill publishes.
+//! The events of an outbox table that a replay or a backfill publishes, or an audit compares.
 
 use jiff::Timestamp;
 
@@ -6,8 +6,10 @@ use super::{
     extent::wanted_nulls,
     keyed,
     ranges::{Ranges, Start},
+    read::{Direction, Scope, Walk},
     reader::Reader,
-    search::{Bounds, FoundRows, Search},
+    search::{FoundRows, LateRows, MOST_LISTED, Search},
+    table::Order,
 };
 use crate::postgres::{
     client::{
@@ -20,15 +22,20 @@ use crate::postgres::{
 /// A reader with the conditions that its rows must meet. Each `only_` method adds one.
 pub struct Selection {
     reader: Reader,
-    /// As SQL.
+    /// As SQL, without those on `order_by`.
     conditions: Vec<String>,
     /// The one among them that selects a record key, or `true`.
     has_key: String,
     /// An index on this expression would find the rows.
     indexable: Option<String>,
-    /// The condition of [`Selection::only_present`]. It is kept apart, for [`Selection::asked`].
-    is_present: Option<String>,
-    bounds: Option<Bounds>,
+    /// The SQL conditions on `order_by` that were asked for.
+    numbers: Vec<String>,
+    /// Those that say where the rows were when the selection was made.
+    bounds: Vec<String>,
+    /// The SQL condition for the selected rows whose `order_by` is NULL, if there can be any.
+    nulls: Option<String>,
+    /// See [`Scope::is_quick`].
+    is_quick: bool,
 }
 
 impl Selection {
@@ -43,13 +50,23 @@ impl Selection {
             conditions,
             has_key: "true".into(),
             indexable: None,
-            is_present: None,
-            bounds: None,
+            numbers: Vec::new(),
+            bounds: Vec::new(),
+            nulls: Some("true".into()),
+            is_quick: false,
         }
     }
 
     pub fn reader(&self) -> &Reader {
         &self.reader
+    }
+
+    /// From now on no read gives up, because rows are being sent.
+    pub fn begun(self) -> Selection {
+        Selection {
+            reader: self.reader.giving_up(false),
+            ..self
+        }
     }
 
     /// Keeps the rows with this record key. Returns `false` if the table's records have no key.
@@ -66,14 +83,24 @@ impl Selection {
 
     /// Returns whether the table has rows of the key, but none of them is an event.
     pub async fn is_key_excluded(&self) -> anyhow::Result<bool> {
-        let table = self.reader.table();
-        let text = format!(
-            "SELECT pg_catalog.bool_and(({}) IS NOT TRUE) IS TRUE FROM {} WHERE {}",
-            table.events("true"),
-            table.source(),
-            self.has_key
+        let column = format!(
+            "({}) IS TRUE AS is_event",
+            self.reader.table().events("true")
         );
-        Ok(self.reader.read_one(&text).await?.try_get(0)?)
+        let select = "SELECT bool_or(is_event) AS has_event FROM wanted";
+        let mut walk = Walk::to_the_end(
+            &self.reader,
+            Scope::all(self.has_key.clone(), self.is_quick),
+        );
+        let mut has_rows = false;
+        while let Some(row) = walk.aggregate(&column, select).await? {
+            match row.try_get("has_event")? {
+                Some(true) => return Ok(false),
+                Some(false) => has_rows = true,
+                None => {}
+            }
+        }
+        Ok(has_rows)
     }
 
     /// Keeps the rows with these numbers in `order_by`, both bounds included.
@@ -81,27 +108,36 @@ impl Selection {
         let n = self.order_by();
         let from = from.map(|from| format!("{n} >= {from}"));
         let to = to.map(|to| format!("{n} <= {to}"));
-        self.conditions.extend(from.into_iter().chain(to));
+        self.numbers.extend(from.into_iter().chain(to));
+        self.nulls.take_if(|_| !self.numbers.is_empty());
     }
 
     /// Keeps the rows up to the highest `order_by` of this moment. Later rows are left to the
     /// publisher. It must come before [`Selection::search`].
     pub async fn only_present(&mut self) -> anyhow::Result<()> {
-        let condition = match self.reader.last().await? {
-            Some(highest) => format!("{} <= {}", self.order_by(), literal(&highest)),
-            None => "false".into(),
-        };
-        self.is_present = Some(condition);
+        self.nulls = None;
+        self.end_at_highest().await
+    }
+
+    /// Like [`Selection::only_present`], but keeps the rows without a value. Without an index the table is
+    /// read in one snapshot, which needs no end.
+    pub async fn only_present_or_null(&mut self) -> anyhow::Result<()> {
+        if self.reader.order() == Order::Indexed {
+            self.end_at_highest().await?;
+        }
+        Ok(())
+    }
+
+    async fn end_at_highest(&mut self) -> anyhow::Result<()> {
+        let highest = self.reader.last().await?;
+        self.bounds.push(self.reader.up_to(highest.as_deref()));
         Ok(())
     }
 
     /// Keeps the rows up to this value of `order_by`, and the requested ones where it is NULL.
     pub fn only_until(&mut self, last: Option<&str>, since: BackfillStart) -> anyhow::Result<()> {
-        let n = self.order_by();
-        let present = last.map(|last| format!("{n} <= {} OR ", literal(last)));
-        let present = present.unwrap_or_default();
-        let nulls = wanted_nulls(&self.reader, since)?;
-        self.conditions.push(format!("({present}{nulls})"));
+        self.bounds.push(self.reader.up_to(last));
+        self.nulls = Some(wanted_nulls(&self.reader, since)?);
         Ok(())
     }
 
@@ -144,7 +180,11 @@ impl Selection {
 
     /// Counts the selected rows, and remembers where they are. It also counts the events of the table or
     /// the key with a NULL in one of `columns`, which no bounds on those columns select.
-    pub async fn search(&mut self, columns: &[&str]) -> anyhow::Result<FoundRows> {
+    pub async fn search(
+        &mut self,
+        columns: &[&str],
+        late_rows: LateRows,
+    ) -> anyhow::Result<FoundRows> {
         let table = self.reader.table();
         let nullable = columns
             .iter()
@@ -152,49 +192,56 @@ impl Selection {
         let nulls = Vec::from_iter(nullable.map(|it| format!("{} IS NULL OR ", ident(it))));
         let search = Search {
             reader: &self.reader,
+            values: self.scope().values,
+            late_rows,
             condition: self.asked(),
             has_null: table.events(&format!("({}false) AND {}", nulls.concat(), self.has_key)),
             indexable: self.indexable.as_deref(),
         };
         let mut found = search.run().await?;
-        self.bounds = found.bounds.take();
+        // The rows of a key lie all over the table, so its index finds them better than any bounds.
+        let is_by_key = self.has_key != "true";
+        self.is_quick =
+            found.is_quick && (is_by_key || found.bounds.is_none() && found.rows <= MOST_LISTED);
+        self.bounds.extend(found.bounds.take());
         Ok(found)
     }
 
     /// Starts to read the selected rows from `start` on, sorted by `order_by`.
     pub fn ranges(self, start: Start) -> Ranges {
-        let condition = self.condition();
-        Ranges::spawn(self.reader, condition, start)
+        let scope = self.scope();
+        let nulls = self.nulls.unwrap_or_else(|| "false".into());
+        Ranges::spawn(self.reader, scope, nulls, start)
     }
 
-    /// Returns all conditions as one, in SQL.
-    pub(super) fn condition(&self) -> String {
-        let Some(is_present) = &self.is_present else {
-            return self.asked();
-        };
-        let found = self.bounds.as_ref().map_or("true", |it| &it.found);
-        self.conditions_with(&format!("{is_present} AND {found}"))
+    /// Returns a walk over the selected rows, for a caller that needs them in no order.
+    pub fn walk(&self) -> Walk<'_> {
+        Walk::new(&self.reader, self.scope(), Direction::Up)
     }
 
-    /// Returns the same, but includes the rows that [`Selection::only_present`] leaves out.
-    pub(super) fn asked(&self) -> String {
-        match &self.bounds {
-            Some(Bounds { found, later }) => self.conditions_with(&format!("({found} OR {later})")),
-            None => self.conditions_with("true"),
+    pub(super) fn scope(&self) -> Scope {
+        Scope {
+            values: all_of(&[&self.numbers, &self.bounds]),
+            has_nulls: self.nulls.is_some(),
+            filter: all_of(&[&self.conditions]),
+            is_quick: self.is_quick,
         }
     }
 
-    /// Returns a condition that the first selected row meets, and that the index of `order_by` serves in order.
-    pub(super) fn first_among(&self) -> String {
-        self.conditions_with(self.bounds.as_ref().map_or("true", |it| &it.found))
-    }
-
-    fn conditions_with(&self, last: &str) -> String {
-        let all = self.conditions.iter().map(String::as_str).chain([last]);
-        Vec::from_iter(all).join(" AND ")
+    /// Returns the SQL condition for the rows that were asked for, also those that are written later.
+    pub(super) fn asked(&self) -> String {
+        all_of(&[&self.conditions, &self.numbers])
     }
 
     fn order_by(&self) -> String {
         self.reader.order_by().quoted()
+    }
+}
+
+/// Joins SQL conditions.
+fn all_of(lists: &[&[String]]) -> String {
+    match lists.concat().as_slice() {
+        [] => "true".into(),
+        conditions => conditions.join(" AND "),
     }
 }

@@ -10,9 +10,9 @@ use crate::{
             column::{self, Sequence},
             extent::extend_down,
             ranges::Start,
+            read::{Scope, Walk},
             reader::Reader,
-            selection::Selection,
-            slices::Slices,
+            search::FoundRows,
         },
         slot::horizon::Horizon,
     },
@@ -125,13 +125,13 @@ pub async fn since(
 }
 
 /// Numbers without a row between these bounds, or where one is missing, between the lowest and the
-/// highest of the rows that were asked for. The error says why nothing can be counted.
+/// highest of the rows that were `found`. The error says why nothing can be counted.
 pub async fn between(
-    selection: &Selection,
+    reader: &Reader,
+    found: &FoundRows,
     from: Option<i64>,
     to: Option<i64>,
 ) -> anyhow::Result<Result<SequenceGaps, String>> {
-    let reader = selection.reader();
     let column = &reader.order_by().name;
     if let Some(other) = other_type(reader).await? {
         return Ok(Err(format!(
@@ -140,14 +140,13 @@ pub async fn between(
     }
     let last = counter(reader).await?.and_then(|sequence| sequence.last);
     let (n, outbox) = (ident(column), reader.table().quoted());
-    let text = format!(
-        "SELECT min({n})::int8, max({n})::int8, (SELECT max({n})::int8 FROM {outbox}) FROM {outbox} WHERE {}",
-        selection.condition()
-    );
-    let row = reader.read_one(&text).await?;
-    let (lowest, highest): (Option<i64>, Option<i64>) = (row.try_get(0)?, row.try_get(1)?);
+    let row = reader
+        .read_one(&format!("SELECT max({n})::int8 FROM {outbox}"))
+        .await?;
+    let [lowest, highest] =
+        [&found.lowest, &found.highest].map(|value| value.as_ref()?.parse::<i64>().ok());
     // A number that was not used yet is not a gap.
-    let newest = row.try_get::<_, Option<i64>>(2)?.max(last);
+    let newest = row.try_get::<_, Option<i64>>(0)?.max(last);
     let high = to.map_or(highest, |to| newest.map(|newest| to.min(newest)));
     let high = high.map(|high| high.min(i64::MAX - 1));
     let (Some(low), Some(high)) = (from.or(lowest), high) else {
@@ -158,29 +157,29 @@ pub async fn between(
 
 /// Both bounds are included.
 async fn gaps(reader: &Reader, from: i64, to: i64) -> anyhow::Result<SequenceGaps> {
-    let (n, outbox) = (reader.order_by().quoted(), reader.table().quoted());
-    let text = format!(
-        "SELECT before + 1, n - 1, (sum(n - before - 1) OVER ())::int8
-         FROM (SELECT n, lag(n, 1, $1 - 1) OVER (ORDER BY n) AS before
-           FROM (SELECT {n}::int8 AS n FROM {outbox} WHERE {n} BETWEEN $1 AND $2 UNION ALL SELECT $2 + 1) AS r) AS g
-         WHERE n - before > 1 ORDER BY n LIMIT {NAMED}"
-    );
-    let (mut low, mut missing, mut ranges) = (from, 0, Vec::new());
-    let mut slices = Slices::new(reader, format!("{n} BETWEEN {from} AND {to}"));
-    // A slice ends with a row, so no gap lies in two of them.
-    while let Some(slice) = slices.next().await? {
-        let high = slice.last.map_or(Ok(to), |last| last.parse())?;
-        if low > high {
-            continue;
-        }
-        let values = [(&low as _, Type::INT8), (&high as _, Type::INT8)];
-        let rows = reader.client().query_typed(&text, &values).await;
-        let rows = rows.map_err(explain)?;
-        missing += rows.first().map_or(Ok(0), |row| row.try_get::<_, i64>(2))?;
-        for row in rows.iter().take(NAMED - ranges.len()) {
-            ranges.push((row.try_get(0)?, row.try_get(1)?));
-        }
-        low = high + 1;
+    let n = reader.order_by().quoted();
+    let scope = Scope {
+        filter: "true".into(),
+        ..Scope::events(reader, format!("{n} BETWEEN {from} AND {to}"))
+    };
+    // A table that inherits from this one takes its numbers from the same sequence.
+    let mut walk = Walk::to_the_end(reader, scope).with_children();
+    let column = format!("{n}::int8 AS n");
+    let mut missing = 0_i64;
+    let mut ranges = Vec::new();
+    // The number after that of the last row that was read.
+    let mut next = from;
+    while let Some(row) = walk.aggregate(&column, &gaps_sql(next)).await? {
+        missing = missing.saturating_add(row.try_get("missing")?);
+        let firsts: Vec<i64> = row.try_get("firsts")?;
+        ranges.extend(firsts.into_iter().zip(row.try_get::<_, Vec<i64>>("lasts")?));
+        ranges.truncate(NAMED);
+        next = row.try_get::<_, Option<i64>>("next")?.unwrap_or(next);
+    }
+    if next <= to {
+        missing = missing.saturating_add((to + 1).saturating_sub(next));
+        ranges.push((next, to));
+        ranges.truncate(NAMED);
     }
     Ok(SequenceGaps {
         column: reader.order_by().name.clone(),
@@ -192,6 +191,17 @@ async fn gaps(reader: &Reader, from: i64, to: i64) -> anyhow::Result<SequenceGap
         is_open_above: false,
         denied_sequence: None,
     })
+}
+
+/// Returns the query for the gaps of one range, from the number `from` to its last row.
+fn gaps_sql(from: i64) -> String {
+    format!(
+        "WITH gaps AS (SELECT first, last
+             FROM (SELECT lag(n + 1, 1, '{from}') OVER (ORDER BY n), n - 1 FROM wanted) AS g (first, last) WHERE first <= last)
+         SELECT coalesce(sum(last - first + 1), 0)::int8 AS missing, (SELECT max(n) + 1 FROM wanted) AS next,
+           array(SELECT first FROM gaps ORDER BY 1 LIMIT {NAMED}) AS firsts, array(SELECT last FROM gaps ORDER BY 1 LIMIT {NAMED}) AS lasts
+         FROM gaps"
+    )
 }
 
 /// The type of `order_by`, if it is none of the integers and no domain over one.

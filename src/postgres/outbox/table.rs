@@ -42,11 +42,12 @@ pub const RISES: &str = "(a.attidentity <> '' OR EXISTS (SELECT FROM pg_catalog.
 pub const UNIQUE: &str = "EXISTS (SELECT FROM pg_catalog.pg_index i
     WHERE i.indrelid = c.oid AND i.indisunique AND i.indisvalid AND i.indnkeyatts = 1 AND i.indkey[0] = a.attnum AND i.indpred IS NULL)";
 
-/// As SQL: an index of table `c` gives its rows in the order of column `a`. One for hashes or patterns doesn't.
+/// As SQL: an index of table `c` gives its rows in the order of column `a`. One for hashes or patterns doesn't, nor does
+/// one that sorts NULL below the values.
 const ORDERED: &str = "EXISTS (SELECT FROM pg_catalog.pg_index i
       JOIN pg_catalog.pg_opclass o ON o.oid = i.indclass[0] JOIN pg_catalog.pg_am m ON m.oid = o.opcmethod
     WHERE i.indrelid = c.oid AND i.indkey[0] = a.attnum AND i.indisvalid AND i.indpred IS NULL
-      AND m.amname = 'btree' AND o.opcdefault AND i.indcollation[0] = a.attcollation)";
+      AND m.amname = 'btree' AND o.opcdefault AND i.indcollation[0] = a.attcollation AND i.indoption[0] IN (0, 3))";
 
 /// The OIDs of the types that hold a time.
 const TIMESTAMPTZ: u32 = 1184;

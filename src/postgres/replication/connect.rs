@@ -9,6 +9,7 @@ use crate::{
         connect::{Opened, open},
         conninfo::ConnInfo,
         error::Refused,
+        settings,
         socket::Reading,
         tls::Stream,
     },
@@ -53,5 +54,9 @@ async fn log_in(opened: Opened, application_name: &str) -> Result<Replication<St
         let value = |at: usize| rows.first().and_then(|row| row.get(at)?.as_deref());
         attempt.accepts(value(0), value(1))?;
     }
+    connection
+        .simple_query(settings::STREAM)
+        .await
+        .map_err(refused)?;
     Ok(connection)
 }

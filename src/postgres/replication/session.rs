@@ -14,7 +14,7 @@ use super::{
 use crate::{
     base::error::Failure,
     core::wal::position::Lsn,
-    postgres::client::{conninfo::ConnInfo, tls},
+    postgres::client::{conninfo::ConnInfo, settings, tls},
 };
 
 pub struct ReplicationSession {
@@ -89,8 +89,9 @@ impl ReplicationSession {
         self.query("SELECT 1").await.map(drop)
     }
 
-    /// Returns the server's `wal_sender_timeout`, or `None` if it is disabled.
-    pub async fn wal_sender_timeout(&mut self) -> Result<Option<Duration>, Failure> {
+    /// Gives the session a `wal_sender_timeout` if it has none, and returns it. `None`: the URL disables it.
+    pub async fn ensure_wal_sender_timeout(&mut self) -> Result<Option<Duration>, Failure> {
+        self.query(settings::PUBLISHER_STREAM).await?;
         let sql = "SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout'";
         let rows = self.query(sql).await?;
         let setting = rows

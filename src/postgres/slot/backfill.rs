@@ -16,7 +16,7 @@ use crate::{
         record::row::Reread,
         session::table::{Reached, RowPlace},
     },
-    postgres::client::{conninfo::ConnInfo, error::explain, script::sql_file, sql},
+    postgres::client::{conninfo::ConnInfo, error::explain, script::sql_file, settings, sql},
 };
 
 /// Where a backfill begins: at the first row that this transaction or a later one wrote, or that has
@@ -106,9 +106,10 @@ impl BackfillRun {
     ) -> anyhow::Result<BackfillRun> {
         let client = sql::connect(info, &format!("walpost:{slot}")).await?;
         sql::without_time_limits(&client).await.map_err(explain)?;
-        // An operator may have a dead letter locked.
-        let limit = "SET lock_timeout = '5s'";
-        client.batch_execute(limit).await.map_err(explain)?;
+        client
+            .batch_execute(settings::WRITER)
+            .await
+            .map_err(explain)?;
         let begun = SlotStore::new(&client, slot)
             .begin_backfill(epoch, outbox)
             .await?;

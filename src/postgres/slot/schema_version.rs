@@ -45,6 +45,10 @@ pub const MIGRATIONS: &[&str] = &[
         include_str!("../../../sql/migrations/8a-version.sql"),
         include_str!("../../../sql/migrations/8b-resend.sql"),
     ),
+    concat!(
+        include_str!("../../../sql/migrations/9a-version.sql"),
+        include_str!("../../../sql/migrations/9b-event-ids.sql"),
+    ),
 ];
 
 /// Surrounds the `{statements}` that bring an existing schema to `{version}`.

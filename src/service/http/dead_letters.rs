@@ -29,7 +29,7 @@ use crate::{
         },
         operator_session::OperatorSession,
     },
-    tools::audit::resend_refusal,
+    tools::replay_guard::resend_refusal,
 };
 
 /// From the turn at the connection to the answer of the database.

@@ -50,7 +50,7 @@ pub struct Partition {
 }
 
 impl Topic {
-    fn is_compacting(&self) -> bool {
+    pub fn is_compacting(&self) -> bool {
         self.is_compacted.unwrap_or(self.has_gaps)
     }
 

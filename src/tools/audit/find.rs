@@ -19,6 +19,7 @@ use tokio::{runtime::Handle, task::spawn_blocking, time::timeout};
 use tokio_util::sync::CancellationToken;
 
 pub use self::answer::{Answer, State};
+pub use self::lookup::are_different_events;
 use self::trail::Trail;
 use crate::{base::error::Exit, config::Config, postgres::client::conninfo::ConnInfo, stop};
 

@@ -1,7 +1,8 @@
 //! Compares the rows of one outbox table with their topics, for `walpost audit`. It blocks its thread while it reads Kafka.
 //!
-//! Each pass is a whole audit of the rows that fit into memory, with a copy of the slot and a snapshot of its own. So no
-//! transaction is open while the topics are read. Only digests are kept: the rows of faults are read again for their names.
+//! Each pass is a whole audit of the rows that fit into memory, with a copy of the slot of its own. The copy is
+//! older than each range of the table, so a row that commits meanwhile still waits in it.
+//! Only digests are kept: the rows of faults are read again for their names.
 
 mod examples;
 mod window;
@@ -45,9 +46,11 @@ use crate::{
         outbox::{
             around::{Chosen, Side},
             audited::{self, RowFacts, is_numbered},
+            read::RangeEnd,
             reader::Reader,
-            search::FoundRows,
+            search::{FoundRows, LateRows},
             selection::Selection,
+            table::Order,
         },
         slot::{facts::Names, health, query::query_facts},
     },
@@ -56,6 +59,9 @@ use crate::{
 };
 
 pub const APPLICATION: &str = "walpost:audit";
+
+/// The faults of a range are printed after its transaction. If it has more than this, the table is read again.
+const MOST_UNPRINTED: usize = 200_000;
 
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
@@ -118,6 +124,8 @@ pub struct Audit<'a, O> {
     /// The undecided and the missing rows of all passes.
     doubts: Tally,
     without_id: u64,
+    /// How many rows the present pass has read, also those that it left to others.
+    rows_read: u64,
     /// Why the slot could not tell which rows wait.
     unproven: Option<String>,
     is_slot_lost: bool,
@@ -136,7 +144,9 @@ impl<'a, O: Observer> Audit<'a, O> {
         observer: &'a mut O,
     ) -> anyhow::Result<Audit<'a, O>> {
         let names = Names::of(config)?;
-        let reader = Reader::describe(info, mapping, APPLICATION).await?;
+        let reader = Reader::describe(info, mapping, APPLICATION)
+            .await?
+            .giving_up(true);
         let facts = query_facts(reader.client(), &names, &info.user).await?;
         health::tables(&facts, &names)?;
         health::initialised(&facts, &names)?;
@@ -185,6 +195,7 @@ impl<'a, O: Observer> Audit<'a, O> {
             position: None,
             doubts: Tally::default(),
             without_id: 0,
+            rows_read: 0,
             unproven: None,
             is_slot_lost: false,
             obstacle: None,
@@ -195,7 +206,11 @@ impl<'a, O: Observer> Audit<'a, O> {
     /// Also returns where the slot was at the beginning.
     pub async fn run(mut self) -> anyhow::Result<(OfOutbox, Vec<OfTopic>, Option<Lsn>)> {
         let column = self.column.as_deref();
-        let FoundRows { rows, nulls, .. } = self.selection.search(column.as_slice()).await?;
+        self.selection.only_present_or_null().await?;
+        let FoundRows { rows, nulls, .. } = self
+            .selection
+            .search(column.as_slice(), LateRows::LeftOut)
+            .await?;
         if let Some(column) = column {
             let note =
                 format!("{nulls} rows have NULL in column {column}, and are in no window of it");
@@ -263,6 +278,14 @@ impl<'a, O: Observer> Audit<'a, O> {
             }
         }
         self.topics.end(self.scan);
+        // Clean-up may have overtaken the read, and removed the tombstone that explains why a key has no record.
+        let is_compacted = |topic: &u16| self.topics.facts()[usize::from(*topic)].is_compacting();
+        if doubted.iter().any(is_compacted)
+            && self.selection.reader().order() == Order::Indexed
+            && self.selection.walk().count().await? < self.rows_read
+        {
+            self.topics.allow_for_later_rows();
+        }
         for topic in doubted {
             for witness in self.topics.witnesses(topic) {
                 witness.look_up(self.selection.reader(), &mut book).await;
@@ -306,41 +329,51 @@ impl<'a, O: Observer> Audit<'a, O> {
         let (mut earliest, now) = (Some(i64::MAX), PgTime::from(Timestamp::now()));
         let is_backfilling = proof.is_backfilling(&mapping.table);
         self.observer.begin(rows, "rows", "reading the table")?;
-        let (reader, mut done) = (self.selection.reader(), 0);
-        reader.begin().await?;
-        let mut tuples =
-            audited::rows(&self.selection, &self.names.slot, self.values.is_some()).await?;
-        while let Some(tuple) = tuples.next().await? {
-            done += 1;
-            if done % 4096 == 0 {
-                self.observer.progress(done);
-            }
-            let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
-            let named = namer.name(&row);
-            let topic = self.topics.add(named.topic)?;
-            if is_by_number {
-                earliest = earliest.min(own_time(&row, now));
-            }
-            let Some((id, key)) = digests(&named) else {
-                self.without_id += u64::from(first == 0);
-                continue;
+        let reader = self.selection.reader();
+        let columns =
+            audited::columns_and_facts(reader, &self.names.slot, self.values.is_some()).await?;
+        let mut walk = self.selection.walk();
+        self.rows_read = 0;
+        while !walk.is_done() {
+            let mut range_rows = 0;
+            let mut without_id = 0;
+            let on_row = |tuple: Vec<u8>| {
+                range_rows += 1;
+                let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
+                let named = namer.name(&row);
+                let topic = self.topics.add(named.topic)?;
+                if is_by_number {
+                    earliest = earliest.min(own_time(&row, now));
+                }
+                let Some((id, key)) = digests(&named) else {
+                    without_id += u64::from(first == 0);
+                    return Ok(());
+                };
+                if !share.wants(id, key) {
+                    return Ok(());
+                }
+                let facts = RowFacts::of(reader, &tuple)?;
+                let standing = if letters.has(&row) {
+                    Standing::WithLetter
+                } else if is_backfilling {
+                    Standing::Pending
+                } else if proof.has_passed(facts.xid) {
+                    Standing::Confirmed
+                } else {
+                    Standing::Recent
+                };
+                share.add(maker.event(&row, &named, (id, topic, key), facts, standing));
+                Ok(())
             };
-            if !share.wants(id, key) {
+            if walk.copy(&columns, "", on_row).await? == Some(RangeEnd::GaveWay) {
+                share.drop_range();
                 continue;
             }
-            let facts = RowFacts::of(reader, &tuple)?;
-            let standing = if letters.has(&row) {
-                Standing::WithLetter
-            } else if is_backfilling {
-                Standing::Pending
-            } else if proof.has_passed(facts.xid) {
-                Standing::Confirmed
-            } else {
-                Standing::Recent
-            };
-            share.add(maker.event(&row, &named, (id, topic, key), facts, standing));
+            share.keep_range();
+            self.without_id += without_id;
+            self.rows_read += range_rows;
+            self.observer.progress(self.rows_read);
         }
-        reader.end().await?;
         if is_by_number {
             // Only a record from before these rows shows that retention has not reached them.
             let margin = CLOCKS_DIFFER + zone_margin(reader.shape());
@@ -406,33 +439,40 @@ impl<'a, O: Observer> Audit<'a, O> {
         };
         let (reader, mut namer, mut done) = (self.selection.reader(), Namer::default(), 0);
         let mut is_told = vec![false; findings.len()];
-        reader.begin().await?;
-        let mut tuples = audited::rows(&self.selection, &self.names.slot, false).await?;
-        while let Some(tuple) = tuples.next().await? {
-            done += 1;
-            if done % 4096 == 0 {
-                self.observer.progress(done);
-            }
-            let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
-            let named = namer.name(&row);
-            let Some(((id, key), topic)) = digests(&named).zip(self.topics.number(named.topic))
-            else {
-                continue;
-            };
-            let first = findings.partition_point(|finding| finding.event < (id, topic, key));
-            for at in
-                (first..findings.len()).take_while(|at| findings[*at].event == (id, topic, key))
-            {
-                if !std::mem::replace(&mut is_told[at], true) {
-                    let row = Some((&named, row.event_id().unwrap_or_default()));
-                    tell(
-                        self.observer,
-                        examples::example(&findings[at], row, &self.topics, repair),
-                    )?;
+        let columns = audited::columns_and_facts(reader, &self.names.slot, false).await?;
+        let mut walk = self.selection.walk();
+        while !walk.is_done() && is_told.contains(&false) {
+            let mut unprinted = Vec::new();
+            let on_row = |tuple: Vec<u8>| {
+                done += 1;
+                let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
+                let named = namer.name(&row);
+                let Some(((id, key), topic)) = digests(&named).zip(self.topics.number(named.topic))
+                else {
+                    return Ok(());
+                };
+                let first = findings.partition_point(|finding| finding.event < (id, topic, key));
+                for at in
+                    (first..findings.len()).take_while(|at| findings[*at].event == (id, topic, key))
+                {
+                    if unprinted.len() < MOST_UNPRINTED
+                        && !std::mem::replace(&mut is_told[at], true)
+                    {
+                        let row = Some((&named, row.event_id().unwrap_or_default()));
+                        unprinted.push(examples::example(&findings[at], row, &self.topics, repair));
+                    }
                 }
+                Ok(())
+            };
+            walk.copy(&columns, "", on_row).await?;
+            if unprinted.len() == MOST_UNPRINTED {
+                walk = self.selection.walk();
             }
+            for example in unprinted {
+                tell(self.observer, example)?;
+            }
+            self.observer.progress(rows.min(done));
         }
-        reader.end().await?;
         for (finding, _) in findings.iter().zip(is_told).filter(|(_, is_told)| !is_told) {
             tell(
                 self.observer,

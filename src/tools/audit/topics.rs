@@ -265,6 +265,13 @@ impl Topics {
         self.failure.get_or_insert_with(|| format!("{error:#}"));
     }
 
+    /// Records that the table may have had later rows of a key than those that this pass has read.
+    pub fn allow_for_later_rows(&mut self) {
+        for topic in &mut self.facts {
+            topic.has_later_rows = true;
+        }
+    }
+
     /// Counts the records of the window that are of none of its rows.
     pub fn not_in_table(&self) -> u64 {
         let topics = self.known.iter();

@@ -146,7 +146,7 @@ mod tests {
         owners: serde_json::Value,
     ) -> Vec<(String, String)> {
         let server_settings = json!({
-            "wal_level": "logical", "max_replication_slots": 10, "slots": 0, "wal_sender_timeout": 60000,
+            "wal_level": "logical", "max_replication_slots": 10, "slots": 0, "wal_sender_timeout": 60000, "is_sender_timeout_ours": false,
             "denied": [], "keyless": [], "public_messages": [], "changes": [], "moving": [],
             "creates": creates, "schema": schema, "owners": owners
         });

@@ -6,7 +6,7 @@ use crate::{
         fix::{Fix, FixId, ManualAction, RunAs},
     },
     postgres::{
-        admin::server_settings::{ServerSettings, WITHOUT_ALTER_SYSTEM},
+        admin::server_settings::ServerSettings,
         client::error::ON_MANAGED,
         slot::{
             facts::{Names, SlotFacts, can_decode},
@@ -65,22 +65,20 @@ fn settings(facts: &SlotFacts, server_settings: &ServerSettings, findings: &mut 
         findings.fail("postgres.wal_level", "wal_level", message, fix);
     }
     match server_settings.wal_sender_timeout {
-        0 => {
-            let message = "server: wal_sender_timeout is 0, so a publisher whose machine failed keeps the slot, and no standby can take over";
-            let fix = Fix::steps(FixId::SetWalSenderTimeout)
-                .sql(
-                    RunAs::Superuser,
-                    "ALTER SYSTEM SET wal_sender_timeout = '60s'",
-                )
-                .text(", then ")
-                .sql(RunAs::Superuser, "SELECT pg_reload_conf()")
-                .text(&format!("; {WITHOUT_ALTER_SYSTEM}"));
+        0 if server_settings.is_sender_timeout_ours => {
+            let message = "wal_sender_timeout is 0 by the connection's options, so a publisher whose machine failed keeps the slot, and no standby can take over";
+            let fix = "remove it from `options` in postgres.url, or from PGOPTIONS";
             findings.warn(
                 "postgres.wal_sender_timeout",
                 "wal_sender_timeout",
                 message,
                 fix,
             );
+        }
+        0 => {
+            let message =
+                "server: wal_sender_timeout is 0, so the publisher sets 60 s for its own session";
+            findings.pass("postgres.wal_sender_timeout", "wal_sender_timeout", message);
         }
         ms => {
             let message = format!("server: wal_sender_timeout is {ms} ms");

@@ -35,7 +35,7 @@ use crate::{
         outbox::{
             event_ids::{Uniqueness, uniqueness},
             order_by,
-            reader::Reader,
+            reader::{Reader, SAMPLE_BYTES},
             table::{COLLATE, Order},
         },
         slot::{
@@ -59,6 +59,9 @@ const SEVERAL_TEXTS: [&str; 3] = ["numeric", "citext", "jsonb"];
 
 /// Reading them is given up after this.
 const READ_WITHIN: Duration = Duration::from_secs(5);
+
+/// On a slow link, the rows travel for longer than the server reads them.
+const RECEIVE_WITHIN: Duration = Duration::from_secs(60);
 
 /// `client`: for what the catalogue says.
 pub async fn check(
@@ -204,7 +207,7 @@ impl One<'_> {
             .map_or(Ok(()), |table| columns_are_there(table, names));
         let query = Reader::describe(self.info, self.mapping, APPLICATION);
         let reader = match within(query).await {
-            Ok(reader) => reader,
+            Ok(reader) => reader.giving_up(true),
             Err(error) => {
                 let message = format!("table {name}: cannot read its columns: {error:#}");
                 findings.fail(
@@ -559,9 +562,14 @@ impl One<'_> {
         let now = PgTime::from(jiff::Timestamp::now());
         let mut trial = Trial::default();
         let source = Source::new(self.config);
-        let mut rows = within(reader.some_rows(ROWS, READ_WITHIN)).await?;
-        // Not one limit for all rows, which the time of a slow registry would use up.
-        while let Some(tuple) = within(rows.next()).await? {
+        let rows = tokio::time::timeout(
+            RECEIVE_WITHIN,
+            reader.some_rows(ROWS, SAMPLE_BYTES, READ_WITHIN),
+        )
+        .await;
+        let rows =
+            rows.map_err(|_| anyhow::anyhow!("no answer within {} s", RECEIVE_WITHIN.as_secs()))?;
+        for tuple in rows? {
             let tuple = Tuple::from_bytes(&tuple);
             trial.load_schemas(&source, reader.shape(), tuple);
             trial.row(reader.shape(), tuple, now, sample);

@@ -225,7 +225,8 @@ impl Init<'_> {
         let client = Reader::connect(self.setup.conninfo(), "walpost:init").await?;
         sql::set_lock_timeout(&client, self.setup.within().timeout).await?;
         for mapping in &mappings(self.config)? {
-            let reader = Reader::describe_on(client.clone(), mapping).await?;
+            let reader =
+                Reader::describe_on(client.clone(), self.setup.conninfo(), mapping).await?;
             if reader.order() == Order::None {
                 continue;
             }
@@ -261,7 +262,7 @@ impl Init<'_> {
         let facts = self.setup.facts().await?;
         let slots = Slots::query(client, names).await.ok();
         for (outbox, found) in names.tables.iter().zip(&facts.tables) {
-            let rows = read_only::count_events(client, outbox).await?;
+            let rows = read_only::count_events(client, self.setup.conninfo(), outbox).await;
             // In a change of the number of shards, the old slots publish these rows.
             let peers = slots.as_ref().zip(found.table.as_ref());
             let peers = peers.map(|(slots, found)| slots.of_table(found.oid));
@@ -349,7 +350,9 @@ impl Init<'_> {
             if record.has_table(oid) {
                 continue;
             }
-            let Some(count @ 1..) = read_only::count_events(client, outbox).await? else {
+            let Some(count @ 1..) =
+                read_only::count_events(client, self.setup.conninfo(), outbox).await
+            else {
                 continue;
             };
             let way = if former.iter().any(|table| outbox.table.is(&table.name)) {

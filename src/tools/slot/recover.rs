@@ -78,7 +78,14 @@ pub async fn recover<'a>(
             },
         };
         let marks = Marks {
-            continued: replaced::continued(client, &facts, setup.names(), start.as_ref()).await?,
+            continued: replaced::continued(
+                client,
+                setup.conninfo(),
+                &facts,
+                setup.names(),
+                start.as_ref(),
+            )
+            .await?,
             start,
             passed: horizon::newest(client, facts.confirmed().unwrap_or(Lsn::ZERO)).await?,
         };

@@ -174,7 +174,7 @@ impl Setup {
         let mut readers = Vec::new();
         let client = Reader::connect(&self.conninfo, &application).await?;
         for mapping in &self.mappings {
-            let reader = Reader::describe_on(client.clone(), mapping).await?;
+            let reader = Reader::describe_on(client.clone(), &self.conninfo, mapping).await?;
             reader.check(&self.conninfo.user).await?;
             warn_all(order_by::check(&reader, true).await?);
             readers.push(reader);

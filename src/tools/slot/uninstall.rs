@@ -96,7 +96,7 @@ pub struct Uninstall {
 
 struct Session {
     names: Names,
-    role: String,
+    info: ConnInfo,
     client: Client,
     facts: SlotFacts,
 }
@@ -213,7 +213,7 @@ impl Uninstall {
         planning::possible(&facts, &names, options)?;
         let session = Session {
             names,
-            role: info.user.clone(),
+            info: info.clone(),
             client,
             facts,
         };
@@ -240,7 +240,7 @@ impl Uninstall {
         };
         let (survey, backlog) = (
             surveyor.bookkeeping().await?,
-            backlog::count(&surveyor).await?,
+            backlog::count(&surveyor, &session.info).await?,
         );
         let drops_publication = facts.publication.is_some() && kept.is_none();
         let plan = planning::plan(
@@ -321,7 +321,9 @@ impl Uninstall {
             if found.table.is_none() {
                 continue;
             }
-            if let Some(count) = read_only::count(&self.session.client, &outbox.table).await? {
+            if let Some(count) =
+                read_only::count(&self.session.client, &self.session.info, &outbox.table).await
+            {
                 total = Some(total.unwrap_or(0) + count);
                 let (outbox, more) = (table(&outbox.table), or_more(count));
                 self.print_line(&format!(
@@ -330,7 +332,9 @@ impl Uninstall {
             }
         }
         for delayed in &self.delayed {
-            if let Some(count) = read_only::count(&self.session.client, delayed).await? {
+            if let Some(count) =
+                read_only::count(&self.session.client, &self.session.info, delayed).await
+            {
                 let (delayed, more) = (table(delayed), or_more(count));
                 self.print_line(&format!(
                     "table {delayed} holds {count}{more} delayed events; it stays, and only a running publisher moves them"
@@ -392,7 +396,7 @@ impl Uninstall {
     pub async fn apply<'a>(&self, mut shown: Shown<'a>) -> anyhow::Result<Shown<'a>> {
         let Session {
             names,
-            role,
+            info,
             client,
             facts,
         } = &self.session;
@@ -404,7 +408,7 @@ impl Uninstall {
             match step {
                 Step::DropSlot => {
                     bookkeeping::drop_slot(client, slot).await?;
-                    let facts = query_facts(client, names, role).await?;
+                    let facts = query_facts(client, names, &info.user).await?;
                     if facts.slot.is_some() {
                         return Err(held(slot, &facts).into());
                     }
@@ -460,7 +464,7 @@ impl Uninstall {
         if !has_schema
             || (self.session.alone().await.is_ok() && self.session.no_letters().await.is_ok())
         {
-            left.extend(leftovers::of_role(&self.session.client, &self.session.role).await?);
+            left.extend(leftovers::of_role(&self.session.client, &self.session.info.user).await?);
         }
         if !left.is_empty() {
             self.print_line("left to drop (the role only if nothing else uses it):")?;

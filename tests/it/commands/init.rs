@@ -422,3 +422,52 @@ fn a_ready_slot_that_is_gone_or_foreign_is_never_made_again() {
         .command(&["init"])
         .expect(4, &["system identifier|system_identifier"]);
 }
+
+#[test]
+fn new_event_ids_have_version_7_and_rise_on_every_version() {
+    let scene = Scene::new();
+    let mut walpost = scene.walpost();
+    walpost.set("outbox.order_by", "event_id").init();
+    let checked = walpost.command(&["check"]);
+    assert!(!checked.out.contains("random uuid"), "{}", checked.out);
+    for ids in [
+        "INSERT INTO outbox (aggregate_type, event_type) SELECT 'order', 'T' FROM generate_series(1, 500) RETURNING event_id",
+        "SELECT walpost.emit('order', 'a', 'T', '{}') FROM generate_series(1, 500)",
+    ] {
+        let began = scene
+            .sql
+            .number("SELECT floor(extract(epoch FROM now()) * 1000)::bigint");
+        let ids = scene.sql.column(ids);
+        assert!(
+            ids.iter()
+                .all(|id| &id[14..15] == "7" && "89ab".contains(&id[19..20])),
+            "{ids:?}"
+        );
+        // The clock has microseconds, and the rest of an id is random.
+        assert!(ids.is_sorted_by_key(|id| &id[..18]), "{ids:?}");
+        let millis = i64::from_str_radix(&ids[0][..13].replace('-', ""), 16).unwrap();
+        assert!((began..began + 60_000).contains(&millis), "{}", ids[0]);
+    }
+}
+
+#[test]
+fn a_failing_event_trigger_is_named_and_nothing_is_compiled() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.publisher_setting("jit", "on");
+    scene.sql.run(
+        "CREATE TABLE public.ddl_log (tag text);
+         CREATE FUNCTION public.log_ddl() RETURNS event_trigger SECURITY DEFINER LANGUAGE plpgsql
+           AS $$ BEGIN ASSERT NOT current_setting('jit')::bool; INSERT INTO ddl_log VALUES (tg_tag); END $$;
+         CREATE EVENT TRIGGER log_ddl ON ddl_command_end EXECUTE FUNCTION public.log_ddl()",
+    );
+    let walpost = scene.walpost();
+    walpost
+        .command(&["init"])
+        .expect(1, &["public.log_ddl()", "must name the schema"]);
+    scene.sql.run(
+        "CREATE OR REPLACE FUNCTION public.log_ddl() RETURNS event_trigger SECURITY DEFINER LANGUAGE plpgsql
+           AS $$ BEGIN INSERT INTO public.ddl_log VALUES (tg_tag); END $$",
+    );
+    walpost.init();
+}

@@ -15,10 +15,11 @@ use walpost::{
         record::stored::LogPosition,
         wal::position::{Lsn, Position},
     },
-    dead_letters::store::{self, BytesMoved, OutboxSource, StoreError},
-    os::env::Env,
+    dead_letters::store::{self, BytesMoved, OutboxSource, OutboxTables, StoreError},
+    os::env::{Env, Secret},
     postgres::{
         client::conninfo::ConnInfo,
+        replication::session::ReplicationSession,
         slot::{
             facts::Names,
             monitor::{Monitor, Refresh, StreamEnd, TakeOver},
@@ -249,7 +250,10 @@ fn closed_letters_are_kept_for_their_time_and_found_when_their_events_are_sent_o
         let letter = &mut found[0];
         soon(store::find_event(
             &client,
-            &sources,
+            OutboxTables {
+                sources: &sources,
+                info: &conninfo(&scene, ""),
+            },
             &Relations::new(Vec::new()),
             &owner.slot,
             letter,
@@ -343,4 +347,33 @@ fn a_standby_writes_no_position_over_that_of_the_publisher_before_it() {
     };
     block_on(monitor.release(end)).expect("no error");
     assert_eq!(scene.sql.rows(stands), before);
+}
+
+fn conninfo(scene: &Scene, parameters: &str) -> ConnInfo {
+    let url = Secret::new(format!("{}{parameters}", scene.server.url(&scene.tag)));
+    ConnInfo::new(Some(&url), None, Duration::from_secs(60), &Env::default()).expect("an address")
+}
+
+#[test]
+fn the_stream_inherits_no_timeout_that_was_set_for_other_programs_on_every_version() {
+    let scene = Scene::new();
+    scene.publisher_setting("wal_sender_timeout", "0");
+    if scene.sql.number("SHOW server_version_num") >= 170_000 {
+        scene.publisher_setting("transaction_timeout", "'1h'");
+    }
+    let minute = Duration::from_secs(60);
+    for (parameters, expected) in [
+        ("", Some(minute)),
+        ("?options=-cwal_sender_timeout%3D0", None),
+    ] {
+        let info = conninfo(&scene, parameters);
+        let mut session =
+            block_on(ReplicationSession::open(&info, "walpost:test", minute)).unwrap();
+        assert_eq!(
+            block_on(session.ensure_wal_sender_timeout()).unwrap(),
+            expected
+        );
+        let limited = "SELECT 1 WHERE current_setting('transaction_timeout', true) <> '0'";
+        assert!(block_on(session.query(limited)).unwrap().is_empty());
+    }
 }

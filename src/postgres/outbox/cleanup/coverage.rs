@@ -60,7 +60,7 @@ pub async fn note_before(
 ) -> anyhow::Result<()> {
     let client = Reader::connect(info, application).await?;
     for mapping in mappings {
-        let reader = Reader::describe_on(client.clone(), mapping).await?;
+        let reader = Reader::describe_on(client.clone(), info, mapping).await?;
         let may_read = read_only::may_read(reader.client(), &mapping.table).await;
         let limits = Limits {
             keep: Duration::ZERO,
@@ -341,12 +341,8 @@ impl<'a> Coverage<'a> {
     }
 
     async fn read(&self, text: &str) -> anyhow::Result<Vec<tokio_postgres::Row>> {
-        let rows = match self.cleaner.reader.begin().await {
-            Ok(()) => self.cleaner.query(text).await,
-            Err(error) => Err(error),
-        };
-        self.cleaner.reader.end().await?;
-        rows
+        let rows = self.cleaner.reader.query("", text).await;
+        rows.map_err(|error| self.cleaner.explain_read(error))
     }
 
     /// Records that an operator has given up the rows from before the slot. `published` is

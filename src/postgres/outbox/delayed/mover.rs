@@ -16,7 +16,7 @@ use crate::{
             conninfo::ConnInfo,
             error::explain,
             quote::{ident, literal, table},
-            sql,
+            settings, sql,
         },
         outbox::cleanup::ROLE_PATH,
     },
@@ -72,13 +72,7 @@ impl Drop for Mover {
 
 impl Mover {
     pub async fn connect(info: &ConnInfo) -> anyhow::Result<Mover> {
-        // Statistics age quickly here, as time passes the values that they have sampled. The planner
-        // then takes most rows for due, and would read and sort the whole table each second.
-        let settings = format!(
-            "-c lock_timeout={} -c statement_timeout={} -c enable_sort=off -c jit=off",
-            LOCK_TIMEOUT.as_millis(),
-            STATEMENT_TIMEOUT.as_millis()
-        );
+        let settings = settings::delayed_options(LOCK_TIMEOUT, STATEMENT_TIMEOUT);
         // Defaults and triggers must see the time zone that they see in the application's sessions.
         let info = &info.keeping_time_zone();
         let (client, socket) = sql::connect_to_abort(info, "walpost:delayed", &settings).await?;

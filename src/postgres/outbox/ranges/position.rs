@@ -40,6 +40,20 @@ impl ReadPosition {
         }
     }
 
+    pub fn start(&self) -> &Start {
+        &self.start
+    }
+
+    pub fn is_at_nulls(&self) -> bool {
+        self.start.value().is_none() && self.start != Start::First
+    }
+
+    /// Moves past all rows up to this value.
+    pub fn skip_to(&mut self, value: String) {
+        self.start = Start::Above(value);
+        self.read_keys.clear();
+    }
+
     /// Returns the condition and the ORDER BY clause of the next range.
     pub fn sql(&self, order_by: &OrderColumn) -> String {
         let start = self.start.condition(order_by);
@@ -71,7 +85,7 @@ impl ReadPosition {
     }
 
     /// Whether the next range has only the remaining rows of one value, sorted by their random key.
-    fn reads_ties_by_key(&self) -> bool {
+    pub fn reads_ties_by_key(&self) -> bool {
         self.random_key.is_some()
             && (matches!(self.start, Start::After(_)) || self.read_keys.len() >= MOST_KEYS)
     }

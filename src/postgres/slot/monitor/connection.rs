@@ -40,7 +40,7 @@ use crate::{
             conninfo::ConnInfo,
             error::{CannotConnectNow, of_statement},
             quote::ident,
-            sql,
+            settings, sql,
         },
         slot::{
             facts::{Names, SlotFacts},
@@ -58,16 +58,6 @@ use crate::{
 /// The time limit of a request, including the time to connect, and how far it grows.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(40);
-
-/// The timeouts, and the growing one that `connect` adds, end an abandoned statement or session on the
-/// server too. Otherwise each attempt would leave a session behind.
-///
-/// No event depends on a commit of this connection, so none waits for a synchronous standby. If the
-/// server took walpost for that standby, it would wait for itself.
-///
-/// The last two settings save planning the check's query each time.
-const SETTINGS: &str = "-c lock_timeout=5s -c idle_session_timeout=60s -c synchronous_commit=local \
-    -c plan_cache_mode=force_generic_plan -c jit=off";
 
 /// More hints than this on one connection cannot all be take-overs, and they delay its replies.
 const FLOOD: u64 = 100;
@@ -511,8 +501,7 @@ impl SideConnection {
                 });
             }
         };
-        let statement_timeout = self.timeout.for_server().as_millis();
-        let settings = format!("{SETTINGS} -c statement_timeout={statement_timeout}");
+        let settings = settings::monitor_options(self.timeout.for_server());
         let connecting =
             sql::connect_and_hear(&self.info, &application, &settings, on_notification);
         let client = connecting.await.map_err(|failure| match failure {

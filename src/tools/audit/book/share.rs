@@ -7,6 +7,8 @@ pub struct Share {
     first: u64,
     last: u64,
     events: Vec<Event>,
+    /// How many of the events are of ranges that were read completely.
+    complete: usize,
     most: usize,
 }
 
@@ -17,6 +19,7 @@ impl Share {
             first,
             last: u64::MAX,
             events: Vec::with_capacity(most.min(rows)),
+            complete: 0,
             most: most.max(2),
         }
     }
@@ -33,6 +36,16 @@ impl Share {
         }
     }
 
+    /// Keeps the events of a range that was read completely.
+    pub fn keep_range(&mut self) {
+        self.complete = self.events.len();
+    }
+
+    /// Drops the events of a range that will be read again.
+    pub fn drop_range(&mut self) {
+        self.events.truncate(self.complete);
+    }
+
     /// Returns where the next pass begins, if there is one.
     pub fn rest(&self) -> Option<u64> {
         self.last.checked_add(1)
@@ -46,7 +59,10 @@ impl Share {
     fn shrink(&mut self) {
         let point = |event: &Event| Event::point(event.id, event.key);
         let kept = self.most - self.most.div_ceil(8);
-        let cut = point(self.events.select_nth_unstable_by_key(kept, point).1);
+        // The events keep their order, so that those of the present range stay last.
+        let cut = *Vec::from_iter(self.events.iter().map(point))
+            .select_nth_unstable(kept)
+            .1;
         let lowest = self.events.iter().map(point).min().unwrap_or(cut);
         // Rows with one id and one key cannot be divided at all.
         let Some(cut) = [cut & KEY_BITS, cut].into_iter().find(|cut| *cut > lowest) else {
@@ -54,6 +70,10 @@ impl Share {
             return;
         };
         self.last = cut - 1;
+        self.complete = self.events[..self.complete]
+            .iter()
+            .filter(|event| point(event) < cut)
+            .count();
         self.events.retain(|event| point(event) < cut);
     }
 }

@@ -18,16 +18,16 @@ use crate::{
         wal::{pgoutput::Tuple, position::PgTime},
     },
     postgres::{
-        client::{conninfo::ConnInfo, sql},
+        client::{conninfo::ConnInfo, settings, sql},
         outbox::{
             around::Chosen,
             audited::{self, RowFacts},
-            reader::Reader,
+            reader::{Reader, SAMPLE_BYTES},
         },
     },
     tools::audit::{
+        book::digest,
         identity::{Namer, shown, zone_margin},
-        repeat::are_different_events,
         scope,
     },
 };
@@ -56,7 +56,7 @@ pub struct Located {
 
 /// A connection whose statements end after `limit`, also when no one waits for them any more.
 pub async fn connect(info: &ConnInfo, limit: Duration) -> anyhow::Result<Client> {
-    let settings = format!("-c statement_timeout={}", limit.as_millis().max(1));
+    let settings = settings::find_options(limit);
     Ok(sql::connect_and_hear(info, APPLICATION, &settings, |_| {}).await?)
 }
 
@@ -65,7 +65,9 @@ pub async fn open(
     mapping: &Arc<Mapping>,
     limit: Duration,
 ) -> anyhow::Result<Reader> {
-    let reader = Reader::describe_on(connect(info, limit).await?, mapping).await?;
+    let reader = Reader::describe_on(connect(info, limit).await?, info, mapping)
+        .await?
+        .giving_up(true);
     reader.may_read(&info.user).await?;
     Ok(reader)
 }
@@ -119,6 +121,21 @@ pub async fn locate(
     }))
 }
 
+/// Returns whether the rows of one event id differ in topic or key. Some libraries write a row for
+/// each handler of one event.
+pub async fn are_different_events(reader: &Reader, chosen: &Chosen) -> anyhow::Result<bool> {
+    let (mut namer, mut first, mut differ) = (Namer::default(), None, false);
+    let on_row = |tuple: Vec<u8>| {
+        let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
+        let named = namer.name(&row);
+        let address = digest((named.topic, named.key));
+        differ |= *first.get_or_insert(address) != address;
+        Ok(())
+    };
+    chosen.read(reader, on_row).await?;
+    Ok(differ)
+}
+
 /// Returns whether the table's event ids are of type `uuid`.
 pub fn has_uuids(reader: &Reader) -> bool {
     let column = reader.shape().mapping.column(Role::EventId);
@@ -167,11 +184,9 @@ pub async fn own_topics(
 
 async fn sampled_topics(reader: &Reader, limit: Duration) -> anyhow::Result<BTreeSet<String>> {
     let (mut topics, mut namer) = (BTreeSet::new(), Namer::default());
-    let mut rows = reader.some_rows(SAMPLE_ROWS, limit).await?;
-    while let Some(tuple) = rows.next().await? {
+    for tuple in reader.some_rows(SAMPLE_ROWS, SAMPLE_BYTES, limit).await? {
         let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
         topics.insert(namer.name(&row).topic.to_owned());
     }
-    reader.end().await?;
     Ok(topics)
 }

@@ -21,7 +21,8 @@ use crate::{
         client::conninfo::ConnInfo,
         outbox::{
             around::{Chosen, Side},
-            audited::RowFacts,
+            audited::{self, RowFacts},
+            read::RangeEnd,
             reader::Reader,
         },
     },
@@ -79,7 +80,6 @@ impl Neighbours {
             )
             .await?;
             if let Some(chosen) = Chosen::event(&reader, &row.stored_id).await? {
-                reader.begin().await?;
                 for side in [Side::Before, Side::After] {
                     all.read_side(
                         (&reader, slot),
@@ -110,30 +110,39 @@ impl Neighbours {
             Side::After => LATER_ROWS,
         };
         let (own, now) = (self.events[0], PgTime::from(Timestamp::now()));
-        let (mut tuples, mut namer, mut read) = (
-            chosen.neighbours(reader, slot, side, limit).await?,
-            Namer::default(),
-            0,
-        );
-        while let Some(tuple) = tuples.next().await? {
-            read += 1;
-            let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
-            let named = namer.name(&row);
-            let Some((id, key)) =
-                digests(&named).filter(|(id, _)| *id != own.id && named.topic == topic)
-            else {
-                continue;
+        let columns = audited::columns_and_facts(reader, slot, false).await?;
+        let mut walk = chosen.neighbours(reader, side).await?;
+        let mut namer = Namer::default();
+        let mut read = 0;
+        while read < limit && !walk.is_done() {
+            let read_before = read;
+            let events_before = self.events.len();
+            let clauses = format!("{} LIMIT {}", side.nearest_first(reader), limit - read);
+            let on_row = |tuple: Vec<u8>| {
+                read += 1;
+                let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
+                let named = namer.name(&row);
+                let Some((id, key)) =
+                    digests(&named).filter(|(id, _)| *id != own.id && named.topic == topic)
+                else {
+                    return Ok(());
+                };
+                if read <= NEIGHBOURS || (key != 0 && key == own.key) {
+                    self.earliest = self.earliest.min(own_time(&row, now));
+                    let facts = RowFacts::of(reader, &tuple)?;
+                    self.events.push(maker.event(
+                        &row,
+                        &named,
+                        (id, 0, key),
+                        facts,
+                        Standing::Confirmed,
+                    ));
+                }
+                Ok(())
             };
-            if read <= NEIGHBOURS || (key != 0 && key == own.key) {
-                self.earliest = self.earliest.min(own_time(&row, now));
-                let facts = RowFacts::of(reader, &tuple)?;
-                self.events.push(maker.event(
-                    &row,
-                    &named,
-                    (id, 0, key),
-                    facts,
-                    Standing::Confirmed,
-                ));
+            if walk.copy(&columns, &clauses, on_row).await? == Some(RangeEnd::GaveWay) {
+                read = read_before;
+                self.events.truncate(events_before);
             }
         }
         if matches!(side, Side::After) {

@@ -21,7 +21,10 @@ use crate::{
         },
     },
     os::terminal::quantity,
-    postgres::{client::conninfo::ConnInfo, outbox::reader::Reader},
+    postgres::{
+        client::conninfo::ConnInfo,
+        outbox::reader::{Reader, SAMPLE_BYTES},
+    },
     tools::check::APPLICATION,
 };
 
@@ -32,8 +35,10 @@ const MAX_HEADERS: usize = 12;
 
 /// Returns `None` if the table has no row.
 pub async fn example(info: &ConnInfo, mapping: &Arc<Mapping>) -> anyhow::Result<Option<String>> {
-    let reader = Reader::describe(info, mapping, APPLICATION).await?;
-    let Some(tuple) = reader.some_rows(1, READ_WITHIN).await?.next().await? else {
+    let reader = Reader::describe(info, mapping, APPLICATION)
+        .await?
+        .giving_up(true);
+    let Some(tuple) = reader.some_rows(1, SAMPLE_BYTES, READ_WITHIN).await?.pop() else {
         return Ok(None);
     };
     let lines = describe(reader.shape(), Tuple::from_bytes(&tuple))

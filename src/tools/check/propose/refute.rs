@@ -13,7 +13,10 @@ use crate::{
     },
     postgres::{
         client::conninfo::ConnInfo,
-        outbox::{contents, reader::Reader},
+        outbox::{
+            contents,
+            reader::{Reader, SAMPLE_BYTES},
+        },
     },
     sink::sample::Sample,
     tools::check::{
@@ -84,7 +87,9 @@ async fn refute(
     mapping: &Arc<Mapping>,
     table: &Table,
 ) -> anyhow::Result<Vec<Refuted>> {
-    let reader = Reader::describe(info, mapping, APPLICATION).await?;
+    let reader = Reader::describe(info, mapping, APPLICATION)
+        .await?
+        .giving_up(true);
     let of_role = |role| Some(Refuted::Role(role, mapping.column(role)?.to_owned()));
     let mut refuted = Vec::new();
     if !version_rises(&reader, mapping, table).await? {
@@ -92,8 +97,10 @@ async fn refute(
     }
     let (mut trial, now) = (Trial::default(), PgTime::from(Timestamp::now()));
     let mut topics = Sample::default();
-    let mut rows = reader.some_rows(SAMPLE_ROWS, READ_WITHIN).await?;
-    while let Some(tuple) = rows.next().await? {
+    for tuple in reader
+        .some_rows(SAMPLE_ROWS, SAMPLE_BYTES, READ_WITHIN)
+        .await?
+    {
         trial.row(reader.shape(), Tuple::from_bytes(&tuple), now, &mut topics);
     }
     let tried = trial.finish();

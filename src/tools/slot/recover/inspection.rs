@@ -91,7 +91,7 @@ impl Inspector<'_> {
             let mapping = &reader.shape().mapping;
             let is_replaced = former.iter().any(|table| mapping.table.is(&table.name));
             let lookup = RowLookup::find(&client, oid, Some(mapping), is_replaced).await?;
-            let own = Reader::describe_on(client.clone(), mapping).await?;
+            let own = Reader::describe_on(client.clone(), self.setup.conninfo(), mapping).await?;
             lookups.push((own, lookup.context("a table was dropped meanwhile")?));
         }
         Ok(lookups)
@@ -152,7 +152,10 @@ impl Inspector<'_> {
             let read = read.await;
             for (reader, lookup) in lookups.values_mut() {
                 let filter = reader.shape().mapping.condition.as_deref();
-                found.redundant += lookup.look_up(reader.client(), filter).await?.found;
+                found.redundant += lookup
+                    .look_up(reader.client(), self.setup.conninfo(), filter)
+                    .await?
+                    .found;
             }
             read?;
         }

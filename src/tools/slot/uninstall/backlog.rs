@@ -13,7 +13,7 @@ use crate::{
     },
     postgres::{
         admin::slot_contents,
-        client::quote::table,
+        client::{conninfo::ConnInfo, quote::table},
         outbox::{presence::RowLookup, read_only},
         slot::{outboxes::former_tables, shards::Slots},
     },
@@ -26,7 +26,7 @@ use crate::{
 /// One transaction can have any number of rows. Those beyond this many are only counted.
 const MOST_LOOKUPS: u64 = 200_000;
 
-pub(super) async fn count(surveyor: &Surveyor<'_>) -> anyhow::Result<Backlog> {
+pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::Result<Backlog> {
     let Surveyor {
         client,
         config,
@@ -78,7 +78,7 @@ pub(super) async fn count(surveyor: &Surveyor<'_>) -> anyhow::Result<Backlog> {
             return Ok(backlog);
         };
         for rows in tables.into_values().filter(|rows| rows.waiting.rows > 0) {
-            backlog.tables.push(rows.look_up(client).await);
+            backlog.tables.push(rows.look_up(client, info).await);
         }
         backlog.messages += if with_messages { contents.messages } else { 0 };
         backlog.is_partial |= contents.is_partial;
@@ -130,7 +130,7 @@ impl RowsInSlot {
         }
     }
 
-    async fn look_up(self, client: &Client) -> WaitingRows {
+    async fn look_up(self, client: &Client, info: &ConnInfo) -> WaitingRows {
         let mut waiting = self.waiting;
         let Some(mut lookup) = self.lookup else {
             waiting.deleted = Some(waiting.rows);
@@ -138,7 +138,7 @@ impl RowsInSlot {
         };
         waiting.table = table(lookup.table());
         if read_only::may_read(client, lookup.table()).await {
-            match lookup.look_up(client, None).await {
+            match lookup.look_up(client, info, None).await {
                 Ok(rows) if rows.missing > 0 || rows.found == waiting.rows => {
                     waiting.deleted = Some(rows.missing)
                 }

@@ -5,7 +5,11 @@ use serde_json::{Value, json};
 use super::{audit, counts, lose};
 use crate::{
     commands::find::publish,
-    harness::{Scene, Walpost},
+    harness::{
+        Scene, Walpost,
+        proxy::{Proxy, Side},
+        until,
+    },
 };
 
 fn state(walpost: &Walpost, id: &str) -> Value {
@@ -77,4 +81,40 @@ fn an_audit_says_which_rows_it_could_not_check() {
     walpost
         .command(&["audit"])
         .expect(4, &["2 undecided", "walpost recover"]);
+}
+
+#[test]
+fn a_tombstone_that_is_removed_between_two_ranges_makes_no_row_missing() {
+    let scene = Scene::new();
+    scene.create_topic("order", 1, &[("cleanup.policy", "compact")]);
+    let mut walpost = scene.walpost();
+    // The markers of two transactions leave a gap, as the compaction of key `gone` would.
+    walpost.set("delivery.guarantee", "exactly-once").init();
+    for payload in ["'{}'", "NULL"] {
+        lose(&scene, &[("aggregate_id", "'gone'"), ("payload", payload)]);
+        scene.insert("a", 1000);
+        publish(&scene, &walpost);
+    }
+    let link = Proxy::new(scene.server.socket_address());
+    // The second range ends before the tombstone, and travels for several seconds.
+    link.throttle(20_000);
+    link.trap("no such statement", Side::Before);
+    walpost.set(
+        "postgres.url",
+        scene.server.url_at("127.0.0.1", link.port, &scene.tag),
+    );
+    let mut run = walpost.spawn(&["audit", "--json"]);
+    until("the first range is read", 60, || {
+        link.statements()
+            .iter()
+            .any(|text| text.contains("AND seq > '100'"))
+            .then_some(())
+    });
+    scene
+        .sql
+        .run("DELETE FROM outbox WHERE aggregate_id = 'gone'");
+    link.throttle(0);
+    run.expect_end(0, &[], 60);
+    let report: Value = run.out().parse().unwrap();
+    assert_eq!(report["outboxes"][0]["found"], 2000);
 }

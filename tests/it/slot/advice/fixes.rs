@@ -89,7 +89,6 @@ fixes! {
 
         SetWalLevel: "check" servers::wal_level_replica;
         RaiseSlots: "recover" servers::no_free_slot;
-        SetWalSenderTimeout: "check" servers::no_sender_timeout;
         LimitWal: "check" servers::no_wal_limit;
         RaiseDecodingMemory: "check" servers::batch_job;
         RestrictMessages: "check" publications::running;

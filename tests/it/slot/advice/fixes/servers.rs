@@ -25,11 +25,6 @@ pub fn no_free_slot(site: &mut Site) {
         .run("SELECT pg_create_physical_replication_slot('other')");
 }
 
-pub fn no_sender_timeout(site: &mut Site) {
-    *site = Site::on(Some(Cluster::start("wal_sender_timeout = 0")));
-    running(site);
-}
-
 pub fn no_wal_limit(site: &mut Site) {
     *site = Site::on(Some(Cluster::start("")));
     running(site);

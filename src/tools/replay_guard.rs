@@ -14,7 +14,8 @@ use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
-use super::{
+use super::audit::{
+    are_different_events,
     book::digest,
     identity::{Namer, Repair},
     letters::TableLetters,
@@ -22,7 +23,7 @@ use super::{
     slot_proof::SlotProof,
 };
 use crate::{
-    config::{Config, mappings},
+    config::{Config, Outbox, mappings},
     core::{
         record::{mapping::Mapping, row::OutboxRow},
         wal::pgoutput::Tuple,
@@ -67,6 +68,8 @@ pub struct Repeat<'a> {
     pub config: &'a Config,
     pub info: &'a ConnInfo,
     pub mapping: &'a Arc<Mapping>,
+    /// Rows were sent already, so the guard must not give up.
+    pub has_begun: bool,
 }
 
 /// What the rows so far say of a key.
@@ -88,7 +91,9 @@ impl Repeat<'_> {
         if scope::unreadable(self.config).is_some() {
             return Ok(None);
         }
-        let reader = Reader::describe(self.info, self.mapping, APPLICATION).await?;
+        let reader = Reader::describe(self.info, self.mapping, APPLICATION)
+            .await?
+            .giving_up(!self.has_begun);
         let topics = self.endangered_topics(&reader, chosen).await?;
         self.compare(&reader, chosen, &topics, is_left_out).await
     }
@@ -103,9 +108,7 @@ impl Repeat<'_> {
             return Ok(Vec::new());
         }
         let (mut topics, mut namer) = (BTreeSet::new(), Namer::default());
-        reader.begin().await?;
-        let mut tuples = chosen.rows(reader).await?;
-        while let Some(tuple) = tuples.next().await? {
+        let on_row = |tuple: Vec<u8>| {
             let named = namer.name(&OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?);
             let has_place = named.key.is_some() && !named.topic.is_empty();
             if has_place && !topics.contains(named.topic) {
@@ -115,8 +118,9 @@ impl Repeat<'_> {
                 );
                 topics.insert(named.topic.to_owned());
             }
-        }
-        reader.end().await?;
+            Ok(())
+        };
+        chosen.read(reader, on_row).await?;
         compacted(self.config, topics).await
     }
 
@@ -135,16 +139,15 @@ impl Repeat<'_> {
             let text = row.order_by().filter(|_| is_numbered(reader))?;
             std::str::from_utf8(text).ok()?.parse::<i64>().ok()
         };
-        reader.begin().await?;
-        let mut tuples = chosen.rows_from_first(reader).await?;
-        while let Some(tuple) = tuples.next().await? {
+        // A range that comes again leaves each key as it did the first time.
+        let on_row = |tuple: Vec<u8>| {
             let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
             first_repeated = first_repeated.or_else(|| number(&row));
             let named = namer.name(&row);
             let topic = topics.binary_search_by(|topic| topic.as_str().cmp(named.topic));
             let Some((topic, key)) = topic.ok().zip(named.key).filter(|_| !is_left_out(&row))
             else {
-                continue;
+                return Ok(());
             };
             let key = digest((named.topic, key));
             if Chosen::includes(&tuple) {
@@ -156,8 +159,9 @@ impl Repeat<'_> {
             } else if let Some(last @ LastRow::Repeated) = keys.get_mut(&key) {
                 *last = LastRow::Following(topic, number(&row));
             }
-        }
-        reader.end().await?;
+            Ok(())
+        };
+        chosen.read_from_first(reader, on_row).await?;
         keys.retain(|_, last| matches!(last, LastRow::Following(..)));
         if !keys.is_empty()
             && let Err(error) = self.drop_waiting(reader, &mut keys).await
@@ -234,7 +238,7 @@ async fn compacted(config: &Config, topics: BTreeSet<String>) -> anyhow::Result<
 const IN_DOUBT: &str = "A compacted topic keeps an old event that is published again, and removes the later ones of its key";
 
 /// Returns why an event must not be resent. `outbox`: its table with the schema, or empty. An operator needs no right on the
-/// table, so a check that fails is only logged.
+/// table, so a check that fails is only logged, unless it gave way.
 pub async fn resend_refusal(
     config: &Config,
     info: &ConnInfo,
@@ -246,51 +250,26 @@ pub async fn resend_refusal(
             if !(outbox.is_empty() || mapping.table.is(outbox)) {
                 continue;
             }
-            let reader = Reader::describe(info, mapping, APPLICATION).await?;
+            let reader = Reader::describe(info, mapping, APPLICATION)
+                .await?
+                .giving_up(true);
             reader.limit_time(RESEND_TIMEOUT).await?;
-            let Some(chosen) = Chosen::event(&reader, event_id).await? else {
-                continue;
-            };
-            if are_different_events(&reader, &chosen).await? {
-                return Ok(Some(format!(
-                    "event {event_id} was not resent: several events of table {} have this id. Select the row by `walpost replay` \
-                     with --from-seq instead",
-                    mapping.table
-                )));
-            }
-            if scope::unreadable(config).is_some() {
-                continue;
-            }
             let repeat = Repeat {
                 config,
                 info,
                 mapping,
+                has_begun: false,
             };
-            let topics = repeat.endangered_topics(&reader, &chosen).await?;
-            let Some(topic) = topics.first() else {
-                continue;
-            };
-            let compare = async {
-                let letters =
-                    TableLetters::load(reader.client(), &config.postgres.slot, &section.into())
-                        .await?;
-                let is_other = |row: &OutboxRow<'_>| row.event_id() != Some(event_id.as_bytes());
-                let is_left_out = |row: &OutboxRow<'_>| is_other(row) && letters.has(row);
-                repeat.compare(&reader, &chosen, &topics, is_left_out).await
-            };
-            let (has, from) = match compare.await.context("cannot read the later rows") {
-                Ok(None) => continue,
-                Ok(Some(set_back)) => ("has a later event".into(), set_back.first_repeated),
-                Err(error) => (format!("may have a later event ({error:#})"), None),
-            };
-            let instead = match from {
-                Some(from) => format!("Run `{}`", Repair::of(config, mapping).replay_from(from)),
-                None => "Resend the newest event of the key".into(),
-            };
-            return Ok(Some(format!(
-                "event {event_id} was not resent: its key {has}, which compacted topic {topic} would then remove. {instead} instead, \
-                 or give `dead-letters resend` the flag --force"
-            )));
+            match refusal_by_table(&repeat, &reader, section, event_id).await {
+                Ok(None) => {}
+                Err(error) if reader.has_given_way() => {
+                    return Ok(Some(format!(
+                        "event {event_id} was not resent, because its key may have a later event (`dead-letters resend --force` \
+                         resends without the check): {error:#}"
+                    )));
+                }
+                refusal => return refusal,
+            }
         }
         anyhow::Ok(None)
     };
@@ -302,18 +281,51 @@ pub async fn resend_refusal(
     })
 }
 
-/// Returns whether the rows of one event id differ in topic or key. Some libraries write a row for
-/// each handler of one event.
-pub async fn are_different_events(reader: &Reader, chosen: &Chosen) -> anyhow::Result<bool> {
-    let (mut namer, mut first, mut differ) = (Namer::default(), None, false);
-    reader.begin().await?;
-    let mut tuples = chosen.rows(reader).await?;
-    while let Some(tuple) = tuples.next().await? {
-        let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
-        let named = namer.name(&row);
-        let address = digest((named.topic, named.key));
-        differ |= *first.get_or_insert(address) != address;
+/// Returns why the rows of one table forbid the resend.
+async fn refusal_by_table(
+    repeat: &Repeat<'_>,
+    reader: &Reader,
+    section: &Outbox,
+    event_id: &str,
+) -> anyhow::Result<Option<String>> {
+    let Repeat {
+        config, mapping, ..
+    } = *repeat;
+    let Some(chosen) = Chosen::event(reader, event_id).await? else {
+        return Ok(None);
+    };
+    if are_different_events(reader, &chosen).await? {
+        return Ok(Some(format!(
+            "event {event_id} was not resent: several events of table {} have this id. Select the row by `walpost replay` \
+             with --from-seq instead",
+            mapping.table
+        )));
     }
-    reader.end().await?;
-    Ok(differ)
+    if scope::unreadable(config).is_some() {
+        return Ok(None);
+    }
+    let topics = repeat.endangered_topics(reader, &chosen).await?;
+    let Some(topic) = topics.first() else {
+        return Ok(None);
+    };
+    let compare = async {
+        let letters =
+            TableLetters::load(reader.client(), &config.postgres.slot, &section.into()).await?;
+        let is_other = |row: &OutboxRow<'_>| row.event_id() != Some(event_id.as_bytes());
+        let is_left_out = |row: &OutboxRow<'_>| is_other(row) && letters.has(row);
+        repeat.compare(reader, &chosen, &topics, is_left_out).await
+    };
+    let (has, from) = match compare.await.context("cannot read the later rows") {
+        Ok(None) => return Ok(None),
+        Ok(Some(set_back)) => ("has a later event".into(), set_back.first_repeated),
+        Err(error) => (format!("may have a later event ({error:#})"), None),
+    };
+    let instead = match from {
+        Some(from) => format!("Run `{}`", Repair::of(config, mapping).replay_from(from)),
+        None => "Resend the newest event of the key".into(),
+    };
+    Ok(Some(format!(
+        "event {event_id} was not resent: its key {has}, which compacted topic {topic} would then remove. {instead} instead, \
+         or give `dead-letters resend` the flag --force"
+    )))
 }

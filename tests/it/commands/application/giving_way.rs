@@ -1,0 +1,115 @@
+//! A read that cannot be divided ends for a session that waits, and is never taken for an answer.
+
+use super::{ROWS, Table, filled};
+use crate::harness::{Scene, Walpost, sql::Sql, until};
+
+const DDL: &str = "ALTER TABLE outbox ALTER schema_version SET DEFAULT 1";
+
+fn wait_for_session(scene: &Scene, condition: &str) {
+    let sessions = format!(
+        "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND {condition} LIMIT 1"
+    );
+    until(condition, 60, || scene.sql.value(&sessions));
+}
+
+/// Three events in a table without an index on `order_by`. Each read of it lasts until the returned session ends, because the
+/// planner evaluates the constant part of a constraint.
+fn endless_reads(init: &[&str]) -> (Scene, Walpost, Sql) {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.create_topic("order", 1, &[]);
+    scene.insert("a", 3);
+    scene.sql.run(
+        "ALTER TABLE outbox DROP CONSTRAINT outbox_pkey;
+         CREATE FUNCTION public.wait() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+           IF current_setting('transaction_read_only')::bool AND current_query() NOT LIKE '%LIMIT 0' THEN
+             PERFORM pg_advisory_xact_lock_shared(1);
+           END IF;
+           RETURN 0;
+         END $$;
+         ALTER TABLE outbox ADD CHECK (schema_version > public.wait())");
+    scene.publisher_setting("constraint_exclusion", "on");
+    let walpost = scene.walpost();
+    walpost.command(init).expect(0, &[]);
+    let brake = Sql::new(scene.server.superuser(&scene.tag));
+    brake.run("SELECT pg_advisory_lock(1)");
+    (scene, walpost, brake)
+}
+
+fn migrate_during_a_read(scene: &Scene) {
+    wait_for_session(scene, "wait_event = 'advisory'");
+    scene.sql.run(DDL);
+}
+
+#[test]
+fn a_command_gives_up_after_three_tries_and_prints_the_index_on_every_version() {
+    let (scene, walpost, brake) = endless_reads(&["init"]);
+    let mut replay = walpost.spawn(&["replay", "--from-seq", "1"]);
+    (0..3).for_each(|_| migrate_during_a_read(&scene));
+    replay.expect_end(1, &["gave way three times"], 60);
+    drop(brake);
+    let log = replay.log();
+    let advice = &log[log.rfind("CREATE INDEX").expect(&log)..];
+    scene.sql.run(&advice[..=advice.find(')').unwrap()]);
+    let replayed = walpost.command(&["replay", "--dry-run", "--from-seq", "1"]);
+    assert!(!replayed.expect(0, &["3 of 3 rows"]).err.contains("index"));
+}
+
+#[test]
+fn a_guard_that_gave_way_refuses_the_resend() {
+    let (scene, walpost, _brake) = endless_reads(&["init"]);
+    let id = scene
+        .sql
+        .value("SELECT event_id FROM outbox LIMIT 1")
+        .unwrap();
+    let mut resend = walpost.spawn(&["dead-letters", "resend", "--event-id", &id]);
+    (0..3).for_each(|_| migrate_during_a_read(&scene));
+    resend.expect_end(1, &["was not resent", "gave way"], 60);
+    assert_eq!(
+        scene.sql.number("SELECT count(*) FROM walpost.dead_letter"),
+        0
+    );
+}
+
+#[test]
+fn a_backfill_doubles_its_patience_instead_of_giving_up() {
+    let (scene, walpost, brake) = endless_reads(&["init", "--include-existing"]);
+    let mut run = walpost.start();
+    for seconds in [4, 8] {
+        migrate_during_a_read(&scene);
+        run.wait_says(&format!("gives way only after {seconds} s"), 60);
+    }
+    drop(brake);
+    assert_eq!(scene.wait_records(3).len(), 3);
+}
+
+#[test]
+fn a_read_goes_on_without_the_right_to_look_for_waiters() {
+    let (_scene, walpost, brake) = endless_reads(&["init"]);
+    brake.run("REVOKE EXECUTE ON FUNCTION pg_blocking_pids FROM PUBLIC");
+    let mut replay = walpost.spawn(&[
+        "replay",
+        "--dry-run",
+        "--from-seq",
+        "1",
+        "--log-level",
+        "debug",
+    ]);
+    replay.wait_says("so it goes on", 60);
+    drop(brake);
+    replay.expect_end(0, &[], 60);
+    assert!(replay.out().contains("3 of 3 rows"), "{}", replay.out());
+}
+
+#[test]
+fn an_audit_counts_no_row_of_a_read_that_gave_way() {
+    let (scene, walpost, link) = filled(Table::WithoutIndex);
+    walpost.init();
+    let mut audit = walpost.spawn(&["audit", "--json"]);
+    wait_for_session(&scene, "query LIKE 'COPY%'");
+    scene.sql.run(DDL);
+    link.throttle(0);
+    audit.expect_end(0, &[], 60);
+    let report: serde_json::Value = audit.out().parse().unwrap();
+    assert_eq!(report["outboxes"][0]["rows"], ROWS);
+}
