@@ -7,10 +7,7 @@ use jiff::Timestamp;
 
 use self::sample::{Row, Sample};
 use crate::{
-    base::{
-        error::{Exit, Stop},
-        problem::Problem,
-    },
+    base::{error::Exit, problem::Problem},
     core::record::column_types::{INT2, INT4, INT8, TIMESTAMP, TIMESTAMPTZ},
     postgres::{
         client::quote::ident,
@@ -44,10 +41,15 @@ pub async fn check(reader: &Reader, may_read: bool) -> anyhow::Result<Vec<String
 /// Like [`check`], for a command that accepts any column: a refusal becomes a warning.
 pub async fn warnings(reader: &Reader) -> anyhow::Result<Vec<String>> {
     let doubt = match doubt(reader, true).await {
-        Err(refusal) if refusal.is::<Stop>() => Some(format!("{CONSEQUENCE}: {refusal}")),
+        Err(refusal) if is_refusal(&refusal) => Some(format!("{CONSEQUENCE}: {refusal}")),
         doubt => doubt?,
     };
     Ok(with_missing_index(reader, doubt))
+}
+
+/// Whether an error of [`doubt`] is about the column. A read that failed or gave way says nothing about it.
+pub fn is_refusal(error: &anyhow::Error) -> bool {
+    Exit::of(error) == Exit::Usage
 }
 
 fn with_missing_index(reader: &Reader, doubt: Option<String>) -> Vec<String> {

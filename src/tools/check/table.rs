@@ -402,7 +402,7 @@ impl One<'_> {
                         findings.warn(id, name, doubt, add_column.await);
                     }
                     Ok(Some(doubt)) => findings.warn(id, name, doubt, fix),
-                    Err(refusal) if refusal.is::<Stop>() => {
+                    Err(refusal) if order_by::is_refusal(&refusal) => {
                         findings.fail(id, name, Problem::of(&refusal).cause, add_column.await);
                     }
                     Err(error) => findings.fail(id, name, Problem::of(&error).cause, fix),

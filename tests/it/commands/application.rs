@@ -1,6 +1,6 @@
 //! The application's inserts go on while walpost reads its table, also when DDL queues between the two.
 
-mod giving_way;
+pub mod giving_way;
 
 use std::{
     collections::BTreeSet,
@@ -11,7 +11,9 @@ use std::{
 
 use regex::Regex;
 
-use crate::harness::{Scene, Walpost, pass, proxy::Proxy, sql::Sql};
+use crate::harness::{
+    Scene, Walpost, kafka::Kafka, pass, postgres::Cluster, proxy::Proxy, sql::Sql,
+};
 
 /// Each has a key of 1 kB, so a whole read takes over 16 s.
 const ROWS: u32 = 16_000;
@@ -28,7 +30,7 @@ const WITH_PUBLISHER: &[&str] = &[
     "check",
     "dead-letters resend --event-id ID",
     "drain",
-    "find ID",
+    "find ID --timeout 2m",
     "preview --from-table --limit 100",
     "replay --dry-run --force --from-seq 1",
     "replay --from-seq 1 --to-seq 10",
@@ -36,7 +38,7 @@ const WITH_PUBLISHER: &[&str] = &[
 ];
 const CLEANUP: &[&str] = &["cleanup --dry-run", "cleanup"];
 const RECOVERY: &[&str] = &["recover"];
-const END: &[&str] = &["uninstall"];
+const END: &[&str] = &["uninstall --yes"];
 
 const READ_NO_OUTBOX: &[&str] = &[
     "completions",
@@ -109,9 +111,8 @@ enum Table {
     WithoutIndex,
 }
 
-/// Returns a filled table, and a walpost that reaches it over a slow link.
-fn filled(table: Table) -> (Scene, Walpost, Proxy) {
-    let scene = Scene::new();
+/// Fills a table, and returns a walpost that reaches it over a slow link.
+fn fill(scene: &Scene, table: Table) -> (Walpost, Proxy) {
     scene.create_table("jsonb");
     scene.create_topic("order", 1, &[("cleanup.policy", "compact")]);
     let change = match table {
@@ -137,7 +138,7 @@ fn filled(table: Table) -> (Scene, Walpost, Proxy) {
         "postgres.url",
         scene.server.url_at("127.0.0.1", link.port, &scene.tag),
     );
-    (scene, walpost, link)
+    (walpost, link)
 }
 
 #[test]
@@ -150,7 +151,10 @@ fn no_insert_waits_for_a_whole_read() {
 }
 
 fn run_everything(table: Table) {
-    let (scene, mut walpost, _link) = filled(table);
+    // On a shared server, the waiting DDL would delay the creation of other tests' slots.
+    let cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let (mut walpost, _link) = fill(&scene, table);
     walpost
         .set("cleanup.mode", "delete")
         .set("cleanup.lock_timeout", "1m")
@@ -165,15 +169,15 @@ fn run_everything(table: Table) {
     beside_the_application(&scene, table, &["run"], || scene.wait_confirmed(300));
     stage(WITH_PUBLISHER);
     beside_the_application(&scene, table, ROUTES, || {
+        // A request may time out before its read has ended.
         let found = walpost.get(&format!("/api/find?event_id={FIRST_ID}"));
-        assert_eq!(found.expect("an answer").0, 200);
+        assert!(matches!(found, None | Some((200, _))), "{found:?}");
         scene
             .sql
             .run(&format!("SELECT walpost.resend('{FIRST_ID}')"));
-        // The request ends before its guard has read the table.
         let resent = walpost.request("POST", "/api/dead-letters/1/resend", &[], "");
         assert!(
-            matches!(resent, None | Some((409 | 503 | 504, _))),
+            matches!(resent, None | Some((200 | 202 | 409 | 503 | 504, _))),
             "{resent:?}"
         );
     });

@@ -377,6 +377,7 @@ fn what_is_wrong_with_the_table_is_named_with_what_mends_it() {
         "permission denied",
         "GRANT SELECT",
     );
+    sql.run("ALTER TABLE outbox ALTER event_id SET DEFAULT gen_random_uuid()");
     walpost.set("outbox.order_by", "event_id");
     let found = check(&walpost, 0);
     let doubt = message(&found, "table.order_by", "public.outbox");

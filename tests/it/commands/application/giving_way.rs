@@ -1,38 +1,47 @@
 //! A read that cannot be divided ends for a session that waits, and is never taken for an answer.
 
-use super::{ROWS, Table, filled};
+use super::{ROWS, Table, fill};
 use crate::harness::{Scene, Walpost, sql::Sql, until};
 
 const DDL: &str = "ALTER TABLE outbox ALTER schema_version SET DEFAULT 1";
 
-fn wait_for_session(scene: &Scene, condition: &str) {
+pub fn wait_for_session(scene: &Scene, condition: &str) {
     let sessions = format!(
         "SELECT 1 FROM pg_stat_activity WHERE datname = current_database() AND {condition} LIMIT 1"
     );
     until(condition, 60, || scene.sql.value(&sessions));
 }
 
-/// Three events in a table without an index on `order_by`. Each read of it lasts until the returned session ends, because the
-/// planner evaluates the constant part of a constraint.
+/// Makes the reads whose `current_query()` meets `condition` last until the returned session ends. The planner evaluates the
+/// constant part of a constraint.
+pub fn hold_reads(scene: &Scene, condition: &str) -> Sql {
+    scene.sql.run(&format!(
+        "CREATE FUNCTION public.wait() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
+           IF current_setting('transaction_read_only')::bool AND current_query() {condition} THEN
+             PERFORM pg_advisory_xact_lock_shared(1);
+           END IF;
+           RETURN 0;
+         END $$;
+         ALTER TABLE outbox ADD CHECK (schema_version > public.wait())"
+    ));
+    scene.publisher_setting("constraint_exclusion", "on");
+    let brake = Sql::new(scene.server.superuser(&scene.tag));
+    brake.run("SELECT pg_advisory_lock(1)");
+    brake
+}
+
+/// Three events in a table without an index on `order_by`, and the session that holds its reads.
 fn endless_reads(init: &[&str]) -> (Scene, Walpost, Sql) {
     let scene = Scene::new();
     scene.create_table("jsonb");
     scene.create_topic("order", 1, &[]);
     scene.insert("a", 3);
-    scene.sql.run(
-        "ALTER TABLE outbox DROP CONSTRAINT outbox_pkey;
-         CREATE FUNCTION public.wait() RETURNS int IMMUTABLE LANGUAGE plpgsql AS $$ BEGIN
-           IF current_setting('transaction_read_only')::bool AND current_query() NOT LIKE '%LIMIT 0' THEN
-             PERFORM pg_advisory_xact_lock_shared(1);
-           END IF;
-           RETURN 0;
-         END $$;
-         ALTER TABLE outbox ADD CHECK (schema_version > public.wait())");
-    scene.publisher_setting("constraint_exclusion", "on");
+    scene
+        .sql
+        .run("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey");
     let walpost = scene.walpost();
     walpost.command(init).expect(0, &[]);
-    let brake = Sql::new(scene.server.superuser(&scene.tag));
-    brake.run("SELECT pg_advisory_lock(1)");
+    let brake = hold_reads(&scene, "NOT LIKE '%LIMIT 0'");
     (scene, walpost, brake)
 }
 
@@ -103,7 +112,8 @@ fn a_read_goes_on_without_the_right_to_look_for_waiters() {
 
 #[test]
 fn an_audit_counts_no_row_of_a_read_that_gave_way() {
-    let (scene, walpost, link) = filled(Table::WithoutIndex);
+    let scene = Scene::new();
+    let (walpost, link) = fill(&scene, Table::WithoutIndex);
     walpost.init();
     let mut audit = walpost.spawn(&["audit", "--json"]);
     wait_for_session(&scene, "query LIKE 'COPY%'");

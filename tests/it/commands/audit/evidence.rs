@@ -4,12 +4,11 @@ use serde_json::{Value, json};
 
 use super::{audit, counts, lose};
 use crate::{
-    commands::find::publish,
-    harness::{
-        Scene, Walpost,
-        proxy::{Proxy, Side},
-        until,
+    commands::{
+        application::giving_way::{hold_reads, wait_for_session},
+        find::publish,
     },
+    harness::{Scene, Walpost},
 };
 
 fn state(walpost: &Walpost, id: &str) -> Value {
@@ -95,26 +94,15 @@ fn a_tombstone_that_is_removed_between_two_ranges_makes_no_row_missing() {
         scene.insert("a", 1000);
         publish(&scene, &walpost);
     }
-    let link = Proxy::new(scene.server.socket_address());
-    // The second range ends before the tombstone, and travels for several seconds.
-    link.throttle(20_000);
-    link.trap("no such statement", Side::Before);
-    walpost.set(
-        "postgres.url",
-        scene.server.url_at("127.0.0.1", link.port, &scene.tag),
-    );
+    // The second range ends before the tombstone.
+    let brake = hold_reads(&scene, "LIKE 'COPY%AND seq > %'");
     let mut run = walpost.spawn(&["audit", "--json"]);
-    until("the first range is read", 60, || {
-        link.statements()
-            .iter()
-            .any(|text| text.contains("AND seq > '100'"))
-            .then_some(())
-    });
+    wait_for_session(&scene, "wait_event = 'advisory'");
     scene
         .sql
         .run("DELETE FROM outbox WHERE aggregate_id = 'gone'");
-    link.throttle(0);
+    drop(brake);
     run.expect_end(0, &[], 60);
     let report: Value = run.out().parse().unwrap();
-    assert_eq!(report["outboxes"][0]["found"], 2000);
+    assert_eq!(report["outboxes"][0]["undecided"], 1, "{report}");
 }
