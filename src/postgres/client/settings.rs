@@ -55,10 +55,11 @@ pub const PUBLISHER_STREAM: &str =
     "SELECT pg_catalog.set_config(name, '60s', false) FROM pg_catalog.pg_settings
     WHERE name = 'wal_sender_timeout' AND setting = '0' AND source <> 'client'";
 
-/// For the reader of an outbox table. On a slow link, a transaction is idle while its statement
-/// travels. The bytes of an SQL_ASCII database are taken as they are, as in the stream.
+/// For the reader of an outbox table. A suspended command must lose its lock, but on a slow link a
+/// transaction is idle while its statement travels.
+/// The bytes of an SQL_ASCII database are taken as they are, as in the stream.
 pub const READER: &str =
-    "SELECT pg_catalog.set_config('idle_in_transaction_session_timeout', '0', false),
+    "SELECT pg_catalog.set_config('idle_in_transaction_session_timeout', '10s', false),
     CASE WHEN pg_catalog.current_setting('server_encoding') = 'SQL_ASCII'
       THEN pg_catalog.set_config('client_encoding', 'SQL_ASCII', false) END";
 

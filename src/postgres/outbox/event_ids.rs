@@ -17,14 +17,16 @@ use crate::{
             error::explain,
             quote::{ident, literal},
         },
-        outbox::{column, reader::Reader},
+        outbox::{
+            column,
+            read::{self, Direction, SAMPLE_ROWS},
+            reader::Reader,
+        },
     },
 };
 
 /// A sequence that may have gone back skips this many numbers, or a tenth of those that are left.
 const JUMP: i64 = 1_000_000_000;
-
-const SAMPLE_ROWS: u32 = 1000;
 
 /// Texts that end in a uuid, or in a long token that is not a number, such as a ULID.
 const GLOBAL_TEXT: &str = "([0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}|(?![0-9]+$)[0-9a-z]{20,})$";
@@ -84,14 +86,15 @@ async fn sample_ids(
     let as_text =
         |column: &&str| format!("{}::text COLLATE \"C\"", reader.table().value("", column));
     let (id, source) = (as_text(&column), reader.table().source());
-    let events = reader.table().events(&format!("{id} IS NOT NULL"));
     let key: Vec<_> = of_topic.iter().chain([&column]).map(as_text).collect();
-    let text = format!(
+    let statement = |events: &str| {
+        format!(
         "SELECT pg_catalog.count(DISTINCT key) < pg_catalog.count(*), coalesce(pg_catalog.bool_and(id ~* '{GLOBAL_TEXT}'), false)
-         FROM (SELECT {id}, ARRAY[{}] FROM {source} WHERE {events} LIMIT {SAMPLE_ROWS}) AS r (id, key)",
+         FROM (SELECT {id}, ARRAY[{}] FROM {source} WHERE {id} IS NOT NULL AND {events} LIMIT {SAMPLE_ROWS}) AS r (id, key)",
         key.join(", ")
-    );
-    let row = reader.read_one(&text).await?;
+    )
+    };
+    let row = &read::sample(reader, "true", Direction::Up, statement).await?[0];
     Ok((row.try_get(0)?, row.try_get(1)?))
 }
 

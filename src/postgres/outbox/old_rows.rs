@@ -7,6 +7,7 @@ use jiff::Timestamp;
 use tokio_postgres::{Row, types::Type};
 
 use super::{
+    read::{self, Direction},
     reader::Reader,
     rewritten::{exists, is_at_most},
     sequence_gaps::OF_COLUMN,
@@ -111,13 +112,14 @@ pub async fn first_time_after(reader: &Reader, slot: &str) -> anyhow::Result<Opt
     for row in query(reader, slot, &bounds).await? {
         is_later += &format!(" AND {n} > {}", literal(row.try_get(0)?));
     }
-    let text = format!(
-        "SELECT pg_catalog.count(*) = 0, pg_catalog.to_json(pg_catalog.min(t)) #>> '{{}}'
-         FROM (SELECT {n}, {time} FROM {} WHERE {} ORDER BY 1 LIMIT 1) r (n, t)",
-        table.source(),
-        table.events(&is_later),
-    );
-    let row = reader.read_one(&text).await?;
+    let statement = |events: &str| {
+        format!(
+            "SELECT pg_catalog.count(*) = 0, pg_catalog.to_json(pg_catalog.min(t)) #>> '{{}}'
+         FROM (SELECT {n}, {time} FROM {} WHERE {events} ORDER BY 1 LIMIT 1) r (n, t)",
+            table.source(),
+        )
+    };
+    let row = &read::sample(reader, &is_later, Direction::Up, statement).await?[0];
     let (is_empty, time): (bool, Option<&str>) = (row.try_get(0)?, row.try_get(1)?);
     let time = time.and_then(|time| time.parse().ok());
     Ok(time.or(is_empty.then_some(Timestamp::MAX)))

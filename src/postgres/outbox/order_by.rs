@@ -13,6 +13,7 @@ use crate::{
         client::quote::ident,
         outbox::{
             column::{self, Sequence},
+            read::{self, Direction, SAMPLE_ROWS},
             reader::Reader,
             table::{DATE, Order},
         },
@@ -28,8 +29,6 @@ const UUID: u32 = MAY_HOLD_UUIDS[0];
 
 /// Equal values of these types have equal texts, so ties can be recognised without the server.
 const CANONICAL: [u32; 6] = [INT2, INT4, INT8, DATE, TIMESTAMP, TIMESTAMPTZ];
-
-const SAMPLE_ROWS: usize = 1000;
 
 const CONSEQUENCE: &str = "rows that are read from the table can be published out of order";
 
@@ -152,14 +151,15 @@ async fn has_nulls(reader: &Reader) -> anyhow::Result<bool> {
         Order::Indexed => "ORDER BY 1 DESC",
         Order::None | Order::There => "",
     };
-    let text = format!(
-        "SELECT pg_catalog.count(n) < pg_catalog.count(*) AS has_nulls
-         FROM (SELECT {} FROM {} WHERE {} {order} LIMIT {SAMPLE_ROWS}) r (n)",
-        reader.order_by().quoted(),
-        reader.table().source(),
-        reader.table().events("true"),
-    );
-    Ok(reader.read_one(&text).await?.try_get("has_nulls")?)
+    let statement = |events: &str| {
+        format!(
+            "SELECT pg_catalog.count(n) < pg_catalog.count(*) AS has_nulls
+         FROM (SELECT {} FROM {} WHERE {events} {order} LIMIT {SAMPLE_ROWS}) r (n)",
+            reader.order_by().quoted(),
+            reader.table().source(),
+        )
+    };
+    Ok(read::sample(reader, "true", Direction::Down, statement).await?[0].try_get("has_nulls")?)
 }
 
 fn has_collation(reader: &Reader) -> bool {
@@ -188,20 +188,21 @@ async fn take_sample(reader: &Reader, n: &str) -> anyhow::Result<Sample> {
 
 async fn sample_rows(reader: &Reader, n: &str, order: &str) -> anyhow::Result<Vec<Row>> {
     let source = reader.table().source();
-    let events = reader.table().events(&format!("{n} IS NOT NULL"));
     let time = reader.table().time_column.as_deref();
     // A column is no witness of its own order.
     let time = time.filter(|column| ident(column) != n);
     let time = time.and_then(|column| reader.table().time(column).ok());
-    let text = format!(
+    let statement = |events: &str| {
+        format!(
         "SELECT part, (place::text::point)[0]::int8, pg_catalog.dense_rank() OVER (ORDER BY n), writer, pg_catalog.dense_rank() OVER (ORDER BY at),
            CASE WHEN n::text COLLATE \"C\" ~ '^[ -~]{{1,64}}$' THEN n::text END
-         FROM (SELECT {n}, tableoid, ctid, {}, {} FROM {source} WHERE {events} {order} LIMIT {SAMPLE_ROWS}) AS r (n, part, place, writer, at)
+         FROM (SELECT {n}, tableoid, ctid, {}, {} FROM {source} WHERE {events} AND {n} IS NOT NULL {order} LIMIT {SAMPLE_ROWS}) AS r (n, part, place, writer, at)
          ORDER BY r.part, r.place",
         horizon::writer("xmin"),
         time.as_deref().unwrap_or("0"),
-    );
-    let rows = reader.query("", &text).await?;
+    )
+    };
+    let rows = read::sample(reader, "true", Direction::Down, statement).await?;
     let row = |row: &tokio_postgres::Row| {
         Ok(Row {
             page: (row.try_get(0)?, row.try_get(1)?),

@@ -19,12 +19,14 @@
 //! the rows that it got, and begins again. After the third time it gives up, and prints the index.
 
 mod give_way;
+mod sample;
 mod size;
 mod transaction;
 mod walk;
 
 pub use self::{
     give_way::Patience,
+    sample::{SAMPLE_ROWS, sample},
     size::RangeSize,
     transaction::{ReadError, TableAccess, Transaction},
     walk::{BY_INDEX, Direction, RangeEnd, SCANNED_ROWS, Scope, Walk, edge},

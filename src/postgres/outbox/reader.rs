@@ -246,6 +246,9 @@ impl Reader {
             (Some(searched), _) => fixes::create_index(&self.table, searched),
             (None, Order::There) => fixes::add_index(&self.table),
             (None, Order::None) => "set `outbox.order_by` to a column with an index".into(),
+            (None, Order::Indexed) if !self.order_by().is_unique => {
+                "set `outbox.order_by` to a column without equal values, such as an identity".into()
+            }
             (None, Order::Indexed) => return Err(stop.into()),
         };
         Err(stop.with_fix(", or ", fix).into())

@@ -12,7 +12,7 @@ use crate::postgres::{
     outbox::{
         column::{self, Sequence},
         old_rows,
-        read::{ReadError, Scope, Walk},
+        read::{self, Direction, ReadError, Scope, Walk},
         reader::Reader,
         sequence_gaps::removed_to,
     },
@@ -24,7 +24,7 @@ use crate::postgres::{
 
 /// An application may take a number well before it inserts the row, and may backdate an event.
 /// Repeating up to this many published rows is cheaper than a question.
-const TOLERATED_ROWS: i64 = 1000;
+const TOLERATED_ROWS: i64 = read::SAMPLE_ROWS as i64;
 
 /// More than the offset of any time zone, which a column without one hides.
 const TOLERATED_AGE: SignedDuration = SignedDuration::from_hours(24);
@@ -166,12 +166,14 @@ async fn begins_old_events(
         reader.table().source(),
         literal(value),
     );
-    let events = reader.table().events(&format!("{n} >= {value}"));
-    let text = format!(
+    let statement = |events: &str| {
+        format!(
         "SELECT pg_catalog.count(*) FILTER (WHERE NOT is_new) = {TOLERATED_ROWS}
          FROM (SELECT {n}, {is_new} FROM {source} WHERE {events} ORDER BY 1 LIMIT {TOLERATED_ROWS}) AS r (n, is_new)"
-    );
-    Ok(reader.read_one(&text).await?.try_get(0)?)
+    )
+    };
+    let rows = read::sample(reader, &format!("{n} >= {value}"), Direction::Up, statement).await?;
+    Ok(rows[0].try_get(0)?)
 }
 
 /// Whether the sequence is below a number that it had reached, as after `RESTART IDENTITY`.

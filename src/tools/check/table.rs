@@ -405,6 +405,16 @@ impl One<'_> {
                     Err(refusal) if order_by::is_refusal(&refusal) => {
                         findings.fail(id, name, Problem::of(&refusal).cause, add_column.await);
                     }
+                    Err(error) if reader.has_given_way() => {
+                        let message =
+                            format!("table {name}: column {column} was not checked: {error:#}");
+                        findings.warn(
+                            id,
+                            name,
+                            message,
+                            "run the check again once the table's DDL has ended",
+                        );
+                    }
                     Err(error) => findings.fail(id, name, Problem::of(&error).cause, fix),
                 }
             }

@@ -1,5 +1,7 @@
 //! A read that cannot be divided ends for a session that waits, and is never taken for an answer.
 
+use rustix::process::Signal;
+
 use super::{ROWS, Table, fill};
 use crate::harness::{Scene, Walpost, sql::Sql, until};
 
@@ -122,4 +124,32 @@ fn an_audit_counts_no_row_of_a_read_that_gave_way() {
     audit.expect_end(0, &[], 60);
     let report: serde_json::Value = audit.out().parse().unwrap();
     assert_eq!(report["outboxes"][0]["rows"], ROWS);
+}
+
+#[test]
+fn a_sample_that_gave_way_is_found_in_ranges() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.insert("a", 3);
+    let _brake = hold_reads(
+        &scene,
+        "LIKE '%dense_rank%' AND current_query() NOT LIKE '%seq IN (%'",
+    );
+    let mut replay = walpost.spawn(&["replay", "--dry-run", "--from-seq", "1"]);
+    migrate_during_a_read(&scene);
+    replay.expect_end(0, &[], 60);
+    assert!(replay.out().contains("3 of 3 rows"), "{}", replay.out());
+}
+
+#[test]
+fn a_suspended_command_loses_its_lock() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let brake = hold_reads(&scene, "LIKE 'COPY%'");
+    let mut preview = walpost.spawn(&["preview", "--from-table"]);
+    wait_for_session(&scene, "wait_event = 'advisory'");
+    preview.signal(Signal::STOP);
+    drop(brake);
+    scene.sql.run(&format!("SET lock_timeout = '50s'; {DDL}"));
+    assert!(preview.alive());
 }
