@@ -95,7 +95,7 @@ pub struct Consumer {
     /// Events a second that a process gives the handler, at most. 0: no limit.
     #[serde(default, deserialize_with = "units::rate")]
     pub rate_limit: u32,
-    /// Connections to PostgreSQL.
+    /// The most connections to PostgreSQL that apply one topic's events.
     #[serde(default = "workers")]
     pub workers: usize,
     /// How long the ids of events are remembered.
@@ -144,7 +144,7 @@ pub enum Method {
 /// Keys under way in a partition, where nothing else is said.
 pub const CONCURRENCY: usize = 16;
 
-/// Topics of one consumer, at most. Each has a Kafka client and connections to PostgreSQL.
+/// Topics of one consumer, at most. Each has a Kafka client.
 pub const MOST_TOPICS: usize = 50;
 
 /// Stands between a consumer's name and one of its topics. No topic's name has it.

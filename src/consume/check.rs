@@ -3,6 +3,7 @@
 //!
 //! `Findings::judge` adds a failure for an error, or else a pass with the given text and returns the value.
 
+mod connections;
 mod group;
 pub mod prerequisites;
 pub mod privileges;
@@ -38,6 +39,9 @@ pub async fn check(
     ask_process: impl AsyncFn(&str) -> Option<serde_json::Value>,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
+    if let Some(client) = client.filter(|_| !config.consumer.is_empty()) {
+        connections::check(config, client, &info.user, findings).await;
+    }
     for (consumer, handler) in consumers(config, findings).await? {
         let name = &consumer.name;
         let mut is_database_ready = false;

@@ -44,7 +44,7 @@ pub struct Consumer {
     pub calls: CallStats,
     /// The limit for one statement.
     pub timeout: Duration,
-    /// The most connections for transactions.
+    /// The most connections for this topic's transactions.
     pub workers: usize,
     /// How long the inbox keeps an event's id.
     pub keep: Duration,

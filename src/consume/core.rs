@@ -25,6 +25,7 @@
 //! | With `version_gaps = "hold"`, an event waits for the version before its own | [`VersionGuard`] |
 //! | Only the first open dead letter of a key is retried, under a row lock | [`PartitionStore::lock_due_letters`] |
 //! | The next ones join it, up to one that waits for its time or an operator | [`PartitionStore::lock_followers`] |
+//! | Over HTTP, the transaction that resolves one locks the next | [`LookupStore::resolve_and_lock_successors`] |
 //! | A transient failure makes a dead letter only if other events succeed or fail permanently, or after `retry_limit` | `blame.rs` |
 
 mod applier;

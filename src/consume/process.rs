@@ -7,7 +7,7 @@ mod maintenance;
 pub mod running;
 mod supervisor;
 
-use std::{sync::Arc, time::Duration};
+use std::{collections::BTreeMap, sync::Arc, time::Duration};
 
 use anyhow::Context as _;
 use tokio::{
@@ -27,7 +27,7 @@ use super::{
     source::{self, topic_set::TopicSet},
     worker::{
         budget::ReadBudget,
-        runtime::{ConsumerRuntime, ProcessResources},
+        runtime::{ConsumerRuntime, ProcessResources, SectionConnections},
     },
 };
 use crate::{
@@ -49,6 +49,8 @@ const SEARCH_AGAIN: Duration = Duration::from_secs(5);
 pub struct ConsumerProcess {
     resources: Arc<ProcessResources>,
     running: Arc<RunningConsumers>,
+    /// By the name of the `[[consumer]]`.
+    sections: BTreeMap<String, Arc<SectionConnections>>,
     /// Listed as running, and not started yet.
     waiting: Vec<ConsumerSupervisor>,
     /// The sections with a `topic_pattern`, whose topics are searched for while the process runs.
@@ -79,6 +81,7 @@ impl ConsumerProcess {
         let sets = names.iter().map(|name| TopicSet::named(config, *name));
         let mut sets = sets.collect::<Result<Vec<_>, _>>()?;
         TopicSet::share_connections(&mut sets, config)?;
+        let templates = Vec::from_iter(sets.iter().map(|it| it.template().clone()));
         for (name, topics) in names.into_iter().zip(sets) {
             source::check_credentials(config, topics.template())?;
             // The flag gives up events, so it must name exactly one topic. `one_topic` fails otherwise.
@@ -106,10 +109,16 @@ impl ConsumerProcess {
                 read_budget: ReadBudget::default(),
             }),
             running: Arc::new(running),
+            sections: BTreeMap::new(),
             waiting: Vec::new(),
             patterns,
             unchecked: watch::Sender::new(()),
         };
+        for template in templates {
+            let name = template.configured_name.clone();
+            let section = SectionConnections::new(process.info(), template);
+            process.sections.insert(name, Arc::new(section));
+        }
         process.add(consumers, accept_gap);
         Ok(process)
     }
@@ -139,6 +148,9 @@ impl ConsumerProcess {
             let search = search(resources.clone(), topics, self.running(), sender.clone());
             background.spawn(search);
         }
+        for section in self.sections.values() {
+            background.spawn(section.clone().run());
+        }
         let mut tasks = JoinSet::new();
         let mut result = loop {
             self.start_waiting(&mut tasks, shutdown);
@@ -167,9 +179,12 @@ impl ConsumerProcess {
 
     fn add(&mut self, consumers: Vec<(Consumer, Handler)>, accept_gap: bool) {
         for (consumer, handler) in consumers {
-            let runtime = ConsumerRuntime::new(self.resources.clone(), consumer, handler);
             // Each search returns the known topics too.
-            if self.running.add_if_new(&runtime) {
+            if !self.running.contains(&consumer.name) {
+                let section = self.sections[&consumer.configured_name].clone();
+                let runtime =
+                    ConsumerRuntime::new(self.resources.clone(), section, consumer, handler);
+                self.running.add(&runtime);
                 let supervisor = ConsumerSupervisor::new(runtime, accept_gap, &self.unchecked);
                 self.waiting.push(supervisor);
             }

@@ -1,7 +1,7 @@
 //! The consumer's tables in schema `walpost`: positions, inbox, dead letters and versions.
 //!
-//! A worker borrows a `StoreConnection` from the pool for each transaction. All other work, such as
-//! the start and the clean-up, opens a plain connection with [`connect`].
+//! A worker borrows a `StoreConnection` from the pool for each transaction. The start, the comparisons with Kafka and
+//! the clean-up share the maintenance connection. A `[[consumer]]` has one of each for all its topics.
 //!
 //! Each statement stands whole in `sql/queries/consumer/`. Names there are qualified, because the
 //! role's `search_path` stays as it is for the handler's function.
@@ -15,11 +15,16 @@ mod event_ids;
 pub mod first_start;
 pub mod halt;
 mod inbox;
+mod lending;
+pub mod maintenance;
+pub mod poll;
 pub mod pool;
 pub mod positions;
 pub mod queue_gap;
 mod scope;
+pub mod session;
 pub mod statement;
+mod topic_cache;
 mod versions;
 
 use std::time::Duration;
@@ -50,7 +55,7 @@ pub async fn connect_with(
     consumer: &Consumer,
     settings: &str,
 ) -> Result<(Client, AbortHandle), Failure> {
-    let name = format!("walpost:consume:{}", consumer.name);
+    let name = format!("walpost:consume:{}", consumer.configured_name);
     sql::connect_to_abort(info, &name, &format!("{ISOLATION} {settings}")).await
 }
 

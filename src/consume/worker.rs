@@ -31,7 +31,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::Instrument as _;
 
 use self::{partition::PartitionWorker, reader::PartitionReader, runtime::ConsumerRuntime};
-use super::{core::BatchSummary, store::pool::ConnectionPool};
+use super::core::BatchSummary;
 use crate::base::error::Stop;
 
 const TICK: Duration = Duration::from_secs(5);
@@ -62,7 +62,6 @@ pub enum WorkerReport {
 
 pub struct WorkerSet {
     runtime: Arc<ConsumerRuntime>,
-    pool: Arc<ConnectionPool>,
     /// By partition, the token that stops a worker, and its task. Dropping the `JoinSet` aborts that task.
     workers: BTreeMap<i32, (CancellationToken, JoinSet<()>)>,
     sender: UnboundedSender<WorkerReport>,
@@ -71,11 +70,10 @@ pub struct WorkerSet {
 }
 
 impl WorkerSet {
-    pub fn new(runtime: Arc<ConsumerRuntime>, pool: Arc<ConnectionPool>) -> Self {
+    pub fn new(runtime: Arc<ConsumerRuntime>) -> Self {
         let (sender, reports) = unbounded_channel();
         WorkerSet {
             runtime,
-            pool,
             workers: BTreeMap::new(),
             sender,
             reports,
@@ -89,7 +87,6 @@ impl WorkerSet {
             partition,
             reader,
             runtime: self.runtime.clone(),
-            pool: self.pool.clone(),
             reports: self.sender.clone(),
             stop: stop.clone(),
         };

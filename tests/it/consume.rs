@@ -1,6 +1,8 @@
 //! `walpost consume`: the effect of each event happens once, in order, whatever is killed.
 
 mod budget;
+mod connections;
+mod cost;
 mod crashes;
 mod function;
 mod gaps;

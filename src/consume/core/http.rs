@@ -5,7 +5,7 @@
 //! # Invariants
 //!
 //! - At most `concurrency` requests are in flight, and at most one for each key.
-//! - Results are committed before anything new is looked up. So a lookup finds every settled event, and a
+//! - Results are stored before anything new is looked up. So a lookup finds every settled event, and a
 //!   key's next event is sent only after the result before it is durable.
 //! - The position is the first offset that is not settled. Settled records above it are in the inbox.
 //! - While the handler is down, one record at a time probes it, with growing pauses. It is *down* after
@@ -14,7 +14,7 @@
 //!
 //! A record in the `queue` is first `Queued`, then `InFlight`, then has a result, and at last is `Committed`. A
 //! transient failure makes it `Queued` again. It blocks the later records of its key until it has a result. So a step
-//! can choose those before it commits that result, as their lookup runs after the commit.
+//! can choose those before it commits that result, as their lookup sees what the commit stores.
 //!
 //! Two helpers decide about failures:
 //!
@@ -40,12 +40,12 @@ mod queue;
 mod verdict;
 
 use std::{
-    collections::HashMap,
+    collections::BTreeMap,
     time::{Duration, Instant},
 };
 
 use self::{
-    dead_letters::{LetterRetry, store_ended, store_unsendable},
+    dead_letters::{EndedRetries, LetterRetry, store_ended, store_unsendable},
     queue::{QueueEntry, RecordQueue, RecordState},
     verdict::{RequestVerdict, SentRequest},
 };
@@ -90,7 +90,7 @@ pub struct HttpApplier {
     concurrency: usize,
     queue: RecordQueue,
     /// The dead letters that were sent and whose outcomes are not committed, by id.
-    letters: HashMap<i64, LetterRetry>,
+    letters: BTreeMap<i64, LetterRetry>,
     scheduler: DeadLetterScheduler,
     /// When to poll for due dead letters. `None`: at once, because a result may have made some due.
     next_poll: Option<Instant>,
@@ -136,7 +136,7 @@ impl HttpApplier {
             settings,
             concurrency,
             queue: RecordQueue::default(),
-            letters: HashMap::new(),
+            letters: BTreeMap::new(),
             scheduler: DeadLetterScheduler::new(seed),
             next_poll: None,
             health: HandlerHealth::default(),
@@ -171,7 +171,6 @@ impl HttpApplier {
         let must_poll = self.next_poll <= Some(now);
         let room = self.room_for_letters(now);
         if self.has_uncommitted_results() {
-            let room = if must_poll { room } else { 0 };
             return self.run_transaction(store, room, now).await;
         }
         let next = self.next_lookup(now);
@@ -228,32 +227,46 @@ impl HttpApplier {
         }
         // This writes the outcomes of the dead letters whose requests have ended, and adds the applied ones to `batch`.
         // It comes before `lock_next`, because closing a dead letter makes the next one of its key due.
-        let mut outcomes = store_ended(store, &self.letters, &mut batch).await?;
+        let EndedRetries {
+            mut outcomes,
+            successors: mut due,
+            found_at,
+        } = store_ended(store, &self.letters, &mut batch, room, now).await?;
         let gaps = self.settings.version_gaps;
         batch.store_versions(store, gaps).await?;
 
-        let mut due = Vec::new();
-        if room > 0 {
-            // A dead letter waits while a request of its key is in flight. A gap letter also waits for queued
-            // records with a lower version, and for new dead letters of its key that are not stored yet.
-            let must_wait = |letter: &DueDeadLetter| {
-                let key = &letter.record.key;
-                let has_key = |it: &LetterRetry| it.key == *key && it.outcome.is_none();
-                key.is_some() && (self.queue.blocks(letter) || self.letters.values().any(has_key))
-            };
+        // A dead letter waits while a request of its key is in flight. A gap letter also waits for queued
+        // records with a lower version, and for new dead letters of its key that are not stored yet.
+        let must_wait = |letter: &DueDeadLetter| {
+            let key = &letter.record.key;
+            let has_key = |it: &LetterRetry| it.key == *key && it.outcome.is_none();
+            key.is_some() && (self.queue.blocks(letter) || self.letters.values().any(has_key))
+        };
+        due.retain(|letter| !must_wait(letter));
+        // An outcome without a successor may have made another dead letter due. A transaction without results
+        // begins only because one is due.
+        if due.len() < outcomes.len() || !self.has_uncommitted_results() {
+            self.next_poll = None;
+        }
+        if due.len() < room && self.next_poll <= Some(now) {
+            let most = room - due.len();
+            let in_flight = &Vec::from_iter(self.letters.keys().chain(found_at.keys()).copied());
             let demand = LetterDemand {
-                most: room,
-                in_flight: &Vec::from_iter(self.letters.keys().copied()),
+                most,
+                in_flight,
                 must_wait,
             };
-            let locked = self.scheduler.lock_next(store, demand, &self.health, now);
-            due = locked.await?;
+            let found = self.scheduler.lock_next(store, demand, &self.health, now);
+            let found = found.await?;
+            // The scheduler has returned fewer than were asked for, so the next poll can wait.
+            if found.len() < most {
+                self.next_poll = Some(now + POLL_EVERY);
+            }
+            // A key has one request at a time. A successor that yields stays due.
+            due.retain(|letter| found.iter().all(|it| it.record.key != letter.record.key));
+            due.extend(found);
         }
         let locked = due.len();
-        // The scheduler has returned fewer than were asked for, so the next poll can wait.
-        if locked < room {
-            self.next_poll = Some(now + POLL_EVERY);
-        }
         if locked > 0 {
             self.scheduler.count_step();
             // This removes from `due` the dead letters that are invalid or whose version forbids a request.
@@ -287,7 +300,12 @@ impl HttpApplier {
         self.ownership = Ownership { token, ..advanced };
         self.mark_committed(outcomes);
         let mut requests = self.start_records(&next, facts, now);
-        requests.extend(due.into_iter().map(|it| self.start_letter(it, now)));
+        for letter in due {
+            let found_at = found_at.get(&letter.id).copied().unwrap_or(now);
+            let retry = LetterRetry::new(&letter, self.health.begin_call(), now, found_at);
+            self.letters.insert(letter.id, retry);
+            requests.push((EventRef::DeadLetter(letter.id), letter.record));
+        }
         // This comes last, because it shifts the indexes that `next` has.
         self.queue.remove_before(position);
         Ok(HttpStep::Worked(summary, requests))
@@ -311,12 +329,6 @@ impl HttpApplier {
         self.scheduler.begin_turn();
         let room = self.room_for_records(now);
         self.queue.decide(looked_up, facts, room, &mut self.health)
-    }
-
-    fn start_letter(&mut self, letter: DueDeadLetter, now: Instant) -> (EventRef, ConsumerRecord) {
-        let retry = LetterRetry::new(&letter, self.health.begin_call(), now);
-        self.letters.insert(letter.id, retry);
-        (EventRef::DeadLetter(letter.id), letter.record)
     }
 
     fn letters_in_flight(&self) -> impl Iterator<Item = &LetterRetry> {
@@ -475,8 +487,8 @@ impl HttpApplier {
 
     fn apply_letter_verdict(&mut self, id: i64, verdict: RequestVerdict, now: Instant) {
         let letter = self.letters.get_mut(&id).expect("it is in flight");
-        self.next_poll = None;
         if !matches!(verdict, RequestVerdict::Applied) {
+            self.next_poll = None;
             self.scheduler.end_turn();
             // After a long run of failures, the scheduler takes the due dead letters from the other end.
             self.scheduler.record_failed_call(letter.began, now);

@@ -21,7 +21,7 @@
 //!
 //! - `health` decides about blame. It numbers the calls, because only an *answer* (a success or a permanent failure)
 //!   to a call that began after an event's first failure shows that the function works for others.
-//! - `sizes` shrinks the calls after failures, and lets them grow again with success.
+//! - `sizes` shrinks the calls after failures, and lets them grow until they take about a second.
 //! - `scheduler` counts the steps of the dead letters' turn, and chooses among the due ones. It keeps the history
 //!   and the pause of each that fails transiently.
 //!
@@ -150,7 +150,7 @@ impl SqlApplier {
             ownership,
             queue: VecDeque::new(),
             mode: Mode::Batch,
-            sizes: CallSizes::new(settings.batch_rows),
+            sizes: CallSizes::new(settings.batch_rows, settings.transaction),
             settings,
             health: HandlerHealth::default(),
             failures: HashMap::new(),
@@ -158,6 +158,10 @@ impl SqlApplier {
             backoff: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
             random: Random::new(seed),
         }
+    }
+
+    pub fn has_failing_letters(&self) -> bool {
+        self.scheduler.is_failing()
     }
 
     /// Runs one transaction, or only verifies the fencing token if there is no work. It is not
@@ -178,9 +182,11 @@ impl SqlApplier {
                 return Ok(SqlStep::Idle);
             }
         }
+        let began = now();
         if !store.begin(&self.ownership).await? {
             return Ok(SqlStep::Fenced);
         }
+        self.sizes.record_round_trip(now() - began);
         // RabbitMQ messages near their queue's delivery limit are stored as dead letters without a call. They go
         // before due dead letters, whose calls could be slow.
         let urgent = self.queue.iter().take_while(|it| it.must_be_stored).count();
@@ -291,10 +297,9 @@ impl SqlApplier {
         if rows > 0 {
             let call = self.health.begin_call();
             let began = now();
-            let result = store.call(&called).await?;
-            // After a quick call, one of twice the size would still end well before the timeout.
-            let is_quick = now() - began < self.settings.transaction / 4;
-            self.sizes.adapt_to_record_call(rows, &result, is_quick);
+            let result = store.call_or_abort(&called).await?;
+            self.sizes
+                .adapt_to_record_call(rows, &result, now() - began);
             if result != CallResult::Applied {
                 let last = records[records.len() - 1].offset;
                 return Ok(Attempt::Retry(Mode::OneByOne { last }));
@@ -500,7 +505,8 @@ impl SqlApplier {
             let began = now();
             let result = store.call(&records).await?;
             // If a call for several fails, they all stay on the page, and this makes the next call smaller.
-            self.sizes.adapt_to_letter_call(rows, &result);
+            self.sizes
+                .adapt_to_letter_call(rows, &result, now() - began);
             // The locks of this transaction may be the cause of a deadlock.
             let must_commit = result.error_code() == Some(DEADLOCK);
             if result == CallResult::Applied {

@@ -284,6 +284,14 @@ pub trait PartitionStore {
 pub trait FunctionStore: PartitionStore {
     /// Calls the function for these records, in order. If one fails, none has an effect.
     async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, Self::Error>;
+
+    /// Does the same more cheaply, as the transaction's only call. After a failure it can only be rolled back.
+    async fn call_or_abort(
+        &mut self,
+        records: &[&ConsumerRecord],
+    ) -> Result<CallResult, Self::Error> {
+        self.call(records).await
+    }
 }
 
 /// The store of handler `http`, whose effects happen between two transactions.
@@ -296,6 +304,13 @@ pub trait LookupStore: PartitionStore {
         records: &[&ConsumerRecord],
         gaps: VersionGaps,
     ) -> Result<Option<InboxFacts>, Self::Error>;
+
+    /// Resolves these dead letters as `store_outcomes` does. If the next open one of an aggregate is held, and has the
+    /// same partition and scope, this locks it, makes it `replaying`, and returns it with its predecessor's id.
+    async fn resolve_and_lock_successors(
+        &mut self,
+        ids: &[i64],
+    ) -> Result<Vec<(i64, DueDeadLetter)>, Self::Error>;
 
     /// Begins a transaction without waiting for the token's comparison. So it must have no effect outside
     /// the database, and only [`LookupStore::commit_and_look_up`] may commit it.

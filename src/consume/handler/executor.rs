@@ -55,6 +55,12 @@ impl PartitionExecutor {
         matches!(self, Self::Http(http) if http.applier.is_failing())
     }
 
+    /// Whether a dead letter waits for another try, so that steps must go on although no record waits.
+    pub fn is_retrying(&self) -> bool {
+        self.is_failing()
+            || matches!(self, Self::Function(applier) if applier.has_failing_letters())
+    }
+
     /// Runs at most one transaction.
     pub async fn step(&mut self, store: &mut StoreConnection) -> Result<StepResult, StoreError> {
         match self {

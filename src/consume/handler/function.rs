@@ -1,10 +1,11 @@
 //! Handler `sql`: calls the user's function with one `walpost.event` for each record, inside the
-//! partition's transaction. A savepoint surrounds each call, so a failure leaves no effect and the
-//! transaction can go on. The SQLSTATE decides whether a failure is transient or permanent.
+//! partition's transaction. The SQLSTATE decides whether a failure is transient or permanent.
+//!
+//! The call and its check of constraints run with the role's planner settings, and walpost's statements with their own.
 
 use std::{borrow::Cow, time::Instant};
 
-use futures_util::future::join3;
+use futures_util::future::join4;
 use serde_json::{Map, Value};
 use tokio_postgres::error::{Severity, SqlState};
 
@@ -27,26 +28,50 @@ use crate::{
 
 impl FunctionStore for StoreConnection {
     async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, StoreError> {
-        let consumer = self.client().consumer();
-        let began = Instant::now();
-        let spans = Vec::from_iter(records.iter().filter_map(|it| consumer.begin_span(it)));
-        let result = call_in_savepoint(self, records).await;
-        // The metrics record each call's duration, and count those that must be made again.
-        let needs_retry = matches!(result, Ok(CallResult::Transient(_)) | Err(_));
-        consumer.calls.record(began, needs_retry);
-        // Any event of a rejected batch may be the cause, so its spans are dropped. The applier repeats the
-        // events in smaller calls, which get spans of their own.
-        if records.len() == 1 || !matches!(result, Ok(CallResult::Permanent(_))) {
-            let code = (result.as_ref()).map_or(Some("no_answer"), CallResult::error_code);
-            spans.into_iter().for_each(|span| span.end(code));
-        }
-        result
+        call_and_record(self, records, OnFailure::UndoCall).await
+    }
+
+    async fn call_or_abort(
+        &mut self,
+        records: &[&ConsumerRecord],
+    ) -> Result<CallResult, StoreError> {
+        call_and_record(self, records, OnFailure::AbortTransaction).await
     }
 }
 
-async fn call_in_savepoint(
+#[derive(Clone, Copy, PartialEq)]
+enum OnFailure {
+    /// A savepoint surrounds the call, so the transaction can go on. That costs a transaction id.
+    UndoCall,
+    AbortTransaction,
+}
+
+/// Calls the function, and records metrics and spans.
+async fn call_and_record(
     store: &StoreConnection,
     records: &[&ConsumerRecord],
+    on_failure: OnFailure,
+) -> Result<CallResult, StoreError> {
+    let consumer = store.client().consumer();
+    let began = Instant::now();
+    let spans = Vec::from_iter(records.iter().filter_map(|it| consumer.begin_span(it)));
+    let result = call_function(store, records, on_failure).await;
+    // The metrics record each call's duration, and count those that must be made again.
+    let needs_retry = matches!(result, Ok(CallResult::Transient(_)) | Err(_));
+    consumer.calls.record(began, needs_retry);
+    // Any event of a rejected batch may be the cause, so its spans are dropped. The applier repeats the
+    // events in smaller calls, which get spans of their own.
+    if records.len() == 1 || !matches!(result, Ok(CallResult::Permanent(_))) {
+        let code = (result.as_ref()).map_or(Some("no_answer"), CallResult::error_code);
+        spans.into_iter().for_each(|span| span.end(code));
+    }
+    result
+}
+
+async fn call_function(
+    store: &StoreConnection,
+    records: &[&ConsumerRecord],
+    on_failure: OnFailure,
 ) -> Result<CallResult, StoreError> {
     let client = store.client();
     let function = client.consumer().function.as_ref().expect("handler sql");
@@ -72,19 +97,33 @@ async fn call_in_savepoint(
         parameter(&partitions),
         parameter(&offsets),
     ];
-    // The three statements share a round trip. The last checks deferred constraints now, because at the commit
-    // their error would not show which call caused it. It also releases the savepoint.
     let raw = client.raw();
-    let pipeline = join3(
-        raw.batch_execute("SAVEPOINT walpost"),
-        raw.query_typed(&text, &parameters),
-        raw.batch_execute(sql_file!("consumer/function/check_constraints")),
+    let save = async {
+        match on_failure {
+            OnFailure::UndoCall => raw.client().batch_execute("SAVEPOINT walpost").await,
+            OnFailure::AbortTransaction => Ok(()),
+        }
+    };
+    // Deferred constraints are checked now, because at the commit their error would not show which call caused it.
+    let check = match on_failure {
+        OnFailure::UndoCall => sql_file!("consumer/function/check_constraints"),
+        OnFailure::AbortTransaction => "SET CONSTRAINTS ALL IMMEDIATE",
+    };
+    let is_local = true;
+    let planner = statement!("set_planner", is_local);
+    // The statements share a round trip.
+    let pipeline = join4(
+        save,
+        raw.send(&text, &parameters),
+        raw.client().batch_execute(check),
+        raw.send(planner.text, planner.parameters),
     );
     // Both the function and its deferred constraints may take up to `consumer.timeout`.
     let slow_statements = 2;
-    let (saved, called, checked) = client.with_deadline(slow_statements, pipeline).await?;
+    let (saved, called, checked, set) = client.with_deadline(slow_statements, pipeline).await?;
     saved?;
     let Err(error) = called.and(checked) else {
+        set?;
         return Ok(CallResult::Applied);
     };
     let Some(mut result) = result_of(&error) else {
@@ -93,6 +132,9 @@ async fn call_in_savepoint(
     if error.code() == Some(&SqlState::T_R_DEADLOCK_DETECTED) {
         // This makes the partitions take turns for a while.
         store.record_deadlock();
+    }
+    if on_failure == OnFailure::AbortTransaction {
+        return Ok(result);
     }
     // A data exception (class 22) or an exceeded limit (54) may come from converting the value to `jsonb`,
     // before the function was called.
@@ -113,7 +155,7 @@ async fn is_no_jsonb(client: &PipelinedClient, value: Option<&[u8]>) -> Result<b
     // The failed call has aborted the transaction, which accepts no query before this.
     client.run("ROLLBACK TO SAVEPOINT walpost").await?;
     let convert = statement!("function/convert_value", value);
-    let converted = client.raw().query_typed(convert.text, convert.parameters);
+    let converted = client.raw().send(convert.text, convert.parameters);
     let slow_statements = 1;
     let error = client
         .with_deadline(slow_statements, converted)

@@ -1,14 +1,10 @@
 //! A consumer's background task. It counts the dead letters for the metrics and for
-//! `dead_letters.max_held_rows`, measures the inbox, and less often removes expired rows. It has a
-//! connection of its own.
+//! `dead_letters.max_held_rows`, measures the inbox, and less often removes expired rows.
 
-use std::{
-    sync::Arc,
-    time::{Duration, Instant},
-};
+use std::{sync::Arc, time::Duration};
 
+use futures_util::future::join;
 use tokio::time::{sleep, timeout};
-use tokio_postgres::Client;
 use tracing::{info, warn};
 
 use crate::{
@@ -25,34 +21,39 @@ pub async fn run(runtime: Arc<ConsumerRuntime>) {
     let consumer = &runtime.consumer;
     // Ids expire after `keep`, and versions after `keep_versions`. A clean-up runs at least four times in that time.
     let every = CLEAN_EVERY.min(consumer.keep.min(consumer.keep_versions) / 4);
-    let mut cleaned_at = Instant::now();
-    let mut count_error = String::new();
-    let mut clean_error = String::new();
-    loop {
-        let error = match runtime.connect().await {
-            Err(failure) => failure.into(),
-            Ok(client) => loop {
-                if let Err(error) = count(&runtime, &client).await {
-                    break error;
+    let counts = async {
+        let mut last_error = String::new();
+        loop {
+            let what = "count dead letters or clean up the inbox";
+            let pause = match count(&runtime).await {
+                Ok(()) => {
+                    last_error.clear();
+                    COUNT_EVERY.min(every)
                 }
-                count_error.clear();
-                if cleaned_at.elapsed() >= every {
-                    cleaned_at = Instant::now();
-                    match clean_up(&runtime, &client).await {
-                        Ok(()) => clean_error.clear(),
-                        Err(error) => warn_once(&mut clean_error, "clean up the inbox", &error),
-                    }
+                Err(error) => {
+                    runtime.section.maintenance.close_if_silent(&error);
+                    warn_once(&mut last_error, what, &error);
+                    COUNT_EVERY
                 }
-                sleep(COUNT_EVERY.min(every)).await;
-            },
-        };
-        let what = "count dead letters or clean up the inbox";
-        warn_once(&mut count_error, what, &error);
-        sleep(COUNT_EVERY).await;
-    }
+            };
+            sleep(pause).await;
+        }
+    };
+    let cleanups = async {
+        let mut last_error = String::new();
+        loop {
+            sleep(every).await;
+            match clean_up(&runtime).await {
+                Ok(()) => last_error.clear(),
+                Err(error) => warn_once(&mut last_error, "clean up the inbox", &error),
+            }
+        }
+    };
+    join(counts, cleanups).await;
 }
 
-async fn count(runtime: &ConsumerRuntime, client: &Client) -> anyhow::Result<()> {
+async fn count(runtime: &ConsumerRuntime) -> anyhow::Result<()> {
+    let client = &runtime.maintenance_client().await?;
     let open = cleanup::count_open(client, &runtime.consumer).await?;
     // The guard only keeps this count. The driver's loop compares it with the limit.
     runtime.guard.count_held(client, &runtime.consumer).await?;
@@ -64,7 +65,9 @@ async fn count(runtime: &ConsumerRuntime, client: &Client) -> anyhow::Result<()>
 
 /// Removes expired ids from the inbox of this process's partitions, and the consumer's expired versions and closed
 /// dead letters. `rows` counts only the ids.
-async fn clean_up(runtime: &ConsumerRuntime, client: &Client) -> anyhow::Result<()> {
+async fn clean_up(runtime: &ConsumerRuntime) -> anyhow::Result<()> {
+    let _turn = runtime.section.cleanup_turn.lock().await;
+    let client = &runtime.maintenance_client().await?;
     let partitions = runtime.partitions().into_keys().collect();
     let keep_letters = runtime.config().dead_letters.keep_resolved;
     let rows = cleanup::remove_expired(client, &runtime.consumer, partitions, keep_letters).await?;

@@ -54,20 +54,19 @@ impl RunningConsumers {
         self.state().handles.clone()
     }
 
-    /// Returns whether it was added: no consumer runs twice in a process.
-    pub fn add_if_new(&self, runtime: &ConsumerRuntime) -> bool {
+    pub fn contains(&self, name: &str) -> bool {
+        let handles = &self.state().handles;
+        handles.iter().any(|it| it.consumer.name == name)
+    }
+
+    pub fn add(&self, runtime: &ConsumerRuntime) {
         let name = &runtime.consumer.name;
-        let handles = &mut self.state().handles;
-        if handles.iter().any(|other| other.consumer.name == *name) {
-            return false;
-        }
         let operator = OperatorSession::of_consumer(runtime.process.database.clone(), name.clone());
-        handles.push(ConsumerHandle {
+        self.state().handles.push(ConsumerHandle {
             consumer: runtime.consumer.clone(),
             status: runtime.status.clone(),
             operator: Arc::new(operator),
         });
-        true
     }
 
     /// Records why a pattern's topics are not known. Returns whether that is new.

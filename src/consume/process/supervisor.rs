@@ -103,7 +103,7 @@ impl ConsumerSupervisor {
     async fn verify(&self) -> anyhow::Result<()> {
         let database = &self.runtime.process.database;
         let consumer = &self.runtime.consumer;
-        let client = self.runtime.connect().await?;
+        let client = self.runtime.maintenance_client().await?;
         // This is only a warning, as events may flow until a statement needs the privilege. Retries do not repeat it.
         if !self.attempts.has_failed
             && let Some(missing) =
@@ -122,7 +122,11 @@ impl ConsumerSupervisor {
     async fn store_halt(&self, error: &anyhow::Error) -> Option<Stop> {
         let tripped: &GuardTripped = error.downcast_ref::<Stop>()?.cause.downcast_ref()?;
         let store = async {
-            let client = self.runtime.connect().await?;
+            // A clean-up may delay the shared connection, so it serves only if the server refuses another.
+            let client = match self.runtime.connect().await {
+                Ok(client) => Arc::new(client),
+                Err(_) => self.runtime.maintenance_client().await?,
+            };
             tripped.store(&client, self.name()).await
         };
         let stored = within(STORE_HALT_WITHIN, store).await;
@@ -139,6 +143,9 @@ impl Retried for ConsumerSupervisor {
     async fn attempt(&mut self, _: &mut Backoff) -> Attempted {
         let verified = timeout(source::VERIFY_TIMEOUT, self.verify()).await;
         let verified = verified.unwrap_or_else(|elapsed| Err(elapsed.into()));
+        if let Err(error) = &verified {
+            self.runtime.section.maintenance.close_if_silent(error);
+        }
         verified.map_err(|error| match classify(error) {
             Failure::Passing(error) => {
                 // If Kafka has refused the login, this adds the probable cause.

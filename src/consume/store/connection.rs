@@ -13,11 +13,15 @@
 //! The lock on the partition's row is the *fence*: it returns no row if the token has changed. The traits'
 //! methods report a changed token as `false` or `None`, and the worker then takes the partition over again.
 //! Queries after a failed fence run normally, but `confirm_owner` then rolls the transaction back.
+//!
+//! Each commit leaves a version of that row, and an old snapshot keeps them all. So the lock tries the row's last
+//! address before its key, and the advance uses the address that the lock has returned.
 
 use std::{collections::HashMap, sync::Arc};
 
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
 use futures_util::future::join;
+use tokio_postgres::Row;
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
@@ -30,7 +34,8 @@ use super::{
     positions::{self, PartitionOffsets},
     queue_gap,
     scope::PlainScope,
-    statement::{Statement, statement},
+    session::{LEAST_USES, PreparedSession},
+    statement::{RowAddress, Statement, statement},
     versions,
 };
 use crate::{
@@ -53,15 +58,17 @@ pub struct StoreConnection {
     client: PipelinedClient,
     /// The partition of the open transaction.
     open: Option<i32>,
-    /// `begin` has found that no dead letter is due, so this transaction need not try to lock one.
+    /// The address of the partition's row, once the fence has returned it.
+    locked: Option<RowAddress>,
+    /// `begin` has found that no dead letter is due, and this transaction has made none due.
     has_none_due: bool,
     /// By offset, the longer names that the last claim has stored in place of event ids.
     names: HashMap<i64, String>,
     /// Only for handler `http`, whose service needs different keys for order 7 and payment 7. The first scope that a
-    /// consumer meets keeps its plain ids, and all others get longer names. This caches that scope.
+    /// consumer meets keeps its plain ids, and all others get longer names.
     ///
-    /// `InboxBatch::new` or `update_event_ids` stores it at its first use, and no rollback can leave the cache wrong:
-    /// a lookup outside a transaction precedes each claim, and a failed `update_event_ids` closes the connection.
+    /// This has that scope if it was read during this loan. The topic's cache gets it only at the end, because a
+    /// rollback may undo its recording.
     plain_scope: PlainScope,
     /// The stop of the borrowing worker. It ends the wait in `has_due_letter`.
     stop: CancellationToken,
@@ -73,6 +80,7 @@ impl StoreConnection {
         StoreConnection {
             client,
             open: None,
+            locked: None,
             has_none_due: false,
             names: HashMap::new(),
             plain_scope: PlainScope::default(),
@@ -90,8 +98,15 @@ impl StoreConnection {
         self.deadlocks.record();
     }
 
-    pub fn is_reusable(&self) -> bool {
-        self.open.is_none() && self.client.is_alive()
+    /// Ends the loan of the session.
+    pub(super) fn into_session(self) -> PreparedSession {
+        if self.open.is_some() {
+            // Closing the socket makes the server roll back, and release the lock on the partition's row.
+            self.client.mark_broken();
+        } else if matches!(self.plain_scope, PlainScope::Read(_)) {
+            self.client.topic().set_plain_scope(self.plain_scope);
+        }
+        self.client.into_session()
     }
 
     /// Sets the stop of the worker that has borrowed this connection.
@@ -130,38 +145,94 @@ impl StoreConnection {
     }
 
     async fn end_with(&mut self, command: &'static str) -> Result<()> {
-        self.client.defer(Statement::command(command))?;
-        self.await_end(&[]).await
+        self.client.run(command).await?;
+        self.open = None;
+        Ok(())
     }
 
-    /// Whether the open transaction has found its fencing token. If not, it is rolled back.
-    async fn confirm_owner(&mut self) -> Result<bool> {
-        let is_owner = self.client.is_fence_passed().await?;
-        if !is_owner {
-            self.rollback().await?;
+    /// Defers `BEGIN` and the fence.
+    fn defer_begin(&mut self, of: &Ownership, looks_for_due: bool) -> Result<()> {
+        let client = &self.client;
+        let consumer = client.consumer();
+        self.open = Some(of.partition);
+        self.locked = None;
+        self.has_none_due = false;
+        client.expire_plans(LEAST_USES)?;
+        client.defer(Statement::command("BEGIN"))?;
+        if self.deadlocks.is_recent() {
+            // After a deadlock in the function, transactions take turns at an advisory lock. All topics of a
+            // consumer share that lock, because they share the function and the rows that it changes.
+            client.defer(statement!("function/serialize", consumer.configured_name))?;
         }
-        Ok(is_owner)
+        let address = client.topic().address(of.partition);
+        client.defer_fence(statement!(
+            "positions/lock",
+            consumer.name,
+            of.partition,
+            of.token.0,
+            address,
+            looks_for_due
+        ))
     }
 
-    /// Defers the last statements. If one fails, the server turns the commit into a rollback.
-    fn defer_commit(&self, to: &Ownership, new: &[NewDeadLetter<'_>]) -> Result<FencingToken> {
+    /// Returns the partition's row if the open transaction has found its fencing token. Otherwise it rolls back.
+    async fn confirm_owner(&mut self, partition: i32) -> Result<Option<Row>> {
+        let Some(row) = self.client.take_fence_row().await? else {
+            self.rollback().await?;
+            return Ok(None);
+        };
+        self.locked = Some(row.try_get("address")?);
+        self.client.topic().record_row(partition, &row)?;
+        Ok(Some(row))
+    }
+
+    fn defer_letters(&mut self, new: &[NewDeadLetter<'_>]) -> Result<()> {
+        self.has_none_due &= new.is_empty();
         for letter in new {
             // A dead letter has the name that its event has in the inbox: the longer name, or else the id.
             let name = inbox::name_of(&self.names, letter.record);
             dead_letters::insert(&self.client, letter, name)?;
         }
-        let name = &self.client.consumer().name;
+        Ok(())
+    }
+
+    /// Sends the last statements. If any has failed, the server turns the commit into a rollback.
+    async fn advance_and_commit(&self, to: &Ownership) -> Result<FencingToken> {
+        let client = &self.client;
         let token: i64 = rand::random();
-        let advance = statement!("positions/advance", name, to.partition, to.position, token);
-        self.client.defer(advance)?;
-        self.client.defer(Statement::command("COMMIT"))?;
+        let advance = statement!("positions/advance", self.locked, to.position, token);
+        let (advanced, committed) = join(client.query(advance), client.run("COMMIT")).await;
+        let row = advanced?.pop().context("no answer").map_err(StoreError)?;
+        committed?;
+        let address = row.try_get("address")?;
+        client
+            .topic()
+            .set_address(to.partition, address, self.has_none_due);
         Ok(FencingToken(token))
     }
 
-    /// Sends what is still deferred, and waits until the transaction has ended. New dead letters that had no
-    /// call then get a failed OpenTelemetry span, if their records are traced.
-    async fn await_end(&mut self, new: &[NewDeadLetter<'_>]) -> Result<()> {
-        self.client.flush().await?;
+    /// Reads the facts about a batch, with its versions. The first poll sends all statements. `None`: fenced.
+    async fn read_facts(
+        &self,
+        batch: InboxBatch<'_>,
+        ownership: &Ownership,
+        gaps: VersionGaps,
+    ) -> Result<Option<InboxFacts>> {
+        if batch.records().is_empty() {
+            return Ok(Some(InboxFacts::default()));
+        }
+        let aggregates = VersionGuard::guarded(batch.records(), gaps);
+        let must_lock = false;
+        let versions = versions::read_guard(&self.client, &aggregates, gaps, must_lock);
+        let (facts, versions) = join(batch.look_up(ownership), versions).await;
+        let facts = facts?;
+        let versions = versions?;
+        Ok(facts.map(|facts| InboxFacts { versions, ..facts }))
+    }
+
+    /// Notes that the transaction has committed. New dead letters that had no call get a failed OpenTelemetry span,
+    /// if their records are traced.
+    fn mark_committed(&mut self, new: &[NewDeadLetter<'_>]) {
         self.open = None;
         for letter in new {
             let Some(span) = self.client.consumer().begin_span(letter.record) else {
@@ -177,7 +248,6 @@ impl StoreConnection {
                 span.end(Some(&fault.code));
             }
         }
-        Ok(())
     }
 
     /// Gives the open dead letters the ids that `consumer.event_id` names now. An operator may have corrected
@@ -215,21 +285,12 @@ impl StoreConnection {
             return StoreError(positions::gap_error(consumer, &why, SKIP_THE_GAP));
         }
         // `check` fails with the explanation as long as the queue's loss is recorded.
-        let check = queue_gap::check(self.client.raw(), consumer);
+        let check = queue_gap::check(self.client.raw().client(), consumer);
         let slow_statements = 1;
         match self.client.with_deadline(slow_statements, check).await {
             Ok(Ok(())) => StoreError(anyhow!("a gap was accepted during the take-over")),
             Ok(Err(error)) => StoreError(error),
             Err(timed_out) => timed_out,
-        }
-    }
-}
-
-impl Drop for StoreConnection {
-    fn drop(&mut self) {
-        if !self.is_reusable() {
-            // Closing the socket makes the server roll back, and release the lock on the partition's row.
-            self.client.abort();
         }
     }
 }
@@ -263,6 +324,9 @@ impl PartitionStore for StoreConnection {
         if row.try_get("has_gap")? {
             return Err(self.explain_gap(partition).await);
         }
+        self.client.topic().record_row(partition, &row)?;
+        // A restored database may lack the plain scope.
+        self.client.topic().set_plain_scope(PlainScope::Unread);
         let ownership = Ownership {
             partition,
             token: FencingToken(token),
@@ -274,19 +338,25 @@ impl PartitionStore for StoreConnection {
     }
 
     async fn begin(&mut self, ownership: &Ownership) -> Result<bool> {
-        self.begin_deferred(ownership).await?;
-        // This shares the round trip of the fence.
-        let may_have_due = dead_letters::may_have_due(&self.client, ownership).await?;
-        self.has_none_due = may_have_due == Some(false);
-        self.confirm_owner().await
+        let looks_for_due = true;
+        self.defer_begin(ownership, looks_for_due)?;
+        let Some(row) = self.confirm_owner(ownership.partition).await? else {
+            return Ok(false);
+        };
+        self.has_none_due = !row.try_get::<_, bool>("may_have_due")?;
+        Ok(true)
     }
 
     async fn has_due_letter(&mut self, of: &Ownership, except: &[i64]) -> Result<Option<bool>> {
+        // An applier asks after each commit that empties its queue. The idle poll finds what has changed since.
+        if self.client.topic().take_none_due(of.partition) {
+            return Ok(Some(false));
+        }
         let poll = dead_letters::has_due(&self.client, of, except);
         // `None`: the worker is stopping, and the answer has not come within a short grace period. The connection
         // may be lost, and waiting for its deadline would delay the stop.
         let Some(answer) = unless_stopped(&self.stop, poll).await else {
-            self.client.abort();
+            self.client.mark_broken();
             return Err(StoreError(anyhow!("PostgreSQL does not answer")));
         };
         answer
@@ -325,6 +395,7 @@ impl PartitionStore for StoreConnection {
     }
 
     async fn wake_gap_letters(&mut self, applied: &HashMap<Aggregate, i64>) -> Result<()> {
+        self.has_none_due = false;
         versions::wake_gap_letters(&self.client, applied)
     }
 
@@ -355,12 +426,14 @@ impl PartitionStore for StoreConnection {
     }
 
     async fn commit(&mut self, to: &Ownership, new: &[NewDeadLetter<'_>]) -> Result<FencingToken> {
-        let token = self.defer_commit(to, new)?;
-        self.await_end(new).await?;
+        self.defer_letters(new)?;
+        let token = self.advance_and_commit(to).await?;
+        self.mark_committed(new);
         Ok(token)
     }
 
     async fn rollback(&mut self) -> Result<()> {
+        self.plain_scope = PlainScope::Unread;
         self.end_with("ROLLBACK").await
     }
 }
@@ -373,34 +446,20 @@ impl LookupStore for StoreConnection {
         gaps: VersionGaps,
     ) -> Result<Option<InboxFacts>> {
         let batch = InboxBatch::new(&self.client, &mut self.plain_scope, records).await?;
-        let aggregates = VersionGuard::guarded(records, gaps);
-        // A lookup runs outside a transaction, even if `open` is still set because the `COMMIT` before it is
-        // deferred.
-        let must_lock = false;
-        let versions = versions::read_guard(&self.client, &aggregates, gaps, must_lock);
-        // The first of the two sends what is deferred, and so returns the error of a failed commit.
-        let (facts, versions) = join(batch.look_up(ownership), versions).await;
-        let facts = facts?;
-        let versions = versions?;
-        Ok(facts.map(|facts| InboxFacts { versions, ..facts }))
+        self.read_facts(batch, ownership, gaps).await
+    }
+
+    async fn resolve_and_lock_successors(
+        &mut self,
+        ids: &[i64],
+    ) -> Result<Vec<(i64, DueDeadLetter)>> {
+        let partition = self.open.unwrap_or_default();
+        dead_letters::resolve_and_lock_successors(&self.client, partition, ids).await
     }
 
     async fn begin_deferred(&mut self, of: &Ownership) -> Result<bool> {
-        let client = &self.client;
-        let consumer = client.consumer();
-        self.open = Some(of.partition);
-        self.has_none_due = false;
-        // The best index changes as the tables grow. So every few seconds this discards the prepared statements'
-        // plans, in the same round trip.
-        client.expire_plans()?;
-        client.defer(Statement::command("BEGIN"))?;
-        if self.deadlocks.is_recent() {
-            // After a deadlock in the function, transactions take turns at an advisory lock. All topics of a
-            // consumer share that lock, because they share the function and the rows that it changes.
-            client.defer(statement!("function/serialize", consumer.configured_name))?;
-        }
-        let lock = statement!("positions/lock", consumer.name, of.partition, of.token.0);
-        client.defer_fence(lock)?;
+        let looks_for_due = false;
+        self.defer_begin(of, looks_for_due)?;
         // Nothing was sent yet. `confirm_owner` reads the result of the fence.
         Ok(true)
     }
@@ -412,20 +471,21 @@ impl LookupStore for StoreConnection {
         records: &[&ConsumerRecord],
         gaps: VersionGaps,
     ) -> Result<Option<(FencingToken, InboxFacts)>> {
-        if !self.confirm_owner().await? {
+        if self.confirm_owner(to.partition).await?.is_none() {
             return Ok(None);
         }
-        let token = self.defer_commit(to, new)?;
-        let committed = Ownership { token, ..*to };
-        // The lookup sends the deferred `COMMIT` ahead of its own queries, so both share a round trip. The server
-        // runs it after the commit, so it needs the new token.
-        let facts = match records {
-            [] => Some(InboxFacts::default()),
-            _ => self.look_up(&committed, records, gaps).await?,
-        };
-        self.await_end(new).await?;
-        // Here `None` means that the commit succeeded, and another owner took over before the lookup. Above,
-        // nothing was committed. The caller treats both alike, as its next take-over reads the stored position.
+        self.defer_letters(new)?;
+        let batch = InboxBatch::new(&self.client, &mut self.plain_scope, records).await?;
+        // Both share a round trip. The lookup runs first, while the address of the partition's row is still known.
+        // It sees all that the transaction has written, and its result counts only if that commits.
+        let (facts, token) = join(
+            self.read_facts(batch, to, gaps),
+            self.advance_and_commit(to),
+        )
+        .await;
+        let facts = facts?;
+        let token = token?;
+        self.mark_committed(new);
         Ok(facts.map(|facts| (token, facts)))
     }
 }

@@ -19,6 +19,7 @@ use tokio_postgres::Row;
 
 use super::{
     client::{PipelinedClient, StoreError},
+    positions,
     statement::statement,
 };
 use crate::{
@@ -91,27 +92,16 @@ pub async fn has_due(
     of: &Ownership,
     except: &[i64],
 ) -> Result<Option<bool>, StoreError> {
-    // Each idle partition polls, and planning is most of the cost of an unprepared poll.
-    if !client.prepares() {
-        let answer = may_have_due(client, of).await?;
-        if answer != Some(true) {
-            return Ok(answer);
-        }
+    let looks_for_due = true;
+    let Some(row) = positions::verify(client, of, looks_for_due).await? else {
+        return Ok(None);
+    };
+    // This cheaper test also counts dead letters that must wait for an earlier one of their key.
+    if !row.try_get::<_, bool>("may_have_due")? {
+        return Ok(Some(false));
     }
     let name = &client.consumer().name;
-    let token = of.token.0;
-    let poll = statement!("dead_letters/has_due", name, of.partition, except, token);
-    let rows = client.query(poll).await?;
-    Ok(rows.first().map(|row| row.try_get("is_due")).transpose()?)
-}
-
-/// A cheaper [`has_due`], which also counts dead letters that must wait for an earlier one of their key.
-pub async fn may_have_due(
-    client: &PipelinedClient,
-    of: &Ownership,
-) -> Result<Option<bool>, StoreError> {
-    let name = &client.consumer().name;
-    let poll = statement!("dead_letters/may_have_due", name, of.partition, of.token.0);
+    let poll = statement!("dead_letters/has_due", name, of.partition, except);
     let rows = client.query(poll).await?;
     Ok(rows.first().map(|row| row.try_get("is_due")).transpose()?)
 }
@@ -125,6 +115,9 @@ pub async fn lock_due(
     most: i64,
     order: IdOrder,
 ) -> Result<Vec<DueDeadLetter>, StoreError> {
+    // A plan that was made for a few dead letters may read the whole table for each one.
+    let least_uses = 0;
+    client.expire_plans(least_uses)?;
     let mut lock = statement!(
         "dead_letters/lock_oldest_due",
         client.consumer().name,
@@ -160,6 +153,32 @@ pub async fn lock_followers(
             .push(from_row(client.consumer(), heads[head].record.partition, &row).await?);
     }
     Ok(followers)
+}
+
+/// Resolves these dead letters. Returns the held ones that follow them, each with the id of its predecessor.
+pub async fn resolve_and_lock_successors(
+    client: &PipelinedClient,
+    partition: i32,
+    ids: &[i64],
+) -> Result<Vec<(i64, DueDeadLetter)>, StoreError> {
+    let outcomes = Vec::from_iter(ids.iter().map(|id| (*id, RetryOutcome::Resolved)));
+    update_statuses(client, &outcomes)?;
+    let lock = statement!("dead_letters/lock_successors", ids);
+    let mut successors = Vec::new();
+    let mut others = ids.to_vec();
+    for row in client.query(lock).await? {
+        let predecessor: i64 = row.try_get("predecessor")?;
+        others.retain(|id| *id != predecessor);
+        successors.push((
+            predecessor,
+            from_row(client.consumer(), partition, &row).await?,
+        ));
+    }
+    if !others.is_empty() {
+        // Their keys may go on in another partition or scope.
+        client.defer(statement!("dead_letters/release_next", others))?;
+    }
+    Ok(successors)
 }
 
 async fn from_row(
@@ -206,6 +225,15 @@ pub fn store_outcomes(
     client: &PipelinedClient,
     outcomes: &[(i64, RetryOutcome)],
 ) -> Result<(), StoreError> {
+    update_statuses(client, outcomes)?;
+    let ids: Vec<_> = outcomes.iter().map(|(id, _)| id).collect();
+    client.defer(statement!("dead_letters/release_next", ids))
+}
+
+fn update_statuses(
+    client: &PipelinedClient,
+    outcomes: &[(i64, RetryOutcome)],
+) -> Result<(), StoreError> {
     let text = "it was not applied, because its key already had a higher version";
     let stale = Fault::event("version_stale", text.to_owned());
     let mut faults = Vec::new();
@@ -242,6 +270,5 @@ pub fn store_outcomes(
         column(|fault| &fault.code),
         column(|fault| &fault.text),
         column(|fault| &fault.summary)
-    ))?;
-    client.defer(statement!("dead_letters/release_next", ids))
+    ))
 }

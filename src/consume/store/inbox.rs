@@ -16,15 +16,16 @@
 //! and the newest event time that the clean-up has *forgotten*. An event that is no newer may be a
 //! duplicate without a row.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeSet, HashMap, HashSet};
 
 use anyhow::Context as _;
-use futures_util::future::{join, join3};
+use futures_util::future::join3;
 use tokio_postgres::Row;
 use tracing::warn;
 
 use super::{
     client::{PipelinedClient, StoreError},
+    positions,
     scope::{PlainScope, naming_scope},
     statement::statement,
 };
@@ -76,6 +77,10 @@ impl<'a> InboxBatch<'a> {
         })
     }
 
+    pub fn records(&self) -> &[&ConsumerRecord] {
+        self.records
+    }
+
     /// Claims the events, and reads the facts about them. It assumes that all ids are new, which takes
     /// one round trip, and corrects the claim if one is not.
     pub async fn claim(&self, partition: i32) -> Result<InboxFacts, StoreError> {
@@ -93,21 +98,17 @@ impl<'a> InboxBatch<'a> {
             }
         }
         let names = self.names(&assumed);
-        let keys = self.distinct_keys();
-        let read = statement!(
-            "inbox/facts",
-            client.consumer().name,
-            partition,
-            names,
-            keys
-        );
         // The server runs them in this order, so the facts include a clean-up that preceded the claim.
         let insert = self.insert(partition, &names);
-        let results = join3(insert, client.query(read), find(client, &unused_names)).await;
+        let results = join3(
+            insert,
+            self.read_facts(partition, &names),
+            find(client, &unused_names),
+        )
+        .await;
         let mut claimed = results.0?;
-        let rows = results.1?;
+        let mut facts = results.1?;
         let under_unused_names = results.2?;
-        let mut facts = facts_of(rows.first().context("no answer").map_err(StoreError)?)?;
         // No earlier event has one of the names: neither in the inbox, nor as a dead letter, nor an unused one.
         let is_all_claimed = claimed.len() == names.len();
         if is_all_claimed && facts.with_letter.is_empty() && under_unused_names.is_empty() {
@@ -139,24 +140,37 @@ impl<'a> InboxBatch<'a> {
     pub async fn look_up(&self, ownership: &Ownership) -> Result<Option<InboxFacts>, StoreError> {
         let client = self.client;
         let names = possible_names(&self.events);
-        let keys = self.distinct_keys();
-        let read = statement!(
-            "inbox/facts_if_owner",
-            client.consumer().name,
-            ownership.partition,
-            names,
-            keys,
-            ownership.token.0
-        );
-        // The inbox is read first, so the facts include a clean-up that has removed one of the events.
-        let (stored, rows) = join(find(client, &names), client.query(read)).await;
+        // The inbox is read first, so the facts include a clean-up that has removed one of the events. They need no
+        // names, because `find` returns the dead letters too.
+        let facts = self.read_facts(ownership.partition, &[]);
+        let looks_for_due = false;
+        let owned = positions::verify(client, ownership, looks_for_due);
+        let (stored, facts, owned) = join3(find(client, &names), facts, owned).await;
         let stored = stored?;
-        let Some(row) = rows?.pop() else {
+        let mut facts = facts?;
+        let Some(row) = owned? else {
             return Ok(None);
         };
-        let mut facts = facts_of(&row)?;
+        facts.forgotten = facts.forgotten.max(row.try_get("forgotten")?);
         self.assign_names(stored, &mut facts);
         Ok(Some(facts))
+    }
+
+    async fn read_facts(&self, partition: i32, names: &[&str]) -> Result<InboxFacts, StoreError> {
+        let consumer = &self.client.consumer().name;
+        let (keys, scopes) = self.distinct_aggregates();
+        let kept_until = self.client.topic().kept_until(self.records);
+        let read = statement!(
+            "inbox/facts",
+            consumer,
+            partition,
+            names,
+            keys,
+            scopes,
+            kept_until
+        );
+        let rows = self.client.query(read).await?;
+        facts_of(rows.first().context("no answer").map_err(StoreError)?)
     }
 
     /// Returns the offsets of the records whose names were free. Of two records with one name, only the first gets
@@ -220,11 +234,14 @@ impl<'a> InboxBatch<'a> {
         Vec::from_iter(self.records.iter().map(|it| name_of(longer_names, it)))
     }
 
-    fn distinct_keys(&self) -> Vec<&[u8]> {
-        let mut keys = Vec::from_iter(self.records.iter().filter_map(|it| it.key.as_deref()));
-        keys.sort_unstable();
-        keys.dedup();
-        keys
+    /// Returns the keys and the scopes as parallel lists.
+    fn distinct_aggregates(&self) -> (Vec<&[u8]>, Vec<Option<&str>>) {
+        let records = self.records.iter();
+        let keyed = records.filter_map(|it| Some((it.key.as_deref()?, it.scope.as_deref())));
+        let mut aggregates = Vec::from_iter(keyed);
+        aggregates.sort_unstable();
+        aggregates.dedup();
+        aggregates.into_iter().unzip()
     }
 }
 
@@ -251,6 +268,8 @@ pub async fn find(client: &PipelinedClient, names: &[String]) -> Result<StoredEv
     if names.is_empty() {
         return Ok(events);
     }
+    // The statement joins its probes by name, so a name that occurs n times would return n × n rows.
+    let names = Vec::from_iter(BTreeSet::from_iter(names));
     let read = statement!("inbox/find", client.consumer().name, names);
     for row in client.query(read).await? {
         let event = StoredEvent {
@@ -277,6 +296,7 @@ fn facts_of(row: &Row) -> Result<InboxFacts, StoreError> {
     Ok(InboxFacts {
         // Both are times. The first is this partition's, or the newest of all once partitions were added and keys
         // have moved. The second is always the newest of all, for events without a key, which can be in any.
+        // Both are NULL if all events are too recent to be forgotten.
         forgotten: row.try_get("forgotten")?,
         forgotten_anywhere: row.try_get("forgotten_anywhere")?,
         with_letter: HashSet::from_iter(row.try_get::<_, Vec<String>>("with_letter")?),

@@ -7,12 +7,18 @@ use anyhow::ensure;
 use tokio_postgres::{Client, Row};
 use tracing::warn;
 
-use super::statement::statement;
+use super::{
+    client::{PipelinedClient, StoreError},
+    statement::statement,
+};
 use crate::{
     base::error::Exit,
     consume::{
         consumer::Consumer,
-        core::start::{MissingEvents, OffsetGap, StoredPosition, StoredPositions, TopicFacts},
+        core::{
+            Ownership,
+            start::{MissingEvents, OffsetGap, StoredPosition, StoredPositions, TopicFacts},
+        },
     },
     stop,
 };
@@ -40,6 +46,29 @@ pub async fn read(client: &Client, consumer: &Consumer) -> anyhow::Result<Stored
         positions.insert(row.try_get("partition")?, stored);
     }
     Ok(positions)
+}
+
+/// Returns the partition's row, unless its fencing token has changed.
+pub(super) async fn verify(
+    client: &PipelinedClient,
+    of: &Ownership,
+    looks_for_due: bool,
+) -> Result<Option<Row>, StoreError> {
+    let name = &client.consumer().name;
+    let address = client.topic().address(of.partition);
+    let read = statement!(
+        "positions/verify",
+        name,
+        of.partition,
+        of.token.0,
+        address,
+        looks_for_due
+    );
+    let row = client.query(read).await?.pop();
+    if let Some(row) = &row {
+        client.topic().record_row(of.partition, row)?;
+    }
+    Ok(row)
 }
 
 pub(super) fn offsets_of(rows: &[Row]) -> Result<PartitionOffsets, tokio_postgres::Error> {

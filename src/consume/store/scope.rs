@@ -12,8 +12,8 @@ use super::{
 };
 use crate::consume::core::identity::{EventIdentity, is_uuid};
 
-/// The plain scope never changes, so each connection reads it once.
-#[derive(Default)]
+/// The plain scope never changes, so it is read only once after each take-over.
+#[derive(Clone, Default)]
 pub enum PlainScope {
     #[default]
     Unread,
@@ -33,6 +33,9 @@ impl PlainScope {
     ) -> Result<Vec<bool>, StoreError> {
         let first = scopes.iter().find_map(|scope| *scope);
         if first.is_some() && matches!(self, PlainScope::Unread) {
+            if let cached @ PlainScope::Read(_) = client.topic().plain_scope() {
+                return Ok(scopes.iter().map(|scope| cached.excludes(*scope)).collect());
+            }
             let name = &client.consumer().name;
             let mut rows = client.query(statement!("inbox/plain_scope", name)).await?;
             if rows.is_empty() {

@@ -6,7 +6,7 @@ use std::{borrow::Cow, error::Error};
 use bytes::BytesMut;
 use tokio_postgres::{
     Client, Row,
-    types::{IsNull, ToSql, Type, to_sql_checked},
+    types::{FromSql, IsNull, ToSql, Type, accepts, to_sql_checked},
 };
 
 use crate::postgres::client::error::explain;
@@ -94,10 +94,33 @@ sql_type!(Cow<'_, str> => Type::TEXT, Type::TEXT_ARRAY);
 sql_type!(&[u8] => Type::BYTEA, Type::BYTEA_ARRAY);
 sql_type!(Vec<u8> => Type::BYTEA, Type::BYTEA_ARRAY);
 sql_type!(serde_json::Value => Type::JSONB, Type::JSONB_ARRAY);
+sql_type!(RowAddress => Type::TID, Type::TID_ARRAY);
 sql_type!(&T where T => T::TYPE, T::ARRAY);
 sql_type!(Option<T> where T => T::TYPE, T::ARRAY);
 sql_type!(&[T] where T => T::ARRAY, T::ARRAY);
 sql_type!(Vec<T> where T => T::ARRAY, T::ARRAY);
+
+/// The `ctid` of a row version, in binary format. Each update of the row changes it.
+#[derive(Clone, Copy, Debug)]
+pub struct RowAddress([u8; 6]);
+
+impl FromSql<'_> for RowAddress {
+    fn from_sql(_: &Type, raw: &[u8]) -> Result<Self, EncodeError> {
+        Ok(RowAddress(raw.try_into()?))
+    }
+
+    accepts!(TID);
+}
+
+impl ToSql for RowAddress {
+    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, EncodeError> {
+        out.extend_from_slice(&self.0);
+        Ok(IsNull::No)
+    }
+
+    accepts!(TID);
+    to_sql_checked!();
+}
 
 pub struct EncodedStatement {
     pub text: &'static str,

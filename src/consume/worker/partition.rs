@@ -39,7 +39,8 @@ use crate::{
         status::Component,
         store::{
             client::{StoreError, unless_stopped},
-            pool::{ConnectionPool, PooledConnection},
+            poll::PollResults,
+            pool::PooledConnection,
         },
     },
     os::{
@@ -48,8 +49,8 @@ use crate::{
     },
 };
 
-/// How often an idle worker polls for due dead letters, and verifies its fencing token.
-const IDLE_POLL: Duration = Duration::from_secs(2);
+/// How often an idle worker looks at its source. That needs no statement.
+const IDLE_TICK: Duration = Duration::from_secs(2);
 
 /// How often it takes a step while records wait for a response or a retry.
 const BUSY_POLL: Duration = Duration::from_millis(100);
@@ -58,7 +59,6 @@ pub struct PartitionWorker<R> {
     pub partition: i32,
     pub reader: R,
     pub runtime: Arc<ConsumerRuntime>,
-    pub pool: Arc<ConnectionPool>,
     pub reports: UnboundedSender<WorkerReport>,
     /// Asks it to finish the open transaction, and to release the partition.
     pub stop: CancellationToken,
@@ -103,7 +103,13 @@ impl<R: PartitionReader> PartitionWorker<R> {
     }
 
     async fn take_over(&self) -> Result<Ownership, Failure> {
-        Ok(self.pool.borrow().await?.take_over(self.partition).await?)
+        Ok(self
+            .runtime
+            .pool
+            .borrow()
+            .await?
+            .take_over(self.partition)
+            .await?)
     }
 
     /// Waits until the source delivers from `position` on, or until the stop.
@@ -142,6 +148,8 @@ impl<R: PartitionReader> PartitionWorker<R> {
         // for their backlog. That does not apply if `--accept-gap` has put the position at 0.
         let mut may_be_added =
             partition > 0 && ownership.position == 0 && ownership.gaps_accepted == 0;
+        let mut polls = runtime.poll.subscribe();
+        let mut needs_step = true;
         while !self.stop.is_cancelled() {
             let applier = executor.applier();
             // This passes the records that have arrived to the applier, where `waiting` counts them until they settle.
@@ -156,13 +164,21 @@ impl<R: PartitionReader> PartitionWorker<R> {
                 runtime.status.excuse_stall(partition);
             }
             if may_be_added && applier.waiting() > 0 {
-                let wait = wait_if_added(partition, &self.reader, &self.pool, &runtime.consumer);
+                let wait = wait_if_added(partition, &self.reader, &runtime.pool, &runtime.consumer);
                 input.during(until(&self.stop, wait)).await.transpose()?;
                 may_be_added = false;
                 continue;
             }
+            if !needs_step && applier.waiting() == 0 {
+                needs_step = self
+                    .wait_for_work(&mut executor, &mut input, &mut polls)
+                    .await?;
+                continue;
+            }
+            needs_step = true;
             let began = Instant::now();
-            let Some(borrowed) = input.during(until(&self.stop, self.pool.borrow())).await else {
+            let Some(borrowed) = input.during(until(&self.stop, runtime.pool.borrow())).await
+            else {
                 break;
             };
             // With many partitions that wait takes seconds. Records that came meanwhile join this transaction.
@@ -185,7 +201,11 @@ impl<R: PartitionReader> PartitionWorker<R> {
                     runtime.status.warn_once(Component::Handler(partition), why);
                     input.during(until(&self.stop, sleep(pause))).await;
                 }
-                Some(StepResult::Idle) => self.wait_for_work(&mut executor, &mut input).await?,
+                Some(StepResult::Idle) => {
+                    needs_step = self
+                        .wait_for_work(&mut executor, &mut input, &mut polls)
+                        .await?;
+                }
                 Some(StepResult::Fenced) => {
                     warn!(
                         partition,
@@ -242,41 +262,49 @@ impl<R: PartitionReader> PartitionWorker<R> {
         Ok(result.ok())
     }
 
-    /// Waits for a record, a response, the next poll or the stop.
+    /// Waits for a record, a response, the poll, a tick or the stop. Returns whether a step must follow even if no
+    /// record has come.
     async fn wait_for_work(
         &self,
         executor: &mut PartitionExecutor,
         input: &mut ReadAhead<'_, R>,
-    ) -> Result<(), Failure> {
+        polls: &mut PollResults,
+    ) -> Result<bool, Failure> {
         // An HTTP applier is also idle while an event waits for its retry. Its failure then stays recorded.
         if !executor.is_failing() {
             let status = &self.runtime.status;
             status.clear_failure(Component::Handler(self.partition));
         }
         let is_empty = executor.applier().waiting() == 0;
-        tokio::select! {
-            () = self.stop.cancelled() => {}
-            () = executor.wait_for_response() => {}
-            () = input.wait_for_news() => {}
-            () = sleep(if is_empty { IDLE_POLL } else { BUSY_POLL }) => {
-                // The source has returned all records before `to`, and all are settled.
-                if is_empty && let Some(to) = input.read_position() {
-                    let skip = self.skip_empty_offsets(executor.applier().ownership(), to);
-                    input.during(unless_stopped(&self.stop, skip)).await.transpose()?;
-                }
-            }
+        let ownership = *executor.applier().ownership();
+        let is_woken = tokio::select! {
+            () = self.stop.cancelled() => return Ok(false),
+            () = executor.wait_for_response() => return Ok(true),
+            () = input.wait_for_news() => return Ok(false),
+            () = polls.wait_for_wake(ownership) => true,
+            () = sleep(if is_empty { IDLE_TICK } else { BUSY_POLL }) => false,
+        };
+        // The source has returned all records before `to`, and all are settled.
+        if is_empty
+            && let Some(to) = input.read_position()
+            && to > ownership.position
+        {
+            let skip = self.skip_empty_offsets(executor.applier().ownership(), to);
+            input
+                .during(unless_stopped(&self.stop, skip))
+                .await
+                .transpose()?;
+            return Ok(true);
         }
-        Ok(())
+        Ok(is_woken || executor.is_retrying())
     }
 
     /// Moves the position past offsets without a record, which would otherwise count as lag.
     async fn skip_empty_offsets(&self, ownership: &mut Ownership, to: i64) -> Result<(), Failure> {
-        if to > ownership.position {
-            let mut connection = self.pool.borrow().await?;
-            // If the worker is fenced, its next step shows that.
-            if let Err(StoreError(error)) = ownership.advance_to(&mut *connection, to).await {
-                self.report_database_error(&error);
-            }
+        let mut connection = self.runtime.pool.borrow().await?;
+        // If the worker is fenced, its next step shows that.
+        if let Err(StoreError(error)) = ownership.advance_to(&mut *connection, to).await {
+            self.report_database_error(&error);
         }
         Ok(())
     }
@@ -291,7 +319,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
     ) -> Result<(), Failure> {
         loop {
             let store = async {
-                let connection = self.pool.borrow().await?;
+                let connection = self.runtime.pool.borrow().await?;
                 Ok(connection.mark_out_of_range(ownership, offset).await?)
             };
             match store.await {
@@ -306,7 +334,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
     /// is still uncommitted.
     async fn release(&self, mut executor: PartitionExecutor) -> Result<(), Failure> {
         while executor.drain().await {
-            let mut connection = self.pool.borrow().await?;
+            let mut connection = self.runtime.pool.borrow().await?;
             match executor.step(&mut connection).await {
                 Err(StoreError(error)) => return Err(Failure::Passing(error)),
                 Ok(StepResult::Fenced) => break,

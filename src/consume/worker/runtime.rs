@@ -1,5 +1,6 @@
-//! The state that tasks share. [`ProcessResources`] exists once in a process. [`ConsumerRuntime`] exists
-//! once for each topic or queue, and its driver, its workers and its background tasks all hold it.
+//! The state that tasks share. [`ProcessResources`] exists once in a process, and [`SectionConnections`] once for each
+//! `[[consumer]]`. [`ConsumerRuntime`] exists once for each topic or queue, and its driver, its workers and its
+//! background tasks all hold it.
 
 use std::{
     collections::BTreeMap,
@@ -16,8 +17,14 @@ use crate::{
         consumer::Consumer,
         handler::Handler,
         status::ConsumerStatus,
-        store::{connect, pool::ConnectionPool},
+        store::{
+            connect,
+            maintenance::MaintenanceConnection,
+            poll::{IdlePoll, PolledTopic},
+            pool::{ConnectionPool, SharedPool},
+        },
     },
+    os::shutdown::Vital,
     postgres::client::conninfo::ConnInfo,
 };
 
@@ -29,7 +36,39 @@ pub struct ProcessResources {
     pub read_budget: ReadBudget,
 }
 
+/// What the topics of a `[[consumer]]` share, so that its connections do not grow with their number.
+pub struct SectionConnections {
+    pool: Arc<SharedPool>,
+    poll: IdlePoll,
+    pub maintenance: MaintenanceConnection,
+    /// Lets one topic at a time clean up, so that other statements wait behind one batch at most.
+    pub cleanup_turn: tokio::sync::Mutex<()>,
+}
+
+impl SectionConnections {
+    /// `template` has the settings that the topics share.
+    pub fn new(database: &ConnInfo, template: Consumer) -> Self {
+        let pool = Arc::new(SharedPool::new(database, template.workers));
+        SectionConnections {
+            poll: IdlePoll::new(ConnectionPool::new(&pool, Arc::new(template))),
+            maintenance: MaintenanceConnection::new(database.clone(), pool.clone()),
+            cleanup_turn: Default::default(),
+            pool,
+        }
+    }
+
+    /// Polls for the idle partitions, and closes idle connections. It never returns.
+    pub async fn run(self: Arc<Self>) {
+        // If this task panics, the process ends.
+        let _vital = Vital;
+        tokio::join!(self.poll.run(), self.pool.maintain());
+    }
+}
+
 pub struct ConsumerRuntime {
+    pub section: Arc<SectionConnections>,
+    pub pool: ConnectionPool,
+    pub poll: PolledTopic,
     pub process: Arc<ProcessResources>,
     pub consumer: Arc<Consumer>,
     pub handler: Handler,
@@ -48,12 +87,22 @@ pub struct OwnedPartition {
 }
 
 impl ConsumerRuntime {
-    pub fn new(process: Arc<ProcessResources>, consumer: Consumer, handler: Handler) -> Self {
+    pub fn new(
+        process: Arc<ProcessResources>,
+        section: Arc<SectionConnections>,
+        consumer: Consumer,
+        handler: Handler,
+    ) -> Self {
+        let consumer = Arc::new(consumer);
+        let pool = ConnectionPool::new(&section.pool, consumer.clone());
         ConsumerRuntime {
+            poll: section.poll.add_topic(&pool),
+            pool,
+            section,
             status: Arc::new(ConsumerStatus::new(consumer.queue.is_some())),
             guard: DeadLetterGuard::new(&process.config),
             process,
-            consumer: Arc::new(consumer),
+            consumer,
             handler,
             partitions: Mutex::default(),
         }
@@ -63,13 +112,13 @@ impl ConsumerRuntime {
         &self.process.config
     }
 
-    /// Opens a connection outside the workers' pool, so that it waits for no transaction.
+    /// Opens a connection for a moment, for statements that must wait for no transaction and no clean-up.
     pub async fn connect(&self) -> Result<Client, Failure> {
         connect(&self.process.database, &self.consumer).await
     }
 
-    pub fn new_pool(&self) -> Arc<ConnectionPool> {
-        ConnectionPool::new(&self.process.database, self.consumer.clone()).into()
+    pub async fn maintenance_client(&self) -> Result<Arc<Client>, Failure> {
+        self.section.maintenance.client(&self.consumer).await
     }
 
     /// Returns the partitions that this process has taken over and not yet released.

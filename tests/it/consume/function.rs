@@ -3,7 +3,7 @@
 use futures_util::future::join_all;
 
 use super::{FUNCTION, Shop};
-use crate::harness::{block_on, until};
+use crate::harness::{block_on, sql::Sql, until};
 
 impl Shop {
     /// Replaces the function by one that runs `body`, and then writes the event down.
@@ -44,6 +44,75 @@ fn a_binary_key_is_applied_and_a_bad_event_changes_no_constraint_on_every_versio
         "SELECT concat_ws(' ', event_id, error_code, error_text LIKE 'the record''s value %')
         FROM walpost.consumer_dead_letter ORDER BY id";
     assert_eq!(sql.column(letters), ["value 22P02 t", "own 22P02 f"]);
+    run.stop(0);
+}
+
+#[test]
+fn a_function_has_the_settings_of_its_role_and_can_be_replaced_on_every_version() {
+    let shop = Shop::new(1);
+    let sql = &shop.scene.sql;
+    shop.scene
+        .publisher_setting("plan_cache_mode", "force_custom_plan");
+    shop.scene.publisher_setting("jit", "on");
+    sql.run(
+        "CREATE TABLE seen (settings text); GRANT ALL ON seen TO PUBLIC;
+        CREATE FUNCTION note() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN
+          IF NEW.key = 'refused' AND TG_NAME = 'later' THEN RAISE 'too late'; END IF;
+          INSERT INTO seen SELECT concat_ws(' ', TG_NAME, current_setting('plan_cache_mode'), current_setting('enable_seqscan'), current_setting('jit'));
+          RETURN NULL;
+        END $$;
+        CREATE TRIGGER at_once AFTER INSERT ON effect FOR EACH ROW EXECUTE FUNCTION note();
+        CREATE CONSTRAINT TRIGGER later AFTER INSERT ON effect INITIALLY DEFERRED FOR EACH ROW EXECUTE FUNCTION note()",
+    );
+    shop.send("1", "a", "{}");
+    shop.send("bad", "refused", "{}");
+    let mut run = shop.consume();
+    shop.wait_letters(&["bad pending"]);
+    shop.send("2", "a", "{}");
+    shop.wait_effects(&["1", "2"]);
+    sql.run(
+        "DROP FUNCTION on_event; CREATE FUNCTION public.on_event(e walpost.event) RETURNS bigint LANGUAGE sql
+        AS $$ INSERT INTO effect (event, key) VALUES ('new ' || (e).id, (e).key) RETURNING n $$",
+    );
+    shop.send("3", "a", "{}");
+    shop.wait_effects(&["1", "2", "new 3"]);
+    let expected = ["at_once", "later"].map(|it| format!("{it} force_custom_plan on on"));
+    assert_eq!(
+        sql.column("SELECT DISTINCT settings FROM seen ORDER BY 1"),
+        expected
+    );
+    run.stop(0);
+}
+
+#[test]
+fn an_effect_commits_only_with_its_position_although_that_row_moves_on_every_version() {
+    let shop = Shop::new(1);
+    let sql = &shop.scene.sql;
+    let moves = "UPDATE walpost.consumer_position SET updated_at = now();";
+    let position = "SELECT next_offset FROM walpost.consumer_position";
+    shop.send("1", "a", "{}");
+    let mut run = shop.consume();
+    shop.wait_effects(&["1"]);
+    let cleanup = Sql::new(shop.scene.server.superuser(&shop.scene.tag));
+    cleanup.run(&format!("BEGIN; {moves}"));
+    shop.send("2", "a", "{}");
+    until("the worker waits for the row", 60, || {
+        cleanup.value("SELECT 1 FROM pg_locks WHERE NOT granted AND pg_backend_pid() = ANY (pg_blocking_pids(pid))")
+    });
+    cleanup.run("COMMIT");
+    shop.wait_effects(&["1", "2"]);
+    assert_eq!(sql.number(position), 2);
+    sql.run("VACUUM FULL walpost.consumer_position");
+    // The row now moves between the lock and the advance, which fails with a division by zero.
+    assert!(!run.says("22012"));
+    shop.handle_with(moves);
+    shop.send("3", "a", "{}");
+    run.wait_says("22012", 60);
+    assert_eq!(shop.effects(), ["1", "2"]);
+    shop.handle_with("");
+    shop.wait_effects(&["1", "2", "3"]);
+    assert_eq!(sql.number(position), 3);
+    assert!(!run.says("reading again from its position"));
     run.stop(0);
 }
 

@@ -558,3 +558,32 @@ fn requests_have_the_configured_method_and_url_and_more_statuses_count_as_applie
         ]
     );
 }
+
+#[test]
+fn a_held_event_that_is_ignored_during_the_request_before_it_is_not_sent() {
+    let (receiver, url) = Receiver::start();
+    receiver.set("1", 422);
+    let mut shop = Shop::with(
+        1,
+        &format!("handler = 'http'\nurl = '{url}'\ntimeout = '10m'"),
+    );
+    shop.walpost
+        .set("dead_letters.retry_after", Vec::<String>::new());
+    for event in ["1", "2", "3", "4"] {
+        shop.send(event, "a", "{}");
+    }
+    let mut run = shop.consume();
+    shop.wait_letters(&["1 dead", "2 held", "3 held", "4 held"]);
+    let gate = receiver.gate.write().unwrap();
+    shop.scene
+        .sql
+        .run("SELECT walpost.consumer_ignore(1, 'bad')");
+    until("the next is in flight", 60, || receiver.events().pop());
+    shop.scene
+        .sql
+        .run("SELECT walpost.consumer_ignore(3, 'bad')");
+    drop(gate);
+    shop.wait_letters(&["1 ignored", "2 resolved", "3 ignored", "4 resolved"]);
+    assert_eq!(receiver.events(), ["2", "4"]);
+    run.stop(0);
+}

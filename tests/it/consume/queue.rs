@@ -10,11 +10,11 @@ use lapin::{
 };
 use serde_json::{Value, json};
 
-use super::{FUNCTION, HANDLER, http::Receiver};
+use super::{FUNCTION, HANDLER, cost, http::Receiver};
 use crate::harness::{
     Dice, Run, Scene, Walpost, pass,
     proxy::{Proxy, Side},
-    rabbitmq::properties,
+    rabbitmq::{Vhost, properties},
     until,
 };
 
@@ -28,7 +28,10 @@ struct Depot {
 
 impl Depot {
     fn with(handler: &str) -> Depot {
-        let scene = Scene::rabbitmq();
+        Depot::on(Scene::rabbitmq(), handler)
+    }
+
+    fn on(scene: Scene, handler: &str) -> Depot {
         let arguments = json!({"x-single-active-consumer": true});
         scene.vhost().queue_with(QUEUE, arguments);
         let walpost = scene.walpost();
@@ -702,4 +705,19 @@ fn a_message_waits_for_its_predecessor() {
         || depot.effects(),
         repair,
     );
+}
+
+#[test]
+fn a_message_costs_the_same_behind_held_ones_and_under_an_old_snapshot() {
+    let cluster = cost::counting_server();
+    let depot = Depot::on(
+        Scene::with_rabbitmq(cluster.server.clone(), Vhost::new()),
+        FUNCTION,
+    );
+    let mut run = depot.consume();
+    let most_statements = 10;
+    cost::assert_constant_cost(&depot.scene, most_statements, |id, key| {
+        depot.send(id, key, "{}")
+    });
+    run.stop(0);
 }

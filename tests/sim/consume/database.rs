@@ -702,6 +702,15 @@ impl PartitionStore for Connection {
 }
 
 impl FunctionStore for Connection {
+    async fn call_or_abort(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, Lost> {
+        let result = self.call(records).await?;
+        if result != CallResult::Applied {
+            // The server frees the locks at once. Any statement but a rollback then finds no transaction.
+            self.world.borrow_mut().open.remove(&self.id);
+        }
+        Ok(result)
+    }
+
     async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, Lost> {
         let id = self.id;
         self.statement(|world| {
@@ -729,6 +738,29 @@ impl FunctionStore for Connection {
 }
 
 impl LookupStore for Connection {
+    async fn resolve_and_lock_successors(
+        &mut self,
+        ids: &[i64],
+    ) -> Result<Vec<(i64, DueDeadLetter)>, Lost> {
+        let outcomes = Vec::from_iter(ids.iter().map(|id| (*id, RetryOutcome::Resolved)));
+        self.store_outcomes(&outcomes).await?;
+        self.statement(|world| {
+            let successors = world.read_as(self.id, |world| {
+                let successor = |id: &i64| {
+                    let next = world.followers(*id as usize, 1).pop()?;
+                    let status = world.disk.letters[&(next.id as usize)].status;
+                    (status == Status::Held).then_some((*id, next))
+                };
+                Vec::from_iter(ids.iter().filter_map(successor))
+            });
+            let open = world.open.get_mut(&self.id).expect("a transaction");
+            open.heads
+                .extend(successors.iter().map(|(_, it)| it.id as usize));
+            Some(successors)
+        })
+        .await
+    }
+
     async fn look_up(
         &mut self,
         owned: &Ownership,

@@ -64,7 +64,11 @@ struct Bench {
     lacks: Option<&'static str>,
     /// What the function takes for each event.
     each: Duration,
+    /// What a transaction's beginning and each call take besides.
+    round_trip: Duration,
     calls: usize,
+    /// The number of events in each call of the function.
+    sizes: Vec<usize>,
     due: Vec<i64>,
     new_letters: Vec<i64>,
     /// The events below this offset are in the inbox.
@@ -83,7 +87,9 @@ impl Bench {
             resolved: 0,
             lacks: None,
             each: Duration::ZERO,
+            round_trip: Duration::ZERO,
             calls: 0,
+            sizes: Vec::new(),
             due: due.to_vec(),
             new_letters: Vec::new(),
             applied_below: 0,
@@ -149,6 +155,7 @@ impl PartitionStore for Bench {
     }
 
     async fn begin(&mut self, _: &Ownership) -> Result<bool, ()> {
+        self.pass(self.round_trip);
         Ok(true)
     }
 
@@ -242,6 +249,8 @@ impl PartitionStore for Bench {
 impl FunctionStore for Bench {
     async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, ()> {
         self.calls += 1;
+        self.sizes.push(records.len());
+        self.pass(self.round_trip);
         if let Some(code) = self.lacks
             && records.iter().any(|record| record.offset % 2 == 0)
         {
@@ -265,6 +274,15 @@ impl FunctionStore for Bench {
 }
 
 impl LookupStore for Bench {
+    async fn resolve_and_lock_successors(
+        &mut self,
+        ids: &[i64],
+    ) -> Result<Vec<(i64, DueDeadLetter)>, ()> {
+        self.resolved += ids.len();
+        self.due.retain(|due| !ids.contains(due));
+        Ok(Vec::new())
+    }
+
     async fn look_up(
         &mut self,
         _: &Ownership,
@@ -318,6 +336,31 @@ fn a_batch_that_outlasts_the_timeout_is_not_repeated() {
     // Ten timeouts of work, and one that is wasted.
     bench.run_sql(&mut lane, 345);
     assert_eq!(lane.position(), 4000);
+}
+
+#[test]
+fn a_call_takes_about_a_second_beyond_a_round_trip() {
+    for (each, round_trip, size) in [(1, 0, 500), (10, 0, 100), (200, 0, 5), (10, 1500, 100)] {
+        for is_replay in [false, true] {
+            let mut bench = Bench::new(0, &[]);
+            bench.each = Duration::from_millis(each);
+            bench.round_trip = Duration::from_millis(round_trip);
+            let mut lane = sql::SqlApplier::new(OWNED, settings(), 0);
+            if is_replay {
+                bench.due.extend(0..2000);
+            } else {
+                (0..2000).for_each(|offset| lane.push(record(offset)));
+            }
+            bench.run_sql(&mut lane, 120);
+            assert_eq!(bench.sizes[0], if is_replay { 1 } else { 50 });
+            assert_eq!(
+                bench.sizes[1..].iter().max(),
+                Some(&size),
+                "{:?}",
+                bench.sizes
+            );
+        }
+    }
 }
 
 #[test]

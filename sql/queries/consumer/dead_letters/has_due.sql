@@ -1,5 +1,5 @@
--- Whether a partition has a dead letter that is due for a retry. Returns no row if the fencing token has changed.
--- $1 consumer, $2 partition, $3 ids to leave out, $4 fencing token
+-- Whether a partition has a dead letter that is due for a retry.
+-- $1 consumer, $2 partition, $3 ids to leave out
 SELECT EXISTS (SELECT
   -- shared: due dead letters
   FROM walpost.consumer_dead_letter d
@@ -23,4 +23,3 @@ SELECT EXISTS (SELECT
         AND (o.version, o.id) < (d.version, d.id) AND coalesce(o.scope = d.scope, true) OFFSET 0))
   -- end
 ) AS is_due
-FROM walpost.consumer_position WHERE consumer = $1 AND partition = $2 AND token = $4

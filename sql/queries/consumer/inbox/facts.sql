@@ -1,21 +1,33 @@
 -- Reads for a batch up to what time the inbox was cleaned up, which events have a dead letter, and which keys an
 -- open dead letter holds. Times are in milliseconds.
--- $1 consumer, $2 partition, $3 names of the events, $4 their keys
--- shared: inbox facts
+-- $1 consumer, $2 partition, $3 names of the events; for each of their aggregates: $4 key, $5 scope
+-- $6 the time before which no clean-up removes one of the events
 SELECT
-  -- Adding a partition also moves keys between the old ones: from then on an event may have been in any partition.
-  (SELECT (extract(epoch FROM pg_catalog.max(p.forgotten)) * 1000)::bigint FROM walpost.consumer_position p
-    WHERE p.consumer = $1 AND (p.partition = $2
-      OR EXISTS (SELECT FROM walpost.consumer_position o WHERE o.consumer = $1 AND o.added_at IS NOT NULL))
-  ) AS forgotten,
-  (SELECT (extract(epoch FROM pg_catalog.max(forgotten)) * 1000)::bigint FROM walpost.consumer_position
-    WHERE consumer = $1) AS forgotten_anywhere,
-  ARRAY(SELECT event_id FROM walpost.consumer_dead_letter WHERE consumer = $1 AND event_id = ANY ($3)) AS with_letter,
+  (extract(epoch FROM cleaned.here) * 1000)::bigint AS forgotten,
+  (extract(epoch FROM cleaned.anywhere) * 1000)::bigint AS forgotten_anywhere,
+  ARRAY(SELECT found.event_id FROM pg_catalog.unnest($3) AS wanted, LATERAL (
+    SELECT event_id FROM walpost.consumer_dead_letter WHERE consumer = $1 AND event_id = wanted LIMIT 1) AS found
+  ) AS with_letter,
   held.keys AS held_keys, held.scopes AS held_scopes
-FROM (SELECT pg_catalog.array_agg(key) AS keys, pg_catalog.array_agg(scope) AS scopes FROM (
-  SELECT DISTINCT key, scope FROM walpost.consumer_dead_letter
-  WHERE consumer = $1 AND status IN ('pending', 'replaying', 'held', 'dead') /* open */
-    AND error_code IS DISTINCT FROM 'version_gap' AND key = ANY ($4)
-    AND pg_catalog.sha256(key) = ANY (ARRAY(SELECT pg_catalog.sha256(k) FROM pg_catalog.unnest($4) AS k))
-) AS letters) AS held
--- end
+FROM (
+  SELECT pg_catalog.max(forgotten) AS anywhere,
+    -- Adding a partition also moves keys between the old ones: from then on an event may have been in any partition.
+    CASE WHEN pg_catalog.count(added_at) > 0 THEN pg_catalog.max(forgotten)
+      ELSE pg_catalog.max(forgotten) FILTER (WHERE partition = $2) END AS here
+  FROM walpost.consumer_position
+  -- Recent events skip this scan, which reads all row versions that an old snapshot keeps.
+  WHERE consumer = $1 AND (SELECT pg_catalog.date_part('epoch', pg_catalog.clock_timestamp()) * 1000 >= $6)
+) AS cleaned, (
+  SELECT pg_catalog.array_agg(e.key) AS keys, pg_catalog.array_agg(first.scope) AS scopes
+  FROM ROWS FROM (pg_catalog.unnest($4), pg_catalog.unnest($5)) AS e (key, scope), LATERAL (
+    SELECT d.scope
+    -- shared: first holding dead letter
+    FROM walpost.consumer_dead_letter d
+    -- With = on the consumer, the primary key would have the wanted order too, and its scan reads all dead letters.
+    WHERE d.consumer = ANY ((SELECT ARRAY[$1])::text[]) AND pg_catalog.sha256(d.key) = pg_catalog.sha256(e.key)
+      AND d.key = e.key AND coalesce(d.scope = e.scope, true) AND d.error_code IS DISTINCT FROM 'version_gap'
+      AND d.status IN ('pending', 'replaying', 'held', 'dead') /* open */
+    ORDER BY d.consumer, d.id LIMIT 1
+    -- end
+  ) AS first
+) AS held

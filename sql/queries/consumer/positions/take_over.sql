@@ -5,4 +5,6 @@ INSERT INTO walpost.consumer_position AS p (consumer, partition, topic, next_off
 SELECT $1, $2, $3, 0, $4, pg_catalog.clock_timestamp()
 WHERE EXISTS (SELECT FROM walpost.consumer_position WHERE consumer = $1)
 ON CONFLICT (consumer, partition) DO UPDATE SET token = excluded.token, updated_at = pg_catalog.clock_timestamp()
-RETURNING p.next_offset, p.has_gap, p.gaps_accepted
+RETURNING p.next_offset, p.has_gap, p.gaps_accepted, p.ctid AS address,
+  (SELECT (extract(epoch FROM pg_catalog.max(o.forgotten)) * 1000)::bigint FROM walpost.consumer_position o
+    WHERE o.consumer = $1) AS forgotten

@@ -79,7 +79,7 @@ impl KafkaDriver<'_> {
             runtime,
             kafka,
             member: &member,
-            workers: WorkerSet::new(runtime.clone(), runtime.new_pool()),
+            workers: WorkerSet::new(runtime.clone()),
             revoking: JoinSet::new(),
             monitors: JoinSet::new(),
             reporter: KafkaErrorReporter::new(runtime, member.context()),

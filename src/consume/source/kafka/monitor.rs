@@ -86,7 +86,7 @@ impl TopicMonitor {
     /// positions that were behind the group's offsets at the last comparison, and gets those of this one.
     async fn compare(&self, behind: &mut PartitionOffsets) -> anyhow::Result<()> {
         let consumer = &self.runtime.consumer;
-        let client = self.runtime.connect().await?;
+        let client = self.runtime.maintenance_client().await?;
         let facts = startup::read_facts(&client, &self.kafka, consumer).await?;
         for range in &facts.topic.partitions {
             self.runtime.status.raise_end(range.partition, range.end);

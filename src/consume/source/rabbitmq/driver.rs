@@ -91,7 +91,6 @@ pub async fn run(
     queue: &QueueSettings,
     shutdown: &Shutdown,
 ) -> Result<(), Stop> {
-    let pool = runtime.new_pool();
     loop {
         let mut lock = QueueLock::new(runtime);
         // After a signal this returns `None` at once, so it also ends the loop after a term.
@@ -99,7 +98,7 @@ pub async fn run(
             return Ok(());
         };
         acquired?;
-        let workers = WorkerSet::new(runtime.clone(), pool.clone());
+        let workers = WorkerSet::new(runtime.clone());
         run_term(runtime, queue, lock, workers, shutdown).await?;
         shutdown.until_requested(sleep(PAUSE)).await;
     }

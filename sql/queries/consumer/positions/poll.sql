@@ -1,0 +1,23 @@
+-- Reads each partition of some consumers: its fencing token, up to what time its inbox was cleaned up, and whether the
+-- time of a dead letter has come. Column number is the index in $1, from 1.
+-- $1 consumers
+WITH RECURSIVE p AS (
+  SELECT c.number, c.consumer, 2147483647 AS partition, NULL::bigint AS token, NULL::timestamptz AS forgotten
+  FROM pg_catalog.unnest($1) WITH ORDINALITY AS c (consumer, number)
+  UNION ALL
+  -- A plain scan reads all row versions that an old snapshot keeps. A backward probe usually meets the newest early.
+  SELECT p.number, p.consumer, previous.* FROM p, LATERAL (
+    SELECT o.partition, o.token, o.forgotten FROM walpost.consumer_position o
+    WHERE o.consumer = p.consumer AND o.partition < p.partition ORDER BY o.partition DESC LIMIT 1) AS previous
+)
+SELECT p.number, p.partition, p.token, (extract(epoch FROM p.forgotten) * 1000)::bigint AS forgotten,
+  -- shared: may have due
+  (SELECT d.id FROM walpost.consumer_dead_letter d
+    WHERE d.consumer = p.consumer AND d.partition BETWEEN p.partition AND p.partition
+      AND d.status IN ('pending', 'replaying') /* scheduled */
+      AND (d.status = 'replaying' OR d.next_retry_at <= pg_catalog.clock_timestamp())
+    -- The primary key lacks this order. With = or EXISTS the planner could expect an early match, and read all rows.
+    ORDER BY d.partition, d.id LIMIT 1
+  ) IS NOT NULL AS may_have_due
+  -- end
+FROM p WHERE p.token IS NOT NULL

@@ -1,0 +1,22 @@
+-- Reads what lock.sql does, without a lock. Returns no row if the partition's fencing token has changed.
+-- $1 consumer, $2 partition, $3 token, $4 the row's last known address, $5 whether to look for due dead letters
+SELECT p.address, (extract(epoch FROM p.forgotten) * 1000)::bigint AS forgotten, $5 AND
+  -- shared: may have due
+  (SELECT d.id FROM walpost.consumer_dead_letter d
+    WHERE d.consumer = p.consumer AND d.partition BETWEEN p.partition AND p.partition
+      AND d.status IN ('pending', 'replaying') /* scheduled */
+      AND (d.status = 'replaying' OR d.next_retry_at <= pg_catalog.clock_timestamp())
+    -- The primary key lacks this order. With = or EXISTS the planner could expect an early match, and read all rows.
+    ORDER BY d.partition, d.id LIMIT 1
+  ) IS NOT NULL AS may_have_due
+  -- end
+FROM (
+  -- No index serves this form of the comparison, so the row is read by its address.
+  SELECT * FROM (SELECT ctid AS address, consumer, partition, forgotten FROM walpost.consumer_position
+    WHERE ctid = $4 AND (consumer, partition, token) IS NOT DISTINCT FROM ($1, $2, $3)) AS by_address
+  UNION ALL
+  -- This runs only after a miss. It reads every version of the row that an old snapshot keeps.
+  SELECT * FROM (SELECT ctid, consumer, partition, forgotten FROM walpost.consumer_position
+    WHERE consumer = $1 AND partition = $2 AND token = $3) AS by_key
+  LIMIT 1
+) AS p
