@@ -2,11 +2,17 @@
 -- open dead letter holds. Times are in milliseconds.
 -- $1 consumer, $2 partition, $3 names of the events; for each of their aggregates: $4 key, $5 scope
 -- $6 the time before which no clean-up removes one of the events
+WITH letters AS MATERIALIZED (
+  -- Most consumers have no dead letter, so one probe saves a large batch two for each event.
+  SELECT pg_catalog.cardinality($3) < 20
+    OR (SELECT true FROM walpost.consumer_dead_letter WHERE consumer = $1 ORDER BY event_id LIMIT 1) AS may_exist
+)
 SELECT
   (extract(epoch FROM cleaned.here) * 1000)::bigint AS forgotten,
   (extract(epoch FROM cleaned.anywhere) * 1000)::bigint AS forgotten_anywhere,
   ARRAY(SELECT found.event_id FROM pg_catalog.unnest($3) AS wanted, LATERAL (
     SELECT event_id FROM walpost.consumer_dead_letter WHERE consumer = $1 AND event_id = wanted LIMIT 1) AS found
+    WHERE (SELECT may_exist FROM letters)
   ) AS with_letter,
   held.keys AS held_keys, held.scopes AS held_scopes
 FROM (
@@ -30,4 +36,5 @@ FROM (
     ORDER BY d.consumer, d.id LIMIT 1
     -- end
   ) AS first
+  WHERE (SELECT may_exist FROM letters)
 ) AS held
