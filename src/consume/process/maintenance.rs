@@ -31,7 +31,7 @@ pub async fn run(runtime: Arc<ConsumerRuntime>) {
                     COUNT_EVERY.min(every)
                 }
                 Err(error) => {
-                    runtime.section.maintenance.close_if_silent(&error);
+                    runtime.section.maintenance.close_if_unusable(&error);
                     warn_once(&mut last_error, what, &error);
                     COUNT_EVERY
                 }
@@ -45,7 +45,10 @@ pub async fn run(runtime: Arc<ConsumerRuntime>) {
             sleep(every).await;
             match clean_up(&runtime).await {
                 Ok(()) => last_error.clear(),
-                Err(error) => warn_once(&mut last_error, "clean up the inbox", &error),
+                Err(error) => {
+                    runtime.section.maintenance.close_if_unusable(&error);
+                    warn_once(&mut last_error, "clean up the inbox", &error);
+                }
             }
         }
     };

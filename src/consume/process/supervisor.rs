@@ -144,7 +144,7 @@ impl Retried for ConsumerSupervisor {
         let verified = timeout(source::VERIFY_TIMEOUT, self.verify()).await;
         let verified = verified.unwrap_or_else(|elapsed| Err(elapsed.into()));
         if let Err(error) = &verified {
-            self.runtime.section.maintenance.close_if_silent(error);
+            self.runtime.section.maintenance.close_if_unusable(error);
         }
         verified.map_err(|error| match classify(error) {
             Failure::Passing(error) => {

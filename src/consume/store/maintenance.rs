@@ -48,9 +48,11 @@ impl MaintenanceConnection {
         Ok(client)
     }
 
-    /// Closes the connection if `error` is a timeout, because all later statements would wait too.
-    pub fn close_if_silent(&self, error: &anyhow::Error) {
-        if error.is::<Elapsed>()
+    /// Closes the connection after a timeout, because all later statements would wait too. It also leaves a standby,
+    /// because after a failover only a new connection finds the primary.
+    pub fn close_if_unusable(&self, error: &anyhow::Error) {
+        let is_read_only = format!("{error:#}").contains("(25006)");
+        if (error.is::<Elapsed>() || is_read_only)
             && let Ok(mut open) = self.open.try_lock()
             && let Some((_, task)) = open.take()
         {
