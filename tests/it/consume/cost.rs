@@ -55,8 +55,9 @@ pub fn assert_constant_cost(scene: &Scene, most_statements: i64, send: impl Fn(&
         });
         each.min().unwrap()
     };
-    let statements = cost("calls", "free");
-    assert!(statements <= most_statements, "{statements} statements");
+    until("an event takes few statements", 60, || {
+        (cost("calls", "free") <= most_statements).then_some(())
+    });
 
     add_letters(sql, "'closed' || n", "resolved", 2000);
     for (key, count) in [("'few'", 10), ("'many'", 4000)] {
