@@ -4,33 +4,31 @@
 //! It is made of `hyper-util`'s parts, because `reqwest` normalises a request's path and adds a header.
 
 mod connector;
+mod tcp;
 #[cfg(test)]
 mod tests;
 
-use std::{
-    error::Error,
-    sync::{Arc, Mutex, PoisonError},
-    time::{Duration, Instant},
-};
+use std::{error::Error, sync::Arc, time::Duration};
 
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{
     HeaderMap, Request, StatusCode, Uri,
+    body::Incoming,
     header::{CONTENT_LENGTH, PROXY_AUTHORIZATION, SERVER},
     http::Extensions,
 };
 use hyper_util::{
-    client::legacy,
+    client::legacy::{self, connect::capture_connection},
     rt::{TokioExecutor, TokioTimer},
 };
 
-use self::connector::{ConnectService, Connector, HasAnswered, address};
+use self::connector::{ConnectService, ConnectionHistory, Connector};
 use super::tls::TlsFiles;
 use crate::os::env::Secret;
 
-/// No request begins on an older connection, so that requests follow a name to its new address.
+/// An older connection is retired after its next response, so that requests follow a name to its new address.
 const LONGEST_AGE: Duration = Duration::from_secs(60);
 
 /// nginx completes the handshake without a valid client certificate, and then answers 400 with one of these.
@@ -67,11 +65,11 @@ impl Default for ClientSettings {
 type Pool = legacy::Client<ConnectService, Full<Bytes>>;
 
 pub struct Client {
-    /// The pool, and until when it is used. The library cannot limit the age of a single connection.
-    pooled: Mutex<(Pool, Instant)>,
+    pooled: Pool,
     /// Opens a connection for each request.
     unpooled: Pool,
     connector: Arc<Connector>,
+    longest_age: Duration,
 }
 
 pub struct Response {
@@ -84,12 +82,21 @@ pub struct Response {
 impl Client {
     pub fn new(settings: ClientSettings) -> Self {
         let connector = Arc::new(Connector::new(settings));
-        let unpooled = new_pool(&connector, 0);
+        // Idle connections must leave room for those of `unpooled`.
+        let most_idle = connector.settings().most_connections / 2;
         Client {
-            // The first request replaces it.
-            pooled: Mutex::new((unpooled.clone(), Instant::now())),
-            unpooled,
+            pooled: new_pool(&connector, most_idle),
+            unpooled: new_pool(&connector, 0),
             connector,
+            longest_age: LONGEST_AGE,
+        }
+    }
+
+    /// Returns " through proxy HOST:PORT" for a message, or nothing if requests to `url` use no proxy.
+    pub fn describe_route(&self, url: &Uri) -> String {
+        match self.connector.proxy_for(url) {
+            Ok(Some(proxy)) => format!(" through proxy {}", address(proxy.uri())),
+            _ => String::new(),
         }
     }
 
@@ -157,9 +164,6 @@ impl Client {
             response => response,
         };
         let (head, body) = response.map_err(|error| cause(&error))?.into_parts();
-        if let Some(has_answered) = head.extensions.get::<HasAnswered>() {
-            has_answered.set();
-        }
         if let Some(proxy) = proxy.filter(|_| is_proxy_refusal(head.status, &head.headers)) {
             bail!("proxy {} answers {}", address(proxy.uri()), head.status);
         }
@@ -178,16 +182,22 @@ impl Client {
         })
     }
 
-    fn send_pooled(&self, request: Request<Full<Bytes>>) -> legacy::ResponseFuture {
-        let mut pooled = self.pooled.lock().unwrap_or_else(PoisonError::into_inner);
-        let (pool, expires_at) = &mut *pooled;
-        if Instant::now() >= *expires_at {
-            // A slow request keeps the old pool alive, whose idle connections must leave room for new ones.
-            let most_idle = self.connector.settings().most_connections / 2;
-            *pool = new_pool(&self.connector, most_idle);
-            *expires_at = Instant::now() + LONGEST_AGE;
+    async fn send_pooled(
+        &self,
+        mut request: Request<Full<Bytes>>,
+    ) -> Result<hyper::Response<Incoming>, legacy::Error> {
+        let connection = capture_connection(&mut request);
+        let response = self.pooled.request(request).await?;
+        if let Some(history) = response.extensions().get::<ConnectionHistory>() {
+            history.record_answer();
+            if history.age() >= self.longest_age
+                && let Some(connection) = &*connection.connection_metadata()
+            {
+                // The pool closes it instead of lending it again. A request that has it already is not disturbed.
+                connection.poison();
+            }
         }
-        pool.request(request)
+        Ok(response)
     }
 }
 
@@ -201,6 +211,12 @@ fn new_pool(connector: &Arc<Connector>, most_idle: usize) -> Pool {
 
 fn is_tls(url: &Uri) -> bool {
     url.scheme_str() == Some("https")
+}
+
+/// Returns host and port, which have no secret.
+fn address(url: &Uri) -> String {
+    let port = url.port_u16().unwrap_or(if is_tls(url) { 443 } else { 80 });
+    format!("{}:{port}", url.host().unwrap_or_default())
 }
 
 /// tinyproxy answers 401 to a wrong password. It and Squid answer 403 to a forbidden server, in their own names.
@@ -224,7 +240,7 @@ fn was_kept(error: &legacy::Error) -> bool {
     if let Some(connection) = error.connect_info() {
         connection.get_extras(&mut extras);
     }
-    extras.get().is_some_and(HasAnswered::get)
+    extras.get().is_some_and(ConnectionHistory::has_answered)
 }
 
 /// Leaves out the library's own text, which only names a step.

@@ -103,11 +103,11 @@ impl HttpHandler {
         self.target.unknown_names()
     }
 
-    /// Verifies that the receiver accepts connections. It sends no event.
-    pub async fn reach(&self) -> anyhow::Result<()> {
+    /// Verifies that the receiver accepts connections. It sends no event. Returns the words that name the proxy, if any.
+    pub async fn reach(&self) -> anyhow::Result<String> {
         let reached = timeout(self.timeout, self.client.reach(&self.url)).await;
         let error = match reached {
-            Ok(Ok(())) => return Ok(()),
+            Ok(Ok(())) => return Ok(self.client.describe_route(&self.url)),
             Ok(Err(error)) => format!("{error:#}"),
             Err(_) => "no answer".into(),
         };

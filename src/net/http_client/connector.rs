@@ -9,14 +9,14 @@ use std::{
         atomic::{AtomicBool, Ordering},
     },
     task::{Context, Poll},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, anyhow};
 use hyper::Uri;
 use hyper_util::{
     client::{
-        legacy::connect::{Connected, Connection, HttpConnector, proxy::Tunnel},
+        legacy::connect::{Connected, Connection, proxy::Tunnel},
         proxy::matcher::Intercept,
     },
     rt::TokioIo,
@@ -34,37 +34,30 @@ use tokio::{
 use tokio_openssl::SslStream;
 use tower_service::Service;
 
-use super::{ClientSettings, is_tls};
+use super::{ClientSettings, address, is_tls, tcp::TcpConnector};
 use crate::{
     net::{proxy, tls::SharedContext},
     os::env::Env,
 };
 
-/// The addresses of a name share this time.
+/// All addresses of a name are tried within this time.
 const LONGEST_CONNECT: Duration = Duration::from_secs(10);
-
-/// Probes keep a gateway from forgetting a connection while its request takes long.
-const KEEP_ALIVE: Duration = Duration::from_secs(60);
 
 pub struct Connector {
     settings: ClientSettings,
     env: Env,
-    tcp: HttpConnector,
+    tcp: TcpConnector,
     tls: SharedContext,
     sockets: Arc<Semaphore>,
 }
 
 impl Connector {
     pub fn new(settings: ClientSettings) -> Self {
-        let mut tcp = HttpConnector::new();
-        tcp.enforce_http(false);
-        tcp.set_nodelay(true);
-        tcp.set_keepalive(Some(KEEP_ALIVE));
         // It ends before the caller gives up, so that the error has a cause.
-        tcp.set_connect_timeout(Some(LONGEST_CONNECT.min(settings.timeout / 10 * 9)));
+        let timeout = LONGEST_CONNECT.min(settings.timeout / 10 * 9);
         Connector {
             env: Env::of_process(),
-            tcp,
+            tcp: TcpConnector { timeout },
             tls: SharedContext::default(),
             sockets: Arc::new(Semaphore::new(settings.most_connections)),
             settings,
@@ -108,12 +101,11 @@ impl Connector {
     }
 
     async fn open_tcp(&self, url: &Uri) -> anyhow::Result<TcpStream> {
-        let opened = self.tcp.clone().call(url.clone()).await;
-        Ok(opened.map_err(|it| root_cause(&it))?.into_inner())
+        Ok(self.tcp.open(url).await?)
     }
 
     async fn open_tunnel(&self, proxy: &Intercept, url: &Uri) -> anyhow::Result<TcpStream> {
-        let mut tunnel = Tunnel::new(proxy.uri().clone(), self.tcp.clone());
+        let mut tunnel = Tunnel::new(proxy.uri().clone(), self.tcp);
         if let Some(login) = proxy.basic_auth() {
             tunnel = tunnel.with_auth(login.clone());
         }
@@ -174,12 +166,6 @@ fn root_cause(mut error: &dyn Error) -> anyhow::Error {
     anyhow!("{error}")
 }
 
-/// Returns host and port, which have no secret.
-pub fn address(url: &Uri) -> String {
-    let port = url.port_u16().unwrap_or(if is_tls(url) { 443 } else { 80 });
-    format!("{}:{port}", url.host().unwrap_or_default())
-}
-
 /// A connector in the form that the library's pool takes.
 #[derive(Clone)]
 pub struct ConnectService(pub Arc<Connector>);
@@ -206,17 +192,24 @@ impl Service<Uri> for ConnectService {
     }
 }
 
-/// Belongs to a connection, and is set by its first response.
-#[derive(Clone, Default)]
-pub struct HasAnswered(Arc<AtomicBool>);
+/// The library attaches this to each response and error of a connection.
+#[derive(Clone)]
+pub struct ConnectionHistory {
+    opened_at: Instant,
+    has_answered: Arc<AtomicBool>,
+}
 
-impl HasAnswered {
-    pub fn set(&self) {
-        self.0.store(true, Ordering::Relaxed);
+impl ConnectionHistory {
+    pub fn age(&self) -> Duration {
+        self.opened_at.elapsed()
     }
 
-    pub fn get(&self) -> bool {
-        self.0.load(Ordering::Relaxed)
+    pub fn record_answer(&self) {
+        self.has_answered.store(true, Ordering::Relaxed);
+    }
+
+    pub fn has_answered(&self) -> bool {
+        self.has_answered.load(Ordering::Relaxed)
     }
 }
 
@@ -234,7 +227,10 @@ pub struct HttpStream {
 impl Connection for HttpStream {
     fn connected(&self) -> Connected {
         let connected = Connected::new().proxy(self.is_to_proxy);
-        connected.extra(HasAnswered::default())
+        connected.extra(ConnectionHistory {
+            opened_at: Instant::now(),
+            has_answered: Arc::default(),
+        })
     }
 }
 

@@ -35,10 +35,11 @@ async fn get(client: &Client, url: &str) -> Bytes {
 #[tokio::test]
 async fn a_connection_is_kept_until_it_is_old() {
     let url = serve().await;
-    let client = Client::new(ClientSettings::default());
+    let mut client = Client::new(ClientSettings::default());
     let first = get(&client, &url).await;
     assert_eq!(get(&client, &url).await, first);
-    client.pooled.lock().unwrap().1 -= LONGEST_AGE;
+    client.longest_age = Duration::ZERO;
+    assert_eq!(get(&client, &url).await, first);
     assert_ne!(get(&client, &url).await, first);
 }
 

@@ -107,6 +107,9 @@ fn a_tunnel_carries_a_client_certificate_that_is_replaced_without_a_restart() {
     );
     wait_applied(&shop, 1);
     run.stop(0);
+    let said = shop.walpost.command(&["check", "--json"]).json();
+    let route = format!("can be reached through proxy 127.0.0.1:{proxy}");
+    assert!(said.to_string().contains(&route), "{said}");
 }
 
 #[cfg(feature = "schemas")]
