@@ -73,6 +73,11 @@ impl Source {
         )
     }
 
+    /// Returns the words that name the registry's proxy, if it has one.
+    pub fn describe_route(&self) -> String {
+        self.api.describe_route()
+    }
+
     /// Verifies the registry's address and the login.
     pub async fn reach(&self) -> Result<(), Failure> {
         self.api.reach().await

@@ -82,7 +82,7 @@ pub async fn check(
 
 async fn check_receiver(name: &str, handler: &Handler, findings: &mut Findings) {
     if let Handler::Http(receiver) = handler {
-        let passed = |(): &()| format!("consumer {name}: {handler} can be reached");
+        let passed = |route: &String| format!("consumer {name}: {handler} can be reached{route}");
         findings.judge("consumer.receiver", name, receiver.reach().await, passed);
         for word in receiver.unknown_placeholders() {
             let message = format!(

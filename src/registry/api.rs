@@ -164,6 +164,14 @@ impl Api {
         self.settings.url.trim_end_matches('/')
     }
 
+    pub fn describe_route(&self) -> String {
+        let route = self
+            .url()
+            .parse()
+            .map(|url| self.client.describe_route(&url));
+        route.unwrap_or_default()
+    }
+
     pub async fn reach(&self) -> Result<(), Failure> {
         // The answer is short, and needs no right on any subject.
         let types = self.get::<Vec<String>>("schemas/types").await?;

@@ -69,7 +69,7 @@ async fn registry(config: &Config, source: &Source, findings: &mut Findings) -> 
             "set `registry.url` to https://",
         );
     }
-    let well = |(): &()| format!("registry {url} answers");
+    let well = |(): &()| format!("registry {url} answers{}", source.describe_route());
     let reached = findings.judge("registry.connect", url, source.reach().await, well);
     reached.is_some()
 }
