@@ -7,7 +7,8 @@
 //! If the schema registry is down, the record that needs it waits here, and no later one is passed on.
 //!
 //! The *window* counts the records that the applier has and has not settled. A Kafka partition without room
-//! is paused, unless it has one of the process's few *turns* to keep records in the Kafka client.
+//! is paused, unless it has one of the process's few *turns* to keep records in the Kafka client. Before
+//! the pause it takes what the client has fetched, as far as the budget allows. That waits here for the window.
 
 use std::{collections::VecDeque, mem, pin::pin, time::Instant};
 
@@ -16,7 +17,7 @@ use tracing::warn;
 
 use super::{
     budget::BudgetShare,
-    fetch::{Demand, FetchControl},
+    fetch::{FetchControl, WorkerLoad},
     reader::{PartitionReader, ReadError, ReadResult},
     runtime::ConsumerRuntime,
 };
@@ -48,11 +49,11 @@ pub struct ReadAhead<'a, R> {
     error: Option<ReadError>,
     /// This partition's part of the process's budget.
     share: BudgetShare<'a>,
-    /// Holds or awaits the turn, and decides when the source must pause.
+    /// Decides when the source must pause.
     fetch: FetchControl<'a>,
     is_paused: bool,
-    /// A record has come since `fetch` was last updated.
-    has_read: bool,
+    /// The bytes that were settled since `fetch` was last updated.
+    settled_bytes: usize,
 }
 
 impl<'a, R: PartitionReader> ReadAhead<'a, R> {
@@ -72,21 +73,16 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
             has_news: false,
             next_offset: ownership.position,
             error: None,
-            share: budget.add_partition(),
-            fetch: FetchControl::new(budget.turns()),
+            share: budget.new_share(&runtime.consumer.configured_name),
+            fetch: FetchControl::new(),
             is_paused: false,
-            has_read: false,
+            settled_bytes: 0,
         }
     }
 
     /// Returns the event time of the first record that is not settled.
     pub fn oldest(&self) -> Option<i64> {
         self.window.oldest()
-    }
-
-    /// Whether the partition has nothing to apply only because other partitions have the turns.
-    pub fn waits_for_turn(&self) -> bool {
-        self.is_paused && self.window.bytes() + self.arrived_bytes == 0
     }
 
     /// Returns an offset before which the applier has got all records. `None`: records still wait here, or
@@ -109,17 +105,20 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         stop: &CancellationToken,
     ) -> Result<(), Stop> {
         // Remove the records that the applier has settled since the last call.
+        let before = self.window.bytes();
         self.window.keep(applier.waiting());
+        self.settled_bytes += before - self.window.bytes();
         self.head_failures = applier.head_failures();
         self.charge_budget();
         self.read_available();
         let parser = &self.runtime.consumer.parser;
-        while let Some(mut record) = self.arrived.pop_front() {
+        while let Some(mut record) = self.next_for_window() {
             let size = record.size();
-            // Decoding makes a record larger, so that needs room again. Only the window counts (0 more bytes),
+            // Decoding makes a record larger, so that needs room again. Only the window counts,
             // because the arrived records can leave only through here.
             if parser.is_encoded(&record)
-                && !(self.has_room(0) && self.decode(&mut record, stop).await)
+                && !(self.share.allows_in_window(self.window_bytes())
+                    && self.decode(&mut record, stop).await)
             {
                 self.arrived.push_front(record);
                 break;
@@ -128,7 +127,8 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
             self.pass_on(record, applier);
         }
         // Free the capacity that a burst has left, which the budget does not count.
-        self.arrived.shrink_to(16);
+        self.arrived
+            .shrink_to(16.max(self.arrived.len().next_power_of_two()));
         self.has_news = false;
         // An offset out of range stays, for `missing_offset`.
         match self.error.take_if(|it| matches!(it, ReadError::Fatal(_))) {
@@ -142,13 +142,20 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
     pub fn top_up(&mut self, applier: &mut dyn Applier) {
         self.read_available();
         let parser = &self.runtime.consumer.parser;
-        while let Some(record) = self.arrived.pop_front() {
+        while let Some(record) = self.next_for_window() {
             if parser.is_encoded(&record) {
                 return self.arrived.push_front(record);
             }
             self.arrived_bytes -= record.size();
             self.pass_on(record, applier);
         }
+    }
+
+    fn next_for_window(&mut self) -> Option<ConsumerRecord> {
+        if self.window.is_full(self.head_failures) {
+            return None;
+        }
+        self.arrived.pop_front()
     }
 
     fn pass_on(&mut self, record: ConsumerRecord, applier: &mut dyn Applier) {
@@ -178,11 +185,11 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         }
     }
 
-    /// Waits for records, or for a change of turn. Cancel-safe.
+    /// Waits for records, or until fetching must be controlled again. Cancel-safe.
     async fn advance(&mut self, may_read: bool) {
         tokio::select! {
             next = self.reader.next(), if may_read => self.accept(next),
-            () = self.fetch.changed() => {}
+            () = self.fetch.wait_until_due(&self.share) => {}
         }
         self.read_available();
     }
@@ -201,7 +208,6 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
             // After a rebalance, Kafka's client may return the last record again.
             Ok(record) if record.offset < self.next_offset => {}
             Ok(record) => {
-                self.has_read = true;
                 self.next_offset = record.offset + 1;
                 self.arrived_bytes += record.size();
                 self.arrived.push_back(record);
@@ -213,16 +219,21 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
     }
 
     fn may_read(&self) -> bool {
-        self.error.is_none() && self.has_room(self.arrived_bytes)
+        let bytes = self.window_bytes() + self.arrived_bytes;
+        let has_room = if R::IS_PAUSABLE {
+            self.share.allows_fetching(bytes)
+        } else {
+            self.share.allows_in_window(bytes)
+        };
+        self.error.is_none() && has_room
     }
 
-    /// Whether the window, with `more_bytes` added, is below its own limit and that of the budget.
-    fn has_room(&self, more_bytes: usize) -> bool {
-        // Each failure of the first record exempts one record from the limits, up to a bound. The results
-        // of later records distinguish a bad event from an outage.
+    /// Returns the bytes of the window that count towards the limits.
+    fn window_bytes(&self) -> usize {
+        // Each failure of the first record exempts one record, up to a bound. The results of later records
+        // distinguish a bad event from an outage.
         let spare = self.share.spare_records(self.head_failures);
-        let bytes = self.window.counted_bytes(spare) + more_bytes;
-        bytes < ReadWindow::MOST_BYTES && self.share.allows(bytes, self.fetch.has_turn())
+        self.window.counted_bytes(spare)
     }
 
     fn charge_budget(&mut self) {
@@ -233,28 +244,47 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
     /// Pauses or resumes the source. Returns whether the caller must keep reading it. With room it must, because the
     /// source may be fetching without a turn, and its records would pile up in the Kafka client.
     fn control_fetching(&mut self) -> bool {
-        let may_read = self.may_read();
+        let settled = mem::take(&mut self.settled_bytes);
         if !R::IS_PAUSABLE {
-            return may_read;
+            return self.may_read();
         }
-        // Without room, the cause decides how long the partition keeps a turn. `Full` (its own window) keeps it
-        // while records come, `OverBudget` (the process's budget) for the whole time, and `Blocked` not at all.
-        let demand = match self.head_failures {
-            _ if may_read => Demand::Room,
-            0 if self.share.has_common_bytes() => Demand::Full,
-            0 => Demand::OverBudget,
-            _ => Demand::Blocked,
+        let load = WorkerLoad {
+            bytes: self.window_bytes() + self.arrived_bytes,
+            settled,
+            // A single failure is too common to be worth a fetch.
+            is_failing: self.head_failures > 1,
         };
-        let has_read = mem::take(&mut self.has_read);
-        self.fetch.update(demand, has_read, Instant::now());
+        let has_room = self.fetch.update(&mut self.share, load, Instant::now());
         if self.is_paused != self.fetch.must_pause() {
             self.is_paused = !self.is_paused;
+            if self.is_paused {
+                self.keep_fetched();
+            }
             if let Err(stop) = self.reader.set_paused(self.is_paused) {
                 self.accept(Err(ReadError::Fatal(stop)));
             }
         }
+        if self.is_paused {
+            self.share.release();
+            if self.window.bytes() + self.arrived_bytes == 0 {
+                // The partition stands still only because others are read first. `/ready` must not report that.
+                self.runtime.status.excuse_stall(self.partition);
+            }
+        }
         // A paused source returns no record, but frees those that it has fetched only when it is read.
-        may_read || self.is_paused
+        self.error.is_none() && (has_room || self.is_paused)
+    }
+
+    /// Takes the records that a pause would drop, as far as the budget allows.
+    fn keep_fetched(&mut self) {
+        while self.error.is_none()
+            && self
+                .share
+                .allows_keeping(self.window.bytes() + self.arrived_bytes)
+            && let Some(next) = self.reader.try_next()
+        {
+            self.accept(next);
+        }
     }
 
     /// Returns `false` if the registry is down, or the stop came first.
