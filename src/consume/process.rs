@@ -82,6 +82,7 @@ impl ConsumerProcess {
         let mut sets = sets.collect::<Result<Vec<_>, _>>()?;
         TopicSet::share_connections(&mut sets, config)?;
         let templates = Vec::from_iter(sets.iter().map(|it| it.template().clone()));
+        let read_budget = ReadBudget::new(templates.iter().map(|it| it.configured_name.clone()));
         for (name, topics) in names.into_iter().zip(sets) {
             source::check_credentials(config, topics.template())?;
             // The flag gives up events, so it must name exactly one topic. `one_topic` fails otherwise.
@@ -106,7 +107,7 @@ impl ConsumerProcess {
             resources: Arc::new(ProcessResources {
                 config: config.clone(),
                 database: ConnInfo::resolve(&config.postgres, env)?,
-                read_budget: ReadBudget::default(),
+                read_budget,
             }),
             running: Arc::new(running),
             sections: BTreeMap::new(),

@@ -96,6 +96,8 @@ impl<R: PartitionReader> PartitionWorker<R> {
     pub async fn run(self) {
         // If this task panics, the process ends.
         let _vital = Vital;
+        let budget = &self.runtime.process.read_budget;
+        let _counted = budget.count_partition(&self.runtime.consumer.configured_name);
         let backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(10));
         if let Err(stop) = keep_trying(&mut &self, backoff, &self.stop).await {
             let _ = self.reports.send(WorkerReport::Fatal(stop));
@@ -159,10 +161,6 @@ impl<R: PartitionReader> PartitionWorker<R> {
                 break;
             }
             runtime.set_position(partition, applier.position(), input.oldest());
-            if input.waits_for_turn() {
-                // The partition is paused so that others can fetch. `/ready` must not report a stall.
-                runtime.status.excuse_stall(partition);
-            }
             if may_be_added && applier.waiting() > 0 {
                 let wait = wait_if_added(partition, &self.reader, &runtime.pool, &runtime.consumer);
                 input.during(until(&self.stop, wait)).await.transpose()?;
