@@ -107,7 +107,7 @@ def main():
         "steady": (steady.run, steady.table),
         "unrelated": (unrelated.run, unrelated.table),
     }[bench.options.what]
-    if bench.options.against and table not in (pairs.table, exactly_once.table):
+    if bench.options.against and table not in (pairs.table, exactly_once.table, memory.table):
         run, table = against.run, pairs.table
     run(bench)
     table(bench.result)

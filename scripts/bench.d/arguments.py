@@ -11,7 +11,7 @@ CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "growth", 
 PARTS = {
     "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
     "exactly-once": ["memory", "drain", "latency", "start", "slow-link", "replicated"],
-    "memory": ["publisher", "https", "partitions-240", "partitions-1000"],
+    "memory": ["publisher", "backlogs-32", "backlogs-240", "https", "partitions-240", "partitions-1000"],
     "unrelated": ["small", "batch-job"],
 }
 # Where the defaults of a case differ.
@@ -20,6 +20,7 @@ CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "exactly-once": {"rows": 200_000, "rate": 300, "seconds": 30, "warm-up": 15_000, "idle-wait": 2},
     "headline": {"rows": 200_000, "seconds": 30, "warm-up": 45_000, "idle-wait": 3},
     "held-key": {"postgres-round-trip": 10, "partitions": 1, "seconds": 120, "idle-wait": 3},
+    "memory": {"seconds": 40},
 }
 # Rows in each transaction of the backlogs of headline and exactly-once.
 BACKLOG_PER_TX = 100
@@ -84,7 +85,7 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
     "runs": (without(CASES, "cleanup", "growth", "held-key"), 3, {"type": above_zero}),
     "peer": (list(PEERS), "none", {}),
-    "against": ([*PAIRED, "audit", "exactly-once"], None, {"type": program}),
+    "against": ([*PAIRED, "audit", "exactly-once", "memory"], None, {"type": program}),
     "property": (without(CASES, "growth", "rabbitmq"), [], {"type": pair, "action": "append"}),
     "round-trip": (DISTANT, 0, {"type": milliseconds}),
     "postgres-round-trip": ([*DISTANT, "held-key"], 0, {"type": milliseconds}),
@@ -92,7 +93,7 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "brokers": (without(PAIRED, "rabbitmq"), 1, {"type": int, "choices": [1, 3]}),
     "tls": (without(DISTANT, "rabbitmq"), False, {"action": "store_true"}),
     "rate": (["cleanup", "exactly-once", "latency"], 1000, {"type": above_zero}),
-    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "steady"], 15, {"type": above_zero}),
+    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "memory", "steady"], 15, {"type": above_zero}),
     "warm-up": (["exactly-once", "headline", "latency"], 60_000, {"type": above_zero}),
     "no-consumer": (["latency"], False, {"action": "store_true"}),
     "batch": (["consume"], 10_000, {"type": above_zero}),

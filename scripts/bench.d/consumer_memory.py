@@ -11,10 +11,12 @@ import subprocess
 import threading
 import time
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
 import consume
+import pairs
 import processes
 from confluent_kafka import Producer
 
@@ -31,12 +33,12 @@ def order() -> str:
 
 
 @contextlib.contextmanager
-def backlog(bench: Any, topics: int, partitions: int, values: list[str]) -> Iterator[list[str]]:
-    """Each partition of each topic gets the values, in full batches and with a key for each."""
+def backlog(bench: Any, topics: int, partitions: int, values: list[str], batch: int = 1_000_000) -> Iterator[list[str]]:
+    """Each partition of each topic gets the values, in batches of so many bytes and with a key for each."""
     names = [bench.new_topic() for _ in range(topics)]
     bench.say(f"{topics * partitions} partitions: loading")
     bench.kafka.partitions = partitions
-    producer = Producer({"bootstrap.servers": bench.kafka.direct, "compression.type": "lz4", "linger.ms": 500})
+    producer = Producer({"bootstrap.servers": bench.kafka.direct, "compression.type": "lz4", "linger.ms": 500, "batch.size": batch})
     for name in names:
         bench.kafka.make(name)
         for partition in range(partitions):
@@ -50,21 +52,28 @@ def backlog(bench: Any, topics: int, partitions: int, values: list[str]) -> Iter
         bench.kafka.drop(name)
 
 
-def configure(bench: Any, section: str, *init: str) -> list[str]:
+def configure(bench: Any, binary: str, section: str, *init: str) -> list[str]:
     """Installs walpost in a new database, and returns the beginning of its commands."""
     bench.postgres.fresh()
     file = bench.work / "memory.toml"
     properties = "".join(f'"{name}" = "{value}"\n' for name, value in bench.properties.items())
     file.write_text(f"[postgres]\nurl = '{bench.postgres.uri()}'\n[http]\nlisten = ''\n{section}\n"
                     f"[kafka]\nbrokers = '{bench.kafka.brokers}'\n[kafka.properties]\n{properties}")
-    walpost = [os.environ["BENCH_WALPOST"], "--config", str(file)]
+    walpost = [binary, "--config", str(file)]
     subprocess.run([*walpost, "init", *init], check=True, capture_output=True)
     return walpost
 
 
-def consumer_peak(bench: Any, topics: list[str], handler: str) -> int:
+def compare(bench: Any, title: str, measure: Callable[[str], pairs.Figures]) -> None:
+    """Measures this build's binary, in turn with that of `--against`."""
+    builds = pairs.builds(bench)
+    bench.say(title)
+    bench.result["pairs"][title] = pairs.alternate(bench, list(builds), lambda name: measure(builds[name]), warm_up=False)
+
+
+def consumer_peak(bench: Any, topics: list[str], handler: str, binary: str) -> pairs.Figures:
     # Each topic has its own connections, and the server allows 100.
-    walpost = configure(bench, f"[[consumer]]\nname = '{bench.new_topic()}'\ntopics = {json.dumps(topics)}\nfrom = 'earliest'\nworkers = 2\n{handler}")
+    walpost = configure(bench, binary, f"[[consumer]]\nname = '{bench.new_topic()}'\ntopics = {json.dumps(topics)}\nfrom = 'earliest'\nworkers = 2\n{handler}")
     bench.postgres.sql(FUNCTION)
     log = bench.work / "memory.log"
     with consume.running([*walpost, "consume"], log) as process:
@@ -72,8 +81,7 @@ def consumer_peak(bench: Any, topics: list[str], handler: str) -> int:
         events, partitions = bench.postgres.sql("SELECT count(*), count(DISTINCT (consumer, partition)) FROM walpost.inbox")[0]
         if process.poll() is not None or not events:
             raise SystemExit(f"bench: the consumer does not work; the log is {log}")
-        bench.say(f"  {events:,} events of {partitions} partitions were applied in {SECONDS} s")
-        return int(processes.peak(process.pid))
+        return {"peak MiB": processes.peak(process.pid) / 2**20, "events/s": events / SECONDS, "partitions served": partitions}
 
 
 def command_peak(bench: Any, command: list[str], meanwhile: Callable[[], object] = lambda: None) -> int:
@@ -91,7 +99,7 @@ def command_peak(bench: Any, command: list[str], meanwhile: Callable[[], object]
 
 def reader_peaks(bench: Any, topics: list[str]) -> dict[str, int]:
     """Each topic has a row without a record, so `audit` reads all of them."""
-    walpost = configure(bench, "[[outbox]]\ntable = 'public.outbox'\ntopic = '{aggregate_type}'", "--create-table")
+    walpost = configure(bench, os.environ["BENCH_WALPOST"], "[[outbox]]\ntable = 'public.outbox'\ntopic = '{aggregate_type}'", "--create-table")
 
     def insert() -> None:
         bench.postgres.sql("INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) SELECT unnest(%s::text[]), 'k', 'T', '{}'", topics)
@@ -126,14 +134,15 @@ def https_handler(folder: Path) -> str:
 
 
 def peaks(bench: Any) -> dict[str, int]:
-    """In bytes, by the label that the table shows."""
-    found = {}
+    """Measures the consumers. Returns the other commands' peaks in bytes, by the label that the table shows."""
+    found: dict[str, int] = {}
     if "https" in bench.options.parts:
         with backlog(bench, 1, 48, ["{}"] * BACKLOG_EVENTS) as topics:
-            found["consume, https, 48 partitions"] = consumer_peak(bench, topics, https_handler(bench.work))
+            compare(bench, "consume, https, 48 partitions", partial(consumer_peak, bench, topics, https_handler(bench.work)))
     for partitions in (240, 1000):
         if f"partitions-{partitions}" in bench.options.parts:
             with backlog(bench, TOPICS, partitions // TOPICS, [order() for _ in range(BACKLOG_EVENTS)]) as topics:
-                commands = {"consume": consumer_peak(bench, topics, "function = 'public.on_order'")} | reader_peaks(bench, topics)
-                found |= {f"{name}, {partitions:,} partitions": peak for name, peak in commands.items()}
+                compare(bench, f"consume, {partitions:,} partitions", partial(consumer_peak, bench, topics, "function = 'public.on_order'"))
+                if not bench.options.against:
+                    found |= {f"{name}, {partitions:,} partitions": peak for name, peak in reader_peaks(bench, topics).items()}
     return found

@@ -5,7 +5,9 @@ import signal
 import time
 
 import consumer_memory
+import pairs
 import report
+import slow_backlog
 from publisher import Walpost
 
 SMALL, MIDDLE, LARGE_TRANSACTION, STALLED = 100_000, 1_000_000, 1_000_000, 300_000
@@ -50,6 +52,8 @@ def drain(bench, walpost, topic, rows, end, stall):
 def run(bench):
     if "publisher" in bench.options.parts:
         run_publisher(bench)
+    bench.result["pairs"] = {}
+    slow_backlog.run(bench)
     bench.result["reader_memory"] = consumer_memory.peaks(bench)
 
 
@@ -67,6 +71,7 @@ def run_publisher(bench):
 
 
 def table(result):
+    pairs.table(result)
     if result["reader_memory"]:
         report.text_table(["what", "peak MiB"], [[name, report.number(peak / 2**20, 0)] for name, peak in result["reader_memory"].items()])
     if "memory" not in result:
