@@ -45,6 +45,7 @@ struct Shared {
     /// The trap silences one connection, not all.
     alone: AtomicBool,
     round_trips: AtomicU64,
+    answered_bytes: AtomicU64,
 }
 
 /// A client's connection and ours to the target.
@@ -87,6 +88,7 @@ impl Proxy {
             trap: Trap::default(),
             alone: AtomicBool::new(false),
             round_trips: AtomicU64::new(0),
+            answered_bytes: AtomicU64::new(0),
         });
         // A process that is being started has our sockets for a moment, those that asked whether the port
         // is free among them.
@@ -159,6 +161,11 @@ impl Proxy {
     /// Returns how often a client has sent something after an answer.
     pub fn round_trips(&self) -> u64 {
         self.shared.round_trips.load(Relaxed)
+    }
+
+    /// Returns the bytes that the target has sent.
+    pub fn answered_bytes(&self) -> u64 {
+        self.shared.answered_bytes.load(Relaxed)
     }
 
     pub fn is_sprung(&self) -> bool {
@@ -312,6 +319,9 @@ impl Shared {
             if count > 0 {
                 self.spring(pair, way, &buffer[..count]);
                 let is_answer = matches!(way, Way::Down);
+                if is_answer {
+                    self.answered_bytes.fetch_add(count as u64, Relaxed);
+                }
                 if pair.is_answered.swap(is_answer, Relaxed) && !is_answer {
                     self.round_trips.fetch_add(1, Relaxed);
                 }
