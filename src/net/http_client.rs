@@ -12,6 +12,7 @@ use std::{error::Error, sync::Arc, time::Duration};
 
 use anyhow::{anyhow, bail};
 use bytes::Bytes;
+use futures_util::future::join;
 use http_body_util::{BodyExt as _, Full, Limited};
 use hyper::{
     HeaderMap, Request, StatusCode, Uri,
@@ -20,7 +21,10 @@ use hyper::{
     http::Extensions,
 };
 use hyper_util::{
-    client::legacy::{self, connect::capture_connection},
+    client::legacy::{
+        self,
+        connect::{Connected, capture_connection},
+    },
     rt::{TokioExecutor, TokioTimer},
 };
 
@@ -28,7 +32,7 @@ use self::connector::{ConnectService, ConnectionHistory, Connector};
 use super::tls::TlsFiles;
 use crate::os::env::Secret;
 
-/// An older connection is retired after its next response, so that requests follow a name to its new address.
+/// A request that begins on an older connection is its last, so that requests follow a name to its new address.
 const LONGEST_AGE: Duration = Duration::from_secs(60);
 
 /// nginx completes the handshake without a valid client certificate, and then answers 400 with one of these.
@@ -186,16 +190,20 @@ impl Client {
         &self,
         mut request: Request<Full<Bytes>>,
     ) -> Result<hyper::Response<Incoming>, legacy::Error> {
-        let connection = capture_connection(&mut request);
-        let response = self.pooled.request(request).await?;
-        if let Some(history) = response.extensions().get::<ConnectionHistory>() {
-            history.record_answer();
-            if history.age() >= self.longest_age
-                && let Some(connection) = &*connection.connection_metadata()
+        let mut connection = capture_connection(&mut request);
+        // This must precede the response, when the pool passes the connection to a waiting request. One that gets
+        // a retired connection takes no other kept one, and a full proxy gives it no new one.
+        let retire_if_old = async {
+            if let Some(connection) = &*connection.wait_for_connection_metadata().await
+                && history_of(connection).is_some_and(|it| it.age() >= self.longest_age)
             {
-                // The pool closes it instead of lending it again. A request that has it already is not disturbed.
                 connection.poison();
             }
+        };
+        let (response, ()) = join(self.pooled.request(request), retire_if_old).await;
+        let response = response?;
+        if let Some(history) = response.extensions().get::<ConnectionHistory>() {
+            history.record_answer();
         }
         Ok(response)
     }
@@ -236,11 +244,14 @@ fn certificate_refusal(page: &[u8]) -> Option<&'static str> {
 }
 
 fn was_kept(error: &legacy::Error) -> bool {
+    let history = error.connect_info().and_then(history_of);
+    history.is_some_and(|it| it.has_answered())
+}
+
+fn history_of(connection: &Connected) -> Option<ConnectionHistory> {
     let mut extras = Extensions::new();
-    if let Some(connection) = error.connect_info() {
-        connection.get_extras(&mut extras);
-    }
-    extras.get().is_some_and(ConnectionHistory::has_answered)
+    connection.get_extras(&mut extras);
+    extras.remove()
 }
 
 /// Leaves out the library's own text, which only names a step.

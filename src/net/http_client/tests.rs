@@ -56,6 +56,21 @@ async fn requests_wait_while_all_connections_are_taken() {
     assert!(used.len() <= 2, "{used:?}");
 }
 
+#[tokio::test]
+async fn waiting_requests_get_the_places_of_retired_connections() {
+    let url = serve().await;
+    let mut client = Client::new(ClientSettings {
+        most_connections: 2,
+        ..ClientSettings::default()
+    });
+    join_all((0..20).map(|_| get(&client, &url))).await;
+    client.longest_age = Duration::ZERO;
+    let mut used = join_all((0..10).map(|_| get(&client, &url))).await;
+    used.sort();
+    used.dedup();
+    assert_eq!(used.len(), 10);
+}
+
 #[test]
 fn the_advice_for_https_names_a_client_certificate_that_is_not_set() {
     let client = Client::new(ClientSettings::default());
