@@ -280,7 +280,9 @@ CREATE TABLE walpost.consumer_position (
   gaps_accepted integer NOT NULL DEFAULT 0,
   updated_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
   PRIMARY KEY (consumer, partition)
-);
+  -- Under an old snapshot, a row that leaves its full page checks all its earlier index entries. With few rows in a page,
+  -- each leaves it far less often.
+) WITH (fillfactor = 10);
 COMMENT ON TABLE walpost.consumer_position IS 'how far walpost consume is with each partition of a topic';
 
 CREATE TABLE walpost.inbox (

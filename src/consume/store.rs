@@ -36,11 +36,8 @@ use tokio_postgres::Client;
 use super::consumer::Consumer;
 use crate::{
     base::error::{Failure, Stop},
-    postgres::client::{conninfo::ConnInfo, sql},
+    postgres::client::{conninfo::ConnInfo, settings::CONSUMER_OPTIONS, sql},
 };
-
-/// At a stricter level, a statement that has waited for a row lock would fail with SQLSTATE 40001.
-const ISOLATION: &str = "-c default_transaction_isolation=read\\ committed";
 
 pub async fn connect(info: &ConnInfo, consumer: &Consumer) -> Result<Client, Failure> {
     let more_settings = "";
@@ -56,7 +53,7 @@ pub async fn connect_with(
     settings: &str,
 ) -> Result<(Client, AbortHandle), Failure> {
     let name = format!("walpost:consume:{}", consumer.configured_name);
-    sql::connect_to_abort(info, &name, &format!("{ISOLATION} {settings}")).await
+    sql::connect_to_abort(info, &name, &format!("{CONSUMER_OPTIONS} {settings}")).await
 }
 
 /// Treats every error as transient, unless it is a [`Stop`].

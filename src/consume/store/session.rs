@@ -20,11 +20,10 @@ use super::{
     statement::{Parameter, statement},
 };
 use crate::{
-    base::error::Failure, consume::consumer::Consumer, postgres::client::conninfo::ConnInfo,
+    base::error::Failure,
+    consume::consumer::Consumer,
+    postgres::client::{conninfo::ConnInfo, settings::WORKER_OPTIONS},
 };
-
-/// A process that is paused within a transaction must not keep the lock on its partition's row.
-const SETTINGS: &str = "-c idle_in_transaction_session_timeout=10s";
 
 /// The best index changes as a table grows, but the server plans again only after an `ANALYZE`. So plans expire
 /// after this time.
@@ -55,7 +54,7 @@ impl PreparedSession {
     pub async fn open(info: &ConnInfo, consumer: &Consumer) -> Result<Self, Failure> {
         // `statement_timeout` is at least 1 ms, because 0 would switch it off.
         let limit = consumer.timeout.as_millis().max(1);
-        let settings = format!("{SETTINGS} -c statement_timeout={limit}");
+        let settings = format!("{WORKER_OPTIONS} -c statement_timeout={limit}");
         let (client, task) = connect_with(info, consumer, &settings).await?;
         // This lets the server cancel a function whose client is gone. Some platforms refuse the setting,
         // so its error is ignored.

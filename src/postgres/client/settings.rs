@@ -1,7 +1,7 @@
 //! The settings of walpost's sessions: first those of all, then what each kind adds.
 //!
 //! An *option* is part of the login, as `-c name=value`. A *statement* runs after it. The sessions
-//! that call a handler's function get only the encoding, [`IDLE_IN_TRANSACTION`] and [`DURABLE`],
+//! that call a handler's function get only the encoding, [`DURABLE`] and the consumer's options,
 //! because the function may rely on its role's settings.
 
 use std::time::Duration;
@@ -75,6 +75,18 @@ pub const OPERATOR: &str = "SELECT pg_catalog.set_config('walpost.slot', $1, fal
 
 /// For the sessions of the HTTP server.
 pub const HTTP: &str = "SET statement_timeout = '9s'";
+
+/// For all sessions of a consumer.
+/// At a stricter level, a statement that has waited for a row lock would fail with SQLSTATE 40001.
+pub const CONSUMER_OPTIONS: &str = "-c default_transaction_isolation=read\\ committed";
+
+/// For a consumer's pooled sessions, which also run `consumer/set_planner.sql`.
+/// A process that is paused within a transaction must not keep the lock on its partition's row.
+pub const WORKER_OPTIONS: &str = "-c idle_in_transaction_session_timeout=10s";
+
+/// For the session that holds the lock of a RabbitMQ queue.
+/// A process that is paused or cut off loses the lock.
+pub const QUEUE_LOCK_OPTIONS: &str = "-c idle_session_timeout=15s";
 
 /// Returns the statement that sets this limit; zero lifts it. A statement that only the client
 /// gave up would go on in the server.

@@ -48,6 +48,7 @@ pub const MIGRATIONS: &[&str] = &[
     concat!(
         include_str!("../../../sql/migrations/9a-version.sql"),
         include_str!("../../../sql/migrations/9b-event-ids.sql"),
+        include_str!("../../../sql/migrations/9c-positions.sql"),
     ),
 ];
 

@@ -18,11 +18,8 @@ use crate::{
         store::{connect_with, statement::statement},
         worker::runtime::ConsumerRuntime,
     },
-    postgres::client::conninfo::ConnInfo,
+    postgres::client::{conninfo::ConnInfo, settings::QUEUE_LOCK_OPTIONS},
 };
-
-/// A process that is paused or cut off loses the lock.
-const SETTINGS: &str = "-c idle_session_timeout=15s";
 
 /// The pause between two requests for the lock. The holder repeats them to keep its session from going idle.
 const EVERY: Duration = Duration::from_secs(1);
@@ -102,7 +99,8 @@ impl<'a> QueueLock<'a> {
         let session = match self.session.take() {
             Some(session) => session,
             None => {
-                let (client, task) = connect_with(self.info, self.consumer, SETTINGS).await?;
+                let (client, task) =
+                    connect_with(self.info, self.consumer, QUEUE_LOCK_OPTIONS).await?;
                 LockSession(client, task)
             }
         };
