@@ -75,11 +75,14 @@ pub fn assert_constant_cost(scene: &Scene, most_statements: i64, send: impl Fn(&
         "BEGIN; LOCK walpost.consumer_dead_letter; UPDATE walpost.consumer_dead_letter SET status = 'replaying';
          ANALYZE walpost.consumer_dead_letter; UPDATE walpost.consumer_dead_letter SET status = 'resolved'; COMMIT",
     );
-    sql.run("REINDEX TABLE walpost.consumer_dead_letter");
     until("the statistics cost nothing", 60, || {
+        // A statement that has waited for the lock may still keep the old index entries.
+        sql.run("VACUUM FULL walpost.consumer_dead_letter");
         (cost(BLOCKS, "free") <= 2 * usual).then_some(())
     });
 
+    sql.run("TRUNCATE walpost.consumer_dead_letter");
+    let usual = cost(BLOCKS, "free");
     let dump = Sql::new(scene.server.superuser(&scene.tag));
     dump.run("BEGIN ISOLATION LEVEL REPEATABLE READ; SELECT 1");
     sql.run(
@@ -91,7 +94,13 @@ pub fn assert_constant_cost(scene: &Scene, most_statements: i64, send: impl Fn(&
          END $$",
     );
     let aged = cost(BLOCKS, "free");
-    assert!(aged <= 2 * usual, "{aged} blocks, and usually {usual}");
+    let each = sql.rows(&format!(
+        "SELECT {BLOCKS}, left(query, 60) FROM pg_stat_statements"
+    ));
+    assert!(
+        aged <= 2 * usual,
+        "{aged} blocks, and usually {usual}: {each:?}"
+    );
 }
 
 #[test]
