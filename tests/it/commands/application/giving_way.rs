@@ -146,10 +146,11 @@ fn a_suspended_command_loses_its_lock() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
     let brake = hold_reads(&scene, "LIKE 'COPY%'");
-    let mut preview = walpost.spawn(&["preview", "--from-table"]);
+    scene.insert("a", 1);
+    let mut replay = walpost.spawn(&["replay", "--dry-run", "--from-seq", "1"]);
     wait_for_session(&scene, "wait_event = 'advisory'");
-    preview.signal(Signal::STOP);
+    replay.signal(Signal::STOP);
     drop(brake);
     scene.sql.run(&format!("SET lock_timeout = '50s'; {DDL}"));
-    assert!(preview.alive());
+    assert!(replay.alive());
 }
