@@ -210,6 +210,8 @@ async fn log_in(info: &ConnInfo, findings: &mut Findings) -> Option<Client> {
             let source = info.password_source_name();
             let fix = match source.filter(|source| message.contains(source)) {
                 Some(source) => &format!("repair {source}, as the message says"),
+                // The error of a login has only a text, because it combines those of all hosts.
+                None if message.contains("(53300)") => "free a connection, as the message says",
                 None => FIX,
             };
             let fix = problem.fix.unwrap_or_else(|| fix.into());
