@@ -43,7 +43,7 @@ fn endless_reads(init: &[&str]) -> (Scene, Walpost, Sql) {
         .run("ALTER TABLE outbox DROP CONSTRAINT outbox_pkey");
     let walpost = scene.walpost();
     walpost.command(init).expect(0, &[]);
-    let brake = hold_reads(&scene, "NOT LIKE '%LIMIT 0'");
+    let brake = hold_reads(&scene, "!~ '^EXPLAIN|LIMIT 0$'");
     (scene, walpost, brake)
 }
 
