@@ -123,13 +123,13 @@ def fill(bench: Any, walpost: Any) -> str:
     bench.say(f"loading and publishing {2 * half:,} rows")
     postgres.sql(LOAD.format(first=1, batches=half // 1000))
     publish(bench, walpost)
-    # A row that the slot passes without the publisher noticing.
-    lost = postgres.one("INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', '1', 'Lost') RETURNING event_id::text")
-    postgres.sql("SELECT pg_replication_slot_advance('walpost', pg_current_wal_lsn())")
-    postgres.sql("UPDATE walpost.slot SET reserved_lsn = pg_current_wal_lsn()")
+    # A row that the slot passes without a record.
+    lost = "eeeeeeee-0000-4000-8000-000000000000"
+    postgres.sql(f"""DO $$ BEGIN PERFORM walpost.quiet();
+      INSERT INTO outbox (event_id, aggregate_type, aggregate_id, event_type) VALUES ('{lost}', 'order', '1', 'Lost'); END $$""")
     postgres.sql(LOAD.format(first=half + 1, batches=half // 1000))
     publish(bench, walpost)
-    return str(lost)
+    return lost
 
 
 def of_both_builds(bench: Any) -> Callable[[str], Figures]:
