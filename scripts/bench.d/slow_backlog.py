@@ -59,7 +59,7 @@ def received(pid: int, address: str) -> int:
 
 def stored(folder: Path, topic: str) -> int:
     """Returns the topic's compressed size, which is the least that Kafka must send."""
-    return sum(file.stat().st_size for file in folder.glob(f"**/{topic}-*/*.log"))
+    return sum(file.stat().st_size for file in folder.glob(f"kafka/data/{topic}-*/*.log"))
 
 
 def measure(bench: Any, topic: str, partitions: int, binary: str) -> Figures:
