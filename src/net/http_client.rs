@@ -6,6 +6,7 @@
 //! The connector is our own, because the library's divides the time to connect among a name's addresses.
 
 mod connector;
+mod spares;
 mod tcp;
 #[cfg(test)]
 mod tests;
@@ -206,7 +207,7 @@ impl Client {
         let response = tokio::select! {
             biased;
             never = retire_if_old => never,
-            response = self.pooled.request(request) => response?,
+            response = spares::as_request(self.pooled.request(request)) => response?,
         };
         if let Some(history) = response.extensions().get::<ConnectionHistory>() {
             history.record_answer();
@@ -220,7 +221,7 @@ fn new_pool(connector: &Arc<Connector>, most_idle: usize) -> Pool {
         .pool_timer(TokioTimer::new())
         .pool_idle_timeout(LONGEST_AGE / 2)
         .pool_max_idle_per_host(most_idle)
-        .build(ConnectService(connector.clone()))
+        .build(ConnectService::new(connector.clone(), most_idle > 0))
 }
 
 fn is_tls(url: &Uri) -> bool {

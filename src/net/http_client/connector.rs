@@ -34,7 +34,7 @@ use tokio::{
 use tokio_openssl::SslStream;
 use tower_service::Service;
 
-use super::{ClientSettings, address, is_tls, tcp::TcpConnector};
+use super::{ClientSettings, address, is_tls, spares::Spares, tcp::TcpConnector};
 use crate::{
     net::{proxy, tls::SharedContext},
     os::env::Env,
@@ -168,7 +168,22 @@ fn root_cause(mut error: &dyn Error) -> anyhow::Error {
 
 /// A connector in the form that the library's pool takes.
 #[derive(Clone)]
-pub struct ConnectService(pub Arc<Connector>);
+pub struct ConnectService {
+    connector: Arc<Connector>,
+    /// `None` for a pool that keeps no connection, and so has no spares.
+    spares: Option<Arc<Spares>>,
+}
+
+impl ConnectService {
+    pub fn new(connector: Arc<Connector>, keeps_connections: bool) -> Self {
+        // Most of a request's time is left for its own attempt and the answer.
+        let longest_wait = LONGEST_CONNECT.min(connector.settings.timeout / 3);
+        ConnectService {
+            spares: keeps_connections.then(|| Arc::new(Spares::new(longest_wait))),
+            connector,
+        }
+    }
+}
 
 impl Service<Uri> for ConnectService {
     type Response = TokioIo<HttpStream>;
@@ -180,11 +195,17 @@ impl Service<Uri> for ConnectService {
     }
 
     fn call(&mut self, url: Uri) -> Self::Future {
-        let connector = self.0.clone();
-        // If the request gets a kept connection first, the pool goes on with this one, and no caller limits it.
+        let ConnectService { connector, spares } = self.clone();
+        // No caller limits the time of a spare.
         let limit = connector.settings.timeout.saturating_add(LONGEST_CONNECT);
         Box::pin(async move {
-            match timeout(limit, connector.connect(&url)).await {
+            let attempt = async {
+                match &spares {
+                    Some(spares) => spares.limit(connector.connect(&url)).await,
+                    None => connector.connect(&url).await,
+                }
+            };
+            match timeout(limit, attempt).await {
                 Ok(stream) => stream.map(TokioIo::new).map_err(|why| format!("{why:#}")),
                 Err(_) => Err(format!("connect to {}: no answer", address(&url))),
             }

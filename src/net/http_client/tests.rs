@@ -3,7 +3,7 @@ use std::pin::pin;
 use futures_util::{FutureExt as _, future::join_all};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncWriteExt as _, BufReader},
-    net::TcpListener,
+    net::{TcpListener, TcpSocket, TcpStream},
     task::coop,
     time::{sleep, timeout},
 };
@@ -17,18 +17,20 @@ async fn serve() -> String {
     tokio::spawn(async move {
         for number in 0..100 {
             let (socket, _) = listener.accept().await.unwrap();
-            let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n{number:4}");
-            tokio::spawn(async move {
-                let mut lines = BufReader::new(socket).lines();
-                while let Ok(Some(line)) = lines.next_line().await {
-                    if line.is_empty() {
-                        lines.get_mut().write_all(answer.as_bytes()).await.unwrap();
-                    }
-                }
-            });
+            tokio::spawn(answer_with(number, socket));
         }
     });
     url
+}
+
+async fn answer_with(number: usize, socket: TcpStream) {
+    let answer = format!("HTTP/1.1 200 OK\r\nContent-Length: 4\r\n\r\n{number:4}");
+    let mut lines = BufReader::new(socket).lines();
+    while let Ok(Some(line)) = lines.next_line().await {
+        if line.is_empty() {
+            lines.get_mut().write_all(answer.as_bytes()).await.unwrap();
+        }
+    }
 }
 
 async fn get(client: &Client, url: &str) -> Bytes {
@@ -73,6 +75,66 @@ async fn waiting_requests_get_the_places_of_retired_connections() {
     used.sort();
     used.dedup();
     assert_eq!(used.len(), 10);
+}
+
+/// A server that serves one connection. Its queue is full, so further attempts to connect hang.
+struct FullServer {
+    url: String,
+    _listener: TcpListener,
+    _queued: TcpStream,
+}
+
+impl FullServer {
+    async fn with_connection_of(client: &Client) -> Self {
+        let socket = TcpSocket::new_v4().unwrap();
+        socket.bind("127.0.0.1:0".parse().unwrap()).unwrap();
+        let listener = socket.listen(0).unwrap();
+        let address = listener.local_addr().unwrap();
+        let url = format!("http://{address}/");
+        let accept = async {
+            let (socket, _) = listener.accept().await.unwrap();
+            tokio::spawn(answer_with(0, socket));
+        };
+        tokio::join!(get(client, &url), accept);
+        FullServer {
+            url,
+            _queued: TcpStream::connect(address).await.unwrap(),
+            _listener: listener,
+        }
+    }
+}
+
+#[tokio::test]
+async fn requests_behind_a_full_server_leave_few_attempts_to_connect() {
+    let client = Client::new(ClientSettings {
+        most_connections: 16,
+        ..ClientSettings::default()
+    });
+    let full = FullServer::with_connection_of(&client).await;
+    for _ in 0..25 {
+        join_all((0..4).map(|_| get(&client, &full.url))).await;
+    }
+    // The attempts hang for 9 s, each with one of the client's connections.
+    let other = serve().await.parse().unwrap();
+    let opened = timeout(Duration::from_secs(5), client.connector.connect(&other)).await;
+    opened.expect("a connection is left").unwrap();
+}
+
+#[tokio::test]
+async fn spares_that_hang_hold_up_an_attempt_only_for_a_while() {
+    let spares = spares::Spares::new(Duration::from_millis(10));
+    let hang = |_| Box::pin(spares.limit(pending::<anyhow::Result<()>>()));
+    let mut attempts = Vec::from_iter((0..20).map(hang));
+    // They begin within a request, and go on without one.
+    let begun = spares::as_request(join_all(&mut attempts));
+    assert!(coop::unconstrained(begun).now_or_never().is_none());
+    let as_spares = join_all(&mut attempts);
+    assert!(coop::unconstrained(as_spares).now_or_never().is_none());
+
+    let mut next = pin!(spares::as_request(spares.limit(async { Ok(()) })));
+    assert!(next.as_mut().now_or_never().is_none());
+    let ended = timeout(Duration::from_secs(15), next).await;
+    ended.expect("the attempt begins").unwrap();
 }
 
 /// Polls a request as a busy task does: late, and mostly after other requests have used up tokio's budget.
