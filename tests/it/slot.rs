@@ -7,6 +7,7 @@ pub mod health;
 pub mod horizons;
 pub mod kills;
 pub mod life_cycle;
+mod outage;
 pub mod ownership;
 pub mod retained_wal;
 pub mod server_changes;

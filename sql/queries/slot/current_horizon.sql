@@ -1,5 +1,5 @@
--- Reads the end of the WAL, and the oldest transaction that is open there: of the cluster, and of this database.
-SELECT (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_catalog.pg_lsn)::bigint AS lsn,
+-- Reads the end of the WAL, its time, and the oldest transaction that is open there: of the cluster, and of this database.
+SELECT (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_catalog.pg_lsn)::bigint AS lsn, pg_catalog.now() AS at,
   pg_catalog.pg_snapshot_xmin(snapshot)::text::bigint AS xid,
   coalesce(
     -- A transaction counts unless the server shows that it belongs to another database.

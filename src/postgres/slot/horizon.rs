@@ -2,7 +2,7 @@
 //! transaction wrote was committed below the position. That separates published rows from the others when
 //! the slot is lost. Each is a row of `walpost.mark`; messages and the manual call it a "mark".
 
-use std::collections::VecDeque;
+use std::{collections::VecDeque, time::SystemTime};
 
 use jiff::Timestamp;
 use tokio_postgres::{Client, types::Type};
@@ -80,6 +80,7 @@ pub struct Horizon {
     pub lsn: Lsn,
     /// Of 64 bits, as decimal digits.
     pub xid: u64,
+    /// Unpublished rows can be older than this: see [`time_before`].
     pub at: Timestamp,
     /// A JSON object: the last number of each sequence, by its oid; `None` of older horizons.
     pub numbers: Option<String>,
@@ -144,14 +145,13 @@ pub async fn written_before(client: &Client, xid: u64) -> anyhow::Result<Option<
     read(client, &format!("written_by < '{xid}'")).await
 }
 
-/// Returns the time of a horizon before each transaction that committed after this position.
-pub async fn time_before(client: &Client, position: Lsn) -> anyhow::Result<Option<Timestamp>> {
-    let Some(passed) = newest(client, position).await? else {
-        return Ok(None);
-    };
-    // A transaction that was open at that horizon can have older rows.
-    let earlier = written_before(client, passed.xid).await?;
-    Ok(Some(earlier.unwrap_or(passed).at))
+/// Returns a time before each transaction that committed after this horizon.
+///
+/// The horizon's own time will not do. A transaction that was open there can have older rows. And up to
+/// version 0.6.0, a stream's last horizon got the time of the stream's end, which can be a whole outage later.
+pub async fn time_before(client: &Client, horizon: &Horizon) -> anyhow::Result<Timestamp> {
+    let earlier = written_before(client, horizon.xid).await?;
+    Ok(earlier.map_or(horizon.at, |earlier| earlier.at))
 }
 
 pub(super) async fn read(client: &Client, condition: &str) -> anyhow::Result<Option<Horizon>> {
@@ -201,6 +201,8 @@ pub async fn published_before(client: &Client, slot: &str) -> anyhow::Result<Opt
 #[derive(Clone, Copy, Debug)]
 pub struct PendingHorizon {
     lsn: Lsn,
+    /// The server's time at `lsn`. The horizon may be written much later.
+    at: SystemTime,
     xid: u64,
     /// As `xid`, among the transactions that can write into this database.
     own_xid: u64,
@@ -214,6 +216,7 @@ impl PendingHorizon {
         let number = |name| row.try_get(name).map(i64::cast_unsigned);
         Ok(PendingHorizon {
             lsn: Lsn::new(number("lsn")?),
+            at: row.try_get("at")?,
             xid: number("xid")?,
             own_xid: number("own_xid")?,
         })
@@ -222,13 +225,14 @@ impl PendingHorizon {
     /// Writes it with the sequence values of the previous horizon, which can only overstate the
     /// number of deleted rows.
     pub async fn write(self, client: &Client) -> Result<(), tokio_postgres::Error> {
-        let PendingHorizon { lsn, xid, .. } = self;
+        let PendingHorizon { lsn, at, xid, .. } = self;
         let text = format!(
-            "INSERT INTO walpost.mark (lsn, xid, at, numbers) SELECT '{lsn}', '{xid}', pg_catalog.clock_timestamp(),
+            "INSERT INTO walpost.mark (lsn, xid, at, numbers) SELECT '{lsn}', '{xid}', $1,
                (SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1)
              ON CONFLICT DO NOTHING"
         );
-        client.batch_execute(&text).await
+        let written = client.query_typed(&text, &[(&at, Type::TIMESTAMPTZ)]).await;
+        written.map(drop)
     }
 }
 

@@ -7,7 +7,6 @@ mod start;
 
 use std::time::{Duration, Instant};
 
-use jiff::Timestamp;
 use serde::Serialize;
 
 use self::{
@@ -19,7 +18,7 @@ use super::{
     gap_report::GapReport,
     plan::{
         Cost, CostKind, Plan, Step, recover as planning,
-        recover::{Gap, Marks, Options, Rows},
+        recover::{Gap, GapStart, Marks, Options, Rows},
     },
     setup::{Setup, possible, warn_all},
 };
@@ -77,7 +76,15 @@ pub async fn recover<'a>(
                 None => None,
             },
         };
+        let gap_start = match &start {
+            Some(start) => Some(GapStart {
+                lsn: start.lsn,
+                at: horizon::time_before(client, start).await?,
+            }),
+            None => None,
+        };
         let marks = Marks {
+            gap_start,
             continued: replaced::continued(
                 client,
                 setup.conninfo(),
@@ -141,7 +148,7 @@ pub struct Recovered<'a> {
     /// What committed up to here was published before.
     lost_lsn: Option<String>,
     /// The horizon from which on rows are published again.
-    since: Option<SinceHorizon>,
+    since: Option<GapStart>,
     /// Rows that `run` publishes, or that are left out: at most this many.
     rows: Option<u64>,
     /// Of the tables whose numbers could be counted.
@@ -158,12 +165,6 @@ enum Outcome {
     WouldPublish,
     Requested,
     GapAccepted,
-}
-
-#[derive(Serialize)]
-struct SinceHorizon {
-    lsn: Lsn,
-    at: Timestamp,
 }
 
 impl<'a> Recovered<'a> {
@@ -269,12 +270,7 @@ impl<'a> Recovery<'a, '_> {
     /// Only a gap can have lost rows.
     async fn deletions(&self, readers: &[Reader]) -> anyhow::Result<Deletions> {
         let readers = if self.gap.is_some() { readers } else { &[] };
-        Deletions::count(
-            readers,
-            self.marks.start.as_ref(),
-            &self.setup.conninfo().user,
-        )
-        .await
+        Deletions::count(readers, &self.marks, &self.setup.conninfo().user).await
     }
 
     async fn plan(
@@ -367,10 +363,7 @@ impl<'a> Recovery<'a, '_> {
             .plan_and_wait(&readers, Some(&starts), before.costs())
             .await?;
         let mut done = self.report(Outcome::Requested);
-        done.since = mark.map(|mark| SinceHorizon {
-            lsn: mark.lsn,
-            at: mark.at,
-        });
+        done.since = self.marks.gap_start;
         let deletions = if self.options.dry_run {
             self.show(&plan)?;
             done.outcome = Outcome::WouldPublish;
@@ -396,7 +389,7 @@ impl<'a> Recovery<'a, '_> {
         let (count, which) = if plan.steps.iter().any(|it| matches!(it, Step::Resume(..))) {
             (0, "the slot has every row of the gap, and delivers its events in commit order, also those that no table has".into())
         } else {
-            (starts.count().await?, since(mark, starts.requests()))
+            (starts.count().await?, since(&self.marks, starts.requests()))
         };
         self.say_rows(count, &which)?;
         (done.rows, done.numbers, done.gives_up) = (Some(count), deletions.numbers(), plan.costs);

@@ -77,6 +77,7 @@ impl Command for Recover {
                 Rows::SincePosition(position) => postgres.mark(position),
                 _ => gap.and_then(|gap| postgres.mark(gap.position)),
             },
+            gap_start: None,
             passed: postgres.mark(stands),
             continued: Vec::new(),
         };

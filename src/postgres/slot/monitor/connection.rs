@@ -250,8 +250,12 @@ impl SideConnection {
 
     /// Returns a time before the transactions that committed after this position, if one is known.
     pub async fn time_before(&self, position: Lsn) -> Result<Option<Timestamp>, Failure> {
-        let time = horizon::time_before(self.client(), position).await;
-        time.map_err(Failure::Passing)
+        let passed = horizon::newest(self.client(), position).await;
+        let Some(passed) = passed.map_err(Failure::Passing)? else {
+            return Ok(None);
+        };
+        let time = horizon::time_before(self.client(), &passed).await;
+        time.map(Some).map_err(Failure::Passing)
     }
 
     /// Raises the epoch, unless another publisher was quicker, and returns the new one.

@@ -2,6 +2,7 @@
 //! [`gap`], the [`requests`] that cover it, and the [`plan`].
 
 use jiff::{SignedDuration, Timestamp};
+use serde::Serialize;
 use serde_json::json;
 
 use super::{Cost, CostKind, Plan, Step, Survey, held, new_slot, risks};
@@ -137,11 +138,20 @@ pub fn gap(facts: &SlotFacts, names: &Names) -> Result<Option<Gap>, Stop> {
     }))
 }
 
+/// A horizon's position, and a time before each transaction that committed after it.
+#[derive(Clone, Copy, Debug, Serialize)]
+pub struct GapStart {
+    pub lsn: Lsn,
+    pub at: Timestamp,
+}
+
 /// The marks from which rows are published again.
 #[derive(Clone, Debug, Default)]
 pub struct Marks {
     /// The newest one at or below the gap, or the position that the operator chose.
     pub start: Option<Horizon>,
+    /// The same for operators.
+    pub gap_start: Option<GapStart>,
     /// The newest one that a slot without a gap has passed.
     pub passed: Option<Horizon>,
     /// New tables whose rows from before `start` are all in a partition that the slot has published.
@@ -224,7 +234,7 @@ pub fn plan(
         Rows::All => steps.push(Step::Audit("recover-all", detail)),
         Rows::None => steps.push(Step::Audit("accept-gap", detail)),
         Rows::SinceTime(time) => {
-            if let Some(cost) = late_time(facts, time, marks.start.as_ref())? {
+            if let Some(cost) = late_time(facts, time, marks.gap_start)? {
                 costs.push(cost);
                 detail["since"] = json!(time);
                 steps.push(Step::Audit("recover-since", detail));
@@ -353,11 +363,11 @@ pub fn may_repeat_ids(facts: &SlotFacts, marks: &Marks, gap: Gap) -> bool {
 }
 
 /// Refuses a time in the future, which is a local time without its offset. Returns the cost of one
-/// that may leave out rows of the gap. `sure`: the mark at the lost position.
+/// that may leave out rows of the gap.
 fn late_time(
     facts: &SlotFacts,
     time: Timestamp,
-    sure: Option<&Horizon>,
+    start: Option<GapStart>,
 ) -> Result<Option<Cost>, Stop> {
     if time.duration_since(facts.now) > CLOCK_SKEW {
         return Err(stop!(
@@ -367,12 +377,12 @@ fn late_time(
             in_utc(facts.now)
         ));
     }
-    Ok(sure.filter(|sure| sure.at < time).map(|sure| {
+    Ok(start.filter(|start| start.at < time).map(|start| {
         let what = format!(
             "rows from {} to {} may never have been published, and --since leaves them out. `walpost recover --since {}` includes them",
-            in_utc(sure.at),
+            in_utc(start.at),
             in_utc(time),
-            sure.lsn
+            start.lsn
         );
         Cost::new(CostKind::Events, what)
     }))

@@ -64,6 +64,10 @@ fn recovery(facts: &SlotFacts, rows: Rows, survey: &Survey) -> Plan {
         numbers: None,
     };
     let marks = recover::Marks {
+        gap_start: Some(recover::GapStart {
+            lsn: mark.lsn,
+            at: mark.at,
+        }),
         start: Some(mark),
         ..Default::default()
     };

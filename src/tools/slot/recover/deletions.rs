@@ -9,11 +9,10 @@ use crate::{
             reader::Reader,
             sequence_gaps::{self, SequenceGaps},
         },
-        slot::horizon::Horizon,
     },
     tools::slot::{
         gap_report::{GapReport, counted},
-        plan::{Cost, CostKind},
+        plan::{Cost, CostKind, recover::Marks},
     },
 };
 
@@ -29,16 +28,12 @@ struct OfTable {
 }
 
 impl Deletions {
-    /// `since`: the mark at which the gap begins. `role`: ours, for the advice of a GRANT.
-    pub async fn count(
-        readers: &[Reader],
-        since: Option<&Horizon>,
-        role: &str,
-    ) -> anyhow::Result<Self> {
+    /// `role`: ours, for the advice of a GRANT.
+    pub async fn count(readers: &[Reader], marks: &Marks, role: &str) -> anyhow::Result<Self> {
         let mut tables = Vec::new();
         for reader in readers {
             let table = table(&reader.table().name);
-            let gaps = sequence_gaps::since(reader, since).await?;
+            let gaps = sequence_gaps::since(reader, marks.start.as_ref()).await?;
             let (mut kind, mut text, is_whole) = match &gaps {
                 Ok(gaps) => (
                     (gaps.missing > 0).then_some(CostKind::Events),
@@ -51,7 +46,9 @@ impl Deletions {
                 }
             };
             if !is_whole && deleted::is_usual(reader).await? {
-                let since = since.map(|mark| format!(" since {}", in_utc(mark.at)));
+                let since = marks
+                    .gap_start
+                    .map(|start| format!(" since {}", in_utc(start.at)));
                 kind = Some(CostKind::Events);
                 text = format!(
                     "Events may be lost: {table} is empty or has its rows deleted, and a row that was written{} and deleted again cannot be \

@@ -30,7 +30,10 @@ use crate::{
         },
     },
     stop,
-    tools::slot::{plan::recover::Rows, setup::Setup},
+    tools::slot::{
+        plan::recover::{GapStart, Marks, Rows},
+        setup::Setup,
+    },
 };
 
 /// The requests, and where the rows of each began when it was made.
@@ -159,12 +162,12 @@ impl<'a> Starts<'a> {
             };
             let mut time = request.since.time;
             if let Some(horizon) = &horizon {
-                // Rows of a transaction that was open at the horizon have an earlier time than it.
                 // Before the slot's first horizon there are only rows that were left out.
-                let began = facts.state.begins_at();
-                let earlier = horizon::written_before(setup.client(), horizon.xid).await?;
-                let earlier = earlier.filter(|_| is_begun || Some(horizon.lsn) > began);
-                let at = earlier.as_ref().unwrap_or(horizon).at;
+                let at = if is_begun || Some(horizon.lsn) > facts.state.begins_at() {
+                    horizon::time_before(setup.client(), horizon).await?
+                } else {
+                    horizon.at
+                };
                 time = Some(time.map_or(at, |chosen| chosen.min(at)));
             }
             let position = horizon.map(|horizon| horizon.lsn);
@@ -297,7 +300,8 @@ pub(super) fn tell_time(readers: &[Reader], time: Timestamp) -> Result<(), Stop>
 }
 
 /// For messages.
-pub(super) fn since(horizon: Option<&Horizon>, requests: &[BackfillRequest]) -> String {
+pub(super) fn since(marks: &Marks, requests: &[BackfillRequest]) -> String {
+    let start_xid = marks.start.as_ref().map(|horizon| horizon.xid);
     let named = |since: &BackfillStart| match (since.time, since.transaction) {
         (None, None) => "from its first row".to_owned(),
         (Some(time), None) => format!("since {}", in_utc(time)),
@@ -307,8 +311,8 @@ pub(super) fn since(horizon: Option<&Horizon>, requests: &[BackfillRequest]) -> 
                 in_utc(time)
             )
         }
-        (None, Some(xid)) => match horizon.filter(|horizon| horizon.xid == xid) {
-            Some(Horizon { at, lsn, .. }) => format!("since {} (WAL position {lsn})", in_utc(*at)),
+        (None, Some(xid)) => match marks.gap_start.filter(|_| start_xid == Some(xid)) {
+            Some(GapStart { at, lsn }) => format!("since {} (WAL position {lsn})", in_utc(at)),
             None => "from where the interrupted attempt began".into(),
         },
     };
