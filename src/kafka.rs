@@ -31,5 +31,5 @@ pub(crate) use self::{
     metadata::{absent_brokers, answer, from_advertised, reaches},
     tools::Tools,
     topic_id::{NoAnswer, may_read, may_write, topic_id},
-    topic_scan::{Next, Ranges, Scan},
+    topic_scan::{Next, Ranges, Scan, SettingsUnknown},
 };

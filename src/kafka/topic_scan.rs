@@ -13,7 +13,7 @@ use anyhow::{Context as _, anyhow, bail, ensure};
 use futures_util::FutureExt as _;
 use rdkafka::{
     Offset, TopicPartitionList,
-    admin::{AdminClient, AdminOptions, ResourceSpecifier},
+    admin::{AdminClient, AdminOptions, ConfigResource, ResourceSpecifier},
     client::DefaultClientContext,
     consumer::Consumer as _,
     error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code},
@@ -58,6 +58,38 @@ pub struct Read {
     pub is_complete: bool,
     /// An offset had no record, as after a compaction.
     pub has_gaps: bool,
+}
+
+/// How a topic removes records.
+pub struct CleanupPolicy {
+    pub is_compacted: bool,
+    /// Retention removes no record that is younger. `None`: a limit on bytes can remove any.
+    pub retention_ms: Option<i64>,
+}
+
+impl CleanupPolicy {
+    fn parse(settings: &ConfigResource) -> Option<CleanupPolicy> {
+        let text = |name| settings.get(name)?.value.as_deref();
+        // A negative number means no limit.
+        let limit = |name| {
+            let number: i64 = text(name)?.parse().ok()?;
+            Some(if number < 0 { i64::MAX } else { number })
+        };
+        Some(CleanupPolicy {
+            is_compacted: text("cleanup.policy")?.contains("compact"),
+            retention_ms: limit("retention.ms")
+                .filter(|_| limit("retention.bytes") == Some(i64::MAX)),
+        })
+    }
+}
+
+/// Why a topic's settings are not known.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
+pub enum SettingsUnknown {
+    #[error("Kafka has not answered in time")]
+    NoAnswer,
+    #[error("the login lacks the right DescribeConfigs, or the topic does not exist")]
+    Refused,
 }
 
 /// A client that is closed on a thread of its own, because closing can wait for a broker without a limit.
@@ -221,22 +253,22 @@ impl Scan {
         Ok(oldest)
     }
 
-    /// `None`: the login may not see the topic's settings.
-    pub fn is_compacted(&mut self, topic: &str) -> Option<bool> {
+    pub fn cleanup_policy(&mut self, topic: &str) -> Result<CleanupPolicy, SettingsUnknown> {
         let admin = self.admin.get(|| self.factory.create(DefaultClientContext));
+        let admin = admin.map_err(|_| SettingsUnknown::NoAnswer)?;
         let options = AdminOptions::new().request_timeout(Some(self.timeout));
         let resources = [ResourceSpecifier::Topic(topic)];
-        let mut request = pin!(admin.ok()?.describe_configs(&resources, &options));
+        let mut request = pin!(admin.describe_configs(&resources, &options));
         let began = Instant::now();
         while began.elapsed() < self.timeout && !self.stop.is_cancelled() {
             if let Some(answers) = request.as_mut().now_or_never() {
-                let settings = answers.ok()?.pop()?.ok()?;
-                let policy = settings.get("cleanup.policy")?.value.as_ref()?;
-                return Some(policy.contains("compact"));
+                let answer = answers.map_err(|_| SettingsUnknown::NoAnswer)?.pop();
+                let policy = answer.and_then(|settings| CleanupPolicy::parse(&settings.ok()?));
+                return policy.ok_or(SettingsUnknown::Refused);
             }
             thread::sleep(Duration::from_millis(2));
         }
-        None
+        Err(SettingsUnknown::NoAnswer)
     }
 
     /// Passes on the records of the ranges, those of a partition in their order, until `deadline`.

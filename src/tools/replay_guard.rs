@@ -33,7 +33,7 @@ use crate::{
         wal::pgoutput::Tuple,
     },
     dead_letters::operator::ResendGuard,
-    kafka::Scan,
+    kafka::{Scan, SettingsUnknown},
     postgres::{
         client::conninfo::ConnInfo,
         outbox::{
@@ -226,20 +226,18 @@ async fn compacted(config: &Config, topics: BTreeSet<String>) -> anyhow::Result<
         for topic in topics {
             let asked = Instant::now();
             let may_ask = is_answering && began.elapsed() < TOPICS_WITHIN;
-            match may_ask.then(|| scan.is_compacted(&topic)).flatten() {
-                Some(true) => compacted.push(topic),
-                Some(false) => {}
-                None => unknown = unknown.or(Some(topic)),
+            let policy = may_ask.then(|| scan.cleanup_policy(&topic));
+            match policy.unwrap_or(Err(SettingsUnknown::NoAnswer)) {
+                Ok(policy) => compacted.extend(policy.is_compacted.then_some(topic)),
+                Err(why) => unknown = unknown.or(Some((topic, why))),
             }
             is_answering &= asked.elapsed() < KAFKA_TIMEOUT;
         }
         (compacted, unknown)
     };
     let (compacted, unknown) = spawn_blocking(ask).await?;
-    if let Some(topic) = unknown {
-        warn!(
-            "Kafka does not say whether topic {topic} is compacted, which needs the right DescribeConfigs. {IN_DOUBT}"
-        );
+    if let Some((topic, why)) = unknown {
+        warn!("cannot tell whether topic {topic} is compacted: {why}. {IN_DOUBT}");
     }
     Ok(compacted)
 }

@@ -200,7 +200,7 @@ pub async fn columns_and_facts(
 }
 
 /// Returns the mapped columns, as SQL.
-pub(super) fn columns(reader: &Reader, has_payload: bool) -> String {
+pub fn columns(reader: &Reader, has_payload: bool) -> String {
     let table = reader.table();
     let (shape, mapping) = (&table.shape, &table.shape.mapping);
     let is_unused = |column: &str| {

@@ -493,6 +493,23 @@ pub fn has_kept_coverage(facts: &SlotFacts, names: &Names) -> bool {
         && new_since(facts, names, ATTACHED).is_none()
 }
 
+/// Like [`has_kept_coverage`], for a configuration that may have only some of the slot's tables.
+pub fn has_kept_coverage_of_configured(facts: &SlotFacts, names: &Names) -> bool {
+    let Some((recorded, today)) = facts.state.fingerprint().zip(facts.fingerprint()) else {
+        return false;
+    };
+    let recorded: HashMap<_, _> = of_tables(recorded)
+        .iter()
+        .map(|was| (was["table"].as_u64(), was))
+        .collect();
+    let is_kept = |now: &Value| {
+        recorded
+            .get(&now["table"].as_u64())
+            .is_some_and(|was| is_same(was, now))
+    };
+    of_tables(&today).iter().all(is_kept) && new_since(facts, names, ATTACHED).is_none()
+}
+
 fn after(slot: &Slot) -> String {
     let stands = slot.confirmed_flush_lsn;
     stands.map_or("the slot's position".into(), |lsn| lsn.to_string())

@@ -63,7 +63,7 @@ pub fn start(setup: &Setup, subject: Subject) -> anyhow::Result<StreamStart> {
     if search.relies_on_newest() && !has_arrived(setup, &producer, search.newest_offsets())? {
         search.distrust(Doubt::Unmarked);
     }
-    if scan.is_compacted(topic) == Some(true) {
+    if scan.cleanup_policy(topic).is_ok_and(|it| it.is_compacted) {
         let fix = setup.tools(0).set(topic, "cleanup.policy=delete");
         bail!("topic {topic} is compacted, and would refuse receipts: change that with `{fix}`");
     }

@@ -9,3 +9,5 @@ pub mod repair;
 
 /// Why a row is undecided although its topic was read.
 const UNEXPLAINED: &str = "the records around it do not show whether Kafka has removed its record";
+const TOO_YOUNG: &str = "it has no record, although it is much younger than its topic's retention. It is lost, unless \
+    records were deleted by hand or the retention was shorter then";

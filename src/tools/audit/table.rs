@@ -3,7 +3,7 @@
 //! Each pass is a whole audit of the rows that fit into memory, with its own copy of the slot. The copy
 //! is older than each read of the table, so a row that commits meanwhile still waits in it.
 
-use std::{collections::BTreeSet, sync::Arc};
+use std::sync::Arc;
 
 use super::{
     gather::{
@@ -21,7 +21,6 @@ use super::{
     },
     judge::{
         comparison::{BYTES_PER_ROW, Comparison},
-        event::TopicIndex,
         findings::{Finding, Findings},
         verdict::{InSlot, Source},
     },
@@ -278,7 +277,9 @@ impl<'a> Audit<'a> {
             }
         }
         self.topics.end_pass();
-        self.allow_for_clean_up(&lacking, read).await?;
+        self.table
+            .mark_deleted_rows(&self.topics, &mut comparison)
+            .await?;
         let table = self.table.selection.reader();
         for topic in lacking {
             let facts = &self.topics.facts()[usize::from(topic)];
@@ -312,25 +313,11 @@ impl<'a> Audit<'a> {
             found < needed
         };
         match slot.read_waiting(wants_more).await {
-            Ok(()) => comparison.set_slot_of_rest(InSlot::Confirmed),
+            Ok(()) => comparison.set_slot_of_rest(self.totals.slot_health.of_passed_rows()),
             Err(error) => {
                 comparison.set_slot_of_rest(InSlot::Unreadable);
                 self.totals.slot_failure = Some(format!("{error:#}"));
             }
-        }
-        Ok(())
-    }
-
-    /// Clean-up may have overtaken the read, and removed the tombstone that explains why a key has no record.
-    async fn allow_for_clean_up(
-        &mut self,
-        topics: &BTreeSet<TopicIndex>,
-        read: RowsRead,
-    ) -> anyhow::Result<()> {
-        let facts = self.topics.facts();
-        let is_compacted = |topic: &TopicIndex| facts[usize::from(*topic)].may_be_compacted();
-        if topics.iter().any(is_compacted) && self.table.has_shrunk_since(read).await? {
-            self.topics.allow_for_later_rows();
         }
         Ok(())
     }

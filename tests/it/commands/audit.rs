@@ -13,7 +13,10 @@ use rdkafka::{
 use serde_json::{Map, Value, json};
 
 use crate::{
-    commands::{find::publish, from_slot::advance},
+    commands::{
+        find::{publish, with_limit_on_bytes},
+        from_slot::advance,
+    },
     consume::producer,
     harness::{Scene, Walpost, block_on, kafka::Kafka, pass, postgres::Cluster, records::Record},
 };
@@ -236,7 +239,7 @@ fn waiting_rows_letters_repeats_and_new_partitions_are_no_faults_but_a_skipped_r
 #[test]
 fn what_retention_and_compaction_removed_is_expired_and_a_later_loss_is_missing() {
     let scene = Scene::new();
-    let mut walpost = scene.ready(1);
+    let mut walpost = with_limit_on_bytes(&scene);
     let old = |key: &str| {
         let time = "now() - interval '1 hour'";
         scene.insert_row(&[("aggregate_id", key), ("occurred_at", time)])
@@ -268,7 +271,8 @@ fn what_retention_and_compaction_removed_is_expired_and_a_later_loss_is_missing(
     scene.insert("c", 1);
     advance(&scene, &scene.tag);
     walpost.set("outbox.topic", scene.topic("order"));
-    let expected = json!({"rows": 6, "found": 3, "expired": 2, "missing": 1});
+    // A slot that was moved proves no event published.
+    let expected = json!({"rows": 6, "found": 3, "undecided": 2, "missing": 1});
     assert_eq!(counts(&audit(&walpost, "", 3)), expected);
     let by_number = audit(&walpost, "--from-seq 6", 3);
     assert_eq!(counts(&by_number), json!({"rows": 1, "missing": 1}));

@@ -36,6 +36,14 @@ pub fn publish(scene: &Scene, walpost: &Walpost) {
     run.stop(0);
 }
 
+/// Initialises walpost with a topic whose retention may remove a record of any age.
+pub fn with_limit_on_bytes(scene: &Scene) -> Walpost {
+    scene.create_topic("order", 1, &[("retention.bytes", "1000000000")]);
+    let walpost = scene.walpost();
+    walpost.init();
+    walpost
+}
+
 #[track_caller]
 fn assert_at_its_record(scene: &Scene, walpost: &Walpost, typed: &str, id: &str) {
     let records = scene.records();
@@ -127,7 +135,7 @@ fn each_state_of_an_event_is_told() {
 #[test]
 fn the_slot_proves_an_expired_event_but_none_whose_topic_cannot_be_read() {
     let scene = Scene::new();
-    let mut walpost = scene.ready(1);
+    let mut walpost = with_limit_on_bytes(&scene);
     let ids = scene.insert("a", 3);
     publish(&scene, &walpost);
     let waiting = scene.insert("a", 1).remove(0);

@@ -8,6 +8,7 @@ use super::{address::Address, content::content_digests};
 use crate::{
     core::{
         record::{
+            event_time::own_time,
             mapper::Mapper,
             mapping::{Mapping, Role},
             row::{Origin, OutboxRow},
@@ -74,12 +75,14 @@ impl EventBuilder {
             key: identity.key,
             partitioning,
             row_order: PackedOption::new(facts.row_order),
+            time_ms: PackedOption::new(own_time(row, self.now)),
             version: PackedOption::new(version.filter(|_| aggregate_type.is_some())),
             aggregate_type: aggregate_type.unwrap_or(0),
             content: self.content(row).unwrap_or_default(),
             state,
             is_before_slot: facts.is_before_slot,
             is_tombstone: is_tombstone(row),
+            is_deleted: false,
             record_count: 0,
             is_partly_unchecked: false,
         }

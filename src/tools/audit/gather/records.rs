@@ -5,6 +5,7 @@
 
 use std::{collections::BTreeMap, ops::Range};
 
+use jiff::Timestamp;
 use tracing::debug;
 
 use super::{address::unquoted, content::content_digests};
@@ -149,15 +150,19 @@ fn parse(settings: &RecordSettings, topic: TopicIndex, raw: &Record<'_>) -> Topi
 
 /// Returns what is known of a topic with these offsets before it is read. A missing topic has none.
 pub fn describe_topic(scan: &mut Scan, name: &str, offsets: &Ranges) -> TopicFacts {
-    TopicFacts {
+    let mut facts = TopicFacts {
         start_offsets: start_offsets(offsets),
-        is_compacted: if offsets.is_empty() {
-            Some(false)
-        } else {
-            scan.is_compacted(name)
-        },
         ..TopicFacts::default()
+    };
+    if offsets.is_empty() {
+        facts.is_compacted = Some(false);
+    } else if let Ok(policy) = scan.cleanup_policy(name) {
+        facts.is_compacted = Some(policy.is_compacted);
+        // The other half allows for clocks that differ, and for the time that the topic takes to read.
+        let now_ms = Timestamp::now().as_millisecond();
+        facts.retained_since_ms = policy.retention_ms.map(|ms| now_ms - ms / 2);
     }
+    facts
 }
 
 pub fn start_offsets(offsets: &Ranges) -> Vec<i64> {

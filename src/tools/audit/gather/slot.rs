@@ -23,7 +23,10 @@ use crate::{
         },
     },
     stop,
-    tools::slot_copy::{Row, SlotCopy, Unread},
+    tools::{
+        audit::judge::verdict::InSlot,
+        slot_copy::{Row, SlotCopy, Unread},
+    },
 };
 
 /// Why the slot may have passed rows that no publisher has sent.
@@ -40,6 +43,16 @@ pub struct SlotHealth {
     pub skip_cause: Option<SkipCause>,
     /// What keeps a publisher from running, with the fix.
     pub obstacle: Option<String>,
+}
+
+impl SlotHealth {
+    /// Returns what the slot proves about a row that does not wait in it.
+    pub fn of_passed_rows(&self) -> InSlot {
+        match self.skip_cause {
+            Some(_) => InSlot::MaybeSkipped,
+            None => InSlot::Confirmed,
+        }
+    }
 }
 
 pub struct WaitingEvent<'a> {
@@ -103,7 +116,7 @@ impl<'a> SlotSnapshot<'a> {
         // A running publisher moves the slot itself, so only an idle one can count as moved.
         let is_moved = !self.has_reader() && health::unmoved(facts, names).is_err();
         let fails_regular_check = health::health(facts, names).is_err();
-        let covers_same_tables = health::has_kept_coverage(facts, names);
+        let covers_same_tables = health::has_kept_coverage_of_configured(facts, names);
         let skip_cause = if is_moved {
             Some(SkipCause::SlotMoved)
         } else if fails_regular_check && !covers_same_tables {

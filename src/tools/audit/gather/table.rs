@@ -34,7 +34,7 @@ use crate::{
         slot::{facts::Names, health, query::query_facts},
     },
     stop,
-    tools::audit::judge::{event::RowState, verdict::InSlot},
+    tools::audit::judge::{comparison::Comparison, event::RowState, verdict::InSlot},
 };
 
 pub const APPLICATION: &str = "walpost:audit";
@@ -104,10 +104,33 @@ impl AuditedTable {
         self.mapping.includes_position() || orders_by_version(&self.mapping)
     }
 
-    /// Returns whether the window has fewer rows now. Without an index one snapshot was read, so it is not asked.
-    pub async fn has_shrunk_since(&self, read: RowsRead) -> anyhow::Result<bool> {
-        Ok(self.selection.reader().order() == Order::Indexed
-            && self.selection.walk().count().await? < read.rows)
+    /// Finds out which rows without a record were deleted during the audit. Clean-up may have overtaken the read, and
+    /// removed the tombstone that explains such a row. It has then removed that older row too.
+    pub async fn mark_deleted_rows(
+        &self,
+        topics: &Topics<'_>,
+        comparison: &mut Comparison,
+    ) -> anyhow::Result<()> {
+        let reader = self.selection.reader();
+        // Without an index, all rows came from one snapshot.
+        if reader.order() != Order::Indexed {
+            return Ok(());
+        }
+        let mut unseen = comparison.presume_deleted(topics.facts());
+        let columns = audited::columns(reader, false);
+        let mut addresses = AddressReader::default();
+        let mut walk = self.selection.walk();
+        while unseen > 0 && !walk.is_done() {
+            let on_row = |tuple: Vec<u8>| {
+                let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
+                if let Some(identity) = topics.identify(&addresses.read(&row)) {
+                    unseen -= usize::from(comparison.set_present(identity));
+                }
+                Ok(())
+            };
+            walk.copy(&columns, "", on_row).await?;
+        }
+        Ok(())
     }
 
     /// Reads the window once. It adds each row's topic to `topics`, and the rows that it wants to `pass`.
@@ -123,6 +146,7 @@ impl AuditedTable {
         let reader = self.selection.reader();
         let mut addresses = AddressReader::default();
         let mut events = EventBuilder::new(&self.mapping, topics.partitioner(), compares_values);
+        let passed = slot.health().of_passed_rows();
         let is_backfilling = slot.is_backfilling(&self.mapping.table);
         // A window of numbers begins at the earliest time of its rows, or at none if a row lacks one:
         // `None` is the lowest `Option`.
@@ -154,7 +178,7 @@ impl AuditedTable {
                     } else if is_backfilling {
                         RowState::Slot(InSlot::Waiting)
                     } else if slot.has_passed(facts.xid) {
-                        RowState::Slot(InSlot::Confirmed)
+                        RowState::Slot(passed)
                     } else {
                         RowState::SlotNotRead
                     };

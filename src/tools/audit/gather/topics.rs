@@ -194,13 +194,6 @@ impl<'a> Topics<'a> {
         }
     }
 
-    /// Notes that the table may have had later rows than those that this pass has read.
-    pub fn allow_for_later_rows(&mut self) {
-        for facts in &mut self.facts {
-            facts.may_have_later_rows = true;
-        }
-    }
-
     fn note_read(&mut self, index: usize, has_gaps: anyhow::Result<bool>) {
         match has_gaps {
             Ok(has_gaps) => self.facts[index].has_gaps |= has_gaps,

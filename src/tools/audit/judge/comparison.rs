@@ -146,6 +146,38 @@ impl Comparison {
         }
     }
 
+    /// Marks as deleted each event that only an unread later row of its key could explain, and returns their number.
+    /// A second read of the table takes that back by [`Comparison::set_present`].
+    pub fn presume_deleted(&mut self, topics: &[TopicFacts]) -> usize {
+        let mut count = 0;
+        for rows in self.events.chunk_by_mut(Event::is_same) {
+            let event = &mut rows[0];
+            let topic = &topics[usize::from(event.topic)];
+            // A record with an encoded key is recognised only by its row.
+            let is_encoded = event.partitioning == Partitioning::ByEncodedKey;
+            event.is_deleted = event.record_count == 0
+                && event.is_confirmed()
+                && topic.may_be_compacted()
+                && !topic.may_have_later_rows
+                && self
+                    .edges
+                    .key_of(event)
+                    .is_some_and(|key| is_encoded || key.last_record.is_none());
+            count += usize::from(event.is_deleted);
+        }
+        count
+    }
+
+    /// Notes that the table still has an event's row, and returns whether it was presumed deleted.
+    pub fn set_present(&mut self, identity: Identity) -> bool {
+        let index = self.first_from(identity);
+        let event = self
+            .events
+            .get_mut(index)
+            .filter(|it| it.identity() == identity);
+        event.is_some_and(|event| std::mem::take(&mut event.is_deleted))
+    }
+
     /// Explains why one event has no record, for `find`.
     pub fn absence(self, event: &Event, topics: &[TopicFacts]) -> Absence {
         Removals::new(&self.edges, topics, &self.events, self.ordered).absence(event)

@@ -74,6 +74,8 @@ pub struct Event {
     pub partitioning: Partitioning,
     /// The row's number, else its time, else its transaction. It rises roughly with the commits.
     pub row_order: PackedOption,
+    /// The row's own time, which its record has as its timestamp.
+    pub time_ms: PackedOption,
     /// Orders the events of one aggregate if their records have no WAL position.
     pub version: PackedOption,
     /// A number for the aggregate's type, because aggregates of two types can share a key.
@@ -83,6 +85,8 @@ pub struct Event {
     pub state: RowState,
     pub is_before_slot: bool,
     pub is_tombstone: bool,
+    /// A second read did not find the row. Later rows of its key may have been deleted before the first one came to them.
+    pub is_deleted: bool,
     /// Counts up to 255.
     pub record_count: u8,
     /// The check of order does not see all its records: one was replayed, or it has several rows.
@@ -99,8 +103,12 @@ impl Event {
         self.identity() == other.identity()
     }
 
+    /// Returns whether the slot has passed the row, whoever moved it there.
     pub fn is_confirmed(&self) -> bool {
-        self.state == RowState::Slot(InSlot::Confirmed)
+        matches!(
+            self.state,
+            RowState::Slot(InSlot::Confirmed | InSlot::MaybeSkipped)
+        )
     }
 
     pub fn is_waiting(&self) -> bool {

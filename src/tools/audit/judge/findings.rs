@@ -32,6 +32,9 @@ pub struct Undecided {
     pub topic_unreadable: u64,
     pub before_slot: u64,
     pub slot_unreadable: u64,
+    /// The slot was moved, or its publication has changed.
+    pub maybe_skipped: u64,
+    pub too_young_to_expire: u64,
     /// The topic does not show whether Kafka has removed the record.
     pub unexplained: u64,
 }
@@ -42,6 +45,8 @@ impl Undecided {
             + self.topic_unreadable
             + self.before_slot
             + self.slot_unreadable
+            + self.maybe_skipped
+            + self.too_young_to_expire
             + self.unexplained
     }
 }

@@ -11,6 +11,8 @@ pub struct TopicFacts {
     pub start_offsets: Vec<i64>,
     /// `None`: the topic's settings cannot be read.
     pub is_compacted: Option<bool>,
+    /// Retention cannot have removed a record with a later timestamp. `None`: it may have removed any.
+    pub retained_since_ms: Option<i64>,
     /// Some offsets have no record. Compaction leaves such gaps, and so do transactions.
     pub has_gaps: bool,
     /// The topic was read up to where it ended after the dead letters were read.

@@ -1,6 +1,7 @@
 //! Decides whether Kafka has removed an event's record, or never had it. Each way of removal leaves evidence:
 //!
-//! - Retention removes the start of a partition. It has not reached a row if an earlier row's record is left.
+//! - Retention removes the start of a partition. It has not reached a row if an earlier row's record is left,
+//!   and it explains nothing for a row that is much younger than the topic's `retention.ms`.
 //! - Compaction removes a record only for a later one of its key, and a key only after a tombstone. It
 //!   leaves gaps between the offsets.
 //!
@@ -28,6 +29,8 @@ enum LastOfKey {
     Record(Relation),
     /// A record that was published again, so it may follow those of later events.
     Replay(Relation),
+    /// A record whose row has the same `row_order`, so either event may be the later one.
+    Tied,
     /// No record, and the row or a later one is a tombstone.
     Deleted,
     /// No record, and the key has no tombstone from the row on.
@@ -38,20 +41,26 @@ enum LastOfKey {
 
 /// Applies the rules above. `oldest` relates the partition's oldest record to the row; it is `None` without
 /// retention. `last_of_key` is `None` without compaction.
-fn explain(oldest: Option<Relation>, last_of_key: Option<LastOfKey>, has_gaps: bool) -> Absence {
-    use LastOfKey::{Deleted, Nothing, Record, Replay};
+fn explain(
+    oldest: Option<Relation>,
+    last_of_key: Option<LastOfKey>,
+    has_gaps: bool,
+    is_young: bool,
+) -> Absence {
+    use LastOfKey::{Deleted, Nothing, Record, Replay, Tied};
     let by_compaction = match last_of_key {
         // Retention, too, would have removed the earlier record first.
         Some(Record(Earlier)) => return Absence::NeverArrived,
         Some(Record(Later) | Replay(Later)) => Absence::Compacted,
         None | Some(Nothing) => Absence::NeverArrived,
         Some(_) if !has_gaps => Absence::NeverArrived,
-        Some(Deleted) => Absence::Compacted,
+        Some(Deleted | Tied) => Absence::Compacted,
         Some(Replay(Earlier)) => return Absence::Displaced,
         Some(_) => Absence::Unexplained,
     };
     match oldest {
-        Some(Later) => Absence::Expired,
+        Some(Later) if !is_young => Absence::Expired,
+        Some(Later) if by_compaction != Absence::Compacted => Absence::TooYoungToExpire,
         Some(Relation::Unknown) if by_compaction == Absence::NeverArrived => Absence::Unexplained,
         _ => by_compaction,
     }
@@ -115,10 +124,14 @@ impl<'a> Removals<'a> {
             .key_of(event)
             .filter(|_| topic.may_be_compacted());
         let last_of_key = key.map(|key| self.last_of_key(event, key, topic));
+        let is_young = topic
+            .retained_since_ms
+            .is_some_and(|since| event.time_ms.get() > Some(since));
         match explain(
             self.relate_oldest(event, topic),
             last_of_key,
             topic.has_gaps,
+            is_young,
         ) {
             // Gaps alone do not prove a compaction.
             Absence::Compacted if topic.is_compacted.is_none() => Absence::Unexplained,
@@ -167,13 +180,14 @@ impl<'a> Removals<'a> {
     }
 
     fn last_of_key(&self, event: &Event, key: &CompactedKey, topic: &TopicFacts) -> LastOfKey {
+        let may_have_later_rows = topic.may_have_later_rows || event.is_deleted;
         let Some(last) = &key.last_record else {
             return match self
                 .newest_rows(event)
                 .and_then(|it| it.confirmed_tombstone)
             {
                 Some(tombstone) if tombstone >= event.row_order => LastOfKey::Deleted,
-                _ if topic.may_have_later_rows => LastOfKey::Unknown,
+                _ if may_have_later_rows => LastOfKey::Unknown,
                 _ => LastOfKey::Nothing,
             };
         };
@@ -181,9 +195,12 @@ impl<'a> Removals<'a> {
         let has_moved = key.ends_in_former_partition();
         // A record with an encoded key is recognised only by its row, so those of unread rows are not.
         let has_unread_rows =
-            event.partitioning == Partitioning::ByEncodedKey && topic.may_have_later_rows;
+            event.partitioning == Partitioning::ByEncodedKey && may_have_later_rows;
         match self.relations.relate(last, event) {
             Earlier | Relation::Unknown if has_moved || has_unread_rows => LastOfKey::Unknown,
+            Later if event.row_order.get().is_some() && last.row_order == event.row_order => {
+                LastOfKey::Tied
+            }
             relation if last.is_replay => LastOfKey::Replay(relation),
             relation => LastOfKey::Record(relation),
         }
@@ -209,13 +226,26 @@ mod tests {
             (None, Some(Record(Unknown)), false, NeverArrived),
             (None, Some(Replay(Earlier)), true, Displaced),
             (None, Some(Replay(Earlier)), false, NeverArrived),
+            (None, Some(Tied), true, Compacted),
+            (None, Some(Tied), false, NeverArrived),
             (None, Some(Deleted), true, Compacted),
             (None, Some(Deleted), false, NeverArrived),
             (None, Some(Nothing), true, NeverArrived),
             (None, Some(LastOfKey::Unknown), true, Unexplained),
         ] {
-            let found = explain(oldest, last_of_key, has_gaps);
+            let found = explain(oldest, last_of_key, has_gaps, false);
             assert_eq!(found, absence, "{oldest:?}, {last_of_key:?}, {has_gaps}");
+        }
+    }
+
+    #[test]
+    fn a_young_row_has_not_expired_and_is_not_missing_for_that_reason() {
+        for (last_of_key, absence) in [
+            (None, TooYoungToExpire),
+            (Some(Nothing), TooYoungToExpire),
+            (Some(Record(Later)), Compacted),
+        ] {
+            assert_eq!(explain(Some(Later), last_of_key, true, true), absence);
         }
     }
 }

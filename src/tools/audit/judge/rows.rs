@@ -77,6 +77,10 @@ fn count(rows: &[Event], topic: &TopicFacts, verdict: Verdict, counts: &mut RowC
         _ if !topic.is_read_to_end => counts.undecided.topic_unreadable += rows,
         _ if is_before_slot => counts.undecided.before_slot += rows,
         Verdict::Undecided(Doubt::SlotUnreadable) => counts.undecided.slot_unreadable += rows,
+        Verdict::Undecided(Doubt::MaybeSkipped) => counts.undecided.maybe_skipped += rows,
+        Verdict::Undecided(Doubt::Topic(Absence::TooYoungToExpire)) => {
+            counts.undecided.too_young_to_expire += rows
+        }
         _ => counts.undecided.unexplained += rows,
     }
 }

@@ -65,6 +65,8 @@ pub enum Absence {
     NeverArrived,
     /// Retention has removed the part of the partition where the record belongs.
     Expired,
+    /// That part is gone, but the row is too young for retention. An operator may have deleted records.
+    TooYoungToExpire,
     /// Compaction would have removed the record for a later event of its key.
     Compacted,
     /// An older event of the key was published again, and compaction has kept only that.

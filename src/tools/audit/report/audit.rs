@@ -6,7 +6,7 @@ use jiff::Timestamp;
 use serde::{Serialize, Serializer};
 
 use super::{
-    UNEXPLAINED,
+    TOO_YOUNG, UNEXPLAINED,
     examples::{Example, Examples, FAULTS, name_in_json},
     repair::Repair,
 };
@@ -19,6 +19,8 @@ use crate::{
         judge::{fault::Fault, findings::RowCounts},
     },
 };
+
+const MAYBE_SKIPPED: &str = "the slot may have passed rows that no publisher has sent";
 
 /// What the passes over one table have found.
 #[derive(Default)]
@@ -75,7 +77,7 @@ pub struct TableReport {
     pub incomplete: Option<Incomplete>,
 }
 
-/// A topic or the slot could not be read, and the result depends on that.
+/// A topic or the slot could not be read, or the slot proves nothing, and the result depends on that.
 #[derive(Debug)]
 pub struct Incomplete {
     pub exit: Exit,
@@ -184,6 +186,11 @@ fn notes(table: &AuditedTable, totals: &Totals, topic_failure: Option<&str>) -> 
         (undecided.without_id, "they have no event id"),
         (undecided.before_slot, before_slot),
         (undecided.slot_unreadable, &slot_unreadable),
+        (undecided.maybe_skipped, MAYBE_SKIPPED),
+        (
+            undecided.too_young_to_expire,
+            &format!("for each, {TOO_YOUNG}"),
+        ),
         (undecided.unexplained, &format!("for each, {UNEXPLAINED}")),
     ] {
         notes.extend((rows > 0).then(|| format!("{rows} undecided: {why}")));
@@ -202,7 +209,10 @@ fn incomplete(totals: &Totals, topic_failure: Option<&str>) -> Option<Incomplete
     // The order of the rows that were found is not fully checked in a topic that was read in part.
     let needs_topics = lacks_topic || totals.counts.found > 0;
     let (exit, cause) = match (need_of_recovery(&totals.slot_health), topic_failure) {
-        (Some(loss), _) if totals.slot_health.is_lost && (lacks_slot || lacks_topic) => {
+        (loss, _) if totals.counts.undecided.maybe_skipped > 0 => {
+            (Exit::Slot, loss.unwrap_or(MAYBE_SKIPPED))
+        }
+        (Some(loss), _) if lacks_slot || (totals.slot_health.is_lost && lacks_topic) => {
             (Exit::Slot, loss)
         }
         (_, Some(failure)) if needs_topics => (Exit::Error, failure),

@@ -1,7 +1,7 @@
 //! Puts the verdict on one event into words: its state, a summary, and the next command.
 
 use super::{
-    UNEXPLAINED,
+    TOO_YOUNG, UNEXPLAINED,
     answer::{Answer, AtConsumer, State},
     notes::{notes, repair_command, slot_failure},
     repair::for_shard,
@@ -172,6 +172,7 @@ fn doubt_in_words(facts: &EventFacts, doubt: Doubt) -> Option<String> {
         },
         Doubt::Topic(Absence::SearchUnfinished) => format!("{passed} no record was found in time"),
         Doubt::Topic(Absence::TopicUnreadable) => format!("{passed} its topic cannot be read"),
+        Doubt::Topic(Absence::TooYoungToExpire) => format!("{passed} {TOO_YOUNG}"),
         Doubt::Topic(_) => format!("{passed} {UNEXPLAINED}"),
     })
 }

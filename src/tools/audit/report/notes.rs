@@ -5,7 +5,7 @@ use crate::{
     config::Config,
     tools::audit::{
         gather::find::{facts::EventFacts, slot::SlotSearch},
-        judge::verdict::{Absence, InTable, Source, Verdict},
+        judge::verdict::{Absence, Doubt, InTable, Source, Verdict},
     },
 };
 
@@ -83,7 +83,10 @@ fn add_verdict_notes(config: &Config, facts: &EventFacts, verdict: Verdict, to: 
                 configuration, looks the same";
             to.extend([RESEND_IS_LATE.into(), harmless.into()]);
         }
-        Verdict::Undecided(_) if facts.evidence().table == InTable::BeforeSlot => {
+        Verdict::Undecided(_)
+            if facts.evidence().table == InTable::BeforeSlot
+                || verdict == Verdict::Undecided(Doubt::Topic(Absence::TooYoungToExpire)) =>
+        {
             let repair = repair_command(config, facts);
             to.extend(repair.map(|repair| format!("if it was never published, run `{repair}`")));
         }

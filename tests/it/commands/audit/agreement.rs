@@ -110,6 +110,7 @@ fn audit(
     let topic = TopicFacts {
         start_offsets: vec![0; PARTITIONS as usize],
         is_compacted: Some(false),
+        retained_since_ms: None,
         has_gaps: false,
         is_read_to_end: true,
         may_have_later_rows: false,
@@ -136,6 +137,8 @@ fn audit(
                 state: RowState::Slot(InSlot::Confirmed),
                 is_before_slot: false,
                 is_tombstone: false,
+                is_deleted: false,
+                time_ms: PackedOption::new(None),
                 record_count: 0,
                 is_partly_unchecked: false,
             };

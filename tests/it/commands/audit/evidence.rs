@@ -6,7 +6,8 @@ use super::{audit, counts, lose};
 use crate::{
     commands::{
         application::giving_way::{hold_reads, wait_for_session},
-        find::publish,
+        find::{publish, with_limit_on_bytes},
+        from_slot::advance,
     },
     harness::{Scene, Walpost},
 };
@@ -18,7 +19,7 @@ fn state(walpost: &Walpost, id: &str) -> Value {
 #[test]
 fn the_time_of_a_row_neither_hides_a_loss_nor_invents_one() {
     let scene = Scene::new();
-    let walpost = scene.ready(1);
+    let walpost = with_limit_on_bytes(&scene);
     let backdated = || scene.insert_row(&[("occurred_at", "now() - interval '2 days'")]);
     let expired = scene.insert("a", 1).remove(0);
     let oldest = backdated();
@@ -83,12 +84,13 @@ fn an_audit_says_which_rows_it_could_not_check() {
 }
 
 #[test]
-fn a_tombstone_that_is_removed_between_two_ranges_makes_no_row_missing() {
+fn a_tombstone_that_is_removed_between_two_ranges_casts_doubt_only_on_the_deleted_row() {
     let scene = Scene::new();
     scene.create_topic("order", 1, &[("cleanup.policy", "compact")]);
     let mut walpost = scene.walpost();
     // The markers of two transactions leave a gap, as the compaction of key `gone` would.
     walpost.set("delivery.guarantee", "exactly-once").init();
+    lose(&scene, &[("aggregate_id", "'lost'")]);
     for payload in ["'{}'", "NULL"] {
         lose(&scene, &[("aggregate_id", "'gone'"), ("payload", payload)]);
         scene.insert("a", 1000);
@@ -96,13 +98,44 @@ fn a_tombstone_that_is_removed_between_two_ranges_makes_no_row_missing() {
     }
     // The second range ends before the tombstone.
     let brake = hold_reads(&scene, "LIKE 'COPY%AND seq > %'");
-    let mut run = walpost.spawn(&["audit", "--json"]);
+    let mut run = walpost.spawn(&["audit", "--json", "--examples", "0"]);
     wait_for_session(&scene, "wait_event = 'advisory'");
     scene
         .sql
         .run("DELETE FROM outbox WHERE aggregate_id = 'gone'");
     drop(brake);
-    run.expect_end(0, &[], 60);
+    run.expect_end(3, &[], 60);
     let report: Value = run.out().parse().unwrap();
     assert_eq!(report["outboxes"][0]["undecided"], 1, "{report}");
+    assert_eq!(report["outboxes"][0]["faults"]["missing"], 1, "{report}");
+}
+
+#[test]
+fn in_an_emptied_partition_only_an_old_row_has_expired() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let old = scene.insert_row(&[("occurred_at", "now() - interval '8 days'")]);
+    let young = lose(&scene, &[]);
+    publish(&scene, &walpost);
+    scene.kafka.delete_records(&scene.topic("order"), 1);
+    assert_eq!(
+        [&old, &young].map(|id| state(&walpost, id)),
+        ["published", "unknown"]
+    );
+    let all = |walpost: &Walpost, code| counts(&audit(walpost, "--from 9d", code));
+    assert_eq!(
+        all(&walpost, 0),
+        json!({"rows": 2, "expired": 1, "undecided": 1})
+    );
+
+    scene.insert("a", 1);
+    advance(&scene, &scene.tag);
+    assert_eq!(all(&walpost, 4), json!({"rows": 3, "undecided": 3}));
+    walpost.command(&["recover", "--accept-gap"]).expect(0, &[]);
+    assert_eq!(all(&walpost, 0)["undecided"], 2);
+    scene.sql.run(&format!(
+        "ALTER PUBLICATION {0} DROP TABLE outbox; ALTER PUBLICATION {0} ADD TABLE outbox",
+        scene.tag
+    ));
+    assert_eq!(all(&walpost, 4)["undecided"], 3);
 }

@@ -81,8 +81,7 @@ impl EventFacts {
             Some(_) => InDeadLetters::OpenOrIgnored,
         };
         let slot = match self.slot.event {
-            SlotSearch::NotWaiting if self.slot.health.skip_cause.is_some() => InSlot::MaybeSkipped,
-            SlotSearch::NotWaiting => InSlot::Confirmed,
+            SlotSearch::NotWaiting => self.slot.health.of_passed_rows(),
             SlotSearch::Failed(_) => InSlot::Unreadable,
             SlotSearch::InBackfill | SlotSearch::Found { .. } | SlotSearch::NotReached => {
                 InSlot::Waiting

@@ -23,6 +23,8 @@ fn row(id: u64) -> Event {
         state: RowState::Slot(InSlot::Confirmed),
         is_before_slot: false,
         is_tombstone: false,
+        is_deleted: false,
+        time_ms: PackedOption::new(None),
         record_count: 0,
         is_partly_unchecked: false,
     }
@@ -224,4 +226,21 @@ fn a_replay_does_not_show_how_far_retention_has_come() {
         audit(cut(), &rows, &[record(1, 0), record(3, 0)]).faults,
         [Fault::Lost]
     );
+}
+
+#[test]
+fn an_equal_time_proves_a_compaction_only_with_gaps() {
+    let rows = [
+        row(1),
+        Event {
+            row_order: row(1).row_order,
+            ..row(2)
+        },
+    ];
+    assert_eq!(audit(compacted(), &rows, &[record(1, 0)]).counts.expired, 1);
+    let uncleaned = TopicFacts {
+        has_gaps: false,
+        ..compacted()
+    };
+    assert_eq!(faults(uncleaned, &rows, &[record(1, 0)]), [Fault::Lost]);
 }
