@@ -2,6 +2,7 @@
 //! on. Takes no lock of the slot's and writes nothing to the database.
 
 mod compaction;
+mod incomplete;
 mod topics;
 
 use std::{collections::HashSet, sync::Arc, time::Duration};
@@ -144,7 +145,13 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     let report = |rows| progress.report(rows);
     let done = replay::run(Arc::new(config.clone()), mappings, from, &shutdown, report).await;
     progress.end();
-    let exit = printer.done(done?);
+    let incomplete = |error| incomplete::explain(&error, config, outbox, options);
+    let summary = done.map_err(incomplete)?;
+    let has_failed_rows = summary.failures.rows > 0;
+    let exit = printer.done(summary);
+    if has_failed_rows {
+        return exit.map_err(incomplete);
+    }
     if options.force {
         return exit;
     }
@@ -159,8 +166,12 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         compaction::check_afterwards(&repeat, &replayed, options, &mut filter).await
     };
     let checked = shutdown.until_requested(check).await;
-    checked.ok_or_else(|| stop!(Exit::Grace, "interrupted after the last row"))??;
-    exit
+    let checked =
+        checked.unwrap_or_else(|| Err(stop!(Exit::Grace, "interrupted after the last row").into()));
+    match checked.map_err(incomplete)? {
+        Some(overtaken) => Err(overtaken.into()),
+        None => exit,
+    }
 }
 
 /// Returns the index of the `[[outbox]]` to replay.
@@ -412,7 +423,7 @@ impl Printer<'_> {
             0 => exit,
             failed => Err(stop!(
                 Exit::Error,
-                "{} of {name} could not be published; all others were. Repair the cause, then replay what failed",
+                "{} of {name} could not be published; all others were",
                 quantity(failed, "row")
             )
             .into()),

@@ -97,10 +97,10 @@ async fn publish(
     };
     // A signal does not wait for records in flight: the next replay repeats them anyway.
     let run = driver.run_without_slot(&mut source, start);
-    let result = shutdown.until_requested(run).await.unwrap_or_else(|| {
-        let what = "run it again for the rest, which publishes the first ones once more";
-        Err(stop!(Exit::Grace, "a signal came; {what}").into())
-    });
+    let result = shutdown
+        .until_requested(run)
+        .await
+        .unwrap_or_else(|| Err(stop!(Exit::Grace, "a signal came").into()));
     // A failed row counts as settled only after the reply to its write.
     driver.finish_write().await?;
     let failures = failures.take();

@@ -3,7 +3,10 @@
 use anyhow::Context as _;
 
 use crate::{
-    base::{command_line::shell_word, error::Exit},
+    base::{
+        command_line::shell_word,
+        error::{Exit, Stop},
+    },
     cli,
     os::terminal::quantity,
     pipeline::replay::{Filter, Filtered},
@@ -39,27 +42,26 @@ pub async fn check_range(
     .into())
 }
 
-/// Fails if the publisher has sent newer events of the replayed keys, as these may precede the replayed ones.
+/// Returns a failure if the publisher has sent newer events of the replayed keys, as these may precede the replayed ones.
 pub async fn check_afterwards(
     repeat: &Repeat<'_>,
     replayed: &Chosen,
     options: &cli::Replay,
     filter: &mut Filter,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<Stop>> {
     let found = set_back(repeat, replayed, filter).await;
     let Some(found) = found.context("cannot check the rows that were written during the replay")?
     else {
-        return Ok(());
+        return Ok(None);
     };
-    Err(stop!(
+    Ok(Some(stop!(
         Exit::Error,
         "{} got a new event during the replay, so compacted topic {} may keep an old one instead. Replay the new rows too{}. If \
          that ends the same way, stop the publisher for it",
         quantity(found.keys as u64, "key"),
         found.topic,
         advice(repeat, options, found.first_following)
-    )
-    .into())
+    )))
 }
 
 async fn set_back(
