@@ -316,6 +316,7 @@ pub(super) async fn in_table(
         client,
         info,
         table: &name,
+        described_oid: None,
     };
     let mut patience = Patience::giving_up();
     loop {

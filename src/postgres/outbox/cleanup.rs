@@ -21,7 +21,7 @@ pub use self::{
 use self::{coverage::Coverage, hold::Hold};
 use super::{
     long_read::LongRead,
-    read::{ReadError, Scope, Walk},
+    read::{ReadError, Scope, TableReplaced, Walk},
     read_only,
     reader::Reader,
     table::Order,
@@ -126,13 +126,8 @@ impl Cleaner {
         let settings = settings::cleanup(limits.lock_timeout, STATEMENT_TIMEOUT);
         let client = reader.client();
         client.batch_execute(&settings).await.map_err(explain)?;
-        let text = "SELECT c.oid FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-            WHERE n.nspname = $1 AND c.relname = $2";
-        let values = [&reader.table().name.schema, &reader.table().name.name]
-            .map(|name| (name as _, Type::TEXT));
-        let rows = client.query_typed(text, &values).await.map_err(explain)?;
-        let row = rows.first().ok_or_else(|| no_table(&reader.table().name))?;
-        let oid = row.try_get(0)?;
+        let table = reader.table();
+        let oid = table.oid.ok_or_else(|| no_table(&table.name))?;
         let [order_text, id_text] = identifying_texts(&reader, "o.", event_id);
         let verdict = verdict_sql(
             &reader,
@@ -184,6 +179,24 @@ impl Cleaner {
             self.limits.keep.as_millis(),
             self.order_by()
         )
+    }
+
+    /// True while the name means the described table, as SQL. It must follow the table's `FROM`, so that the
+    /// server resolves the name under the statement's lock.
+    fn is_same_table(&self) -> String {
+        format!(
+            "{}::pg_catalog.regclass::pg_catalog.oid = {}",
+            literal(&self.name()),
+            self.oid
+        )
+    }
+
+    /// Fails unless the answer's column `is_same_table` is true.
+    fn ensure_same_table(&self, answer: &Row) -> anyhow::Result<()> {
+        if answer.try_get("is_same_table")? {
+            return Ok(());
+        }
+        Err(TableReplaced(self.reader.table().name.clone()).into())
     }
 
     /// True of a row `o` that may be removed, as SQL.

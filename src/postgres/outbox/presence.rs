@@ -85,6 +85,7 @@ pub struct Presence {
 /// Looks up rows of the stream in their table.
 pub struct RowLookup {
     table: TableName,
+    oid: u32,
     /// What follows `FROM`.
     source: String,
     /// The columns that identify a row.
@@ -128,6 +129,7 @@ impl RowLookup {
         Ok(Some(RowLookup {
             source: format!("{}{}", if is_plain { "ONLY " } else { "" }, table(&name)),
             table: name,
+            oid,
             columns,
             is_searchable,
             sought: RowSet::default(),
@@ -192,6 +194,7 @@ impl RowLookup {
                 client,
                 info,
                 table: &self.table,
+                described_oid: Some(self.oid),
             };
             left = without_present(access, &select, &left).await?;
         }

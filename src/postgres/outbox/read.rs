@@ -7,6 +7,8 @@
 //!
 //! - A [`Transaction`] runs one statement and ends with it. So none is open while walpost waits for
 //!   a broker, a pipe or a person.
+//! - Each transaction checks under its lock that the name still means the described table. A successor
+//!   can look empty, which would end the read as if it were complete.
 //! - A [`Walk`] divides a long read into ranges of `order_by`, each of about a second. It never
 //!   divides by pages, because an UPDATE can move a row between those.
 //! - A transaction that lasts longer than its [`Patience`] *gives way*: it is cancelled as soon as
@@ -28,6 +30,6 @@ pub use self::{
     give_way::Patience,
     sample::{SAMPLE_ROWS, sample},
     size::RangeSize,
-    transaction::{ReadError, TableAccess, Transaction},
+    transaction::{ReadError, TableAccess, TableReplaced, Transaction},
     walk::{BY_INDEX, Direction, RangeEnd, SCANNED_ROWS, Scope, Walk, edge},
 };

@@ -26,22 +26,24 @@ use crate::{
 /// Rows are counted this far; counting on would take long on a large table.
 pub const COUNT_TO: i64 = 1_000_000;
 
-/// Begins a transaction that sees one snapshot. `false`: the name is no table's (any more), and
-/// nothing may be read.
+/// Begins a transaction that sees one snapshot, and returns the OID of the table that it has locked.
+/// `None`: the name is no table's (any more), and nothing may be read.
 #[must_use = "only a table may be read"]
-pub async fn begin(client: &Client, outbox: &TableName) -> Result<bool, Error> {
+pub async fn begin(client: &Client, outbox: &TableName) -> Result<Option<u32>, Error> {
     // The lock comes before the snapshot: to an older one, a table that ALTER TABLE has rewritten is empty.
     // The name is looked up as of now, its kind as of the snapshot: what came later has none.
     let name = table(outbox);
     let text = format!(
         "BEGIN ISOLATION LEVEL REPEATABLE READ, READ ONLY;
          LOCK TABLE {name} IN ACCESS SHARE MODE;
-         SELECT 1 FROM pg_catalog.pg_class WHERE oid = {}::pg_catalog.regclass AND relkind IN ('r', 'p')",
+         SELECT oid FROM pg_catalog.pg_class WHERE oid = {}::pg_catalog.regclass AND relkind IN ('r', 'p')",
         literal(&name)
     );
     let answer = client.simple_query(&text).await?;
-    let is_row = |message: &SimpleQueryMessage| matches!(message, SimpleQueryMessage::Row(_));
-    Ok(answer.iter().any(is_row))
+    Ok(answer.iter().find_map(|message| match message {
+        SimpleQueryMessage::Row(row) => row.get("oid")?.parse().ok(),
+        _ => None,
+    }))
 }
 
 /// Whether the rows may be looked at.
@@ -116,6 +118,7 @@ pub(super) async fn count_rows(
         client,
         info,
         table: outbox,
+        described_oid: None,
     };
     let mut patience = Patience::doubling();
     loop {

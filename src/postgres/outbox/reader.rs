@@ -162,7 +162,7 @@ impl Reader {
         let tried = match self.access().try_begin("", &self.patience()).await {
             Ok(Some(transaction)) => transaction.query(&select).await,
             Ok(None) => return Err(no_table(&self.table.name).into()),
-            Err(error) => Err(error.into()),
+            Err(error) => Err(error),
         };
         let error = match tried {
             // After giving way, the first read checks the rights.
@@ -206,6 +206,7 @@ impl Reader {
             client: &self.client,
             info: &self.info,
             table: &self.table.name,
+            described_oid: self.table.oid,
         }
     }
 

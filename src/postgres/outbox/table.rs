@@ -62,6 +62,8 @@ const LOCATION: [&str; 2] = ["tableoid", "ctid"];
 
 pub struct OutboxTable {
     pub name: TableName,
+    /// `None`: no table has this name.
+    pub oid: Option<u32>,
     /// Maps a tuple of the [`OutboxTable::select_list`] as if it came from the stream.
     pub shape: Arc<Shape>,
     /// The type of each column of the shape, as `format_type` writes it.
@@ -124,6 +126,7 @@ impl OutboxTable {
         };
         Ok(OutboxTable {
             name: mapping.table.clone(),
+            oid: attributes.first().map(|attribute| attribute.table_oid),
             shape: Arc::new(Shape::declared(&relation, &declared, mapping, &known_types)),
             types: read()
                 .map(|attribute| attribute.type_name.clone())
@@ -278,6 +281,7 @@ struct Attribute {
     is_nullable: bool,
     is_in_primary_key: bool,
     is_of_plain_table: bool,
+    table_oid: u32,
 }
 
 impl Attribute {
@@ -297,6 +301,7 @@ impl Attribute {
             is_in_primary_key: row.try_get(9)?,
             base_type_name: row.try_get(10)?,
             base_type_oid: row.try_get(11)?,
+            table_oid: row.try_get("table_oid")?,
         })
     }
 }
@@ -313,7 +318,7 @@ async fn attributes(client: &Client, mapping: &Mapping) -> anyhow::Result<Vec<At
           {UNIQUE},
           {RISES}, NOT a.attnotnull,
           EXISTS (SELECT FROM pg_catalog.pg_index i WHERE i.indrelid = c.oid AND i.indisprimary AND a.attnum = ANY (i.indkey::int2[])),
-          pg_catalog.format_type(b.oid, NULL), b.oid
+          pg_catalog.format_type(b.oid, NULL), b.oid, c.oid AS table_oid
         FROM pg_catalog.pg_attribute a
           JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
           CROSS JOIN LATERAL (WITH RECURSIVE chain (oid, depth) AS (

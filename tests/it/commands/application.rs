@@ -1,6 +1,7 @@
 //! The application's inserts go on while walpost reads its table, also when DDL queues between the two.
 
 pub mod giving_way;
+mod replaced;
 
 use std::{
     collections::BTreeSet,

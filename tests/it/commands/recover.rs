@@ -843,7 +843,12 @@ fn a_table_that_is_being_rewritten_is_not_taken_for_an_empty_one() {
                 .await
                 .expect("a connection");
             let name = TableName::parse("public.outbox").expect("a name");
-            assert!(read_only::begin(&client, &name).await.expect("a table"));
+            assert!(
+                read_only::begin(&client, &name)
+                    .await
+                    .expect("a table")
+                    .is_some()
+            );
             let count = "SELECT count(*) FROM public.outbox";
             let row = client.query_one(count, &[]).await.expect("a count");
             row.get::<_, i64>(0)

@@ -203,9 +203,10 @@ impl Batches<'_> {
         let text = "SELECT coalesce(max(pg_catalog.pg_relation_size(oid) / pg_catalog.current_setting('block_size')::int8), 0)
             FROM (SELECT $1::pg_catalog.regclass AS oid UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass)) AS t
             WHERE oid NOT IN (SELECT oid FROM pg_catalog.pg_class WHERE relkind = 'p')";
-        let name = self.cleaner.name();
         let client = self.cleaner.client();
-        let rows = client.query_typed(text, &[(&name, Type::TEXT)]).await;
+        let rows = client
+            .query_typed(text, &[(&self.cleaner.oid, Type::OID)])
+            .await;
         let end: u64 = rows.map_err(explain)?[0].try_get::<_, i64>(0)?.try_into()?;
         let (mut at, mut pages) = (0, PAGES);
         while at < end {
@@ -282,12 +283,14 @@ impl Batches<'_> {
             "WITH r AS MATERIALIZED (SELECT {value} AS n, {verdict} AS verdict
                FROM (SELECT o.tableoid, o.xmin, o.* FROM {source} AS o WHERE {within} {next}) AS o LEFT JOIN {proof} ON p.partition = o.tableoid)
              SELECT count(*) FILTER (WHERE verdict {counts}), count(*) FILTER (WHERE verdict = 'not_old_enough'),
-               count(*) FILTER (WHERE {removable}), (SELECT r.n::text FROM r ORDER BY r.n DESC LIMIT 1) FROM r",
+               count(*) FILTER (WHERE {removable}), (SELECT r.n::text FROM r ORDER BY r.n DESC LIMIT 1), {is_same_table} AS is_same_table FROM r",
+            is_same_table = self.cleaner.is_same_table(),
             verdict = self.cleaner.verdict,
             source = self.cleaner.reader.table().source(),
             proof = self.cleaner.proof(),
         );
         let row = &self.cleaner.query(&text).await?[0];
+        self.cleaner.ensure_same_table(row)?;
         let count = |n| -> anyhow::Result<u64> { Ok(row.try_get::<_, i64>(n)?.try_into()?) };
         Ok(Part {
             rows: count(0)?,
@@ -312,12 +315,13 @@ impl Batches<'_> {
         // the statement's own names are resolved without it.
         let text = format!(
             "WITH gone AS (DELETE FROM {source} AS o USING {proof}
-               WHERE {within} AND p.partition = o.tableoid AND {may_remove}
+               WHERE {is_same_table} AND {within} AND p.partition = o.tableoid AND {may_remove}
                  AND (SELECT pg_catalog.set_config('search_path', {first_schemas} || {ROLE_PATH}, true)) IS NOT NULL
                RETURNING {highest} AS n),
                noted AS (UPDATE walpost.cleanup SET last_at = pg_catalog.now(), removed_rows = removed_rows + (SELECT count(*) FROM gone),
                  removed_to = greatest(removed_to, (SELECT max(n) FROM gone)) WHERE outbox = {outbox} AND EXISTS (SELECT FROM gone))
-             SELECT count(*) FROM gone",
+             SELECT count(*), {is_same_table} AS is_same_table FROM gone",
+            is_same_table = self.cleaner.is_same_table(),
             source = reader.table().source(),
             proof = self.cleaner.proof(),
             may_remove = self.cleaner.may_remove(self.which),
@@ -327,6 +331,7 @@ impl Batches<'_> {
         let began = Instant::now();
         let error = match self.cleaner.client().query_typed(&text, &[]).await {
             Ok(rows) => {
+                self.cleaner.ensure_same_table(&rows[0])?;
                 let removed: u64 = rows[0].try_get::<_, i64>(0)?.try_into()?;
                 let seconds = began.elapsed().as_secs_f64();
                 debug!(rows = removed, seconds, "batch removed");

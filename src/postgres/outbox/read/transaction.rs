@@ -51,12 +51,22 @@ impl From<ReadError> for anyhow::Error {
     }
 }
 
+/// Another table has taken the name of the one that was described.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "table {} was replaced or partitioned while walpost read it, so the read is incomplete. `walpost status` says what the new table needs",
+    quote::table(.0)
+)]
+pub struct TableReplaced(pub TableName);
+
 /// A table, the connection that reads it, and the way to a second one.
 #[derive(Clone, Copy)]
 pub struct TableAccess<'a> {
     pub client: &'a Client,
     pub info: &'a ConnInfo,
     pub table: &'a TableName,
+    /// The table that the statements were written for. `None`: any table of this name will do.
+    pub described_oid: Option<u32>,
 }
 
 impl<'a> TableAccess<'a> {
@@ -66,10 +76,13 @@ impl<'a> TableAccess<'a> {
         settings: &str,
         patience: &Patience,
     ) -> anyhow::Result<Transaction<'a>> {
-        let begun = self.try_begin(settings, patience).await.map_err(|error| {
-            explain(error).context(format!("cannot read table {}", quote::table(self.table)))
-        })?;
-        Ok(begun.ok_or_else(|| no_table(self.table))?)
+        match self.try_begin(settings, patience).await {
+            Err(ReadError::Sql(error)) => {
+                Err(explain(error)
+                    .context(format!("cannot read table {}", quote::table(self.table))))
+            }
+            begun => Ok(begun?.ok_or_else(|| no_table(self.table))?),
+        }
     }
 
     /// Like [`TableAccess::begin`], with the server's error as it is. `None`: the name is no table's.
@@ -77,19 +90,22 @@ impl<'a> TableAccess<'a> {
         self,
         settings: &str,
         patience: &Patience,
-    ) -> Result<Option<Transaction<'a>>, Error> {
+    ) -> Result<Option<Transaction<'a>>, ReadError> {
         let client = self.client;
         let rollback = Rollback(Some(client));
         let identify =
             "SELECT pg_catalog.pg_backend_pid() AS pid, pg_catalog.now()::text AS began_at";
-        let (is_table, is_set, identity) = join3(
+        let (oid, is_set, identity) = join3(
             read_only::begin(client, self.table),
             client.batch_execute(settings),
             client.query_typed_one(identify, &[]),
         )
         .await;
-        if !is_table? {
+        let Some(oid) = oid? else {
             return Ok(None);
+        };
+        if self.described_oid.is_some_and(|described| described != oid) {
+            return Err(ReadError::Other(TableReplaced(self.table.clone()).into()));
         }
         let identity = is_set.and(identity)?;
         let watcher = Watcher {

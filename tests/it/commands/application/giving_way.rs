@@ -79,6 +79,25 @@ fn a_long_read_takes_one_more_connection() {
 }
 
 #[test]
+fn a_read_does_not_give_way_to_the_index_of_another_table() {
+    let scene = Scene::new();
+    scene.sql.run("CREATE TABLE other (id int PRIMARY KEY)");
+    let [reader, indexer] = [(); 2].map(|()| Sql::new(scene.server.superuser(&scene.tag)));
+    reader.run("BEGIN ISOLATION LEVEL REPEATABLE READ");
+    let cancel = include_str!("../../../../sql/queries/outbox/cancel_if_blocking.sql")
+        .replace("$1", &reader.value("SELECT pg_backend_pid()").unwrap())
+        .replace("$2", &reader.value("SELECT quote_literal(now())").unwrap());
+    let cancelled = std::thread::scope(|threads| {
+        threads.spawn(move || indexer.run("REINDEX TABLE CONCURRENTLY other"));
+        wait_for_session(&scene, "wait_event = 'virtualxid'");
+        let cancelled = scene.sql.column(&cancel);
+        drop(reader);
+        cancelled
+    });
+    assert!(cancelled.is_empty());
+}
+
+#[test]
 fn a_guard_that_gave_way_refuses_the_resend() {
     let (scene, walpost, _brake) = endless_reads(&["init"]);
     let id = scene
