@@ -2,7 +2,19 @@
 
 use walpost::cli::docs::Page;
 
-use crate::harness::{Scene, until};
+use crate::harness::{Scene, Walpost, until};
+
+/// Runs a block of the manual, which begins with its language.
+pub fn run_block(scene: &Scene, walpost: &Walpost, block: &str) {
+    match block.split_once('\n').expect("a language") {
+        ("sql", statements) => scene.sql.run(statements),
+        (_, commands) => drop(
+            walpost
+                .in_shell(&format!("set -e\n{commands}"))
+                .expect(0, &[]),
+        ),
+    }
+}
 
 /// The tables that have the marker, as text or as bytes.
 fn copies(scene: &Scene) -> Vec<String> {
@@ -19,13 +31,19 @@ fn copies(scene: &Scene) -> Vec<String> {
 
 #[test]
 fn the_recipe_leaves_the_key_in_no_table() {
+    for encoding in ["text", "json", "json-with-schema"] {
+        erase(encoding);
+    }
+}
+
+fn erase(encoding: &str) {
     let scene = Scene::new();
     let tag = &scene.tag;
     let topic = scene.topic("order");
     let mut walpost = scene.ready(1);
     walpost.set("dead_letters.retry_after", Vec::<String>::new());
     walpost.outbox(format!(
-        "[[outbox]]\ntable = 'public.outbox'\ntopic = '{topic}'\n\
+        "[[outbox]]\ntable = 'public.outbox'\ntopic = '{topic}'\nkey_encoding = '{encoding}'\n\
          [[consumer]]\nname = '{tag}'\ntopic = '{topic}'\nfrom = 'earliest'\nfunction = 'public.reject'\n"
     ));
     scene.sql.run(
@@ -51,16 +69,21 @@ fn the_recipe_leaves_the_key_in_no_table() {
 
     let recipe = Page::PersonalData.section("Erase one key");
     let recipe = recipe.replace("anna", "anna-k").replace("inventory", tag);
-    for block in recipe.split("```").skip(1).step_by(2) {
-        match block.split_once('\n').expect("a language") {
-            ("sql", statements) => scene.sql.run(statements),
-            (_, commands) => drop(
-                walpost
-                    .in_shell(&format!("set -e\n{commands}"))
-                    .expect(0, &[]),
-            ),
+    let blocks = Vec::from_iter(recipe.split("```").skip(1).step_by(2));
+    let search = blocks
+        .iter()
+        .position(|it| it.contains("AS readable"))
+        .unwrap();
+    let stored_keys = || scene.sql.column(blocks[search].trim_start_matches("sql"));
+    for block in &blocks[..search] {
+        run_block(&scene, &walpost, block);
+    }
+    for key in stored_keys() {
+        for block in &blocks[search + 1..] {
+            run_block(&scene, &walpost, &block.replace("anna-k", &key));
         }
     }
+    assert_eq!(stored_keys(), [""; 0]);
     publisher.stop(0);
     consumer.stop(0);
     assert_eq!(copies(&scene), [""; 0]);
