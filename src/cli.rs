@@ -165,8 +165,8 @@ pub enum Command {
     Check(Check),
     /// Publish until SIGTERM or SIGINT; a second signal stops without waiting
     ///
-    /// If a problem needs an operator (exit codes 4 and 5), it pauses, reports not ready, and continues once the cause is
-    /// repaired.
+    /// If a problem needs an operator, it pauses and reports not ready. After a problem of the slot or the publication (exit
+    /// code 4), it continues once that is repaired. After too many failed events (exit code 5), it also needs `walpost resume`.
     Run(Run),
     /// Apply the events of a topic or a queue, each once, until SIGTERM or SIGINT
     ///

@@ -45,7 +45,8 @@ pub enum Verb {
     ///
     /// A selection can include events that never failed and only wait. On a terminal it then asks first.
     ///
-    /// Exits with 1 if a dead letter was refused, or if none matches without --all.
+    /// Exits with 1 if a dead letter was refused, or if none matches without --all. A dead letter that a resend has
+    /// closed is no error, and is reported as already published.
     Ignore(Ignore),
     /// Publish events again, from their dead letter or from the outbox table
     ///

@@ -60,6 +60,8 @@ pub struct Metrics {
     published_bytes: Counter,
     /// Seconds from a row's commit to the broker's acknowledgement; observed once a record.
     latency: Histogram,
+    /// Published dead letters, which `latency` leaves out. Only the web UI reads this.
+    redelivered: Counter,
     /// Records that were sent again although an earlier attempt may have arrived.
     duplicates_possible: Counter,
     receipt_doubts: Counter,
@@ -120,6 +122,7 @@ impl Metrics {
             restarts: Family::default(),
             published_bytes: Counter::default(),
             latency: Histogram::new(LATENCY_BUCKETS),
+            redelivered: Counter::default(),
             duplicates_possible: Counter::default(),
             receipt_doubts: Counter::default(),
             dropped_headers: Counter::default(),
@@ -248,6 +251,14 @@ impl Metrics {
         buckets
             .filter_map(|line| line.rsplit(' ').next()?.parse().ok())
             .collect()
+    }
+
+    pub fn add_redelivered(&self) {
+        self.redelivered.inc();
+    }
+
+    pub fn redelivered(&self) -> u64 {
+        self.redelivered.get()
     }
 
     pub fn add_possible_duplicates(&self, records: u64) {

@@ -137,6 +137,9 @@ impl Observer {
         let mut state = self.state.lock();
         state.settled_rows = engine.status(now).settled_rows;
         state.stream = None;
+        // Without a stream nothing would end this error. `ContactReport` still reports brokers that do not answer.
+        state.sink_error = None;
+        state.sink_error_since = None;
     }
 
     /// Counts the outcome of one record.
@@ -156,6 +159,7 @@ impl Observer {
             self.metrics.observe_latency(latency.max(0.0));
         } else {
             self.redelivered += 1;
+            self.metrics.add_redelivered();
         }
         self.metrics.add_published_bytes(record.sent_bytes);
         if let Some(lane) = record.lane {

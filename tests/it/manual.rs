@@ -1,6 +1,7 @@
 //! The examples, alerts and dashboard that the manual offers.
 
 pub mod alerts;
+mod correction;
 mod erasure;
 pub mod examples;
 mod incidents;

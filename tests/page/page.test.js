@@ -350,6 +350,17 @@ test("the group and delayed events that are held up show beside dead letters", a
   await tab.close();
 });
 
+test("a lost slot is the headline, whatever the broker does", async () => {
+  const tab = await Tab.open(browser, publisher.url);
+  await tab.page.route(/api\/(status|overview)/, async (route) => {
+    const real = await (await route.fetch()).json();
+    await route.fulfill({ json: { ...real, role: "none", ready: false, wal_status: "lost", broker_error: "cannot be reached" } });
+  });
+  await tab.shows("#summary", "The slot is lost.");
+  await tab.page.unrouteAll({ behavior: "wait" });
+  await tab.close();
+});
+
 test("the lag has a trend, a cause and a readable chart, and a closed topic its command", async () => {
   const tab = await Tab.open(browser, publisher.url);
   const real = await publisher.get("api/status");
@@ -363,7 +374,7 @@ test("the lag has a trend, a cause and a readable chart, and a closed topic its 
   await tab.page.addInitScript("window.labels = []; CanvasRenderingContext2D.prototype.fillText = (text) => labels.push(text)");
   const hasLabel = (/** @type {RegExp} */ label) => until(`label ${label}`, () => tab.page.evaluate(`labels.some((text) => ${label}.test(text))`));
   await tab.page.reload();
-  await tab.shows("#lag", /^The lag grows\. .*pg2\. The standby of physical slot pg3 is ignored/);
+  await tab.shows("#lag", /^The lag in bytes grows\. .*pg2\. The standby of physical slot pg3 is ignored/);
   await tab.shows("#charts", /limit100\sGiB/);
   await hasLabel(/^64\S*\sMiB/);
 

@@ -135,11 +135,15 @@ fn describe(
         },
         "held" => "held; it follows the earlier events of its key".into(),
         "replaying" if is_read => format!("replaying; it is not {delivered} yet, see `{}`", walpost("status")),
-        "replaying" => {
-            let consume = |name| format!("consume {}", shell_word(name));
-            let start = walpost(&owner.consumer().map_or("run".into(), consume));
-            format!("replaying, as soon as `{start}` is started")
-        }
+        "replaying" => match owner.consumer() {
+            Some(name) => format!("replaying, as soon as `{}` is started", walpost(&format!("consume {}", shell_word(name)))),
+            None => format!(
+                "replaying, as soon as a publisher reads the slot. `{}` is stopped or paused: see `{}`",
+                walpost("run"),
+                walpost("status")
+            ),
+        },
+        "ignored" if done.already_published => "already published by a resend".into(),
         "ignored" if done.has_never_failed => "ignored; it waited for another event".into(),
         status => status.into(),
     }
@@ -158,6 +162,7 @@ fn finish(report: &Report, released: u64, out: Out) -> anyhow::Result<Exit> {
     for done in &report.done {
         let word = match done.status.as_str() {
             _ if done.stale => "stale",
+            _ if done.already_published => "already published",
             "resolved" => owner.done(),
             status => status,
         };

@@ -14,6 +14,9 @@ use crate::core::{
 pub(super) const GAP_STAYS: &str = "version does not count as applied, so its key still waits for it (version_gap). \
     A replay of a waiting event by its id accepts the gap";
 
+pub(super) const LOSES_PLACE: &str = "whose topic or key was corrected arrives after any newer events with that topic and key, \
+    because its dead letter has not held them";
+
 #[derive(Clone, Debug, Default, PartialEq, Serialize)]
 pub struct Explanation {
     pub meaning: String,
@@ -158,12 +161,16 @@ fn resends(letter: &DeadLetter) -> impl Iterator<Item = Offer> {
     } else {
         "If its key has newer events, it arrives after them, or is refused for a compacted topic."
     };
-    let copy = format!(
+    let mut copy = format!(
         "The stored record is published, without any correction of its row. Without a usable record, the table is read. {then}"
     );
-    let row = format!(
+    let mut row = format!(
         "The row is published as it is in the table now, which fails if it is gone. {then}"
     );
+    if letter.status.is_open() {
+        copy.insert_str(0, "For a plain retry, choose replay: a resend adds a second dead letter, which stays open if it fails. ");
+        row += &format!(" An event {LOSES_PLACE}.");
+    }
     let from_table = Offer {
         from_table: true,
         ..offer("resend", row)
@@ -195,6 +202,9 @@ fn meaning(owner: &DeadLetterOwner, letter: &DeadLetter) -> String {
             None => "An operator gave it up.".into(),
         },
     };
+    if letter.is_resend() && letter.status.is_open() {
+        text += " It is a request to resend an event, not another event.";
+    }
     if letter.resends.is_corrected {
         text += " The event was resent from its table, so no resend uses its stored copy.";
     }
@@ -227,7 +237,10 @@ pub fn describe_failure(operator: Operator<'_>, letter: &DeadLetter) -> String {
         )
     } else {
         let repair = match owner.consumer() {
-            Some(_) => "Repair the cause first: `walpost docs consume-failures`",
+            Some(_) => {
+                "Repair the cause first: `walpost docs consume-failures`. If the event itself is wrong, follow \"Correct an event that a \
+                 consumer rejects\" in `walpost docs dead-letters`"
+            }
             None if letter.code() == MISMATCH => {
                 "Register a version of the schema that it fits, or correct the schema's file, and replay it again"
             }

@@ -20,6 +20,8 @@ pub struct Resend {
     pub request_status: Status,
     pub original: i64,
     pub original_status: Status,
+    /// The original's topic was invalid, missing or denied.
+    pub had_unusable_topic: bool,
 }
 
 /// Returns the resends in which one of these dead letters is the request or the original.
@@ -37,6 +39,7 @@ pub async fn resends(operator: Operator<'_>, ids: &[i64]) -> Result<Vec<Resend>,
             request_status: row.try_get("request_status")?,
             original: row.try_get("original")?,
             original_status: row.try_get("original_status")?,
+            had_unusable_topic: row.try_get("had_unusable_topic")?,
         });
     }
     Ok(resends)

@@ -7,7 +7,7 @@ use tokio_postgres::error::SqlState;
 use super::{
     LOCK_TIMEOUT, Operator,
     batch::{BatchVerb, Batches},
-    meaning::GAP_STAYS,
+    meaning::{GAP_STAYS, LOSES_PLACE},
     outcome::resends,
     reach::ReplayReach,
     report::{Done, Refusal, Report},
@@ -41,7 +41,11 @@ pub async fn perform(
     let reach = request.selection.reach(owner);
     let verb = match &request.action {
         _ if report.rejection.is_some() => return Ok(report),
-        Action::Resend(options) => return Ok(resend(operator, request, options, report).await?),
+        Action::Resend(options) => {
+            let mut report = resend(operator, request, options, report).await?;
+            warn_after_resend(operator, &mut report).await?;
+            return Ok(report);
+        }
         Action::Replay => BatchVerb::Replay(reach),
         Action::Ignore { reason } => {
             // Once the first dead letter of a key is ignored, those behind it are delivered.
@@ -118,6 +122,16 @@ fn has_gone_ahead(selected: &Candidate, refusal: &Refusal) -> bool {
     selected.status.allows(Change::Replay) && matches!(status, Some("replaying" | "resolved"))
 }
 
+/// A dead letter holds its key only in its own topic, so it has held nothing in a corrected one.
+async fn warn_after_resend(operator: Operator<'_>, report: &mut Report) -> anyhow::Result<()> {
+    let requests = Vec::from_iter(report.done.iter().map(|done| done.id));
+    let resends = resends(operator, &requests).await?;
+    if resends.iter().any(|it| it.had_unusable_topic) {
+        report.warnings.push(format!("an event {LOSES_PLACE}"));
+    }
+    Ok(())
+}
+
 async fn warn_after_ignore(
     operator: Operator<'_>,
     ids: &[i64],
@@ -126,10 +140,22 @@ async fn warn_after_ignore(
     let owner = operator.owner;
     let resends = resends(operator, ids).await?;
     let resent: HashSet<_> = resends.iter().map(|it| it.original).collect();
+    let published = resends
+        .iter()
+        .filter(|it| it.request_status == Status::Resolved && it.request > it.original);
+    let published: HashSet<_> = published.map(|it| it.original).collect();
     let mut never_failed = Vec::new();
     for done in &mut report.done {
+        done.already_published = published.contains(&done.id);
         done.has_never_failed &= !resent.contains(&done.id);
         never_failed.extend(done.has_never_failed.then(|| done.id.to_string()));
+    }
+    let already_published = report.done.iter().filter(|it| it.already_published).count();
+    if already_published > 0 {
+        report.warnings.push(format!(
+            "a resend has already published {}, which ignoring does not undo",
+            quantity(already_published as u64, "selected event")
+        ));
     }
     report.never_failed = Some(never_failed.len());
     if !never_failed.is_empty() {

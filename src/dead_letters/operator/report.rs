@@ -41,6 +41,9 @@ pub struct Done {
     /// It is resolved, but was not applied.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub stale: bool,
+    /// It was to be ignored, but a resend had published its event.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub already_published: bool,
     /// It only waited for another event.
     #[serde(skip)]
     pub has_never_failed: bool,

@@ -89,12 +89,15 @@ pub struct PublisherSampler {
     metrics: Arc<Metrics>,
     /// The latency histogram at the last sample.
     counted: Vec<u64>,
+    /// The number of dead letters that were published until then.
+    redelivered: u64,
 }
 
 impl PublisherSampler {
     pub fn new(state: Arc<snapshot::State>, metrics: Arc<Metrics>) -> Self {
         PublisherSampler {
             counted: metrics.latency_counts(),
+            redelivered: metrics.redelivered(),
             state,
             metrics,
         }
@@ -117,7 +120,9 @@ impl Sampler for PublisherSampler {
         let before = std::mem::replace(&mut self.counted, self.metrics.latency_counts());
         let counts = self.counted.iter().zip(before);
         let counts: Vec<_> = counts.map(|(now, before)| now - before).collect();
-        let events = counts.last().copied().unwrap_or(0);
+        let redelivered_before =
+            std::mem::replace(&mut self.redelivered, self.metrics.redelivered());
+        let events = counts.last().copied().unwrap_or(0) + self.redelivered - redelivered_before;
         let state = self.state.lock();
         let stream = state.stream.as_ref();
         let facts = state.slot.as_ref().map(|(facts, _)| facts);

@@ -90,7 +90,7 @@ function showRow(row, letter) {
   const retry = letter.status === "pending" && letter.next_retry_at && `retry ${relative(letter.next_retry_at)}`;
   const texts = [
     [letter.status, letter.held ? `holds ${count(letter.held)}` : ""],
-    [letter.topic || "no topic", keyOf(letter) ?? `event ${letter.event_id ?? "without id"}`],
+    [letter.topic || "no topic", keyOf(letter) ?? `${letter.error_class === "resend" ? "resend of event" : "event"} ${letter.event_id ?? "without id"}`],
     isHeld ? [`Waits behind ${letter.held_behind ?? "an older one"}`, ""] : [letter.error_text ?? "", letter.error_code ?? ""],
     [letter.last_failed_at ? relative(letter.last_failed_at) : "", retry || (letter.first_failed_at && letter.attempts ? `retried ${plural(letter.attempts, "time")}` : "")],
   ];

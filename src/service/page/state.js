@@ -69,7 +69,7 @@ function describeDelayed(process) {
 function describeLag({ lag }, { reason }) {
   const isShown = reason && lag.cause?.includes(reason);
   const sentences = [
-    lag.trend && `The lag ${lag.trend}${lag.seconds_left === null ? "" : `, and is gone in about ${duration(lag.seconds_left)}`}.`,
+    lag.trend && `The lag in bytes ${lag.trend}${lag.seconds_left === null ? "" : `, and is gone in about ${duration(lag.seconds_left)}`}.`,
     lag.cause && !isShown && `Why the slot is behind: ${lag.cause}.`,
     ...lag.ignored_standbys.map((slot) => `The standby of physical slot ${slot} is ignored until it catches up.`),
   ];
@@ -97,16 +97,18 @@ function judgePublisher(process) {
   if (process.database === null) {
     return { tone: "bad", headline: "No connection to PostgreSQL", summary: "walpost keeps trying.", reason };
   }
+  if (process.wal_status === "lost") {
+    return { tone: "bad", headline: "Not publishing", summary: "The slot is lost.", reason };
+  }
+  if (process.role === "none") {
+    return { tone: "bad", headline: "Not publishing", summary: "No event is sent at the moment.", reason };
+  }
   if (process.broker_error) {
     const tone = process.ready ? "warn" : "bad";
     return { tone, headline: `${broker} is unavailable`, summary: kept, reason: reason ?? process.broker_error };
   }
   if (process.role === "standby") {
     return { tone: "idle", headline: "Standby", summary: "It takes over when the publisher stops.", reason };
-  }
-  if (process.role === "none") {
-    const summary = process.wal_status === "lost" ? "The slot is lost." : "No event is sent at the moment.";
-    return { tone: "bad", headline: "Not publishing", summary, reason };
   }
   if (process.backfill) {
     return { tone: "warn", headline: `Backfill of ${process.backfill.outbox}`, summary: kept, reason };

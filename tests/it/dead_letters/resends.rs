@@ -1,5 +1,7 @@
 //! A resend takes the place of its event's dead letter.
 
+use walpost::cli::docs::Page;
+
 use super::{LIMIT, act, heal, large, letters, seqs, small_topic, wait_statuses};
 use crate::harness::{Scene, until};
 
@@ -50,7 +52,8 @@ fn the_resends_of_a_key_go_in_order_and_a_failure_holds_the_rest_on_every_versio
     verb("list 6").expect(0, &["(resend)", "closed"]);
     scene.wait_records(5);
     for script in ["1 2 3", &format!("--event-id {third}"), "--key K"] {
-        verb(&format!("ignore {script} --reason resent")).expect(0, &[]);
+        verb(&format!("ignore {script} --reason resent"))
+            .expect(0, &["already published by a resend"]);
     }
     assert_eq!(act(&scene, "ignore(1, 'resent')"), "ignored");
     heal(&scene);
@@ -197,4 +200,29 @@ fn a_resend_whose_original_is_closed_is_not_sent_by_itself_and_holds_nothing() {
         .expect(0, &[]);
     scene.wait_records(5);
     assert_eq!(seqs(&scene, "K"), [4, 5, 6, 7, 3]);
+}
+
+#[test]
+fn corrected_topics_are_resent_by_their_code_with_a_warning_and_show_in_the_chart() {
+    let scene = Scene::new();
+    let walpost = small_topic(&scene);
+    let _run = scene.started(&walpost);
+    for key in ["'a'", "'b'"] {
+        scene.insert_row(&[("aggregate_type", "'no topic'"), ("aggregate_id", key)]);
+    }
+    wait_statuses(&scene, &["pending", "pending"]);
+    scene.sql.run("UPDATE outbox SET aggregate_type = 'order'");
+    let mut lines = Page::DeadLetters.section("Correct a row").lines();
+    let command = lines
+        .find(|line| line.contains("--code topic_invalid"))
+        .unwrap();
+    walpost
+        .in_shell(command)
+        .expect(0, &["after any newer events"]);
+    scene.wait_records(2);
+    until("the chart has the events", 60, || {
+        let history: serde_json::Value = walpost.get("/api/history")?.1.parse().ok()?;
+        let mut rates = history["series"]["events_per_second"].as_array()?.iter();
+        rates.any(|rate| rate.as_f64() > Some(0.0)).then_some(())
+    });
 }
