@@ -30,6 +30,7 @@ use crate::{
             facts::Names,
             health::{health, unmoved},
             query::query_facts,
+            timeline::History,
         },
     },
     stop,
@@ -74,7 +75,8 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
         .into());
     }
     let client = sql::connect(&info, APPLICATION).await?;
-    let facts = query_facts(&client, &names, &info.user).await?;
+    let mut facts = query_facts(&client, &names, &info.user).await?;
+    History::complete_or_warn(&info, &mut facts).await;
     health(&facts, &names)?;
     unmoved(&facts, &names)?;
     let shared = Reader::connect(&info, APPLICATION).await?;

@@ -24,7 +24,9 @@ use crate::{
         client::{conninfo::ConnInfo, error::explain, sql},
         slot::{
             facts::{Names, SlotFacts},
+            health::unmoved,
             query::query_facts,
+            timeline::History,
         },
     },
     stop,
@@ -127,7 +129,7 @@ async fn wait(
     let drain = Drain {
         names,
         listen,
-        role: &info.user,
+        info,
         client: sql::connect(info, "walpost:drain").await?,
     };
     let target = drain.begin().await?;
@@ -153,7 +155,7 @@ async fn wait(
 struct Drain<'a> {
     names: &'a Names,
     listen: &'a str,
-    role: &'a str,
+    info: &'a ConnInfo,
     client: Client,
 }
 
@@ -171,7 +173,11 @@ impl Drain<'_> {
     /// Where the WAL ends now. Taken once: on a server where anything at all goes on, a target that
     /// moves along would never be reached.
     async fn begin(&self) -> anyhow::Result<Lsn> {
-        let seen = self.observe().await?;
+        let mut seen = self.observe().await?;
+        if seen.facts.former_timeline().is_some() && seen.facts.holder.is_none() {
+            History::complete_or_warn(self.info, &mut seen.facts).await;
+            unmoved(&seen.facts, self.names)?;
+        }
         if seen.is_idle() {
             return Err(stop!(
                 Exit::Error,
@@ -186,7 +192,7 @@ impl Drain<'_> {
     }
 
     async fn observe(&self) -> anyhow::Result<Seen> {
-        let facts = query_facts(&self.client, self.names, self.role).await?;
+        let facts = query_facts(&self.client, self.names, &self.info.user).await?;
         may_wait(&facts, self.names)?;
         let publisher = publisher(self.listen, self.names, &facts).await;
         Ok(Seen {

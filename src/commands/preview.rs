@@ -24,6 +24,7 @@ use crate::{
             facts::{Names, SlotFacts},
             health::fit_to_run,
             query::query_facts,
+            timeline::History,
         },
     },
     stop,
@@ -44,7 +45,8 @@ pub async fn preview(config: &Config, env: &Env, options: &cli::Preview) -> anyh
         table::from_table(config, &info, &names, &client, options.limit).await?;
         return Ok(Exit::Done);
     }
-    let facts = query_facts(&client, &names, &info.user).await?;
+    let mut facts = query_facts(&client, &names, &info.user).await?;
+    History::complete_or_warn(&info, &mut facts).await;
     on_primary(&facts)?;
     for warning in fit_to_run(&facts, &names)? {
         warn!("{warning}");

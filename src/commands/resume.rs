@@ -15,6 +15,7 @@ use crate::{
             health::{fit_to_run, initialised},
             query::query_facts,
             store::SlotStore,
+            timeline::History,
         },
     },
 };
@@ -23,7 +24,8 @@ pub async fn resume(config: &Config, env: &Env, options: &cli::Resume) -> anyhow
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let client = sql::connect(&info, "walpost:resume").await?;
-    let facts = query_facts(&client, &names, &info.user).await?;
+    let mut facts = query_facts(&client, &names, &info.user).await?;
+    History::complete_or_warn(&info, &mut facts).await;
     initialised(&facts, &names)?;
     let halt = SlotStore::new(&client, &names.slot).lift_halt().await?;
     let (out, slot) = (Out::new(options.json), &names.slot);

@@ -178,9 +178,7 @@ async fn query(
     }
     let client = client.as_ref().expect("connected above");
     let mut facts = query_facts(client, names, &info.user).await?;
-    if let Err(failure) = History::default().complete(info, &mut facts).await {
-        tracing::warn!("cannot compare the slot's position with the timelines: {failure}");
-    }
+    History::complete_or_warn(info, &mut facts).await;
     let mut problems = Vec::new();
     let (mut letters, mut sizes) = (None, None);
     if let Some(version) = facts.schema_version {

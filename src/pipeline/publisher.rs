@@ -36,7 +36,7 @@ use self::{
     halt::Halts,
     slot::{RELEASE_AT_EXIT, RELEASE_AT_HALT},
     take_over::Owned,
-    undecodable::StuckTransaction,
+    undecodable::{StuckTransaction, UnreadableWal},
 };
 pub use self::{halt::OnStop, slot::Slot};
 use super::driver::Driver;
@@ -71,6 +71,7 @@ pub struct Publisher<Io: SinkIo> {
     halts: Halts,
     /// The transaction that ended the last stream because the server could not decode it.
     stuck: Option<StuckTransaction>,
+    unreadable_wal: UnreadableWal,
     metrics: Arc<Metrics>,
     shutdown: Shutdown,
     /// The last transient error. A repeat of it is logged at debug level only.
@@ -98,6 +99,7 @@ impl<Io: SinkIo> Publisher<Io> {
             backfills: Backfills::new(mappings, config.postgres.receive_timeout),
             halts: Halts::new(on_stop),
             stuck: None,
+            unreadable_wal: UnreadableWal::default(),
             last_error: None,
             config,
             slot,
@@ -178,7 +180,8 @@ impl<Io: SinkIo> Publisher<Io> {
             .run_and_keep(&mut stream, start, monitor, &self.shutdown)
             .await;
         let undecodable = self.driver.take_undecodable();
-        self.slot.end_stream(self.driver.confirmed().max(start_lsn));
+        let confirmed = self.driver.confirmed().max(start_lsn);
+        self.slot.end_stream(confirmed);
         // `recover` may run as soon as the slot is free, and needs this note to keep a sound slot.
         match &ended {
             Ok(_) => self.slot.release(RELEASE_AT_EXIT).await,
@@ -201,13 +204,15 @@ impl<Io: SinkIo> Publisher<Io> {
             self.driver.slot_advanced(advanced_to);
         }
         let failure = explain_stream_failure(&mut self.slot, failure).await;
-        let commit_lsn = undecodable.commit_lsn;
-        Err(undecodable::explain(
-            &mut self.stuck,
-            &self.slot,
-            commit_lsn,
-            failure,
-        ))
+        let Failure::Passing(error) = failure else {
+            return Err(failure);
+        };
+        Err(Failure::Passing(match undecodable.commit_lsn {
+            Some(commit) => undecodable::explain(&mut self.stuck, &self.slot, commit, error),
+            None => self
+                .unreadable_wal
+                .explain(self.slot.names(), confirmed, error),
+        }))
     }
 
     /// Waits for an operator if the stop allows that, and otherwise returns it with its context.

@@ -22,17 +22,25 @@ pub async fn warn_if_unverified(slot: &mut Slot, config: &Config, facts: &SlotFa
         let since = since.map_or(String::new(), |time| format!(" --since {time:.0}"));
         format!("`walpost audit{since}` shows whether any is missing")
     };
+    let risk = if facts.is_history_refused {
+        "the server refuses TIMELINE_HISTORY, so it is unknown whether another program has moved the slot past them"
+    } else {
+        "a failover that lost transactions may have lost their dead letters"
+    };
     warn!(
         "after this promotion, slot {} stands at {stands}, beyond the recorded position {recorded}. That is usual, but \
-         the events in between are unverified: a failover that lost transactions may have lost their dead letters. {advice}",
+         the events in between are unverified: {risk}. {advice}",
         slot.names().slot
     );
 }
 
-/// Returns the recorded position and the slot's, if a copier other than PostgreSQL has put the slot beyond the record.
+/// Returns the recorded position and the slot's, if a program other than PostgreSQL may have put the slot beyond the record.
 fn unverified_range(facts: &SlotFacts) -> Option<(Lsn, Lsn)> {
     facts.former_timeline()?;
-    let slot = facts.slot.as_ref().filter(|it| it.failover != Some(true))?;
+    let slot = facts
+        .slot
+        .as_ref()
+        .filter(|it| it.failover != Some(true) || facts.is_history_refused)?;
     let recorded = facts.state.published_to()?;
     let stands = slot.confirmed_flush_lsn?;
     (stands > recorded).then_some((recorded, stands))

@@ -7,14 +7,18 @@ use anyhow::anyhow;
 
 use super::slot::Slot;
 use crate::{
-    base::{backoff::Backoff, error::Failure},
+    base::backoff::Backoff,
     core::wal::position::Lsn,
     os::memory::NoRoom,
-    postgres::slot::health::give_up_wal,
+    postgres::slot::{facts::Names, health::give_up_wal},
 };
 
 /// After this many failures at one transaction the slot is reported as stuck.
 const STUCK_AFTER: u32 = 2;
+
+/// Dropping the slot is advised only after this many failures between transactions, with no progress in between.
+/// Managed servers also send such errors for a moment, as during a failover.
+const GIVE_UP_AFTER: u32 = 5;
 
 /// The longest pause between attempts. The server decodes the whole transaction each time.
 const MAX_PAUSE: Duration = Duration::from_secs(300);
@@ -40,29 +44,49 @@ impl StuckTransaction {
     }
 }
 
-/// Counts a failure at the transaction that commits at `commit_lsn`, and adds the fix to the error
+/// Counts the streams that the server has ended between two transactions, while the slot stood at one position.
+#[derive(Default)]
+pub struct UnreadableWal {
+    confirmed: Option<Lsn>,
+    failures: u32,
+}
+
+impl UnreadableWal {
+    /// Counts a failure, and adds the last resort to the error once it has come repeatedly.
+    pub fn explain(
+        &mut self,
+        names: &Names,
+        confirmed: Lsn,
+        error: anyhow::Error,
+    ) -> anyhow::Error {
+        if self.confirmed.replace(confirmed) != Some(confirmed) {
+            self.failures = 0;
+        }
+        self.failures = self.failures.saturating_add(1);
+        if self.failures < GIVE_UP_AFTER {
+            return error;
+        }
+        anyhow!(
+            "{error:#}. The server keeps failing before it names a transaction. {}",
+            give_up_wal(names)
+        )
+    }
+}
+
+/// Counts a failure at the transaction that commits at `commit`, and adds the fix to the error
 /// once the same transaction has failed repeatedly.
 pub fn explain(
     stuck: &mut Option<StuckTransaction>,
     slot: &Slot,
-    commit_lsn: Option<Lsn>,
-    failure: Failure,
-) -> Failure {
-    let Failure::Passing(error) = failure else {
-        return failure;
-    };
+    commit: Lsn,
+    error: anyhow::Error,
+) -> anyhow::Error {
     let name = &slot.names().slot;
-    let Some(commit) = commit_lsn else {
-        return Failure::Passing(error.context(format!(
-            "the server fails before it names a transaction. {}",
-            give_up_wal(slot.names())
-        )));
-    };
     stuck.take_if(|stuck| stuck.commit_lsn != commit);
     let stuck = stuck.get_or_insert_with(|| StuckTransaction::new(commit));
     stuck.failures += 1;
     if stuck.failures < STUCK_AFTER {
-        return Failure::Passing(error);
+        return error;
     }
     let minutes = MAX_PAUSE.as_secs() / 60;
     let text = if error.is::<NoRoom>() {
@@ -78,5 +102,22 @@ pub fn explain(
         )
     };
     slot.state().lock().stuck = Some((commit, text.clone()));
-    Failure::Passing(anyhow!(text))
+    anyhow!(text)
+}
+
+#[test]
+fn dropping_the_slot_is_advised_only_after_repeated_failures_without_progress() {
+    let names = crate::postgres::slot::facts::tests::names();
+    let mut wal = UnreadableWal::default();
+    let advises = [1, 1, 2, 2, 2, 2, 2, 3].map(|confirmed| {
+        let text = wal
+            .explain(&names, Lsn::new(confirmed), anyhow!("short read"))
+            .to_string();
+        assert!(text.starts_with("short read"), "{text}");
+        text.contains("pg_drop_replication_slot")
+    });
+    assert_eq!(
+        advises,
+        [false, false, false, false, false, false, true, false]
+    );
 }

@@ -156,6 +156,9 @@ pub struct SlotFacts {
     /// and the slot has not been read there.
     #[serde(default)]
     pub parted: Option<Lsn>,
+    /// The server refuses to say where that timeline ended.
+    #[serde(default)]
+    pub is_history_refused: bool,
     /// One entry a table, where such were requested.
     #[serde(default)]
     pub backfill: Option<Vec<Backfill>>,
@@ -181,8 +184,7 @@ pub struct Server {
     pub system_identifier: String,
     pub timeline: u32,
     pub in_recovery: bool,
-    /// Where WAL is written; on a standby, up to where it was received. `None` while `wal_level`
-    /// allows no logical decoding.
+    /// Where WAL is written. `None` on a standby, and while `wal_level` allows no logical decoding.
     pub wal_lsn: Option<Lsn>,
     pub synchronous_standby_names: String,
     /// Bytes of WAL that a slot may keep; `None` without a limit.
@@ -221,6 +223,8 @@ pub struct Slot {
     pub invalidation_reason: Option<String>,
     /// Standbys keep the slot in step. PostgreSQL 17+.
     pub failover: Option<bool>,
+    /// PostgreSQL copied the slot from the primary while this server was a standby. PostgreSQL 17+.
+    pub synced: Option<bool>,
     /// Prepared transactions are decoded when they are prepared.
     #[serde(default)]
     pub two_phase: bool,
@@ -507,9 +511,18 @@ impl SlotFacts {
     /// counts only up to the end of the former timeline: no publisher has read the new one yet.
     pub fn reserved(&self) -> Option<Lsn> {
         let reserve = self.state.positions().reserved_lsn;
-        let parted = self.parted.filter(|_| !self.state.is_absent());
+        let parted = if self.is_origin_unknown() {
+            self.state.published_to()
+        } else {
+            self.parted.filter(|_| !self.state.is_absent())
+        };
         let bounds = [reserve, self.state.settled_to(), parted];
         bounds.into_iter().flatten().min()
+    }
+
+    /// Returns whether nothing tells a slot that has survived a promotion from one that was created after it.
+    pub fn is_origin_unknown(&self) -> bool {
+        self.is_history_refused && self.slot.as_ref().is_some_and(|it| it.synced != Some(true))
     }
 
     /// Returns where a publisher begins to read. After a hand-over that is ahead of the slot.

@@ -606,6 +606,15 @@ pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let Some((stands, reserved)) = positions.filter(|(stands, reserved)| stands > reserved) else {
         return Ok(());
     };
+    if facts.is_origin_unknown() {
+        let stop = stop!(
+            Exit::Slot,
+            "the history of slot {} is unknown: after a promotion it stands at {stands}, beyond the recorded position \
+             {reserved}. The server refuses TIMELINE_HISTORY, so walpost cannot tell a copy of the slot from a new one",
+            names.slot
+        );
+        return Err(stop.with_fix(". ", recover()));
+    }
     let unless = if facts.parted >= Some(stands) {
         " (a standby that was promoted before it received walpost's last record looks the same)"
     } else {

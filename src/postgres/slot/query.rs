@@ -310,9 +310,10 @@ fn query(variant: &QueryVariant) -> String {
                  WHERE c.attrelid = a.attrelid AND c.attnum > 0 AND c.xmin = a.xmin AND (c.cmin = a.cmin OR c.xmax <> 0)))"
         }
     };
-    // Without logical decoding Aurora refuses these functions, and the error would hide the cause.
+    // Without logical decoding Aurora refuses these functions, and the error would hide the cause. Its readers also
+    // refuse `pg_last_wal_receive_lsn`, so the position of a standby stays unknown.
     let wal_lsn = if variant.can_decode {
-        "CASE WHEN pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_last_wal_receive_lsn() ELSE pg_catalog.pg_current_wal_lsn() END"
+        "CASE WHEN NOT pg_catalog.pg_is_in_recovery() THEN pg_catalog.pg_current_wal_lsn() END"
     } else {
         "NULL"
     };

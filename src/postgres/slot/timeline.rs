@@ -1,10 +1,16 @@
 //! After a promotion: where the server's timeline left the one that the slot was last read on. A slot
 //! that stands beyond that place was made or moved on the new server, by somebody else.
 
+use tracing::{debug, warn};
+
 use crate::{
     base::error::Failure,
     core::wal::position::Lsn,
-    postgres::{client::conninfo::ConnInfo, replication::connect, slot::facts::SlotFacts},
+    postgres::{
+        client::{conninfo::ConnInfo, server_error::ServerError},
+        replication::connect,
+        slot::facts::SlotFacts,
+    },
 };
 
 /// The server's timeline, as SQL. Aurora has no `pg_walfile_name`, so it is read from the control
@@ -15,7 +21,15 @@ pub const TIMELINE: &str = "greatest((pg_catalog.pg_control_recovery()).min_reco
 
 /// The last answer: it never changes, and there may be no free connection to ask again.
 #[derive(Default)]
-pub struct History(Option<(u32, u32, Option<Lsn>)>);
+pub struct History(Option<(u32, u32, Answer)>);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Answer {
+    /// Where the former timeline ended. `None`: the server's timeline does not descend from it.
+    Parted(Option<Lsn>),
+    /// Some managed services do not allow the command.
+    Refused,
+}
 
 impl History {
     /// Completes the facts, where it matters: until a publisher has taken the slot over on the new
@@ -30,22 +44,43 @@ impl History {
         };
         let now = facts.server.timeline;
         let known = self.0.filter(|(from, to, _)| (*from, *to) == (was, now));
-        let parted = match known {
-            Some((_, _, parted)) => parted,
+        let answer = match known {
+            Some((_, _, answer)) => answer,
             None => ask(info, was, now).await?,
         };
-        self.0 = Some((was, now, parted));
-        facts.parted = parted;
+        self.0 = Some((was, now, answer));
+        match answer {
+            Answer::Parted(parted) => facts.parted = parted,
+            Answer::Refused => facts.is_history_refused = true,
+        }
         Ok(())
+    }
+
+    /// Like [`History::complete`], for a command whose role need not be allowed to replicate.
+    pub async fn complete_or_warn(info: &ConnInfo, facts: &mut SlotFacts) {
+        if let Err(failure) = History::default().complete(info, facts).await {
+            warn!("cannot compare the slot's position with the timelines: {failure}");
+        }
     }
 }
 
-async fn ask(info: &ConnInfo, was: u32, now: u32) -> Result<Option<Lsn>, Failure> {
+async fn ask(info: &ConnInfo, was: u32, now: u32) -> Result<Answer, Failure> {
     let mut connection = connect::connect(info, "walpost:timeline").await?;
     let history = format!("TIMELINE_HISTORY {now}");
-    let rows = connection.simple_query(&history).await?;
+    let rows = match connection.simple_query(&history).await {
+        Err(Failure::Passing(error)) if error.downcast_ref().is_some_and(is_refusal) => {
+            debug!("the server refuses {history}: {error:#}");
+            return Ok(Answer::Refused);
+        }
+        rows => rows?,
+    };
     let file = rows.first().and_then(|row| row.get(1)?.as_deref());
-    Ok(file.and_then(|file| end_of(was, file)))
+    Ok(Answer::Parted(file.and_then(|file| end_of(was, file))))
+}
+
+/// Services have their own codes, so each error counts, except a lost connection, a lack of resources and a cancellation.
+fn is_refusal(error: &ServerError) -> bool {
+    error.severity == "ERROR" && !matches!(error.code.code().get(..2), Some("08" | "53" | "57"))
 }
 
 /// Each line of such a file is of a former timeline: its number, where it ended, and why.
@@ -68,7 +103,7 @@ async fn a_history_that_is_known_takes_no_connection() {
     facts.server.timeline = 2;
     facts.state = super::facts::tests::state_with(serde_json::json!({"timeline": 1}));
     let parted = Some(Lsn::new(0x300_0148));
-    let mut history = History(Some((1, 2, parted)));
+    let mut history = History(Some((1, 2, Answer::Parted(parted))));
     history.complete(&info, &mut facts).await.unwrap();
     assert_eq!(facts.parted, parted);
     // Another promotion is another history.

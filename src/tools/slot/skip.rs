@@ -44,6 +44,7 @@ use crate::{
             lock,
             query::{query_facts, query_facts_at_rest},
             store::{SkippedTransaction, SlotStore},
+            timeline::History,
         },
     },
     sink::profile::Profile,
@@ -80,7 +81,8 @@ pub async fn skip(
         Names::of(config)?,
         sql::connect(info, "walpost:skip").await?,
     );
-    let facts = query_facts_at_rest(&client, &names, &info.user).await?;
+    let mut facts = query_facts_at_rest(&client, &names, &info.user).await?;
+    History::default().complete(info, &mut facts).await?;
     let mut survey = Survey::default();
     if facts.repeats_to().is_some() {
         survey.letters = letter_order(&client, &names.slot).await.map_err(explain)?;

@@ -47,6 +47,7 @@ use crate::{
             lock,
             query::{query_facts, query_facts_at_rest},
             store::SlotStore,
+            timeline::History,
         },
     },
     stop,
@@ -202,6 +203,7 @@ impl Uninstall {
         let limit = format!("{LOCK_WITHIN:?}");
         lock::take_for_setup(&client, Instant::now() + LOCK_WITHIN, &limit).await?;
         let mut facts = query_facts_at_rest(&client, &names, &info.user).await?;
+        History::complete_or_warn(&info, &mut facts).await;
         if let Some(theirs) = old_database(&facts) {
             say(&format!(
                 "slot {} belongs to database {theirs}, and stays",

@@ -430,6 +430,29 @@ fn on_a_new_timeline_a_slot_is_ours_up_to_the_reserve_and_the_end_of_the_former_
 }
 
 #[test]
+fn without_the_history_only_a_synced_slot_may_stand_beyond_the_recorded_position() {
+    // It stands at 0/1000100.
+    for (is_synced, recorded, reserved, is_ours) in [
+        (false, "0/1000100", "0/5000000", true),
+        (false, "0/1000000", "0/5000000", false),
+        (true, "0/1000000", "0/5000000", true),
+        (true, "0/1000000", "0/1000000", false),
+    ] {
+        let mut facts = good();
+        facts["is_history_refused"] = json!(true);
+        facts["slot"]["synced"] = json!(is_synced);
+        facts["record"]["confirmed_lsn"] = json!(recorded);
+        facts["record"]["reserved_lsn"] = json!(reserved);
+        let verdict = unmoved(&serde_json::from_value(facts).unwrap(), &names());
+        assert_eq!(
+            verdict.is_ok(),
+            is_ours,
+            "{is_synced} {recorded} {reserved}"
+        );
+    }
+}
+
+#[test]
 fn a_missing_slot_points_to_patroni() {
     let text = with("/slot", Value::Null).unwrap_err().to_string();
     assert!(

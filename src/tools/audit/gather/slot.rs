@@ -20,6 +20,7 @@ use crate::{
             facts::{Names, SlotFacts},
             health, horizon,
             query::query_facts,
+            timeline::History,
         },
     },
     stop,
@@ -33,6 +34,7 @@ use crate::{
 #[derive(Clone, Copy)]
 pub enum SkipCause {
     SlotMoved,
+    HistoryUnknown,
     PublicationChanged,
 }
 
@@ -79,13 +81,14 @@ impl<'a> SlotSnapshot<'a> {
     /// Must come before dead letters and topics are read: a later copy has passed rows that they lacked.
     pub async fn take(database: Database<'a>, application: &str) -> anyhow::Result<Self> {
         let names = Names::of(database.config)?;
-        let facts = query_facts(database.client, &names, &database.info.user).await?;
+        let mut facts = query_facts(database.client, &names, &database.info.user).await?;
         if facts.server.in_recovery {
             let command = application.replace(':', " ");
             let text = format!("the server is a standby: run `{command}` against the primary");
             return Err(stop!(Exit::Error, "{text}").into());
         }
         health::initialised(&facts, &names)?;
+        History::complete_or_warn(database.info, &mut facts).await;
         let intact_slot = health::slot(&facts, &names);
         let is_lost = intact_slot.is_err();
         let (copy, position) = match intact_slot {
@@ -117,7 +120,9 @@ impl<'a> SlotSnapshot<'a> {
         let is_moved = !self.has_reader() && health::unmoved(facts, names).is_err();
         let fails_regular_check = health::health(facts, names).is_err();
         let covers_same_tables = health::has_kept_coverage_of_configured(facts, names);
-        let skip_cause = if is_moved {
+        let skip_cause = if is_moved && facts.is_origin_unknown() {
+            Some(SkipCause::HistoryUnknown)
+        } else if is_moved {
             Some(SkipCause::SlotMoved)
         } else if fails_regular_check && !covers_same_tables {
             Some(SkipCause::PublicationChanged)

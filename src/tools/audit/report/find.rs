@@ -166,6 +166,7 @@ fn doubt_in_words(facts: &EventFacts, doubt: Doubt) -> Option<String> {
         Doubt::BeforeSlot => format!("{only_row} the row is older than the slot"),
         Doubt::MaybeSkipped => match facts.slot.health.skip_cause? {
             SkipCause::SlotMoved => format!("{no_record} the slot was moved by another program"),
+            SkipCause::HistoryUnknown => format!("{no_record} the slot's history is unknown"),
             SkipCause::PublicationChanged => format!(
                 "{no_record} the publication has changed, so the slot may never have had the row"
             ),

@@ -183,3 +183,44 @@ fn a_rewrite_warns_a_running_publisher_and_stops_only_a_start() {
     assert_eq!(covered(), before, "clean-up would keep the published rows");
     assert_eq!(scene.records().len(), 2);
 }
+
+#[test]
+fn without_the_history_of_timelines_each_command_asks_for_recover_which_works() {
+    let mut cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let mut walpost = scene.ready(1);
+    walpost
+        .set("cleanup.mode", "delete")
+        .set("cleanup.every", "");
+    let mut run = scene.started(&walpost);
+    scene.insert("a", 1);
+    scene.wait_confirmed(60);
+    // The reserve stays, so it does not show that the slot is new.
+    run.kill();
+    scene.insert("a", 2);
+    cluster.fail_over(Some(&scene.tag));
+    // Without this file the server refuses TIMELINE_HISTORY.
+    cluster
+        .server
+        .admin()
+        .run("COPY (SELECT WHERE false) TO PROGRAM 'rm pg_wal/00000002.history'");
+    scene.sql.run(&format!(
+        "SELECT pg_create_logical_replication_slot('{}', 'pgoutput')",
+        scene.tag
+    ));
+    let advice = ["the history of slot", "walpost recover"];
+    for command in ["status", "init", "drain", "preview", "cleanup"] {
+        walpost.command(&[command]).expect(4, &advice);
+    }
+    for command in ["check", "audit"] {
+        walpost.command(&[command]).expect(3, &advice);
+    }
+    walpost.run_to_end().expect(4, &advice);
+    walpost.command(&["recover", "--detach"]).expect(0, &[]);
+    let _run = scene.started(&walpost);
+    scene.judge(3);
+
+    // As on a reader of Aurora.
+    remove_function(&scene, "pg_last_wal_receive_lsn");
+    walpost.command(&["status"]).expect(0, &[]);
+}
