@@ -217,7 +217,10 @@ fn corrected_topics_are_resent_by_their_code_with_a_warning_and_show_in_the_char
         .find(|line| line.contains("--code topic_invalid"))
         .unwrap();
     walpost
-        .in_shell(command)
+        .in_shell(&format!(
+            "PATH=$PATH:'{}'; {command}",
+            std::env::var("PATH").unwrap()
+        ))
         .expect(0, &["after any newer events"]);
     scene.wait_records(2);
     until("the chart has the events", 60, || {

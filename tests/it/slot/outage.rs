@@ -76,7 +76,7 @@ fn each_time_and_count_is_true_after_an_outage_has_cost_the_slot() {
         (walpost.api_status()["in_flight"]["rows"] == WAITING).then_some(())
     });
     let seen_at = Timestamp::now();
-    cluster.set("max_slot_wal_keep_size", "1MB");
+    cluster.set("max_slot_wal_keep_size", "1");
     until("the slot is invalidated", 60, || {
         scene.noise(&scene.sql, 1);
         scene.sql.run("SELECT pg_switch_wal(); CHECKPOINT");

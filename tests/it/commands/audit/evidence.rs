@@ -113,7 +113,9 @@ fn a_tombstone_that_is_removed_between_two_ranges_casts_doubt_only_on_the_delete
 #[test]
 fn in_an_emptied_partition_only_an_old_row_has_expired() {
     let scene = Scene::new();
-    let walpost = scene.ready(1);
+    scene.create_topic("order", 1, &[("retention.ms", "604800000")]);
+    let walpost = scene.walpost();
+    walpost.init();
     let old = scene.insert_row(&[("occurred_at", "now() - interval '8 days'")]);
     let young = lose(&scene, &[]);
     publish(&scene, &walpost);
@@ -128,14 +130,16 @@ fn in_an_emptied_partition_only_an_old_row_has_expired() {
         json!({"rows": 2, "expired": 1, "undecided": 1})
     );
 
-    scene.insert("a", 1);
-    advance(&scene, &scene.tag);
-    assert_eq!(all(&walpost, 4), json!({"rows": 3, "undecided": 3}));
-    walpost.command(&["recover", "--accept-gap"]).expect(0, &[]);
-    assert_eq!(all(&walpost, 0)["undecided"], 2);
     scene.sql.run(&format!(
         "ALTER PUBLICATION {0} DROP TABLE outbox; ALTER PUBLICATION {0} ADD TABLE outbox",
         scene.tag
     ));
-    assert_eq!(all(&walpost, 4)["undecided"], 3);
+    assert_eq!(all(&walpost, 4), json!({"rows": 2, "undecided": 2}));
+    walpost
+        .command(&["init", "--accept-publication"])
+        .expect(0, &[]);
+    all(&walpost, 0);
+    scene.insert("a", 1);
+    advance(&scene, &scene.tag);
+    assert_eq!(all(&walpost, 4), json!({"rows": 3, "undecided": 3}));
 }
