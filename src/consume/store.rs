@@ -21,6 +21,7 @@ pub mod poll;
 pub mod pool;
 pub mod positions;
 pub mod queue_gap;
+mod renewal;
 mod scope;
 pub mod session;
 pub mod statement;

@@ -207,6 +207,10 @@ impl SqlApplier {
             && (self.scheduler.has_turn() || self.queue.is_empty())
             && let Some(page) = self.lock_letters(store, now()).await?
         {
+            if store.needs_new_session() {
+                store.rollback().await?;
+                return Ok(SqlStep::Worked(BatchSummary::default()));
+            }
             let summary = self.retry_letters(store, page, now).await;
             match &summary {
                 Ok(it) if it.applied + it.stale.count() > 0 => self.scheduler.count_step(),

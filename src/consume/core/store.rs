@@ -296,6 +296,12 @@ pub trait FunctionStore: PartitionStore {
     ) -> Result<CallResult, Self::Error> {
         self.call(records).await
     }
+
+    /// Whether this session may have compiled the function before an operator's repair. The next step then gets
+    /// another one.
+    fn needs_new_session(&self) -> bool {
+        false
+    }
 }
 
 /// The store of handler `http`, whose effects happen between two transactions.

@@ -37,6 +37,10 @@ impl FunctionStore for StoreConnection {
     ) -> Result<CallResult, StoreError> {
         call_and_record(self, records, OnFailure::AbortTransaction).await
     }
+
+    fn needs_new_session(&self) -> bool {
+        self.is_outdated()
+    }
 }
 
 #[derive(Clone, Copy, PartialEq)]

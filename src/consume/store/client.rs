@@ -6,7 +6,7 @@
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::anyhow;
@@ -99,6 +99,10 @@ impl PipelinedClient {
 
     pub(super) fn topic(&self) -> &TopicCache {
         &self.topic
+    }
+
+    pub(super) fn opened_at(&self) -> Instant {
+        self.session.opened_at()
     }
 
     /// Makes the pool close the session instead of lending it again.

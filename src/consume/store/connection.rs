@@ -33,6 +33,7 @@ use super::{
     inbox::{self, InboxBatch},
     positions::{self, PartitionOffsets},
     queue_gap,
+    renewal::SessionRenewal,
     scope::PlainScope,
     session::{LEAST_USES, PreparedSession},
     statement::{RowAddress, Statement, statement},
@@ -73,10 +74,15 @@ pub struct StoreConnection {
     /// The stop of the borrowing worker. It ends the wait in `has_due_letter`.
     stop: CancellationToken,
     deadlocks: Arc<DeadlockTracker>,
+    renewal: Arc<SessionRenewal>,
 }
 
 impl StoreConnection {
-    pub(super) fn new(client: PipelinedClient, deadlocks: Arc<DeadlockTracker>) -> Self {
+    pub(super) fn new(
+        client: PipelinedClient,
+        deadlocks: Arc<DeadlockTracker>,
+        renewal: Arc<SessionRenewal>,
+    ) -> Self {
         StoreConnection {
             client,
             open: None,
@@ -86,6 +92,7 @@ impl StoreConnection {
             plain_scope: PlainScope::default(),
             stop: CancellationToken::new(),
             deadlocks,
+            renewal,
         }
     }
 
@@ -96,6 +103,11 @@ impl StoreConnection {
     /// Makes the partitions' transactions take turns for a while.
     pub fn record_deadlock(&self) {
         self.deadlocks.record();
+    }
+
+    /// Whether the pool will replace this session, because of an operator's replay.
+    pub fn is_outdated(&self) -> bool {
+        self.renewal.is_outdated(self.client.opened_at())
     }
 
     /// Ends the loan of the session.
@@ -410,7 +422,14 @@ impl PartitionStore for StoreConnection {
         }
         // Appliers lock dead letters only within a transaction, so `open` is set.
         let partition = self.open.unwrap_or_default();
-        dead_letters::lock_due(&self.client, partition, except, most as i64, order).await
+        let (due, replayed_at) =
+            dead_letters::lock_due(&self.client, partition, except, most as i64, order).await?;
+        if let Some(at) = replayed_at
+            && self.client.consumer().function.is_some()
+        {
+            self.renewal.record_replay(at);
+        }
+        Ok(due)
     }
 
     async fn lock_followers(

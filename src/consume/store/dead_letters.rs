@@ -12,7 +12,7 @@
 //! | `dead` | has no automatic retry left, and waits for an operator |
 //! | `resolved`, `ignored` | is closed: it was applied, or an operator has given it up |
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
 use tokio_postgres::Row;
@@ -107,14 +107,14 @@ pub async fn has_due(
 }
 
 /// Locks up to `most` due dead letters, each the first open one of its key, and makes them `replaying`.
-/// It leaves out those whose ids are in `except`.
+/// It leaves out those whose ids are in `except`. It also returns when an operator last replayed one of them.
 pub async fn lock_due(
     client: &PipelinedClient,
     partition: i32,
     except: &[i64],
     most: i64,
     order: IdOrder,
-) -> Result<Vec<DueDeadLetter>, StoreError> {
+) -> Result<(Vec<DueDeadLetter>, Option<Instant>), StoreError> {
     // A plan that was made for a few dead letters may read the whole table for each one.
     let least_uses = 0;
     client.expire_plans(least_uses)?;
@@ -130,10 +130,16 @@ pub async fn lock_due(
         lock.text = sql_file!("consumer/dead_letters/lock_newest_due");
     }
     let mut due = Vec::new();
+    let mut replayed_at = None;
     for row in client.query(lock).await? {
+        if let Some(seconds) = row.try_get("seconds_since_replay")? {
+            // The age is negative if the server's clock has stepped back.
+            let age = Duration::try_from_secs_f64(seconds).unwrap_or_default();
+            replayed_at = replayed_at.max(Instant::now().checked_sub(age));
+        }
         due.push(from_row(client.consumer(), partition, &row).await?);
     }
-    Ok(due)
+    Ok((due, replayed_at))
 }
 
 /// Locks for each of `heads` up to `each` dead letters that come next in its key. Returns one list for each head.

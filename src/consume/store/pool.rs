@@ -21,6 +21,7 @@ use super::{
     connection::StoreConnection,
     deadlocks::DeadlockTracker,
     lending::{LoanId, LoanQueue},
+    renewal::SessionRenewal,
     session::PreparedSession,
     topic_cache::TopicCache,
 };
@@ -50,6 +51,7 @@ pub struct SharedPool {
     info: ConnInfo,
     size: usize,
     deadlocks: Arc<DeadlockTracker>,
+    renewal: Arc<SessionRenewal>,
     /// Has one permit.
     turn: Semaphore,
     state: Mutex<PoolState>,
@@ -97,6 +99,7 @@ impl SharedPool {
             info: info.calling_functions(),
             size,
             deadlocks: Arc::default(),
+            renewal: Arc::default(),
             turn: Semaphore::new(1),
             state: Mutex::new(state),
         }
@@ -145,9 +148,15 @@ impl SharedPool {
         true
     }
 
+    fn may_lend_again(&self, session: &PreparedSession) -> bool {
+        session.is_alive() && !self.renewal.is_outdated(session.opened_at())
+    }
+
     fn take_idle(&self) -> Option<PreparedSession> {
         let mut state = self.state();
-        state.idle.retain(|(session, _)| session.is_alive());
+        state
+            .idle
+            .retain(|(session, _)| self.may_lend_again(session));
         state.idle.pop().map(|(session, _)| session)
     }
 
@@ -155,7 +164,8 @@ impl SharedPool {
         let mut state = self.state();
         // The loan of this session is still counted.
         let limit = state.loans.limit();
-        if session.is_alive() && state.loans.lent() <= limit && state.idle.len() < limit {
+        if self.may_lend_again(&session) && state.loans.lent() <= limit && state.idle.len() < limit
+        {
             state.idle.push((session, Instant::now()));
         }
     }
@@ -207,7 +217,11 @@ impl ConnectionPool {
             }
             let client = PipelinedClient::new(opened?, self.topic.clone());
             return Ok(PooledConnection {
-                connection: Some(StoreConnection::new(client, pool.deadlocks.clone())),
+                connection: Some(StoreConnection::new(
+                    client,
+                    pool.deadlocks.clone(),
+                    pool.renewal.clone(),
+                )),
                 loan,
                 permits: [None, None],
             });

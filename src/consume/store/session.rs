@@ -41,6 +41,7 @@ pub struct PreparedSession {
     task: AbortHandle,
     /// The session must not be lent again.
     is_broken: AtomicBool,
+    opened_at: Instant,
     plans: Mutex<Plans>,
 }
 
@@ -72,6 +73,7 @@ impl PreparedSession {
             client,
             task,
             is_broken: AtomicBool::new(false),
+            opened_at: Instant::now(),
             plans: Mutex::new(Plans {
                 by_text: HashMap::new(),
                 made_at: Instant::now(),
@@ -82,6 +84,10 @@ impl PreparedSession {
 
     pub fn client(&self) -> &Client {
         &self.client
+    }
+
+    pub fn opened_at(&self) -> Instant {
+        self.opened_at
     }
 
     pub fn is_alive(&self) -> bool {

@@ -219,3 +219,20 @@ fn an_operator_finds_a_binary_key_and_names_the_consumer_only_among_several() {
     let refused = shop.walpost.command(&list);
     refused.expect(2, &["--consumer", "other"]);
 }
+
+#[test]
+fn a_replay_uses_the_new_type_of_a_widened_column() {
+    let mut shop = Shop::new(1);
+    shop.walpost
+        .set("dead_letters.retry_after", Vec::<String>::new());
+    let sql = &shop.scene.sql;
+    sql.run("CREATE TABLE item (n integer)");
+    shop.handle_with("DECLARE n item.n%TYPE := (e).payload->>'n'; BEGIN END;");
+    shop.send("1", "a", r#"{"n": 5000000000}"#);
+    let mut run = shop.consume();
+    shop.wait_letters(&["1 dead"]);
+    sql.run("ALTER TABLE item ALTER n TYPE bigint");
+    sql.run("SELECT walpost.consumer_replay(1)");
+    shop.wait_effects(&["1"]);
+    run.stop(0);
+}

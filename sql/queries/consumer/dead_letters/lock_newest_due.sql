@@ -32,6 +32,8 @@ WITH due AS (
     SELECT id FROM (SELECT id, pg_catalog.sum(bytes) OVER (ORDER BY id DESC) - bytes AS before FROM due) AS summed
     WHERE before < $5))
   RETURNING
+    -- An operator's last action on an open dead letter can only be a replay.
+    extract(epoch FROM pg_catalog.clock_timestamp() - d.acted_at)::pg_catalog.float8 AS seconds_since_replay,
     -- shared: columns for a retry
     d.id, d.attempts, d.event_id, d.shared_id, d.event_type, d."offset", d.key, d.headers, d.value,
     (extract(epoch FROM d.record_at) * 1000)::bigint AS at,
