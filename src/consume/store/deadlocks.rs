@@ -13,7 +13,8 @@ use tracing::warn;
 /// about 1% of this time.
 const TAKE_TURNS_FOR: Duration = Duration::from_secs(300);
 
-/// When a call of this process last ended in a deadlock.
+/// When a call for one topic last ended in a deadlock in this process. Other topics may need none of its rows, so
+/// they take turns only after a deadlock of their own.
 #[derive(Debug, Default)]
 pub struct DeadlockTracker(Mutex<Option<Instant>>);
 

@@ -2,7 +2,7 @@
 //! one for each transaction. Connections open on demand, and close when they are idle.
 //!
 //! A borrower waits for three things, in this order: one of its topic's `consumer.workers` permits, its turn if the
-//! function has recently deadlocked, and a loan from the [`LoanQueue`].
+//! function has recently deadlocked in this topic, and a loan from the [`LoanQueue`].
 
 use std::{
     ops::{Deref, DerefMut},
@@ -50,9 +50,8 @@ pub(super) fn is_out_of_connections(failure: &Failure) -> bool {
 pub struct SharedPool {
     info: ConnInfo,
     size: usize,
-    deadlocks: Arc<DeadlockTracker>,
     renewal: Arc<SessionRenewal>,
-    /// Has one permit.
+    /// Has one permit for all topics that have deadlocked, because they may have done so with each other.
     turn: Semaphore,
     state: Mutex<PoolState>,
 }
@@ -72,6 +71,7 @@ pub struct ConnectionPool {
     number: usize,
     topic: Arc<TopicCache>,
     workers: Semaphore,
+    deadlocks: Arc<DeadlockTracker>,
 }
 
 /// Returns to the pool when it is dropped. Within a transaction it is closed instead, which rolls back.
@@ -98,7 +98,6 @@ impl SharedPool {
             // sessions omit the settings that walpost pins on its other connections.
             info: info.calling_functions(),
             size,
-            deadlocks: Arc::default(),
             renewal: Arc::default(),
             turn: Semaphore::new(1),
             state: Mutex::new(state),
@@ -177,6 +176,7 @@ impl ConnectionPool {
             shared: shared.clone(),
             number: shared.state().loans.add_topic(),
             workers: Semaphore::new(consumer.workers),
+            deadlocks: Arc::default(),
             topic: Arc::new(TopicCache::new(consumer)),
         }
     }
@@ -191,7 +191,7 @@ impl ConnectionPool {
         // After a deadlock, each transaction takes an advisory lock, so that all processes take turns. A wait for
         // that lock counts towards `statement_timeout`, so the workers of this process wait here instead.
         let mut turn = None;
-        if self.shared.deadlocks.is_recent() {
+        if self.deadlocks.is_recent() {
             turn = self.shared.turn.acquire().await.ok();
         }
         let mut connection = self.borrow_to_read().await?;
@@ -219,7 +219,7 @@ impl ConnectionPool {
             return Ok(PooledConnection {
                 connection: Some(StoreConnection::new(
                     client,
-                    pool.deadlocks.clone(),
+                    self.deadlocks.clone(),
                     pool.renewal.clone(),
                 )),
                 loan,

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 
-use super::{FUNCTION, Shop};
+use super::{FUNCTION, Shop, send};
 use crate::harness::{block_on, sql::Sql, until};
 
 impl Shop {
@@ -234,5 +234,34 @@ fn a_replay_uses_the_new_type_of_a_widened_column() {
     sql.run("ALTER TABLE item ALTER n TYPE bigint");
     sql.run("SELECT walpost.consumer_replay(1)");
     shop.wait_effects(&["1"]);
+    run.stop(0);
+}
+
+#[test]
+fn a_topic_that_waits_for_a_lock_after_a_deadlock_stops_no_other_topic() {
+    let mut shop = Shop::new(1);
+    shop.scene.create_topic("visit", 1, &[]);
+    let visits = shop.scene.topic("visit");
+    shop.configure(&format!(
+        "{FUNCTION}\ntopics = ['{visits}']\ntimeout = '10m'"
+    ));
+    let sql = &shop.scene.sql;
+    sql.run("CREATE SEQUENCE calls; GRANT USAGE ON calls TO PUBLIC");
+    shop.handle_with(
+        "IF (e).id = 'order' THEN
+          IF nextval('calls') = 1 THEN RAISE deadlock_detected; END IF;
+          PERFORM pg_advisory_xact_lock(1);
+        END IF;",
+    );
+    sql.run("SELECT pg_advisory_lock(1)");
+    shop.send("order", "a", "{}");
+    let mut run = shop.consume();
+    until("the order waits in its turn", 60, || {
+        sql.value("SELECT 1 FROM calls WHERE last_value = 2")
+    });
+    block_on(send(&shop.producer, &visits, "visit", "a", "{}"));
+    shop.wait_effects(&["visit"]);
+    sql.run("SELECT pg_advisory_unlock(1)");
+    shop.wait_effects(&["visit", "order"]);
     run.stop(0);
 }
