@@ -196,7 +196,7 @@ impl PipelinedClient {
         Ok(())
     }
 
-    /// Sends the deferred statements and this one, and returns its rows.
+    /// Sends the deferred statements and this one, and returns its rows. After an error the session is not lent again.
     pub async fn query(&self, statement: Statement<'_>) -> Result<Vec<Row>, StoreError> {
         let slow_statements = 1;
         // Boxed, because each caller's future would otherwise contain it.
@@ -204,8 +204,9 @@ impl PipelinedClient {
         let rows = self.with_deadline(slow_statements, sent);
         // `join` polls `flush` first, so the deferred statements go out before this one.
         let (flushed, rows) = join(self.flush(), rows).await;
-        flushed?;
-        Ok(rows??)
+        let rows = flushed.and_then(|()| Ok(rows??));
+        // The session may be the cause, as when it began while the database was read-only.
+        rows.inspect_err(|_| self.mark_broken())
     }
 
     /// Sends the deferred statements and these commands, which have no parameters.

@@ -109,3 +109,22 @@ fn a_topic_takes_one_connection_for_each_worker_and_two_for_the_web_ui() {
     assert_blocked_connections(&shop, 2, 2);
     assert_web_ui_takes_two_connections(&shop.scene, &shop.walpost);
 }
+
+#[test]
+fn a_consumer_that_starts_on_a_read_only_database_goes_on_once_it_can_write() {
+    let shop = Shop::new(1);
+    let set_read_only = |value| {
+        shop.scene
+            .publisher_setting("default_transaction_read_only", value)
+    };
+    // The first start writes on the maintenance connection, and the second only in its take-over.
+    for (event, effects) in [("1", &["1"][..]), ("2", &["1", "2"])] {
+        set_read_only("on");
+        shop.send(event, "a", "{}");
+        let mut run = shop.consume();
+        run.wait_says("25006", 60);
+        set_read_only("off");
+        shop.wait_effects(effects);
+        run.stop(0);
+    }
+}
