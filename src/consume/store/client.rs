@@ -22,7 +22,9 @@ use super::{
     topic_cache::TopicCache,
 };
 use crate::{
-    base::error::Failure, consume::consumer::Consumer, postgres::client::error::without_data,
+    base::error::Failure,
+    consume::consumer::Consumer,
+    postgres::client::error::{SqlStateError, without_data},
 };
 
 /// How long after a stop PostgreSQL may take for an answer that no event depends on.
@@ -53,7 +55,7 @@ impl From<tokio_postgres::Error> for StoreError {
     fn from(error: tokio_postgres::Error) -> Self {
         match error.as_db_error() {
             // The server's message and detail may quote an event, so `without_data` leaves that out.
-            Some(db) => StoreError(anyhow::Error::msg(without_data(db))),
+            Some(db) => StoreError(SqlStateError::new(db.code(), without_data(db)).into()),
             None => StoreError(error.into()),
         }
     }

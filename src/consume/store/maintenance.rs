@@ -7,14 +7,16 @@
 use std::sync::Arc;
 
 use tokio::{sync::Mutex, task::AbortHandle, time::error::Elapsed};
-use tokio_postgres::Client;
+use tokio_postgres::{Client, error::SqlState};
 
 use super::{
     connect_with,
     pool::{SharedPool, is_out_of_connections},
 };
 use crate::{
-    base::error::Failure, consume::consumer::Consumer, postgres::client::conninfo::ConnInfo,
+    base::error::Failure,
+    consume::consumer::Consumer,
+    postgres::client::{conninfo::ConnInfo, error::sqlstates},
 };
 
 pub struct MaintenanceConnection {
@@ -51,7 +53,7 @@ impl MaintenanceConnection {
     /// Closes the connection after a timeout, because all later statements would wait too. It also leaves a standby,
     /// because after a failover only a new connection finds the primary.
     pub fn close_if_unusable(&self, error: &anyhow::Error) {
-        let is_read_only = format!("{error:#}").contains("(25006)");
+        let is_read_only = sqlstates(error).contains(&SqlState::READ_ONLY_SQL_TRANSACTION);
         if (error.is::<Elapsed>() || is_read_only)
             && let Ok(mut open) = self.open.try_lock()
             && let Some((_, task)) = open.take()

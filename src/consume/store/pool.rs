@@ -14,6 +14,7 @@ use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::sleep,
 };
+use tokio_postgres::error::SqlState;
 use tracing::warn;
 
 use super::{
@@ -26,7 +27,9 @@ use super::{
     topic_cache::TopicCache,
 };
 use crate::{
-    base::error::Failure, consume::consumer::Consumer, postgres::client::conninfo::ConnInfo,
+    base::error::Failure,
+    consume::consumer::Consumer,
+    postgres::client::{conninfo::ConnInfo, error::sqlstates},
 };
 
 /// An unused connection closes after this time.
@@ -41,10 +44,9 @@ pub fn pool_size(workers: usize) -> usize {
     (3 * workers).max(12)
 }
 
-/// Whether the server, the database or the role has no connection left. A failed login has only a text, because it
-/// combines the errors of all hosts.
+/// Whether the server, the database or the role has no connection left.
 pub(super) fn is_out_of_connections(failure: &Failure) -> bool {
-    matches!(failure, Failure::Passing(error) if error.to_string().contains("(53300)"))
+    matches!(failure, Failure::Passing(error) if sqlstates(error).contains(&SqlState::TOO_MANY_CONNECTIONS))
 }
 
 pub struct SharedPool {

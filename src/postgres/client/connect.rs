@@ -14,7 +14,7 @@ use tokio::{
 use super::{
     attempt::Attempt,
     conninfo::{Address, ConnInfo, Host, SessionAttrs, SslMode, Tcp, socket},
-    error::{CannotConnectNow, Refused},
+    error::{CannotConnectNow, Refused, SqlStateError, sqlstates},
     socket::{Reading, Socket, connect},
     tls::{self, Stream, Transport},
 };
@@ -49,6 +49,7 @@ where
     F: Future<Output = Result<T, Refused>>,
 {
     let mut troubles: Vec<String> = Vec::new();
+    let mut codes = Vec::new();
     let mut stopping = false;
     let mut note = |trouble: String| {
         if !troubles.contains(&trouble) {
@@ -91,6 +92,7 @@ where
                     Err(Failure::Passing(error)) => {
                         // A host that starts beside the server that we use says nothing of that one.
                         stopping |= error.is::<CannotConnectNow>() && !info.is_elsewhere(number);
+                        codes.extend_from_slice(sqlstates(&error));
                         note(format!("{error:#}"));
                     }
                     Err(stop) => return Err(stop),
@@ -99,10 +101,11 @@ where
         }
     }
     let text = format!("cannot connect to PostgreSQL: {}", troubles.join("; "));
+    let error = SqlStateError { text, codes };
     Err(Failure::Passing(if stopping {
-        CannotConnectNow(text).into()
+        CannotConnectNow(error).into()
     } else {
-        anyhow!(text)
+        error.into()
     }))
 }
 
@@ -279,6 +282,8 @@ fn configure(socket: &TcpStream, tcp: &Tcp) -> io::Result<()> {
 
 #[cfg(test)]
 mod tests {
+    use tokio_postgres::error::SqlState;
+
     use super::*;
     use crate::os::env::{Env, Secret};
 
@@ -291,18 +296,21 @@ mod tests {
         let (url, limit) = (Secret::new(&url), Duration::from_secs(9));
         let info = ConnInfo::new(Some(&url), None, limit, &Env::default()).unwrap();
         // One refuses because it starts or stops, the other one has no connection left.
+        let refusal = |code| SqlStateError::new(&code, String::new());
         let stops = async |starting: u16| {
             let opened = open(&info, Reading::AtOnce, |opened| {
                 let error = match opened.attempt.host.port == starting {
-                    true => CannotConnectNow("57P03".into()).into(),
-                    false => anyhow!("53300"),
+                    true => CannotConnectNow(refusal(SqlState::CANNOT_CONNECT_NOW)).into(),
+                    false => refusal(SqlState::TOO_MANY_CONNECTIONS).into(),
                 };
                 std::future::ready(Err::<(), _>(Refused {
                     failure: Failure::Passing(error),
                     other_way: false,
                 }))
             });
-            matches!(opened.await, Err(Failure::Passing(error)) if error.is::<CannotConnectNow>())
+            let error = anyhow::Error::from(opened.await.unwrap_err());
+            assert!(sqlstates(&error).contains(&SqlState::TOO_MANY_CONNECTIONS));
+            error.is::<CannotConnectNow>()
         };
         assert!(stops(other).await, "nothing is known yet");
         info.has_logged_in(1);

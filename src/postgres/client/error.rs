@@ -4,7 +4,7 @@
 use anyhow::anyhow;
 use tokio_postgres::error::{DbError, SqlState};
 
-use super::{conninfo::ConnInfo, quote::ident};
+use super::{conninfo::ConnInfo, quote::ident, server_error::ServerError};
 use crate::{
     base::{
         error::{Exit, Failure, Stop},
@@ -19,10 +19,44 @@ pub const ON_MANAGED: &str = "; managed servers (RDS, Aurora, Cloud SQL, Azure) 
 /// The fix for a missing privilege whose statement has none of its own.
 pub const ASK_CHECK: &str = "`walpost check` prints the missing grants";
 
+/// An error of the server in walpost's words, which keeps the SQLSTATE for [`sqlstates`].
+#[derive(Debug, thiserror::Error)]
+#[error("{text}")]
+pub struct SqlStateError {
+    pub text: String,
+    /// A failed login has one for each host that has refused it.
+    pub codes: Vec<SqlState>,
+}
+
+impl SqlStateError {
+    pub fn new(code: &SqlState, text: String) -> Self {
+        let codes = vec![code.clone()];
+        SqlStateError { text, codes }
+    }
+}
+
+/// Returns the SQLSTATEs behind an error of any connection. [`ServerError::code_of`] finds only that of a replication
+/// connection, so that another connection's error cannot pass for a failure of the stream.
+pub fn sqlstates(error: &anyhow::Error) -> &[SqlState] {
+    let codes = error.chain().find_map(|cause| {
+        let worded = cause
+            .downcast_ref::<SqlStateError>()
+            .or_else(|| Some(&cause.downcast_ref::<PermissionDenied>()?.0))
+            .or_else(|| Some(&cause.downcast_ref::<CannotConnectNow>()?.0));
+        if let Some(error) = worded {
+            return Some(&error.codes[..]);
+        }
+        let code = cause.downcast_ref().map(DbError::code);
+        code.or_else(|| Some(&cause.downcast_ref::<ServerError>()?.code))
+            .map(std::slice::from_ref)
+    });
+    codes.unwrap_or_default()
+}
+
 /// The server refused a statement for lack of a privilege.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct PermissionDenied(String);
+pub struct PermissionDenied(SqlStateError);
 
 /// A login that failed.
 #[derive(Debug)]
@@ -36,7 +70,7 @@ pub struct Refused {
 /// is stopping.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
-pub struct CannotConnectNow(pub String);
+pub struct CannotConnectNow(pub SqlStateError);
 
 /// What was being done.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -76,7 +110,8 @@ pub fn classify(code: &SqlState, message: &str, during: During, who: &Who) -> Fa
     let info = who.info;
     let text = |advice: &str| {
         let semicolon = if advice.is_empty() { "" } else { "; " };
-        anyhow!("{who}: {message} ({}){semicolon}{advice}", code.code())
+        let text = format!("{who}: {message} ({}){semicolon}{advice}", code.code());
+        anyhow::Error::new(SqlStateError::new(code, text))
     };
     let typing_error = |advice: &str| match info.is_first() {
         true => Failure::Stop(stop!(Exit::Error, "{}", text(advice))),
@@ -139,7 +174,7 @@ pub fn classify(code: &SqlState, message: &str, during: During, who: &Who) -> Fa
         }
         c if *c == SqlState::CANNOT_CONNECT_NOW => {
             let text = text("the server is starting, stopping or recovering");
-            Failure::Passing(CannotConnectNow(text.to_string()).into())
+            Failure::Passing(CannotConnectNow(SqlStateError::new(code, text.to_string())).into())
         }
         c if *c == SqlState::READ_ONLY_SQL_TRANSACTION => Failure::Passing(text(
             "the server is a standby, or default_transaction_read_only is on; target_session_attrs=primary selects the primary",
@@ -192,10 +227,11 @@ pub fn explain(error: tokio_postgres::Error) -> anyhow::Error {
         .map_or_else(String::new, |detail| format!(": {detail}"));
     let place = place_of_unknown_name(db).unwrap_or_default();
     let text = format!("{} ({}){detail}{place}", db.message(), db.code().code());
+    let error = SqlStateError::new(db.code(), text);
     if *db.code() == SqlState::INSUFFICIENT_PRIVILEGE {
-        return PermissionDenied(text).into();
+        return PermissionDenied(error).into();
     }
-    anyhow!(text)
+    error.into()
 }
 
 /// Says in which function the server missed a name. A trigger's function runs with our `search_path`,
@@ -286,7 +322,20 @@ pub fn row_security_fix(error: &tokio_postgres::Error, role: &str) -> Option<Fix
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::cli::docs::Page;
+    use crate::{cli::docs::Page, postgres::client::server_error::tests::error};
+
+    #[tokio::test]
+    async fn an_error_keeps_its_sqlstate_and_a_mere_text_has_none() {
+        for code in ["25006", "42501"] {
+            for error in [explain(error(code).await), error(code).await.into()] {
+                assert_eq!(
+                    sqlstates(&error.context("count")),
+                    [SqlState::from_code(code)]
+                );
+            }
+        }
+        assert!(sqlstates(&anyhow!("no (25006)")).is_empty());
+    }
 
     #[test]
     fn the_page_for_managed_servers_has_their_commands() {
