@@ -54,8 +54,8 @@ pub use self::{
     identity::Aggregate,
     record::ConsumerRecord,
     store::{
-        CallResult, DueDeadLetter, FencingToken, FunctionStore, IdOrder, LookupStore, Ownership,
-        PartitionStore, RetryOutcome,
+        CallResult, DueDeadLetter, EventTimes, FencingToken, FunctionStore, IdOrder, LookupStore,
+        Ownership, PartitionStore, RetryOutcome,
     },
     versions::{GapRange, VersionGaps, VersionGuard},
     window::ReadWindow,

@@ -195,11 +195,9 @@ impl SqlApplier {
                 return Ok(SqlStep::Idle);
             }
         }
-        let began = now();
         if !store.begin(&self.ownership).await? {
             return Ok(SqlStep::Fenced);
         }
-        self.sizes.record_round_trip(now() - began);
         // RabbitMQ messages near their queue's delivery limit are stored as dead letters without a call. They go
         // before due dead letters, whose calls could be slow.
         let urgent = self.queue.iter().take_while(|it| it.must_be_stored).count();
@@ -316,7 +314,7 @@ impl SqlApplier {
             let began = now();
             let result = store.call_or_abort(&called).await?;
             self.sizes
-                .adapt_to_record_call(rows, &result, now() - began);
+                .adapt_to_record_call(rows, &result, now() - began, store.event_times());
             if result != CallResult::Applied {
                 let last = records[records.len() - 1].offset;
                 return Ok(Attempt::Retry(Mode::OneByOne { last }));
@@ -523,7 +521,7 @@ impl SqlApplier {
             let result = store.call(&records).await?;
             // If a call for several fails, they all stay on the page, and this makes the next call smaller.
             self.sizes
-                .adapt_to_letter_call(rows, &result, now() - began);
+                .adapt_to_letter_call(rows, &result, now() - began, store.event_times());
             // The locks of this transaction may be the cause of a deadlock.
             let must_commit = result.error_code() == Some(DEADLOCK);
             if result == CallResult::Applied {

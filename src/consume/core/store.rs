@@ -93,6 +93,28 @@ impl CallResult {
     }
 }
 
+/// What the events of one call took within the function, without the round trip and the deferred constraints.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct EventTimes {
+    count: u32,
+    total: Duration,
+    slowest: Duration,
+}
+
+impl EventTimes {
+    pub fn record(&mut self, took: Duration) {
+        self.count += 1;
+        self.total += took;
+        self.slowest = self.slowest.max(took);
+    }
+
+    /// Returns the mean without the slowest event, which may have waited for a lock on behalf of all.
+    /// `None`: there is no other event.
+    pub(super) fn usual(&self) -> Option<Duration> {
+        (self.total - self.slowest).checked_div(self.count.saturating_sub(1))
+    }
+}
+
 /// Which of the due dead letters are taken first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum IdOrder {
@@ -296,6 +318,9 @@ pub trait FunctionStore: PartitionStore {
     ) -> Result<CallResult, Self::Error> {
         self.call(records).await
     }
+
+    /// Returns the times of the last call's events, if that has succeeded.
+    fn event_times(&self) -> EventTimes;
 
     /// Whether this session may have compiled the function before an operator's repair. The next step then gets
     /// another one.

@@ -3,15 +3,21 @@
 //!
 //! The call and its check of constraints run with the role's planner settings, and walpost's statements with their own.
 
-use std::{borrow::Cow, time::Instant};
+use std::{
+    borrow::Cow,
+    time::{Instant, SystemTime},
+};
 
 use futures_util::future::join4;
 use serde_json::{Map, Value};
-use tokio_postgres::error::{Severity, SqlState};
+use tokio_postgres::{
+    Row,
+    error::{Severity, SqlState},
+};
 
 use crate::{
     consume::{
-        core::{CallResult, ConsumerRecord, FunctionStore},
+        core::{CallResult, ConsumerRecord, EventTimes, FunctionStore},
         store::{
             client::{PipelinedClient, StoreError},
             connection::StoreConnection,
@@ -38,6 +44,10 @@ impl FunctionStore for StoreConnection {
         call_and_record(self, records, OnFailure::AbortTransaction).await
     }
 
+    fn event_times(&self) -> EventTimes {
+        self.last_call()
+    }
+
     fn needs_new_session(&self) -> bool {
         self.is_outdated()
     }
@@ -52,7 +62,7 @@ enum OnFailure {
 
 /// Calls the function, and records metrics and spans.
 async fn call_and_record(
-    store: &StoreConnection,
+    store: &mut StoreConnection,
     records: &[&ConsumerRecord],
     on_failure: OnFailure,
 ) -> Result<CallResult, StoreError> {
@@ -62,7 +72,7 @@ async fn call_and_record(
     let result = call_function(store, records, on_failure).await;
     // The metrics record each call's duration, and count those that must be made again.
     let needs_retry = matches!(result, Ok(CallResult::Transient(_)) | Err(_));
-    consumer.calls.record(began, needs_retry);
+    store.client().consumer().calls.record(began, needs_retry);
     // Any event of a rejected batch may be the cause, so its spans are dropped. The applier repeats the
     // events in smaller calls, which get spans of their own.
     if records.len() == 1 || !matches!(result, Ok(CallResult::Permanent(_))) {
@@ -73,7 +83,7 @@ async fn call_and_record(
 }
 
 async fn call_function(
-    store: &StoreConnection,
+    store: &mut StoreConnection,
     records: &[&ConsumerRecord],
     on_failure: OnFailure,
 ) -> Result<CallResult, StoreError> {
@@ -126,9 +136,13 @@ async fn call_function(
     let slow_statements = 2;
     let (saved, called, checked, set) = client.with_deadline(slow_statements, pipeline).await?;
     saved?;
-    let Err(error) = called.and(checked) else {
-        set?;
-        return Ok(CallResult::Applied);
+    let error = match called.and_then(|rows| checked.map(|()| rows)) {
+        Ok(rows) => {
+            set?;
+            store.record_call(read_times(&rows)?);
+            return Ok(CallResult::Applied);
+        }
+        Err(error) => error,
     };
     let Some(mut result) = result_of(&error) else {
         return Err(error.into());
@@ -152,6 +166,20 @@ async fn call_function(
     let undo = "ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost";
     client.run(undo).await?;
     Ok(result)
+}
+
+fn read_times(rows: &[Row]) -> Result<EventTimes, StoreError> {
+    let mut times = EventTimes::default();
+    for row in rows {
+        let ended: SystemTime = row.try_get("ended")?;
+        // The server's clock may step back.
+        times.record(
+            ended
+                .duration_since(row.try_get("began")?)
+                .unwrap_or_default(),
+        );
+    }
+    Ok(times)
 }
 
 /// Whether PostgreSQL rejects the value as `jsonb`. The caller must then roll back to the savepoint.

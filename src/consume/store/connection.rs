@@ -44,9 +44,9 @@ use crate::{
     consume::{
         consumer::Consumer,
         core::{
-            Aggregate, ConsumerRecord, DeadLetterCause, DueDeadLetter, FencingToken, IdOrder,
-            InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore, RetryOutcome,
-            VersionGaps, VersionGuard,
+            Aggregate, ConsumerRecord, DeadLetterCause, DueDeadLetter, EventTimes, FencingToken,
+            IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore,
+            RetryOutcome, VersionGaps, VersionGuard,
             start::{SKIP_THE_GAP, TRUNCATED_EARLIER},
         },
     },
@@ -75,6 +75,8 @@ pub struct StoreConnection {
     stop: CancellationToken,
     deadlocks: Arc<DeadlockTracker>,
     renewal: Arc<SessionRenewal>,
+    /// The times of the events in the last call of the function.
+    last_call: EventTimes,
 }
 
 impl StoreConnection {
@@ -93,6 +95,7 @@ impl StoreConnection {
             stop: CancellationToken::new(),
             deadlocks,
             renewal,
+            last_call: EventTimes::default(),
         }
     }
 
@@ -103,6 +106,14 @@ impl StoreConnection {
     /// Makes the partitions' transactions take turns for a while.
     pub fn record_deadlock(&self) {
         self.deadlocks.record();
+    }
+
+    pub fn last_call(&self) -> EventTimes {
+        self.last_call
+    }
+
+    pub fn record_call(&mut self, times: EventTimes) {
+        self.last_call = times;
     }
 
     /// Whether the pool will replace this session, because of an operator's replay.

@@ -265,3 +265,24 @@ fn a_topic_that_waits_for_a_lock_after_a_deadlock_stops_no_other_topic() {
     shop.wait_effects(&["visit", "order"]);
     run.stop(0);
 }
+
+#[test]
+fn a_batch_is_sized_by_the_time_that_the_server_measures_for_its_events() {
+    let shop = Shop::new(1);
+    let sql = &shop.scene.sql;
+    sql.run("ALTER TABLE effect ADD writer xid8 DEFAULT pg_current_xact_id()");
+    shop.handle_with("PERFORM pg_sleep(0.025);");
+    let events = Vec::from_iter((0..100).map(|number| number.to_string()));
+    block_on(join_all(events.iter().map(|id| shop.sent(id, id, "{}"))));
+    let mut run = shop.consume();
+    until("all are applied", 60, || {
+        (shop.effects().len() == events.len()).then_some(())
+    });
+    // A busy machine only makes the batches smaller.
+    let largest = sql.number(
+        "SELECT max(events) FROM (SELECT count(*) AS events FROM effect
+          GROUP BY writer HAVING count(*) > 1 ORDER BY min(n) OFFSET 1) AS later",
+    );
+    assert!(largest <= 40, "{largest} events");
+    run.stop(0);
+}

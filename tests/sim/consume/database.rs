@@ -10,9 +10,9 @@ use std::{
 
 use walpost::{
     consume::core::{
-        Aggregate, CallResult, ConsumerRecord, DeadLetterCause, DueDeadLetter, FencingToken,
-        FunctionStore, IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore,
-        RetryOutcome, VersionGaps, VersionGuard, decision::WaitReason,
+        Aggregate, CallResult, ConsumerRecord, DeadLetterCause, DueDeadLetter, EventTimes,
+        FencingToken, FunctionStore, IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership,
+        PartitionStore, RetryOutcome, VersionGaps, VersionGuard, decision::WaitReason,
     },
     core::dead_letter::{messages::Fault, rule, state::Change},
 };
@@ -702,6 +702,14 @@ impl PartitionStore for Connection {
 }
 
 impl FunctionStore for Connection {
+    /// The function takes no time, so the calls have their full size.
+    fn event_times(&self) -> EventTimes {
+        let mut times = EventTimes::default();
+        times.record(std::time::Duration::ZERO);
+        times.record(std::time::Duration::ZERO);
+        times
+    }
+
     async fn call_or_abort(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, Lost> {
         let result = self.call(records).await?;
         if result != CallResult::Applied {

@@ -14,9 +14,9 @@ use walpost::{
     consume::{
         core::{
             Aggregate, Applier as _, ApplySettings, CallResult, ConsumerRecord, DueDeadLetter,
-            FencingToken, FunctionStore, IdOrder, InboxFacts, LookupStore, NewDeadLetter,
-            Ownership, PartitionStore, ReadWindow, RetryOutcome, VersionGaps, VersionGuard, http,
-            sql,
+            EventTimes, FencingToken, FunctionStore, IdOrder, InboxFacts, LookupStore,
+            NewDeadLetter, Ownership, PartitionStore, ReadWindow, RetryOutcome, VersionGaps,
+            VersionGuard, http, sql,
         },
         status::{Component, ConsumerStatus},
     },
@@ -67,6 +67,12 @@ struct Bench {
     each: Duration,
     /// What a transaction's beginning and each call take besides.
     round_trip: Duration,
+    /// How long a transaction's beginning waits for another process.
+    turn_wait: Duration,
+    /// How long the first event of each call waits for a row.
+    lock_wait: Duration,
+    /// What deferred triggers take for each event.
+    deferred: Duration,
     calls: usize,
     /// The number of events in each call of the function.
     sizes: Vec<usize>,
@@ -89,6 +95,9 @@ impl Bench {
             lacks: None,
             each: Duration::ZERO,
             round_trip: Duration::ZERO,
+            turn_wait: Duration::ZERO,
+            lock_wait: Duration::ZERO,
+            deferred: Duration::ZERO,
             calls: 0,
             sizes: Vec::new(),
             due: due.to_vec(),
@@ -156,7 +165,7 @@ impl PartitionStore for Bench {
     }
 
     async fn begin(&mut self, _: &Ownership) -> Result<bool, ()> {
-        self.pass(self.round_trip);
+        self.pass(self.round_trip + self.turn_wait);
         Ok(true)
     }
 
@@ -248,6 +257,13 @@ impl PartitionStore for Bench {
 }
 
 impl FunctionStore for Bench {
+    fn event_times(&self) -> EventTimes {
+        let mut times = EventTimes::default();
+        times.record(self.lock_wait + self.each);
+        (1..*self.sizes.last().unwrap()).for_each(|_| times.record(self.each));
+        times
+    }
+
     async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, ()> {
         self.calls += 1;
         self.sizes.push(records.len());
@@ -261,7 +277,7 @@ impl FunctionStore for Bench {
             self.pass(self.each * (at as u32 + 1));
             return Ok(self.answer(records[at]));
         }
-        let takes = self.each * records.len() as u32;
+        let takes = self.lock_wait + (self.each + self.deferred) * records.len() as u32;
         self.pass(takes.min(TIMEOUT));
         if takes > TIMEOUT {
             return Ok(CallResult::Transient(Fault::event("57014", String::new())));
@@ -362,6 +378,31 @@ fn a_call_takes_about_a_second_beyond_a_round_trip() {
             );
         }
     }
+}
+
+/// Returns the sizes of the calls for a backlog whose events take 10 ms each.
+fn sizes_with(change: fn(&mut Bench)) -> Vec<usize> {
+    let mut bench = Bench::new(0, &[]);
+    bench.each = Duration::from_millis(10);
+    change(&mut bench);
+    let mut lane = sql::SqlApplier::new(OWNED, settings(), 0);
+    (0..2000).for_each(|offset| lane.push(record(offset)));
+    bench.run_sql(&mut lane, 200);
+    bench.sizes[..5].to_vec()
+}
+
+#[test]
+fn a_wait_for_a_lock_neither_shrinks_nor_inflates_the_calls() {
+    let usual = [50, 100, 100, 100, 100];
+    assert_eq!(sizes_with(|it| it.turn_wait = 20 * TICK), usual);
+    assert_eq!(sizes_with(|it| it.lock_wait = 20 * TICK), usual);
+    assert_eq!(sizes_with(|it| it.lock_wait = TIMEOUT / 2), [50; 5]);
+}
+
+#[test]
+fn calls_with_slow_deferred_triggers_grow_to_a_quarter_of_the_timeout() {
+    let sizes = sizes_with(|it| it.deferred = Duration::from_millis(90));
+    assert_eq!(sizes, [50, 75, 75, 75, 75]);
 }
 
 #[test]

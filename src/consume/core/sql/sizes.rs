@@ -1,6 +1,7 @@
 //! How many events handler `sql` takes at once. Large calls are fastest, but one bad or slow event
 //! fails its whole call. So each size shrinks after a failure, and grows again with success.
-//! A call also keeps the application's rows locked, so its size follows from the duration of the last one.
+//! A call also keeps the application's rows locked, so its size follows from the time that the events of the last one
+//! took. A round trip or one wait for a lock shrinks nothing, because a smaller call would not save it.
 //!
 //! New records have one size. Retries of dead letters have two: how many a transaction locks, and how many of those
 //! share a call.
@@ -9,7 +10,7 @@ use std::{mem, time::Duration};
 
 use tracing::warn;
 
-use crate::consume::core::store::CallResult;
+use crate::consume::core::store::{CallResult, EventTimes};
 
 /// The most successful calls in a transaction. Each leaves a subtransaction, and more than 64 of
 /// those slow down the whole server.
@@ -18,7 +19,7 @@ pub const MOST_CALLS: usize = 50;
 /// The SQLSTATE of a statement that has run into `consumer.timeout`.
 const TIMED_OUT: &str = "57014";
 
-/// How long a call should take beyond a round trip.
+/// How long the events of a call should take together.
 const CALL_TIME: Duration = Duration::from_secs(1);
 
 /// The size of the first call for records, before the function's speed is known.
@@ -33,8 +34,6 @@ pub struct CallSizes {
     limit: usize,
     /// `consumer.timeout`.
     timeout: Duration,
-    /// The duration of a statement that does little, which a smaller call would not save.
-    round_trip: Duration,
     records_per_call: usize,
     letters_per_transaction: usize,
     letters_per_call: usize,
@@ -47,7 +46,6 @@ impl CallSizes {
         CallSizes {
             limit,
             timeout,
-            round_trip: Duration::ZERO,
             records_per_call: limit.min(FIRST_RECORDS),
             letters_per_transaction: limit,
             letters_per_call: 1,
@@ -67,22 +65,28 @@ impl CallSizes {
         self.letters_per_call
     }
 
-    /// Takes the duration of a transaction's first statement. That may have waited for a lock, so the estimate
-    /// falls at once and rises in steps.
-    pub fn record_round_trip(&mut self, took: Duration) {
-        self.round_trip = took.min(self.round_trip + CALL_TIME / 4);
-    }
-
-    /// Returns how many events fit into a call, if `rows` took this long. It must also end well before the timeout.
-    fn fitting_rows(&self, rows: usize, took: Duration) -> usize {
-        let target = CALL_TIME.min(self.timeout / 4).as_micros();
-        let work = took.saturating_sub(self.round_trip).as_micros();
-        let fitting = (rows as u128 * target).checked_div(work);
-        fitting.unwrap_or(u128::MAX).clamp(1, self.limit as u128) as usize
+    /// Returns how many events fit into a call, after a successful one of `rows`. `size` is the size so far.
+    fn fitting_rows(&self, size: usize, rows: usize, took: Duration, events: EventTimes) -> usize {
+        let longest = self.timeout / 4;
+        let by_events = match events.usual() {
+            Some(each) => CALL_TIME.min(longest).as_nanos() / each.as_nanos().max(1),
+            // The time of a single event cannot be told from a wait.
+            None => size.max(2) as u128,
+        };
+        // Deferred triggers also take longer in a larger call, which must end well before the timeout.
+        let by_call = (rows as u128 * longest.as_nanos()).div_ceil(took.as_nanos().max(1));
+        let fitting = by_events.min(by_call.max(size as u128));
+        fitting.clamp(1, self.limit as u128) as usize
     }
 
     /// Sizes the calls for records by one of `rows` events, and halves them if it has timed out.
-    pub fn adapt_to_record_call(&mut self, rows: usize, result: &CallResult, took: Duration) {
+    pub fn adapt_to_record_call(
+        &mut self,
+        rows: usize,
+        result: &CallResult,
+        took: Duration,
+        events: EventTimes,
+    ) {
         let is_quick = took < self.timeout / 4;
         match result {
             // A quick call with this SQLSTATE was cancelled for another reason than its size.
@@ -95,20 +99,28 @@ impl CallSizes {
             }
             CallResult::Applied => {
                 let most = self.records_per_call.max(MOST_GROWTH * rows);
-                self.records_per_call = most.min(self.fitting_rows(rows, took));
+                let fitting = self.fitting_rows(self.records_per_call, rows, took, events);
+                self.records_per_call = most.min(fitting);
             }
             _ => {}
         }
     }
 
     /// Dead letters have failed before, so their calls grow only with a run of successes.
-    pub fn adapt_to_letter_call(&mut self, rows: usize, result: &CallResult, took: Duration) {
+    pub fn adapt_to_letter_call(
+        &mut self,
+        rows: usize,
+        result: &CallResult,
+        took: Duration,
+        events: EventTimes,
+    ) {
         let applied = mem::take(&mut self.letters_since_failure) + rows;
         match result {
             CallResult::Applied => {
                 self.letters_since_failure = applied;
                 let most = self.letters_per_call.max(applied);
-                self.letters_per_call = most.min(self.fitting_rows(rows, took));
+                let fitting = self.fitting_rows(self.letters_per_call, rows, took, events);
+                self.letters_per_call = most.min(fitting);
             }
             // A transient failure may take a whole timeout, so a search in several steps would be slow.
             CallResult::Transient(_) => self.letters_per_call = 1,
