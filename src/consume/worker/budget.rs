@@ -37,6 +37,10 @@ const SMALLEST_REFILL: usize = 192 << 10;
 /// Such a batch fits, with the overhead of its records.
 const LARGEST_REFILL: usize = 2 << 20;
 
+/// A partition with a turn gets at least one of so many shares of its consumer's bytes. For the only consumer of a
+/// process, that is a full window.
+const MOST_SHARES: usize = 64;
+
 const BETWEEN_STARTS: Duration = Duration::from_millis(5);
 
 pub struct ReadBudget {
@@ -159,7 +163,10 @@ impl<'a> BudgetShare<'a> {
     /// Whether a Kafka partition that holds `bytes` may wait for another record.
     pub fn allows_fetching(&self, bytes: usize) -> bool {
         if self.has_turn() {
-            return self.allows_in_window(bytes);
+            // Turns can be borrowed, but bytes cannot. Full windows would leave a small part no room for refills.
+            let backlogs = self.consumer.backlogs.load(Relaxed).clamp(1, MOST_SHARES);
+            return bytes < self.budget.part_of(BACKLOG_BYTES) / backlogs
+                && self.allows_in_window(bytes);
         }
         let fits = self.allows_keeping(bytes) || self.is_guaranteed(bytes);
         bytes < self.reserved || (bytes < ReadWindow::MOST_BYTES && fits)
@@ -296,6 +303,23 @@ mod tests {
         assert!(fill(&mut budget.new_share("live")) >= ReadWindow::MOST_BYTES);
         drop(shares);
         assert_eq!(bytes.load(Relaxed), 0);
+    }
+
+    #[test]
+    fn borrowed_turns_leave_room_for_refills_and_a_lone_consumer_fills_its_windows() {
+        for (consumers, backlogs) in [(6, 48), (1, 1000)] {
+            let budget = ReadBudget::new((0..consumers).map(|number| number.to_string()));
+            let mut shares = Vec::from_iter((0..backlogs).map(|_| budget.new_share("0")));
+            for share in &mut shares[..TURNS] {
+                assert!(share.try_take_turn());
+                assert_eq!(fill(share) >= ReadWindow::MOST_BYTES, consumers == 1);
+            }
+            assert!(
+                shares[TURNS..2 * TURNS]
+                    .iter_mut()
+                    .all(|it| it.try_reserve(0))
+            );
+        }
     }
 
     #[test]
