@@ -1,5 +1,5 @@
 //! The one HTTP client: HTTP/1.1, plain or with OpenSSL, directly or through a proxy, over connections
-//! that are kept for a minute. It follows no redirect. Callers limit the time of a request.
+//! that are kept for 30 to 60 s. It follows no redirect. Callers limit the time of a request.
 //!
 //! It is made of `hyper-util`'s parts, because `reqwest` normalises a request's path and adds a header.
 //!
@@ -197,7 +197,7 @@ impl Client {
         // a retired connection takes no other kept one, and a full proxy gives it no new one.
         let retire_if_old = async {
             if let Some(connection) = &*connection.wait_for_connection_metadata().await
-                && history_of(connection).is_some_and(|it| it.age() >= self.longest_age)
+                && history_of(connection).is_some_and(|it| it.is_old(self.longest_age))
             {
                 connection.poison();
             }

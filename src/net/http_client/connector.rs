@@ -217,12 +217,23 @@ impl Service<Uri> for ConnectService {
 #[derive(Clone)]
 pub struct ConnectionHistory {
     opened_at: Instant,
+    /// Its share of the longest age. That is random, because connections that retire together all wait for their
+    /// successors at once, which stops the requests behind a slow proxy.
+    lifetime: f32,
     has_answered: Arc<AtomicBool>,
 }
 
 impl ConnectionHistory {
-    pub fn age(&self) -> Duration {
-        self.opened_at.elapsed()
+    pub fn new(opened_at: Instant) -> Self {
+        ConnectionHistory {
+            opened_at,
+            lifetime: rand::random_range(0.5..1.0),
+            has_answered: Arc::default(),
+        }
+    }
+
+    pub fn is_old(&self, longest_age: Duration) -> bool {
+        self.opened_at.elapsed() >= longest_age.mul_f32(self.lifetime)
     }
 
     pub fn record_answer(&self) {
@@ -248,10 +259,7 @@ pub struct HttpStream {
 impl Connection for HttpStream {
     fn connected(&self) -> Connected {
         let connected = Connected::new().proxy(self.is_to_proxy);
-        connected.extra(ConnectionHistory {
-            opened_at: Instant::now(),
-            has_answered: Arc::default(),
-        })
+        connected.extra(ConnectionHistory::new(Instant::now()))
     }
 }
 

@@ -181,3 +181,13 @@ fn the_advice_for_https_names_a_client_certificate_that_is_not_set() {
     assert!(client.advice("https://handler/").contains("cert_file"));
     assert!(!client.advice("http://handler/").contains("cert_file"));
 }
+
+#[test]
+fn connections_that_opened_together_retire_at_different_times() {
+    let retired = [20, 40, 60].map(|age| {
+        let opened_at = std::time::Instant::now() - Duration::from_secs(age);
+        let all = (0..1000).map(|_| ConnectionHistory::new(opened_at));
+        all.filter(|it| it.is_old(LONGEST_AGE)).count()
+    });
+    assert!(matches!(retired, [0, 1..1000, 1000]), "{retired:?}");
+}
