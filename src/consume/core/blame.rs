@@ -8,6 +8,7 @@
 //! - An event is blamed after three tries, if a call that began after its first failure was answered.
 //! - Failures that a retry cured show a flaky handler, and raise the number of tries.
 //! - While 8 of the last 32 events fail, it is an outage, and none is blamed.
+//! - Status 502, 503 or 504 blames a record only after it has failed for 10 s.
 //! - One SQLSTATE of a function blames only a few events per `retry_limit`.
 //! - Dead letters have failed before, so their failures do not count towards an outage.
 //! - After `retry_limit`, one event is blamed whatever the others do.
@@ -51,6 +52,11 @@ const RESOURCE_CLASSES: [&str; 4] = ["08", "25", "42", "53"];
 /// Events that one SQLSTATE may blame within `retry_limit`: one of these classes, and any other.
 const MOST_BLAMED_FOR_RESOURCE: usize = 1;
 const MOST_BLAMED: usize = 3;
+
+/// A full service or its proxy refuses some requests with these statuses while others succeed. walpost's own burst
+/// may be the cause, so they blame a record only after it has failed for this long.
+const OVERLOAD_STATUSES: [&str; 3] = ["502", "503", "504"];
+const OVERLOAD_GRACE: Duration = Duration::from_secs(10);
 
 /// The recent results of one partition's calls, which are numbered as they begin.
 #[derive(Debug, Default)]
@@ -130,10 +136,12 @@ impl HandlerHealth {
     pub fn record_request_failure(
         &mut self,
         before: Option<&FailureHistory>,
+        fault: &Fault,
         now: Instant,
         limit: Duration,
     ) -> FailureHistory {
-        let may_compare = true;
+        let may_compare = !OVERLOAD_STATUSES.contains(&fault.code.as_str())
+            || before.is_some_and(|it| it.failing_for(now) >= OVERLOAD_GRACE);
         self.record_failure(before, may_compare, now, limit)
     }
 
@@ -314,7 +322,8 @@ mod tests {
                 before.inspect(|history| health.record_recovery(history));
                 continue;
             }
-            match health.record_request_failure(before.as_ref(), now, LIMIT) {
+            let fault = Fault::event("500", String::new());
+            match health.record_request_failure(before.as_ref(), &fault, now, LIMIT) {
                 history if history.is_blamed() => blamed.push(event),
                 history if history.tries() < 100 => queue.push_back((event, Some(history))),
                 _ => {}
@@ -336,6 +345,24 @@ mod tests {
     fn a_few_events_that_always_fail_are_blamed_and_every_second_one_is_an_outage() {
         assert_eq!(blamed(100, |event| event % 20 == 0), [0, 20, 40, 60, 80]);
         assert_eq!(blamed(30, |event| event % 2 == 0), [0u32; 0]);
+    }
+
+    #[test]
+    fn a_status_of_overload_blames_only_after_ten_seconds() {
+        for (code, expected) in [("500", 2), ("502", 10), ("503", 10), ("504", 10)] {
+            let fault = Fault::event(code, String::new());
+            let mut health = HandlerHealth::default();
+            let mut history = None;
+            let start = Instant::now();
+            let blamed_after = (0..60).find(|second| {
+                let other = health.begin_call();
+                health.record_answer(other);
+                let now = start + Duration::from_secs(*second);
+                let failed = health.record_request_failure(history.as_ref(), &fault, now, LIMIT);
+                history.insert(failed).is_blamed()
+            });
+            assert_eq!(blamed_after, Some(expected), "{code}");
+        }
     }
 
     #[test]
