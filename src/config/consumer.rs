@@ -67,6 +67,9 @@ pub struct Consumer {
     pub done_statuses: Vec<u16>,
     /// Keys under way in a partition.
     pub concurrency: Option<usize>,
+    /// The most open requests of a process, over all topics and partitions. 0: the number follows the service's speed.
+    #[serde(default)]
+    pub max_requests: usize,
     #[serde(default)]
     pub headers: BTreeMap<String, String>,
     /// Headers whose values are in files, read for each call.
@@ -391,6 +394,7 @@ impl Consumer {
             ("tombstone_method", self.tombstone_method.is_some()),
             ("done_statuses", !self.done_statuses.is_empty()),
             ("concurrency", self.concurrency.is_some()),
+            ("max_requests", self.max_requests > 0),
             ("headers", !self.headers.is_empty()),
             ("header_files", !self.header_files.is_empty()),
         ] {
@@ -413,6 +417,11 @@ impl Consumer {
             "concurrency",
             (1..=1000).contains(&concurrency),
             "1 to 1000 keys",
+        )?;
+        sound(
+            "max_requests",
+            self.max_requests <= 1024,
+            "1 to 1024 requests, or 0 to adapt to the service",
         )?;
         let second = Duration::from_secs(1);
         sound(

@@ -40,6 +40,7 @@ pub mod decision;
 pub mod http;
 pub(crate) mod identity;
 mod record;
+pub mod request_window;
 mod scheduler;
 pub mod sql;
 pub mod start;

@@ -1,5 +1,5 @@
 //! The user's code that applies events: a function in the consumer's database, or an HTTP service.
-//! All topics and partitions of a `[[consumer]]` share one [`Handler`], and with it the rate limit.
+//! All topics and partitions of a `[[consumer]]` share one [`Handler`], and with it the rate limit and the window.
 //! Each partition gets an executor of its own, which makes the calls.
 
 pub mod executor;
@@ -63,6 +63,14 @@ impl Handler {
                 let applier = HttpApplier::new(ownership, settings, http.concurrency, seed);
                 PartitionExecutor::Http(HttpExecutor::new(applier, http, consumer).into())
             }
+        }
+    }
+
+    /// Returns the size of an HTTP handler's window, in requests.
+    pub fn request_window(&self) -> Option<usize> {
+        match self {
+            Handler::Function(..) => None,
+            Handler::Http(http) => Some(http.window.size()),
         }
     }
 

@@ -54,6 +54,8 @@ pub struct Seen {
     reason: Option<String>,
     /// In the partitions of that process.
     backlog: Option<Backlog>,
+    /// The window of that process's HTTP handler, in requests.
+    request_window: Option<u64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -159,6 +161,9 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
         backlog: answer
             .as_ref()
             .and_then(|answer| Backlog::deserialize(&answer["backlog"]).ok()),
+        request_window: answer
+            .as_ref()
+            .and_then(|answer| answer["request_window"].as_u64()),
         ready: answer.as_ref().and_then(|answer| answer["ready"].as_bool()),
         reason: answer.and_then(|answer| Some(answer["reason"].as_str()?.to_owned())),
     })
@@ -223,8 +228,11 @@ pub fn text(all: &[Seen]) -> String {
         let backlog = seen
             .backlog
             .map_or_else(String::new, |it| format!("backlog: {it}\n"));
+        let window = seen
+            .request_window
+            .map_or_else(String::new, |it| format!("request window: {it}\n"));
         texts.push(format!(
-            "consumer {consumer} of {kind} {topic}: {state}\n{}\n{backlog}dead letters: {pending} pending, {replaying} replaying, {held} held, {dead} dead",
+            "consumer {consumer} of {kind} {topic}: {state}\n{}\n{backlog}{window}dead letters: {pending} pending, {replaying} replaying, {held} held, {dead} dead",
             table.trim_fmt()
         ));
     }

@@ -4,7 +4,7 @@
 //!
 //! # Invariants
 //!
-//! - At most `concurrency` requests are in flight, and at most one for each key.
+//! - At most `concurrency` requests are in flight, and at most one for each key. The handler's window may allow fewer.
 //! - Results are stored before anything new is looked up. So a lookup finds every settled event, and a
 //!   key's next event is sent only after the result before it is durable.
 //! - The position is the first offset that is not settled. Settled records above it are in the inbox.
@@ -41,6 +41,7 @@ mod verdict;
 
 use std::{
     collections::BTreeMap,
+    fmt,
     time::{Duration, Instant},
 };
 
@@ -70,6 +71,12 @@ pub enum EventRef {
     DeadLetter(i64),
 }
 
+/// A limit that a partition shares with others, so it can change during a step.
+pub trait RequestRoom: fmt::Debug + Send + Sync {
+    /// Returns how many further requests may begin now.
+    fn room(&self) -> usize;
+}
+
 type Requests = Vec<(EventRef, ConsumerRecord)>;
 
 #[derive(Debug)]
@@ -88,6 +95,7 @@ pub struct HttpApplier {
     ownership: Ownership,
     settings: ApplySettings,
     concurrency: usize,
+    window: Option<Box<dyn RequestRoom>>,
     queue: RecordQueue,
     /// The dead letters that were sent and whose outcomes are not committed, by id.
     letters: BTreeMap<i64, LetterRetry>,
@@ -135,6 +143,7 @@ impl HttpApplier {
             ownership,
             settings,
             concurrency,
+            window: None,
             queue: RecordQueue::default(),
             letters: BTreeMap::new(),
             scheduler: DeadLetterScheduler::new(seed),
@@ -143,6 +152,13 @@ impl HttpApplier {
             next_probe: None,
             backoff: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
             random: Random::new(seed),
+        }
+    }
+
+    pub fn with_window(self, window: impl RequestRoom + 'static) -> Self {
+        HttpApplier {
+            window: Some(Box::new(window)),
+            ..self
         }
     }
 
@@ -349,7 +365,7 @@ impl HttpApplier {
         if self.health.is_down() {
             most = most.min(if self.is_paused(now) { 0 } else { 1 });
         }
-        most.saturating_sub(self.in_flight())
+        self.room_below(most)
     }
 
     /// Returns how many requests for dead letters may begin.
@@ -362,7 +378,16 @@ impl HttpApplier {
         if is_urgent || !has_turn || !self.scheduler.may_run(now) {
             return 0;
         }
-        self.concurrency.saturating_sub(self.in_flight())
+        self.room_below(self.concurrency)
+    }
+
+    /// Returns how many requests may begin, if the partition may have `most` in flight.
+    fn room_below(&self, most: usize) -> usize {
+        let room = most.saturating_sub(self.in_flight());
+        match &self.window {
+            Some(window) if room > 0 => room.min(window.room()),
+            _ => room,
+        }
     }
 
     /// Returns the indexes in the queue of the records to look up.

@@ -12,7 +12,9 @@ use std::{
 use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
-use super::http::{HttpHandler, connections::FirstRequest, response::RequestOutcome};
+use super::http::{
+    HttpHandler, connections::FirstRequest, response::RequestOutcome, window::WindowShare,
+};
 use crate::{
     consume::{
         consumer::Consumer,
@@ -104,6 +106,7 @@ pub struct HttpExecutor {
     handler: Arc<HttpHandler>,
     consumer: Arc<Consumer>,
     in_flight: JoinSet<(EventRef, RequestOutcome)>,
+    window: WindowShare,
     /// Lets one request of this partition at a time use the connections that the handler keeps in reserve, so
     /// that other partitions' hanging requests do not block it.
     first_request: Arc<FirstRequest>,
@@ -117,8 +120,10 @@ pub struct HttpExecutor {
 
 impl HttpExecutor {
     pub fn new(applier: HttpApplier, handler: &Arc<HttpHandler>, consumer: &Arc<Consumer>) -> Self {
+        let window = handler.window.new_share();
         HttpExecutor {
-            applier,
+            applier: applier.with_window(window.clone()),
+            window,
             handler: handler.clone(),
             consumer: consumer.clone(),
             in_flight: JoinSet::new(),
@@ -141,15 +146,14 @@ impl HttpExecutor {
             HttpStep::Fenced => StepResult::Fenced,
             HttpStep::Worked(summary, requests) => {
                 for (event, record) in requests {
+                    let open = self.window.open_request();
                     let handler = self.handler.clone();
                     let first = self.first_request.clone();
                     let finishing = self.finishing.clone();
                     let consumer = self.consumer.clone();
                     self.in_flight.spawn(async move {
-                        (
-                            event,
-                            handler.call(&record, &first, &finishing, &consumer).await,
-                        )
+                        let call = handler.call(&record, open, &first, &finishing, &consumer);
+                        (event, call.await)
                     });
                 }
                 StepResult::Worked(summary)

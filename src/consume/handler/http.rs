@@ -9,6 +9,7 @@ mod request;
 pub mod response;
 mod throttle;
 mod url;
+pub mod window;
 
 use std::{
     borrow::Cow,
@@ -26,6 +27,7 @@ use self::{
     response::{HandlerResponse, RequestOutcome},
     throttle::{Throttle, ThrottlePermit},
     url::{UrlTemplate, parse_url},
+    window::{OpenRequest, SharedWindow},
 };
 use super::rate_limit::RateLimit;
 use crate::{
@@ -33,7 +35,10 @@ use crate::{
     config::{self, consumer::CONCURRENCY},
     consume::{
         consumer::Consumer,
-        core::{CallResult, ConsumerRecord},
+        core::{
+            CallResult, ConsumerRecord,
+            request_window::{RequestEnd, RequestWindow},
+        },
         status::span::HandlerSpan,
     },
     core::dead_letter::messages::Fault,
@@ -51,6 +56,8 @@ const LONGEST_WAIT: Duration = Duration::from_secs(5);
 pub struct HttpHandler {
     /// The most requests in flight for one partition.
     pub concurrency: usize,
+    /// Lowers that while the service has a queue.
+    pub window: SharedWindow,
     /// `consumer.url`, with `*` for each placeholder.
     url: Uri,
     timeout: Duration,
@@ -62,6 +69,8 @@ pub struct HttpHandler {
     throttle: Throttle,
     rate_limit: Option<RateLimit>,
     in_flight: RequestLimit,
+    /// How long a call waits for a place in `in_flight`.
+    longest_wait_for_place: Duration,
     client: Client,
 }
 
@@ -71,8 +80,20 @@ impl HttpHandler {
         // The error leaves the URL out: it may contain a secret.
         let (url, target) = parse_url(&section.url).context("consumer.url")?;
         let most_connections = connections_for_each(handlers);
+        let concurrency = section.concurrency.unwrap_or(CONCURRENCY);
+        let mut window = RequestWindow::adaptive(concurrency);
+        let mut places = most_connections;
+        let mut longest_wait_for_place = LONGEST_WAIT;
+        if section.max_requests > 0 {
+            places = places.min(section.max_requests);
+            window = RequestWindow::fixed(places);
+            // Long waits are then normal, and a call that gave up would lose its place in the queue again and again.
+            // Each request ahead of it ends within `consumer.timeout`.
+            longest_wait_for_place = Duration::MAX;
+        }
         Ok(HttpHandler {
-            concurrency: section.concurrency.unwrap_or(CONCURRENCY),
+            concurrency,
+            window: SharedWindow::new(window),
             requests: RequestBuilder::new(url.clone(), section)?,
             url,
             target,
@@ -80,7 +101,8 @@ impl HttpHandler {
             timeout: section.timeout,
             throttle: Throttle::default(),
             rate_limit: RateLimit::new(section.rate_limit),
-            in_flight: RequestLimit::new(most_connections),
+            in_flight: RequestLimit::new(places),
+            longest_wait_for_place,
             client: Client::new(ClientSettings {
                 most_connections,
                 ..section.client_settings()
@@ -122,7 +144,7 @@ impl HttpHandler {
 
     /// Sends the record. Returns `NotSent` if the wait for a connection or for the throttle exceeds `LONGEST_WAIT`,
     /// or `finishing` is cancelled before the request begins. The applier then tries again, and counts no failure.
-    /// The wait for `consumer.rate_limit` has no timeout.
+    /// The waits for `consumer.rate_limit` and `consumer.max_requests` have no timeout.
     ///
     /// `Answered` is any result that counts for the event, even without a response. Its second field is the
     /// response's `Retry-After`.
@@ -132,6 +154,7 @@ impl HttpHandler {
     pub async fn call(
         &self,
         record: &ConsumerRecord,
+        mut open: OpenRequest,
         first: &FirstRequest,
         finishing: &CancellationToken,
         consumer: &Consumer,
@@ -148,13 +171,15 @@ impl HttpHandler {
             }
         };
         // `_place` counts as a request in flight until this function returns.
-        let place = timeout(LONGEST_WAIT, self.in_flight.acquire(first));
+        let place = timeout(self.longest_wait_for_place, self.in_flight.acquire(first));
         let Some(Ok(_place)) = until(finishing, place).await else {
             return RequestOutcome::NotSent;
         };
         let Some(permit) = until(finishing, self.wait_for_permit()).await.flatten() else {
             return RequestOutcome::NotSent;
         };
+        // The waits above are walpost's own. A wait to connect counts for the window, because it shows a full proxy.
+        open.begin();
         let began = Instant::now();
         let span = consumer.begin_span(record);
         let sent = self.send(record, &target, span.as_ref());
@@ -162,7 +187,9 @@ impl HttpHandler {
             let retry_after = None;
             RequestOutcome::Answered(CallResult::Transient(Fault::event(code, text)), retry_after)
         };
-        let outcome = match timeout(self.timeout, sent).await {
+        let response = timeout(self.timeout, sent).await;
+        let has_timed_out = response.is_err();
+        let outcome = match response {
             Ok(Ok(response)) => {
                 let outcome = response.outcome(&self.done_statuses);
                 // The permit tells the throttle whether this request began before its last slowdown.
@@ -180,6 +207,12 @@ impl HttpHandler {
                 unanswered("timeout", format!("no answer within {seconds} s"))
             }
         };
+        let end = match outcome {
+            RequestOutcome::Answered(CallResult::Applied, _) => RequestEnd::Succeeded,
+            _ if has_timed_out => RequestEnd::TimedOut,
+            _ => RequestEnd::Failed,
+        };
+        open.end(end, &consumer.configured_name);
         // The metrics record each call's duration, and count a transient failure or a throttled call as a retry.
         let needs_retry = !matches!(
             outcome,

@@ -8,7 +8,10 @@ use std::{
 };
 
 use crate::{
-    consume::{consumer::Consumer, status::ConsumerStatus, worker::runtime::ConsumerRuntime},
+    consume::{
+        consumer::Consumer, handler::Handler, status::ConsumerStatus,
+        worker::runtime::ConsumerRuntime,
+    },
     dead_letters::operator_session::OperatorSession,
 };
 
@@ -16,6 +19,7 @@ use crate::{
 #[derive(Clone)]
 pub struct ConsumerHandle {
     pub consumer: Arc<Consumer>,
+    pub handler: Handler,
     pub status: Arc<ConsumerStatus>,
     /// Runs the API's requests on the consumer's dead letters.
     pub operator: Arc<OperatorSession>,
@@ -64,6 +68,7 @@ impl RunningConsumers {
         let operator = OperatorSession::of_consumer(runtime.process.database.clone(), name.clone());
         self.state().handles.push(ConsumerHandle {
             consumer: runtime.consumer.clone(),
+            handler: runtime.handler.clone(),
             status: runtime.status.clone(),
             operator: Arc::new(operator),
         });

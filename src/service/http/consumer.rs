@@ -82,6 +82,7 @@ impl ConsumerApi {
             "reason": reason,
             "partitions": partitions.collect::<Vec<_>>(),
             "backlog": seen.backlog(),
+            "request_window": handle.handler.request_window(),
             "dead_letters": seen.letters,
         });
         if let Some(queue) = &handle.consumer.queue {
@@ -115,6 +116,9 @@ impl Probed for ConsumerApi {
             let is_ready = seen.trouble(self.not_ready_after).is_none();
             metrics.add(&handle.consumer.name, &seen, is_ready);
             metrics.add_calls(&handle.consumer.name, &handle.consumer.calls);
+            if let Some(size) = handle.handler.request_window() {
+                metrics.set_request_window(&handle.consumer.name, size);
+            }
         }
         for name in self.roster.failed_searches().keys() {
             metrics.set_ready(name, false);
@@ -222,6 +226,7 @@ struct Metrics {
     oldest_letter: Family<Labels, Gauge>,
     inbox_bytes: Family<Labels, Gauge>,
     handler_seconds: Histograms,
+    request_window: Family<Labels, Gauge>,
     retries: Family<Labels, Counter>,
     rebalances: Family<Labels, Counter>,
 }
@@ -245,6 +250,11 @@ impl Metrics {
     fn set_ready(&self, name: &str, is_ready: bool) {
         let labels = vec![("consumer", name.to_owned())];
         self.ready.get_or_create(&labels).set(is_ready.into());
+    }
+
+    fn set_request_window(&self, name: &str, size: usize) {
+        let labels = vec![("consumer", name.to_owned())];
+        self.request_window.get_or_create(&labels).set(size as i64);
     }
 
     fn add_calls(&mut self, name: &str, calls: &CallStats) {
@@ -342,6 +352,11 @@ impl Metrics {
             "consumer_handler_seconds",
             "Time of a call of the function, or of a request",
             self.handler_seconds,
+        );
+        all.register(
+            "consumer_request_window",
+            "Requests that the partitions of an HTTP handler share",
+            self.request_window,
         );
         all.register(
             "consumer_retries",

@@ -15,7 +15,7 @@ use openssl::ssl::{SslAcceptor, SslMethod};
 
 use super::Shop;
 use crate::harness::{
-    Run, block_on, certificates::issue, free_port, not_run, pass, postgres::url, services,
+    Run, always, block_on, certificates::issue, free_port, not_run, pass, postgres::url, services,
     sql::quote, until,
 };
 use futures_util::future::join_all;
@@ -586,4 +586,68 @@ fn a_held_event_that_is_ignored_during_the_request_before_it_is_not_sent() {
     shop.wait_letters(&["1 ignored", "2 resolved", "3 ignored", "4 resolved"]);
     assert_eq!(receiver.events(), ["2", "4"]);
     run.stop(0);
+}
+
+fn send_backlog(shop: &Shop, events: usize) {
+    let ids = Vec::from_iter((0..events).map(|number| number.to_string()));
+    block_on(join_all(ids.iter().map(|id| shop.sent(id, id, "{}"))));
+}
+
+#[test]
+fn max_requests_bounds_all_partitions_together_and_is_reported() {
+    let (receiver, url) = Receiver::start();
+    let handler = format!("handler = 'http'\nurl = '{url}'\ntimeout = '10m'\nmax_requests = 2");
+    let shop = Shop::with(4, &handler);
+    send_backlog(&shop, 40);
+    let unanswered = receiver.gate.write().unwrap();
+    let mut run = shop.consume();
+    until("two requests are open", 60, || {
+        (receiver.events().len() >= 2).then_some(())
+    });
+    let window = shop.walpost.metric("walpost_consumer_request_window", "");
+    assert_eq!(window, Some(2.0));
+    shop.walpost
+        .command(&["status"])
+        .expect(0, &["request window: 2"]);
+    always("no third one begins", 1, || receiver.events().len() == 2);
+    drop(unanswered);
+    until("all arrive", 60, || {
+        (receiver.events().len() == 40).then_some(())
+    });
+    run.stop(0);
+}
+
+#[test]
+fn a_silent_service_gets_no_more_requests_than_the_window_and_the_shares() {
+    let (receiver, url) = Receiver::start();
+    let handler =
+        format!("handler = 'http'\nurl = '{url}'\ntimeout = '10m'\nconcurrency = 32\nworkers = 1");
+    let shop = Shop::with(3, &handler);
+    send_backlog(&shop, 150);
+    let unanswered = receiver.gate.write().unwrap();
+    let mut run = shop.consume();
+    until("a request is open", 60, || receiver.events().pop());
+    until("the window has doubled", 60, || {
+        let open = receiver.events().len();
+        let window = shop.walpost.metric("walpost_consumer_request_window", "")? as usize;
+        assert!(
+            open <= window + window / 2 + window / 3,
+            "{open} requests, window {window}"
+        );
+        (open >= 64).then_some(())
+    });
+    drop(unanswered);
+    run.stop(0);
+}
+
+#[test]
+fn a_cut_for_timeouts_names_max_requests() {
+    let (receiver, url) = Receiver::start();
+    let shop = Shop::with(
+        1,
+        &format!("handler = 'http'\nurl = '{url}'\ntimeout = '1s'"),
+    );
+    send_backlog(&shop, 16);
+    let _unanswered = receiver.gate.write().unwrap();
+    shop.consume().wait_says("set consumer.max_requests", 60);
 }

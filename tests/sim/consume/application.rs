@@ -1,10 +1,13 @@
 //! What the handler `http` calls. Requests and answers are lost with those who wait for them.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::atomic::{AtomicUsize, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
 
 use walpost::consume::core::{
     Applier as _, ApplySettings, CallResult, ConsumerRecord, Ownership,
-    http::{EventRef, HttpApplier, HttpStep},
+    http::{EventRef, HttpApplier, HttpStep, RequestRoom},
 };
 
 use super::{
@@ -84,6 +87,16 @@ impl Drop for Calls {
     }
 }
 
+/// A window that other partitions fill and free, also in the middle of a step.
+#[derive(Debug, Default)]
+struct ChangingWindow(AtomicUsize);
+
+impl RequestRoom for ChangingWindow {
+    fn room(&self) -> usize {
+        [3, 3, 1, 3, 0, 2, 3][self.0.fetch_add(1, Relaxed) % 7]
+    }
+}
+
 /// What the driver does for a partition.
 pub struct Caller {
     lane: HttpApplier,
@@ -98,7 +111,7 @@ impl Caller {
             answered: Vec::new(),
         };
         Caller {
-            lane: HttpApplier::new(owned, settings, 3, 0),
+            lane: HttpApplier::new(owned, settings, 3, 0).with_window(ChangingWindow::default()),
             calls,
         }
     }

@@ -1,0 +1,330 @@
+//! How many requests an HTTP handler keeps open over all its partitions. More requests than a service has workers
+//! only wait in its queue, ahead of its other callers. The *window* grows until the results show such a queue.
+//!
+//! - The *usual time* is the lowest mean of 16 successes since the last cut.
+//! - A result is *late* if it takes a second longer than that, or times out.
+//! - A request is *overtaken* once a later one has succeeded in time. A queue delays all requests, so this one is
+//!   slow for a reason of its own.
+//!
+//! | event | the window |
+//! |---|---|
+//! | a success | grows by one, up to twice the open requests; for two minutes after a cut, by a quarter |
+//! | eight late results in a row | is cut to half of what was open |
+//! | no result for 5 s while it is full | doubles, because the service may just be slow, or some events may hang |
+//! | a quick failure | stays |
+//!
+//! # Invariants
+//!
+//! - A partition may send while the window has room, or while it has less than an equal share. A share is at least
+//!   one request, so no partition waits for another.
+//! - The window is never below `concurrency`, so a lone partition keeps all its requests.
+//! - An overtaken request counts neither as late nor against a share. Otherwise hanging events would stop their
+//!   partition, and no success could get them blamed.
+//! - A cut forgets the usual time and all earlier requests. So one queue causes one cut, and a service that has
+//!   become slower gets its requests back.
+//! - `consumer.max_requests` fixes the window at any size. Results then change nothing.
+//!
+//! # Example
+//!
+//! A service answers 40 requests a second, and the usual time is 0.5 s. Above 60 open requests the results are late.
+//! If 68 were open when the eighth of those began, the window falls to 34. It then grows by ten a second.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+const FIRST_SIZE: usize = 32;
+
+/// The successes in one mean. With 8, uneven times cause needless cuts.
+const SAMPLE: u32 = 16;
+
+const LATE_AFTER: Duration = Duration::from_secs(1);
+const MOST_LATE: u32 = 8;
+
+/// With 1 s, a proxy that is slow to connect would be flooded.
+const SILENCE: Duration = Duration::from_secs(5);
+
+const SLOW_GROWTH: f64 = 0.25;
+const SLOW_GROWTH_FOR: Duration = Duration::from_secs(120);
+
+/// The number of a request that has not begun, and so cannot be overtaken.
+const NOT_BEGUN: u64 = u64::MAX;
+
+/// Identifies a partition among those of all the handler's topics.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ShareId(u64);
+
+#[derive(Clone, Copy, Debug)]
+pub struct RequestStart {
+    /// Requests are numbered from 1 as they begin.
+    number: u64,
+    at: Instant,
+    /// The handler's open requests at that time.
+    open: usize,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum RequestEnd {
+    Succeeded,
+    Failed,
+    TimedOut,
+}
+
+#[derive(Debug, Default)]
+pub struct RequestWindow {
+    size: f64,
+    /// `None`: the size is fixed.
+    smallest: Option<f64>,
+    /// The numbers of the open requests, for each partition that has any.
+    shares: BTreeMap<ShareId, Vec<u64>>,
+    open: usize,
+    last_share: u64,
+    last_begun: u64,
+    /// The newest request that has succeeded in time.
+    last_in_time: u64,
+    /// When the window last had room, got a result, or doubled.
+    silent_since: Option<Instant>,
+    since_cut: ResultsSinceCut,
+}
+
+#[derive(Debug, Default)]
+struct ResultsSinceCut {
+    cut_at: Option<Instant>,
+    /// The newest request that began before the cut.
+    last_ignored: u64,
+    usual_time: Option<Duration>,
+    sample_count: u32,
+    sample_time: Duration,
+    late_in_a_row: u32,
+}
+
+impl RequestWindow {
+    pub fn adaptive(concurrency: usize) -> Self {
+        RequestWindow {
+            smallest: Some(concurrency as f64),
+            ..Self::fixed(FIRST_SIZE.max(concurrency))
+        }
+    }
+
+    pub fn fixed(size: usize) -> Self {
+        RequestWindow {
+            size: size as f64,
+            ..Self::default()
+        }
+    }
+
+    pub fn size(&self) -> usize {
+        self.size.ceil() as usize
+    }
+
+    pub fn new_share(&mut self) -> ShareId {
+        self.last_share += 1;
+        ShareId(self.last_share)
+    }
+
+    /// Returns how many further requests a partition may open. A full window first doubles if it has been silent.
+    pub fn room(&mut self, share: ShareId, now: Instant) -> usize {
+        if self.open < self.size() {
+            self.silent_since = Some(now);
+        } else if self.smallest.is_some() && self.silent_since.is_some_and(|it| now >= it + SILENCE)
+        {
+            self.size *= 2.0;
+            self.silent_since = Some(now);
+        }
+        let own = self.shares.get(&share);
+        let busy = self.shares.len() + usize::from(own.is_none());
+        let equal = (self.size as usize / busy).max(1);
+        let counted = own
+            .into_iter()
+            .flatten()
+            .filter(|it| **it > self.last_in_time);
+        let free = self.size().saturating_sub(self.open);
+        free.max(equal.saturating_sub(counted.count()))
+    }
+
+    /// Counts a request as open. It may still wait for a rate limit before it begins.
+    pub fn open(&mut self, share: ShareId) {
+        self.shares.entry(share).or_default().push(NOT_BEGUN);
+        self.open += 1;
+    }
+
+    /// Starts the clock for one of the partition's open requests.
+    pub fn begin(&mut self, share: ShareId, now: Instant) -> RequestStart {
+        self.last_begun += 1;
+        let mut own = self.shares.get_mut(&share).into_iter().flatten();
+        *own.find(|it| **it == NOT_BEGUN).expect("it is open") = self.last_begun;
+        RequestStart {
+            number: self.last_begun,
+            at: now,
+            open: self.open,
+        }
+    }
+
+    /// Stops counting a request, with or without a result. `start` is `None` if it has not begun.
+    pub fn close(&mut self, share: ShareId, start: Option<RequestStart>) {
+        let number = start.map_or(NOT_BEGUN, |it| it.number);
+        let own = self.shares.entry(share).or_default();
+        let index = own.iter().position(|it| *it == number);
+        own.swap_remove(index.expect("it is open"));
+        if own.is_empty() {
+            self.shares.remove(&share);
+        }
+        self.open -= 1;
+    }
+
+    /// Takes the result of a request that is still open. Returns whether it has caused a cut.
+    pub fn record(&mut self, start: RequestStart, end: RequestEnd, now: Instant) -> bool {
+        self.silent_since = Some(now);
+        let results = &mut self.since_cut;
+        let Some(smallest) = self.smallest else {
+            return false;
+        };
+        if start.number <= results.last_ignored {
+            return false;
+        }
+        let took = now.saturating_duration_since(start.at);
+        let is_late = end == RequestEnd::TimedOut
+            || results.usual_time.is_some_and(|it| took > it + LATE_AFTER);
+        if is_late && start.number > self.last_in_time {
+            results.late_in_a_row += 1;
+            if results.late_in_a_row == MOST_LATE {
+                self.size = smallest.max(self.size.min(start.open as f64) / 2.0);
+                *results = ResultsSinceCut {
+                    cut_at: Some(now),
+                    last_ignored: self.last_begun,
+                    ..ResultsSinceCut::default()
+                };
+                return true;
+            }
+        } else if end == RequestEnd::Succeeded {
+            if !is_late {
+                results.late_in_a_row = 0;
+                self.last_in_time = self.last_in_time.max(start.number);
+            }
+            if self.size < 2.0 * self.open as f64 {
+                let is_slow = results.cut_at.is_some_and(|at| now < at + SLOW_GROWTH_FOR);
+                self.size += if is_slow { SLOW_GROWTH } else { 1.0 };
+            }
+            results.add_sample(took);
+        }
+        false
+    }
+}
+
+impl ResultsSinceCut {
+    fn add_sample(&mut self, took: Duration) {
+        self.sample_count += 1;
+        self.sample_time += took;
+        if self.sample_count == SAMPLE {
+            let mean = self.sample_time / SAMPLE;
+            self.usual_time = Some(self.usual_time.map_or(mean, |it| it.min(mean)));
+            self.sample_count = 0;
+            self.sample_time = Duration::ZERO;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::VecDeque;
+
+    use super::{RequestEnd::*, *};
+
+    const SECOND: Duration = Duration::from_secs(1);
+
+    /// Begins all requests that the partition may have with a `concurrency` of 16.
+    fn fill(window: &mut RequestWindow, share: ShareId, now: Instant) -> Vec<RequestStart> {
+        let own = window.shares.get(&share).map_or(0, Vec::len);
+        let room = window.room(share, now).min(16 - own);
+        (0..room).for_each(|_| window.open(share));
+        (0..room).map(|_| window.begin(share, now)).collect()
+    }
+
+    /// Runs 48 backlogs for a minute. Returns the number of successes, and the longest wait for a worker.
+    fn backlog(workers: usize, each: Duration) -> (usize, Duration) {
+        let mut window = RequestWindow::adaptive(16);
+        let shares = [(); 48].map(|()| window.new_share());
+        let start = Instant::now();
+        let mut free_at = VecDeque::from(vec![start; workers]);
+        let mut queue = VecDeque::new();
+        let mut successes = 0;
+        let mut longest_wait = Duration::ZERO;
+        for now in (0..600).map(|tick| start + tick * SECOND / 10) {
+            let mut ready = Vec::from(shares);
+            while let Some(share) = ready.pop() {
+                for request in fill(&mut window, share, now) {
+                    let taken_at = free_at.pop_front().unwrap().max(now);
+                    longest_wait = longest_wait.max(taken_at - now);
+                    free_at.push_back(taken_at + each);
+                    queue.push_back((taken_at + each, share, request));
+                }
+                if queue[0].0 <= now {
+                    let (_, share, request) = queue.pop_front().unwrap();
+                    window.record(request, Succeeded, now);
+                    window.close(share, Some(request));
+                    successes += 1;
+                    ready.push(share);
+                }
+            }
+        }
+        (successes, longest_wait)
+    }
+
+    #[test]
+    fn four_workers_stay_busy_with_a_short_queue() {
+        let (successes, wait) = backlog(4, SECOND / 10);
+        assert!(
+            successes > 2350 && wait < 4 * SECOND,
+            "{successes}, {wait:?}"
+        );
+    }
+
+    #[test]
+    fn a_slow_service_without_a_limit_soon_gets_all_requests() {
+        let (successes, _) = backlog(1000, 3 * SECOND);
+        assert!(successes > 15 * 768, "{successes}");
+    }
+
+    #[test]
+    fn a_full_window_leaves_each_partition_a_share_and_doubles_in_silence_unless_it_is_fixed() {
+        for (mut window, later) in [
+            (RequestWindow::adaptive(16), 64),
+            (RequestWindow::fixed(32), 32),
+        ] {
+            let now = Instant::now();
+            let shares = [(); 40].map(|()| window.new_share());
+            let counts = shares.map(|it| fill(&mut window, it, now).len());
+            assert_eq!(counts[..4], [16, 16, 10, 8]);
+            assert_eq!(counts[39], 1);
+            assert_eq!(window.room(shares[39], now + 4 * SECOND), 0);
+            assert_eq!(window.size(), 32);
+            window.room(shares[39], now + SILENCE);
+            assert_eq!(window.size(), later);
+        }
+    }
+
+    #[test]
+    fn timeouts_cut_once_and_not_below_concurrency_and_quick_failures_change_nothing() {
+        for (end, expected) in [(TimedOut, (1, 16)), (Failed, (0, 32))] {
+            let mut window = RequestWindow::adaptive(16);
+            let now = Instant::now();
+            let share = window.new_share();
+            let mut cuts = fill(&mut window, share, now);
+            cuts.retain(|it| window.record(*it, end, now));
+            assert_eq!((cuts.len(), window.size()), expected);
+        }
+    }
+
+    #[test]
+    fn overtaken_requests_neither_fill_a_share_nor_cut() {
+        let mut window = RequestWindow::adaptive(16);
+        let now = Instant::now();
+        let shares = [(); 3].map(|()| window.new_share());
+        let [hanging, _, later] = shares.map(|it| fill(&mut window, it, now));
+        assert_eq!(window.room(shares[0], now), 0);
+        window.record(later[0], Succeeded, now);
+        assert_eq!(window.room(shares[0], now), 11);
+        assert!(!hanging.iter().any(|it| window.record(*it, TimedOut, now)));
+    }
+}
