@@ -27,6 +27,7 @@ import rabbitmq
 import report
 import resources
 import scale
+import service
 import settings
 import steady
 import unrelated
@@ -105,6 +106,7 @@ def main():
         "rabbitmq": (rabbitmq.run, rabbitmq.table),
         "resources": (resources.run, resources.table),
         "scale": (scale.run, scale.table),
+        "service": (service.run, pairs.table),
         "settings": (settings.run, settings.table),
         "steady": (steady.run, steady.table),
         "unrelated": (unrelated.run, unrelated.table),

@@ -7,11 +7,13 @@ from typing import Any
 # The cases that compare builds, and those that can have distant servers.
 PAIRED = ["backfill", "catch-up", "consume", "dead-letters", "drain", "latency", "rabbitmq"]
 DISTANT = [*PAIRED, "memory", "steady"]
-CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "growth", "headline", "held-key", "resources", "scale", "settings", "unrelated"])
+CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "growth", "headline", "held-key", "resources", "scale", "service", "settings",
+                "unrelated"])
 PARTS = {
     "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
     "exactly-once": ["memory", "drain", "latency", "start", "slow-link", "replicated"],
     "memory": ["publisher", "backlogs-32", "backlogs-240", "https", "partitions-240", "partitions-1000"],
+    "service": ["waits", "work", "quick", "slow", "bursts"],
     "unrelated": ["small", "batch-job"],
 }
 # Where the defaults of a case differ.
@@ -21,6 +23,7 @@ CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "headline": {"rows": 200_000, "seconds": 30, "warm-up": 45_000, "idle-wait": 3},
     "held-key": {"postgres-round-trip": 10, "partitions": 1, "seconds": 120, "idle-wait": 3},
     "memory": {"seconds": 40},
+    "service": {"seconds": 120, "runs": 1},
 }
 # Rows in each transaction of the backlogs of headline and exactly-once.
 BACKLOG_PER_TX = 100
@@ -80,20 +83,20 @@ def without(cases: list[str], *left_out: str) -> list[str]:
 # For each option: the cases that use it, its default, and how argparse reads it.
 OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "rows": (["avro", "consume", "drain", "exactly-once", "headline", "rabbitmq", "resources", "scale", "settings"], 300_000, {"type": above_zero}),
-    "payload": (without(CASES, "audit", "catch-up", "consume", "held-key"), 320, {"type": above_zero}),
+    "payload": (without(CASES, "audit", "catch-up", "consume", "held-key", "service"), 320, {"type": above_zero}),
     "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
     "runs": (without(CASES, "cleanup", "growth", "held-key"), 3, {"type": above_zero}),
     "peer": (list(PEERS), "none", {}),
-    "against": ([*PAIRED, "audit", "exactly-once", "memory"], None, {"type": program}),
+    "against": ([*PAIRED, "audit", "exactly-once", "memory", "service"], None, {"type": program}),
     "property": (without(CASES, "growth", "rabbitmq"), [], {"type": pair, "action": "append"}),
     "round-trip": (DISTANT, 0, {"type": milliseconds}),
     "postgres-round-trip": ([*DISTANT, "held-key"], 0, {"type": milliseconds}),
-    "partitions": (without(CASES, "growth", "headline", "held-key", "rabbitmq"), 8, {"type": above_zero}),
+    "partitions": (without(CASES, "growth", "headline", "held-key", "rabbitmq", "service"), 8, {"type": above_zero}),
     "brokers": (without(PAIRED, "rabbitmq"), 1, {"type": int, "choices": [1, 3]}),
     "tls": (without(DISTANT, "rabbitmq"), False, {"action": "store_true"}),
     "rate": (["cleanup", "exactly-once", "latency"], 1000, {"type": above_zero}),
-    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "memory", "steady"], 15, {"type": above_zero}),
+    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "memory", "service", "steady"], 15, {"type": above_zero}),
     "warm-up": (["exactly-once", "headline", "latency"], 60_000, {"type": above_zero}),
     "no-consumer": (["latency"], False, {"action": "store_true"}),
     "batch": (["consume"], 10_000, {"type": above_zero}),
@@ -108,7 +111,7 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "batch-job": (["unrelated"], 3_000_000, {"type": above_zero}),
     "old": (["backfill", "cleanup"], 2_000_000, {"type": above_zero}),
     "audited": (["audit"], 5_000_000, {"type": above_zero}),
-    "idle-wait": (without(CASES, "audit", "cleanup", "growth", "memory", "backfill"), 20, {"type": whole}),
+    "idle-wait": (without(CASES, "audit", "cleanup", "growth", "memory", "backfill", "service"), 20, {"type": whole}),
     "json": (CASES, None, {}),
     "plot": (["drain", "steady"], None, {}),
 }

@@ -38,7 +38,8 @@ def backlog(bench: Any, topics: int, partitions: int, values: list[str], batch: 
     names = [bench.new_topic() for _ in range(topics)]
     bench.say(f"{topics * partitions} partitions: loading")
     bench.kafka.partitions = partitions
-    producer = Producer({"bootstrap.servers": bench.kafka.direct, "compression.type": "lz4", "linger.ms": 500, "batch.size": batch})
+    producer = Producer({"bootstrap.servers": bench.kafka.direct, "compression.type": "lz4", "linger.ms": 500, "batch.size": batch,
+                         "queue.buffering.max.messages": 0})
     for name in names:
         bench.kafka.make(name)
         for partition in range(partitions):
