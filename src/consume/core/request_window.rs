@@ -15,8 +15,10 @@
 //!
 //! # Invariants
 //!
-//! - A partition may send while the window has room, or while it has less than an equal share. A share is at least
+//! - A partition may send while the window has room, or while it has less than its *share*. A share is at least
 //!   one request, so no partition waits for another.
+//! - Busy topics have equal parts of the window, and their busy partitions equal shares of those. So a large topic
+//!   that hangs leaves a small one half of the window.
 //! - The window is never below `concurrency`, so a lone partition keeps all its requests.
 //! - An overtaken request counts neither as late nor against a share. Otherwise hanging events would stop their
 //!   partition, and no success could get them blamed.
@@ -53,7 +55,10 @@ const NOT_BEGUN: u64 = u64::MAX;
 
 /// Identifies a partition among those of all the handler's topics.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct ShareId(u64);
+pub struct ShareId {
+    topic: usize,
+    number: u64,
+}
 
 #[derive(Clone, Copy, Debug)]
 pub struct RequestStart {
@@ -78,6 +83,9 @@ pub struct RequestWindow {
     smallest: Option<f64>,
     /// The numbers of the open requests, for each partition that has any.
     shares: BTreeMap<ShareId, Vec<u64>>,
+    /// By topic, the number of those partitions, unless it is 0.
+    busy_topics: BTreeMap<usize, usize>,
+    topic_numbers: BTreeMap<String, usize>,
     open: usize,
     last_share: u64,
     last_begun: u64,
@@ -118,9 +126,13 @@ impl RequestWindow {
         self.size.ceil() as usize
     }
 
-    pub fn new_share(&mut self) -> ShareId {
+    pub fn new_share(&mut self, topic: &str) -> ShareId {
         self.last_share += 1;
-        ShareId(self.last_share)
+        let next = self.topic_numbers.len();
+        ShareId {
+            topic: *self.topic_numbers.entry(topic.into()).or_insert(next),
+            number: self.last_share,
+        }
     }
 
     /// Returns how many further requests a partition may open. A full window first doubles if it has been silent.
@@ -133,8 +145,11 @@ impl RequestWindow {
             self.silent_since = Some(now);
         }
         let own = self.shares.get(&share);
-        let busy = self.shares.len() + usize::from(own.is_none());
-        let equal = (self.size as usize / busy).max(1);
+        let in_topic = self.busy_topics.get(&share.topic);
+        // This partition and its topic count as busy.
+        let topics = self.busy_topics.len() + usize::from(in_topic.is_none());
+        let partitions = in_topic.unwrap_or(&0) + usize::from(own.is_none());
+        let equal = (self.size as usize / topics / partitions).max(1);
         let counted = own
             .into_iter()
             .flatten()
@@ -145,7 +160,11 @@ impl RequestWindow {
 
     /// Counts a request as open. It may still wait for a rate limit before it begins.
     pub fn open(&mut self, share: ShareId) {
-        self.shares.entry(share).or_default().push(NOT_BEGUN);
+        let own = self.shares.entry(share).or_default();
+        if own.is_empty() {
+            *self.busy_topics.entry(share.topic).or_default() += 1;
+        }
+        own.push(NOT_BEGUN);
         self.open += 1;
     }
 
@@ -169,6 +188,10 @@ impl RequestWindow {
         own.swap_remove(index.expect("it is open"));
         if own.is_empty() {
             self.shares.remove(&share);
+            self.busy_topics
+                .entry(share.topic)
+                .and_modify(|it| *it -= 1);
+            self.busy_topics.retain(|_, partitions| *partitions > 0);
         }
         self.open -= 1;
     }
@@ -244,7 +267,7 @@ mod tests {
     /// Runs 48 backlogs for a minute. Returns the number of successes, and the longest wait for a worker.
     fn backlog(workers: usize, each: Duration) -> (usize, Duration) {
         let mut window = RequestWindow::adaptive(16);
-        let shares = [(); 48].map(|()| window.new_share());
+        let shares = [(); 48].map(|()| window.new_share("orders"));
         let start = Instant::now();
         let mut free_at = VecDeque::from(vec![start; workers]);
         let mut queue = VecDeque::new();
@@ -293,7 +316,7 @@ mod tests {
             (RequestWindow::fixed(32), 32),
         ] {
             let now = Instant::now();
-            let shares = [(); 40].map(|()| window.new_share());
+            let shares = [(); 40].map(|()| window.new_share("orders"));
             let counts = shares.map(|it| fill(&mut window, it, now).len());
             assert_eq!(counts[..4], [16, 16, 10, 8]);
             assert_eq!(counts[39], 1);
@@ -309,7 +332,7 @@ mod tests {
         for (end, expected) in [(TimedOut, (1, 16)), (Failed, (0, 32))] {
             let mut window = RequestWindow::adaptive(16);
             let now = Instant::now();
-            let share = window.new_share();
+            let share = window.new_share("orders");
             let mut cuts = fill(&mut window, share, now);
             cuts.retain(|it| window.record(*it, end, now));
             assert_eq!((cuts.len(), window.size()), expected);
@@ -317,10 +340,25 @@ mod tests {
     }
 
     #[test]
+    fn a_large_topic_that_hangs_leaves_a_small_one_half_of_the_window() {
+        let mut window = RequestWindow::adaptive(16);
+        let now = Instant::now();
+        let idle = window.new_share("refunds");
+        window.open(idle);
+        window.close(idle, None);
+        for _ in 0..48 {
+            let hanging = window.new_share("orders");
+            fill(&mut window, hanging, now);
+        }
+        let small = window.new_share("visits");
+        assert_eq!(window.room(small, now), 16);
+    }
+
+    #[test]
     fn overtaken_requests_neither_fill_a_share_nor_cut() {
         let mut window = RequestWindow::adaptive(16);
         let now = Instant::now();
-        let shares = [(); 3].map(|()| window.new_share());
+        let shares = [(); 3].map(|()| window.new_share("orders"));
         let [hanging, _, later] = shares.map(|it| fill(&mut window, it, now));
         assert_eq!(window.room(shares[0], now), 0);
         window.record(later[0], Succeeded, now);

@@ -120,7 +120,7 @@ pub struct HttpExecutor {
 
 impl HttpExecutor {
     pub fn new(applier: HttpApplier, handler: &Arc<HttpHandler>, consumer: &Arc<Consumer>) -> Self {
-        let window = handler.window.new_share();
+        let window = handler.window.new_share(&consumer.topic);
         HttpExecutor {
             applier: applier.with_window(window.clone()),
             window,

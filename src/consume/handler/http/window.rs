@@ -51,10 +51,10 @@ impl SharedWindow {
         self.lock().window.size()
     }
 
-    pub fn new_share(&self) -> WindowShare {
+    pub fn new_share(&self, topic: &str) -> WindowShare {
         WindowShare {
             shared: self.clone(),
-            id: self.lock().window.new_share(),
+            id: self.lock().window.new_share(topic),
         }
     }
 }
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn requests_that_are_dropped_without_a_result_free_their_room() {
-        let share = SharedWindow::new(RequestWindow::fixed(2)).new_share();
+        let share = SharedWindow::new(RequestWindow::fixed(2)).new_share("orders");
         let mut requests = [share.open_request(), share.open_request()];
         requests[1].begin();
         assert_eq!(share.room(), 0);
