@@ -40,6 +40,7 @@ pub mod decision;
 pub mod http;
 pub(crate) mod identity;
 mod record;
+pub mod request_window;
 mod scheduler;
 pub mod sql;
 pub mod start;
@@ -54,8 +55,8 @@ pub use self::{
     identity::Aggregate,
     record::ConsumerRecord,
     store::{
-        CallResult, DueDeadLetter, FencingToken, FunctionStore, IdOrder, LookupStore, Ownership,
-        PartitionStore, RetryOutcome,
+        CallResult, DueDeadLetter, EventTimes, FencingToken, FunctionStore, IdOrder, LookupStore,
+        Ownership, PartitionStore, RetryOutcome,
     },
     versions::{GapRange, VersionGaps, VersionGuard},
     window::ReadWindow,

@@ -2,7 +2,7 @@
 //! one for each transaction. Connections open on demand, and close when they are idle.
 //!
 //! A borrower waits for three things, in this order: one of its topic's `consumer.workers` permits, its turn if the
-//! function has recently deadlocked, and a loan from the [`LoanQueue`].
+//! function has recently deadlocked in this topic, and a loan from the [`LoanQueue`].
 
 use std::{
     ops::{Deref, DerefMut},
@@ -14,6 +14,7 @@ use tokio::{
     sync::{Semaphore, SemaphorePermit},
     time::sleep,
 };
+use tokio_postgres::error::SqlState;
 use tracing::warn;
 
 use super::{
@@ -21,11 +22,14 @@ use super::{
     connection::StoreConnection,
     deadlocks::DeadlockTracker,
     lending::{LoanId, LoanQueue},
+    renewal::SessionRenewal,
     session::PreparedSession,
     topic_cache::TopicCache,
 };
 use crate::{
-    base::error::Failure, consume::consumer::Consumer, postgres::client::conninfo::ConnInfo,
+    base::error::Failure,
+    consume::consumer::Consumer,
+    postgres::client::{conninfo::ConnInfo, error::sqlstates},
 };
 
 /// An unused connection closes after this time.
@@ -40,17 +44,16 @@ pub fn pool_size(workers: usize) -> usize {
     (3 * workers).max(12)
 }
 
-/// Whether the server, the database or the role has no connection left. A failed login has only a text, because it
-/// combines the errors of all hosts.
+/// Whether the server, the database or the role has no connection left.
 pub(super) fn is_out_of_connections(failure: &Failure) -> bool {
-    matches!(failure, Failure::Passing(error) if error.to_string().contains("(53300)"))
+    matches!(failure, Failure::Passing(error) if sqlstates(error).contains(&SqlState::TOO_MANY_CONNECTIONS))
 }
 
 pub struct SharedPool {
     info: ConnInfo,
     size: usize,
-    deadlocks: Arc<DeadlockTracker>,
-    /// Has one permit.
+    renewal: Arc<SessionRenewal>,
+    /// Has one permit for all topics that have deadlocked, because they may have done so with each other.
     turn: Semaphore,
     state: Mutex<PoolState>,
 }
@@ -70,6 +73,7 @@ pub struct ConnectionPool {
     number: usize,
     topic: Arc<TopicCache>,
     workers: Semaphore,
+    deadlocks: Arc<DeadlockTracker>,
 }
 
 /// Returns to the pool when it is dropped. Within a transaction it is closed instead, which rolls back.
@@ -96,7 +100,7 @@ impl SharedPool {
             // sessions omit the settings that walpost pins on its other connections.
             info: info.calling_functions(),
             size,
-            deadlocks: Arc::default(),
+            renewal: Arc::default(),
             turn: Semaphore::new(1),
             state: Mutex::new(state),
         }
@@ -145,9 +149,15 @@ impl SharedPool {
         true
     }
 
+    fn may_lend_again(&self, session: &PreparedSession) -> bool {
+        session.is_alive() && !self.renewal.is_outdated(session.opened_at())
+    }
+
     fn take_idle(&self) -> Option<PreparedSession> {
         let mut state = self.state();
-        state.idle.retain(|(session, _)| session.is_alive());
+        state
+            .idle
+            .retain(|(session, _)| self.may_lend_again(session));
         state.idle.pop().map(|(session, _)| session)
     }
 
@@ -155,7 +165,8 @@ impl SharedPool {
         let mut state = self.state();
         // The loan of this session is still counted.
         let limit = state.loans.limit();
-        if session.is_alive() && state.loans.lent() <= limit && state.idle.len() < limit {
+        if self.may_lend_again(&session) && state.loans.lent() <= limit && state.idle.len() < limit
+        {
             state.idle.push((session, Instant::now()));
         }
     }
@@ -167,6 +178,7 @@ impl ConnectionPool {
             shared: shared.clone(),
             number: shared.state().loans.add_topic(),
             workers: Semaphore::new(consumer.workers),
+            deadlocks: Arc::default(),
             topic: Arc::new(TopicCache::new(consumer)),
         }
     }
@@ -181,7 +193,7 @@ impl ConnectionPool {
         // After a deadlock, each transaction takes an advisory lock, so that all processes take turns. A wait for
         // that lock counts towards `statement_timeout`, so the workers of this process wait here instead.
         let mut turn = None;
-        if self.shared.deadlocks.is_recent() {
+        if self.deadlocks.is_recent() {
             turn = self.shared.turn.acquire().await.ok();
         }
         let mut connection = self.borrow_to_read().await?;
@@ -207,7 +219,11 @@ impl ConnectionPool {
             }
             let client = PipelinedClient::new(opened?, self.topic.clone());
             return Ok(PooledConnection {
-                connection: Some(StoreConnection::new(client, pool.deadlocks.clone())),
+                connection: Some(StoreConnection::new(
+                    client,
+                    self.deadlocks.clone(),
+                    pool.renewal.clone(),
+                )),
                 loan,
                 permits: [None, None],
             });
