@@ -152,8 +152,6 @@ impl Headers {
             let object = json.trim_ascii_start().first() == Some(&b'{');
             let text = if object {
                 format!("headers is not valid JSON at byte {}", error.column())
-            } else if json.trim_ascii() == b"[]" {
-                "headers is not a JSON object but an empty list: write NULL for none".to_owned()
             } else {
                 "headers is not a JSON object".to_owned()
             };
@@ -237,16 +235,16 @@ impl<'de, F: Fn(&[u8]) -> bool> Visitor<'de> for Entries<'_, F> {
     }
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut list: A) -> Result<u64, A::Error> {
-        let mut dropped = None;
+        let mut dropped = 0;
         while let Some(element) = list.next_element::<&RawValue>()? {
             // The derived parser would also take a list of two elements.
             let object = Some(element.get()).filter(|text| text.starts_with('{'));
             let pair = serde_json::from_str(object.unwrap_or_default());
             let Pair { key, value } = pair.map_err(A::Error::custom)?;
             let name = Append(self.0).string::<A::Error>(key)?;
-            *dropped.get_or_insert(0) += self.add::<A::Error>(name, value)?;
+            dropped += self.add::<A::Error>(name, value)?;
         }
-        dropped.ok_or_else(|| A::Error::custom("the list is empty"))
+        Ok(dropped)
     }
 }
 
@@ -302,7 +300,7 @@ mod tests {
         let expected = r#"[("z", Some("é")), ("z", Some("1")), ("a", None)] 1"#;
         assert_eq!(spread(list).as_deref(), Some(expected));
         for other in [
-            "[]",
+            "[] x",
             "[1]",
             r#"[["a", "b"]]"#,
             r#"[{"key": "a"}]"#,
@@ -421,8 +419,8 @@ mod tests {
     }
 
     #[test]
-    fn a_blank_text_or_null_has_no_entries() {
-        for json in ["", " \n", "null"] {
+    fn a_blank_text_null_or_an_empty_list_has_no_entries() {
+        for json in ["", " \n", "null", "[]", " [ ] "] {
             assert_eq!(spread(json), Ok((Vec::new(), 0)));
         }
     }

@@ -236,7 +236,7 @@ fn rows_of_open_dead_letters_and_from_before_the_slot_stay() {
     let walpost = cleaning(&scene);
     scene.insert("a", 3);
     // No record can be made of it, and what follows waits behind it.
-    scene.sql.run("INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, headers) VALUES ('order', 'bad', 'made', '{}', '[]')");
+    scene.sql.run("INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, headers) VALUES ('order', 'bad', 'made', '{}', '[1]')");
     scene.insert("bad", 2);
     publish(&scene, &walpost);
     let done = clean(&walpost);

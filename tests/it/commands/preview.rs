@@ -116,7 +116,7 @@ fn poison_is_shown_as_poison_and_the_rest_as_it_is() {
     let scene = Scene::new();
     let mut walpost = scene.ready(1);
     walpost.set("outbox.messages", true);
-    let bad = scene.insert_row(&[("headers", "'[]'"), ("aggregate_id", "'k'")]);
+    let bad = scene.insert_row(&[("headers", "'[1]'"), ("aggregate_id", "'k'")]);
     let nowhere = scene.insert_row(&[("aggregate_type", "'no topic'")]);
     let large = scene.insert_row(&[("payload", "jsonb_build_object('x', repeat('y', 1100000))")]);
     let good = scene.insert("a", 1);

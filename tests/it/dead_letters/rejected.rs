@@ -250,7 +250,7 @@ fn without_a_standby_the_slot_passes_a_row_before_the_stream_reaches_its_letter(
     let scene = Scene::new();
     let walpost = scene.ready(1);
     scene.observe();
-    let bad = scene.insert_row(&[("headers", "'[]'")]);
+    let bad = scene.insert_row(&[("headers", "'[1]'")]);
     // The slot cannot pass this one, and the letter is committed after it.
     late(&scene, "s");
     scene.insert("a", 1);

@@ -274,7 +274,7 @@ fn a_lost_session_waits_behind_its_successor(poison: bool) {
     let lock = Sql::new(scene.server.superuser(&scene.tag));
     lock.run("BEGIN; LOCK TABLE walpost.dead_letter");
     if poison {
-        scene.insert_row(&[("headers", "'[]'")]);
+        scene.insert_row(&[("headers", "'[1]'")]);
         until("it waits for its letter", 60, || {
             (walpost.metric("walpost_in_flight_rows", "")? == 1.0).then_some(())
         });
@@ -300,7 +300,7 @@ fn a_lost_session_waits_behind_its_successor(poison: bool) {
     });
     scene
         .sql
-        .run("DELETE FROM public.outbox WHERE headers = '[]'");
+        .run("DELETE FROM public.outbox WHERE headers = '[1]'");
     scene.judge(6);
     until("one publishes and one waits", 60, || {
         first.assert_alive();
@@ -333,7 +333,7 @@ fn a_publisher_that_is_superseded_while_its_session_lives_ends_as_fenced() {
         let mut act =
             "BEGIN; UPDATE walpost.slot SET epoch = epoch + 1; COMMIT; BEGIN; ".to_owned();
         if poison {
-            act += &format!("{}; ", scene.row(&[("headers", "'[]'")]));
+            act += &format!("{}; ", scene.row(&[("headers", "'[1]'")]));
         }
         let row = scene.row(&[("aggregate_id", "'b'")]);
         scene.sql.run(&format!("{act}{row}; COMMIT"));

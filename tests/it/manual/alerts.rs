@@ -195,7 +195,7 @@ fn a_dead_letter_without_key_and_retry_has_an_age_until_it_is_closed() {
     let mut walpost = scene.ready(1);
     walpost.set("dead_letters.retry_after", Vec::<String>::new());
     let _run = scene.started(&walpost);
-    let fail = || scene.insert_row(&[("aggregate_id", "NULL"), ("headers", "'[]'")]);
+    let fail = || scene.insert_row(&[("aggregate_id", "NULL"), ("headers", "'[1]'")]);
     let age = || walpost.metric("walpost_oldest_dead_letter_seconds", "");
     until("the age is 0", 60, || age().filter(|age| *age == 0.0));
     fail();

@@ -289,7 +289,7 @@ fn rows_that_waited_behind_a_letter_go_to_the_partition_that_their_column_gives(
     ));
     walpost.init();
     let _run = scene.started(&walpost);
-    scene.insert_row(&[("aggregate_id", "'k'"), ("part", "3"), ("headers", "'[]'")]);
+    scene.insert_row(&[("aggregate_id", "'k'"), ("part", "3"), ("headers", "'[1]'")]);
     for part in ["0", "1", "2"] {
         scene.insert_row(&[("aggregate_id", "'k'"), ("part", part)]);
     }
@@ -385,7 +385,7 @@ fn each_table_has_its_own_policy_for_poison() {
     );
     walpost.init();
     let _run = scene.started(&walpost);
-    scene.insert_row(&[("headers", "'[]'")]);
+    scene.insert_row(&[("headers", "'[1]'")]);
     scene.insert("k", 1);
     for kind in ["no number", "0"] {
         scene.sql.run(&format!(

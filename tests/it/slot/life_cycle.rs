@@ -168,7 +168,7 @@ fn open_letters_outlive_uninstall_and_come_before_what_a_new_slot_brings() {
     let mut walpost = scene.ready(1);
     let mut run = scene.started(&walpost);
     // No record can be made of the first one; the others wait behind it.
-    let bad = scene.insert_row(&[("headers", "'[]'")]);
+    let bad = scene.insert_row(&[("headers", "'[1]'")]);
     let mut ids = scene.insert("k", 2);
     scene.wait_confirmed(60);
     walpost

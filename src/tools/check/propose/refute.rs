@@ -51,7 +51,7 @@ impl Refuted {
                 let why = match role {
                     Role::AggregateVersion => "it does not rise within each key",
                     Role::Headers => {
-                        "some values are an empty list, or neither an object nor a list with `key` and `value`"
+                        "some values are neither an object nor a list with `key` and `value`"
                     }
                     _ => "some values do not convert",
                 };

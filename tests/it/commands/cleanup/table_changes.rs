@@ -89,7 +89,7 @@ fn the_manuals_rights_suffice_and_its_delete_calls_no_function_for_each_row() {
     let scene = Scene::new();
     let walpost = cleaning(&scene);
     scene.insert("a", 3);
-    scene.insert_row(&[("headers", "'[]'")]);
+    scene.insert_row(&[("headers", "'[1]'")]);
     publish(&scene, &walpost);
     let delete = from_manual("DELETE FROM");
     let plan = scene.sql.column(&format!("EXPLAIN {delete}")).join("\n");
@@ -134,7 +134,7 @@ fn coverage_dead_letters_and_a_backfill_follow_a_renamed_table() {
     scene.insert("before", 1);
     let mut walpost = cleaning(&scene);
     scene.insert("a", 3);
-    scene.insert_row(&[("aggregate_id", "'bad'"), ("headers", "'[]'")]);
+    scene.insert_row(&[("aggregate_id", "'bad'"), ("headers", "'[1]'")]);
     publish(&scene, &walpost);
     scene.sql.run("ALTER TABLE outbox RENAME TO events");
     walpost.tables(&["public.events"]);
