@@ -69,6 +69,7 @@ struct Producer<'k> {
     files: Section,
     token: Section,
     brokers: String,
+    has_codec: bool,
 }
 
 /// `brokers_create`: a row can name a new topic, and only the broker would create it.
@@ -93,10 +94,18 @@ pub fn translate(keys: &mut Keys, brokers_create: bool) -> [Section; 4] {
         files: Section::new("[kafka.property_files]"),
         token: Section::new("[kafka.token]"),
         brokers: String::new(),
+        has_codec: false,
     };
     let kafka = producer.brokers();
     for (property, key) in producer.given.clone() {
         producer.property(&property, &key);
+    }
+    if !producer.has_codec {
+        // walpost's own default is lz4, which the topic's consumers may be unable to read.
+        let source = "the default of Kafka Connect's producer";
+        producer
+            .properties
+            .string("compression.type", "none", source);
     }
     if brokers_create {
         producer.let_brokers_create();
@@ -227,6 +236,7 @@ impl Producer<'_> {
     }
 
     fn write(&mut self, ours: &str, value: &str, key: &str) {
+        self.has_codec |= ours == "compression.type";
         self.properties.string(ours, value, &self.keys.source(key));
         self.keys
             .mapped(key, &format!("`{ours}` of [kafka.properties]"));

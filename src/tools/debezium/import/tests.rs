@@ -124,6 +124,7 @@ fn a_connector_becomes_a_file_that_names_its_sources() {
     event_type = false                              # the router never reads this column
 
     [kafka.properties]
+    "compression.type" = "none"                     # the default of Kafka Connect's producer
     "allow.auto.create.topics" = "true"             # as in Kafka Connect: a row may name a new topic
     "#);
     assert!(
@@ -132,6 +133,20 @@ fn a_connector_becomes_a_file_that_names_its_sources() {
             .ends_with("`walpost init --from-slot orders`\n")
     );
     assert_eq!(import.count(Level::Fail), 0);
+}
+
+#[test]
+fn the_codec_is_the_connectors_or_the_workers_or_none() {
+    let gzip = Some("bootstrap.servers=k:1\nproducer.compression.type=gzip");
+    for (connector, worker, codec) in [
+        ("", None, "none"),
+        ("", gzip, "gzip"),
+        ("producer.override.compression.type=snappy", gzip, "snappy"),
+        ("producer.override.compression.type=${CODEC}", None, "none"),
+    ] {
+        let config = import(&properties(connector), worker).toml();
+        assert_eq!(config["kafka"]["properties"]["compression.type"], codec);
+    }
 }
 
 #[test]
@@ -666,6 +681,7 @@ fn the_producers_properties_become_librdkafkas() {
     let expected = json!({
         "brokers": "a:1,b:2",
         "properties": {
+            "compression.type": "none",
             "linger.ms": "20",
             "message.max.bytes": "2000000",
             "security.protocol": "SASL_SSL",
@@ -700,7 +716,10 @@ fn the_default_rules_for_new_topics_are_kept() {
         topic.creation.big.partitions=60";
     let found = with(rules);
     let expected = json!({"replicas": 3, "limit": 100, "config": {"cleanup.policy": "compact"}});
-    assert_eq!(found.toml()["kafka"], json!({"create_topics": expected}));
+    assert_eq!(
+        found.toml()["kafka"],
+        json!({"create_topics": expected, "properties": {"compression.type": "none"}})
+    );
     found.assert_says("topic.creation.big.partitions", Level::Warn, "no groups");
     let worker = "bootstrap.servers=a:1\ntopic.creation.enable=false";
     let off = import(&properties(rules), Some(worker));
