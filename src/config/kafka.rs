@@ -63,16 +63,23 @@ pub fn quiet_settings(kafka: &Kafka) -> Result<Vec<(String, String)>, Stop> {
     refuse(kafka).map_err(|problem| stop!(Exit::Usage, "{problem}"))?;
     let all = Properties::of(kafka);
     let mut settings = client_settings(kafka, &all)?;
-    // Event Hubs refuses lz4 in every tier.
-    let compression = if brokers::is_event_hubs(&kafka.brokers) {
-        "none"
-    } else {
-        "lz4"
-    };
-    if all.get("compression.type").is_none() {
-        settings.push(("compression.type".into(), compression.into()));
+    if let Some(codec) = default_codec(kafka) {
+        settings.push(("compression.type".into(), codec.into()));
     }
     Ok(settings)
+}
+
+/// Returns the codec that walpost chooses, or `None` if the user has set one.
+pub fn default_codec(kafka: &Kafka) -> Option<&'static str> {
+    let mut names = kafka.properties.keys().chain(kafka.property_files.keys());
+    if names.any(|name| canonical(name) == "compression.type") {
+        None
+    } else if brokers::is_event_hubs(&kafka.brokers) {
+        // Event Hubs refuses lz4 in every tier.
+        Some("none")
+    } else {
+        Some("lz4")
+    }
 }
 
 /// The same for a consumer.

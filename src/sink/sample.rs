@@ -1,6 +1,6 @@
 //! What `walpost check` has learned from the outbox tables, for a sink's own checks.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use crate::core::record::{
     mapper::Record,
@@ -13,6 +13,9 @@ pub const MAX_BYTES: usize = 4096;
 
 /// This many topics are asked for; names made of columns may be without number.
 const MOST_TOPICS: usize = 100;
+
+/// The names of headers that are kept for each topic and table. Each row may have names of its own.
+const MOST_HEADERS: usize = 10_000;
 
 /// The topics that records go to, and what the sampled rows require of them.
 #[derive(Debug, Default)]
@@ -30,6 +33,8 @@ pub struct Sample {
     receipts: Option<Receipts>,
     /// A failure's fix replaces the configured route, so advice on that route would mislead.
     is_route_proposed: bool,
+    /// No publisher has used the slot yet, so the topics' records are another producer's.
+    precedes_first_run: bool,
 }
 
 /// What exactly-once delivery uses in Kafka.
@@ -57,6 +62,14 @@ impl Sample {
 
     pub fn set_route_proposed(&mut self) {
         self.is_route_proposed = true;
+    }
+
+    pub fn precedes_first_run(&self) -> bool {
+        self.precedes_first_run
+    }
+
+    pub fn set_precedes_first_run(&mut self) {
+        self.precedes_first_run = true;
     }
 
     pub fn topics(&self) -> &BTreeMap<String, Use> {
@@ -102,6 +115,13 @@ impl Sample {
             seen.partition = Some((partition, event));
         }
         let expected = self.expected_mut(record.topic, mapping);
+        let names = expected.headers.entry(mapping.table.to_string());
+        let names = names.or_default().get_or_insert_default();
+        for (name, _) in record.headers.iter() {
+            if name.len() <= MAX_BYTES && names.len() < MOST_HEADERS {
+                names.insert(String::from_utf8_lossy(name).into());
+            }
+        }
         if event_id.len().max(record.key.map_or(0, <[u8]>::len)) <= MAX_BYTES {
             let (key, partition) = (record.key.map(<[u8]>::to_vec), record.partition);
             expected
@@ -176,7 +196,12 @@ impl Sample {
 
     fn expected_mut(&mut self, topic: &str, mapping: &Mapping) -> &mut Expected {
         let entry = self.expected.entry(topic.to_owned());
-        entry.or_insert_with(|| Expected::new(mapping))
+        let expected = entry.or_insert_with(|| Expected::new(mapping));
+        expected
+            .headers
+            .entry(mapping.table.to_string())
+            .or_default();
+        expected
     }
 
     fn topic(&mut self, name: &str) -> Option<&mut Use> {
@@ -226,6 +251,8 @@ pub struct Expected {
     /// The sampled rows, by event id. One row without an id is kept under the empty one, as an
     /// example of a key.
     pub rows: HashMap<Vec<u8>, Row>,
+    /// By table, the names of its sampled rows' headers. `None`: no sampled row of it goes to this topic.
+    pub headers: BTreeMap<String, Option<BTreeSet<String>>>,
 }
 
 #[derive(Debug)]
@@ -244,6 +271,7 @@ impl Expected {
             chooses_partition: mapping.chooses_partition(),
             id_headers: id_headers.map(|one| one.name().to_owned()).collect(),
             rows: HashMap::new(),
+            headers: BTreeMap::new(),
         }
     }
 }

@@ -40,6 +40,7 @@ use crate::{
     },
     config::{Config, Guarantee, mappings},
     consume,
+    core::wal::position::Lsn,
     observe::remote,
     os::env::{Env, Setting},
     postgres::{
@@ -135,6 +136,9 @@ async fn publisher(
     if let Some(client) = &client {
         facts = slot::check(client, config, info, &names, findings).await;
         if let Some(facts) = &facts {
+            if findings.then() != Then::Nothing && !facts.state.has_confirmed(Lsn::ZERO) {
+                sample.set_precedes_first_run();
+            }
             waiting(config, &names, facts, sample).await;
             dead_letters::check(client, &names.slot, facts, sample, findings).await;
             shards::check(client, config, (&names, facts), findings).await;

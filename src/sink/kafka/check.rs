@@ -1,5 +1,6 @@
 //! Kafka's part of `walpost check`: the brokers, and the topics that records go to.
 
+mod headers;
 mod keys;
 mod new_copies;
 mod new_topics;
@@ -24,7 +25,7 @@ use crate::{
     },
     config::{
         Config,
-        kafka::{PARTITIONER, quiet_settings, read_property_files, uses_oidc},
+        kafka::{PARTITIONER, default_codec, quiet_settings, read_property_files, uses_oidc},
     },
     core::sink::kafka::{TopicState, partitioner::Partitioner},
     kafka::{
@@ -54,6 +55,7 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         topics.entry(letters.clone()).or_default();
     }
     mechanism(config, findings);
+    advise_codec(config, findings);
     let settings = match settings(config) {
         Ok(settings) => settings,
         Err(error) => {
@@ -224,7 +226,7 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         }
     }
     receipts::check(config, sample, factory, findings).await;
-    compare_keys(config, sample, &queried, &tools, findings).await;
+    compare_records(config, sample, &queried, &tools, findings).await;
 }
 
 fn precedes_init(findings: &Findings) -> bool {
@@ -234,8 +236,18 @@ fn precedes_init(findings: &Findings) -> bool {
     )
 }
 
+/// Only a new setup gets this advice, because the events of an existing one may fit their topics only when compressed.
+fn advise_codec(config: &Config, findings: &mut Findings) {
+    if precedes_init(findings) && default_codec(&config.kafka) == Some("lz4") {
+        let message = "kafka.properties: without compression.type walpost writes lz4, which KafkaJS, NestJS, kafka-python and aiokafka \
+            cannot read without another package";
+        let fix = "set `\"compression.type\" = \"none\"` in `[kafka.properties]`, or \"lz4\" if all consumers read it; see `walpost docs clients`";
+        findings.warn("kafka.compression", "kafka.properties", message, fix);
+    }
+}
+
 /// Compares the newest records of the topics with what walpost would send.
-async fn compare_keys(
+async fn compare_records(
     config: &Config,
     sample: &Sample,
     queried: &Queried,
@@ -260,7 +272,7 @@ async fn compare_keys(
     if precedes_init(findings) {
         for topic in &newest.denied {
             let message = format!(
-                "topic {topic}: this login may not read it, so its keys and partitions were not compared with walpost's"
+                "topic {topic}: this login may not read it, so its keys, partitions and headers were not compared with walpost's"
             );
             let fix = Fix::steps(FixId::AllowReading)
                 .command(tools.allow_reading(topic))
@@ -277,9 +289,13 @@ async fn compare_keys(
                 partitions,
                 records,
                 expected,
+                precedes_first_run: sample.precedes_first_run(),
             };
             compared.judge(partitioner, findings);
         }
+    }
+    if sample.precedes_first_run() {
+        headers::check(config, sample, &newest, findings);
     }
 }
 

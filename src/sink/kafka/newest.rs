@@ -33,7 +33,9 @@ pub struct Sampled {
     pub offset: i64,
     pub timestamp: i64,
     pub key: Option<Vec<u8>>,
+    /// Without null headers. A value that is too long to keep is empty.
     pub headers: Vec<(String, Vec<u8>)>,
+    pub is_tombstone: bool,
 }
 
 #[derive(Default)]
@@ -120,7 +122,8 @@ fn sampled(message: &Record<'_>) -> Option<Sampled> {
         return None;
     }
     let headers = message.headers().filter_map(|(name, value)| {
-        let value = value.filter(|value| value.len() <= MAX_BYTES)?;
+        let value = value?;
+        let value = if value.len() <= MAX_BYTES { value } else { &[] };
         Some((String::from_utf8_lossy(name).into(), value.to_vec()))
     });
     Some(Sampled {
@@ -129,5 +132,6 @@ fn sampled(message: &Record<'_>) -> Option<Sampled> {
         timestamp: message.timestamp(),
         key: message.key().map(<[u8]>::to_vec),
         headers: headers.collect(),
+        is_tombstone: message.value().is_none(),
     })
 }

@@ -273,6 +273,7 @@ fn a_table_of_its_own_shape_needs_only_what_check_prints() {
         ("slot.initialised", "warn"),
         ("table.rights", "warn"),
         ("table.columns", "fail"),
+        ("kafka.compression", "warn"),
         ("kafka.topics", "warn"),
     ]);
     assert_eq!(wrong(&found), expected);
@@ -283,6 +284,7 @@ fn a_table_of_its_own_shape_needs_only_what_check_prints() {
         .split_once('\n')
         .expect("a block");
     walpost.outbox(format!("{block}\n"));
+    walpost.set("kafka.properties.compression.type", "none");
     let found = check(&walpost, 3);
     let expected = told(&[
         ("slot.initialised", "warn"),
@@ -364,7 +366,7 @@ fn what_is_wrong_with_the_table_is_named_with_what_mends_it() {
     let bad = scene.insert_row(&[("aggregate_type", "'no topic'")]);
     finds(&walpost, "table.rows", "fail", &bad, "`topic`");
     sql.run(&format!("DELETE FROM outbox WHERE event_id = '{bad}'"));
-    let bad = scene.insert_row(&[("headers", "'[]'")]);
+    let bad = scene.insert_row(&[("headers", "'[1]'")]);
     finds(&walpost, "table.rows", "warn", &bad, "dead letter");
     sql.run(&format!("DELETE FROM outbox WHERE event_id = '{bad}'"));
 

@@ -3,6 +3,8 @@
 //!
 //! Keys are the application's data, so messages describe them and never show them.
 
+use std::collections::HashSet;
+
 use serde_json::Value;
 
 use crate::{
@@ -22,6 +24,10 @@ const PARTITIONERS: [(&str, &str); 3] = [
     ("consistent_random", "librdkafka"),
     ("fnv1a_random", "Sarama"),
 ];
+
+/// The fix for keys that move for no known reason.
+const CATCH_UP: &str = "if the topic's publisher has another key or a partition column, set `key` or `additional` in the `[[outbox]]`. \
+    Otherwise stop that publisher, let all consumers catch up, and only then start walpost; see `walpost docs move`";
 
 /// Headers in which publishers send an event's id, in lower case and without punctuation.
 const ID_HEADERS: [&str; 5] = ["id", "ceid", "eventid", "messageid", "capmsgid"];
@@ -114,6 +120,8 @@ pub struct Compared<'a> {
     pub partitions: usize,
     pub records: &'a [Sampled],
     pub expected: &'a Expected,
+    /// Only then are moved keys counted. Later, added partitions would cause false warnings.
+    pub precedes_first_run: bool,
 }
 
 impl Compared<'_> {
@@ -134,20 +142,56 @@ impl Compared<'_> {
             None if row.is_none() && self.expected.chooses_partition => None,
             None => self.partitioner(partitioner),
         };
-        if row.is_some() && key.is_none() && partition.is_none() {
+        // Without its row, a key in the wrong encoding seems to stay, so the count waits until the keys agree.
+        let moved = self.moved_keys(partitioner).filter(|_| key.is_none());
+        if let (Some(moved), None) = (&moved, &partition) {
+            let message = format!(
+                "topic {topic}: {moved} would change their partitions, and their events lose their order"
+            );
+            findings.warn(ID, topic, message, CATCH_UP);
+        } else if row.is_some() && key.is_none() && partition.is_none() {
             let message = format!(
                 "topic {topic}: walpost would keep the key and the partition of its newest record"
             );
             findings.pass(ID, topic, message);
         }
+        let keys = moved.as_deref().unwrap_or("Keys");
         for (what, fix) in [key, partition].into_iter().flatten() {
             let message = format!(
-                "topic {topic}: its newest record (partition {}, offset {}) {what}. Keys would change their partitions, and their events \
+                "topic {topic}: its newest record (partition {}, offset {}) {what}. {keys} would change their partitions, and their events \
                  lose their order",
                 newest.partition, newest.offset
             );
             findings.warn(ID, topic, message, &fix);
         }
+    }
+
+    /// Returns words such as "3 of 20 sampled keys", if any key has a record in another partition than walpost would choose.
+    fn moved_keys(&self, ours: Partitioner) -> Option<String> {
+        if !self.precedes_first_run || self.partitions == 1 {
+            return None;
+        }
+        let mut all = HashSet::new();
+        let mut moved = HashSet::new();
+        for record in self.records {
+            let Some(key) = record.key.as_deref().filter(|key| !key.is_empty()) else {
+                continue;
+            };
+            let partition = match row_of(self.expected, record) {
+                Some(Row {
+                    partition: Some(chosen),
+                    ..
+                }) => usize::try_from(*chosen).ok(),
+                Some(row) => ours.partition(row.key.as_deref(), self.partitions),
+                None if self.expected.chooses_partition => continue,
+                None => ours.partition(self.expected.encoding.and(Some(key)), self.partitions),
+            };
+            all.insert(key);
+            if partition != usize::try_from(record.partition).ok() {
+                moved.insert(key);
+            }
+        }
+        (!moved.is_empty()).then(|| format!("{} of {} sampled keys", moved.len(), all.len()))
     }
 
     /// Judges the records' own keys, so that a wrong partitioner is found even beside a wrong key.
@@ -175,6 +219,10 @@ impl Compared<'_> {
                     "set `partitioner = \"{name}\"` in `[kafka.properties]`, unless partitions were added since"
                 ),
             ));
+        }
+        if self.precedes_first_run {
+            // No partitioner would help, and `moved_keys` reports these records.
+            return None;
         }
         // Older records may be from before partitions were added.
         let newest = self.records.first().filter(has_key)?;
@@ -231,6 +279,7 @@ mod tests {
             partitions: PARTITIONS,
             records,
             expected,
+            precedes_first_run: false,
         };
         compared.judge(Partitioner::named(JAVA), &mut findings);
         let warnings = findings
@@ -297,6 +346,43 @@ mod tests {
         assert_eq!(fixes(&records, &expected), [""; 0], "partitions were added");
         records[0].partition += 1;
         assert_eq!(fixes(&records, &expected), ["partitioner"]);
+    }
+
+    #[test]
+    fn before_the_first_run_each_moved_key_is_counted_once() {
+        let found = |records: &[Sampled], expected: &Expected| {
+            let mut findings = Findings::default();
+            let compared = Compared {
+                topic: "t",
+                partitions: PARTITIONS,
+                records,
+                expected,
+                precedes_first_run: true,
+            };
+            compared.judge(Partitioner::named(JAVA), &mut findings);
+            format!("{:?}", findings.found())
+        };
+        let written = |name| Vec::from_iter((0..20).map(|n| record(&format!("k{}", n % 10), name)));
+        let keyed = expected(Encoding::Text, &[]);
+        let mut records = written(JAVA);
+        assert_eq!(found(&records, &keyed), "[]");
+        assert!(
+            found(&records, &Expected::default()).contains("10 of 10"),
+            "walpost has no key"
+        );
+        for (index, count) in [(9, "1 of 10"), (19, "1 of 10"), (0, "2 of 10")] {
+            records[index].partition += 1;
+            let found = found(&records, &keyed);
+            assert!(
+                found.contains(count) && found.contains("catch up"),
+                "{found}"
+            );
+        }
+        let found = found(&written("fnv1a_random"), &keyed);
+        assert!(
+            found.contains("of 10 sampled") && found.contains("fnv1a_random"),
+            "{found}"
+        );
     }
 
     #[test]

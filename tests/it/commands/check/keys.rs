@@ -1,5 +1,11 @@
 //! `check` compares the records that another publisher left in a topic with walpost's.
 
+use std::time::Duration;
+
+use rdkafka::{
+    message::{Header, OwnedHeaders},
+    producer::FutureRecord,
+};
 use walpost::core::sink::kafka::partitioner::Partitioner;
 
 use super::{check, finds, message};
@@ -69,4 +75,44 @@ fn a_login_that_may_not_read_is_told_nothing_about_keys() {
             .into_iter()
             .find(|one| one["id"] == "kafka.keys")
     });
+}
+
+#[test]
+fn moved_keys_and_lacking_headers_are_reported_until_the_first_run() {
+    let scene = Scene::new();
+    let walpost = scene.ready(2);
+    let topic = scene.topic("order");
+    let relay = producer(&scene);
+    let ours = Partitioner::named("murmur2_random").partition(Some(b"k"), 2);
+    let ours = ours.expect("a partition") as i32;
+    let now = jiff::Timestamp::now().as_millisecond();
+    for (partition, time) in [(1 - ours, now - 1), (ours, now)] {
+        let header = |key| Header {
+            key,
+            value: Some("v"),
+        };
+        let headers = OwnedHeaders::new()
+            .insert(header("__TypeId__"))
+            .insert(header("tenant"));
+        let record = FutureRecord::to(&topic)
+            .key("k")
+            .payload("{}")
+            .headers(headers);
+        let sent = relay.send(
+            record.partition(partition).timestamp(time),
+            Duration::from_secs(60),
+        );
+        block_on(sent).expect("an acknowledgement");
+    }
+    scene.insert_row(&[("aggregate_id", "'k'"), ("headers", r#"'{"tenant": "a"}'"#)]);
+    let found = until("both warnings", 60, || {
+        Some(check(&walpost, 0)).filter(|found| super::wrong(found).len() == 2)
+    });
+    assert!(message(&found, "kafka.keys", &topic).contains("1 of 1 sampled keys"));
+    assert!(message(&found, "kafka.headers", &topic).contains("have header __TypeId__,"));
+
+    let mut run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    run.stop(0);
+    assert_eq!(super::wrong(&check(&walpost, 0)), []);
 }
