@@ -72,6 +72,7 @@ pages! {
         Configuration "configuration",
         Connections "connections",
         Records "records",
+        Clients "clients",
         SchemaTypes "schema-types",
         Http "http",
         Metrics "metrics",

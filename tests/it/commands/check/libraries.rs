@@ -51,7 +51,7 @@ const LIBRARIES: [Library; 11] = [
             "(gen_random_uuid(), 'a.Mailer.on(a.T)', 'T', 'PAYLOAD', now(), NULL)"],
         constant_topic: Some("events"),
         key: "secret",
-        headers: &[("event_id", UUID), ("event_type", "T")],
+        headers: &[("event_id", UUID), ("event_type", "T"), ("__TypeId__", "T")],
     },
     Library {
         name: "Eventuate Tram",
