@@ -1,6 +1,7 @@
 //! A mapping for a table that the configuration doesn't fit: a library's recipe, or a guess from its
 //! columns. Also the table that was meant by a name that doesn't exist.
 
+mod content_type;
 mod example;
 mod guess;
 mod library;
@@ -37,7 +38,8 @@ use crate::{
 const GUESSED: &str = "  # guessed";
 
 /// Names of JSON fields that hold a record's key, the surest first, as `plain` writes them.
-const KEY_FIELDS: [&str; 6] = [
+const KEY_FIELDS: [&str; 7] = [
+    "kafkamessagekey",
     "partitionkey",
     "messagekey",
     "aggregateid",
@@ -115,6 +117,9 @@ pub async fn propose(
     let route = RouteProposal::new(config, outbox, &table, &mapping.additional);
     if let Some(route) = &route {
         block = route.amend(&block);
+        if may_read {
+            block = content_type::amend(info, outbox, &table, block).await;
+        }
     }
     // The user's columns for an envelope need the user's `format`, which is not in the block.
     let mapping = Arc::new(table.mapping(&block).unwrap_or(mapping));

@@ -727,6 +727,19 @@ mod tests {
     }
 
     #[test]
+    fn springs_header_gives_the_key() {
+        let row = [("headers", r#"{"kafka_messageKey": "7"}"#)];
+        let text = proposed_for(
+            "table = 'e'",
+            &table_of("headers text, payload bytea", &row),
+        );
+        assert!(
+            text.contains("\nkey = \"headers->kafka_messageKey\""),
+            "{text}"
+        );
+    }
+
+    #[test]
     fn no_arbitrary_id_becomes_the_key() {
         let columns = "n int serial unique, tenant_id text, kind text, payload jsonb";
         let text = proposed("table = \"public.events\"", columns);

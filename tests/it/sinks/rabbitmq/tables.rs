@@ -137,3 +137,23 @@ fn caps_events_reach_its_exchange_and_a_string_gets_a_warning() {
         Some("5")
     );
 }
+
+#[test]
+fn json_in_a_text_column_gets_its_content_type_unless_a_row_contradicts() {
+    let columns = "id bigserial PRIMARY KEY, exchange text DEFAULT 'shop', routing_key text DEFAULT 'placed', payload text, headers jsonb";
+    let scene = application(columns, "shop", "placed");
+    let insert = |rows: &str| format!("INSERT INTO sent (payload, headers) VALUES {rows}");
+    for other in ["('plain', NULL)", r#"('{}', '{"content-type": "a/b"}')"#] {
+        scene.sql.run(&insert(&format!("('{{}}', NULL), {other}")));
+        let mut walpost = scene.walpost();
+        walpost.outbox("[[outbox]]\ntable = 'public.sent'\n");
+        let found = paste(&mut walpost, "table.columns", "");
+        assert!(!found.contains("application/json"), "{found}");
+        scene.sql.run("TRUNCATE sent");
+    }
+    scene.sql.run(&insert("('{}', NULL), (NULL, NULL)"));
+    publish(&scene, &proposed(&scene), &insert("('{}', '[]')"));
+    scene.vhost().wait(QUEUE, 1, 60);
+    let properties = &scene.vhost().messages(QUEUE)[0].properties;
+    assert_eq!(text(properties.content_type()), Some("application/json"));
+}
