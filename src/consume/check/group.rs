@@ -10,11 +10,11 @@ use crate::{
         finding::Findings,
         fix::{Fix, FixId},
     },
-    config::Config,
+    config::{Config, consumer::From},
     consume::{
         consumer::Consumer,
         core::start::TopicFacts,
-        source::kafka::{KAFKA_TIMEOUT, group_offsets},
+        source::kafka::{KAFKA_TIMEOUT, group_offsets, startup::former_group},
         store::positions::{self, PartitionOffsets},
     },
     kafka::{Tools, may_join},
@@ -32,11 +32,11 @@ pub async fn check(
     let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
     // The consumer's name is also that of its group.
     let group = name.clone();
-    let topic = consumer.topic.clone();
+    let topic_name = consumer.topic.clone();
     // `None`: access is denied. Otherwise the offsets, and whether the brokers confirmed the right to join.
     let asked = ask_kafka(config, consumer, move |kafka| -> KafkaResult<_> {
         // This reads the group's committed offsets without joining it.
-        match group_offsets::from_outside(kafka, &topic, &partitions) {
+        match group_offsets::from_outside(kafka, &topic_name, &partitions) {
             Err(error) if group_offsets::is_denied(&error) => Ok(None),
             Err(error) => Err(error),
             // Reading the offsets needs only the right Describe, so the right to join is tested separately.
@@ -61,7 +61,7 @@ pub async fn check(
                 findings.warn(id, name, message, &format!("if they use ACLs: `{allow}`"));
             }
             if let Some(client) = client {
-                check_offsets(name, &offsets, client, findings).await;
+                check_offsets(consumer, topic, &offsets, client, findings).await;
             }
         }
         Ok(None) => {
@@ -87,12 +87,27 @@ pub async fn check(
 /// Warns if the group's offsets are beyond the stored positions. walpost commits an offset only after it has stored
 /// that position, so another reader has committed them, or the database was restored.
 async fn check_offsets(
-    name: &str,
+    consumer: &Consumer,
+    topic: &TopicFacts,
     group: &PartitionOffsets,
     client: &Client,
     findings: &mut Findings,
 ) {
     let id = "consumer.name";
+    let name = &consumer.name;
+    if consumer.from == From::Earliest
+        && let Some(repeats) = former_group::describe_repeats(name, topic, group)
+        && positions::read(client, consumer)
+            .await
+            .is_ok_and(|it| it.is_empty())
+    {
+        let fix = format!(
+            "if walpost replaces another program, {}. If that program stays, give each consumer a `name` of its own, or each gets only a \
+             part of the events. A restored database needs the events again",
+            former_group::STORE_OFFSETS
+        );
+        return findings.warn(id, name, repeats, &fix);
+    }
     match positions::behind_group(client, name, group).await {
         Ok(behind) if behind.is_empty() => {}
         Ok(behind) => {
@@ -101,7 +116,8 @@ async fn check_offsets(
                  or another program, uses group {name}, each gets only a part of the events",
                 group_offsets::named(&behind)
             );
-            let fix = "give each consumer a `name` of its own; not needed if the other one is gone, or this database was restored";
+            let fix = "give each consumer a `name` of its own; not needed if this database was restored. If walpost replaces the other one, \
+                store the offsets at which it has stopped, or its events can be applied again; see `walpost docs move`";
             findings.warn(id, name, message, fix);
         }
         Err(error) => findings.error(id, name, &error),

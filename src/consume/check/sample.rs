@@ -1,6 +1,9 @@
 //! The part of `walpost check` that reads the last records of a consumer's topic. It shows whether they may
 //! be read, whether they have an id where `consumer.event_id` says, and whether they need decoding.
 
+mod shared_ids;
+mod wrapping;
+
 use std::{
     cmp::Reverse,
     collections::BTreeSet,
@@ -10,6 +13,7 @@ use std::{
 use rdkafka::{Offset, TopicPartitionList, consumer::BaseConsumer, error::KafkaResult};
 use tokio::runtime::Handle;
 
+use self::{shared_ids::SampledEvent, wrapping::Wrapping};
 use super::ask_kafka;
 use crate::{
     base::{
@@ -40,6 +44,18 @@ const MOST_NAMED: usize = 10;
 /// `consumer.event_id` is a path into the value and finds an id, that path is in the set too.
 type IdCandidates = BTreeSet<String>;
 
+/// What the checks need of the sampled records. Their values are not kept.
+#[derive(Default)]
+struct Sample {
+    /// One for each record.
+    candidates: Vec<IdCandidates>,
+    /// The number of records in Confluent's wire format.
+    encoded: usize,
+    /// One for each record whose JSON is wrapped.
+    wrappings: Vec<Wrapping>,
+    events: Vec<SampledEvent>,
+}
+
 pub async fn check(
     config: &Config,
     consumer: &Consumer,
@@ -54,14 +70,23 @@ pub async fn check(
     let read = move |kafka: &_| read(kafka, &copy, &partitions);
     let sample = ask_kafka(config, consumer, read).await?;
     match sample? {
-        Some((sample, encoded)) => {
-            check_ids(consumer, &sample, findings);
+        Some(Sample {
+            candidates,
+            encoded,
+            wrappings,
+            events,
+        }) => {
+            check_ids(consumer, &candidates, findings);
+            shared_ids::check(consumer, &events, findings);
             // A function gets the value as `jsonb`. An HTTP service gets the bytes, and may decode them itself.
             let needs_json = consumer.function.is_some();
+            if needs_json {
+                wrapping::check(name, &wrappings, candidates.len(), findings);
+            }
             if encoded > 0 && needs_json && consumer.parser.decoder.is_none() {
                 let message = format!(
                     "consumer {name}: {encoded} of {} sampled records look like Confluent's wire format, and such records become dead letters",
-                    sample.len()
+                    candidates.len()
                 );
                 let fix = "add `[registry]`, and do not set `decode = \"none\"`; see `walpost docs schemas`";
                 findings.warn("consumer.decode", name, message, fix);
@@ -83,23 +108,21 @@ pub async fn check(
     Ok(())
 }
 
-/// Reads the last records of these partitions. Returns the id candidates of each, and the number of records in
-/// Confluent's wire format. Blocks. `None`: reading is denied.
+/// Reads the last records of these partitions. Blocks. `None`: reading is denied.
 fn read(
     client: &BaseConsumer<LastFailure>,
     consumer: &Consumer,
     partitions: &[PartitionRange],
-) -> KafkaResult<Option<(Vec<IdCandidates>, usize)>> {
+) -> KafkaResult<Option<Sample>> {
     let Consumer { topic, parser, .. } = consumer;
     let event_id = &parser.event_id;
-    // Values are decoded only if the id is in them.
-    let decoder = parser.decoder.as_ref().filter(|_| event_id.is_in_payload());
+    let mut decoder = parser.decoder.as_ref();
     let mut list = TopicPartitionList::new();
     for range in partitions {
         let first = range.beginning.max(range.end - RECORDS);
         list.add_partition_offset(topic, range.partition, Offset::Offset(first))?;
     }
-    let (mut sample, mut encoded) = (Vec::new(), 0);
+    let mut sample = Sample::default();
     let (deadline, most) = (Instant::now() + READ_WITHIN, RECORDS as usize * PARTITIONS);
     let may_read = read_sample(client, &list, most, deadline, |record| {
         // A topic that a pattern has found may hold a publisher's receipts. They have no event id, and the consumer
@@ -113,15 +136,24 @@ fn read(
             // `None`: there is no decoder, the value is not encoded, or it cannot be decoded.
             Ok(json) => json.flatten().and_then(Result::ok),
             // The schema registry is down, which another check reports. The record is left out.
-            Err(_) => return,
+            Err(_) if event_id.is_in_payload() => return,
+            // An id in a header can be checked without the registry.
+            Err(_) => {
+                decoder = None;
+                None
+            }
         };
         let value = json.as_deref().or(record.value());
         let found = value.and_then(|value| event_id.in_payload(value));
         names.extend(found.map(|_| event_id.name().to_owned()));
-        sample.push(names);
-        encoded += usize::from(record.value().and_then(schema_id).is_some());
+        sample.candidates.push(names);
+        sample.wrappings.extend(value.and_then(Wrapping::of));
+        sample
+            .events
+            .extend(SampledEvent::new(parser, &record, value));
+        sample.encoded += usize::from(record.value().and_then(schema_id).is_some());
     })?;
-    Ok(may_read.then_some((sample, encoded)))
+    Ok(may_read.then_some(sample))
 }
 
 fn headers(record: &Record<'_>) -> IdCandidates {

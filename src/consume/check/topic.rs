@@ -15,7 +15,6 @@ use crate::{
         consumer::Consumer,
         core::start::TopicFacts,
         source::kafka::{KAFKA_TIMEOUT, client_settings, startup, topics},
-        store::positions,
     },
     kafka::{Cluster, Factory, Settings, Tools, settings::main_producer},
 };
@@ -58,7 +57,7 @@ pub async fn check(
         let facts =
             startup::read_facts(client, &client_settings(config, consumer)?, consumer).await;
         let gaps = facts.and_then(|facts| match facts.missing() {
-            Some(missing) => Err(positions::gap_error(consumer, &missing.why, missing.remedy)),
+            Some(missing) => Err(startup::refusal(consumer, &missing)),
             None => Ok(()),
         });
         let passed = |(): &()| format!("consumer {name}: the topic has all events that it needs");

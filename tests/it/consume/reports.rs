@@ -1,5 +1,7 @@
 //! What `check`, `status`, the log and the HTTP side report of a consumer.
 
+mod replacing;
+
 use serde_json::Value;
 
 use super::{FUNCTION, Shop};

@@ -4,6 +4,8 @@
 //! Afterwards the consumer has positions, and Kafka has the record at each. Otherwise events are missing,
 //! and the process stops until it is started with `--accept-gap`.
 
+pub mod former_group;
+
 use anyhow::bail;
 use tokio::task::spawn_blocking;
 use tokio_postgres::Client;
@@ -14,7 +16,9 @@ use crate::{
     config::consumer::From,
     consume::{
         consumer::Consumer,
-        core::start::{StartAttempts, StartFacts, StartPlan, StartPoint, TopicFacts},
+        core::start::{
+            MissingEvents, StartAttempts, StartFacts, StartPlan, StartPoint, TopicFacts,
+        },
         store::{first_start, positions},
     },
     kafka::Factory,
@@ -49,11 +53,16 @@ pub async fn prepare_positions(
         // The id reveals a recreated topic later. A position lacks it if its partition was added, or if the
         // brokers were too old for topic ids.
         StartPlan::Resume => positions::fill_topic_id(client, &consumer.name, topic).await,
-        StartPlan::Begin(start) => create_positions(client, kafka, consumer, topic, start).await,
+        StartPlan::Begin(start) => {
+            if consumer.from == From::Earliest {
+                former_group::warn_of_repeats(client, kafka, consumer, topic).await;
+            }
+            create_positions(client, kafka, consumer, topic, start).await
+        }
         StartPlan::Stop(missing) => {
             // Store which partitions end before their positions, as that no longer shows once they grow.
             positions::mark_truncated(client, &consumer.name, &missing.gaps).await?;
-            Err(positions::gap_error(consumer, &missing.why, missing.remedy))
+            Err(refusal(consumer, &missing))
         }
         StartPlan::Accept(missing, start) => {
             // `start` is set if the database has no positions although the group has offsets.
@@ -66,6 +75,19 @@ pub async fn prepare_positions(
         // Another member has written the first positions between the two reads, or an operator has deleted them.
         StartPlan::AskAgain => bail!("the positions have changed during the start"),
     }
+}
+
+/// Returns the error that refuses a start.
+pub fn refusal(consumer: &Consumer, missing: &MissingEvents) -> anyhow::Error {
+    let mut remedy = missing.remedy.to_owned();
+    // Without a gap the cause is a group that has offsets, and skipping is not the only way on.
+    if missing.gaps.is_empty() {
+        remedy = format!(
+            "If walpost replaces that program, {}. {remedy}",
+            former_group::STORE_OFFSETS
+        );
+    }
+    positions::gap_error(consumer, &missing.why, &remedy)
 }
 
 /// Reads the positions both before and after it asks Kafka, because other members may move them. The plan compares
