@@ -3,7 +3,7 @@
 use crate::{
     base::error::Exit,
     cli,
-    commands::output::{Out, print},
+    commands::output::Out,
     config::Config,
     os::env::Env,
     postgres::client::conninfo::ConnInfo,
@@ -19,7 +19,7 @@ pub async fn find(config: &Config, env: &Env, options: &cli::Find) -> anyhow::Re
     let answer = audit::find(config, &info, &options.event_id, limits).await?;
     match options.json {
         true => Out::new(true).object(&answer)?,
-        false => print(&answer.to_string())?,
+        false => Out::new(false).print_line(&answer.to_string())?,
     }
     Ok(if answer.is_fault() {
         Exit::Findings

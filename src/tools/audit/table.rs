@@ -189,6 +189,7 @@ impl<'a> Audit<'a> {
         let slot_position = slot.position;
         self.totals.slot_position = self.totals.slot_position.or(slot_position);
         self.totals.slot_health = slot.health();
+        self.totals.is_backfilling |= slot.is_backfilling(&self.table.mapping.table);
         let dead_letters =
             TableDeadLetters::load(client, &config.postgres.slot, &self.outbox.into()).await?;
 

@@ -117,7 +117,9 @@ impl<'a> SlotSnapshot<'a> {
     pub fn health(&self) -> SlotHealth {
         let SlotSnapshot { facts, names, .. } = self;
         // A running publisher moves the slot itself, so only an idle one can count as moved.
-        let is_moved = !self.has_reader() && health::unmoved(facts, names).is_err();
+        let moved = health::unmoved(facts, names).err();
+        let moved = moved.filter(|_| !self.has_reader());
+        let is_moved = moved.is_some();
         let fails_regular_check = health::health(facts, names).is_err();
         let covers_same_tables = health::has_kept_coverage_of_configured(facts, names);
         let skip_cause = if is_moved && facts.is_origin_unknown() {
@@ -129,7 +131,9 @@ impl<'a> SlotSnapshot<'a> {
         } else {
             None
         };
-        let obstacle = health::fit_to_run(facts, names).err();
+        // Another obstacle would hide why rows are undecided.
+        let obstacle = moved.filter(|_| !self.is_lost);
+        let obstacle = obstacle.or_else(|| health::fit_to_run(facts, names).err());
         SlotHealth {
             is_lost: self.is_lost,
             skip_cause,

@@ -31,6 +31,7 @@ pub struct Totals {
     /// The slot's position in the first pass, and its health in the last.
     pub slot_position: Option<Lsn>,
     pub slot_health: SlotHealth,
+    pub is_backfilling: bool,
     /// Why the slot's copy could not be read.
     pub slot_failure: Option<String>,
 }
@@ -175,6 +176,11 @@ fn notes(table: &AuditedTable, totals: &Totals, topic_failure: Option<&str>) -> 
         notes.push(format!(
             "{rows} rows have NULL in column {column}, and are in no window of it"
         ));
+    }
+    if totals.is_backfilling && totals.counts.waiting > 0 {
+        let note = "a backfill is unfinished, so each row without a record counts as pending, also one that the \
+            backfill leaves out; audit again when it has ended";
+        notes.push(note.to_owned());
     }
     let undecided = totals.counts.undecided;
     let before_slot = "they are older than the slot; if they were never published, `walpost replay` \
