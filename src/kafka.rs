@@ -12,6 +12,7 @@ mod group_rights;
 mod list_offsets;
 pub(crate) mod log_line;
 mod metadata;
+mod ping;
 pub(crate) mod reader;
 pub mod settings;
 mod tokens;
@@ -28,7 +29,8 @@ pub(crate) use self::{
     factory::{Client, Factory},
     group_rights::may_join,
     list_offsets::{Isolation, end_offsets},
-    metadata::{absent_brokers, answer, from_advertised, reaches},
+    metadata::{absent_brokers, answer, from_advertised},
+    ping::Ping,
     tools::Tools,
     topic_id::{NoAnswer, may_read, may_write, topic_id},
     topic_scan::{Next, Ranges, Scan, SettingsUnknown},

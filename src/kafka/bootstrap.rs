@@ -8,12 +8,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rdkafka::{
-    ClientConfig, ClientContext,
-    bindings::{rd_kafka_brokers_add, rd_kafka_brokers_learned_ids, rd_kafka_mem_free},
-    client::Client,
-};
+use rdkafka::{ClientConfig, ClientContext, bindings::rd_kafka_brokers_add, client::Client};
 
+use super::metadata::known_brokers;
 use crate::base::backoff::Backoff;
 
 /// Between two looks. It grows during an outage, because the client keeps a copy of each list that it is given.
@@ -41,17 +38,9 @@ impl Bootstrap {
         if now < self.next_at {
             return;
         }
-        let (client, mut known) = (client.native_ptr(), 0);
-        // SAFETY: the client is alive, and the list is ours to free.
-        unsafe {
-            rd_kafka_mem_free(
-                client,
-                rd_kafka_brokers_learned_ids(client, &raw mut known).cast(),
-            )
-        };
-        if known == 0 {
+        if known_brokers(client).is_empty() {
             // SAFETY: the client is alive, and copies the text.
-            unsafe { rd_kafka_brokers_add(client, self.brokers.as_ptr()) };
+            unsafe { rd_kafka_brokers_add(client.native_ptr(), self.brokers.as_ptr()) };
         } else {
             self.pauses.reset();
         }
@@ -136,5 +125,7 @@ mod tests {
                 );
             }
         }
+        // This cluster has no id.
+        assert!(producer.inquiry().reaches(Duration::from_secs(30)));
     }
 }

@@ -23,12 +23,13 @@ use super::{
     errors::no_producer,
     factory::{Client, Factory},
     log_line::{LogLine, failure, with_origin},
-    settings::STATISTICS,
+    ping::Ping,
+    settings::{STATISTICS, make_replaceable},
     topic_id::{may_read, may_write},
 };
 use crate::{
     core::sink::kafka::{TopicState, partition_health::Health},
-    kafka::metadata::{answer, reaches},
+    kafka::metadata::answer,
 };
 
 /// Keeps what the client library complains of.
@@ -146,7 +147,7 @@ impl Cluster {
 
     /// Whether a broker answers at its advertised address.
     pub fn reach(&self, timeout: Duration) -> anyhow::Result<()> {
-        match call(&self.producer, &self.configured, timeout) {
+        match call(&self.producer, &Ping::default(), &self.configured, timeout) {
             Ok(()) => Ok(()),
             Err(Some(cause)) => bail!(cause),
             Err(None) => bail!("no answer within {} s", timeout.as_secs()),
@@ -231,16 +232,20 @@ impl Cluster {
     }
 }
 
-/// A client that only asks whether the brokers answer.
+/// A client that only asks whether the brokers answer. Replace it after a failed call.
 pub struct Caller {
     producer: Client<BaseProducer<Ear>>,
+    ping: Ping,
     configured: String,
 }
 
 impl Caller {
     pub fn new(factory: &Factory) -> anyhow::Result<Caller> {
         factory.wait_for_token()?;
+        let mut factory = factory.clone();
+        make_replaceable(&mut factory.settings);
         Ok(Caller {
+            ping: Ping::default(),
             producer: factory.create(Ear::default()).map_err(no_producer)?,
             configured: configured(&factory.settings).to_owned(),
         })
@@ -248,16 +253,17 @@ impl Caller {
 
     /// Asks a broker at its advertised address. The error is the cause, if the client has seen one.
     pub fn call(&self, timeout: Duration) -> Result<(), Option<String>> {
-        call(&self.producer, &self.configured, timeout)
+        call(&self.producer, &self.ping, &self.configured, timeout)
     }
 }
 
 fn call(
     producer: &BaseProducer<Ear>,
+    ping: &Ping,
     configured: &str,
     timeout: Duration,
 ) -> Result<(), Option<String>> {
-    let is_reached = reaches(producer.client(), timeout);
+    let is_reached = ping.reaches(producer.client(), timeout);
     hear(producer);
     // After an answer, an earlier failure explains nothing.
     let failure = producer.context().lock().failure.take();

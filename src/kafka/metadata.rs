@@ -5,17 +5,17 @@
 
 use std::{
     collections::BTreeSet,
-    ptr, thread,
+    slice, thread,
     time::{Duration, Instant},
 };
 
 use rdkafka::{
     ClientContext,
-    bindings::{rd_kafka_metadata, rd_kafka_metadata_destroy},
+    bindings::{rd_kafka_brokers_learned_ids, rd_kafka_mem_free},
     client::Client,
     error::{KafkaError, KafkaResult},
     metadata::{Metadata, MetadataPartition},
-    types::{RDKafkaErrorCode as Native, RDKafkaRespErr},
+    types::RDKafkaErrorCode as Native,
 };
 
 use crate::core::sink::kafka::{
@@ -42,32 +42,16 @@ pub fn from_advertised<T>(
     Err(KafkaError::MetadataFetch(Native::OperationTimedOut))
 }
 
-/// Whether a broker answers within `timeout`. No topic is asked about.
-pub fn reaches(client: &Client<impl ClientContext>, timeout: Duration) -> bool {
-    let ask = |left: Duration| {
-        let left = i32::try_from(left.as_millis()).unwrap_or(i32::MAX);
-        let mut metadata = ptr::null();
-        // SAFETY: the client is alive. No topic stands for those that the client knows.
-        let code = unsafe {
-            rd_kafka_metadata(
-                client.native_ptr(),
-                0,
-                ptr::null_mut(),
-                &raw mut metadata,
-                left,
-            )
-        };
-        if code != RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR {
-            return Err(KafkaError::MetadataFetch(code.into()));
-        }
-        // SAFETY: librdkafka allocated it for this call, and no other pointer to it exists.
-        unsafe {
-            let broker = (*metadata).orig_broker_id;
-            rd_kafka_metadata_destroy(metadata);
-            Ok((broker, ()))
-        }
-    };
-    from_advertised(timeout, ask).is_ok()
+/// Returns the ids of the brokers whose advertised addresses the client has learned. It asks none of them.
+pub(super) fn known_brokers(client: &Client<impl ClientContext>) -> Vec<i32> {
+    let (client, mut count) = (client.native_ptr(), 0);
+    // SAFETY: the client is alive. The list has `count` ids, and is ours to free.
+    unsafe {
+        let list = rd_kafka_brokers_learned_ids(client, &raw mut count);
+        let ids = (count > 0).then(|| slice::from_raw_parts(list, count).to_vec());
+        rd_kafka_mem_free(client, list.cast());
+        ids.unwrap_or_default()
+    }
 }
 
 /// What the brokers say of a topic that they were asked for. An error is no answer. `failure`: why the broker with this

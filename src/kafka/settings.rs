@@ -29,7 +29,7 @@ pub fn main_producer(
     client_id: &str,
 ) -> ClientConfig {
     let mut settings = common(brokers, properties, client_id);
-    // They show whether a quota holds the producer back.
+    // They show whether a quota holds the producer back, and to which brokers it is connected.
     let interval = properties.iter().rfind(|(name, _)| name == STATISTICS);
     settings.set(STATISTICS, interval.map_or("5000", |(_, value)| value));
     let largest = settings
@@ -159,6 +159,27 @@ pub fn member(brokers: &str, properties: &[(String, String)], group: &str) -> Cl
         .set("auto.offset.reset", "error")
         .set(STATISTICS, "5000");
     settings
+}
+
+/// Turns a member's settings into those of a client that only asks about topics.
+pub fn make_questioner(settings: &mut ClientConfig) {
+    // Closing a client with a group waits for its coordinator, without a limit.
+    settings.remove("group.id").remove(STATISTICS);
+    // Each question fetches its own metadata. A refresh would name every topic that the client has ever listed.
+    settings.set("topic.metadata.refresh.interval.ms", "-1");
+    make_replaceable(settings);
+}
+
+/// Limits a client to about one attempt a second at each broker. Only for one that is replaced when it gets no answer.
+///
+/// When all brokers fail, librdkafka returns to the configured addresses, and thereby forgets its back-off. Here the next
+/// client makes that return.
+pub(super) fn make_replaceable(settings: &mut ClientConfig) {
+    let (recovery, longest_pause) = ("metadata.recovery.strategy", "reconnect.backoff.max.ms");
+    let related = [recovery, longest_pause, "reconnect.backoff.ms"];
+    if related.iter().all(|name| settings.get(name).is_none()) {
+        settings.set(recovery, "none").set(longest_pause, "1000");
+    }
 }
 
 /// Returns the defaults of producers and readers alike.

@@ -17,8 +17,8 @@ use super::context::Context;
 use crate::{
     core::sink::kafka::TopicMetadata,
     kafka::{
-        self, NoAnswer, absent_brokers, answer, from_advertised, log_line::with_origin, may_read,
-        may_write, reaches,
+        self, NoAnswer, Ping, absent_brokers, answer, from_advertised, log_line::with_origin,
+        may_read, may_write,
     },
 };
 
@@ -29,6 +29,7 @@ pub struct Inquiry {
     /// As configured.
     brokers: Arc<str>,
     is_reserved: Arc<AtomicBool>,
+    ping: Arc<Ping>,
 }
 
 impl Inquiry {
@@ -41,6 +42,7 @@ impl Inquiry {
             producer,
             brokers,
             is_reserved,
+            ping: Arc::default(),
         }
     }
 
@@ -79,6 +81,6 @@ impl Inquiry {
     }
 
     pub fn reaches(&self, timeout: Duration) -> bool {
-        reaches(self.producer.client(), timeout)
+        self.ping.reaches(self.producer.client(), timeout)
     }
 }

@@ -1,0 +1,204 @@
+//! Finds out whether a broker answers at its advertised address. The call blocks.
+//!
+//! librdkafka takes an empty list of topics for all topics, and naming one could create it. Only its DescribeCluster asks
+//! about none. That goes to a single broker, whose silence is no outage, so the brokers are asked in turn.
+
+use std::{
+    marker::PhantomData,
+    ptr::{null_mut, without_provenance_mut},
+    sync::atomic::{AtomicI32, Ordering::Relaxed},
+    time::{Duration, Instant},
+};
+
+use rand::seq::IteratorRandom as _;
+use rdkafka::{
+    ClientContext,
+    bindings::{
+        rd_kafka_AdminOptions_destroy, rd_kafka_AdminOptions_new, rd_kafka_AdminOptions_set_broker,
+        rd_kafka_AdminOptions_set_opaque, rd_kafka_AdminOptions_set_request_timeout,
+        rd_kafka_DescribeCluster, rd_kafka_admin_op_t, rd_kafka_clusterid, rd_kafka_event_destroy,
+        rd_kafka_event_error, rd_kafka_event_opaque, rd_kafka_mem_free, rd_kafka_queue_destroy,
+        rd_kafka_queue_new, rd_kafka_queue_poll,
+    },
+    client::Client,
+    types::{RDKafka, RDKafkaQueue, RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR},
+};
+
+use super::metadata::{from_advertised, known_brokers};
+
+/// So many silent brokers can be asked within one timeout.
+const TURNS: u32 = 4;
+
+/// While no broker is left to ask, the client's list of brokers is read again after this time.
+const LOOK_AGAIN: Duration = Duration::from_millis(100);
+
+/// Belongs to one client.
+pub struct Ping {
+    /// The broker that answered last. It is asked first, because it has a connection.
+    last: AtomicI32,
+}
+
+impl Default for Ping {
+    fn default() -> Self {
+        let last = AtomicI32::new(-1);
+        Ping { last }
+    }
+}
+
+impl Ping {
+    /// Returns whether any broker answers within `timeout`. An answer also counts after the next broker was asked.
+    pub fn reaches(&self, client: &Client<impl ClientContext>, timeout: Duration) -> bool {
+        let began = Instant::now();
+        let time_left = || timeout.checked_sub(began.elapsed());
+        if !has_cluster_id(client, timeout) {
+            // The protocol allows a cluster without an id, but librdkafka crashes on its description.
+            return time_left().is_some_and(|left| lists_topics(client, left));
+        }
+        let requests = Requests::new(client);
+        let mut asked = Vec::new();
+        let mut failures = 0;
+        while let Some(left) = time_left() {
+            let patience = match self.next_broker(known_brokers(client), &asked) {
+                Some(broker) => {
+                    requests.send(broker, left);
+                    asked.push(broker);
+                    timeout / TURNS
+                }
+                None if failures > 0 && failures == asked.len() => return false,
+                None => LOOK_AGAIN,
+            };
+            match requests.next_outcome(patience.min(left)) {
+                Some(Outcome::AnsweredBy(broker)) => {
+                    self.last.store(broker, Relaxed);
+                    return true;
+                }
+                Some(Outcome::Failed) => failures += 1,
+                None => {}
+            }
+        }
+        false
+    }
+
+    /// After the last broker that answered the order is random, so that a new client does not meet the same silent ones.
+    fn next_broker(&self, mut known: Vec<i32>, asked: &[i32]) -> Option<i32> {
+        known.retain(|broker| !asked.contains(broker));
+        let last = self.last.load(Relaxed);
+        if known.contains(&last) {
+            return Some(last);
+        }
+        known.into_iter().choose(&mut rand::rng())
+    }
+}
+
+/// Waits for the client's first metadata. The wrapper's `fetch_cluster_id` would leak the text.
+fn has_cluster_id(client: &Client<impl ClientContext>, timeout: Duration) -> bool {
+    let client = client.native_ptr();
+    // SAFETY: the client is alive, and the text is ours to free.
+    unsafe {
+        let id = rd_kafka_clusterid(client, millis(timeout));
+        rd_kafka_mem_free(client, id.cast());
+        !id.is_null()
+    }
+}
+
+fn lists_topics(client: &Client<impl ClientContext>, timeout: Duration) -> bool {
+    let ask = |left| Ok((client.fetch_metadata(None, left)?.orig_broker_id(), ()));
+    from_advertised(timeout, ask).is_ok()
+}
+
+fn millis(duration: Duration) -> i32 {
+    i32::try_from(duration.as_millis()).map_or(i32::MAX, |millis| millis.max(1))
+}
+
+enum Outcome {
+    AnsweredBy(i32),
+    Failed,
+}
+
+/// DescribeCluster requests in flight. Dropping it discards their answers.
+struct Requests<'client> {
+    client: *mut RDKafka,
+    outcomes: *mut RDKafkaQueue,
+    _client: PhantomData<&'client RDKafka>,
+}
+
+impl<'client> Requests<'client> {
+    fn new(client: &'client Client<impl ClientContext>) -> Self {
+        let client = client.native_ptr();
+        Requests {
+            client,
+            // SAFETY: the client outlives the queue.
+            outcomes: unsafe { rd_kafka_queue_new(client) },
+            _client: PhantomData,
+        }
+    }
+
+    fn send(&self, broker: i32, timeout: Duration) {
+        // SAFETY: client and queue are alive, and the library copies the options. It only hands the opaque value back.
+        unsafe {
+            let kind = rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_DESCRIBECLUSTER;
+            let options = rd_kafka_AdminOptions_new(self.client, kind);
+            rd_kafka_AdminOptions_set_request_timeout(options, millis(timeout), null_mut(), 0);
+            rd_kafka_AdminOptions_set_broker(options, broker, null_mut(), 0);
+            rd_kafka_AdminOptions_set_opaque(options, without_provenance_mut(broker as usize));
+            rd_kafka_DescribeCluster(self.client, options, self.outcomes);
+            rd_kafka_AdminOptions_destroy(options);
+        }
+    }
+
+    fn next_outcome(&self, timeout: Duration) -> Option<Outcome> {
+        // SAFETY: the queue is alive, and the event is destroyed after its last use.
+        unsafe {
+            let event = rd_kafka_queue_poll(self.outcomes, millis(timeout));
+            if event.is_null() {
+                return None;
+            }
+            let outcome = match rd_kafka_event_error(event) {
+                NO_ERROR => Outcome::AnsweredBy(rd_kafka_event_opaque(event).addr() as i32),
+                _ => Outcome::Failed,
+            };
+            rd_kafka_event_destroy(event);
+            Some(outcome)
+        }
+    }
+}
+
+impl Drop for Requests<'_> {
+    fn drop(&mut self) {
+        // SAFETY: the queue is ours. Requests in flight hold references of their own.
+        unsafe { rd_kafka_queue_destroy(self.outcomes) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::{
+        ClientConfig,
+        mocking::MockCluster,
+        producer::{BaseProducer, Producer as _},
+    };
+
+    use super::*;
+
+    const TIMEOUT: Duration = Duration::from_secs(8);
+
+    #[test]
+    fn one_silent_broker_of_three_is_no_outage() {
+        let kafka = MockCluster::new(3).unwrap();
+        let mut settings = ClientConfig::new();
+        settings.set("bootstrap.servers", kafka.bootstrap_servers());
+        let producer: BaseProducer = settings.create().unwrap();
+        let silence = |broker| kafka.broker_round_trip_time(broker, 10 * TIMEOUT).unwrap();
+        let ping = Ping::default();
+        assert!(ping.reaches(producer.client(), TIMEOUT));
+        let first = ping.last.load(Relaxed);
+        assert_eq!(ping.next_broker(vec![1, 2, 3], &[]), Some(first));
+
+        silence(first);
+        assert!(ping.reaches(producer.client(), TIMEOUT));
+        assert_ne!(ping.last.load(Relaxed), first);
+
+        (1..=3).for_each(silence);
+        assert!(!ping.reaches(producer.client(), Duration::from_millis(300)));
+    }
+}
