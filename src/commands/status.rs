@@ -66,6 +66,7 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
     let names = Names::of(config)?;
     let conninfo = ConnInfo::resolve(&config.postgres, env)?;
     let (mut client, mut has_seen) = (None, false);
+    let kafka = consumers::topic_client(config);
     loop {
         let queried = timeout(QUERY_TIMEOUT, query(&mut client, &names, &conninfo, config)).await;
         let queried = queried.unwrap_or_else(|_| {
@@ -95,7 +96,7 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
             }
         };
         if let Some(seen) = &seen {
-            let consumers = consumers::query(config, &conninfo).await;
+            let consumers = consumers::query(config, &conninfo, &kafka).await;
             let consumers = consumers.inspect_err(|error| tracing::warn!("consumers: {error:#}"));
             print(seen, &consumers.unwrap_or_default(), options).context(TO_STDOUT)?;
             let wal = &seen.object.wal;

@@ -4,6 +4,7 @@
 //! `Findings::judge` adds a failure for an error, or else a pass with the given text and returns the value.
 
 mod abandoned;
+mod clients;
 mod connections;
 mod group;
 pub mod prerequisites;
@@ -12,24 +13,16 @@ mod queue;
 mod sample;
 mod topic;
 
-use std::time::Duration;
-
-use rdkafka::consumer::BaseConsumer;
-use tokio::{task::spawn_blocking, time::timeout};
 use tokio_postgres::Client;
 
+use self::clients::SharedClients;
 use super::{
     consumer::Consumer,
     handler::Handler,
-    source::{kafka::client_settings, topic_set::TopicSet},
+    source::{kafka::TopicClient, topic_set::TopicSet},
     store::queue_gap,
 };
-use crate::{
-    base::finding::Findings,
-    config::Config,
-    kafka::{self, reader::LastFailure},
-    postgres::client::conninfo::ConnInfo,
-};
+use crate::{base::finding::Findings, config::Config, postgres::client::conninfo::ConnInfo};
 
 /// `client` is connected to the consumers' database, if that answers. `ask_process` returns the status
 /// of the consumer of that name, or `None` if no process answers. Its `reason` is set only while it is not ready.
@@ -43,7 +36,8 @@ pub async fn check(
     if let Some(client) = client.filter(|_| !config.consumer.is_empty()) {
         connections::check(config, client, &info.user, findings).await;
     }
-    for (consumer, handler) in consumers(config, findings).await? {
+    let mut kafka = SharedClients::new(config);
+    for (consumer, handler) in consumers(config, &kafka.topics, findings).await? {
         let name = &consumer.name;
         let mut is_database_ready = false;
         // If a required privilege is missing, the other checks of the database would only fail for that reason.
@@ -75,7 +69,7 @@ pub async fn check(
                 findings.judge("consumer.gap", name, gap, passed);
             }
         } else {
-            topic::check(config, &consumer, client, findings).await?;
+            topic::check(config, &mut kafka, &consumer, client, findings).await?;
         }
     }
     if let Some(client) = client {
@@ -112,6 +106,7 @@ fn report_unready(name: &str, reason: &str, findings: &mut Findings) {
 /// Returns the consumer of each topic, also of those that match a pattern now.
 async fn consumers(
     config: &Config,
+    kafka: &TopicClient,
     findings: &mut Findings,
 ) -> anyhow::Result<Vec<(Consumer, Handler)>> {
     let mut all = Vec::new();
@@ -120,7 +115,7 @@ async fn consumers(
         let name = &section.name;
         all.extend(topic_set.with_handler(topic_set.listed()));
         if topic_set.has_pattern() {
-            let found = topic_set.discover(config).await;
+            let found = topic_set.discover(kafka).await;
             let passed = |found: &Vec<Consumer>| {
                 format!("consumer {name}: its pattern adds {} topics", found.len())
             };
@@ -129,21 +124,4 @@ async fn consumers(
         }
     }
     Ok(all)
-}
-
-/// Asks Kafka with a client that has the consumer's group, and never joins it.
-async fn ask_kafka<T: Send + 'static>(
-    config: &Config,
-    consumer: &Consumer,
-    question: impl FnOnce(&BaseConsumer<LastFailure>) -> T + Send + 'static,
-) -> anyhow::Result<T> {
-    let mut factory = client_settings(config, consumer)?;
-    // With this, reading a sample ends at a partition's end instead of at its deadline.
-    factory.settings.set("enable.partition.eof", "true");
-    // `LastFailure` is the client's context, which keeps the reason of the last failed connection.
-    let client: kafka::Client<BaseConsumer<LastFailure>> = factory.create(LastFailure::default())?;
-    let (answer, client) = spawn_blocking(move || (question(&client), client)).await?;
-    // Closing the client waits for the group's coordinator without a limit, so the check does not wait for long.
-    let _ = timeout(Duration::from_secs(1), spawn_blocking(move || drop(client))).await;
-    Ok(answer)
 }

@@ -108,6 +108,7 @@ impl ConsumerProcess {
                 config: config.clone(),
                 database: ConnInfo::resolve(&config.postgres, env)?,
                 read_budget,
+                topic_client: source::kafka::TopicClient::new(&config.kafka, &templates[0].name),
             }),
             running: Arc::new(running),
             sections: BTreeMap::new(),
@@ -230,7 +231,7 @@ async fn search(
     let config = &resources.config;
     let every = (config.http.not_ready_after).clamp(SEARCH_AGAIN, SEARCH_EVERY);
     loop {
-        let pause = match topics.discover(config).await {
+        let pause = match topics.discover(&resources.topic_client).await {
             Ok(consumers) => {
                 let consumers = topics.with_handler(consumers);
                 if found.send((name.clone(), consumers)).await.is_err() {

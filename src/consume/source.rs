@@ -47,7 +47,16 @@ pub async fn prepare(
         return rabbitmq::prepare_queue(client, consumer, queue, accepts_gap).await;
     }
     let settings = kafka::client_settings(runtime.config(), consumer)?;
-    kafka::startup::prepare_positions(client, &settings, consumer, accepts_gap, attempts).await
+    let topic_client = &runtime.process.topic_client;
+    kafka::startup::prepare_positions(
+        client,
+        topic_client,
+        &settings,
+        consumer,
+        accepts_gap,
+        attempts,
+    )
+    .await
 }
 
 /// Applies events until a signal or a fatal error.

@@ -20,6 +20,7 @@ mod rate;
 mod reports;
 mod selections;
 mod several;
+mod shared_kafka;
 mod stops;
 mod versions;
 

@@ -18,7 +18,7 @@ use crate::{
     consume::{
         consumer::{Consumer, QueueSettings},
         source::{
-            kafka::{client_settings, topics::query_topic},
+            kafka::{TopicClient, topics::query_topic},
             rabbitmq,
             topic_set::TopicSet,
         },
@@ -70,8 +70,9 @@ struct Partition {
 /// `walpost status` of a configuration that has no table to publish.
 pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow::Result<Exit> {
     let info = ConnInfo::resolve(&config.postgres, env)?;
+    let kafka = topic_client(config);
     loop {
-        let seen = query(config, &info).await?;
+        let seen = query(config, &info, &kafka).await?;
         let mut out = std::io::stdout().lock();
         match options.json {
             true => {
@@ -88,8 +89,16 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
     }
 }
 
+pub fn topic_client(config: &Config) -> TopicClient {
+    TopicClient::new(&config.kafka, "status")
+}
+
 /// All consumers of the configuration.
-pub async fn query(config: &Config, info: &ConnInfo) -> anyhow::Result<Vec<Seen>> {
+pub async fn query(
+    config: &Config,
+    info: &ConnInfo,
+    kafka: &TopicClient,
+) -> anyhow::Result<Vec<Seen>> {
     let mut all = Vec::new();
     for one in &config.consumer {
         let subscription = TopicSet::new(config, one)?;
@@ -98,7 +107,7 @@ pub async fn query(config: &Config, info: &ConnInfo) -> anyhow::Result<Vec<Seen>
             consumers.extend(in_time(started(info, &subscription)).await?);
         }
         for consumer in &consumers {
-            all.push(in_time(query_one(config, info, consumer)).await?);
+            all.push(in_time(query_one(config, info, kafka, consumer)).await?);
         }
     }
     Ok(all)
@@ -117,7 +126,12 @@ async fn started(info: &ConnInfo, subscription: &TopicSet) -> anyhow::Result<Vec
     Ok(subscription.matching(&topics(&client, &template.name_with("")).await?))
 }
 
-async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> anyhow::Result<Seen> {
+async fn query_one(
+    config: &Config,
+    info: &ConnInfo,
+    kafka: &TopicClient,
+    consumer: &Consumer,
+) -> anyhow::Result<Seen> {
     let client = connect(info, consumer).await?;
     let positions = positions(&client, &consumer.name).await?;
     let dead_letters = count_dead_letters(&client, &consumer.name).await?;
@@ -127,7 +141,7 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
     };
     let ends = match &consumer.queue {
         Some(queue) => end_of_queue(queue, &positions).await,
-        None => ends_of(config, consumer).await,
+        None => ends_of(kafka, consumer).await,
     };
     let broker = config.broker_title();
     let ends = ends.inspect_err(|error| tracing::warn!("{broker} doesn't answer: {error:#}"));
@@ -169,9 +183,9 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
     })
 }
 
-async fn ends_of(config: &Config, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {
-    let (settings, topic) = (client_settings(config, consumer)?, consumer.topic.clone());
-    let queried = spawn_blocking(move || query_topic(&settings, &topic));
+async fn ends_of(kafka: &TopicClient, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {
+    let (kafka, topic) = (kafka.clone(), consumer.topic.clone());
+    let queried = spawn_blocking(move || query_topic(&kafka, &topic));
     let ends = timeout(Duration::from_secs(10), queried)
         .await???
         .partitions;

@@ -4,7 +4,7 @@
 use rdkafka::error::KafkaResult;
 use tokio_postgres::Client;
 
-use super::ask_kafka;
+use super::clients::GroupClient;
 use crate::{
     base::{
         finding::Findings,
@@ -23,6 +23,7 @@ use crate::{
 /// `client` is connected to the consumer's database, if that is ready.
 pub async fn check(
     config: &Config,
+    kafka: &GroupClient,
     consumer: &Consumer,
     topic: &TopicFacts,
     client: Option<&Client>,
@@ -34,7 +35,7 @@ pub async fn check(
     let group = name.clone();
     let topic_name = consumer.topic.clone();
     // `None`: access is denied. Otherwise the offsets, and whether the brokers confirmed the right to join.
-    let asked = ask_kafka(config, consumer, move |kafka| -> KafkaResult<_> {
+    let asked = kafka.ask(move |kafka| -> KafkaResult<_> {
         // This reads the group's committed offsets without joining it.
         match group_offsets::from_outside(kafka, &topic_name, &partitions) {
             Err(error) if group_offsets::is_denied(&error) => Ok(None),

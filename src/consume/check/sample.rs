@@ -14,7 +14,7 @@ use rdkafka::{Offset, TopicPartitionList, consumer::BaseConsumer, error::KafkaRe
 use tokio::runtime::Handle;
 
 use self::{shared_ids::SampledEvent, wrapping::Wrapping};
-use super::ask_kafka;
+use super::clients::GroupClient;
 use crate::{
     base::{
         finding::Findings,
@@ -58,6 +58,7 @@ struct Sample {
 
 pub async fn check(
     config: &Config,
+    kafka: &GroupClient,
     consumer: &Consumer,
     topic: &TopicFacts,
     findings: &mut Findings,
@@ -68,7 +69,7 @@ pub async fn check(
     let Consumer { name, topic, .. } = consumer;
     let copy = consumer.clone();
     let read = move |kafka: &_| read(kafka, &copy, &partitions);
-    let sample = ask_kafka(config, consumer, read).await?;
+    let sample = kafka.ask(read).await?;
     match sample? {
         Some(Sample {
             candidates,

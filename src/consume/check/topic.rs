@@ -4,30 +4,31 @@
 use tokio::task::spawn_blocking;
 use tokio_postgres::Client;
 
-use super::{group, sample};
+use super::{
+    clients::{GroupClient, SharedClients},
+    group, sample,
+};
 use crate::{
     base::finding::Findings,
-    config::{
-        Config,
-        kafka::{producer_settings, read_property_files},
-    },
+    config::Config,
     consume::{
         consumer::Consumer,
         core::start::TopicFacts,
-        source::kafka::{KAFKA_TIMEOUT, client_settings, startup, topics},
+        source::kafka::{client_settings, startup, topics},
     },
-    kafka::{Cluster, Factory, Settings, Tools, settings::main_producer},
+    kafka::{Settings, Tools},
 };
 
 /// `client` is connected to the consumer's database, if that is ready.
 pub async fn check(
     config: &Config,
+    kafka: &mut SharedClients,
     consumer: &Consumer,
     client: Option<&Client>,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
     let name = &consumer.name;
-    let found = describe_topic(config, consumer).await;
+    let found = describe_topic(config, kafka, consumer).await;
     let topic = &consumer.topic;
     let passed = |found: &(TopicFacts, Option<Settings>)| {
         let (facts, _settings) = found;
@@ -50,12 +51,18 @@ pub async fn check(
             Settings::new()
         });
     check_settings(name, topic, &settings, findings);
-    group::check(config, consumer, &found, client, findings).await?;
-    sample::check(config, consumer, &found, findings).await?;
+    let of_group = GroupClient::new(config, consumer)?;
+    let checked = async {
+        group::check(config, &of_group, consumer, &found, client, findings).await?;
+        sample::check(config, &of_group, consumer, &found, findings).await
+    };
+    let checked = checked.await;
+    of_group.close().await;
+    checked?;
     if let Some(client) = client {
         // This compares the stored positions with the topic as a start does, but it writes nothing.
-        let facts =
-            startup::read_facts(client, &client_settings(config, consumer)?, consumer).await;
+        let settings = client_settings(config, consumer)?;
+        let facts = startup::read_facts(client, &kafka.topics, &settings, consumer).await;
         let gaps = facts.and_then(|facts| match facts.missing() {
             Some(missing) => Err(startup::refusal(consumer, &missing)),
             None => Ok(()),
@@ -87,21 +94,11 @@ fn check_settings(name: &str, topic: &str, settings: &Settings, findings: &mut F
 /// Returns the topic's partitions, and its settings if they can be read.
 async fn describe_topic(
     config: &Config,
+    kafka: &mut SharedClients,
     consumer: &Consumer,
 ) -> anyhow::Result<(TopicFacts, Option<Settings>)> {
-    let (reader, name) = (client_settings(config, consumer)?, consumer.topic.clone());
+    let (reader, name) = (kafka.topics.clone(), consumer.topic.clone());
     let topic = spawn_blocking(move || topics::query_topic(&reader, &name)).await??;
-    // Only an admin client can read a topic's settings. `Cluster` is one, and takes a producer's properties.
-    let mut properties = producer_settings(&config.kafka)?;
-    properties.extend(read_property_files(&config.kafka)?);
-    let brokers = &config.kafka.brokers;
-    let producer = main_producer(brokers, &properties, &config.delivery, "walpost-check");
-    let producer = Factory::new(producer, &config.kafka);
-    let cluster = spawn_blocking(move || Cluster::open(&producer)).await??;
-    let settings = cluster.settings(&[&consumer.topic], KAFKA_TIMEOUT).await;
-    // Both an error and a refusal leave the topic out of the map.
-    let settings = settings.unwrap_or_default().remove(&consumer.topic);
-    // Closing the client waits for the brokers, so it runs in the background.
-    spawn_blocking(move || drop(cluster));
+    let settings = kafka.topic_settings(config, &consumer.topic).await?;
     Ok((topic, settings))
 }

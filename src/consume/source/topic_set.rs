@@ -9,7 +9,7 @@ use anyhow::ensure;
 use regex::Regex;
 use tokio::task::spawn_blocking;
 
-use super::kafka::{client_settings, topics::list_topics};
+use super::kafka::{TopicClient, topics::list_topics};
 use crate::{
     base::error::{Exit, Stop},
     config::{
@@ -149,9 +149,9 @@ impl TopicSet {
     }
 
     /// Asks Kafka for the topics that the pattern adds.
-    pub async fn discover(&self, config: &Config) -> anyhow::Result<Vec<Consumer>> {
-        let factory = client_settings(config, &self.template)?;
-        let found = self.matching(&spawn_blocking(move || list_topics(&factory)).await??);
+    pub async fn discover(&self, kafka: &TopicClient) -> anyhow::Result<Vec<Consumer>> {
+        let kafka = kafka.clone();
+        let found = self.matching(&spawn_blocking(move || list_topics(&kafka)).await??);
         let (name, count) = (&self.template.name, self.listed.len() + found.len());
         ensure!(
             count > 0,

@@ -16,6 +16,7 @@ use crate::{
     consume::{
         consumer::Consumer,
         handler::Handler,
+        source::kafka::TopicClient,
         status::ConsumerStatus,
         store::{
             connect,
@@ -34,6 +35,8 @@ pub struct ProcessResources {
     pub database: ConnInfo,
     /// Bounds the memory of all unsettled records.
     pub read_budget: ReadBudget,
+    /// With RabbitMQ nothing asks it, so it never connects.
+    pub topic_client: TopicClient,
 }
 
 /// What the topics of a `[[consumer]]` share, so that its connections do not grow with their number.

@@ -357,6 +357,7 @@ impl Drop for Breakable {
     fn drop(&mut self) {
         if let Some(proxy) = self.proxy.take() {
             proxy.forward();
+            proxy.stop_counting();
             proxy.reset();
             proxy.reset_swallowed();
             // Long enough for every thread of the proxy to see it, before the next test comes.

@@ -4,15 +4,17 @@ use std::{
     io::{ErrorKind, Read, Write},
     net::{Shutdown, SocketAddr, TcpListener, TcpStream},
     sync::{
-        Arc, Mutex, Once,
+        Arc, Mutex, MutexGuard, Once,
         atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering::Relaxed},
     },
     thread,
     time::{Duration, Instant},
 };
 
+mod kafka_requests;
 mod trap;
 
+use kafka_requests::KafkaRequests;
 use socket2::SockRef;
 use trap::{Then, Trap};
 
@@ -46,6 +48,10 @@ struct Shared {
     alone: AtomicBool,
     round_trips: AtomicU64,
     answered_bytes: AtomicU64,
+    /// `None` unless they are counted.
+    kafka_requests: Mutex<Option<KafkaRequests>>,
+    /// Beyond so many open connections, a new one is closed.
+    room: AtomicU64,
 }
 
 /// A client's connection and ours to the target.
@@ -89,6 +95,8 @@ impl Proxy {
             alone: AtomicBool::new(false),
             round_trips: AtomicU64::new(0),
             answered_bytes: AtomicU64::new(0),
+            kafka_requests: Mutex::default(),
+            room: AtomicU64::new(u64::MAX),
         });
         // A process that is being started has our sockets for a moment, those that asked whether the port
         // is free among them.
@@ -110,6 +118,25 @@ impl Proxy {
         self.shared.rate.store(0, Relaxed);
         self.shared.delay.store(0, Relaxed);
         self.shared.refusing.store(false, Relaxed);
+        self.shared.room.store(u64::MAX, Relaxed);
+    }
+
+    /// Closes new connections while so many are open, as a broker with `max.connections.per.ip` does.
+    pub fn limit_connections(&self, most: u64) {
+        self.shared.room.store(most, Relaxed);
+    }
+
+    /// Starts counting from zero. Connections from before the first call are left out.
+    pub fn count_kafka_requests(&self) {
+        *self.shared.kafka_requests() = Some(KafkaRequests::default());
+    }
+
+    pub fn stop_counting(&self) {
+        *self.shared.kafka_requests() = None;
+    }
+
+    pub fn kafka_requests(&self) -> KafkaRequests {
+        self.shared.kafka_requests().expect("they are counted")
     }
 
     /// At most so many bytes a second in each direction, for each connection.
@@ -195,6 +222,18 @@ impl Proxy {
 }
 
 impl Shared {
+    fn kafka_requests(&self) -> MutexGuard<'_, Option<KafkaRequests>> {
+        self.kafka_requests
+            .lock()
+            .expect("no panic under this lock")
+    }
+
+    fn is_full(&self) -> bool {
+        let pairs = self.pairs.lock().expect("no panic under this lock");
+        let open = pairs.iter().filter(|pair| pair.fate.load(Relaxed) == ALIVE);
+        open.count() as u64 >= self.room.load(Relaxed)
+    }
+
     fn change_all(&self, from: u8, to: u8) {
         for pair in self.pairs.lock().expect("no panic under this lock").iter() {
             pair.change(from, to);
@@ -237,6 +276,12 @@ impl Shared {
     }
 
     fn pair(self: Arc<Self>, client: TcpStream) {
+        if let Some(requests) = &mut *self.kafka_requests() {
+            requests.connections += 1;
+        }
+        if self.is_full() {
+            return;
+        }
         let fate = if self.swallowing.load(Relaxed) {
             SWALLOWED
         } else {
@@ -299,6 +344,8 @@ impl Shared {
     fn pump(&self, pair: &Pair, from: &TcpStream, to: &TcpStream, way: Way) {
         let mut buffer = vec![0; 65_536];
         let mut free_at = Instant::now();
+        let is_counted = matches!(way, Way::Up) && self.kafka_requests().is_some();
+        let mut uncounted = Vec::new();
         while pair.fate.load(Relaxed) == ALIVE {
             // The wait for bytes comes first, because fate and rate may change during it.
             let _ = from.peek(&mut [0]);
@@ -318,6 +365,10 @@ impl Shared {
             self.be_late(pair);
             if count > 0 {
                 self.spring(pair, way, &buffer[..count]);
+                if is_counted && let Some(requests) = &mut *self.kafka_requests() {
+                    uncounted.extend_from_slice(&buffer[..count]);
+                    requests.count(&mut uncounted);
+                }
                 let is_answer = matches!(way, Way::Down);
                 if is_answer {
                     self.answered_bytes.fetch_add(count as u64, Relaxed);

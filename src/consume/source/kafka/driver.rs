@@ -18,7 +18,7 @@ use std::{
 
 use rdkafka::{
     Message as _, Offset, TopicPartitionList,
-    consumer::{CommitMode, Consumer as _},
+    consumer::Consumer as _,
     error::{KafkaError, KafkaResult},
 };
 use tokio::{
@@ -30,6 +30,7 @@ use tracing::{Instrument as _, debug, info};
 
 use super::{
     KAFKA_TIMEOUT,
+    commits::{OffsetCommits, commit_now},
     errors::{KafkaErrorReporter, classify_kafka_error, fatal},
     member::{self, GroupMember, Rebalance},
     monitor::{MonitorMode, TopicMonitor},
@@ -88,7 +89,7 @@ impl KafkaDriver<'_> {
         let is_clean = driver.stop_tasks(shutdown).await;
         let runtime = runtime.clone();
         let leave = spawn_blocking(move || {
-            commit_offsets(&member, &runtime, CommitMode::Sync);
+            commit_now(&member, &runtime);
             // This drops the positions from memory, so it follows their commit to the group.
             runtime.retain_partitions(|_| false);
             member::leave(member);
@@ -114,6 +115,7 @@ impl KafkaDriver<'_> {
         let member = self.member;
         let (errors, mut reader_errors) = unbounded_channel();
         let mut bootstrap = Bootstrap::new(&self.kafka.settings);
+        let mut commits = OffsetCommits::default();
         self.start_monitor(MonitorMode::Periodic);
         loop {
             tokio::select! {
@@ -138,7 +140,7 @@ impl KafkaDriver<'_> {
                     }
                     WorkerEvent::GapStored => self.start_monitor(MonitorMode::ExplainGap),
                     WorkerEvent::Tick => {
-                        commit_offsets(member, self.runtime, CommitMode::Async);
+                        commits.commit_if_due(member, self.runtime);
                         // A client that has lost all its brokers gets the first addresses back.
                         bootstrap.tend(member.client(), Instant::now());
                         self.reporter.report_slow_join();
@@ -249,20 +251,5 @@ impl KafkaDriver<'_> {
         self.monitors.shutdown().await;
         self.runtime.status.clear_failure(Component::Comparison);
         is_clean
-    }
-}
-
-/// Copies the positions of this process's partitions to the group's offsets. Reading never starts from those, so a
-/// failure is harmless.
-fn commit_offsets(member: &GroupMember, runtime: &ConsumerRuntime, mode: CommitMode) {
-    let mut list = TopicPartitionList::new();
-    for (partition, owned) in runtime.partitions() {
-        let offset = Offset::Offset(owned.position);
-        let _ = list.add_partition_offset(&runtime.consumer.topic, partition, offset);
-    }
-    if list.count() > 0
-        && let Err(error) = member.commit(&list, mode)
-    {
-        debug!(%error, "the group's offsets were not written");
     }
 }

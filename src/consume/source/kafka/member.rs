@@ -46,6 +46,7 @@ pub struct MemberContext {
     status: Arc<ConsumerStatus>,
     /// The client ends: the group's decisions are no longer carried out.
     is_closing: AtomicBool,
+    has_commit_failed: AtomicBool,
     /// Keeps the last failed connection from the client's log lines, the only place where its cause appears.
     last_failure: LastFailure,
     /// Has the state of the client's OAuth tokens.
@@ -61,6 +62,11 @@ impl MemberContext {
             refusal if is_refused_login(&refusal) => Some(ISSUER.explain(refusal, Instant::now())),
             failure => Some(self.without_guess(failure)),
         })
+    }
+
+    /// Returns whether a commit of offsets has failed since the last call.
+    pub fn take_commit_failure(&self) -> bool {
+        self.has_commit_failed.swap(false, Ordering::Relaxed)
     }
 
     pub fn clear_failure(&self) {
@@ -89,6 +95,7 @@ pub fn join(
         rebalances,
         status: runtime.status.clone(),
         is_closing: AtomicBool::new(false),
+        has_commit_failed: AtomicBool::new(false),
         last_failure: LastFailure::default(),
         factory: factory.clone(),
     };
@@ -118,6 +125,10 @@ pub fn leave(member: Arc<GroupMember>) {
 
 impl ClientContext for MemberContext {
     fn log(&self, level: RDKafkaLogLevel, facility: &str, message: &str) {
+        // The client reports a failed asynchronous commit only in its log.
+        if facility == "COMMITFAIL" {
+            self.has_commit_failed.store(true, Ordering::Relaxed);
+        }
         self.last_failure.log(level, facility, message);
     }
 
@@ -162,13 +173,6 @@ impl ConsumerContext for MemberContext {
             self.is_closing.load(Ordering::Relaxed) || self.rebalances.send(change).is_err();
         if is_unserved && let Err(error) = client.incremental_unassign(partitions) {
             debug!(%error, "partitions not given up");
-        }
-    }
-
-    fn commit_callback(&self, result: KafkaResult<()>, _: &TopicPartitionList) {
-        if let Err(error) = result {
-            // Only tools that show the lag need these offsets. Reading starts from the database.
-            debug!(%error, "the group's offsets were not written");
         }
     }
 }

@@ -87,7 +87,8 @@ impl TopicMonitor {
     async fn compare(&self, behind: &mut PartitionOffsets) -> anyhow::Result<()> {
         let consumer = &self.runtime.consumer;
         let client = self.runtime.maintenance_client().await?;
-        let facts = startup::read_facts(&client, &self.kafka, consumer).await?;
+        let topic_client = &self.runtime.process.topic_client;
+        let facts = startup::read_facts(&client, topic_client, &self.kafka, consumer).await?;
         for range in &facts.topic.partitions {
             self.runtime.status.raise_end(range.partition, range.end);
         }

@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use tokio_postgres::Client;
 use tracing::info;
 
-use super::topics;
+use super::{TopicClient, topics};
 use crate::{
     config::consumer::From,
     consume::{
@@ -28,6 +28,7 @@ use crate::{
 /// has failed since.
 pub async fn prepare_positions(
     client: &Client,
+    topic_client: &TopicClient,
     kafka: &Factory,
     consumer: &Consumer,
     accepts_gap: bool,
@@ -38,7 +39,7 @@ pub async fn prepare_positions(
     // With `from = "latest"`, store the time of the first attempt before asking Kafka. If Kafka is down,
     // reading later begins at that time.
     first_start::record_attempt(client, consumer, brokers, attempts).await?;
-    let facts = read_facts(client, kafka, consumer).await;
+    let facts = read_facts(client, topic_client, kafka, consumer).await;
     if consumer.from == From::Latest && facts.as_ref().is_err_and(topics::is_topic_missing) {
         // All records of a topic that is created later are new, so it will be read from its beginning.
         first_start::mark_topic_missing(client, consumer).await?;
@@ -57,7 +58,7 @@ pub async fn prepare_positions(
             if consumer.from == From::Earliest {
                 former_group::warn_of_repeats(client, kafka, consumer, topic).await;
             }
-            create_positions(client, kafka, consumer, topic, start).await
+            create_positions(client, topic_client, consumer, topic, start).await
         }
         StartPlan::Stop(missing) => {
             // Store which partitions end before their positions, as that no longer shows once they grow.
@@ -67,7 +68,7 @@ pub async fn prepare_positions(
         StartPlan::Accept(missing, start) => {
             // `start` is set if the database has no positions although the group has offsets.
             if let Some(start) = start {
-                create_positions(client, kafka, consumer, topic, start).await?;
+                create_positions(client, topic_client, consumer, topic, start).await?;
             }
             // This moves each position with a gap to the first record that Kafka has.
             positions::accept_gaps(client, &consumer.name, topic, &missing).await
@@ -94,6 +95,7 @@ pub fn refusal(consumer: &Consumer, missing: &MissingEvents) -> anyhow::Error {
 /// the earlier ones with the topic's end and the later ones with its beginning, so progress never looks like a gap.
 pub async fn read_facts(
     client: &Client,
+    topic_client: &TopicClient,
     kafka: &Factory,
     consumer: &Consumer,
 ) -> anyhow::Result<StartFacts> {
@@ -102,8 +104,9 @@ pub async fn read_facts(
     // If the group has offsets and the database has no positions, the topic was read before. Beginning at
     // its end could then skip events.
     let asks_group = before.is_empty() && consumer.from == From::Latest;
+    let topic_client = topic_client.clone();
     let asked = spawn_blocking(move || {
-        let topic = topics::query_topic(&kafka, &name)?;
+        let topic = topics::query_topic(&topic_client, &name)?;
         let has_offsets = asks_group && topics::has_offsets(&kafka, &name, &topic)?;
         anyhow::Ok((topic, has_offsets))
     });
@@ -119,7 +122,7 @@ pub async fn read_facts(
 
 async fn create_positions(
     client: &Client,
-    kafka: &Factory,
+    kafka: &TopicClient,
     consumer: &Consumer,
     topic: &TopicFacts,
     beginning: StartPoint,

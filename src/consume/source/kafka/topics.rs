@@ -1,17 +1,22 @@
 //! Asks Kafka about topics without joining the consumer's group: their names, ids and offsets. Each function that
-//! asks makes a client of its own and blocks, so callers use `spawn_blocking`.
+//! asks blocks, so callers use `spawn_blocking`.
 
 use anyhow::Context as _;
 use rdkafka::{
     Offset, TopicPartitionList,
     consumer::{BaseConsumer, Consumer as _},
+    metadata::Metadata,
     types::RDKafkaRespErr,
 };
 
-use super::{KAFKA_TIMEOUT, group_offsets};
+use super::{KAFKA_TIMEOUT, TopicClient, group_offsets};
 use crate::{
     consume::core::start::{PartitionRange, TopicFacts},
-    kafka::{self, Factory, reader::LastFailure, topic_id},
+    kafka::{
+        self, Factory,
+        reader::{LastFailure, Reader},
+        topic_id,
+    },
 };
 
 /// Kafka lists no partitions of a topic.
@@ -30,38 +35,30 @@ pub fn is_topic_missing(error: &anyhow::Error) -> bool {
         .is_some_and(|it| it.is_missing)
 }
 
-/// Makes a client for questions about topics. Its context, `LastFailure`, keeps why a connection failed, and
-/// `LastFailure::explain` adds that cause to an error. Blocks.
-fn client_without_group(
-    factory: &Factory,
-) -> anyhow::Result<kafka::Client<BaseConsumer<LastFailure>>> {
-    // With token authentication, a request without the first token would time out and name no cause.
-    factory.wait_for_token()?;
-    // Closing a client with a group waits for its coordinator, without a limit.
-    let mut factory = factory.clone();
-    factory.settings.remove("group.id");
-    factory
-        .create(LastFailure::default())
-        .context("make a Kafka client")
+/// The answer never comes from the client's cache, and renews that.
+fn fetch_metadata(client: &Reader, topic: Option<&str>) -> anyhow::Result<Metadata> {
+    let metadata = client.fetch_metadata(topic, KAFKA_TIMEOUT);
+    metadata.map_err(|error| LastFailure::explain(client, error))
 }
 
 /// Asks Kafka for the topics that the login may describe, and sorts them. Blocks.
-pub fn list_topics(factory: &Factory) -> anyhow::Result<Vec<String>> {
-    let client = client_without_group(factory)?;
+pub fn list_topics(kafka: &TopicClient) -> anyhow::Result<Vec<String>> {
     let all_topics = None;
-    let metadata = client.fetch_metadata(all_topics, KAFKA_TIMEOUT);
-    let metadata = metadata.map_err(|error| LastFailure::explain(&client, error));
-    let metadata = metadata.context("ask Kafka for its topics")?;
+    let metadata = kafka
+        .ask(|client| fetch_metadata(client, all_topics).context("ask Kafka for its topics"))?;
     let mut names = Vec::from_iter(metadata.topics().iter().map(|it| it.name().to_owned()));
     names.sort_unstable();
     Ok(names)
 }
 
 /// Returns the topic's id if the brokers report one, and where each partition begins and ends.
-pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts> {
-    let client = client_without_group(factory)?;
-    let metadata = client.fetch_metadata(Some(topic), KAFKA_TIMEOUT);
-    let metadata = metadata.map_err(|error| LastFailure::explain(&client, error));
+pub fn query_topic(kafka: &TopicClient, topic: &str) -> anyhow::Result<TopicFacts> {
+    Ok(kafka.ask(|client| describe(client, topic))??)
+}
+
+/// The inner error is an answer, and so no reason to replace the client.
+fn describe(client: &Reader, topic: &str) -> anyhow::Result<Result<TopicFacts, NoPartitions>> {
+    let metadata = fetch_metadata(client, Some(topic));
     let metadata = metadata.context("ask Kafka for the topic's partitions")?;
     let found = metadata.topics().iter().find(|found| found.name() == topic);
     let partitions = found.map_or(&[][..], |found| found.partitions());
@@ -69,11 +66,11 @@ pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts>
         let unknown = RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART;
         let is_missing = found.and_then(|found| found.error()) == Some(unknown);
         let topic = topic.to_owned();
-        return Err(NoPartitions { topic, is_missing }.into());
+        return Ok(Err(NoPartitions { topic, is_missing }));
     }
     // The id is read before the offsets. If the topic is recreated in between, the old id reveals that
     // later.
-    let id = topic_id(&client, topic, KAFKA_TIMEOUT)?;
+    let id = topic_id(client, topic, KAFKA_TIMEOUT)?;
     let ranges = partitions.iter().map(|partition| {
         let partition = partition.id();
         let (beginning, end) = client
@@ -85,10 +82,10 @@ pub fn query_topic(factory: &Factory, topic: &str) -> anyhow::Result<TopicFacts>
             end,
         })
     });
-    Ok(TopicFacts {
+    Ok(Ok(TopicFacts {
         partitions: ranges.collect::<anyhow::Result<_>>()?,
         id,
-    })
+    }))
 }
 
 /// Whether the consumer's group has committed an offset in the topic `name`, and so has read it before. Blocks.
@@ -114,7 +111,7 @@ pub fn has_offsets(factory: &Factory, name: &str, topic: &TopicFacts) -> anyhow:
 /// Asks Kafka for the first offset of each partition at `time` or later, in milliseconds since 1970. The result has
 /// the order of `partitions`. A partition without such a record before its range's end gets that end. Blocks.
 pub fn offsets_since(
-    kafka: &Factory,
+    kafka: &TopicClient,
     topic: &str,
     partitions: &[PartitionRange],
     time: i64,
@@ -125,7 +122,7 @@ pub fn offsets_since(
         times.add_partition_offset(topic, range.partition, Offset::Offset(time))?;
     }
     let what = "ask Kafka where the topic ended at the first start";
-    let found = client_without_group(kafka)?.offsets_for_times(times, KAFKA_TIMEOUT);
+    let found = kafka.ask(|client| Ok(client.offsets_for_times(times.clone(), KAFKA_TIMEOUT)?));
     let found = found.context(what)?;
     let offset = |range: &PartitionRange| {
         let one = found.find_partition(topic, range.partition).context(what)?;

@@ -1,0 +1,189 @@
+//! The one Kafka client with which a process asks about all its topics, so that they do not multiply connections and logins.
+//!
+//! It is created for the first question, and replaced for two reasons:
+//!
+//! - A question has failed. librdkafka asks the broker to which it sent last, even one that has fallen silent.
+//! - The credential files have changed. A client reads them only once.
+
+use std::{
+    sync::{
+        Arc, Mutex, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    thread,
+    time::{Duration, Instant},
+};
+
+use anyhow::Context as _;
+use rdkafka::consumer::Consumer as _;
+use tracing::debug;
+
+use super::member_settings;
+use crate::{
+    config::Kafka,
+    kafka::{
+        Factory, Files,
+        reader::{LastFailure, Reader},
+        settings::make_questioner,
+    },
+};
+
+/// Failures replace no client that is younger.
+const SHORTEST_LIFE: Duration = Duration::from_secs(10);
+
+/// A replaced client is closed within this time after its last question.
+const POLL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Clones share the client, and can ask at the same time.
+#[derive(Clone)]
+pub struct TopicClient(Arc<Mutex<Renewal>>);
+
+impl TopicClient {
+    /// Brokers see it as `walpost-NAME`.
+    pub fn new(kafka: &Kafka, name: &str) -> Self {
+        TopicClient(Arc::new(Mutex::new(Renewal {
+            kafka: kafka.clone(),
+            name: name.to_owned(),
+            files: Files::of(kafka),
+            have_files_changed: false,
+            current: None,
+        })))
+    }
+
+    /// Blocks. If a client that has worked before fails, the next one asks again, so one silent broker is no failure.
+    pub(super) fn ask<T>(
+        &self,
+        question: impl Fn(&Reader) -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let first = self.current()?;
+        let had_worked = first.has_worked.load(Relaxed);
+        let answer = first.ask(&question);
+        if answer.is_ok() || !had_worked {
+            return answer;
+        }
+        let second = self.current()?;
+        if Arc::ptr_eq(&first, &second) {
+            return answer;
+        }
+        drop(first);
+        second.ask(&question)
+    }
+
+    fn current(&self) -> anyhow::Result<Arc<PolledClient>> {
+        let mut renewal = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        renewal.current()
+    }
+}
+
+struct Renewal {
+    kafka: Kafka,
+    name: String,
+    files: Files,
+    have_files_changed: bool,
+    current: Option<Arc<PolledClient>>,
+}
+
+impl Renewal {
+    fn current(&mut self) -> anyhow::Result<Arc<PolledClient>> {
+        self.have_files_changed |= self.files.changed();
+        match self.current.clone() {
+            None => self.replace(),
+            // The files change one at a time, and may not fit together yet.
+            Some(old) if self.have_files_changed || old.is_spent() => {
+                self.replace().or_else(|error| {
+                    debug!("the client for questions about topics is kept: {error:#}");
+                    Ok(old)
+                })
+            }
+            Some(client) => Ok(client),
+        }
+    }
+
+    fn replace(&mut self) -> anyhow::Result<Arc<PolledClient>> {
+        let mut factory = member_settings(&self.kafka, &self.name)?;
+        make_questioner(&mut factory.settings);
+        let client = PolledClient::start(factory).context("make a Kafka client")?;
+        self.have_files_changed = false;
+        Ok(self.current.insert(client).clone())
+    }
+}
+
+struct PolledClient {
+    client: Reader,
+    factory: Factory,
+    created_at: Instant,
+    has_worked: AtomicBool,
+    has_failed: AtomicBool,
+}
+
+impl PolledClient {
+    fn start(factory: Factory) -> anyhow::Result<Arc<Self>> {
+        let client = Arc::new(PolledClient {
+            client: factory.create(LastFailure::default())?,
+            factory,
+            created_at: Instant::now(),
+            has_worked: AtomicBool::new(false),
+            has_failed: AtomicBool::new(false),
+        });
+        let polled = client.clone();
+        // Log lines and errors would pile up in the client's queue. This thread also closes the client, which can block.
+        thread::Builder::new()
+            .name("kafka-topics".into())
+            .spawn(move || {
+                while Arc::strong_count(&polled) > 1 {
+                    polled.client.poll(POLL_TIMEOUT);
+                }
+            })?;
+        Ok(client)
+    }
+
+    fn is_spent(&self) -> bool {
+        self.has_failed.load(Relaxed) && self.created_at.elapsed() >= SHORTEST_LIFE
+    }
+
+    fn ask<T>(&self, question: impl Fn(&Reader) -> anyhow::Result<T>) -> anyhow::Result<T> {
+        // With token authentication, a request without the first token would time out and name no cause.
+        self.factory.wait_for_token()?;
+        let answer = question(&self.client);
+        if answer.is_ok() {
+            self.has_worked.store(true, Relaxed);
+            // After an answer, an earlier failure explains nothing.
+            self.client.context().set(None);
+        } else {
+            self.has_failed.store(true, Relaxed);
+        }
+        answer
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn new_credentials_replace_the_client_and_a_quick_failure_or_a_missing_file_does_not() {
+        let file = std::env::temp_dir().join(format!("walpost-topics-{}", std::process::id()));
+        fs::write(&file, "old").unwrap();
+        let kafka = Kafka {
+            brokers: String::new(),
+            property_files: [("sasl.password".to_owned(), file.clone())].into(),
+            ..Kafka::default()
+        };
+        let topics = TopicClient::new(&kafka, "test");
+        let first = topics.current().unwrap();
+        assert!(topics.ask::<()>(|_| anyhow::bail!("refused")).is_err());
+        assert!(Arc::ptr_eq(&first, &topics.current().unwrap()));
+
+        fs::write(&file, "renewed").unwrap();
+        let second = topics.current().unwrap();
+        assert_eq!(
+            second.factory.settings.get("sasl.password"),
+            Some("renewed")
+        );
+
+        fs::remove_file(&file).unwrap();
+        assert!(Arc::ptr_eq(&second, &topics.current().unwrap()));
+    }
+}

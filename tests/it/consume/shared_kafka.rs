@@ -1,0 +1,87 @@
+//! What a consumer of many topics takes from Kafka, counted at a proxy.
+
+use std::{net::ToSocketAddrs as _, time::Instant};
+
+use super::{FUNCTION, Shop};
+use crate::harness::{
+    Scene, kafka_server::Breakable, postgres::Server, proxy::Proxy, services, until,
+};
+
+const TOPICS: u64 = 10;
+
+/// Only walpost uses the proxy.
+fn shop_of_many_topics(scene: Scene, proxy: &Proxy) -> Shop {
+    let more = Vec::from_iter((1..TOPICS).map(|n| scene.topic(&format!("t{n}"))));
+    for number in 1..TOPICS {
+        scene.create_topic(&format!("t{number}"), 1, &[]);
+    }
+    let mut shop = Shop::on(
+        scene,
+        1,
+        "earliest",
+        &format!("{FUNCTION}\ntopics = {more:?}"),
+    );
+    shop.walpost.set("kafka.brokers", proxy.address());
+    proxy.count_kafka_requests();
+    shop
+}
+
+#[test]
+fn an_idle_consumer_keeps_its_connections_and_repeats_no_commit() {
+    let way = Breakable::take();
+    let (scene, proxy) = (Scene::on(Server::shared(), way.kafka()), way.proxy());
+    let mut shop = shop_of_many_topics(scene, proxy);
+    // Each topic is then compared every five seconds, instead of once a minute.
+    shop.walpost.set("http.not_ready_after", "5s");
+    shop.walpost
+        .set("kafka.properties.session.timeout.ms", "45000");
+    let mut run = shop.consume();
+    shop.walpost.wait_ready();
+    until("the groups have offsets", 60, || {
+        (proxy.kafka_requests().offset_commits >= TOPICS).then_some(())
+    });
+
+    proxy.count_kafka_requests();
+    let idle = until("each topic was compared three times", 60, || {
+        let seen = proxy.kafka_requests();
+        (seen.offset_lookups >= 3 * 2 * TOPICS).then_some(seen)
+    });
+    assert!(
+        idle.for_all_topics == 0 && idle.for_no_topic > 0,
+        "{idle:?}"
+    );
+    assert!(idle.connections <= 2, "{idle:?}");
+    assert!(idle.offset_commits <= TOPICS, "{idle:?}");
+    run.stop(0);
+
+    // A client connects to the configured address, to the advertised one, and to its group's coordinator.
+    for (command, most) in [("status", 4), ("check", 4 * TOPICS + 10)] {
+        proxy.count_kafka_requests();
+        shop.walpost.command(&[command]).expect(0, &[]);
+        let opened = proxy.kafka_requests().connections;
+        assert!((1..=most).contains(&opened), "{command}: {opened}");
+    }
+}
+
+#[test]
+fn topics_do_not_multiply_the_logins_with_a_wrong_password() {
+    let mut broker = services::setting("KAFKA_SASL_BROKERS")
+        .to_socket_addrs()
+        .unwrap();
+    let proxy = Proxy::new(broker.find(|it| it.is_ipv4()).unwrap());
+    let mut shop = shop_of_many_topics(Scene::new(), &proxy);
+    for (name, value) in [
+        ("security.protocol", "SASL_PLAINTEXT"),
+        ("sasl.mechanism", "PLAIN"),
+        ("sasl.username", "alice"),
+        ("sasl.password", "expired"),
+    ] {
+        shop.walpost.set(&format!("kafka.properties.{name}"), value);
+    }
+    let began = Instant::now();
+    let mut run = shop.consume();
+    run.wait_says("Invalid username or password", 60);
+    let logins = proxy.kafka_requests().connections;
+    let seconds = began.elapsed().as_secs() + 1;
+    assert!(logins <= 12 * seconds, "{logins} logins in {seconds} s");
+}
