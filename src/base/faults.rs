@@ -98,6 +98,8 @@ planted! {
     ReplaceEarly = "replace-early",
     /// The records of one partition go through different producers.
     AnyProducer = "any-producer",
+    /// A pool stays although a broker admits only some of its members.
+    KeepPool = "keep-pool",
     /// Suspects go while others are on their way.
     AloneInCompany = "alone-in-company",
     /// A closed topic is asked for again without a pause.

@@ -3,8 +3,9 @@
 mod check;
 mod clients;
 mod commit;
+pub mod connections;
 pub mod contact;
-pub mod context;
+mod context;
 mod copies;
 mod create_topics;
 pub mod inquiry;

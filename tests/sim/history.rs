@@ -228,6 +228,9 @@ pub struct Setup {
     /// How many producers Kafka's sink may add to its first.
     #[serde(default)]
     pub more_producers: usize,
+    /// The brokers admit one member of a pool, also after the faults have ended.
+    #[serde(default)]
+    pub limits_connections: bool,
     /// Some starts find dead letters that cannot follow the mapping.
     #[serde(default)]
     pub strands_letters: bool,
@@ -271,6 +274,7 @@ impl Setup {
             has_few_bytes: dice.one_in(5),
             routes_by_header: broker == Broker::RabbitMq && dice.one_in(3),
             more_producers: dice.pick(&[0, 1, 3]),
+            limits_connections: false,
             strands_letters: dice.one_in(4),
             standby_trails_letters: false,
             copier: dice.pick(&[Copier::Postgres, Copier::Patroni, Copier::Patroni]),
@@ -341,6 +345,7 @@ impl History {
         // Few digits are easier to read.
         let step = |_| Step(dice.pick(&lots), dice.number() % 1_000_000);
         let steps = (0..count).map(step).collect();
+        setup.limits_connections = setup.lasting_load.is_none() && dice.one_in(4);
         History { setup, steps }
     }
 }
@@ -429,6 +434,7 @@ impl World {
     fn new(history: &History, traced: bool) -> Self {
         let mut kafka = Kafka::new();
         kafka.told = traced.then(Vec::new);
+        kafka.limits_connections = history.setup.limits_connections;
         kafka.once.is_on = history.setup.is_exactly_once;
         kafka.coordinator.timeout = USUAL_TIMEOUT;
         if history.setup.has_slow_link {

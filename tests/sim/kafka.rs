@@ -144,6 +144,8 @@ struct Lane {
 struct Producer {
     process: usize,
     source: ProducerRole,
+    /// The brokers have no connection left for it.
+    is_shut_out: bool,
     /// Set if it has the transactional id.
     epoch: Option<u64>,
     room: usize,
@@ -176,6 +178,8 @@ pub struct Kafka {
     pub requested_again: BTreeSet<usize>,
     pub topics: [Topic; TOPICS.len()],
     pub outage: Outage,
+    /// The brokers admit only the last member of a pool.
+    pub limits_connections: bool,
     /// Set for a slow link: the time from which it carries the next request.
     pub link_is_free_at: Option<Duration>,
     pub coordinator: Coordinator,
@@ -207,6 +211,12 @@ pub struct Handle {
 impl Enqueue for Handle {
     fn enqueue(&mut self, record: &Record<'_>, seq: Seq) -> Result<(), Code> {
         self.kafka.borrow_mut().enqueue(self.number, record, seq)
+    }
+
+    fn is_connected(&self, _: usize, _: &str) -> Option<bool> {
+        let kafka = self.kafka.borrow();
+        let producer = kafka.producers[self.number].as_ref()?;
+        Some(!producer.is_shut_out && kafka.clock >= kafka.outage.until)
     }
 
     fn purge_queue(&self) {
@@ -249,7 +259,12 @@ impl Order {
 /// Makes the producers of a publisher's pool.
 pub fn make(kafka: &Rc<RefCell<Kafka>>, process: usize, order: Order, room: usize) -> Pool<Handle> {
     let members = (0..order.pool_size).map(|_| make_one(kafka, process, order, room));
-    Pool::new(members.collect())
+    let members: Vec<_> = members.collect();
+    let mut kafka = kafka.borrow_mut();
+    for member in members.iter().rev().skip(1) {
+        kafka.producer(member.number).is_shut_out = kafka.limits_connections;
+    }
+    Pool::new(members)
 }
 
 fn make_one(kafka: &Rc<RefCell<Kafka>>, process: usize, order: Order, room: usize) -> Handle {
@@ -258,6 +273,7 @@ fn make_one(kafka: &Rc<RefCell<Kafka>>, process: usize, order: Order, room: usiz
     inner.producers.push(Some(Producer {
         process,
         source: order.source,
+        is_shut_out: false,
         epoch: None,
         room,
         queued: 0,
@@ -288,6 +304,7 @@ impl Kafka {
             requested_again: BTreeSet::new(),
             topics: TOPICS.map(|_| Topic::new()),
             outage: Outage::default(),
+            limits_connections: false,
             link_is_free_at: None,
             coordinator: Coordinator::default(),
             receipts: Receipts::default(),
@@ -444,7 +461,7 @@ impl Kafka {
             return false;
         };
         let lane = &mut producer.lanes[lane];
-        let has_leader = topics[lane.topic].leaders[lane.partition];
+        let has_leader = topics[lane.topic].leaders[lane.partition] && !producer.is_shut_out;
         let rests_until = lane.rests_until.max(self.outage.until);
         let is_free =
             has_leader && lane.requests.len() < MOST_REQUESTS && self.clock >= rests_until;

@@ -40,6 +40,7 @@ pub mod pool;
 mod probe;
 mod producers;
 mod renewal;
+mod shut_out;
 mod staging;
 mod topic;
 pub mod topic_settings;

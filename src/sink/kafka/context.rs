@@ -25,7 +25,7 @@ use rdkafka::{
 use tokio::sync::Notify;
 use tracing::{debug, warn};
 
-use super::{receipt_writer::QueuedReceipts, throttle};
+use super::{connections::Connections, receipt_writer::QueuedReceipts, throttle};
 use crate::{
     core::{
         ledger::Seq,
@@ -165,6 +165,7 @@ pub struct Context {
     /// Giant values that the client reads until it reports their records. Their rows may go earlier, with their stream.
     lent: Mutex<Vec<Bytes>>,
     receipts: QueuedReceipts,
+    pub connections: Connections,
 }
 
 impl Context {
@@ -174,6 +175,7 @@ impl Context {
             deliveries,
             lent: Mutex::default(),
             receipts: QueuedReceipts::default(),
+            connections: Connections::default(),
         }
     }
 
@@ -232,6 +234,7 @@ impl ClientContext for Context {
     }
 
     fn stats_raw(&self, statistics: &[u8]) {
+        self.connections.update(statistics);
         if let Some((broker, pause)) = throttle::longest(statistics) {
             self.deliveries
                 .lock()

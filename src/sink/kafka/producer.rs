@@ -116,6 +116,10 @@ impl Enqueue for Producer {
         produced.inspect_err(|_| self.client.context().take_back(&value[..]))
     }
 
+    fn is_connected(&self, _member: usize, address: &str) -> Option<bool> {
+        self.client.context().connections.has(address)
+    }
+
     fn purge_queue(&self) {
         self.queue().purge();
     }

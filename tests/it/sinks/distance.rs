@@ -41,3 +41,31 @@ fn several_producers_send_each_event_once_and_learn_of_added_partitions() {
         run.log()
     );
 }
+
+#[test]
+fn a_broker_that_admits_only_some_producers_gets_one_again() {
+    let way = Breakable::take();
+    let scene = Scene::behind(&way);
+    let walpost = scene.ready(8);
+    scene.observe();
+    way.proxy().delay(10);
+    way.proxy().limit_connections(6);
+    way.proxy().count_kafka_requests();
+    let mut run = scene.started(&walpost);
+    let insert = || {
+        let rows = (0..40).map(|key| scene.rows(&format!("a{key}"), 5, 20));
+        scene.sql.run(&rows.collect::<Vec<_>>().join(";"));
+        200
+    };
+    let mut count = 0;
+    until("there are several producers", 60, || {
+        count += insert();
+        run.says("among several producers").then_some(())
+    });
+    // No more events follow, so nothing is acknowledged while the publisher decides.
+    count += insert();
+    run.wait_says("producers can connect to broker", 90);
+    scene.judge_once(count);
+    assert_eq!(way.proxy().kafka_requests().for_all_topics, 0);
+    run.stop(0);
+}

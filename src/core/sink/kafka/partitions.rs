@@ -218,6 +218,20 @@ impl Partitions {
         stalls.min_by_key(|stall| stall.since)
     }
 
+    /// Returns the pool's member and the leader of each stalled partition that could take records. `needed`: the topic's
+    /// `min.insync.replicas`.
+    pub fn stalled_members(
+        &self,
+        now: Instant,
+        needed: Option<usize>,
+    ) -> impl Iterator<Item = (usize, &str)> {
+        self.partitions.iter().filter_map(move |partition| {
+            partition.stalled_since(now)?;
+            let is_available = !partition.health.as_ref()?.is_unavailable(needed);
+            is_available.then_some((partition.member?, partition.leader()))
+        })
+    }
+
     pub fn has_interrupted_stall(&self) -> bool {
         self.partitions.iter().any(|one| one.is_stall_interrupted)
     }

@@ -56,6 +56,10 @@ impl<P: Enqueue> Enqueue for Pool<P> {
         &mut self.0[number % count]
     }
 
+    fn is_connected(&self, member: usize, address: &str) -> Option<bool> {
+        self.0[member % self.0.len()].is_connected(0, address)
+    }
+
     fn purge_queue(&self) {
         self.0.iter().for_each(P::purge_queue);
     }
@@ -206,6 +210,14 @@ impl PoolSize {
 
     pub fn on_backlog(&mut self) {
         self.waits.has_backlog = true;
+    }
+
+    /// Returns to one producer for the longest pause, which is the result.
+    pub fn give_up(&mut self, now: Instant) -> Duration {
+        self.size = 1;
+        self.may_grow_from = now + LONGEST_PAUSE;
+        (self.slow_periods, self.crowded_periods) = (0, 0);
+        LONGEST_PAUSE
     }
 
     /// Ends a period if that is due. Returns the records' mean wait if the size has changed.

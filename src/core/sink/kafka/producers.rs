@@ -48,6 +48,11 @@ pub trait Enqueue {
         self
     }
 
+    /// Returns whether that member has a connection to the broker at this address, if that is known.
+    fn is_connected(&self, _member: usize, _address: &str) -> Option<bool> {
+        None
+    }
+
     /// Drops what was not sent yet. Each such record is reported as purged.
     fn purge_queue(&self);
 

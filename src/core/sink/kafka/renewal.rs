@@ -9,7 +9,7 @@
 
 use std::time::{Duration, Instant};
 
-use tracing::{debug, info};
+use tracing::{debug, info, warn};
 
 use super::{
     ClientReport, ClusterView, Enqueue, KafkaCommand, KafkaSinkSettings, LOG_TARGET,
@@ -18,9 +18,10 @@ use super::{
     health::ClusterTrouble,
     mode::DeliveryMode,
     pool::{self, PoolSize},
+    shut_out::ShutOut,
     topic::Topic,
 };
-use crate::core::sink::Report;
+use crate::{core::sink::Report, fault};
 
 /// How long the brokers are assumed to remember a producer. They forget one that sent nothing to a
 /// partition for `producer.id.expiration.ms`, by default a day.
@@ -29,6 +30,7 @@ pub(super) const PRODUCER_REMEMBERED: Duration = Duration::from_secs(3600);
 pub(super) struct ProducerRenewal {
     batch_size: BatchSize,
     pool_size: PoolSize,
+    shut_out: ShutOut,
     /// When the brokers were last assumed to have forgotten the main producer.
     forgotten_at: Instant,
     /// Failures of the main producer that the metrics have not counted yet.
@@ -40,6 +42,7 @@ impl ProducerRenewal {
         ProducerRenewal {
             batch_size: BatchSize::new(settings.batch_size),
             pool_size: PoolSize::new(now, settings.max_producers),
+            shut_out: ShutOut::default(),
             forgotten_at: now,
             restarts: 0,
         }
@@ -203,9 +206,24 @@ impl ProducerRenewal {
             self.batch_size.reset();
         }
         if !mode.is_exactly_once() {
+            self.give_up_pool_if_shut_out(now, cluster);
             self.resize_pool(now, cluster);
         } else if mode.is_overdue(now) {
             cluster.producers.abandon_main();
+        }
+    }
+
+    fn give_up_pool_if_shut_out<P: Enqueue>(&mut self, now: Instant, cluster: &mut ClusterView<P>) {
+        let (pool, size) = (cluster.producers.main(), self.pool_size.get());
+        let leader = self.shut_out.observe(now, pool, size, &cluster.topics);
+        if let Some(leader) = leader.filter(|_| !fault!(KeepPool)) {
+            let minutes = self.pool_size.give_up(now).as_secs() / 60;
+            warn!(
+                target: LOG_TARGET,
+                "only some of {size} producers can connect to broker {leader}; returning to one producer for {minutes} minutes. \
+                 If the broker limits connections, raise that limit, or lower `kafka.max_producers`"
+            );
+            cluster.producers.retire_main();
         }
     }
 

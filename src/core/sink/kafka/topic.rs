@@ -627,6 +627,14 @@ impl Topic {
             })
     }
 
+    pub fn stalled_members(&self, now: Instant) -> impl Iterator<Item = (usize, &str)> {
+        let stalls = || {
+            self.partitions
+                .stalled_members(now, self.settings.min_in_sync())
+        };
+        self.has_records().then(stalls).into_iter().flatten()
+    }
+
     pub fn has_interrupted_stall(&self) -> bool {
         self.partitions.has_interrupted_stall()
     }
