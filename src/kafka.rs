@@ -17,10 +17,10 @@ pub(crate) mod reader;
 pub mod settings;
 mod tokens;
 mod tools;
+mod topic_client;
 mod topic_id;
 mod topic_scan;
 
-pub use self::errors::check_properties;
 pub(crate) use self::{
     bootstrap::Bootstrap,
     cluster::{Broker, Caller, Cluster, Found, Settings},
@@ -35,3 +35,4 @@ pub(crate) use self::{
     topic_id::{NoAnswer, may_read, may_write, topic_id},
     topic_scan::{Next, Ranges, Scan, SettingsUnknown},
 };
+pub use self::{errors::check_properties, topic_client::TopicClient};

@@ -16,13 +16,11 @@ mod topic;
 use tokio_postgres::Client;
 
 use self::clients::SharedClients;
-use super::{
-    consumer::Consumer,
-    handler::Handler,
-    source::{kafka::TopicClient, topic_set::TopicSet},
-    store::queue_gap,
+use super::{consumer::Consumer, handler::Handler, source::topic_set::TopicSet, store::queue_gap};
+use crate::{
+    base::finding::Findings, config::Config, kafka::TopicClient,
+    postgres::client::conninfo::ConnInfo,
 };
-use crate::{base::finding::Findings, config::Config, postgres::client::conninfo::ConnInfo};
 
 /// `client` is connected to the consumers' database, if that answers. `ask_process` returns the status
 /// of the consumer of that name, or `None` if no process answers. Its `reason` is set only while it is not ready.
@@ -37,7 +35,7 @@ pub async fn check(
         connections::check(config, client, &info.user, findings).await;
     }
     let mut kafka = SharedClients::new(config);
-    for (consumer, handler) in consumers(config, &kafka.topics, findings).await? {
+    for (consumer, handler) in consumers(config, kafka.topics(), findings).await? {
         let name = &consumer.name;
         let mut is_database_ready = false;
         // If a required privilege is missing, the other checks of the database would only fail for that reason.

@@ -33,6 +33,7 @@ use super::{
 use crate::{
     base::error::Exit,
     config::Config,
+    kafka::TopicClient,
     os::{
         env::Env,
         shutdown::{Shutdown, Vital},
@@ -108,7 +109,7 @@ impl ConsumerProcess {
                 config: config.clone(),
                 database: ConnInfo::resolve(&config.postgres, env)?,
                 read_budget,
-                topic_client: source::kafka::TopicClient::new(&config.kafka, &templates[0].name),
+                topic_client: TopicClient::new(&config.kafka, &templates[0].name),
             }),
             running: Arc::new(running),
             sections: BTreeMap::new(),

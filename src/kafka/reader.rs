@@ -24,8 +24,8 @@ use super::{
 };
 use crate::{
     config::{
-        Config,
-        kafka::{PARTITIONER, producer_settings, read_property_files},
+        Config, Kafka,
+        kafka::{PARTITIONER, consumer_settings, producer_settings, read_property_files},
     },
     core::sink::kafka::partitioner::Partitioner,
 };
@@ -52,6 +52,20 @@ pub fn configure(
     }
     check_properties(&settings)?;
     Ok((Factory::new(settings, &config.kafka), partitioner))
+}
+
+/// Returns the factory of a consumer's clients. Each call reads the credential files again.
+pub fn configure_member(kafka: &Kafka, group: &str) -> anyhow::Result<Factory> {
+    let mut properties = consumer_settings(kafka)?;
+    properties.extend(read_property_files(kafka)?);
+    let mut settings = settings::member(&kafka.brokers, &properties, group);
+    // The group learns of added partitions only by this, and the default is five minutes.
+    let refresh = "topic.metadata.refresh.interval.ms";
+    if settings.get(refresh).is_none() {
+        settings.set(refresh, "30000");
+    }
+    check_properties(&settings)?;
+    Ok(Factory::new(settings, kafka))
 }
 
 /// Returns the first offsets at or after `at`, which is an end or a timestamp. A partition without such a record has no entry.

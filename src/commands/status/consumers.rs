@@ -17,14 +17,11 @@ use crate::{
     config::Config,
     consume::{
         consumer::{Consumer, QueueSettings},
-        source::{
-            kafka::{TopicClient, topics::query_topic},
-            rabbitmq,
-            topic_set::TopicSet,
-        },
+        source::{kafka::topics::query_topic, rabbitmq, topic_set::TopicSet},
         store::{connect, queue_gap},
     },
     core::dead_letter::messages::DeadLetterCounts,
+    kafka::TopicClient,
     observe::{backlog::Backlog, remote::ask_process},
     os::{env::Env, terminal::shown},
     postgres::{

@@ -12,10 +12,10 @@ use crate::{
     },
     consume::{
         consumer::Consumer,
-        source::kafka::{KAFKA_TIMEOUT, TopicClient, client_settings},
+        source::kafka::{KAFKA_TIMEOUT, client_settings},
     },
     kafka::{
-        Cluster, Factory, Settings,
+        Cluster, Factory, Settings, TopicClient,
         reader::{LastFailure, Reader},
         settings::main_producer,
     },
@@ -23,7 +23,7 @@ use crate::{
 
 /// The clients that all topics share. Each connects when it is first asked.
 pub struct SharedClients {
-    pub topics: TopicClient,
+    topics: TopicClient,
     /// Only an admin client can read a topic's settings.
     cluster: Option<Cluster>,
 }
@@ -34,6 +34,10 @@ impl SharedClients {
             topics: TopicClient::new(&config.kafka, "check"),
             cluster: None,
         }
+    }
+
+    pub fn topics(&self) -> &TopicClient {
+        &self.topics
     }
 
     /// Returns `None` if the brokers refuse, or do not answer.

@@ -62,7 +62,7 @@ pub async fn check(
     if let Some(client) = client {
         // This compares the stored positions with the topic as a start does, but it writes nothing.
         let settings = client_settings(config, consumer)?;
-        let facts = startup::read_facts(client, &kafka.topics, &settings, consumer).await;
+        let facts = startup::read_facts(client, kafka.topics(), &settings, consumer).await;
         let gaps = facts.and_then(|facts| match facts.missing() {
             Some(missing) => Err(startup::refusal(consumer, &missing)),
             None => Ok(()),
@@ -97,7 +97,7 @@ async fn describe_topic(
     kafka: &mut SharedClients,
     consumer: &Consumer,
 ) -> anyhow::Result<(TopicFacts, Option<Settings>)> {
-    let (reader, name) = (kafka.topics.clone(), consumer.topic.clone());
+    let (reader, name) = (kafka.topics().clone(), consumer.topic.clone());
     let topic = spawn_blocking(move || topics::query_topic(&reader, &name)).await??;
     let settings = kafka.topic_settings(config, &consumer.topic).await?;
     Ok((topic, settings))

@@ -12,7 +12,6 @@ mod member;
 mod monitor;
 mod reader;
 pub mod startup;
-mod topic_client;
 pub mod topics;
 
 use std::{sync::Arc, time::Duration};
@@ -25,14 +24,10 @@ use tokio::{
 };
 
 use self::driver::KafkaDriver;
-pub use self::topic_client::TopicClient;
 use crate::{
-    config::{
-        Config, Kafka,
-        kafka::{consumer_settings, read_property_files},
-    },
+    config::Config,
     consume::{consumer::Consumer, worker::runtime::ConsumerRuntime},
-    kafka::{Factory, Files, check_properties},
+    kafka::{Factory, Files, reader::configure_member},
     os::shutdown::Shutdown,
 };
 
@@ -43,20 +38,7 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns a factory with the settings of the consumer's Kafka clients. Each call reads the credential files again.
 pub fn client_settings(config: &Config, consumer: &Consumer) -> anyhow::Result<Factory> {
-    member_settings(&config.kafka, &consumer.name)
-}
-
-fn member_settings(kafka: &Kafka, group: &str) -> anyhow::Result<Factory> {
-    let mut properties = consumer_settings(kafka)?;
-    properties.extend(read_property_files(kafka)?);
-    let mut settings = crate::kafka::settings::member(&kafka.brokers, &properties, group);
-    // The group learns of added partitions only by this, and the default is five minutes.
-    let refresh = "topic.metadata.refresh.interval.ms";
-    if settings.get(refresh).is_none() {
-        settings.set(refresh, "30000");
-    }
-    check_properties(&settings)?;
-    Ok(Factory::new(settings, kafka))
+    configure_member(&config.kafka, &consumer.name)
 }
 
 /// Applies events until a signal or a fatal error.

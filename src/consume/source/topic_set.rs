@@ -9,7 +9,7 @@ use anyhow::ensure;
 use regex::Regex;
 use tokio::task::spawn_blocking;
 
-use super::kafka::{TopicClient, topics::list_topics};
+use super::kafka::topics::list_topics;
 use crate::{
     base::error::{Exit, Stop},
     config::{
@@ -17,6 +17,7 @@ use crate::{
         consumer::{BEFORE_TOPIC, MOST_TOPICS},
     },
     consume::{consumer::Consumer, handler::Handler, status::call_stats::CallStats},
+    kafka::TopicClient,
     stop,
 };
 

@@ -16,7 +16,6 @@ use crate::{
     consume::{
         consumer::Consumer,
         handler::Handler,
-        source::kafka::TopicClient,
         status::ConsumerStatus,
         store::{
             connect,
@@ -25,6 +24,7 @@ use crate::{
             pool::{ConnectionPool, SharedPool},
         },
     },
+    kafka::TopicClient,
     os::shutdown::Vital,
     postgres::client::conninfo::ConnInfo,
 };

@@ -11,7 +11,7 @@ use tokio::task::spawn_blocking;
 use tokio_postgres::Client;
 use tracing::info;
 
-use super::{TopicClient, topics};
+use super::topics;
 use crate::{
     config::consumer::From,
     consume::{
@@ -21,7 +21,7 @@ use crate::{
         },
         store::{first_start, positions},
     },
-    kafka::Factory,
+    kafka::{Factory, TopicClient},
 };
 
 /// The caller tries again after a transient error. `attempts` says when this process first tried, and whether a try

@@ -9,11 +9,11 @@ use rdkafka::{
     types::RDKafkaRespErr,
 };
 
-use super::{KAFKA_TIMEOUT, TopicClient, group_offsets};
+use super::{KAFKA_TIMEOUT, group_offsets};
 use crate::{
     consume::core::start::{PartitionRange, TopicFacts},
     kafka::{
-        self, Factory,
+        self, Factory, TopicClient,
         reader::{LastFailure, Reader},
         topic_id,
     },

@@ -1,4 +1,4 @@
-//! The one Kafka client with which a process asks about all its topics, so that they do not multiply connections and logins.
+//! The one Kafka client with which a consumer's process asks about all its topics, so that they do not multiply connections and logins.
 //!
 //! It is created for the first question, and replaced for two reasons:
 //!
@@ -18,15 +18,12 @@ use anyhow::Context as _;
 use rdkafka::consumer::Consumer as _;
 use tracing::debug;
 
-use super::member_settings;
-use crate::{
-    config::Kafka,
-    kafka::{
-        Factory, Files,
-        reader::{LastFailure, Reader},
-        settings::make_questioner,
-    },
+use super::{
+    Factory, Files,
+    reader::{LastFailure, Reader, configure_member},
+    settings::make_questioner,
 };
+use crate::config::Kafka;
 
 /// Failures replace no client that is younger.
 const SHORTEST_LIFE: Duration = Duration::from_secs(10);
@@ -51,7 +48,7 @@ impl TopicClient {
     }
 
     /// Blocks. If a client that has worked before fails, the next one asks again, so one silent broker is no failure.
-    pub(super) fn ask<T>(
+    pub(crate) fn ask<T>(
         &self,
         question: impl Fn(&Reader) -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
@@ -100,7 +97,7 @@ impl Renewal {
     }
 
     fn replace(&mut self) -> anyhow::Result<Arc<PolledClient>> {
-        let mut factory = member_settings(&self.kafka, &self.name)?;
+        let mut factory = configure_member(&self.kafka, &self.name)?;
         make_questioner(&mut factory.settings);
         let client = PolledClient::start(factory).context("make a Kafka client")?;
         self.have_files_changed = false;
