@@ -27,7 +27,7 @@ use std::{future::Future, time::Duration};
 
 use anyhow::anyhow;
 use tokio::time::timeout;
-use tokio_postgres::Client;
+use tokio_postgres::{Client, error::SqlState};
 
 pub use self::{
     report::{lines, report},
@@ -45,7 +45,7 @@ use crate::{
     os::env::{Env, Setting},
     postgres::{
         admin::dump,
-        client::{conninfo::ConnInfo, quote, sql},
+        client::{conninfo::ConnInfo, error::sqlstates, quote, sql},
         replication::connect,
         slot::facts::{Names, SlotFacts},
     },
@@ -219,8 +219,9 @@ async fn log_in(info: &ConnInfo, findings: &mut Findings) -> Option<Client> {
             let source = info.password_source_name();
             let fix = match source.filter(|source| message.contains(source)) {
                 Some(source) => &format!("repair {source}, as the message says"),
-                // The error of a login has only a text, because it combines those of all hosts.
-                None if message.contains("(53300)") => "free a connection, as the message says",
+                None if sqlstates(&error).contains(&SqlState::TOO_MANY_CONNECTIONS) => {
+                    "free a connection, as the message says"
+                }
                 None => FIX,
             };
             let fix = problem.fix.unwrap_or_else(|| fix.into());

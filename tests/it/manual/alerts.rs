@@ -29,8 +29,10 @@ const RULES: &str = include_str!("../../../docker/prometheus/walpost.rules.yml")
 const DASHBOARD: &str = include_str!("../../../docker/grafana/walpost.json");
 
 /// There only while rows of the table are published, after a minute on the way to the limit, or half a minute after a
-/// dead letter without a copy: the unit tests of `/metrics` have them.
-const AT_TIMES: [&str; 4] = [
+/// dead letter without a copy: the unit tests of `/metrics` have them. Only an HTTP handler has a window, and its tests
+/// read that.
+const AT_TIMES: [&str; 5] = [
+    "walpost_consumer_request_window",
     "walpost_dead_letter_copy_failures_total",
     "walpost_backfill_rows_sent",
     "walpost_backfill_rows_left",
