@@ -5,10 +5,7 @@ use std::{collections::BTreeMap, io::Write, time::Duration};
 use bytesize::ByteSize;
 use comfy_table::{Table, presets};
 use serde::{Deserialize as _, Serialize};
-use tokio::{
-    task::spawn_blocking,
-    time::{sleep, timeout},
-};
+use tokio::time::{sleep, timeout};
 
 use super::{QUERY_TIMEOUT, WATCH_EVERY};
 use crate::{
@@ -17,7 +14,11 @@ use crate::{
     config::Config,
     consume::{
         consumer::{Consumer, QueueSettings},
-        source::{kafka::topics::query_topic, rabbitmq, topic_set::TopicSet},
+        source::{
+            kafka::{KAFKA_TIMEOUT, topic_round::TopicRound},
+            rabbitmq,
+            topic_set::TopicSet,
+        },
         store::{connect, queue_gap},
     },
     core::dead_letter::messages::DeadLetterCounts,
@@ -97,6 +98,7 @@ pub async fn query(
     kafka: &TopicClient,
 ) -> anyhow::Result<Vec<Seen>> {
     let mut all = Vec::new();
+    let mut kafka = TopicRound::new(kafka.clone());
     for one in &config.consumer {
         let subscription = TopicSet::new(config, one)?;
         let mut consumers = subscription.listed();
@@ -104,7 +106,7 @@ pub async fn query(
             consumers.extend(in_time(started(info, &subscription)).await?);
         }
         for consumer in &consumers {
-            all.push(in_time(query_one(config, info, kafka, consumer)).await?);
+            all.push(in_time(query_one(config, info, &mut kafka, consumer)).await?);
         }
     }
     Ok(all)
@@ -126,7 +128,7 @@ async fn started(info: &ConnInfo, subscription: &TopicSet) -> anyhow::Result<Vec
 async fn query_one(
     config: &Config,
     info: &ConnInfo,
-    kafka: &TopicClient,
+    kafka: &mut TopicRound,
     consumer: &Consumer,
 ) -> anyhow::Result<Seen> {
     let client = connect(info, consumer).await?;
@@ -180,11 +182,14 @@ async fn query_one(
     })
 }
 
-async fn ends_of(kafka: &TopicClient, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {
-    let (kafka, topic) = (kafka.clone(), consumer.topic.clone());
-    let queried = spawn_blocking(move || query_topic(&kafka, &topic));
-    let ends = timeout(Duration::from_secs(10), queried)
-        .await???
+async fn ends_of(
+    kafka: &mut TopicRound,
+    consumer: &Consumer,
+) -> anyhow::Result<BTreeMap<i32, i64>> {
+    // The client's own timeout comes first, because its error names the cause.
+    let limit = KAFKA_TIMEOUT + Duration::from_secs(2);
+    let ends = timeout(limit, kafka.query(&consumer.topic))
+        .await??
         .partitions;
     Ok(ends.iter().map(|ends| (ends.partition, ends.end)).collect())
 }

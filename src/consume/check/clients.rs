@@ -12,7 +12,8 @@ use crate::{
     },
     consume::{
         consumer::Consumer,
-        source::kafka::{KAFKA_TIMEOUT, client_settings},
+        core::start::TopicFacts,
+        source::kafka::{KAFKA_TIMEOUT, client_settings, topic_round::TopicRound},
     },
     kafka::{
         Cluster, Factory, Settings, TopicClient,
@@ -23,7 +24,7 @@ use crate::{
 
 /// The clients that all topics share. Each connects when it is first asked.
 pub struct SharedClients {
-    topics: TopicClient,
+    topics: TopicRound,
     /// Only an admin client can read a topic's settings.
     cluster: Option<Cluster>,
 }
@@ -31,17 +32,27 @@ pub struct SharedClients {
 impl SharedClients {
     pub fn new(config: &Config) -> Self {
         SharedClients {
-            topics: TopicClient::new(&config.kafka, "check"),
+            topics: TopicRound::new(TopicClient::new(&config.kafka, "check")),
             cluster: None,
         }
     }
 
     pub fn topics(&self) -> &TopicClient {
-        &self.topics
+        self.topics.client()
+    }
+
+    /// Returns the topic's partitions, and its settings if they can be read.
+    pub async fn describe_topic(
+        &mut self,
+        config: &Config,
+        topic: &str,
+    ) -> anyhow::Result<(TopicFacts, Option<Settings>)> {
+        let facts = self.topics.query(topic).await?;
+        Ok((facts, self.topic_settings(config, topic).await?))
     }
 
     /// Returns `None` if the brokers refuse, or do not answer.
-    pub async fn topic_settings(
+    async fn topic_settings(
         &mut self,
         config: &Config,
         topic: &str,

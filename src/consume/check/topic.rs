@@ -1,7 +1,6 @@
 //! The part of `walpost check` for a consumer's Kafka topic: it exists, its settings lose no event, its
 //! group and its records may be read, and it still has all records from the stored positions on.
 
-use tokio::task::spawn_blocking;
 use tokio_postgres::Client;
 
 use super::{
@@ -14,7 +13,7 @@ use crate::{
     consume::{
         consumer::Consumer,
         core::start::TopicFacts,
-        source::kafka::{client_settings, startup, topics},
+        source::kafka::{client_settings, startup},
     },
     kafka::{Settings, Tools},
 };
@@ -28,7 +27,7 @@ pub async fn check(
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
     let name = &consumer.name;
-    let found = describe_topic(config, kafka, consumer).await;
+    let found = kafka.describe_topic(config, &consumer.topic).await;
     let topic = &consumer.topic;
     let passed = |found: &(TopicFacts, Option<Settings>)| {
         let (facts, _settings) = found;
@@ -89,16 +88,4 @@ fn check_settings(name: &str, topic: &str, settings: &Settings, findings: &mut F
         let fix = "set message.timestamp.type=CreateTime on the topic";
         findings.warn("consumer.timestamps", name, message, fix);
     }
-}
-
-/// Returns the topic's partitions, and its settings if they can be read.
-async fn describe_topic(
-    config: &Config,
-    kafka: &mut SharedClients,
-    consumer: &Consumer,
-) -> anyhow::Result<(TopicFacts, Option<Settings>)> {
-    let (reader, name) = (kafka.topics().clone(), consumer.topic.clone());
-    let topic = spawn_blocking(move || topics::query_topic(&reader, &name)).await??;
-    let settings = kafka.topic_settings(config, &consumer.topic).await?;
-    Ok((topic, settings))
 }

@@ -12,6 +12,7 @@ mod member;
 mod monitor;
 mod reader;
 pub mod startup;
+pub mod topic_round;
 pub mod topics;
 
 use std::{sync::Arc, time::Duration};

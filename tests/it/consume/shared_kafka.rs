@@ -84,4 +84,13 @@ fn topics_do_not_multiply_the_logins_with_a_wrong_password() {
     let logins = proxy.kafka_requests().connections;
     let seconds = began.elapsed().as_secs() + 1;
     assert!(logins <= 12 * seconds, "{logins} logins in {seconds} s");
+    drop(run);
+
+    // It names the cause, and does not wait for each topic.
+    proxy.count_kafka_requests();
+    shop.walpost
+        .command(&["status"])
+        .expect(0, &["Invalid username or password"]);
+    let logins = proxy.kafka_requests().connections;
+    assert!(logins <= 6 * TOPICS, "{logins}");
 }

@@ -28,6 +28,11 @@ struct NoPartitions {
     is_missing: bool,
 }
 
+/// No broker has answered, so the topic is not the cause.
+#[derive(Debug, thiserror::Error)]
+#[error("ask Kafka for the topic's partitions")]
+pub(super) struct NoMetadata;
+
 /// Whether [`query_topic`] failed because Kafka says that the topic does not exist.
 pub fn is_topic_missing(error: &anyhow::Error) -> bool {
     error
@@ -59,7 +64,7 @@ pub fn query_topic(kafka: &TopicClient, topic: &str) -> anyhow::Result<TopicFact
 /// The inner error is an answer, and so no reason to replace the client.
 fn describe(client: &Reader, topic: &str) -> anyhow::Result<Result<TopicFacts, NoPartitions>> {
     let metadata = fetch_metadata(client, Some(topic));
-    let metadata = metadata.context("ask Kafka for the topic's partitions")?;
+    let metadata = metadata.context(NoMetadata)?;
     let found = metadata.topics().iter().find(|found| found.name() == topic);
     let partitions = found.map_or(&[][..], |found| found.partitions());
     if partitions.is_empty() {
