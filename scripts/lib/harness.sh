@@ -4,6 +4,8 @@
 script=${0##*/}
 dir=$root/target/$script
 given_postgres=${DATABASE_URL:+yes}
+# Further options of `scripts/services up`.
+harness_services=()
 export HARNESS_POSTGRES HARNESS_WALPOST HARNESS_WORK=$dir/work
 
 # Takes the lock, finds or builds walpost, and starts the servers.
@@ -25,7 +27,7 @@ harness_start() {
   HARNESS_WALPOST=$(realpath -e "${WALPOST_BIN:-$(cargo_target)/debug/walpost}")
   trap 'harness_stop $?' EXIT
   trap 'exit 130' INT TERM
-  "$root/scripts/services" up --dir "$dir/services" {lock}>&- >&2
+  "$root/scripts/services" up "${harness_services[@]}" --dir "$dir/services" {lock}>&- >&2
   set -a
   # shellcheck disable=SC1091 # Written by scripts/services.
   . "$dir/services/env"
