@@ -12,14 +12,15 @@ mod group_rights;
 mod list_offsets;
 pub(crate) mod log_line;
 mod metadata;
+mod ping;
 pub(crate) mod reader;
 pub mod settings;
 mod tokens;
 mod tools;
+mod topic_client;
 mod topic_id;
 mod topic_scan;
 
-pub use self::errors::check_properties;
 pub(crate) use self::{
     bootstrap::Bootstrap,
     cluster::{Broker, Caller, Cluster, Found, Settings},
@@ -28,8 +29,10 @@ pub(crate) use self::{
     factory::{Client, Factory},
     group_rights::may_join,
     list_offsets::{Isolation, end_offsets},
-    metadata::{absent_brokers, answer, from_advertised, reaches},
+    metadata::{absent_brokers, answer, from_advertised},
+    ping::Ping,
     tools::Tools,
     topic_id::{NoAnswer, may_read, may_write, topic_id},
-    topic_scan::{Next, Ranges, Scan},
+    topic_scan::{Next, Ranges, Scan, SettingsUnknown},
 };
+pub use self::{errors::check_properties, topic_client::TopicClient};

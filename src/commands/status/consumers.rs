@@ -17,14 +17,11 @@ use crate::{
     config::Config,
     consume::{
         consumer::{Consumer, QueueSettings},
-        source::{
-            kafka::{client_settings, topics::query_topic},
-            rabbitmq,
-            topic_set::TopicSet,
-        },
+        source::{kafka::topics::query_topic, rabbitmq, topic_set::TopicSet},
         store::{connect, queue_gap},
     },
     core::dead_letter::messages::DeadLetterCounts,
+    kafka::TopicClient,
     observe::{backlog::Backlog, remote::ask_process},
     os::{env::Env, terminal::shown},
     postgres::{
@@ -54,6 +51,8 @@ pub struct Seen {
     reason: Option<String>,
     /// In the partitions of that process.
     backlog: Option<Backlog>,
+    /// The window of that process's HTTP handler, in requests.
+    request_window: Option<u64>,
 }
 
 #[derive(Debug, Serialize)]
@@ -68,8 +67,9 @@ struct Partition {
 /// `walpost status` of a configuration that has no table to publish.
 pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow::Result<Exit> {
     let info = ConnInfo::resolve(&config.postgres, env)?;
+    let kafka = topic_client(config);
     loop {
-        let seen = query(config, &info).await?;
+        let seen = query(config, &info, &kafka).await?;
         let mut out = std::io::stdout().lock();
         match options.json {
             true => {
@@ -86,8 +86,16 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
     }
 }
 
+pub fn topic_client(config: &Config) -> TopicClient {
+    TopicClient::new(&config.kafka, "status")
+}
+
 /// All consumers of the configuration.
-pub async fn query(config: &Config, info: &ConnInfo) -> anyhow::Result<Vec<Seen>> {
+pub async fn query(
+    config: &Config,
+    info: &ConnInfo,
+    kafka: &TopicClient,
+) -> anyhow::Result<Vec<Seen>> {
     let mut all = Vec::new();
     for one in &config.consumer {
         let subscription = TopicSet::new(config, one)?;
@@ -96,7 +104,7 @@ pub async fn query(config: &Config, info: &ConnInfo) -> anyhow::Result<Vec<Seen>
             consumers.extend(in_time(started(info, &subscription)).await?);
         }
         for consumer in &consumers {
-            all.push(in_time(query_one(config, info, consumer)).await?);
+            all.push(in_time(query_one(config, info, kafka, consumer)).await?);
         }
     }
     Ok(all)
@@ -115,7 +123,12 @@ async fn started(info: &ConnInfo, subscription: &TopicSet) -> anyhow::Result<Vec
     Ok(subscription.matching(&topics(&client, &template.name_with("")).await?))
 }
 
-async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> anyhow::Result<Seen> {
+async fn query_one(
+    config: &Config,
+    info: &ConnInfo,
+    kafka: &TopicClient,
+    consumer: &Consumer,
+) -> anyhow::Result<Seen> {
     let client = connect(info, consumer).await?;
     let positions = positions(&client, &consumer.name).await?;
     let dead_letters = count_dead_letters(&client, &consumer.name).await?;
@@ -125,7 +138,7 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
     };
     let ends = match &consumer.queue {
         Some(queue) => end_of_queue(queue, &positions).await,
-        None => ends_of(config, consumer).await,
+        None => ends_of(kafka, consumer).await,
     };
     let broker = config.broker_title();
     let ends = ends.inspect_err(|error| tracing::warn!("{broker} doesn't answer: {error:#}"));
@@ -159,14 +172,17 @@ async fn query_one(config: &Config, info: &ConnInfo, consumer: &Consumer) -> any
         backlog: answer
             .as_ref()
             .and_then(|answer| Backlog::deserialize(&answer["backlog"]).ok()),
+        request_window: answer
+            .as_ref()
+            .and_then(|answer| answer["request_window"].as_u64()),
         ready: answer.as_ref().and_then(|answer| answer["ready"].as_bool()),
         reason: answer.and_then(|answer| Some(answer["reason"].as_str()?.to_owned())),
     })
 }
 
-async fn ends_of(config: &Config, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {
-    let (settings, topic) = (client_settings(config, consumer)?, consumer.topic.clone());
-    let queried = spawn_blocking(move || query_topic(&settings, &topic));
+async fn ends_of(kafka: &TopicClient, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {
+    let (kafka, topic) = (kafka.clone(), consumer.topic.clone());
+    let queried = spawn_blocking(move || query_topic(&kafka, &topic));
     let ends = timeout(Duration::from_secs(10), queried)
         .await???
         .partitions;
@@ -223,8 +239,11 @@ pub fn text(all: &[Seen]) -> String {
         let backlog = seen
             .backlog
             .map_or_else(String::new, |it| format!("backlog: {it}\n"));
+        let window = seen
+            .request_window
+            .map_or_else(String::new, |it| format!("request window: {it}\n"));
         texts.push(format!(
-            "consumer {consumer} of {kind} {topic}: {state}\n{}\n{backlog}dead letters: {pending} pending, {replaying} replaying, {held} held, {dead} dead",
+            "consumer {consumer} of {kind} {topic}: {state}\n{}\n{backlog}{window}dead letters: {pending} pending, {replaying} replaying, {held} held, {dead} dead",
             table.trim_fmt()
         ));
     }

@@ -4,6 +4,7 @@
 //! A Kafka client reads its credential files once. So when they change, the consumer leaves the group,
 //! and joins it again with a new client.
 
+mod commits;
 mod driver;
 mod errors;
 pub mod group_offsets;
@@ -24,12 +25,9 @@ use tokio::{
 
 use self::driver::KafkaDriver;
 use crate::{
-    config::{
-        Config,
-        kafka::{consumer_settings, read_property_files},
-    },
+    config::Config,
     consume::{consumer::Consumer, worker::runtime::ConsumerRuntime},
-    kafka::{Factory, Files, check_properties},
+    kafka::{Factory, Files, reader::configure_member},
     os::shutdown::Shutdown,
 };
 
@@ -40,17 +38,7 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Returns a factory with the settings of the consumer's Kafka clients. Each call reads the credential files again.
 pub fn client_settings(config: &Config, consumer: &Consumer) -> anyhow::Result<Factory> {
-    let mut properties = consumer_settings(&config.kafka)?;
-    properties.extend(read_property_files(&config.kafka)?);
-    let mut settings =
-        crate::kafka::settings::member(&config.kafka.brokers, &properties, &consumer.name);
-    // The group learns of added partitions only by this, and the default is five minutes.
-    let refresh = "topic.metadata.refresh.interval.ms";
-    if settings.get(refresh).is_none() {
-        settings.set(refresh, "30000");
-    }
-    check_properties(&settings)?;
-    Ok(Factory::new(settings, &config.kafka))
+    configure_member(&config.kafka, &consumer.name)
 }
 
 /// Applies events until a signal or a fatal error.

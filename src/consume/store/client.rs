@@ -6,7 +6,7 @@
 
 use std::{
     sync::{Arc, Mutex, MutexGuard, PoisonError},
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use anyhow::anyhow;
@@ -22,7 +22,9 @@ use super::{
     topic_cache::TopicCache,
 };
 use crate::{
-    base::error::Failure, consume::consumer::Consumer, postgres::client::error::without_data,
+    base::error::Failure,
+    consume::consumer::Consumer,
+    postgres::client::error::{SqlStateError, without_data},
 };
 
 /// How long after a stop PostgreSQL may take for an answer that no event depends on.
@@ -53,7 +55,7 @@ impl From<tokio_postgres::Error> for StoreError {
     fn from(error: tokio_postgres::Error) -> Self {
         match error.as_db_error() {
             // The server's message and detail may quote an event, so `without_data` leaves that out.
-            Some(db) => StoreError(anyhow::Error::msg(without_data(db))),
+            Some(db) => StoreError(SqlStateError::new(db.code(), without_data(db)).into()),
             None => StoreError(error.into()),
         }
     }
@@ -99,6 +101,10 @@ impl PipelinedClient {
 
     pub(super) fn topic(&self) -> &TopicCache {
         &self.topic
+    }
+
+    pub(super) fn opened_at(&self) -> Instant {
+        self.session.opened_at()
     }
 
     /// Makes the pool close the session instead of lending it again.
@@ -192,7 +198,7 @@ impl PipelinedClient {
         Ok(())
     }
 
-    /// Sends the deferred statements and this one, and returns its rows.
+    /// Sends the deferred statements and this one, and returns its rows. After an error the session is not lent again.
     pub async fn query(&self, statement: Statement<'_>) -> Result<Vec<Row>, StoreError> {
         let slow_statements = 1;
         // Boxed, because each caller's future would otherwise contain it.
@@ -200,8 +206,9 @@ impl PipelinedClient {
         let rows = self.with_deadline(slow_statements, sent);
         // `join` polls `flush` first, so the deferred statements go out before this one.
         let (flushed, rows) = join(self.flush(), rows).await;
-        flushed?;
-        Ok(rows??)
+        let rows = flushed.and_then(|()| Ok(rows??));
+        // The session may be the cause, as when it began while the database was read-only.
+        rows.inspect_err(|_| self.mark_broken())
     }
 
     /// Sends the deferred statements and these commands, which have no parameters.

@@ -2,7 +2,7 @@
 
 use futures_util::future::join_all;
 
-use super::{FUNCTION, Shop};
+use super::{FUNCTION, Shop, send};
 use crate::harness::{block_on, sql::Sql, until};
 
 impl Shop {
@@ -218,4 +218,71 @@ fn an_operator_finds_a_binary_key_and_names_the_consumer_only_among_several() {
     shop.walpost.outbox(consumer(&tag) + &consumer("other"));
     let refused = shop.walpost.command(&list);
     refused.expect(2, &["--consumer", "other"]);
+}
+
+#[test]
+fn a_replay_uses_the_new_type_of_a_widened_column() {
+    let mut shop = Shop::new(1);
+    shop.walpost
+        .set("dead_letters.retry_after", Vec::<String>::new());
+    let sql = &shop.scene.sql;
+    sql.run("CREATE TABLE item (n integer)");
+    shop.handle_with("DECLARE n item.n%TYPE := (e).payload->>'n'; BEGIN END;");
+    shop.send("1", "a", r#"{"n": 5000000000}"#);
+    let mut run = shop.consume();
+    shop.wait_letters(&["1 dead"]);
+    sql.run("ALTER TABLE item ALTER n TYPE bigint");
+    sql.run("SELECT walpost.consumer_replay(1)");
+    shop.wait_effects(&["1"]);
+    run.stop(0);
+}
+
+#[test]
+fn a_topic_that_waits_for_a_lock_after_a_deadlock_stops_no_other_topic() {
+    let mut shop = Shop::new(1);
+    shop.scene.create_topic("visit", 1, &[]);
+    let visits = shop.scene.topic("visit");
+    shop.configure(&format!(
+        "{FUNCTION}\ntopics = ['{visits}']\ntimeout = '10m'"
+    ));
+    let sql = &shop.scene.sql;
+    sql.run("CREATE SEQUENCE calls; GRANT USAGE ON calls TO PUBLIC");
+    shop.handle_with(
+        "IF (e).id = 'order' THEN
+          IF nextval('calls') = 1 THEN RAISE deadlock_detected; END IF;
+          PERFORM pg_advisory_xact_lock(1);
+        END IF;",
+    );
+    sql.run("SELECT pg_advisory_lock(1)");
+    shop.send("order", "a", "{}");
+    let mut run = shop.consume();
+    until("the order waits in its turn", 60, || {
+        sql.value("SELECT 1 FROM calls WHERE last_value = 2")
+    });
+    block_on(send(&shop.producer, &visits, "visit", "a", "{}"));
+    shop.wait_effects(&["visit"]);
+    sql.run("SELECT pg_advisory_unlock(1)");
+    shop.wait_effects(&["visit", "order"]);
+    run.stop(0);
+}
+
+#[test]
+fn a_batch_is_sized_by_the_time_that_the_server_measures_for_its_events() {
+    let shop = Shop::new(1);
+    let sql = &shop.scene.sql;
+    sql.run("ALTER TABLE effect ADD writer xid8 DEFAULT pg_current_xact_id()");
+    shop.handle_with("PERFORM pg_sleep(0.025);");
+    let events = Vec::from_iter((0..100).map(|number| number.to_string()));
+    block_on(join_all(events.iter().map(|id| shop.sent(id, id, "{}"))));
+    let mut run = shop.consume();
+    until("all are applied", 60, || {
+        (shop.effects().len() == events.len()).then_some(())
+    });
+    // A busy machine only makes the batches smaller.
+    let largest = sql.number(
+        "SELECT max(events) FROM (SELECT count(*) AS events FROM effect
+          GROUP BY writer HAVING count(*) > 1 ORDER BY min(n) OFFSET 1) AS later",
+    );
+    assert!(largest <= 40, "{largest} events");
+    run.stop(0);
 }

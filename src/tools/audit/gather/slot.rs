@@ -20,16 +20,21 @@ use crate::{
             facts::{Names, SlotFacts},
             health, horizon,
             query::query_facts,
+            timeline::History,
         },
     },
     stop,
-    tools::slot_copy::{Row, SlotCopy, Unread},
+    tools::{
+        audit::judge::verdict::InSlot,
+        slot_copy::{Row, SlotCopy, Unread},
+    },
 };
 
 /// Why the slot may have passed rows that no publisher has sent.
 #[derive(Clone, Copy)]
 pub enum SkipCause {
     SlotMoved,
+    HistoryUnknown,
     PublicationChanged,
 }
 
@@ -40,6 +45,16 @@ pub struct SlotHealth {
     pub skip_cause: Option<SkipCause>,
     /// What keeps a publisher from running, with the fix.
     pub obstacle: Option<String>,
+}
+
+impl SlotHealth {
+    /// Returns what the slot proves about a row that does not wait in it.
+    pub fn of_passed_rows(&self) -> InSlot {
+        match self.skip_cause {
+            Some(_) => InSlot::MaybeSkipped,
+            None => InSlot::Confirmed,
+        }
+    }
 }
 
 pub struct WaitingEvent<'a> {
@@ -66,13 +81,14 @@ impl<'a> SlotSnapshot<'a> {
     /// Must come before dead letters and topics are read: a later copy has passed rows that they lacked.
     pub async fn take(database: Database<'a>, application: &str) -> anyhow::Result<Self> {
         let names = Names::of(database.config)?;
-        let facts = query_facts(database.client, &names, &database.info.user).await?;
+        let mut facts = query_facts(database.client, &names, &database.info.user).await?;
         if facts.server.in_recovery {
             let command = application.replace(':', " ");
             let text = format!("the server is a standby: run `{command}` against the primary");
             return Err(stop!(Exit::Error, "{text}").into());
         }
         health::initialised(&facts, &names)?;
+        History::complete_or_warn(database.info, &mut facts).await;
         let intact_slot = health::slot(&facts, &names);
         let is_lost = intact_slot.is_err();
         let (copy, position) = match intact_slot {
@@ -101,17 +117,23 @@ impl<'a> SlotSnapshot<'a> {
     pub fn health(&self) -> SlotHealth {
         let SlotSnapshot { facts, names, .. } = self;
         // A running publisher moves the slot itself, so only an idle one can count as moved.
-        let is_moved = !self.has_reader() && health::unmoved(facts, names).is_err();
+        let moved = health::unmoved(facts, names).err();
+        let moved = moved.filter(|_| !self.has_reader());
+        let is_moved = moved.is_some();
         let fails_regular_check = health::health(facts, names).is_err();
-        let covers_same_tables = health::has_kept_coverage(facts, names);
-        let skip_cause = if is_moved {
+        let covers_same_tables = health::has_kept_coverage_of_configured(facts, names);
+        let skip_cause = if is_moved && facts.is_origin_unknown() {
+            Some(SkipCause::HistoryUnknown)
+        } else if is_moved {
             Some(SkipCause::SlotMoved)
         } else if fails_regular_check && !covers_same_tables {
             Some(SkipCause::PublicationChanged)
         } else {
             None
         };
-        let obstacle = health::fit_to_run(facts, names).err();
+        // Another obstacle would hide why rows are undecided.
+        let obstacle = moved.filter(|_| !self.is_lost);
+        let obstacle = obstacle.or_else(|| health::fit_to_run(facts, names).err());
         SlotHealth {
             is_lost: self.is_lost,
             skip_cause,

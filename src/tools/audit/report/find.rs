@@ -1,7 +1,7 @@
 //! Puts the verdict on one event into words: its state, a summary, and the next command.
 
 use super::{
-    UNEXPLAINED,
+    TOO_YOUNG, UNEXPLAINED,
     answer::{Answer, AtConsumer, State},
     notes::{notes, repair_command, slot_failure},
     repair::for_shard,
@@ -166,12 +166,14 @@ fn doubt_in_words(facts: &EventFacts, doubt: Doubt) -> Option<String> {
         Doubt::BeforeSlot => format!("{only_row} the row is older than the slot"),
         Doubt::MaybeSkipped => match facts.slot.health.skip_cause? {
             SkipCause::SlotMoved => format!("{no_record} the slot was moved by another program"),
+            SkipCause::HistoryUnknown => format!("{no_record} the slot's history is unknown"),
             SkipCause::PublicationChanged => format!(
                 "{no_record} the publication has changed, so the slot may never have had the row"
             ),
         },
         Doubt::Topic(Absence::SearchUnfinished) => format!("{passed} no record was found in time"),
         Doubt::Topic(Absence::TopicUnreadable) => format!("{passed} its topic cannot be read"),
+        Doubt::Topic(Absence::TooYoungToExpire) => format!("{passed} {TOO_YOUNG}"),
         Doubt::Topic(_) => format!("{passed} {UNEXPLAINED}"),
     })
 }
