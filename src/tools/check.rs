@@ -40,7 +40,6 @@ use crate::{
     },
     config::{Config, Guarantee, mappings},
     consume,
-    core::wal::position::Lsn,
     observe::remote,
     os::env::{Env, Setting},
     postgres::{
@@ -136,7 +135,7 @@ async fn publisher(
     if let Some(client) = &client {
         facts = slot::check(client, config, info, &names, findings).await;
         if let Some(facts) = &facts {
-            if findings.then() != Then::Nothing && !facts.state.has_confirmed(Lsn::ZERO) {
+            if !facts.state.has_had_publisher() {
                 sample.set_precedes_first_run();
             }
             waiting(config, &names, facts, sample).await;

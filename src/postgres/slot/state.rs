@@ -158,6 +158,12 @@ impl SlotState {
         self.positions().confirmed_lsn >= Some(position)
     }
 
+    /// Each take-over sets `takes_messages`, and `recover` keeps it. Older releases recorded only the position.
+    pub fn has_had_publisher(&self) -> bool {
+        self.record().is_some_and(|it| it.takes_messages.is_some())
+            || self.positions().confirmed_lsn.is_some()
+    }
+
     /// Returns the position that the publisher of this epoch has settled, if it notes that.
     pub fn settled_to(&self) -> Option<Lsn> {
         self.positions().noted_lsn
