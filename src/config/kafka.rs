@@ -205,7 +205,8 @@ fn spelled(name: &str, value: &str) -> (String, String) {
 pub fn unwise(kafka: &Kafka) -> Vec<(&str, String)> {
     let warning = |(name, value): (&'_ String, &String)| match canonical(name) {
         "partitioner" if !value.trim().eq_ignore_ascii_case(PARTITIONER) => Some(format!(
-            "kafka.properties: partitioner = {value}: keys go to other partitions than with the Java client"
+            "kafka.properties: partitioner = {value}: keys go to other partitions than with the Java client, which is right \
+             if the topics were written with this partitioner"
         )),
         "allow.auto.create.topics" if !is_false(value) => Some(format!(
             "kafka.properties: allow.auto.create.topics = {value}: a misspelt topic is created instead of reported"

@@ -349,7 +349,7 @@ mod tests {
         assert_eq!(large["poison"]["code"], "MESSAGE_SIZE_TOO_LARGE");
         assert_eq!(large["value"], "a");
         let bad = line(&row(None, Some("[1]"), Some("x")), 1000);
-        let expected = json!({"class": "event", "code": "headers_not_an_object", "text": "headers is not a JSON object"});
+        let expected = json!({"class": "event", "code": "headers_not_an_object", "text": "headers is not a JSON object, nor a list of objects with `key` and `value`"});
         assert_eq!(bad["poison"], expected);
         assert_eq!(
             (&bad["topic"], &bad["key"], &bad["headers"]),

@@ -153,7 +153,8 @@ impl Headers {
             let text = if object {
                 format!("headers is not valid JSON at byte {}", error.column())
             } else {
-                "headers is not a JSON object".to_owned()
+                "headers is not a JSON object, nor a list of objects with `key` and `value`"
+                    .to_owned()
             };
             Err(Unmappable::new("headers_not_an_object", text))
         })

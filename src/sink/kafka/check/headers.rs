@@ -129,14 +129,17 @@ fn compare(
 }
 
 fn list(names: &[&str]) -> String {
+    let quoted = Vec::from_iter(
+        names
+            .iter()
+            .take(MOST_NAMED)
+            .map(|name| format!("{name:?}")),
+    )
+    .join(", ");
     match names.len() {
-        1 => format!("header {}", names[0]),
-        ..=MOST_NAMED => format!("headers {}", names.join(", ")),
-        count => format!(
-            "{} and {} more",
-            list(&names[..MOST_NAMED]),
-            count - MOST_NAMED
-        ),
+        1 => format!("header {quoted}"),
+        count if count <= MOST_NAMED => format!("headers {quoted}"),
+        count => format!("headers {quoted} and {} more", count - MOST_NAMED),
     }
 }
 
@@ -145,13 +148,17 @@ fn fix(mapping: &Mapping, lacking: &[&str]) -> String {
         .iter()
         .partition(|name| mapping.is_built_in(name.as_bytes()));
     let mut steps = Vec::new();
-    if let Some(name) = free.first() {
+    if let Some(name) = free.iter().find(|name| !name.trim().is_empty()) {
         // A JSON string is a TOML string too.
         let name = Value::from(*name);
         steps.push(format!(
             "add each header that consumers need to its `[[outbox]]`, as in `additional = [{{ column = \"COLUMN\", placement = \"header\", \
              as = {name} }}]` or `constant_headers = {{ {name} = \"VALUE\" }}`; see `walpost docs clients`"
         ));
+    }
+    if free.iter().any(|name| name.trim().is_empty()) {
+        steps
+            .push("A header without a name can come only from the column of role `headers`".into());
     }
     if !reserved.is_empty() {
         steps.push(format!(
@@ -210,7 +217,8 @@ mod tests {
                 "event_type",
                 Some("Only walpost itself"),
             ),
-            ("", Some("A"), "a", Some("have header a,")),
+            ("", Some("A"), "a", Some(r#"have header \"a\","#)),
+            ("", Some("a"), "", Some(r#"Some("A header without a name"#)),
             ("", None, "a", Some("no row was sampled")),
         ] {
             let mapping = mapping(&format!("table = 'outbox'\n{settings}"));

@@ -47,6 +47,7 @@ fn keys_that_would_change_their_partitions_are_reported_with_the_cure() {
         other.expect("a partitioner"),
     );
     let found = check(&walpost, 0);
+    assert!(super::fix(&found, "config.kafka").starts_with("keep `partitioner` if"));
     assert!(super::fix(&found, "kafka.keys").contains("partitioner = \"murmur2_random\""));
     assert!(
         found
@@ -109,7 +110,7 @@ fn moved_keys_and_lacking_headers_are_reported_until_the_first_run() {
         Some(check(&walpost, 0)).filter(|found| super::wrong(found).len() == 2)
     });
     assert!(message(&found, "kafka.keys", &topic).contains("1 of 1 sampled keys"));
-    assert!(message(&found, "kafka.headers", &topic).contains("have header __TypeId__,"));
+    assert!(message(&found, "kafka.headers", &topic).contains("have header \"__TypeId__\","));
 
     let mut run = scene.started(&walpost);
     scene.wait_confirmed(60);
