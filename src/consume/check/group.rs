@@ -15,7 +15,10 @@ use crate::{
         consumer::Consumer,
         core::start::TopicFacts,
         source::kafka::{KAFKA_TIMEOUT, group_offsets, startup::former_group},
-        store::positions::{self, PartitionOffsets},
+        store::{
+            first_start,
+            positions::{self, PartitionOffsets},
+        },
     },
     kafka::{Tools, may_join},
 };
@@ -108,6 +111,15 @@ async fn check_offsets(
             former_group::STORE_OFFSETS
         );
         return findings.warn(id, name, repeats, &fix);
+    }
+    if let Ok(stored) = first_start::unstarted_positions(client, name).await
+        && !stored.is_empty()
+        && let Some(mismatches) = former_group::describe_mismatches(topic, &stored, group)
+    {
+        let message = format!("consumer {name} has not read anything yet: {mismatches}");
+        let fix = "if walpost replaces another program, stop that, and store its CURRENT-OFFSET of each partition again; see \
+            `walpost docs move`. If that program stays, give each consumer a `name` of its own";
+        return findings.warn(id, name, message, fix);
     }
     match positions::behind_group(client, name, group).await {
         Ok(behind) if behind.is_empty() => {}

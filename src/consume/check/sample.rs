@@ -192,8 +192,9 @@ fn check_ids(consumer: &Consumer, sample: &[IdCandidates], findings: &mut Findin
     let message = format!(
         "consumer {name}: {count} of {all} sampled records have no id in {attribute}, and such records become dead letters; they have {has}"
     );
-    // Another header is proposed only if no record has the configured id, as the others would lose theirs.
-    let fix = match likely_id(&lacking).filter(|_| count == all) {
+    // Another header is proposed only if all records have it. A running consumer has stored the ids of the configured one.
+    let fix = match likely_id(&Vec::from_iter(sample)) {
+        Some(other) if count < all => format!("all of them have header {other}: set `event_id = {other:?}` in this [[consumer]], if it has the same ids or the consumer is new"),
         Some(other) => format!("set `event_id = {other:?}` in this [[consumer]]"),
         None => "let the producers send a unique id as text in one header, and name it by `event_id` in this [[consumer]]; for an id in the JSON value, write a path such as `event_id = \"payload->id\"`".to_owned(),
     };

@@ -6,7 +6,10 @@
 
 use tokio_postgres::Client;
 
-use super::statement::statement;
+use super::{
+    positions::{PartitionOffsets, offsets_of},
+    statement::statement,
+};
 use crate::{
     config::consumer::From,
     consume::{
@@ -62,4 +65,12 @@ pub async fn finish(
     let partitions: Vec<_> = partitions.iter().map(|it| it.partition).collect();
     let finish = statement!("first_start/finish", name, topic, partitions, offsets, id);
     finish.execute(client).await
+}
+
+/// Returns the positions until a worker has owned one, and afterwards nothing. An operator may have stored them by hand.
+pub async fn unstarted_positions(client: &Client, name: &str) -> anyhow::Result<PartitionOffsets> {
+    let rows = statement!("positions/unstarted", name)
+        .query(client)
+        .await?;
+    Ok(offsets_of(&rows)?)
 }

@@ -1,13 +1,16 @@
 //! JSON that Kafka Connect's converters have wrapped or quoted. A function that reads a field of such a value gets NULL,
 //! and the event counts as applied. walpost does not open the value, because existing functions do that themselves.
 
-use std::collections::BTreeMap;
-
 use serde_json::Value;
 
 use crate::base::finding::Findings;
 
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+/// Opens each of the forms, and leaves a plain event as it is.
+const ANY_FORM: &str = "(CASE WHEN jsonb_typeof((e).payload) = 'string' THEN ((e).payload #>> '{}')::jsonb \
+    WHEN jsonb_typeof((e).payload->'schema') IN ('object', 'null') AND (e).payload ? 'payload' \
+    THEN ((e).payload->>'payload')::jsonb ELSE (e).payload END)";
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Wrapping {
     /// `"{\"a\": 1}"`
     Quoted,
@@ -57,24 +60,32 @@ impl Wrapping {
     }
 }
 
-/// Warns once for each form among the `sampled` records.
+/// `wrappings` has an entry for each of the `sampled` records that is wrapped.
 pub fn check(name: &str, wrappings: &[Wrapping], sampled: usize, findings: &mut Findings) {
-    let mut counts = BTreeMap::new();
-    for wrapping in wrappings {
-        *counts.entry(wrapping).or_insert(0_usize) += 1;
-    }
-    for (wrapping, count) in counts {
-        let message = format!(
-            "consumer {name}: {count} of {sampled} sampled records have their JSON in {}. A function that reads (e).payload->>'FIELD' gets \
-             NULL, and the event still counts as applied",
-            wrapping.place()
-        );
-        let fix = format!(
-            "let the function read such events from `{}`; if it already does, nothing is wrong",
-            wrapping.expression()
-        );
-        findings.warn("consumer.payload", name, message, &fix);
-    }
+    let Some(first) = wrappings.first() else {
+        return;
+    };
+    let count = wrappings.len();
+    let is_one_form = wrappings.iter().all(|it| it == first);
+    let place = if is_one_form {
+        first.place()
+    } else {
+        "a string or in Kafka Connect's wrapper"
+    };
+    // The expression for one form would make NULL of the other records.
+    let expression = if is_one_form && count == sampled {
+        first.expression()
+    } else {
+        ANY_FORM
+    };
+    let message = format!(
+        "consumer {name}: {count} of {sampled} sampled records have their JSON in {place}. A function that reads (e).payload->>'FIELD' gets \
+         NULL, and the event still counts as applied"
+    );
+    let fix = format!(
+        "let the function read the event from `{expression}`; if it already does, nothing is wrong"
+    );
+    findings.warn("consumer.payload", name, message, &fix);
 }
 
 #[cfg(test)]

@@ -96,6 +96,10 @@ impl<'a> KafkaErrorReporter<'a> {
             }
             Some(Code::GroupAuthorizationFailed) => denied(format!("group {name}")),
             Some(Code::TopicAuthorizationFailed) => denied(format!("topic {topic}")),
+            Some(Code::InconsistentGroupProtocol) => format!(
+                "another program is a member of group {name} (InconsistentGroupProtocol): stop it if walpost replaces it \
+                 (see `walpost docs move`), or give this consumer another `name`"
+            ),
             Some(Code::AllBrokersDown) => with_cause("no Kafka broker answers"),
             Some(Code::Authentication) => with_cause("Kafka refuses the login"),
             Some(code) => format!("Kafka reports {code}"),

@@ -53,7 +53,12 @@ pub async fn prepare_positions(
     match facts.plan(start, accepts_gap) {
         // The id reveals a recreated topic later. A position lacks it if its partition was added, or if the
         // brokers were too old for topic ids.
-        StartPlan::Resume => positions::fill_topic_id(client, &consumer.name, topic).await,
+        StartPlan::Resume => {
+            if facts.after.len() < topic.partitions.len() {
+                former_group::warn_of_omissions(client, &consumer.name, topic).await;
+            }
+            positions::fill_topic_id(client, &consumer.name, topic).await
+        }
         StartPlan::Begin(start) => {
             if consumer.from == From::Earliest {
                 former_group::warn_of_repeats(client, kafka, consumer, topic).await;

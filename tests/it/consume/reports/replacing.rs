@@ -13,17 +13,21 @@ use crate::{
     manual::examples::sql,
 };
 
+fn client_of_group(shop: &Shop) -> BaseConsumer {
+    ClientConfig::new()
+        .set("bootstrap.servers", &shop.scene.brokers)
+        .set("group.id", &shop.scene.tag)
+        .create()
+        .expect("a client")
+}
+
 /// Each of two partitions has three events. The former consumer has read two of the first, and none of the second.
 fn after_a_former_consumer(from: &str) -> Shop {
     let shop = Shop::from(2, from, FUNCTION);
     for number in 0..6 {
         shop.send_to(number / 3, &number.to_string(), Some("{}"));
     }
-    let former: BaseConsumer = ClientConfig::new()
-        .set("bootstrap.servers", &shop.scene.brokers)
-        .set("group.id", &shop.scene.tag)
-        .create()
-        .expect("a client");
+    let former = client_of_group(&shop);
     let mut offsets = TopicPartitionList::new();
     offsets
         .add_partition_offset(&shop.scene.topic("order"), 0, Offset::Offset(2))
@@ -80,6 +84,16 @@ fn the_manuals_recipe_continues_at_the_groups_offsets() {
             .sql
             .run(&recipe.replace("(0, 5120), (1, 4877)", offsets))
     };
+    shop.scene.sql.run(
+        &recipe
+            .replace(&shop.scene.topic("order"), "misspelt")
+            .replace(", (1, 4877)", ""),
+    );
+    store("(0, 3)");
+    let words = ["so events are skipped", "partition 1 has no position"];
+    shop.walpost.command(&["check"]).expect(0, &words);
+    store("(0, 70), (1, 0)");
+    shop.walpost.command(&["consume"]).expect(4, &[]);
     // These were noted while the former consumer was still running.
     store("(0, 1), (1, 0)");
     shop.walpost
@@ -115,25 +129,48 @@ fn a_first_start_goes_on_if_the_group_cannot_be_asked() {
 
 #[test]
 fn the_printed_expressions_open_wrapped_json() {
-    let shop = Shop::new(1);
     let event = json!({"article": "lamp"});
     let wrap = |payload: &Value| json!({"schema": {"type": "string"}, "payload": payload});
     let quoted = Value::from(event.to_string());
-    let values = [quoted.clone(), wrap(&event), wrap(&quoted), event];
-    for (number, value) in values.iter().enumerate() {
-        shop.send(&number.to_string(), "a", &value.to_string());
-    }
-    let found = until("all three forms are reported", 60, || {
-        Some(findings(&shop, "consumer.payload")).filter(|found| found.len() == 3)
-    });
-    for (finding, value) in found.iter().zip(values) {
+    let forms = [quoted.clone(), wrap(&quoted), wrap(&event), event];
+    for values in forms[..3].chunks(1).chain([&forms[2..], &forms[..]]) {
+        let shop = Shop::new(1);
+        for (number, value) in values.iter().enumerate() {
+            shop.send(&number.to_string(), "a", &value.to_string());
+        }
+        let finding = until("a warning about all records", 60, || {
+            let words = format!("of {} sampled", values.len());
+            findings(&shop, "consumer.payload")
+                .pop()
+                .filter(|it| it.to_string().contains(&words))
+        });
         let expression = finding["fix"].as_str().and_then(|it| it.split('`').nth(1));
-        let query = format!(
-            "SELECT {}->>'article' FROM (SELECT '{value}'::jsonb AS payload) e",
-            expression.expect("an expression")
-        );
-        assert_eq!(shop.scene.sql.column(&query), ["lamp"]);
+        let expression = expression.expect("an expression");
+        for value in values {
+            let query = format!(
+                "SELECT {expression}->>'article' FROM (SELECT '{value}'::jsonb AS payload) e"
+            );
+            assert_eq!(shop.scene.sql.column(&query), ["lamp"]);
+        }
     }
+}
+
+#[test]
+fn the_log_names_an_omitted_partition_and_a_former_consumer_that_still_runs() {
+    let shop = Shop::new(2);
+    let (name, topic) = (&shop.scene.tag, shop.scene.topic("order"));
+    shop.scene.sql.run(&format!(
+        "INSERT INTO walpost.consumer_position (consumer, topic, partition, next_offset, token) VALUES ('{name}', '{topic}', 0, 0, 0)"
+    ));
+    let former = client_of_group(&shop);
+    former.subscribe(&[&topic]).expect("a subscription");
+    until("it has joined", 60, || {
+        former.poll(std::time::Duration::from_millis(50));
+        former.assignment().ok().filter(|it| it.count() > 0)
+    });
+    let mut run = shop.consume();
+    run.wait_says("partition 1 has no position", 60);
+    run.wait_says("another program is a member of group", 60);
 }
 
 #[test]

@@ -15,7 +15,10 @@ use crate::{
         consumer::Consumer,
         core::start::TopicFacts,
         source::kafka::group_offsets,
-        store::positions::{self, PartitionOffsets},
+        store::{
+            first_start,
+            positions::{self, PartitionOffsets},
+        },
     },
     kafka::{Factory, reader::LastFailure},
     os::terminal::quantity,
@@ -45,6 +48,46 @@ pub fn describe_repeats(
             quantity(most, "event")
         )
     })
+}
+
+/// Describes the partitions whose stored position is missing, or is not the group's offset.
+pub fn describe_mismatches(
+    topic: &TopicFacts,
+    stored: &PartitionOffsets,
+    group: &PartitionOffsets,
+) -> Option<String> {
+    const MOST_NAMED: usize = 10;
+    let mut mismatches = Vec::from_iter(topic.partitions.iter().filter_map(|range| {
+        let what = match (stored.get(&range.partition), group.get(&range.partition)) {
+            (None, None) => "has no position, so it is read from offset 0".to_owned(),
+            (None, Some(offset)) => format!("has no position, so it is read from offset 0, and the group is at {offset}"),
+            (Some(position), Some(offset)) if position > offset => {
+                format!("has position {position} and the group is at {offset}, so events are skipped")
+            }
+            (Some(position), Some(offset)) if position < offset => {
+                format!("has position {position} and the group is at {offset}, so events are applied again")
+            }
+            (Some(_), _) => return None,
+        };
+        Some(format!("partition {} {what}", range.partition))
+    }));
+    if mismatches.len() > MOST_NAMED {
+        let more = mismatches.split_off(MOST_NAMED).len();
+        mismatches.push(format!("and {more} more"));
+    }
+    (!mismatches.is_empty()).then(|| mismatches.join("; "))
+}
+
+/// Warns if positions that were stored by hand leave out a partition.
+pub(super) async fn warn_of_omissions(client: &Client, name: &str, topic: &TopicFacts) {
+    if let Ok(stored) = first_start::unstarted_positions(client, name).await
+        && !stored.is_empty()
+        && let Some(omitted) = describe_mismatches(topic, &stored, &PartitionOffsets::new())
+    {
+        warn!(
+            "consumer {name}: {omitted}. Such a partition counts as added to the topic; see `walpost docs move`"
+        );
+    }
 }
 
 pub(super) async fn warn_of_repeats(
