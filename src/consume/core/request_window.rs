@@ -8,9 +8,9 @@
 //!
 //! | event | the window |
 //! |---|---|
-//! | a success | grows by one, up to twice the open requests; for two minutes after a cut, by a quarter |
+//! | a success | grows by one, up to twice the requests that have begun; for two minutes after a cut, by a quarter |
 //! | eight late results in a row | is cut to half of what was open |
-//! | no result for 5 s while it is full | doubles, because the service may just be slow, or some events may hang |
+//! | no result for 5 s while such requests fill it | doubles, because the service may just be slow, or some events may hang |
 //! | a quick failure | stays |
 //!
 //! # Invariants
@@ -20,6 +20,7 @@
 //! - Busy topics have equal parts of the window, and their busy partitions equal shares of those. So a large topic
 //!   that hangs leaves a small one half of the window.
 //! - The window is never below `concurrency`, so a lone partition keeps all its requests.
+//! - Requests that wait for a rate limit fill the window, but do not make it grow: the service has not seen them.
 //! - An overtaken request counts neither as late nor against a share. Otherwise hanging events would stop their
 //!   partition, and no success could get them blamed.
 //! - A cut forgets the usual time and all earlier requests. So one queue causes one cut, and a service that has
@@ -37,6 +38,9 @@ use std::{
 };
 
 const FIRST_SIZE: usize = 32;
+
+/// A process has no more connections.
+const LARGEST_SIZE: f64 = 1024.0;
 
 /// The successes in one mean. With 8, uneven times cause needless cuts.
 const SAMPLE: u32 = 16;
@@ -87,6 +91,8 @@ pub struct RequestWindow {
     busy_topics: BTreeMap<usize, usize>,
     topic_numbers: BTreeMap<String, usize>,
     open: usize,
+    /// The open requests that have begun.
+    in_flight: usize,
     last_share: u64,
     last_begun: u64,
     /// The newest request that has succeeded in time.
@@ -139,9 +145,11 @@ impl RequestWindow {
     pub fn room(&mut self, share: ShareId, now: Instant) -> usize {
         if self.open < self.size() {
             self.silent_since = Some(now);
-        } else if self.smallest.is_some() && self.silent_since.is_some_and(|it| now >= it + SILENCE)
+        } else if self.smallest.is_some()
+            && self.in_flight >= self.size()
+            && self.silent_since.is_some_and(|it| now >= it + SILENCE)
         {
-            self.size *= 2.0;
+            self.size = LARGEST_SIZE.min(2.0 * self.size);
             self.silent_since = Some(now);
         }
         let own = self.shares.get(&share);
@@ -171,6 +179,7 @@ impl RequestWindow {
     /// Starts the clock for one of the partition's open requests.
     pub fn begin(&mut self, share: ShareId, now: Instant) -> RequestStart {
         self.last_begun += 1;
+        self.in_flight += 1;
         let mut own = self.shares.get_mut(&share).into_iter().flatten();
         *own.find(|it| **it == NOT_BEGUN).expect("it is open") = self.last_begun;
         RequestStart {
@@ -194,6 +203,7 @@ impl RequestWindow {
             self.busy_topics.retain(|_, partitions| *partitions > 0);
         }
         self.open -= 1;
+        self.in_flight -= usize::from(start.is_some());
     }
 
     /// Takes the result of a request that is still open. Returns whether it has caused a cut.
@@ -225,9 +235,10 @@ impl RequestWindow {
                 results.late_in_a_row = 0;
                 self.last_in_time = self.last_in_time.max(start.number);
             }
-            if self.size < 2.0 * self.open as f64 {
+            if self.size < 2.0 * self.in_flight as f64 {
                 let is_slow = results.cut_at.is_some_and(|at| now < at + SLOW_GROWTH_FOR);
-                self.size += if is_slow { SLOW_GROWTH } else { 1.0 };
+                let step = if is_slow { SLOW_GROWTH } else { 1.0 };
+                self.size = LARGEST_SIZE.min(self.size + step);
             }
             results.add_sample(took);
         }
@@ -352,6 +363,21 @@ mod tests {
         }
         let small = window.new_share("visits");
         assert_eq!(window.room(small, now), 16);
+    }
+
+    #[test]
+    fn only_requests_that_have_begun_make_it_grow_and_only_to_the_largest_size() {
+        for (begun, expected) in [(3, 600), (700, 1024)] {
+            let mut window = RequestWindow::adaptive(600);
+            let now = Instant::now();
+            let share = window.new_share("orders");
+            (0..700).for_each(|_| window.open(share));
+            let requests = Vec::from_iter((0..begun).map(|_| window.begin(share, now)));
+            window.record(requests[0], Succeeded, now);
+            window.room(share, now + SILENCE);
+            window.record(requests[1], Succeeded, now + SILENCE);
+            assert_eq!(window.size(), expected);
+        }
     }
 
     #[test]
