@@ -13,7 +13,7 @@ use tokio::task::{JoinError, JoinSet};
 use tokio_util::sync::CancellationToken;
 
 use super::http::{
-    HttpHandler, connections::FirstRequest, response::RequestOutcome, window::WindowShare,
+    HttpHandler, connections::PartitionPermits, response::RequestOutcome, window::WindowShare,
 };
 use crate::{
     consume::{
@@ -109,7 +109,7 @@ pub struct HttpExecutor {
     window: WindowShare,
     /// Lets one request of this partition at a time use the connections that the handler keeps in reserve, so
     /// that other partitions' hanging requests do not block it.
-    first_request: Arc<FirstRequest>,
+    permits: Arc<PartitionPermits>,
     /// Ends the requests that still wait for a connection or the rate limit.
     finishing: CancellationToken,
     /// The last transient failure, until it is reported. `describe` gives a text without data of the event.
@@ -127,7 +127,7 @@ impl HttpExecutor {
             handler: handler.clone(),
             consumer: consumer.clone(),
             in_flight: JoinSet::new(),
-            first_request: Arc::default(),
+            permits: handler.in_flight.new_partition(&consumer.topic).into(),
             finishing: CancellationToken::new(),
             last_failure: None,
             has_panicked: false,
@@ -148,11 +148,11 @@ impl HttpExecutor {
                 for (event, record) in requests {
                     let open = self.window.open_request();
                     let handler = self.handler.clone();
-                    let first = self.first_request.clone();
+                    let permits = self.permits.clone();
                     let finishing = self.finishing.clone();
                     let consumer = self.consumer.clone();
                     self.in_flight.spawn(async move {
-                        let call = handler.call(&record, open, &first, &finishing, &consumer);
+                        let call = handler.call(&record, open, &permits, &finishing, &consumer);
                         (event, call.await)
                     });
                 }

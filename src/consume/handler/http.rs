@@ -22,7 +22,7 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use self::{
-    connections::{FirstRequest, RequestLimit, connections_for_each},
+    connections::{PartitionPermits, RequestLimit, connections_for_each},
     request::{MOST_HEADERS, RequestBuilder},
     response::{HandlerResponse, RequestOutcome},
     throttle::{Throttle, ThrottlePermit},
@@ -68,7 +68,7 @@ pub struct HttpHandler {
     done_statuses: Vec<u16>,
     throttle: Throttle,
     rate_limit: Option<RateLimit>,
-    in_flight: RequestLimit,
+    pub in_flight: RequestLimit,
     /// How long a call waits for a place in `in_flight`.
     longest_wait_for_place: Duration,
     client: Client,
@@ -91,6 +91,7 @@ impl HttpHandler {
             // Each request ahead of it ends within `consumer.timeout`.
             longest_wait_for_place = Duration::MAX;
         }
+        let limits_topics = places < most_connections && section.has_several_topics();
         Ok(HttpHandler {
             concurrency,
             window: SharedWindow::new(window),
@@ -101,7 +102,7 @@ impl HttpHandler {
             timeout: section.timeout,
             throttle: Throttle::default(),
             rate_limit: RateLimit::new(section.rate_limit),
-            in_flight: RequestLimit::new(places),
+            in_flight: RequestLimit::new(places, limits_topics),
             longest_wait_for_place,
             client: Client::new(ClientSettings {
                 most_connections,
@@ -149,13 +150,13 @@ impl HttpHandler {
     /// `Answered` is any result that counts for the event, even without a response. Its second field is the
     /// response's `Retry-After`.
     ///
-    /// Some connections are reserved, so that partitions whose requests hang do not block the others. `first` is
+    /// Some connections are reserved, so that partitions whose requests hang do not block the others. `permits` has
     /// the partition's right to use them for one request at a time.
     pub async fn call(
         &self,
         record: &ConsumerRecord,
         mut open: OpenRequest,
-        first: &FirstRequest,
+        permits: &PartitionPermits,
         finishing: &CancellationToken,
         consumer: &Consumer,
     ) -> RequestOutcome {
@@ -171,7 +172,7 @@ impl HttpHandler {
             }
         };
         // `_place` counts as a request in flight until this function returns.
-        let place = timeout(self.longest_wait_for_place, self.in_flight.acquire(first));
+        let place = timeout(self.longest_wait_for_place, self.in_flight.acquire(permits));
         let Some(Ok(_place)) = until(finishing, place).await else {
             return RequestOutcome::NotSent;
         };
