@@ -185,7 +185,12 @@ impl HttpExecutor {
                 Ok((event, RequestOutcome::NotSent)) => self.applier.record_not_sent(event),
                 Ok((event, RequestOutcome::Answered(result, retry_after))) => {
                     if let CallResult::Transient(fault) = &result {
-                        self.last_failure = Some(describe(fault));
+                        let mut why = describe(fault);
+                        // A quick refusal does not shrink the window, because an outage looks the same.
+                        if fault.code == "503" {
+                            why += "; if it limits its connections, keep consumer.max_requests below that limit";
+                        }
+                        self.last_failure = Some(why);
                     }
                     self.applier.record_result(event, result, retry_after, now);
                 }
