@@ -4,7 +4,7 @@ pub mod alerts;
 mod correction;
 mod erasure;
 pub mod examples;
-mod incidents;
+pub mod incidents;
 pub mod resources;
 mod tenants;
 mod testing;

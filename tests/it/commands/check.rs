@@ -398,29 +398,10 @@ fn what_is_wrong_with_the_table_is_named_with_what_mends_it() {
 }
 
 #[test]
-fn what_is_wrong_with_slot_and_publication_is_named_with_what_mends_it() {
+fn a_wide_publication_is_a_warning_and_one_failure_hides_no_other() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
     let (sql, tag) = (&scene.sql, &scene.tag);
-    sql.run(&format!("ALTER PUBLICATION {tag} DROP TABLE outbox"));
-    let found = check(&walpost, 3);
-    let expected = told(&[
-        ("publication.unchanged", "fail"),
-        ("table.published", "fail"),
-    ]);
-    assert_eq!(wrong(&found), expected);
-    sql.run(&format!("ALTER PUBLICATION {tag} ADD TABLE outbox"));
-    finds(
-        &walpost,
-        "publication.unchanged",
-        "fail",
-        "dropped and created again",
-        "`walpost recover --config",
-    );
-    walpost
-        .command(&["init", "--accept-publication"])
-        .expect(0, &[]);
-
     sql.run(&format!(
         "CREATE TABLE keyless (i int); ALTER PUBLICATION {tag} ADD TABLE keyless; ALTER PUBLICATION {tag} SET (publish = 'insert, delete')"
     ));
@@ -431,15 +412,8 @@ fn what_is_wrong_with_slot_and_publication_is_named_with_what_mends_it() {
     let expected = told(&[("publication.keyless", "warn")]);
     assert_eq!(wrong(&found), expected);
     assert!(message(&found, "publication.keyless", tag).contains("public.keyless"));
-    sql.run(&format!("DROP PUBLICATION {tag}"));
-    finds(
-        &walpost,
-        "publication.there",
-        "fail",
-        "is missing",
-        "CREATE PUBLICATION",
-    );
 
+    sql.run(&format!("DROP PUBLICATION {tag}"));
     scene.drop_slot();
     let found = check(&walpost, 3);
     assert!(message(&found, "slot.there", tag).contains("is missing"));

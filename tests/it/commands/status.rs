@@ -338,55 +338,6 @@ fn without_postgresql_status_tells_what_the_publisher_knows_and_each_stop_tells_
 }
 
 #[test]
-fn status_ends_as_run_would_where_the_slot_or_publication_needs_somebody() {
-    let scene = Scene::new();
-    let walpost = scene.ready(1);
-    let tag = &scene.tag;
-    let mut run = scene.started(&walpost);
-    scene.insert("a", 1);
-    scene.wait_confirmed(60);
-    run.stop(0);
-    let ends = |code: i32, word: &str| {
-        let output = walpost.command(&["status", "--json"]);
-        let status = output.expect(code, &[word]).json();
-        assert_eq!(status["slot"], tag.as_str(), "printed all the same");
-        walpost.run_to_end().expect(code, &[word]);
-    };
-    walpost.command(&["status", "--json"]).expect(0, &[]);
-    scene
-        .sql
-        .run(&format!("ALTER PUBLICATION {tag} DROP TABLE public.outbox"));
-    ends(4, "does not cover");
-    scene
-        .sql
-        .run(&format!("ALTER PUBLICATION {tag} ADD TABLE public.outbox"));
-    ends(4, "--accept-publication");
-    walpost
-        .command(&["init", "--accept-publication"])
-        .expect(0, &[]);
-    scene.sql.run("UPDATE walpost.slot SET state = 'creating'");
-    ends(4, "walpost init");
-    scene.sql.run("UPDATE walpost.slot SET state = 'ready'");
-    scene.drop_slot();
-    ends(4, "walpost recover");
-    scene.insert("a", 1);
-    scene.sql.run(&format!(
-        "SELECT pg_create_logical_replication_slot('{tag}', 'pgoutput')"
-    ));
-    ends(4, "was moved, or dropped");
-    for command in [
-        &["init"][..],
-        &["init", "--accept-publication"],
-        &["preview"],
-    ] {
-        let words = ["was moved, or dropped", "walpost recover"];
-        walpost.command(command).expect(4, &words);
-    }
-    scene.sql.run("ALTER TABLE public.outbox RENAME TO other");
-    ends(2, "public.outbox");
-}
-
-#[test]
 fn logs_are_json_lines_on_stderr_without_payload_or_password() {
     let scene = Scene::new();
     let mut walpost = scene.ready(1);

@@ -2,15 +2,13 @@
 
 use regex::Regex;
 
-use crate::harness::{
-    Scene, Walpost, free_port, kafka::Kafka, kafka_server::Breakable, pass, postgres::Cluster,
-    until,
-};
+use crate::harness::{Scene, Walpost, free_port, kafka_server::Breakable, pass, until};
 
 const PAGE: &str = include_str!("../../../docs/incidents.md");
 
 /// Returns the first paragraph, list item or table row that quotes a part of the message.
-fn look_up(message: &str) -> Option<String> {
+#[track_caller]
+pub fn look_up(message: &str) -> String {
     let is_in_message = |quote: &str| {
         // Commands and single names occur in the fixes of many causes.
         let is_phrase = quote.contains(' ') && !quote.starts_with("walpost ");
@@ -19,7 +17,8 @@ fn look_up(message: &str) -> Option<String> {
     };
     let separator = Regex::new(r"\n[\n|-]").expect("a pattern");
     let mut entries = separator.split(PAGE).map(|entry| entry.replace('\n', " "));
-    entries.find(|entry| entry.split('`').skip(1).step_by(2).any(is_in_message))
+    let entry = entries.find(|entry| entry.split('`').skip(1).step_by(2).any(is_in_message));
+    entry.unwrap_or_else(|| panic!("the page lacks: {message}"))
 }
 
 /// Waits until the headline of `status`, or its error, shows the incident by the word `sign`. Its entry must then have `cause`.
@@ -36,7 +35,7 @@ fn expect_entry(scene: &Scene, walpost: &Walpost, sign: &str, cause: &str) {
         }
         Some(headline.replace(&scene.tag, "walpost"))
     });
-    let entry = look_up(&message).unwrap_or_else(|| panic!("the page lacks: {message}"));
+    let entry = look_up(&message);
     assert!(entry.contains(cause), "{message}\nleads to: {entry}");
 }
 
@@ -103,46 +102,14 @@ fn events_wait_for_a_publisher_an_operator_a_topic_or_a_connection() {
     expect_entry(&scene, &walpost, "refused", "the server is down");
 }
 
+/// The messages of these causes lead to other sections, which `slot::advice::fixes` reads.
 #[test]
-fn the_table_the_publication_or_the_slot_changes() {
-    let scene = Scene::new();
-    let walpost = scene.ready(1);
-    for (statement, cause) in [
-        (
-            "ALTER TABLE outbox RENAME TO renamed",
-            "Set `table` to the new name",
-        ),
-        (
-            "ALTER TABLE renamed RENAME TO outbox; ALTER PUBLICATION $tag DROP TABLE outbox",
-            "Rows are not streamed",
-        ),
-        (
-            "ALTER PUBLICATION $tag ADD TABLE outbox",
-            "PostgreSQL silently omits rows",
-        ),
-        (
-            "SELECT pg_drop_replication_slot('$tag')",
-            "the slot was dropped",
-        ),
-    ] {
-        scene.sql.run(&statement.replace("$tag", &scene.tag));
-        expect_entry(&scene, &walpost, "NOT READY", cause);
+fn sections_on_a_cause_name_the_repair() {
+    let pages = [PAGE, include_str!("../../../docs/failover.md")].concat();
+    for heading in ["A restored backup", "The table changes", "Patroni"] {
+        let section = pages.split("\n## ").find(|one| one.starts_with(heading));
+        assert!(section.expect(heading).contains("walpost recover"));
     }
-}
-
-#[test]
-fn the_slot_is_lost() {
-    let cluster = Cluster::start("max_slot_wal_keep_size = 1MB");
-    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
-    let walpost = scene.ready(1);
-    until("the slot is invalidated", 60, || {
-        scene.noise(&scene.sql, 1);
-        scene.sql.run("SELECT pg_switch_wal(); CHECKPOINT");
-        scene
-            .sql
-            .value("SELECT 1 FROM pg_replication_slots WHERE wal_status = 'lost'")
-    });
-    expect_entry(&scene, &walpost, "NOT READY", "the server has removed WAL");
 }
 
 #[test]

@@ -6,82 +6,10 @@ mod fixes;
 mod matrix;
 mod troubles;
 
-use std::{collections::HashMap, thread};
+use std::collections::HashMap;
 
-use self::{Do::*, troubles::*};
-use crate::harness::{Run, Scene, Walpost, kafka::Kafka, postgres::Cluster, until};
-
-enum Do {
-    /// Runs this command of the troubled publisher, and reads what it says.
-    Ask(&'static str),
-    /// Runs the newest printed command that begins so. It has to succeed.
-    Follow(&'static str),
-    /// The same, and it has to be refused.
-    Refused(&'static str),
-    /// Starts the troubled publisher.
-    Start,
-    /// Runs it until it ends at its slot.
-    Halts,
-    /// Stops it.
-    Stop,
-    /// Waits for these words in the log of another publisher.
-    Read(&'static str),
-}
-
-struct Case {
-    /// The heading in `incidents.md` or `failover.md` that gives the same commands, if one does.
-    heading: &'static str,
-    cause: fn(&mut Site),
-    steps: &'static [Do],
-    /// The rows that the stream lacked arrive after later ones, which then repeat.
-    is_late: bool,
-}
-
-const RECOVER: &[Do] = &[Ask("status"), Follow("walpost recover")];
-const ALTER: &[Do] = &[Ask("status"), Follow("ALTER"), Follow("walpost recover")];
-
-const fn case(heading: &'static str, cause: fn(&mut Site), steps: &'static [Do]) -> Case {
-    Case {
-        heading,
-        cause,
-        steps,
-        is_late: false,
-    }
-}
-
-const UNCOVERED: &str = "The publication doesn't cover the table";
-const CHANGED: &str = "The publication was changed, even if it was changed back";
-const MOVED: &str = "Somebody moved the slot, or created it again";
-
-#[rustfmt::skip]
-const CASES: &[Case] = &[
-    case("The slot is missing", dropped, RECOVER),
-    case("The slot is lost", invalidated, RECOVER),
-    case("Failover", promoted, RECOVER),
-    case("A restored backup, or a copy of the database", restored, RECOVER),
-    case(MOVED, advanced, RECOVER),
-    case("Patroni", created_again, RECOVER),
-    case("The slot streams prepared transactions", with_two_phase, RECOVER),
-    case(UNCOVERED, publication_dropped, &[Ask("status"), Follow("CREATE"), Follow("walpost recover")]),
-    case(UNCOVERED, table_left_out, ALTER),
-    case(UNCOVERED, inserts_left_out, ALTER),
-    case(UNCOVERED, filtered, &[Ask("status"), Follow("BEGIN"), Ask("status"), Follow("walpost recover")]),
-    case(CHANGED, changed_back, RECOVER),
-    Case { is_late: true, ..case(CHANGED, changed_with_deleted_rows, RECOVER) },
-    Case { is_late: true, ..case("The table changes", table_replaced, ALTER) },
-    Case { is_late: true, ..case("", where_narrowed, RECOVER) },
-    case("", dropped_with_deleted_rows, &[
-        Ask("status"), Follow("CREATE"), Refused("walpost recover"), Follow("walpost init"), Halts, Follow("walpost recover"),
-    ]),
-    case("", dropped, &[Ask("uninstall --yes"), Follow("walpost init --include-existing")]),
-    case("", changed_back, &[Ask("uninstall --yes"), Follow("walpost init --include-existing")]),
-    Case { is_late: true, ..case("", changed_with_deleted_rows, &[Ask("uninstall --yes"), Follow("walpost recover")]) },
-    case("", shard_never_initialised, &[Ask("status"), Follow("walpost init"), Follow("walpost recover --since")]),
-    case("", shard_dropped, &[Ask("check"), Refused("walpost status"), Follow("walpost recover")]),
-    case("", dropped_in_a_change_of_shards, &[
-        Read("is lost, so run"), Follow("walpost recover"), Start, Follow("walpost drain"), Stop,
-    ]),
-];
+use self::troubles::*;
+use crate::harness::{Run, Scene, Walpost, kafka::Kafka, postgres::Cluster, run::Output, until};
 
 /// The servers and publishers of one case.
 struct Site {
@@ -93,6 +21,8 @@ struct Site {
     other_runs: Vec<Run>,
     /// Key and id of each committed event, in their order.
     committed: Vec<(String, String)>,
+    /// The rows that the stream lacked arrive after later ones, which then repeat.
+    is_late: bool,
     /// All that was printed.
     advice: String,
     scene: Scene,
@@ -111,6 +41,7 @@ impl Site {
             successors: Vec::new(),
             other_runs: Vec::new(),
             committed: Vec::new(),
+            is_late: false,
             advice: String::new(),
             scene,
             clusters: Vec::from_iter(cluster),
@@ -131,54 +62,38 @@ impl Site {
         walpost
     }
 
+    fn start(&mut self) {
+        self.run = Some(self.walpost.start());
+        self.walpost.wait_ready();
+    }
+
+    fn stop(&mut self) {
+        self.run.take().expect("a publisher").stop(0);
+    }
+
+    /// Returns the newest printed command that begins with `start`, for advice that has no steps.
     #[track_caller]
-    fn follow(&mut self, start: &str, code: i32) {
+    fn printed(&self, start: &str) -> &str {
         let quoted = self.advice.split('`').skip(1).step_by(2);
         let is_meant = |one: &&str| one.starts_with(start) && !one.contains("--dry-run");
         let command = quoted.filter(is_meant).last();
-        let command = command.unwrap_or_else(|| panic!("no `{start}` in: {}", self.advice));
-        if !command.starts_with("walpost ") {
-            let role = self.scene.server.publisher_name();
-            return self
-                .scene
-                .sql
-                .run(&format!("SET ROLE {role}; {command}; RESET ROLE"));
-        }
-        let said = Walpost::new().in_shell(command).expect(code, &[]);
+        command.unwrap_or_else(|| panic!("no `{start}` in: {}", self.advice))
+    }
+
+    #[track_caller]
+    fn run_printed(&mut self, start: &str, code: i32) {
+        let said = Walpost::new().in_shell(self.printed(start));
+        self.read(said.expect(code, &[]));
+    }
+
+    fn read(&mut self, said: Output) {
         self.advice += &(said.out + &said.err);
     }
 
-    fn take(&mut self, step: &Do) {
-        match step {
-            Ask(line) => {
-                let said = self.walpost.command(&Vec::from_iter(line.split(' ')));
-                // `check` prints a fix that is one command without backticks.
-                for line in (said.out + &said.err).lines() {
-                    self.advice += &match line.split_once("→ walpost ") {
-                        Some((_, command)) => format!("`walpost {command}`\n"),
-                        None => format!("{line}\n"),
-                    };
-                }
-            }
-            Follow(start) => self.follow(start, 0),
-            Refused(start) => self.follow(start, 4),
-            Start => {
-                self.run = Some(self.walpost.start());
-                self.walpost.wait_ready();
-            }
-            Halts => drop(self.walpost.run_to_end().expect(4, &[])),
-            Stop => self.run.take().expect("a publisher").stop(0),
-            Read(words) => {
-                self.other_runs[0].wait_says(words, 60);
-                self.advice += &self.other_runs[0].log();
-            }
-        }
-    }
-
     /// Every event arrives, and each key ends with its newest one.
-    fn judge(&mut self, is_late: bool) {
+    fn judge(&mut self) {
         if self.successors.is_empty() && self.run.is_none() {
-            self.take(&Start);
+            self.start();
         }
         let idle = self.successors.iter().skip(self.other_runs.len());
         self.other_runs
@@ -202,48 +117,59 @@ impl Site {
             );
             let (earlier_first, earlier_last) =
                 before.insert(key, (first, last)).unwrap_or_default();
-            let is_in_order = earlier_last < last && (is_late || earlier_first < first);
+            let is_in_order = earlier_last < last && (self.is_late || earlier_first < first);
             assert!(is_in_order, "{key} is out of order: {}", self.advice);
         }
     }
 }
 
-/// The section has each of walpost's commands that the case follows.
-fn is_in_manual(case: &Case) {
-    let pages = concat!(
-        include_str!("../../../docs/incidents.md"),
-        include_str!("../../../docs/failover.md")
-    );
-    let section = pages
-        .split("\n## ")
-        .find(|one| one.starts_with(case.heading));
-    let section = section.expect(case.heading);
-    for step in case.steps {
-        if let Follow(start @ "walpost recover") | Refused(start) = step {
-            assert!(section.contains(start), "{}: no {start}", case.heading);
-        }
-    }
+#[test]
+fn printed_commands_publish_what_uninstall_would_leave() {
+    let follow = |cause: fn(&mut Site), command| {
+        let mut site = Site::on(None);
+        cause(&mut site);
+        site.read(site.walpost.command(&["uninstall", "--yes"]));
+        site.run_printed(command, 0);
+        site.judge();
+    };
+    follow(dropped, "walpost init --include-existing");
+    follow(changed_back, "walpost init --include-existing");
+    follow(changed_with_deleted_rows, "walpost recover");
 }
 
 #[test]
-fn each_printed_repair_publishes_every_event() {
-    let follow = |case: &Case| {
-        if !case.heading.is_empty() {
-            is_in_manual(case);
-        }
-        let mut site = Site::on(None);
-        (case.cause)(&mut site);
-        case.steps.iter().for_each(|step| site.take(step));
-        site.judge(case.is_late);
-    };
-    // A thread for each, so that one failure hides no other.
-    let fails = |number: usize| {
-        let named = thread::Builder::new().name(format!("case {number}"));
-        let running = named.spawn(move || follow(&CASES[number]));
-        running.expect("a thread").join().is_err()
-    };
-    let failed: Vec<_> = (0..CASES.len()).filter(|number| fails(*number)).collect();
-    assert!(failed.is_empty(), "cases {failed:?}");
+fn printed_commands_repair_the_slot_of_another_shard() {
+    let mut site = Site::on(None);
+    first_of_two(&mut site, true);
+    alter(
+        &site,
+        "SELECT pg_drop_replication_slot('NAME_shard_2_of_2')",
+    );
+    // `check` prints a fix that is one command without backticks.
+    let report = site.walpost.command(&["check"]).out;
+    let status = report.lines().find_map(|line| line.split_once("→ "));
+    let (_, status) = status.expect("a fix");
+    site.read(Walpost::new().in_shell(status).expect(4, &[]));
+    site.run_printed("walpost recover", 0);
+    site.judge();
+}
+
+#[test]
+fn printed_commands_repair_a_slot_that_is_dropped_in_a_change_of_shards() {
+    let mut site = Site::on(None);
+    backlog(&mut site);
+    site.successors = vec![site.shard("1/2"), site.shard("2/2")];
+    site.successors.iter().for_each(|new| drop(new.init()));
+    site.write();
+    site.scene.drop_slot();
+    site.other_runs = site.successors.iter().map(Walpost::start).collect();
+    site.other_runs[0].wait_says("is lost, so run", 60);
+    site.advice = site.other_runs[0].log();
+    site.run_printed("walpost recover", 0);
+    site.start();
+    site.run_printed("walpost drain", 0);
+    site.stop();
+    site.judge();
 }
 
 #[test]
@@ -255,7 +181,7 @@ fn a_slot_that_is_created_again_is_refused_after_each_kind_of_restart() {
     let note = "SELECT pg_sequence_last_value(noted_in::regclass) FROM walpost.slot";
     // Only the sequence, only the process's memory, and only the record of a missing slot can tell.
     for (is_killed, is_crash) in [(true, false), (false, true), (true, true)] {
-        site.take(&Start);
+        site.start();
         site.write();
         site.scene.wait_confirmed(60);
         site.scene
@@ -284,9 +210,10 @@ fn a_slot_that_is_created_again_is_refused_after_each_kind_of_restart() {
         let mut run = site.run.take().unwrap_or_else(|| site.walpost.start());
         run.wait_says("was moved, or dropped", 60);
         run.kill();
-        RECOVER.iter().for_each(|step| site.take(step));
+        site.read(site.walpost.command(&["status"]));
+        site.run_printed("walpost recover", 0);
     }
-    site.judge(false);
+    site.judge();
 }
 
 #[test]
@@ -301,29 +228,10 @@ fn a_read_only_database_is_freed_of_its_wal_and_keeps_its_rows() {
     site.scene.insert_row(&broken);
     site.scene
         .publisher_setting("default_transaction_read_only", "on");
-    site.judge(false);
+    site.judge();
     site.walpost.command(&["cleanup"]).expect(1, &["read-only"]);
-    site.take(&Stop);
+    site.stop();
     site.walpost.command(&["uninstall", "--yes"]).expect(0, &[]);
-}
-
-#[test]
-fn a_second_service_cannot_take_the_slot_of_the_first() {
-    let mut site = Site::on(None);
-    site.walpost.init();
-    let (role, tag) = (site.scene.server.publisher_name(), &site.scene.tag);
-    site.scene.sql.run(&format!(
-        "SET ROLE {role}; CREATE TABLE public.invoices (LIKE outbox); ALTER PUBLICATION {tag} ADD TABLE public.invoices; RESET ROLE"
-    ));
-    let mut second = site.walpost.twin();
-    second.set("outbox.table", "public.invoices");
-    for line in ["init", "run", "init --accept-publication", "recover"] {
-        let said = second.command(&Vec::from_iter(line.split(' ')));
-        said.expect(4, &["public.outbox", "`postgres.slot` of its own"]);
-    }
-    let said = second.command(&["uninstall"]);
-    said.expect(2, &["would no longer publish public.outbox"]);
-    site.judge(false);
 }
 
 #[test]
@@ -341,7 +249,7 @@ fn recover_says_first_that_an_empty_table_may_have_lost_events() {
 fn an_event_of_emit_that_no_publisher_takes_is_reported() {
     let mut site = Site::on(None);
     site.walpost.init();
-    site.take(&Start);
+    site.start();
     site.scene
         .sql
         .run("SELECT walpost.emit('order', 'k', 'T', '{}')");
@@ -360,8 +268,8 @@ fn uninstall_counts_events_of_emit_that_the_last_publisher_took() {
     let mut site = Site::on(None);
     site.walpost.set("outbox.messages", true);
     site.walpost.init();
-    site.take(&Start);
-    site.take(&Stop);
+    site.start();
+    site.stop();
     site.scene
         .sql
         .run("SELECT walpost.emit('order', 'k', 'T', '{}')");

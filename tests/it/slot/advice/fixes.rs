@@ -1,4 +1,4 @@
-//! A case for each fix that has steps: the fix, the command that prints it, and what causes it.
+//! The table of the slot's troubles, and a case for each other fix that has steps.
 
 mod brokers;
 mod operator;
@@ -10,30 +10,102 @@ mod tables;
 
 use walpost::base::fix::FixId;
 
+use self::operator::{Repair, Trouble};
 use super::troubles;
 
-/// Defines a test for each case, and a `match` that does not compile if a fix is in neither list.
+/// Defines a test for each row and case, and a `match` that does not compile if a fix is in no list.
 macro_rules! fixes {
-    (run { $($id:ident: $($ask:literal $module:ident::$cause:ident),+;)* } not_run { $($other:ident,)* }) => {
-        $($(#[test]
-        fn $cause() {
-            operator::follow(FixId::$id, $ask, $module::$cause);
-        })+)*
+    (
+        $(mod $group:ident {
+            $($from:ident::$trouble:ident: $exits:expr, $findings:expr, $words:expr => $($fix:ident)? $(($by_hand:path))?;)*
+        })*
+        run { $($id:ident: $($ask:literal $module:ident::$cause:ident),+;)* }
+        not_run { $($other:ident,)* }
+    ) => {
+        $(mod $group {
+            use super::*;
+            $(#[test]
+            fn $trouble() {
+                operator::diagnose(&Trouble {
+                    cause: $from::$trouble,
+                    exits: $exits,
+                    findings: &$findings,
+                    words: &$words,
+                    repair: $(Repair::Steps(FixId::$fix))? $(Repair::ByHand($by_hand))?,
+                });
+            })*
+        })*
 
+        mod others {
+            use super::*;
+            $($(#[test]
+            fn $cause() {
+                operator::follow(FixId::$id, $ask, $module::$cause);
+            })+)*
+        }
+
+        #[expect(unreachable_patterns, reason = "several troubles have the same fix")]
         const _: fn(FixId) = |id| match id {
-            $(FixId::$id)|* $(| FixId::$other)* => {}
+            $(FixId::$id)|* $($($(| FixId::$fix)?)*)* $(| FixId::$other)* => {}
         };
     };
 }
 
 fixes! {
+    // The slot's troubles. A row has the fields of `Trouble`; a repair in parentheses is done by hand.
+    mod stopped {
+        troubles::before_init: (4, 0), ["slot.initialised"], ["never initialised"] => Init;
+        slots::never_initialised: (4, 0), ["slot.initialised"], ["never initialised"] => Init;
+        troubles::init_interrupted: (4, 0), ["slot.initialised"], ["is not ready"] => (troubles::repeat_init);
+        troubles::dropped: (4, 3), ["slot.there"], ["is missing", "it was dropped"] => Recover;
+        troubles::invalidated: (4, 3), ["slot.there"], ["is lost"] => Recover;
+        troubles::promoted: (4, 3), ["slot.there"], ["timeline changed"] => Recover;
+        troubles::restored: (4, 3), ["slot.there"], ["is missing"] => Recover;
+        troubles::with_two_phase: (4, 3), ["slot.there"], ["was created with two_phase"] => Recover;
+        troubles::of_another_plugin: (4, 3), ["slot.there"], ["has plugin test_decoding"] => (troubles::drop_slot);
+        troubles::of_another_database: (4, 3), ["slot.there"], ["belongs to database"] => (troubles::drop_slot);
+        troubles::advanced: (4, 3), ["slot.position"], ["was moved, or dropped"] => Recover;
+        troubles::created_again: (4, 3), ["slot.position"], ["was moved, or dropped"] => Recover;
+
+        troubles::second_service: (4, 3), ["publication.unchanged"],
+            ["which this configuration lacks", "`postgres.slot` of its own"] => (troubles::take_own_slot);
+        troubles::second_service_in_one_publication: (4, 3), ["publication.unchanged"],
+            ["names other tables", "public.outbox", "`postgres.slot` of its own"] => (troubles::take_own_slot);
+        troubles::changed_back: (4, 3), ["publication.unchanged"],
+            ["has changed since init", "dropped and created again", "--accept-publication"] => Recover;
+        troubles::changed_with_deleted_rows: (4, 3), ["publication.unchanged"], ["has changed since init"] => Recover;
+        troubles::where_narrowed: (4, 3), ["publication.unchanged"], ["has changed since init"] => Recover;
+        troubles::dropped_with_deleted_rows: (4, 3), ["publication.there"], ["is missing"] => (troubles::drain_then_recover);
+        publications::without_the_row_filter: (4, 3), ["table.published"], ["row filter"] => SetRowFilter;
+
+        troubles::table_replaced: (4, 3), ["table.published"], ["does not cover"] => AddTable;
+        troubles::table_renamed: (2, 3), ["table.there", "slot.position"],
+            ["table public.outbox does not exist"] => (troubles::follow_rename);
+        tables::foreign_partition: (4, 3), ["table.published"], ["is a foreign table"] => DetachForeignPartition;
+    }
+    mod running {
+        publications::altered: (4, 3), ["publication.unchanged"], ["has changed since init"] => Recover;
+        publications::without_the_table: (4, 3), ["table.published"], ["does not cover"] => AddTable;
+        publications::without_inserts: (4, 3), ["table.published"], ["leaves out inserts"] => PublishInserts;
+        publications::by_partition: (4, 3), ["table.published"], ["under their own names"] => PublishViaRoot;
+        publications::with_a_column_list: (4, 3), ["table.published"], ["has a column list"] => RemoveColumnList;
+        publications::with_a_row_filter: (4, 3), ["table.published"], ["row filter"] => RemoveRowFilter;
+        tables::unlogged: (4, 3), ["table.published"], ["are not in the WAL"] => SetLogged;
+        tables::inherited: (4, 3), ["table.published"], ["inherits from"] => Disinherit;
+    }
+    // `tests/slow.txt` must not list these, or CI would run them on only one version.
+    mod versions {
+        publications::missing_on_every_version: (4, 3), ["publication.there"], ["is missing"] => RecreatePublication;
+        troubles::publication_dropped_on_every_version: (4, 3), ["publication.there"], ["is missing"] => RecreatePublication;
+        troubles::publication_misspelled_on_every_version: (4, 3), ["publication.there"],
+            ["is missing", "set `postgres.publication`"] => (troubles::correct_publication);
+    }
+    // The other fixes: the fix, the command that prints it, and what causes it.
     run {
-        Init: "status" slots::never_initialised;
         Migrate: "status" slots::older_schema;
         TakeOver: "init" slots::with_a_connectors_plugin;
         DropBlockingSlot: "init --from-slot NAME_old" slots::name_of_the_copy_taken;
         ReplaceUnusableSlot: "init" slots::older_than_the_publication, "check" slots::two_phase;
-        Recover: "check" troubles::dropped, "status" publications::altered;
         DropSlotOfOldDatabase: "recover" slots::restored_beside_the_original;
         ChooseRows: "recover" slots::restored_from_a_dump;
         AdvanceSequence: "recover" slots::restored_with_numbered_events;
@@ -43,13 +115,6 @@ fixes! {
         CreateSequence: "check" slots::sequence_dropped;
         EnableFailover: "check" servers::failover_wanted_on_every_version;
 
-        RecreatePublication: "check" publications::missing;
-        AddTable: "status" publications::without_the_table;
-        PublishInserts: "status" publications::without_inserts;
-        PublishViaRoot: "status" publications::by_partition;
-        RemoveColumnList: "status" publications::with_a_column_list;
-        RemoveRowFilter: "status" publications::with_a_row_filter;
-        SetRowFilter: "status" publications::without_the_row_filter;
         PublishGeneratedColumns: "init" publications::without_generated_columns_on_every_version;
         NarrowPublication: "check" publications::with_updates_of_a_keyless_table;
 
@@ -57,9 +122,7 @@ fixes! {
         CreateTableSchema: "init --create-table" tables::no_schema;
         ChangeTables: "check" tables::own_table_after_a_trial, "status" tables::second_table;
         PublishReplacedTable: "init --accept-publication" tables::replaced;
-        SetLogged: "status" tables::unlogged, "init" tables::unlogged_before_init;
-        DetachForeignPartition: "status" tables::foreign_partition;
-        Disinherit: "status" tables::inherited;
+        SetLogged: "init" tables::unlogged_before_init;
         AddOrderColumn: "check" tables::only_a_time_to_order_by;
         IndexOrderColumn: "check" tables::order_without_index;
         TuneAutovacuum: "check" tables::vacuumed_late;

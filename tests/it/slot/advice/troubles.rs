@@ -1,12 +1,12 @@
-//! The causes of the troubles. Each leaves events that are not published.
+//! The troubles that a stopped publisher finds, and the repairs whose fix has no steps.
 
-use super::{Do, Site};
+use super::Site;
 use crate::harness::{postgres::Cluster, until};
 
 /// Some events are published, the publisher is killed, and more wait in the slot.
 pub fn backlog(site: &mut Site) {
     site.walpost.init();
-    site.take(&Do::Start);
+    site.start();
     site.write();
     site.walpost.command(&["drain"]).expect(0, &[]);
     site.run.take().expect("a publisher").kill();
@@ -34,6 +34,17 @@ pub fn create_slot(site: &Site, options: &str) {
     site.scene.sql.run(&format!(
         "SELECT pg_create_logical_replication_slot('{tag}', 'pgoutput'{options})"
     ));
+}
+
+pub fn before_init(_: &mut Site) {}
+
+pub fn init_interrupted(site: &mut Site) {
+    site.walpost.init();
+    alter(site, "UPDATE walpost.slot SET state = 'creating'");
+}
+
+pub fn repeat_init(site: &mut Site) {
+    site.run_printed("walpost init --config", 0);
 }
 
 pub fn dropped(site: &mut Site) {
@@ -88,6 +99,10 @@ pub fn created_again(site: &mut Site) {
     site.scene
         .sql
         .run(&format!("DELETE FROM outbox WHERE seq > {last}"));
+    for line in ["init", "init --accept-publication", "preview"] {
+        let said = site.walpost.command(&Vec::from_iter(line.split(' ')));
+        said.expect(4, &["was moved, or dropped", "walpost recover"]);
+    }
 }
 
 pub fn with_two_phase(site: &mut Site) {
@@ -95,32 +110,75 @@ pub fn with_two_phase(site: &mut Site) {
     create_slot(site, ", false, true");
 }
 
-pub fn publication_dropped(site: &mut Site) {
+pub fn of_another_plugin(site: &mut Site) {
+    dropped(site);
+    let create = "SELECT pg_create_logical_replication_slot('NAME', 'test_decoding')";
+    alter(site, create);
+}
+
+pub fn of_another_database(site: &mut Site) {
+    dropped(site);
+    let tag = &site.scene.tag;
+    let create = format!("SELECT pg_create_logical_replication_slot('{tag}', 'pgoutput')");
+    site.scene.server.admin().run(&create);
+}
+
+pub fn drop_slot(site: &mut Site) {
+    site.scene.drop_slot();
+}
+
+/// The troubled publisher has a table of its own, but the slot in which the first one's events wait.
+fn add_service(site: &mut Site, publish: &str) {
+    backlog(site);
+    alter(site, "CREATE TABLE invoices (LIKE outbox INCLUDING ALL)");
+    alter(site, publish);
+    site.successors = vec![site.walpost.twin()];
+    site.walpost.set("outbox.table", "public.invoices");
+}
+
+pub fn second_service(site: &mut Site) {
+    add_service(site, "CREATE PUBLICATION invoices FOR TABLE invoices");
+    site.walpost.set("postgres.publication", "invoices");
+}
+
+pub fn second_service_in_one_publication(site: &mut Site) {
+    add_service(site, "ALTER PUBLICATION NAME ADD TABLE invoices");
+    for line in ["init", "init --accept-publication", "recover"] {
+        let said = site.walpost.command(&Vec::from_iter(line.split(' ')));
+        said.expect(4, &["public.outbox", "`postgres.slot` of its own"]);
+    }
+    let said = site.walpost.command(&["uninstall"]);
+    said.expect(2, &["would no longer publish public.outbox"]);
+}
+
+pub fn take_own_slot(site: &mut Site) {
+    let slot = format!("{}_invoices", site.scene.tag);
+    site.walpost.set("postgres.slot", slot).init();
+    site.start();
+}
+
+pub fn publication_dropped_on_every_version(site: &mut Site) {
     change(site, "DROP PUBLICATION NAME");
 }
 
-pub fn table_left_out(site: &mut Site) {
-    change(site, "ALTER PUBLICATION NAME DROP TABLE outbox");
+pub fn publication_misspelled_on_every_version(site: &mut Site) {
+    backlog(site);
+    let misspelled = format!("{}x", site.scene.tag);
+    site.walpost.set("postgres.publication", misspelled);
 }
 
-pub fn inserts_left_out(site: &mut Site) {
-    change(site, "ALTER PUBLICATION NAME SET (publish = 'update')");
-}
-
-pub fn filtered(site: &mut Site) {
-    change(
-        site,
-        "ALTER PUBLICATION NAME SET TABLE outbox WHERE (aggregate_id = 'a')",
-    );
+pub fn correct_publication(site: &mut Site) {
+    site.walpost.set("postgres.publication", &*site.scene.tag);
 }
 
 pub fn changed_back(site: &mut Site) {
-    table_left_out(site);
+    change(site, "ALTER PUBLICATION NAME DROP TABLE outbox");
     alter(site, "ALTER PUBLICATION NAME ADD TABLE outbox");
     site.write();
 }
 
 pub fn changed_with_deleted_rows(site: &mut Site) {
+    site.is_late = true;
     change(
         site,
         "DELETE FROM outbox; ALTER PUBLICATION NAME DROP TABLE outbox",
@@ -133,8 +191,18 @@ pub fn dropped_with_deleted_rows(site: &mut Site) {
     change(site, "DELETE FROM outbox; DROP PUBLICATION NAME");
 }
 
+/// `recover` refuses until the publisher has taken the events that only the slot has.
+pub fn drain_then_recover(site: &mut Site) {
+    alter(site, site.printed("CREATE"));
+    site.run_printed("walpost recover", 4);
+    site.run_printed("walpost init", 0);
+    site.walpost.twin().run_to_end().expect(4, &[]);
+    site.run_printed("walpost recover", 0);
+}
+
 /// The waiting event of key z is one that a backfill would leave out.
 pub fn where_narrowed(site: &mut Site) {
+    site.is_late = true;
     backlog(site);
     let id = site.scene.insert("z", 1).remove(0);
     site.committed.push(("z".into(), id));
@@ -146,21 +214,34 @@ pub fn where_narrowed(site: &mut Site) {
 }
 
 pub fn table_replaced(site: &mut Site) {
+    site.is_late = true;
     change(
         site,
         "CREATE TABLE public.fresh (LIKE outbox INCLUDING ALL); alter table outbox rename to old; alter table fresh rename to outbox",
     );
 }
 
+/// The slot was also moved, but the table decides the exit code.
+pub fn table_renamed(site: &mut Site) {
+    advanced(site);
+    alter(site, "ALTER TABLE outbox RENAME TO other");
+}
+
+pub fn follow_rename(site: &mut Site) {
+    site.walpost.set("outbox.table", "public.other");
+    // The application still writes to the old name.
+    alter(site, "CREATE VIEW outbox AS TABLE other");
+}
+
 /// The troubled publisher is shard 1/2, which runs.
-fn first_of_two(site: &mut Site, is_complete: bool) {
+pub fn first_of_two(site: &mut Site, is_complete: bool) {
     site.successors = vec![site.shard("2/2")];
     site.walpost = site.shard("1/2");
     site.walpost.init();
     if is_complete {
         site.successors[0].init();
     }
-    site.take(&Do::Start);
+    site.start();
     site.write();
     site.walpost.command(&["drain"]).expect(0, &[]);
 }
@@ -169,18 +250,4 @@ pub fn shard_never_initialised(site: &mut Site) {
     first_of_two(site, false);
     let run = site.run.as_mut().expect("a publisher");
     run.wait_says("no slot is recorded for shard 2/2", 60);
-}
-
-pub fn shard_dropped(site: &mut Site) {
-    first_of_two(site, true);
-    alter(site, "SELECT pg_drop_replication_slot('NAME_shard_2_of_2')");
-}
-
-pub fn dropped_in_a_change_of_shards(site: &mut Site) {
-    backlog(site);
-    site.successors = vec![site.shard("1/2"), site.shard("2/2")];
-    site.successors.iter().for_each(|new| drop(new.init()));
-    site.write();
-    site.scene.drop_slot();
-    site.other_runs = site.successors.iter().map(|new| new.start()).collect();
 }

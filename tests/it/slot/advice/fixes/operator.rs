@@ -1,27 +1,121 @@
 //! An operator who runs the steps of `--json` as they stand.
 
+use std::fmt::Debug;
+
 use serde_json::{Value, json};
 use walpost::base::fix::{FixId, FixStep, ManualAction, Procedure, RunAs};
 
 use super::brokers;
 use crate::{
     harness::{Walpost, postgres::Server, sql::Sql},
-    slot::advice::{Do, Site},
+    manual::incidents::look_up,
+    slot::advice::Site,
 };
 
 const ROUNDS: usize = 3;
 
+/// A row of the table of the slot's troubles.
+pub struct Trouble {
+    pub cause: fn(&mut Site),
+    /// The exit code of `run` and `status`, and that of `check`.
+    pub exits: (i32, i32),
+    /// The findings of `check`. The first one has the message of `run`, and no others may fail.
+    pub findings: &'static [&'static str],
+    /// Parts of the message or its fix. `docs/incidents.md` quotes the first one.
+    pub words: &'static [&'static str],
+    pub repair: Repair,
+}
+
+pub enum Repair {
+    Steps(FixId),
+    /// Does what the fix says only in words.
+    ByHand(fn(&mut Site)),
+}
+
+/// Causes a trouble, compares what the commands say, and runs their fix. Then every event has to arrive.
+pub fn diagnose(trouble: &Trouble) {
+    let id = match trouble.repair {
+        Repair::Steps(id) => Some(id),
+        Repair::ByHand(_) => None,
+    };
+    let Some(mut site) = stage(id, trouble.cause) else {
+        return;
+    };
+    let before = snapshot(&site);
+    let problem = compare_commands(&mut site, trouble);
+    assert_eq!(snapshot(&site), before, "a command changed something");
+
+    let message = problem["message"].as_str().expect("a message");
+    let entry = look_up(&message.replace(&site.scene.tag, "walpost"));
+    assert!(entry.contains(trouble.words[0]), "{message}: {entry}");
+    if problem["steps"].to_string().contains("walpost recover") {
+        assert!(entry.contains("walpost recover"), "{message}: {entry}");
+    }
+
+    if let Repair::ByHand(repair) = trouble.repair {
+        repair(&mut site);
+    } else {
+        let fix: Procedure = serde_json::from_value(problem).expect("steps");
+        assert_eq!(Some(fix.fix_id), id);
+        fix.steps.iter().for_each(|step| run(&mut site, step));
+    }
+    // A repair can leave a gap, which has a fix of its own.
+    for next in read_fixes(&mut site, None, "status") {
+        assert_ne!(Some(next.fix_id), id, "{}", site.advice);
+        next.steps.iter().for_each(|step| run(&mut site, step));
+    }
+    site.judge();
+}
+
+/// Returns the problem that `status`, `check` and `run` all report.
+fn compare_commands(site: &mut Site, trouble: &Trouble) -> Value {
+    let (exit, check_exit) = trouble.exits;
+    let status = site.walpost.command(&["status", "--json"]);
+    let status = status.expect(exit, trouble.words).json();
+    assert_eq!(status["slot"], site.scene.tag, "printed all the same");
+    assert_eq!(status["ready"], false);
+    let problem = status["problems"][0].clone();
+
+    let check = site.walpost.command(&["check", "--json"]);
+    let found = check.expect(check_exit, &[]).json();
+    let mut found = Vec::from_iter(found.as_array().expect("an array"));
+    found.retain(|one| one["level"] == "fail" || one["id"] == trouble.findings[0]);
+    found.sort_by_key(|one| one["id"] != trouble.findings[0]);
+    let ids = Vec::from_iter(found.iter().map(|one| &one["id"]));
+    assert_eq!(ids, trouble.findings, "{found:#?}");
+    for field in ["message", "fix", "fix_id", "steps"] {
+        assert_eq!(found[0][field], problem[field], "`check` and `status`");
+    }
+
+    let [message, fix] = ["message", "fix"].map(|field| problem[field].as_str().expect(field));
+    if let Some(paused) = &mut site.run {
+        paused.wait_says(message, 60);
+        paused.wait_says(fix, 60);
+    }
+    // A paused publisher has the port, so a twin starts. Its fix names its own file.
+    let twin = site.walpost.twin();
+    let [ours, its] = [&site.walpost, &twin].map(|one| one.file().display().to_string());
+    let words = [message, &fix.replace(&ours, &its)];
+    twin.run_to_end().expect(exit, &words);
+    site.advice += fix;
+    problem
+}
+
+/// Returns the slot's position and what `init` creates. Without a publisher it also counts the records.
+fn snapshot(site: &Site) -> impl PartialEq + Debug + use<> {
+    let created = "SELECT count(*), to_regnamespace('walpost') FROM pg_publication";
+    let position = site.scene.slot().map(|slot| slot.confirmed);
+    let records = site.run.is_none().then(|| site.scene.records().len());
+    (position, site.scene.sql.rows(created), records)
+}
+
 /// Causes a condition, and follows what command `ask` prints until that succeeds without the fix.
 /// Then every event has to arrive.
 pub fn follow(id: FixId, ask: &str, cause: fn(&mut Site)) {
-    let version = Server::shared().admin().number("SHOW server_version_num") / 10_000;
-    if !is_printed_on(version, id) {
+    let Some(mut site) = stage(Some(id), cause) else {
         return;
-    }
-    let mut site = Site::on(None);
-    site.walpost.exits_on_stop = false;
-    cause(&mut site);
-    let mut fixes = read_fixes(&mut site, id, ask);
+    };
+    let mut fixes = read_fixes(&mut site, Some(id), ask);
     assert!(
         fixes.iter().any(|fix| fix.fix_id == id),
         "no {id:?} in {}",
@@ -31,13 +125,23 @@ pub fn follow(id: FixId, ask: &str, cause: fn(&mut Site)) {
         for step in fixes.iter().flat_map(|fix| &fix.steps) {
             run(&mut site, step);
         }
-        fixes = read_fixes(&mut site, id, ask);
+        fixes = read_fixes(&mut site, Some(id), ask);
         if fixes.is_empty() {
-            // The rows that the slot lacked follow those that it had.
-            return site.judge(id == FixId::PublishReplacedTable);
+            return site.judge();
         }
     }
     panic!("{fixes:?} after {ROUNDS} rounds: {}", site.advice);
+}
+
+/// Causes the condition, unless this version of PostgreSQL lacks it.
+fn stage(id: Option<FixId>, cause: fn(&mut Site)) -> Option<Site> {
+    let version = Server::shared().admin().number("SHOW server_version_num") / 10_000;
+    id.is_none_or(|id| is_printed_on(version, id)).then(|| {
+        let mut site = Site::on(None);
+        site.walpost.exits_on_stop = false;
+        cause(&mut site);
+        site
+    })
 }
 
 /// Whether the condition exists on this version of PostgreSQL.
@@ -54,7 +158,7 @@ fn is_printed_on(version: i64, id: FixId) -> bool {
 }
 
 /// Returns the fixes of all failures and the fix `id`. Without any, a missing `init` comes next.
-fn read_fixes(site: &mut Site, id: FixId, ask: &str) -> Vec<Procedure> {
+fn read_fixes(site: &mut Site, id: Option<FixId>, ask: &str) -> Vec<Procedure> {
     let line = ask.replace("NAME", &site.scene.tag) + " --json";
     let said = site.walpost.command(&Vec::from_iter(line.split(' ')));
     let printed: Value = said.out.parse().unwrap_or(json!({}));
@@ -66,7 +170,7 @@ fn read_fixes(site: &mut Site, id: FixId, ask: &str) -> Vec<Procedure> {
     for one in lists.into_iter().filter_map(Value::as_array).flatten() {
         let is_failure = one.get("level").map_or(has_failed, |level| level == "fail");
         let fix = serde_json::from_value::<Procedure>(one.clone()).ok();
-        if is_failure || one["fix_id"] == json!(id) {
+        if is_failure || id.is_some_and(|id| one["fix_id"] == json!(id)) {
             site.advice += &format!("{one}\n");
             fixes.extend(fix.filter(|fix| !fixes.contains(fix)));
         } else if one["fix_id"] == json!(FixId::Init) {
@@ -129,12 +233,12 @@ fn act(site: &mut Site, action: ManualAction) {
         ManualAction::DrainEarlierConfiguration => site.scene.wait_confirmed(60),
         ManualAction::StopPublisher if site.run.is_none() => {}
         ManualAction::StopPublisher => {
-            site.take(&Do::Stop);
+            site.stop();
             site.scene.wait_no_walsender();
         }
         ManualAction::RestartPublisher => {
             act(site, ManualAction::StopPublisher);
-            site.take(&Do::Start);
+            site.start();
         }
         ManualAction::RestartServer => {
             site.clusters[0].stop();

@@ -9,7 +9,7 @@ use super::{
 use crate::{
     harness::postgres::Cluster,
     slot::advice::{
-        Do, Site,
+        Site,
         troubles::{backlog, dropped},
     },
 };
@@ -141,7 +141,7 @@ pub fn may_not_note_the_position(site: &mut Site) {
     backlog(site);
     let sequence = position::sequence(&site.scene.tag);
     run(site, &[&format!("REVOKE ALL ON {sequence} FROM OURS")]);
-    site.take(&Do::Start);
+    site.start();
 }
 
 pub fn may_not_read(site: &mut Site) {

@@ -4,14 +4,14 @@ use super::tables::partition;
 use crate::{
     harness::until,
     slot::advice::{
-        Do, Site,
+        Site,
         troubles::{alter, backlog},
     },
 };
 
 pub fn running(site: &mut Site) {
     site.walpost.init();
-    site.take(&Do::Start);
+    site.start();
     site.write();
 }
 
@@ -20,6 +20,7 @@ pub fn halt_by(site: &mut Site, statements: &str) {
     site.scene.wait_confirmed(60);
     alter(site, statements);
     site.write();
+    let behind = site.scene.current_lsn();
     // `/ready` fails as soon as the stream ends, which is before missed rows are recorded.
     let run = site.run.as_mut().expect("a publisher");
     run.wait_says("Publishing is paused", 60);
@@ -27,6 +28,10 @@ pub fn halt_by(site: &mut Site, statements: &str) {
         (site.walpost.ready() == Some(503)).then_some(())
     });
     site.scene.wait_no_walsender();
+    assert!(
+        site.scene.confirmed() < behind,
+        "the slot passed a row that was not streamed"
+    );
 }
 
 pub fn altered(site: &mut Site) {
@@ -36,7 +41,7 @@ pub fn altered(site: &mut Site) {
     );
 }
 
-pub fn missing(site: &mut Site) {
+pub fn missing_on_every_version(site: &mut Site) {
     halt_by(site, "DROP PUBLICATION NAME");
 }
 

@@ -9,7 +9,7 @@ use super::publications::running;
 use crate::{
     harness::postgres::Cluster,
     slot::advice::{
-        Do, Site,
+        Site,
         troubles::{alter, backlog, create_slot},
     },
 };
@@ -64,7 +64,7 @@ pub fn sequence_dropped(site: &mut Site) {
         site,
         &format!("DROP SEQUENCE {}", position::sequence(&site.scene.tag)),
     );
-    site.take(&Do::Start);
+    site.start();
 }
 
 pub fn dead_letter_of_a_former_slot(site: &mut Site) {
@@ -73,7 +73,7 @@ pub fn dead_letter_of_a_former_slot(site: &mut Site) {
     running(site);
     site.scene.insert_row(&[("aggregate_type", "'no topic'")]);
     site.walpost.command(&["drain"]).expect(0, &[]);
-    site.take(&Do::Stop);
+    site.stop();
     site.walpost.command(&["uninstall", "--yes"]).expect(0, &[]);
     site.walpost.set("postgres.slot", slot);
 }
@@ -132,6 +132,6 @@ pub fn restored_with_numbered_events(site: &mut Site) {
     let backup = site.clusters[0].backup();
     running(site);
     site.scene.wait_confirmed(60);
-    site.take(&Do::Stop);
+    site.stop();
     site.clusters[0].restore(backup);
 }

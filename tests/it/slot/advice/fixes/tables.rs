@@ -2,7 +2,7 @@
 
 use super::publications::{halt_by, running};
 use crate::slot::advice::{
-    Do, Site,
+    Site,
     troubles::{alter, backlog},
 };
 
@@ -35,7 +35,7 @@ pub fn no_schema(site: &mut Site) {
 
 pub fn own_table_after_a_trial(site: &mut Site) {
     site.walpost.set("outbox.table", "public.trial").init();
-    site.take(&Do::Start);
+    site.start();
     alter(
         site,
         "CREATE TABLE public.events (id bigserial PRIMARY KEY, entity_id text, body jsonb)",
@@ -57,6 +57,8 @@ pub fn second_table(site: &mut Site) {
 }
 
 pub fn replaced(site: &mut Site) {
+    // The rows that the slot lacked follow those that it had.
+    site.is_late = true;
     halt_by(
         site,
         "CREATE TABLE public.fresh (LIKE outbox INCLUDING ALL); DROP TABLE outbox; alter table \
