@@ -188,7 +188,7 @@ async fn ends_of(
 ) -> anyhow::Result<BTreeMap<i32, i64>> {
     // The client's own timeout comes first, because its error names the cause.
     let limit = KAFKA_TIMEOUT + Duration::from_secs(2);
-    let ends = timeout(limit, kafka.query(&consumer.topic))
+    let ends = timeout(limit, kafka.describe(&consumer.topic))
         .await??
         .partitions;
     Ok(ends.iter().map(|ends| (ends.partition, ends.end)).collect())

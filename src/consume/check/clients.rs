@@ -47,7 +47,7 @@ impl SharedClients {
         config: &Config,
         topic: &str,
     ) -> anyhow::Result<(TopicFacts, Option<Settings>)> {
-        let facts = self.topics.query(topic).await?;
+        let facts = self.topics.describe(topic).await?;
         Ok((facts, self.topic_settings(config, topic).await?))
     }
 

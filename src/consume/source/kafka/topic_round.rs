@@ -21,7 +21,7 @@ impl TopicRound {
         &self.client
     }
 
-    pub async fn query(&mut self, topic: &str) -> anyhow::Result<TopicFacts> {
+    pub async fn describe(&mut self, topic: &str) -> anyhow::Result<TopicFacts> {
         if let Some(outage) = &self.outage {
             bail!("{outage}");
         }
