@@ -50,8 +50,8 @@ use crate::{
 
 /// Evaluates an expression in which `$io` names the [`SinkIo`] that the configuration selects.
 ///
-/// This is the only place that lists the sinks. The expression is compiled once for each, so the
-/// path of a row has no `dyn`.
+/// The expression is compiled once for each sink, so the path of a row has no `dyn`. Other code also
+/// reads `config.rabbitmq`, and would take a third sink for Kafka.
 macro_rules! with_sink {
     ($config:expr, $io:ident => $body:expr) => {{
         let config: &$crate::config::Config = &$config;

@@ -3,7 +3,7 @@
 use serde::Serialize;
 
 use super::{
-    fix::{Fix, FixId, Procedure},
+    fix::{Fix, FixId, Procedure, RunAs},
     problem::{Problem, ToProblem},
 };
 
@@ -36,6 +36,8 @@ pub struct Finding {
     pub fix: Option<String>,
     #[serde(flatten)]
     pub procedure: Option<Procedure>,
+    #[serde(skip)]
+    pub run_as: Option<RunAs>,
 }
 
 /// What comes after `check`, if nothing is wrong.
@@ -99,6 +101,7 @@ impl Findings {
             message,
             fix: fix.as_ref().map(Fix::to_string),
             procedure: fix.as_ref().and_then(Fix::procedure).cloned(),
+            run_as: fix.and_then(|fix| fix.run_as),
         });
     }
 

@@ -53,21 +53,25 @@ pub struct Procedure {
 }
 
 /// A fix without steps is made from a string; one with steps by [`Fix::steps`].
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
 pub struct Fix {
     #[serde(rename = "fix")]
     text: String,
     #[serde(flatten)]
     procedure: Option<Procedure>,
+    /// The role that runs its first statement or command of walpost, or else the one given to [`Fix::by`].
+    #[serde(skip)]
+    pub run_as: Option<RunAs>,
 }
 
 impl Fix {
     /// Begins a fix with steps, as in [`Fix::init`].
     pub fn steps(fix_id: FixId) -> Fix {
         let steps = Vec::new();
+        let procedure = Some(Procedure { fix_id, steps });
         Fix {
-            text: String::new(),
-            procedure: Some(Procedure { fix_id, steps }),
+            procedure,
+            ..Fix::default()
         }
     }
 
@@ -81,17 +85,25 @@ impl Fix {
         self
     }
 
+    /// Says who runs the fix, unless an earlier step has.
+    pub fn by(mut self, role: RunAs) -> Fix {
+        self.run_as.get_or_insert(role);
+        self
+    }
+
     /// Appends SQL that can be sent as one query.
     pub fn sql(self, role: RunAs, sql: impl Into<String>) -> Fix {
         let sql = sql.into();
-        self.text(&format!("`{sql}`"))
+        self.by(role)
+            .text(&format!("`{sql}`"))
             .step(FixStep::Sql { sql, role })
     }
 
     /// Appends a command of walpost. Its step has this process's `--config` and shard.
     pub fn walpost(self, arguments: &str) -> Fix {
         let command = command_line::walpost(arguments);
-        self.text(&format!("`walpost {arguments}`"))
+        self.by(RunAs::Walpost)
+            .text(&format!("`walpost {arguments}`"))
             .step(FixStep::Command { command })
     }
 
@@ -140,10 +152,7 @@ impl Fix {
 
 impl<T: AsRef<str> + ?Sized> From<&T> for Fix {
     fn from(text: &T) -> Fix {
-        Fix {
-            text: text.as_ref().to_owned(),
-            procedure: None,
-        }
+        Fix::default().text(text.as_ref())
     }
 }
 

@@ -26,10 +26,7 @@ use crate::{
             reader::Reader,
         },
         slot::{
-            bookkeeping,
-            facts::Names,
-            health::{health, unmoved},
-            query::query_facts,
+            bookkeeping, diagnosis::health, facts::Names, health::unmoved, query::query_facts,
             timeline::History,
         },
     },

@@ -21,8 +21,8 @@ use crate::{
         client::{conninfo::ConnInfo, sql},
         replication::stream::Event,
         slot::{
+            diagnosis::fit_to_run,
             facts::{Names, SlotFacts},
-            health::fit_to_run,
             query::query_facts,
             timeline::History,
         },

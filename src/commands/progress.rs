@@ -12,7 +12,7 @@ use tracing::{info, warn};
 
 use crate::postgres::{
     admin::activity::has_publisher,
-    slot::{facts::Names, health::fit_to_run, lock, query::query_facts},
+    slot::{diagnosis::fit_to_run, facts::Names, lock, query::query_facts},
 };
 
 /// Between two lines about the progress, where there is no terminal.

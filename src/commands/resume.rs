@@ -11,11 +11,8 @@ use crate::{
     postgres::{
         client::{conninfo::ConnInfo, sql},
         slot::{
-            facts::Names,
-            health::{fit_to_run, initialised},
-            query::query_facts,
-            store::SlotStore,
-            timeline::History,
+            diagnosis::fit_to_run, facts::Names, health::initialised, query::query_facts,
+            store::SlotStore, timeline::History,
         },
     },
 };

@@ -40,8 +40,8 @@ use crate::{
         client::{conninfo::ConnInfo, error::explain, quote::ident, sql},
         outbox::delayed,
         slot::{
+            diagnosis::fit_to_run,
             facts::{Names, SlotFacts},
-            health::fit_to_run,
             query::query_facts,
             schema_version,
             timeline::History,

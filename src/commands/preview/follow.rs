@@ -29,10 +29,10 @@ use crate::{
         client::{conninfo::ConnInfo, error::explain, sql},
         slot::{
             facts::{Names, SlotFacts},
-            health::{publication, tables},
+            health::check_publication_exists,
             publication::covers,
             query::query_facts,
-            tables::check_table,
+            tables::check_tables,
         },
     },
     stop,
@@ -188,11 +188,10 @@ impl Follower<'_> {
     async fn check(&self) -> anyhow::Result<SlotFacts> {
         let mut facts = query_facts(self.client, self.names, &self.info.user).await?;
         on_primary(&facts)?;
-        tables(&facts, self.names)?;
-        check_table(&facts, self.names)?;
+        check_tables(&facts, self.names)?;
         // Without the record, the fixes leave out the steps that only the configured slot needs.
         let state = std::mem::take(&mut facts.state);
-        publication(&facts, self.names)?;
+        check_publication_exists(&facts, self.names)?;
         covers(&facts, self.names)?;
         facts.state = state;
         Ok(facts)

@@ -20,7 +20,7 @@ use crate::{
     postgres::{
         client::{conninfo::ConnInfo, quote::table},
         outbox::{reader::Reader, table::Order},
-        slot::{facts::Names, health::tables, query::query_facts, tables::check_table},
+        slot::{facts::Names, query::query_facts, tables::check_tables},
     },
 };
 
@@ -38,8 +38,7 @@ pub async fn from_table(
     limit: Option<u64>,
 ) -> anyhow::Result<()> {
     let facts = query_facts(client, names, &info.user).await?;
-    tables(&facts, names)?;
-    check_table(&facts, names)?;
+    check_tables(&facts, names)?;
     let limit = u32::try_from(limit.unwrap_or(ROWS)).unwrap_or(u32::MAX);
     let mut lines = Lines::new(config);
     // As `init --include-existing` would publish them.

@@ -29,11 +29,9 @@ use crate::{
         slot::{
             facts::SlotFacts,
             halt,
-            health::{
-                MissingTableOrColumn, Unfinished, WaitedFor, may_be_waited_for, name_real_standbys,
-                unmoved,
-            },
+            health::{Unfinished, WaitedFor, may_be_waited_for, name_real_standbys, unmoved},
             store::SlotStore,
+            tables::MissingTableOrColumn,
         },
     },
     stop,

@@ -39,20 +39,6 @@ pub async fn publication_ownership(
     }))
 }
 
-/// Lists the slots other than `slot` that read the publication with this OID, if there are any.
-pub async fn other_users_of_publication(
-    client: &Client,
-    slot: &str,
-    oid: i64,
-) -> anyhow::Result<Option<String>> {
-    // The path finds the OID in the fingerprint of one table, or in each of several.
-    let text = "SELECT pg_catalog.string_agg(slot, ', ' ORDER BY slot) FROM walpost.slot
-        WHERE slot <> $1 AND pg_catalog.jsonb_path_exists(publication, '$.publication.oid ? (@ == $oid)', pg_catalog.jsonb_build_object('oid', $2))";
-    let values = [(&slot as _, Type::TEXT), (&oid as _, Type::INT8)];
-    let row = client.query_typed_one(text, &values).await;
-    Ok(row.map_err(explain)?.try_get(0)?)
-}
-
 /// Whether the publication has one of the tables with these OIDs.
 pub async fn publishes_any(
     client: &Client,

@@ -9,7 +9,6 @@ use tokio_postgres::{
 
 use super::{
     facts::{Names, SlotFacts},
-    health::has_kept_coverage,
     horizon, outboxes,
     store::SlotStore,
 };
@@ -82,7 +81,7 @@ pub async fn accept(client: &Client, facts: &SlotFacts, names: &Names) -> anyhow
     });
     audit(client, "accept-publication", &detail).await?;
     let store = SlotStore::new(client, &names.slot);
-    let may_lack_rows = !has_kept_coverage(facts, names);
+    let may_lack_rows = !facts.has_kept_coverage();
     let recorded = store.record_publication(facts, names, may_lack_rows, &[]);
     recorded.await.map_err(write_error)
 }

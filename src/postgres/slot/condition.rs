@@ -4,7 +4,6 @@
 
 use std::sync::{Arc, OnceLock};
 
-use serde_json::Value;
 use tokio_postgres::{Client, Error, error::SqlState, types::Type};
 
 use crate::{
@@ -267,28 +266,18 @@ fn refused(name: &TableName, condition: &str, why: &str) -> Stop {
 
 /// The publication's row filters are not those that were recorded, so rows that were no events may be events now.
 pub fn has_new_filters(facts: &SlotFacts) -> bool {
-    fn filters(fingerprint: &Value) -> Vec<&str> {
-        let tables = match fingerprint {
-            Value::Array(tables) => tables.as_slice(),
-            one => std::slice::from_ref(one),
-        };
-        let mut filters: Vec<_> = tables.iter().filter_map(|t| t["filter"].as_str()).collect();
-        filters.sort_unstable();
-        filters
-    }
-    let recorded = facts.state.fingerprint();
-    let both = recorded.zip(facts.fingerprint());
-    both.is_some_and(|(recorded, today)| filters(recorded) != filters(&today))
+    let prints = facts.state.fingerprint().zip(facts.fingerprint());
+    prints.is_some_and(|(recorded, today)| recorded.filters() != today.filters())
 }
 
 #[cfg(test)]
 mod tests {
-    use serde_json::json;
+    use serde_json::{Value, json};
 
     use super::*;
     use crate::postgres::slot::{
+        diagnosis::health,
         facts::tests::{good, names},
-        health::health,
     };
 
     /// The guard's verdict on a table with `where = "a = 1"`.

@@ -6,11 +6,11 @@ use std::collections::BTreeMap;
 use indicatif::HumanCount;
 use jiff::Timestamp;
 use serde::Deserialize;
-use serde_json::Value;
 
 use super::{
     backfill::BackfillStart,
     condition::{Compared, Condition},
+    fingerprint::{Fingerprint, TableComparison},
     state::SlotState,
 };
 use crate::{
@@ -357,8 +357,7 @@ pub struct Published {
     pub filter: Option<String>,
     /// The column list's names.
     pub columns: Option<Vec<String>>,
-    /// Changes when anybody touches the publication's hold on the table, even if it is put back.
-    pub fingerprint: Value,
+    pub fingerprint: Fingerprint,
 }
 
 /// Rows of an outbox table that a publisher publishes before it reads the slot, or has published.
@@ -417,21 +416,33 @@ impl Backfill {
 }
 
 impl SlotFacts {
-    /// Of the publication's hold on all the tables: changes when anybody touches it. `None` without
-    /// a publication.
-    pub fn fingerprint(&self) -> Option<Value> {
-        let published = |found: &TableFacts| Some(found.published.as_ref()?.fingerprint.clone());
-        let mut prints = self
-            .tables
-            .iter()
-            .map(published)
-            .collect::<Option<Vec<_>>>()?;
-        if prints.len() == 1 {
-            return prints.pop();
-        }
-        // The order of the configuration is of no matter.
-        prints.sort_by_key(|print| print["table"].as_u64());
-        Some(Value::Array(prints))
+    /// Returns today's fingerprint of all configured tables, if the publication exists.
+    pub fn fingerprint(&self) -> Option<Fingerprint> {
+        let of_table = |found: &TableFacts| Some(found.published.as_ref()?.fingerprint.clone());
+        let tables: Option<_> = self.tables.iter().map(of_table).collect();
+        tables.map(Fingerprint::join)
+    }
+
+    /// Compares each configured table with the recorded fingerprint, if that and the publication exist.
+    pub fn compare_tables(&self) -> Option<impl Iterator<Item = TableComparison<'_>>> {
+        self.publication.as_ref()?;
+        let published = self.tables.iter().flat_map(|found| &found.published);
+        let today = published.map(|published| &published.fingerprint);
+        Some(self.state.fingerprint()?.compare_tables(today))
+    }
+
+    /// Returns whether the publication has covered the recorded tables without a break, rewritten or not.
+    pub fn has_kept_coverage(&self) -> bool {
+        let prints = self.state.fingerprint().zip(self.fingerprint());
+        let mut tables = self.compare_tables().into_iter().flatten();
+        prints.is_some_and(|(recorded, today)| recorded.matches(&today))
+            && tables.all(|table| table.attached().is_none())
+    }
+
+    /// Like [`Self::has_kept_coverage`], for a configuration that may have only some of the slot's tables.
+    pub fn has_kept_coverage_of_configured(&self) -> bool {
+        let tables = self.compare_tables();
+        tables.is_some_and(|mut all| all.all(|it| it.is_same() && it.attached().is_none()))
     }
 
     /// Returns the OIDs of the configured tables that exist.

@@ -1,70 +1,39 @@
-//! May the publisher read this slot? What is lost or waiting, and the command that fixes it.
-
-use std::collections::HashMap;
+//! Rules of the [diagnosis](super::diagnosis) for the slot and its record. Each names a trouble and its fix.
 
 use bytesize::ByteSize;
-use serde_json::Value;
 
 use crate::{
     base::{
         error::{Exit, Stop},
         fix::{Fix, FixId, ManualAction, RunAs},
         problem::Problem,
-        table_name::TableName,
     },
     config::Shard,
     postgres::{
         client::quote::{literal, table},
         slot::{
-            facts::{Names, Publication, Slot, SlotFacts},
+            facts::{Names, Slot, SlotFacts},
+            fingerprint::TableComparison,
             group,
             outboxes::{former_tables, left_out, table_change},
-            publication::{columns_are_there, covers, create_publication, wider},
+            publication::create_publication,
             schema_version,
-            state::SlotRecord,
-            tables::is_table,
         },
     },
     stop,
 };
 
-/// The check before and during publishing. `Ok` carries warnings; an error is an end with exit
-/// code 4, or 2 for a schema of another version and a missing table.
-///
-/// Says nothing sensible on a standby, where slots and their states are those of the past: callers
-/// look at `server.in_recovery` first and wait.
-pub fn health(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop> {
-    initialised(facts, names)?;
-    let slot = slot(facts, names)?;
-    tables(facts, names)?;
-    none_left_out(facts, names)?;
-    let publication = publication(facts, names)?;
-    for (found, outbox) in facts.tables.iter().zip(&names.tables) {
-        found
-            .table
-            .as_ref()
-            .map_or(Ok(()), |table| columns_are_there(table, outbox))?;
-    }
-    covers(facts, names)?;
-    unchanged(facts, slot, names)?;
-    not_waited_for(facts, names)?;
-    possible_failover(facts, names)?;
-    Ok(pressure(slot, names)
-        .into_iter()
-        .chain(unsynchronised(facts, names).map(|it| it.to_string()))
-        .chain(wider(publication, names))
-        .chain(changing(facts, names))
-        .chain(rewritten(facts, names))
-        .collect())
+/// Fails if schema `walpost` exists, and has a version that this binary cannot use.
+pub fn check_schema_version(facts: &SlotFacts, _: &Names) -> Result<(), Stop> {
+    let version = facts.schema_version;
+    version.map_or(Ok(()), |it| schema_version::check(it, &facts.database))
 }
 
-/// The bookkeeping of `init`, whole and of this cluster.
-pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotRecord, Stop> {
-    let Names { slot, .. } = names;
+/// Fails unless `init` has recorded the slot completely, for this group and in this database.
+pub fn initialised(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    let slot = &names.slot;
     let database = &facts.database;
-    if let Some(version) = facts.schema_version {
-        schema_version::check(version, database)?;
-    }
+    check_schema_version(facts, names)?;
     let Some(record) = facts.state.record() else {
         if let Some((what, fix)) = forgotten_shard(facts, names) {
             return Err(stop!(Exit::Slot, "{what}").with_fix(": ", &fix));
@@ -98,7 +67,7 @@ pub fn initialised<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a SlotRe
              and it is unknown which rows were published"
         )
         .with_fix(". ", recover())),
-        _ => Ok(record),
+        _ => Ok(()),
     }
 }
 
@@ -162,8 +131,8 @@ pub fn unfinished(facts: &SlotFacts, slot: &str) -> Result<(), Stop> {
     Err(Stop::new(Exit::Slot, Unfinished(text)).with_fix(": ", fix))
 }
 
-/// The slot is there, ours, and its WAL is.
-pub fn slot<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a Slot, Stop> {
+/// Fails if the slot is missing, is another program's, or has lost its WAL.
+pub fn check_slot_usable(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let name = &names.slot;
     let Some(slot) = &facts.slot else {
         let from = facts.state.published_to();
@@ -190,7 +159,6 @@ pub fn slot<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a Slot, Stop> {
             ),
         ));
     };
-    not_in_old_database(facts, names)?;
     ours(slot, &facts.database, name)?;
     without_two_phase(slot, name).map_err(|stop| stop.with_fix(". ", recover()))?;
     if slot.is_invalidated() {
@@ -210,7 +178,7 @@ pub fn slot<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a Slot, Stop> {
         )
         .with_fix(". ", recover()));
     }
-    Ok(slot)
+    Ok(())
 }
 
 /// Returns the database that has the slot, if this one has only its record, as after a restore
@@ -302,20 +270,8 @@ pub fn without_two_phase(slot: &Slot, name: &str) -> Result<(), Stop> {
     ))
 }
 
-/// Each configured table exists, and is a table. A view often keeps the name of one that was renamed.
-pub fn tables(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    for (outbox, found) in names.tables.iter().zip(&facts.tables) {
-        let found = found.table.as_ref();
-        is_table(
-            found.ok_or_else(|| missing_table(&outbox.table))?,
-            &outbox.table,
-        )?;
-    }
-    Ok(())
-}
-
-/// The configuration has each table that the slot publishes.
-fn none_left_out(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+/// Fails if the configuration lacks a table that the slot publishes.
+pub fn none_left_out(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let Some(tables) = left_out(&former_tables(facts, names)) else {
         return Ok(());
     };
@@ -339,111 +295,75 @@ fn none_left_out(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
 /// The advice for a configuration that has taken the name of another one's slot.
 pub const OWN_SLOT: &str = "If this is another service, give it a `postgres.slot` of its own";
 
-/// A configured table or a mapped column does not exist. A migration may bring it back.
-#[derive(Debug, thiserror::Error)]
-#[error("{0}")]
-pub struct MissingTableOrColumn(pub String);
-
-pub fn missing_table(outbox: &TableName) -> Stop {
-    let text = format!("table {} does not exist", table(outbox));
-    let fix = Fix::steps(FixId::CreateTable)
-        .text("set `outbox.table`, or let ")
-        .walpost("init --create-table")
-        .text(" create it");
-    Stop::new(Exit::Usage, MissingTableOrColumn(text)).with_fix(": ", fix)
+pub fn check_publication_exists(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    if facts.publication.is_some() {
+        return Ok(());
+    }
+    let fix = Fix::steps(FixId::RecreatePublication)
+        .text("set `postgres.publication`, or create it with ")
+        .sql(RunAs::TableOwner, create_publication(names))
+        .text("; rows that were written without it are not in the stream");
+    let stop = stop!(
+        Exit::Slot,
+        "publication {} is missing in database {}",
+        names.publication,
+        facts.database
+    );
+    Err(stop.with_fix(": ", after_repair(fix, facts)))
 }
 
-pub fn publication<'a>(facts: &'a SlotFacts, names: &Names) -> Result<&'a Publication, Stop> {
-    facts.publication.as_ref().ok_or_else(|| {
-        let fix = Fix::steps(FixId::RecreatePublication)
-            .text("set `postgres.publication`, or create it with ")
-            .sql(RunAs::TableOwner, create_publication(names))
-            .text("; rows that were written without it are not in the stream");
-
-        stop!(
-            Exit::Slot,
-            "publication {} is missing in database {}",
-            names.publication,
-            facts.database
-        )
-        .with_fix(": ", after_repair(fix, facts))
-    })
-}
-
-/// The key that a record has in the place of the fingerprint, once the stream showed that the
-/// publication was missing.
-pub const MISSED_AFTER: &str = "missed_after";
-
-/// The publication's hold on the table is the one that `init` recorded. One that was taken away and
-/// put back looks the same, and rows written meanwhile are not in the stream.
-pub fn unchanged(facts: &SlotFacts, slot: &Slot, names: &Names) -> Result<(), Stop> {
+/// Fails unless the publication has covered the tables without a break since its fingerprint was recorded.
+pub fn unchanged(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    let publication = &names.publication;
     if let Some(after) = facts.state.missed_after() {
         return Err(stop!(
             Exit::Slot,
-            "rows that were written after {after} are not in the stream: publication {} was \
-             missing then, or a table was unlogged. This slot cannot pass that position without \
-             losing them",
-            names.publication
+            "rows that were written after {after} are not in the stream: publication {publication} \
+             was missing then, or a table was unlogged. This slot cannot pass that position \
+             without losing them"
         )
         .with_fix(". ", recover()));
     }
-    if let Some((rewritten, outbox)) = new_since(facts, names, REWRITTEN)
+    let position = facts.confirmed().map(|lsn| lsn.to_string());
+    let after = position.as_deref().unwrap_or("the slot's position");
+    let accept_if = |condition: &str, rows: &str| {
+        let accept = format!("If {condition}, run `walpost init --accept-publication`; otherwise ");
+        let then = format!(", after which `walpost run` publishes {rows} again");
+        let fix = Fix::steps(FixId::Recover).text(&accept);
+        fix.walpost("recover").text(&then)
+    };
+    if let Some((rewritten, outbox)) = first_table(facts, names, |it| it.rewritten())
         && !is_streaming(facts, names)
     {
         return Err(stop!(
             Exit::Slot,
             "an ALTER TABLE rewrote {rewritten} (table {outbox}) while no publisher read the \
              slot. If it was UNLOGGED until then, rows that were written meanwhile are not in the \
-             WAL. Nothing after {after} is confirmed",
-            outbox = table(outbox),
-            after = after(slot)
+             WAL. Nothing after {after} is confirmed"
         )
-        .with_fix(
-            ". ",
-            Fix::steps(FixId::Recover)
-                .text(
-                    "If it never was, run `walpost init --accept-publication`; \
-                     otherwise ",
-                )
-                .walpost("recover")
-                .text(", after which `walpost run` publishes its rows again"),
-        ));
+        .with_fix(". ", accept_if("it never was", "its rows")));
     }
-    if let Some((attached, outbox)) = new_since(facts, names, ATTACHED) {
+    if let Some((attached, outbox)) = first_table(facts, names, |it| it.attached()) {
+        let fix = accept_if("it was never written to before", "the rows of the gap");
         return Err(stop!(
             Exit::Slot,
-            "{attached} became a partition of table {}: PostgreSQL 14 does not stream its rows if \
-             it was written to before that. Nothing after {} is confirmed",
-            table(outbox),
-            after(slot)
+            "{attached} became a partition of table {outbox}: PostgreSQL 14 does not stream its \
+             rows if it was written to before that. Nothing after {after} is confirmed"
         )
-        .with_fix(
-            ". ",
-            Fix::steps(FixId::Recover)
-                .text(
-                    "If it was never written to before, run `walpost init \
-                     --accept-publication`; otherwise ",
-                )
-                .walpost("recover")
-                .text(", after which `walpost run` publishes the rows of the gap again"),
-        ));
+        .with_fix(". ", fix));
     }
-    let today = facts.fingerprint().unwrap_or_default();
-    let Some(was) = facts
-        .state
-        .fingerprint()
-        .filter(|was| !is_same(was, &today))
+    let prints = facts.state.fingerprint().zip(facts.fingerprint());
+    let Some((recorded, today)) = prints.filter(|(recorded, today)| !recorded.matches(today))
     else {
         return Ok(());
     };
     table_change::check(facts, names)?;
-    let after = after(slot);
     let fix = Fix::steps(FixId::Recover).walpost("recover").text(&format!(
         " repairs the slot, after which `walpost run` publishes the rows of the gap again; if you \
          know that nothing is missing, `walpost init --accept-publication` only records the \
          change. Nothing after {after} is confirmed"
     ));
-    let what = if is_same_but_for_its_row(was, &today) {
+    let what = if recorded.matches_but_for_its_row(&today) {
         "it has the same tables, but got a new owner, as by REASSIGN OWNED, or its name or an \
          option was set. A new owner alone loses nothing; otherwise"
     } else {
@@ -451,8 +371,7 @@ pub fn unchanged(facts: &SlotFacts, slot: &Slot, names: &Names) -> Result<(), St
     };
     let stop = stop!(
         Exit::Slot,
-        "publication {} has changed since init recorded it: {what} rows may be missing from the stream",
-        names.publication
+        "publication {publication} has changed since init recorded it: {what} rows may be missing from the stream"
     );
     Err(stop.with_fix(". ", fix))
 }
@@ -472,127 +391,39 @@ fn application(names: &Names) -> String {
     name.chars().take(NAME_BYTES).collect()
 }
 
-/// A warning: a table was rewritten since the fingerprint was recorded. Migrations and pg_repack do
+/// Warns if a table was rewritten since the fingerprint was recorded. Migrations and pg_repack do
 /// that routinely. It hides rows only if the table was unlogged until then, which the last check of a
 /// running publisher would have found.
-pub fn rewritten(facts: &SlotFacts, names: &Names) -> Option<String> {
-    let (rewritten, outbox) = new_since(facts, names, REWRITTEN)?;
-    Some(format!(
-        "an ALTER TABLE or pg_repack rewrote {rewritten} (table {}); publishing goes on. Only if it was UNLOGGED in the seconds before \
-         that are rows missing from the stream: then run `walpost recover --since {}`",
-        table(outbox),
-        facts.confirmed()?,
-    ))
+pub fn warn_of_rewrite(facts: &SlotFacts, names: &Names) -> Option<Problem> {
+    let (rewritten, outbox) = first_table(facts, names, |it| it.rewritten())?;
+    let cause = format!(
+        "an ALTER TABLE or pg_repack rewrote {rewritten} (table {outbox}); publishing goes on. Only if it was UNLOGGED in the seconds before \
+         that are rows missing from the stream"
+    );
+    let fix = format!("then run `walpost recover --since {}`", facts.confirmed()?);
+    Some(Problem::new(cause, ": ", &fix))
 }
 
-/// The publication has covered the same tables since it was recorded, though they may have been
-/// rewritten.
-pub fn has_kept_coverage(facts: &SlotFacts, names: &Names) -> bool {
-    let prints = facts.state.fingerprint().zip(facts.fingerprint());
-    prints.is_some_and(|(was, today)| is_same(was, &today))
-        && new_since(facts, names, ATTACHED).is_none()
+/// Returns the first table of which `list` lists anything: that list, and the table's name.
+fn first_table(
+    facts: &SlotFacts,
+    names: &Names,
+    list: fn(TableComparison) -> Option<String>,
+) -> Option<(String, String)> {
+    let mut tables = facts.compare_tables()?.zip(&names.tables);
+    tables.find_map(|(compared, outbox)| Some((list(compared)?, table(&outbox.table))))
 }
 
-/// Like [`has_kept_coverage`], for a configuration that may have only some of the slot's tables.
-pub fn has_kept_coverage_of_configured(facts: &SlotFacts, names: &Names) -> bool {
-    let Some((recorded, today)) = facts.state.fingerprint().zip(facts.fingerprint()) else {
-        return false;
-    };
-    let recorded: HashMap<_, _> = of_tables(recorded)
-        .iter()
-        .map(|was| (was["table"].as_u64(), was))
-        .collect();
-    let is_kept = |now: &Value| {
-        recorded
-            .get(&now["table"].as_u64())
-            .is_some_and(|was| is_same(was, now))
-    };
-    of_tables(&today).iter().all(is_kept) && new_since(facts, names, ATTACHED).is_none()
-}
-
-fn after(slot: &Slot) -> String {
-    let stands = slot.confirmed_flush_lsn;
-    stands.map_or("the slot's position".into(), |lsn| lsn.to_string())
-}
-
-/// Parts of a fingerprint that list partitions, which come and go. What is new in them may have cost rows.
-const ATTACHED: &str = "attached";
-const REWRITTEN: &str = "rewritten";
-
-/// All else of a fingerprint stays as it was. What an earlier version did not
-/// record is not compared.
-pub(super) fn is_same(recorded: &Value, today: &Value) -> bool {
-    let (recorded, today) = (of_tables(recorded), of_tables(today));
-    let same = |(was, now): (&Value, &Value)| match was.as_object() {
-        Some(was) => was.iter().all(|(part, was)| {
-            [ATTACHED, REWRITTEN].contains(&&**part) || now.get(part) == Some(was)
-        }),
-        None => was == now,
-    };
-    recorded.len() == today.len() && recorded.iter().zip(today).all(same)
-}
-
-/// Whether only the publication's row in `pg_publication` was updated. A fingerprint does not have the
-/// owner, because a released version would take a part that it does not know for a change.
-fn is_same_but_for_its_row(recorded: &Value, today: &Value) -> bool {
-    let mut today = of_tables(today).to_vec();
-    for (now, was) in today.iter_mut().zip(of_tables(recorded)) {
-        if let Some(version) = now.pointer_mut("/publication/xmin") {
-            *version = was["publication"]["xmin"].clone();
-        }
-    }
-    is_same(recorded, &Value::Array(today))
-}
-
-/// A fingerprint of several tables is an array.
-pub(super) fn of_tables(fingerprint: &Value) -> &[Value] {
-    match fingerprint {
-        Value::Array(tables) => tables,
-        one => std::slice::from_ref(one),
-    }
-}
-
-/// The record has each part that this version compares: `init` completes one of an earlier version.
-pub fn is_complete(facts: &SlotFacts) -> bool {
-    let recorded = facts.state.fingerprint();
-    recorded.is_none_or(|recorded| {
-        of_tables(recorded)
-            .iter()
-            .all(|was| was.get("reach").is_some() && was.get(REWRITTEN).is_some())
-    })
-}
-
-/// A warning: what the catalogue shows of the publication is about to be out of date.
-pub fn changing(facts: &SlotFacts, names: &Names) -> Option<String> {
+/// Warns if what the catalogue shows of the publication is about to be out of date.
+pub fn warn_uncommitted_change(facts: &SlotFacts, names: &Names) -> Option<Problem> {
     facts.is_changing.then(|| {
-        format!(
+        let cause = format!(
             "publication {} is being changed by a transaction that has not ended, or waits for a synchronous standby: no position is \
              confirmed until that transaction ends",
             names.publication
-        )
-    })
-}
-
-/// What a part lists of an outbox table that it did not when the fingerprint was recorded.
-fn new_since<'a>(
-    facts: &SlotFacts,
-    names: &'a Names,
-    part: &str,
-) -> Option<(String, &'a TableName)> {
-    let recorded = facts.state.fingerprint()?;
-    let recorded = of_tables(recorded).iter();
-    let recorded: HashMap<_, _> = recorded.map(|was| (was["table"].as_u64(), was)).collect();
-    let mut tables = names.tables.iter().zip(&facts.tables);
-    tables.find_map(|(outbox, found)| {
-        let print = &found.published.as_ref()?.fingerprint;
-        let was = recorded.get(&print["table"].as_u64())?.get(part)?;
-        let now = print.get(part)?.as_object()?;
-        let new = now
-            .iter()
-            .filter(|(oid, _)| was.get(oid).is_none())
-            .filter_map(|(_, name)| name.as_str());
-        let new: Vec<_> = new.collect();
-        (!new.is_empty()).then(|| (new.join(", "), &outbox.table))
+        );
+        let fix = Fix::from("end that transaction, or start the standby that it waits for");
+        Problem::new(cause, "; ", fix.by(RunAs::Superuser))
     })
 }
 
@@ -630,16 +461,6 @@ pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     .with_fix(". ", recover()))
 }
 
-/// What keeps `run` from starting, or from going on. A publisher looks whether the slot was moved when it takes over, and
-/// moves it afterwards.
-pub fn fit_to_run(facts: &SlotFacts, names: &Names) -> Result<Vec<String>, Stop> {
-    let warnings = health(facts, names)?;
-    if facts.holder.is_none() {
-        unmoved(facts, names)?;
-    }
-    Ok(warnings)
-}
-
 /// The server takes the slot's reader for a synchronous standby.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
@@ -652,11 +473,12 @@ pub fn may_be_waited_for(facts: &SlotFacts, names: &Names) -> bool {
 }
 
 /// How to keep the connection named `application` out of `synchronous_standby_names`.
-pub fn name_real_standbys(application: &str) -> String {
-    format!(
+pub fn name_real_standbys(application: &str) -> Fix {
+    let text = format!(
         "name the real standbys there, without * and without {application} (Patroni's synchronous_mode_strict sets * only until a \
          standby is back)"
-    )
+    );
+    Fix::from(&text).by(RunAs::Superuser)
 }
 
 /// As a synchronous standby we would keep the application's commits waiting.
@@ -677,7 +499,7 @@ pub fn not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
         names.slot, facts.server.synchronous_standby_names,
     );
     let fix = name_real_standbys(reader.unwrap_or("ours"));
-    Err(Stop::new(Exit::Slot, WaitedFor(text)).with_fix("; ", &fix))
+    Err(Stop::new(Exit::Slot, WaitedFor(text)).with_fix("; ", fix))
 }
 
 /// A failover slot is asked for where there are such slots.
@@ -700,7 +522,7 @@ pub fn lacks_failover(facts: &SlotFacts, names: &Names) -> bool {
     names.failover && slot.is_some_and(|slot| slot.failover == Some(false))
 }
 
-pub fn unsynchronised(facts: &SlotFacts, names: &Names) -> Option<Problem> {
+pub fn warn_no_failover_slot(facts: &SlotFacts, names: &Names) -> Option<Problem> {
     lacks_failover(facts, names).then(|| {
         let cause = format!(
             "postgres.failover_slot is set, but slot {} is not a failover slot, so a promoted \
@@ -744,20 +566,21 @@ pub fn behind_record(facts: &SlotFacts, names: &Names, is_exactly_once: bool) ->
     ))
 }
 
-/// The slot comes near the limit at which the server drops its WAL.
-pub fn pressure(slot: &Slot, names: &Names) -> Option<String> {
-    let left = slot.safe_wal_size.unwrap_or(0).max(0);
-    match (slot.wal_status.as_deref()?, slot.safe_wal_size) {
-        ("unreserved", _) => Some(format!(
-            "slot {} is about to be lost: it is beyond max_slot_wal_keep_size",
-            names.slot
-        )),
-        ("extended", Some(_)) => Some(format!(
-            "slot {} holds more WAL than max_wal_size; {left} bytes until max_slot_wal_keep_size",
-            names.slot
-        )),
-        _ => None,
-    }
+/// Warns if the slot comes near the limit at which the server drops its WAL.
+pub fn warn_near_wal_limit(facts: &SlotFacts, names: &Names) -> Option<Problem> {
+    let name = &names.slot;
+    let status = facts.slot.as_ref()?.wal_status.as_deref()?;
+    let cause = match (status, facts.headroom()) {
+        ("unreserved", _) => {
+            format!("slot {name} is about to be lost: it is beyond max_slot_wal_keep_size")
+        }
+        ("extended", Some(left)) => format!(
+            "slot {name} holds more WAL than max_wal_size; {left} bytes until max_slot_wal_keep_size"
+        ),
+        _ => return None,
+    };
+    let fix = Fix::from("let the publisher catch up, or raise max_slot_wal_keep_size");
+    Some(Problem::new(cause, ": ", fix.by(RunAs::Superuser)))
 }
 
 /// Appends the step that follows the repair of a publication. Before `init` there is none.

@@ -4,7 +4,6 @@
 //! values from such a record before any other code reads it. [`Foreign`] keeps them private, and has
 //! only the operations that hold in both places. Names, times and values of `order_by` stay valid.
 
-use serde_json::{Value, json};
 use tokio_postgres::Client;
 
 use super::{
@@ -84,11 +83,7 @@ pub(super) fn foreign_state(
         is_restored: record.database_oid.as_deref() == Some("0"),
         tables: Vec::from_iter(record.outboxes.take().unwrap_or_default().into_values()),
     };
-    let only_filter = |print: &Value| json!({"publication": null, "filter": print["filter"]});
-    record.publication = record.publication.as_ref().map(|prints| match prints {
-        Value::Array(prints) => prints.iter().map(only_filter).collect(),
-        print => only_filter(print),
-    });
+    record.publication = record.publication.map(|it| it.without_oids());
     SlotState::Foreign(record, foreign)
 }
 

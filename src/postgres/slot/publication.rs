@@ -1,11 +1,10 @@
 //! What the publication must carry: every insert into our tables that is an event, whole and under its name.
 
-use tokio_postgres::{Client, Error, types::Type};
-
 use crate::{
     base::{
         error::{Exit, Stop},
         fix::{Fix, FixId, RunAs},
+        problem::Problem,
     },
     config::Shard,
     core::{
@@ -19,9 +18,9 @@ use crate::{
             facts::{
                 Child, Column, Names, Outbox, Publication, Published, SlotFacts, Table, TableFacts,
             },
-            health::{MissingTableOrColumn, after_repair, has_kept_coverage, recover},
-            origin::is_foreign,
+            health::{after_repair, recover},
             outboxes::table_change::TableChange,
+            tables::MissingTableOrColumn,
         },
     },
     stop,
@@ -76,30 +75,7 @@ pub fn covers_table(
         facts,
     };
     coverage.is_whole(names)?;
-    coverage.has_our_filter(&found.condition, names)
-}
-
-/// Lists the other slots that have recorded the publication as it is now. A record from elsewhere
-/// cannot show which one it had, so it counts for a slot that is not initialised yet.
-pub async fn readers(client: &Client, names: &Names) -> Result<Option<String>, Error> {
-    let text = format!(
-        "SELECT pg_catalog.string_agg(s.slot, ', ' ORDER BY s.slot) FROM walpost.slot s, pg_catalog.to_jsonb(s) j, pg_catalog.pg_publication p
-         WHERE s.slot <> $1 AND p.pubname = $2 AND CASE WHEN {} THEN NOT EXISTS (SELECT FROM walpost.slot WHERE slot = $1)
-           ELSE pg_catalog.jsonb_path_query_first(s.publication, '$[*].publication') = pg_catalog.jsonb_build_object('oid', p.oid::bigint, 'xmin', p.xmin::text)
-             AND pg_catalog.jsonb_path_query_array(s.publication, '$[*].tables[*].oid')
-               <@ pg_catalog.to_jsonb(ARRAY(SELECT oid::bigint FROM pg_catalog.pg_publication_rel WHERE prpubid = p.oid)) END",
-        is_foreign()
-    );
-    let values = [&names.slot, &names.publication].map(|name| (name as _, Type::TEXT));
-    client.query_typed_one(&text, &values).await?.try_get(0)
-}
-
-/// Returns the name of the recorded publication, if the configuration has another one and it still exists.
-pub async fn former_name(client: &Client, names: &Names) -> Result<Option<String>, Error> {
-    let text = "SELECT pg_catalog.min(p.pubname::text) FROM walpost.slot s, pg_catalog.pg_publication p WHERE s.slot = $1 AND p.pubname <> $2
-        AND p.oid::text = pg_catalog.jsonb_path_query_first(s.publication, '$[*].publication') ->> 'oid'";
-    let values = [&names.slot, &names.publication].map(|name| (name as _, Type::TEXT));
-    client.query_typed_one(text, &values).await?.try_get(0)
+    coverage.has_our_filter(&found.condition)
 }
 
 /// Every row that a read of the table gives is in the log, under the name of a table that is
@@ -299,7 +275,7 @@ impl Coverage<'_> {
     }
 
     /// The row filter is the table's `where`, and the server applies it; without that key there is none.
-    fn has_our_filter(&self, compared: &Compared, names: &Names) -> Result<(), Stop> {
+    fn has_our_filter(&self, compared: &Compared) -> Result<(), Stop> {
         let (name, outbox) = (self.name, table(&self.outbox.table));
         let (filter, facts) = (self.published.filter.as_ref(), self.facts);
         let Some(condition) = self.outbox.condition() else {
@@ -317,8 +293,7 @@ impl Coverage<'_> {
                 repair,
             );
         };
-        let schemas = self.published.fingerprint["schemas"].as_array();
-        if self.publication.all_tables || schemas.is_some_and(|schemas| !schemas.is_empty()) {
+        if self.publication.all_tables || self.published.fingerprint.has_schemas() {
             return Err(stop!(
                 Exit::Slot,
                 "publication {name} has all tables of the database or of a schema, so the server \
@@ -343,7 +318,7 @@ impl Coverage<'_> {
             .text(", then ");
         let fix = if facts.state.is_absent() {
             fix.walpost("init")
-        } else if has_kept_coverage(facts, names) {
+        } else if facts.has_kept_coverage() {
             fix.walpost("init --accept-publication")
                 .text(". The new filter applies to rows that are inserted after that transaction")
         } else {
@@ -438,20 +413,17 @@ impl Coverage<'_> {
                     );
                 }
                 _ => {
+                    let fix = format!(
+                        "make it an ordinary one with `ALTER TABLE {outbox} ALTER COLUMN {} DROP \
+                         EXPRESSION` (stored ones only) and let the application write it",
+                        ident(name)
+                    );
                     return Err(stop!(
                         Exit::Slot,
                         "column {name} of table {outbox} is mapped and generated, and this server \
                          does not publish such a column"
                     )
-                    .with_fix(
-                        ": ",
-                        &format!(
-                            "make it an ordinary one with `ALTER TABLE {outbox} ALTER COLUMN {} \
-                             DROP EXPRESSION` (stored ones only) and let the application write \
-                             it",
-                            ident(name)
-                        ),
-                    ));
+                    .with_fix(": ", Fix::from(&fix).by(RunAs::TableOwner)));
                 }
             }
         }
@@ -463,8 +435,16 @@ fn has_column(table: &Table, name: &str) -> bool {
     table.columns.iter().any(|column| column.name == name)
 }
 
-/// The table has every column that becomes something.
-pub fn columns_are_there(found: &Table, outbox: &Outbox) -> Result<(), Stop> {
+/// Fails if the table exists, and lacks a mapped column.
+pub fn check_columns(
+    _: &SlotFacts,
+    _: &Names,
+    outbox: &Outbox,
+    found: &TableFacts,
+) -> Result<(), Stop> {
+    let Some(found) = &found.table else {
+        return Ok(());
+    };
     let mut missing = Vec::new();
     for name in &outbox.columns {
         let column = column_of(name, |name| has_column(found, name));
@@ -500,18 +480,19 @@ pub fn columns_are_there(found: &Table, outbox: &Outbox) -> Result<(), Stop> {
     Err(Stop::new(Exit::Usage, MissingTableOrColumn(text)).with_fix(": ", fix))
 }
 
-/// The publication carries more than it must.
-pub fn wider(publication: &Publication, names: &Names) -> Vec<String> {
-    let name = &names.publication;
-    let mut warnings = Vec::new();
-    if publication.all_tables {
-        warnings.push(format!(
-            "publication {name} is FOR ALL TABLES: the server decodes and sends every table's inserts; \
-             they are read and ignored"
-        ));
-    }
-
-    warnings
+/// Warns if the publication carries the inserts of all tables.
+pub fn warn_of_all_tables(facts: &SlotFacts, names: &Names) -> Option<Problem> {
+    facts.publication.as_ref().filter(|it| it.all_tables)?;
+    let cause = format!(
+        "publication {} is FOR ALL TABLES: the server decodes and sends every table's inserts; they are read and ignored",
+        names.publication
+    );
+    let fix = Fix::from("create one for the outbox tables only, and set `postgres.publication`");
+    Some(Problem::new(
+        cause,
+        "; to avoid that, ",
+        fix.by(RunAs::TableOwner),
+    ))
 }
 
 pub fn create_publication(names: &Names) -> String {

@@ -14,7 +14,7 @@ use tracing::debug;
 use super::{
     condition,
     facts::{Names, SlotFacts, can_decode},
-    origin,
+    fingerprint, origin,
     outboxes::{former_tables, table_change},
     position, publication, schema_version,
     timeline::TIMELINE,
@@ -130,7 +130,7 @@ pub async fn facts_in(
             table_change::query_listed(client, &names.publication, &former).await?;
     }
     if variant.has_record && (!former.is_empty() || publication::covers(&facts, names).is_err()) {
-        facts.publication_readers = publication::readers(client, names).await?;
+        facts.publication_readers = fingerprint::readers(client, names).await?;
     }
     Ok(facts)
 }

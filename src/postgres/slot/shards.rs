@@ -15,7 +15,7 @@ use crate::{
     core::wal::position::Lsn,
     postgres::{
         client::{error::explain, quote::literal},
-        slot::{facts::Names, health::MISSED_AFTER, origin, position},
+        slot::{facts::Names, fingerprint::MISSED_AFTER, origin, position},
     },
 };
 

@@ -9,8 +9,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{
+    fingerprint::Fingerprint,
     halt::Halt,
-    health::{MISSED_AFTER, of_tables},
     origin::{self, Foreign},
 };
 use crate::core::{quiet, wal::position::Lsn};
@@ -37,7 +37,7 @@ pub struct SlotRecord {
     pub database: Option<String>,
     pub(super) database_oid: Option<String>,
     /// The publication's fingerprint when it was last accepted.
-    pub(super) publication: Option<Value>,
+    pub(super) publication: Option<Fingerprint>,
     /// The names of the slot's tables, by their OIDs.
     pub(super) outboxes: Option<BTreeMap<u32, String>>,
     /// Rises when the slot is created again and with each backfill, as positions may then repeat.
@@ -179,15 +179,11 @@ impl SlotState {
 
     /// Returns the position after which the stream showed that the publication was missing.
     pub fn missed_after(&self) -> Option<&str> {
-        self.fingerprint()?.get(MISSED_AFTER)?.as_str()
-    }
-
-    pub fn has_same_fingerprint(&self, other: &SlotState) -> bool {
-        self.fingerprint() == other.fingerprint()
+        self.fingerprint()?.missed_after()
     }
 
     /// Changes this copy as `init --accept-publication` would change the row.
-    pub fn accept_publication(&mut self, fingerprint: Option<Value>) {
+    pub fn accept_publication(&mut self, fingerprint: Option<Fingerprint>) {
         // No change of the publication brings back rows that the stream has missed.
         if self.missed_after().is_none()
             && let SlotState::Creating(record, _)
@@ -199,7 +195,7 @@ impl SlotState {
         }
     }
 
-    pub(super) fn fingerprint(&self) -> Option<&Value> {
+    pub fn fingerprint(&self) -> Option<&Fingerprint> {
         self.record()?.publication.as_ref()
     }
 
@@ -212,16 +208,9 @@ impl SlotState {
 }
 
 impl SlotRecord {
-    /// Returns whether the recorded publication covered the table. A fingerprint without OIDs covers all.
+    /// Returns whether the recorded publication covered the table.
     pub fn has_table(&self, oid: u32) -> bool {
-        let is_it = |print: &Value| {
-            print["table"]
-                .as_u64()
-                .is_none_or(|it| it == u64::from(oid))
-        };
-        self.publication
-            .as_ref()
-            .is_none_or(|prints| of_tables(prints).iter().any(is_it))
+        self.publication.as_ref().is_none_or(|it| it.has_table(oid))
     }
 
     pub fn table_names(&self) -> impl Iterator<Item = &String> {

@@ -44,8 +44,8 @@ use super::{
     backfill::{BackfillRequest, BackfillStart},
     condition::has_new_filters,
     facts::{Names, SlotFacts},
+    fingerprint::{Fingerprint, MISSED_AFTER},
     halt::Halt,
-    health::MISSED_AFTER,
     outboxes, position,
 };
 use crate::{
@@ -501,7 +501,11 @@ impl<'a> SlotStore<'a> {
     }
 
     /// Fails instead of waiting for a lock.
-    pub async fn record_fingerprint(self, was: &Value, current: &Value) -> Result<(), Error> {
+    pub async fn record_fingerprint(
+        self,
+        was: &Fingerprint,
+        current: &Fingerprint,
+    ) -> Result<(), Error> {
         self.run(script!(
             "slot/record_fingerprint",
             slot = self.slot,

@@ -2,34 +2,60 @@
 
 use super::{
     condition,
-    facts::{Names, SlotFacts, Table},
-    health::MissingTableOrColumn,
-    publication::columns_are_there,
+    facts::{Names, Outbox, SlotFacts, TableFacts},
+    publication::check_columns,
 };
 use crate::{
     base::{
         error::{Exit, Stop},
+        fix::{Fix, FixId},
         table_name::TableName,
     },
     postgres::client::quote::table,
 };
 
-/// Each table that is there can be published from and has every column that becomes something.
-pub fn check_table(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+/// A configured table or a mapped column does not exist. A migration may bring it back.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct MissingTableOrColumn(pub String);
+
+/// Fails unless each configured table exists.
+pub fn check_tables_exist(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    let mut tables = names.tables.iter().zip(&facts.tables);
+    tables.try_for_each(|(outbox, found)| check_table_exists(facts, names, outbox, found))
+}
+
+/// Fails unless each configured table exists, has the mapped columns, and can have its row filter.
+pub fn check_tables(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    check_tables_exist(facts, names)?;
     for (outbox, found) in names.tables.iter().zip(&facts.tables) {
-        let Some(there) = &found.table else { continue };
-        is_table(there, &outbox.table)?;
-        columns_are_there(there, outbox)?;
+        check_columns(facts, names, outbox, found)?;
         condition::possible(facts, outbox, found)?;
     }
     Ok(())
 }
 
-pub fn is_table(found: &Table, outbox: &TableName) -> Result<(), Stop> {
-    if matches!(found.kind, 'r' | 'p') {
-        return Ok(());
+/// Also fails for a view, which often keeps the name of a table that was renamed.
+pub fn check_table_exists(
+    _: &SlotFacts,
+    _: &Names,
+    outbox: &Outbox,
+    found: &TableFacts,
+) -> Result<(), Stop> {
+    match found.table.as_ref().map(|table| table.kind) {
+        Some('r' | 'p') => Ok(()),
+        Some(_) => Err(no_table(&outbox.table)),
+        None => Err(missing_table(&outbox.table)),
     }
-    Err(no_table(outbox))
+}
+
+fn missing_table(outbox: &TableName) -> Stop {
+    let text = format!("table {} does not exist", table(outbox));
+    let fix = Fix::steps(FixId::CreateTable)
+        .text("set `outbox.table`, or let ")
+        .walpost("init --create-table")
+        .text(" create it");
+    Stop::new(Exit::Usage, MissingTableOrColumn(text)).with_fix(": ", fix)
 }
 
 pub fn no_table(outbox: &TableName) -> Stop {

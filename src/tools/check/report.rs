@@ -8,7 +8,7 @@ use anstyle::{AnsiColor, Style};
 use crate::{
     base::{
         finding::{Finding, Level, Then},
-        fix::{FixStep, RunAs},
+        fix::RunAs,
     },
     os::terminal::shown,
     sink::profile::Profile,
@@ -44,36 +44,24 @@ impl Who {
     }
 
     fn of(finding: &Finding, sink: &Profile) -> Who {
+        match finding.run_as {
+            Some(RunAs::Walpost) => return Who::You,
+            Some(RunAs::TableOwner) => return Who::Owner,
+            Some(_) => return Who::Superuser,
+            None => {}
+        }
+        // The other fixes are only text. None of these ids concerns the slot or its publication.
         let fix = finding.fix.as_deref().unwrap_or_default();
         let ours = ["set `", "`walpost ", "run `walpost ", "Run `walpost "];
-        if ours.iter().any(|start| fix.starts_with(start)) {
-            return Who::You;
-        }
-        let first_step = finding.procedure.as_ref().and_then(|it| it.steps.first());
-        if let Some(FixStep::Sql {
-            role: RunAs::Superuser,
-            ..
-        }) = first_step
-        {
-            return Who::Superuser;
-        }
         match finding.id {
+            _ if ours.iter().any(|start| fix.starts_with(start)) => Who::You,
             "postgres.connect" | "postgres.primary" => Who::You,
-            "schema.rights"
-            | "slot.timeline"
-            | "slot.pressure"
-            | "wal.limit"
-            | "wal.others"
-            | "wal.xmin"
-            | "publication.changing"
-            | "publication.rights" => Who::Superuser,
-            "table.published" | "table.types" | "table.rights" | "cleanup.rights"
-            | "cleanup.index" | "cleanup.sequence" | "cleanup.vacuum" => Who::Owner,
+            "table.types" | "table.rights" | "cleanup.rights" | "cleanup.index" => Who::Owner,
+            "cleanup.sequence" | "cleanup.vacuum" => Who::Owner,
             "table.index" | "delayed.columns" | "delayed.rights" | "delayed.index" => Who::Owner,
             "table.rows" | "table.delay" | "delayed.rows" => Who::Application,
             id if sink.administrator_findings.contains(&id) => Who::Broker,
             id if id.starts_with("postgres.") => Who::Superuser,
-            id if id.starts_with("publication.") => Who::Owner,
             _ => Who::You,
         }
     }
@@ -226,6 +214,7 @@ mod tests {
             message: message.into(),
             fix: (level != Level::Pass).then(|| fix.into()),
             procedure: None,
+            run_as: None,
         }
     }
 
@@ -242,6 +231,10 @@ mod tests {
             let line = super::next(true, then, connector.found());
             assert!(line.contains("--from-slot debezium`"), "{line}");
         }
+        let run_as = |role, message, fix| Finding {
+            run_as: Some(role),
+            ..finding("any", Level::Fail, message, fix)
+        };
         let found = [
             finding("config.value", Level::Pass, "postgres.slot = \"a\"", ""),
             finding(
@@ -256,9 +249,8 @@ mod tests {
                 "topic u: 1 replica",
                 "make more",
             ),
-            finding(
-                "schema.rights",
-                Level::Fail,
+            run_as(
+                RunAs::Superuser,
                 "role w may not create schema walpost",
                 "`CREATE SCHEMA walpost`",
             ),
@@ -268,9 +260,8 @@ mod tests {
                 "cannot read\nthe rows",
                 "let its owner run `GRANT USAGE; GRANT SELECT`",
             ),
-            finding(
-                "publication.there",
-                Level::Fail,
+            run_as(
+                RunAs::TableOwner,
                 "publication p is missing",
                 "`CREATE PUBLICATION p`; rows written before it are not published",
             ),

@@ -1,5 +1,5 @@
-//! What `walpost init` will create, and the rights that are missing for it: all at once, so that one
-//! request to each administrator is enough.
+//! The rights on schema `walpost`, and those that `walpost init` lacks. All are reported at once, so that
+//! one request to each administrator is enough.
 
 use crate::{
     base::{
@@ -16,7 +16,6 @@ use crate::{
     },
 };
 
-/// Of a slot that was never initialised.
 pub fn check(
     facts: &SlotFacts,
     server_settings: &ServerSettings,
@@ -24,13 +23,30 @@ pub fn check(
     names: &Names,
     findings: &mut Findings,
 ) {
-    if facts.schema_version.is_none() {
-        schema(server_settings, role, findings);
+    match facts.schema_version {
+        None => schema(server_settings, role, findings),
+        Some(_) => schema_tables(&server_settings.denied, &ident(role), findings),
     }
     let are_there = facts.tables.iter().all(|found| found.table.is_some());
-    if facts.publication.is_none() && are_there {
+    if !facts.state.is_created() && facts.publication.is_none() && are_there {
         publication(facts, server_settings, names, findings);
     }
+}
+
+fn schema_tables(denied: &[String], role: &str, findings: &mut Findings) {
+    let (id, subject) = ("schema.rights", "schema walpost");
+    if denied.is_empty() {
+        let message = format!("{subject}: role {role} reads and writes its tables");
+        return findings.pass(id, subject, message);
+    }
+    let denied = denied.join(", ");
+    let message = format!("{subject}: role {role} may not read and write {denied}");
+    let grants = format!(
+        "GRANT USAGE ON SCHEMA walpost TO {role}; GRANT SELECT, INSERT, UPDATE, DELETE ON ALL \
+         TABLES IN SCHEMA walpost TO {role}; GRANT EXECUTE ON ALL FUNCTIONS IN SCHEMA walpost TO {role}"
+    );
+    let fix = Fix::steps(FixId::GrantSchema).sql(RunAs::SchemaOwner, grants);
+    findings.fail(id, subject, message, fix);
 }
 
 fn schema(server_settings: &ServerSettings, role: &str, findings: &mut Findings) {

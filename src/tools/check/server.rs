@@ -8,10 +8,7 @@ use crate::{
     postgres::{
         admin::server_settings::ServerSettings,
         client::error::ON_MANAGED,
-        slot::{
-            facts::{Names, SlotFacts, can_decode},
-            health,
-        },
+        slot::facts::{Names, SlotFacts, can_decode},
     },
 };
 
@@ -27,7 +24,6 @@ pub fn check(
     findings: &mut Findings,
 ) {
     version(facts, findings);
-    not_waited_for(facts, names, findings);
     if let Some(server_settings) = server_settings {
         settings(facts, server_settings, findings);
         free_place(facts, server_settings, names, findings);
@@ -84,27 +80,6 @@ fn settings(facts: &SlotFacts, server_settings: &ServerSettings, findings: &mut 
             let message = format!("server: wal_sender_timeout is {ms} ms");
             findings.pass("postgres.wal_sender_timeout", "wal_sender_timeout", message);
         }
-    }
-}
-
-/// The server would take our reader for a synchronous standby as soon as there is one.
-fn not_waited_for(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
-    let listed = &facts.server.synchronous_standby_names;
-    let (id, subject) = ("postgres.synchronous", "synchronous_standby_names");
-    if let Err(stop) = health::not_waited_for(facts, names) {
-        findings.error(id, subject, &stop);
-    } else if health::may_be_waited_for(facts, names) {
-        let message = format!(
-            "server: synchronous_standby_names is {listed:?}, so commits would wait for the publisher"
-        );
-        let fix = health::name_real_standbys(&format!("walpost:{}", names.slot));
-        findings.fail(id, subject, message, &fix);
-    } else {
-        findings.pass(
-            id,
-            subject,
-            "server: no commit waits for the publisher (synchronous_standby_names)",
-        );
     }
 }
 

@@ -1,4 +1,4 @@
-//! What is published from: schema, slot, publication.
+//! Reports the diagnosis of the slot, and checks what only `check` looks at: rights, standbys and WAL.
 
 mod failover;
 
@@ -20,9 +20,9 @@ use crate::{
             quote::{ident, table},
         },
         slot::{
+            diagnosis::{self, Diagnosis, Trouble, diagnose},
             facts::{Names, SlotFacts},
             health, position,
-            publication::{create_publication, wider},
             query::query_facts,
             schema_version, sequence,
             timeline::History,
@@ -50,12 +50,8 @@ pub async fn check(
             "slot {}: cannot compare its position with the timelines: {failure:#}",
             names.slot
         );
-        findings.warn(
-            "slot.timeline",
-            &names.slot,
-            message,
-            "allow the role to replicate",
-        );
+        let fix = Fix::from("allow the role to replicate").by(RunAs::Superuser);
+        findings.warn("slot.timeline", &names.slot, message, fix);
     }
     let server_settings = match ServerSettings::query(client, names).await {
         Ok(server_settings) => Some(server_settings),
@@ -71,7 +67,13 @@ pub async fn check(
         exposure::messages(server_settings, info, findings);
         updated(server_settings, names, findings);
     }
+    let mut results = diagnose(&facts, names).filter(|it| it.table.is_none());
     if facts.server.in_recovery {
+        // The setting takes effect when the standby is promoted.
+        if let Some(one) = results.find(|it| it.trouble == Trouble::CommitsWait) {
+            report(&one, &facts, names, findings);
+        }
+        drop(results);
         let fix = "check the primary; with several hosts, add `target_session_attrs=primary` to `postgres.url`";
         let message = "server: it is a standby, so its slots were not checked";
         findings.warn("postgres.primary", "server", message, fix);
@@ -85,8 +87,20 @@ pub async fn check(
     } else {
         Then::Run
     });
-    initialised(&facts, server_settings.as_ref(), info, names, findings);
-    slot(&facts, names, findings);
+    for one in results {
+        match (one.trouble, &one.result, &server_settings) {
+            (Trouble::OtherSchemaVersion, Ok(_), Some(settings)) => {
+                report(&one, &facts, names, findings);
+                rights::check(&facts, settings, &info.user, names, findings);
+            }
+            (Trouble::UnusableRecord, ..) if is_to_be_made(&facts) => {
+                before_init(&facts, names, findings);
+            }
+            // `init` creates it, and `rights` has said whether it may.
+            (Trouble::MissingPublication, Err(_), _) if is_to_be_made(&facts) => {}
+            _ => report(&one, &facts, names, findings),
+        }
+    }
     check_sequence(client, info, &facts, &names.slot, findings).await;
     failover::check(client, info, &facts, names, findings).await;
     let changes = server_settings.as_ref().map_or(&[][..], |it| &it.changes);
@@ -95,12 +109,118 @@ pub async fn check(
     if facts.slot.is_some() {
         spill::check(client, &names.slot, findings).await;
     }
-    // Without its table nothing sensible can be said of a publication.
-    let are_there = facts.tables.iter().all(|found| found.table.is_some());
-    if are_there && (facts.publication.is_some() || !is_to_be_made(&facts)) {
-        publication(&facts, server_settings.as_ref(), names, findings);
+    if let Some(settings) = server_settings.filter(|it| !it.keyless.is_empty()) {
+        let name = &names.publication;
+        let message = format!(
+            "publication {name}: it includes updates or deletes, so the server rejects these on {}, which have no primary key",
+            settings.keyless.join(", ")
+        );
+        findings.warn("publication.keyless", name, message, narrow(&facts, names));
     }
     Some(facts)
+}
+
+/// Adds one result of the diagnosis to the findings.
+pub fn report(one: &Diagnosis, facts: &SlotFacts, names: &Names, findings: &mut Findings) {
+    let outbox = one.table.map(|index| table(&names.tables[index].table));
+    let outbox = outbox.as_deref().unwrap_or_default();
+    let (slot, publication) = (names.slot.as_str(), names.publication.as_str());
+    let (id, subject) = match one.trouble {
+        Trouble::OtherSchemaVersion => ("schema.version", "schema walpost"),
+        Trouble::UnusableRecord => ("slot.initialised", slot),
+        Trouble::UnusableSlot => ("slot.there", slot),
+        Trouble::MissingTable => ("table.there", outbox),
+        Trouble::MissingPublication => ("publication.there", publication),
+        Trouble::MissingColumns => ("table.columns", outbox),
+        Trouble::UncoveredTable => ("table.published", outbox),
+        Trouble::TablesLeftOut | Trouble::ChangedPublication => {
+            ("publication.unchanged", publication)
+        }
+        Trouble::CommitsWait => ("postgres.synchronous", "synchronous_standby_names"),
+        Trouble::ImpossibleFailover => ("slot.failover", slot),
+        Trouble::MovedSlot => ("slot.position", slot),
+        Trouble::NearWalLimit => ("slot.pressure", slot),
+        Trouble::NoFailoverSlot => ("slot.synchronised", slot),
+        Trouble::AllTablesPublished => ("publication.narrow", publication),
+        Trouble::UncommittedChange => ("publication.changing", publication),
+        Trouble::RewrittenTable => ("publication.rewritten", publication),
+    };
+    match &one.result {
+        Err(stop) => findings.error(id, subject, stop),
+        Ok(Some(warning)) => findings.warning(id, subject, warning),
+        // The rule sees only a reader that is there. This foresees the next publisher.
+        Ok(None)
+            if one.trouble == Trouble::CommitsWait && health::may_be_waited_for(facts, names) =>
+        {
+            let listed = &facts.server.synchronous_standby_names;
+            let message =
+                format!("server: {subject} is {listed:?}, so commits would wait for the publisher");
+            let fix = health::name_real_standbys(&format!("walpost:{slot}"));
+            findings.fail(id, subject, message, fix);
+        }
+        Ok(None) => {
+            if let Some(message) = describe_pass(one.trouble, subject, facts, names) {
+                findings.pass(id, subject, message);
+            }
+        }
+    }
+}
+
+/// Returns what `check --all` prints if `subject` does not have the trouble. Not each rule has such a line.
+fn describe_pass(
+    trouble: Trouble,
+    subject: &str,
+    facts: &SlotFacts,
+    names: &Names,
+) -> Option<String> {
+    Some(match trouble {
+        Trouble::OtherSchemaVersion => {
+            format!("{subject}: version {}, as required", facts.schema_version?)
+        }
+        Trouble::UnusableRecord => match facts.state.generation() {
+            Some(generation) => format!("slot {subject}: initialised (generation {generation})"),
+            None => format!("slot {subject}: initialised"),
+        },
+        Trouble::UnusableSlot => {
+            let at = facts.confirmed().map(|lsn| format!("at {lsn}"));
+            let reader = facts.holder.as_ref().map(|holder| {
+                let name = holder.application.as_deref();
+                format!(
+                    "read by pid {}, {}",
+                    holder.pid,
+                    name.unwrap_or("an unknown application")
+                )
+            });
+            let at = at.as_deref().unwrap_or("no position yet");
+            let reader = reader.as_deref().unwrap_or("no process reads it");
+            format!("slot {subject}: exists, {at}; {reader}")
+        }
+        Trouble::MissingTable => format!("table {subject}: exists"),
+        Trouble::MissingPublication => format!("publication {subject}: exists"),
+        Trouble::UncoveredTable => {
+            let publication = &names.publication;
+            format!("table {subject}: publication {publication} publishes its inserts")
+        }
+        Trouble::ChangedPublication => {
+            format!("publication {subject}: unchanged since `walpost init` recorded it")
+        }
+        Trouble::CommitsWait => format!("server: no commit waits for the publisher ({subject})"),
+        Trouble::ImpossibleFailover => {
+            format!("slot {subject}: server version supports failover_slot as configured")
+        }
+        Trouble::MovedSlot => format!("slot {subject}: no other program has moved it"),
+        Trouble::NearWalLimit => {
+            let kept = ByteSize(facts.retained_bytes()?);
+            format!("slot {subject}: the server retains {kept} of WAL for it")
+        }
+        Trouble::AllTablesPublished => match facts.publication.as_ref()? {
+            it if it.update || it.delete || it.truncate => {
+                format!("publication {subject}: walpost ignores all but its inserts")
+            }
+            _ => format!("publication {subject}: inserts only"),
+        },
+        _ => return None,
+    })
 }
 
 /// Warns if the publisher cannot note its position.
@@ -140,91 +260,37 @@ fn is_connectors(facts: &SlotFacts) -> bool {
     })
 }
 
-/// The bookkeeping, and our right to it.
-fn initialised(
-    facts: &SlotFacts,
-    server_settings: Option<&ServerSettings>,
-    info: &ConnInfo,
-    names: &Names,
-    findings: &mut Findings,
-) {
-    let schema = "schema walpost";
-    if let Some(version) = facts.schema_version {
-        let version = findings.judge(
-            "schema.version",
-            schema,
-            schema_version::check(version, &facts.database),
-            |()| format!("{schema}: version {version}, as required"),
+/// Before `init`, a missing record is no failure. `init` takes over a slot that it finds, or replaces its own.
+fn before_init(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
+    let (id, name) = ("slot.initialised", &names.slot);
+    if let Some((message, fix)) = health::forgotten_shard(facts, names) {
+        return findings.fail(id, name, message, &fix);
+    }
+    let message = format!("slot {name} was never initialised, or was uninstalled");
+    if is_connectors(facts) {
+        return findings.take_over(id, name, message);
+    } else if !facts.state.is_absent() {
+        findings.init(
+            id,
+            name,
+            format!("slot {name}: `walpost init` did not finish"),
         );
-        if version.is_none() {
-            return;
-        }
-        let denied = server_settings.map_or(&[][..], |server_settings| &server_settings.denied);
-        let role = ident(&info.user);
-        match denied {
-            [] => {
-                let message = format!("{schema}: role {role} reads and writes its tables");
-                findings.pass("schema.rights", schema, message);
-            }
-            denied => {
-                let message = format!(
-                    "{schema}: role {role} may not read and write {}",
-                    denied.join(", ")
-                );
-                let fix = Fix::steps(FixId::GrantSchema).sql(
-                    RunAs::SchemaOwner,
-                    format!(
-                        "GRANT USAGE ON SCHEMA walpost TO {role}; GRANT SELECT, INSERT, UPDATE, \
-                         DELETE ON ALL TABLES IN SCHEMA walpost TO {role}; GRANT EXECUTE ON ALL \
-                         FUNCTIONS IN SCHEMA walpost TO {role}"
-                    ),
-                );
-                findings.fail("schema.rights", schema, message, fix);
-            }
-        }
+    } else if facts.slot.is_none() {
+        findings.init(id, name, message);
+    } else {
+        let message = format!(
+            "slot {name} was never initialised. If it is that of a stopped connector, `walpost init --from-slot {name}` also keeps a \
+             copy for going back"
+        );
+        findings.init(id, name, message);
+        findings.set_then(Then::InitOrTakeOver);
     }
-    if is_to_be_made(facts) {
-        if let Some(server_settings) = server_settings {
-            rights::check(facts, server_settings, &info.user, names, findings);
-        }
-        if let Some((message, fix)) = health::forgotten_shard(facts, names) {
-            findings.fail("slot.initialised", &names.slot, message, &fix);
-            return;
-        }
-        let is_idle_stranger =
-            facts.state.is_absent() && facts.slot.is_some() && !is_connectors(facts);
-        let message = match facts.state.record() {
-            None if is_idle_stranger => format!(
-                "slot {0} was never initialised. If it is that of a stopped connector, `walpost init --from-slot {0}` also keeps a \
-                 copy for going back",
-                names.slot
-            ),
-            None => format!(
-                "slot {} was never initialised, or was uninstalled",
-                names.slot
-            ),
-            Some(_) => format!("slot {}: `walpost init` did not finish", names.slot),
-        };
-        match is_connectors(facts) {
-            true => findings.take_over("slot.initialised", &names.slot, message),
-            false => findings.init("slot.initialised", &names.slot, message),
-        }
-        if is_idle_stranger {
-            findings.set_then(Then::InitOrTakeOver);
-        }
-        return;
+    if let Some(slot) = &facts.slot {
+        let usable = health::ours(slot, &facts.database, name);
+        let usable = usable.and_then(|()| health::without_two_phase(slot, name));
+        let passed = |(): &()| format!("slot {name}: exists, with plugin pgoutput");
+        findings.judge("slot.there", name, usable, passed);
     }
-    findings.judge(
-        "slot.initialised",
-        &names.slot,
-        health::initialised(facts, names),
-        |record| match record.generation {
-            Some(generation) => {
-                format!("slot {}: initialised (generation {generation})", names.slot)
-            }
-            None => format!("slot {}: initialised", names.slot),
-        },
-    );
 }
 
 /// Some object mappers insert a row first and fill it afterwards.
@@ -264,129 +330,6 @@ fn updated(server_settings: &ServerSettings, names: &Names, findings: &mut Findi
     }
 }
 
-fn slot(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
-    let name = &names.slot;
-    findings.judge(
-        "slot.failover",
-        name,
-        health::possible_failover(facts, names),
-        |()| format!("slot {name}: server version supports failover_slot as configured"),
-    );
-    if is_to_be_made(facts) {
-        // `init` takes over a slot that it finds, or replaces its own.
-        if let Some(slot) = facts.slot.as_ref().filter(|_| !is_connectors(facts)) {
-            findings.judge(
-                "slot.there",
-                name,
-                health::ours(slot, &facts.database, name)
-                    .and_then(|()| health::without_two_phase(slot, name)),
-                |()| format!("slot {name}: exists, with plugin pgoutput"),
-            );
-        }
-        return;
-    }
-    let found = findings.judge("slot.there", name, health::slot(facts, names), |slot| {
-        let at = slot
-            .confirmed_flush_lsn
-            .map_or("no position yet".into(), |lsn| format!("at {lsn}"));
-        let reader = match &facts.holder {
-            Some(holder) => format!(
-                "read by pid {}, {}",
-                holder.pid,
-                holder
-                    .application
-                    .as_deref()
-                    .unwrap_or("an unknown application")
-            ),
-            None => "no process reads it".into(),
-        };
-        format!("slot {name}: exists, {at}; {reader}")
-    });
-    let Some(slot) = found else { return };
-    findings.judge("slot.position", name, health::unmoved(facts, names), |()| {
-        format!("slot {name}: no other program has moved it")
-    });
-    match health::pressure(slot, names) {
-        Some(warning) => {
-            let fix = "let the publisher catch up, or raise max_slot_wal_keep_size";
-            findings.warn("slot.pressure", name, warning, fix);
-        }
-        None => {
-            if let Some(kept) = facts.retained_bytes().map(ByteSize) {
-                let message = format!("slot {name}: the server retains {kept} of WAL for it");
-                findings.pass("slot.pressure", name, message);
-            }
-        }
-    }
-    if let Some(warning) = health::unsynchronised(facts, names) {
-        findings.warning("slot.synchronised", name, &warning);
-    }
-    if let Some(warning) = health::changing(facts, names) {
-        let fix = "end that transaction, or start the standby that it waits for";
-        findings.warn("publication.changing", &names.publication, warning, fix);
-    }
-    let are_there = facts.tables.iter().all(|found| found.table.is_some());
-    if are_there && facts.publication.is_some() {
-        findings.judge(
-            "publication.unchanged",
-            &names.publication,
-            health::unchanged(facts, slot, names),
-            |()| {
-                format!(
-                    "publication {}: unchanged since `walpost init` recorded it",
-                    names.publication
-                )
-            },
-        );
-    }
-}
-
-fn publication(
-    facts: &SlotFacts,
-    server_settings: Option<&ServerSettings>,
-    names: &Names,
-    findings: &mut Findings,
-) {
-    let (id, name) = ("publication.there", &names.publication);
-    let Some(publication) = &facts.publication else {
-        let message =
-            format!("publication {name} is missing, and rows written without it are not streamed");
-        let create = create_publication(names);
-        let fix = Fix::steps(FixId::RecreatePublication)
-            .sql(RunAs::TableOwner, create)
-            .text("; then run ")
-            .walpost("recover")
-            .text(", which publishes those rows");
-        findings.fail(id, name, message, fix);
-        return;
-    };
-    findings.pass(id, name, format!("publication {name}: exists"));
-    let warnings = wider(publication, names);
-    if warnings.is_empty() {
-        let has_more = publication.update || publication.delete || publication.truncate;
-        let what = if has_more {
-            "walpost ignores all but its inserts"
-        } else {
-            "inserts only"
-        };
-        let message = format!("publication {name}: {what}");
-        findings.pass("publication.narrow", name, message);
-    }
-    for warning in warnings {
-        let fix = "create one for the outbox tables only, and set `postgres.publication`";
-        findings.warn("publication.narrow", name, warning, fix);
-    }
-    if let Some(server_settings) = server_settings
-        && !server_settings.keyless.is_empty()
-    {
-        let message = format!(
-            "publication {name}: it includes updates or deletes, so the server rejects these on {}, which have no primary key",
-            server_settings.keyless.join(", ")
-        );
-        findings.warn("publication.keyless", name, message, narrow(facts, names));
-    }
-}
-
 /// Returns the fix that leaves only inserts in the publication. An initialised slot halts at that change.
 fn narrow(facts: &SlotFacts, names: &Names) -> Fix {
     let name = ident(&names.publication);
@@ -397,7 +340,7 @@ fn narrow(facts: &SlotFacts, names: &Names) -> Fix {
         )
         .text(", unless another program needs its updates or deletes");
     // Accepting the publication would also accept an earlier change, which may have left rows out.
-    if health::health(facts, names).is_err() {
+    if diagnosis::health(facts, names).is_err() {
         return health::after_repair(fix, facts);
     }
     fix.text(". Then run ")

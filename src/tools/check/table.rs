@@ -14,7 +14,7 @@ use super::{
     routes::Routes,
     rows::{Outcome, Trial, is_of_route},
     schemas,
-    slot::is_to_be_made,
+    slot::{is_to_be_made, report},
     within,
 };
 use crate::{
@@ -41,10 +41,8 @@ use crate::{
         },
         slot::{
             condition::{self, Compared},
+            diagnosis::{Trouble, diagnose},
             facts::{self, Names, SlotFacts, TableFacts},
-            health::missing_table,
-            publication::{columns_are_there, covers_table},
-            tables::is_table,
         },
     },
     registry::Source,
@@ -74,8 +72,10 @@ pub async fn check(
 ) -> anyhow::Result<()> {
     let mappings = mappings(config)?;
     let tables = names.tables.iter().zip(&facts.tables);
+    let tables = config.outbox.iter().zip(&mappings).zip(tables);
+    let results = Vec::from_iter(diagnose(facts, names));
     let mut ids = Vec::new();
-    for ((outbox, mapping), (names_of, found)) in config.outbox.iter().zip(&mappings).zip(tables) {
+    for (index, ((outbox, mapping), (names_of, found))) in tables.enumerate() {
         let one = One {
             name: table(&outbox.table),
             config,
@@ -85,21 +85,20 @@ pub async fn check(
             client,
             is_new: is_to_be_made(facts) || is_unrecorded(facts, outbox, found),
         };
-        if one.is_there(names_of, found, findings).await
-            && one.condition(facts, names_of, found, findings).await
-        {
-            let uniqueness = one.columns(names_of, found, sample, findings).await;
-            ids.extend(uniqueness.map(|uniqueness| (&**mapping, uniqueness)));
-            delayed::check(client, outbox, &info.user, findings).await;
-            if facts.publication.is_some() {
-                let covers = covers_table(facts, names, names_of, found);
-                findings.judge("table.published", &one.name, covers, |()| {
-                    let publication = &names.publication;
-                    format!(
-                        "table {}: publication {publication} publishes its inserts",
-                        one.name
-                    )
-                });
+        for result in results.iter().filter(|it| it.table == Some(index)) {
+            match (result.trouble, &result.result) {
+                (Trouble::MissingTable, Err(error)) if found.table.is_none() => {
+                    one.report_missing(error, findings).await;
+                }
+                (Trouble::MissingColumns, columns) => {
+                    if !one.condition(facts, names_of, found, findings).await {
+                        break;
+                    }
+                    let uniqueness = one.columns(columns.as_ref().err(), sample, findings).await;
+                    ids.extend(uniqueness.map(|uniqueness| (&**mapping, uniqueness)));
+                    delayed::check(client, outbox, &info.user, findings).await;
+                }
+                _ => report(result, facts, names, findings),
             }
         }
     }
@@ -128,35 +127,22 @@ struct One<'a> {
 }
 
 impl One<'_> {
-    async fn is_there(
-        &self,
-        names: &facts::Outbox,
-        found: &TableFacts,
-        findings: &mut Findings,
-    ) -> bool {
+    /// Reports a missing table. If others have a similar name, it proposes these instead of the rule's fix.
+    async fn report_missing(&self, error: &Stop, findings: &mut Findings) {
         let (id, name) = ("table.there", &self.name);
-        let Some(found) = &found.table else {
-            let error = missing_table(&names.table);
-            let tables = within(catalogue::tables(self.client)).await;
-            match meant(&names.table, &tables.unwrap_or_default()).as_slice() {
-                [] => findings.error(id, name, &error),
-                meant => {
-                    // A JSON string is one of TOML too.
-                    let table = serde_json::Value::from(meant[0].as_str());
-                    let fix = format!(
-                        "set `table = {table}` in its `[[outbox]]`, or create the table with `walpost init --create-table`"
-                    );
-                    let meant = meant.join(" or ");
-                    let message = format!("table {name} does not exist: did you mean {meant}?");
-                    findings.fail(id, name, message, &fix);
-                }
-            }
-            return false;
+        let tables = within(catalogue::tables(self.client)).await;
+        let meant = meant(&self.outbox.table, &tables.unwrap_or_default());
+        let Some(first) = meant.first() else {
+            return findings.error(id, name, error);
         };
-        let judged = findings.judge(id, name, is_table(found, &names.table), |()| {
-            format!("table {name}: exists")
-        });
-        judged.is_some()
+        // A JSON string is one of TOML too.
+        let table = serde_json::Value::from(first.as_str());
+        let fix = format!(
+            "set `table = {table}` in its `[[outbox]]`, or create the table with `walpost init --create-table`"
+        );
+        let meant = meant.join(" or ");
+        let message = format!("table {name} does not exist: did you mean {meant}?");
+        findings.fail(id, name, message, &fix);
     }
 
     /// `false`: the server refuses key `where`, so no row can be read.
@@ -192,19 +178,14 @@ impl One<'_> {
         possible.is_ok()
     }
 
-    /// Returns how far the table's event ids are unique, if it has any.
+    /// Returns how far the table's event ids are unique, if it has any. `missing` names the columns that it lacks.
     async fn columns(
         &self,
-        names: &facts::Outbox,
-        found: &TableFacts,
+        missing: Option<&Stop>,
         sample: &mut Sample,
         findings: &mut Findings,
     ) -> Option<Uniqueness> {
         let name = &self.name;
-        let columns = found
-            .table
-            .as_ref()
-            .map_or(Ok(()), |table| columns_are_there(table, names));
         let query = Reader::describe(self.info, self.mapping, APPLICATION);
         let reader = match within(query).await {
             Ok(reader) => reader.giving_up(true),
@@ -220,8 +201,8 @@ impl One<'_> {
             }
         };
         let may_read = self.may_read(&reader, findings).await;
-        if let Err(error) = columns {
-            self.misfit(&error, &reader, may_read, sample, findings)
+        if let Some(error) = missing {
+            self.misfit(error, &reader, may_read, sample, findings)
                 .await;
             return None;
         }

@@ -41,10 +41,9 @@ use crate::{
         client::{conninfo::ConnInfo, sql},
         slot::{
             facts::{Names, SlotFacts},
-            health::tables,
             publication::{covers, create_publication},
             query::query_facts,
-            tables::check_table,
+            tables::check_tables,
         },
     },
     registry::Source,
@@ -161,8 +160,7 @@ fn possible(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     }
     slot_copy::position(facts, &names.slot)
         .map_err(|refusal| stop!(refusal.exit, "{refusal}. `--slot NAME` selects the slot"))?;
-    tables(facts, names)?;
-    check_table(facts, names)?;
+    check_tables(facts, names)?;
     if facts.publication.is_none() {
         return Err(stop!(
             Exit::Slot,

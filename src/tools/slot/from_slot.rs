@@ -33,7 +33,7 @@ use crate::{
             bookkeeping,
             facts::{Names, SlotFacts},
             health::{drop_slot_sql, ours},
-            publication::{covers, wider},
+            publication::{covers, warn_of_all_tables},
             query::query_facts,
             state::SlotState,
         },
@@ -96,9 +96,9 @@ impl<'a> TakeOver<'a> {
             ours(slot, &facts.database, name)?;
         }
         match &facts.publication {
-            Some(publication) => {
+            Some(_) => {
                 covers(facts, self.setup.names()).map_err(|stop| with_new_publication(&stop))?;
-                warn_all(wider(publication, self.setup.names()));
+                warn_all(warn_of_all_tables(facts, self.setup.names()));
             }
             None => self.setup.create_publication(place).await?,
         }

@@ -34,10 +34,10 @@ use crate::{
             bookkeeping,
             facts::SlotFacts,
             group,
-            health::{possible_failover, tables},
+            health::possible_failover,
             outboxes::former_tables,
             shards::{Peers, Slots},
-            tables::check_table,
+            tables::check_tables,
         },
     },
 };
@@ -99,8 +99,7 @@ impl Init<'_> {
         if options.create_table {
             facts = self.create_tables(facts, &place).await?;
         }
-        tables(&facts, setup.names())?;
-        check_table(&facts, setup.names())?;
+        check_tables(&facts, setup.names())?;
         let has_new_table = self.prepare_delayed(&facts, &place).await?;
         if let Some(from) = &options.from_slot {
             let take_over = TakeOver::new(setup, from);

@@ -31,7 +31,7 @@ use crate::{
         admin::activity::{Databases, await_writers, blamed},
         client::error::explain,
         outbox::{event_ids, reader::Reader, replaced},
-        slot::{backfill::BackfillRequest, facts::SlotFacts, horizon, publication},
+        slot::{backfill::BackfillRequest, facts::SlotFacts, fingerprint, horizon},
     },
     sink::profile::Profile,
     stop,
@@ -302,7 +302,7 @@ impl<'a> Recovery<'a, '_> {
             survey.inspection.is_cut_short |= self.has_open_writers;
             let tied = readers.iter().filter(|it| !it.order_by().is_unique);
             survey.tables_with_ties = tied.map(|it| it.table().quoted()).collect();
-            let former = publication::former_name(setup.client(), setup.names()).await;
+            let former = fingerprint::former_name(setup.client(), setup.names()).await;
             survey.former_publication = former
                 .map_err(explain)?
                 .filter(|_| facts.state.foreign().is_none());

@@ -548,7 +548,7 @@ pub async fn record_forced<S>(
     bookkeeping::audit(client, "force", &json!({"slot": slot, "gives_up": forced})).await
 }
 
-pub fn warn_all(warnings: impl IntoIterator<Item = String>) {
+pub fn warn_all(warnings: impl IntoIterator<Item = impl std::fmt::Display>) {
     for warning in warnings {
         tracing::warn!("{warning}");
     }

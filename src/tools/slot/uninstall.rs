@@ -29,8 +29,8 @@ use crate::{
         admin::{
             leftovers::{self, Leftover},
             uninstall::{
-                drop_publication, drop_schema, has_tables, other_users_of_publication,
-                other_users_of_schema, publication_ownership, tables_of_others,
+                drop_publication, drop_schema, has_tables, other_users_of_schema,
+                publication_ownership, tables_of_others,
             },
         },
         client::{
@@ -43,6 +43,7 @@ use crate::{
         slot::{
             bookkeeping,
             facts::{Names, SlotFacts},
+            fingerprint::other_users_of_publication,
             health::old_database,
             lock,
             query::{query_facts, query_facts_at_rest},
@@ -185,7 +186,8 @@ impl Session {
             return Ok(None);
         }
         let (slot, oid) = (&self.names.slot, publication.oid);
-        let others = other_users_of_publication(&self.client, slot, oid).await?;
+        let others = other_users_of_publication(&self.client, slot, oid).await;
+        let others = others.map_err(explain)?;
         Ok(others.map(Kept::Shared))
     }
 }

@@ -77,8 +77,10 @@ impl Postgres {
         published.take_if(|_| !installed.has_publication);
         if let Some(published) = published {
             published.names_table = disk.unpublished.is_none_or(|visible| clock < visible);
-            published.fingerprint =
-                fingerprint(published.names_table.then_some(installed.publication));
+            published.fingerprint = serde_json::from_value(fingerprint(
+                published.names_table.then_some(installed.publication),
+            ))
+            .expect("a fingerprint");
         }
         if installed.row != Row::None {
             let row = json!({

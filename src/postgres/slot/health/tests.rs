@@ -3,7 +3,10 @@
 use serde_json::{Value, json};
 
 use super::*;
-use crate::postgres::slot::facts::tests::{good, names};
+use crate::postgres::slot::{
+    diagnosis::{Trouble, diagnose, health},
+    facts::tests::{good, names},
+};
 
 /// The verdict when one thing of a good slot is otherwise.
 fn with(pointer: &str, value: Value) -> Result<Vec<String>, Stop> {
@@ -247,17 +250,35 @@ fn a_failover_slot_is_asked_for_and_warned_about() {
     );
 }
 
+fn two_tables() -> Names {
+    let mut names = names();
+    names.tables.push(names.tables[0].clone());
+    names.tables[1].table.schema = "sales".into();
+    names.tables[1].table.name = "events".into();
+    names
+}
+
+#[test]
+fn a_failure_hides_only_what_it_explains() {
+    let mut facts = good();
+    let mut other = facts["tables"][0].clone();
+    other["published"]["names_table"] = json!(false);
+    facts["tables"] = json!([{"table": null, "published": other["published"]}, other]);
+    facts["slot"] = Value::Null;
+    let (facts, names) = (serde_json::from_value(facts).unwrap(), two_tables());
+    let failures = diagnose(&facts, &names).filter(|it| it.result.is_err());
+    let failures = Vec::from_iter(failures.map(|it| (it.trouble, it.table)));
+    let expected = [
+        (Trouble::UnusableSlot, None),
+        (Trouble::MissingTable, Some(0)),
+        (Trouble::UncoveredTable, Some(1)),
+    ];
+    assert_eq!(failures, expected);
+}
+
 #[test]
 fn every_table_of_several_is_looked_at() {
-    let mut names = names();
-    let second = crate::postgres::slot::facts::Outbox {
-        table: crate::base::table_name::TableName {
-            schema: "sales".into(),
-            name: "events".into(),
-        },
-        ..names.tables[0].clone()
-    };
-    names.tables.push(second);
+    let names = two_tables();
     let health_of = |change: fn(&mut Value)| {
         let mut facts = good();
         let mut other = facts["tables"][0].clone();
@@ -296,15 +317,7 @@ fn every_table_of_several_is_looked_at() {
 
 #[test]
 fn an_attached_partition_of_any_table_is_told_and_one_that_went_away_is_not() {
-    let mut names = names();
-    let second = crate::postgres::slot::facts::Outbox {
-        table: crate::base::table_name::TableName {
-            schema: "sales".into(),
-            name: "events".into(),
-        },
-        ..names.tables[0].clone()
-    };
-    names.tables.push(second);
+    let names = two_tables();
     let health_of = |recorded: Value, first: Value, second: Value| {
         let mut facts = good();
         let mut other = facts["tables"][0].clone();
@@ -384,8 +397,9 @@ fn what_an_earlier_version_did_not_record_is_no_change_of_the_publication() {
         let mut facts = good();
         facts["tables"][0]["published"]["fingerprint"] = json!({"table": 5, "reach": ["741"], "rewritten": null, "schemas": [{"oid": 9, "xmin": "740"}]});
         facts["record"]["publication"] = recorded;
-        let facts = serde_json::from_value(facts).unwrap();
-        (health(&facts, &names()).is_ok(), is_complete(&facts))
+        let facts: SlotFacts = serde_json::from_value(facts).unwrap();
+        let is_complete = facts.state.fingerprint().unwrap().is_complete();
+        (health(&facts, &names()).is_ok(), is_complete)
     };
     let schemas = json!([{"oid": 9, "xmin": "740"}]);
     assert_eq!(

@@ -43,8 +43,9 @@ use crate::{
             settings, sql,
         },
         slot::{
+            diagnosis::health,
             facts::{Names, SlotFacts},
-            health::{health, rewritten},
+            health::warn_of_rewrite,
             horizon::{self, PendingHorizon, PendingHorizons},
             position::reserve_after_loss,
             query::{Prepared, QueryVariant, facts_in, prepare, variant},
@@ -340,7 +341,7 @@ impl SideConnection {
         }
         if is_healthy
             && !facts.server.in_recovery
-            && rewritten(facts, &self.names).is_some()
+            && warn_of_rewrite(facts, &self.names).is_some()
             && let (Some(was), Some(current)) = (state.fingerprint(), facts.fingerprint())
         {
             unless_locked(self.store().record_fingerprint(was, &current).await)?;

@@ -1,7 +1,5 @@
 //! Tells a configuration that names other tables from a publication that somebody altered.
 
-use std::collections::HashMap;
-
 use tokio_postgres::{Client, Error, types::Type};
 
 use super::{FormerTable, former_tables, left_out};
@@ -15,7 +13,7 @@ use crate::{
         slot::{
             condition::with_filter,
             facts::{Names, SlotFacts},
-            health::{OWN_SLOT, is_same, of_tables},
+            health::OWN_SLOT,
         },
     },
     stop,
@@ -57,18 +55,19 @@ impl TableChange {
     /// Returns `None` also if accepting the publication could hide missing rows, or if changing it would harm others.
     pub fn find(facts: &SlotFacts, names: &Names) -> Option<TableChange> {
         let publication = facts.publication.as_ref()?;
-        let prints = of_tables(facts.state.fingerprint()?);
-        let by_table = prints.iter().map(|was| Some((was["table"].as_u64()?, was)));
-        let mut recorded: HashMap<_, _> = by_table.collect::<Option<_>>()?;
+        let recorded = facts.state.fingerprint()?;
+        let mut unmatched = recorded.count_tables()?;
         let mut added = Vec::new();
         let mut uncovered = Vec::new();
-        for (outbox, found) in names.tables.iter().zip(&facts.tables) {
-            let published = found.published.as_ref()?;
-            let today = &published.fingerprint;
-            match recorded.remove(&today["table"].as_u64()?) {
-                Some(was) if is_same(was, today) => continue,
-                None if today["publication"] == prints.first()?["publication"] => {}
-                _ => return None,
+        let tables = names.tables.iter().zip(&facts.tables);
+        for ((outbox, found), compared) in tables.zip(facts.compare_tables()?) {
+            let published = found.published.as_ref().filter(|_| found.table.is_some())?;
+            if compared.is_same() {
+                unmatched = unmatched.checked_sub(1)?;
+                continue;
+            }
+            if compared.is_recorded() || !recorded.has_same_row(&published.fingerprint) {
+                return None;
             }
             added.push(table(&outbox.table));
             if !published.names_table && !published.names_root {
@@ -77,7 +76,7 @@ impl TableChange {
         }
         let former = former_tables(facts, names);
         let dropped = &facts.former_in_publication;
-        let is_replaced = recorded.len() != former.len() || former.iter().any(|it| it.is_replaced);
+        let is_replaced = unmatched != former.len() || former.iter().any(|it| it.is_replaced);
         let has_readers = !dropped.is_empty() && facts.publication_readers.is_some();
         // With a row filter, the server would reject the application's updates and deletes.
         let blocks_writes = (publication.update || publication.delete)

@@ -17,6 +17,7 @@ use crate::{
     postgres::{
         admin::slot_position,
         slot::{
+            diagnosis,
             facts::{Names, SlotFacts},
             health, horizon,
             query::query_facts,
@@ -89,10 +90,10 @@ impl<'a> SlotSnapshot<'a> {
         }
         health::initialised(&facts, &names)?;
         History::complete_or_warn(database.info, &mut facts).await;
-        let intact_slot = health::slot(&facts, &names);
+        let intact_slot = health::check_slot_usable(&facts, &names);
         let is_lost = intact_slot.is_err();
         let (copy, position) = match intact_slot {
-            Ok(_) => {
+            Ok(()) => {
                 let copy = Unread::copy(database.info, (&names, &facts), application).await;
                 let position = copy.as_ref().ok().map(|copy| copy.position);
                 (copy, position.or(facts.confirmed()))
@@ -120,8 +121,8 @@ impl<'a> SlotSnapshot<'a> {
         let moved = health::unmoved(facts, names).err();
         let moved = moved.filter(|_| !self.has_reader());
         let is_moved = moved.is_some();
-        let fails_regular_check = health::health(facts, names).is_err();
-        let covers_same_tables = health::has_kept_coverage_of_configured(facts, names);
+        let fails_regular_check = diagnosis::health(facts, names).is_err();
+        let covers_same_tables = facts.has_kept_coverage_of_configured();
         let skip_cause = if is_moved && facts.is_origin_unknown() {
             Some(SkipCause::HistoryUnknown)
         } else if is_moved {
@@ -133,7 +134,7 @@ impl<'a> SlotSnapshot<'a> {
         };
         // Another obstacle would hide why rows are undecided.
         let obstacle = moved.filter(|_| !self.is_lost);
-        let obstacle = obstacle.or_else(|| health::fit_to_run(facts, names).err());
+        let obstacle = obstacle.or_else(|| diagnosis::fit_to_run(facts, names).err());
         SlotHealth {
             is_lost: self.is_lost,
             skip_cause,

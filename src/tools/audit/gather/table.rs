@@ -31,7 +31,7 @@ use crate::{
             selection::Selection,
             table::Order,
         },
-        slot::{facts::Names, health, query::query_facts},
+        slot::{facts::Names, health, query::query_facts, tables::check_tables_exist},
     },
     stop,
     tools::audit::judge::{comparison::Comparison, event::RowState, verdict::InSlot},
@@ -71,7 +71,7 @@ impl AuditedTable {
         let names = Names::of(config)?;
         let reader = Reader::describe(info, mapping, APPLICATION).await?;
         let facts = query_facts(reader.client(), &names, &info.user).await?;
-        health::tables(&facts, &names)?;
+        check_tables_exist(&facts, &names)?;
         health::initialised(&facts, &names)?;
         if let Some(fault) = &reader.shape().fault {
             return Err(stop!(Exit::Usage, "cannot audit table {}: {fault}", mapping.table).into());

@@ -272,6 +272,7 @@ impl Keys {
                     message: format!("{label}: {message}"),
                     fix: fix.map(String::from),
                     procedure: None,
+                    run_as: None,
                 });
             }
         }

@@ -5,8 +5,9 @@ use crate::{
     base::error::Stop,
     core::wal::position::Lsn,
     postgres::slot::{
+        diagnosis::health,
         facts::{Names, SlotFacts},
-        health::{health, unmoved},
+        health::unmoved,
     },
 };
 

@@ -6,9 +6,10 @@ use crate::{
     core::record::row::Reread,
     postgres::slot::{
         backfill::{BackfillRequest, BackfillStart},
+        diagnosis::fit_to_run,
         facts::{Names, SlotFacts},
-        health::{fit_to_run, forgotten_shard, is_complete, lacks_failover},
-        publication::{covers, wider},
+        health::{forgotten_shard, lacks_failover},
+        publication::{covers, warn_of_all_tables},
         shards::Peers,
     },
     stop,
@@ -63,9 +64,9 @@ pub fn plan(
     if !facts.state.is_created() {
         let peers = peers.filter(|_| facts.state.is_absent());
         costs.extend(peers.and_then(|peers| late_shard(peers, options)));
-        let warnings = facts.publication.iter().flat_map(|p| wider(p, names));
+        let warnings = warn_of_all_tables(facts, names).map(|it| it.to_string());
         let steps = new_slot::steps(facts, names, requests)?;
-        return Ok(Plan::new(costs, warnings.collect(), steps));
+        return Ok(Plan::new(costs, Vec::from_iter(warnings), steps));
     }
     let mut steps = Vec::new();
     let mut then = facts.clone();
@@ -74,14 +75,19 @@ pub fn plan(
         then = risks::accepted(facts);
     }
     let given_up = risks::backfills_left_out(facts, names).filter(|_| options.accept_publication);
-    if !then.state.has_same_fingerprint(&facts.state) || given_up.is_some() {
+    if then.state.fingerprint() != facts.state.fingerprint() || given_up.is_some() {
         costs.extend(given_up);
         costs.extend(risks::tables_left_out(facts, names, survey));
         steps.push(Step::AcceptPublication);
     }
     let warnings = fit_to_run(&then, names)?;
     // The publication is as it was recorded, and an earlier release recorded less of it.
-    if steps.is_empty() && !is_complete(facts) {
+    if steps.is_empty()
+        && facts
+            .state
+            .fingerprint()
+            .is_some_and(|it| !it.is_complete())
+    {
         steps.push(Step::AcceptPublication);
     }
     steps.extend(requests.map(Step::Request));

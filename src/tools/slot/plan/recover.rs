@@ -16,17 +16,19 @@ use crate::{
     postgres::slot::{
         backfill::{BackfillRequest, BackfillStart},
         condition::has_new_filters,
+        diagnosis::health,
         facts::{Names, SlotFacts},
         group,
         health::{
-            health, initialised, not_in_old_database, ours, publication, tables, unfinished,
-            unmoved,
+            check_publication_exists, check_schema_version, initialised, not_in_old_database, ours,
+            unfinished, unmoved,
         },
         horizon::Horizon,
         position::lost_position,
-        publication::{covers, wider},
+        publication::{covers, warn_of_all_tables},
         schema_version,
         state::SlotState,
+        tables::check_tables_exist,
     },
     stop,
 };
@@ -99,12 +101,10 @@ pub enum Decoded {
 
 /// `None`: the slot is fine. A problem that a new slot would not fix is an error.
 pub fn gap(facts: &SlotFacts, names: &Names) -> Result<Option<Gap>, Stop> {
-    if let Some(version) = facts.schema_version {
-        schema_version::check(version, &facts.database)?;
-    }
+    check_schema_version(facts, names)?;
     group::check(facts, names)?;
     if facts.state.is_absent() {
-        return initialised(facts, names).map(|_| None);
+        return initialised(facts, names).map(|()| None);
     }
     let mut is_intact = false;
     if facts.state.is_created() {
@@ -119,8 +119,8 @@ pub fn gap(facts: &SlotFacts, names: &Names) -> Result<Option<Gap>, Stop> {
         unfinished(facts, &names.slot)?;
     }
     not_in_old_database(facts, names)?;
-    tables(facts, names)?;
-    publication(facts, names)?;
+    check_tables_exist(facts, names)?;
+    check_publication_exists(facts, names)?;
     covers(facts, names)?;
     if let Some(slot) = &facts.slot {
         ours(slot, &facts.database, &names.slot)?;
@@ -245,7 +245,7 @@ pub fn plan(
     if rows.are_chosen() || !survey.old_rows.is_empty() {
         costs.extend(risks::chosen_rows(names, survey));
     }
-    let warnings = Vec::from_iter(facts.publication.iter().flat_map(|p| wider(p, names)));
+    let warnings = Vec::from_iter(warn_of_all_tables(facts, names).map(|it| it.to_string()));
     let begins_anew = matches!(rows, Rows::SincePosition(_) | Rows::SinceTime(_));
     let begin_anew = begins_anew.then_some(Step::BeginAnew);
     costs.extend(gap.and_then(|_| risks::tables_left_out(facts, names, survey)));

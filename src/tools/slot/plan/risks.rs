@@ -7,8 +7,9 @@ use crate::{
         admin::slot_contents::SlotContents,
         outbox::old_rows::OldRows,
         slot::{
+            diagnosis::health,
             facts::{Names, SlotFacts},
-            health::{OWN_SLOT, health, unmoved},
+            health::{OWN_SLOT, unmoved},
             outboxes::{former_tables, left_out},
         },
     },

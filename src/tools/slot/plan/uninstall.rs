@@ -11,9 +11,10 @@ use crate::{
     postgres::{
         client::quote::table,
         slot::{
+            diagnosis::fit_to_run,
             facts::{Names, SlotFacts},
             group,
-            health::{fit_to_run, forgotten_shard, ours},
+            health::{forgotten_shard, ours},
             outboxes::{former_tables, left_out},
             position::lost_position,
             schema_version,
