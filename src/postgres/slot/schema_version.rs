@@ -11,47 +11,19 @@ use crate::{
 /// One entry a version: `MIGRATIONS[0]` makes version 1 out of nothing. An entry that was released
 /// never changes.
 pub const MIGRATIONS: &[&str] = &[
-    include_str!("../../../sql/migrations/1-schema.sql"),
-    concat!(
-        include_str!("../../../sql/migrations/2a-cleanup.sql"),
-        include_str!("../../../sql/migrations/2b-consumer.sql"),
-        include_str!("../../../sql/migrations/2c-quiet.sql"),
-    ),
-    concat!(
-        include_str!("../../../sql/migrations/3a-idempotency.sql"),
-        include_str!("../../../sql/migrations/3b-versions.sql"),
-    ),
-    include_str!("../../../sql/migrations/4-shards.sql"),
-    concat!(
-        include_str!("../../../sql/migrations/5a-slot.sql"),
-        include_str!("../../../sql/migrations/5b-groups.sql"),
-        include_str!("../../../sql/migrations/5c-consumer.sql"),
-    ),
-    concat!(
-        include_str!("../../../sql/migrations/6a-evidence.sql"),
-        include_str!("../../../sql/migrations/6b-version.sql"),
-        include_str!("../../../sql/migrations/6c-dead-letters.sql"),
-        include_str!("../../../sql/migrations/6d-consumer.sql"),
-        include_str!("../../../sql/migrations/6e-selections.sql"),
-    ),
-    concat!(
-        include_str!("../../../sql/migrations/7a-version.sql"),
-        include_str!("../../../sql/migrations/7b-dead-letters.sql"),
-        include_str!("../../../sql/migrations/7f-consumer.sql"),
-        include_str!("../../../sql/migrations/7r-recovery.sql"),
-        include_str!("../../../sql/migrations/7s-receipts.sql"),
-    ),
-    concat!(
-        include_str!("../../../sql/migrations/8a-version.sql"),
-        include_str!("../../../sql/migrations/8b-resend.sql"),
-    ),
-    concat!(
-        include_str!("../../../sql/migrations/9a-version.sql"),
-        include_str!("../../../sql/migrations/9b-event-ids.sql"),
-        include_str!("../../../sql/migrations/9c-positions.sql"),
-        include_str!("../../../sql/migrations/9d-audit-client.sql"),
-    ),
+    include_str!("../../../sql/migrations/01-schema.sql"),
+    include_str!("../../../sql/migrations/02-cleanup-and-consumers.sql"),
+    include_str!("../../../sql/migrations/03-idempotency.sql"),
+    include_str!("../../../sql/migrations/04-shards.sql"),
+    include_str!("../../../sql/migrations/05-groups.sql"),
+    include_str!("../../../sql/migrations/06-origins.sql"),
+    include_str!("../../../sql/migrations/07-recovery.sql"),
+    include_str!("../../../sql/migrations/08-resend.sql"),
+    include_str!("../../../sql/migrations/09-event-ids.sql"),
 ];
+
+/// Surrounds `{version_1}` for a schema of [`OLDER_6`].
+const FROM_OLDER_6: &str = include_str!("../../../sql/migrations/01-from-old-6.sql");
 
 /// Surrounds the `{statements}` that bring an existing schema to `{version}`.
 pub const UPGRADE: &str = include_str!("../../../sql/templates/migration.sql");
@@ -153,12 +125,28 @@ fn from_older_6() -> String {
     .fold(MIGRATIONS[0].to_owned(), |text, (from, to)| {
         text.replace(from, to)
     });
-    include_str!("../../../sql/migrations/1-from-old-6.sql").replace("{version_1}", &version_1)
+    FROM_OLDER_6.replace("{version_1}", &version_1)
 }
 
 #[cfg(test)]
 mod tests {
+    use openssl::sha::sha256;
+
     use super::*;
+
+    /// Each number is the start of a text's SHA-256. Append one when a version is released.
+    #[test]
+    fn released_versions_never_change() {
+        let hash = |text: &str| u32::from_be_bytes(*sha256(text.as_bytes()).first_chunk().unwrap());
+        let released = [
+            0x00055910, 0x682c487c, 0xd31bb08f, 0xf81bcb95, 0x6f76173c, 0xeb5bc94d, 0xf72e7a6d,
+            0xb388ae37, 0x6838b459,
+        ];
+        for (text, pinned) in MIGRATIONS.iter().zip(released) {
+            assert_eq!(hash(text), pinned, "{text:.80}");
+        }
+        assert_eq!(hash(FROM_OLDER_6), 0xde36f06e);
+    }
 
     #[test]
     fn the_statements_are_understood_in_every_encoding() {

@@ -253,17 +253,35 @@ fn a_message_follows_a_role_to_another_column() {
     );
 }
 
-/// Dead letters store it, so another value strands the giant ones at an upgrade.
+/// Dead letters store both hashes, which come from the `Debug` text of the mapping's types. Another
+/// value strands the giant ones at an upgrade.
 #[test]
-fn the_fingerprint_of_a_content_never_changes() {
-    let config = format!(
-        "format = 'cloudevents'\ncloudevents_source = '/s'\n{}",
-        CONTENTS[5]
+fn the_fingerprints_of_a_mapping_never_change() {
+    let hashes = |config: &str| {
+        format!(
+            "{:x} {:x}",
+            outbox(config).fingerprint,
+            outbox(config).content_fingerprint
+        )
+    };
+    let formats = "raw envelope cloudevents cloudevents-structured debezium-envelope avro protobuf json-schema";
+    let formats = formats.split(' ').map(|it| format!("format = '{it}'"));
+    let others = [
+        "key_encoding = 'json'\nvalue_encoding = 'json'",
+        "key_encoding = 'json-with-schema'\nvalue_encoding = 'json-with-schema'",
+        "preset = 'debezium'\ncolumn_text = 'connect'\nconstant_headers = { a = 'b' }",
+        "format = 'envelope'\nadditional = [{ column = 'a', placement = 'envelope' }, { column = 'b', placement = 'partition' }]",
+        &format!(
+            "format = 'cloudevents'\ncloudevents_source = '/s'\n{}",
+            CONTENTS[5]
+        ),
+    ];
+    let all = Vec::from_iter(
+        formats
+            .chain(others.map(String::from))
+            .map(|it| hashes(&it)),
     );
-    assert_eq!(
-        outbox(&config).content_fingerprint,
-        -921_730_841_505_232_068
-    );
+    assert_eq!(all.join(" "), "");
 }
 
 #[test]

@@ -1,3 +1,6 @@
+-- Version 8 of schema walpost: its version.
+
+CREATE OR REPLACE FUNCTION walpost.schema_version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 8';
 -- Version 8 of schema walpost: a resend takes the place of its event's dead letter.
 --
 -- A resend is a row of walpost.dead_letter without a position. Its original is the newest earlier row of the same event that has

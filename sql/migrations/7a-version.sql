@@ -1,3 +1,0 @@
--- Version 7 of schema walpost: its version.
-
-CREATE OR REPLACE FUNCTION walpost.schema_version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 7';
