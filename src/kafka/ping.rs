@@ -2,8 +2,12 @@
 //!
 //! librdkafka takes an empty list of topics for all topics, and naming one could create it. Only its DescribeCluster asks
 //! about none. That goes to a single broker, whose silence is no outage, so the brokers are asked in turn.
+//!
+//! While such a request waits for a connection, librdkafka reconnects without any backoff: thousands of times a second,
+//! if the broker refuses. So a broker is asked only once [`is_connected`] has found a connection.
 
 use std::{
+    ffi::CStr,
     marker::PhantomData,
     ptr::{null_mut, without_provenance_mut},
     sync::atomic::{AtomicI32, Ordering::Relaxed},
@@ -17,8 +21,8 @@ use rdkafka::{
         rd_kafka_AdminOptions_destroy, rd_kafka_AdminOptions_new, rd_kafka_AdminOptions_set_broker,
         rd_kafka_AdminOptions_set_opaque, rd_kafka_AdminOptions_set_request_timeout,
         rd_kafka_DescribeCluster, rd_kafka_admin_op_t, rd_kafka_clusterid, rd_kafka_event_destroy,
-        rd_kafka_event_error, rd_kafka_event_opaque, rd_kafka_mem_free, rd_kafka_queue_destroy,
-        rd_kafka_queue_new, rd_kafka_queue_poll,
+        rd_kafka_event_error, rd_kafka_event_error_string, rd_kafka_event_opaque,
+        rd_kafka_mem_free, rd_kafka_queue_destroy, rd_kafka_queue_new, rd_kafka_queue_poll,
     },
     client::Client,
     types::{RDKafka, RDKafkaQueue, RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR},
@@ -29,8 +33,8 @@ use super::metadata::{from_advertised, known_brokers};
 /// So many silent brokers can be asked within one timeout.
 const TURNS: u32 = 4;
 
-/// While no broker is left to ask, the client's list of brokers is read again after this time.
-const LOOK_AGAIN: Duration = Duration::from_millis(100);
+/// The first pause between two looks at a broker without a connection. Each pause is twice as long as the last.
+const FIRST_PAUSE: Duration = Duration::from_millis(10);
 
 /// Belongs to one client.
 pub struct Ping {
@@ -56,24 +60,37 @@ impl Ping {
         }
         let requests = Requests::new(client);
         let mut asked = Vec::new();
+        let mut unconnected = Vec::new();
         let mut failures = 0;
+        let mut next_turn = began;
+        let mut pause = FIRST_PAUSE;
         while let Some(left) = time_left() {
-            let patience = match self.next_broker(known_brokers(client), &asked) {
-                Some(broker) => {
-                    requests.send(broker, left);
-                    asked.push(broker);
-                    timeout / TURNS
+            if Instant::now() >= next_turn {
+                match self.next_broker(known_brokers(client), &asked) {
+                    Some(broker) => {
+                        asked.push(broker);
+                        unconnected.push(broker);
+                        next_turn = Instant::now() + timeout / TURNS;
+                        pause = FIRST_PAUSE;
+                    }
+                    None if failures > 0 && failures == asked.len() => return false,
+                    None => {}
                 }
-                None if failures > 0 && failures == asked.len() => return false,
-                None => LOOK_AGAIN,
-            };
-            match requests.next_outcome(patience.min(left)) {
+            }
+            for broker in unconnected.extract_if(.., |broker| is_connected(client, *broker)) {
+                requests.send(broker, left);
+            }
+            let turn_left = next_turn.checked_duration_since(Instant::now());
+            match requests.next_outcome(pause.min(turn_left.unwrap_or(left)).min(left)) {
                 Some(Outcome::AnsweredBy(broker)) => {
                     self.last.store(broker, Relaxed);
                     return true;
                 }
-                Some(Outcome::Failed) => failures += 1,
-                None => {}
+                Some(Outcome::Failed(_)) => {
+                    failures += 1;
+                    next_turn = Instant::now();
+                }
+                None => pause = (pause * 2).min(timeout / TURNS / 2),
             }
         }
         false
@@ -88,6 +105,24 @@ impl Ping {
         }
         known.into_iter().choose(&mut rand::rng())
     }
+}
+
+/// Returns whether the client has a connection to the broker, and otherwise lets it try for one.
+///
+/// librdkafka has no such call. But a request that times out at once says what it was waiting for.
+fn is_connected(client: &Client<impl ClientContext>, broker: i32) -> bool {
+    // On a busy machine, a request can time out before the client has looked at it.
+    for timeout in [1, 4, 16, 64, 256].map(Duration::from_millis) {
+        let requests = Requests::new(client);
+        requests.send(broker, timeout);
+        match requests.next_outcome(timeout + Duration::from_secs(1)) {
+            Some(Outcome::Failed(text)) if text.contains("initializing") => {}
+            Some(Outcome::Failed(text)) => return !text.contains("waiting for broker"),
+            Some(Outcome::AnsweredBy(_)) => return true,
+            None => {}
+        }
+    }
+    false
 }
 
 /// Waits for the client's first metadata. The wrapper's `fetch_cluster_id` would leak the text.
@@ -112,7 +147,7 @@ fn millis(duration: Duration) -> i32 {
 
 enum Outcome {
     AnsweredBy(i32),
-    Failed,
+    Failed(String),
 }
 
 /// DescribeCluster requests in flight. Dropping it discards their answers.
@@ -155,7 +190,10 @@ impl<'client> Requests<'client> {
             }
             let outcome = match rd_kafka_event_error(event) {
                 NO_ERROR => Outcome::AnsweredBy(rd_kafka_event_opaque(event).addr() as i32),
-                _ => Outcome::Failed,
+                _ => {
+                    let text = CStr::from_ptr(rd_kafka_event_error_string(event));
+                    Outcome::Failed(text.to_string_lossy().into_owned())
+                }
             };
             rd_kafka_event_destroy(event);
             Some(outcome)
@@ -200,5 +238,19 @@ mod tests {
 
         (1..=3).for_each(silence);
         assert!(!ping.reaches(producer.client(), Duration::from_millis(300)));
+    }
+
+    /// This also pins the wording of librdkafka's errors.
+    #[test]
+    fn a_silent_broker_has_a_connection_and_one_that_is_down_has_none() {
+        let kafka = MockCluster::new(2).unwrap();
+        kafka.broker_down(2).unwrap();
+        let mut settings = ClientConfig::new();
+        settings.set("bootstrap.servers", kafka.bootstrap_servers());
+        let producer: BaseProducer = settings.create().unwrap();
+        assert!(Ping::default().reaches(producer.client(), 4 * TIMEOUT));
+        kafka.broker_round_trip_time(1, 10 * TIMEOUT).unwrap();
+        assert!(is_connected(producer.client(), 1));
+        assert!(!is_connected(producer.client(), 2));
     }
 }
