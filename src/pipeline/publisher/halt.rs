@@ -29,7 +29,7 @@ use crate::{
         slot::{
             facts::SlotFacts,
             halt,
-            health::{Unfinished, WaitedFor, may_be_waited_for, name_real_standbys, unmoved},
+            health::{Unfinished, WaitedFor, never_waited_for, unmoved},
             store::SlotStore,
             tables::MissingTableOrColumn,
         },
@@ -176,15 +176,8 @@ impl Halts {
     /// synchronous standby. That cannot be observed without a stream, so the setting must change.
     async fn ensure_repaired(&self, slot: &mut Slot, was_synchronous: bool) -> Result<(), Failure> {
         let facts = slot.check().await?;
-        if was_synchronous && may_be_waited_for(&facts, slot.names()) {
-            return Err(stop!(
-                Exit::Slot,
-                "synchronous_standby_names is {:?}, so the server would treat the reader of slot {} as a synchronous standby: {}",
-                facts.server.synchronous_standby_names,
-                slot.names().slot,
-                name_real_standbys(&slot.application_name()),
-            )
-            .into());
+        if was_synchronous {
+            never_waited_for(&facts, slot.names())?;
         }
         self.ensure_none_recorded(&facts)?;
         Ok(unmoved(&facts, slot.names())?)

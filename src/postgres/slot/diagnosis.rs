@@ -8,7 +8,7 @@
 
 use self::{Rule::*, Trouble::*};
 use super::{
-    facts::{Names, Outbox, SlotFacts, TableFacts},
+    facts::{Names, SlotFacts},
     health, publication, tables,
 };
 use crate::base::{error::Stop, problem::Problem};
@@ -36,7 +36,8 @@ pub enum Trouble {
 
 enum Rule {
     Stops(fn(&SlotFacts, &Names) -> Result<(), Stop>),
-    StopsForTable(fn(&SlotFacts, &Names, &Outbox, &TableFacts) -> Result<(), Stop>),
+    /// Runs once for the index of each configured table.
+    StopsForTable(fn(&SlotFacts, &Names, usize) -> Result<(), Stop>),
     Warns(fn(&SlotFacts, &Names) -> Option<Problem>),
 }
 
@@ -105,9 +106,7 @@ pub fn diagnose<'a>(facts: &'a SlotFacts, names: &'a Names) -> impl Iterator<Ite
         }
         let result = match rule {
             Stops(check) => check(facts, names).map(|()| None),
-            StopsForTable(check) => {
-                check(facts, names, &names.tables[table?], &facts.tables[table?]).map(|()| None)
-            }
+            StopsForTable(check) => check(facts, names, table?).map(|()| None),
             Warns(warn) => Ok(warn(facts, names)),
         };
         failures.extend(result.is_err().then_some((trouble, table)));

@@ -466,14 +466,22 @@ pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
 #[error("{0}")]
 pub struct WaitedFor(String);
 
-/// `synchronous_standby_names` matches a publisher's replication connection.
-pub fn may_be_waited_for(facts: &SlotFacts, names: &Names) -> bool {
-    let listed = facts.server.synchronous_standby_names.to_lowercase();
-    listed.contains('*') || listed.contains(&application(names))
+/// Fails if `synchronous_standby_names` matches a publisher's stream, whether or not one runs.
+pub fn never_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+    let (listed, ours) = (&facts.server.synchronous_standby_names, application(names));
+    if !listed.contains('*') && !listed.to_lowercase().contains(&ours) {
+        return Ok(());
+    }
+    let stop = stop!(
+        Exit::Slot,
+        "synchronous_standby_names is {listed:?}, so commits would wait for the reader of slot {}",
+        names.slot
+    );
+    Err(stop.with_fix("; ", name_real_standbys(&ours)))
 }
 
 /// How to keep the connection named `application` out of `synchronous_standby_names`.
-pub fn name_real_standbys(application: &str) -> Fix {
+fn name_real_standbys(application: &str) -> Fix {
     let text = format!(
         "name the real standbys there, without * and without {application} (Patroni's synchronous_mode_strict sets * only until a \
          standby is back)"
@@ -487,7 +495,7 @@ pub fn not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let waited_for = match holder.and_then(|h| h.sync_state.as_deref()) {
         Some(state) => matches!(state, "sync" | "quorum"),
         // Hidden without pg_read_all_stats: then by the list of names alone.
-        None => holder.is_some() && may_be_waited_for(facts, names),
+        None => holder.is_some() && never_waited_for(facts, names).is_err(),
     };
     if !waited_for {
         return Ok(());

@@ -15,9 +15,7 @@ use crate::{
         client::quote::{ident, table},
         slot::{
             condition::{self, Compared, with_filter},
-            facts::{
-                Child, Column, Names, Outbox, Publication, Published, SlotFacts, Table, TableFacts,
-            },
+            facts::{Child, Column, Names, Outbox, Publication, Published, SlotFacts, Table},
             health::{after_repair, recover},
             outboxes::table_change::TableChange,
             tables::MissingTableOrColumn,
@@ -47,17 +45,12 @@ pub struct Unlogged(String);
 /// Every insert into each of the tables comes through the publication, whole and under the table's
 /// name. Tables and publication are there.
 pub fn covers(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    let mut tables = names.tables.iter().zip(&facts.tables);
-    tables.try_for_each(|(outbox, found)| covers_table(facts, names, outbox, found))
+    (0..facts.tables.len()).try_for_each(|index| covers_table(facts, names, index))
 }
 
-/// The same of one of them.
-pub fn covers_table(
-    facts: &SlotFacts,
-    names: &Names,
-    outbox: &Outbox,
-    found: &TableFacts,
-) -> Result<(), Stop> {
+/// The same for one table.
+pub fn covers_table(facts: &SlotFacts, names: &Names, index: usize) -> Result<(), Stop> {
+    let (outbox, found) = (&names.tables[index], &facts.tables[index]);
     condition::possible(facts, outbox, found)?;
     let (Some(publication), Some(table), Some(published)) =
         (&facts.publication, &found.table, &found.published)
@@ -436,15 +429,11 @@ fn has_column(table: &Table, name: &str) -> bool {
 }
 
 /// Fails if the table exists, and lacks a mapped column.
-pub fn check_columns(
-    _: &SlotFacts,
-    _: &Names,
-    outbox: &Outbox,
-    found: &TableFacts,
-) -> Result<(), Stop> {
-    let Some(found) = &found.table else {
+pub fn check_columns(facts: &SlotFacts, names: &Names, index: usize) -> Result<(), Stop> {
+    let Some(found) = &facts.tables[index].table else {
         return Ok(());
     };
+    let outbox = &names.tables[index];
     let mut missing = Vec::new();
     for name in &outbox.columns {
         let column = column_of(name, |name| has_column(found, name));

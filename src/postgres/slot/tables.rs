@@ -2,7 +2,7 @@
 
 use super::{
     condition,
-    facts::{Names, Outbox, SlotFacts, TableFacts},
+    facts::{Names, SlotFacts},
     publication::check_columns,
 };
 use crate::{
@@ -21,31 +21,26 @@ pub struct MissingTableOrColumn(pub String);
 
 /// Fails unless each configured table exists.
 pub fn check_tables_exist(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    let mut tables = names.tables.iter().zip(&facts.tables);
-    tables.try_for_each(|(outbox, found)| check_table_exists(facts, names, outbox, found))
+    (0..facts.tables.len()).try_for_each(|index| check_table_exists(facts, names, index))
 }
 
 /// Fails unless each configured table exists, has the mapped columns, and can have its row filter.
 pub fn check_tables(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     check_tables_exist(facts, names)?;
-    for (outbox, found) in names.tables.iter().zip(&facts.tables) {
-        check_columns(facts, names, outbox, found)?;
+    for (index, (outbox, found)) in names.tables.iter().zip(&facts.tables).enumerate() {
+        check_columns(facts, names, index)?;
         condition::possible(facts, outbox, found)?;
     }
     Ok(())
 }
 
 /// Also fails for a view, which often keeps the name of a table that was renamed.
-pub fn check_table_exists(
-    _: &SlotFacts,
-    _: &Names,
-    outbox: &Outbox,
-    found: &TableFacts,
-) -> Result<(), Stop> {
-    match found.table.as_ref().map(|table| table.kind) {
+pub fn check_table_exists(facts: &SlotFacts, names: &Names, index: usize) -> Result<(), Stop> {
+    let outbox = &names.tables[index].table;
+    match facts.tables[index].table.as_ref().map(|table| table.kind) {
         Some('r' | 'p') => Ok(()),
-        Some(_) => Err(no_table(&outbox.table)),
-        None => Err(missing_table(&outbox.table)),
+        Some(_) => Err(no_table(outbox)),
+        None => Err(missing_table(outbox)),
     }
 }
 

@@ -20,7 +20,7 @@ use crate::{
             quote::{ident, table},
         },
         slot::{
-            diagnosis::{self, Diagnosis, Trouble, diagnose},
+            diagnosis::{self, Diagnosis, Trouble::*, diagnose},
             facts::{Names, SlotFacts},
             health, position,
             query::query_facts,
@@ -29,6 +29,8 @@ use crate::{
         },
     },
 };
+
+const SYNCHRONOUS: (&str, &str) = ("postgres.synchronous", "synchronous_standby_names");
 
 /// What the server says of our things; `None` if it doesn't.
 pub async fn check(
@@ -67,13 +69,8 @@ pub async fn check(
         exposure::messages(server_settings, info, findings);
         updated(server_settings, names, findings);
     }
-    let mut results = diagnose(&facts, names).filter(|it| it.table.is_none());
     if facts.server.in_recovery {
-        // The setting takes effect when the standby is promoted.
-        if let Some(one) = results.find(|it| it.trouble == Trouble::CommitsWait) {
-            report(&one, &facts, names, findings);
-        }
-        drop(results);
+        report_synchronous(&facts, names, findings);
         let fix = "check the primary; with several hosts, add `target_session_attrs=primary` to `postgres.url`";
         let message = "server: it is a standby, so its slots were not checked";
         findings.warn("postgres.primary", "server", message, fix);
@@ -87,17 +84,18 @@ pub async fn check(
     } else {
         Then::Run
     });
-    for one in results {
-        match (one.trouble, &one.result, &server_settings) {
-            (Trouble::OtherSchemaVersion, Ok(_), Some(settings)) => {
-                report(&one, &facts, names, findings);
-                rights::check(&facts, settings, &info.user, names, findings);
-            }
-            (Trouble::UnusableRecord, ..) if is_to_be_made(&facts) => {
-                before_init(&facts, names, findings);
-            }
+    if let Some(settings) = &server_settings
+        && health::check_schema_version(&facts, names).is_ok()
+    {
+        rights::check(&facts, settings, &info.user, names, findings);
+    }
+    let is_new = !facts.state.is_created();
+    for one in diagnose(&facts, names).filter(|it| it.table.is_none()) {
+        match (one.trouble, &one.result) {
+            (UnusableRecord, _) if is_new => before_init(&facts, names, findings),
             // `init` creates it, and `rights` has said whether it may.
-            (Trouble::MissingPublication, Err(_), _) if is_to_be_made(&facts) => {}
+            (MissingPublication, Err(_)) if is_new => {}
+            (CommitsWait, Ok(_)) => report_synchronous(&facts, names, findings),
             _ => report(&one, &facts, names, findings),
         }
     }
@@ -126,101 +124,73 @@ pub fn report(one: &Diagnosis, facts: &SlotFacts, names: &Names, findings: &mut 
     let outbox = outbox.as_deref().unwrap_or_default();
     let (slot, publication) = (names.slot.as_str(), names.publication.as_str());
     let (id, subject) = match one.trouble {
-        Trouble::OtherSchemaVersion => ("schema.version", "schema walpost"),
-        Trouble::UnusableRecord => ("slot.initialised", slot),
-        Trouble::UnusableSlot => ("slot.there", slot),
-        Trouble::MissingTable => ("table.there", outbox),
-        Trouble::MissingPublication => ("publication.there", publication),
-        Trouble::MissingColumns => ("table.columns", outbox),
-        Trouble::UncoveredTable => ("table.published", outbox),
-        Trouble::TablesLeftOut | Trouble::ChangedPublication => {
-            ("publication.unchanged", publication)
-        }
-        Trouble::CommitsWait => ("postgres.synchronous", "synchronous_standby_names"),
-        Trouble::ImpossibleFailover => ("slot.failover", slot),
-        Trouble::MovedSlot => ("slot.position", slot),
-        Trouble::NearWalLimit => ("slot.pressure", slot),
-        Trouble::NoFailoverSlot => ("slot.synchronised", slot),
-        Trouble::AllTablesPublished => ("publication.narrow", publication),
-        Trouble::UncommittedChange => ("publication.changing", publication),
-        Trouble::RewrittenTable => ("publication.rewritten", publication),
+        OtherSchemaVersion => ("schema.version", "schema walpost"),
+        UnusableRecord => ("slot.initialised", slot),
+        UnusableSlot => ("slot.there", slot),
+        MissingTable => ("table.there", outbox),
+        MissingPublication => ("publication.there", publication),
+        MissingColumns => ("table.columns", outbox),
+        UncoveredTable => ("table.published", outbox),
+        TablesLeftOut | ChangedPublication => ("publication.unchanged", publication),
+        CommitsWait => SYNCHRONOUS,
+        ImpossibleFailover => ("slot.failover", slot),
+        MovedSlot => ("slot.position", slot),
+        NearWalLimit => ("slot.pressure", slot),
+        NoFailoverSlot => ("slot.synchronised", slot),
+        AllTablesPublished => ("publication.narrow", publication),
+        UncommittedChange => ("publication.changing", publication),
+        RewrittenTable => ("publication.rewritten", publication),
     };
-    match &one.result {
-        Err(stop) => findings.error(id, subject, stop),
-        Ok(Some(warning)) => findings.warning(id, subject, warning),
-        // The rule sees only a reader that is there. This foresees the next publisher.
-        Ok(None)
-            if one.trouble == Trouble::CommitsWait && health::may_be_waited_for(facts, names) =>
-        {
-            let listed = &facts.server.synchronous_standby_names;
-            let message =
-                format!("server: {subject} is {listed:?}, so commits would wait for the publisher");
-            let fix = health::name_real_standbys(&format!("walpost:{slot}"));
-            findings.fail(id, subject, message, fix);
-        }
-        Ok(None) => {
-            if let Some(message) = describe_pass(one.trouble, subject, facts, names) {
-                findings.pass(id, subject, message);
-            }
-        }
+    match (&one.result, describe_pass(one, subject, facts)) {
+        (Err(stop), _) => findings.error(id, subject, stop),
+        (Ok(Some(warning)), _) => findings.warning(id, subject, warning),
+        (Ok(None), Some(message)) => findings.pass(id, subject, message),
+        (Ok(None), None) => {}
     }
 }
 
-/// Returns what `check --all` prints if `subject` does not have the trouble. Not each rule has such a line.
-fn describe_pass(
-    trouble: Trouble,
-    subject: &str,
-    facts: &SlotFacts,
-    names: &Names,
-) -> Option<String> {
-    Some(match trouble {
-        Trouble::OtherSchemaVersion => {
-            format!("{subject}: version {}, as required", facts.schema_version?)
-        }
-        Trouble::UnusableRecord => match facts.state.generation() {
-            Some(generation) => format!("slot {subject}: initialised (generation {generation})"),
-            None => format!("slot {subject}: initialised"),
+/// Returns what `check --all` prints if `name` does not have the trouble. Some rules have no such line.
+fn describe_pass(one: &Diagnosis, name: &str, facts: &SlotFacts) -> Option<String> {
+    Some(match one.trouble {
+        OtherSchemaVersion => format!("{name}: version {}, as required", facts.schema_version?),
+        UnusableRecord => match facts.state.generation() {
+            Some(generation) => format!("slot {name}: initialised (generation {generation})"),
+            None => format!("slot {name}: initialised"),
         },
-        Trouble::UnusableSlot => {
+        UnusableSlot => {
             let at = facts.confirmed().map(|lsn| format!("at {lsn}"));
-            let reader = facts.holder.as_ref().map(|holder| {
-                let name = holder.application.as_deref();
-                format!(
-                    "read by pid {}, {}",
-                    holder.pid,
-                    name.unwrap_or("an unknown application")
-                )
-            });
             let at = at.as_deref().unwrap_or("no position yet");
+            let reader = facts.holder.as_ref().map(|holder| {
+                let program = holder.application.as_deref();
+                let program = program.unwrap_or("an unknown application");
+                format!("read by pid {}, {program}", holder.pid)
+            });
             let reader = reader.as_deref().unwrap_or("no process reads it");
-            format!("slot {subject}: exists, {at}; {reader}")
+            format!("slot {name}: exists, {at}; {reader}")
         }
-        Trouble::MissingTable => format!("table {subject}: exists"),
-        Trouble::MissingPublication => format!("publication {subject}: exists"),
-        Trouble::UncoveredTable => {
-            let publication = &names.publication;
-            format!("table {subject}: publication {publication} publishes its inserts")
-        }
-        Trouble::ChangedPublication => {
-            format!("publication {subject}: unchanged since `walpost init` recorded it")
-        }
-        Trouble::CommitsWait => format!("server: no commit waits for the publisher ({subject})"),
-        Trouble::ImpossibleFailover => {
-            format!("slot {subject}: server version supports failover_slot as configured")
-        }
-        Trouble::MovedSlot => format!("slot {subject}: no other program has moved it"),
-        Trouble::NearWalLimit => {
+        MissingTable => format!("table {name}: exists"),
+        MissingPublication => format!("publication {name}: exists"),
+        UncoveredTable => format!("table {name}: the publication publishes its inserts"),
+        ChangedPublication => format!("publication {name}: unchanged since `walpost init`"),
+        ImpossibleFailover => format!("slot {name}: the server supports failover_slot as set"),
+        MovedSlot => format!("slot {name}: no other program has moved it"),
+        NearWalLimit => {
             let kept = ByteSize(facts.retained_bytes()?);
-            format!("slot {subject}: the server retains {kept} of WAL for it")
+            format!("slot {name}: the server retains {kept} of WAL for it")
         }
-        Trouble::AllTablesPublished => match facts.publication.as_ref()? {
-            it if it.update || it.delete || it.truncate => {
-                format!("publication {subject}: walpost ignores all but its inserts")
-            }
-            _ => format!("publication {subject}: inserts only"),
-        },
+        AllTablesPublished => {
+            facts.publication.as_ref()?;
+            format!("publication {name}: not FOR ALL TABLES")
+        }
         _ => return None,
     })
+}
+
+/// The diagnosis sees only a reader that is there. This also foresees the next one, and a promotion.
+fn report_synchronous(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
+    let (id, subject) = SYNCHRONOUS;
+    let passed = |(): &()| format!("server: no commit waits for the publisher ({subject})");
+    findings.judge(id, subject, health::never_waited_for(facts, names), passed);
 }
 
 /// Warns if the publisher cannot note its position.
@@ -232,7 +202,10 @@ async fn check_sequence(
     findings: &mut Findings,
 ) {
     let is_current = facts.schema_version == Some(schema_version::VERSION);
-    if !is_current || is_to_be_made(facts) || facts.server.version_num < position::FIRST_VERSION {
+    if !is_current
+        || !facts.state.is_created()
+        || facts.server.version_num < position::FIRST_VERSION
+    {
         return;
     }
     match within(sequence::warning(client, slot, &info.user)).await {
@@ -243,11 +216,6 @@ async fn check_sequence(
             findings.unread("slot.sequence", slot, &what, &error);
         }
     }
-}
-
-/// `walpost init` never ended well, and repeating it is the next step.
-pub fn is_to_be_made(facts: &SlotFacts) -> bool {
-    !facts.state.is_created()
 }
 
 /// The slot of our name is that of a connector which we are to replace: it is being read, or has one of Debezium's other plugins.

@@ -14,7 +14,7 @@ use super::{
     routes::Routes,
     rows::{Outcome, Trial, is_of_route},
     schemas,
-    slot::{is_to_be_made, report},
+    slot::report,
     within,
 };
 use crate::{
@@ -83,7 +83,7 @@ pub async fn check(
             mapping,
             info,
             client,
-            is_new: is_to_be_made(facts) || is_unrecorded(facts, outbox, found),
+            is_new: !facts.state.is_created() || is_unrecorded(facts, outbox, found),
         };
         for result in results.iter().filter(|it| it.table == Some(index)) {
             match (result.trouble, &result.result) {
