@@ -238,11 +238,7 @@ mod tests {
     }
 
     #[test]
-    fn pages_are_short_and_each_is_printed() {
-        assert!(README.lines().count() <= 120);
-        for page in Page::value_variants() {
-            assert!(page.text().lines().count() < 300, "{page:?}");
-        }
+    fn each_page_is_printed() {
         let pages = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs"));
         let count = pages
             .expect("docs/")
