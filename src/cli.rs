@@ -50,7 +50,7 @@ pub struct Cli {
     )]
     pub config: Option<PathBuf>,
 
-    /// The shard, such as 2/4; it replaces key postgres.shard
+    /// The shard, such as 2/4; this overrides postgres.shard in the configuration
     #[arg(
         long,
         global = true,
@@ -165,13 +165,14 @@ pub enum Command {
     Check(Check),
     /// Publish until SIGTERM or SIGINT; a second signal stops without waiting
     ///
-    /// If a problem needs an operator, it pauses and reports not ready. After a problem of the slot or the publication (exit
-    /// code 4), it continues once that is repaired. After too many failed events (exit code 5), it also needs `walpost resume`.
+    /// If a problem needs an operator, the publisher pauses and reports that it is not ready. If the problem concerns
+    /// the slot or the publication (exit code 4), the publisher continues once you have repaired it. If too many events
+    /// have failed (exit code 5), you must also run `walpost resume`.
     Run(Run),
     /// Apply the events of a topic or a queue, each once, until SIGTERM or SIGINT
     ///
-    /// Calls a function in PostgreSQL, or your service over HTTP, for each event of a `[[consumer]]`. Several processes share its
-    /// partitions.
+    /// Calls a function in PostgreSQL, or your service over HTTP, for each event of a `[[consumer]]`. If several processes run the same consumer, they
+    /// divide the partitions among themselves.
     Consume(Consume),
     /// Show why the publisher stopped at an event, and let it continue
     Resume(Resume),
@@ -185,8 +186,8 @@ pub enum Command {
     Find(Find),
     /// Compare the rows of the outbox tables with the topics, and name each missing event
     ///
-    /// The publisher can run meanwhile. It reads the tables, the topics and a temporary copy of the slot, for which the
-    /// server keeps its WAL until the audit ends. Changes nothing.
+    /// The publisher can run meanwhile. The audit reads the tables, the topics and a temporary copy of the slot. The
+    /// server retains WAL for that copy until the audit ends. Changes nothing.
     ///
     /// Exits with 3 if it finds a fault, and with 6 if it is interrupted. Duplicates and records without a row are not faults.
     Audit(Box<Audit>),
@@ -196,17 +197,19 @@ pub enum Command {
     DeadLetters(Box<dead_letters::DeadLetters>),
     /// Publish rows of an outbox table again, selected by time, number, key or topic
     ///
-    /// Reads the rows in the order of column order_by; their records have the header walpost_replay: replay.
-    /// The publisher can run meanwhile. Dead letters, and rows whose key is held, are skipped.
+    /// Reads the rows in the order of the column that order_by names. Each record gets the header walpost_replay with
+    /// the value replay.
+    /// The publisher can run meanwhile. A row is skipped if it is a dead letter, or if its key is held behind one.
     ///
     /// Exits with 1 if a row could not be published; the other rows are published.
     Replay(Box<Replay>),
     /// Remove rows of the outbox tables that were published long enough ago
     ///
-    /// Needs `cleanup.mode = "delete"`; `run` then also does it regularly. A row stays until every slot of its table
-    /// has confirmed it and `cleanup.keep` has passed since, and as long as its event has an open dead letter.
+    /// Needs `cleanup.mode = "delete"`; `run` then also cleans up regularly. A row is removed only after every slot of
+    /// its table has confirmed it, and `cleanup.keep` has passed since then. A row is never removed while its event has
+    /// an open dead letter.
     Cleanup(Cleanup),
-    /// Skip one transaction that the server cannot decode or that does not fit into memory, and record it
+    /// Skip one transaction that the server cannot decode or that does not fit into memory, and note it in the audit log
     Skip(Skip),
     /// Show what is not published, then drop the slot, and the publication if `walpost init` created it
     Uninstall(Uninstall),
@@ -253,7 +256,7 @@ pub struct Init {
     #[arg(long, requires = "include_existing")]
     pub detach: bool,
 
-    /// Begin at the position of this slot, such as Debezium's, once its reader has stopped; it is kept for a rollback
+    /// Begin at the position of this existing slot, such as Debezium's, once its reader has stopped; that slot is kept so that you can go back
     #[arg(long, value_name = "NAME", value_parser = slot_name, conflicts_with_all = ["create_table", "include_existing", "print_sql"])]
     pub from_slot: Option<String>,
 
@@ -292,11 +295,11 @@ pub struct Init {
 pub enum Who {
     /// A superuser, or from PostgreSQL 16 on a role with CREATEROLE and REPLICATION
     Dba,
-    /// The owner of the database and of the outbox table; it also works as a migration
+    /// The owner of the database and of the outbox table; this SQL can also run as a migration
     Owner,
     /// The role that runs walpost
     Walpost,
-    /// Schema walpost alone, as a migration: no slot and no COMMIT
+    /// Only the SQL for schema walpost, to run as a migration; it creates no slot and contains no COMMIT
     Schema,
 }
 
@@ -306,7 +309,7 @@ pub struct Recover {
     #[arg(long)]
     pub dry_run: bool,
 
-    /// Publish again from this WAL position or time on: 0/16B3748, "2026-01-02 03:04" (UTC unless it has an offset), a day, or an age such as 2h
+    /// Publish again, starting at this WAL position or time: 0/16B3748, "2026-01-02 03:04" (UTC unless it has an offset), a day, or an age such as 2h
     #[arg(long, value_name = "LSN|TIME", value_parser = lost_since)]
     pub since: Option<LostSince>,
 
@@ -402,7 +405,7 @@ pub struct Consume {
     #[arg(long, conflicts_with = "names")]
     pub all: bool,
 
-    /// Continue although events are missing: at the earliest offset of the topic, or with a queue that was deleted
+    /// Continue although events are missing: resume at the earliest offset of the topic, or read a queue that was deleted and declared again
     #[arg(long)]
     pub accept_gap: bool,
 }
@@ -424,7 +427,7 @@ pub struct Status {
     #[arg(long)]
     pub watch: bool,
 
-    /// Only ask /live at http.listen, as a container's health check: exit 0 if the process there is live, otherwise 1
+    /// For a container's health check: only request /live at http.listen, and exit with 0 if the process there is live, otherwise with 1
     #[arg(long, conflicts_with_all = ["json", "watch"])]
     pub live: bool,
 }
@@ -442,7 +445,7 @@ pub struct Drain {
 
 #[derive(Clone, Debug, Args)]
 pub struct Cleanup {
-    /// Only this table [default: all of the configuration]
+    /// Only this table [default: all tables in the configuration]
     #[arg(long, value_name = "TABLE", value_parser = TableName::parse)]
     pub table: Option<TableName>,
 
@@ -450,7 +453,7 @@ pub struct Cleanup {
     #[arg(long)]
     pub dry_run: bool,
 
-    /// Instead, remove the pre-existing rows, which walpost may never have published
+    /// Instead of published rows, remove the rows from before the slot, which walpost may never have published
     #[arg(long)]
     pub before_slot: bool,
 

@@ -15,7 +15,7 @@ pub struct Find {
     #[arg(value_name = "EVENT_ID", allow_negative_numbers = true)]
     pub event_id: String,
 
-    /// For an event without a row, search all records of the topics and not only the newest 500,000
+    /// If the event has no row in the outbox table, search all records of the topics instead of only the newest 500,000
     #[arg(long)]
     pub all: bool,
 
@@ -34,14 +34,14 @@ pub struct Audit {
     #[arg(long, value_name = "TABLE", value_parser = TableName::parse)]
     pub table: Option<TableName>,
 
-    /// Rows of this time or later: an age such as 2h, a day, or "2026-01-02 03:04" (UTC unless it has an offset) [default: 24h, or all rows of a table without a time]
+    /// Rows of this time or later: an age such as 2h, a day, or "2026-01-02 03:04" (UTC unless it has an offset) [default: 24h, or all rows if the table has no time column]
     #[arg(long, visible_alias = "since", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
     pub from: Option<Timestamp>,
 
     #[command(flatten)]
     pub bounds: Bounds,
 
-    /// Also compare key, value and headers with what today's configuration makes of the row
+    /// Also compare key, value and headers with the record that the current configuration produces from the row
     #[arg(long)]
     pub values: bool,
 
@@ -53,7 +53,7 @@ pub struct Audit {
     #[arg(long, value_name = "FILE")]
     pub out: Option<PathBuf>,
 
-    /// Memory for the ids, at about 100 bytes a row; more rows are compared in several passes
+    /// Memory for the event ids, which need about 100 bytes a row; if they do not fit, the rows are compared in several passes
     #[arg(long, value_name = "SIZE", default_value = "512MiB", value_parser = memory)]
     pub memory: u64,
 
@@ -69,7 +69,7 @@ pub struct Bounds {
     #[arg(long, visible_alias = "until", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
     pub to: Option<Timestamp>,
 
-    /// Rows from this number on, by column order_by
+    /// Rows that have this number or a higher one in the column that order_by names
     #[arg(long, value_name = "N", allow_negative_numbers = true)]
     pub from_seq: Option<i64>,
 

@@ -26,32 +26,39 @@ pub enum Verb {
     Show(Show),
     /// Retry dead letters
     ///
-    /// Of the selected dead letters, those with status pending or dead are tried again; `--all` selects
-    /// all of them. With ids or --status each selected dead letter is tried, whatever its status.
+    /// Retries the selected dead letters that have status pending or dead. `--all` selects every dead letter with one
+    /// of these statuses. If you select by ids or with --status, the command attempts to replay each selected dead
+    /// letter, and refuses those whose status does not allow it.
     /// A held event follows automatically once the one before it is resolved or ignored.
     ///
-    /// A selection retries only what failed. A consumer's dead letters with code older_than_inbox,
-    /// version_gap or version_late need their ids or --code, and its ignored ones need their ids.
+    /// By default, only events that have failed are retried. To replay a consumer's dead letters with code
+    /// older_than_inbox, version_gap or version_late, select them by id or with --code. To replay a consumer's ignored
+    /// dead letters, select them by id.
     ///
-    /// Waits 10 seconds for the results, and on a terminal for as long as there is progress.
+    /// Waits up to 10 seconds for the results. On a terminal, it keeps waiting for as long as there is progress.
     ///
-    /// Exits with 1 if a dead letter was refused, or if none matches without --all.
+    /// Exits with 1 if a dead letter was refused. It also exits with 1 if no dead letter matches, unless you gave --all.
     Replay(Replay),
     /// Give these events up; later events of their keys continue
     ///
-    /// Of the selected dead letters, those with status pending, dead or held are ignored; `--all` selects
-    /// all of them. With ids or --status each selected dead letter is tried, whatever its status.
-    /// Events that waited for an ignored one follow, unless they need its version.
+    /// Ignores the selected dead letters that have status pending, dead or held. `--all` selects every dead letter with
+    /// one of these statuses. If you select by ids or with --status, the command attempts to ignore each selected dead
+    /// letter, and refuses those whose status does not allow it.
+    /// Events that waited behind an ignored event then continue, unless they wait for its version.
     ///
-    /// A selection can include events that never failed and only wait. On a terminal it then asks first.
+    /// A selection can include events that never failed and only wait for another event. On a terminal, the command
+    /// then asks for confirmation.
     ///
-    /// Exits with 1 if a dead letter was refused, or if none matches without --all. A dead letter that a resend has
-    /// closed is no error, and is reported as already published.
+    /// Exits with 1 if a dead letter was refused. It also exits with 1 if no dead letter matches, unless you gave --all.
+    /// If a resend has already closed a dead letter, the command reports it as already published, which is not an error.
     Ignore(Ignore),
     /// Publish events again, from their dead letter or from the outbox table
     ///
-    /// Each creates a new dead letter; to retry an open one, use `replay`. An event that is being published is
-    /// refused, and so is a held one unless the earlier dead letters of its key are given too. A stored record is sent if there is one, and otherwise the row as it is now.
+    /// Each resend creates a new dead letter. To retry an open dead letter, use `replay` instead. The command refuses
+    /// an event that is being published. It also refuses a held event, unless you give the earlier dead letters of its
+    /// key too.
+    ///
+    /// If a dead letter has stored the event's record, walpost sends that record. Otherwise it sends the row as it is now.
     /// After you have corrected the row, add --from-table; later resends of that event then read the table too.
     /// A consumer has no resend.
     ///
@@ -86,7 +93,7 @@ pub struct List {
     #[command(flatten)]
     pub selectors: Selectors,
 
-    /// Print one JSON array, ordered by id, of all matches unless --limit is given
+    /// Print one JSON array, ordered by id; it contains all matches unless you give --limit
     #[arg(long)]
     pub json: bool,
 
@@ -142,7 +149,7 @@ pub struct Resend {
     #[arg(value_name = "ID", value_delimiter = ',')]
     pub ids: Vec<i64>,
 
-    /// Id of the event, which needs no dead letter
+    /// Id of the event to publish again; the event need not have a dead letter
     #[arg(long, value_name = "TEXT", value_parser = NonEmptyStringValueParser::new())]
     pub event_id: Option<String>,
 
@@ -154,7 +161,7 @@ pub struct Resend {
     #[arg(long)]
     pub from_table: bool,
 
-    /// Publish the event even if its key has a later one in a compacted topic
+    /// Publish the event even if a compacted topic has a later event with the same key
     #[arg(long)]
     pub force: bool,
 
@@ -201,19 +208,19 @@ pub struct Selectors {
     #[arg(long, value_name = "STATUS", value_delimiter = ',', ignore_case = true)]
     pub status: Vec<Status>,
 
-    /// Failed (held ones: committed) at this time or later: "2026-01-02 03:04" (UTC unless it has an offset), a day, or an age such as 2h
+    /// Dead letters that first failed at this time or later: "2026-01-02 03:04" (UTC unless it has an offset), a day, or an age such as 2h; for a held event, the time of its commit counts
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub since: Option<Timestamp>,
 
-    /// Failed (held ones: committed) before this time
+    /// Dead letters that first failed before this time; for a held event, the time of its commit counts
     #[arg(long, value_name = "TIME", value_parser = parse_time)]
     pub until: Option<Timestamp>,
 
-    /// All dead letters that the command can change; for `list`, all instead of the first 100
+    /// All dead letters that the command can change; with `list`, show all dead letters instead of the first 100
     #[arg(long)]
     pub all: bool,
 
-    /// Maximum number of dead letters, lowest ids first; the table of `list` begins with the open ones
+    /// Select at most this many dead letters, starting with the lowest ids; `list` without --json takes the open ones first
     #[arg(long, value_name = "N", value_parser = clap::value_parser!(u64).range(1..))]
     pub limit: Option<u64>,
 }

@@ -9,8 +9,8 @@ use clap::{
 
 const EXAMPLE: &str = r#"  export DATABASE_URL=postgres://app@localhost/app KAFKA_BROKERS=localhost:9092
   printf '[[outbox]]\ntable = "public.outbox"\n' > walpost.toml
-  walpost check                  # what is missing, and a mapping for your own table
-  walpost init --create-table    # the table, the publication and the slot
+  walpost check                  # shows what is missing, and proposes a mapping for your own table
+  walpost init --create-table    # creates the table, the publication and the slot
   walpost run                    # publishes each row that commits"#;
 
 const FIRST: &str = "check init run status";
@@ -25,8 +25,14 @@ const GROUPS: [(&str, &str); 5] = [
 ];
 
 const END: &str = "\
-Exit codes: 0 success, 1 error, 2 usage or configuration, 3 check, find, audit or shadow found failures, 4 the slot or
-publication needs the operator, 5 stopped at an event that cannot be published, 6 a timeout expired.
+Exit codes:
+  0  Success
+  1  An error occurred
+  2  The command line or the configuration is wrong
+  3  check, find, audit or shadow found failures
+  4  The slot or the publication needs an operator
+  5  walpost stopped at an event that cannot be published
+  6  A timeout expired
 
 `walpost COMMAND --help` lists a command's options. `walpost docs tutorial` is a good start.";
 

@@ -15,11 +15,11 @@ pub struct Replay {
     #[arg(long, value_name = "TABLE", value_parser = TableName::parse)]
     pub table: Option<TableName>,
 
-    /// Only the rows with this record key, all of them unless a range is given
+    /// Only the rows with this record key; without a range of times or numbers, all rows of the key are published
     #[arg(long, value_name = "KEY", allow_negative_numbers = true)]
     pub key: Option<String>,
 
-    /// Only the rows that go to this topic: order 42 and payment 42 have the same key
+    /// Only the rows that go to this topic; use it with --key if topics share keys, as order 42 and payment 42 do
     #[arg(long, value_name = "NAME")]
     pub topic: Option<String>,
 

@@ -25,7 +25,7 @@ pub struct Shadow {
     #[arg(long, value_name = "DURATION", default_value = "60s", value_parser = timeout)]
     pub settle: Duration,
 
-    /// Differences to accept, separated by commas: timestamp, header:NAME, value-bytes (the same JSON in other bytes)
+    /// Differences to accept, separated by commas: timestamp, header:NAME, value-bytes (values that are equal as JSON but differ in their bytes)
     #[arg(long, value_name = "WHAT", value_delimiter = ',', value_parser = ignored)]
     pub ignore: Vec<Ignored>,
 
