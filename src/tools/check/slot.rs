@@ -1,4 +1,4 @@
-//! What is published from: schema, slot, publication.
+//! Reports the diagnosis of the slot, and checks what only `check` looks at: rights, standbys and WAL.
 
 mod failover;
 
@@ -20,15 +20,17 @@ use crate::{
             quote::{ident, table},
         },
         slot::{
+            diagnosis::{self, Diagnosis, Trouble::*, diagnose},
             facts::{Names, SlotFacts},
             health, position,
-            publication::{create_publication, wider},
             query::query_facts,
             schema_version, sequence,
             timeline::History,
         },
     },
 };
+
+const SYNCHRONOUS: (&str, &str) = ("postgres.synchronous", "synchronous_standby_names");
 
 /// What the server says of our things; `None` if it doesn't.
 pub async fn check(
@@ -50,12 +52,8 @@ pub async fn check(
             "slot {}: cannot compare its position with the timelines: {failure:#}",
             names.slot
         );
-        findings.warn(
-            "slot.timeline",
-            &names.slot,
-            message,
-            "allow the role to replicate",
-        );
+        let fix = Fix::from("allow the role to replicate").by(RunAs::Superuser);
+        findings.warn("slot.timeline", &names.slot, message, fix);
     }
     let server_settings = match ServerSettings::query(client, names).await {
         Ok(server_settings) => Some(server_settings),
@@ -72,6 +70,7 @@ pub async fn check(
         updated(server_settings, names, findings);
     }
     if facts.server.in_recovery {
+        report_synchronous(&facts, names, findings);
         let fix = "check the primary; with several hosts, add `target_session_attrs=primary` to `postgres.url`";
         let message = "server: it is a standby, so its slots were not checked";
         findings.warn("postgres.primary", "server", message, fix);
@@ -85,8 +84,21 @@ pub async fn check(
     } else {
         Then::Run
     });
-    initialised(&facts, server_settings.as_ref(), info, names, findings);
-    slot(&facts, names, findings);
+    if let Some(settings) = &server_settings
+        && health::check_schema_version(&facts, names).is_ok()
+    {
+        rights::check(&facts, settings, &info.user, names, findings);
+    }
+    let is_new = !facts.state.is_created();
+    for one in diagnose(&facts, names).filter(|it| it.table.is_none()) {
+        match (one.trouble, &one.result) {
+            (UnusableRecord, _) if is_new => before_init(&facts, names, findings),
+            // `init` creates it, and `rights` has said whether it may.
+            (MissingPublication, Err(_)) if is_new => {}
+            (CommitsWait, Ok(_)) => report_synchronous(&facts, names, findings),
+            _ => report(&one, &facts, names, findings),
+        }
+    }
     check_sequence(client, info, &facts, &names.slot, findings).await;
     failover::check(client, info, &facts, names, findings).await;
     let changes = server_settings.as_ref().map_or(&[][..], |it| &it.changes);
@@ -95,12 +107,90 @@ pub async fn check(
     if facts.slot.is_some() {
         spill::check(client, &names.slot, findings).await;
     }
-    // Without its table nothing sensible can be said of a publication.
-    let are_there = facts.tables.iter().all(|found| found.table.is_some());
-    if are_there && (facts.publication.is_some() || !is_to_be_made(&facts)) {
-        publication(&facts, server_settings.as_ref(), names, findings);
+    if let Some(settings) = server_settings.filter(|it| !it.keyless.is_empty()) {
+        let name = &names.publication;
+        let message = format!(
+            "publication {name}: it includes updates or deletes, so the server rejects these on {}, which have no primary key",
+            settings.keyless.join(", ")
+        );
+        findings.warn("publication.keyless", name, message, narrow(&facts, names));
     }
     Some(facts)
+}
+
+/// Adds one result of the diagnosis to the findings.
+pub fn report(one: &Diagnosis, facts: &SlotFacts, names: &Names, findings: &mut Findings) {
+    let outbox = one.table.map(|index| table(&names.tables[index].table));
+    let outbox = outbox.as_deref().unwrap_or_default();
+    let (slot, publication) = (names.slot.as_str(), names.publication.as_str());
+    let (id, subject) = match one.trouble {
+        OtherSchemaVersion => ("schema.version", "schema walpost"),
+        UnusableRecord => ("slot.initialised", slot),
+        UnusableSlot => ("slot.there", slot),
+        MissingTable => ("table.there", outbox),
+        MissingPublication => ("publication.there", publication),
+        MissingColumns => ("table.columns", outbox),
+        UncoveredTable => ("table.published", outbox),
+        TablesLeftOut | ChangedPublication => ("publication.unchanged", publication),
+        CommitsWait => SYNCHRONOUS,
+        ImpossibleFailover => ("slot.failover", slot),
+        MovedSlot => ("slot.position", slot),
+        NearWalLimit => ("slot.pressure", slot),
+        NoFailoverSlot => ("slot.synchronised", slot),
+        AllTablesPublished => ("publication.narrow", publication),
+        UncommittedChange => ("publication.changing", publication),
+        RewrittenTable => ("publication.rewritten", publication),
+    };
+    match (&one.result, describe_pass(one, subject, facts)) {
+        (Err(stop), _) => findings.error(id, subject, stop),
+        (Ok(Some(warning)), _) => findings.warning(id, subject, warning),
+        (Ok(None), Some(message)) => findings.pass(id, subject, message),
+        (Ok(None), None) => {}
+    }
+}
+
+/// Returns what `check --all` prints if `name` does not have the trouble. Some rules have no such line.
+fn describe_pass(one: &Diagnosis, name: &str, facts: &SlotFacts) -> Option<String> {
+    Some(match one.trouble {
+        OtherSchemaVersion => format!("{name}: version {}, as required", facts.schema_version?),
+        UnusableRecord => match facts.state.generation() {
+            Some(generation) => format!("slot {name}: initialised (generation {generation})"),
+            None => format!("slot {name}: initialised"),
+        },
+        UnusableSlot => {
+            let at = facts.confirmed().map(|lsn| format!("at {lsn}"));
+            let at = at.as_deref().unwrap_or("no position yet");
+            let reader = facts.holder.as_ref().map(|holder| {
+                let program = holder.application.as_deref();
+                let program = program.unwrap_or("an unknown application");
+                format!("read by pid {}, {program}", holder.pid)
+            });
+            let reader = reader.as_deref().unwrap_or("no process reads it");
+            format!("slot {name}: exists, {at}; {reader}")
+        }
+        MissingTable => format!("table {name}: exists"),
+        MissingPublication => format!("publication {name}: exists"),
+        UncoveredTable => format!("table {name}: the publication publishes its inserts"),
+        ChangedPublication => format!("publication {name}: unchanged since `walpost init`"),
+        ImpossibleFailover => format!("slot {name}: the server supports failover_slot as set"),
+        MovedSlot => format!("slot {name}: no other program has moved it"),
+        NearWalLimit => {
+            let kept = ByteSize(facts.retained_bytes()?);
+            format!("slot {name}: the server retains {kept} of WAL for it")
+        }
+        AllTablesPublished => {
+            facts.publication.as_ref()?;
+            format!("publication {name}: not FOR ALL TABLES")
+        }
+        _ => return None,
+    })
+}
+
+/// The diagnosis sees only a reader that is there. This also foresees the next one, and a promotion.
+fn report_synchronous(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
+    let (id, subject) = SYNCHRONOUS;
+    let passed = |(): &()| format!("server: no commit waits for the publisher ({subject})");
+    findings.judge(id, subject, health::never_waited_for(facts, names), passed);
 }
 
 /// Warns if the publisher cannot note its position.
@@ -112,7 +202,10 @@ async fn check_sequence(
     findings: &mut Findings,
 ) {
     let is_current = facts.schema_version == Some(schema_version::VERSION);
-    if !is_current || is_to_be_made(facts) || facts.server.version_num < position::FIRST_VERSION {
+    if !is_current
+        || !facts.state.is_created()
+        || facts.server.version_num < position::FIRST_VERSION
+    {
         return;
     }
     match within(sequence::warning(client, slot, &info.user)).await {
@@ -125,11 +218,6 @@ async fn check_sequence(
     }
 }
 
-/// `walpost init` never ended well, and repeating it is the next step.
-pub fn is_to_be_made(facts: &SlotFacts) -> bool {
-    !facts.state.is_created()
-}
-
 /// The slot of our name is that of a connector which we are to replace: it is being read, or has one of Debezium's other plugins.
 fn is_connectors(facts: &SlotFacts) -> bool {
     let slot = facts.slot.as_ref().filter(|_| facts.state.is_absent());
@@ -140,91 +228,37 @@ fn is_connectors(facts: &SlotFacts) -> bool {
     })
 }
 
-/// The bookkeeping, and our right to it.
-fn initialised(
-    facts: &SlotFacts,
-    server_settings: Option<&ServerSettings>,
-    info: &ConnInfo,
-    names: &Names,
-    findings: &mut Findings,
-) {
-    let schema = "schema walpost";
-    if let Some(version) = facts.schema_version {
-        let version = findings.judge(
-            "schema.version",
-            schema,
-            schema_version::check(version, &facts.database),
-            |()| format!("{schema}: version {version}, as required"),
+/// Before `init`, a missing record is no failure. `init` takes over a slot that it finds, or replaces its own.
+fn before_init(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
+    let (id, name) = ("slot.initialised", &names.slot);
+    if let Some((message, fix)) = health::forgotten_shard(facts, names) {
+        return findings.fail(id, name, message, &fix);
+    }
+    let message = format!("slot {name} was never initialised, or was uninstalled");
+    if is_connectors(facts) {
+        return findings.take_over(id, name, message);
+    } else if !facts.state.is_absent() {
+        findings.init(
+            id,
+            name,
+            format!("slot {name}: `walpost init` did not finish"),
         );
-        if version.is_none() {
-            return;
-        }
-        let denied = server_settings.map_or(&[][..], |server_settings| &server_settings.denied);
-        let role = ident(&info.user);
-        match denied {
-            [] => {
-                let message = format!("{schema}: role {role} reads and writes its tables");
-                findings.pass("schema.rights", schema, message);
-            }
-            denied => {
-                let message = format!(
-                    "{schema}: role {role} may not read and write {}",
-                    denied.join(", ")
-                );
-                let fix = Fix::steps(FixId::GrantSchema).sql(
-                    RunAs::SchemaOwner,
-                    format!(
-                        "GRANT USAGE ON SCHEMA walpost TO {role}; GRANT SELECT, INSERT, UPDATE, \
-                         DELETE ON ALL TABLES IN SCHEMA walpost TO {role}; GRANT EXECUTE ON ALL \
-                         FUNCTIONS IN SCHEMA walpost TO {role}"
-                    ),
-                );
-                findings.fail("schema.rights", schema, message, fix);
-            }
-        }
+    } else if facts.slot.is_none() {
+        findings.init(id, name, message);
+    } else {
+        let message = format!(
+            "slot {name} was never initialised. If it is that of a stopped connector, `walpost init --from-slot {name}` also keeps a \
+             copy for going back"
+        );
+        findings.init(id, name, message);
+        findings.set_then(Then::InitOrTakeOver);
     }
-    if is_to_be_made(facts) {
-        if let Some(server_settings) = server_settings {
-            rights::check(facts, server_settings, &info.user, names, findings);
-        }
-        if let Some((message, fix)) = health::forgotten_shard(facts, names) {
-            findings.fail("slot.initialised", &names.slot, message, &fix);
-            return;
-        }
-        let is_idle_stranger =
-            facts.state.is_absent() && facts.slot.is_some() && !is_connectors(facts);
-        let message = match facts.state.record() {
-            None if is_idle_stranger => format!(
-                "slot {0} was never initialised. If it is that of a stopped connector, `walpost init --from-slot {0}` also keeps a \
-                 copy for going back",
-                names.slot
-            ),
-            None => format!(
-                "slot {} was never initialised, or was uninstalled",
-                names.slot
-            ),
-            Some(_) => format!("slot {}: `walpost init` did not finish", names.slot),
-        };
-        match is_connectors(facts) {
-            true => findings.take_over("slot.initialised", &names.slot, message),
-            false => findings.init("slot.initialised", &names.slot, message),
-        }
-        if is_idle_stranger {
-            findings.set_then(Then::InitOrTakeOver);
-        }
-        return;
+    if let Some(slot) = &facts.slot {
+        let usable = health::ours(slot, &facts.database, name);
+        let usable = usable.and_then(|()| health::without_two_phase(slot, name));
+        let passed = |(): &()| format!("slot {name}: exists, with plugin pgoutput");
+        findings.judge("slot.there", name, usable, passed);
     }
-    findings.judge(
-        "slot.initialised",
-        &names.slot,
-        health::initialised(facts, names),
-        |record| match record.generation {
-            Some(generation) => {
-                format!("slot {}: initialised (generation {generation})", names.slot)
-            }
-            None => format!("slot {}: initialised", names.slot),
-        },
-    );
 }
 
 /// Some object mappers insert a row first and fill it afterwards.
@@ -264,129 +298,6 @@ fn updated(server_settings: &ServerSettings, names: &Names, findings: &mut Findi
     }
 }
 
-fn slot(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
-    let name = &names.slot;
-    findings.judge(
-        "slot.failover",
-        name,
-        health::possible_failover(facts, names),
-        |()| format!("slot {name}: server version supports failover_slot as configured"),
-    );
-    if is_to_be_made(facts) {
-        // `init` takes over a slot that it finds, or replaces its own.
-        if let Some(slot) = facts.slot.as_ref().filter(|_| !is_connectors(facts)) {
-            findings.judge(
-                "slot.there",
-                name,
-                health::ours(slot, &facts.database, name)
-                    .and_then(|()| health::without_two_phase(slot, name)),
-                |()| format!("slot {name}: exists, with plugin pgoutput"),
-            );
-        }
-        return;
-    }
-    let found = findings.judge("slot.there", name, health::slot(facts, names), |slot| {
-        let at = slot
-            .confirmed_flush_lsn
-            .map_or("no position yet".into(), |lsn| format!("at {lsn}"));
-        let reader = match &facts.holder {
-            Some(holder) => format!(
-                "read by pid {}, {}",
-                holder.pid,
-                holder
-                    .application
-                    .as_deref()
-                    .unwrap_or("an unknown application")
-            ),
-            None => "no process reads it".into(),
-        };
-        format!("slot {name}: exists, {at}; {reader}")
-    });
-    let Some(slot) = found else { return };
-    findings.judge("slot.position", name, health::unmoved(facts, names), |()| {
-        format!("slot {name}: no other program has moved it")
-    });
-    match health::pressure(slot, names) {
-        Some(warning) => {
-            let fix = "let the publisher catch up, or raise max_slot_wal_keep_size";
-            findings.warn("slot.pressure", name, warning, fix);
-        }
-        None => {
-            if let Some(kept) = facts.retained_bytes().map(ByteSize) {
-                let message = format!("slot {name}: the server retains {kept} of WAL for it");
-                findings.pass("slot.pressure", name, message);
-            }
-        }
-    }
-    if let Some(warning) = health::unsynchronised(facts, names) {
-        findings.warning("slot.synchronised", name, &warning);
-    }
-    if let Some(warning) = health::changing(facts, names) {
-        let fix = "end that transaction, or start the standby that it waits for";
-        findings.warn("publication.changing", &names.publication, warning, fix);
-    }
-    let are_there = facts.tables.iter().all(|found| found.table.is_some());
-    if are_there && facts.publication.is_some() {
-        findings.judge(
-            "publication.unchanged",
-            &names.publication,
-            health::unchanged(facts, slot, names),
-            |()| {
-                format!(
-                    "publication {}: unchanged since `walpost init` recorded it",
-                    names.publication
-                )
-            },
-        );
-    }
-}
-
-fn publication(
-    facts: &SlotFacts,
-    server_settings: Option<&ServerSettings>,
-    names: &Names,
-    findings: &mut Findings,
-) {
-    let (id, name) = ("publication.there", &names.publication);
-    let Some(publication) = &facts.publication else {
-        let message =
-            format!("publication {name} is missing, and rows written without it are not streamed");
-        let create = create_publication(names);
-        let fix = Fix::steps(FixId::RecreatePublication)
-            .sql(RunAs::TableOwner, create)
-            .text("; then run ")
-            .walpost("recover")
-            .text(", which publishes those rows");
-        findings.fail(id, name, message, fix);
-        return;
-    };
-    findings.pass(id, name, format!("publication {name}: exists"));
-    let warnings = wider(publication, names);
-    if warnings.is_empty() {
-        let has_more = publication.update || publication.delete || publication.truncate;
-        let what = if has_more {
-            "walpost ignores all but its inserts"
-        } else {
-            "inserts only"
-        };
-        let message = format!("publication {name}: {what}");
-        findings.pass("publication.narrow", name, message);
-    }
-    for warning in warnings {
-        let fix = "create one for the outbox tables only, and set `postgres.publication`";
-        findings.warn("publication.narrow", name, warning, fix);
-    }
-    if let Some(server_settings) = server_settings
-        && !server_settings.keyless.is_empty()
-    {
-        let message = format!(
-            "publication {name}: it includes updates or deletes, so the server rejects these on {}, which have no primary key",
-            server_settings.keyless.join(", ")
-        );
-        findings.warn("publication.keyless", name, message, narrow(facts, names));
-    }
-}
-
 /// Returns the fix that leaves only inserts in the publication. An initialised slot halts at that change.
 fn narrow(facts: &SlotFacts, names: &Names) -> Fix {
     let name = ident(&names.publication);
@@ -397,7 +308,7 @@ fn narrow(facts: &SlotFacts, names: &Names) -> Fix {
         )
         .text(", unless another program needs its updates or deletes");
     // Accepting the publication would also accept an earlier change, which may have left rows out.
-    if health::health(facts, names).is_err() {
+    if diagnosis::health(facts, names).is_err() {
         return health::after_repair(fix, facts);
     }
     fix.text(". Then run ")
