@@ -348,21 +348,6 @@ fn rows_of_an_unlogged_partition_end_the_publisher_and_recover_brings_them_on_ev
 }
 
 #[test]
-fn a_table_that_inherits_from_the_outbox_is_refused_by_name() {
-    let scene = Scene::new();
-    let walpost = scene.ready(1);
-    scene
-        .sql
-        .run("CREATE TABLE public.outbox_2026 () INHERITS (public.outbox)");
-    let mend = "ALTER TABLE public.outbox_2026 NO INHERIT public.outbox";
-    for command in ["init", "run"] {
-        walpost.command(&[command]).expect(4, &[mend]);
-    }
-    scene.sql.run(mend);
-    walpost.command(&["init"]).expect(0, &[]);
-}
-
-#[test]
 fn a_table_that_left_the_publications_reach_for_a_moment_is_told_on_every_version() {
     let away_and_back = |scene: &Scene, mut walpost: Walpost, of: &str, table: &str, ddl: &str| {
         let tag = &scene.tag;

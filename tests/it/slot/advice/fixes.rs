@@ -56,7 +56,7 @@ fixes! {
     mod stopped {
         troubles::before_init: (4, 0), ["slot.initialised"], ["never initialised"] => Init;
         slots::never_initialised: (4, 0), ["slot.initialised"], ["never initialised"] => Init;
-        troubles::init_interrupted: (4, 0), ["slot.initialised"], ["is not ready"] => (troubles::repeat_init);
+        troubles::init_interrupted: (4, 0), ["slot.initialised"], ["is not ready"] => Init;
         troubles::dropped: (4, 3), ["slot.there"], ["is missing", "it was dropped"] => Recover;
         troubles::invalidated: (4, 3), ["slot.there"], ["is lost"] => Recover;
         troubles::promoted: (4, 3), ["slot.there"], ["timeline changed"] => Recover;

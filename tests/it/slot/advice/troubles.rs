@@ -43,10 +43,6 @@ pub fn init_interrupted(site: &mut Site) {
     alter(site, "UPDATE walpost.slot SET state = 'creating'");
 }
 
-pub fn repeat_init(site: &mut Site) {
-    site.run_printed("walpost init --config", 0);
-}
-
 pub fn dropped(site: &mut Site) {
     change(site, "SELECT pg_drop_replication_slot('NAME')");
 }
@@ -130,7 +126,10 @@ pub fn drop_slot(site: &mut Site) {
 /// The troubled publisher has a table of its own, but the slot in which the first one's events wait.
 fn add_service(site: &mut Site, publish: &str) {
     backlog(site);
-    alter(site, "CREATE TABLE invoices (LIKE outbox INCLUDING ALL)");
+    alter(
+        site,
+        "CREATE TABLE public.invoices (LIKE outbox INCLUDING ALL)",
+    );
     alter(site, publish);
     site.successors = vec![site.walpost.twin()];
     site.walpost.set("outbox.table", "public.invoices");
@@ -224,13 +223,13 @@ pub fn table_replaced(site: &mut Site) {
 /// The slot was also moved, but the table decides the exit code.
 pub fn table_renamed(site: &mut Site) {
     advanced(site);
-    alter(site, "ALTER TABLE outbox RENAME TO other");
+    alter(site, "alter table outbox rename to other");
 }
 
 pub fn follow_rename(site: &mut Site) {
     site.walpost.set("outbox.table", "public.other");
     // The application still writes to the old name.
-    alter(site, "CREATE VIEW outbox AS TABLE other");
+    alter(site, "CREATE VIEW public.outbox AS TABLE other");
 }
 
 /// The troubled publisher is shard 1/2, which runs.

@@ -67,13 +67,20 @@ pub fn diagnose(trouble: &Trouble) {
     site.judge();
 }
 
-/// Returns the problem that `status`, `check` and `run` all report.
+/// Returns the problem that `run`, `status` and `check` all report.
 fn compare_commands(site: &mut Site, trouble: &Trouble) -> Value {
     let (exit, check_exit) = trouble.exits;
+    // `run` records a loss of the slot. `status` must find the trouble without that record.
+    let first = site.walpost.command(&["status"]);
+    let first = first.expect(exit, trouble.words).out;
+    assert!(first.starts_with("NOT READY"), "{first}");
+    // A paused publisher has the port, so a twin starts.
+    let twin = site.walpost.twin();
+    let ended = twin.run_to_end();
+
     let status = site.walpost.command(&["status", "--json"]);
     let status = status.expect(exit, trouble.words).json();
     assert_eq!(status["slot"], site.scene.tag, "printed all the same");
-    assert_eq!(status["ready"], false);
     let problem = status["problems"][0].clone();
 
     let check = site.walpost.command(&["check", "--json"]);
@@ -92,11 +99,8 @@ fn compare_commands(site: &mut Site, trouble: &Trouble) -> Value {
         paused.wait_says(message, 60);
         paused.wait_says(fix, 60);
     }
-    // A paused publisher has the port, so a twin starts. Its fix names its own file.
-    let twin = site.walpost.twin();
-    let [ours, its] = [&site.walpost, &twin].map(|one| one.file().display().to_string());
-    let words = [message, &fix.replace(&ours, &its)];
-    twin.run_to_end().expect(exit, &words);
+    let [ours, twins] = [&site.walpost, &twin].map(|one| one.file().display().to_string());
+    ended.expect(exit, &[message, &fix.replace(&ours, &twins)]);
     site.advice += fix;
     problem
 }

@@ -89,6 +89,8 @@ pub fn foreign_partition(site: &mut Site) {
 
 pub fn inherited(site: &mut Site) {
     halt_by(site, "CREATE TABLE public.child () INHERITS (outbox)");
+    let fix = "ALTER TABLE public.child NO INHERIT public.outbox";
+    site.walpost.command(&["init"]).expect(4, &[fix]);
 }
 
 pub fn vacuumed_late(site: &mut Site) {
