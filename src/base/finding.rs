@@ -129,11 +129,10 @@ impl Findings {
         self.add(id, Level::Fail, subject, message.into(), Some(fix.into()));
     }
 
-    /// What `walpost init` is there for.
-    pub fn init(&mut self, id: &'static str, subject: &str, message: impl Into<String>) {
+    /// Adds a problem that is no failure, because `walpost init` is there to solve it.
+    pub fn init(&mut self, id: &'static str, subject: &str, problem: Problem) {
         self.then = Then::Init;
-
-        self.add(id, Level::Next, subject, message.into(), Some(Fix::init()));
+        self.add(id, Level::Next, subject, problem.cause, problem.fix);
     }
 
     /// The same where `init` must begin at the position of a connector's slot.

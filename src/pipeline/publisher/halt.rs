@@ -34,7 +34,6 @@ use crate::{
             tables::MissingTableOrColumn,
         },
     },
-    stop,
 };
 
 /// The time between two checks for a repair.

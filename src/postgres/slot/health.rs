@@ -52,21 +52,17 @@ pub fn initialised(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     group::check(facts, names)?;
     unfinished(facts, slot)?;
     not_in_old_database(facts, names)?;
+    let here = &facts.server.system_identifier;
     match &record.system_identifier {
-        Some(was) if *was != facts.server.system_identifier => Err(stop!(
-            Exit::Slot,
+        Some(was) if was != here => Err(needs_recover(format!(
             "slot {slot} was initialised on the cluster with system identifier {was}, this one \
-             has {}: the database was upgraded, restored or copied to another cluster, and it is \
-             unknown which rows were published",
-            facts.server.system_identifier
-        )
-        .with_fix(". ", recover())),
-        _ if facts.state.foreign().is_some() => Err(stop!(
-            Exit::Slot,
+             has {here}: the database was upgraded, restored or copied to another cluster, and it \
+             is unknown which rows were published"
+        ))),
+        _ if facts.state.foreign().is_some() => Err(needs_recover(format!(
             "slot {slot} was initialised in another database: this one was restored or copied, \
              and it is unknown which rows were published"
-        )
-        .with_fix(". ", recover())),
+        ))),
         _ => Ok(()),
     }
 }
@@ -126,8 +122,9 @@ pub fn unfinished(facts: &SlotFacts, slot: &str) -> Result<(), Stop> {
         "slot {slot} is not ready (it is being created, or its creation was \
          interrupted, state creating in walpost.slot)"
     );
-    let fix = "run `walpost init` if that or `walpost recover --accept-gap` was interrupted, and \
-        `walpost recover` again if that was";
+    let fix = Fix::init().text(
+        " if that or `walpost recover --accept-gap` was interrupted, and `walpost recover` again if that was",
+    );
     Err(Stop::new(Exit::Slot, Unfinished(text)).with_fix(": ", fix))
 }
 
@@ -147,17 +144,11 @@ pub fn check_slot_usable(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
                 format!("slot {name} is missing: it was dropped, or this server never had it{last}")
             }
         };
-        return Err(stop!(
-            Exit::Slot,
-            "{cause}. Rows committed after its position were not published"
-        )
-        .with_fix(
-            ". ",
-            recover().text(
-                ". Patroni drops a slot that is not in its `slots:` setting: see \
-                 `walpost docs failover`",
-            ),
-        ));
+        let cause = format!("{cause}. Rows committed after its position were not published");
+        let fix = recover().text(
+            ". Patroni drops a slot that is not in its `slots:` setting: see `walpost docs failover`",
+        );
+        return Err(stop!(Exit::Slot, "{cause}").with_fix(". ", fix));
     };
     ours(slot, &facts.database, name)?;
     without_two_phase(slot, name).map_err(|stop| stop.with_fix(". ", recover()))?;
@@ -171,12 +162,10 @@ pub fn check_slot_usable(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
         let at = slot
             .confirmed_flush_lsn
             .map_or_else(String::new, |lsn| format!(" after {lsn}"));
-        return Err(stop!(
-            Exit::Slot,
+        return Err(needs_recover(format!(
             "slot {name} is lost: {cause}, and the server removed the WAL. Rows committed{at} \
              were not published"
-        )
-        .with_fix(". ", recover()));
+        )));
     }
     Ok(())
 }
@@ -229,25 +218,18 @@ pub fn drop_slot_sql(slot: &str) -> String {
 
 /// The slot is one that pgoutput of this database can be read from.
 pub fn ours(slot: &Slot, database: &str, name: &str) -> Result<(), Stop> {
-    let other = "choose another name (`postgres.slot`), or drop it if nothing reads it";
-    match (&slot.plugin, &slot.database) {
-        (None, _) => Err(stop!(
-            Exit::Slot,
-            "slot {name} is a physical slot, not a logical one with plugin pgoutput"
-        )
-        .with_fix(": ", other)),
-        (Some(plugin), _) if plugin != "pgoutput" => Err(stop!(
-            Exit::Slot,
-            "slot {name} has plugin {plugin}, not pgoutput: it belongs to another program"
-        )
-        .with_fix("; ", other)),
-        (_, Some(theirs)) if theirs != database => Err(stop!(
-            Exit::Slot,
-            "slot {name} belongs to database {theirs}, not to {database}"
-        )
-        .with_fix(": ", other)),
-        _ => Ok(()),
-    }
+    let cause = match (&slot.plugin, &slot.database) {
+        (None, _) => "is a physical slot, not a logical one with plugin pgoutput".into(),
+        (Some(plugin), _) if plugin != "pgoutput" => {
+            format!("has plugin {plugin}, not pgoutput, so it belongs to another program")
+        }
+        (_, Some(theirs)) if theirs != database => {
+            format!("belongs to database {theirs}, not to {database}")
+        }
+        _ => return Ok(()),
+    };
+    let fix = "choose another name (`postgres.slot`), or drop it if nothing reads it";
+    Err(stop!(Exit::Slot, "slot {name} {cause}").with_fix(": ", fix))
 }
 
 /// Such a slot gives prepared transactions when they are prepared, whatever its reader asks for.
@@ -316,13 +298,11 @@ pub fn check_publication_exists(facts: &SlotFacts, names: &Names) -> Result<(), 
 pub fn unchanged(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let publication = &names.publication;
     if let Some(after) = facts.state.missed_after() {
-        return Err(stop!(
-            Exit::Slot,
+        return Err(needs_recover(format!(
             "rows that were written after {after} are not in the stream: publication {publication} \
              was missing then, or a table was unlogged. This slot cannot pass that position \
              without losing them"
-        )
-        .with_fix(". ", recover()));
+        )));
     }
     let position = facts.confirmed().map(|lsn| lsn.to_string());
     let after = position.as_deref().unwrap_or("the slot's position");
@@ -437,28 +417,23 @@ pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let Some((stands, reserved)) = positions.filter(|(stands, reserved)| stands > reserved) else {
         return Ok(());
     };
+    let slot = &names.slot;
     if facts.is_origin_unknown() {
-        let stop = stop!(
-            Exit::Slot,
-            "the history of slot {} is unknown: after a promotion it stands at {stands}, beyond the recorded position \
-             {reserved}. The server refuses TIMELINE_HISTORY, so walpost cannot tell a copy of the slot from a new one",
-            names.slot
-        );
-        return Err(stop.with_fix(". ", recover()));
+        return Err(needs_recover(format!(
+            "the history of slot {slot} is unknown: after a promotion it stands at {stands}, beyond the recorded position \
+             {reserved}. The server refuses TIMELINE_HISTORY, so walpost cannot tell a copy of the slot from a new one"
+        )));
     }
     let unless = if facts.parted >= Some(stands) {
         " (a standby that was promoted before it received walpost's last record looks the same)"
     } else {
         ""
     };
-    Err(stop!(
-        Exit::Slot,
+    Err(needs_recover(format!(
         "slot {slot} was moved, or dropped and created again: it stands at {stands}, but walpost \
          never confirmed a position after {reserved}. Rows committed in between are not in \
-         it{unless}",
-        slot = names.slot
-    )
-    .with_fix(". ", recover()))
+         it{unless}"
+    )))
 }
 
 /// The server takes the slot's reader for a synchronous standby.
@@ -599,6 +574,10 @@ pub fn after_repair(fix: Fix, facts: &SlotFacts) -> Fix {
     fix.text(". Then run ")
         .walpost("recover")
         .text(", or `walpost init --accept-publication` if no event is missing")
+}
+
+fn needs_recover(cause: String) -> Stop {
+    stop!(Exit::Slot, "{cause}").with_fix(". ", recover())
 }
 
 /// What can be done when the slot's position is gone for good.

@@ -8,6 +8,7 @@ use tokio_postgres::Client;
 use super::{deleted_rows, exposure, rights, server, spill, wal, within};
 use crate::{
     base::{
+        error::Stop,
         finding::{Findings, Then},
         fix::{Fix, FixId, RunAs},
     },
@@ -92,7 +93,7 @@ pub async fn check(
     let is_new = !facts.state.is_created();
     for one in diagnose(&facts, names).filter(|it| it.table.is_none()) {
         match (one.trouble, &one.result) {
-            (UnusableRecord, _) if is_new => before_init(&facts, names, findings),
+            (UnusableRecord, Err(stop)) if is_new => before_init(stop, &facts, names, findings),
             // `init` creates it, and `rights` has said whether it may.
             (MissingPublication, Err(_)) if is_new => {}
             (CommitsWait, Ok(_)) => report_synchronous(&facts, names, findings),
@@ -229,28 +230,16 @@ fn is_connectors(facts: &SlotFacts) -> bool {
 }
 
 /// Before `init`, a missing record is no failure. `init` takes over a slot that it finds, or replaces its own.
-fn before_init(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
+fn before_init(stop: &Stop, facts: &SlotFacts, names: &Names, findings: &mut Findings) {
     let (id, name) = ("slot.initialised", &names.slot);
-    if let Some((message, fix)) = health::forgotten_shard(facts, names) {
-        return findings.fail(id, name, message, &fix);
+    if health::forgotten_shard(facts, names).is_some() {
+        return findings.error(id, name, stop);
     }
-    let message = format!("slot {name} was never initialised, or was uninstalled");
     if is_connectors(facts) {
-        return findings.take_over(id, name, message);
-    } else if !facts.state.is_absent() {
-        findings.init(
-            id,
-            name,
-            format!("slot {name}: `walpost init` did not finish"),
-        );
-    } else if facts.slot.is_none() {
-        findings.init(id, name, message);
-    } else {
-        let message = format!(
-            "slot {name} was never initialised. If it is that of a stopped connector, `walpost init --from-slot {name}` also keeps a \
-             copy for going back"
-        );
-        findings.init(id, name, message);
+        return findings.take_over(id, name, stop.problem().cause);
+    }
+    findings.init(id, name, stop.problem());
+    if facts.state.is_absent() && facts.slot.is_some() {
         findings.set_then(Then::InitOrTakeOver);
     }
     if let Some(slot) = &facts.slot {

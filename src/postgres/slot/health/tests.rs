@@ -58,7 +58,6 @@ fn what_is_lost_or_waiting_stops_with_its_repair() {
             Exit::Usage,
             "table public.outbox does not exist",
         ),
-        ("/tables/0/table/partition", json!(true), Exit::Slot, ""),
         (
             "/publication",
             Value::Null,
@@ -132,11 +131,6 @@ fn what_is_lost_or_waiting_stops_with_its_repair() {
             "synchronous_standby_names",
         ),
     ] {
-        if words.is_empty() {
-            // A partition that is published under its own name is a table like any other.
-            assert!(with(pointer, value).is_ok());
-            continue;
-        }
         let stop = with(pointer, value).expect_err(pointer);
         assert!(
             stop.exit == exit && stop.to_string().contains(words),
@@ -150,6 +144,8 @@ fn what_is_lost_or_waiting_stops_with_its_repair() {
 #[test]
 fn what_is_only_wider_or_near_warns() {
     assert!(with("/slot/active", json!(false)).unwrap().is_empty());
+    // A partition that is published under its own name is a table like any other.
+    assert!(with("/tables/0/table/partition", json!(true)).is_ok());
     assert!(with("/publication/delete", json!(true)).unwrap().is_empty());
     for (pointer, value, words) in [
         ("/publication/all_tables", json!(true), "FOR ALL TABLES"),

@@ -82,12 +82,8 @@ pub fn plan(
     }
     let warnings = fit_to_run(&then, names)?;
     // The publication is as it was recorded, and an earlier release recorded less of it.
-    if steps.is_empty()
-        && facts
-            .state
-            .fingerprint()
-            .is_some_and(|it| !it.is_complete())
-    {
+    let recorded = facts.state.fingerprint();
+    if steps.is_empty() && recorded.is_some_and(|it| !it.is_complete()) {
         steps.push(Step::AcceptPublication);
     }
     steps.extend(requests.map(Step::Request));

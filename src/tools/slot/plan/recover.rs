@@ -26,7 +26,6 @@ use crate::{
         horizon::Horizon,
         position::lost_position,
         publication::{covers, warn_of_all_tables},
-        schema_version,
         state::SlotState,
         tables::check_tables_exist,
     },
