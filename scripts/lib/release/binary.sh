@@ -14,7 +14,9 @@ install_auditable() { cargo install --quiet --debug --locked --target-dir "$1/bu
 
 need_cross_compiler() {
   need_cargo
-  need_commands cc:build-essential make:make perl:perl python3:python3 rsync:rsync llvm-objcopy:llvm
+  need_commands cc:build-essential make:make python3:python3 rsync:rsync llvm-objcopy:llvm
+  # The package, not the command: slim images have the command without the modules that OpenSSL's Configure uses.
+  need perl
   python3 -m pip --version > /dev/null 2>&1 || need python3-pip
   cached "zig-$ZIG" "fetching zig $ZIG" install_zig
   cached "cargo-auditable-$CARGO_AUDITABLE" "installing cargo-auditable" install_auditable
