@@ -6,15 +6,22 @@ RUN apt-get update \
  && xargs -a /tmp/build-packages.txt apt-get install -y --no-install-recommends \
  && rm -rf /var/lib/apt/lists/*
 WORKDIR /src
+# The allocator must know the largest page of a machine that the image may run on: on ARM some have 64 KiB.
+ENV AARCH64_UNKNOWN_LINUX_GNU_JEMALLOC_SYS_WITH_LG_PAGE=16
+# An empty program compiles the dependencies into a layer of their own, which a change of the sources leaves valid.
+# Its output is removed, or cargo would take it for newer than the real sources.
 COPY Cargo.toml Cargo.lock ./
+RUN mkdir src && touch src/lib.rs && echo 'fn main() {}' > src/main.rs \
+ && cargo fetch --locked \
+ && cargo build --release --locked \
+ && cargo clean --release --locked --package walpost \
+ && rm -r src
 COPY src src
 COPY sql sql
 COPY docs docs
+RUN cargo build --release --locked
 COPY scripts scripts
-# The allocator must know the largest page of a machine that the image may run on: on ARM some have 64 KiB.
-RUN if [ "$(uname -m)" = aarch64 ]; then export JEMALLOC_SYS_WITH_LG_PAGE=16; fi \
- && cargo build --release --locked \
- && scripts/notices > NOTICES.txt
+RUN scripts/notices > NOTICES.txt
 
 FROM debian:bookworm-slim
 RUN apt-get update \
