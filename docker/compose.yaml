@@ -1,4 +1,9 @@
-# PostgreSQL, Kafka and walpost: docker compose -f docker/compose.yaml up --build
+# PostgreSQL, Kafka and walpost, for trying out: docker compose -f docker/compose.yaml up --build --wait
+# The first build compiles walpost, which needs 4 GB of memory and about 25 minutes on two slow cores.
+#
+#   web UI       http://127.0.0.1:9464, with the admin token "trial"    TRIAL_HTTP_PORT chooses another port
+#   PostgreSQL   postgres://app:app@127.0.0.1:15432/walpost             TRIAL_POSTGRES_PORT
+#   Kafka        127.0.0.1:19092                                        TRIAL_KAFKA_PORT
 #
 # Then an event, and a look at it:
 #   docker compose -f docker/compose.yaml exec postgres psql -U app -d walpost -c \
@@ -8,7 +13,7 @@
 #
 # With --profile monitoring also Prometheus at http://127.0.0.1:9090 and Grafana at http://127.0.0.1:3000, with alerts and dashboard.
 #
-# For trying out: the password is in this file, and Kafka asks for none.
+# Keep the ports on 127.0.0.1: the passwords and the token are in this file, and Kafka asks for no login.
 name: walpost
 
 services:
@@ -19,6 +24,8 @@ services:
       POSTGRES_USER: walpost
       POSTGRES_PASSWORD: walpost
       POSTGRES_DB: walpost
+    # Not 5432, and for Kafka not 9092, because a developer's machine often uses those already.
+    ports: ["127.0.0.1:${TRIAL_POSTGRES_PORT:-15432}:5432"]
     volumes: ["postgres:/var/lib/postgresql/data", "./app-role.sql:/docker-entrypoint-initdb.d/app-role.sql:ro"]
     healthcheck:
       # By TCP: the image's first start has a server that listens on the socket alone.
@@ -33,23 +40,27 @@ services:
       KAFKA_NODE_ID: 1
       KAFKA_CONTROLLER_QUORUM_VOTERS: 1@localhost:9093
       KAFKA_CONTROLLER_LISTENER_NAMES: CONTROLLER
-      KAFKA_LISTENERS: PLAINTEXT://:9092,CONTROLLER://:9093
-      KAFKA_ADVERTISED_LISTENERS: PLAINTEXT://kafka:9092
-      KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT
+      # A client connects to the address that its listener advertises, so containers and the host need one each.
+      KAFKA_LISTENERS: PLAINTEXT://:9092,CONTROLLER://:9093,HOST://:9094
+      KAFKA_ADVERTISED_LISTENERS: PLAINTEXT://kafka:9092,HOST://127.0.0.1:${TRIAL_KAFKA_PORT:-19092}
+      KAFKA_LISTENER_SECURITY_PROTOCOL_MAP: PLAINTEXT:PLAINTEXT,CONTROLLER:PLAINTEXT,HOST:PLAINTEXT
       KAFKA_AUTO_CREATE_TOPICS_ENABLE: "false"
       KAFKA_OFFSETS_TOPIC_REPLICATION_FACTOR: 1
       KAFKA_TRANSACTION_STATE_LOG_REPLICATION_FACTOR: 1
       KAFKA_TRANSACTION_STATE_LOG_MIN_ISR: 1
       KAFKA_LOG_DIRS: /var/lib/kafka/data
+    ports: ["127.0.0.1:${TRIAL_KAFKA_PORT:-19092}:9094"]
     volumes: ["kafka:/var/lib/kafka/data"]
     healthcheck:
-      test: [CMD, /opt/kafka/bin/kafka-broker-api-versions.sh, --bootstrap-server, localhost:9092]
-      interval: 5s
-      retries: 20
+      # Only the port, because Kafka's own tools start a JVM, which costs seconds of CPU for each check.
+      test: [CMD, bash, -c, ": < /dev/tcp/127.0.0.1/9092"]
+      interval: 2s
+      retries: 60
 
-  # By default the publisher creates no topics.
+  # Runs only when it is named. walpost creates each topic at its first event, and this creates one before that.
   topics:
     image: apache/kafka:4.1.0
+    profiles: [topics]
     command: >-
       /opt/kafka/bin/kafka-topics.sh --bootstrap-server kafka:9092
       --create --if-not-exists --topic outbox.event.order --partitions 3
@@ -69,9 +80,13 @@ services:
 
   walpost:
     build: *build
-    environment: *servers
+    environment:
+      <<: *servers
+      # Without a token, the web UI shows no payloads or causes of errors, and changes no dead letter.
+      WALPOST_HTTP__ADMIN_TOKEN_FILE: /etc/walpost/admin-token
     volumes: *config
-    ports: ["127.0.0.1:9464:9464"]
+    configs: [{source: admin-token, target: /etc/walpost/admin-token}]
+    ports: ["127.0.0.1:${TRIAL_HTTP_PORT:-9464}:9464"]
     restart: unless-stopped
     healthcheck:
       test: [CMD, walpost, status, --live]
@@ -80,7 +95,7 @@ services:
     stop_grace_period: 30s
     depends_on:
       init: {condition: service_completed_successfully}
-      topics: {condition: service_completed_successfully}
+      kafka: {condition: service_healthy}
 
   prometheus:
     image: prom/prometheus:v3.5.0
@@ -102,6 +117,8 @@ services:
       - {source: grafana-dashboards, target: /etc/grafana/provisioning/dashboards/walpost.yaml}
 
 configs:
+  admin-token:
+    content: trial
   prometheus:
     content: |
       global: {scrape_interval: 15s, evaluation_interval: 15s}
