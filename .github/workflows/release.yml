@@ -1,9 +1,11 @@
 # For a tag such as v0.2.0: runs all tests, makes and checks the artefacts, and puts them into a draft release that a maintainer publishes.
+# A run that is started by hand is a rehearsal: it does the same, but drafts nothing.
 name: release
 
 on:
   push:
     tags: ["v[0-9]+.[0-9]+.[0-9]+*"]
+  workflow_dispatch:
 
 permissions:
   contents: read
@@ -23,9 +25,10 @@ jobs:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
+      - run: git config --global --add safe.directory '*'
       - name: The tag is the version of Cargo.toml
+        if: github.event_name == 'push'
         run: |
-          git config --global --add safe.directory '*'
           grep -qxF "version = \"${GITHUB_REF_NAME#v}\"" Cargo.toml
       - uses: mamba-org/setup-micromamba@v2
         with:
@@ -38,6 +41,7 @@ jobs:
           if-no-files-found: error
 
   draft:
+    if: github.event_name == 'push'
     needs: [test, build]
     runs-on: ubuntu-24.04
     permissions:
