@@ -51,26 +51,13 @@ jobs:
           rustup toolchain install "$rust" --profile minimal --no-self-update
           rustup run "$rust" cargo build --locked
 
-  compose:
+  docker:
     runs-on: ubuntu-24.04
-    timeout-minutes: 45
-    env:
-      COMPOSE_FILE: docker/compose.yaml
+    # Both Dockerfiles compile from nothing.
+    timeout-minutes: 120
     steps:
       - uses: actions/checkout@v5
         with:
           persist-credentials: false
-      - run: docker compose up --build --detach
-      - name: Insert a row
-        run: |
-          docker compose exec -T postgres psql -U app -d walpost -c \
-            "INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) VALUES ('order', '42', 'OrderPlaced', '{\"cents\": 1200}')"
-      - name: Read its record
-        # The console consumer exits with 0 after its timeout too, so the record itself is compared.
-        run: |
-          record=$(docker compose exec -T kafka /opt/kafka/bin/kafka-console-consumer.sh --bootstrap-server kafka:9092 \
-            --topic outbox.event.order --from-beginning --max-messages 1 --timeout-ms 120000)
-          echo "$record"
-          test "$record" = '{"cents": 1200}'
-      - run: docker compose logs
-        if: failure()
+      - run: docker build -f docker/static.Dockerfile -t walpost-static .
+      - run: scripts/compose --image walpost-static
