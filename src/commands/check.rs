@@ -17,7 +17,6 @@ use crate::{
         env::{Env, Setting},
         terminal::shown,
     },
-    sink::profile::Profile,
     tools::check::{self, report},
 };
 
@@ -28,7 +27,7 @@ pub async fn check(
     options: &cli::Check,
 ) -> anyhow::Result<Exit> {
     let findings = check::check(config, env, settings, |server| announce(server, options)).await?;
-    print(&findings, Profile::of(config), options)?;
+    print(&findings, config, options)?;
     Ok(if findings.has_failure() {
         Exit::Findings
     } else {
@@ -36,13 +35,13 @@ pub async fn check(
     })
 }
 
-fn print(findings: &Findings, sink: &Profile, options: &cli::Check) -> anyhow::Result<()> {
+fn print(findings: &Findings, config: &Config, options: &cli::Check) -> anyhow::Result<()> {
     let mut out = anstream::stdout();
     let printed = if options.json {
         let json = serde_json::to_string(findings.found())?;
         writeln!(out, "{}", shown(&complete_in_json(&json)))
     } else {
-        let text = report(findings.found(), findings.then(), sink, options.all);
+        let text = report(findings.found(), findings.then(), config, options.all);
         write!(out, "{}", complete(&text))
     };
     printed.context(TO_STDOUT)

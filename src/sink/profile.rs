@@ -4,8 +4,6 @@ use super::{SinkIo, with_sink};
 use crate::{base::finding::Findings, config::Config, core::sink::Fault};
 
 pub struct Profile {
-    /// The broker's name in messages, such as `Kafka`.
-    pub title: &'static str,
     /// The ids of the findings that the broker's administrator repairs. `check` groups them.
     pub administrator_findings: &'static [&'static str],
     /// Warns of settings that are allowed, but unwise or unsafe.

@@ -50,7 +50,6 @@ use crate::{
     },
     sink::{
         SinkIo as _,
-        profile::Profile,
         sample::{Receipts, Sample},
         with_sink,
     },
@@ -148,7 +147,7 @@ async fn publisher(
     if config.delivery.is_exactly_once() {
         sample.set_receipts(receipts(config, &info.database, &names, facts.as_ref()).await);
     }
-    announce(Profile::of(config).title);
+    announce(config.broker_title());
     with_sink!(config, Io => Io::check(config, sample, findings).await);
     Ok(client)
 }

@@ -64,7 +64,6 @@ pub fn covers_table(facts: &SlotFacts, names: &Names, index: usize) -> Result<()
         table,
         name: &names.publication,
         outbox,
-        version_num: facts.server.version_num,
         facts,
     };
     coverage.is_whole(names)?;
@@ -137,7 +136,6 @@ struct Coverage<'a> {
     table: &'a Table,
     name: &'a str,
     outbox: &'a Outbox,
-    version_num: i32,
     facts: &'a SlotFacts,
 }
 
@@ -335,7 +333,7 @@ impl Coverage<'_> {
     /// From 19 on a publication of all tables can exclude some. An exception that is set and removed
     /// again leaves no trace in the catalogue, so such a publication is refused even without one.
     fn has_no_exceptions(&self) -> Result<(), Stop> {
-        if !self.publication.all_tables || self.version_num < 190_000 {
+        if !self.publication.all_tables || self.facts.server.version_num < 190_000 {
             return Ok(());
         }
         let (name, outbox) = (self.name, table(&self.outbox.table));
@@ -376,20 +374,15 @@ impl Coverage<'_> {
 
     /// No column that becomes something is left out because the server computes it.
     fn generated_are_published(&self) -> Result<(), Stop> {
-        let Coverage {
-            publication,
-            published,
-            version_num,
-            ..
-        } = self;
+        let version_num = self.facts.server.version_num;
         for column in self.mapped() {
             let (name, outbox) = (&column.name, table(&self.outbox.table));
             // From 18 on a column list, if there is one, decides for stored columns.
-            let listed = *version_num >= 180_000 && published.columns.is_some();
+            let listed = version_num >= 180_000 && self.published.columns.is_some();
             match column.generated.as_str() {
                 "" => {}
-                "s" if publication.generated || listed => {}
-                "s" if *version_num >= 180_000 => {
+                "s" if self.publication.generated || listed => {}
+                "s" if version_num >= 180_000 => {
                     let (ours, quoted) = (self.name, ident(self.name));
                     let fix = Fix::steps(FixId::PublishGeneratedColumns)
                         .sql(

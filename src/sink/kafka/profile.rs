@@ -14,7 +14,6 @@ use crate::{
 };
 
 pub const PROFILE: Profile = Profile {
-    title: "Kafka",
     administrator_findings: &[
         "kafka.idempotence",
         "kafka.topic",

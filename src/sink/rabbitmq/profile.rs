@@ -8,7 +8,6 @@ use crate::{
 };
 
 pub const PROFILE: Profile = Profile {
-    title: "RabbitMQ",
     administrator_findings: &[
         "rabbitmq.alarm",
         "rabbitmq.exchange",

@@ -10,6 +10,7 @@ use crate::{
         finding::{Finding, Level, Then},
         fix::RunAs,
     },
+    config::Config,
     os::terminal::shown,
     sink::profile::Profile,
 };
@@ -33,17 +34,17 @@ impl Who {
         Who::Application,
     ];
 
-    fn heading(self, sink: &Profile) -> String {
+    fn heading(self, config: &Config) -> String {
         match self {
             Who::You => "You".into(),
             Who::Superuser => "A superuser of PostgreSQL".into(),
             Who::Owner => "The table's owner".into(),
-            Who::Broker => format!("{}'s administrator", sink.title),
+            Who::Broker => format!("{}'s administrator", config.broker_title()),
             Who::Application => "The application that writes the rows".into(),
         }
     }
 
-    fn of(finding: &Finding, sink: &Profile) -> Who {
+    fn of(finding: &Finding, config: &Config) -> Who {
         match finding.run_as {
             Some(RunAs::Walpost) => return Who::You,
             Some(RunAs::TableOwner) => return Who::Owner,
@@ -60,7 +61,7 @@ impl Who {
             "cleanup.sequence" | "cleanup.vacuum" => Who::Owner,
             "table.index" | "delayed.columns" | "delayed.rights" | "delayed.index" => Who::Owner,
             "table.rows" | "table.delay" | "delayed.rows" => Who::Application,
-            id if sink.administrator_findings.contains(&id) => Who::Broker,
+            id if Profile::of(config).administrator_findings.contains(&id) => Who::Broker,
             id if id.starts_with("postgres.") => Who::Superuser,
             _ => Who::You,
         }
@@ -68,7 +69,7 @@ impl Who {
 }
 
 /// All of it; `all`: with what passes.
-pub fn report(found: &[Finding], then: Then, sink: &Profile, all: bool) -> String {
+pub fn report(found: &[Finding], then: Then, config: &Config, all: bool) -> String {
     let mut text = String::new();
     let of = |level: Level| found.iter().filter(move |one| one.level == level);
     if all {
@@ -77,7 +78,7 @@ pub fn report(found: &[Finding], then: Then, sink: &Profile, all: bool) -> Strin
     }
     let wrong = |who: Who| {
         let mut wrong: Vec<_> = of(Level::Fail).chain(of(Level::Warn)).collect();
-        wrong.retain(|one| Who::of(one, sink) == who);
+        wrong.retain(|one| Who::of(one, config) == who);
         // Two checks can fail for one cause.
         wrong.dedup_by(|a, b| a.message == b.message && a.fix == b.fix);
         wrong
@@ -87,7 +88,7 @@ pub fn report(found: &[Finding], then: Then, sink: &Profile, all: bool) -> Strin
     groups.sort_by_key(|(_, wrong)| wrong.first().map(|one| one.level));
     for (who, wrong) in groups.iter().filter(|(_, wrong)| !wrong.is_empty()) {
         let bold = Style::new().bold();
-        let _ = writeln!(text, "{bold}{}:{bold:#}", who.heading(sink));
+        let _ = writeln!(text, "{bold}{}:{bold:#}", who.heading(config));
         for (at, one) in wrong.iter().enumerate() {
             put(&mut text, "  ", one);
             // Several with one repair have it once.
@@ -219,8 +220,7 @@ mod tests {
     }
 
     fn plain(found: &[Finding], then: Then, all: bool) -> String {
-        let sink = Profile::of(&crate::config::Config::default());
-        anstream::adapter::strip_str(&report(found, then, sink, all)).to_string()
+        anstream::adapter::strip_str(&report(found, then, &Config::default(), all)).to_string()
     }
 
     #[test]

@@ -33,7 +33,6 @@ use crate::{
         outbox::{event_ids, reader::Reader, replaced},
         slot::{backfill::BackfillRequest, facts::SlotFacts, fingerprint, horizon},
     },
-    sink::profile::Profile,
     stop,
 };
 
@@ -422,7 +421,7 @@ impl<'a> Recovery<'a, '_> {
         setup.say(&format!(
             "`walpost run` publishes at most {rows} again: {which}."
         ))?;
-        let sink = Profile::of(self.config).title;
+        let sink = self.config.broker_title();
         setup.say(&match count {
             0 => "It goes on with new events.".into(),
             _ => format!(

@@ -47,7 +47,6 @@ use crate::{
             timeline::History,
         },
     },
-    sink::profile::Profile,
 };
 
 /// The server reads from the slot's restart position before it sends anything; a large backlog
@@ -109,7 +108,7 @@ pub async fn skip(
     }
     let proof = proof.expect("a plan begins with the proof");
     let (slot, sqlstate) = (skip.names.slot, proof.code.code().to_owned());
-    let sink = Profile::of(config).title;
+    let sink = config.broker_title();
     let until = match config.cleanup.mode {
         Mode::Delete => ", before clean-up removes them (`cleanup.keep`)",
         Mode::None => "",
