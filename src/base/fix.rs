@@ -65,7 +65,7 @@ pub struct Fix {
 }
 
 impl Fix {
-    /// Begins a fix with steps, as in [`Fix::init`].
+    /// Begins a fix with steps, as in [`Fix::init`]. Adding a step to any other fix panics.
     pub fn steps(fix_id: FixId) -> Fix {
         let steps = Vec::new();
         let procedure = Some(Procedure { fix_id, steps });
@@ -139,7 +139,7 @@ impl Fix {
         self
     }
 
-    /// Keeps only the text if a step has a placeholder.
+    /// Drops the steps unless they are complete, and so have no placeholder.
     pub fn runnable_if(mut self, is_complete: bool) -> Fix {
         self.procedure.take_if(|_| !is_complete);
         self

@@ -4,7 +4,7 @@
 //! about none. That goes to a single broker, whose silence is no outage, so the brokers are asked in turn.
 //!
 //! While such a request waits for a connection, librdkafka reconnects without any backoff: thousands of times a second,
-//! if the broker refuses. So a broker is asked only once [`is_connected`] has found a connection.
+//! if the broker refuses. So a broker is asked only once [`probe_connection`] has found a connection.
 
 use std::{
     ffi::CStr,
@@ -30,7 +30,7 @@ use rdkafka::{
 
 use super::metadata::{from_advertised, known_brokers};
 
-/// So many silent brokers can be asked within one timeout.
+/// The number of silent brokers that fit into one timeout.
 const TURNS: u32 = 4;
 
 /// The first pause between two looks at a broker without a connection. Each pause is twice as long as the last.
@@ -77,7 +77,7 @@ impl Ping {
                     None => {}
                 }
             }
-            for broker in unconnected.extract_if(.., |broker| is_connected(client, *broker)) {
+            for broker in unconnected.extract_if(.., |broker| probe_connection(client, *broker)) {
                 requests.send(broker, left);
             }
             let turn_left = next_turn.checked_duration_since(Instant::now());
@@ -110,7 +110,7 @@ impl Ping {
 /// Returns whether the client has a connection to the broker, and otherwise lets it try for one.
 ///
 /// librdkafka has no such call. But a request that times out at once says what it was waiting for.
-fn is_connected(client: &Client<impl ClientContext>, broker: i32) -> bool {
+fn probe_connection(client: &Client<impl ClientContext>, broker: i32) -> bool {
     // On a busy machine, a request can time out before the client has looked at it.
     for timeout in [1, 4, 16, 64, 256].map(Duration::from_millis) {
         let requests = Requests::new(client);
@@ -250,7 +250,7 @@ mod tests {
         let producer: BaseProducer = settings.create().unwrap();
         assert!(Ping::default().reaches(producer.client(), 4 * TIMEOUT));
         kafka.broker_round_trip_time(1, 10 * TIMEOUT).unwrap();
-        assert!(is_connected(producer.client(), 1));
-        assert!(!is_connected(producer.client(), 2));
+        assert!(probe_connection(producer.client(), 1));
+        assert!(!probe_connection(producer.client(), 2));
     }
 }

@@ -29,7 +29,7 @@ use crate::{
         slot::{
             facts::SlotFacts,
             halt,
-            health::{Unfinished, WaitedFor, never_waited_for, unmoved},
+            health::{Unfinished, WaitedFor, check_synchronous_names, unmoved},
             store::SlotStore,
             tables::MissingTableOrColumn,
         },
@@ -176,7 +176,7 @@ impl Halts {
     async fn ensure_repaired(&self, slot: &mut Slot, was_synchronous: bool) -> Result<(), Failure> {
         let facts = slot.check().await?;
         if was_synchronous {
-            never_waited_for(&facts, slot.names())?;
+            check_synchronous_names(&facts, slot.names())?;
         }
         self.ensure_none_recorded(&facts)?;
         Ok(unmoved(&facts, slot.names())?)

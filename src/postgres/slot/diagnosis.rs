@@ -46,13 +46,13 @@ const RULES: &[(Trouble, Rule)] = &[
     (UnusableRecord, Stops(health::initialised)),
     (UnusableSlot, Stops(health::check_slot_usable)),
     (MissingTable, StopsForTable(tables::check_table_exists)),
-    (TablesLeftOut, Stops(health::none_left_out)),
+    (TablesLeftOut, Stops(health::check_none_left_out)),
     (MissingPublication, Stops(health::check_publication_exists)),
     (MissingColumns, StopsForTable(publication::check_columns)),
-    (UncoveredTable, StopsForTable(publication::covers_table)),
-    (ChangedPublication, Stops(health::unchanged)),
-    (CommitsWait, Stops(health::not_waited_for)),
-    (ImpossibleFailover, Stops(health::possible_failover)),
+    (UncoveredTable, StopsForTable(publication::check_coverage)),
+    (ChangedPublication, Stops(health::check_unchanged)),
+    (CommitsWait, Stops(health::check_reader_not_waited_for)),
+    (ImpossibleFailover, Stops(health::check_failover_possible)),
     (MovedSlot, Stops(health::unmoved)),
     (NearWalLimit, Warns(health::warn_near_wal_limit)),
     (NoFailoverSlot, Warns(health::warn_no_failover_slot)),
@@ -68,14 +68,14 @@ impl Trouble {
         let needs_slot = matches!(later, MovedSlot | NearWalLimit | NoFailoverSlot);
         let needs_table = matches!(later, TablesLeftOut | MissingColumns);
         let needs_publication = matches!(later, MissingPublication | UncoveredTable);
-        // The fix of each of these failures also settles the fingerprint.
-        let needs_all = matches!(later, ChangedPublication | RewrittenTable);
+        // The fingerprint is compared only once all else is repaired.
+        let compares = matches!(later, ChangedPublication | RewrittenTable);
         match self {
-            OtherSchemaVersion | UnusableRecord => needs_record || needs_slot || needs_all,
-            UnusableSlot => needs_slot || needs_all,
-            MissingTable => needs_table || needs_publication || needs_all,
-            TablesLeftOut | MissingPublication => needs_publication || needs_all,
-            UncoveredTable | ChangedPublication => needs_all,
+            OtherSchemaVersion | UnusableRecord => needs_record || needs_slot || compares,
+            UnusableSlot => needs_slot || compares,
+            MissingTable => needs_table || needs_publication || compares,
+            TablesLeftOut | MissingPublication => needs_publication || compares,
+            UncoveredTable | ChangedPublication => compares,
             _ => false,
         }
     }
@@ -94,8 +94,9 @@ pub struct Diagnosis {
 /// of one table explains nothing about another table.
 pub fn diagnose<'a>(facts: &'a SlotFacts, names: &'a Names) -> impl Iterator<Item = Diagnosis> {
     let cases = RULES.iter().flat_map(|(trouble, rule)| {
-        let count = matches!(rule, StopsForTable(_)).then_some(facts.tables.len());
-        (0..count.unwrap_or(1)).map(move |index| (*trouble, rule, count.map(|_| index)))
+        let is_per_table = matches!(rule, StopsForTable(_));
+        let runs = if is_per_table { facts.tables.len() } else { 1 };
+        (0..runs).map(move |index| (*trouble, rule, is_per_table.then_some(index)))
     });
     let mut failures: Vec<(Trouble, Option<usize>)> = Vec::new();
     cases.filter_map(move |(trouble, rule, table)| {

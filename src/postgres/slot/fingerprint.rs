@@ -5,6 +5,8 @@
 //! `walpost.slot` records the accepted one: an object for one table, or an array of such objects.
 //! The statements of [`shards`](super::shards) and [`horizon`](super::horizon) join its tables by OID.
 //!
+//! An object has the OID of its `table`; OID and version of the `publication`, and of its entries in `tables` and
+//! `schemas`; in `reach`, the versions of the table's ties to schemas and parents; and its `filter` and `columns`.
 //! A part that an earlier release did not record is not compared, so an absent part differs from `null`.
 
 use std::{collections::HashMap, slice};
@@ -55,7 +57,7 @@ impl Fingerprint {
 
     /// Returns whether only the row in `pg_publication` was updated, as by a new owner. The owner is
     /// not recorded, because a released version would take an unknown part for a change.
-    pub fn matches_but_for_its_row(&self, today: &Fingerprint) -> bool {
+    pub fn matches_but_for_pg_publication(&self, today: &Fingerprint) -> bool {
         let mut today = today.tables().to_vec();
         for (now, was) in today.iter_mut().zip(self.tables()) {
             if let Some(version) = now.pointer_mut("/publication/xmin") {
@@ -66,7 +68,7 @@ impl Fingerprint {
     }
 
     /// Returns whether both have the same version of the row in `pg_publication`.
-    pub fn has_same_row(&self, other: &Fingerprint) -> bool {
+    pub fn has_same_pg_publication(&self, other: &Fingerprint) -> bool {
         let mut pairs = self.tables().iter().zip(other.tables());
         let first = pairs.next();
         first.is_some_and(|(one, other)| one["publication"] == other["publication"])
@@ -179,9 +181,9 @@ fn is_same(recorded: &Value, today: &Value) -> bool {
     parts.all(|(part, was)| may_differ(part) || today.get(part) == Some(was))
 }
 
-/// Lists the other slots that have recorded the publication as it is now. A record from elsewhere
-/// cannot show which one it had, so it counts for a slot that is not initialised yet.
-pub async fn readers(client: &Client, names: &Names) -> Result<Option<String>, Error> {
+/// Lists the other slots that have recorded the publication as it is now. A record that was restored
+/// from another database has stale OIDs, so it counts only while our slot has no record.
+pub async fn current_readers(client: &Client, names: &Names) -> Result<Option<String>, Error> {
     let text = format!(
         "SELECT pg_catalog.string_agg(s.slot, ', ' ORDER BY s.slot) FROM walpost.slot s, pg_catalog.to_jsonb(s) j, pg_catalog.pg_publication p
          WHERE s.slot <> $1 AND p.pubname = $2 AND CASE WHEN {} THEN NOT EXISTS (SELECT FROM walpost.slot WHERE slot = $1)

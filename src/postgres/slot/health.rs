@@ -253,7 +253,7 @@ pub fn without_two_phase(slot: &Slot, name: &str) -> Result<(), Stop> {
 }
 
 /// Fails if the configuration lacks a table that the slot publishes.
-pub fn none_left_out(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+pub fn check_none_left_out(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let Some(tables) = left_out(&former_tables(facts, names)) else {
         return Ok(());
     };
@@ -295,7 +295,7 @@ pub fn check_publication_exists(facts: &SlotFacts, names: &Names) -> Result<(), 
 }
 
 /// Fails unless the publication has covered the tables without a break since its fingerprint was recorded.
-pub fn unchanged(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+pub fn check_unchanged(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let publication = &names.publication;
     if let Some(after) = facts.state.missed_after() {
         return Err(needs_recover(format!(
@@ -343,7 +343,7 @@ pub fn unchanged(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
          know that nothing is missing, `walpost init --accept-publication` only records the \
          change. Nothing after {after} is confirmed"
     ));
-    let what = if recorded.matches_but_for_its_row(&today) {
+    let what = if recorded.matches_but_for_pg_publication(&today) {
         "it has the same tables, but got a new owner, as by REASSIGN OWNED, or its name or an \
          option was set. A new owner alone loses nothing; otherwise"
     } else {
@@ -424,7 +424,10 @@ pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
              {reserved}. The server refuses TIMELINE_HISTORY, so walpost cannot tell a copy of the slot from a new one"
         )));
     }
-    let unless = if facts.parted >= Some(stands) {
+    let unless = if facts
+        .parted
+        .is_some_and(|promoted_at| promoted_at >= stands)
+    {
         " (a standby that was promoted before it received walpost's last record looks the same)"
     } else {
         ""
@@ -442,7 +445,7 @@ pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
 pub struct WaitedFor(String);
 
 /// Fails if `synchronous_standby_names` matches a publisher's stream, whether or not one runs.
-pub fn never_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+pub fn check_synchronous_names(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let (listed, ours) = (&facts.server.synchronous_standby_names, application(names));
     if !listed.contains('*') && !listed.to_lowercase().contains(&ours) {
         return Ok(());
@@ -464,13 +467,13 @@ fn name_real_standbys(application: &str) -> Fix {
     Fix::from(&text).by(RunAs::Superuser)
 }
 
-/// As a synchronous standby we would keep the application's commits waiting.
-pub fn not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+/// Fails if the slot's reader is a synchronous standby, which keeps the application's commits waiting.
+pub fn check_reader_not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let holder = facts.holder.as_ref();
     let waited_for = match holder.and_then(|h| h.sync_state.as_deref()) {
         Some(state) => matches!(state, "sync" | "quorum"),
         // Hidden without pg_read_all_stats: then by the list of names alone.
-        None => holder.is_some() && never_waited_for(facts, names).is_err(),
+        None => holder.is_some() && check_synchronous_names(facts, names).is_err(),
     };
     if !waited_for {
         return Ok(());
@@ -481,12 +484,12 @@ pub fn not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
          it: synchronous_standby_names is {:?}",
         names.slot, facts.server.synchronous_standby_names,
     );
-    let fix = name_real_standbys(reader.unwrap_or("ours"));
+    let fix = name_real_standbys(reader.unwrap_or(&application(names)));
     Err(Stop::new(Exit::Slot, WaitedFor(text)).with_fix("; ", fix))
 }
 
-/// A failover slot is asked for where there are such slots.
-pub fn possible_failover(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+/// Fails if `failover_slot` is set before PostgreSQL 17.
+pub fn check_failover_possible(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     if !names.failover || facts.server.version_num >= 170_000 {
         return Ok(());
     }
@@ -499,7 +502,7 @@ pub fn possible_failover(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     .with_fix(": ", "set failover_slot = false"))
 }
 
-/// A failover slot is asked for, and the one that is there is none.
+/// Returns whether `failover_slot` is set, and the slot is not a failover slot.
 pub fn lacks_failover(facts: &SlotFacts, names: &Names) -> bool {
     let slot = facts.slot.as_ref();
     names.failover && slot.is_some_and(|slot| slot.failover == Some(false))

@@ -45,11 +45,11 @@ pub struct Unlogged(String);
 /// Every insert into each of the tables comes through the publication, whole and under the table's
 /// name. Tables and publication are there.
 pub fn covers(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    (0..facts.tables.len()).try_for_each(|index| covers_table(facts, names, index))
+    (0..facts.tables.len()).try_for_each(|index| check_coverage(facts, names, index))
 }
 
 /// The same for one table.
-pub fn covers_table(facts: &SlotFacts, names: &Names, index: usize) -> Result<(), Stop> {
+pub fn check_coverage(facts: &SlotFacts, names: &Names, index: usize) -> Result<(), Stop> {
     let (outbox, found) = (&names.tables[index], &facts.tables[index]);
     condition::possible(facts, outbox, found)?;
     let (Some(publication), Some(table), Some(published)) =

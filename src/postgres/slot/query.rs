@@ -130,7 +130,7 @@ pub async fn facts_in(
             table_change::query_listed(client, &names.publication, &former).await?;
     }
     if variant.has_record && (!former.is_empty() || publication::covers(&facts, names).is_err()) {
-        facts.publication_readers = fingerprint::readers(client, names).await?;
+        facts.publication_readers = fingerprint::current_readers(client, names).await?;
     }
     Ok(facts)
 }

@@ -22,7 +22,7 @@ pub const MIGRATIONS: &[&str] = &[
     include_str!("../../../sql/migrations/09-event-ids.sql"),
 ];
 
-/// Surrounds `{version_1}` for a schema of [`OLDER_6`].
+/// Upgrades a schema of [`OLDER_6`]. The first migration takes the place of `{version_1}`.
 const FROM_OLDER_6: &str = include_str!("../../../sql/migrations/01-from-old-6.sql");
 
 /// Surrounds the `{statements}` that bring an existing schema to `{version}`.
@@ -59,7 +59,7 @@ pub fn can_migrate(found: i32) -> bool {
     found == OLDER_6 || (0..=VERSION).contains(&found)
 }
 
-/// Another version than ours is the end, for every command but `init`.
+/// Fails unless the schema has our version. Only `init` goes on with another one.
 pub fn check(found: i32, database: &str) -> Result<(), Stop> {
     if found == VERSION {
         return Ok(());
@@ -84,7 +84,7 @@ pub fn check(found: i32, database: &str) -> Result<(), Stop> {
 }
 
 /// Returns the one transaction that brings schema `walpost` from a version (0: none) to the last one of
-/// `migrations`. `exists`: the schema is there, perhaps empty.
+/// `migrations`. `exists`: the schema is there, perhaps empty. [`can_migrate`] must hold for `from`.
 pub fn migration(migrations: &[&str], from: i32, exists: bool) -> String {
     let pending = |done: usize| migrations[done..].join("\n");
     let version = migrations.len();

@@ -34,7 +34,7 @@ pub fn check_tables(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     Ok(())
 }
 
-/// Also fails for a view, which often keeps the name of a table that was renamed.
+/// Fails unless the table is ordinary (`r`) or partitioned (`p`). A view often keeps the name of a table that was renamed.
 pub fn check_table_exists(facts: &SlotFacts, names: &Names, index: usize) -> Result<(), Stop> {
     let outbox = &names.tables[index].table;
     match facts.tables[index].table.as_ref().map(|table| table.kind) {

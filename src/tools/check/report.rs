@@ -68,7 +68,7 @@ impl Who {
     }
 }
 
-/// All of it; `all`: with what passes.
+/// Renders the whole report. With `all`, it also lists the checks that passed.
 pub fn report(found: &[Finding], then: Then, config: &Config, all: bool) -> String {
     let mut text = String::new();
     let of = |level: Level| found.iter().filter(move |one| one.level == level);
@@ -84,7 +84,7 @@ pub fn report(found: &[Finding], then: Then, config: &Config, all: bool) -> Stri
         wrong
     };
     let mut groups = Who::ALL.map(|who| (who, wrong(who)));
-    // Those with failures first.
+    // Groups with a failure come first, because `Fail` sorts before `Warn`.
     groups.sort_by_key(|(_, wrong)| wrong.first().map(|one| one.level));
     for (who, wrong) in groups.iter().filter(|(_, wrong)| !wrong.is_empty()) {
         let bold = Style::new().bold();
@@ -184,9 +184,8 @@ fn steps(fix: &str) -> Vec<String> {
     }
     let alone = fix.split_once('`').and_then(|(before, rest)| {
         let (command, after) = rest.split_once('`')?;
-        // A comma ends another step or an alternative, which must not be dropped.
-        let runs = before.to_lowercase().ends_with("run ") && !before.contains(',');
-        let begins = before.is_empty() || runs;
+        // Any other words may be a step or an alternative, which must not be dropped.
+        let begins = ["", "run ", "let its owner run "].contains(&&*before.to_lowercase());
         // Otherwise the sentence goes on about the command.
         let ends = after.is_empty() || after.starts_with([';', '.']);
         (begins && ends && command.contains(' ')).then_some((command, after))
@@ -314,7 +313,10 @@ mod tests {
     #[test]
     fn a_command_stands_alone_unless_its_sentence_goes_on() {
         for (fix, lines) in [
-            ("add it, or run `DROP x`", &["add it, or run `DROP x`"][..]),
+            (
+                "stop it and run `DROP x`",
+                &["stop it and run `DROP x`"][..],
+            ),
             ("run `walpost init`", &["walpost init"][..]),
             ("let its owner run `GRANT a`", &["GRANT a;"]),
             ("`ALTER a`; then restart", &["ALTER a;", "then restart"]),

@@ -33,7 +33,7 @@ use crate::{
 
 const SYNCHRONOUS: (&str, &str) = ("postgres.synchronous", "synchronous_standby_names");
 
-/// What the server says of our things; `None` if it doesn't.
+/// Returns `None` if the facts cannot be read. [`table`](super::table) reports the results for single tables.
 pub async fn check(
     client: &Client,
     config: &Config,
@@ -68,7 +68,7 @@ pub async fn check(
     server::check(&facts, server_settings.as_ref(), names, findings);
     if let Some(server_settings) = &server_settings {
         exposure::messages(server_settings, info, findings);
-        updated(server_settings, names, findings);
+        warn_of_updates(server_settings, names, findings);
     }
     if facts.server.in_recovery {
         report_synchronous(&facts, names, findings);
@@ -152,6 +152,7 @@ pub fn report(one: &Diagnosis, facts: &SlotFacts, names: &Names, findings: &mut 
 
 /// Returns what `check --all` prints if `name` does not have the trouble. Some rules have no such line.
 fn describe_pass(one: &Diagnosis, name: &str, facts: &SlotFacts) -> Option<String> {
+    let has_publication = facts.publication.is_some();
     Some(match one.trouble {
         OtherSchemaVersion => format!("{name}: version {}, as required", facts.schema_version?),
         UnusableRecord => match facts.state.generation() {
@@ -171,7 +172,7 @@ fn describe_pass(one: &Diagnosis, name: &str, facts: &SlotFacts) -> Option<Strin
         }
         MissingTable => format!("table {name}: exists"),
         MissingPublication => format!("publication {name}: exists"),
-        UncoveredTable => format!("table {name}: the publication publishes its inserts"),
+        UncoveredTable if has_publication => format!("table {name}: its inserts are published"),
         ChangedPublication => format!("publication {name}: unchanged since `walpost init`"),
         ImpossibleFailover => format!("slot {name}: the server supports failover_slot as set"),
         MovedSlot => format!("slot {name}: no other program has moved it"),
@@ -179,10 +180,7 @@ fn describe_pass(one: &Diagnosis, name: &str, facts: &SlotFacts) -> Option<Strin
             let kept = ByteSize(facts.retained_bytes()?);
             format!("slot {name}: the server retains {kept} of WAL for it")
         }
-        AllTablesPublished => {
-            facts.publication.as_ref()?;
-            format!("publication {name}: not FOR ALL TABLES")
-        }
+        AllTablesPublished if has_publication => format!("publication {name}: not FOR ALL TABLES"),
         _ => return None,
     })
 }
@@ -191,7 +189,12 @@ fn describe_pass(one: &Diagnosis, name: &str, facts: &SlotFacts) -> Option<Strin
 fn report_synchronous(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
     let (id, subject) = SYNCHRONOUS;
     let passed = |(): &()| format!("server: no commit waits for the publisher ({subject})");
-    findings.judge(id, subject, health::never_waited_for(facts, names), passed);
+    findings.judge(
+        id,
+        subject,
+        health::check_synchronous_names(facts, names),
+        passed,
+    );
 }
 
 /// Warns if the publisher cannot note its position.
@@ -250,8 +253,8 @@ fn before_init(stop: &Stop, facts: &SlotFacts, names: &Names, findings: &mut Fin
     }
 }
 
-/// Some object mappers insert a row first and fill it afterwards.
-fn updated(server_settings: &ServerSettings, names: &Names, findings: &mut Findings) {
+/// Warns of updated rows. Some object mappers insert a row first and fill it afterwards.
+fn warn_of_updates(server_settings: &ServerSettings, names: &Names, findings: &mut Findings) {
     let changes = server_settings.changes.iter();
     for changes in changes.filter(|changes| changes.updated_rows > 0) {
         let name = &table(&names.tables[changes.table].table);
@@ -263,7 +266,7 @@ fn updated(server_settings: &ServerSettings, names: &Names, findings: &mut Findi
         findings.warn("table.updates", name, message, fix);
     }
     for (index, outbox) in names.tables.iter().enumerate() {
-        // What is part of the event does not change.
+        // A partition key that is mapped into the event is taken never to change.
         let mut keys = server_settings
             .moving
             .iter()

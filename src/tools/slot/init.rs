@@ -34,7 +34,7 @@ use crate::{
             bookkeeping,
             facts::SlotFacts,
             group,
-            health::possible_failover,
+            health::check_failover_possible,
             outboxes::former_tables,
             shards::{Peers, Slots},
             tables::check_tables,
@@ -83,7 +83,7 @@ impl Init<'_> {
         let mut facts = setup.facts().await?;
         let session = setup.session().await?;
         possible(&facts, &session)?;
-        possible_failover(&facts, setup.names())?;
+        check_failover_possible(&facts, setup.names())?;
         group::check(&facts, setup.names())?;
         let database = facts.database.clone();
         let place = Place {

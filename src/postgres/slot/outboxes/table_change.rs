@@ -66,7 +66,7 @@ impl TableChange {
                 unmatched = unmatched.checked_sub(1)?;
                 continue;
             }
-            if compared.is_recorded() || !recorded.has_same_row(&published.fingerprint) {
+            if compared.is_recorded() || !recorded.has_same_pg_publication(&published.fingerprint) {
                 return None;
             }
             added.push(table(&outbox.table));
