@@ -52,21 +52,17 @@ pub fn initialised(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     group::check(facts, names)?;
     unfinished(facts, slot)?;
     not_in_old_database(facts, names)?;
+    let here = &facts.server.system_identifier;
     match &record.system_identifier {
-        Some(was) if *was != facts.server.system_identifier => Err(stop!(
-            Exit::Slot,
+        Some(was) if was != here => Err(needs_recover(format!(
             "slot {slot} was initialised on the cluster with system identifier {was}, this one \
-             has {}: the database was upgraded, restored or copied to another cluster, and it is \
-             unknown which rows were published",
-            facts.server.system_identifier
-        )
-        .with_fix(". ", recover())),
-        _ if facts.state.foreign().is_some() => Err(stop!(
-            Exit::Slot,
+             has {here}: the database was upgraded, restored or copied to another cluster, and it \
+             is unknown which rows were published"
+        ))),
+        _ if facts.state.foreign().is_some() => Err(needs_recover(format!(
             "slot {slot} was initialised in another database: this one was restored or copied, \
              and it is unknown which rows were published"
-        )
-        .with_fix(". ", recover())),
+        ))),
         _ => Ok(()),
     }
 }
@@ -126,8 +122,9 @@ pub fn unfinished(facts: &SlotFacts, slot: &str) -> Result<(), Stop> {
         "slot {slot} is not ready (it is being created, or its creation was \
          interrupted, state creating in walpost.slot)"
     );
-    let fix = "run `walpost init` if that or `walpost recover --accept-gap` was interrupted, and \
-        `walpost recover` again if that was";
+    let fix = Fix::init().text(
+        " if that or `walpost recover --accept-gap` was interrupted, and `walpost recover` again if that was",
+    );
     Err(Stop::new(Exit::Slot, Unfinished(text)).with_fix(": ", fix))
 }
 
@@ -147,17 +144,11 @@ pub fn check_slot_usable(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
                 format!("slot {name} is missing: it was dropped, or this server never had it{last}")
             }
         };
-        return Err(stop!(
-            Exit::Slot,
-            "{cause}. Rows committed after its position were not published"
-        )
-        .with_fix(
-            ". ",
-            recover().text(
-                ". Patroni drops a slot that is not in its `slots:` setting: see \
-                 `walpost docs failover`",
-            ),
-        ));
+        let cause = format!("{cause}. Rows committed after its position were not published");
+        let fix = recover().text(
+            ". Patroni drops a slot that is not in its `slots:` setting: see `walpost docs failover`",
+        );
+        return Err(stop!(Exit::Slot, "{cause}").with_fix(". ", fix));
     };
     ours(slot, &facts.database, name)?;
     without_two_phase(slot, name).map_err(|stop| stop.with_fix(". ", recover()))?;
@@ -171,12 +162,10 @@ pub fn check_slot_usable(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
         let at = slot
             .confirmed_flush_lsn
             .map_or_else(String::new, |lsn| format!(" after {lsn}"));
-        return Err(stop!(
-            Exit::Slot,
+        return Err(needs_recover(format!(
             "slot {name} is lost: {cause}, and the server removed the WAL. Rows committed{at} \
              were not published"
-        )
-        .with_fix(". ", recover()));
+        )));
     }
     Ok(())
 }
@@ -229,25 +218,18 @@ pub fn drop_slot_sql(slot: &str) -> String {
 
 /// The slot is one that pgoutput of this database can be read from.
 pub fn ours(slot: &Slot, database: &str, name: &str) -> Result<(), Stop> {
-    let other = "choose another name (`postgres.slot`), or drop it if nothing reads it";
-    match (&slot.plugin, &slot.database) {
-        (None, _) => Err(stop!(
-            Exit::Slot,
-            "slot {name} is a physical slot, not a logical one with plugin pgoutput"
-        )
-        .with_fix(": ", other)),
-        (Some(plugin), _) if plugin != "pgoutput" => Err(stop!(
-            Exit::Slot,
-            "slot {name} has plugin {plugin}, not pgoutput: it belongs to another program"
-        )
-        .with_fix("; ", other)),
-        (_, Some(theirs)) if theirs != database => Err(stop!(
-            Exit::Slot,
-            "slot {name} belongs to database {theirs}, not to {database}"
-        )
-        .with_fix(": ", other)),
-        _ => Ok(()),
-    }
+    let cause = match (&slot.plugin, &slot.database) {
+        (None, _) => "is a physical slot, not a logical one with plugin pgoutput".into(),
+        (Some(plugin), _) if plugin != "pgoutput" => {
+            format!("has plugin {plugin}, not pgoutput, so it belongs to another program")
+        }
+        (_, Some(theirs)) if theirs != database => {
+            format!("belongs to database {theirs}, not to {database}")
+        }
+        _ => return Ok(()),
+    };
+    let fix = "choose another name (`postgres.slot`), or drop it if nothing reads it";
+    Err(stop!(Exit::Slot, "slot {name} {cause}").with_fix(": ", fix))
 }
 
 /// Such a slot gives prepared transactions when they are prepared, whatever its reader asks for.
@@ -271,7 +253,7 @@ pub fn without_two_phase(slot: &Slot, name: &str) -> Result<(), Stop> {
 }
 
 /// Fails if the configuration lacks a table that the slot publishes.
-pub fn none_left_out(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+pub fn check_none_left_out(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let Some(tables) = left_out(&former_tables(facts, names)) else {
         return Ok(());
     };
@@ -313,16 +295,14 @@ pub fn check_publication_exists(facts: &SlotFacts, names: &Names) -> Result<(), 
 }
 
 /// Fails unless the publication has covered the tables without a break since its fingerprint was recorded.
-pub fn unchanged(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+pub fn check_unchanged(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let publication = &names.publication;
     if let Some(after) = facts.state.missed_after() {
-        return Err(stop!(
-            Exit::Slot,
+        return Err(needs_recover(format!(
             "rows that were written after {after} are not in the stream: publication {publication} \
              was missing then, or a table was unlogged. This slot cannot pass that position \
              without losing them"
-        )
-        .with_fix(". ", recover()));
+        )));
     }
     let position = facts.confirmed().map(|lsn| lsn.to_string());
     let after = position.as_deref().unwrap_or("the slot's position");
@@ -363,7 +343,7 @@ pub fn unchanged(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
          know that nothing is missing, `walpost init --accept-publication` only records the \
          change. Nothing after {after} is confirmed"
     ));
-    let what = if recorded.matches_but_for_its_row(&today) {
+    let what = if recorded.matches_but_for_pg_publication(&today) {
         "it has the same tables, but got a new owner, as by REASSIGN OWNED, or its name or an \
          option was set. A new owner alone loses nothing; otherwise"
     } else {
@@ -437,28 +417,26 @@ pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let Some((stands, reserved)) = positions.filter(|(stands, reserved)| stands > reserved) else {
         return Ok(());
     };
+    let slot = &names.slot;
     if facts.is_origin_unknown() {
-        let stop = stop!(
-            Exit::Slot,
-            "the history of slot {} is unknown: after a promotion it stands at {stands}, beyond the recorded position \
-             {reserved}. The server refuses TIMELINE_HISTORY, so walpost cannot tell a copy of the slot from a new one",
-            names.slot
-        );
-        return Err(stop.with_fix(". ", recover()));
+        return Err(needs_recover(format!(
+            "the history of slot {slot} is unknown: after a promotion it stands at {stands}, beyond the recorded position \
+             {reserved}. The server refuses TIMELINE_HISTORY, so walpost cannot tell a copy of the slot from a new one"
+        )));
     }
-    let unless = if facts.parted >= Some(stands) {
+    let unless = if facts
+        .parted
+        .is_some_and(|promoted_at| promoted_at >= stands)
+    {
         " (a standby that was promoted before it received walpost's last record looks the same)"
     } else {
         ""
     };
-    Err(stop!(
-        Exit::Slot,
+    Err(needs_recover(format!(
         "slot {slot} was moved, or dropped and created again: it stands at {stands}, but walpost \
          never confirmed a position after {reserved}. Rows committed in between are not in \
-         it{unless}",
-        slot = names.slot
-    )
-    .with_fix(". ", recover()))
+         it{unless}"
+    )))
 }
 
 /// The server takes the slot's reader for a synchronous standby.
@@ -467,7 +445,7 @@ pub fn unmoved(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
 pub struct WaitedFor(String);
 
 /// Fails if `synchronous_standby_names` matches a publisher's stream, whether or not one runs.
-pub fn never_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+pub fn check_synchronous_names(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let (listed, ours) = (&facts.server.synchronous_standby_names, application(names));
     if !listed.contains('*') && !listed.to_lowercase().contains(&ours) {
         return Ok(());
@@ -489,13 +467,13 @@ fn name_real_standbys(application: &str) -> Fix {
     Fix::from(&text).by(RunAs::Superuser)
 }
 
-/// As a synchronous standby we would keep the application's commits waiting.
-pub fn not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+/// Fails if the slot's reader is a synchronous standby, which keeps the application's commits waiting.
+pub fn check_reader_not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let holder = facts.holder.as_ref();
     let waited_for = match holder.and_then(|h| h.sync_state.as_deref()) {
         Some(state) => matches!(state, "sync" | "quorum"),
         // Hidden without pg_read_all_stats: then by the list of names alone.
-        None => holder.is_some() && never_waited_for(facts, names).is_err(),
+        None => holder.is_some() && check_synchronous_names(facts, names).is_err(),
     };
     if !waited_for {
         return Ok(());
@@ -506,12 +484,12 @@ pub fn not_waited_for(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
          it: synchronous_standby_names is {:?}",
         names.slot, facts.server.synchronous_standby_names,
     );
-    let fix = name_real_standbys(reader.unwrap_or("ours"));
+    let fix = name_real_standbys(reader.unwrap_or(&application(names)));
     Err(Stop::new(Exit::Slot, WaitedFor(text)).with_fix("; ", fix))
 }
 
-/// A failover slot is asked for where there are such slots.
-pub fn possible_failover(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
+/// Fails if `failover_slot` is set before PostgreSQL 17.
+pub fn check_failover_possible(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     if !names.failover || facts.server.version_num >= 170_000 {
         return Ok(());
     }
@@ -524,7 +502,7 @@ pub fn possible_failover(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     .with_fix(": ", "set failover_slot = false"))
 }
 
-/// A failover slot is asked for, and the one that is there is none.
+/// Returns whether `failover_slot` is set, and the slot is not a failover slot.
 pub fn lacks_failover(facts: &SlotFacts, names: &Names) -> bool {
     let slot = facts.slot.as_ref();
     names.failover && slot.is_some_and(|slot| slot.failover == Some(false))
@@ -599,6 +577,10 @@ pub fn after_repair(fix: Fix, facts: &SlotFacts) -> Fix {
     fix.text(". Then run ")
         .walpost("recover")
         .text(", or `walpost init --accept-publication` if no event is missing")
+}
+
+fn needs_recover(cause: String) -> Stop {
+    stop!(Exit::Slot, "{cause}").with_fix(". ", recover())
 }
 
 /// What can be done when the slot's position is gone for good.

@@ -10,6 +10,7 @@ use crate::{
         finding::{Finding, Level, Then},
         fix::RunAs,
     },
+    config::Config,
     os::terminal::shown,
     sink::profile::Profile,
 };
@@ -33,17 +34,17 @@ impl Who {
         Who::Application,
     ];
 
-    fn heading(self, sink: &Profile) -> String {
+    fn heading(self, config: &Config) -> String {
         match self {
             Who::You => "You".into(),
             Who::Superuser => "A superuser of PostgreSQL".into(),
             Who::Owner => "The table's owner".into(),
-            Who::Broker => format!("{}'s administrator", sink.title),
+            Who::Broker => format!("{}'s administrator", config.broker_title()),
             Who::Application => "The application that writes the rows".into(),
         }
     }
 
-    fn of(finding: &Finding, sink: &Profile) -> Who {
+    fn of(finding: &Finding, config: &Config) -> Who {
         match finding.run_as {
             Some(RunAs::Walpost) => return Who::You,
             Some(RunAs::TableOwner) => return Who::Owner,
@@ -60,15 +61,15 @@ impl Who {
             "cleanup.sequence" | "cleanup.vacuum" => Who::Owner,
             "table.index" | "delayed.columns" | "delayed.rights" | "delayed.index" => Who::Owner,
             "table.rows" | "table.delay" | "delayed.rows" => Who::Application,
-            id if sink.administrator_findings.contains(&id) => Who::Broker,
+            id if Profile::of(config).administrator_findings.contains(&id) => Who::Broker,
             id if id.starts_with("postgres.") => Who::Superuser,
             _ => Who::You,
         }
     }
 }
 
-/// All of it; `all`: with what passes.
-pub fn report(found: &[Finding], then: Then, sink: &Profile, all: bool) -> String {
+/// Renders the whole report. With `all`, it also lists the checks that passed.
+pub fn report(found: &[Finding], then: Then, config: &Config, all: bool) -> String {
     let mut text = String::new();
     let of = |level: Level| found.iter().filter(move |one| one.level == level);
     if all {
@@ -77,17 +78,17 @@ pub fn report(found: &[Finding], then: Then, sink: &Profile, all: bool) -> Strin
     }
     let wrong = |who: Who| {
         let mut wrong: Vec<_> = of(Level::Fail).chain(of(Level::Warn)).collect();
-        wrong.retain(|one| Who::of(one, sink) == who);
+        wrong.retain(|one| Who::of(one, config) == who);
         // Two checks can fail for one cause.
         wrong.dedup_by(|a, b| a.message == b.message && a.fix == b.fix);
         wrong
     };
     let mut groups = Who::ALL.map(|who| (who, wrong(who)));
-    // Those with failures first.
+    // Groups with a failure come first, because `Fail` sorts before `Warn`.
     groups.sort_by_key(|(_, wrong)| wrong.first().map(|one| one.level));
     for (who, wrong) in groups.iter().filter(|(_, wrong)| !wrong.is_empty()) {
         let bold = Style::new().bold();
-        let _ = writeln!(text, "{bold}{}:{bold:#}", who.heading(sink));
+        let _ = writeln!(text, "{bold}{}:{bold:#}", who.heading(config));
         for (at, one) in wrong.iter().enumerate() {
             put(&mut text, "  ", one);
             // Several with one repair have it once.
@@ -183,9 +184,8 @@ fn steps(fix: &str) -> Vec<String> {
     }
     let alone = fix.split_once('`').and_then(|(before, rest)| {
         let (command, after) = rest.split_once('`')?;
-        // A comma ends another step or an alternative, which must not be dropped.
-        let runs = before.to_lowercase().ends_with("run ") && !before.contains(',');
-        let begins = before.is_empty() || runs;
+        // Any other words may be a step or an alternative, which must not be dropped.
+        let begins = ["", "run ", "let its owner run "].contains(&&*before.to_lowercase());
         // Otherwise the sentence goes on about the command.
         let ends = after.is_empty() || after.starts_with([';', '.']);
         (begins && ends && command.contains(' ')).then_some((command, after))
@@ -219,8 +219,7 @@ mod tests {
     }
 
     fn plain(found: &[Finding], then: Then, all: bool) -> String {
-        let sink = Profile::of(&crate::config::Config::default());
-        anstream::adapter::strip_str(&report(found, then, sink, all)).to_string()
+        anstream::adapter::strip_str(&report(found, then, &Config::default(), all)).to_string()
     }
 
     #[test]
@@ -314,7 +313,10 @@ mod tests {
     #[test]
     fn a_command_stands_alone_unless_its_sentence_goes_on() {
         for (fix, lines) in [
-            ("add it, or run `DROP x`", &["add it, or run `DROP x`"][..]),
+            (
+                "stop it and run `DROP x`",
+                &["stop it and run `DROP x`"][..],
+            ),
             ("run `walpost init`", &["walpost init"][..]),
             ("let its owner run `GRANT a`", &["GRANT a;"]),
             ("`ALTER a`; then restart", &["ALTER a;", "then restart"]),

@@ -8,6 +8,7 @@ use tokio_postgres::Client;
 use super::{deleted_rows, exposure, rights, server, spill, wal, within};
 use crate::{
     base::{
+        error::Stop,
         finding::{Findings, Then},
         fix::{Fix, FixId, RunAs},
     },
@@ -32,7 +33,7 @@ use crate::{
 
 const SYNCHRONOUS: (&str, &str) = ("postgres.synchronous", "synchronous_standby_names");
 
-/// What the server says of our things; `None` if it doesn't.
+/// Returns `None` if the facts cannot be read. [`table`](super::table) reports the results for single tables.
 pub async fn check(
     client: &Client,
     config: &Config,
@@ -67,7 +68,7 @@ pub async fn check(
     server::check(&facts, server_settings.as_ref(), names, findings);
     if let Some(server_settings) = &server_settings {
         exposure::messages(server_settings, info, findings);
-        updated(server_settings, names, findings);
+        warn_of_updates(server_settings, names, findings);
     }
     if facts.server.in_recovery {
         report_synchronous(&facts, names, findings);
@@ -92,7 +93,7 @@ pub async fn check(
     let is_new = !facts.state.is_created();
     for one in diagnose(&facts, names).filter(|it| it.table.is_none()) {
         match (one.trouble, &one.result) {
-            (UnusableRecord, _) if is_new => before_init(&facts, names, findings),
+            (UnusableRecord, Err(stop)) if is_new => before_init(stop, &facts, names, findings),
             // `init` creates it, and `rights` has said whether it may.
             (MissingPublication, Err(_)) if is_new => {}
             (CommitsWait, Ok(_)) => report_synchronous(&facts, names, findings),
@@ -151,6 +152,7 @@ pub fn report(one: &Diagnosis, facts: &SlotFacts, names: &Names, findings: &mut 
 
 /// Returns what `check --all` prints if `name` does not have the trouble. Some rules have no such line.
 fn describe_pass(one: &Diagnosis, name: &str, facts: &SlotFacts) -> Option<String> {
+    let has_publication = facts.publication.is_some();
     Some(match one.trouble {
         OtherSchemaVersion => format!("{name}: version {}, as required", facts.schema_version?),
         UnusableRecord => match facts.state.generation() {
@@ -170,7 +172,7 @@ fn describe_pass(one: &Diagnosis, name: &str, facts: &SlotFacts) -> Option<Strin
         }
         MissingTable => format!("table {name}: exists"),
         MissingPublication => format!("publication {name}: exists"),
-        UncoveredTable => format!("table {name}: the publication publishes its inserts"),
+        UncoveredTable if has_publication => format!("table {name}: its inserts are published"),
         ChangedPublication => format!("publication {name}: unchanged since `walpost init`"),
         ImpossibleFailover => format!("slot {name}: the server supports failover_slot as set"),
         MovedSlot => format!("slot {name}: no other program has moved it"),
@@ -178,10 +180,7 @@ fn describe_pass(one: &Diagnosis, name: &str, facts: &SlotFacts) -> Option<Strin
             let kept = ByteSize(facts.retained_bytes()?);
             format!("slot {name}: the server retains {kept} of WAL for it")
         }
-        AllTablesPublished => {
-            facts.publication.as_ref()?;
-            format!("publication {name}: not FOR ALL TABLES")
-        }
+        AllTablesPublished if has_publication => format!("publication {name}: not FOR ALL TABLES"),
         _ => return None,
     })
 }
@@ -190,7 +189,12 @@ fn describe_pass(one: &Diagnosis, name: &str, facts: &SlotFacts) -> Option<Strin
 fn report_synchronous(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
     let (id, subject) = SYNCHRONOUS;
     let passed = |(): &()| format!("server: no commit waits for the publisher ({subject})");
-    findings.judge(id, subject, health::never_waited_for(facts, names), passed);
+    findings.judge(
+        id,
+        subject,
+        health::check_synchronous_names(facts, names),
+        passed,
+    );
 }
 
 /// Warns if the publisher cannot note its position.
@@ -229,28 +233,16 @@ fn is_connectors(facts: &SlotFacts) -> bool {
 }
 
 /// Before `init`, a missing record is no failure. `init` takes over a slot that it finds, or replaces its own.
-fn before_init(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
+fn before_init(stop: &Stop, facts: &SlotFacts, names: &Names, findings: &mut Findings) {
     let (id, name) = ("slot.initialised", &names.slot);
-    if let Some((message, fix)) = health::forgotten_shard(facts, names) {
-        return findings.fail(id, name, message, &fix);
+    if health::forgotten_shard(facts, names).is_some() {
+        return findings.error(id, name, stop);
     }
-    let message = format!("slot {name} was never initialised, or was uninstalled");
     if is_connectors(facts) {
-        return findings.take_over(id, name, message);
-    } else if !facts.state.is_absent() {
-        findings.init(
-            id,
-            name,
-            format!("slot {name}: `walpost init` did not finish"),
-        );
-    } else if facts.slot.is_none() {
-        findings.init(id, name, message);
-    } else {
-        let message = format!(
-            "slot {name} was never initialised. If it is that of a stopped connector, `walpost init --from-slot {name}` also keeps a \
-             copy for going back"
-        );
-        findings.init(id, name, message);
+        return findings.take_over(id, name, stop.problem().cause);
+    }
+    findings.init(id, name, stop.problem());
+    if facts.state.is_absent() && facts.slot.is_some() {
         findings.set_then(Then::InitOrTakeOver);
     }
     if let Some(slot) = &facts.slot {
@@ -261,8 +253,8 @@ fn before_init(facts: &SlotFacts, names: &Names, findings: &mut Findings) {
     }
 }
 
-/// Some object mappers insert a row first and fill it afterwards.
-fn updated(server_settings: &ServerSettings, names: &Names, findings: &mut Findings) {
+/// Warns of updated rows. Some object mappers insert a row first and fill it afterwards.
+fn warn_of_updates(server_settings: &ServerSettings, names: &Names, findings: &mut Findings) {
     let changes = server_settings.changes.iter();
     for changes in changes.filter(|changes| changes.updated_rows > 0) {
         let name = &table(&names.tables[changes.table].table);
@@ -274,7 +266,7 @@ fn updated(server_settings: &ServerSettings, names: &Names, findings: &mut Findi
         findings.warn("table.updates", name, message, fix);
     }
     for (index, outbox) in names.tables.iter().enumerate() {
-        // What is part of the event does not change.
+        // A partition key that is mapped into the event is taken never to change.
         let mut keys = server_settings
             .moving
             .iter()
