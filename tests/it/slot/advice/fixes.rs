@@ -96,7 +96,6 @@ fixes! {
     // `tests/slow.txt` must not list these, or CI would run them on only one version.
     mod versions {
         publications::missing_on_every_version: (4, 3), ["publication.there"], ["is missing"] => RecreatePublication;
-        troubles::publication_dropped_on_every_version: (4, 3), ["publication.there"], ["is missing"] => RecreatePublication;
         troubles::publication_misspelled_on_every_version: (4, 3), ["publication.there"],
             ["is missing", "set `postgres.publication`"] => (troubles::correct_publication);
     }

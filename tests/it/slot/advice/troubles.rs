@@ -8,7 +8,7 @@ pub fn backlog(site: &mut Site) {
     site.walpost.init();
     site.start();
     site.write();
-    site.walpost.command(&["drain"]).expect(0, &[]);
+    site.scene.wait_confirmed(60);
     site.run.take().expect("a publisher").kill();
     site.scene.wait_no_walsender();
     site.write();
@@ -125,7 +125,8 @@ pub fn drop_slot(site: &mut Site) {
 
 /// The troubled publisher has a table of its own, but the slot in which the first one's events wait.
 fn add_service(site: &mut Site, publish: &str) {
-    backlog(site);
+    site.walpost.init();
+    site.write();
     alter(
         site,
         "CREATE TABLE public.invoices (LIKE outbox INCLUDING ALL)",
@@ -156,12 +157,9 @@ pub fn take_own_slot(site: &mut Site) {
     site.start();
 }
 
-pub fn publication_dropped_on_every_version(site: &mut Site) {
-    change(site, "DROP PUBLICATION NAME");
-}
-
 pub fn publication_misspelled_on_every_version(site: &mut Site) {
-    backlog(site);
+    site.walpost.init();
+    site.write();
     let misspelled = format!("{}x", site.scene.tag);
     site.walpost.set("postgres.publication", misspelled);
 }

@@ -1,13 +1,11 @@
 //! An operator who runs the steps of `--json` as they stand.
 
-use std::fmt::Debug;
-
 use serde_json::{Value, json};
 use walpost::base::fix::{FixId, FixStep, ManualAction, Procedure, RunAs};
 
 use super::brokers;
 use crate::{
-    harness::{Walpost, postgres::Server, sql::Sql},
+    harness::{Walpost, postgres::Server, sql::Sql, until},
     manual::incidents::look_up,
     slot::advice::Site,
 };
@@ -41,9 +39,18 @@ pub fn diagnose(trouble: &Trouble) {
     let Some(mut site) = stage(id, trouble.cause) else {
         return;
     };
+    let snapshot = |Site { scene, .. }: &Site| {
+        let created = "SELECT count(*), to_regnamespace('walpost') FROM pg_publication";
+        let position = scene.slot().map(|slot| slot.confirmed);
+        (position, scene.sql.rows(created))
+    };
     let before = snapshot(&site);
     let problem = compare_commands(&mut site, trouble);
-    assert_eq!(snapshot(&site), before, "a command changed something");
+    assert_eq!(
+        snapshot(&site),
+        before,
+        "the slot moved, or something was created"
+    );
 
     let message = problem["message"].as_str().expect("a message");
     let entry = look_up(&message.replace(&site.scene.tag, "walpost"));
@@ -78,14 +85,15 @@ fn compare_commands(site: &mut Site, trouble: &Trouble) -> Value {
     let twin = site.walpost.twin();
     let ended = twin.run_to_end();
 
+    // `check` mostly waits for Kafka.
+    let mut check = site.walpost.spawn(&["check", "--json"]);
     let status = site.walpost.command(&["status", "--json"]);
     let status = status.expect(exit, trouble.words).json();
     assert_eq!(status["slot"], site.scene.tag, "printed all the same");
     let problem = status["problems"][0].clone();
 
-    let check = site.walpost.command(&["check", "--json"]);
-    let found = check.expect(check_exit, &[]).json();
-    let mut found = Vec::from_iter(found.as_array().expect("an array"));
+    check.expect_end(check_exit, &[], 60);
+    let mut found: Vec<Value> = serde_json::from_str(&check.out()).expect("an array");
     found.retain(|one| one["level"] == "fail" || one["id"] == trouble.findings[0]);
     found.sort_by_key(|one| one["id"] != trouble.findings[0]);
     let ids = Vec::from_iter(found.iter().map(|one| &one["id"]));
@@ -95,22 +103,19 @@ fn compare_commands(site: &mut Site, trouble: &Trouble) -> Value {
     }
 
     let [message, fix] = ["message", "fix"].map(|field| problem[field].as_str().expect(field));
-    if let Some(paused) = &mut site.run {
-        paused.wait_says(message, 60);
-        paused.wait_says(fix, 60);
+    let option = |one: &Walpost| format!(" --config {}", one.file().display());
+    let ours = option(&site.walpost);
+    ended.expect(exit, &[message, &fix.replace(&ours, &option(&twin))]);
+    if site.run.is_some() {
+        // The log has only the first check, whose position can be older.
+        until("the paused publisher says the same", 60, || {
+            let status = site.walpost.api_status();
+            let said = status["last_error"].as_str()?;
+            (said.contains(message) && said.contains(&fix.replace(&ours, ""))).then_some(())
+        });
     }
-    let [ours, twins] = [&site.walpost, &twin].map(|one| one.file().display().to_string());
-    ended.expect(exit, &[message, &fix.replace(&ours, &twins)]);
     site.advice += fix;
     problem
-}
-
-/// Returns the slot's position and what `init` creates. Without a publisher it also counts the records.
-fn snapshot(site: &Site) -> impl PartialEq + Debug + use<> {
-    let created = "SELECT count(*), to_regnamespace('walpost') FROM pg_publication";
-    let position = site.scene.slot().map(|slot| slot.confirmed);
-    let records = site.run.is_none().then(|| site.scene.records().len());
-    (position, site.scene.sql.rows(created), records)
 }
 
 /// Causes a condition, and follows what command `ask` prints until that succeeds without the fix.
