@@ -160,43 +160,6 @@ fn postgresql_14_does_not_notice_attached_tables_so_they_are_told_on_every_versi
 }
 
 #[test]
-fn partitions_published_under_their_own_names_are_refused_and_recover_brings_their_rows_on_every_version()
- {
-    let (scene, walpost) = partitioned();
-    let (role, tag) = (scene.server.publisher_name(), &scene.tag);
-    scene.sql.run(&format!(
-        "SET ROLE {role}; CREATE PUBLICATION {tag} FOR TABLE public.outbox WITH (publish = 'insert'); RESET ROLE"
-    ));
-    let mend = format!("ALTER PUBLICATION {tag} SET (publish_via_partition_root = true)");
-    walpost
-        .command(&["init"])
-        .expect(4, &["partitioned", &mend]);
-    assert!(scene.slot().is_none(), "a slot was made");
-    scene.sql.run(&mend);
-    walpost.command(&["init"]).expect(0, &[]);
-    let mut run = scene.started(&walpost);
-    let mut wanted = vec![row(&scene, 1)];
-    arrived(&scene, &wanted);
-
-    scene.sql.run(&mend.replace("= true", "= false"));
-    wanted.push(row(&scene, 2));
-    let behind = scene.current_lsn();
-    scene.sql.run("CREATE TABLE public.march PARTITION OF public.outbox FOR VALUES FROM ('2024-03-01') TO ('2024-04-01')");
-    wanted.push(row(&scene, 3));
-    run.expect_end(4, &["publication", &mend], 60);
-    assert!(scene.confirmed() < behind, "the slot passed a row");
-    walpost.run_to_end().expect(4, &[&mend]);
-    scene.sql.run(&mend);
-    walpost.run_to_end().expect(4, &["walpost recover"]);
-    walpost
-        .command(&["recover"])
-        .expect(0, &["`walpost run --config", "` publishes at most"]);
-    let _run = scene.started(&walpost);
-    wanted.push(row(&scene, 1));
-    arrived_at_last(&scene, &wanted);
-}
-
-#[test]
 fn a_table_that_was_renamed_or_moved_brings_its_backlog_under_either_name_on_every_version() {
     let scene = Scene::new();
     let mut walpost = scene.ready(1);

@@ -64,7 +64,6 @@ fixes! {
         troubles::with_two_phase: (4, 3), ["slot.there"], ["was created with two_phase"] => Recover;
         troubles::of_another_plugin: (4, 3), ["slot.there"], ["has plugin test_decoding"] => (troubles::drop_slot);
         troubles::of_another_database: (4, 3), ["slot.there"], ["belongs to database"] => (troubles::drop_slot);
-        troubles::advanced: (4, 3), ["slot.position"], ["was moved, or dropped"] => Recover;
         troubles::created_again: (4, 3), ["slot.position"], ["was moved, or dropped"] => Recover;
 
         troubles::second_service: (4, 3), ["publication.unchanged"],
@@ -79,7 +78,7 @@ fixes! {
         publications::without_the_row_filter: (4, 3), ["table.published"], ["row filter"] => SetRowFilter;
 
         troubles::table_replaced: (4, 3), ["table.published"], ["does not cover"] => AddTable;
-        troubles::table_renamed: (2, 3), ["table.there", "slot.position"],
+        troubles::advanced_and_table_renamed: (2, 3), ["table.there", "slot.position"],
             ["table public.outbox does not exist"] => (troubles::follow_rename);
         tables::foreign_partition: (4, 3), ["table.published"], ["is a foreign table"] => DetachForeignPartition;
     }
@@ -87,7 +86,6 @@ fixes! {
         publications::altered: (4, 3), ["publication.unchanged"], ["has changed since init"] => Recover;
         publications::without_the_table: (4, 3), ["table.published"], ["does not cover"] => AddTable;
         publications::without_inserts: (4, 3), ["table.published"], ["leaves out inserts"] => PublishInserts;
-        publications::by_partition: (4, 3), ["table.published"], ["under their own names"] => PublishViaRoot;
         publications::with_a_column_list: (4, 3), ["table.published"], ["has a column list"] => RemoveColumnList;
         publications::with_a_row_filter: (4, 3), ["table.published"], ["row filter"] => RemoveRowFilter;
         tables::unlogged: (4, 3), ["table.published"], ["are not in the WAL"] => SetLogged;
@@ -95,6 +93,8 @@ fixes! {
     }
     // `tests/slow.txt` must not list these, or CI would run them on only one version.
     mod versions {
+        publications::by_partition_on_every_version: (4, 3), ["table.published"],
+            ["under their own names", "SET (publish_via_partition_root = true)"] => PublishViaRoot;
         publications::missing_on_every_version: (4, 3), ["publication.there"], ["is missing"] => RecreatePublication;
         troubles::publication_misspelled_on_every_version: (4, 3), ["publication.there"],
             ["is missing", "set `postgres.publication`"] => (troubles::correct_publication);

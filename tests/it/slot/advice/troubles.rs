@@ -79,13 +79,6 @@ pub fn restored(site: &mut Site) {
     site.clusters[0].restore(backup);
 }
 
-pub fn advanced(site: &mut Site) {
-    change(
-        site,
-        "SELECT pg_replication_slot_advance('NAME', pg_current_wal_lsn())",
-    );
-}
-
 /// The new slot has the only copy of some events.
 pub fn created_again(site: &mut Site) {
     dropped(site);
@@ -218,9 +211,12 @@ pub fn table_replaced(site: &mut Site) {
     );
 }
 
-/// The slot was also moved, but the table decides the exit code.
-pub fn table_renamed(site: &mut Site) {
-    advanced(site);
+/// The table decides the exit code. Once it is found again, `status` advises `recover`.
+pub fn advanced_and_table_renamed(site: &mut Site) {
+    change(
+        site,
+        "SELECT pg_replication_slot_advance('NAME', pg_current_wal_lsn())",
+    );
     alter(site, "alter table outbox rename to other");
 }
 

@@ -53,11 +53,19 @@ pub fn without_inserts(site: &mut Site) {
     halt_by(site, "ALTER PUBLICATION NAME SET (publish = 'update')");
 }
 
-pub fn by_partition(site: &mut Site) {
+pub fn by_partition_on_every_version(site: &mut Site) {
     partition(site);
+    let create = "CREATE PUBLICATION NAME FOR TABLE outbox WITH (publish = 'insert')";
+    alter(site, create);
+    let refusal = site.walpost.command(&["init"]).expect(4, &["partitioned"]);
+    assert!(site.scene.slot().is_none(), "a slot was made");
+    site.read(refusal);
+    alter(site, site.printed("ALTER PUBLICATION"));
     halt_by(
         site,
-        "ALTER PUBLICATION NAME SET (publish_via_partition_root = false)",
+        "ALTER PUBLICATION NAME SET (publish_via_partition_root = false); CREATE TABLE public.next \
+         PARTITION OF outbox FOR VALUES FROM (1000000) TO (2000000); ALTER TABLE outbox ALTER seq \
+         RESTART 999998",
     );
 }
 
