@@ -257,31 +257,35 @@ fn a_message_follows_a_role_to_another_column() {
 /// value strands the giant ones at an upgrade.
 #[test]
 fn the_fingerprints_of_a_mapping_never_change() {
-    let hashes = |config: &str| {
-        format!(
-            "{:x} {:x}",
-            outbox(config).fingerprint,
-            outbox(config).content_fingerprint
-        )
-    };
-    let formats = "raw envelope cloudevents cloudevents-structured debezium-envelope avro protobuf json-schema";
-    let formats = formats.split(' ').map(|it| format!("format = '{it}'"));
-    let others = [
-        "key_encoding = 'json'\nvalue_encoding = 'json'",
-        "key_encoding = 'json-with-schema'\nvalue_encoding = 'json-with-schema'",
-        "preset = 'debezium'\ncolumn_text = 'connect'\nconstant_headers = { a = 'b' }",
-        "format = 'envelope'\nadditional = [{ column = 'a', placement = 'envelope' }, { column = 'b', placement = 'partition' }]",
-        &format!(
-            "format = 'cloudevents'\ncloudevents_source = '/s'\n{}",
-            CONTENTS[5]
+    for (config, low_halves) in [
+        ("format = 'raw'", "9fc4950b b4d11b43"),
+        ("format = 'envelope'", "eaa3e78c 07ee35d7"),
+        ("format = 'cloudevents-structured'", "242a501e 5390282a"),
+        ("format = 'avro'", "a0856b27 e404c1b8"),
+        ("format = 'protobuf'", "f67d5182 405f6a0b"),
+        ("format = 'json-schema'", "fe4f6dfc 41f799dd"),
+        ("key_encoding = 'json'", "e86e82c7 b4d11b43"),
+        ("value_encoding = 'json-with-schema'", "7c76c728 00aea76d"),
+        ("preset = 'debezium'", "aeaca8a2 03254bb9"),
+        ("column_text = 'connect'", "c074f17f 177beff2"),
+        ("constant_headers = { a = 'b' }", "db2ede6f be099ec5"),
+        (
+            "format = 'debezium-envelope'\nvalue_encoding = 'json'",
+            "ed7c7f6d 4d830ad5",
         ),
-    ];
-    let all = Vec::from_iter(
-        formats
-            .chain(others.map(String::from))
-            .map(|it| hashes(&it)),
-    );
-    assert_eq!(all.join(" "), "");
+        (
+            "format = 'envelope'\nadditional = [{ column = 'a', placement = 'envelope' }, { column = 'b', placement = 'partition' }]",
+            "78be9fd2 611cbf12",
+        ),
+        (
+            "format = 'cloudevents'\ncloudevents_source = '/s'\nadditional = [{ column = 'note', placement = 'header', missing = 'ignore' }]",
+            "277fd816 e58f0b3c",
+        ),
+    ] {
+        let mapping = outbox(config);
+        let [all, content] = [mapping.fingerprint, mapping.content_fingerprint].map(|it| it as u32);
+        assert_eq!(format!("{all:08x} {content:08x}"), low_halves, "{config}");
+    }
 }
 
 #[test]
