@@ -159,8 +159,9 @@ impl Plain {
     }
 }
 
-/// What a repair begins with: a command of ours or of PostgreSQL.
-const REPAIRS: [&str; 6] = [
+/// What a repair begins with: a command of ours or of PostgreSQL, or the alternative that must precede them.
+const REPAIRS: [&str; 7] = [
+    "If this is another service",
     "`walpost ",
     "`BEGIN; ",
     "GRANT ",

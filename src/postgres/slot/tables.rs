@@ -40,16 +40,27 @@ pub fn check_table_exists(facts: &SlotFacts, names: &Names, index: usize) -> Res
     match facts.tables[index].table.as_ref().map(|table| table.kind) {
         Some('r' | 'p') => Ok(()),
         Some(_) => Err(no_table(outbox)),
-        None => Err(missing_table(outbox)),
+        None => Err(missing_table(facts, outbox)),
     }
 }
 
-fn missing_table(outbox: &TableName) -> Stop {
+fn missing_table(facts: &SlotFacts, outbox: &TableName) -> Stop {
     let text = format!("table {} does not exist", table(outbox));
-    let fix = Fix::steps(FixId::CreateTable)
-        .text("set `outbox.table`, or let ")
-        .walpost("init --create-table")
-        .text(" create it");
+    let mut recorded = facts
+        .state
+        .record()
+        .into_iter()
+        .flat_map(|it| it.table_names());
+    let others = facts.former_in_publication.join(", ");
+    // After a rename, a new table under the old name would leave the events of the renamed one unpublished.
+    let fix = if recorded.any(|name| outbox.is(name)) && !others.is_empty() {
+        Fix::from(&format!(
+            "set `outbox.table` to its new name; the slot publishes {others}"
+        ))
+    } else {
+        let fix = Fix::steps(FixId::CreateTable).text("set `outbox.table`, or let ");
+        fix.walpost("init --create-table").text(" create it")
+    };
     Stop::new(Exit::Usage, MissingTableOrColumn(text)).with_fix(": ", fix)
 }
 

@@ -104,6 +104,7 @@ impl TableChange {
         let mut fix = Fix::steps(FixId::ChangeTables);
         fix = match &self.removed {
             Some(removed) => fix
+                .by(RunAs::Walpost)
                 .text(&format!("{OWN_SLOT}. To stop publishing {removed}, "))
                 .manual(ManualAction::DrainEarlierConfiguration)
                 .text(", "),

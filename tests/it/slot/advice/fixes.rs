@@ -79,7 +79,7 @@ fixes! {
 
         troubles::table_replaced: (4, 3), ["table.published"], ["does not cover"] => AddTable;
         troubles::advanced_and_table_renamed: (2, 3), ["table.there", "slot.position"],
-            ["table public.outbox does not exist"] => (troubles::follow_rename);
+            ["table public.outbox does not exist", "its new name", "public.other"] => (troubles::follow_rename);
         tables::foreign_partition: (4, 3), ["table.published"], ["is a foreign table"] => DetachForeignPartition;
     }
     mod running {
