@@ -74,7 +74,6 @@ pub async fn check(
     let tables = names.tables.iter().zip(&facts.tables);
     let tables = config.outbox.iter().zip(&mappings).zip(tables);
     let results = Vec::from_iter(diagnose(facts, names));
-    let may_be_misspelt = facts.former_in_publication.is_empty();
     let mut ids = Vec::new();
     for (index, ((outbox, mapping), (names_of, found))) in tables.enumerate() {
         let one = One {
@@ -88,7 +87,8 @@ pub async fn check(
         };
         for result in results.iter().filter(|it| it.table == Some(index)) {
             match (result.trouble, &result.result) {
-                (Trouble::MissingTable, Err(error)) if found.table.is_none() && may_be_misspelt => {
+                // The fix for a view or a renamed table has no steps, and needs no guess.
+                (Trouble::MissingTable, Err(error)) if error.problem().has_steps() => {
                     one.report_missing(error, findings).await;
                 }
                 (Trouble::MissingColumns, columns) => {
