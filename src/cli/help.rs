@@ -29,10 +29,10 @@ Exit codes:
   0  Success
   1  An error occurred
   2  The command line or the configuration is wrong
-  3  check, find, audit or shadow found failures
+  3  check, find, audit, shadow or import-debezium found failures
   4  The slot or the publication needs an operator
   5  walpost stopped at an event that cannot be published
-  6  A timeout expired
+  6  A timeout expired, or a signal interrupted the command
 
 `walpost COMMAND --help` lists a command's options. `walpost docs tutorial` is a good start.";
 
