@@ -261,8 +261,11 @@ fn the_fingerprints_of_a_mapping_never_change() {
         ("format = 'raw'", "9fc4950b b4d11b43"),
         ("format = 'envelope'", "eaa3e78c 07ee35d7"),
         ("format = 'cloudevents-structured'", "242a501e 5390282a"),
+        #[cfg(feature = "schemas")]
         ("format = 'avro'", "a0856b27 e404c1b8"),
+        #[cfg(feature = "schemas")]
         ("format = 'protobuf'", "f67d5182 405f6a0b"),
+        #[cfg(feature = "schemas")]
         ("format = 'json-schema'", "fe4f6dfc 41f799dd"),
         ("key_encoding = 'json'", "e86e82c7 b4d11b43"),
         ("value_encoding = 'json-with-schema'", "7c76c728 00aea76d"),
