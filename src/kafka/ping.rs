@@ -96,6 +96,13 @@ impl Ping {
         false
     }
 
+    /// Returns a broker that answers within `timeout`. It finds none in a cluster without an id.
+    pub fn find_broker(client: &Client<impl ClientContext>, timeout: Duration) -> Option<i32> {
+        let ping = Ping::default();
+        let is_reached = ping.reaches(client, timeout);
+        Some(ping.last.into_inner()).filter(|broker| is_reached && *broker >= 0)
+    }
+
     /// After the last broker that answered the order is random, so that a new client does not meet the same silent ones.
     fn next_broker(&self, mut known: Vec<i32>, asked: &[i32]) -> Option<i32> {
         known.retain(|broker| !asked.contains(broker));

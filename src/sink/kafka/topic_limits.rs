@@ -1,7 +1,7 @@
 //! Asks the brokers for the settings of topics, off the loop: before the first record of a topic, and
 //! again once one was too large or a partition lacks replicas.
 
-use std::{collections::HashMap, time::Duration};
+use std::{collections::HashMap, sync::Arc, time::Duration};
 
 use rdkafka::{
     admin::{
@@ -17,7 +17,7 @@ use crate::{
         LaneId,
         kafka::topic_settings::{Limit, TopicSettings, Window},
     },
-    kafka::Client,
+    kafka::{Client, Ping},
     os::shutdown::Vital,
 };
 
@@ -58,7 +58,7 @@ impl TopicLimits {
             let mut settings = HashMap::new();
             if let Ok(Ok(client)) = tokio::task::spawn_blocking(make).await {
                 let names: Vec<&str> = topics.iter().map(|(_, name)| name.as_str()).collect();
-                settings = ask(&client, &names).await;
+                settings = ask(client.shared(), &names).await;
                 // Ending a client waits for its threads.
                 tokio::task::spawn_blocking(move || drop(client));
             }
@@ -83,15 +83,25 @@ impl TopicLimits {
 
 /// Topics whose settings we may not read are left out.
 async fn ask(
-    client: &AdminClient<DefaultClientContext>,
+    client: &Arc<AdminClient<DefaultClientContext>>,
     topics: &[&str],
 ) -> HashMap<String, ConfigResource> {
     for attempt in 1..=ATTEMPTS {
         let limit = TIMEOUT * attempt;
-        let options = AdminOptions::new().request_timeout(Some(limit));
         let resources = topics.iter().map(|topic| ResourceSpecifier::Topic(topic));
         let resources: Vec<_> = resources.collect();
-        let asked = tokio::time::timeout(limit, client.describe_configs(&resources, &options));
+        let asked = tokio::time::timeout(limit, async {
+            // librdkafka asks the controller, for which KRaft names a random broker. It keeps to that
+            // broker even if it cannot connect, although any other one could answer.
+            let broker = match attempt {
+                1 => None,
+                _ => answering_broker(client.clone()).await,
+            };
+            let options = AdminOptions::new()
+                .request_timeout(Some(limit))
+                .broker_id(broker);
+            client.describe_configs(&resources, &options).await
+        });
         if let Ok(Ok(results)) = asked.await {
             let found = results.into_iter().flatten();
             let named = found.filter_map(|settings| match &settings.specifier {
@@ -102,6 +112,11 @@ async fn ask(
         }
     }
     HashMap::new()
+}
+
+async fn answering_broker(client: Arc<AdminClient<DefaultClientContext>>) -> Option<i32> {
+    let find = move || Ping::find_broker(client.inner(), TIMEOUT);
+    tokio::task::spawn_blocking(find).await.ok()?
 }
 
 fn limit(settings: &ConfigResource) -> Option<Limit> {

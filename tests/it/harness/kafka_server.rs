@@ -66,13 +66,23 @@ impl KafkaServer {
 
     /// The same for the second or the third broker.
     pub fn member(&self, node: usize, listeners: usize) -> KafkaServer {
-        let role = format!("process.roles=broker\nnode.id={node}\n");
         let ports: Vec<_> = (0..listeners)
             .map(|_| free_port())
             .map(|p| (p, p))
             .collect();
+        self.add_broker(node, &ports)
+    }
+
+    /// A second broker that is alive, but advertises a closed port to the clients of the first one's proxy.
+    pub fn unreachable_second(&self) -> KafkaServer {
+        self.add_broker(2, &[(free_port(), free_port())])
+    }
+
+    /// `ports`: to listen on, and to advertise.
+    fn add_broker(&self, node: usize, ports: &[(u16, u16)]) -> KafkaServer {
+        let role = format!("process.roles=broker\nnode.id={node}\n");
         let joins = Some((self.controller, node));
-        let member = KafkaServer::configured(joins, &proxied_listeners(&ports), &role);
+        let member = KafkaServer::configured(joins, &proxied_listeners(ports), &role);
         until(format_args!("the cluster has {node} brokers"), 60, || {
             (self.kafka.count_brokers() == node).then_some(())
         });

@@ -244,6 +244,32 @@ fn a_later_transaction_delivered_first_confirms_nothing_and_leaders_may_move() {
     run.assert_alive();
 }
 
+/// The client first asks a random broker, so each further topic halves the chance that the fault stays unseen.
+#[test]
+fn the_settings_of_a_topic_are_read_although_another_broker_is_unreachable() {
+    let (first, proxies) = KafkaServer::proxied(1);
+    let _second = first.unreachable_second();
+    let mut scene = Scene::on(Server::shared(), first.kafka.clone());
+    scene.brokers = proxies[0].address();
+    let kinds = ["order", "invoice", "payment", "refund"];
+    for kind in kinds {
+        scene.create_topic_at(kind, &[&[1]], &[("retention.ms", "3600000")]);
+    }
+    let walpost = scene.walpost();
+    walpost.init();
+    let _run = scene.started(&walpost);
+    for kind in kinds {
+        // Too old for this topic, but not for the default retention.
+        scene.insert_row(&[
+            ("aggregate_type", &format!("'{kind}'")),
+            ("occurred_at", "now() - interval '45 minutes'"),
+        ]);
+        let mut tail = scene.kafka.tail(&scene.topic(kind));
+        let record = &tail.wait(1, 60)[0];
+        assert!(record.header("occurred_at").is_some(), "{kind}");
+    }
+}
+
 #[test]
 fn the_slot_is_at_no_moment_ahead_of_what_is_in_kafka() {
     let way = Breakable::take();
