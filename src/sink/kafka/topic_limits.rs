@@ -91,8 +91,9 @@ async fn ask(
         let resources = topics.iter().map(|topic| ResourceSpecifier::Topic(topic));
         let resources: Vec<_> = resources.collect();
         let asked = tokio::time::timeout(limit, async {
-            // librdkafka asks the controller, for which KRaft names a random broker. It keeps to that
-            // broker even if it cannot connect, although any other one could answer.
+            // librdkafka sends this request to the controller, and a KRaft cluster names a random broker
+            // as its controller. The client waits for that broker even if it cannot connect to it, so
+            // later attempts choose one that answers.
             let broker = match attempt {
                 1 => None,
                 _ => answering_broker(client.clone()).await,
