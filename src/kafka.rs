@@ -1,10 +1,13 @@
 //! The parts of Kafka's clients that sink, consumer and tools share: logins, settings, questions to the cluster, and
 //! reading topics outside a group.
 
+mod admin;
 mod bootstrap;
 #[cfg(all(target_os = "linux", target_pointer_width = "64"))]
 mod busy_wait;
+mod caller;
 mod cluster;
+mod configs;
 mod credential_files;
 mod errors;
 mod factory;
@@ -12,7 +15,6 @@ mod group_rights;
 mod list_offsets;
 pub(crate) mod log_line;
 mod metadata;
-mod ping;
 pub(crate) mod reader;
 pub mod settings;
 mod tokens;
@@ -22,17 +24,18 @@ mod topic_id;
 mod topic_scan;
 
 pub(crate) use self::{
-    bootstrap::Bootstrap,
-    cluster::{Broker, Caller, Cluster, Found, Settings},
+    bootstrap::{Bootstrap, LastAddresses},
+    caller::Caller,
+    cluster::{Broker, Cluster, Found},
+    configs::{Configs, Settings, SettingsUnknown, broker_settings, topic_configs},
     credential_files::Files,
     errors::{code_name, no_producer},
     factory::{Client, Factory},
     group_rights::may_join,
     list_offsets::{Isolation, end_offsets},
     metadata::{absent_brokers, answer, from_advertised},
-    ping::Ping,
     tools::Tools,
-    topic_id::{NoAnswer, may_read, may_write, topic_id},
-    topic_scan::{Next, Ranges, Scan, SettingsUnknown},
+    topic_id::{Description, describe, rights, topic_id},
+    topic_scan::{Next, Ranges, Scan},
 };
 pub use self::{errors::check_properties, topic_client::TopicClient};

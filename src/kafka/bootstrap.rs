@@ -1,33 +1,55 @@
-//! Gives a client its first addresses back when it knows no broker.
+//! Gives addresses to a client that knows no broker. That has two causes:
 //!
-//! While a cluster restarts, a broker may answer with an empty list of brokers. librdkafka then drops all addresses, also the
-//! configured ones, and never connects again: <https://github.com/confluentinc/librdkafka/issues/5301>.
+//! - While a cluster restarts, a broker may answer with an empty list of brokers. librdkafka then drops all addresses, also the
+//!   configured ones, and never connects again: <https://github.com/confluentinc/librdkafka/issues/5301>.
+//! - The client is new, and the configured addresses are down, while other brokers work.
 
 use std::{
     ffi::CString,
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
-use rdkafka::{ClientConfig, ClientContext, bindings::rd_kafka_brokers_add, client::Client};
+use rdkafka::{ClientContext, bindings::rd_kafka_brokers_add, client::Client, metadata::Metadata};
 
-use super::metadata::known_brokers;
+use super::{cluster::Broker, factory::Factory, metadata::known_brokers};
 use crate::base::backoff::Backoff;
 
 /// Between two looks. It grows during an outage, because the client keeps a copy of each list that it is given.
 const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
 
+/// The addresses that the cluster advertised last. Clones share them.
+#[derive(Clone, Default)]
+pub struct LastAddresses(Arc<Mutex<String>>);
+
+impl LastAddresses {
+    pub fn update(&self, metadata: &Metadata) {
+        let addresses: Vec<_> = Broker::all(metadata).iter().map(Broker::address).collect();
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = addresses.join(",");
+    }
+
+    /// Returns them as a list for `bootstrap.servers`.
+    pub(super) fn get(&self) -> String {
+        self.0
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .clone()
+    }
+}
+
 pub struct Bootstrap {
-    brokers: CString,
+    configured: String,
+    /// Serves only at the first look, so that a configured name which leads to another cluster by now still wins.
+    last_addresses: Option<LastAddresses>,
     pauses: Backoff,
     next_at: Instant,
 }
 
 impl Bootstrap {
-    pub fn new(settings: &ClientConfig) -> Self {
-        let brokers = settings.get("bootstrap.servers").unwrap_or_default();
+    pub fn new(factory: &Factory) -> Self {
         Bootstrap {
-            // No client is created with a zero byte in its settings.
-            brokers: CString::new(brokers).unwrap_or_default(),
+            configured: factory.configured().to_owned(),
+            last_addresses: Some(factory.last_addresses.clone()),
             pauses: Backoff::new(PAUSE.0, PAUSE.1),
             next_at: Instant::now() + PAUSE.0,
         }
@@ -38,9 +60,13 @@ impl Bootstrap {
         if now < self.next_at {
             return;
         }
+        let last_addresses = self.last_addresses.take();
         if known_brokers(client).is_empty() {
+            let last = last_addresses.map(|it| it.get()).unwrap_or_default();
+            // No client is created with a zero byte in its settings, and none comes from librdkafka.
+            let addresses = CString::new(format!("{},{last}", self.configured)).unwrap_or_default();
             // SAFETY: the client is alive, and copies the text.
-            unsafe { rd_kafka_brokers_add(client.native_ptr(), self.brokers.as_ptr()) };
+            unsafe { rd_kafka_brokers_add(client.native_ptr(), addresses.as_ptr()) };
         } else {
             self.pauses.reset();
         }
@@ -61,10 +87,13 @@ mod tests {
     };
 
     use bytes::BufMut as _;
+    use rdkafka::{ClientConfig, mocking::MockCluster};
 
     use super::*;
     use crate::{
-        core::sink::kafka::ProducerRole, kafka::factory::Factory, sink::kafka::producer::Producer,
+        core::sink::kafka::ProducerRole,
+        kafka::{metadata::NO_BROKERS, settings::probe_producer},
+        sink::kafka::producer::Producer,
     };
 
     /// Answers each request as version 0 of Metadata: itself or no broker, and topic `t` without partitions.
@@ -113,19 +142,33 @@ mod tests {
             &Arc::default(),
         )
         .unwrap();
-        let brokers = || Some(producer.inquiry().ask("t", Duration::from_secs(1)).ok()?.1);
+        let brokers = || Ok(producer.inquiry().ask("t", Duration::from_secs(1))?.brokers);
         // The answer without brokers may be dropped with its connection.
-        for (is_listed, count) in [(true, 1), (false, 0), (true, 1)] {
+        for (is_listed, expected) in [(true, Ok(1)), (false, Err(NO_BROKERS)), (true, Ok(1))] {
             IS_LISTED.store(is_listed, Relaxed);
             let began = Instant::now();
-            while brokers().unwrap_or(0) != count {
-                assert!(
-                    began.elapsed().as_secs() < 30,
-                    "no answer with {count} brokers"
-                );
+            while brokers() != expected {
+                assert!(began.elapsed().as_secs() < 60, "never {expected:?}");
             }
         }
-        // This cluster has no id.
-        assert!(producer.inquiry().reaches(Duration::from_secs(30)));
+    }
+
+    #[test]
+    fn a_new_producer_finds_the_last_brokers_if_the_configured_address_is_down() {
+        let kafka = MockCluster::new(2).unwrap();
+        kafka.create_topic("t", 1, 1).unwrap();
+        let addresses = kafka.bootstrap_servers();
+        let (first, _) = addresses.split_once(',').unwrap();
+        let factory = Factory::without_token(probe_producer(first, &[], "test"));
+        let ask_anew = || {
+            let producer = Producer::new(&factory, ProducerRole::Probe, &Arc::default()).unwrap();
+            producer
+                .inquiry()
+                .ask("t", Duration::from_secs(60))
+                .unwrap()
+        };
+        ask_anew();
+        kafka.broker_down(1).unwrap();
+        assert_eq!(ask_anew().origin, 2);
     }
 }

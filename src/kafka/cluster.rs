@@ -8,33 +8,30 @@ use std::{
 
 use anyhow::bail;
 use rdkafka::{
-    ClientConfig, ClientContext,
-    admin::{AdminClient, AdminOptions, OwnedResourceSpecifier, ResourceSpecifier},
-    client::DefaultClientContext,
+    ClientContext,
     config::RDKafkaLogLevel,
     error::{KafkaError, KafkaResult},
     message::DeliveryResult,
+    metadata::{Metadata, MetadataBroker},
     producer::{BaseProducer, Producer as _, ProducerContext},
     types::RDKafkaErrorCode as Code,
 };
 use tracing::debug;
 
 use super::{
+    configs::{Configs, topic_configs},
     errors::no_producer,
     factory::{Client, Factory},
     log_line::{LogLine, failure, with_origin},
-    ping::Ping,
-    settings::{STATISTICS, make_replaceable},
-    topic_id::{may_read, may_write},
+    metadata::{NO_BROKERS, answer, from_advertised},
+    settings::STATISTICS,
+    topic_id::rights,
 };
-use crate::{
-    core::sink::kafka::{TopicState, partition_health::Health},
-    kafka::metadata::answer,
-};
+use crate::core::sink::kafka::{TopicState, partition_health::Health};
 
 /// Keeps what the client library complains of.
 #[derive(Default)]
-struct Ear(Mutex<Complaints>);
+pub(super) struct Ear(Mutex<Complaints>);
 
 #[derive(Default)]
 struct Complaints {
@@ -75,10 +72,9 @@ impl ProducerContext for Ear {
     fn delivery(&self, _: &DeliveryResult<'_>, (): ()) {}
 }
 
-/// A producer that sends nothing, and a client that asks for settings.
+/// A producer that sends nothing.
 pub struct Cluster {
     producer: Client<BaseProducer<Ear>>,
-    admin: Client<AdminClient<DefaultClientContext>>,
     /// The addresses of brokers in the configuration.
     configured: String,
 }
@@ -107,8 +103,26 @@ pub struct Broker {
     pub port: u16,
 }
 
-/// A topic's settings in force, by name.
-pub type Settings = BTreeMap<String, String>;
+impl Broker {
+    pub fn all(metadata: &Metadata) -> Vec<Broker> {
+        let broker = |broker: &MetadataBroker| Broker {
+            id: broker.id(),
+            host: broker.host().to_owned(),
+            port: u16::try_from(broker.port()).unwrap_or_default(),
+        };
+        metadata.brokers().iter().map(broker).collect()
+    }
+
+    /// Returns its address as `kafka.brokers` has one.
+    pub fn address(&self) -> String {
+        let Broker { host, port, .. } = self;
+        if host.contains(':') {
+            format!("[{host}]:{port}")
+        } else {
+            format!("{host}:{port}")
+        }
+    }
+}
 
 impl Cluster {
     /// With the settings of a producer, so that what refuses that one refuses this too.
@@ -120,8 +134,20 @@ impl Cluster {
         factory.settings.remove(STATISTICS);
         Ok(Cluster {
             producer: factory.create(Ear::default()).map_err(no_producer)?,
-            admin: factory.create(DefaultClientContext).map_err(no_producer)?,
-            configured: configured(&factory.settings).to_owned(),
+            configured: factory.configured().to_owned(),
+        })
+    }
+
+    /// Also tries `addresses`, which are not the user's.
+    pub(super) fn open_with(factory: &Factory, addresses: &str) -> anyhow::Result<Cluster> {
+        let configured = factory.configured().to_owned();
+        let mut factory = factory.clone();
+        factory
+            .settings
+            .set("bootstrap.servers", format!("{configured},{addresses}"));
+        Ok(Cluster {
+            configured,
+            ..Cluster::open(&factory)?
         })
     }
 
@@ -130,14 +156,7 @@ impl Cluster {
         let metadata = self.producer.client().fetch_metadata(None, timeout);
         self.hear();
         match metadata {
-            Ok(metadata) => {
-                let brokers = metadata.brokers().iter().map(|broker| Broker {
-                    id: broker.id(),
-                    host: broker.host().to_owned(),
-                    port: u16::try_from(broker.port()).unwrap_or_default(),
-                });
-                Ok((brokers.collect(), super::absent_brokers(&metadata)))
-            }
+            Ok(metadata) => Ok((Broker::all(&metadata), super::absent_brokers(&metadata))),
             Err(error) => {
                 let failure = self.producer.context().lock().failure.clone();
                 Err(failure.unwrap_or(error.to_string()))
@@ -147,11 +166,28 @@ impl Cluster {
 
     /// Whether a broker answers at its advertised address.
     pub fn reach(&self, timeout: Duration) -> anyhow::Result<()> {
-        match call(&self.producer, &Ping::default(), &self.configured, timeout) {
-            Ok(()) => Ok(()),
+        match self.ask(|client| from_advertised(client, None, timeout)) {
+            Ok(_) => Ok(()),
             Err(Some(cause)) => bail!(cause),
             Err(None) => bail!("no answer within {} s", timeout.as_secs()),
         }
+    }
+
+    /// The error is the cause, if the client has seen one.
+    pub(super) fn ask<T>(
+        &self,
+        question: impl FnOnce(&rdkafka::client::Client<Ear>) -> KafkaResult<T>,
+    ) -> Result<T, Option<String>> {
+        let answer = question(self.producer.client());
+        self.hear();
+        // After an answer, an earlier failure explains nothing.
+        let failure = self.producer.context().lock().failure.take();
+        answer.map_err(|error| {
+            if error == NO_BROKERS {
+                return Some("a broker answers, but lists no brokers".into());
+            }
+            failure.map(|failure| with_origin(failure, &self.configured))
+        })
     }
 
     /// What the client library finds odd in the configuration.
@@ -171,32 +207,22 @@ impl Cluster {
         })
     }
 
-    /// The settings of topics; one that may not be asked for is left out.
-    pub async fn settings(
+    /// Returns the settings of topics. One that may not be asked for is left out.
+    pub fn settings(
         &self,
         topics: &[&str],
         timeout: Duration,
-    ) -> KafkaResult<BTreeMap<String, Settings>> {
-        let options = AdminOptions::new().request_timeout(Some(timeout));
-        let resources: Vec<_> = topics.iter().map(|t| ResourceSpecifier::Topic(t)).collect();
-        let answers = self.admin.describe_configs(&resources, &options).await?;
-        let mut found = BTreeMap::new();
-        for resource in answers.into_iter().flatten() {
-            if let OwnedResourceSpecifier::Topic(name) = resource.specifier {
-                let entries = resource.entries.into_iter();
-                let settings = entries.filter_map(|entry| Some((entry.name, entry.value?)));
-                found.insert(name, settings.collect::<Settings>());
-            }
-        }
-        // The client library reports a refusal as an answer without settings.
-        found.retain(|_, settings| !settings.is_empty());
-        Ok(found)
+    ) -> KafkaResult<BTreeMap<String, Configs>> {
+        topic_configs(self.producer.client(), topics, timeout)
     }
 
     /// Returns whether the login has the rights Write and Read on a topic, if the brokers say.
-    pub fn may_write_and_read(&self, topic: &str, timeout: Duration) -> Option<bool> {
-        let client = self.producer.client();
-        Some(may_write(client, topic, timeout).ok()?? && may_read(client, topic, timeout).ok()??)
+    pub fn may_write_and_read(&self, topic: &str, timeout: Duration) -> KafkaResult<Option<bool>> {
+        let rights = rights(self.producer.client(), topic, timeout)?;
+        Ok(rights
+            .may_write
+            .zip(rights.may_read)
+            .map(|(write, read)| write && read))
     }
 
     /// Returns whether the login has the right Write on a transactional id, without fencing its producer.
@@ -227,57 +253,8 @@ impl Cluster {
         Some(text)
     }
 
+    /// Lets the client tell what it has to tell.
     fn hear(&self) {
-        hear(&self.producer);
+        self.producer.poll(Duration::from_millis(50));
     }
-}
-
-/// A client that only asks whether the brokers answer. Replace it after a failed call.
-pub struct Caller {
-    producer: Client<BaseProducer<Ear>>,
-    ping: Ping,
-    configured: String,
-}
-
-impl Caller {
-    pub fn new(factory: &Factory) -> anyhow::Result<Caller> {
-        factory.wait_for_token()?;
-        let mut factory = factory.clone();
-        make_replaceable(&mut factory.settings);
-        Ok(Caller {
-            ping: Ping::default(),
-            producer: factory.create(Ear::default()).map_err(no_producer)?,
-            configured: configured(&factory.settings).to_owned(),
-        })
-    }
-
-    /// Asks a broker at its advertised address. The error is the cause, if the client has seen one.
-    pub fn call(&self, timeout: Duration) -> Result<(), Option<String>> {
-        call(&self.producer, &self.ping, &self.configured, timeout)
-    }
-}
-
-fn call(
-    producer: &BaseProducer<Ear>,
-    ping: &Ping,
-    configured: &str,
-    timeout: Duration,
-) -> Result<(), Option<String>> {
-    let is_reached = ping.reaches(producer.client(), timeout);
-    hear(producer);
-    // After an answer, an earlier failure explains nothing.
-    let failure = producer.context().lock().failure.take();
-    if is_reached {
-        return Ok(());
-    }
-    Err(failure.map(|failure| with_origin(failure, configured)))
-}
-
-fn configured(settings: &ClientConfig) -> &str {
-    settings.get("bootstrap.servers").unwrap_or_default()
-}
-
-/// Lets the client tell what it has to tell.
-fn hear(producer: &BaseProducer<Ear>) {
-    producer.poll(Duration::from_millis(50));
 }

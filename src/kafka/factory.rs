@@ -12,25 +12,39 @@ use rdkafka::{
     types::RDKafka,
 };
 
-use super::tokens::{Subscription, Tokens};
+use super::{
+    bootstrap::LastAddresses,
+    tokens::{Subscription, Tokens},
+};
 use crate::{config::Kafka, net::token::Source};
 
 /// The settings of one kind of client, and the source of its tokens.
 #[derive(Clone)]
 pub struct Factory {
     pub settings: ClientConfig,
+    /// Is shared by the clients of one publisher.
+    pub last_addresses: LastAddresses,
     source: Option<Source>,
 }
 
 impl Factory {
     pub fn new(settings: ClientConfig, kafka: &Kafka) -> Factory {
         let source = kafka.token.source();
-        Factory { settings, source }
+        Factory {
+            settings,
+            last_addresses: LastAddresses::default(),
+            source,
+        }
     }
 
     #[cfg(test)]
     pub fn without_token(settings: ClientConfig) -> Factory {
         Factory::new(settings, &Kafka::default())
+    }
+
+    /// Returns the addresses of `kafka.brokers`.
+    pub fn configured(&self) -> &str {
+        self.settings.get("bootstrap.servers").unwrap_or_default()
     }
 
     /// Does not wait for a token: the client connects once it has one.

@@ -1,20 +1,19 @@
-//! Whether a login may join a group, without joining it. The client library knows how to ask for
-//! that, and its wrapper doesn't.
+//! Whether a login may join a group, without joining it.
 
-use std::{ffi::CString, ptr::null_mut, time::Duration};
+use std::{ffi::CString, time::Duration};
 
 use rdkafka::{
     bindings::{
-        rd_kafka_AclOperation_t, rd_kafka_AdminOptions_destroy, rd_kafka_AdminOptions_new,
-        rd_kafka_AdminOptions_set_include_authorized_operations,
-        rd_kafka_AdminOptions_set_request_timeout,
+        rd_kafka_AclOperation_t, rd_kafka_AdminOptions_set_include_authorized_operations,
         rd_kafka_ConsumerGroupDescription_authorized_operations, rd_kafka_DescribeConsumerGroups,
-        rd_kafka_DescribeConsumerGroups_result_groups, rd_kafka_admin_op_t, rd_kafka_error_destroy,
-        rd_kafka_event_DescribeConsumerGroups_result, rd_kafka_event_destroy, rd_kafka_event_t,
-        rd_kafka_queue_destroy, rd_kafka_queue_new, rd_kafka_queue_poll,
+        rd_kafka_DescribeConsumerGroups_result_groups,
+        rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_DESCRIBECONSUMERGROUPS as DESCRIBE_GROUPS,
+        rd_kafka_error_destroy, rd_kafka_event_DescribeConsumerGroups_result,
     },
     consumer::{BaseConsumer, Consumer as _, ConsumerContext},
 };
+
+use super::admin::{list, request};
 
 /// `None`: Kafka doesn't say. Blocks.
 pub fn may_join<C: ConsumerContext>(
@@ -23,54 +22,23 @@ pub fn may_join<C: ConsumerContext>(
     timeout: Duration,
 ) -> Option<bool> {
     let name = CString::new(group).ok()?;
-    let milliseconds = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
     let mut names = [name.as_ptr()];
-    let client = client.client().native_ptr();
-    // SAFETY: the client outlives the call. What is made here is destroyed here, the event after its
-    // last use; the library copies the names, and destroying a null error does nothing.
-    unsafe {
-        let queue = rd_kafka_queue_new(client);
-        let kind = rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_DESCRIBECONSUMERGROUPS;
-        let options = rd_kafka_AdminOptions_new(client, kind);
-        rd_kafka_AdminOptions_set_request_timeout(options, milliseconds, null_mut(), 0);
+    // SAFETY: the library copies the names, and destroying a null error does nothing.
+    let send = |client, options, queue| unsafe {
         rd_kafka_error_destroy(rd_kafka_AdminOptions_set_include_authorized_operations(
             options, 1,
         ));
         rd_kafka_DescribeConsumerGroups(client, names.as_mut_ptr(), names.len(), options, queue);
-        let event = rd_kafka_queue_poll(queue, milliseconds);
-        let mut may = None;
-        if !event.is_null() {
-            may = allows_read(event);
-            rd_kafka_event_destroy(event);
-        }
-        rd_kafka_AdminOptions_destroy(options);
-        rd_kafka_queue_destroy(queue);
-        may
-    }
-}
-
-/// # Safety
-///
-/// `event` is an event that is not destroyed yet.
-unsafe fn allows_read(event: *mut rd_kafka_event_t) -> Option<bool> {
-    // SAFETY: the event is alive, and all that is read belongs to it.
-    unsafe {
-        let result = rd_kafka_event_DescribeConsumerGroups_result(event);
-        if result.is_null() {
-            return None;
-        }
-        let mut count = 0;
-        let groups = rd_kafka_DescribeConsumerGroups_result_groups(result, &raw mut count);
-        if groups.is_null() || count == 0 {
-            return None;
-        }
-        let rights =
-            rd_kafka_ConsumerGroupDescription_authorized_operations(*groups, &raw mut count);
-        // Whoever gets an answer has at least the right Describe: an empty list says nothing.
-        if rights.is_null() || count == 0 {
-            return None;
-        }
-        let rights = std::slice::from_raw_parts(rights, count);
-        Some(rights.contains(&rd_kafka_AclOperation_t::RD_KAFKA_ACL_OPERATION_READ))
-    }
+    };
+    let reply = request(client.client(), DESCRIBE_GROUPS, None, timeout, send).ok()?;
+    // SAFETY: all that is read belongs to the reply.
+    let rights = unsafe {
+        let result = rd_kafka_event_DescribeConsumerGroups_result(reply.event);
+        let groups = list(|count| rd_kafka_DescribeConsumerGroups_result_groups(result, count));
+        let group = *groups.first()?;
+        list(|count| rd_kafka_ConsumerGroupDescription_authorized_operations(group, count))
+    };
+    // Whoever gets an answer has at least the right Describe: an empty list says nothing.
+    let read = rd_kafka_AclOperation_t::RD_KAFKA_ACL_OPERATION_READ;
+    (!rights.is_empty()).then(|| rights.contains(&read))
 }

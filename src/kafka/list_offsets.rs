@@ -1,24 +1,21 @@
-//! Kafka's ListOffsets for any client, which librdkafka has and its Rust wrapper lacks. The call blocks.
+//! Kafka's ListOffsets for any client. The call blocks.
 
-use std::{ffi::CStr, ptr::null_mut, time::Duration};
+use std::{ffi::CStr, time::Duration};
 
 use rdkafka::{
     ClientContext, Offset, TopicPartitionList,
     bindings::{
-        rd_kafka_AdminOptions_destroy, rd_kafka_AdminOptions_new,
-        rd_kafka_AdminOptions_set_isolation_level, rd_kafka_AdminOptions_set_request_timeout,
-        rd_kafka_IsolationLevel_t, rd_kafka_ListOffsets, rd_kafka_ListOffsets_result_infos,
-        rd_kafka_ListOffsetsResultInfo_topic_partition, rd_kafka_admin_op_t,
-        rd_kafka_error_destroy, rd_kafka_event_ListOffsets_result, rd_kafka_event_destroy,
-        rd_kafka_event_error, rd_kafka_event_t, rd_kafka_queue_destroy, rd_kafka_queue_new,
-        rd_kafka_queue_poll, rd_kafka_topic_partition_get_leader_epoch,
+        rd_kafka_AdminOptions_set_isolation_level, rd_kafka_IsolationLevel_t, rd_kafka_ListOffsets,
+        rd_kafka_ListOffsets_result_infos, rd_kafka_ListOffsetsResultInfo_topic_partition,
+        rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_LISTOFFSETS as LIST_OFFSETS, rd_kafka_error_destroy,
+        rd_kafka_event_ListOffsets_result, rd_kafka_topic_partition_get_leader_epoch,
     },
     client::Client,
+    error::KafkaError,
     types::{RDKafkaErrorCode as Native, RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR},
 };
 
-/// After its timeout librdkafka still reports the partitions that have answered. That takes less than this.
-const REPORT_WITHIN_MS: i32 = 1000;
+use super::admin::{self, Reply, request};
 
 /// Which end of a partition is asked for.
 #[derive(Clone, Copy)]
@@ -57,49 +54,27 @@ pub fn end_offsets<'a>(
             rd_kafka_IsolationLevel_t::RD_KAFKA_ISOLATION_LEVEL_READ_UNCOMMITTED
         }
     };
-    let millis = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
-    let mut ends = vec![Err(Native::OperationTimedOut); partitions.len()];
-    let client = client.native_ptr();
-    // SAFETY: the client outlives the call. What is made here is destroyed here, the event after its last use; the
-    // library copies the list, and destroying a null error does nothing.
-    unsafe {
-        let queue = rd_kafka_queue_new(client);
-        let kind = rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_LISTOFFSETS;
-        let options = rd_kafka_AdminOptions_new(client, kind);
-        rd_kafka_AdminOptions_set_request_timeout(options, millis, null_mut(), 0);
+    // SAFETY: the library copies the list, and destroying a null error does nothing.
+    let send = |client, options, queue| unsafe {
         rd_kafka_error_destroy(rd_kafka_AdminOptions_set_isolation_level(options, level));
         rd_kafka_ListOffsets(client, list.ptr(), options, queue);
-        let event = rd_kafka_queue_poll(queue, millis.saturating_add(REPORT_WITHIN_MS));
-        if !event.is_null() {
-            read(event, &partitions, &mut ends);
-            rd_kafka_event_destroy(event);
-        }
-        rd_kafka_AdminOptions_destroy(options);
-        rd_kafka_queue_destroy(queue);
+    };
+    let mut ends = vec![Err(Native::OperationTimedOut); partitions.len()];
+    match request(client, LIST_OFFSETS, None, timeout, send) {
+        Ok(reply) => read(&reply, &partitions, &mut ends),
+        Err(KafkaError::AdminOp(code)) => ends.fill(Err(code)),
+        Err(_) => {}
     }
     ends
 }
 
-/// # Safety
-///
-/// `event` is an event that is not destroyed yet.
-unsafe fn read(
-    event: *mut rd_kafka_event_t,
-    partitions: &[(&str, i32)],
-    ends: &mut [Result<EndOffset, Native>],
-) {
-    // SAFETY: the event is alive, and all that is read belongs to it.
+fn read(reply: &Reply<'_>, partitions: &[(&str, i32)], ends: &mut [Result<EndOffset, Native>]) {
+    // SAFETY: all that is read belongs to the reply.
     unsafe {
-        let result = rd_kafka_event_ListOffsets_result(event);
-        let error = rd_kafka_event_error(event);
-        if result.is_null() || error != NO_ERROR {
-            ends.fill(Err(error.into()));
-            return;
-        }
-        let mut count = 0;
-        let infos = rd_kafka_ListOffsets_result_infos(result, &raw mut count);
-        for (index, (topic, partition)) in partitions.iter().enumerate().take(count) {
-            let pointer = rd_kafka_ListOffsetsResultInfo_topic_partition(*infos.add(index));
+        let result = rd_kafka_event_ListOffsets_result(reply.event);
+        let infos = admin::list(|count| rd_kafka_ListOffsets_result_infos(result, count));
+        for (index, ((topic, partition), info)) in partitions.iter().zip(infos).enumerate() {
+            let pointer = rd_kafka_ListOffsetsResultInfo_topic_partition(*info);
             let found = &*pointer;
             let is_asked = found.partition == *partition
                 && CStr::from_ptr(found.topic).to_bytes() == topic.as_bytes();

@@ -26,18 +26,28 @@ use crate::core::sink::kafka::{
 /// The client closes its connection to a configured address once it has learned the advertised ones.
 const ASK_AGAIN: Duration = Duration::from_millis(5);
 
-/// Asks until an advertised broker answers, for at most `timeout`. `ask` gives the number of the broker that answered, which is
-/// negative for a configured address.
-pub fn from_advertised<T>(
+/// A broker has answered with an empty list of brokers, as the only one does while it is fenced.
+pub(super) const NO_BROKERS: KafkaError = KafkaError::MetadataFetch(Native::BrokerNotAvailable);
+
+/// Fetches the metadata of one topic, or of all, until an advertised broker answers. It tries for at most `timeout`.
+pub fn from_advertised(
+    client: &Client<impl ClientContext>,
+    topic: Option<&str>,
     timeout: Duration,
-    ask: impl Fn(Duration) -> KafkaResult<(i32, T)>,
-) -> KafkaResult<T> {
+) -> KafkaResult<Metadata> {
     let began = Instant::now();
     while let Some(left) = timeout.checked_sub(began.elapsed()) {
-        match ask(left)? {
-            (0.., answer) => return Ok(answer),
-            _ => thread::sleep(ASK_AGAIN),
+        let metadata = client.fetch_metadata(topic, left)?;
+        // A configured address has no id. A broker that is leaving does not list itself, and the client then forgets it.
+        let (brokers, origin) = (metadata.brokers(), metadata.orig_broker_id());
+        if brokers.iter().any(|broker| broker.id() == origin) {
+            return Ok(metadata);
         }
+        // Asking again at once would flood that broker.
+        if brokers.is_empty() {
+            return Err(NO_BROKERS);
+        }
+        thread::sleep(ASK_AGAIN);
     }
     Err(KafkaError::MetadataFetch(Native::OperationTimedOut))
 }
@@ -96,10 +106,8 @@ pub fn answer(
     let mut sorted: Vec<_> = found.partitions().iter().collect();
     sorted.sort_by_key(|partition| partition.id());
     Ok(TopicMetadata {
-        state,
-        partitions,
         health: sorted.into_iter().map(health).collect(),
-        not_created: None,
+        ..TopicMetadata::new(state, partitions)
     })
 }
 
@@ -114,22 +122,4 @@ pub fn absent_brokers(metadata: &Metadata) -> BTreeSet<i32> {
         ids.remove(&broker.id());
     }
     ids
-}
-
-#[cfg(test)]
-mod tests {
-    use std::{cell::Cell, time::Duration};
-
-    use super::from_advertised;
-
-    #[test]
-    fn an_answer_from_a_configured_address_is_none() {
-        let always = from_advertised(Duration::from_millis(20), |_| Ok((-1, ())));
-        assert!(always.is_err());
-        let broker = Cell::new(-1);
-        let second = from_advertised(Duration::from_secs(60), |_| {
-            Ok((broker.get(), broker.replace(0)))
-        });
-        assert_eq!(second, Ok(0));
-    }
 }

@@ -46,7 +46,6 @@ pub fn configure(
     let partitioner = properties.iter().find(|(name, _)| name == "partitioner");
     let partitioner = Partitioner::named(partitioner.map_or(PARTITIONER, |(_, value)| value));
     let mut settings = settings::reader(&config.kafka.brokers, &properties, client_id);
-    settings.set("allow.auto.create.topics", "false");
     for (name, value) in tuning {
         settings.set(*name, *value);
     }

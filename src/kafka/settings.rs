@@ -121,6 +121,8 @@ pub fn reader(brokers: &str, properties: &[(String, String)], client_id: &str) -
     pass_on(properties, &mut settings);
     settings
         .set("bootstrap.servers", brokers)
+        // Asking for a topic's metadata must not create it.
+        .set("allow.auto.create.topics", "false")
         // Needed to read at all; no group is joined, and nothing is committed.
         .set("group.id", client_id)
         .set("enable.auto.commit", "false")
@@ -161,12 +163,13 @@ pub fn member(brokers: &str, properties: &[(String, String)], group: &str) -> Cl
     settings
 }
 
-/// Turns a member's settings into those of a client that only asks about topics.
+/// Turns the settings of any client into those of one that only asks about topics, and creates none.
 pub fn make_questioner(settings: &mut ClientConfig) {
     // Closing a client with a group waits for its coordinator, without a limit.
     settings.remove("group.id").remove(STATISTICS);
     // Each question fetches its own metadata. A refresh would name every topic that the client has ever listed.
     settings.set("topic.metadata.refresh.interval.ms", "-1");
+    settings.set("allow.auto.create.topics", "false");
     make_replaceable(settings);
 }
 
@@ -174,7 +177,7 @@ pub fn make_questioner(settings: &mut ClientConfig) {
 ///
 /// When all brokers fail, librdkafka returns to the configured addresses, and thereby forgets its back-off. Here the next
 /// client makes that return.
-pub(super) fn make_replaceable(settings: &mut ClientConfig) {
+fn make_replaceable(settings: &mut ClientConfig) {
     let (recovery, longest_pause) = ("metadata.recovery.strategy", "reconnect.backoff.max.ms");
     let related = [recovery, longest_pause, "reconnect.backoff.ms"];
     if related.iter().all(|name| settings.get(name).is_none()) {

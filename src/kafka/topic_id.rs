@@ -1,159 +1,117 @@
-//! Kafka's DescribeTopics, which librdkafka has and its Rust wrapper lacks. All calls block.
+//! Kafka's DescribeTopics: a topic's id, and the login's rights on it. All calls block.
 
 use std::{
     ffi::{CStr, CString},
-    ptr::null_mut,
     time::Duration,
 };
 
-use anyhow::Context as _;
 use rdkafka::{
     ClientContext,
     bindings::{
-        rd_kafka_AclOperation_t, rd_kafka_AdminOptions_destroy, rd_kafka_AdminOptions_new,
-        rd_kafka_AdminOptions_set_include_authorized_operations,
-        rd_kafka_AdminOptions_set_request_timeout, rd_kafka_DescribeTopics,
+        rd_kafka_AclOperation_t as Operation,
+        rd_kafka_AdminOptions_set_include_authorized_operations, rd_kafka_DescribeTopics,
         rd_kafka_DescribeTopics_result_topics, rd_kafka_TopicCollection_destroy,
         rd_kafka_TopicCollection_of_topic_names, rd_kafka_TopicDescription_authorized_operations,
-        rd_kafka_TopicDescription_error, rd_kafka_TopicDescription_topic_id,
-        rd_kafka_Uuid_base64str, rd_kafka_admin_op_t, rd_kafka_error_destroy,
-        rd_kafka_event_DescribeTopics_result, rd_kafka_event_destroy, rd_kafka_event_error,
-        rd_kafka_event_t, rd_kafka_queue_destroy, rd_kafka_queue_new, rd_kafka_queue_poll,
+        rd_kafka_TopicDescription_error, rd_kafka_TopicDescription_t,
+        rd_kafka_TopicDescription_topic_id, rd_kafka_Uuid_base64str,
+        rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_DESCRIBETOPICS as DESCRIBE_TOPICS,
+        rd_kafka_error_destroy, rd_kafka_event_DescribeTopics_result,
     },
     client::Client,
-    consumer::{BaseConsumer, Consumer as _, ConsumerContext},
+    error::{KafkaError, KafkaResult},
     types::RDKafkaErrorCode as Code,
+};
+
+use super::{
+    admin::{list, request},
+    metadata::from_advertised,
 };
 
 /// The id of every topic before Kafka 2.8.
 const NONE: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 
-/// A field is `None` if the brokers do not report it.
-#[derive(Default)]
-struct Description {
-    id: Option<String>,
-    may_write: Option<bool>,
-    may_read: Option<bool>,
+/// A field is `None` if the broker has answered without it.
+#[derive(Clone, Debug, Default)]
+pub struct Description {
+    /// A topic that is deleted and created again has another one.
+    pub id: Option<String>,
+    pub may_write: Option<bool>,
+    pub may_read: Option<bool>,
 }
 
-/// No broker answered in time, so a later request may get an answer.
-#[derive(Debug, PartialEq, Eq)]
-pub struct NoAnswer;
-
-/// Returns the topic's id, if the brokers say. A topic that is deleted and created again has another one.
-pub fn topic_id<C: ConsumerContext>(
-    client: &BaseConsumer<C>,
+/// Returns the id of a topic, or `None` if `broker` has described it without one. That broker must just have answered.
+pub fn topic_id(
+    client: &Client<impl ClientContext>,
+    broker: i32,
     topic: &str,
     timeout: Duration,
-) -> anyhow::Result<Option<String>> {
-    let name = CString::new(topic).context("a topic's name")?;
-    let id = describe(client.client(), &name, false, timeout)
-        .unwrap_or_default()
-        .id;
-    Ok(id.filter(|id| id != NONE))
+) -> KafkaResult<Option<String>> {
+    let described = describe(client, broker, &[topic], false, timeout)?.pop();
+    let unknown = KafkaError::AdminOp(Code::UnknownTopicOrPartition);
+    Ok(described.flatten().ok_or(unknown)?.id)
 }
 
-/// Returns whether the login has the right Write on the topic, if the brokers say.
-pub fn may_write(
+/// Returns the description of a topic with the login's rights. It is empty if the broker does not describe the topic.
+pub fn rights(
     client: &Client<impl ClientContext>,
     topic: &str,
     timeout: Duration,
-) -> Result<Option<bool>, NoAnswer> {
-    Ok(rights(client, topic, timeout)?.may_write)
+) -> KafkaResult<Description> {
+    let broker = from_advertised(client, Some(topic), timeout)?.orig_broker_id();
+    let described = describe(client, broker, &[topic], true, timeout)?.pop();
+    Ok(described.flatten().unwrap_or_default())
 }
 
-/// The same for the right Read.
-pub fn may_read(
+/// Returns the descriptions in the order of `topics`, with `None` for one that is missing or denied. `broker` must just have
+/// answered. The list must not be empty, or name a topic twice.
+pub fn describe(
     client: &Client<impl ClientContext>,
-    topic: &str,
-    timeout: Duration,
-) -> Result<Option<bool>, NoAnswer> {
-    Ok(rights(client, topic, timeout)?.may_read)
-}
-
-fn rights(
-    client: &Client<impl ClientContext>,
-    topic: &str,
-    timeout: Duration,
-) -> Result<Description, NoAnswer> {
-    match CString::new(topic) {
-        Ok(name) => describe(client, &name, true, timeout),
-        Err(_) => Ok(Description::default()),
-    }
-}
-
-fn describe(
-    client: &Client<impl ClientContext>,
-    name: &CStr,
+    broker: i32,
+    topics: &[&str],
     with_rights: bool,
     timeout: Duration,
-) -> Result<Description, NoAnswer> {
-    let milliseconds = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
-    let mut names = [name.as_ptr()];
-    let client = client.native_ptr();
-    // SAFETY: the client outlives the call. What is made here is destroyed here, the event after its last use; the
-    // library copies the names, and destroying a null error does nothing.
-    unsafe {
-        let topics = rd_kafka_TopicCollection_of_topic_names(names.as_mut_ptr(), names.len());
-        let queue = rd_kafka_queue_new(client);
-        let kind = rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_DESCRIBETOPICS;
-        let options = rd_kafka_AdminOptions_new(client, kind);
-        rd_kafka_AdminOptions_set_request_timeout(options, milliseconds, null_mut(), 0);
+) -> KafkaResult<Vec<Option<Description>>> {
+    let names = topics.iter().map(|name| CString::new(*name));
+    let names = names.collect::<Result<Vec<_>, _>>()?;
+    let mut pointers: Vec<_> = names.iter().map(|name| name.as_ptr()).collect();
+    // SAFETY: the library copies the names and the collection, and destroying a null error does nothing.
+    let send = |client, options, queue| unsafe {
+        let topics = rd_kafka_TopicCollection_of_topic_names(pointers.as_mut_ptr(), pointers.len());
         rd_kafka_error_destroy(rd_kafka_AdminOptions_set_include_authorized_operations(
             options,
             with_rights.into(),
         ));
         rd_kafka_DescribeTopics(client, topics, options, queue);
-        let event = rd_kafka_queue_poll(queue, milliseconds);
-        let mut description = Err(NoAnswer);
-        if !event.is_null() {
-            let code = Code::from(rd_kafka_event_error(event));
-            if !matches!(
-                code,
-                Code::OperationTimedOut | Code::TimedOutQueue | Code::BrokerTransportFailure
-            ) {
-                description = Ok(read(event).unwrap_or_default());
-            }
-            rd_kafka_event_destroy(event);
-        }
-        rd_kafka_AdminOptions_destroy(options);
-        rd_kafka_queue_destroy(queue);
         rd_kafka_TopicCollection_destroy(topics);
-        description
+    };
+    let reply = request(client, DESCRIBE_TOPICS, Some(broker), timeout, send)?;
+    // SAFETY: all that is read belongs to the reply.
+    unsafe {
+        let result = rd_kafka_event_DescribeTopics_result(reply.event);
+        let found = list(|count| rd_kafka_DescribeTopics_result_topics(result, count));
+        Ok(found.iter().map(|topic| read(*topic)).collect())
     }
 }
 
 /// # Safety
 ///
-/// `event` is an event that is not destroyed yet.
-unsafe fn read(event: *mut rd_kafka_event_t) -> Option<Description> {
-    // SAFETY: the event is alive, and all that is read belongs to it.
+/// `topic` is null, or belongs to a reply that is alive.
+unsafe fn read(topic: *const rd_kafka_TopicDescription_t) -> Option<Description> {
+    // SAFETY: all that is read belongs to the topic.
     unsafe {
-        let result = rd_kafka_event_DescribeTopics_result(event);
-        if result.is_null() {
-            return None;
-        }
-        let mut count = 0;
-        let found = rd_kafka_DescribeTopics_result_topics(result, &raw mut count);
-        if found.is_null() || count == 0 {
-            return None;
-        }
-        let topic = *found;
-        if !rd_kafka_TopicDescription_error(topic).is_null() {
+        if topic.is_null() || !rd_kafka_TopicDescription_error(topic).is_null() {
             return None;
         }
         let id = rd_kafka_TopicDescription_topic_id(topic);
         let id = (!id.is_null()).then(|| CStr::from_ptr(rd_kafka_Uuid_base64str(id)));
-        let rights = rd_kafka_TopicDescription_authorized_operations(topic, &raw mut count);
+        let id = id.map(|id| id.to_string_lossy().into_owned());
+        let rights = list(|count| rd_kafka_TopicDescription_authorized_operations(topic, count));
         // A login that gets a description has at least the right Describe: an empty list says nothing.
-        let rights =
-            (!rights.is_null() && count > 0).then(|| std::slice::from_raw_parts(rights, count));
-        let write = rd_kafka_AclOperation_t::RD_KAFKA_ACL_OPERATION_WRITE;
-        let read = rd_kafka_AclOperation_t::RD_KAFKA_ACL_OPERATION_READ;
+        let may = |operation| (!rights.is_empty()).then(|| rights.contains(&operation));
         Some(Description {
-            id: id.map(|id| id.to_string_lossy().into_owned()),
-            may_write: rights.map(|rights| rights.contains(&write)),
-            may_read: rights.map(|rights| rights.contains(&read)),
+            id: id.filter(|id| id != NONE),
+            may_write: may(Operation::RD_KAFKA_ACL_OPERATION_WRITE),
+            may_read: may(Operation::RD_KAFKA_ACL_OPERATION_READ),
         })
     }
 }
@@ -162,19 +120,35 @@ unsafe fn read(event: *mut rd_kafka_event_t) -> Option<Description> {
 mod tests {
     use rdkafka::{
         ClientConfig,
+        mocking::MockCluster,
         producer::{BaseProducer, Producer as _},
     };
 
     use super::*;
 
     #[test]
-    fn a_request_without_an_answer_grants_no_right() {
+    fn a_request_without_an_answer_is_neither_no_id_nor_no_right() {
         let without_brokers: BaseProducer = ClientConfig::new().create().unwrap();
-        let right = may_write(
-            without_brokers.client(),
-            "orders",
-            Duration::from_millis(50),
-        );
-        assert_eq!(right, Err(NoAnswer));
+        let (client, timeout) = (without_brokers.client(), Duration::from_millis(50));
+        assert!(rights(client, "orders", timeout).is_err());
+        assert!(topic_id(client, 1, "orders", timeout).is_err());
+    }
+
+    #[test]
+    fn an_id_comes_from_the_broker_that_answers_whichever_is_the_controller() {
+        let timeout = Duration::from_secs(60);
+        for down in [1, 2] {
+            let kafka = MockCluster::new(2).unwrap();
+            kafka.create_topic("t", 1, 1).unwrap();
+            kafka.broker_down(down).unwrap();
+            let mut settings = ClientConfig::new();
+            settings.set("bootstrap.servers", kafka.bootstrap_servers());
+            settings.set("allow.auto.create.topics", "false");
+            let producer: BaseProducer = settings.create().unwrap();
+            let client = producer.client();
+            let metadata = from_advertised(client, Some("t"), timeout).unwrap();
+            let id = topic_id(client, metadata.orig_broker_id(), "t", timeout);
+            assert!(id.unwrap().is_some());
+        }
     }
 }

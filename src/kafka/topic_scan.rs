@@ -4,17 +4,13 @@
 use std::{
     collections::BTreeMap,
     ops::Range,
-    pin::pin,
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use futures_util::FutureExt as _;
 use rdkafka::{
     Offset, TopicPartitionList,
-    admin::{AdminClient, AdminOptions, ConfigResource, ResourceSpecifier},
-    client::DefaultClientContext,
     consumer::Consumer as _,
     error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code},
 };
@@ -25,7 +21,8 @@ use crate::{
     config::Config,
     core::sink::kafka::{TopicState, partitioner::Partitioner},
     kafka::{
-        factory::{Client, Factory},
+        configs::{Settings, SettingsUnknown, topic_configs},
+        factory::Factory,
         metadata::answer,
         reader::{LastFailure, Reader, Record, configure, offsets, offsets_in},
         tools::Tools,
@@ -68,8 +65,8 @@ pub struct CleanupPolicy {
 }
 
 impl CleanupPolicy {
-    fn parse(settings: &ConfigResource) -> Option<CleanupPolicy> {
-        let text = |name| settings.get(name)?.value.as_deref();
+    fn parse(settings: &Settings) -> Option<CleanupPolicy> {
+        let text = |name: &str| settings.get(name).map(String::as_str);
         // A negative number means no limit.
         let limit = |name| {
             let number: i64 = text(name)?.parse().ok()?;
@@ -81,15 +78,6 @@ impl CleanupPolicy {
                 .filter(|_| limit("retention.bytes") == Some(i64::MAX)),
         })
     }
-}
-
-/// Why a topic's settings are not known.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum SettingsUnknown {
-    #[error("Kafka has not answered in time")]
-    NoAnswer,
-    #[error("the login lacks the right DescribeConfigs, or the topic does not exist")]
-    Refused,
 }
 
 /// A client that is closed on a thread of its own, because closing can wait for a broker without a limit.
@@ -116,7 +104,6 @@ pub struct Scan {
     reader_factory: Factory,
     asker: Detached<Reader>,
     reader: Detached<Reader>,
-    admin: Detached<Client<AdminClient<DefaultClientContext>>>,
     partitioner: Partitioner,
     tools: Tools,
     /// For one request.
@@ -152,7 +139,6 @@ impl Scan {
             reader_factory,
             asker: Detached(None),
             reader: Detached(None),
-            admin: Detached(None),
             partitioner,
             tools: Tools::new(&config.kafka, 0),
             timeout,
@@ -254,21 +240,20 @@ impl Scan {
     }
 
     pub fn cleanup_policy(&mut self, topic: &str) -> Result<CleanupPolicy, SettingsUnknown> {
-        let admin = self.admin.get(|| self.factory.create(DefaultClientContext));
-        let admin = admin.map_err(|_| SettingsUnknown::NoAnswer)?;
-        let options = AdminOptions::new().request_timeout(Some(self.timeout));
-        let resources = [ResourceSpecifier::Topic(topic)];
-        let mut request = pin!(admin.describe_configs(&resources, &options));
-        let began = Instant::now();
-        while began.elapsed() < self.timeout && !self.stop.is_cancelled() {
-            if let Some(answers) = request.as_mut().now_or_never() {
-                let answer = answers.map_err(|_| SettingsUnknown::NoAnswer)?.pop();
-                let policy = answer.and_then(|settings| CleanupPolicy::parse(&settings.ok()?));
-                return policy.ok_or(SettingsUnknown::Refused);
-            }
-            thread::sleep(Duration::from_millis(2));
-        }
-        Err(SettingsUnknown::NoAnswer)
+        let found = self.cleanup_policies(&[topic])?.remove(topic);
+        found.ok_or(SettingsUnknown::Refused)
+    }
+
+    /// Asks about all topics in one request, and leaves out those that the broker refuses to describe.
+    pub fn cleanup_policies(
+        &mut self,
+        topics: &[&str],
+    ) -> Result<BTreeMap<String, CleanupPolicy>, SettingsUnknown> {
+        let found = self.ask(|client, timeout| topic_configs(client.client(), topics, timeout));
+        let found = found.map_err(|_| SettingsUnknown::NoAnswer)?.into_iter();
+        Ok(found
+            .filter_map(|(topic, configs)| Some((topic, CleanupPolicy::parse(&configs.values)?)))
+            .collect())
     }
 
     /// Passes on the records of the ranges, those of a partition in their order, until `deadline`.

@@ -46,9 +46,12 @@ use crate::{
 
 const APPLICATION: &str = "walpost:repeat";
 
-/// For the settings of one topic, and of all.
+/// For one request, and for the settings of all topics.
 const KAFKA_TIMEOUT: Duration = Duration::from_secs(4);
 const TOPICS_WITHIN: Duration = Duration::from_secs(60);
+
+/// The settings of a topic have a few kilobytes, and an answer must arrive in time on a slow link.
+const TOPICS_AT_ONCE: usize = 10;
 
 /// For each statement before a resend.
 const RESEND_TIMEOUT: Duration = Duration::from_secs(10);
@@ -222,16 +225,21 @@ async fn compacted(config: &Config, topics: BTreeSet<String>) -> anyhow::Result<
     )?;
     let ask = move || {
         let (began, mut compacted, mut unknown) = (Instant::now(), Vec::new(), None);
-        let mut is_answering = true;
-        for topic in topics {
-            let asked = Instant::now();
-            let may_ask = is_answering && began.elapsed() < TOPICS_WITHIN;
-            let policy = may_ask.then(|| scan.cleanup_policy(&topic));
-            match policy.unwrap_or(Err(SettingsUnknown::NoAnswer)) {
-                Ok(policy) => compacted.extend(policy.is_compacted.then_some(topic)),
-                Err(why) => unknown = unknown.or(Some((topic, why))),
+        let topics: Vec<_> = topics.iter().map(String::as_str).collect();
+        for some in topics.chunks(TOPICS_AT_ONCE) {
+            let may_ask = began.elapsed() < TOPICS_WITHIN;
+            let Some(Ok(policies)) = may_ask.then(|| scan.cleanup_policies(some)) else {
+                unknown = unknown.or(Some((some[0].to_owned(), SettingsUnknown::NoAnswer)));
+                break;
+            };
+            for &topic in some {
+                match policies.get(topic) {
+                    Some(policy) => compacted.extend(policy.is_compacted.then(|| topic.to_owned())),
+                    None => {
+                        unknown = unknown.or(Some((topic.to_owned(), SettingsUnknown::Refused)))
+                    }
+                }
             }
-            is_answering &= asked.elapsed() < KAFKA_TIMEOUT;
         }
         (compacted, unknown)
     };

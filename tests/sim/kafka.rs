@@ -747,10 +747,8 @@ impl Kafka {
         let partitions = open.map_or(0, |topic| self.topics[topic].partitions);
         let health = open.map_or(Vec::new(), |topic| self.topics[topic].health());
         TopicMetadata {
-            state,
-            partitions,
             health,
-            not_created: None,
+            ..TopicMetadata::new(state, partitions)
         }
     }
 }

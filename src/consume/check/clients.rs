@@ -2,38 +2,32 @@
 
 use std::{sync::Arc, time::Duration};
 
-use rdkafka::consumer::BaseConsumer;
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::{
-    config::{
-        Config,
-        kafka::{producer_settings, read_property_files},
-    },
+    config::Config,
     consume::{
         consumer::Consumer,
         core::start::TopicFacts,
         source::kafka::{KAFKA_TIMEOUT, client_settings, topic_round::TopicRound},
     },
     kafka::{
-        Cluster, Factory, Settings, TopicClient,
+        Settings, SettingsUnknown, TopicClient,
         reader::{LastFailure, Reader},
-        settings::main_producer,
+        topic_configs,
     },
 };
 
-/// The clients that all topics share. Each connects when it is first asked.
+/// The client that all topics share. It connects when it is first asked.
 pub struct SharedClients {
     topics: TopicRound,
-    /// Only an admin client can read a topic's settings.
-    cluster: Option<Cluster>,
 }
 
 impl SharedClients {
     pub fn new(config: &Config) -> Self {
         SharedClients {
             topics: TopicRound::new(TopicClient::new(&config.kafka, "check")),
-            cluster: None,
         }
     }
 
@@ -41,55 +35,18 @@ impl SharedClients {
         self.topics.client()
     }
 
-    /// Returns the topic's partitions, and its settings if they can be read.
-    pub async fn describe_topic(
-        &mut self,
-        config: &Config,
-        topic: &str,
-    ) -> anyhow::Result<(TopicFacts, Option<Settings>)> {
-        let facts = self.topics.describe(topic).await?;
-        Ok((facts, self.topic_settings(config, topic).await?))
+    pub async fn describe_topic(&mut self, topic: &str) -> anyhow::Result<TopicFacts> {
+        self.topics.describe(topic).await
     }
 
-    /// Returns `None` if the brokers refuse, or do not answer.
-    async fn topic_settings(
-        &mut self,
-        config: &Config,
-        topic: &str,
-    ) -> anyhow::Result<Option<Settings>> {
-        let cluster = match &mut self.cluster {
-            Some(cluster) => cluster,
-            none => none.insert(open_cluster(config).await?),
+    pub async fn topic_settings(&self, topic: &str) -> Result<Settings, SettingsUnknown> {
+        let (client, name) = (self.topics().clone(), topic.to_owned());
+        let ask = move || client.ask(|it| Ok(topic_configs(it.client(), &[&name], KAFKA_TIMEOUT)?));
+        let Ok(Ok(mut found)) = spawn_blocking(ask).await else {
+            return Err(SettingsUnknown::NoAnswer);
         };
-        let settings = cluster.settings(&[topic], KAFKA_TIMEOUT).await;
-        if settings.is_err() {
-            // It would ask the same silent broker about the next topic.
-            self.close_cluster();
-        }
-        Ok(settings.unwrap_or_default().remove(topic))
+        Ok(found.remove(topic).ok_or(SettingsUnknown::Refused)?.values)
     }
-
-    /// Closing waits for the brokers, so it runs in the background.
-    fn close_cluster(&mut self) {
-        if let Some(cluster) = self.cluster.take() {
-            spawn_blocking(move || drop(cluster));
-        }
-    }
-}
-
-impl Drop for SharedClients {
-    fn drop(&mut self) {
-        self.close_cluster();
-    }
-}
-
-async fn open_cluster(config: &Config) -> anyhow::Result<Cluster> {
-    let mut properties = producer_settings(&config.kafka)?;
-    properties.extend(read_property_files(&config.kafka)?);
-    let brokers = &config.kafka.brokers;
-    let producer = main_producer(brokers, &properties, &config.delivery, "walpost-check");
-    let producer = Factory::new(producer, &config.kafka);
-    spawn_blocking(move || Cluster::open(&producer)).await?
 }
 
 /// A client that has the consumer's group, and never joins it.

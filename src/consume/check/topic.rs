@@ -15,7 +15,7 @@ use crate::{
         core::start::TopicFacts,
         source::kafka::{client_settings, startup},
     },
-    kafka::{Settings, Tools},
+    kafka::{Settings, SettingsUnknown, Tools},
 };
 
 /// `client` is connected to the consumer's database, if that is ready.
@@ -27,19 +27,31 @@ pub async fn check(
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
     let name = &consumer.name;
-    let found = kafka.describe_topic(config, &consumer.topic).await;
+    let found = kafka.describe_topic(&consumer.topic).await;
     let topic = &consumer.topic;
-    let passed = |found: &(TopicFacts, Option<Settings>)| {
-        let (facts, _settings) = found;
+    let passed = |facts: &TopicFacts| {
         let count = facts.partitions.len();
         format!("consumer {name}: topic {topic} has {count} partitions")
     };
     // `judge` adds a failure and returns `None` for an error. Otherwise it adds a pass and returns the
     // value.
-    let Some((found, settings)) = findings.judge("consumer.topic", name, found, passed) else {
+    let Some(found) = findings.judge("consumer.topic", name, found, passed) else {
         return Ok(());
     };
-    let settings = settings.unwrap_or_else(|| {
+    match kafka.topic_settings(topic).await {
+        Ok(settings) => check_settings(name, topic, &settings, findings),
+        Err(SettingsUnknown::NoAnswer) => {
+            let message = format!(
+                "consumer {name}: no answer about the settings of topic {topic}, so they were not checked"
+            );
+            findings.warn(
+                "consumer.settings",
+                name,
+                message,
+                "run `walpost check` again",
+            );
+        }
+        Err(SettingsUnknown::Refused) => {
             let message = format!(
                 "consumer {name}: the settings of topic {topic} cannot be read, so its compaction and timestamps were not checked"
             );
@@ -47,9 +59,8 @@ pub async fn check(
             let broker_count = 0;
             let fix = Tools::new(&config.kafka, broker_count).allow_topic_settings(topic);
             findings.warn("consumer.settings", name, message, fix);
-            Settings::new()
-        });
-    check_settings(name, topic, &settings, findings);
+        }
+    }
     let of_group = GroupClient::new(config, consumer)?;
     let checked = async {
         group::check(config, &of_group, consumer, &found, client, findings).await?;

@@ -158,6 +158,12 @@ impl<P: Enqueue> KafkaSink<P> {
         self.cluster.producers.iter()
     }
 
+    /// Returns a topic about which any producer may ask, to find out whether a broker answers.
+    pub fn open_topic(&self) -> Option<&str> {
+        let mut topics = self.cluster.topics.iter();
+        topics.find(|topic| topic.is_listed()).map(Topic::name)
+    }
+
     /// Gives up the transactional producer of a stream that has ended.
     pub fn take_transactional(&mut self) -> Option<P> {
         let is_exactly_once = self.mode.is_exactly_once();

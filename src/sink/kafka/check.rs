@@ -29,7 +29,7 @@ use crate::{
     },
     core::sink::kafka::{TopicState, partitioner::Partitioner},
     kafka::{
-        Broker, Cluster, Factory, Found, Settings, Tools,
+        Broker, Cluster, Configs, Factory, Found, Settings, SettingsUnknown, Tools,
         log_line::{is_missing_token, is_refused_login, with_login_hint},
         settings::{main_producer, reader},
     },
@@ -204,7 +204,7 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
     for (name, seen) in topics.iter().filter(|(name, _)| !judged.contains(*name)) {
         match queried.topics.get(name) {
             Some(Ok(found)) => {
-                let settings = queried.settings.get(name);
+                let settings = queried.settings_of(name);
                 let topic = Topic {
                     name,
                     seen,
@@ -372,8 +372,15 @@ struct Queried {
     unreachable: Vec<(String, String)>,
     fatal: Option<String>,
     topics: BTreeMap<String, Result<Found, String>>,
-    /// Of the topics whose settings may be asked for.
-    settings: BTreeMap<String, Settings>,
+    /// Of the topics whose settings may be asked for; `None` if no broker answered.
+    settings: Option<BTreeMap<String, Configs>>,
+}
+
+impl Queried {
+    fn settings_of(&self, topic: &str) -> Result<&Settings, SettingsUnknown> {
+        let all = self.settings.as_ref().ok_or(SettingsUnknown::NoAnswer)?;
+        Ok(&all.get(topic).ok_or(SettingsUnknown::Refused)?.values)
+    }
 }
 
 fn query(settings: &Factory, names: &[String]) -> anyhow::Result<Queried> {
@@ -397,7 +404,7 @@ fn query(settings: &Factory, names: &[String]) -> anyhow::Result<Queried> {
         warnings: cluster.warnings(),
         fatal: None,
         topics: BTreeMap::new(),
-        settings: BTreeMap::new(),
+        settings: None,
     };
     if is_reached {
         for name in names {
@@ -416,11 +423,7 @@ fn query(settings: &Factory, names: &[String]) -> anyhow::Result<Queried> {
                 .is_ok_and(|found| found.state == TopicState::Open)
         });
         let open: Vec<&str> = open.map(|(name, _)| name.as_str()).collect();
-        if !open.is_empty() {
-            // A topic without settings gets a warning.
-            let asked = cluster.settings(&open, TOPIC_PATIENCE);
-            queried.settings = Handle::current().block_on(asked).unwrap_or_default();
-        }
+        queried.settings = cluster.settings(&open, TOPIC_PATIENCE).ok();
         queried.fatal = cluster.fatal();
     }
     Ok(queried)

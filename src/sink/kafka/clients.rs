@@ -12,7 +12,7 @@ use super::{context::Deliveries, producer::Producer};
 use crate::{
     config::{Config, kafka::read_property_files},
     core::sink::kafka::{ProducerRole, pool::Pool},
-    kafka::{Client, Factory, Files, no_producer, settings},
+    kafka::{Client, Factory, Files, LastAddresses, no_producer, settings},
     os::shutdown::Vital,
 };
 
@@ -28,6 +28,7 @@ pub struct Recipe {
     config: Arc<Config>,
     properties: Vec<(String, String)>,
     deliveries: Arc<Deliveries>,
+    last_addresses: LastAddresses,
 }
 
 pub struct Clients {
@@ -56,6 +57,7 @@ impl Clients {
                 config,
                 properties,
                 deliveries,
+                last_addresses: LastAddresses::default(),
             },
             made,
             deliver,
@@ -162,9 +164,7 @@ impl Recipe {
     }
 
     pub fn admin(&self) -> anyhow::Result<Client<AdminClient<DefaultClientContext>>> {
-        let mut settings = settings::reader(self.brokers(), &self.properties()?, &self.client_id());
-        // Asking for a topic's metadata must not create it.
-        settings.set("allow.auto.create.topics", "false");
+        let settings = settings::reader(self.brokers(), &self.properties()?, &self.client_id());
         let admin = self.factory(settings).create(DefaultClientContext);
         admin.map_err(no_producer)
     }
@@ -193,7 +193,9 @@ impl Recipe {
     }
 
     fn factory(&self, settings: ClientConfig) -> Factory {
-        Factory::new(settings, &self.config.kafka)
+        let mut factory = Factory::new(settings, &self.config.kafka);
+        factory.last_addresses = self.last_addresses.clone();
+        factory
     }
 
     fn brokers(&self) -> &str {

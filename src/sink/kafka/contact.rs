@@ -2,7 +2,7 @@
 
 use std::{
     sync::{
-        Arc,
+        Arc, Mutex, PoisonError,
         atomic::{AtomicBool, Ordering::Relaxed},
     },
     time::Instant,
@@ -31,11 +31,11 @@ pub async fn watch(
 ) {
     let has_worked = AtomicBool::new(false);
     let timeout = GrowingTimeout::new(ANSWER_WITHIN, LONGEST_REQUEST);
-    let call = Arc::new(move |kept: Option<Caller>| {
-        let caller = kept.map_or_else(|| Caller::new(&settings()?), Ok);
-        let caller = caller.map_err(|error| Some(format!("{error:#}")));
+    let caller = Mutex::new(Caller::default());
+    let call = Arc::new(move || {
+        let mut caller = caller.lock().unwrap_or_else(PoisonError::into_inner);
         let began = Instant::now();
-        let called = caller.and_then(|caller| caller.call(timeout.get()).map(|()| caller));
+        let called = caller.call(&settings, timeout.get());
         // A failure with a cause is no slowness, and only the next attempt reads new credentials.
         if !matches!(called, Err(Some(_))) {
             timeout.record(began.elapsed(), called.is_ok());
@@ -53,10 +53,11 @@ pub async fn watch(
         };
         called.map_err(|cause| cause.map(explain))
     });
-    let ask = move |kept| {
+    // The caller keeps its own client, because what it has learned outlives a failure.
+    let ask = move |_: Option<()>| {
         let call = call.clone();
         async move {
-            let called = spawn_blocking(move || call(kept)).await;
+            let called = spawn_blocking(move || call()).await;
             called.unwrap_or_else(|error| Err(Some(error.to_string())))
         }
     };

@@ -26,7 +26,7 @@ use crate::{
             creation::{Creation, Creations, Verdict, missing},
         },
     },
-    kafka::{Client, absent_brokers, code_name, settings::LONGEST_REQUEST},
+    kafka::{Client, absent_brokers, code_name, from_advertised, settings::LONGEST_REQUEST},
     os::shutdown::Vital,
 };
 
@@ -158,6 +158,16 @@ pub enum Mode {
     Validate,
 }
 
+impl Mode {
+    /// Each attempt to create reconnects, so on a slow link a short timeout would fail them all.
+    fn timeout(self) -> Duration {
+        match self {
+            Mode::Create => LONGEST_REQUEST,
+            Mode::Validate => REQUEST_TIMEOUT,
+        }
+    }
+}
+
 /// Sends one request for all the topics, and returns the result for each. Blocks.
 pub fn request(
     admin: anyhow::Result<Admin>,
@@ -166,7 +176,13 @@ pub fn request(
     mode: Mode,
 ) -> Vec<(String, Creation)> {
     let sent = admin.and_then(|admin| {
-        let codes = send(&admin, rules, &topics, mode)?;
+        let first = topics.first().map(String::as_str);
+        let broker = from_advertised(admin.inner(), first, mode.timeout())?.orig_broker_id();
+        let mut codes = send(&admin, Some(broker), rules, &topics, mode)?;
+        // Any broker of a KRaft cluster forwards the request. Under ZooKeeper only the controller takes it.
+        if codes.values().all(|code| *code == Code::NotController) {
+            codes = send(&admin, None, rules, &topics, mode)?;
+        }
         if mode == Mode::Create {
             let created = codes.iter().filter(|(_, code)| **code == Code::NoError);
             log_created(&admin, created.map(|(topic, _)| topic.as_str()).collect());
@@ -220,8 +236,10 @@ fn log_described(metadata: &Metadata, topic: &str) -> Option<()> {
     Some(())
 }
 
+/// Sends the request to this broker, or else to the controller.
 fn send(
     admin: &Admin,
+    broker: Option<i32>,
     rules: &CreateTopics,
     topics: &[String],
     mode: Mode,
@@ -235,14 +253,10 @@ fn send(
         config: config.clone(),
     });
     let new_topics: Vec<_> = new_topics.collect();
-    // Each attempt reconnects, so on a slow link a short timeout would fail them all.
-    let timeout = match mode {
-        Mode::Create => LONGEST_REQUEST,
-        Mode::Validate => REQUEST_TIMEOUT,
-    };
     let options = AdminOptions::new()
         .operation_timeout(Some(OPERATION_TIMEOUT))
-        .request_timeout(Some(timeout))
+        .request_timeout(Some(mode.timeout()))
+        .broker_id(broker)
         .validate_only(mode == Mode::Validate);
     let results = match Handle::current().block_on(admin.create_topics(&new_topics, &options)) {
         Err(KafkaError::AdminOp(code @ Code::UnsupportedFeature)) => {

@@ -247,9 +247,13 @@ impl SinkIo for KafkaIo {
                     .producers()
                     .flat_map(Pool::members)
                     .map(Producer::inquiry);
-                self.metadata.ask(clients.collect(), topics);
+                let open_topic = sink.open_topic().map(str::to_owned);
+                self.metadata.ask(clients.collect(), topics, open_topic);
             }
-            KafkaCommand::AskLimits(topics) => self.limits.ask(self.clients.admin(), topics),
+            KafkaCommand::AskLimits(topics) => {
+                let probe = sink.probe().members()[0].inquiry();
+                self.limits.ask(probe, self.clients.recipe(), topics);
+            }
         }
     }
 

@@ -14,8 +14,8 @@ use std::{
     time::{Duration, Instant},
 };
 
+use rdkafka::error::KafkaResult;
 use tokio::sync::mpsc;
-use tracing::debug;
 
 use super::inquiry::Inquiry;
 use crate::{
@@ -62,23 +62,30 @@ impl Default for Metadata {
 
 impl Metadata {
     /// `clients`: the members of the main producer, if there is one, and then the probe producer.
-    pub fn ask(&self, clients: Vec<Inquiry>, topics: Vec<TopicQuestion>) {
+    /// Without `topics`, a question about `open_topic` shows whether a broker answers.
+    pub fn ask(
+        &self,
+        clients: Vec<Inquiry>,
+        topics: Vec<TopicQuestion>,
+        open_topic: Option<String>,
+    ) {
         let send = self.answer.clone();
         let count = self.brokers.clone();
         let timeout = self.timeout.clone();
         let limit = timeout.get();
-        let ask = move |client: &Inquiry, name: &str| {
-            let answer = client.ask(name, limit);
-            let answer = answer.inspect_err(|error| debug!(%error, "no topic metadata received"));
-            let (answer, brokers) = answer.ok()?;
-            count.fetch_max(brokers, Relaxed);
-            Some(answer)
+        let ask = move |client: &Inquiry, names: &[&str]| {
+            let answers = client.ask_with_ids(names, limit).into_iter();
+            let topics = answers.map(|answer| {
+                count.fetch_max(answer.brokers, Relaxed);
+                answer.topic
+            });
+            topics.collect()
         };
         tokio::task::spawn_blocking(move || {
             let _vital = Vital;
             let began = Instant::now();
             let response = if topics.is_empty() {
-                Response::Reached(clients[0].reaches(limit))
+                Response::Reached(clients[0].reaches(open_topic.as_deref(), limit))
             } else {
                 let answers = first_answers(&clients, &topics, &ask);
                 Response::Topics(confirm(&clients, &topics, answers, &ask, limit))
@@ -112,7 +119,7 @@ impl Metadata {
 fn first_answers(
     clients: &[Inquiry],
     topics: &[TopicQuestion],
-    ask: &(impl Fn(&Inquiry, &str) -> Option<TopicMetadata> + Clone + Send + 'static),
+    ask: &(impl Fn(&Inquiry, &[&str]) -> Vec<TopicMetadata> + Clone + Send + 'static),
 ) -> Vec<TopicMetadata> {
     // Closed topics are asked about every few seconds, and one client is enough for that.
     let are_closed = topics.iter().all(|topic| topic.is_closed);
@@ -123,8 +130,8 @@ fn first_answers(
         let (own, questions, ask, send) =
             (client.clone(), questions.clone(), ask.clone(), send.clone());
         let work = move || {
-            let answers = questions.iter().map_while(|topic| ask(&own, &topic.name));
-            let answers: Vec<_> = answers.collect();
+            let names: Vec<_> = questions.iter().map(|topic| &*topic.name).collect();
+            let answers = ask(&own, &names);
             own.release();
             // No one receives them after another client's.
             let _ = send.send(answers);
@@ -152,13 +159,13 @@ fn confirm(
     clients: &[Inquiry],
     topics: &[TopicQuestion],
     answers: Vec<TopicMetadata>,
-    ask: &(impl Fn(&Inquiry, &str) -> Option<TopicMetadata> + Sync),
+    ask: &(impl Fn(&Inquiry, &[&str]) -> Vec<TopicMetadata> + Sync),
     limit: Duration,
 ) -> Answers {
     let probe = clients.last().expect("there is a probe producer");
     let (mut answers, mut confirmed) = (answers.into_iter(), Answers::new());
     // After one time-out the other topics that need the same stay as they are, and delay no question.
-    let (mut do_all_answer, mut right) = (true, Ok(None));
+    let (mut do_all_answer, mut right) = (true, KafkaResult::Ok(None));
     // The topics behind the first one without an answer were not asked about.
     for topic in topics.iter().take(answers.len() + 1) {
         let mut answer = answers.next();
@@ -167,7 +174,7 @@ fn confirm(
             |a: &TopicMetadata| a.state == TopicState::Open && a.partitions != topic.partitions;
         if topic.again && answer.as_ref().is_some_and(is_news) {
             answer = do_all_answer
-                .then(|| least(clients, |client| ask(client, &topic.name)))
+                .then(|| least(clients, |client| ask(client, &[&topic.name]).pop()))
                 .flatten();
             do_all_answer = answer.is_some();
         }
@@ -175,7 +182,7 @@ fn confirm(
             && found.state == TopicState::Open
             && (topic.is_denied || topic.needs_right)
         {
-            right = right.and_then(|_| probe.may_write(&topic.name, limit));
+            right = right.and_then(|_| Ok(probe.rights(&topic.name, limit)?.may_write));
             match right {
                 Ok(None | Some(true)) => {}
                 Err(_) if !topic.is_denied => answer = None,
@@ -217,6 +224,7 @@ mod tests {
     async fn only_a_new_number_of_partitions_needs_an_answer_for_each_producer() {
         let kafka = MockCluster::new(1).unwrap();
         kafka.create_topic("t", 2, 1).unwrap();
+        kafka.create_topic("u", 2, 1).unwrap();
         let silent = TcpListener::bind("127.0.0.1:0").unwrap();
         let addresses = [
             silent.local_addr().unwrap().to_string(),
@@ -226,9 +234,9 @@ mod tests {
             let factory = Factory::without_token(probe_producer(&address, &[], "test"));
             Producer::new(&factory, ProducerRole::Probe, &Arc::default()).unwrap()
         });
-        let question = |partitions| TopicQuestion {
+        let question = |name: &str, partitions| TopicQuestion {
             lane: LaneId::new(0),
-            name: "t".into(),
+            name: name.into(),
             again: true,
             is_closed: false,
             partitions,
@@ -238,11 +246,12 @@ mod tests {
         };
         let mut metadata = Metadata::default();
         let clients = producers.iter().map(Producer::inquiry).collect();
-        metadata.ask(clients, vec![question(1), question(2)]);
+        metadata.ask(clients, vec![question("t", 1), question("u", 2)], None);
         let Response::Topics(answers) = metadata.answered().await else {
             panic!("topics were asked about");
         };
         let health = |(_, answer): &(_, Option<TopicMetadata>)| Some(answer.as_ref()?.health.len());
         assert!(answers.iter().map(health).eq([None, Some(2)]));
+        assert!(answers[1].1.as_ref().unwrap().id.is_some());
     }
 }

@@ -78,14 +78,16 @@ impl Producer {
         source: ProducerRole,
         deliveries: &Arc<Deliveries>,
     ) -> KafkaResult<Self> {
-        let context = Context::new(source, deliveries.clone());
+        Producer::with_context(factory, Context::new(source, deliveries.clone()))
+    }
+
+    pub(super) fn with_context(factory: &Factory, context: Context) -> KafkaResult<Self> {
         let client: Arc<Client<BaseProducer<Context>>> = Arc::new(factory.create(context)?);
         let settings = &factory.settings;
-        let brokers = settings.get("bootstrap.servers").unwrap_or_default();
         Ok(Producer {
             topics: HashMap::new(),
-            poller: Poller::start(client.clone(), Bootstrap::new(settings))?,
-            inquiry: Inquiry::new(client.clone(), brokers.into()),
+            poller: Poller::start(client.clone(), Bootstrap::new(factory))?,
+            inquiry: Inquiry::new(client.clone(), factory),
             client,
             purges: Arc::default(),
             largest: settings

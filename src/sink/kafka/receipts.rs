@@ -14,6 +14,7 @@ use tracing::warn;
 use super::{
     commit::SLOW_AFTER,
     create_topics::{self, Mode},
+    inquiry::Answer,
     markers,
     producer::Producer,
     transactions::Setup,
@@ -63,7 +64,9 @@ pub fn start(setup: &Setup, subject: Subject) -> anyhow::Result<StreamStart> {
     if search.relies_on_newest() && !has_arrived(setup, &producer, search.newest_offsets())? {
         search.distrust(Doubt::Unmarked);
     }
-    if scan.cleanup_policy(topic).is_ok_and(|it| it.is_compacted) {
+    let policies = scan.cleanup_policies(&[topic]);
+    let policies = policies.with_context(|| format!("read the settings of topic {topic}"))?;
+    if policies.get(topic).is_some_and(|it| it.is_compacted) {
         let fix = setup.tools(0).set(topic, "cleanup.policy=delete");
         bail!("topic {topic} is compacted, and would refuse receipts: change that with `{fix}`");
     }
@@ -128,9 +131,18 @@ fn has_arrived(
 /// Creates the topic if it is missing, and fails unless the login may write and read it.
 fn ensure_topic(setup: &Setup, producer: &Producer) -> anyhow::Result<()> {
     let (inquiry, topic) = (producer.inquiry(), &setup.topic);
+    let is_denied = || {
+        let rights = inquiry.rights(topic, setup.answer_timeout());
+        let rights = rights.context("no broker answers")?;
+        anyhow::Ok([rights.may_write, rights.may_read].contains(&Some(false)))
+    };
     let mut created_at = None::<Instant>;
     loop {
-        let (answer, brokers) = inquiry
+        let Answer {
+            topic: answer,
+            brokers,
+            ..
+        } = inquiry
             .ask(topic, setup.answer_timeout())
             .context("no broker answers")?;
         match (answer.state, created_at) {
@@ -146,12 +158,7 @@ fn ensure_topic(setup: &Setup, producer: &Producer) -> anyhow::Result<()> {
                 thread::sleep(LOOK_INTERVAL);
             }
             // Without the right to read, an empty topic would serve until the next start.
-            (TopicState::Open, _)
-                if inquiry.may_write(topic, setup.answer_timeout()) != Ok(Some(false))
-                    && inquiry.may_read(topic, setup.answer_timeout()) != Ok(Some(false)) =>
-            {
-                return Ok(());
-            }
+            (TopicState::Open, _) if !is_denied()? => return Ok(()),
             _ => bail!(
                 "this login may not write and read topic {topic}: allow it with `{}`",
                 setup.tools(brokers).allow_receipts(topic)

@@ -1,32 +1,33 @@
 //! Asks the brokers for the settings of topics, off the loop: before the first record of a topic, and
 //! again once one was too large or a partition lacks replicas.
 
-use std::{collections::HashMap, sync::Arc, time::Duration};
-
-use rdkafka::{
-    admin::{
-        AdminClient, AdminOptions, ConfigResource, ConfigSource, OwnedResourceSpecifier,
-        ResourceSpecifier,
-    },
-    client::DefaultClientContext,
+use std::{
+    collections::BTreeMap,
+    thread,
+    time::{Duration, Instant},
 };
-use tokio::sync::mpsc;
 
+use tokio::{sync::mpsc, task::spawn_blocking};
+
+use super::{clients::Recipe, inquiry::Inquiry};
 use crate::{
     core::sink::{
         LaneId,
         kafka::topic_settings::{Limit, TopicSettings, Window},
     },
-    kafka::{Client, Ping},
+    kafka::{Configs, topic_configs},
     os::shutdown::Vital,
 };
 
-/// The first attempt waits this long, and each further one this much longer.
-const TIMEOUT: Duration = Duration::from_secs(5);
+/// How long a request of the probe producer waits, and one of a client that must first connect.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const NEW_CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// After these the topics count as having Kafka's defaults. One question without an answer may have met
-/// a broker that was starting.
-const ATTEMPTS: u32 = 3;
+/// No attempt begins after this time, and the topics then count as having Kafka's defaults.
+const GIVE_UP_AFTER: Duration = Duration::from_secs(20);
+
+/// The pause before each further attempt. One that fails at once may have met a broker that was starting.
+const PAUSE: Duration = Duration::from_secs(1);
 
 /// What was said of the topics of these lanes.
 pub type Answers = Vec<(LaneId, TopicSettings)>;
@@ -44,30 +45,21 @@ impl Default for TopicLimits {
 }
 
 impl TopicLimits {
-    /// Of topics by lane and name. Without a client they count as having Kafka's defaults. `make` may read files.
-    pub fn ask(
-        &self,
-        make: impl FnOnce() -> anyhow::Result<Client<AdminClient<DefaultClientContext>>>
-        + Send
-        + 'static,
-        topics: Vec<(LaneId, String)>,
-    ) {
+    /// Asks about topics by lane and name.
+    pub fn ask(&self, probe: Inquiry, recipe: Recipe, topics: Vec<(LaneId, String)>) {
         let answer = self.answer.clone();
-        tokio::spawn(async move {
+        spawn_blocking(move || {
             let _vital = Vital;
-            let mut settings = HashMap::new();
-            if let Ok(Ok(client)) = tokio::task::spawn_blocking(make).await {
-                let names: Vec<&str> = topics.iter().map(|(_, name)| name.as_str()).collect();
-                settings = ask(client.shared(), &names).await;
-                // Ending a client waits for its threads.
-                tokio::task::spawn_blocking(move || drop(client));
-            }
-            let answers = topics.into_iter().map(|(lane, name)| {
-                let settings = settings.get(&name);
-                (lane, settings.map_or_else(TopicSettings::unknown, read))
+            let names: Vec<&str> = topics.iter().map(|(_, name)| name.as_str()).collect();
+            let found = fetch(&probe, &recipe, &names, || !answer.is_closed()).unwrap_or_default();
+            let answers = topics.iter().map(|(lane, name)| {
+                (
+                    *lane,
+                    found.get(name).map_or_else(TopicSettings::unknown, read),
+                )
             });
             // No one receives it when the publisher is gone.
-            let _ = answer.send(answers.collect()).await;
+            let _ = answer.blocking_send(answers.collect());
         });
     }
 
@@ -81,59 +73,43 @@ impl TopicLimits {
     }
 }
 
-/// Topics whose settings we may not read are left out.
-async fn ask(
-    client: &Arc<AdminClient<DefaultClientContext>>,
+/// Returns the settings of the topics that the login may read. Blocks.
+///
+/// The probe producer asks first, because it needs no new connection. It keeps asking a broker that has fallen silent, so each
+/// further attempt has a new client.
+fn fetch(
+    probe: &Inquiry,
+    recipe: &Recipe,
     topics: &[&str],
-) -> HashMap<String, ConfigResource> {
-    for attempt in 1..=ATTEMPTS {
-        let limit = TIMEOUT * attempt;
-        let resources = topics.iter().map(|topic| ResourceSpecifier::Topic(topic));
-        let resources: Vec<_> = resources.collect();
-        let asked = tokio::time::timeout(limit, async {
-            // librdkafka sends this request to the controller, and a KRaft cluster names a random broker
-            // as its controller. The client waits for that broker even if it cannot connect to it, so
-            // later attempts choose one that answers.
-            let broker = match attempt {
-                1 => None,
-                _ => answering_broker(client.clone()).await,
-            };
-            let options = AdminOptions::new()
-                .request_timeout(Some(limit))
-                .broker_id(broker);
-            client.describe_configs(&resources, &options).await
-        });
-        if let Ok(Ok(results)) = asked.await {
-            let found = results.into_iter().flatten();
-            let named = found.filter_map(|settings| match &settings.specifier {
-                OwnedResourceSpecifier::Topic(name) => Some((name.clone(), settings)),
-                _ => None,
-            });
-            return named.collect();
-        }
+    is_awaited: impl Fn() -> bool,
+) -> Option<BTreeMap<String, Configs>> {
+    let began = Instant::now();
+    let mut found = probe.settings(topics, PROBE_TIMEOUT).ok();
+    while found.is_none() && began.elapsed() < GIVE_UP_AFTER && is_awaited() {
+        thread::sleep(PAUSE);
+        let client = recipe.admin().ok()?;
+        found = topic_configs(client.inner(), topics, NEW_CLIENT_TIMEOUT).ok();
+        // Ending a client waits for its threads.
+        spawn_blocking(move || drop(client));
     }
-    HashMap::new()
+    found
 }
 
-async fn answering_broker(client: Arc<AdminClient<DefaultClientContext>>) -> Option<i32> {
-    let find = move || Ping::find_broker(client.inner(), TIMEOUT);
-    tokio::task::spawn_blocking(find).await.ok()?
-}
-
-fn limit(settings: &ConfigResource) -> Option<Limit> {
-    let entry = settings.get("max.message.bytes")?;
-    let bytes = entry.value.as_ref()?.parse().ok()?;
-    let text = match entry.source {
-        ConfigSource::DynamicTopic => format!("the topic's max.message.bytes of {bytes}"),
-        _ => format!("the broker's message.max.bytes of {bytes}"),
+fn limit(configs: &Configs) -> Option<Limit> {
+    let name = "max.message.bytes";
+    let bytes = configs.values.get(name)?.parse().ok()?;
+    let text = if configs.set_on_topic.contains(name) {
+        format!("the topic's max.message.bytes of {bytes}")
+    } else {
+        format!("the broker's message.max.bytes of {bytes}")
     };
     Some(Limit::Known { bytes, text })
 }
 
-fn read(settings: &ConfigResource) -> TopicSettings {
-    let value = |name: &str| settings.get(name)?.value.as_deref();
+fn read(configs: &Configs) -> TopicSettings {
+    let value = |name: &str| configs.values.get(name).map(String::as_str);
     TopicSettings {
-        limit: limit(settings).unwrap_or(Limit::Unknown),
+        limit: limit(configs).unwrap_or(Limit::Unknown),
         window: Window::of(value),
         has_retention: value("retention.ms").is_some(),
         min_in_sync: value("min.insync.replicas").and_then(|text| text.parse().ok()),

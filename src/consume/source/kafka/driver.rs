@@ -114,7 +114,7 @@ impl KafkaDriver<'_> {
     ) -> Result<Option<Factory>, Stop> {
         let member = self.member;
         let (errors, mut reader_errors) = unbounded_channel();
-        let mut bootstrap = Bootstrap::new(&self.kafka.settings);
+        let mut bootstrap = Bootstrap::new(&self.kafka);
         let mut commits = OffsetCommits::default();
         self.start_monitor(MonitorMode::Periodic);
         loop {

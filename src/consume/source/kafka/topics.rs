@@ -13,7 +13,7 @@ use super::{KAFKA_TIMEOUT, group_offsets};
 use crate::{
     consume::core::start::{PartitionRange, TopicFacts},
     kafka::{
-        self, Factory, TopicClient,
+        self, Factory, TopicClient, from_advertised,
         reader::{LastFailure, Reader},
         topic_id,
     },
@@ -42,7 +42,7 @@ pub fn is_topic_missing(error: &anyhow::Error) -> bool {
 
 /// The answer never comes from the client's cache, and renews that.
 fn fetch_metadata(client: &Reader, topic: Option<&str>) -> anyhow::Result<Metadata> {
-    let metadata = client.fetch_metadata(topic, KAFKA_TIMEOUT);
+    let metadata = from_advertised(client.client(), topic, KAFKA_TIMEOUT);
     metadata.map_err(|error| LastFailure::explain(client, error))
 }
 
@@ -75,7 +75,13 @@ fn describe(client: &Reader, topic: &str) -> anyhow::Result<Result<TopicFacts, N
     }
     // The id is read before the offsets. If the topic is recreated in between, the old id reveals that
     // later.
-    let id = topic_id(client, topic, KAFKA_TIMEOUT)?;
+    let id = topic_id(
+        client.client(),
+        metadata.orig_broker_id(),
+        topic,
+        KAFKA_TIMEOUT,
+    );
+    let id = id.context("ask Kafka for the topic's id")?;
     let ranges = partitions.iter().map(|partition| {
         let partition = partition.id();
         let (beginning, end) = client

@@ -58,6 +58,8 @@ pub struct TopicMetadata {
     pub health: Vec<Health>,
     /// Why a missing topic was not created.
     pub not_created: Option<&'static Closure>,
+    /// Changes when the topic is created again. `None` if no broker has told one, which proves nothing.
+    pub id: Option<String>,
 }
 
 impl TopicMetadata {
@@ -67,6 +69,7 @@ impl TopicMetadata {
             partitions,
             health: Vec::new(),
             not_created: None,
+            id: None,
         }
     }
 }
@@ -241,6 +244,11 @@ impl Topic {
 
     fn is_open(&self) -> bool {
         self.state == TopicState::Open
+    }
+
+    /// Returns whether the topic is open, and the newest metadata had it.
+    pub fn is_listed(&self) -> bool {
+        self.is_open() && self.answered == TopicState::Open
     }
 
     fn is_on_trial(&self) -> bool {

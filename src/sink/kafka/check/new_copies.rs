@@ -1,17 +1,13 @@
 //! Whether the topics that `[kafka.create_topics]` creates survive the loss of a broker.
 
-use anyhow::Context as _;
-use rdkafka::{
-    admin::{AdminOptions, ResourceSpecifier},
-    client::DefaultClientContext,
-};
-use tokio::{runtime::Handle, task::spawn_blocking};
+use rdkafka::client::DefaultClientContext;
+use tokio::task::spawn_blocking;
 
 use super::{TOPIC_PATIENCE, properties};
 use crate::{
     base::finding::Findings,
     config::{Config, kafka::CreateTopics},
-    kafka::{Factory, Settings, settings::reader},
+    kafka::{Factory, Settings, broker_settings, settings::reader},
     sink::kafka::create_topics::Admin,
 };
 
@@ -23,8 +19,19 @@ pub(super) async fn check(config: &Config, findings: &mut Findings) {
         return;
     };
     // Reading the defaults needs a right on the cluster.
-    let defaults = broker_settings(config).await.unwrap_or_default();
-    if let Some(weakness) = weakness(rules, &defaults) {
+    let defaults = read_defaults(config).await;
+    if let Some(weakness) = weakness(rules, defaults.as_ref().unwrap_or(&Settings::new())) {
+        if let Err(error) = defaults {
+            let message = format!(
+                "kafka.create_topics: no answer about the brokers' defaults, so the copies of new topics were not checked: {error:#}"
+            );
+            return findings.warn(
+                "kafka.copies",
+                "kafka.create_topics",
+                message,
+                "run `walpost check` again",
+            );
+        }
         let message = format!(
             "kafka.create_topics: new topics get {weakness}: a confirmed record may be lost with its broker"
         );
@@ -53,20 +60,12 @@ fn weakness(rules: &CreateTopics, defaults: &Settings) -> Option<&'static str> {
     }
 }
 
-async fn broker_settings(config: &Config) -> anyhow::Result<Settings> {
+async fn read_defaults(config: &Config) -> anyhow::Result<Settings> {
     let settings = reader(&config.kafka.brokers, &properties(config)?, "walpost-check");
     let factory = Factory::new(settings, &config.kafka);
     let describe = move || {
         let admin: Admin = factory.create(DefaultClientContext)?;
-        let metadata = admin.inner().fetch_metadata(None, TOPIC_PATIENCE)?;
-        let broker = metadata.brokers().first().context("no broker is up")?;
-        let resources = [ResourceSpecifier::Broker(broker.id())];
-        let options = AdminOptions::new().request_timeout(Some(TOPIC_PATIENCE));
-        let answers = Handle::current().block_on(admin.describe_configs(&resources, &options))?;
-        let entries = answers.into_iter().flatten().flat_map(|it| it.entries);
-        Ok(entries
-            .filter_map(|it| Some((it.name, it.value?)))
-            .collect())
+        Ok(broker_settings(admin.inner(), TOPIC_PATIENCE)?)
     };
     spawn_blocking(describe).await?
 }

@@ -1,7 +1,7 @@
 //! What exactly-once delivery needs: the receipts' topic, and the right to the transactional id.
 
 use anyhow::anyhow;
-use tokio::{runtime::Handle, task::spawn_blocking};
+use tokio::task::spawn_blocking;
 
 use super::{
     PATIENCE, TOPIC_PATIENCE,
@@ -18,7 +18,7 @@ use crate::{
         receipt::MAX_BYTES,
         sink::kafka::{TopicState, creation::Creation},
     },
-    kafka::{Cluster, Factory, Found, Settings, Tools},
+    kafka::{Cluster, Factory, Found, Settings, SettingsUnknown, Tools},
     sink::{
         kafka::{
             create_topics::NO_RIGHT,
@@ -70,7 +70,7 @@ pub(super) async fn check(
         name,
         seen: &Use::default(),
         found: &queried.found,
-        settings: queried.settings.as_ref(),
+        settings: queried.settings.as_ref().ok_or(SettingsUnknown::Refused),
         is_letters: false,
         tools: &tools,
     };
@@ -93,15 +93,15 @@ pub(super) async fn check(
 }
 
 fn query(factory: &Factory, name: &str) -> anyhow::Result<Queried> {
-    let (cluster, runtime) = (Cluster::open(factory)?, Handle::current());
+    let cluster = Cluster::open(factory)?;
     let (up, down) = cluster.brokers(PATIENCE).map_err(|error| anyhow!(error))?;
     let found = cluster.topic(name, TOPIC_PATIENCE)?;
-    let settings = runtime.block_on(cluster.settings(&[name], TOPIC_PATIENCE));
+    let settings = cluster.settings(&[name], TOPIC_PATIENCE)?.remove(name);
     Ok(Queried {
         brokers: up.len() + down.len(),
         found,
-        settings: settings.unwrap_or_default().remove(name),
-        has_rights: cluster.may_write_and_read(name, TOPIC_PATIENCE),
+        settings: settings.map(|configs| configs.values),
+        has_rights: cluster.may_write_and_read(name, TOPIC_PATIENCE)?,
     })
 }
 
@@ -160,7 +160,7 @@ async fn judge_creation(
 
 fn judge_settings(topic: &Topic<'_>, rules: &CreateTopics, findings: &mut Findings) {
     let name = topic.name;
-    let Some(settings) = topic.settings else {
+    let Ok(settings) = topic.settings else {
         let message = format!("topic {name}: its settings cannot be read, and were not checked");
         return findings.warn(ID, name, message, allow(topic));
     };

@@ -8,7 +8,7 @@ use crate::{
         fix::{Fix, FixId},
     },
     core::sink::kafka::{TopicState, topic_settings::Window},
-    kafka::{Found, Settings, Tools},
+    kafka::{Found, Settings, SettingsUnknown, Tools},
     sink::sample::Use,
 };
 
@@ -17,8 +17,7 @@ pub struct Topic<'a> {
     pub name: &'a str,
     pub seen: &'a Use,
     pub found: &'a Found,
-    /// `None`: we may not read them.
-    pub settings: Option<&'a Settings>,
+    pub settings: Result<&'a Settings, SettingsUnknown>,
     /// It takes copies of dead letters.
     pub is_letters: bool,
     pub tools: &'a Tools,
@@ -51,7 +50,12 @@ impl Topic<'_> {
         }
         self.partition(findings);
         self.availability(findings);
-        let Some(settings) = self.settings else {
+        if self.settings == Err(SettingsUnknown::NoAnswer) {
+            let message =
+                format!("topic {name}: no answer about its settings, so they were not checked");
+            return findings.warn("kafka.settings", name, message, "run `walpost check` again");
+        }
+        let Ok(settings) = self.settings else {
             let message = format!(
                 "topic {name}: its settings cannot be read, so its retention, compaction and min.insync.replicas were not checked. \
                  walpost assumes a retention of 7 days; with a shorter one, Kafka can delete old events before they are read"
@@ -108,6 +112,7 @@ impl Topic<'_> {
         let name = self.name;
         let needed = self
             .settings
+            .ok()
             .and_then(|settings| number(settings, "min.insync.replicas"));
         let needed = needed.and_then(|needed| usize::try_from(needed).ok());
         let partitions = self.found.health.iter().enumerate();
@@ -255,7 +260,7 @@ mod tests {
             name: "t",
             seen: &Use::default(),
             found: &found,
-            settings: Some(&needed.into_iter().collect()),
+            settings: Ok(&needed.into_iter().collect()),
             is_letters: false,
             tools: &Tools::new(&Kafka::default(), 3),
         };
