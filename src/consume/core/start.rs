@@ -5,7 +5,7 @@
 //!
 //! - A position passes unread records only at a first start with `from = "latest"`, or with `--accept-gap`.
 //! - `latest` means the end that the topic had at the first attempt, which can be long before the first success.
-//! - A position counts only in the topic that has its id.
+//! - A position counts only in the topic that has its id. Without ids, no position counts once a partition is shortened.
 //!
 //! For example, the position is 5, and the topic is recreated and gets 9 records. The plan is to stop,
 //! although offset 5 exists. With `--accept-gap` it is to move the position to 0.
@@ -30,7 +30,7 @@ pub struct PartitionRange {
 /// The topic as it is now.
 #[derive(Clone, Debug)]
 pub struct TopicFacts {
-    /// Changes when the topic is recreated. An old cluster has none.
+    /// Changes when the topic is recreated. `None`: a broker has described the topic without one.
     pub id: Option<String>,
     pub partitions: Vec<PartitionRange>,
 }
@@ -122,7 +122,7 @@ pub struct OffsetGap {
     pub beginning: i64,
     /// Other records may have the offsets of those that were read: the topic was recreated, or the log truncated.
     pub is_recreated: bool,
-    /// Set if the partition ends before the position. Such a gap must be stored, because it no longer shows
+    /// Set if the partition ends before the position, or without topic ids any does. Such a gap must be stored, because it no longer shows
     /// once the partition has grown. The value is the row's `gaps_accepted`: if that has changed, an
     /// operator has accepted the gap meanwhile, and it is not stored.
     pub truncated_after: Option<i64>,
@@ -137,6 +137,19 @@ pub struct MissingEvents {
     pub why: String,
     /// What `--accept-gap` does.
     pub remedy: &'static str,
+    /// Only a partition that is not listed suggests a new topic.
+    rests_on_listing: bool,
+}
+
+/// Why no stored position counts any more.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum NewTopic {
+    /// Some position has another topic id.
+    OtherId,
+    /// The brokers have no ids, and this partition ends before its position, or did so earlier.
+    Shortened(i32),
+    /// The brokers have no ids, and do not list this partition, which has been read.
+    Unlisted(i32),
 }
 
 impl MissingEvents {
@@ -149,7 +162,8 @@ impl MissingEvents {
         self.gaps.iter().any(|gap| {
             // A broker may not list yet a partition that was added.
             let is_listed = topic.ends_of(gap.partition).is_some();
-            gap.is_recreated || is_listed && idle_at(gap.partition) == Some(gap.position)
+            gap.is_recreated && !self.rests_on_listing
+                || is_listed && idle_at(gap.partition) == Some(gap.position)
         })
     }
 }
@@ -195,11 +209,11 @@ impl StartFacts {
                 gaps: Vec::new(),
                 why: why.into(),
                 remedy: "To begin at the end of the topic",
+                rests_on_listing: false,
             });
         }
-        let is_other_topic = self.after.values().any(|stored| self.has_other_id(stored));
-        let gap =
-            |(partition, stored): (&i32, _)| self.find_gap(*partition, stored, is_other_topic);
+        let new_topic = self.new_topic();
+        let gap = |(partition, stored): (&i32, _)| self.find_gap(*partition, stored, new_topic);
         let gaps: Vec<_> = self.after.iter().filter_map(gap).collect();
         let whys: Vec<_> = gaps.iter().map(|gap| gap.why.as_str()).collect();
         let why = whys.join("; ");
@@ -207,20 +221,44 @@ impl StartFacts {
             gaps,
             why,
             remedy: SKIP_THE_GAP,
+            rests_on_listing: matches!(new_topic, Some(NewTopic::Unlisted(_))),
         })
     }
 
-    fn has_other_id(&self, stored: &StoredPosition) -> bool {
-        matches!((&stored.topic_id, &self.topic.id), (Some(stored), Some(now)) if stored != now)
+    /// Without ids, a new topic cannot be told from a truncated partition. Its other partitions may already have grown
+    /// beyond their positions, so all are read again.
+    fn new_topic(&self) -> Option<NewTopic> {
+        if let Some(id) = &self.topic.id {
+            let mut stored = self.after.values().filter_map(|it| it.topic_id.as_ref());
+            return stored
+                .any(|stored| stored != id)
+                .then_some(NewTopic::OtherId);
+        }
+        let mut unlisted = None;
+        for (&partition, stored) in &self.after {
+            let was = self.earlier_position(partition);
+            let ends = self.topic.ends_of(partition);
+            if stored.has_gap || ends.is_some_and(|ends| was > ends.end) {
+                return Some(NewTopic::Shortened(partition));
+            }
+            if ends.is_none() && was > 0 {
+                unlisted = Some(NewTopic::Unlisted(partition));
+            }
+        }
+        unlisted
     }
 
-    /// Returns the partition's gap, if it has one. `stored` is its row in `after`. `is_other_topic` means that some
-    /// row has another topic id, so that no position counts.
+    /// Returns the position before Kafka was asked. The later one may have passed the partition's end without any gap.
+    fn earlier_position(&self, partition: i32) -> i64 {
+        self.before.get(&partition).map_or(0, |it| it.position)
+    }
+
+    /// Returns the partition's gap, if it has one. `stored` is its row in `after`.
     fn find_gap(
         &self,
         partition: i32,
         stored: &StoredPosition,
-        is_other_topic: bool,
+        new_topic: Option<NewTopic>,
     ) -> Option<OffsetGap> {
         let position = stored.position;
         let gap = |beginning, is_recreated, why: &str| OffsetGap {
@@ -231,9 +269,10 @@ impl StartFacts {
             truncated_after: None,
             why: format!("partition {partition}{why}"),
         };
-        let before = self.before.get(&partition);
-        // The position before Kafka was asked. The later one may have passed `end` without any gap.
-        let was = before.map_or(0, |before| before.position);
+        // Stores the gap, unless one has been accepted since the position was read.
+        let to_store = self.before.get(&partition).map(|it| it.gaps_accepted);
+        let was = self.earlier_position(partition);
+        let is_other_topic = new_topic == Some(NewTopic::OtherId);
         let Some(&PartitionRange { beginning, end, .. }) = self.topic.ends_of(partition) else {
             // The topic lacks this partition. Accepting that gap leaves the row at position 0 with the
             // topic's current id, so such a row is no gap.
@@ -245,21 +284,32 @@ impl StartFacts {
             let why = format!(": the topic was recreated since record {position}");
             let is_recreated = true;
             Some(gap(beginning, is_recreated, &why))
-        } else if position < beginning {
-            let last = beginning - 1;
-            let why =
-                format!(": records {position} to {last} were removed before they were applied");
-            let is_recreated = false;
-            Some(gap(beginning, is_recreated, &why))
         } else if was > end {
             let why = format!(
                 ": the next record is {was}, but the partition ends at {end}: the log was truncated, or the topic recreated"
             );
             let is_recreated = true;
             Some(OffsetGap {
-                truncated_after: before.map(|before| before.gaps_accepted),
+                truncated_after: to_store,
                 ..gap(beginning, is_recreated, &why)
             })
+        } else if let Some(NewTopic::Shortened(other) | NewTopic::Unlisted(other)) = new_topic
+            && other != partition
+        {
+            let why = format!(
+                ": partition {other} has lost records, and without topic ids that may mean a recreated topic"
+            );
+            let is_recreated = true;
+            Some(OffsetGap {
+                truncated_after: to_store.filter(|_| new_topic == Some(NewTopic::Shortened(other))),
+                ..gap(beginning, is_recreated, &why)
+            })
+        } else if position < beginning {
+            let last = beginning - 1;
+            let why =
+                format!(": records {position} to {last} were removed before they were applied");
+            let is_recreated = false;
+            Some(gap(beginning, is_recreated, &why))
         } else {
             // With `has_gap`, a truncated partition has grown to the position again, with other records.
             let is_recreated = true;

@@ -444,3 +444,39 @@ fn removed_records_stop_a_running_consumer_once_it_has_none_of_them_in_hand() {
         "the answer may be stale"
     );
 }
+
+#[test]
+fn without_topic_ids_one_shortened_partition_is_a_gap_of_all() {
+    let gaps = |id: Option<&str>, has_gap, ends: &[i64]| {
+        let row = |position, has_gap| StoredPosition {
+            position,
+            has_gap,
+            ..StoredPosition::default()
+        };
+        let positions = StoredPositions::from([(0, row(40, false)), (1, row(500, has_gap))]);
+        let range = |(partition, &end)| PartitionRange {
+            partition,
+            beginning: 0,
+            end,
+        };
+        let topic = TopicFacts {
+            id: id.map(Into::into),
+            partitions: (0..).zip(ends).map(range).collect(),
+        };
+        let facts = StartFacts {
+            before: positions.clone(),
+            topic,
+            has_group_offsets: false,
+            after: positions,
+        };
+        let missing = facts.missing()?;
+        let partitions: Vec<_> = missing.gaps.iter().map(|gap| gap.partition).collect();
+        Some((partitions, missing.is_final(&facts.topic, |_| None)))
+    };
+    assert_eq!(gaps(None, false, &[100, 500]), None);
+    assert_eq!(gaps(None, false, &[100, 100]), Some((vec![0, 1], true)));
+    assert_eq!(gaps(None, true, &[900, 900]), Some((vec![0, 1], true)));
+    assert_eq!(gaps(Some("id"), false, &[100, 100]), Some((vec![1], true)));
+    // A broker may not list a new partition yet, which stops no running consumer.
+    assert_eq!(gaps(None, false, &[100]), Some((vec![0, 1], false)));
+}
