@@ -17,6 +17,7 @@ pub(crate) mod log_line;
 mod metadata;
 pub(crate) mod reader;
 pub mod settings;
+mod sole_address;
 mod tokens;
 mod tools;
 mod topic_client;
@@ -34,6 +35,7 @@ pub(crate) use self::{
     group_rights::may_join,
     list_offsets::{Isolation, end_offsets},
     metadata::{absent_brokers, answer, from_advertised},
+    sole_address::warn_of_sole_address,
     tools::Tools,
     topic_id::{Description, describe, rights, topic_id},
     topic_scan::{Next, Ranges, Scan},

@@ -100,6 +100,8 @@ planted! {
     AnyProducer = "any-producer",
     /// A pool stays although a broker admits only some of its members.
     KeepPool = "keep-pool",
+    /// A pool replaces the working producer without having reached any leader.
+    ProveNothing = "prove-nothing",
     /// Suspects go while others are on their way.
     AloneInCompany = "alone-in-company",
     /// A closed topic is asked for again without a pause.

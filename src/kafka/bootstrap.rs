@@ -92,7 +92,7 @@ mod tests {
     use super::*;
     use crate::{
         core::sink::kafka::ProducerRole,
-        kafka::{metadata::NO_BROKERS, settings::probe_producer},
+        kafka::{Caller, metadata::NO_BROKERS, settings::probe_producer},
         sink::kafka::producer::Producer,
     };
 
@@ -136,12 +136,9 @@ mod tests {
                 thread::spawn(move || serve(client, &IS_LISTED));
             }
         });
-        let producer = Producer::new(
-            &Factory::without_token(settings),
-            ProducerRole::Main,
-            &Arc::default(),
-        )
-        .unwrap();
+        let factory = Factory::without_token(settings);
+        let producer = Producer::new(&factory, ProducerRole::Main, &Arc::default()).unwrap();
+        let mut caller = Caller::default();
         let brokers = || Ok(producer.inquiry().ask("t", Duration::from_secs(1))?.brokers);
         // The answer without brokers may be dropped with its connection.
         for (is_listed, expected) in [(true, Ok(1)), (false, Err(NO_BROKERS)), (true, Ok(1))] {
@@ -150,6 +147,8 @@ mod tests {
             while brokers() != expected {
                 assert!(began.elapsed().as_secs() < 60, "never {expected:?}");
             }
+            let called = caller.call(|| Ok(factory.clone()), Duration::from_secs(60));
+            assert_eq!(called.is_ok(), is_listed, "{called:?}");
         }
     }
 

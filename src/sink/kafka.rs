@@ -1,5 +1,6 @@
 //! [`KafkaIo`], the I/O half of Kafka's sink: its producers, and its part of `walpost check`.
 
+mod candidates;
 mod check;
 mod clients;
 mod commit;

@@ -228,9 +228,12 @@ pub struct Setup {
     /// How many producers Kafka's sink may add to its first.
     #[serde(default)]
     pub more_producers: usize,
-    /// The brokers admit one member of a pool, also after the faults have ended.
+    /// The brokers admit one member of a pool that has lost its connections, also after the faults have ended.
     #[serde(default)]
     pub limits_connections: bool,
+    /// The brokers admit no producer beside one that works, to the end of the history.
+    #[serde(default)]
+    pub has_full_brokers: bool,
     /// Some starts find dead letters that cannot follow the mapping.
     #[serde(default)]
     pub strands_letters: bool,
@@ -275,6 +278,7 @@ impl Setup {
             routes_by_header: broker == Broker::RabbitMq && dice.one_in(3),
             more_producers: dice.pick(&[0, 1, 3]),
             limits_connections: false,
+            has_full_brokers: false,
             strands_letters: dice.one_in(4),
             standby_trails_letters: false,
             copier: dice.pick(&[Copier::Postgres, Copier::Patroni, Copier::Patroni]),
@@ -346,6 +350,7 @@ impl History {
         let step = |_| Step(dice.pick(&lots), dice.number() % 1_000_000);
         let steps = (0..count).map(step).collect();
         setup.limits_connections = setup.lasting_load.is_none() && dice.one_in(4);
+        setup.has_full_brokers = dice.one_in(8);
         History { setup, steps }
     }
 }
@@ -435,6 +440,7 @@ impl World {
         let mut kafka = Kafka::new();
         kafka.told = traced.then(Vec::new);
         kafka.limits_connections = history.setup.limits_connections;
+        kafka.is_full = history.setup.has_full_brokers;
         kafka.once.is_on = history.setup.is_exactly_once;
         kafka.coordinator.timeout = USUAL_TIMEOUT;
         if history.setup.has_slow_link {

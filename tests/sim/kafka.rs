@@ -21,8 +21,9 @@ use walpost::core::{
     ledger::Seq,
     record::mapper::Record,
     sink::kafka::{
-        DeliveryOutcome, DeliveryReport, Enqueue, ProducerFailure, ProducerRole, TopicMetadata,
-        TopicQuestion, TopicState, error_code::Code, partitioner::Partitioner, pool::Pool,
+        CandidateOrder, DeliveryOutcome, DeliveryReport, Enqueue, ProducerFailure, ProducerRole,
+        TopicMetadata, TopicQuestion, TopicState, error_code::Code, partitioner::Partitioner,
+        pool::Pool,
     },
     wal::position::Position,
 };
@@ -90,6 +91,8 @@ pub struct Arrival {
 
 pub struct Topic {
     pub state: TopicState,
+    /// Rises when the topic is created again.
+    id: usize,
     pub leaders: [bool; MOST_PARTITIONS],
     logs: [Log; MOST_PARTITIONS],
     /// The error with which each partition answers its next batch.
@@ -146,6 +149,8 @@ struct Producer {
     source: ProducerRole,
     /// The brokers have no connection left for it.
     is_shut_out: bool,
+    /// They will have none once it has lost its own.
+    is_surplus: bool,
     /// Set if it has the transactional id.
     epoch: Option<u64>,
     room: usize,
@@ -178,8 +183,10 @@ pub struct Kafka {
     pub requested_again: BTreeSet<usize>,
     pub topics: [Topic; TOPICS.len()],
     pub outage: Outage,
-    /// The brokers admit only the last member of a pool.
+    /// Once a pool has lost its connections, the brokers admit only its last member.
     pub limits_connections: bool,
+    /// The brokers admit no producer beside one that works.
+    pub is_full: bool,
     /// Set for a slow link: the time from which it carries the next request.
     pub link_is_free_at: Option<Duration>,
     pub coordinator: Coordinator,
@@ -242,7 +249,6 @@ impl Enqueue for Handle {
 #[derive(Clone, Copy)]
 pub struct Order {
     pub source: ProducerRole,
-    pub pool_size: usize,
     pub batch_size: Option<u32>,
 }
 
@@ -250,21 +256,47 @@ impl Order {
     pub fn first(source: ProducerRole) -> Self {
         Order {
             source,
-            pool_size: 1,
             batch_size: None,
         }
     }
 }
 
-/// Makes the producers of a publisher's pool.
+/// Makes a single producer.
 pub fn make(kafka: &Rc<RefCell<Kafka>>, process: usize, order: Order, room: usize) -> Pool<Handle> {
-    let members = (0..order.pool_size).map(|_| make_one(kafka, process, order, room));
-    let members: Vec<_> = members.collect();
+    Pool::new(vec![make_one(kafka, process, order, room)])
+}
+
+/// Makes a pool beside the working producer, and lets it ask for the partitions of the order.
+pub fn make_candidates(
+    kafka: &Rc<RefCell<Kafka>>,
+    process: usize,
+    order: &CandidateOrder,
+    room: usize,
+) -> anyhow::Result<Pool<Handle>> {
+    let each = Order {
+        source: ProducerRole::Main,
+        batch_size: order.batch_size,
+    };
+    let members = (0..order.pool_size).map(|_| make_one(kafka, process, each, room));
+    let pool = Pool::new(members.collect());
     let mut kafka = kafka.borrow_mut();
-    for member in members.iter().rev().skip(1) {
-        kafka.producer(member.number).is_shut_out = kafka.limits_connections;
+    let (is_full, is_limited) = (kafka.is_full, kafka.limits_connections);
+    for (behind, member) in pool.members().iter().rev().enumerate() {
+        let producer = kafka.producer(member.number);
+        producer.is_shut_out = is_full;
+        producer.is_surplus = is_limited && behind > 0;
     }
-    Pool::new(members)
+    let answers = |(name, partition): &(String, i32)| {
+        let topic = TOPICS.iter().position(|known| known == name);
+        let topic = &kafka.topics[topic.expect("a topic of the publisher")];
+        let has_leader = topic.state != TopicState::Missing && topic.leaders[*partition as usize];
+        has_leader && kafka.is_reachable() && !is_full
+    };
+    if !order.partitions.iter().all(answers) {
+        kafka.end(&pool);
+        anyhow::bail!("no connection");
+    }
+    Ok(pool)
 }
 
 fn make_one(kafka: &Rc<RefCell<Kafka>>, process: usize, order: Order, room: usize) -> Handle {
@@ -274,6 +306,7 @@ fn make_one(kafka: &Rc<RefCell<Kafka>>, process: usize, order: Order, room: usiz
         process,
         source: order.source,
         is_shut_out: false,
+        is_surplus: false,
         epoch: None,
         room,
         queued: 0,
@@ -305,6 +338,7 @@ impl Kafka {
             topics: TOPICS.map(|_| Topic::new()),
             outage: Outage::default(),
             limits_connections: false,
+            is_full: false,
             link_is_free_at: None,
             coordinator: Coordinator::default(),
             receipts: Receipts::default(),
@@ -644,6 +678,7 @@ impl Kafka {
         let clock = self.clock;
         for number in self.of(process) {
             let producer = self.producer(number);
+            producer.is_shut_out |= producer.is_surplus;
             for lane in &mut producer.lanes {
                 producer.queued += lane.take_back(clock, |_| true);
             }
@@ -748,6 +783,7 @@ impl Kafka {
         let health = open.map_or(Vec::new(), |topic| self.topics[topic].health());
         TopicMetadata {
             health,
+            id: open.map(|topic| self.topics[topic].id.to_string()),
             ..TopicMetadata::new(state, partitions)
         }
     }

@@ -50,7 +50,7 @@ use self::{
 use crate::{
     dice::Dice,
     history::{Setup, Trace},
-    kafka::{Handle, Kafka, Order, make},
+    kafka::{Handle, Kafka, Order, make, make_candidates},
     postgres::{Link, Postgres, Row, Server, TABLE},
     rabbitmq::{self, RabbitMq},
 };
@@ -181,6 +181,8 @@ pub struct Process {
     topics: Option<Vec<TopicQuestion>>,
     limits: Option<Vec<(LaneId, String)>>,
     makes: Vec<(Order, Duration)>,
+    candidates: Option<kafka::CandidateOrder>,
+    promoted: Option<Pool<Handle>>,
     conversions: Vec<(Seq, Box<Conversion>)>,
     /// So far its clock on the wall is wrong.
     pub skew: SignedDuration,
@@ -221,6 +223,8 @@ impl Process {
             topics: None,
             limits: None,
             makes: Vec::new(),
+            candidates: None,
+            promoted: None,
             conversions: Vec::new(),
             skew: SignedDuration::ZERO,
             hints: Vec::new(),
@@ -878,6 +882,17 @@ impl Process {
                 Box::new(Ok(made)),
             ));
         }
+        if let Some(order) = self.candidates.take() {
+            let room = outside.setup.in_flight_rows;
+            let proved = make_candidates(outside.kafka, self.number, &order, room);
+            events.push(kafka::KafkaEvent::Candidates(Box::new(proved)));
+        }
+        if let Some(pool) = self.promoted.take() {
+            events.push(kafka::KafkaEvent::Producer(
+                ProducerRole::Main,
+                Box::new(Ok(pool)),
+            ));
+        }
         let conversion = self.conversions.pop();
         let moved = !events.is_empty() || conversion.is_some();
         self.handle_sink(outside, events);
@@ -1039,20 +1054,17 @@ impl Process {
             Command::Sink(AnyCommand::Kafka(command)) => match command {
                 kafka::KafkaCommand::MakeProducer {
                     source,
-                    pool_size,
                     after,
                     batch_size,
                 } => {
-                    let order = Order {
-                        source,
-                        pool_size,
-                        batch_size,
-                    };
+                    let order = Order { source, batch_size };
                     match (source, &mut self.transactions) {
                         (ProducerRole::Main, Some(it)) => it.replace_producer(order, clock + after),
                         _ => self.makes.push((order, clock + after)),
                     }
                 }
+                kafka::KafkaCommand::MakeCandidates(order) => self.candidates = Some(order),
+                kafka::KafkaCommand::Promote(pool) => self.promoted = Some(pool),
                 kafka::KafkaCommand::EndProducer(_, producer) => {
                     outside.kafka.borrow_mut().end(&producer)
                 }

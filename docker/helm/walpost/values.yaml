@@ -20,7 +20,7 @@ publishers: []
 #     [[outbox]]
 #     table = "public.outbox"
 #     [kafka]                 # or [rabbitmq]
-#     brokers = "kafka1.example.com:9092"
+#     brokers = "kafka1.example.com:9092,kafka2.example.com:9092,kafka3.example.com:9092"
 
 # One entry for each consumer, with the same keys. Its config has one [[consumer]].
 consumers: []

@@ -6,6 +6,7 @@ use rdkafka::consumer::{BaseConsumer, Consumer as _};
 use tokio::{task::spawn_blocking, time::timeout};
 
 use crate::{
+    base::finding::Findings,
     config::Config,
     consume::{
         consumer::Consumer,
@@ -13,21 +14,23 @@ use crate::{
         source::kafka::{KAFKA_TIMEOUT, client_settings, topic_round::TopicRound},
     },
     kafka::{
-        Settings, SettingsUnknown, TopicClient,
+        Broker, Settings, SettingsUnknown, TopicClient, from_advertised,
         reader::{LastFailure, Reader},
-        topic_configs,
+        topic_configs, warn_of_sole_address,
     },
 };
 
 /// The client that all topics share. It connects when it is first asked.
 pub struct SharedClients {
     topics: TopicRound,
+    has_judged_address: bool,
 }
 
 impl SharedClients {
     pub fn new(config: &Config) -> Self {
         SharedClients {
             topics: TopicRound::new(TopicClient::new(&config.kafka, "check")),
+            has_judged_address: false,
         }
     }
 
@@ -37,6 +40,26 @@ impl SharedClients {
 
     pub async fn describe_topic(&mut self, topic: &str) -> anyhow::Result<TopicFacts> {
         self.topics.describe(topic).await
+    }
+
+    /// Warns once if `kafka.brokers` depends on one broker. The check of an outbox does so too.
+    pub async fn judge_address(&mut self, config: &Config, topic: &str, findings: &mut Findings) {
+        if std::mem::replace(&mut self.has_judged_address, true) || !config.outbox.is_empty() {
+            return;
+        }
+        let (client, topic) = (self.topics().clone(), topic.to_owned());
+        let ask = move || {
+            client.ask(|it| {
+                Ok(Broker::all(&from_advertised(
+                    it.client(),
+                    Some(&topic),
+                    KAFKA_TIMEOUT,
+                )?))
+            })
+        };
+        if let Ok(Ok(brokers)) = spawn_blocking(ask).await {
+            warn_of_sole_address(&config.kafka.brokers, &brokers, findings);
+        }
     }
 
     pub async fn topic_settings(&self, topic: &str) -> Result<Settings, SettingsUnknown> {

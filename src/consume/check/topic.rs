@@ -38,6 +38,7 @@ pub async fn check(
     let Some(found) = findings.judge("consumer.topic", name, found, passed) else {
         return Ok(());
     };
+    kafka.judge_address(config, topic, findings).await;
     match kafka.topic_settings(topic).await {
         Ok(settings) => check_settings(name, topic, &settings, findings),
         Err(SettingsUnknown::NoAnswer) => {

@@ -326,6 +326,9 @@ impl Run {
                     self.handle(KafkaEvent::Topics(answers.collect()));
                 }
                 KafkaCommand::Transaction(step) => unreachable!("{step:?}"),
+                KafkaCommand::MakeCandidates(_) | KafkaCommand::Promote(_) => {
+                    unreachable!("no record waits")
+                }
                 KafkaCommand::AskLimits(topics) => {
                     let unknown = |(lane, _)| (lane, TopicSettings::unknown());
                     self.handle(KafkaEvent::Limits(

@@ -266,6 +266,9 @@ impl Run {
                 KafkaCommand::EndProducer(source, _) => self.ended.push(source),
                 KafkaCommand::AskTopics(questions) => self.pending.topics = questions,
                 KafkaCommand::Transaction(step) => unreachable!("{step:?}"),
+                KafkaCommand::MakeCandidates(_) | KafkaCommand::Promote(_) => {
+                    unreachable!("no record waits")
+                }
                 KafkaCommand::AskLimits(topics) => {
                     self.pending.limits = topics.iter().map(|(lane, _)| *lane).collect();
                 }

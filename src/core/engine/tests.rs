@@ -335,6 +335,9 @@ impl Run {
                 kafka::KafkaEvent::Topics(topics.into_iter().map(answer).collect())
             }
             kafka::KafkaCommand::Transaction(step) => unreachable!("{step:?}"),
+            kafka::KafkaCommand::MakeCandidates(_) | kafka::KafkaCommand::Promote(_) => {
+                unreachable!("no record waits")
+            }
             kafka::KafkaCommand::AskLimits(topics) => {
                 let answer = |(lane, _)| (lane, TopicSettings::unknown());
                 kafka::KafkaEvent::Limits(topics.into_iter().map(answer).collect())

@@ -25,6 +25,7 @@
 //! producer. Then it reports a rewind, and is offered 2 and 3 again.
 
 mod batch_size;
+mod candidates;
 pub mod creation;
 pub mod error_code;
 mod health;
@@ -48,6 +49,16 @@ pub mod transaction;
 
 use std::time::{Duration, Instant};
 
+pub use self::{
+    candidates::CandidateOrder,
+    messages::{KafkaCommand, KafkaEvent},
+    metadata::TopicQuestion,
+    producers::{
+        ClientReport, DeliveryOutcome, DeliveryReport, Enqueue, ProducerFailure, ProducerRole,
+        UNCONFIRMED,
+    },
+    topic::{TRIAL_AFTER, TopicMetadata, TopicState},
+};
 use self::{
     error_code::Code,
     health::{ClusterHealth, ClusterTrouble},
@@ -60,15 +71,6 @@ use self::{
     staging::Staging,
     topic::Topic,
     transaction::TransactionEvent,
-};
-pub use self::{
-    messages::{KafkaCommand, KafkaEvent},
-    metadata::TopicQuestion,
-    producers::{
-        ClientReport, DeliveryOutcome, DeliveryReport, Enqueue, ProducerFailure, ProducerRole,
-        UNCONFIRMED,
-    },
-    topic::{TRIAL_AFTER, TopicMetadata, TopicState},
 };
 use super::{
     Backlog, Class, Counters, FailedAttempt, Fault, LaneId, Notice, Offer, Report, Retry, Sink,
@@ -525,6 +527,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
                         .on_missing(cluster, &mut self.mode, role, reports);
                 }
             },
+            KafkaEvent::Candidates(proved) => self.renewal.on_candidates(now, cluster, *proved),
             KafkaEvent::Transaction(event) => match *event {
                 // The records of the last stream are forgotten, because their producer is fenced.
                 TransactionEvent::Started(main, chain, timeout) => {
@@ -539,6 +542,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             KafkaEvent::Client(report) => self.renewal.on_client_report(now, cluster, report),
             KafkaEvent::Credentials => self.renewal.on_new_credentials(cluster),
             KafkaEvent::Topics(answers) => {
+                self.renewal.on_topic_ids(cluster, &answers);
                 if self
                     .metadata
                     .on_metadata(now, cluster, answers, backlog, reports)
@@ -624,7 +628,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         self.producers().for_each(P::purge_queue);
         self.staging.purge();
         self.in_flight.mark_stale();
-        self.renewal.batch_size().on_new_stream();
+        self.renewal.on_new_stream();
         self.cluster
             .topics
             .iter_mut()

@@ -32,6 +32,7 @@ use crate::{
         Broker, Cluster, Configs, Factory, Found, Settings, SettingsUnknown, Tools,
         log_line::{is_missing_token, is_refused_login, with_login_hint},
         settings::{main_producer, reader},
+        warn_of_sole_address,
     },
     sink::{
         kafka::newest::newest,
@@ -102,17 +103,19 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         );
     }
     let tools = match &queried.brokers {
-        Ok(count) => {
+        Ok(advertised) => {
+            let count = advertised.len();
             for (address, error) in &queried.unreachable {
                 let message = format!("brokers {brokers}: they answer, but {error}");
                 let fix = "correct `advertised.listeners` of that broker, or open the network to that address: records go there, not to `kafka.brokers`";
                 findings.fail("kafka.connect", address, message, fix);
             }
-            if queried.unreachable.len() >= *count {
+            if queried.unreachable.len() >= count {
                 return;
             }
             let message = format!("brokers {brokers}: connected, {count} in the cluster");
             findings.pass("kafka.connect", brokers, message);
+            warn_of_sole_address(brokers, advertised, findings);
             for id in &queried.absent {
                 let message = format!("brokers {brokers}: broker {id} has replicas, and is down");
                 let fix =
@@ -309,7 +312,8 @@ pub async fn missing_topics(
     let brokers = &config.kafka.brokers;
     let count = queried
         .brokers
-        .map_err(|error| anyhow!("brokers {brokers}: {error}"))?;
+        .map_err(|error| anyhow!("brokers {brokers}: {error}"))?
+        .len();
     if let Some((_, error)) = queried
         .unreachable
         .first()
@@ -364,8 +368,8 @@ fn settings(config: &Config) -> anyhow::Result<Factory> {
 struct Queried {
     /// About the configuration.
     warnings: Vec<String>,
-    /// How many are up.
-    brokers: Result<usize, String>,
+    /// Those that are up.
+    brokers: Result<Vec<Broker>, String>,
     /// The ids of those that are down.
     absent: BTreeSet<i32>,
     /// Advertised addresses that cannot be used, and why.
@@ -392,7 +396,7 @@ fn query(settings: &Factory, names: &[String]) -> anyhow::Result<Queried> {
     let brokers = advertised.as_deref().unwrap_or_default();
     let unreachable = Handle::current().block_on(unreachable(brokers));
     let mut is_reached = unreachable.len() < brokers.len();
-    let mut brokers = advertised.map(|brokers| brokers.len());
+    let mut brokers = advertised;
     // An advertised address may take connections and still fail, such as for the name in its certificate.
     if is_reached && let Err(error) = cluster.reach(PATIENCE) {
         (brokers, is_reached) = (Err(error.to_string()), false);

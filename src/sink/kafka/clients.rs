@@ -5,22 +5,25 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rdkafka::{ClientConfig, admin::AdminClient, client::DefaultClientContext};
-use tokio::sync::mpsc;
+use rdkafka::{
+    ClientConfig, admin::AdminClient, client::DefaultClientContext, producer::Producer as _,
+};
+use tokio::task::{JoinSet, spawn_blocking};
 
-use super::{context::Deliveries, producer::Producer};
+use super::{
+    candidates,
+    context::{Context, Deliveries},
+    producer::Producer,
+};
 use crate::{
     config::{Config, kafka::read_property_files},
-    core::sink::kafka::{ProducerRole, pool::Pool},
+    core::sink::kafka::{CandidateOrder, KafkaEvent, ProducerRole, pool::Pool},
     kafka::{Client, Factory, Files, LastAddresses, no_producer, settings},
     os::shutdown::Vital,
 };
 
 /// Time between two looks at the files of a client that was locked out.
 const LOOK: Duration = Duration::from_secs(1);
-
-/// A producer, or why there is none.
-pub type Made = (ProducerRole, anyhow::Result<Pool<Producer>>);
 
 /// All that a client is made from; files are read again for each.
 #[derive(Clone)]
@@ -33,8 +36,8 @@ pub struct Recipe {
 
 pub struct Clients {
     recipe: Recipe,
-    made: mpsc::Receiver<Made>,
-    deliver: mpsc::Sender<Made>,
+    /// Each task returns a producer, or why there is none.
+    making: JoinSet<KafkaEvent<Pool<Producer>>>,
     files: Files,
     /// Since the files were last read.
     locked_out: bool,
@@ -49,7 +52,6 @@ impl Clients {
         properties: &[(String, String)],
         deliveries: Arc<Deliveries>,
     ) -> Self {
-        let (deliver, made) = mpsc::channel(2);
         let properties = properties.to_vec();
         let files = Files::of(&config.kafka);
         Clients {
@@ -59,8 +61,7 @@ impl Clients {
                 deliveries,
                 last_addresses: LastAddresses::default(),
             },
-            made,
-            deliver,
+            making: JoinSet::new(),
             files,
             locked_out: false,
             looked: Instant::now(),
@@ -69,35 +70,45 @@ impl Clients {
 
     /// Makes a pool of one producer here and now.
     pub fn make(&self, source: ProducerRole) -> anyhow::Result<Pool<Producer>> {
-        self.recipe.make(source, 1, None)
+        self.recipe.make(source, None)
     }
 
-    /// Makes a pool in the background, after a pause; [`Clients::made`] gives it. `batch_size`
+    /// Makes one in the background, after a pause; [`Clients::made`] gives it. `batch_size`
     /// replaces the configured one, in bytes.
-    pub fn start(
-        &self,
-        source: ProducerRole,
-        size: usize,
-        after: Duration,
-        batch_size: Option<u32>,
-    ) {
-        let (recipe, deliver) = (self.recipe.clone(), self.deliver.clone());
-        tokio::spawn(async move {
+    pub fn start(&mut self, source: ProducerRole, after: Duration, batch_size: Option<u32>) {
+        let recipe = self.recipe.clone();
+        self.making.spawn(async move {
             let _vital = Vital;
             tokio::time::sleep(after).await;
-            let made = tokio::task::spawn_blocking(move || recipe.make(source, size, batch_size));
-            let made = made.await.unwrap_or_else(|error| Err(error.into()));
-            // No one receives it when the publisher is gone.
-            let _ = deliver.send((source, made)).await;
+            let made = spawn_blocking(move || recipe.make(source, batch_size)).await;
+            let made = made.unwrap_or_else(|error| Err(error.into()));
+            KafkaEvent::Producer(source, Box::new(made))
         });
     }
 
+    /// Makes a pool in the background, and proves it.
+    pub fn start_candidates(&mut self, order: CandidateOrder) {
+        let recipe = self.recipe.clone();
+        self.making.spawn_blocking(move || {
+            let _vital = Vital;
+            KafkaEvent::Candidates(Box::new(recipe.make_candidates(&order)))
+        });
+    }
+
+    pub fn promote(&mut self, pool: Pool<Producer>) {
+        for member in pool.members() {
+            member.client().context().promote();
+        }
+        let made = KafkaEvent::Producer(ProducerRole::Main, Box::new(Ok(pool)));
+        self.making.spawn(std::future::ready(made));
+    }
+
     /// The next producer that was made; cancel-safe.
-    pub async fn made(&mut self) -> Made {
-        match self.made.recv().await {
-            Some(made) => made,
-            // Our own end of the channel keeps it open.
-            None => std::future::pending().await,
+    pub async fn made(&mut self) -> KafkaEvent<Pool<Producer>> {
+        match self.making.join_next().await {
+            Some(Ok(made)) => made,
+            // A task that panics ends the process.
+            Some(Err(_)) | None => std::future::pending().await,
         }
     }
 
@@ -228,19 +239,29 @@ impl Recipe {
     fn make(
         &self,
         source: ProducerRole,
-        size: usize,
         batch_size: Option<u32>,
     ) -> anyhow::Result<Pool<Producer>> {
         let factory = self.factory(self.settings(source, batch_size)?);
-        let members = (0..size).map(|_| Producer::new(&factory, source, &self.deliveries));
-        let members = members.collect::<Result<_, _>>().map_err(no_producer)?;
+        let producer = Producer::new(&factory, source, &self.deliveries).map_err(no_producer)?;
+        Ok(Pool::new(vec![producer]))
+    }
+
+    fn make_candidates(&self, order: &CandidateOrder) -> anyhow::Result<Pool<Producer>> {
+        let factory = self.factory(self.settings(ProducerRole::Main, order.batch_size)?);
+        let make =
+            |_| Producer::with_context(&factory, Context::of_candidate(self.deliveries.clone()));
+        let members = (0..order.pool_size)
+            .map(make)
+            .collect::<Result<Vec<_>, _>>();
+        let members = members.map_err(no_producer)?;
+        candidates::prove(&members, &order.partitions)?;
         Ok(Pool::new(members))
     }
 }
 
 /// Ends a producer in the background: it waits for its threads.
 pub fn discard(producer: Pool<Producer>) {
-    tokio::task::spawn_blocking(move || drop(producer));
+    spawn_blocking(move || drop(producer));
 }
 
 #[cfg(test)]

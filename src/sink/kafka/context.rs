@@ -6,7 +6,10 @@ use std::{
     future::poll_fn,
     mem::discriminant,
     pin::pin,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{
+        Arc, Mutex, MutexGuard, PoisonError,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
     task::Poll,
     time::{Duration, Instant},
 };
@@ -162,6 +165,9 @@ impl Deliveries {
 pub struct Context {
     source: ProducerRole,
     deliveries: Arc<Deliveries>,
+    /// While the producer is a candidate for the next pool, its failures go to `muted`, which the sink never reads.
+    is_candidate: AtomicBool,
+    muted: Deliveries,
     /// Giant values that the client reads until it reports their records. Their rows may go earlier, with their stream.
     lent: Mutex<Vec<Bytes>>,
     receipts: QueuedReceipts,
@@ -173,9 +179,38 @@ impl Context {
         Context {
             source,
             deliveries,
+            is_candidate: AtomicBool::new(false),
+            muted: Deliveries::default(),
             lent: Mutex::default(),
             receipts: QueuedReceipts::default(),
             connections: Connections::default(),
+        }
+    }
+
+    pub fn of_candidate(deliveries: Arc<Deliveries>) -> Self {
+        let context = Context::new(ProducerRole::Main, deliveries);
+        context.is_candidate.store(true, Relaxed);
+        // The same settings work for the present producer.
+        context.muted.answered();
+        context
+    }
+
+    /// Lets a candidate's failures count from now on.
+    pub fn promote(&self) {
+        self.is_candidate.store(false, Relaxed);
+    }
+
+    /// Why a candidate's last connection failed.
+    pub fn candidate_failure(&self) -> Option<String> {
+        self.muted.lock().last_error.clone()
+    }
+
+    /// Returns where the client's own state is reported.
+    fn listener(&self) -> &Deliveries {
+        if self.is_candidate.load(Relaxed) {
+            &self.muted
+        } else {
+            &self.deliveries
         }
     }
 
@@ -218,7 +253,7 @@ impl ClientContext for Context {
                 return;
             }
             LogLine::Failure(text) => {
-                let mut inbox = self.deliveries.lock();
+                let mut inbox = self.listener().lock();
                 inbox.last_error = Some(inbox.explain(text.into_owned()));
             }
             LogLine::Detail => {}
@@ -236,16 +271,18 @@ impl ClientContext for Context {
     fn stats_raw(&self, statistics: &[u8]) {
         self.connections.update(statistics);
         if let Some((broker, pause)) = throttle::longest(statistics) {
-            self.deliveries
+            let listener = self.listener();
+            listener
                 .lock()
                 .report(ClientReport::Throttled { broker, pause });
-            self.deliveries.wake.notify_one();
+            listener.wake.notify_one();
         }
     }
 
     fn error(&self, error: KafkaError, reason: &str) {
         debug!(%error, "{reason}");
-        let mut inbox = self.deliveries.lock();
+        let listener = self.listener();
+        let mut inbox = listener.lock();
         let news = match error.rdkafka_error_code() {
             Some(Code::AllBrokersDown) => {
                 let last = inbox.last_error.clone();
@@ -275,7 +312,7 @@ impl ClientContext for Context {
             inbox.report(report);
         }
         drop(inbox);
-        self.deliveries.wake.notify_one();
+        listener.wake.notify_one();
     }
 }
 
@@ -418,6 +455,24 @@ mod tests {
     }
 
     #[test]
+    fn the_failures_of_a_candidate_count_only_after_its_promotion() {
+        let deliveries = Arc::new(Deliveries::default());
+        let context = Context::of_candidate(deliveries.clone());
+        let refusal = KafkaError::Global(Code::Authentication);
+        context.error(refusal, "a:1/1: wrong password");
+        context.error(DOWN, "1/1 brokers are down");
+        assert!(deliveries.take(&mut Batch::default()).is_empty());
+        assert_eq!(context.failure_of(1), None);
+        assert_eq!(
+            context.candidate_failure().unwrap(),
+            "a:1/1: wrong password"
+        );
+        context.promote();
+        context.error(DOWN, "1/1 brokers are down");
+        assert!(down(&deliveries).is_some());
+    }
+
+    #[test]
     fn settings_that_have_worked_are_not_blamed() {
         let deliveries = Arc::new(Deliveries::default());
         let context = Context::new(ProducerRole::Main, deliveries.clone());
@@ -477,7 +532,7 @@ mod tests {
         // From then on the client knows the partition, and that it has no leader.
         let inquiry = producer.inquiry();
         let asked = tokio::task::spawn_blocking(move || inquiry.ask("t", Duration::from_secs(5)));
-        assert_eq!(asked.await.unwrap().unwrap().0.partitions, 1);
+        assert_eq!(asked.await.unwrap().unwrap().topic.partitions, 1);
         producer.purge_queue();
         let mut settled = Batch::default();
         while settled.reports.is_empty() {

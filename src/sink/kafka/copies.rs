@@ -6,15 +6,16 @@ use std::{
         Arc,
         atomic::{AtomicBool, Ordering},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
+use anyhow::anyhow;
 use rdkafka::{
     ClientContext,
     config::RDKafkaLogLevel,
     error::KafkaError,
     message::{DeliveryResult, Header, OwnedHeaders},
-    producer::{BaseRecord, NoCustomPartitioner, ProducerContext, ThreadedProducer},
+    producer::{BaseRecord, NoCustomPartitioner, Producer as _, ProducerContext, ThreadedProducer},
     types::RDKafkaErrorCode as Code,
 };
 use tokio::sync::{
@@ -25,11 +26,17 @@ use tracing::{debug, info, warn};
 
 use crate::{
     core::dead_letter::copy::DeadLetterCopy,
-    kafka::{Client, Factory, code_name},
+    kafka::{Bootstrap, Client, Factory, code_name, from_advertised, topic_id},
 };
 
 /// Copies that may be on their way.
 pub const ROOM_KIBIBYTES: u32 = 16 << 10;
+
+/// The topic's id is fetched before a copy, unless the last question has ended within this time.
+const ID_MAX_AGE: Duration = Duration::from_secs(1);
+
+/// Without an answer within this time, copies go on through the present producer.
+const ID_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Its part of the room, in KiB; given back when the copy's fate is known.
 type Permit = Box<OwnedSemaphorePermit>;
@@ -133,42 +140,86 @@ impl Fate {
 
 type Producer = Client<ThreadedProducer<Context>>;
 
+/// A producer, and what it knows of the topic.
+struct Sender {
+    producer: Producer,
+    bootstrap: Bootstrap,
+    topic_id: Option<String>,
+    asked_at: Instant,
+}
+
+impl Sender {
+    /// Returns the old sender if it can go on, and otherwise a new one. Blocks.
+    fn renew(old: Option<Sender>, settings: &Settings, fate: &Arc<Fate>) -> anyhow::Result<Sender> {
+        let is_over = fate.is_over.swap(false, Ordering::Relaxed);
+        if let Some(mut old) = old {
+            if !is_over && !old.finds_new_topic(&fate.topic) {
+                return Ok(old);
+            }
+            // Ending a client waits for its threads.
+            tokio::task::spawn_blocking(move || drop(old));
+        }
+        let factory = settings()?;
+        let mut new = Sender {
+            producer: factory.create(Context(fate.clone()))?,
+            bootstrap: Bootstrap::new(&factory),
+            topic_id: None,
+            asked_at: Instant::now(),
+        };
+        new.finds_new_topic(&fate.topic);
+        Ok(new)
+    }
+
+    /// Fetches the topic's id, and returns whether it has changed. The producer may then send to the old leaders for ever.
+    fn finds_new_topic(&mut self, topic: &str) -> bool {
+        let client = self.producer.client();
+        let id = from_advertised(client, Some(topic), ID_TIMEOUT)
+            .and_then(|it| topic_id(client, it.orig_broker_id(), topic, ID_TIMEOUT));
+        self.asked_at = Instant::now();
+        self.bootstrap.tend(client, self.asked_at);
+        let Ok(Some(id)) = id else {
+            return false;
+        };
+        let is_new = self.topic_id.as_ref().is_some_and(|old| *old != id);
+        if is_new {
+            warn!(
+                topic,
+                "the topic for copies of dead letters was deleted and created again; creating a new producer"
+            );
+        }
+        self.topic_id = Some(id);
+        is_new
+    }
+}
+
 async fn publish(
     mut requests: UnboundedReceiver<(DeadLetterCopy, Permit)>,
     settings: Settings,
     fate: Arc<Fate>,
 ) {
     let settings = Arc::new(settings);
-    let mut producer: Option<Producer> = None;
+    let mut sender: Option<Sender> = None;
     while let Some((copy, permit)) = requests.recv().await {
-        if fate.is_over.swap(false, Ordering::Relaxed)
-            && let Some(old) = producer.take()
-        {
-            // Ending a client waits for its threads.
-            tokio::task::spawn_blocking(move || drop(old));
-        }
-        if producer.is_none() {
-            let (settings, context) = (settings.clone(), Context(fate.clone()));
-            let made = tokio::task::spawn_blocking(move || {
-                let made: Producer = settings()?.create(context)?;
-                anyhow::Ok(made)
-            });
-            producer = match made.await {
-                Ok(Ok(producer)) => Some(producer),
-                Ok(Err(error)) => {
-                    (fate.failed)("no_producer");
-                    fate.log(&format!("{error:#}"));
-                    continue;
-                }
+        let is_fresh = sender
+            .as_ref()
+            .is_some_and(|it| it.asked_at.elapsed() < ID_MAX_AGE);
+        if !is_fresh || fate.is_over.load(Ordering::Relaxed) {
+            let (old, settings, shared) = (sender.take(), settings.clone(), fate.clone());
+            let renewed =
+                tokio::task::spawn_blocking(move || Sender::renew(old, &settings, &shared));
+            match renewed
+                .await
+                .unwrap_or_else(|error| Err(anyhow!("internal error: {error}")))
+            {
+                Ok(renewed) => sender = Some(renewed),
                 Err(error) => {
                     (fate.failed)("no_producer");
-                    fate.log(&format!("internal error: {error}"));
-                    continue;
+                    fate.log(&format!("{error:#}"));
                 }
-            };
+            }
         }
-        if let Some(producer) = &producer {
-            send(producer, copy, permit, &fate);
+        if let Some(sender) = &sender {
+            send(&sender.producer, copy, permit, &fate);
         }
     }
 }

@@ -225,15 +225,16 @@ impl SinkIo for KafkaIo {
         match command {
             KafkaCommand::MakeProducer {
                 source,
-                pool_size,
                 after,
                 batch_size,
             } => match (source, &mut self.transactions) {
                 (ProducerRole::Main, Some(transactions)) => {
                     transactions.replace_producer(after, batch_size)
                 }
-                _ => self.clients.start(source, pool_size, after, batch_size),
+                _ => self.clients.start(source, after, batch_size),
             },
+            KafkaCommand::MakeCandidates(order) => self.clients.start_candidates(order),
+            KafkaCommand::Promote(pool) => self.clients.promote(pool),
             KafkaCommand::Transaction(step) => {
                 let transactions = self.transactions.as_mut().expect("receipts were read");
                 transactions.execute(sink.main(), step);
@@ -266,7 +267,7 @@ impl SinkIo for KafkaIo {
                 biased; // Delivery reports come first, as they free memory.
                 () = self.deliveries.ready() => self.take_batch(),
                 event = Transactions::next_event(&mut self.transactions) => return event,
-                (source, made) = self.clients.made() => return KafkaEvent::Producer(source, Box::new(made)),
+                made = self.clients.made() => return made,
                 response = self.metadata.answered() => return self.on_metadata(response),
                 answers = self.limits.answered() => return KafkaEvent::Limits(answers),
             }

@@ -4,7 +4,7 @@ use std::{net::ToSocketAddrs as _, time::Instant};
 
 use super::{FUNCTION, Shop};
 use crate::harness::{
-    Scene, kafka_server::Breakable, postgres::Server, proxy::Proxy, services, until,
+    Scene, kafka_server::KafkaServer, postgres::Server, proxy::Proxy, services, until,
 };
 
 const TOPICS: u64 = 10;
@@ -28,8 +28,10 @@ fn shop_of_many_topics(scene: Scene, proxy: &Proxy) -> Shop {
 
 #[test]
 fn an_idle_consumer_keeps_its_connections_and_repeats_no_commit() {
-    let way = Breakable::take();
-    let (scene, proxy) = (Scene::on(Server::shared(), way.kafka()), way.proxy());
+    // On a shared broker, another test could delete the topic by which the process tests the connection.
+    let (broker, proxies) = KafkaServer::proxied(1);
+    let scene = Scene::on(Server::shared(), broker.kafka.clone());
+    let proxy = &proxies[0];
     let mut shop = shop_of_many_topics(scene, proxy);
     // Each topic is then compared every five seconds, instead of once a minute.
     shop.walpost.set("http.not_ready_after", "5s");
@@ -46,10 +48,7 @@ fn an_idle_consumer_keeps_its_connections_and_repeats_no_commit() {
         let seen = proxy.kafka_requests();
         (seen.offset_lookups >= 3 * 2 * TOPICS).then_some(seen)
     });
-    assert!(
-        idle.for_all_topics == 0 && idle.for_no_topic > 0,
-        "{idle:?}"
-    );
+    assert_eq!(idle.for_all_topics, 0, "{idle:?}");
     assert!(idle.connections <= 2, "{idle:?}");
     assert!(idle.offset_commits <= TOPICS, "{idle:?}");
     run.stop(0);

@@ -244,7 +244,7 @@ fn a_later_transaction_delivered_first_confirms_nothing_and_leaders_may_move() {
     run.assert_alive();
 }
 
-/// The client first asks a random broker, so each further topic halves the chance that the fault stays unseen.
+/// The cluster names a random broker as its controller, so each request halves the chance that one sent there stays unseen.
 #[test]
 fn the_settings_of_a_topic_are_read_although_another_broker_is_unreachable() {
     let (first, proxies) = KafkaServer::proxied(1);
@@ -268,6 +268,62 @@ fn the_settings_of_a_topic_are_read_although_another_broker_is_unreachable() {
         let record = &tail.wait(1, 60)[0];
         assert!(record.header("occurred_at").is_some(), "{kind}");
     }
+    let mut checking = walpost.twin();
+    checking.set("kafka.create_topics.replicas", 1);
+    scene.insert_row(&[("aggregate_type", "'new'")]);
+    for _ in 0..3 {
+        let said = checking.command(&["check"]).out;
+        let names_both =
+            said.contains("broker 2 cannot be reached") && said.contains("one of 2 brokers");
+        assert!(names_both, "{said}");
+        for wrong in ["DescribeConfigs", "no answer", "not answered"] {
+            assert!(!said.contains(wrong), "{said}");
+        }
+    }
+}
+
+#[test]
+fn topics_that_are_created_again_with_another_leader_get_new_producers_and_settings() {
+    let first = KafkaServer::start();
+    let mut second = first.second(0);
+    let scene = Scene::on(Server::shared(), first.kafka.clone());
+    let kinds = ["order", "copies"];
+    let topics = kinds.map(|kind| scene.topic(kind));
+    kinds
+        .iter()
+        .for_each(|kind| scene.create_topic_at(kind, &[&[2]], &[]));
+    // This raises the leaders' epochs above those of a new topic.
+    second.stop();
+    second.restart();
+    let mut walpost = scene.walpost();
+    walpost.set("dead_letters.topic", topics[1].as_str());
+    walpost.init();
+    let mut run = scene.started(&walpost);
+    let insert_bad = |key: &str| scene.insert_row(&[("headers", "'[1]'"), ("aggregate_id", key)]);
+    scene.insert("a", 1);
+    insert_bad("'old'");
+    for topic in &topics {
+        scene.kafka.wait(topic, 1, 60);
+    }
+
+    scene.kafka.delete(&topics);
+    until("the topics are gone", 60, || {
+        (!topics.iter().any(|topic| scene.kafka.exists(topic))).then_some(())
+    });
+    for kind in kinds {
+        scene.create_topic_at(kind, &[&[1]], &[("retention.ms", "3600000")]);
+    }
+    scene.insert("a", 1);
+    scene.kafka.wait(&topics[0], 1, 60);
+    // Too old for the new topic, but not for the old one.
+    scene.insert_row(&[("occurred_at", "now() - interval '45 minutes'")]);
+    let records = scene.kafka.wait(&topics[0], 2, 60);
+    assert!(records[1].header("occurred_at").is_some());
+    insert_bad("'new'");
+    scene.kafka.wait(&topics[1], 1, 50);
+    run.stop(0);
+    let warnings = run.log().matches("was deleted and created again").count();
+    assert_eq!(warnings, 2, "{}", run.log());
 }
 
 #[test]

@@ -1,6 +1,11 @@
 //! A distant broker, for which a publisher has several producers.
 
-use crate::harness::{Scene, kafka_server::Breakable, until};
+use crate::harness::{
+    Scene,
+    kafka_server::{Breakable, KafkaServer},
+    postgres::Server,
+    until,
+};
 
 #[test]
 fn several_producers_send_each_event_once_and_learn_of_added_partitions() {
@@ -42,30 +47,60 @@ fn several_producers_send_each_event_once_and_learn_of_added_partitions() {
     );
 }
 
+/// Inserts events for every partition, and returns their number.
+fn be_busy(scene: &Scene) -> usize {
+    let rows = (0..40).map(|key| scene.rows(&format!("a{key}"), 5, 20));
+    scene.sql.run(&rows.collect::<Vec<_>>().join(";"));
+    200
+}
+
 #[test]
-fn a_broker_that_admits_only_some_producers_gets_one_again() {
+fn the_working_producer_stays_if_the_broker_admits_no_other() {
     let way = Breakable::take();
     let scene = Scene::behind(&way);
     let walpost = scene.ready(8);
     scene.observe();
     way.proxy().delay(10);
-    way.proxy().limit_connections(6);
-    way.proxy().count_kafka_requests();
     let mut run = scene.started(&walpost);
-    let insert = || {
-        let rows = (0..40).map(|key| scene.rows(&format!("a{key}"), 5, 20));
-        scene.sql.run(&rows.collect::<Vec<_>>().join(";"));
-        200
-    };
+    let mut count = scene.insert("first", 1).len();
+    scene.wait_confirmed(60);
+    way.proxy().limit_connections(0);
+    until("the new producers have failed", 90, || {
+        count += be_busy(&scene);
+        scene.wait_confirmed(60);
+        run.says("the present ones stay").then_some(())
+    });
+    count += be_busy(&scene);
+    scene.judge_once(count);
+    run.stop(0);
+    assert!(!run.says("among several producers"), "{}", run.log());
+}
+
+#[test]
+fn a_broker_that_admits_only_some_producers_gets_one_again() {
+    // On a shared broker, another test could delete the topic by which the process tests the connection.
+    let (broker, proxies) = KafkaServer::proxied(1);
+    let mut scene = Scene::on(Server::shared(), broker.kafka.clone());
+    let proxy = &proxies[0];
+    scene.brokers = proxy.address();
+    let walpost = scene.ready(8);
+    scene.observe();
+    proxy.delay(10);
+    proxy.count_kafka_requests();
+    let mut run = scene.started(&walpost);
     let mut count = 0;
     until("there are several producers", 60, || {
-        count += insert();
+        count += be_busy(&scene);
         run.says("among several producers").then_some(())
     });
+    scene.wait_confirmed(60);
+    proxy.count_kafka_requests();
+    proxy.limit_connections(6);
+    proxy.reset();
     // No more events follow, so nothing is acknowledged while the publisher decides.
-    count += insert();
+    count += be_busy(&scene);
     run.wait_says("producers can connect to broker", 90);
     scene.judge_once(count);
-    assert_eq!(way.proxy().kafka_requests().for_all_topics, 0);
+    assert_eq!(proxy.kafka_requests().for_all_topics, 0);
     run.stop(0);
 }

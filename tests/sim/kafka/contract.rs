@@ -34,22 +34,16 @@ impl<const FORGETS: bool> Cluster<FORGETS> {
         let is_reachable = self.kafka.borrow().is_reachable();
         Some(match command {
             KafkaCommand::MakeProducer {
-                source,
-                pool_size,
-                batch_size,
-                ..
+                source, batch_size, ..
             } => {
-                let made = make(
-                    &self.kafka,
-                    0,
-                    Order {
-                        source,
-                        pool_size,
-                        batch_size,
-                    },
-                    ROOM,
-                );
+                let made = make(&self.kafka, 0, Order { source, batch_size }, ROOM);
                 kafka::KafkaEvent::Producer(source, Box::new(Ok(made)))
+            }
+            KafkaCommand::MakeCandidates(order) => kafka::KafkaEvent::Candidates(Box::new(
+                make_candidates(&self.kafka, 0, &order, ROOM),
+            )),
+            KafkaCommand::Promote(pool) => {
+                kafka::KafkaEvent::Producer(ProducerRole::Main, Box::new(Ok(pool)))
             }
             KafkaCommand::EndProducer(_, producer) => {
                 self.kafka.borrow_mut().end(&producer);

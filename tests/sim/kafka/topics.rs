@@ -23,6 +23,7 @@ impl Topic {
     pub(super) fn new() -> Self {
         Topic {
             state: TopicState::Open,
+            id: 0,
             leaders: [true; MOST_PARTITIONS],
             logs: Default::default(),
             transient: [None; MOST_PARTITIONS],
@@ -94,6 +95,7 @@ impl Kafka {
         };
         self.tell(|| format!("deletes {}: {state:?}, {count} partitions", TOPICS[topic]));
         self.topics[topic].state = state;
+        self.topics[topic].id += 1;
     }
 
     /// Each producer learns of it at a time of its own.

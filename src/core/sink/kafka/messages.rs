@@ -4,6 +4,7 @@
 use std::time::Duration;
 
 use super::{
+    candidates::CandidateOrder,
     metadata::TopicQuestion,
     producers::{ClientReport, DeliveryReport, ProducerRole},
     topic::TopicMetadata,
@@ -15,8 +16,10 @@ use crate::core::sink::LaneId;
 pub enum KafkaEvent<P> {
     /// The delivery report of one record.
     Delivery(DeliveryReport),
-    /// The answer to [`KafkaCommand::MakeProducer`].
+    /// The answer to [`KafkaCommand::MakeProducer`] or [`KafkaCommand::Promote`].
     Producer(ProducerRole, Box<anyhow::Result<P>>),
+    /// The answer to [`KafkaCommand::MakeCandidates`]: the proved pool, or why there is none.
+    Candidates(Box<anyhow::Result<P>>),
     Client(ClientReport),
     /// Files that the clients read have changed, so a new client may be able to log in.
     Credentials,
@@ -30,13 +33,16 @@ pub enum KafkaEvent<P> {
 }
 
 pub enum KafkaCommand<P> {
-    /// Create a producer after a pause. `batch_size` replaces the configured one, in bytes.
+    /// Create a single producer after a pause. `batch_size` replaces the configured one, in bytes.
     MakeProducer {
         source: ProducerRole,
-        pool_size: usize,
         after: Duration,
         batch_size: Option<u32>,
     },
+    /// Create a pool beside the working producer, and prove that it reaches the leaders.
+    MakeCandidates(CandidateOrder),
+    /// Hand proved candidates back as the main producer, whose failures count from now on.
+    Promote(P),
     /// Destroy a producer that has reported all its records.
     EndProducer(ProducerRole, P),
     /// Fetch the metadata of these topics.

@@ -13,6 +13,7 @@
 //! - A partition keeps its producer for the life of the pool, so Kafka keeps its order.
 //! - A pool fails as a whole, and is resized only by being replaced. So a partition changes its
 //!   producer only while nothing is in flight.
+//! - A pool of several members was first proved as [`candidates`](super::candidates).
 
 use std::{
     collections::HashMap,
@@ -123,7 +124,7 @@ const REQUESTS_AHEAD: usize = 6;
 const PERIODS_TO_GROW: u32 = 2;
 const PERIODS_TO_SHRINK: u32 = 4;
 
-/// The pause before a pool that was given up is tried again. It doubles each time.
+/// The pause after a pool was given up, or has failed its proof. It doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_secs(60);
 const LONGEST_PAUSE: Duration = Duration::from_secs(900);
 
@@ -167,7 +168,7 @@ impl Waits {
     }
 }
 
-/// How many producers the next pool has. It begins with one.
+/// How many producers the pool has, and whether another number would be better. It begins with one.
 pub struct PoolSize {
     size: usize,
     most: usize,
@@ -178,7 +179,7 @@ pub struct PoolSize {
     /// How many periods in a row called for more producers, and for fewer. Idle ones do not count.
     slow_periods: u32,
     crowded_periods: u32,
-    may_grow_from: Instant,
+    may_change_from: Instant,
     pause: Backoff,
 }
 
@@ -192,7 +193,7 @@ impl PoolSize {
             period_began: now,
             slow_periods: 0,
             crowded_periods: 0,
-            may_grow_from: now,
+            may_change_from: now,
             pause: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
         }
     }
@@ -212,28 +213,39 @@ impl PoolSize {
         self.waits.has_backlog = true;
     }
 
-    /// Returns to one producer for the longest pause, which is the result.
-    pub fn give_up(&mut self, now: Instant) -> Duration {
-        self.size = 1;
-        self.may_grow_from = now + LONGEST_PAUSE;
+    /// Notes the size of a new pool.
+    pub fn set(&mut self, size: usize) {
+        self.size = size;
         (self.slow_periods, self.crowded_periods) = (0, 0);
+    }
+
+    /// Keeps the size for a pause, which is the result.
+    pub fn pause(&mut self, now: Instant) -> Duration {
+        let pause = self.pause.longest();
+        self.may_change_from = now + pause;
+        pause
+    }
+
+    /// The same for the longest pause.
+    pub fn pause_longest(&mut self, now: Instant) -> Duration {
+        self.may_change_from = now + LONGEST_PAUSE;
         LONGEST_PAUSE
     }
 
-    /// Ends a period if that is due. Returns the records' mean wait if the size has changed.
+    /// Ends a period if that is due. Returns a better size, with the records' mean wait.
     /// `partitions` counts those of one leader that take records now.
     pub fn adjust(
         &mut self,
         now: Instant,
         partitions: impl FnOnce() -> usize,
         may_replace: impl FnOnce() -> bool,
-    ) -> Option<Duration> {
+    ) -> Option<(usize, Duration)> {
         if now.duration_since(self.period_began) < PERIOD {
             return None;
         }
         self.period_began = now;
         let waits = std::mem::take(&mut self.waits);
-        if waits.records == 0 || self.most == 1 || now < self.may_grow_from {
+        if waits.records == 0 || self.most == 1 || now < self.may_change_from {
             return None;
         }
         let (request, partitions, may_replace) = (self.shortest_wait, partitions(), may_replace());
@@ -243,16 +255,15 @@ impl PoolSize {
         let in_a_row = |periods: u32, holds| if holds { periods.saturating_add(1) } else { 0 };
         self.slow_periods = in_a_row(self.slow_periods, is_slow);
         self.crowded_periods = in_a_row(self.crowded_periods, is_crowded);
-        if self.slow_periods >= PERIODS_TO_GROW {
-            self.size = useful;
+        let better = if self.slow_periods >= PERIODS_TO_GROW {
+            useful
         } else if self.crowded_periods >= PERIODS_TO_SHRINK && may_replace {
-            self.size = 1;
-            self.may_grow_from = now + self.pause.longest();
+            1
         } else {
             return None;
-        }
+        };
         (self.slow_periods, self.crowded_periods) = (0, 0);
-        Some(waits.mean())
+        Some((better, waits.mean()))
     }
 }
 
@@ -275,7 +286,12 @@ mod tests {
                 size.on_delivered(Duration::from_micros(if n == 0 { shortest } else { usual }));
             }
             now += PERIOD;
-            size.adjust(now, || partitions, || true);
+            if let Some((better, _)) = size.adjust(now, || partitions, || true) {
+                size.set(better);
+                if better == 1 {
+                    size.pause(now);
+                }
+            }
         }
         size.get()
     }

@@ -147,6 +147,8 @@ pub struct Producers<P> {
     main: Main<P>,
     /// The main producer ends without having failed.
     is_retiring: bool,
+    /// The proved pool for which it was retired, with its size.
+    successor: Option<(P, usize)>,
     turns: Turns,
     probe: P,
     /// Replaces `probe` once that has reported all its records.
@@ -165,6 +167,7 @@ impl<P: Enqueue> Producers<P> {
         Producers {
             main: Main::Ready(main),
             is_retiring: false,
+            successor: None,
             turns: Turns::default(),
             probe,
             next_probe: None,
@@ -273,6 +276,16 @@ impl<P: Enqueue> Producers<P> {
     pub fn retire_main(&mut self) {
         self.abandon_main();
         self.is_retiring = true;
+    }
+
+    /// Retires the main producer for a proved pool of this size, which waits until it is drained.
+    pub fn retire_for(&mut self, successor: P, size: usize) {
+        self.retire_main();
+        self.successor = Some((successor, size));
+    }
+
+    pub fn take_successor(&mut self) -> Option<(P, usize)> {
+        self.successor.take()
     }
 
     pub fn is_retiring(&self) -> bool {

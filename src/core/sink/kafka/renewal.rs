@@ -1,9 +1,11 @@
-//! Ends producers and orders the next ones: after a failure, for smaller batches, or for a
-//! [`pool`] of another size. A producer's settings are fixed, so each such change needs a new one.
+//! Ends producers and orders the next ones: after a failure, for smaller batches, for a topic that
+//! was created again, or for a [`pool`] of another size. A producer's settings are fixed, so each
+//! such change needs a new one. After a failure it is a single producer, which needs the fewest
+//! connections.
 //!
 //! # Invariant
 //!
-//! At most one main producer exists. The next one is ordered only after the last one has reported
+//! At most one main producer takes records. The next one begins only after the last one has reported
 //! every record, and the sink accepts no record in between. All unacknowledged rows are then sent
 //! again in their order, so no record passes a failed one.
 
@@ -13,15 +15,19 @@ use tracing::{debug, info, warn};
 
 use super::{
     ClientReport, ClusterView, Enqueue, KafkaCommand, KafkaSinkSettings, LOG_TARGET,
-    ProducerFailure, ProducerRole,
+    ProducerFailure, ProducerRole, TopicMetadata,
     batch_size::BatchSize,
+    candidates::{self, CandidateOrder, Trial},
     health::ClusterTrouble,
     mode::DeliveryMode,
     pool::{self, PoolSize},
     shut_out::ShutOut,
     topic::Topic,
 };
-use crate::{core::sink::Report, fault};
+use crate::{
+    core::sink::{LaneId, Report},
+    fault,
+};
 
 /// How long the brokers are assumed to remember a producer. They forget one that sent nothing to a
 /// partition for `producer.id.expiration.ms`, by default a day.
@@ -31,6 +37,7 @@ pub(super) struct ProducerRenewal {
     batch_size: BatchSize,
     pool_size: PoolSize,
     shut_out: ShutOut,
+    trial: Option<Trial>,
     /// When the brokers were last assumed to have forgotten the main producer.
     forgotten_at: Instant,
     /// Failures of the main producer that the metrics have not counted yet.
@@ -43,6 +50,7 @@ impl ProducerRenewal {
             batch_size: BatchSize::new(settings.batch_size),
             pool_size: PoolSize::new(now, settings.max_producers),
             shut_out: ShutOut::default(),
+            trial: None,
             forgotten_at: now,
             restarts: 0,
         }
@@ -68,7 +76,7 @@ impl ProducerRenewal {
     }
 
     pub fn on_client_report<P: Enqueue>(
-        &self,
+        &mut self,
         now: Instant,
         cluster: &mut ClusterView<P>,
         report: ClientReport,
@@ -103,10 +111,46 @@ impl ProducerRenewal {
 
     /// Replaces both producers. A refused login alone replaces none: a new client would be refused
     /// too, and one broker's refusal would disturb the records of the others.
-    pub fn on_new_credentials<P: Enqueue>(&self, cluster: &mut ClusterView<P>) {
+    pub fn on_new_credentials<P: Enqueue>(&mut self, cluster: &mut ClusterView<P>) {
         info!(target: LOG_TARGET, "files named in the kafka settings have changed; creating new clients");
         cluster.producers.abandon_main();
         self.replace_probe(cluster);
+    }
+
+    /// Replaces both producers if an answer shows that a topic was created again.
+    ///
+    /// librdkafka ignores a leader whose epoch is lower than the one it knows, and a new topic begins at epoch 0. So a
+    /// producer could send to the old leaders for ever: <https://github.com/confluentinc/librdkafka/issues/4898>.
+    pub fn on_topic_ids<P: Enqueue>(
+        &mut self,
+        cluster: &mut ClusterView<P>,
+        answers: &[(LaneId, Option<TopicMetadata>)],
+    ) {
+        for (lane, answer) in answers {
+            let topic = &mut cluster.topics[lane.index()];
+            let id = answer.as_ref().and_then(|answer| answer.id.as_deref());
+            if id.is_some_and(|id| topic.replace_id(id)) {
+                warn!(
+                    target: LOG_TARGET,
+                    topic = %topic.name(),
+                    "the topic was deleted and created again, so it lacks the earlier events; creating new producers"
+                );
+                cluster.producers.abandon_main();
+                self.replace_probe(cluster);
+            }
+        }
+    }
+
+    pub fn on_new_stream(&mut self) {
+        self.batch_size.on_new_stream();
+        // A proof that was not taken while there was no stream may be very old.
+        self.outdate_trial();
+    }
+
+    fn outdate_trial(&mut self) {
+        if let Some(trial) = &mut self.trial {
+            trial.is_outdated = true;
+        }
     }
 
     /// Takes the main producer that was ordered. `rows` are open, and are now sent again.
@@ -117,6 +161,7 @@ impl ProducerRenewal {
             debug!(target: LOG_TARGET, rows, "new producer");
         }
         cluster.producers.install_main(main);
+        self.outdate_trial();
         self.batch_size.on_new_producer();
         cluster.topics.iter_mut().for_each(Topic::on_new_producer);
     }
@@ -164,13 +209,22 @@ impl ProducerRenewal {
         cluster
             .commands
             .push(KafkaCommand::EndProducer(ProducerRole::Main, old));
+        if let Some((successor, size)) = cluster.producers.take_successor() {
+            // A failure during the drain ends the retirement.
+            if cluster.producers.is_retiring() {
+                self.pool_size.set(size);
+                return cluster.commands.push(KafkaCommand::Promote(successor));
+            }
+            let end = KafkaCommand::EndProducer(ProducerRole::Main, successor);
+            cluster.commands.push(end);
+        }
         self.on_missing(cluster, mode, ProducerRole::Main, reports);
     }
 
     /// Orders a producer that has ended or could not be made. A transactional one is ordered later,
     /// by [`DeliveryMode::poll`].
     pub fn on_missing<P: Enqueue>(
-        &self,
+        &mut self,
         cluster: &mut ClusterView<P>,
         mode: &mut DeliveryMode,
         role: ProducerRole,
@@ -181,13 +235,12 @@ impl ProducerRenewal {
         }
     }
 
-    pub fn order<P: Enqueue>(&self, cluster: &mut ClusterView<P>, role: ProducerRole) {
+    pub fn order<P: Enqueue>(&mut self, cluster: &mut ClusterView<P>, role: ProducerRole) {
+        if role == ProducerRole::Main {
+            self.pool_size.set(1);
+        }
         cluster.commands.push(KafkaCommand::MakeProducer {
             source: role,
-            pool_size: match role {
-                ProducerRole::Main => self.pool_size.get(),
-                ProducerRole::Probe => 1,
-            },
             after: cluster.random.up_to(cluster.producers.next_backoff()),
             batch_size: self.batch_size.reduced(),
         });
@@ -213,11 +266,12 @@ impl ProducerRenewal {
         }
     }
 
+    /// This pool is retired before it has a successor, which needs the connections that it frees.
     fn give_up_pool_if_shut_out<P: Enqueue>(&mut self, now: Instant, cluster: &mut ClusterView<P>) {
         let (pool, size) = (cluster.producers.main(), self.pool_size.get());
         let leader = self.shut_out.observe(now, pool, size, &cluster.topics);
         if let Some(leader) = leader.filter(|_| !fault!(KeepPool)) {
-            let minutes = self.pool_size.give_up(now).as_secs() / 60;
+            let minutes = self.pool_size.pause_longest(now).as_secs() / 60;
             warn!(
                 target: LOG_TARGET,
                 "only some of {size} producers can connect to broker {leader}; returning to one producer for {minutes} minutes. \
@@ -227,23 +281,66 @@ impl ProducerRenewal {
         }
     }
 
-    /// Replaces the main producer by a pool of a better size. All topics wait for a replacement, so
-    /// none begins while a broker may not answer.
+    /// Orders the candidates for a pool of a better size.
     fn resize_pool<P: Enqueue>(&mut self, now: Instant, cluster: &mut ClusterView<P>) {
         let topics = &cluster.topics;
-        let is_well = cluster.producers.main().is_some() && cluster.health.trouble().is_none();
-        let may_replace = || is_well && topics.iter().all(|topic| topic.stall(now).is_none());
+        let is_free = || self.trial.is_none() && may_replace(now, cluster);
         let partitions = || pool::most_of_one_leader(topics.iter().flat_map(Topic::leaders));
-        if let Some(waited) = self.pool_size.adjust(now, partitions, may_replace) {
-            let producers = self.pool_size.get();
-            let change = if producers == 1 {
-                "the brokers are busy; returning to one producer"
-            } else {
-                "records wait for the brokers; dividing the partitions among several producers"
-            };
-            info!(target: LOG_TARGET, producers, mean_wait_ms = waited.as_millis(), "{change}");
-            cluster.producers.retire_main();
+        let Some((pool_size, waited)) = self.pool_size.adjust(now, partitions, is_free) else {
+            return;
+        };
+        let batch_size = self.batch_size.reduced();
+        self.trial = Some(Trial {
+            pool_size,
+            batch_size,
+            waited,
+            is_outdated: false,
+        });
+        let partitions = candidates::one_of_each_leader(topics);
+        let order = CandidateOrder {
+            pool_size,
+            batch_size,
+            partitions,
+        };
+        cluster.commands.push(KafkaCommand::MakeCandidates(order));
+    }
+
+    /// Retires the main producer for candidates that are proved, and still fit.
+    pub fn on_candidates<P: Enqueue>(
+        &mut self,
+        now: Instant,
+        cluster: &mut ClusterView<P>,
+        proved: anyhow::Result<P>,
+    ) {
+        let trial = self.trial.take().expect("no candidates were ordered");
+        let producers = trial.pool_size;
+        let pool = match proved {
+            Ok(pool) => pool,
+            Err(error) => {
+                let pause_s = self.pool_size.pause(now).as_secs();
+                return warn!(
+                    target: LOG_TARGET,
+                    producers,
+                    pause_s,
+                    "new producers cannot reach every leader, so the present ones stay: {error:#}. \
+                     If a broker limits connections, raise that limit, or lower `kafka.max_producers`"
+                );
+            }
+        };
+        let fits = !trial.is_outdated && trial.batch_size == self.batch_size.reduced();
+        if !(fits && may_replace(now, cluster)) {
+            return cluster
+                .commands
+                .push(KafkaCommand::EndProducer(ProducerRole::Main, pool));
         }
+        let change = if producers == 1 {
+            self.pool_size.pause(now);
+            "the brokers are busy; returning to one producer"
+        } else {
+            "records wait for the brokers; dividing the partitions among several producers"
+        };
+        info!(target: LOG_TARGET, producers, mean_wait_ms = trial.waited.as_millis(), "{change}");
+        cluster.producers.retire_for(pool, producers);
     }
 
     pub fn halve_batches(&mut self, topics: &[Topic]) -> bool {
@@ -252,9 +349,19 @@ impl ProducerRenewal {
         self.batch_size.halve(smallest)
     }
 
-    fn replace_probe<P: Enqueue>(&self, cluster: &mut ClusterView<P>) {
+    fn replace_probe<P: Enqueue>(&mut self, cluster: &mut ClusterView<P>) {
         if cluster.producers.request_probe() {
             self.order(cluster, ProducerRole::Probe);
         }
     }
+}
+
+/// All topics wait for a replacement, so none begins while a broker may not answer.
+fn may_replace<P: Enqueue>(now: Instant, cluster: &ClusterView<P>) -> bool {
+    cluster.producers.main().is_some()
+        && cluster.health.trouble().is_none()
+        && cluster
+            .topics
+            .iter()
+            .all(|topic| topic.stall(now).is_none())
 }

@@ -5,6 +5,8 @@ use std::cell::{Cell, RefCell};
 use super::{renewal::PRODUCER_REMEMBERED, topic::FORGET_AFTER, topic_settings::TopicSettings, *};
 use crate::core::{ledger::Seq, record::headers::Headers, sink::LaneState, tests as fixture};
 
+mod succession;
+
 struct Willing;
 
 thread_local! {
@@ -207,33 +209,6 @@ fn the_main_producer_is_replaced_only_after_its_last_report() {
     assert_eq!(run.reports.pop(), Some(Report::Rewind));
     assert_eq!(run.offer(1), Offer::Accepted);
     assert_eq!(run.sink.take_counters().restarts, 1);
-}
-
-#[test]
-fn a_larger_pool_begins_after_the_last_report_and_counts_as_no_restart() {
-    let mut run = Run::open();
-    let answer = TopicMetadata::new(TopicState::Open, 3);
-    run.handle(KafkaEvent::Topics(vec![(B, Some(answer))]));
-    for seq in [1, 2] {
-        assert_eq!(run.offer(seq), Offer::Accepted);
-        run.report(seq, DeliveryOutcome::Delivered);
-        if seq == 2 {
-            assert_eq!(run.offer(3), Offer::Accepted);
-        }
-        run.pass(Duration::from_millis(500));
-    }
-    let made = |run: &mut Run| {
-        run.poll().into_iter().find_map(|command| match command {
-            KafkaCommand::MakeProducer { pool_size, .. } => Some(pool_size),
-            _ => None,
-        })
-    };
-    assert_eq!((run.offer(4), made(&mut run)), (Offer::SinkFull, None));
-    run.reports.clear();
-    run.report(3, DeliveryOutcome::Failed(Code::PurgeQueue));
-    assert!(matches!(run.reports[..], [Report::Returned { .. }]));
-    assert_eq!(made(&mut run), Some(4));
-    assert_eq!(run.sink.take_counters().restarts, 0);
 }
 
 #[test]

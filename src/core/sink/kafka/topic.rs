@@ -131,6 +131,8 @@ impl TopicState {
 #[derive(Debug)]
 pub struct Topic {
     name: Box<str>,
+    /// The last one that a broker has told.
+    id: Option<Box<str>>,
     state: TopicState,
     /// When a refused record closed the topic. A delivery clears it, or metadata that explains it.
     refused_at: Option<Instant>,
@@ -159,6 +161,7 @@ impl Topic {
     pub fn new(name: &str) -> Self {
         Topic {
             name: name.into(),
+            id: None,
             state: TopicState::Unasked,
             refused_at: None,
             closed_since: None,
@@ -284,6 +287,17 @@ impl Topic {
             self.set_state(now, state);
         }
         self.lane_state()
+    }
+
+    /// Notes the id that a broker has told. Returns true if the topic had another one, and so was created again. Its records
+    /// then wait for the new settings.
+    pub fn replace_id(&mut self, id: &str) -> bool {
+        let is_new_topic = self.id.replace(id.into()).is_some_and(|old| *old != *id);
+        if is_new_topic {
+            self.settings = SettingsCache::default();
+            self.has_refused_keyless = false;
+        }
+        is_new_topic
     }
 
     /// Applies the result of a request for metadata. Returns whether it decides the topic's state.

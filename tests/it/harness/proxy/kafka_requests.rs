@@ -10,7 +10,6 @@ const LIST_OFFSETS: i16 = 2;
 pub struct KafkaRequests {
     pub connections: u64,
     pub for_all_topics: u64,
-    pub for_no_topic: u64,
     pub offset_commits: u64,
     pub offset_lookups: u64,
 }
@@ -38,7 +37,6 @@ impl KafkaRequests {
                 // After the header's tags comes the number of topics plus one, or 0 for all.
                 let topics = request[client_id + 1];
                 self.for_all_topics += u64::from(topics == 0);
-                self.for_no_topic += u64::from(topics == 1);
             }
             _ => {}
         }

@@ -1,0 +1,144 @@
+//! When a working producer is replaced: for a proved pool, and for a topic that was created again.
+
+use anyhow::anyhow;
+
+use super::*;
+use crate::core::sink::kafka::partition_health::tests::health;
+
+impl Run {
+    /// Topic B has three partitions, and all of both topics have one leader.
+    fn distant() -> Self {
+        let mut run = Run::open();
+        for (lane, partitions) in [(A, 1), (B, 3)] {
+            let mut answer = TopicMetadata::new(TopicState::Open, partitions);
+            answer.health = vec![health(2); partitions];
+            run.handle(KafkaEvent::Topics(vec![(lane, Some(answer))]));
+        }
+        run
+    }
+
+    /// Lets records wait for two periods, and returns the candidates that are ordered.
+    fn be_slow(&mut self) -> Option<CandidateOrder> {
+        for _ in 0..2 {
+            assert_eq!(self.offer(1), Offer::Accepted);
+            self.report(1, DeliveryOutcome::Delivered);
+            self.pass(Duration::from_millis(500));
+        }
+        self.poll().into_iter().find_map(|command| match command {
+            KafkaCommand::MakeCandidates(order) => Some(order),
+            _ => None,
+        })
+    }
+
+    fn prove(&mut self) {
+        self.handle(KafkaEvent::Candidates(Box::new(Ok(Willing))));
+    }
+
+    /// Returns the commands of the next poll that concern producers.
+    fn changes(&mut self) -> Vec<&'static str> {
+        let name = |command| match command {
+            KafkaCommand::MakeProducer {
+                source: ProducerRole::Main,
+                ..
+            } => Some("make"),
+            KafkaCommand::MakeProducer { .. } => Some("make probe"),
+            KafkaCommand::Promote(_) => Some("promote"),
+            KafkaCommand::EndProducer(..) => Some("end"),
+            _ => None,
+        };
+        self.poll().into_iter().filter_map(name).collect()
+    }
+
+    fn tell_id(&mut self, id: Option<&str>) {
+        let mut answer = TopicMetadata::new(TopicState::Open, 1);
+        answer.id = id.map(Into::into);
+        self.handle(KafkaEvent::Topics(vec![(A, Some(answer))]));
+    }
+}
+
+#[test]
+fn a_larger_pool_begins_after_its_proof_and_the_last_report_and_counts_as_no_restart() {
+    let mut run = Run::distant();
+    let order = run.be_slow().unwrap();
+    assert_eq!(
+        (order.pool_size, order.partitions),
+        (4, vec![("a".into(), 0)])
+    );
+    assert_eq!(run.be_slow(), None, "one order at a time");
+    assert_eq!(run.offer(3), Offer::Accepted);
+    run.prove();
+    assert_eq!(run.offer(4), Offer::SinkFull);
+    assert!(run.changes().is_empty());
+    run.reports.clear();
+    run.report(3, DeliveryOutcome::Failed(Code::PurgeQueue));
+    assert!(matches!(run.reports[..], [Report::Returned { .. }]));
+    assert_eq!(run.changes(), ["end", "promote"]);
+    assert_eq!(run.sink.take_counters().restarts, 0);
+
+    run.handle(KafkaEvent::Producer(
+        ProducerRole::Main,
+        Box::new(Ok(Willing)),
+    ));
+    assert_eq!(run.be_slow(), None, "it has that size");
+    run.replace_main();
+    assert!(run.be_slow().is_some(), "a failure leaves one producer");
+}
+
+#[test]
+fn a_failed_proof_keeps_the_producer_is_no_trouble_and_doubles_the_pause() {
+    let mut run = Run::distant();
+    assert!(run.be_slow().is_some());
+    for pause in [60, 120] {
+        run.handle(KafkaEvent::Candidates(Box::new(Err(anyhow!("full")))));
+        assert!(run.changes().is_empty() && run.sink.status(run.now).trouble.is_none());
+        run.pass(Duration::from_secs(pause - 2));
+        assert_eq!(run.be_slow(), None);
+        run.pass(Duration::from_secs(1));
+        assert!(run.be_slow().is_some());
+    }
+}
+
+#[test]
+fn candidates_are_dropped_if_they_no_longer_fit_or_the_drain_could_take_long() {
+    let changes: [fn(&mut Run); 5] = [
+        |run| assert_eq!(run.replace_main(), None),
+        |run| assert!(run.sink.renewal.halve_batches(&run.sink.cluster.topics)),
+        |run| run.sink.restart(),
+        |run| run.handle(KafkaEvent::Client(ClientReport::Down(String::new()))),
+        |run| {
+            assert_eq!(run.offer(2), Offer::Accepted);
+            run.pass(partitions::STALLED_AFTER);
+        },
+    ];
+    for change in changes {
+        let mut run = Run::distant();
+        assert!(run.be_slow().is_some());
+        change(&mut run);
+        run.prove();
+        assert_eq!(run.changes(), ["end"]);
+        assert!(run.sink.is_ready());
+    }
+}
+
+#[test]
+fn new_credentials_during_the_drain_drop_the_proved_pool() {
+    let mut run = Run::distant();
+    assert!(run.be_slow().is_some());
+    run.prove();
+    run.handle(KafkaEvent::Credentials);
+    assert_eq!(run.changes(), ["make probe", "end", "end", "make"]);
+}
+
+#[test]
+fn only_another_id_replaces_both_producers_and_the_settings() {
+    let mut run = Run::open();
+    for id in [None, Some("old"), None, Some("old")] {
+        run.tell_id(id);
+        assert!(run.changes().is_empty() && run.sink.is_lane_ready(A));
+    }
+    run.tell_id(Some("new"));
+    assert_eq!(run.changes(), ["make probe", "end", "make"]);
+    assert!(!run.sink.is_lane_ready(A));
+    run.handle(KafkaEvent::Limits(vec![(A, TopicSettings::unknown())]));
+    assert!(run.sink.is_lane_ready(A));
+}
