@@ -269,13 +269,11 @@ fn the_settings_of_a_topic_are_read_although_another_broker_is_unreachable() {
         assert!(record.header("occurred_at").is_some(), "{kind}");
     }
     let mut checking = walpost.twin();
-    checking.set("kafka.create_topics.replicas", 1);
+    checking.environment("WALPOST_KAFKA__CREATE_TOPICS__REPLICAS", "1");
     scene.insert_row(&[("aggregate_type", "'new'")]);
     for _ in 0..3 {
-        let said = checking.command(&["check"]).out;
-        let names_both =
-            said.contains("broker 2 cannot be reached") && said.contains("one of 2 brokers");
-        assert!(names_both, "{said}");
+        let named = ["broker 2 cannot be reached", "one of 2 brokers"];
+        let said = checking.command(&["check"]).expect(3, &named).out;
         for wrong in ["DescribeConfigs", "no answer", "not answered"] {
             assert!(!said.contains(wrong), "{said}");
         }
