@@ -51,6 +51,7 @@ mod window;
 pub use self::{
     applier::{Applier, ApplySettings},
     batch::BatchSummary,
+    blame::TopicResults,
     decision::{DeadLetterCause, InboxFacts, NewDeadLetter},
     identity::Aggregate,
     record::ConsumerRecord,

@@ -8,7 +8,8 @@
 //! - An event is blamed after three tries, if a call that began after its first failure was answered.
 //! - Failures that a retry cured show a flaky handler, and raise the number of tries.
 //! - While 8 of the last 32 events fail, it is an outage, and none is blamed.
-//! - Status 502, 503 or 504 blames a record only after it has failed for 10 s.
+//! - With handler `http`, those two rules count the results of the partition, and again those of its topic. An event
+//!   is blamed only if both allow it.
 //! - One SQLSTATE of a function blames only a few events per `retry_limit`.
 //! - Dead letters have failed before, so their failures do not count towards an outage.
 //! - After `retry_limit`, one event is blamed whatever the others do.
@@ -24,22 +25,17 @@
 //! `pending` or `dead` if enough other events succeed after its first failure. Until then it may be an outage:
 //! it stays `replaying` and uses up no retry, except after `retry_limit`.
 
+mod recent;
+
 use std::time::{Duration, Instant};
 
+use self::recent::RecentResults;
+pub use self::recent::TopicResults;
 use super::applier::{FIRST_PAUSE, LONGEST_PAUSE};
 use crate::core::{Random, dead_letter::messages::Fault};
 
 /// A lost lock or a full disk is seldom over before the second try.
 const MINIMUM_TRIES: u32 = 3;
-
-/// Enough for a handler that fails nine calls of ten, and about five minutes of pauses.
-const MOST_EXTRA_TRIES: f32 = 60.0;
-
-/// Each answer shrinks the extra tries by this factor, so they reflect about the last 50 events.
-const DECAY: f32 = 0.98;
-
-/// So many failing events among the last 32 are an outage.
-const OUTAGE_EVENTS: u32 = 8;
 
 /// Failing dead letters that one answered event can blame. A single answer during an outage must
 /// not cost thousands of them a retry.
@@ -52,11 +48,6 @@ const RESOURCE_CLASSES: [&str; 4] = ["08", "25", "42", "53"];
 /// Events that one SQLSTATE may blame within `retry_limit`: one of these classes, and any other.
 const MOST_BLAMED_FOR_RESOURCE: usize = 1;
 const MOST_BLAMED: usize = 3;
-
-/// A full service or its proxy refuses some requests with these statuses while others succeed. walpost's own burst
-/// may be the cause, so they blame a record only after it has failed for this long.
-const OVERLOAD_STATUSES: [&str; 3] = ["502", "503", "504"];
-const OVERLOAD_GRACE: Duration = Duration::from_secs(10);
 
 /// The recent results of one partition's calls, which are numbered as they begin.
 #[derive(Debug, Default)]
@@ -73,10 +64,9 @@ pub struct HandlerHealth {
     limit_applied_at: Option<Instant>,
     /// SQLSTATEs that blamed a record within the limit, and when.
     blamed_for: Vec<(String, Instant)>,
-    /// Recent failures of events that succeeded later.
-    extra_tries: f32,
-    /// One bit for each of the last answers and first failures; 1 is a failure that no retry cured.
-    recent_failures: u32,
+    recent: RecentResults,
+    /// `None`: only the partition's own results count, as for a function.
+    topic: Option<TopicResults>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -100,6 +90,13 @@ pub struct FailureHistory {
 }
 
 impl HandlerHealth {
+    pub fn in_topic(topic: TopicResults) -> Self {
+        HandlerHealth {
+            topic: Some(topic),
+            ..Self::default()
+        }
+    }
+
     pub fn begin_call(&mut self) -> CallNumber {
         self.last_begun += 1;
         CallNumber(self.last_begun)
@@ -113,16 +110,13 @@ impl HandlerHealth {
         self.events_answered += events;
         self.last_answered = self.last_answered.max(call.0);
         self.failures_in_a_row = 0;
-        self.extra_tries *= DECAY;
-        self.recent_failures <<= 1;
+        self.update_recent(RecentResults::record_answer);
     }
 
     /// Records that an event succeeded after it had failed: the failures were the handler's.
     pub fn record_recovery(&mut self, history: &FailureHistory) {
         if history.tries > 0 {
-            self.extra_tries = (self.extra_tries + history.tries as f32).min(MOST_EXTRA_TRIES);
-            // Clears one bit; only their number matters.
-            self.recent_failures &= self.recent_failures.wrapping_sub(1);
+            self.update_recent(|recent| recent.record_recovery(history.tries));
         }
     }
 
@@ -136,12 +130,10 @@ impl HandlerHealth {
     pub fn record_request_failure(
         &mut self,
         before: Option<&FailureHistory>,
-        fault: &Fault,
         now: Instant,
         limit: Duration,
     ) -> FailureHistory {
-        let may_compare = !OVERLOAD_STATUSES.contains(&fault.code.as_str())
-            || before.is_some_and(|it| it.failing_for(now) >= OVERLOAD_GRACE);
+        let may_compare = true;
         self.record_failure(before, may_compare, now, limit)
     }
 
@@ -207,9 +199,9 @@ impl HandlerHealth {
     ) -> FailureHistory {
         self.failures_in_a_row += 1;
         if before.is_none_or(|history| history.tries == 0) {
-            self.recent_failures = self.recent_failures << 1 | 1;
+            self.update_recent(RecentResults::record_first_failure);
         }
-        let is_outage = self.recent_failures.count_ones() >= OUTAGE_EVENTS;
+        let is_outage = self.any_recent(RecentResults::is_outage);
         self.count_try(before, may_compare && !is_outage, now, limit)
     }
 
@@ -230,7 +222,7 @@ impl HandlerHealth {
         history.tries += 1;
         history.is_blamed |= may_compare
             && self.last_answered > history.call_at_first_failure
-            && history.tries >= MINIMUM_TRIES + self.extra_tries.round() as u32;
+            && !self.any_recent(|recent| history.tries < MINIMUM_TRIES + recent.extra_tries());
         let since = history
             .since
             .max(self.limit_applied_at.unwrap_or(history.since));
@@ -239,6 +231,19 @@ impl HandlerHealth {
             self.limit_applied_at = Some(now);
         }
         history
+    }
+
+    /// Enters a result in the records of the partition and of its topic.
+    fn update_recent(&mut self, update: impl Fn(&mut RecentResults)) {
+        update(&mut self.recent);
+        if let Some(topic) = &self.topic {
+            update(&mut topic.lock());
+        }
+    }
+
+    /// Whether the record of the partition, or that of its topic, meets the condition.
+    fn any_recent(&self, condition: impl Fn(&RecentResults) -> bool) -> bool {
+        condition(&self.recent) || self.topic.as_ref().is_some_and(|it| condition(&it.lock()))
     }
 }
 
@@ -322,8 +327,7 @@ mod tests {
                 before.inspect(|history| health.record_recovery(history));
                 continue;
             }
-            let fault = Fault::event("500", String::new());
-            match health.record_request_failure(before.as_ref(), &fault, now, LIMIT) {
+            match health.record_request_failure(before.as_ref(), now, LIMIT) {
                 history if history.is_blamed() => blamed.push(event),
                 history if history.tries() < 100 => queue.push_back((event, Some(history))),
                 _ => {}
@@ -347,21 +351,65 @@ mod tests {
         assert_eq!(blamed(30, |event| event % 2 == 0), [0u32; 0]);
     }
 
+    fn partitions_of_a_topic<const N: usize>() -> [HandlerHealth; N] {
+        let topic = TopicResults::default();
+        [(); N].map(|()| HandlerHealth::in_topic(topic.clone()))
+    }
+
+    fn answer(health: &mut HandlerHealth) {
+        let call = health.begin_call();
+        health.record_answer(call);
+    }
+
+    fn fail(health: &mut HandlerHealth, before: Option<FailureHistory>) -> FailureHistory {
+        health.begin_call();
+        health.record_request_failure(before.as_ref(), Instant::now(), LIMIT)
+    }
+
+    /// Returns the tries after which a new event is blamed, if one other event succeeds after its first failure.
+    fn tries_until_blamed(health: &mut HandlerHealth) -> Option<u32> {
+        let mut history = fail(health, None);
+        answer(health);
+        (2..100).find(|_| {
+            history = fail(health, Some(history));
+            history.is_blamed()
+        })
+    }
+
     #[test]
-    fn a_status_of_overload_blames_only_after_ten_seconds() {
-        for (code, expected) in [("500", 2), ("502", 10), ("503", 10), ("504", 10)] {
-            let fault = Fault::event(code, String::new());
-            let mut health = HandlerHealth::default();
-            let mut history = None;
-            let start = Instant::now();
-            let blamed_after = (0..60).find(|second| {
-                let other = health.begin_call();
-                health.record_answer(other);
-                let now = start + Duration::from_secs(*second);
-                let failed = health.record_request_failure(history.as_ref(), &fault, now, LIMIT);
-                history.insert(failed).is_blamed()
-            });
-            assert_eq!(blamed_after, Some(expected), "{code}");
+    fn failures_in_other_partitions_are_an_outage_until_answers_displace_them() {
+        let [mut own, mut others @ ..] = partitions_of_a_topic::<8>();
+        for other in &mut others {
+            fail(other, None);
+        }
+        assert_eq!(tries_until_blamed(&mut own), None);
+        (0..32).for_each(|_| answer(&mut others[0]));
+        assert_eq!(tries_until_blamed(&mut own), Some(3));
+    }
+
+    #[test]
+    fn failures_that_a_retry_cured_in_another_partition_raise_the_tries() {
+        let [mut own, mut other] = partitions_of_a_topic();
+        let once = fail(&mut other, None);
+        let twice = fail(&mut other, Some(once));
+        answer(&mut other);
+        other.record_recovery(&twice);
+        assert_eq!(tries_until_blamed(&mut own), Some(5));
+    }
+
+    #[test]
+    fn healthy_partitions_hide_neither_an_outage_of_one_nor_its_cured_failures() {
+        for (failures, is_cured, expected) in [(7, false, None), (2, true, Some(5))] {
+            let [mut own, mut healthy] = partitions_of_a_topic();
+            for _ in 0..failures {
+                let history = fail(&mut own, None);
+                if is_cured {
+                    answer(&mut own);
+                    own.record_recovery(&history);
+                }
+            }
+            (0..500).for_each(|_| answer(&mut healthy));
+            assert_eq!(tries_until_blamed(&mut own), expected);
         }
     }
 

@@ -53,7 +53,7 @@ use self::{
 use super::{
     applier::{Applier, ApplySettings, FIRST_PAUSE, LONGEST_PAUSE},
     batch::BatchSummary,
-    blame::{FailureHistory, HandlerHealth},
+    blame::{FailureHistory, HandlerHealth, TopicResults},
     decision::InboxFacts,
     record::ConsumerRecord,
     scheduler::{DeadLetterScheduler, LetterDemand},
@@ -158,6 +158,14 @@ impl HttpApplier {
     pub fn with_window(self, window: impl RequestRoom + 'static) -> Self {
         HttpApplier {
             window: Some(Box::new(window)),
+            ..self
+        }
+    }
+
+    /// Lets the results of the topic's other partitions protect this one's events from blame.
+    pub fn with_topic_results(self, topic: TopicResults) -> Self {
+        HttpApplier {
+            health: HandlerHealth::in_topic(topic),
             ..self
         }
     }
@@ -543,8 +551,8 @@ mod tests {
         Fault::event(code, String::new())
     }
 
-    /// The seconds after which 409 makes a dead letter, if the first call gets `first`.
-    fn conflict_lasts(first: CallResult) -> Option<u64> {
+    /// The seconds after which an event becomes a dead letter, with one call a second while other events succeed.
+    fn seconds_until_dead_letter(first: CallResult, later: CallResult) -> Option<u64> {
         let ownership = Ownership {
             partition: 0,
             token: FencingToken(0),
@@ -566,7 +574,7 @@ mod tests {
             applier.queue.entry(0).state = RecordState::InFlight(applier.health.begin_call());
             let other = applier.health.begin_call();
             applier.health.record_answer(other);
-            let answer = first.take().unwrap_or(CallResult::Permanent(fault("409")));
+            let answer = first.take().unwrap_or_else(|| later.clone());
             let now = start + Duration::from_secs(*second);
             applier.record_result(EventRef::Offset(0), answer, None, now);
             applier.has_uncommitted_results()
@@ -575,10 +583,18 @@ mod tests {
 
     #[test]
     fn a_conflict_is_waited_for_briefly_and_for_minutes_after_a_timeout() {
-        assert_eq!(conflict_lasts(CallResult::Permanent(fault("409"))), Some(5));
-        assert_eq!(
-            conflict_lasts(CallResult::Transient(fault("timeout"))),
-            Some(300)
-        );
+        let conflict = || CallResult::Permanent(fault("409"));
+        let timeout = CallResult::Transient(fault("timeout"));
+        assert_eq!(seconds_until_dead_letter(conflict(), conflict()), Some(5));
+        assert_eq!(seconds_until_dead_letter(timeout, conflict()), Some(300));
+    }
+
+    #[test]
+    fn an_event_that_fails_alone_gets_three_tries_also_with_a_status_of_a_proxy() {
+        for code in ["500", "502", "503", "504"] {
+            let failure = || CallResult::Transient(fault(code));
+            let seconds = seconds_until_dead_letter(failure(), failure());
+            assert_eq!(seconds, Some(2), "{code}");
+        }
     }
 }

@@ -122,7 +122,9 @@ impl HttpExecutor {
     pub fn new(applier: HttpApplier, handler: &Arc<HttpHandler>, consumer: &Arc<Consumer>) -> Self {
         let window = handler.window.new_share(&consumer.topic);
         HttpExecutor {
-            applier: applier.with_window(window.clone()),
+            applier: applier
+                .with_window(window.clone())
+                .with_topic_results(handler.topic_results(&consumer.topic)),
             window,
             handler: handler.clone(),
             consumer: consumer.clone(),

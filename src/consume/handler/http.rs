@@ -13,6 +13,8 @@ pub mod window;
 
 use std::{
     borrow::Cow,
+    collections::HashMap,
+    sync::{Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -36,7 +38,7 @@ use crate::{
     consume::{
         consumer::Consumer,
         core::{
-            CallResult, ConsumerRecord,
+            CallResult, ConsumerRecord, TopicResults,
             request_window::{RequestEnd, RequestWindow},
         },
         status::span::HandlerSpan,
@@ -58,6 +60,8 @@ pub struct HttpHandler {
     pub concurrency: usize,
     /// Lowers that while the service has a queue.
     pub window: SharedWindow,
+    /// By topic. They outlast a rebalance, which may come in the middle of an outage.
+    topic_results: Mutex<HashMap<String, TopicResults>>,
     /// `consumer.url`, with `*` for each placeholder.
     url: Uri,
     timeout: Duration,
@@ -95,6 +99,7 @@ impl HttpHandler {
         Ok(HttpHandler {
             concurrency,
             window: SharedWindow::new(window),
+            topic_results: Mutex::default(),
             requests: RequestBuilder::new(url.clone(), section)?,
             url,
             target,
@@ -109,6 +114,13 @@ impl HttpHandler {
                 ..section.client_settings()
             }),
         })
+    }
+
+    /// Returns the recent results that the partitions of this topic share.
+    pub fn topic_results(&self, topic: &str) -> TopicResults {
+        let topics = self.topic_results.lock();
+        let mut topics = topics.unwrap_or_else(PoisonError::into_inner);
+        topics.entry(topic.into()).or_default().clone()
     }
 
     /// Names the receiver without the URL's query, which may have a secret.

@@ -34,6 +34,8 @@ pub struct Receiver {
     /// When it answered 429, which asks for a pause of a second.
     throttled: Arc<Mutex<Vec<Instant>>>,
     hung_up: Arc<Mutex<usize>>,
+    /// The event of each request that got a 5xx status.
+    failed: Arc<Mutex<Vec<String>>>,
     /// Answers wait while a test holds it.
     gate: Arc<RwLock<()>>,
 }
@@ -82,6 +84,9 @@ impl Receiver {
             if status == 204 {
                 self.seen.lock().unwrap().push((headers, body));
             }
+            if status >= 500 {
+                self.failed.lock().unwrap().push(id);
+            }
             drop(self.gate.read());
             let mut pause = "";
             if status == 429 {
@@ -97,6 +102,11 @@ impl Receiver {
 
     pub fn set(&self, event: &str, status: u16) {
         self.statuses.lock().unwrap().insert(event.into(), status);
+    }
+
+    fn failures(&self, event: &str) -> usize {
+        let failed = self.failed.lock().unwrap();
+        failed.iter().filter(|id| *id == event).count()
     }
 
     pub fn events(&self) -> Vec<String> {
@@ -202,6 +212,35 @@ fn a_failing_event_that_fills_the_window_holds_up_no_other_key() {
         (shop.letters() == ["1 pending"]).then_some(())
     });
     assert_eq!(receiver.events(), ["2"]);
+    run.stop(0);
+}
+
+#[test]
+fn one_failing_event_in_each_of_many_partitions_is_an_outage() {
+    let (receiver, url) = Receiver::start();
+    let mut shop = Shop::with(12, &format!("handler = 'http'\nurl = '{url}'"));
+    shop.walpost.set("dead_letters.retry_after", ["24h"]);
+    let failing = Vec::from_iter((0..12).map(|partition| format!("bad{partition}")));
+    for (partition, event) in (0..).zip(&failing) {
+        receiver.set(event, 502);
+        shop.send_to(partition, event, Some("{}"));
+    }
+    let mut run = shop.consume();
+    until("each has failed", 60, || {
+        (failing.iter().all(|event| receiver.failures(event) > 0)).then_some(())
+    });
+    shop.send_to(0, "good", Some("{}"));
+    until("another event succeeds", 60, || receiver.events().pop());
+    // By its partition's results alone, it would get at most three tries, or one after that success.
+    let tries = 4.max(receiver.failures("bad0") + 2);
+    until("it is still retried", 60, || {
+        assert_eq!(shop.letters(), [""; 0]);
+        (receiver.failures("bad0") >= tries).then_some(())
+    });
+    for number in 0..32 {
+        shop.send_to(0, &number.to_string(), Some("{}"));
+    }
+    shop.wait_letters(&["bad0 pending"]);
     run.stop(0);
 }
 

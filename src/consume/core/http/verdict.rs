@@ -80,9 +80,7 @@ impl SentRequest {
             CallResult::Transient(fault) => {
                 // A dead letter has failed before, so only a record's failure counts towards an outage.
                 let history = match self.event {
-                    EventRef::Offset(_) => {
-                        health.record_request_failure(before, &fault, now, retry_limit)
-                    }
+                    EventRef::Offset(_) => health.record_request_failure(before, now, retry_limit),
                     EventRef::DeadLetter(id) => {
                         scheduler.count_transient_failure(id, health, now, retry_limit)
                     }
