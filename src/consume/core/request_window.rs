@@ -1,7 +1,8 @@
 //! How many requests an HTTP handler keeps open over all its partitions. More requests than a service has workers
 //! only wait in its queue, ahead of its other callers. The *window* grows until the results show such a queue.
 //!
-//! - The *usual time* is the lowest mean of 16 successes since the last cut.
+//! - The *usual time* is the lowest mean of 16 successes since the last cut or quiet moment. A moment is *quiet* if a
+//!   result comes while at most `concurrency` requests are open.
 //! - A result is *late* if it takes a second longer than that, or times out.
 //! - A request is *overtaken* once a later one has succeeded in time. A queue delays all requests, so this one is
 //!   slow for a reason of its own.
@@ -25,6 +26,8 @@
 //!   partition, and no success could get them blamed.
 //! - A cut forgets the usual time and all earlier requests. So one queue causes one cut, and a service that has
 //!   become slower gets its requests back.
+//! - In a quiet moment only a timeout is late, because a cut could not shorten any queue. So each burst learns its own
+//!   usual time, and slow events after quick ones cause no cut.
 //! - `consumer.max_requests` fixes the window at any size. Results then change nothing.
 //!
 //! # Example
@@ -216,6 +219,9 @@ impl RequestWindow {
         if start.number <= results.last_ignored {
             return false;
         }
+        if self.open as f64 <= smallest {
+            results.forget_usual_time();
+        }
         let took = now.saturating_duration_since(start.at);
         let is_late = end == RequestEnd::TimedOut
             || results.usual_time.is_some_and(|it| took > it + LATE_AFTER);
@@ -247,6 +253,12 @@ impl RequestWindow {
 }
 
 impl ResultsSinceCut {
+    fn forget_usual_time(&mut self) {
+        self.usual_time = None;
+        self.sample_count = 0;
+        self.sample_time = Duration::ZERO;
+    }
+
     fn add_sample(&mut self, took: Duration) {
         self.sample_count += 1;
         self.sample_time += took;
@@ -347,6 +359,31 @@ mod tests {
             let mut cuts = fill(&mut window, share, now);
             cuts.retain(|it| window.record(*it, end, now));
             assert_eq!((cuts.len(), window.size()), expected);
+        }
+    }
+
+    /// Begins `count` requests together, which all succeed after `took`. Returns the number of cuts.
+    fn burst(window: &mut RequestWindow, count: usize, took: Duration) -> usize {
+        let share = window.new_share("orders");
+        let now = Instant::now();
+        (0..count).for_each(|_| window.open(share));
+        let requests = Vec::from_iter((0..count).map(|_| window.begin(share, now)));
+        let mut cuts = 0;
+        for request in requests {
+            cuts += usize::from(window.record(request, Succeeded, now + took));
+            window.close(share, Some(request));
+        }
+        cuts
+    }
+
+    #[test]
+    fn slow_events_after_quick_ones_cut_only_without_a_quiet_moment_between() {
+        for (lasting, slow, cuts) in [(0, 100, 0), (0, 16, 0), (15, 100, 0), (16, 100, 1)] {
+            let mut window = RequestWindow::adaptive(16);
+            let other = window.new_share("orders");
+            (0..lasting).for_each(|_| window.open(other));
+            burst(&mut window, 100, SECOND / 20);
+            assert_eq!(burst(&mut window, slow, 3 * SECOND), cuts, "{lasting}");
         }
     }
 
