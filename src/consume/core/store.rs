@@ -113,6 +113,10 @@ impl EventTimes {
     pub(super) fn usual(&self) -> Option<Duration> {
         (self.total - self.slowest).checked_div(self.count.saturating_sub(1))
     }
+
+    pub(super) fn slowest(&self) -> Duration {
+        self.slowest
+    }
 }
 
 /// Which of the due dead letters are taken first.

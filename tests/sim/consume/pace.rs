@@ -400,6 +400,26 @@ fn a_wait_for_a_lock_neither_shrinks_nor_inflates_the_calls() {
 }
 
 #[test]
+fn a_single_event_lowers_the_size_of_the_calls_but_not_below_two() {
+    for (each, lock_wait, expected) in [
+        (250, 0, [1, 4, 4, 4]),
+        (1, 5000, [1, 2, 20, 200]),
+        (1, 0, [1, 50, 500, 500]),
+    ] {
+        let mut bench = Bench::new(0, &[]);
+        bench.each = Duration::from_millis(each);
+        bench.lock_wait = Duration::from_millis(lock_wait);
+        let mut lane = sql::SqlApplier::new(OWNED, settings(), 0);
+        lane.push(record(0));
+        bench.run_sql(&mut lane, 10);
+        bench.lock_wait = Duration::ZERO;
+        (1..2000).for_each(|offset| lane.push(record(offset)));
+        bench.run_sql(&mut lane, 10);
+        assert_eq!(bench.sizes[..4], expected);
+    }
+}
+
+#[test]
 fn calls_with_slow_deferred_triggers_grow_to_a_quarter_of_the_timeout() {
     let sizes = sizes_with(|it| it.deferred = Duration::from_millis(90));
     assert_eq!(sizes, [50, 75, 75, 75, 75]);

@@ -1,7 +1,8 @@
 //! How many events handler `sql` takes at once. Large calls are fastest, but one bad or slow event
 //! fails its whole call. So each size shrinks after a failure, and grows again with success.
 //! A call also keeps the application's rows locked, so its size follows from the time that the events of the last one
-//! took. A round trip or one wait for a lock shrinks nothing, because a smaller call would not save it.
+//! took. A round trip or one wait for a lock shrinks nothing, because a smaller call would not save it. Only in a call
+//! of a single event does a wait count as the event's own time.
 //!
 //! New records have one size. Retries of dead letters have two: how many a transaction locks, and how many of those
 //! share a call.
@@ -68,10 +69,11 @@ impl CallSizes {
     /// Returns how many events fit into a call, after a successful one of `rows`. `size` is the size so far.
     fn fitting_rows(&self, size: usize, rows: usize, took: Duration, events: EventTimes) -> usize {
         let longest = self.timeout / 4;
+        let rows_at = |each: Duration| CALL_TIME.min(longest).as_nanos() / each.as_nanos().max(1);
         let by_events = match events.usual() {
-            Some(each) => CALL_TIME.min(longest).as_nanos() / each.as_nanos().max(1),
-            // The time of a single event cannot be told from a wait.
-            None => size.max(2) as u128,
+            Some(each) => rows_at(each),
+            // The time of a single event cannot be told from a wait, but a call of two can correct the size.
+            None => rows_at(events.slowest()).min(size as u128).max(2),
         };
         // Deferred triggers also take longer in a larger call, which must end well before the timeout.
         let by_call = (rows as u128 * longest.as_nanos()).div_ceil(took.as_nanos().max(1));
