@@ -35,10 +35,14 @@
 //! A service answers 40 requests a second, and the usual time is 0.5 s. Above 60 open requests the results are late.
 //! If 68 were open when the eighth of those began, the window falls to 34. It then grows by ten a second.
 
+mod hidden_queue;
+
 use std::{
     collections::BTreeMap,
     time::{Duration, Instant},
 };
+
+use self::hidden_queue::HiddenQueueDetector;
 
 const FIRST_SIZE: usize = 32;
 
@@ -103,6 +107,7 @@ pub struct RequestWindow {
     /// When the window last had room, got a result, or doubled.
     silent_since: Option<Instant>,
     since_cut: ResultsSinceCut,
+    hidden_queue: HiddenQueueDetector,
 }
 
 #[derive(Debug, Default)]
@@ -209,6 +214,22 @@ impl RequestWindow {
         self.in_flight -= usize::from(start.is_some());
     }
 
+    /// Passes a result to the [`HiddenQueueDetector`]. Returns the mean time of overtaken requests if they wait in a
+    /// growing queue. A fixed window reports none, because `consumer.max_requests` also limits those requests.
+    pub fn detect_hidden_queue(
+        &mut self,
+        start: RequestStart,
+        end: RequestEnd,
+        now: Instant,
+    ) -> Option<Duration> {
+        self.smallest?;
+        let is_overtaken = end == RequestEnd::Succeeded && start.number < self.last_in_time;
+        let overtaken = is_overtaken.then(|| now.saturating_duration_since(start.at));
+        let size = self.size();
+        self.hidden_queue
+            .record(self.in_flight, size, overtaken, now)
+    }
+
     /// Takes the result of a request that is still open. Returns whether it has caused a cut.
     pub fn record(&mut self, start: RequestStart, end: RequestEnd, now: Instant) -> bool {
         self.silent_since = Some(now);
@@ -287,49 +308,73 @@ mod tests {
         (0..room).map(|_| window.begin(share, now)).collect()
     }
 
-    /// Runs 48 backlogs for a minute. Returns the number of successes, and the longest wait for a worker.
-    fn backlog(workers: usize, each: Duration) -> (usize, Duration) {
+    #[derive(Debug, Default)]
+    struct Backlog {
+        successes: usize,
+        /// For a worker.
+        longest_wait: Duration,
+        has_hidden_queue: bool,
+    }
+
+    /// Runs 48 backlogs for a minute. The requests go to the replicas in turn, which each have `workers` and their
+    /// own time for a request.
+    fn backlog(workers: usize, replicas: &[Duration]) -> Backlog {
         let mut window = RequestWindow::adaptive(16);
         let shares = [(); 48].map(|()| window.new_share("orders"));
         let start = Instant::now();
-        let mut free_at = VecDeque::from(vec![start; workers]);
-        let mut queue = VecDeque::new();
-        let mut successes = 0;
-        let mut longest_wait = Duration::ZERO;
+        let mut free_at = vec![VecDeque::from(vec![start; workers]); replicas.len()];
+        let mut by_end = BTreeMap::new();
+        let mut seen = Backlog::default();
         for now in (0..600).map(|tick| start + tick * SECOND / 10) {
             let mut ready = Vec::from(shares);
             while let Some(share) = ready.pop() {
                 for request in fill(&mut window, share, now) {
-                    let taken_at = free_at.pop_front().unwrap().max(now);
-                    longest_wait = longest_wait.max(taken_at - now);
-                    free_at.push_back(taken_at + each);
-                    queue.push_back((taken_at + each, share, request));
+                    let replica = request.number as usize % replicas.len();
+                    let taken_at = free_at[replica].pop_front().unwrap().max(now);
+                    seen.longest_wait = seen.longest_wait.max(taken_at - now);
+                    let ends_at = taken_at + replicas[replica];
+                    free_at[replica].push_back(ends_at);
+                    by_end.insert((ends_at, request.number), (share, request));
                 }
-                if queue[0].0 <= now {
-                    let (_, share, request) = queue.pop_front().unwrap();
+                if let Some(first) = by_end.first_entry().filter(|it| it.key().0 <= now) {
+                    let (share, request) = first.remove();
+                    let queue = window.detect_hidden_queue(request, Succeeded, now);
+                    seen.has_hidden_queue |= queue.is_some();
                     window.record(request, Succeeded, now);
                     window.close(share, Some(request));
-                    successes += 1;
+                    seen.successes += 1;
                     ready.push(share);
                 }
             }
         }
-        (successes, longest_wait)
+        seen
     }
 
     #[test]
     fn four_workers_stay_busy_with_a_short_queue() {
-        let (successes, wait) = backlog(4, SECOND / 10);
+        let seen = backlog(4, &[SECOND / 10]);
         assert!(
-            successes > 2350 && wait < 4 * SECOND,
-            "{successes}, {wait:?}"
+            seen.successes > 2350 && seen.longest_wait < 4 * SECOND,
+            "{seen:?}"
         );
     }
 
     #[test]
     fn a_slow_service_without_a_limit_soon_gets_all_requests() {
-        let (successes, _) = backlog(1000, 3 * SECOND);
-        assert!(successes > 15 * 768, "{successes}");
+        let seen = backlog(1000, &[3 * SECOND]);
+        assert!(seen.successes > 15 * 768, "{seen:?}");
+    }
+
+    #[test]
+    fn only_a_slower_replica_that_is_full_has_a_hidden_queue() {
+        for (workers, slower, expected) in [
+            (4, SECOND / 4, true),
+            (4, SECOND / 5, false),
+            (1000, 10 * SECOND, false),
+        ] {
+            let seen = backlog(workers, &[SECOND / 5, slower]);
+            assert_eq!(seen.has_hidden_queue, expected, "{slower:?}: {seen:?}");
+        }
     }
 
     #[test]

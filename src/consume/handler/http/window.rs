@@ -12,7 +12,7 @@ use crate::consume::core::{
     request_window::{RequestEnd, RequestStart, RequestWindow, ShareId},
 };
 
-/// A service that hangs causes a cut after each `timeout`.
+/// A service that hangs causes a cut after each `timeout`, and a growing queue is reported again and again.
 const BETWEEN_WARNINGS: Duration = Duration::from_secs(300);
 
 #[derive(Clone, Debug)]
@@ -83,24 +83,38 @@ impl OpenRequest {
 
     /// Records the result. `consumer` is the name for a warning.
     pub fn end(self, end: RequestEnd, consumer: &str) {
+        let Some(start) = self.start else {
+            return;
+        };
         let now = Instant::now();
         let mut state = self.share.shared.lock();
-        let is_cut = self
-            .start
-            .is_some_and(|it| state.window.record(it, end, now));
+        let hidden_queue = state.window.detect_hidden_queue(start, end, now);
+        let is_cut = state.window.record(start, end, now);
+        let keeps_timing_out = is_cut && end == RequestEnd::TimedOut;
         let may_warn = state
             .warned_at
             .is_none_or(|at| now >= at + BETWEEN_WARNINGS);
-        if is_cut && end == RequestEnd::TimedOut && may_warn {
-            state.warned_at = Some(now);
-            let window = state.window.size();
-            drop(state);
-            warn!(
+        if !may_warn || (hidden_queue.is_none() && !keeps_timing_out) {
+            return;
+        }
+        state.warned_at = Some(now);
+        let window = state.window.size();
+        drop(state);
+        match hidden_queue {
+            Some(mean) => warn!(
+                consumer,
+                window,
+                mean_seconds = mean.as_secs(),
+                "some requests take longer and longer while later ones succeed; if one replica of the service is \
+                 slower, balance by least connections, or set consumer.max_requests to about twice the service's \
+                 workers, divided among the walpost processes"
+            ),
+            None => warn!(
                 consumer,
                 window,
                 "requests keep timing out; if the service is overloaded, set consumer.max_requests to about \
                  twice its workers, divided among the walpost processes"
-            );
+            ),
         }
     }
 }
