@@ -41,10 +41,13 @@ pub enum Verb {
     Replay(Replay),
     /// Give these events up; later events of their keys continue
     ///
-    /// Ignores the selected dead letters that have status pending, dead or held. `--all` selects every dead letter with
-    /// one of these statuses. If you select by ids or with --status, the command attempts to ignore each selected dead
-    /// letter, and refuses those whose status does not allow it.
+    /// Ignores the selected dead letters that have status pending, dead, held or replaying. `--all` selects every dead
+    /// letter with one of these statuses. If you select by ids or with --status, the command attempts to ignore each
+    /// selected dead letter, and refuses those whose status does not allow it.
     /// Events that waited behind an ignored event then continue, unless they wait for its version.
+    ///
+    /// A dead letter that has been replaying for less than a minute is refused, and its event may still be delivered.
+    /// Repeat the command after that minute.
     ///
     /// A selection can include events that never failed and only wait for another event. On a terminal, the command
     /// then asks for confirmation.

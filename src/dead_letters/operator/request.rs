@@ -110,8 +110,14 @@ async fn choose(
     let owner = operator.owner;
     let mut selection = request.selection.clone();
     let is_named = selection.ids.is_some() || selection.statuses.is_some();
+    // `ignore` also tries those that are `replaying`. Each is then ignored if it is stuck, and otherwise refused by
+    // its id, so that the operator learns that its event may still be delivered.
+    let widest = match change {
+        Change::Ignore => Change::IgnoreStuck,
+        other => other,
+    };
     if !is_named {
-        selection.statuses = Some(change.sources().collect());
+        selection.statuses = Some(widest.sources().collect());
     }
     let mut found = candidates(operator, &selection, change).await?;
     report.matches = found.len() as u64;
@@ -140,7 +146,7 @@ async fn choose(
     if found.is_empty() && !is_named {
         found = candidates(operator, &request.selection, change).await?;
         if request.scope == Scope::Any && selection.event_id.is_none() {
-            let statuses = Vec::from_iter(change.sources().map(Status::name)).join(" or ");
+            let statuses = Vec::from_iter(widest.sources().map(Status::name)).join(" or ");
             let count = found.len();
             let mut text = format!(
                 "no matching dead letter of {owner} is {statuses} ({count} with another status)"

@@ -45,8 +45,13 @@ fn a_selection_retries_only_what_failed_and_an_ignore_can_be_undone_on_every_ver
     verb("replay --status dead,pending").expect(1, &["left out"]);
     verb("replay --code version_late").expect(0, &["dead letter 4: replaying"]);
     verb("ignore --all --reason old").expect(
-        0,
-        &["2 ignored events never failed", "replay 2 3", "still waits"],
+        1,
+        &[
+            "2 ignored events never failed",
+            "replay 2 3",
+            "still waits",
+            "3 ignored, 2 failed or refused",
+        ],
     );
     verb("replay --status ignored").expect(1, &["it is ignored"]);
     assert_eq!(

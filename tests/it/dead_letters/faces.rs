@@ -144,6 +144,43 @@ fn shared_file(scene: &Scene) -> Walpost {
 }
 
 #[test]
+fn ignoring_a_selection_names_recent_retries_and_takes_stuck_ones() {
+    let scene = Scene::new();
+    let walpost = shared_file(&scene);
+    for (table, since, owner) in [
+        ("dead_letter", "last_failed_at", &[][..]),
+        (
+            "consumer_dead_letter",
+            "replaying_since",
+            &["--consumer", &scene.tag],
+        ),
+    ] {
+        let retry_began = |ago: &str| {
+            scene.sql.run(&format!(
+                "UPDATE walpost.{table} SET status = 'replaying', {since} = now() - interval '{ago}' WHERE id = 1"
+            ));
+        };
+        let open = format!(
+            "SELECT id FROM walpost.{table} WHERE key = 'a' AND status <> 'ignored' ORDER BY id"
+        );
+        for selection in [&["--all"][..], &["--key", "a"]] {
+            let words = [&["dead-letters", "ignore", "--reason=x"], owner, selection].concat();
+            let refusal = "dead letter 1 cannot be ignored: it is replaying";
+            reset(&scene);
+            retry_began("0 s");
+            let first = walpost.command(&words);
+            first.expect(1, &["dead letter 2: ignored", refusal]);
+            walpost.command(&words).expect(1, &[refusal]);
+            assert_eq!(scene.sql.column(&open), ["1"]);
+            retry_began("61 s");
+            let later = walpost.command(&words);
+            later.expect(0, &["dead letter 1: ignored"]);
+            assert_eq!(scene.sql.column(&open), [""; 0]);
+        }
+    }
+}
+
+#[test]
 fn command_and_http_do_the_same_for_both_owners() {
     let scene = Scene::new();
     let tag = &scene.tag;

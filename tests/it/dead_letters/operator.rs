@@ -327,8 +327,13 @@ fn a_verb_takes_what_it_can_act_on_and_tells_what_it_refuses() {
     verb(&["replay", "--all", "--topic", "x"]).expect(0, &["nothing was done"]);
     let none = verb(&["replay", "--key", "K"]).expect(1, &["`walpost replay --config"]);
     assert_eq!(none.err.matches("dead letter").count(), 1, "{}", none.err);
-    verb(&["ignore", "--all", "--reason", "over"])
-        .expect(0, &[&format!("dead letter {behind}: ignored")]);
+    verb(&["ignore", "--all", "--reason", "over"]).expect(
+        1,
+        &[
+            &format!("dead letter {behind}: ignored"),
+            &format!("dead letter {more} cannot be ignored: it is replaying"),
+        ],
+    );
 
     // Resent by letter, by event, and an event without any letter.
     let resent =
