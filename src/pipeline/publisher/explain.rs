@@ -41,20 +41,6 @@ async fn root_cause(slot: &mut Slot, stop: Stop) -> Stop {
     }
 }
 
-/// Appends the server's hint, which can be all that names the repair of a decoding error.
-fn with_hint(error: anyhow::Error) -> anyhow::Error {
-    match error
-        .downcast_ref::<ServerError>()
-        .and_then(|it| it.hint.as_ref())
-    {
-        Some(hint) => anyhow!(
-            "{error:#}; the server's hint: {}",
-            hint.trim_end_matches('.')
-        ),
-        None => error,
-    }
-}
-
 /// Resolves SQLSTATE 42704 on the stream. It means a missing slot, or a publication that did not
 /// exist at some position of the stream; a check distinguishes the two.
 pub async fn explain_stream_failure(slot: &mut Slot, failure: Failure) -> Failure {
@@ -62,7 +48,7 @@ pub async fn explain_stream_failure(slot: &mut Slot, failure: Failure) -> Failur
         return failure;
     };
     if ServerError::code_of(&error) != Some(SqlState::UNDEFINED_OBJECT) {
-        return Failure::Passing(with_hint(error));
+        return Failure::Passing(error);
     }
     match slot.check().await {
         Ok(facts) => {
@@ -78,11 +64,4 @@ pub async fn explain_stream_failure(slot: &mut Slot, failure: Failure) -> Failur
         Err(Failure::Stop(stop)) => stop.into(),
         Err(Failure::Passing(_)) => Failure::Passing(error),
     }
-}
-
-#[test]
-fn an_error_of_the_stream_shows_the_hint() {
-    let error = ServerError::parse(b"SERROR\0CXX000\0Mno\0HRaise it.\0\0").unwrap();
-    let text = with_hint(error.into()).to_string();
-    assert_eq!(text, "no (XX000); the server's hint: Raise it");
 }

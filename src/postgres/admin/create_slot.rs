@@ -234,8 +234,10 @@ fn code(failure: &Failure) -> Option<SqlState> {
 async fn refused(client: &Client, failure: Failure, slot: &str, command: &str) -> anyhow::Error {
     let error = code(&failure);
     let failure = anyhow::Error::from(failure);
+    // A plugin that `output_plugin_libraries` lacks has the code of a missing right. Only the hint names the setting.
+    let has_hint = ServerError::of(&failure).is_some_and(|it| it.hint.is_some());
     let fix = match error {
-        Some(SqlState::INSUFFICIENT_PRIVILEGE) => {
+        Some(SqlState::INSUFFICIENT_PRIVILEGE) if !has_hint => {
             let rows = client.query_typed("SELECT current_user::text", &[]).await;
             let role = rows
                 .ok()

@@ -21,10 +21,14 @@ pub struct ServerError {
 }
 
 impl ServerError {
+    /// Returns the server's error that an error comes from.
+    pub fn of(error: &anyhow::Error) -> Option<&ServerError> {
+        error.chain().find_map(|cause| cause.downcast_ref())
+    }
+
     /// The code of the server's error that an error comes from.
     pub fn code_of(error: &anyhow::Error) -> Option<SqlState> {
-        let mut causes = error.chain();
-        causes.find_map(|cause| Some(cause.downcast_ref::<ServerError>()?.code.clone()))
+        Some(ServerError::of(error)?.code.clone())
     }
 
     pub fn parse(body: &[u8]) -> Result<Self, Malformed> {
@@ -74,7 +78,10 @@ impl fmt::Display for ServerError {
         write!(f, "{} ({})", self.message, self.code.code())?;
         self.detail
             .iter()
-            .try_for_each(|detail| write!(f, ": {detail}"))
+            .try_for_each(|detail| write!(f, ": {detail}"))?;
+        // The hint can be all that names the repair.
+        let mut hint = self.hint.iter().map(|hint| hint.trim_end_matches('.'));
+        hint.try_for_each(|hint| write!(f, "; the server's hint: {hint}"))
     }
 }
 
@@ -97,6 +104,12 @@ pub mod tests {
         let mut config = Config::new();
         config.user("nobody").ssl_mode(SslMode::Disable);
         config.connect_raw(ours, NoTls).await.err().unwrap()
+    }
+
+    #[test]
+    fn the_text_has_the_hint() {
+        let error = ServerError::parse(b"SERROR\0CXX000\0Mno\0HRaise it.\0\0").unwrap();
+        assert_eq!(error.to_string(), "no (XX000); the server's hint: Raise it");
     }
 
     #[test]
