@@ -48,6 +48,7 @@ use crate::{
         lane::Lanes,
         ledger::{ConfirmedLsn, Ledger, Seq},
         record::{
+            empty_parts::EmptyPart,
             giant::{Conversion, Converted},
             mapper::Mapper,
             relation::Mapping,
@@ -433,8 +434,11 @@ impl<S: Sink> Engine<S> {
         self.session.standby_report(now)
     }
 
-    /// Returns what has happened since the last call.
+    /// Returns what has happened since the last call, and logs the mapper's warnings about topics.
     pub fn take_activity(&mut self) -> Activity {
+        for part in self.rows.mapper.take_empty_parts() {
+            warn!("{part}; {}", EmptyPart::FIX);
+        }
         let error = self.session.take_error().or(self.dead_letter_error.take());
         Activity {
             error: error.or(self.sink.take_error()),

@@ -4,6 +4,7 @@ pub(crate) mod cloudevents;
 pub mod column_types;
 pub(crate) mod connect;
 pub(crate) mod emitted;
+pub(crate) mod empty_parts;
 pub(crate) mod envelope;
 pub(crate) mod event_time;
 pub mod giant;

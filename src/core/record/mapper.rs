@@ -9,6 +9,7 @@ use super::{
     GIANT,
     cloudevents::{CONTENT_TYPE, CloudEvents, media_type},
     connect::{self, Converter},
+    empty_parts::{EmptyPart, EmptyParts},
     envelope,
     giant::Converted,
     headers::Headers,
@@ -90,6 +91,7 @@ pub struct Mapper {
     topic: String,
     /// What the topic is made of, where an expression makes it.
     routed: String,
+    empty_parts: EmptyParts,
     headers: Headers,
     event_times: EventTimes,
     key: Vec<u8>,
@@ -123,6 +125,11 @@ impl Mapper {
     /// Returns the warnings about schemas that are new since the last call.
     pub fn take_schema_warnings(&mut self) -> Vec<Warning> {
         self.tools.schemas.take_warnings()
+    }
+
+    /// Returns the topics with an empty part that are new since the last call.
+    pub fn take_empty_parts(&mut self) -> Vec<EmptyPart> {
+        self.empty_parts.take()
     }
 
     /// The record of a row; one of the stream stands at `position`, one of the table has none.
@@ -429,6 +436,7 @@ impl Mapper {
         };
         // The column before, and where its text begins.
         let mut before: Option<(&str, usize)> = None;
+        let mut empty_column = None;
         for (index, part) in row.shape.topic.iter().enumerate() {
             match part {
                 Slot::Literal(text) => {
@@ -459,7 +467,11 @@ impl Mapper {
                     })?;
                     before = Some((name, to.len()));
                     // Type char(n) fills its values with blanks.
-                    to.push_str(text.trim_end_matches(' '));
+                    let text = text.trim_end_matches(' ');
+                    if text.is_empty() {
+                        empty_column = Some(name);
+                    }
+                    to.push_str(text);
                 }
             }
         }
@@ -467,6 +479,10 @@ impl Mapper {
             rewrite.append(&self.routed, &mut self.topic);
         }
         if is_valid_topic(&self.topic) {
+            if let Some(column) = empty_column {
+                let table = &row.shape.mapping.table;
+                self.empty_parts.note(table, column, &self.topic);
+            }
             return Ok(());
         }
         let text = format!(

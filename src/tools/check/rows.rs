@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use super::{keys::Keys, paths::Paths, routes::Routes, table::traces::BadContexts};
 use crate::core::{
     record::{
+        empty_parts::EmptyPart,
         event_time::other_unit,
         mapper::Mapper,
         relation::Shape,
@@ -38,6 +39,7 @@ pub struct Outcome {
     pub contexts: BadContexts,
     /// About rows that are published with their schemas all the same.
     pub warnings: Vec<Warning>,
+    pub empty_parts: Vec<EmptyPart>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -56,6 +58,7 @@ impl Trial {
 
     pub fn finish(mut self) -> Outcome {
         self.outcome.warnings = self.mapper.take_schema_warnings();
+        self.outcome.empty_parts = self.mapper.take_empty_parts();
         self.outcome
     }
 

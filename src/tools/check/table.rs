@@ -24,6 +24,7 @@ use crate::{
         record::{
             column_types::Form,
             emitted::Messages,
+            empty_parts::EmptyPart,
             mapping::Mapping,
             path::{Path, is_malformed},
             schemas::cache::{Kind, is_of_setup},
@@ -520,6 +521,9 @@ impl One<'_> {
         tried.keys.judge(name, self.mapping, findings);
         for warning in &tried.warnings {
             schemas::warn_once(name, warning, findings);
+        }
+        for part in &tried.empty_parts {
+            findings.warn("table.topic", name, part.to_string(), EmptyPart::FIX);
         }
         if let Some((unit, column)) = &tried.unit {
             let message = format!(
