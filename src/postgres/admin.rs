@@ -8,6 +8,7 @@ pub mod dump;
 pub mod inbox;
 pub mod install;
 pub mod leftovers;
+pub mod output_plugins;
 pub mod privileges;
 mod repeatable;
 pub mod schema_owner;

@@ -26,5 +26,6 @@ pub(crate) mod rewritten;
 pub(crate) mod search;
 pub(crate) mod selection;
 pub(crate) mod sequence_gaps;
+pub(crate) mod stranded;
 pub(crate) mod stream_schema;
 pub(crate) mod table;

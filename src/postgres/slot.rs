@@ -4,10 +4,12 @@
 pub mod backfill;
 pub(crate) mod bookkeeping;
 pub(crate) mod catch_up;
+pub(crate) mod changes;
 pub(crate) mod condition;
 pub mod diagnosis;
 pub mod facts;
 pub mod fingerprint;
+pub(crate) mod generated;
 pub(crate) mod group;
 pub(crate) mod halt;
 pub(crate) mod hand_over;

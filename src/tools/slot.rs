@@ -6,10 +6,12 @@
 mod from_slot;
 mod gap_report;
 mod init;
+mod new_publication;
 pub mod plan;
 mod recover;
 mod setup;
 mod skip;
+mod stranded;
 mod survey;
 mod uninstall;
 

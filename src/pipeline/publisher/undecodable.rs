@@ -10,7 +10,10 @@ use crate::{
     base::backoff::Backoff,
     core::wal::position::Lsn,
     os::memory::NoRoom,
-    postgres::slot::{facts::Names, health::give_up_wal},
+    postgres::slot::{
+        facts::Names,
+        health::{UPDATE_SERVER, give_up_wal},
+    },
 };
 
 /// After this many failures at one transaction the slot is reported as stuck.
@@ -97,7 +100,7 @@ pub fn explain(
     } else {
         format!(
             "slot {name} is stuck: the server cannot decode the transaction that commits at {commit}: {error:#}. The pause between attempts grows to \
-             {minutes} minutes. If the cause cannot be repaired, stop this publisher and skip the transaction with `walpost skip --transaction {commit} \
+             {minutes} minutes. {UPDATE_SERVER}. If the cause cannot be repaired, stop this publisher and skip the transaction with `walpost skip --transaction {commit} \
              --reason TEXT`"
         )
     };
@@ -114,7 +117,8 @@ fn dropping_the_slot_is_advised_only_after_repeated_failures_without_progress() 
             .explain(&names, Lsn::new(confirmed), anyhow!("short read"))
             .to_string();
         assert!(text.starts_with("short read"), "{text}");
-        text.contains("pg_drop_replication_slot")
+        let last_resort = text.split_once("pg_drop_replication_slot");
+        last_resort.is_some_and(|(before, _)| before.contains("newest minor release"))
     });
     assert_eq!(
         advises,

@@ -16,7 +16,10 @@ use crate::{
             quote::{ident, literal, table},
         },
         slot::{
-            condition, facts::Names, letter_status::OPEN, publication::create_publication,
+            condition,
+            facts::{Names, SlotFacts},
+            letter_status::OPEN,
+            publication::create_publication,
             schema_version, sequence,
         },
     },
@@ -108,6 +111,7 @@ pub const MADE_BY_US: &str = "made by walpost init";
 pub async fn make_publication(
     client: &Client,
     names: &Names,
+    facts: &SlotFacts,
     place: &Place<'_>,
 ) -> anyhow::Result<()> {
     for outbox in &names.tables {
@@ -115,7 +119,7 @@ pub async fn make_publication(
             condition::try_as_filter(client, &outbox.table, condition, "").await?;
         }
     }
-    let statement = create_publication(names);
+    let statement = create_publication(names, Some(facts));
     let comment = format!(
         "COMMENT ON PUBLICATION {} IS {}",
         ident(&names.publication),

@@ -5,7 +5,7 @@ use crate::postgres::{
     client::quote::literal,
     slot::{
         condition::with_filter,
-        facts::Names,
+        facts::{Names, SlotFacts},
         publication::create_publication,
         schema_version::{MIGRATIONS, UPGRADE, VERSION},
     },
@@ -21,7 +21,7 @@ pub fn grants(role: &str, more: &str) -> String {
 
 /// Creates the publication, or adds the tables that it lacks. It touches no other table, because
 /// a publisher takes each change for a possible gap.
-pub fn publication(names: &Names) -> String {
+pub fn publication(names: &Names, facts: Option<&SlotFacts>) -> String {
     let rows = names.tables.iter().map(|outbox| {
         let (table, definition) = (&outbox.table, with_filter(outbox));
         let values = [&table.schema, &table.name, &definition].map(|text| literal(text));
@@ -29,7 +29,7 @@ pub fn publication(names: &Names) -> String {
     });
     let body = include_str!("../../../sql/templates/publication.sql")
         .replace("{name}", &literal(&names.publication))
-        .replace("{create}", &create_publication(names))
+        .replace("{create}", &create_publication(names, facts))
         .replace("{tables}", &rows.collect::<Vec<_>>().join(",\n      "));
     block("publication", &body)
 }

@@ -19,7 +19,7 @@ use crate::{
         slot::{
             condition,
             facts::{Names, SlotFacts, can_decode},
-            query, schema_version,
+            generated, query, schema_version,
         },
     },
 };
@@ -51,7 +51,7 @@ struct Server {
     wal_level: Option<String>,
     /// Of the outbox tables that are there.
     owners: Vec<String>,
-    /// Read only to judge conditions.
+    /// Read only to judge conditions, and where the server can publish generated columns.
     facts: Option<SlotFacts>,
 }
 
@@ -70,13 +70,16 @@ async fn query_server(names: &Names, conninfo: &ConnInfo) -> Server {
         ];
         let row = client.query_typed_one(text, &values).await.ok()?;
         let level: String = row.try_get(0).ok()?;
-        let facts = match names.tables.iter().any(|one| one.condition.is_some()) {
-            true => query::facts(&client, names).await.ok(),
-            false => None,
+        let version_num = row.try_get(2).ok()?;
+        let has_condition = names.tables.iter().any(|one| one.condition.is_some());
+        let facts = if has_condition || version_num >= generated::FIRST_VERSION {
+            query::facts(&client, names).await.ok()
+        } else {
+            None
         };
         Some(Server {
             facts,
-            wal_level: (!can_decode(&level, row.try_get(2).ok()?)).then_some(level),
+            wal_level: (!can_decode(&level, version_num)).then_some(level),
             owners: row.try_get::<_, Option<_>>(1).ok()?.unwrap_or_default(),
         })
     };
@@ -155,7 +158,7 @@ pub async fn for_publisher(
         Runner::Owner,
         format!(
             "-- The publication, run by the table's owner, who needs CREATE on the database.\n{}",
-            repeatable::publication(names)
+            repeatable::publication(names, server.facts.as_ref())
         ),
     ));
     parts.push((Runner::Walpost, schema(&ident(&conninfo.user))));

@@ -137,6 +137,39 @@ pub async fn read(
     Ok(Some(contents))
 }
 
+/// Like [`read`], for a slot that a process may be reading. It then looks into a temporary copy.
+pub async fn read_beside_reader(
+    client: &Client,
+    config: &Config,
+    (names, facts): (&Names, &SlotFacts),
+    visit: &mut (dyn FnMut(&Relation, Tuple<'_>) + Send),
+) -> anyhow::Result<Option<SlotContents>> {
+    if facts.holder.is_none() {
+        return read(client, config, (names, facts), None, visit).await;
+    }
+    let text = "SELECT slot_name::text
+        FROM pg_catalog.pg_copy_logical_replication_slot($1, ('walpost_copy_' || pg_catalog.pg_backend_pid())::name, true)";
+    let copy = match client
+        .query_typed_one(text, &[(&names.slot, Type::NAME)])
+        .await
+    {
+        Ok(row) => Names {
+            slot: row.try_get("slot_name")?,
+            ..names.clone()
+        },
+        Err(error) => {
+            debug!("cannot copy the slot: {:#}", explain(error));
+            return Ok(None);
+        }
+    };
+    let contents = read(client, config, (&copy, facts), None, visit).await?;
+    // After an error the server has dropped the copy itself.
+    let text = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots WHERE slot_name = $1";
+    let dropped = client.query_typed(text, &[(&copy.slot, Type::NAME)]).await;
+    dropped.map_err(explain)?;
+    Ok(contents)
+}
+
 /// Whether a message with this prefix is an event of the slot.
 fn is_event(config: &Config, facts: &SlotFacts, prefix: &[u8]) -> bool {
     let outboxes = || config.outbox.iter();

@@ -296,7 +296,7 @@ pub(super) fn wanted_nulls(reader: &Reader, since: BackfillStart) -> anyhow::Res
 }
 
 /// Returns the SQL condition for a row at which the requested rows may begin.
-fn wanted_rows(reader: &Reader, since: BackfillStart) -> anyhow::Result<String> {
+pub(super) fn wanted_rows(reader: &Reader, since: BackfillStart) -> anyhow::Result<String> {
     let time = since
         .time
         .map(|at| reader.table().since_time(at))

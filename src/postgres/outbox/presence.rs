@@ -30,6 +30,9 @@ use crate::{
     },
 };
 
+/// Bounds the statement that looks up one range. Only a range of a table without an index can be this long.
+const MOST_SOUGHT: u64 = 200_000;
+
 /// A hash of the values that tell a row from all others.
 #[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct RowDigest(u64);
@@ -65,6 +68,13 @@ impl RowSet {
     fn insert(&mut self, row: RowDigest) {
         *self.counts.entry(row).or_default() += 1;
         self.rows += 1;
+    }
+
+    pub fn extend(&mut self, other: RowSet) {
+        for (row, count) in other.counts.into_iter().filter(|(_, count)| *count > 0) {
+            *self.counts.entry(row).or_default() += count;
+        }
+        self.rows += other.rows;
     }
 
     pub fn remove(&mut self, row: RowDigest) {
@@ -180,9 +190,23 @@ impl RowLookup {
         info: &ConnInfo,
         filter: Option<&str>,
     ) -> anyhow::Result<Presence> {
+        let sought = self.sought.rows();
+        let missing = self.find_missing(client, info, filter).await?.rows();
+        Ok(Presence {
+            found: sought - missing,
+            missing,
+        })
+    }
+
+    /// Like [`RowLookup::look_up`], and returns the rows that the table lacks.
+    async fn find_missing(
+        &mut self,
+        client: &Client,
+        info: &ConnInfo,
+        filter: Option<&str>,
+    ) -> anyhow::Result<RowSet> {
         let mut left = take(&mut self.sought);
-        let sought = left.rows();
-        if sought > 0 {
+        if left.rows() > 0 {
             let searched = self.take_condition();
             let select = format!(
                 "SELECT {} FROM {} WHERE {}",
@@ -198,10 +222,33 @@ impl RowLookup {
             };
             left = without_present(access, &select, &left).await?;
         }
-        Ok(Presence {
-            found: sought - left.rows(),
-            missing: left.rows(),
-        })
+        Ok(left)
+    }
+
+    /// Reads the next range of a walk through another table with the same columns. Returns its rows that this table lacks.
+    pub(super) async fn find_missing_of(
+        &mut self,
+        walk: &mut Walk<'_>,
+        client: &Client,
+        info: &ConnInfo,
+    ) -> anyhow::Result<RowSet> {
+        let select_list = self.select_list();
+        let columns = self.columns.clone();
+        let seek = |tuple: Vec<u8>| {
+            self.seek(Tuple::from_bytes(&tuple), |name| {
+                columns.iter().position(|it| it == name)
+            });
+            ensure!(
+                self.sought.rows() <= MOST_SOUGHT,
+                "it has too many rows, and no index on `order_by`"
+            );
+            Ok(())
+        };
+        if walk.copy(&select_list, "", seek).await? == Some(RangeEnd::GaveWay) {
+            self.sought = RowSet::default();
+            self.values.clear();
+        }
+        self.find_missing(client, info, None).await
     }
 
     /// Returns the condition that selects at least the sought rows, as SQL.

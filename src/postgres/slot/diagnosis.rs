@@ -8,8 +8,9 @@
 
 use self::{Rule::*, Trouble::*};
 use super::{
+    changes,
     facts::{Names, SlotFacts},
-    health, publication, tables,
+    generated, health, publication, tables,
 };
 use crate::base::{error::Stop, problem::Problem};
 
@@ -22,6 +23,7 @@ pub enum Trouble {
     TablesLeftOut,
     MissingPublication,
     MissingColumns,
+    GeneratedColumn,
     UncoveredTable,
     ChangedPublication,
     CommitsWait,
@@ -49,8 +51,9 @@ const RULES: &[(Trouble, Rule)] = &[
     (TablesLeftOut, Stops(health::check_none_left_out)),
     (MissingPublication, Stops(health::check_publication_exists)),
     (MissingColumns, StopsForTable(publication::check_columns)),
+    (GeneratedColumn, StopsForTable(generated::check_streamable)),
     (UncoveredTable, StopsForTable(publication::check_coverage)),
-    (ChangedPublication, Stops(health::check_unchanged)),
+    (ChangedPublication, Stops(changes::check_unchanged)),
     (CommitsWait, Stops(health::check_reader_not_waited_for)),
     (ImpossibleFailover, Stops(health::check_failover_possible)),
     (MovedSlot, Stops(health::unmoved)),
@@ -58,7 +61,7 @@ const RULES: &[(Trouble, Rule)] = &[
     (NoFailoverSlot, Warns(health::warn_no_failover_slot)),
     (AllTablesPublished, Warns(publication::warn_of_all_tables)),
     (UncommittedChange, Warns(health::warn_uncommitted_change)),
-    (RewrittenTable, Warns(health::warn_of_rewrite)),
+    (RewrittenTable, Warns(changes::warn_of_rewrite)),
 ];
 
 impl Trouble {
@@ -75,6 +78,7 @@ impl Trouble {
             UnusableSlot => needs_slot || compares,
             MissingTable => needs_table || needs_publication || compares,
             TablesLeftOut | MissingPublication => needs_publication || compares,
+            GeneratedColumn => later == UncoveredTable || compares,
             UncoveredTable | ChangedPublication => compares,
             _ => false,
         }

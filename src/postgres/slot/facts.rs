@@ -11,6 +11,7 @@ use super::{
     backfill::BackfillStart,
     condition::{Compared, Condition},
     fingerprint::{Fingerprint, TableComparison},
+    outboxes::fate::Fate,
     state::SlotState,
 };
 use crate::{
@@ -19,7 +20,7 @@ use crate::{
         table_name::TableName,
     },
     config::{self, Config},
-    core::{record::mapping::Mapping, wal::position::Lsn},
+    core::{record::mapping::Mapping, session::table::RowPlace, wal::position::Lsn},
     postgres::client::quote::table,
     stop,
 };
@@ -145,9 +146,9 @@ pub struct SlotFacts {
     /// Other slots that read the publication as it is. They are looked up only if it does not suit ours.
     #[serde(skip)]
     pub publication_readers: Option<String>,
-    /// The quoted names of the recorded tables that the configuration lacks and the publication still lists.
+    /// What has become of the recorded tables that the configuration lacks, by their OIDs.
     #[serde(skip)]
-    pub former_in_publication: Vec<String>,
+    pub fates: BTreeMap<u32, Fate>,
     /// A transaction that changes the publication is not visible yet. Its commit may lie below
     /// positions that were received already: it waits for a synchronous standby.
     #[serde(default)]
@@ -329,6 +330,12 @@ pub struct Column {
     pub generated: String,
 }
 
+impl Column {
+    pub fn is_stored(&self) -> bool {
+        self.generated == "s"
+    }
+}
+
 #[derive(Clone, Debug, Deserialize)]
 pub struct Publication {
     pub insert: bool,
@@ -375,6 +382,8 @@ pub struct Backfill {
     pub requested_at: Timestamp,
     /// The first row's value of the column that orders them; `None` until the table was looked at.
     pub first: Option<String>,
+    /// Parsed only when it is needed, so that no stored value can make the facts unreadable.
+    reached: Option<serde_json::Value>,
     pub rows_sent: u64,
     pub rows_left: Option<u64>,
     /// Where the WAL ended when the table was read to its end; `None`: rows are left.
@@ -404,6 +413,11 @@ impl Backfill {
         self.read_to.is_none()
             && self.rows_sent == 0
             && self.since().may_begin_unasked(self.is_chosen)
+    }
+
+    /// Returns the last row that is settled.
+    pub fn reached(&self) -> Option<RowPlace> {
+        RowPlace::deserialize(self.reached.as_ref()?).ok()
     }
 
     /// Where its rows begin.

@@ -10,12 +10,12 @@ use crate::{
     },
     config::Shard,
     postgres::{
-        client::quote::{literal, table},
+        client::quote::literal,
         slot::{
+            changes::{accept_if_nothing_is_missing, after_repair},
             facts::{Names, Slot, SlotFacts},
-            fingerprint::TableComparison,
             group,
-            outboxes::{former_tables, left_out, table_change},
+            outboxes::{are_left_out_gone, former_tables, left_out, table_change},
             publication::create_publication,
             schema_version,
         },
@@ -254,24 +254,36 @@ pub fn without_two_phase(slot: &Slot, name: &str) -> Result<(), Stop> {
 
 /// Fails if the configuration lacks a table that the slot publishes.
 pub fn check_none_left_out(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    let Some(tables) = left_out(&former_tables(facts, names)) else {
+    let former = former_tables(facts, names);
+    let Some(tables) = left_out(&former) else {
         return Ok(());
     };
     table_change::check(facts, names)?;
-    Err(stop!(
+    let first = if are_left_out_gone(&former) {
+        "Run".into()
+    } else {
+        let is_listed = former.iter().any(|it| it.is_listed() && !it.is_replaced);
+        let remove = if is_listed {
+            " remove the table from the publication,"
+        } else {
+            ""
+        };
+        format!(
+            "{OWN_SLOT}. To stop publishing {tables}, drain the slot with the earlier configuration,{remove} and run"
+        )
+    };
+    // Without a `TableChange`, nothing shows that the other tables were covered all the time.
+    let fix = format!(
+        "{first} `walpost recover`{}",
+        accept_if_nothing_is_missing(facts, names)
+    );
+    let stop = stop!(
         Exit::Slot,
         "slot {} publishes {tables}, which this configuration lacks, so it would pass those \
          events",
         names.slot
-    )
-    .with_fix(
-        ". ",
-        &format!(
-            "{OWN_SLOT}. To stop publishing {tables}, drain the slot with the earlier \
-             configuration, remove the table from the publication, and run `walpost init \
-             --accept-publication`"
-        ),
-    ))
+    );
+    Err(stop.with_fix(". ", &fix))
 }
 
 /// The advice for a configuration that has taken the name of another one's slot.
@@ -283,7 +295,7 @@ pub fn check_publication_exists(facts: &SlotFacts, names: &Names) -> Result<(), 
     }
     let fix = Fix::steps(FixId::RecreatePublication)
         .text("set `postgres.publication`, or create it with ")
-        .sql(RunAs::TableOwner, create_publication(names))
+        .sql(RunAs::TableOwner, create_publication(names, Some(facts)))
         .text("; rows that were written without it are not in the stream");
     let stop = stop!(
         Exit::Slot,
@@ -291,73 +303,11 @@ pub fn check_publication_exists(facts: &SlotFacts, names: &Names) -> Result<(), 
         names.publication,
         facts.database
     );
-    Err(stop.with_fix(": ", after_repair(fix, facts)))
-}
-
-/// Fails unless the publication has covered the tables without a break since its fingerprint was recorded.
-pub fn check_unchanged(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    let publication = &names.publication;
-    if let Some(after) = facts.state.missed_after() {
-        return Err(needs_recover(format!(
-            "rows that were written after {after} are not in the stream: publication {publication} \
-             was missing then, or a table was unlogged. This slot cannot pass that position \
-             without losing them"
-        )));
-    }
-    let position = facts.confirmed().map(|lsn| lsn.to_string());
-    let after = position.as_deref().unwrap_or("the slot's position");
-    let accept_if = |condition: &str, rows: &str| {
-        let accept = format!("If {condition}, run `walpost init --accept-publication`; otherwise ");
-        let then = format!(", after which `walpost run` publishes {rows} again");
-        let fix = Fix::steps(FixId::Recover).text(&accept);
-        fix.walpost("recover").text(&then)
-    };
-    if let Some((rewritten, outbox)) = first_table(facts, names, |it| it.rewritten())
-        && !is_streaming(facts, names)
-    {
-        return Err(stop!(
-            Exit::Slot,
-            "an ALTER TABLE rewrote {rewritten} (table {outbox}) while no publisher read the \
-             slot. If it was UNLOGGED until then, rows that were written meanwhile are not in the \
-             WAL. Nothing after {after} is confirmed"
-        )
-        .with_fix(". ", accept_if("it never was", "its rows")));
-    }
-    if let Some((attached, outbox)) = first_table(facts, names, |it| it.attached()) {
-        let fix = accept_if("it was never written to before", "the rows of the gap");
-        return Err(stop!(
-            Exit::Slot,
-            "{attached} became a partition of table {outbox}: PostgreSQL 14 does not stream its \
-             rows if it was written to before that. Nothing after {after} is confirmed"
-        )
-        .with_fix(". ", fix));
-    }
-    let prints = facts.state.fingerprint().zip(facts.fingerprint());
-    let Some((recorded, today)) = prints.filter(|(recorded, today)| !recorded.matches(today))
-    else {
-        return Ok(());
-    };
-    table_change::check(facts, names)?;
-    let fix = Fix::steps(FixId::Recover).walpost("recover").text(&format!(
-        " repairs the slot, after which `walpost run` publishes the rows of the gap again; if you \
-         know that nothing is missing, `walpost init --accept-publication` only records the \
-         change. Nothing after {after} is confirmed"
-    ));
-    let what = if recorded.matches_but_for_pg_publication(&today) {
-        "it has the same tables, but got a new owner, as by REASSIGN OWNED, or its name or an \
-         option was set. A new owner alone loses nothing; otherwise"
-    } else {
-        "it was altered, or dropped and created again, so"
-    };
-    let stop = stop!(
-        Exit::Slot,
-        "publication {publication} has changed since init recorded it: {what} rows may be missing from the stream"
-    );
-    Err(stop.with_fix(". ", fix))
+    Err(stop.with_fix(": ", after_repair(fix, facts, names)))
 }
 
 /// A publisher reads the slot. It checks every few seconds that the tables are logged.
-fn is_streaming(facts: &SlotFacts, names: &Names) -> bool {
+pub(super) fn is_streaming(facts: &SlotFacts, names: &Names) -> bool {
     let reader = facts.holder.as_ref().and_then(|h| h.application.as_deref());
     reader == Some(&application(names))
 }
@@ -369,29 +319,6 @@ const NAME_BYTES: usize = 63;
 fn application(names: &Names) -> String {
     let name = format!("walpost:{}", names.slot);
     name.chars().take(NAME_BYTES).collect()
-}
-
-/// Warns if a table was rewritten since the fingerprint was recorded. Migrations and pg_repack do
-/// that routinely. It hides rows only if the table was unlogged until then, which the last check of a
-/// running publisher would have found.
-pub fn warn_of_rewrite(facts: &SlotFacts, names: &Names) -> Option<Problem> {
-    let (rewritten, outbox) = first_table(facts, names, |it| it.rewritten())?;
-    let cause = format!(
-        "an ALTER TABLE or pg_repack rewrote {rewritten} (table {outbox}); publishing goes on. Only if it was UNLOGGED in the seconds before \
-         that are rows missing from the stream"
-    );
-    let fix = format!("then run `walpost recover --since {}`", facts.confirmed()?);
-    Some(Problem::new(cause, ": ", &fix))
-}
-
-/// Returns the first table of which `list` lists anything: that list, and the table's name.
-fn first_table(
-    facts: &SlotFacts,
-    names: &Names,
-    list: fn(TableComparison) -> Option<String>,
-) -> Option<(String, String)> {
-    let mut tables = facts.compare_tables()?.zip(&names.tables);
-    tables.find_map(|(compared, outbox)| Some((list(compared)?, table(&outbox.table))))
 }
 
 /// Warns if what the catalogue shows of the publication is about to be out of date.
@@ -569,17 +496,7 @@ pub fn warn_near_wal_limit(facts: &SlotFacts, names: &Names) -> Option<Problem> 
     Some(Problem::new(cause, ": ", fix.by(RunAs::Superuser)))
 }
 
-/// Appends the step that follows the repair of a publication. Before `init` there is none.
-pub fn after_repair(fix: Fix, facts: &SlotFacts) -> Fix {
-    if !facts.state.is_created() {
-        return fix;
-    }
-    fix.text(". Then run ")
-        .walpost("recover")
-        .text(", or `walpost init --accept-publication` if no event is missing")
-}
-
-fn needs_recover(cause: String) -> Stop {
+pub(super) fn needs_recover(cause: String) -> Stop {
     stop!(Exit::Slot, "{cause}").with_fix(". ", recover())
 }
 
@@ -594,11 +511,15 @@ pub fn recover() -> Fix {
         )
 }
 
+/// Precedes each advice to give up WAL. Minor releases have repaired decoding, and the slot then goes on without a loss.
+pub const UPDATE_SERVER: &str =
+    "First update PostgreSQL to its newest minor release, which may be able to decode this WAL";
+
 /// The last resort for WAL that the server cannot read, with its cost.
 pub fn give_up_wal(names: &Names) -> String {
     format!(
-        "Dropping the slot loses the events that only it has: rows that were deleted, and events without a row. If the server cannot be \
-         repaired, stop the publisher, run `SELECT pg_drop_replication_slot({})` and `walpost recover`, and start it again",
+        "{UPDATE_SERVER}. Dropping the slot loses the events that only it has: rows that were deleted, and events without a row. If the \
+         server cannot be repaired, stop the publisher, run `SELECT pg_drop_replication_slot({})` and `walpost recover`, and start it again",
         literal(&names.slot)
     )
 }

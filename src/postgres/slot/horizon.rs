@@ -189,6 +189,25 @@ pub fn was_before(xmin: &str, position: Lsn) -> String {
     )
 }
 
+/// Returns the SQL condition for a row that the slot has certainly not passed. Such a row is younger than the slot's record,
+/// and that has the slot's position, as after a clean stop.
+pub async fn is_after_record(
+    client: &Client,
+    facts: &SlotFacts,
+    slot: &str,
+) -> anyhow::Result<String> {
+    if facts.state.published_to() < facts.confirmed() {
+        return Ok("false".into());
+    }
+    let text = format!(
+        "SELECT {} AS xid FROM walpost.slot WHERE slot = $1",
+        writer("xmin")
+    );
+    let row = client.query_typed_one(&text, &[(&slot, Type::TEXT)]).await;
+    let xid: i64 = row.map_err(explain)?.try_get("xid")?;
+    Ok(is_recent(xid.cast_unsigned()))
+}
+
 /// Returns a time before the oldest transaction that a slot, restored from a dump, may not have published.
 pub async fn published_before(client: &Client, slot: &str) -> anyhow::Result<Option<Timestamp>> {
     let text = sql_file!("slot/read_published_before");

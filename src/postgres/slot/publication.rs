@@ -14,15 +14,19 @@ use crate::{
     postgres::{
         client::quote::{ident, table},
         slot::{
+            changes::{accept_or_recover, after_repair},
             condition::{self, Compared, with_filter},
             facts::{Child, Column, Names, Outbox, Publication, Published, SlotFacts, Table},
-            health::{after_repair, recover},
+            generated::{self, MAP_A_PATH},
+            health::recover,
             outboxes::table_change::TableChange,
             tables::MissingTableOrColumn,
         },
     },
     stop,
 };
+
+const STORED_COLUMNS: &str = "publish_generated_columns = stored";
 
 /// Told by the stream alone: the publication did not exist at a position of it, whatever the
 /// catalogue says now.
@@ -45,10 +49,13 @@ pub struct Unlogged(String);
 /// Every insert into each of the tables comes through the publication, whole and under the table's
 /// name. Tables and publication are there.
 pub fn covers(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    (0..facts.tables.len()).try_for_each(|index| check_coverage(facts, names, index))
+    (0..facts.tables.len()).try_for_each(|index| {
+        generated::check_streamable(facts, names, index)?;
+        check_coverage(facts, names, index)
+    })
 }
 
-/// The same for one table.
+/// Checks the publication for one table, whose mapped columns the server can stream.
 pub fn check_coverage(facts: &SlotFacts, names: &Names, index: usize) -> Result<(), Stop> {
     let (outbox, found) = (&names.tables[index], &facts.tables[index]);
     condition::possible(facts, outbox, found)?;
@@ -65,8 +72,9 @@ pub fn check_coverage(facts: &SlotFacts, names: &Names, index: usize) -> Result<
         name: &names.publication,
         outbox,
         facts,
+        names,
     };
-    coverage.is_whole(names)?;
+    coverage.is_whole()?;
     coverage.has_our_filter(&found.condition)
 }
 
@@ -137,6 +145,7 @@ struct Coverage<'a> {
     name: &'a str,
     outbox: &'a Outbox,
     facts: &'a SlotFacts,
+    names: &'a Names,
 }
 
 impl Coverage<'_> {
@@ -161,18 +170,19 @@ impl Coverage<'_> {
         ))
     }
 
-    fn is_whole(&self, names: &Names) -> Result<(), Stop> {
+    fn is_whole(&self) -> Result<(), Stop> {
         let Coverage {
             publication,
             published,
             table: found,
             name,
+            names,
             ..
         } = self;
         let outbox = &self.outbox.table;
         let (alter, outbox) = (format!("ALTER PUBLICATION {}", ident(name)), table(outbox));
         let missed = "rows that were written meanwhile are not in the stream";
-        let then = |fix: Fix| after_repair(fix, self.facts);
+        let then = |fix: Fix| after_repair(fix, self.facts, names);
         self.has_no_exceptions()?;
         if !publication.insert {
             let fix = Fix::steps(FixId::PublishInserts)
@@ -187,7 +197,9 @@ impl Coverage<'_> {
         if !published.names_table && !published.names_root {
             let fault = format!("publication {name} does not cover table {outbox}");
             if let Some(change) = TableChange::find(self.facts, names) {
-                return Err(stop!(Exit::Slot, "{fault}").with_fix(". ", change.fix()));
+                return Err(
+                    stop!(Exit::Slot, "{fault}").with_fix(". ", change.fix(self.facts, names))
+                );
             }
             let repair = then(
                 Fix::steps(FixId::AddTable)
@@ -310,13 +322,13 @@ impl Coverage<'_> {
         let fix = if facts.state.is_absent() {
             fix.walpost("init")
         } else if facts.has_kept_coverage() {
-            fix.walpost("init --accept-publication")
+            accept_or_recover(fix, facts, self.names)
                 .text(". The new filter applies to rows that are inserted after that transaction")
         } else {
+            // Accepting would also record any other change, which the next diagnosis names.
             fix.walpost("recover").text(
-                ", because the publication was changed and may have left events out. If \
-                     that change was meant, set `where` to its filter instead and run `walpost \
-                     init --accept-publication`",
+                ", because the publication was changed and may have left events out. If that change was meant, set `where` to \
+                 its filter instead, and follow `walpost status`",
             )
         };
         let unless = if Shard::is_in(condition) && !facts.state.is_absent() {
@@ -358,63 +370,44 @@ impl Coverage<'_> {
         ))
     }
 
-    /// The table's columns that become something. `missing = "ignore"` is for a column that the table
-    /// lacks: one that only the stream lacks would make two records of one event.
     fn mapped(&self) -> impl Iterator<Item = &Column> {
-        let Outbox {
-            columns, optional, ..
-        } = self.outbox;
-        let is_mapped = move |column: &String| {
-            let mut names = columns.iter().chain(optional);
-            names.any(|name| column_of(name, |name| has_column(self.table, name)) == column)
-        };
-        let all = self.table.columns.iter();
-        all.filter(move |column| is_mapped(&column.name))
+        mapped_columns(self.table, self.outbox)
     }
 
-    /// No column that becomes something is left out because the server computes it.
+    /// Fails if the publication leaves out a mapped stored column. A column list, if there is one, decides in place of the option.
     fn generated_are_published(&self) -> Result<(), Stop> {
-        let version_num = self.facts.server.version_num;
-        for column in self.mapped() {
-            let (name, outbox) = (&column.name, table(&self.outbox.table));
-            // From 18 on a column list, if there is one, decides for stored columns.
-            let listed = version_num >= 180_000 && self.published.columns.is_some();
-            match column.generated.as_str() {
-                "" => {}
-                "s" if self.publication.generated || listed => {}
-                "s" if version_num >= 180_000 => {
-                    let (ours, quoted) = (self.name, ident(self.name));
-                    let fix = Fix::steps(FixId::PublishGeneratedColumns)
-                        .sql(
-                            RunAs::TableOwner,
-                            format!(
-                                "ALTER PUBLICATION {quoted} SET (publish_generated_columns = \
-                                 stored)"
-                            ),
-                        )
-                        .text("; rows that were written meanwhile lack it");
-                    return self.refuse(
-                        &format!("column {name} of table {outbox} is generated, and publication {ours} leaves such columns out"),
-                        fix,
-                    );
-                }
-                _ => {
-                    let fix = format!(
-                        "make it an ordinary one with `ALTER TABLE {outbox} ALTER COLUMN {} DROP \
-                         EXPRESSION` (stored ones only) and let the application write it",
-                        ident(name)
-                    );
-                    return Err(stop!(
-                        Exit::Slot,
-                        "column {name} of table {outbox} is mapped and generated, and this server \
-                         does not publish such a column"
-                    )
-                    .with_fix(": ", Fix::from(&fix).by(RunAs::TableOwner)));
-                }
-            }
-        }
-        Ok(())
+        let are_published = self.publication.generated || self.published.columns.is_some();
+        let Some(column) = self.mapped().find(|it| it.is_stored() && !are_published) else {
+            return Ok(());
+        };
+        let fault = format!(
+            "column {} of table {} is generated, and publication {} leaves such columns out",
+            column.name,
+            table(&self.outbox.table),
+            self.name
+        );
+        let alter = format!(
+            "ALTER PUBLICATION {} SET ({STORED_COLUMNS})",
+            ident(self.name)
+        );
+        let fix = Fix::steps(FixId::PublishGeneratedColumns)
+            .text(&format!("{MAP_A_PATH}. Otherwise run "))
+            .sql(RunAs::TableOwner, alter)
+            .text("; rows that were written meanwhile lack it");
+        self.refuse(&fault, fix)
     }
+}
+
+/// The table's columns that become something. `missing = "ignore"` is for a column that the table
+/// lacks: one that only the stream lacks would make two records of one event.
+pub(super) fn mapped_columns<'a>(
+    found: &'a Table,
+    outbox: &'a Outbox,
+) -> impl Iterator<Item = &'a Column> {
+    found.columns.iter().filter(|column| {
+        let mut names = outbox.columns.iter().chain(&outbox.optional);
+        names.any(|name| column_of(name, |name| has_column(found, name)) == column.name)
+    })
 }
 
 fn has_column(table: &Table, name: &str) -> bool {
@@ -469,7 +462,11 @@ pub fn warn_of_all_tables(facts: &SlotFacts, names: &Names) -> Option<Problem> {
         "publication {} is FOR ALL TABLES: the server decodes and sends every table's inserts; they are read and ignored",
         names.publication
     );
-    let fix = Fix::from("create one for the outbox tables only, and set `postgres.publication`");
+    // A slot cannot decode earlier WAL with a new publication, so it has to pass the creation first.
+    let fix = Fix::from(
+        "use one for the outbox tables only. Once the slot exists, keep this order: create the publication while the publisher runs, \
+         run `walpost drain`, stop the publisher, set `postgres.publication`, and run `walpost init --accept-publication`",
+    );
     Some(Problem::new(
         cause,
         "; to avoid that, ",
@@ -477,11 +474,17 @@ pub fn warn_of_all_tables(facts: &SlotFacts, names: &Names) -> Option<Problem> {
     ))
 }
 
-pub fn create_publication(names: &Names) -> String {
+/// Returns the statement for a new publication. Without `facts` it has only the options that every server accepts.
+pub fn create_publication(names: &Names, facts: Option<&SlotFacts>) -> String {
     let tables: Vec<_> = names.tables.iter().map(with_filter).collect();
+    let mut options = vec!["publish = 'insert'", "publish_via_partition_root = true"];
+    if facts.is_some_and(|facts| generated::needs_option(facts, names)) {
+        options.push(STORED_COLUMNS);
+    }
     format!(
-        "CREATE PUBLICATION {} FOR TABLE {} WITH (publish = 'insert', publish_via_partition_root = true)",
+        "CREATE PUBLICATION {} FOR TABLE {} WITH ({})",
         ident(&names.publication),
-        tables.join(", ")
+        tables.join(", "),
+        options.join(", ")
     )
 }

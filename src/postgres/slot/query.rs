@@ -15,7 +15,7 @@ use super::{
     condition,
     facts::{Names, SlotFacts, can_decode},
     fingerprint, origin,
-    outboxes::{former_tables, table_change},
+    outboxes::{fate, former_tables},
     position, publication, schema_version,
     timeline::TIMELINE,
 };
@@ -126,8 +126,8 @@ pub async fn facts_in(
     origin::set_aside_backfills(&mut facts);
     let former = former_tables(&facts, names);
     if !former.is_empty() {
-        facts.former_in_publication =
-            table_change::query_listed(client, &names.publication, &former).await?;
+        let configured = Vec::from_iter(facts.oids());
+        facts.fates = fate::query(client, &names.publication, &former, &configured).await?;
     }
     if variant.has_record && (!former.is_empty() || publication::covers(&facts, names).is_err()) {
         facts.publication_readers = fingerprint::current_readers(client, names).await?;

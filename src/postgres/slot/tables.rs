@@ -3,6 +3,8 @@
 use super::{
     condition,
     facts::{Names, SlotFacts},
+    generated,
+    outboxes::renamed_namesake,
     publication::check_columns,
 };
 use crate::{
@@ -24,12 +26,13 @@ pub fn check_tables_exist(facts: &SlotFacts, names: &Names) -> Result<(), Stop> 
     (0..facts.tables.len()).try_for_each(|index| check_table_exists(facts, names, index))
 }
 
-/// Fails unless each configured table exists, has the mapped columns, and can have its row filter.
+/// Fails unless each configured table exists, has mapped columns that the server can stream, and can have its row filter.
 pub fn check_tables(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     check_tables_exist(facts, names)?;
     for (index, (outbox, found)) in names.tables.iter().zip(&facts.tables).enumerate() {
         check_columns(facts, names, index)?;
         condition::possible(facts, outbox, found)?;
+        generated::check_streamable(facts, names, index)?;
     }
     Ok(())
 }
@@ -39,29 +42,27 @@ pub fn check_table_exists(facts: &SlotFacts, names: &Names, index: usize) -> Res
     let outbox = &names.tables[index].table;
     match facts.tables[index].table.as_ref().map(|table| table.kind) {
         Some('r' | 'p') => Ok(()),
-        Some(_) => Err(no_table(outbox)),
-        None => Err(missing_table(facts, outbox)),
+        kind => Err(missing_table(facts, names, outbox, kind.is_some())),
     }
 }
 
-fn missing_table(facts: &SlotFacts, outbox: &TableName) -> Stop {
-    let text = format!("table {} does not exist", table(outbox));
-    let mut recorded = facts
-        .state
-        .record()
-        .into_iter()
-        .flat_map(|it| it.table_names());
-    let others = facts.former_in_publication.join(", ");
-    // After a rename, a new table under the old name would leave the events of the renamed one unpublished.
-    let fix = if recorded.any(|name| outbox.is(name)) && !others.is_empty() {
-        Fix::from(&format!(
-            "set `outbox.table` to its new name; the slot publishes {others}"
-        ))
+/// `is_taken`: something else has the name.
+fn missing_table(facts: &SlotFacts, names: &Names, outbox: &TableName, is_taken: bool) -> Stop {
+    let stop = if is_taken {
+        no_table(outbox)
     } else {
+        let text = format!("table {} does not exist", table(outbox));
         let fix = Fix::steps(FixId::CreateTable).text("set `outbox.table`, or let ");
-        fix.walpost("init --create-table").text(" create it")
+        let fix = fix.walpost("init --create-table").text(" create it");
+        Stop::new(Exit::Usage, MissingTableOrColumn(text)).with_fix(": ", fix)
     };
-    Stop::new(Exit::Usage, MissingTableOrColumn(text)).with_fix(": ", fix)
+    // After a rename, a new table under the old name would leave the events of the renamed one unpublished.
+    match renamed_namesake(facts, names, outbox) {
+        Some((_, name)) => {
+            stop.with_fix(": ", &format!("set `outbox.table` to its new name, {name}"))
+        }
+        None => stop,
+    }
 }
 
 pub fn no_table(outbox: &TableName) -> Stop {

@@ -97,7 +97,7 @@ fn publication(
         findings.pass("publication.there", name, message);
         return;
     }
-    let statement = create_publication(names);
+    let statement = create_publication(names, Some(facts));
     match owners.as_slice() {
         [
             Owner {

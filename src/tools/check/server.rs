@@ -1,21 +1,30 @@
 //! The server: its version, and its settings that concern us.
 
+use tokio_postgres::Client;
+
+use super::within;
 use crate::{
     base::{
         finding::Findings,
         fix::{Fix, FixId, ManualAction, RunAs},
     },
     postgres::{
-        admin::server_settings::ServerSettings,
+        admin::{output_plugins, server_settings::ServerSettings},
         client::error::ON_MANAGED,
         slot::facts::{Names, SlotFacts, can_decode},
     },
+    tools::slot_copy::PGOUTPUT,
 };
 
 /// Below it the stream's protocol is another one.
 const OLDEST: i32 = 140_000;
 /// Newer ones work as far as nothing changed.
 const NEWEST: i32 = 200_000;
+
+/// The releases of May 2025. Their decoding passes cache invalidations on among overlapping transactions until an allocation
+/// fails, and fails there again at each attempt. The next minor releases repair that.
+/// <https://www.postgresql.org/docs/release/17.6/>
+const STALLING_RELEASES: [i32; 4] = [140_018, 150_013, 160_009, 170_005];
 
 pub fn check(
     facts: &SlotFacts,
@@ -38,12 +47,42 @@ fn version(facts: &SlotFacts, findings: &mut Findings) {
             let fix = "upgrade the server to 14 or later";
             findings.fail("postgres.version", "server", message, fix);
         }
+        // No failure, because a provider may have patched its build.
+        release if STALLING_RELEASES.contains(&release) => {
+            let message = format!(
+                "{message}, whose logical decoding can stop for good with `invalid memory alloc request size` if transactions with \
+                 DDL or temporary tables overlap"
+            );
+            let fix = Fix::from("update the server to the newest minor release of its version");
+            findings.warn(
+                "postgres.version",
+                "server",
+                message,
+                fix.by(RunAs::Superuser),
+            );
+        }
         OLDEST..NEWEST => findings.pass("postgres.version", "server", message),
         _ => {
             let fix = "upgrade walpost";
             let message = format!("{message}, which is newer than this version of walpost");
             findings.warn("postgres.version", "server", message, fix);
         }
+    }
+}
+
+/// Fails if the server does not allow pgoutput. A role that may not read the setting gets the server's hint from `init`.
+pub async fn check_plugin(client: &Client, findings: &mut Findings) {
+    let (id, subject) = ("postgres.plugin", "output_plugin_libraries");
+    match within(output_plugins::allowed(client)).await {
+        Ok(Some(plugins)) if !plugins.iter().any(|plugin| plugin == PGOUTPUT) => {
+            let message = format!(
+                "server: {subject} lacks {PGOUTPUT}, so no slot of walpost can be created or read"
+            );
+            let fix = format!("add {PGOUTPUT} to that setting, and reload the server");
+            findings.fail(id, subject, message, Fix::from(&fix).by(RunAs::Superuser));
+        }
+        Ok(_) => {}
+        Err(error) => findings.unread(id, subject, subject, &error),
     }
 }
 
@@ -106,6 +145,31 @@ fn free_place(
         (false, None) => {
             let message = format!("{message}, so slot {} cannot be created", names.slot);
             findings.fail(id, subject, message, fix);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::postgres::slot::facts::tests::facts;
+
+    #[test]
+    fn only_the_releases_whose_decoding_can_stop_get_a_warning() {
+        let warns = |release| {
+            let mut facts = facts();
+            facts.server.version_num = release;
+            let mut findings = Findings::default();
+            version(&facts, &mut findings);
+            assert!(!findings.has_failure());
+            let printed = serde_json::to_string(findings.found()).unwrap();
+            printed.contains("newest minor release")
+        };
+        for release in [140_018, 150_013, 160_009, 170_005] {
+            assert_eq!(
+                [release - 1, release, release + 1].map(warns),
+                [false, true, false]
+            );
         }
     }
 }

@@ -21,6 +21,7 @@ use crate::{
             quote::{ident, table},
         },
         slot::{
+            changes,
             diagnosis::{self, Diagnosis, Trouble::*, diagnose},
             facts::{Names, SlotFacts},
             health, position,
@@ -66,6 +67,7 @@ pub async fn check(
         }
     };
     server::check(&facts, server_settings.as_ref(), names, findings);
+    server::check_plugin(client, findings).await;
     if let Some(server_settings) = &server_settings {
         exposure::messages(server_settings, info, findings);
         warn_of_updates(server_settings, names, findings);
@@ -131,7 +133,7 @@ pub fn report(one: &Diagnosis, facts: &SlotFacts, names: &Names, findings: &mut 
         MissingTable => ("table.there", outbox),
         MissingPublication => ("publication.there", publication),
         MissingColumns => ("table.columns", outbox),
-        UncoveredTable => ("table.published", outbox),
+        GeneratedColumn | UncoveredTable => ("table.published", outbox),
         TablesLeftOut | ChangedPublication => ("publication.unchanged", publication),
         CommitsWait => SYNCHRONOUS,
         ImpossibleFailover => ("slot.failover", slot),
@@ -301,7 +303,7 @@ fn narrow(facts: &SlotFacts, names: &Names) -> Fix {
         .text(", unless another program needs its updates or deletes");
     // Accepting the publication would also accept an earlier change, which may have left rows out.
     if diagnosis::health(facts, names).is_err() {
-        return health::after_repair(fix, facts);
+        return changes::after_repair(fix, facts, names);
     }
     fix.text(". Then run ")
         .walpost("init --accept-publication")

@@ -167,7 +167,7 @@ fn possible(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
             "publication {} does not exist, and `walpost shadow` creates nothing: let the table's owner run `{}`, wait until the connector has \
              confirmed an event written after that, then run `walpost shadow` again",
             names.publication,
-            create_publication(names)
+            create_publication(names, Some(facts))
         ));
     }
     covers(facts, names)?;

@@ -100,7 +100,7 @@ impl<'a> TakeOver<'a> {
                 covers(facts, self.setup.names()).map_err(|stop| with_new_publication(&stop))?;
                 warn_all(warn_of_all_tables(facts, self.setup.names()));
             }
-            None => self.setup.create_publication(place).await?,
+            None => self.setup.create_publication(facts, place).await?,
         }
         let before = self.setup.make_ready(facts, place).await?;
 

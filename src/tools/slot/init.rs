@@ -4,8 +4,10 @@ use serde::Serialize;
 
 use super::{
     from_slot::TakeOver,
+    new_publication::try_decoding,
     plan::{self, Cost, Step, Survey, init::Options},
     setup::{Setup, possible, warn_all},
+    stranded::Search,
 };
 use crate::{
     base::{
@@ -96,7 +98,9 @@ impl Init<'_> {
             facts = setup.facts().await?;
         }
         plan::init::meant_without_shard(&facts, setup.names(), options)?;
+        let mut gives_up = Vec::new();
         if options.create_table {
+            gives_up = self.admit_tables(&facts).await?;
             facts = self.create_tables(facts, &place).await?;
         }
         check_tables(&facts, setup.names())?;
@@ -113,7 +117,23 @@ impl Init<'_> {
             }
             take_over.check_done(&facts.state).await?;
         }
-        self.plan_and_apply(&facts, migrated || has_new_table).await
+        let mut report = self
+            .plan_and_apply(&facts, migrated || has_new_table)
+            .await?;
+        report.gives_up.splice(..0, gives_up);
+        Ok(report)
+    }
+
+    /// Refuses to create a table whose name a renamed one has left, if that loses events. Returns what `--force` gives up.
+    async fn admit_tables(&self, facts: &SlotFacts) -> anyhow::Result<Vec<Cost>> {
+        let renamed = self
+            .setup
+            .surveyor(self.config, facts)
+            .renamed_tables()
+            .await?;
+        let plan = plan::init::plan_tables(&renamed);
+        self.setup.apply(facts, &plan, self.options.force).await?;
+        Ok(plan.costs)
     }
 
     /// Creates the missing delayed tables if that is asked for, and refuses those that do not fit
@@ -199,6 +219,19 @@ impl Init<'_> {
         } else {
             Survey::default()
         };
+        if self.options.accept_publication && plan::init::can_accept(facts, self.setup.names()) {
+            survey.former_publication = surveyor.former_publication().await?;
+            if survey.former_publication.is_some() {
+                survey.inspection.decoded = try_decoding(self.setup, self.config, facts).await;
+            }
+            let search = Search {
+                setup: self.setup,
+                config: self.config,
+                facts,
+                recovering: None,
+            };
+            survey.replaced = search.run().await?;
+        }
         let (readers, mut starts) = (readers.unwrap_or_default(), Vec::new());
         for reader in readers {
             starts.push(extent::find_start(reader, BackfillStart::ALL, true).await?);

@@ -15,7 +15,7 @@ pub mod uninstall;
 use serde::Serialize;
 use serde_json::Value;
 
-pub use self::risks::Survey;
+pub use self::risks::{RenamedTable, ReplacedTable, StrandedRows, Survey};
 use crate::{
     base::{
         error::{Exit, Stop},

@@ -17,10 +17,11 @@ use self::{
 use super::{
     gap_report::GapReport,
     plan::{
-        Cost, CostKind, Plan, Step, recover as planning,
+        Cost, CostKind, Plan, ReplacedTable, Step, recover as planning,
         recover::{Gap, GapStart, Marks, Options, Rows},
     },
     setup::{Setup, possible, warn_all},
+    stranded::{Recovering, Search},
 };
 use crate::{
     base::error::Exit,
@@ -29,9 +30,8 @@ use crate::{
     os::terminal::quantity,
     postgres::{
         admin::activity::{Databases, await_writers, blamed},
-        client::error::explain,
         outbox::{event_ids, reader::Reader, replaced},
-        slot::{backfill::BackfillRequest, facts::SlotFacts, fingerprint, horizon},
+        slot::{backfill::BackfillRequest, facts::SlotFacts, horizon},
     },
     stop,
 };
@@ -95,7 +95,19 @@ pub async fn recover<'a>(
             start,
             passed: horizon::newest(client, facts.confirmed().unwrap_or(Lsn::ZERO)).await?,
         };
+        let recovering = gap.map(|gap| Recovering {
+            gap,
+            marks: &marks,
+            rows: options.rows,
+        });
+        let search = Search {
+            setup,
+            config,
+            facts: &facts,
+            recovering,
+        };
         let recovery = Recovery {
+            replaced: search.run().await?,
             setup,
             config,
             options,
@@ -194,6 +206,7 @@ struct Recovery<'a, 'b> {
     facts: &'b SlotFacts,
     gap: Option<Gap>,
     marks: Marks,
+    replaced: Vec<ReplacedTable>,
     /// `--force` goes on although transactions have outlasted the wait, so their rows are unknown.
     has_open_writers: bool,
 }
@@ -281,6 +294,7 @@ impl<'a> Recovery<'a, '_> {
         let (setup, facts) = (self.setup, self.facts);
         let surveyor = setup.surveyor(self.config, facts);
         let mut survey = surveyor.with_contents().await?;
+        survey.replaced.clone_from(&self.replaced);
         if let Some(gap) = self.gap.filter(|gap| gap.valid_from.is_some()) {
             let streamed = facts
                 .state
@@ -301,10 +315,7 @@ impl<'a> Recovery<'a, '_> {
             survey.inspection.is_cut_short |= self.has_open_writers;
             let tied = readers.iter().filter(|it| !it.order_by().is_unique);
             survey.tables_with_ties = tied.map(|it| it.table().quoted()).collect();
-            let former = fingerprint::former_name(setup.client(), setup.names()).await;
-            survey.former_publication = former
-                .map_err(explain)?
-                .filter(|_| facts.state.foreign().is_none());
+            survey.former_publication = surveyor.former_publication().await?;
         }
         if let Some(starts) = starts {
             let firsts = starts.each().map(|((_, request), first)| {

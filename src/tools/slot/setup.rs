@@ -191,8 +191,12 @@ impl Setup {
         }
     }
 
-    pub async fn create_publication(&self, place: &Place<'_>) -> anyhow::Result<()> {
-        install::make_publication(&self.client, &self.names, place).await?;
+    pub async fn create_publication(
+        &self,
+        facts: &SlotFacts,
+        place: &Place<'_>,
+    ) -> anyhow::Result<()> {
+        install::make_publication(&self.client, &self.names, facts, place).await?;
         self.say(&format!(
             "created publication {} for {}, inserts only",
             self.names.publication,
@@ -281,7 +285,7 @@ impl Setup {
         for step in &plan.steps {
             match step {
                 Step::Audit(verb, detail) => bookkeeping::audit(client, verb, detail).await?,
-                Step::CreatePublication => self.create_publication(&place).await?,
+                Step::CreatePublication => self.create_publication(facts, &place).await?,
                 Step::Prepare => before = self.make_ready(facts, &place).await?,
                 Step::Request(requests) => {
                     let requested = self.store().request_backfills(requests);

@@ -1,10 +1,13 @@
 //! Reads the parts of a [`Survey`].
 
+use std::collections::HashMap;
+
 use tokio_postgres::Client;
 
-use super::plan::Survey;
+use super::plan::{RenamedTable, Survey};
 use crate::{
     config::Config,
+    core::wal::pgoutput::{Relation, Tuple},
     dead_letters::operator,
     postgres::{
         admin::{slot_contents, uninstall::publishes_any},
@@ -15,8 +18,10 @@ use crate::{
             reader::Reader,
         },
         slot::{
-            facts::{Names, SlotFacts},
-            outboxes::{former_tables, left_out},
+            facts::{Names, Outbox, SlotFacts},
+            fingerprint,
+            health::{check_slot_usable, unmoved},
+            outboxes::{former_tables, left_out, renamed_namesake},
         },
     },
 };
@@ -59,6 +64,67 @@ impl Surveyor<'_> {
             survey.contents = slot_contents::count(self.client, self.config, slot, None).await?;
         }
         Ok(survey)
+    }
+
+    /// Returns the recorded tables that have left the names of missing ones, and what waits under their new names.
+    pub async fn renamed_tables(&self) -> anyhow::Result<Vec<RenamedTable>> {
+        let Surveyor {
+            client,
+            config,
+            names,
+            facts,
+        } = *self;
+        let tables = names.tables.iter().zip(&facts.tables);
+        let missing = tables.filter(|(_, found)| found.table.is_none());
+        let renamed = Vec::from_iter(missing.filter_map(|(outbox, _)| {
+            Some((
+                &outbox.table,
+                renamed_namesake(facts, names, &outbox.table)?,
+            ))
+        }));
+        if renamed.is_empty() {
+            return Ok(Vec::new());
+        }
+        // The stream gives a row the name that its table had at the time, and the recorded name is still published.
+        let mut passed = HashMap::<u32, u64>::new();
+        let mut count = |relation: &Relation, _: Tuple<'_>| {
+            let has_name = |outbox: &Outbox| {
+                outbox.table.schema == relation.namespace && outbox.table.name == relation.name
+            };
+            if !names.tables.iter().any(has_name) {
+                *passed.entry(relation.id).or_default() += 1;
+            }
+        };
+        let is_sound = check_slot_usable(facts, names).is_ok()
+            && (facts.holder.is_some() || unmoved(facts, names).is_ok())
+            && facts.publication.is_some()
+            && facts.state.missed_after().is_none();
+        let contents = if is_sound {
+            slot_contents::read_beside_reader(client, config, (names, facts), &mut count).await?
+        } else {
+            None
+        };
+        let is_counted = contents.is_some_and(|contents| !contents.is_partial);
+        let tables = renamed.into_iter().map(|(outbox, (oid, new_name))| {
+            let has_backfill = facts.unfinished().any(|request| outbox.is(&request.outbox));
+            RenamedTable {
+                outbox: outbox.to_string(),
+                new_name: new_name.to_string(),
+                events: passed
+                    .get(&oid)
+                    .copied()
+                    .or((is_counted && !has_backfill).then_some(0)),
+            }
+        });
+        Ok(tables.collect())
+    }
+
+    /// Returns the name of the recorded publication, if the configuration has another one. A foreign record has stale OIDs.
+    pub async fn former_publication(&self) -> anyhow::Result<Option<String>> {
+        let former = fingerprint::former_name(self.client, self.names).await;
+        Ok(former
+            .map_err(explain)?
+            .filter(|_| self.facts.state.foreign().is_none()))
     }
 
     /// Finds the tables whose requested rows begin before the slot, after clean-up has removed newer

@@ -510,3 +510,35 @@ fn a_new_owner_is_named_only_if_nothing_else_has_changed() {
         );
     }
 }
+
+#[test]
+fn one_message_names_the_differences_of_all_tables_and_each_condition() {
+    for (version, words) in [("7", "If "), ("8", "REASSIGN OWNED")] {
+        let print = |table, version| json!({"table": table, "publication": {"xmin": version}, "attached": null, "rewritten": null});
+        let mut facts = good();
+        facts["holder"] = Value::Null;
+        facts["record"]["publication"] = json!([print(5, "7"), print(9, "7")]);
+        let mut tables = Vec::new();
+        for oid in [5, 9] {
+            let mut today = print(oid, version);
+            today["rewritten"] = json!({"1": format!("r{oid}")});
+            today["attached"] = json!({"2": format!("a{oid}")});
+            let mut found = facts["tables"][0].clone();
+            found["published"]["fingerprint"] = today;
+            tables.push(found);
+        }
+        facts["tables"] = tables.into();
+        let text = health(&serde_json::from_value(facts).unwrap(), &two_tables())
+            .unwrap_err()
+            .to_string();
+        let conditions = "r5, r9 never was UNLOGGED and a5, a9 was never written to before";
+        for part in [
+            words,
+            "rewrote r5, r9",
+            "a5, a9 became a partition",
+            conditions,
+        ] {
+            assert!(text.contains(part), "{text}");
+        }
+    }
+}

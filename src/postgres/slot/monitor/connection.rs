@@ -43,9 +43,9 @@ use crate::{
             settings, sql,
         },
         slot::{
+            changes::warn_of_rewrite,
             diagnosis::health,
             facts::{Names, SlotFacts},
-            health::warn_of_rewrite,
             horizon::{self, PendingHorizon, PendingHorizons},
             position::reserve_after_loss,
             query::{Prepared, QueryVariant, facts_in, prepare, variant},

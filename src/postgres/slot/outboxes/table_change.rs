@@ -1,8 +1,6 @@
 //! Tells a configuration that names other tables from a publication that somebody altered.
 
-use tokio_postgres::{Client, Error, types::Type};
-
-use super::{FormerTable, former_tables, left_out};
+use super::{are_left_out_gone, former_tables, left_out};
 use crate::{
     base::{
         error::{Exit, Stop},
@@ -11,6 +9,7 @@ use crate::{
     postgres::{
         client::quote::{ident, table},
         slot::{
+            changes::accept_or_recover,
             condition::with_filter,
             facts::{Names, SlotFacts},
             health::OWN_SLOT,
@@ -23,6 +22,8 @@ use crate::{
 pub struct TableChange {
     added: Vec<String>,
     removed: Option<String>,
+    /// The removed tables no longer exist.
+    are_gone: bool,
     /// They make the publication fit the configuration.
     statements: Vec<String>,
 }
@@ -48,7 +49,7 @@ pub fn check(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
         names.slot,
         parts.join("; ")
     );
-    Err(stop.with_fix(". ", change.fix()))
+    Err(stop.with_fix(". ", change.fix(facts, names)))
 }
 
 impl TableChange {
@@ -75,7 +76,8 @@ impl TableChange {
             }
         }
         let former = former_tables(facts, names);
-        let dropped = &facts.former_in_publication;
+        let listed = former.iter().filter(|it| it.is_listed());
+        let dropped = &Vec::from_iter(listed.filter_map(|it| Some(table(&it.remains()?.name))));
         let is_replaced = unmatched != former.len() || former.iter().any(|it| it.is_replaced);
         let has_readers = !dropped.is_empty() && facts.publication_readers.is_some();
         // With a row filter, the server would reject the application's updates and deletes.
@@ -96,13 +98,16 @@ impl TableChange {
         Some(TableChange {
             added,
             removed: left_out(&former),
+            are_gone: are_left_out_gone(&former),
             statements,
         })
     }
 
-    pub fn fix(&self) -> Fix {
+    pub fn fix(&self, facts: &SlotFacts, names: &Names) -> Fix {
         let mut fix = Fix::steps(FixId::ChangeTables);
         fix = match &self.removed {
+            // The diagnosis does not decode the slot, but the command does.
+            Some(_) if self.are_gone => fix.text("To go on without it, "),
             Some(removed) => fix
                 .by(RunAs::Walpost)
                 .text(&format!("{OWN_SLOT}. To stop publishing {removed}, "))
@@ -116,33 +121,15 @@ impl TableChange {
                 .sql(RunAs::TableOwner, self.statements.join("; "))
                 .text(" and ");
         }
-        fix = fix
-            .walpost("init --accept-publication")
+        fix = accept_or_recover(fix, facts, names)
             .text(", and ")
             .manual(ManualAction::RestartPublisher);
+        if self.removed.is_some() && self.are_gone {
+            fix = fix.text(". If events of the table still wait, that command refuses, and says how to publish them");
+        }
         if self.added.is_empty() {
             return fix;
         }
-        fix.text(". To publish the rows that a new table already has, run `walpost recover` in place of that command")
+        fix.text(". To publish the rows that a new table already has, run `walpost recover` instead of accepting the publication")
     }
-}
-
-/// Returns today's quoted names of the former tables that the publication lists.
-pub async fn query_listed(
-    client: &Client,
-    publication: &str,
-    former: &[FormerTable],
-) -> Result<Vec<String>, Error> {
-    let text = "SELECT pg_catalog.format('%I.%I', n.nspname, c.relname) AS name
-        FROM pg_catalog.pg_publication p JOIN pg_catalog.pg_publication_rel r ON r.prpubid = p.oid
-          JOIN pg_catalog.pg_class c ON c.oid = r.prrelid
-          JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-        WHERE p.pubname = $1 AND c.oid = ANY ($2) ORDER BY name";
-    let oids = Vec::from_iter(former.iter().map(|table| table.oid));
-    let values = [
-        (&publication as _, Type::TEXT),
-        (&oids as _, Type::OID_ARRAY),
-    ];
-    let rows = client.query_typed(text, &values).await?;
-    rows.iter().map(|row| row.try_get("name")).collect()
 }

@@ -1,9 +1,10 @@
 //! Plans `walpost init`, once the schema is migrated and the tables exist.
 
-use super::{Cost, CostKind, Plan, Step, Survey, new_slot, risks};
+use super::{Cost, CostKind, Plan, RenamedTable, Step, Survey, new_slot, recover::Decoded, risks};
 use crate::{
     base::error::{Exit, Stop},
     core::record::row::Reread,
+    os::terminal::quantity,
     postgres::slot::{
         backfill::{BackfillRequest, BackfillStart},
         diagnosis::fit_to_run,
@@ -78,6 +79,8 @@ pub fn plan(
     if then.state.fingerprint() != facts.state.fingerprint() || given_up.is_some() {
         costs.extend(given_up);
         costs.extend(risks::tables_left_out(facts, names, survey));
+        costs.extend(undecodable_slot(names, survey));
+        costs.extend(risks::stranded_rows(survey));
         steps.push(Step::AcceptPublication);
     }
     let warnings = fit_to_run(&then, names)?;
@@ -89,6 +92,68 @@ pub fn plan(
     steps.extend(requests.map(Step::Request));
     steps.extend(lacks_failover(facts, names).then_some(Step::EnableFailover));
     Ok(Plan::new(costs, warnings, steps))
+}
+
+/// Returns whether accepting the publication would leave a slot that can run. Otherwise [`plan`] fails, and needs no survey.
+pub fn can_accept(facts: &SlotFacts, names: &Names) -> bool {
+    fit_to_run(&risks::accepted(facts), names).is_ok()
+}
+
+/// Accepting a publication that is younger than the slot's position stops the stream there, while the former one could go on.
+fn undecodable_slot(names: &Names, survey: &Survey) -> Option<Cost> {
+    let former = survey.former_publication.as_ref()?;
+    let Names {
+        slot, publication, ..
+    } = names;
+    match survey.inspection.decoded {
+        Decoded::Whole => None,
+        Decoded::LacksPublication => {
+            let what = format!(
+                "slot {slot} has changes from before publication {publication} existed, so the publisher would stop there, and the events \
+                 that only the slot has would be lost"
+            );
+            let way = risks::drain_former_publication(former, "init --accept-publication");
+            Some(Cost::new(CostKind::Events, what).instead(way))
+        }
+        Decoded::Unknown => {
+            let what = format!(
+                "cannot check whether slot {slot} can be decoded with publication {publication}. If the publisher stops with `did not exist at \
+                 this position`, set `postgres.publication` back to {former} before you run `walpost recover`"
+            );
+            Some(Cost::new(CostKind::Unchecked, what))
+        }
+    }
+}
+
+/// Plans `--create-table`, which needs no step. The slot passes the events of a renamed table once another one has its name.
+pub fn plan_tables(renamed: &[RenamedTable]) -> Plan {
+    let mut costs = Vec::new();
+    for RenamedTable {
+        outbox,
+        new_name,
+        events,
+    } in renamed
+    {
+        let (kind, loss) = match events {
+            Some(0) => continue,
+            Some(events) => (
+                CostKind::Events,
+                format!("lose {} of it", quantity(*events, "waiting event")),
+            ),
+            None => (
+                CostKind::Unchecked,
+                "lose any unpublished events of it, which cannot be counted".into(),
+            ),
+        };
+        let what = format!(
+            "table {outbox} was renamed to {new_name}, and a new table under the former name would {loss}"
+        );
+        let way = format!(
+            "Set `outbox.table` to {new_name}, or give that table an `[[outbox]]` of its own beside the new one"
+        );
+        costs.push(Cost::new(kind, what).instead(way));
+    }
+    Plan::new(costs, Vec::new(), Vec::new())
 }
 
 /// A shard that begins later than the others of its layout lacks the rows in between.

@@ -74,7 +74,7 @@ fn adopt(slot: &Slot, facts: &SlotFacts, names: &Names) -> Result<Lsn, Stop> {
         return Err(or_take_over(held(name, facts)));
     }
     if facts.publication.is_none() {
-        let create = create_publication(names);
+        let create = create_publication(names, Some(facts));
         let fix = Fix::steps(FixId::ReplaceUnusableSlot)
             .text("If no program reads the slot, drop it with ")
             .sql(RunAs::Walpost, drop_slot_sql(name))

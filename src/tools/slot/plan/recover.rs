@@ -249,6 +249,11 @@ pub fn plan(
     let begin_anew = begins_anew.then_some(Step::BeginAnew);
     costs.extend(gap.and_then(|_| risks::tables_left_out(facts, names, survey)));
     costs.extend(risks::backfills_left_out(facts, names));
+    for cost in risks::stranded_rows(survey) {
+        // Who accepts the gap has asked for this.
+        let way = cost.instead.clone().filter(|_| rows != Rows::None);
+        costs.push(cost.instead(way));
+    }
     let Inspection {
         decoded,
         events,
@@ -393,10 +398,7 @@ fn save_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option<String
         return Some("Repair what the warning names, so that the slot can be read".into());
     }
     if let Some(former) = &survey.former_publication {
-        return Some(format!(
-            "To publish them first, set `postgres.publication` back to {former}, start the publisher, and run `walpost drain`. Then stop \
-             it, and run `walpost recover` with the new name"
-        ));
+        return Some(risks::drain_former_publication(former, "recover"));
     }
     risks::is_readable_if_accepted(facts, names).then(|| {
         "To publish them first, give the publication its former name if that has changed, run `walpost init --accept-publication`, and \

@@ -3,6 +3,7 @@
 use super::{Cost, CostKind, recover::Inspection};
 use crate::{
     dead_letters::operator::LetterOrder,
+    os::terminal::quantity,
     postgres::{
         admin::slot_contents::SlotContents,
         outbox::old_rows::OldRows,
@@ -10,7 +11,7 @@ use crate::{
             diagnosis::health,
             facts::{Names, SlotFacts},
             health::{OWN_SLOT, unmoved},
-            outboxes::{former_tables, left_out},
+            outboxes::{are_left_out_gone, former_tables, left_out},
         },
     },
 };
@@ -31,6 +32,40 @@ pub struct Survey {
     pub letters: LetterOrder,
     /// Tables whose chosen rows may begin before the slot, after clean-up has removed rows.
     pub old_rows: Vec<OldRows>,
+    /// Replaced tables that have, or may have, the only copy of due rows.
+    pub replaced: Vec<ReplacedTable>,
+}
+
+/// A recorded table whose name another one has taken.
+#[derive(Clone, Debug)]
+pub struct ReplacedTable {
+    /// That name.
+    pub outbox: String,
+    /// Its own name now, if it exists.
+    pub former: Option<String>,
+    pub stranded: StrandedRows,
+}
+
+/// The due rows of a replaced table that neither the slot nor its successor has.
+#[derive(Clone, Debug)]
+pub enum StrandedRows {
+    Found {
+        /// At least this many.
+        rows: u64,
+        /// The statement that copies them into the successor, if their start was found in time.
+        copy: Option<String>,
+    },
+    /// Why they could not be looked for.
+    Unchecked(String),
+}
+
+/// A recorded table with a name that the configuration lacks, while its recorded name is free.
+#[derive(Clone, Debug)]
+pub struct RenamedTable {
+    pub outbox: String,
+    pub new_name: String,
+    /// The waiting events that were written under the new name. `None`: the slot cannot show all that is unpublished.
+    pub events: Option<u64>,
 }
 
 /// Returns the facts as they are once the publication is accepted.
@@ -63,13 +98,74 @@ pub(super) fn tables_left_out(facts: &SlotFacts, names: &Names, survey: &Survey)
     if events > 0 {
         what += &format!(", and holds {events} unpublished events of it");
     }
-    let way = (events > 0 || is_in_use).then(|| {
-        format!(
-            "{OWN_SLOT}. Otherwise first drain the slot with a configuration that has {tables}, stop its publisher, and remove the \
-             table from the publication"
-        )
-    });
+    let way = if are_left_out_gone(&former) {
+        if events == 0
+            && contents.is_none_or(|contents| contents.is_partial)
+            && facts.slot.is_some()
+        {
+            what += ", and may hold unpublished events of it";
+            let way = facts
+                .holder
+                .as_ref()
+                .map(|_| "First stop the publisher".to_owned());
+            return Some(Cost::new(CostKind::Unchecked, what).instead(way));
+        }
+        (events > 0).then(|| RECREATE_TABLE.to_owned())
+    } else {
+        let is_listed = former
+            .iter()
+            .any(|table| table.is_listed() && !table.is_replaced);
+        let then = if survey.has_former_table && !is_listed && !has_common_table {
+            "stop its publisher, and drop the table, because the publication cannot leave it out"
+        } else if survey.has_former_table && !is_listed {
+            "and stop its publisher"
+        } else {
+            "stop its publisher, and remove the table from the publication"
+        };
+        (events > 0 || is_in_use).then(|| format!("{OWN_SLOT}. Otherwise first drain the slot with a configuration that has {tables}, {then}"))
+    };
     Some(Cost::new(CostKind::Tables, what).instead(way))
+}
+
+/// The stream has the events of a dropped table under its name, so any table with that name and those columns will do.
+const RECREATE_TABLE: &str = "To publish them first, create the table again, add it to the publication and to the configuration, run \
+    `walpost recover`, start the publisher, and run `walpost drain`. Then remove its `[[outbox]]`, and follow `walpost status`";
+
+/// Recording the successor of a replaced table gives up the due rows that only the replaced one has.
+pub(super) fn stranded_rows(survey: &Survey) -> impl Iterator<Item = Cost> {
+    survey.replaced.iter().map(|ReplacedTable { outbox, former, stranded }| {
+        let former = match former {
+            Some(former) => format!("{former}, the former {outbox},"),
+            None => format!("the former {outbox}"),
+        };
+        match stranded {
+            StrandedRows::Found { rows, copy } => {
+                let what = format!(
+                    "events may be lost: {former} has at least {} due for publishing that neither the slot nor the new table has",
+                    quantity(*rows, "row")
+                );
+                let copy = copy.as_ref().map(|sql| format!(" with `{sql}`"));
+                let way = format!(
+                    "To publish them first, make sure that {outbox} continues the former table's values of `order_by` (`walpost docs \
+                     recovery`), copy them into it{}, and repeat this command",
+                    copy.unwrap_or_default()
+                );
+                Cost::new(CostKind::Events, what).instead(way)
+            }
+            StrandedRows::Unchecked(why) => {
+                let what = format!("cannot check whether {former} had the only copy of unpublished rows: {why}");
+                Cost::new(CostKind::Unchecked, what)
+            }
+        }
+    })
+}
+
+/// Returns how to publish the events that only the `former` publication can decode. `command` then changes to the new one.
+pub(super) fn drain_former_publication(former: &str, command: &str) -> String {
+    format!(
+        "To publish them first, set `postgres.publication` back to {former}, start the publisher, and run `walpost drain`. Then stop \
+         it, and run `walpost {command}` with the new name"
+    )
 }
 
 /// The requests for tables that the configuration lacks are deleted.
