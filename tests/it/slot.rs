@@ -2,6 +2,7 @@
 
 pub mod advice;
 pub mod backups;
+mod foreseen;
 pub mod halted;
 pub mod health;
 pub mod horizons;

@@ -4,6 +4,7 @@
 mod columns;
 mod equal_times;
 mod evidence;
+mod replaced;
 mod rewritten;
 mod waiting;
 

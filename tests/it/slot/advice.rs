@@ -2,6 +2,7 @@
 //! commands as they stand, in a shell that knows neither file nor shard, and compares what was
 //! committed with the topic.
 
+mod changes;
 mod fixes;
 mod matrix;
 mod troubles;
@@ -23,6 +24,10 @@ struct Site {
     committed: Vec<(String, String)>,
     /// The rows that the stream lacked arrive after later ones, which then repeat.
     is_late: bool,
+    /// The table that the application writes to.
+    table: &'static str,
+    /// The application deletes each row at once, so that only the slot has its event.
+    deletes_rows: bool,
     /// All that was printed.
     advice: String,
     scene: Scene,
@@ -42,6 +47,8 @@ impl Site {
             other_runs: Vec::new(),
             committed: Vec::new(),
             is_late: false,
+            table: "public.outbox",
+            deletes_rows: false,
             advice: String::new(),
             scene,
             clusters: Vec::from_iter(cluster),
@@ -51,7 +58,13 @@ impl Site {
     /// Commits an event of each of six keys.
     fn write(&mut self) {
         for key in ["a", "b", "c", "d", "e", "f"] {
-            let id = self.scene.insert(key, 1).remove(0);
+            let insert = self.scene.row(&[("aggregate_id", &format!("'{key}'"))]);
+            let insert = insert.replace("public.outbox", self.table);
+            let id = self.scene.sql.value(&insert).expect("an event id");
+            if self.deletes_rows {
+                let delete = format!("DELETE FROM {} WHERE event_id = '{id}'", self.table);
+                self.scene.sql.run(&delete);
+            }
             self.committed.push((key.into(), id));
         }
     }
@@ -69,6 +82,21 @@ impl Site {
 
     fn stop(&mut self) {
         self.run.take().expect("a publisher").stop(0);
+    }
+
+    /// Starts the publisher, waits until all is published, and stops it.
+    fn drain(&mut self) {
+        self.start();
+        self.walpost.command(&["drain"]).expect(0, &[]);
+        self.stop();
+        self.scene.wait_no_walsender();
+    }
+
+    /// Runs a command of the troubled publisher, and keeps its advice.
+    #[track_caller]
+    fn expect(&mut self, line: &str, code: i32, words: &[&str]) {
+        let said = self.walpost.command(&Vec::from_iter(line.split(' ')));
+        self.read(said.expect(code, words));
     }
 
     /// Returns the newest printed command that begins with `start`, for advice that has no steps.

@@ -8,7 +8,7 @@ use crate::{
     manual::examples,
 };
 
-fn publish(scene: &Scene, walpost: &Walpost) {
+pub(super) fn publish(scene: &Scene, walpost: &Walpost) {
     let mut run = scene.started(walpost);
     walpost.command(&["drain"]).expect(0, &[]);
     run.stop(0);

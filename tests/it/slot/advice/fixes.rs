@@ -6,12 +6,12 @@ mod privileges;
 mod publications;
 mod servers;
 mod slots;
-mod tables;
+pub(super) mod tables;
 
 use walpost::base::fix::FixId;
 
 use self::operator::{Repair, Trouble};
-use super::troubles;
+use super::{changes, troubles};
 
 /// Defines a test for each row and case, and a `match` that does not compile if a fix is in no list.
 macro_rules! fixes {
@@ -80,6 +80,24 @@ fixes! {
         troubles::table_replaced: (4, 3), ["table.published"], ["does not cover"] => AddTable;
         troubles::advanced_and_table_renamed: (2, 3), ["table.there", "slot.position"],
             ["table public.outbox does not exist", "its new name", "public.other"] => (troubles::follow_rename);
+
+        changes::rewritten_beside_a_gap: (4, 3), ["publication.unchanged"],
+            ["has changed since init", "rewrote public.part", "and public.part never was UNLOGGED"] => Recover;
+        changes::table_added_beside_a_rewrite: (4, 3), ["table.published"],
+            ["does not cover", "rewrote public.part", "is enough if public.part never was UNLOGGED"] => ChangeTables;
+        changes::filter_added_beside_a_rewrite: (4, 3), ["table.published"],
+            ["row filter", "rewrote public.part", "is enough if public.part never was UNLOGGED"] => SetRowFilter;
+        changes::replaced_after_a_lost_slot: (4, 3), ["slot.there"], ["is missing"] => (changes::copy_and_recover);
+        changes::replaced_during_a_backfill: (4, 3), ["publication.unchanged"], ["has changed since init"] => (changes::copy_and_accept);
+        changes::renamed_among_all_tables: (2, 3), ["table.there"],
+            ["table public.outbox does not exist", "its new name, public.other"] => (changes::take_the_new_name);
+        changes::renamed_in_a_published_schema: (2, 3), ["table.there"],
+            ["table public.outbox does not exist", "its new name, public.other"] => (changes::configure_both_tables);
+        changes::dropped_with_waiting_events: (4, 3), ["publication.unchanged"],
+            ["no longer exists", "public.legacy"] => (changes::create_the_table_again);
+        changes::dropped_without_waiting_events: (4, 3), ["publication.unchanged"],
+            ["no longer exists", "To go on without it, stop the publisher"] => ChangeTables;
+
         tables::foreign_partition: (4, 3), ["table.published"], ["is a foreign table"] => DetachForeignPartition;
     }
     mod running {
@@ -98,6 +116,9 @@ fixes! {
         publications::missing_on_every_version: (4, 3), ["publication.there"], ["is missing"] => RecreatePublication;
         troubles::publication_misspelled_on_every_version: (4, 3), ["publication.there"],
             ["is missing", "set `postgres.publication`"] => (troubles::correct_publication);
+        changes::publication_narrowed_on_every_version: (4, 3), ["publication.unchanged"],
+            ["has changed since init"] => (changes::drain_the_former_publication);
+        changes::generated_key_on_every_version: (4, 3), ["table.published"], ["generated", "map a path"] => (changes::map_a_path);
     }
     // The other fixes: the fix, the command that prints it, and what causes it.
     run {

@@ -94,7 +94,8 @@ fn compare_commands(site: &mut Site, trouble: &Trouble) -> Value {
 
     check.expect_end(check_exit, &[], 60);
     let mut found: Vec<Value> = serde_json::from_str(&check.out()).expect("an array");
-    found.retain(|one| one["level"] == "fail" || one["id"] == trouble.findings[0]);
+    let is_first = |one: &Value| one["id"] == trouble.findings[0] && one["level"] != "pass";
+    found.retain(|one| one["level"] == "fail" || is_first(one));
     found.sort_by_key(|one| one["id"] != trouble.findings[0]);
     let ids = Vec::from_iter(found.iter().map(|one| &one["id"]));
     assert_eq!(ids, trouble.findings, "{found:#?}");

@@ -1,0 +1,298 @@
+//! Another table takes the outbox's name: when `init` and `recover` refuse, and when they need no flag.
+
+use serde_json::Value;
+use walpost::cli::docs::Page;
+
+use super::{evidence::publish, seqs};
+use crate::{
+    harness::{Scene, Walpost, sql::Sql},
+    manual::examples,
+};
+
+const ACCEPT: &str = "init --accept-publication";
+const RENAME: &str = "ALTER TABLE outbox RENAME TO outbox_old";
+const CREATE: &str = "CREATE TABLE public.outbox (LIKE outbox_old INCLUDING ALL); ALTER PUBLICATION NAME ADD TABLE outbox";
+const CONTINUE: &str =
+    "SELECT setval(pg_get_serial_sequence('outbox', 'seq'), last_value) FROM outbox_seq_seq";
+const COPY: &str = "INSERT INTO outbox TABLE outbox_old";
+
+fn as_owner(scene: &Scene, statements: &[&str]) {
+    let statements = statements
+        .join("; ")
+        .replace("NAME ADD", &format!("{} ADD", scene.tag));
+    let role = scene.server.publisher_name();
+    scene
+        .sql
+        .run(&format!("SET ROLE {role}; {statements}; RESET ROLE"));
+}
+
+/// Runs a command that has to succeed, and returns what it gives up.
+#[track_caller]
+fn gives_up(walpost: &Walpost, line: &str) -> Vec<Value> {
+    let said = walpost.command(&Vec::from_iter(line.split(' ').chain(["--json"])));
+    let costs = said.expect(0, &[]).json()["gives_up"].take();
+    serde_json::from_value(costs).expect("an array")
+}
+
+#[track_caller]
+fn assert_has(costs: &[Value], kind: &str, words: &str) {
+    let is_meant = |cost: &Value| cost["kind"] == kind && cost["what"].to_string().contains(words);
+    assert!(costs.iter().any(is_meant), "{costs:?}");
+}
+
+#[track_caller]
+fn assert_spares_the_former_table(costs: &[Value]) {
+    assert!(!format!("{costs:?}").contains("the former"), "{costs:?}");
+}
+
+/// Three rows were not published, and the slot is gone.
+fn lost_slot() -> (Scene, Walpost) {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.insert("a", 3);
+    scene.drop_slot();
+    (scene, walpost)
+}
+
+/// Three rows wait for a backfill.
+fn backfill() -> (Scene, Walpost) {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.sql.run(&format!(
+        "BEGIN; SELECT walpost.quiet(); {}; COMMIT",
+        scene.rows("a", 3, 0)
+    ));
+    walpost
+        .command(&["init", "--include-existing"])
+        .expect(0, &[]);
+    (scene, walpost)
+}
+
+fn lock_former_table(scene: &Scene) -> Sql {
+    let session = Sql::new(scene.server.superuser(&scene.tag));
+    session.run("BEGIN; LOCK outbox_old");
+    session
+}
+
+/// Runs the statement of a refusal.
+#[track_caller]
+fn copy_as_advised(scene: &Scene, walpost: &Walpost, line: &str, rows: &str) {
+    let said = walpost
+        .command(&Vec::from_iter(line.split(' ')))
+        .expect(4, &["outbox_old", rows]);
+    let copy = said.err.split('`').find(|part| part.starts_with("BEGIN"));
+    as_owner(scene, &[copy.expect("a statement")]);
+}
+
+/// The first arrivals, as a consumer that drops duplicates sees them.
+fn first_arrivals(scene: &Scene) -> Vec<u64> {
+    let mut seen = std::collections::HashSet::new();
+    Vec::from_iter(seqs(scene, "a").into_iter().filter(|seq| seen.insert(*seq)))
+}
+
+#[test]
+fn rows_in_a_replaced_table_are_given_up_only_on_request_and_by_name() {
+    for line in ["recover --force", "recover --accept-gap"] {
+        let (scene, walpost) = lost_slot();
+        as_owner(&scene, &[RENAME, CREATE]);
+        walpost
+            .command(&["recover", "--dry-run"])
+            .expect(0, &["would be refused", "outbox_old"]);
+        assert_has(
+            &gives_up(&walpost, line),
+            "events",
+            "public.outbox_old, the former public.outbox, has at least 3 rows",
+        );
+    }
+}
+
+#[test]
+fn the_manual_saves_the_rows_if_the_new_table_counts_from_1_on_every_version() {
+    let (scene, walpost) = lost_slot();
+    as_owner(&scene, &[RENAME, CREATE]);
+    scene.insert("a", 2);
+    let renumber = examples::sql(Page::Recovery, "Rows that only the former table has");
+    as_owner(&scene, &[&renumber]);
+    copy_as_advised(&scene, &walpost, "recover", "3 rows");
+    assert_spares_the_former_table(&gives_up(&walpost, "recover"));
+    scene.insert("a", 1);
+    publish(&scene, &walpost);
+    assert_eq!(first_arrivals(&scene), [1, 2, 3, 4, 5, 6]);
+}
+
+#[test]
+fn a_replaced_table_that_cannot_be_compared_is_an_unchecked_cost() {
+    for (statement, why) in [
+        ("DROP TABLE outbox_old", "it was dropped"),
+        (
+            "REVOKE SELECT ON outbox_old FROM CURRENT_USER",
+            "cannot read the rows",
+        ),
+    ] {
+        let (scene, walpost) = lost_slot();
+        as_owner(&scene, &[RENAME, CREATE, statement]);
+        assert_has(&gives_up(&walpost, "recover"), "unchecked", why);
+    }
+    let (scene, walpost) = backfill();
+    as_owner(&scene, &[RENAME, CREATE]);
+    let _lock = lock_former_table(&scene);
+    assert_has(
+        &gives_up(&walpost, &format!("{ACCEPT} --timeout 4s")),
+        "unchecked",
+        "not compared within",
+    );
+}
+
+#[test]
+fn with_a_sound_slot_and_no_backfill_the_replaced_table_is_not_read() {
+    for line in ["recover", ACCEPT] {
+        let scene = Scene::new();
+        let walpost = scene.ready(1);
+        scene.insert("a", 3);
+        as_owner(
+            &scene,
+            &[
+                RENAME,
+                CREATE,
+                CONTINUE,
+                "REVOKE SELECT ON outbox_old FROM CURRENT_USER",
+            ],
+        );
+        scene.insert("a", 1);
+        assert_spares_the_former_table(&gives_up(&walpost, line));
+        publish(&scene, &walpost);
+        assert_eq!(seqs(&scene, "a"), [1, 2, 3, 4]);
+    }
+}
+
+#[test]
+fn a_table_that_left_the_publication_is_compared_with_the_slot() {
+    for missed in [0, 2] {
+        let scene = Scene::new();
+        let walpost = scene.ready(1);
+        scene.insert("a", 3);
+        as_owner(
+            &scene,
+            &[&format!(
+                "ALTER PUBLICATION {} DROP TABLE outbox",
+                scene.tag
+            )],
+        );
+        scene.insert("a", missed);
+        as_owner(&scene, &[RENAME, CREATE, CONTINUE]);
+        scene.insert("a", 1);
+        if missed > 0 {
+            copy_as_advised(&scene, &walpost, "recover", "2 rows");
+        }
+        assert_spares_the_former_table(&gives_up(&walpost, "recover"));
+        publish(&scene, &walpost);
+        assert_eq!(first_arrivals(&scene), Vec::from_iter(1..=4 + missed));
+    }
+}
+
+#[test]
+fn a_rotation_that_takes_the_table_out_of_the_publication_needs_no_flag_after_a_kill() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let mut run = scene.started(&walpost);
+    scene.insert("a", 2);
+    scene.wait_confirmed(60);
+    run.kill();
+    scene.wait_no_walsender();
+    scene.insert("a", 1);
+    let leave = format!("ALTER PUBLICATION {} DROP TABLE outbox_old", scene.tag);
+    as_owner(&scene, &[RENAME, CREATE, CONTINUE, &leave]);
+    scene.insert("a", 1);
+    gives_up(&walpost, "recover");
+    publish(&scene, &walpost);
+    assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
+}
+
+#[test]
+fn due_rows_that_the_new_table_has_need_no_flag() {
+    let retype =
+        "ALTER TABLE outbox ALTER payload TYPE json, ALTER occurred_at TYPE timestamptz(0)";
+    let partitioned = "CREATE TABLE public.outbox (LIKE outbox_old INCLUDING DEFAULTS) PARTITION BY RANGE (seq);
+        ALTER TABLE outbox_old ALTER seq DROP IDENTITY; CREATE INDEX ON outbox (seq);
+        ALTER TABLE outbox ATTACH PARTITION outbox_old DEFAULT; ALTER PUBLICATION NAME ADD TABLE outbox";
+    for swap in [&[RENAME, CREATE, COPY, retype][..], &[RENAME, partitioned]] {
+        for ((scene, walpost), line) in [
+            (lost_slot(), "recover"),
+            (backfill(), "recover"),
+            (backfill(), ACCEPT),
+        ] {
+            as_owner(&scene, swap);
+            assert_spares_the_former_table(&gives_up(&walpost, line));
+            publish(&scene, &walpost);
+            assert_eq!(first_arrivals(&scene), [1, 2, 3]);
+        }
+    }
+}
+
+#[test]
+fn only_the_rest_of_a_backfill_is_due() {
+    for line in ["recover", ACCEPT] {
+        let (scene, walpost) = backfill();
+        scene.sql.run(r#"UPDATE walpost.backfill SET reached = '["1"]', first = '1', last = '3', rows_sent = 1, rows_left = 2"#);
+        as_owner(&scene, &[RENAME, CREATE, CONTINUE]);
+        scene.insert("a", 1);
+        copy_as_advised(&scene, &walpost, line, "2 rows");
+        assert_spares_the_former_table(&gives_up(&walpost, line));
+        publish(&scene, &walpost);
+        assert_eq!(first_arrivals(&scene), [2, 3, 4]);
+    }
+}
+
+#[test]
+fn a_backfill_survives_a_rename() {
+    let (scene, mut walpost) = backfill();
+    as_owner(&scene, &[RENAME]);
+    walpost
+        .command(&["init", "--create-table"])
+        .expect(4, &["renamed to public.outbox_old", "cannot be counted"]);
+    walpost.set("outbox.table", "public.outbox_old");
+    publish(&scene, &walpost);
+    assert_eq!(seqs(&scene, "a"), [1, 2, 3]);
+}
+
+#[test]
+fn a_rotation_needs_no_flag_if_no_event_has_the_new_name_on_every_version() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.insert("a", 2);
+    as_owner(&scene, &[RENAME]);
+    walpost
+        .command(&["init", "--create-table"])
+        .expect(4, &["created table public.outbox", "does not cover"]);
+    as_owner(&scene, &["ALTER PUBLICATION NAME ADD TABLE outbox"]);
+    assert!(gives_up(&walpost, ACCEPT).is_empty());
+    scene.insert("a", 1);
+    publish(&scene, &walpost);
+    assert_eq!(seqs(&scene, "a"), [1, 2, 3]);
+}
+
+#[test]
+fn events_of_a_renamed_table_are_counted_beside_a_reader_and_given_up_by_force() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let mut run = scene.started(&walpost);
+    scene.insert("a", 1);
+    scene.wait_records(1);
+    // A stopped process keeps its connection, and so the slot.
+    run.signal(rustix::process::Signal::STOP);
+    let insert = scene.row(&[]).replace("outbox", "outbox_old");
+    as_owner(&scene, &[RENAME, &insert]);
+    walpost
+        .command(&["init", "--create-table"])
+        .expect(4, &["lose 1 waiting event ", "Nothing was changed"]);
+    walpost
+        .command(&["init", "--create-table", "--force"])
+        .expect(4, &["lose 1 waiting event ", "created table"]);
+    assert_eq!(
+        scene
+            .sql
+            .number("SELECT count(*) FROM walpost.audit_log WHERE verb = 'force'"),
+        1
+    );
+    run.kill();
+}
