@@ -2,6 +2,7 @@
 //! driver and the side connection write it, and the HTTP server reads it.
 
 mod behind;
+mod reason;
 
 use std::{
     sync::{Mutex, MutexGuard},
@@ -13,6 +14,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use self::behind::Behind;
+pub use self::reason::{NOT_READY_REASONS, not_ready_reason};
 use super::{delayed::DelayedStatus, forecast::Forecast, lag_trend::LagTrend};
 use crate::{
     config::Guarantee,
@@ -39,6 +41,8 @@ const KEPT_DOUBTS: usize = 10;
 
 /// A walsender that works for this long without passing any WAL is inside one large transaction.
 const LARGE_AFTER: Duration = Duration::from_secs(2);
+
+const STARTING: &str = "starting";
 
 pub const UNANSWERED: &str = "no broker has answered yet";
 
@@ -83,6 +87,8 @@ pub struct Snapshot {
     pub stream: Option<Streaming>,
     /// Why there is no stream, or why the slot check fails; cleared when it works again.
     pub trouble: Option<String>,
+    /// The publisher waits for an operator, and `trouble` says why.
+    pub is_paused: bool,
     /// How far the search for the first row of a backfill is.
     pub search: Option<String>,
     /// Commit LSN of a transaction that the server cannot decode, and what to do about it; cleared once
@@ -198,7 +204,8 @@ impl Default for State {
             started_at: Timestamp::now(),
             role: Role::None,
             stream: None,
-            trouble: Some("starting".into()),
+            trouble: Some(STARTING.into()),
+            is_paused: false,
             search: None,
             stuck: None,
             sink_name: "sink",
@@ -233,10 +240,20 @@ impl State {
     pub fn set_role(&self, role: Role, trouble: Option<String>) {
         let mut state = self.lock();
         state.role = role;
+        state.is_paused = false;
         if let Some(trouble) = trouble.as_ref().filter(|_| role != Role::Standby) {
             state.last_error = Some((trouble.clone(), Timestamp::now()));
         }
         state.trouble = trouble;
+    }
+
+    /// Reports that the publisher waits for an operator, until the next [`State::set_role`].
+    pub fn set_paused(&self, reason: String) {
+        let mut state = self.lock();
+        state.role = Role::None;
+        state.is_paused = true;
+        state.last_error = Some((reason.clone(), Timestamp::now()));
+        state.trouble = Some(reason);
     }
 
     pub fn set_last_error(&self, text: String) {
@@ -428,6 +445,12 @@ impl Snapshot {
                 .collect();
             return Some(waiting.join("; "));
         }
+        self.broker_outage()
+    }
+
+    /// Returns the brokers' error once it keeps the publisher from being ready.
+    fn broker_outage(&self) -> Option<String> {
+        let stream = self.stream.as_ref()?;
         let since = self.sink_error_since.map(|since| since.elapsed());
         let lasts = since.is_some_and(|since| since >= SINK_ERROR_LIMIT);
         let error = self.broker_error()?;

@@ -19,7 +19,7 @@ use crate::{
     observe::{
         delayed,
         forecast::Forecast,
-        snapshot::{Role, Snapshot},
+        snapshot::{NOT_READY_REASONS, Role, Snapshot, not_ready_reason},
     },
     postgres::slot::facts::SlotFacts,
 };
@@ -41,8 +41,14 @@ struct SlotInfo {
 /// What is known at this moment.
 pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) -> Registry {
     let mut all = Gauges(Registry::with_prefix("walpost"));
-    let is_ready = state.not_ready(not_ready_after).is_none();
+    let reason = not_ready_reason(state, not_ready_after);
+    let is_ready = reason.is_none();
     all.number("ready", "1 when /ready answers 200", Some(is_ready.into()));
+    all.labelled(
+        "not_ready",
+        "1 for the reason why /ready does not answer 200",
+        NOT_READY_REASONS.map(|known| ([("reason", known)], (reason == Some(known)).into())),
+    );
     all.number(
         "exactly_once",
         "1 when delivery.guarantee is exactly-once",

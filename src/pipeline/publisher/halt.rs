@@ -22,7 +22,6 @@ use crate::{
         error::{Exit, Failure, Stop},
         growing_timeout::GrowingTimeout,
     },
-    observe::snapshot::Role,
     os::shutdown::Shutdown,
     postgres::{
         client::sql,
@@ -119,7 +118,7 @@ impl Halts {
         let mut needs_record = is_new_policy_stop && stop.exit == Exit::Policy;
         // Before the log line, so that `/ready` and `status` never lag behind it.
         slot.release(RELEASE_AT_EXIT).await;
-        slot.state().set_role(Role::None, Some(stop.to_string()));
+        slot.state().set_paused(stop.to_string());
         match (repeats, stop.exit) {
             (0, Exit::Slot | Exit::Usage) => {
                 error!("{stop}. Publishing is paused, and resumes automatically after the repair")
@@ -196,7 +195,7 @@ fn report(slot: &Slot, found: &Stop, logged: &mut String) {
         }
         return;
     }
-    slot.state().set_role(Role::None, Some(found.to_string()));
+    slot.state().set_paused(found.to_string());
     if is_new {
         error!("publishing stays paused: {found}");
     }
