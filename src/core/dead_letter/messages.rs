@@ -457,6 +457,9 @@ pub struct DeadLetterCounts {
     /// The age of the oldest open one when they were counted, for the metrics. `None` if it was not read.
     #[serde(skip)]
     pub oldest_open_seconds: Option<u64>,
+    /// The open ones that are neither held nor of a closed topic, for the metrics. Only a poll counts them.
+    #[serde(skip)]
+    pub refused: Option<u64>,
 }
 
 impl DeadLetterCounts {

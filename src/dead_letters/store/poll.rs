@@ -103,6 +103,12 @@ pub async fn poll(
     .await?;
     closed.refresh(client, slot).await?;
     let is_full = replaying.len() as i64 == REPLAYING_PAGE;
+    let refused = if closed_topics.is_empty() {
+        Some(open.pending + open.replaying + open.dead)
+    } else {
+        // It only reports, so its failure fails no poll.
+        count_refused(client, slot, poll).await.ok()
+    };
     Ok(Polled {
         blockers: read_blockers(client, slot, poll).await?,
         next: replaying.last().map(|last| last.id).filter(|_| is_full),
@@ -112,6 +118,7 @@ pub async fn poll(
         counts: DeadLetterCounts {
             resolved: closed.counts.resolved,
             ignored: closed.counts.ignored,
+            refused,
             ..open
         },
         closed_topics,
@@ -198,6 +205,12 @@ async fn count_by_closed_topic(
     }
     counts.retain(|(_, count)| *count > 0);
     Ok(counts)
+}
+
+async fn count_refused(client: &Client, slot: &str, poll: &Poll) -> Result<u64, Error> {
+    let values: Values = &[(&slot, Type::TEXT), (&poll.topics, Type::TEXT_ARRAY)];
+    let text = sql_file!("dead_letters/count_refused");
+    count_of(&client.query_typed_one(text, values).await?, "count")
 }
 
 async fn read_blockers(client: &Client, slot: &str, poll: &Poll) -> Result<Vec<(i64, i64)>, Error> {

@@ -99,6 +99,11 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
         stream.and_then(|stream| stream.dead_letters?.oldest_open_seconds),
     );
     all.number(
+        "refused_dead_letters",
+        "Open dead letters that are neither held nor of a missing or denied topic",
+        stream.and_then(|stream| stream.dead_letters?.refused),
+    );
+    all.number(
         "held_keys",
         "Keys whose later events wait for a dead letter",
         stream.map(|stream| stream.held_keys),
