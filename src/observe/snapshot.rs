@@ -160,6 +160,8 @@ pub struct Streaming {
     pub server_warning: Option<String>,
     /// Rows settled per second over about the last ten seconds.
     pub events_per_second: f64,
+    /// When the broker last acknowledged a record of this stream.
+    pub published_at: Option<Instant>,
     /// The oldest row waits for the commit of its dead letter.
     pub is_storing_oldest: bool,
     /// A check has verified a position, but could not reserve it in `walpost.slot`.
@@ -189,6 +191,7 @@ impl Streaming {
             last_server_message: now,
             server_warning: None,
             events_per_second: 0.0,
+            published_at: None,
             is_storing_oldest: false,
             is_beyond_reserve: false,
             standbys: StandbyReport::default(),
@@ -490,7 +493,7 @@ impl Snapshot {
         })
     }
 
-    /// What everything waits for, once nothing was published for so long.
+    /// Describes what the oldest event waits for, once it has waited for `limit`.
     pub fn standstill(&self, limit: Duration) -> Option<String> {
         let stream = self.stream.as_ref()?;
         let stands = self.behind.stands(Instant::now());
@@ -524,9 +527,15 @@ impl Snapshot {
                 )
             }),
         };
-        Some(format!(
-            "nothing was published for {} s: {what}",
-            stands.as_secs()
-        ))
+        let idle = stream.published_at.map(|at| at.elapsed().min(stands));
+        let idle = idle.unwrap_or(stands);
+        // Records that were in flight can be acknowledged just after a complete standstill began.
+        let headline = if idle >= limit / 2 {
+            format!("nothing was published for {} s", idle.as_secs())
+        } else {
+            let seconds = stands.as_secs();
+            format!("the oldest event has waited for {seconds} s, while later ones are published")
+        };
+        Some(format!("{headline}: {what}"))
     }
 }

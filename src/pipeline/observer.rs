@@ -58,7 +58,9 @@ pub struct Observer {
     /// Dead letters that were published since the last log line about them.
     redelivered: u64,
     redelivery_logged_at: Option<Instant>,
-    has_logged_standstill: bool,
+    /// A record was acknowledged since the last update of the snapshot.
+    has_published: bool,
+    standstill_logged_at: Option<Instant>,
     has_logged_future_times: bool,
     has_logged_old_times: bool,
     untaken_logged_at: Option<Instant>,
@@ -85,7 +87,8 @@ impl Observer {
             stalls: Stalls::default(),
             redelivered: 0,
             redelivery_logged_at: None,
-            has_logged_standstill: false,
+            has_published: false,
+            standstill_logged_at: None,
             has_logged_future_times: false,
             has_logged_old_times: false,
             untaken_logged_at: None,
@@ -153,6 +156,7 @@ impl Observer {
 
     fn on_delivered(&mut self, lanes: &Lanes, record: &Delivered, arrived_at: Timestamp) {
         self.record_rate.count(1);
+        self.has_published = true;
         // The event of a dead letter may be weeks old, which is no latency of the pipeline.
         if record.is_row {
             let latency = record.committed_at.seconds_until(arrived_at.into()) + self.clock_skew;
@@ -299,6 +303,9 @@ impl Observer {
         if oldest.is_some() && state.behind.waits(now).is_none() {
             state.behind.reach(ledger.progress().received(), now);
         }
+        if std::mem::take(&mut self.has_published) {
+            stream.published_at = Some(now);
+        }
         stream.received = ledger.progress().received();
         stream.confirmed = status.reported_lsn;
         stream.in_flight_rows = ledger.window().rows();
@@ -352,8 +359,7 @@ impl Observer {
         }
     }
 
-    /// Logs once that nothing is published, with what the oldest row waits for, and once that
-    /// publishing has resumed.
+    /// Logs once what the oldest row waits for, and once that the wait has ended.
     fn report_standstill(&mut self, engine: &mut Engine<impl Sink>, now: Now) {
         let mut state = self.state.lock();
         let stands = state.behind.stands(now.instant);
@@ -369,9 +375,11 @@ impl Observer {
             });
         }
         if stands < self.not_ready_after {
+            let logged = self.standstill_logged_at.take().zip(state.stream.as_ref());
+            let end = logged.map(|(at, stream)| describe_standstill_end(stream, at));
             drop(state);
-            if std::mem::take(&mut self.has_logged_standstill) {
-                info!("events are published again");
+            if let Some(end) = end {
+                info!("{end}");
             }
             return;
         }
@@ -380,11 +388,24 @@ impl Observer {
         {
             stream.waits = stream.oldest.and_then(|seq| engine.describe_row(now, seq));
         }
-        if !std::mem::replace(&mut self.has_logged_standstill, true)
+        if self.standstill_logged_at.is_none()
             && let Some(reason) = state.standstill(self.not_ready_after)
         {
+            self.standstill_logged_at = Some(now.instant);
             warn!("{reason}");
         }
+    }
+}
+
+/// Says how a standstill has ended. The rows that waited may have become dead letters.
+fn describe_standstill_end(stream: &Streaming, logged_at: Instant) -> String {
+    if let Some(waiting) = stream.waiting_topics.first() {
+        let topic = &waiting.topic;
+        format!("the standstill is over, but events of topic {topic} are still not published")
+    } else if stream.published_at > Some(logged_at) {
+        "events are published again".into()
+    } else {
+        "the standstill is over, but no event has been published yet".into()
     }
 }
 

@@ -133,3 +133,49 @@ async fn rates_begin_and_end_with_their_stream() {
     observer.end(&mut idle_engine(), clock());
     assert_eq!(reported(), None);
 }
+
+#[tokio::test]
+async fn a_standstill_says_whether_later_events_are_published() {
+    let (mut observer, now) = (observer(), clock());
+    observer.begin(now);
+    let state = observer.state.clone();
+    let earlier = now.instant - 2 * LIMIT;
+    state.lock().behind.reach(Lsn::new(100), earlier);
+    state.lock().behind.progress(earlier);
+    let says = |start: &str| {
+        let text = state.lock().standstill(LIMIT).expect("a standstill");
+        assert!(text.starts_with(start), "{text}");
+    };
+    says("nothing was published for 12");
+    let delivered = Outcome::Delivered(Delivered {
+        committed_at: PgTime::new(0),
+        sent_bytes: 2,
+        lane: None,
+        is_row: true,
+    });
+    observer.on_outcome(&Lanes::default(), &delivered, now.time);
+    let engine = idle_engine();
+    observer.update_snapshot(&ledger(), &engine.status(now), Vec::new(), now.instant);
+    says("the oldest event has waited for 12");
+    state.lock().stream.as_mut().unwrap().published_at = Some(now.instant - LIMIT);
+    says("nothing was published for 6");
+}
+
+#[test]
+fn the_end_of_a_standstill_does_not_call_dead_letters_published() {
+    let logged_at = Instant::now();
+    let mut stream = Streaming::begin(logged_at);
+    let end = |stream: &Streaming| describe_standstill_end(stream, logged_at);
+    assert!(end(&stream).ends_with("no event has been published yet"));
+    stream.published_at = Some(logged_at + LIMIT);
+    assert_eq!(end(&stream), "events are published again");
+    stream.waiting_topics.push(WaitingTopic {
+        topic: "gone".into(),
+        reason: "it does not exist".into(),
+        rows: 1,
+        since: Timestamp::now(),
+        holds_slot: false,
+        fix: None,
+    });
+    assert!(end(&stream).ends_with("events of topic gone are still not published"));
+}
