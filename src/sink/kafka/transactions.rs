@@ -154,7 +154,7 @@ impl Setup {
             ),
             Some(Native::InvalidTransactionTimeout) => bail!(
                 "the brokers refuse the timeout of a transaction: set \"transaction.timeout.ms\" in \
-                 [kafka.properties] to at most their transaction.max.timeout.ms, and restart"
+                 [kafka.properties] to at most their transaction.max.timeout.ms, and restart each process of walpost"
             ),
             _ => bail!("cannot use transactional id {id}: {error}"),
         }

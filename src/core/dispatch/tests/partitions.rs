@@ -109,7 +109,8 @@ fn a_record_that_is_too_large_is_told_with_the_limit_of_today() {
     run.pump();
     let text = &run.dead_letters.poison().unwrap().text;
     assert!(
-        text.contains("max.message.bytes of 2:") && text.ends_with("restart walpost"),
+        text.contains("max.message.bytes of 2:")
+            && text.ends_with("restart each process of walpost"),
         "{text}"
     );
 }

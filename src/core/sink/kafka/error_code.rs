@@ -134,10 +134,10 @@ pub fn over_client_limit(size: usize, client: usize, topic: &Limit) -> String {
     match topic {
         Limit::Known { text, .. } if topic.is_below(size) => format!(
             "its record has {size} bytes, more than {client} and {text}: set the topic's max.message.bytes and that property to {enough}, \
-             then restart walpost"
+             then restart each process of walpost"
         ),
         _ => format!(
-            "its record has {size} bytes, more than {client}: set that to {enough}, then restart walpost"
+            "its record has {size} bytes, more than {client}: set that to {enough}, then restart each process of walpost"
         ),
     }
 }
@@ -170,8 +170,11 @@ mod tests {
         assert_eq!(
             text(1_920_311),
             "its record has 1920311 bytes, more than kafka.properties \"message.max.bytes\" of 1000000 and the topic's max.message.bytes of \
-             1048588: set the topic's max.message.bytes and that property to 1921000, then restart walpost"
+             1048588: set the topic's max.message.bytes and that property to 1921000, then restart each process of walpost"
         );
-        assert!(text(1_000_100).ends_with("of 1000000: set that to 1001000, then restart walpost"));
+        assert!(
+            text(1_000_100)
+                .ends_with("of 1000000: set that to 1001000, then restart each process of walpost")
+        );
     }
 }
