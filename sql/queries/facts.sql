@@ -27,6 +27,9 @@ SELECT pg_catalog.json_build_object(
     'in_recovery', pg_catalog.pg_is_in_recovery(),
     'wal_lsn', {wal_lsn},
     'synchronous_standby_names', pg_catalog.current_setting('synchronous_standby_names'),
+    -- The setting exists from PostgreSQL 18 on.
+    'idle_slot_seconds', pg_catalog.date_part('epoch',
+      nullif(pg_catalog.current_setting('idle_replication_slot_timeout', true), '0')::pg_catalog.interval)::bigint,
     'slot_limit', CASE WHEN pg_catalog.current_setting('max_slot_wal_keep_size') <> '-1' THEN greatest(
       pg_catalog.pg_size_bytes(pg_catalog.current_setting('max_slot_wal_keep_size')),
       pg_catalog.pg_size_bytes(pg_catalog.current_setting('wal_keep_size'))) END),

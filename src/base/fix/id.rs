@@ -48,6 +48,7 @@ pub enum FixId {
     NarrowPublication,
     SetWalLevel,
     LimitWal,
+    DisableIdleTimeout,
     RaiseDecodingMemory,
     DropForgottenSlot,
 

@@ -190,6 +190,9 @@ pub struct Server {
     /// Bytes of WAL that a slot may keep; `None` without a limit.
     #[serde(default)]
     pub slot_limit: Option<u64>,
+    /// `idle_replication_slot_timeout`; `None` if it is off, and before PostgreSQL 18.
+    #[serde(default)]
+    pub idle_slot_seconds: Option<u64>,
 }
 
 impl Server {
@@ -225,6 +228,8 @@ pub struct Slot {
     pub failover: Option<bool>,
     /// PostgreSQL copied the slot from the primary while this server was a standby. PostgreSQL 17+.
     pub synced: Option<bool>,
+    /// `None` while the slot is read. PostgreSQL 17+.
+    pub inactive_since: Option<Timestamp>,
     /// Prepared transactions are decoded when they are prepared.
     #[serde(default)]
     pub two_phase: bool,
@@ -503,6 +508,18 @@ impl SlotFacts {
     pub fn headroom(&self) -> Option<u64> {
         let left = self.slot.as_ref()?.safe_wal_size?;
         Some(left.max(0).cast_unsigned())
+    }
+
+    /// Returns the seconds until a checkpoint may invalidate the slot because nothing reads it.
+    pub fn seconds_until_idle_timeout(&self) -> Option<f64> {
+        let slot = self.slot.as_ref()?;
+        // PostgreSQL spares the copy that a standby synchronises.
+        let is_exempt = self.server.in_recovery && slot.synced == Some(true);
+        if slot.active || slot.is_invalidated() || is_exempt {
+            return None;
+        }
+        let idle = self.now.duration_since(slot.inactive_since?).as_secs_f64();
+        Some((self.server.idle_slot_seconds? as f64 - idle).max(0.0))
     }
 
     /// Whether the slot's last publisher took the events of `walpost.emit`, whatever is configured now.

@@ -9,6 +9,7 @@ use crate::{
         finding::Findings,
         fix::{Fix, FixId, RunAs},
     },
+    observe::wal::duration,
     postgres::{
         admin::server_settings::WITHOUT_ALTER_SYSTEM,
         slot::{
@@ -28,6 +29,7 @@ const OLD: i64 = 200_000_000;
 /// `has_deleted_rows`: the application deletes rows of an outbox table.
 pub fn check(facts: &SlotFacts, names: &Names, has_deleted_rows: bool, findings: &mut Findings) {
     limit(facts, has_deleted_rows || names.messages, findings);
+    idle_timeout(facts, findings);
     others(facts, findings);
     catalogue(facts, names, findings);
 }
@@ -60,6 +62,25 @@ fn limit(facts: &SlotFacts, is_only_copy: bool, findings: &mut Findings) {
     let limit = ByteSize(limit);
     let message = format!("server: a slot may retain {limit} of WAL (max_slot_wal_keep_size)");
     findings.pass(id, subject, message);
+}
+
+fn idle_timeout(facts: &SlotFacts, findings: &mut Findings) {
+    let Some(seconds) = facts.server.idle_slot_seconds else {
+        return;
+    };
+    let setting = "idle_replication_slot_timeout";
+    let message = format!(
+        "server: {setting} is {}, so the slot is lost if the publisher is stopped, paused or in a backfill for that long",
+        duration(seconds as f64)
+    );
+    let fix = Fix::steps(FixId::DisableIdleTimeout)
+        .sql(RunAs::Superuser, format!("ALTER SYSTEM SET {setting} = 0"))
+        .text(", then ")
+        .sql(RunAs::Superuser, "SELECT pg_reload_conf()")
+        .text(&format!(
+            "; {WITHOUT_ALTER_SYSTEM}. Or keep it above your longest outage and backfill, and monitor walpost_slot_limit_seconds"
+        ));
+    findings.warn("wal.idle_timeout", setting, message, fix);
 }
 
 fn others(facts: &SlotFacts, findings: &mut Findings) {

@@ -172,6 +172,8 @@ fixes! {
     not_run {
         // It needs 1 GiB of WAL, an idle hour or 200 million transactions.
         DropForgottenSlot,
+        // It needs PostgreSQL 18, so `manual::idle_timeout` runs it.
+        DisableIdleTimeout,
         // It needs three brokers.
         RequireTwoReplicas,
         // They need version 2 of rabbitmqadmin, which does not come with the broker.
