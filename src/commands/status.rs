@@ -103,6 +103,9 @@ pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow
             if let Some(danger) = wal.danger(&names.slot, config.wal.warn_before) {
                 tracing::warn!("{danger}");
             }
+            if let Some(danger) = wal.idle_danger(&names.slot, config.wal.warn_before) {
+                tracing::warn!("{danger}");
+            }
         }
         match health {
             Ok(()) if options.watch => {}
@@ -433,6 +436,10 @@ fn table(seen: &Seen) -> Table {
     }
     if let Some(cause) = &o.wal.cause {
         row("  because of", cause.clone());
+    }
+    if let Some(left) = o.wal.seconds_until_idle_timeout.map(duration) {
+        let text = format!("the slot is lost in about {left}, unless a publisher reads it");
+        row("idle timeout", text);
     }
     if let Some(large) = &o.wal.large_transaction {
         row("decoding", format!("{large}; see `walpost check`"));

@@ -114,6 +114,8 @@ pub struct Snapshot {
     pub lag_trend: LagTrend,
     /// When the slot was last seen to come near its limit.
     pub danger: Option<Instant>,
+    /// When it was last seen to come near its idle timeout. Unlike `danger`, that does not pause clean-up.
+    pub idle_danger: Option<Instant>,
     /// Rows settled since the start of the process.
     pub settled_rows: u64,
     /// Empty unless this process publishes.
@@ -223,6 +225,7 @@ impl Default for State {
             forecast: Forecast::default(),
             lag_trend: LagTrend::default(),
             danger: None,
+            idle_danger: None,
             settled_rows: 0,
             delayed: Vec::new(),
             guarantee: None,

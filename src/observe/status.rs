@@ -288,6 +288,7 @@ pub fn object(
         ),
         None => unanswered(names, facts),
     };
+    let wal = publisher.map(|p| p.wal.clone());
     let lag = publisher.and_then(|p| p.lag.as_ref());
     let unreported = facts.filter(|_| !publisher.is_some_and(PublisherPart::reports_standbys));
     StatusObject {
@@ -311,7 +312,7 @@ pub fn object(
         retained_bytes: facts.and_then(SlotFacts::retained_bytes),
         wal_status: slot.and_then(|s| s.wal_status.clone()),
         safe_wal_size: slot.and_then(|s| s.safe_wal_size),
-        wal: publisher.map(|p| p.wal.clone()).unwrap_or_default(),
+        wal: wal.or_else(|| facts.map(Wal::of_facts)).unwrap_or_default(),
         lag: lag.cloned(),
         lagging_standbys: unreported.map(LaggingStandby::all).unwrap_or_default(),
         stall: publisher.and_then(|p| p.stall.clone()),

@@ -41,6 +41,9 @@ pub struct Wal {
     /// The server drops the slot's WAL beyond this.
     pub limit_bytes: Option<u64>,
     pub seconds_until_limit: Option<f64>,
+    /// The time until `idle_replication_slot_timeout` lets the server invalidate the slot, while nothing reads it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub seconds_until_idle_timeout: Option<f64>,
     /// Why WAL is kept.
     pub cause: Option<String>,
     /// The server's work on a large transaction, while that delays events.
@@ -59,9 +62,29 @@ impl Wal {
             retained_rate_bytes_per_second: forecast.retained_rate(headroom),
             limit_bytes: facts.server.slot_limit,
             seconds_until_limit: headroom.and_then(|headroom| forecast.seconds(headroom)),
+            seconds_until_idle_timeout: facts.seconds_until_idle_timeout(),
             cause: cause(state, facts, not_ready_after),
             large_transaction: state.large_transaction(),
         }
+    }
+
+    /// Returns the part of the forecast that needs no publisher.
+    pub fn of_facts(facts: &SlotFacts) -> Wal {
+        Wal {
+            seconds_until_idle_timeout: facts.seconds_until_idle_timeout(),
+            ..Wal::default()
+        }
+    }
+
+    /// Describes the idle timeout, if the slot reaches it within this time.
+    pub fn idle_danger(&self, slot: &str, warn_before: Duration) -> Option<String> {
+        let left = self.seconds_until_idle_timeout?;
+        (left < warn_before.as_secs_f64()).then(|| {
+            format!(
+                "slot {slot} reaches idle_replication_slot_timeout in about {} and is then lost, unless a publisher reads it",
+                duration(left)
+            )
+        })
     }
 
     /// One sentence, when the slot is lost within this time.
@@ -145,17 +168,23 @@ pub fn seen(state: Arc<State>, slot: String, config: &Config) -> Seen {
         if is_lost || is_reported_by_another {
             return;
         }
-        let danger = Wal::of(&state, not_ready_after).danger(&slot, warn_before);
-        let change = change(&mut state.danger, danger, Instant::now());
+        let wal = Wal::of(&state, not_ready_after);
+        let now = Instant::now();
+        let by_size = change(&mut state.danger, wal.danger(&slot, warn_before), now);
+        let idle_danger = wal.idle_danger(&slot, warn_before);
+        let by_time = change(&mut state.idle_danger, idle_danger, now);
         drop(state);
-        match change {
-            Some(Change::Begins(danger)) => warn!("{danger}"),
-            Some(Change::Ends) => {
-                info!("slot {slot} is no longer about to reach max_slot_wal_keep_size");
-            }
-            None => {}
-        }
+        log_change(by_size, &slot, "max_slot_wal_keep_size");
+        log_change(by_time, &slot, "idle_replication_slot_timeout");
     })
+}
+
+fn log_change(change: Option<Change>, slot: &str, setting: &str) {
+    match change {
+        Some(Change::Begins(danger)) => warn!("{danger}"),
+        Some(Change::Ends) => info!("slot {slot} is no longer about to reach {setting}"),
+        None => {}
+    }
 }
 
 #[derive(Debug, PartialEq)]

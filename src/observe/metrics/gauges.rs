@@ -231,10 +231,12 @@ impl Gauges {
             "WAL that the server may keep for a slot (max_slot_wal_keep_size); absent without a limit",
             facts.server.slot_limit,
         );
+        let by_size = facts.headroom().and_then(|left| forecast.seconds(left));
+        let limits = [by_size, facts.seconds_until_idle_timeout()];
         self.seconds(
             "slot_limit_seconds",
-            "Seconds until the slot is lost at the present rate; absent while it does not approach the limit",
-            facts.headroom().and_then(|left| forecast.seconds(left)),
+            "Seconds until the slot is lost, by its WAL at the present rate or by its idle time; absent while it approaches neither limit",
+            limits.into_iter().flatten().reduce(f64::min),
         );
         self.seconds(
             "wal_rate_bytes_per_second",

@@ -182,3 +182,42 @@ fn the_process_has_the_usual_metrics() {
     assert!((1e6..=value("virtual_memory_bytes")).contains(&value("resident_memory_bytes")));
     assert!((1.0..=value("max_fds")).contains(&value("open_fds")));
 }
+
+#[test]
+fn the_nearer_limit_counts_and_only_an_unread_slot_has_an_idle_timeout() {
+    let limit_after = |changes: &[(&str, &str, serde_json::Value)]| {
+        let mut facts = good();
+        facts["now"] = json!("2026-01-02T04:00:00Z");
+        facts["server"]["idle_slot_seconds"] = json!(4000);
+        facts["slot"]["active"] = json!(false);
+        facts["slot"]["inactive_since"] = json!("2026-01-02T03:00:00Z");
+        for (object, field, value) in changes {
+            facts[object][field] = value.clone();
+        }
+        let state = State::default();
+        let start = std::time::Instant::now();
+        for second in 0..=60 {
+            let at = start + Duration::from_secs(second);
+            state.lock().forecast.add(at, second, second * 1000);
+        }
+        state.lock().slot = Some((serde_json::from_value(facts).expect("facts"), start));
+        let text = Metrics::new().text(&state, "s", Duration::from_secs(60));
+        let mut lines = text.lines();
+        let value = lines.find_map(|line| line.strip_prefix("walpost_slot_limit_seconds "));
+        value.map(|value| value.parse::<f64>().expect("a number"))
+    };
+    let headroom = |bytes| ("slot", "safe_wal_size", json!(bytes));
+    let timeout = |seconds: Option<u64>| ("server", "idle_slot_seconds", json!(seconds));
+    let synced = ("slot", "synced", json!(true));
+    assert_eq!(limit_after(&[]), Some(400.0));
+    assert_eq!(limit_after(&[headroom(900_000)]), Some(400.0));
+    assert_eq!(limit_after(&[headroom(100_000)]), Some(100.0));
+    assert_eq!(limit_after(&[timeout(Some(60))]), Some(0.0));
+    assert_eq!(limit_after(&[timeout(None)]), None);
+    assert_eq!(limit_after(&[("slot", "active", json!(true))]), None);
+    assert_eq!(limit_after(&[("slot", "wal_status", json!("lost"))]), None);
+    // A promoted standby keeps the flag, and loses the exemption.
+    assert_eq!(limit_after(std::slice::from_ref(&synced)), Some(400.0));
+    let on_standby = ("server", "in_recovery", json!(true));
+    assert_eq!(limit_after(&[synced, on_standby]), None);
+}

@@ -26,7 +26,7 @@
  * @property {Lag} lag
  * @property {number | null} retained_bytes
  * @property {string | null} wal_status
- * @property {Record<"rate_bytes_per_second" | "limit_bytes" | "seconds_until_limit", number | null> & {cause: string | null}} wal
+ * @property {Record<"rate_bytes_per_second" | "limit_bytes" | "seconds_until_limit", number | null> & {cause: string | null, seconds_until_idle_timeout?: number}} wal
  * @property {{rows: number, bytes: number} | null} in_flight
  * @property {{topic: string, reason: string, rows: number, since: string, fix?: string}[] | null} waiting_topics
  * @property {Counts | null} dead_letters

@@ -36,6 +36,10 @@ function limitFigure(process) {
   const name = "Until the WAL limit";
   if (process.database === null) return { name, value: UNKNOWN, note: "" };
   if (process.wal_status === "lost") return { name, value: "Slot lost", note: "its WAL is removed", isAlarming: true };
+  const idle = wal.seconds_until_idle_timeout;
+  if (idle !== undefined && idle < (wal.seconds_until_limit ?? Infinity)) {
+    return { name: "Until the idle timeout", value: duration(idle), note: "unless the slot is read", isAlarming: true };
+  }
   if (wal.limit_bytes === null) return { name, value: "No limit set", note: "WAL can fill the disk" };
   if (wal.seconds_until_limit !== null) {
     return { name, value: duration(wal.seconds_until_limit), note: "at the present rate", isAlarming: isNearLimit(process) };
