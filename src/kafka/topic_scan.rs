@@ -63,8 +63,10 @@ pub struct Read {
 /// How a topic removes records.
 pub struct CleanupPolicy {
     pub is_compacted: bool,
-    /// Retention removes no record that is younger. `None`: a limit on bytes can remove any.
+    /// `i64::MAX` means no limit, and `None` that the broker does not report it.
     pub retention_ms: Option<i64>,
+    /// The limit of each partition, with the same special values.
+    pub retention_bytes: Option<i64>,
 }
 
 impl CleanupPolicy {
@@ -77,8 +79,8 @@ impl CleanupPolicy {
         };
         Some(CleanupPolicy {
             is_compacted: text("cleanup.policy")?.contains("compact"),
-            retention_ms: limit("retention.ms")
-                .filter(|_| limit("retention.bytes") == Some(i64::MAX)),
+            retention_ms: limit("retention.ms"),
+            retention_bytes: limit("retention.bytes"),
         })
     }
 }

@@ -161,6 +161,14 @@ pub fn describe_topic(scan: &mut Scan, name: &str, offsets: &Ranges) -> TopicFac
         // The other half allows for clocks that differ, and for the time that the topic takes to read.
         let now_ms = Timestamp::now().as_millisecond();
         facts.retained_since_ms = policy.retention_ms.map(|ms| now_ms - ms / 2);
+        let may_be_cut = |range: &Range<i64>| match policy.retention_bytes {
+            Some(i64::MAX) => false,
+            // Kafka leaves at least that many bytes in the partition.
+            Some(1..) => !range.is_empty(),
+            _ => true,
+        };
+        let cut = offsets.iter().filter(|(_, range)| may_be_cut(range));
+        facts.limited_by_size = cut.map(|(partition, _)| *partition).collect();
     }
     facts
 }

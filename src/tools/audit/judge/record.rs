@@ -1,6 +1,6 @@
 //! What is kept of Kafka's topics and records.
 
-use std::num::NonZeroU64;
+use std::{collections::BTreeSet, num::NonZeroU64};
 
 use super::event::{Digest, TopicIndex};
 use crate::core::wal::position::{Lsn, Position};
@@ -11,8 +11,10 @@ pub struct TopicFacts {
     pub start_offsets: Vec<i64>,
     /// `None`: the topic's settings cannot be read.
     pub is_compacted: Option<bool>,
-    /// Retention cannot have removed a record with a later timestamp. `None`: it may have removed any.
+    /// `retention.ms` cannot have removed a record with a later timestamp. `None`: it may have removed any.
     pub retained_since_ms: Option<i64>,
+    /// The partitions from which `retention.bytes` may have removed records of any age.
+    pub limited_by_size: BTreeSet<i32>,
     /// Some offsets have no record. Compaction leaves such gaps, and so do transactions.
     pub has_gaps: bool,
     /// The topic was read up to where it ended after the dead letters were read.

@@ -2,6 +2,7 @@
 //!
 //! - Retention removes the start of a partition. It has not reached a row if an earlier row's record is left,
 //!   and it explains nothing for a row that is much younger than the topic's `retention.ms`.
+//!   `retention.bytes` can remove a record of any age, but never empties a partition.
 //! - Compaction removes a record only for a later one of its key, and a key only after a tombstone. It
 //!   leaves gaps between the offsets.
 //!
@@ -124,11 +125,15 @@ impl<'a> Removals<'a> {
             .key_of(event)
             .filter(|_| topic.may_be_compacted());
         let last_of_key = key.map(|key| self.last_of_key(event, key, topic));
+        let is_cut = |partition| topic.has_lost_start(partition);
+        let is_cut_by_size =
+            |partition| is_cut(partition) && topic.limited_by_size.contains(&partition);
         let is_young = topic
             .retained_since_ms
-            .is_some_and(|since| event.time_ms.get() > Some(since));
+            .is_some_and(|since| event.time_ms.get() > Some(since))
+            && self.relate_oldest(event, topic, is_cut_by_size) != Some(Later);
         match explain(
-            self.relate_oldest(event, topic),
+            self.relate_oldest(event, topic, is_cut),
             last_of_key,
             topic.has_gaps,
             is_young,
@@ -158,15 +163,20 @@ impl<'a> Removals<'a> {
     }
 
     /// Relates the oldest record to the event. If several partitions are possible, retention in any of them
-    /// may have removed the record, so the latest relation counts.
-    fn relate_oldest(&self, event: &Event, topic: &TopicFacts) -> Option<Relation> {
+    /// that `is_cut` may have removed the record, so the latest relation counts.
+    fn relate_oldest(
+        &self,
+        event: &Event,
+        topic: &TopicFacts,
+        is_cut: impl Fn(i32) -> bool,
+    ) -> Option<Relation> {
         let relations = &self.relations;
         let relate = |partition: i32| match self.edges.oldest(event.topic, partition) {
             Some(oldest) => relations.relate(oldest, event),
             // If no record with a row is left either, retention has removed all.
             None => relations.relate_first(partition, event).unwrap_or(Later),
         };
-        let if_cut = |partition| topic.has_lost_start(partition).then(|| relate(partition));
+        let if_cut = |partition| is_cut(partition).then(|| relate(partition));
         let count = topic.partitions();
         match event.partition(count) {
             // Today's partition existed before the row, because it has an earlier row's record.

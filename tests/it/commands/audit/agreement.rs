@@ -111,6 +111,7 @@ fn audit(
         start_offsets: vec![0; PARTITIONS as usize],
         is_compacted: Some(false),
         retained_since_ms: None,
+        limited_by_size: Default::default(),
         has_gaps: false,
         is_read_to_end: true,
         may_have_later_rows: false,

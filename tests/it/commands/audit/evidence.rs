@@ -111,6 +111,27 @@ fn a_tombstone_that_is_removed_between_two_ranges_casts_doubt_only_on_the_delete
 }
 
 #[test]
+fn a_limit_on_bytes_has_not_emptied_a_partition() {
+    let scene = Scene::new();
+    let limits = [
+        ("retention.ms", "604800000"),
+        ("retention.bytes", "1000000000"),
+    ];
+    scene.create_topic("order", 1, &limits);
+    let walpost = scene.walpost();
+    walpost.init();
+    scene.insert_row(&[("occurred_at", "now() - interval '8 days'")]);
+    let young = lose(&scene, &[]);
+    publish(&scene, &walpost);
+    scene.kafka.delete_records(&scene.topic("order"), 1);
+    assert_eq!(state(&walpost, &young), "unknown");
+    assert_eq!(
+        counts(&audit(&walpost, "--from 9d", 0)),
+        json!({"rows": 2, "expired": 1, "undecided": 1})
+    );
+}
+
+#[test]
 fn in_an_emptied_partition_only_an_old_row_has_expired() {
     let scene = Scene::new();
     scene.create_topic("order", 1, &[("retention.ms", "604800000")]);
