@@ -19,6 +19,8 @@ RUN mkdir src && touch src/lib.rs && echo 'fn main() {}' > src/main.rs \
 COPY src src
 COPY sql sql
 COPY docs docs
+COPY docker/prometheus/walpost.rules.yml docker/prometheus/
+COPY docker/grafana/walpost.json docker/grafana/
 RUN cargo build --release --locked
 COPY scripts scripts
 RUN scripts/notices > NOTICES.txt

@@ -30,7 +30,7 @@ use crate::{
         table_name::TableName,
         time::{parse_duration, parse_time},
     },
-    cli::docs::Page,
+    cli::docs::Document,
     config::Shard,
     core::wal::position::Lsn,
 };
@@ -219,9 +219,11 @@ pub enum Command {
     /// prints no secret. Exits with 3 if records would differ from Debezium's.
     ImportDebezium(ImportDebezium),
     /// Print a page of the manual; without a name, the list of pages
+    ///
+    /// PAGE#SECTION prints one section. The name of a file that a page links to, such as walpost.rules.yml, prints that file.
     Docs {
         #[arg(value_name = "PAGE", ignore_case = true, value_parser = page::PageParser)]
-        page: Option<Page>,
+        page: Option<Document>,
     },
     /// Print the script that completes commands and flags in this shell
     ///

@@ -38,7 +38,9 @@ use crate::{
 async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
     match &cli.command {
         Command::Docs { page } => {
-            let text = page.map_or_else(docs::list, docs::Page::wrapped);
+            let text = page
+                .as_ref()
+                .map_or_else(docs::list, docs::Document::render);
             return output::print(&text).map(|()| Exit::Done);
         }
         Command::Completions { shell } => {

@@ -1,10 +1,15 @@
 //! The manual: the pages of `docs/`, which `walpost docs` prints.
 
+mod files;
+mod sections;
 mod wrap;
 
 use std::fmt::Write as _;
 
 use clap::ValueEnum;
+
+use self::files::LINKED_FILES;
+pub use self::files::LinkedFile;
 
 macro_rules! pages {
     ($($group:literal { $($page:ident $name:literal,)* })*) => {
@@ -91,33 +96,46 @@ pages! {
 /// The width of a page that goes to a pipe, and the most that a wide terminal gets.
 const WIDTH: u16 = 100;
 
-macro_rules! example {
-    ($path:literal) => {
-        ($path, include_str!(concat!("../../docs/", $path)))
-    };
+/// What the argument of `walpost docs` names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Document {
+    Page(Page),
+    Section { page: Page, anchor: String },
+    File(LinkedFile),
 }
 
-/// The path and the text of each program that a page links to.
-const EXAMPLES: &[(&str, &str)] = &[
-    example!("examples/Payments.java"),
-    example!("examples/payments.go"),
-    example!("examples/payments.ts"),
-    example!("examples/Receiver.java"),
-    example!("examples/receiver.go"),
-];
+impl Document {
+    /// Returns the text to print, without a final line break. A file is unchanged, so that it can be saved.
+    pub fn render(&self) -> String {
+        match self {
+            Document::Page(page) => page.wrapped(),
+            Document::Section { page, anchor } => {
+                let section = sections::find(page.text(), &sections::to_anchor(anchor));
+                // The link may come from the rules of another version.
+                section.map_or_else(|| page.wrapped(), |section| page.wrap(section.trim_end()))
+            }
+            Document::File(file) => file.text.trim_end_matches('\n').to_owned(),
+        }
+    }
+}
 
 impl Page {
-    /// The page, wrapped for standard output. Its examples follow, because a terminal cannot open their links.
+    /// The page, wrapped for standard output.
     pub fn wrapped(self) -> String {
+        self.wrap(self.text())
+    }
+
+    /// Wraps a part of this page. The files that it links to follow, because a terminal cannot open the links.
+    fn wrap(self, part: &str) -> String {
         let size = console::Term::stdout().size_checked();
         let columns = size.map_or(WIDTH, |(_, columns)| columns.clamp(40, WIDTH));
-        let mut text = wrap::wrap(self.text(), columns);
-        for (path, code) in EXAMPLES {
-            if self.text().contains(&format!("]({path})")) {
-                let _ = write!(text, "\n\n## {path}\n\n```\n{code}```");
+        let mut wrapped = wrap::wrap(part, self.name(), columns);
+        for LinkedFile { path, text } in LINKED_FILES {
+            if part.contains(&format!("]({path})")) {
+                let _ = write!(wrapped, "\n\n## {path}\n\n```\n{text}```");
             }
         }
-        text
+        wrapped
     }
 
     /// What is below this heading, up to the next one.
@@ -148,7 +166,12 @@ pub fn list() -> String {
         }
         list.push('\n');
     }
-    list.push_str("walpost docs PAGE prints one.");
+    let files: Vec<_> = LINKED_FILES.iter().map(|file| file.name()).collect();
+    let _ = write!(
+        list,
+        "walpost docs PAGE prints one, and PAGE#SECTION a part of it. walpost docs FILE prints one of these:\n{}",
+        files.join(", ")
+    );
     list
 }
 
@@ -165,24 +188,6 @@ mod tests {
         let pages = Page::value_variants().iter();
         let pages = pages.map(|page| (format!("docs/{}.md", page.name()), page.text()));
         pages.chain([("README.md".to_owned(), README)])
-    }
-
-    /// As GitHub makes them: headings in lower case, blanks as hyphens, without punctuation.
-    fn anchors(text: &str) -> Vec<String> {
-        let mut is_code = false;
-        let headings = text.lines().filter(|line| {
-            is_code ^= line.trim_start().starts_with("```");
-            !is_code && line.starts_with('#')
-        });
-        let anchor = |line: &str| {
-            let heading = line.trim_start_matches('#').trim().to_lowercase();
-            let kept = heading.chars().filter_map(|c| match c {
-                ' ' => Some('-'),
-                c => (c.is_alphanumeric() || matches!(c, '-' | '_')).then_some(c),
-            });
-            kept.collect()
-        };
-        headings.map(anchor).collect()
     }
 
     #[test]
@@ -204,7 +209,7 @@ mod tests {
                         .unwrap_or_else(|error| panic!("{name}: {link}: {error}")),
                 };
                 assert!(
-                    anchor.is_empty() || anchors(&target).iter().any(|known| known == anchor),
+                    anchor.is_empty() || sections::find(&target, anchor).is_some(),
                     "{name}: {link} is no heading"
                 );
             }
@@ -235,6 +240,32 @@ mod tests {
             }
         }
         assert!(!Page::Tutorial.wrapped().contains("## examples/"));
+    }
+
+    #[test]
+    fn a_section_is_printed_alone_and_an_unknown_one_as_its_page() {
+        let render = |page, anchor: &str| {
+            let anchor = anchor.to_owned();
+            Document::Section { page, anchor }.render()
+        };
+        let section = render(Page::Incidents, "The slot fills up");
+        assert!(section.starts_with("## The slot fills up\n"), "{section}");
+        assert!(section.contains("incidents#the-slot-is-lost"), "{section}");
+        assert!(!section.contains("## The slot is lost"), "{section}");
+        assert_eq!(render(Page::Incidents, "gone"), Page::Incidents.wrapped());
+        assert!(!render(Page::Metrics, "spans").contains("- alert: "));
+    }
+
+    #[test]
+    fn each_file_follows_a_page_and_can_be_printed_alone() {
+        for file in LINKED_FILES {
+            let mut pages = Page::value_variants().iter();
+            let link = format!("]({})", file.path);
+            let page = pages.find(|page| page.text().contains(&link));
+            assert!(page.expect(file.path).wrapped().contains(file.text));
+            assert_eq!(LinkedFile::find(file.name()), Some(*file));
+            assert_eq!(Document::File(*file).render() + "\n", file.text);
+        }
     }
 
     #[test]

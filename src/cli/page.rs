@@ -1,4 +1,4 @@
-//! The page that `walpost docs` prints, also as a link names it: `incidents.md`, `recovery#anchor`.
+//! The argument of `walpost docs`, also as a link names it: `incidents.md`, `recovery#anchor`, `examples/payments.go`.
 
 use std::ffi::OsStr;
 
@@ -7,26 +7,35 @@ use clap::{
     builder::{EnumValueParser, PossibleValue, TypedValueParser},
 };
 
-use crate::cli::docs::Page;
+use crate::cli::docs::{Document, LinkedFile, Page};
 
 /// Wraps clap's parser, so that help, completion and errors still list the pages.
 #[derive(Clone)]
 pub struct PageParser;
 
 impl TypedValueParser for PageParser {
-    type Value = Page;
+    type Value = Document;
 
     fn parse_ref(
         &self,
         command: &Command,
         arg: Option<&Arg>,
         value: &OsStr,
-    ) -> Result<Page, clap::Error> {
+    ) -> Result<Document, clap::Error> {
         let link = value.to_string_lossy().to_lowercase();
-        let path = link.split('#').next().unwrap_or_default().trim();
+        let (path, anchor) = link.split_once('#').unwrap_or((&link, ""));
+        let path = path.trim();
+        if let Some(file) = LinkedFile::find(path) {
+            return Ok(Document::File(file));
+        }
         let file = path.trim_start_matches("./").trim_start_matches("docs/");
         let name = file.trim_end_matches(".md").replace(['_', ' '], "-");
-        EnumValueParser::<Page>::new().parse_ref(command, arg, OsStr::new(&name))
+        let page = EnumValueParser::<Page>::new().parse_ref(command, arg, OsStr::new(&name))?;
+        if anchor.is_empty() {
+            return Ok(Document::Page(page));
+        }
+        let anchor = anchor.to_owned();
+        Ok(Document::Section { page, anchor })
     }
 
     fn possible_values(&self) -> Option<Box<dyn Iterator<Item = PossibleValue> + '_>> {
@@ -57,7 +66,13 @@ mod tests {
             let is_found = matches!(
                 parse(name),
                 Ok(cli::Command::Docs {
-                    page: Some(Page::AnyTable)
+                    page: Some(
+                        Document::Page(Page::AnyTable)
+                            | Document::Section {
+                                page: Page::AnyTable,
+                                ..
+                            }
+                    )
                 })
             );
             assert!(is_found, "{name}");

@@ -34,6 +34,9 @@ need_target() {
 copy_sources() {
   mkdir -p "$build/source"
   rsync --recursive --checksum --delete "$root"/{Cargo.toml,Cargo.lock,src,sql,docs} "$build/source/"
+  # `walpost docs` prints them.
+  install -C -D -t "$build/source/docker/prometheus" "$root/docker/prometheus/walpost.rules.yml"
+  install -C -D -t "$build/source/docker/grafana" "$root/docker/grafana/walpost.json"
   # Cargo.toml names it, so it must exist.
   install -C -D -t "$build/source/tests/benches" "$root/tests/benches/instructions.rs"
 }

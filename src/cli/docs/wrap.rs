@@ -5,13 +5,14 @@ use std::sync::LazyLock;
 use comfy_table::{Table, presets};
 use regex::{Captures, Regex};
 
-/// A link: its text, and its target without the anchor.
+/// A link: its text, its file, and its anchor with the `#`.
 static LINK: LazyLock<Regex> = LazyLock::new(|| {
-    Regex::new(r"\[((?:`[^`]*`|[^\[\]`])+)\]\(([^)#]*)[^)]*\)").expect("a pattern")
+    Regex::new(r"\[((?:`[^`]*`|[^\[\]`])+)\]\(([^)#]*)([^)]*)\)").expect("a pattern")
 });
 
 /// Returns `page` with paragraphs, list items and tables wrapped at `width` columns. No word is cut.
-pub fn wrap(page: &str, width: u16) -> String {
+/// `name` is the page's name, for the links within it.
+pub fn wrap(page: &str, name: &str, width: u16) -> String {
     let mut out = Vec::new();
     let mut lines = page.lines().peekable();
     while let Some(line) = lines.next() {
@@ -29,7 +30,7 @@ pub fn wrap(page: &str, width: u16) -> String {
             while let Some(row) = lines.next_if(|line| line.trim_start().starts_with('|')) {
                 rows.push(row.trim_start());
             }
-            table(&rows, width.into(), &mut out);
+            table(&rows, name, width.into(), &mut out);
         } else if text.is_empty() || text.starts_with('#') {
             out.push(line.to_owned());
         } else {
@@ -38,17 +39,18 @@ pub fn wrap(page: &str, width: u16) -> String {
                 joined.push(' ');
                 joined.push_str(more.trim());
             }
-            paragraph(&plain_links(&joined), width.into(), &mut out);
+            paragraph(&plain_links(&joined, name), width.into(), &mut out);
         }
     }
     out.join("\n")
 }
 
 /// A terminal cannot follow a link, so its target is named as `walpost docs` takes it.
-fn plain_links(text: &str) -> String {
-    let plain = |link: &Captures| match link[2].trim_end_matches(".md") {
-        page if page.is_empty() || page == &link[1] => link[1].to_owned(),
-        page => format!("{} (see {page})", &link[1]),
+fn plain_links(text: &str, this_page: &str) -> String {
+    let plain = |link: &Captures| match (link[2].trim_end_matches(".md"), &link[3]) {
+        (page, "") if page == &link[1] => link[1].to_owned(),
+        ("", anchor) => format!("{} (see {this_page}{anchor})", &link[1]),
+        (page, anchor) => format!("{} (see {page}{anchor})", &link[1]),
     };
     LINK.replace_all(text, plain).into_owned()
 }
@@ -103,9 +105,9 @@ fn paragraph(text: &str, width: usize, out: &mut Vec<String>) {
 }
 
 /// `rows` are the header, the line below it, and the body.
-fn table(rows: &[&str], width: usize, out: &mut Vec<String>) {
+fn table(rows: &[&str], this_page: &str, width: usize, out: &mut Vec<String>) {
     let cells = |row: &&str| -> Vec<String> {
-        let row = plain_links(row.trim_end()).replace("\\|", "\0");
+        let row = plain_links(row.trim_end(), this_page).replace("\\|", "\0");
         let cells = row[1..].split_terminator('|');
         cells.map(|cell| cell.trim().replace('\0', "|")).collect()
     };
@@ -145,31 +147,31 @@ mod tests {
     fn prose_is_wrapped_and_code_is_kept() {
         let page = "# A title\n\nFirst run\nthe `walpost init` command.\n\n- one two three four five\n- six\n\n```sh\nwalpost run --config   walpost.toml\n```";
         let wrapped = "# A title\n\nFirst run the\n`walpost init`\ncommand.\n\n- one two three four\n  five\n- six\n\n```sh\nwalpost run --config   walpost.toml\n```";
-        assert_eq!(wrap(page, 22), wrapped);
+        assert_eq!(wrap(page, "this", 22), wrapped);
     }
 
     #[test]
     fn a_table_that_does_not_fit_becomes_lists() {
         let page = "| key | use |\n|---|---|\n| `a` | one two three four |";
-        assert!(wrap(page, 30).ends_with("| `a` | one two three four |"));
+        assert!(wrap(page, "this", 30).ends_with("| `a` | one two three four |"));
         assert_eq!(
-            wrap(page, 21),
+            wrap(page, "this", 21),
             "key:\n| `a`\n  - use: one two\n    three four"
         );
     }
 
     #[test]
-    fn a_link_names_its_page() {
+    fn a_link_names_its_page_and_section() {
         let page = "Set [`[kafka]`](configuration.md#kafka), then [go\non](#next).";
-        let plain = "Set `[kafka]` (see configuration), then go on.";
-        assert_eq!(wrap(page, 80), plain);
+        let plain = "Set `[kafka]` (see configuration#kafka), then go on (see this#next).";
+        assert_eq!(wrap(page, "this", 80), plain);
     }
 
     #[test]
     fn every_page_keeps_its_words_and_fits_but_for_code_and_long_words() {
         for page in Page::value_variants() {
-            let wrapped = wrap(page.text(), 80);
-            let plain = plain_links(page.text());
+            let wrapped = wrap(page.text(), page.name(), 80);
+            let plain = plain_links(page.text(), page.name());
             let words = plain.split_whitespace();
             for word in words.filter(|word| !word.contains('|')) {
                 assert!(wrapped.contains(word), "{page:?}: {word}");
