@@ -11,6 +11,10 @@ tests:
         values: 0x10
       - series: 'up{job="walpost-fine",instance="b:9464"}'
         values: 1x10
+      - series: 'up{job="walpost-pair",instance="a:9464"}'
+        values: 0x10
+      - series: 'up{job="walpost-pair",instance="b:9464"}'
+        values: 0x10
     alert_rule_test:
       - alertname: WalpostDown
         eval_time: 3m
@@ -18,7 +22,13 @@ tests:
           - exp_labels: {job: walpost, instance: "a:9464", severity: critical}
             exp_annotations:
               summary: "walpost at a:9464 does not answer"
-              description: "If it is the only process of its slot, no event reaches Kafka, and PostgreSQL keeps WAL until it runs again."
+              description: "While no publisher of a slot runs, no event reaches Kafka, and PostgreSQL keeps WAL. While no process of a consumer runs, its events are not applied."
+              command: walpost status
+              runbook: docs/operations.md#start-and-stop
+          - exp_labels: {job: walpost-pair, severity: critical}
+            exp_annotations:
+              summary: "No process of walpost-pair answers"
+              description: "While no publisher of a slot runs, no event reaches Kafka, and PostgreSQL keeps WAL. While no process of a consumer runs, its events are not applied."
               command: walpost status
               runbook: docs/operations.md#start-and-stop
   - name: WalpostAbsent
@@ -77,6 +87,44 @@ tests:
               description: "Processes run, but none reads the slot: no event reaches Kafka, and PostgreSQL keeps WAL."
               command: walpost status
               runbook: docs/operations.md#when-the-publisher-pauses
+  - name: WalpostNoPublisher with its reason
+    interval: 1m
+    input_series:
+      - series: 'walpost_role{job="walpost",instance="a:9464",role="publisher"}'
+        values: 0x10
+      - series: 'walpost_not_ready{job="walpost",instance="a:9464",reason="paused"}'
+        values: 1x10
+      - series: 'walpost_not_ready{job="walpost",instance="b:9464",reason="postgres"}'
+        values: 1x10
+      - series: 'walpost_not_ready{job="walpost",instance="c:9464",reason="postgres"}'
+        values: 1x10
+    alert_rule_test:
+      - alertname: WalpostNoPublisher
+        eval_time: 3m
+        exp_alerts:
+          - exp_labels: {job: walpost, severity: critical}
+            exp_annotations:
+              summary: "No process of walpost publishes: the publisher has paused, and needs an operator; PostgreSQL cannot be reached or queried"
+              description: "Processes run, but none reads the slot: no event reaches Kafka, and PostgreSQL keeps WAL."
+              command: walpost status
+              runbook: docs/operations.md#when-the-publisher-pauses
+  - name: WalpostBackfill
+    interval: 1m
+    input_series:
+      - series: 'walpost_backfill_rows_sent{job="walpost",instance="a:9464"}'
+        values: 0+1000x10
+      - series: 'walpost_backfill_rows_sent{job="walpost-fine",instance="b:9464"}'
+        values: 0+1000x3 stale
+    alert_rule_test:
+      - alertname: WalpostBackfill
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: walpost, severity: warning}
+            exp_annotations:
+              summary: "New events of walpost wait for a backfill, which has published 6k rows"
+              description: "They follow when it has ended, and PostgreSQL keeps WAL until then. The command shows how many rows are left."
+              command: walpost status
+              runbook: docs/recovery.md#during-a-backfill
   - name: WalpostNotReady
     interval: 1m
     input_series:
@@ -96,6 +144,29 @@ tests:
               description: "Events wait, some or all of them. The first line of the command says why."
               command: walpost status
               runbook: docs/operations.md#check-the-status
+  - name: WalpostNotReady with its reason
+    interval: 1m
+    input_series:
+      - series: 'walpost_ready{job="walpost",instance="a:9464"}'
+        values: 0x10
+      - series: 'walpost_not_ready{job="walpost",instance="a:9464",reason="stalled"}'
+        values: 1x3 0x6
+      - series: 'walpost_not_ready{job="walpost",instance="a:9464",reason="kafka"}'
+        values: 0x3 1x6
+      - series: 'walpost_not_ready{job="walpost",instance="b:9464",reason="standby"}'
+        values: 1x10
+      - series: 'walpost_not_ready{job="walpost-other",instance="c:9464",reason="postgres"}'
+        values: 1x10
+    alert_rule_test:
+      - alertname: WalpostNotReady
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: walpost, severity: critical}
+            exp_annotations:
+              summary: "No process of walpost is ready: Kafka is unavailable"
+              description: "Events wait, some or all of them. The first line of the command says why."
+              command: walpost status
+              runbook: docs/operations.md#check-the-status
   - name: WalpostSlotLost
     interval: 1m
     input_series:
@@ -109,7 +180,7 @@ tests:
       - alertname: WalpostSlotLost
         eval_time: 0m
         exp_alerts:
-          - exp_labels: {job: walpost, instance: "a:9464", status: unreserved, severity: critical}
+          - exp_labels: {job: walpost, status: unreserved, severity: critical}
             exp_annotations:
               summary: "The slot of walpost is unreserved"
               description: "unreserved: the next checkpoint of PostgreSQL removes WAL that the slot needs, unless the publisher catches up before. lost: it is gone, and events have to be published again from the table."
@@ -126,10 +197,10 @@ tests:
       - alertname: WalpostSlotNearLimit
         eval_time: 3m
         exp_alerts:
-          - exp_labels: {job: walpost, instance: "a:9464", severity: critical}
+          - exp_labels: {job: walpost, severity: critical}
             exp_annotations:
               summary: "The slot of walpost is lost in 30m 0s"
-              description: "The WAL that PostgreSQL keeps for it reaches max_slot_wal_keep_size at the present rate. The command names the cause."
+              description: "Its WAL reaches max_slot_wal_keep_size at the present rate, or nothing reads it and it reaches idle_replication_slot_timeout. The command names the cause."
               command: walpost status
               runbook: docs/incidents.md#the-slot-fills-up
   - name: WalpostSlotFilling
@@ -143,10 +214,10 @@ tests:
       - alertname: WalpostSlotFilling
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {job: walpost, instance: "a:9464", severity: warning}
+          - exp_labels: {job: walpost, severity: warning}
             exp_annotations:
               summary: "The slot of walpost is lost in 2h 0m 0s"
-              description: "The WAL that PostgreSQL keeps for it reaches max_slot_wal_keep_size at the present rate. The command names the cause."
+              description: "Its WAL reaches max_slot_wal_keep_size at the present rate, or nothing reads it and it reaches idle_replication_slot_timeout. The command names the cause."
               command: walpost status
               runbook: docs/incidents.md#the-slot-fills-up
   - name: WalpostSlotUnlimited
@@ -162,7 +233,7 @@ tests:
       - alertname: WalpostSlotUnlimited
         eval_time: 11m
         exp_alerts:
-          - exp_labels: {job: walpost, instance: "a:9464", severity: warning}
+          - exp_labels: {job: walpost, severity: warning}
             exp_annotations:
               summary: "PostgreSQL keeps 20GiB of WAL for the slot of walpost, without a limit"
               description: "This goes on until the disk of the database is full."
@@ -231,7 +302,7 @@ tests:
       - alertname: WalpostStalled
         eval_time: 3m
         exp_alerts:
-          - exp_labels: {job: walpost, instance: "a:9464", severity: critical}
+          - exp_labels: {job: walpost, severity: critical}
             exp_annotations:
               summary: "An event of walpost has waited for 9m 0s"
               description: "Consumers miss it and what comes after it. The command says what it waits for."
@@ -294,23 +365,23 @@ tests:
     interval: 1m
     input_series:
       - series: 'walpost_oldest_dead_letter_seconds{job="walpost",instance="a:9464"}'
-        values: 0+60x30 stale
+        values: 0+60x3 stale
       # The age survives a take-over.
       - series: 'walpost_oldest_dead_letter_seconds{job="walpost",instance="b:9464"}'
-        values: _x32 1920+60x40
+        values: _x5 300+60x40
       # Some dead letter is always open, but none for long.
       - series: 'walpost_oldest_dead_letter_seconds{job="walpost-fine",instance="a:9464"}'
-        values: 0+60x40 600+60x40
+        values: 0+60x7 60+60x7 0x20
     alert_rule_test:
       - alertname: WalpostDeadLetterOld
-        eval_time: 60m
+        eval_time: 10m
         exp_alerts: []
       - alertname: WalpostDeadLetterOld
-        eval_time: 70m
+        eval_time: 11m
         exp_alerts:
           - exp_labels: {job: walpost, severity: warning}
             exp_annotations:
-              summary: "A dead letter of walpost has been open for 1h 10m 0s"
+              summary: "A dead letter of walpost has been open for 11m 0s"
               description: "Its event is not published. Its next retry may be hours away, or it may have none."
               command: walpost dead-letters list
               runbook: docs/dead-letters.md#repair-then-publish
@@ -342,7 +413,7 @@ tests:
       - alertname: WalpostRestarting
         eval_time: 30m
         exp_alerts:
-          - exp_labels: {job: walpost, instance: "a:9464", reason: stream, severity: warning}
+          - exp_labels: {job: walpost, reason: stream, severity: warning}
             exp_annotations:
               summary: "The stream of walpost failed 15 times within 15 minutes"
               description: "Nothing is lost, but events wait meanwhile, and the last ones may be published twice. The reason is in the log of walpost."
@@ -455,7 +526,7 @@ tests:
       - alertname: WalpostCatalogXminOld
         eval_time: 11m
         exp_alerts:
-          - exp_labels: {job: walpost, instance: "a:9464", severity: warning}
+          - exp_labels: {job: walpost, severity: warning}
             exp_annotations:
               summary: "The slot of walpost keeps vacuum from the system catalogues for 600M transactions"
               description: "PostgreSQL stops accepting writes after about 2,000 million."
@@ -472,9 +543,9 @@ tests:
       - alertname: WalpostConsumerNotReady
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {job: walpost-consumers, consumer: inventory, severity: critical, instance: "a:9464"}
+          - exp_labels: {job: walpost-consumers, consumer: inventory, severity: critical}
             exp_annotations:
-              summary: "Consumer inventory at a:9464 is not ready"
+              summary: "Consumer inventory is not ready in 1 of its processes"
               description: "Events of some or all partitions are not applied. The command says why, in the line of this consumer."
               command: walpost status
               runbook: docs/consume.md#monitoring
@@ -539,17 +610,17 @@ tests:
       - series: 'walpost_consumer_oldest_dead_letter_seconds{job="walpost",instance="b:9464",consumer="stock"}'
         values: 0+60x80
       - series: 'walpost_consumer_oldest_dead_letter_seconds{job="walpost",instance="a:9464",consumer="fine"}'
-        values: 0+60x50 0x30
+        values: 0+60x8 0x30
     alert_rule_test:
       - alertname: WalpostConsumerDeadLetterOld
-        eval_time: 60m
+        eval_time: 10m
         exp_alerts: []
       - alertname: WalpostConsumerDeadLetterOld
-        eval_time: 70m
+        eval_time: 11m
         exp_alerts:
           - exp_labels: {job: walpost, consumer: stock, severity: warning}
             exp_annotations:
-              summary: "A dead letter of consumer stock has been open for 1h 10m 0s"
+              summary: "A dead letter of consumer stock has been open for 11m 0s"
               description: "Its event is not applied. Its next retry may be hours away, or it may have none."
               command: walpost dead-letters --consumer stock list
               runbook: docs/consume.md#when-an-event-fails

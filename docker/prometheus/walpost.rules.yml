@@ -1,16 +1,22 @@
 # Alerts for walpost. docs/metrics.md#alerts lists them: what each means, the command to begin with, where to read on.
 #
 # Scrape all processes of a slot, standbys included, as one job whose name begins with "walpost". Slots are jobs of their own.
+#
+# One trouble fires one alert. A rule that reports an effect yields to the alert that names the cause, by reading ALERTS: so it
+# is silent only while that alert fires. Prometheus evaluates a group from the top, so a cause comes before its effects.
 groups:
   - name: walpost
     rules:
+      # If all of several processes are down, one alert without an instance stands for them.
       - alert: WalpostDown
-        expr: up{job=~"walpost.*"} == 0
+        expr: |
+          (max by (job) (up{job=~"walpost.*"}) == 0 and count by (job) (up{job=~"walpost.*"}) > 1)
+          or on (job) up{job=~"walpost.*"} == 0
         for: 2m
         labels: {severity: critical}
         annotations:
-          summary: "walpost at {{ $labels.instance }} does not answer"
-          description: "If it is the only process of its slot, no event reaches Kafka, and PostgreSQL keeps WAL until it runs again."
+          summary: "{{ if $labels.instance }}walpost at {{ $labels.instance }} does not answer{{ else }}No process of {{ $labels.job }} answers{{ end }}"
+          description: "While no publisher of a slot runs, no event reaches Kafka, and PostgreSQL keeps WAL. While no process of a consumer runs, its events are not applied."
           command: walpost status
           runbook: docs/operations.md#start-and-stop
 
@@ -24,28 +30,8 @@ groups:
           command: walpost status
           runbook: docs/operations.md#start-and-stop
 
-      - alert: WalpostNoPublisher
-        expr: sum by (job) (walpost_role{role="publisher"}) == 0
-        for: 2m
-        labels: {severity: critical}
-        annotations:
-          summary: "No process of {{ $labels.job }} publishes"
-          description: "Processes run, but none reads the slot: no event reaches Kafka, and PostgreSQL keeps WAL."
-          command: walpost status
-          runbook: docs/operations.md#when-the-publisher-pauses
-
-      - alert: WalpostNotReady
-        expr: max by (job) (walpost_ready) == 0
-        for: 5m
-        labels: {severity: critical}
-        annotations:
-          summary: "No process of {{ $labels.job }} is ready"
-          description: "Events wait, some or all of them. The first line of the command says why."
-          command: walpost status
-          runbook: docs/operations.md#check-the-status
-
       - alert: WalpostSlotLost
-        expr: walpost_slot_wal_status{status=~"unreserved|lost"} == 1
+        expr: max by (job, status) (walpost_slot_wal_status{status=~"unreserved|lost"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "The slot of {{ $labels.job }} is {{ $labels.status }}"
@@ -53,28 +39,94 @@ groups:
           command: walpost recover --dry-run
           runbook: docs/incidents.md#the-slot-is-lost
 
+      # The reason is no label, because each change of it would start `for` again.
+      - alert: WalpostNoPublisher
+        expr: |
+          sum by (job) (walpost_role{role="publisher"}) == 0
+          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            No process of {{ $labels.job }} publishes
+            {{- range $i, $it := printf `group by (reason) (walpost_not_ready{job=%q,reason!="standby"} == 1)` $labels.job | query | sortByLabel "reason" }}
+            {{- if $i }};{{ else }}:{{ end }}{{ $reason := $it.Labels.reason }}
+            {{- if eq $reason "postgres" }} PostgreSQL cannot be reached or queried
+            {{- else if eq $reason "kafka" }} Kafka is unavailable
+            {{- else if eq $reason "rabbitmq" }} RabbitMQ is unavailable
+            {{- else if eq $reason "undecodable" }} PostgreSQL cannot decode a transaction
+            {{- else if eq $reason "paused" }} the publisher has paused, and needs an operator
+            {{- else if eq $reason "stream" }} the replication stream fails
+            {{- else if eq $reason "backfill" }} a backfill stands still
+            {{- else }} {{ $reason }}{{ end }}{{ end }}
+          description: "Processes run, but none reads the slot: no event reaches Kafka, and PostgreSQL keeps WAL."
+          command: walpost status
+          runbook: docs/operations.md#when-the-publisher-pauses
+
+      - alert: WalpostBackfill
+        expr: max by (job) (walpost_backfill_rows_sent)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "New events of {{ $labels.job }} wait for a backfill, which has published {{ $value | humanize }} rows"
+          description: "They follow when it has ended, and PostgreSQL keeps WAL until then. The command shows how many rows are left."
+          command: walpost status
+          runbook: docs/recovery.md#during-a-backfill
+
+      # WalpostBackfill covers a backfill that advances, and WalpostTopicWaiting a topic beside others that flow.
+      - alert: WalpostNotReady
+        expr: |
+          max by (job) (walpost_ready) == 0
+          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
+          unless on (job) ALERTS{alertstate="firing",alertname="WalpostNoPublisher"}
+          unless on (job) (walpost_backfill_rows_sent and changes(walpost_backfill_rows_sent[5m]) > 0)
+          unless on (job) walpost_not_ready{reason="backfill_search"} == 1
+          unless on (job) (walpost_not_ready{reason="topic"} == 1 and on (job) rate(walpost_events_published_total[5m]) > 0)
+        for: 5m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            No process of {{ $labels.job }} is ready
+            {{- range $i, $it := printf `group by (reason) (walpost_not_ready{job=%q,reason!="standby"} == 1)` $labels.job | query | sortByLabel "reason" }}
+            {{- if $i }};{{ else }}:{{ end }}{{ $reason := $it.Labels.reason }}
+            {{- if eq $reason "postgres" }} PostgreSQL cannot be reached or queried
+            {{- else if eq $reason "kafka" }} Kafka is unavailable
+            {{- else if eq $reason "rabbitmq" }} RabbitMQ is unavailable
+            {{- else if eq $reason "undecodable" }} PostgreSQL cannot decode a transaction
+            {{- else if eq $reason "dead_letter_store" }} dead letters cannot be written
+            {{- else if eq $reason "stream" }} the replication stream fails
+            {{- else if eq $reason "backfill" }} a backfill stands still
+            {{- else if eq $reason "topic" }} a topic accepts no records, and nothing else is published
+            {{- else if eq $reason "stalled" }} the broker does not acknowledge the oldest event, or PostgreSQL does not send it
+            {{- else }} {{ $reason }}{{ end }}{{ end }}
+          description: "Events wait, some or all of them. The first line of the command says why."
+          command: walpost status
+          runbook: docs/operations.md#check-the-status
+
       - alert: WalpostSlotNearLimit
-        expr: walpost_slot_limit_seconds < 3600
+        expr: min by (job) (walpost_slot_limit_seconds) < 3600
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: "The slot of {{ $labels.job }} is lost in {{ $value | humanizeDuration }}"
-          description: "The WAL that PostgreSQL keeps for it reaches max_slot_wal_keep_size at the present rate. The command names the cause."
+          description: "Its WAL reaches max_slot_wal_keep_size at the present rate, or nothing reads it and it reaches idle_replication_slot_timeout. The command names the cause."
           command: walpost status
           runbook: docs/incidents.md#the-slot-fills-up
 
       - alert: WalpostSlotFilling
-        expr: walpost_slot_limit_seconds < 14400
+        expr: |
+          min by (job) (walpost_slot_limit_seconds) < 14400
+          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotNearLimit"}
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: "The slot of {{ $labels.job }} is lost in {{ $value | humanizeDuration }}"
-          description: "The WAL that PostgreSQL keeps for it reaches max_slot_wal_keep_size at the present rate. The command names the cause."
+          description: "Its WAL reaches max_slot_wal_keep_size at the present rate, or nothing reads it and it reaches idle_replication_slot_timeout. The command names the cause."
           command: walpost status
           runbook: docs/incidents.md#the-slot-fills-up
 
       - alert: WalpostSlotUnlimited
-        expr: walpost_slot_retained_wal_bytes > 10e9 unless on (job, instance) walpost_slot_limit_bytes
+        expr: max by (job) (walpost_slot_retained_wal_bytes unless on (job, instance) walpost_slot_limit_bytes) > 10e9
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -83,18 +135,16 @@ groups:
           command: walpost check
           runbook: docs/incidents.md#the-slot-fills-up
 
-      - alert: WalpostSlotStuck
-        expr: max by (job) (walpost_slot_confirmed_lsn_bytes) == max by (job) (walpost_slot_confirmed_lsn_bytes offset 5m) and max by (job) (walpost_slot_confirmed_lag_bytes) > max by (job) (walpost_slot_confirmed_lag_bytes offset 5m) unless on (job) walpost_backfill_rows_sent
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "The slot of {{ $labels.job }} does not advance although the WAL does"
-          description: "PostgreSQL keeps all new WAL for it, even if events are published. The command says what holds the slot."
-          command: walpost status
-          runbook: docs/incidents.md#the-slot-fills-up
-
+      # A standby that cannot see the slot does not learn that an event was published, so its age does not count.
       - alert: WalpostStalled
-        expr: walpost_oldest_unpublished_seconds > 300
+        expr: |
+          max by (job) (
+            walpost_oldest_unpublished_seconds
+            unless on (job, instance) (walpost_role{role="publisher"} == 0 unless on (job, instance) walpost_slot_info)
+          ) > 300
+          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
+          unless on (job) ALERTS{alertstate="firing",alertname=~"WalpostNoPublisher|WalpostNotReady"}
+          unless on (job) ALERTS{alertname="WalpostBackfill"}
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -102,6 +152,21 @@ groups:
           description: "Consumers miss it and what comes after it. The command says what it waits for."
           command: walpost status
           runbook: docs/incidents.md#nothing-is-published
+
+      - alert: WalpostSlotStuck
+        expr: |
+          max by (job) (walpost_slot_confirmed_lsn_bytes) == max by (job) (walpost_slot_confirmed_lsn_bytes offset 5m)
+          and max by (job) (walpost_slot_confirmed_lag_bytes) > max by (job) (walpost_slot_confirmed_lag_bytes offset 5m)
+          unless on (job) walpost_backfill_rows_sent
+          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
+          unless on (job) ALERTS{alertstate="firing",alertname=~"WalpostNoPublisher|WalpostNotReady|WalpostStalled"}
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The slot of {{ $labels.job }} does not advance although the WAL does"
+          description: "PostgreSQL keeps all new WAL for it, even if events are published. The command says what holds the slot."
+          command: walpost status
+          runbook: docs/incidents.md#the-slot-fills-up
 
       - alert: WalpostTopicWaiting
         expr: walpost_waiting_rows > 0
@@ -123,7 +188,9 @@ groups:
           runbook: docs/dead-letters.md#repair-then-publish
 
       - alert: WalpostDeadLettersGrow
-        expr: delta(walpost_dead_letters{status="pending"}[15m]) > 10
+        expr: |
+          delta(walpost_dead_letters{status="pending"}[15m]) > 10
+          unless on (job) (ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"} and on (job) walpost_refused_dead_letters == 0)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -133,7 +200,9 @@ groups:
           runbook: docs/dead-letters.md#repair-then-publish
 
       - alert: WalpostDeadLetterOld
-        expr: max by (job) (walpost_oldest_dead_letter_seconds) > 3600
+        expr: |
+          max by (job) (walpost_oldest_dead_letter_seconds) > 300
+          unless on (job) (ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"} and on (job) walpost_refused_dead_letters == 0)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -152,8 +221,13 @@ groups:
           command: walpost dead-letters list
           runbook: docs/dead-letters.md#later-events-of-the-same-key
 
+      # The counter also counts each refused connection. One outage leaves the short window before `for` has passed.
       - alert: WalpostRestarting
-        expr: increase(walpost_restarts_total[15m]) > 5
+        expr: |
+          max by (job, reason) (increase(walpost_restarts_total[15m]) > 5 and increase(walpost_restarts_total[4m]) > 0)
+          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
+          unless on (job) ALERTS{alertstate="firing",alertname=~"WalpostNoPublisher|WalpostNotReady"}
+        for: 7m
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.reason }} of {{ $labels.job }} failed {{ $value | humanize }} times within 15 minutes"
@@ -172,7 +246,9 @@ groups:
           runbook: docs/exactly-once.md#doubts
 
       - alert: WalpostSlow
-        expr: histogram_quantile(0.99, sum by (job, le) (rate(walpost_publish_latency_seconds_bucket[5m]))) > 5
+        expr: |
+          histogram_quantile(0.99, sum by (job, le) (rate(walpost_publish_latency_seconds_bucket[5m]))) > 5
+          unless on (job) ALERTS{alertstate="firing",alertname=~"WalpostNotReady|WalpostBackfill|WalpostStalled"}
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -202,7 +278,7 @@ groups:
           runbook: docs/delayed.md#when-events-are-held-up
 
       - alert: WalpostCatalogXminOld
-        expr: walpost_slot_catalog_xmin_age > 500e6
+        expr: max by (job) (walpost_slot_catalog_xmin_age) > 500e6
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -215,17 +291,19 @@ groups:
   - name: walpost-consumers
     rules:
       - alert: WalpostConsumerNotReady
-        expr: walpost_consumer_ready == 0
+        expr: count by (job, consumer) (walpost_consumer_ready == 0)
         for: 5m
         labels: {severity: critical}
         annotations:
-          summary: "Consumer {{ $labels.consumer }} at {{ $labels.instance }} is not ready"
+          summary: "Consumer {{ $labels.consumer }} is not ready in {{ $value }} of its processes"
           description: "Events of some or all partitions are not applied. The command says why, in the line of this consumer."
           command: walpost status
           runbook: docs/consume.md#monitoring
 
       - alert: WalpostConsumerBehind
-        expr: max by (job, consumer) (walpost_consumer_oldest_unapplied_seconds) > 300
+        expr: |
+          max by (job, consumer) (walpost_consumer_oldest_unapplied_seconds) > 300
+          unless on (job, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerNotReady"}
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -254,7 +332,7 @@ groups:
           runbook: docs/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerDeadLetterOld
-        expr: max by (job, consumer) (walpost_consumer_oldest_dead_letter_seconds) > 3600
+        expr: max by (job, consumer) (walpost_consumer_oldest_dead_letter_seconds) > 300
         for: 5m
         labels: {severity: warning}
         annotations:

@@ -49,13 +49,13 @@ fn is_there(program: &str) -> bool {
     found
 }
 
-/// The value of `key` in each rule.
+/// The value of `key` in each rule: the rest of its line, or the block below it.
 fn of_rules(key: &str) -> Vec<&'static str> {
-    let start = format!("{key}: ");
-    let lines = RULES
-        .lines()
-        .map(|line| line.trim_start_matches([' ', '-']));
-    lines.filter_map(|line| line.strip_prefix(&start)).collect()
+    let pattern = format!(r"(?m)^[ -]*{key}: (?:\|\n((?: {{10}}.*\n)+)|(.*))");
+    let pattern = Regex::new(&pattern).expect("a pattern");
+    let values = pattern.captures_iter(RULES);
+    let values = values.filter_map(|found| found.get(1).or(found.get(2)));
+    values.map(|value| value.as_str()).collect()
 }
 
 fn dashboard() -> Value {
@@ -109,7 +109,8 @@ fn the_dashboard_needs_nothing_to_be_filled_in_and_its_limits_are_those_of_the_a
     assert!(!DASHBOARD.contains("${DS_") && dashboard.get("__inputs").is_none());
     let limits: BTreeSet<_> = of_rules("expr")
         .iter()
-        .filter_map(|expr| expr.rsplit([' ', '<', '>']).next()?.parse::<f64>().ok())
+        .flat_map(|expr| expr.lines())
+        .filter_map(|line| line.rsplit([' ', '<', '>']).next()?.parse::<f64>().ok())
         .map(|limit| limit.to_string())
         .chain(["0".into(), "1".into()])
         .collect();
@@ -216,6 +217,41 @@ fn a_dead_letter_without_key_and_retry_has_an_age_until_it_is_closed() {
     });
 }
 
+#[test]
+fn a_refused_event_is_counted_apart_from_the_dead_letters_of_a_missing_topic() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    walpost.set("delivery.setup_retry_for", "1s");
+    let _run = scene.started(&walpost);
+    let wait_for = |open: f64, refused: f64| {
+        until(format_args!("{refused} of {open} are refused"), 90, || {
+            let count = |status| walpost.metric("walpost_dead_letters", status);
+            let counted = count("status=\"pending\"")? + count("status=\"held\"")?;
+            let found = walpost.metric("walpost_refused_dead_letters", "")?;
+            (counted == open && found == refused).then_some(())
+        });
+    };
+    // The second event is held behind the first.
+    for open in [1.0, 2.0] {
+        scene.insert_row(&[("aggregate_type", "'missing'"), ("aggregate_id", "'a'")]);
+        wait_for(open, 0.0);
+    }
+    scene.insert_row(&[("aggregate_id", "NULL"), ("headers", "'[1]'")]);
+    wait_for(3.0, 1.0);
+}
+
+#[test]
+fn the_binary_prints_the_rules_the_dashboard_and_the_section_of_each_runbook() {
+    let walpost = Walpost::new();
+    let print = |name: &str| walpost.command(&["docs", name]).expect(0, &[]).out;
+    assert_eq!(print("walpost.rules.yml"), RULES);
+    assert_eq!(print("walpost.json"), DASHBOARD);
+    for runbook in of_rules("runbook").into_iter().collect::<BTreeSet<_>>() {
+        // A whole page begins with a single `#`.
+        assert!(print(runbook).starts_with("##"), "{runbook}");
+    }
+}
+
 /// The same for `/metrics` of a consumer.
 pub fn check_consumer_metrics(page: &str) {
     check_metrics(page, |name| name.starts_with(OF_CONSUMERS));
@@ -271,6 +307,7 @@ fn promtool_finds_each_alert_fired_by_what_it_is_for_and_by_nothing_else() {
     for arguments in [
         ["check", "rules", "walpost.rules.yml"],
         ["test", "rules", "walpost.rules.test.yml"],
+        ["test", "rules", "walpost.exclusions.test.yml"],
     ] {
         let output = Command::new("promtool")
             .args(arguments)
@@ -304,10 +341,7 @@ impl Prometheus {
     fn start(walpost: &Walpost) -> Prometheus {
         let folder = new_folder("prometheus");
         let waits = Regex::new(r"for: \d+[mh]").expect("a pattern");
-        let rules = waits
-            .replace_all(RULES, "for: 0s")
-            .replace("_seconds > 300", "_seconds > 4")
-            .replace("[5m]", "[10s]");
+        let rules = waits.replace_all(RULES, "for: 0s").replace("[5m]", "[10s]");
         fs::write(folder.join("rules.yml"), rules).expect("write the rules");
         let config = format!(
             "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: [rules.yml]\n\
@@ -362,6 +396,12 @@ impl Prometheus {
     }
 
     #[track_caller]
+    fn wait_for_reason(&self, reason: &str) {
+        let expr = format!("walpost_not_ready{{reason=\"{reason}\"}} == 1");
+        until(&expr, 60, || self.query(&expr)?.pop());
+    }
+
+    #[track_caller]
     fn wait_silent(&self) {
         until("the publisher is seen, and no alert fires", 60, || {
             self.query("up == 1")?.pop()?;
@@ -395,6 +435,7 @@ fn a_real_prometheus_fires_for_incidents_and_for_nothing_else() {
     };
     publication("DROP");
     prometheus.wait_fires("WalpostNoPublisher");
+    prometheus.wait_for_reason("paused");
     publication("ADD");
     walpost
         .command(&["init", "--accept-publication"])
@@ -442,7 +483,8 @@ fn a_real_prometheus_fires_for_incidents_and_for_nothing_else() {
 
     way.proxy().refuse();
     scene.insert("a", 1);
-    prometheus.wait_fires("WalpostStalled");
+    prometheus.wait_for_reason("kafka");
+    prometheus.wait_fires("WalpostNotReady");
     until("the slot is in danger", 60, || {
         scene.noise(&scene.sql, 10);
         let status = scene
@@ -455,4 +497,21 @@ fn a_real_prometheus_fires_for_incidents_and_for_nothing_else() {
     prometheus.wait_fires("WalpostSlotLost");
     run.kill();
     prometheus.wait_fires("WalpostDown");
+    let tiles = panels(&dashboard).iter();
+    for tile in tiles.filter(|panel| panel["type"] == "stat") {
+        // Grafana would show the last point of a range, however old it is.
+        assert_eq!(tile["targets"][0]["instant"], true, "{tile}");
+        let (expr, _) = targets(tile).next().expect("a query");
+        let expr = expr.replace("$job", ".*").replace("$instance", ".*");
+        let defaults = &tile["fieldConfig"]["defaults"];
+        until(format_args!("{} is not green", tile["title"]), 30, || {
+            let is_honest = match prometheus.query(&expr)?.pop() {
+                Some(shown) => {
+                    shown["value"][1] == "0" && defaults["thresholds"]["steps"][0]["color"] == "red"
+                }
+                None => defaults["mappings"][0]["options"]["match"] == "null",
+            };
+            is_honest.then_some(())
+        });
+    }
 }
