@@ -80,7 +80,7 @@ pub fn pass(milliseconds: u64) {
 }
 
 /// What tests use where it happens to be there. `WALPOST_TEST_MAY_LACK` names more, with blanks between.
-const OPTIONAL: &str = "fish go javac man mandoc unshare zsh";
+const OPTIONAL: &str = "fish go javac man mandoc systemd-analyze unshare zsh";
 
 /// A test leaves itself out, or a part of itself, for want of this; it fails unless that may be missing. It is reported once,
 /// and past the capture of a test's output.

@@ -11,11 +11,14 @@ use self::{
     control_plane::{Client, ControlPlane},
     kubelet::Kubelet,
 };
-use crate::harness::{
-    Scene,
-    load::{Kind, Load, Plan},
-    services::root,
-    until,
+use crate::{
+    harness::{
+        Scene,
+        load::{Kind, Load, Plan},
+        services::root,
+        until,
+    },
+    manual::scheduled_audit::cron_job,
 };
 
 const FUNCTION: &str = "CREATE TABLE public.effect (event text);
@@ -93,6 +96,19 @@ fn settled(client: &Client) {
         pods.all(|pod| pod["metadata"]["deletionTimestamp"].is_null())
             .then_some(())
     });
+}
+
+/// Applies the manual's CronJob, and runs it once.
+fn run_scheduled_audit(client: &Client) {
+    let manifest = cron_job().replace("orders-db", "database");
+    fs::write(client.folder.join("audit.yaml"), manifest).expect("write the CronJob");
+    for line in [
+        "apply --validate=strict -f audit.yaml",
+        "create job --from=cronjob/walpost-audit audit-now",
+        "wait job/audit-now --for=condition=Complete --timeout=2m",
+    ] {
+        client.run("kubectl", &line.split(' ').collect::<Vec<_>>());
+    }
 }
 
 /// The longest time between two records, by the broker's clock, in milliseconds.
@@ -179,6 +195,7 @@ fn rollouts_lose_nothing_and_pause_briefly() {
         stock.sql.number("SELECT count(*) FROM public.effect"),
         events
     );
+    run_scheduled_audit(client);
     assert_eq!(
         kubelet.stop(),
         [0; 14],
