@@ -1,0 +1,109 @@
+"""Extends recorded metrics in time, and lets promtool evaluate the rules on them."""
+
+import json
+import re
+import subprocess
+from dataclasses import dataclass
+from pathlib import Path
+
+from harness.checks import LIMIT, expect
+
+# Seconds. The first sample is healthy, and is repeated for BEFORE. The trouble begins after it.
+STEP = 5
+BEFORE = 20 * 60
+HORIZON = 30 * 60
+EVALUATION = 15
+# The trend is read from the end of the recording. The age of dead letters is up to 30 s old.
+TREND = 35
+
+# The labels of each series, and its value at each step; None where it was absent.
+Recording = list[tuple[dict[str, str], list[float | None]]]
+
+AGE = re.compile(r"oldest_\w+_seconds$")
+AMOUNT = re.compile(r"_(total|bucket|count|sum|lsn_bytes|lag_bytes|retained_wal_bytes|rows_sent|dead_letters|waiting_rows|held_keys)$")
+
+
+@dataclass
+class Alert:
+    """`first` and `last` are the seconds after the trouble began at which it fired."""
+
+    name: str
+    severity: str
+    first: int
+    last: int
+    # Only of an alert that still fires at the horizon.
+    summary: str
+
+
+def rate_of(name: str, values: list[float | None]) -> float:
+    """Returns by how much the series goes on changing in a second."""
+    recent = [value for value in values[-TREND // STEP - 1:] if value is not None]
+    if name == "walpost_slot_limit_seconds":
+        return -1
+    if recent != sorted(recent) or recent[0] == recent[-1]:
+        return 0
+    risen = recent[-1] - recent[0]
+    if AGE.search(name):
+        # A healthy process also shows an age of a second or two.
+        return 1 if risen > STEP else 0
+    # A single step is no trend.
+    return risen / ((len(recent) - 1) * STEP) if AMOUNT.search(name) and len(set(recent)) > 2 else 0
+
+
+def extend(name: str, values: list[float | None]) -> str:
+    """Returns the whole history in promtool's notation."""
+    words = ["_" if values[0] is None else f"{values[0]:f}"] * (BEFORE // STEP)
+    for previous, value in zip([None, *values], values):
+        words.append(f"{value:f}" if value is not None else "_" if previous is None else "stale")
+    if values[-1] is not None:
+        rate = rate_of(name, values)
+        # In whole units, so that a summary has no fraction of an event.
+        words += [f"{values[-1] + round(rate * seconds):f}" for seconds in range(STEP, HORIZON, STEP)]
+    return " ".join(words)
+
+
+def input_series(recording: Recording, began: float) -> list[dict[str, str]]:
+    series = []
+    for labels, values in recording:
+        name = labels["__name__"]
+        if name == "process_start_time_seconds":
+            # promtool's clock begins at 0.
+            values = [value and value - began + BEFORE for value in values]
+        selector = ",".join(f"{label}={json.dumps(value)}" for label, value in labels.items() if label != "__name__")
+        series.append({"series": f"{name}{{{selector}}}", "values": extend(name, values)})
+    return series
+
+
+def evaluate(rules: Path, recording: Recording, began: float, file: Path) -> list[Alert]:
+    """Returns each alert that fires before the horizon. The test expects none, so promtool prints them."""
+    end = f"{BEFORE + HORIZON}s"
+    # `timestamp` drops the name, so the label says which of the two times a sample is.
+    times = " or ".join(f'label_replace({function}_over_time(timestamp(ALERTS{{alertstate="firing"}})[{end}:{EVALUATION}s]), "edge", "{function}", "", "")'
+                        for function in ("min", "max"))
+    names = re.findall(r"- alert: (\w+)", rules.read_text())
+    file.write_text(json.dumps({"rule_files": [str(rules)], "evaluation_interval": f"{EVALUATION}s", "tests": [{
+        "interval": f"{STEP}s",
+        "input_series": input_series(recording, began),
+        "promql_expr_test": [{"expr": times, "eval_time": end, "exp_samples": []}],
+        "alert_rule_test": [{"alertname": name, "eval_time": end, "exp_alerts": []} for name in names],
+    }]}))
+    done = subprocess.run(["promtool", "test", "rules", file], stdout=subprocess.PIPE, stderr=subprocess.STDOUT, text=True, timeout=LIMIT, check=False)
+    alerts = parse(done.stdout)
+    expect(bool(alerts) == (done.returncode != 0), f"promtool: {done.stdout[-500:]}")
+    return alerts
+
+
+def parse(output: str) -> list[Alert]:
+    def read_labels(text: str) -> dict[str, str]:
+        return dict(re.findall(r'(\w+)="((?:[^"\\]|\\.)*)"', text))
+
+    summaries = {frozenset(read_labels(labels).items()): read_labels(annotations)["summary"]
+                 for labels, annotations in re.findall(r"Labels:\{(.*)\}\s+Annotations:\{(.*)\}", output)}
+    edges: dict[frozenset[tuple[str, str]], dict[str, int]] = {}
+    for text, at in re.findall(r'\{(alertname="\w+", [^}]*edge="m(?:in|ax)"[^}]*)\} ([-+.\dE]+)', output):
+        labels = read_labels(text)
+        edge = labels.pop("edge")
+        del labels["alertstate"]
+        edges.setdefault(frozenset(labels.items()), {})[edge] = round(float(at)) - BEFORE
+    alerts = [Alert(dict(key)["alertname"], dict(key)["severity"], at["min"], at["max"], summaries.get(key, "")) for key, at in edges.items()]
+    return sorted(alerts, key=lambda alert: (alert.first, alert.name))
