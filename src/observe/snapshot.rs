@@ -2,6 +2,7 @@
 //! driver and the side connection write it, and the HTTP server reads it.
 
 mod behind;
+mod reason;
 
 use std::{
     sync::{Mutex, MutexGuard},
@@ -13,6 +14,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
 use self::behind::Behind;
+pub use self::reason::{NOT_READY_REASONS, not_ready_reason};
 use super::{delayed::DelayedStatus, forecast::Forecast, lag_trend::LagTrend};
 use crate::{
     config::Guarantee,
@@ -39,6 +41,8 @@ const KEPT_DOUBTS: usize = 10;
 
 /// A walsender that works for this long without passing any WAL is inside one large transaction.
 const LARGE_AFTER: Duration = Duration::from_secs(2);
+
+const STARTING: &str = "starting";
 
 pub const UNANSWERED: &str = "no broker has answered yet";
 
@@ -83,6 +87,8 @@ pub struct Snapshot {
     pub stream: Option<Streaming>,
     /// Why there is no stream, or why the slot check fails; cleared when it works again.
     pub trouble: Option<String>,
+    /// The publisher waits for an operator, and `trouble` says why.
+    pub is_paused: bool,
     /// How far the search for the first row of a backfill is.
     pub search: Option<String>,
     /// Commit LSN of a transaction that the server cannot decode, and what to do about it; cleared once
@@ -108,6 +114,8 @@ pub struct Snapshot {
     pub lag_trend: LagTrend,
     /// When the slot was last seen to come near its limit.
     pub danger: Option<Instant>,
+    /// When it was last seen to come near its idle timeout. Unlike `danger`, that does not pause clean-up.
+    pub idle_danger: Option<Instant>,
     /// Rows settled since the start of the process.
     pub settled_rows: u64,
     /// Empty unless this process publishes.
@@ -154,6 +162,8 @@ pub struct Streaming {
     pub server_warning: Option<String>,
     /// Rows settled per second over about the last ten seconds.
     pub events_per_second: f64,
+    /// When the broker last acknowledged a record of this stream.
+    pub published_at: Option<Instant>,
     /// The oldest row waits for the commit of its dead letter.
     pub is_storing_oldest: bool,
     /// A check has verified a position, but could not reserve it in `walpost.slot`.
@@ -183,6 +193,7 @@ impl Streaming {
             last_server_message: now,
             server_warning: None,
             events_per_second: 0.0,
+            published_at: None,
             is_storing_oldest: false,
             is_beyond_reserve: false,
             standbys: StandbyReport::default(),
@@ -198,7 +209,8 @@ impl Default for State {
             started_at: Timestamp::now(),
             role: Role::None,
             stream: None,
-            trouble: Some("starting".into()),
+            trouble: Some(STARTING.into()),
+            is_paused: false,
             search: None,
             stuck: None,
             sink_name: "sink",
@@ -213,6 +225,7 @@ impl Default for State {
             forecast: Forecast::default(),
             lag_trend: LagTrend::default(),
             danger: None,
+            idle_danger: None,
             settled_rows: 0,
             delayed: Vec::new(),
             guarantee: None,
@@ -233,10 +246,20 @@ impl State {
     pub fn set_role(&self, role: Role, trouble: Option<String>) {
         let mut state = self.lock();
         state.role = role;
+        state.is_paused = false;
         if let Some(trouble) = trouble.as_ref().filter(|_| role != Role::Standby) {
             state.last_error = Some((trouble.clone(), Timestamp::now()));
         }
         state.trouble = trouble;
+    }
+
+    /// Reports that the publisher waits for an operator, until the next [`State::set_role`].
+    pub fn set_paused(&self, reason: String) {
+        let mut state = self.lock();
+        state.role = Role::None;
+        state.is_paused = true;
+        state.last_error = Some((reason.clone(), Timestamp::now()));
+        state.trouble = Some(reason);
     }
 
     pub fn set_last_error(&self, text: String) {
@@ -428,6 +451,12 @@ impl Snapshot {
                 .collect();
             return Some(waiting.join("; "));
         }
+        self.broker_outage()
+    }
+
+    /// Returns the brokers' error once it keeps the publisher from being ready.
+    fn broker_outage(&self) -> Option<String> {
+        let stream = self.stream.as_ref()?;
         let since = self.sink_error_since.map(|since| since.elapsed());
         let lasts = since.is_some_and(|since| since >= SINK_ERROR_LIMIT);
         let error = self.broker_error()?;
@@ -467,7 +496,7 @@ impl Snapshot {
         })
     }
 
-    /// What everything waits for, once nothing was published for so long.
+    /// Describes what the oldest event waits for, once it has waited for `limit`.
     pub fn standstill(&self, limit: Duration) -> Option<String> {
         let stream = self.stream.as_ref()?;
         let stands = self.behind.stands(Instant::now());
@@ -501,9 +530,15 @@ impl Snapshot {
                 )
             }),
         };
-        Some(format!(
-            "nothing was published for {} s: {what}",
-            stands.as_secs()
-        ))
+        let idle = stream.published_at.map(|at| at.elapsed().min(stands));
+        let idle = idle.unwrap_or(stands);
+        // Records that were in flight can be acknowledged just after a complete standstill began.
+        let headline = if idle >= limit / 2 {
+            format!("nothing was published for {} s", idle.as_secs())
+        } else {
+            let seconds = stands.as_secs();
+            format!("the oldest event has waited for {seconds} s, while later ones are published")
+        };
+        Some(format!("{headline}: {what}"))
     }
 }

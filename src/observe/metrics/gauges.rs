@@ -19,7 +19,7 @@ use crate::{
     observe::{
         delayed,
         forecast::Forecast,
-        snapshot::{Role, Snapshot},
+        snapshot::{NOT_READY_REASONS, Role, Snapshot, not_ready_reason},
     },
     postgres::slot::facts::SlotFacts,
 };
@@ -41,8 +41,14 @@ struct SlotInfo {
 /// What is known at this moment.
 pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) -> Registry {
     let mut all = Gauges(Registry::with_prefix("walpost"));
-    let is_ready = state.not_ready(not_ready_after).is_none();
+    let reason = not_ready_reason(state, not_ready_after);
+    let is_ready = reason.is_none();
     all.number("ready", "1 when /ready answers 200", Some(is_ready.into()));
+    all.labelled(
+        "not_ready",
+        "1 for the reason why /ready does not answer 200",
+        NOT_READY_REASONS.map(|known| ([("reason", known)], (reason == Some(known)).into())),
+    );
     all.number(
         "exactly_once",
         "1 when delivery.guarantee is exactly-once",
@@ -91,6 +97,11 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
         "oldest_dead_letter_seconds",
         "Age of the oldest open dead letter; 0 without one",
         stream.and_then(|stream| stream.dead_letters?.oldest_open_seconds),
+    );
+    all.number(
+        "refused_dead_letters",
+        "Open dead letters that are neither held nor of a missing or denied topic",
+        stream.and_then(|stream| stream.dead_letters?.refused),
     );
     all.number(
         "held_keys",
@@ -220,10 +231,12 @@ impl Gauges {
             "WAL that the server may keep for a slot (max_slot_wal_keep_size); absent without a limit",
             facts.server.slot_limit,
         );
+        let by_size = facts.headroom().and_then(|left| forecast.seconds(left));
+        let limits = [by_size, facts.seconds_until_idle_timeout()];
         self.seconds(
             "slot_limit_seconds",
-            "Seconds until the slot is lost at the present rate; absent while it does not approach the limit",
-            facts.headroom().and_then(|left| forecast.seconds(left)),
+            "Seconds until the slot is lost, by its WAL at the present rate or by its idle time; absent while it approaches neither limit",
+            limits.into_iter().flatten().reduce(f64::min),
         );
         self.seconds(
             "wal_rate_bytes_per_second",
