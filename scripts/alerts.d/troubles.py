@@ -110,7 +110,8 @@ def refuse_event(scene: Scene, key: str | None) -> None:
 
 def miss_topic(scene: Scene) -> None:
     scene.written_topics.append(f"{scene.topic}_missing")
-    scene.prometheus.wait_for('walpost_waiting_rows > 0 and on () walpost_dead_letters{status="held"} > 20')
+    # With the default setup_retry_for, the rows become dead letters only while the trouble is watched.
+    scene.prometheus.wait_for('walpost_waiting_rows > 0 and on () (walpost_dead_letters{status="held"} > 20 or walpost_oldest_unpublished_seconds > 20)')
 
 
 def miss_topic_and_refuse_event(scene: Scene) -> None:
