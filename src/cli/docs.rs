@@ -125,13 +125,13 @@ impl Page {
         self.wrap(self.text())
     }
 
-    /// Wraps a part of this page. The files that it links to follow, because a terminal cannot open the links.
+    /// Wraps a part of this page. The examples that it links to follow, because a terminal cannot open the links.
     fn wrap(self, part: &str) -> String {
         let size = console::Term::stdout().size_checked();
         let columns = size.map_or(WIDTH, |(_, columns)| columns.clamp(40, WIDTH));
         let mut wrapped = wrap::wrap(part, self.name(), columns);
         for LinkedFile { path, text } in LINKED_FILES {
-            if part.contains(&format!("]({path})")) {
+            if path.starts_with("examples/") && part.contains(&format!("]({path})")) {
                 let _ = write!(wrapped, "\n\n## {path}\n\n```\n{text}```");
             }
         }
@@ -253,16 +253,15 @@ mod tests {
         assert!(section.contains("incidents#the-slot-is-lost"), "{section}");
         assert!(!section.contains("## The slot is lost"), "{section}");
         assert_eq!(render(Page::Incidents, "gone"), Page::Incidents.wrapped());
-        assert!(!render(Page::Metrics, "spans").contains("- alert: "));
+        assert!(!Page::Metrics.wrapped().contains("- alert: "));
     }
 
     #[test]
-    fn each_file_follows_a_page_and_can_be_printed_alone() {
+    fn each_file_has_a_link_and_can_be_printed_alone() {
         for file in LINKED_FILES {
             let mut pages = Page::value_variants().iter();
             let link = format!("]({})", file.path);
-            let page = pages.find(|page| page.text().contains(&link));
-            assert!(page.expect(file.path).wrapped().contains(file.text));
+            assert!(pages.any(|page| page.text().contains(&link)), "{link}");
             assert_eq!(LinkedFile::find(file.name()), Some(*file));
             assert_eq!(Document::File(*file).render() + "\n", file.text);
         }

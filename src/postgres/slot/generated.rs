@@ -57,7 +57,7 @@ pub fn check_streamable(facts: &SlotFacts, names: &Names, index: usize) -> Resul
     } else {
         "map a column that is not virtual".into()
     };
-    let fix = Fix::from(&format!("{MAP_A_PATH}. Otherwise {otherwise}"));
+    let fix = Fix::from(&format!("{MAP_A_PATH}, or else {otherwise}"));
     let stop = stop!(
         Exit::Slot,
         "column {name} of table {outbox} is mapped and generated, and this server does not publish such a column"

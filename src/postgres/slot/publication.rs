@@ -391,7 +391,7 @@ impl Coverage<'_> {
             ident(self.name)
         );
         let fix = Fix::steps(FixId::PublishGeneratedColumns)
-            .text(&format!("{MAP_A_PATH}. Otherwise run "))
+            .text(&format!("{MAP_A_PATH}, or else run "))
             .sql(RunAs::TableOwner, alter)
             .text("; rows that were written meanwhile lack it");
         self.refuse(&fault, fix)

@@ -3,7 +3,6 @@
 use super::{
     condition,
     facts::{Names, SlotFacts},
-    generated,
     outboxes::renamed_namesake,
     publication::check_columns,
 };
@@ -26,13 +25,12 @@ pub fn check_tables_exist(facts: &SlotFacts, names: &Names) -> Result<(), Stop> 
     (0..facts.tables.len()).try_for_each(|index| check_table_exists(facts, names, index))
 }
 
-/// Fails unless each configured table exists, has mapped columns that the server can stream, and can have its row filter.
+/// Fails unless each configured table exists, has the mapped columns, and can have its row filter.
 pub fn check_tables(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     check_tables_exist(facts, names)?;
     for (index, (outbox, found)) in names.tables.iter().zip(&facts.tables).enumerate() {
         check_columns(facts, names, index)?;
         condition::possible(facts, outbox, found)?;
-        generated::check_streamable(facts, names, index)?;
     }
     Ok(())
 }

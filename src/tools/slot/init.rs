@@ -35,7 +35,7 @@ use crate::{
             backfill::BackfillStart,
             bookkeeping,
             facts::SlotFacts,
-            group,
+            generated, group,
             health::check_failover_possible,
             outboxes::former_tables,
             shards::{Peers, Slots},
@@ -104,6 +104,9 @@ impl Init<'_> {
             facts = self.create_tables(facts, &place).await?;
         }
         check_tables(&facts, setup.names())?;
+        for index in 0..facts.tables.len() {
+            generated::check_streamable(&facts, setup.names(), index)?;
+        }
         let has_new_table = self.prepare_delayed(&facts, &place).await?;
         if let Some(from) = &options.from_slot {
             let take_over = TakeOver::new(setup, from);

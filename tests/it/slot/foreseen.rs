@@ -29,6 +29,7 @@ fn check_and_init_agree_on_a_generated_key_on_every_version() {
         walpost.command(&["check"]).expect(3, &words);
         walpost.command(&["init"]).expect(4, &words);
         assert_eq!(scene.sql.number("SELECT count(*) FROM pg_publication"), 0);
+        walpost.command(&["preview", "--from-table"]).expect(0, &[]);
         let topic = scene.topic("order");
         walpost.outbox(format!("[[outbox]]\ntable = 'outbox'\ntopic = '{topic}'\ncolumns.aggregate_id = 'payload->order'\n"));
     }

@@ -142,7 +142,9 @@ pub fn plan_tables(renamed: &[RenamedTable]) -> Plan {
             ),
             None => (
                 CostKind::Unchecked,
-                "lose any unpublished events of it, which cannot be counted".into(),
+                "lose any unpublished events of it. They cannot be counted during a backfill, without a usable slot, or while a \
+                 publisher runs and the server has no free slot"
+                    .into(),
             ),
         };
         let what = format!(
