@@ -64,11 +64,14 @@ pub fn start(setup: &Setup, subject: Subject) -> anyhow::Result<StreamStart> {
     if search.relies_on_newest() && !has_arrived(setup, &producer, search.newest_offsets())? {
         search.distrust(Doubt::Unmarked);
     }
-    let policies = scan.cleanup_policies(&[topic]);
-    let policies = policies.with_context(|| format!("read the settings of topic {topic}"))?;
-    if policies.get(topic).is_some_and(|it| it.is_compacted) {
-        let fix = setup.tools(0).set(topic, "cleanup.policy=delete");
-        bail!("topic {topic} is compacted, and would refuse receipts: change that with `{fix}`");
+    // This only finds the cause early: a compacted topic refuses the first receipt anyway.
+    match scan.cleanup_policies(&[topic]) {
+        Ok(policies) if policies.get(topic).is_some_and(|it| it.is_compacted) => {
+            let fix = setup.tools(0).set(topic, "cleanup.policy=delete");
+            bail!("topic {topic} is compacted, and would refuse receipts: change that with `{fix}`");
+        }
+        Ok(_) => {}
+        Err(why) => warn!("cannot check whether topic {topic} is compacted: {why}"),
     }
     if let Some(range) = search.uncommitted_range() {
         scan.include_uncommitted();

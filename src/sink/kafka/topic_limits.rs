@@ -20,13 +20,13 @@ use crate::{
 };
 
 /// How long a request of the probe producer waits, and one of a client that must first connect.
-const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const NEW_CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// No attempt begins after this time, and the topics then count as having Kafka's defaults.
-const GIVE_UP_AFTER: Duration = Duration::from_secs(20);
+/// After this many new clients, the topics count as having Kafka's defaults.
+const NEW_CLIENTS: usize = 2;
 
-/// The pause before each further attempt. One that fails at once may have met a broker that was starting.
+/// The least time between the starts of two attempts. One that fails at once may have met a broker that was starting.
 const PAUSE: Duration = Duration::from_secs(1);
 
 /// What was said of the topics of these lanes.
@@ -83,10 +83,14 @@ fn fetch(
     topics: &[&str],
     is_awaited: impl Fn() -> bool,
 ) -> Option<BTreeMap<String, Configs>> {
-    let began = Instant::now();
+    let mut began = Instant::now();
     let mut found = probe.settings(topics, PROBE_TIMEOUT).ok();
-    while found.is_none() && began.elapsed() < GIVE_UP_AFTER && is_awaited() {
-        thread::sleep(PAUSE);
+    for _ in 0..NEW_CLIENTS {
+        if found.is_some() || !is_awaited() {
+            break;
+        }
+        thread::sleep(PAUSE.saturating_sub(began.elapsed()));
+        began = Instant::now();
         let client = recipe.admin().ok()?;
         found = topic_configs(client.inner(), topics, NEW_CLIENT_TIMEOUT).ok();
         // Ending a client waits for its threads.

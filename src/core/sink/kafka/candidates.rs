@@ -9,7 +9,7 @@
 //! - They can succeed only the producer for which they were ordered. Whatever ends that one, such as new credentials or a
 //!   topic that was created again, may have outdated them too.
 
-use std::{collections::BTreeMap, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
 
 use super::topic::Topic;
 use crate::fault;
@@ -28,16 +28,21 @@ pub struct CandidateOrder {
 pub(super) struct Trial {
     pub pool_size: usize,
     pub batch_size: Option<u32>,
+    /// The topics that the proof asks about.
+    pub topics: Vec<String>,
     /// The records' mean wait that called for this size.
     pub waited: Duration,
     /// Another producer or another stream has begun since the order.
     pub is_outdated: bool,
 }
 
-/// Returns one partition of each broker that leads one of an existing topic.
+/// Returns one partition of each broker that leads one of an existing topic. It prefers the topics that were used last, because
+/// an idle one may have been deleted unnoticed.
 pub(super) fn one_of_each_leader(topics: &[Topic]) -> Vec<(String, i32)> {
     let mut by_leader = BTreeMap::new();
-    for topic in topics.iter().filter(|topic| topic.is_listed()) {
+    let mut listed = Vec::from_iter(topics.iter().filter(|topic| topic.is_listed()));
+    listed.sort_by_key(|topic| Reverse(topic.last_accepted_at()));
+    for topic in listed {
         for (partition, leader) in (0..).zip(topic.leaders()) {
             if !leader.is_empty() && !fault!(ProveNothing) {
                 by_leader.entry(leader).or_insert((topic.name(), partition));

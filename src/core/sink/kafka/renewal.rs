@@ -290,13 +290,14 @@ impl ProducerRenewal {
             return;
         };
         let batch_size = self.batch_size.reduced();
+        let partitions = candidates::one_of_each_leader(topics);
         self.trial = Some(Trial {
             pool_size,
             batch_size,
+            topics: partitions.iter().map(|(topic, _)| topic.clone()).collect(),
             waited,
             is_outdated: false,
         });
-        let partitions = candidates::one_of_each_leader(topics);
         let order = CandidateOrder {
             pool_size,
             batch_size,
@@ -317,6 +318,10 @@ impl ProducerRenewal {
         let pool = match proved {
             Ok(pool) => pool,
             Err(error) => {
+                // The next proof leaves out a topic that is gone.
+                let asked = |topic: &&mut Topic| trial.topics.iter().any(|it| it == topic.name());
+                let asked = cluster.topics.iter_mut().filter(asked);
+                asked.for_each(Topic::doubt_metadata);
                 let pause_s = self.pool_size.pause(now).as_secs();
                 return warn!(
                     target: LOG_TARGET,

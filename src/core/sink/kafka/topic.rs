@@ -142,6 +142,8 @@ pub struct Topic {
     answered: TopicState,
     /// When the last request for metadata ended, with or without an answer.
     asked_at: Option<Instant>,
+    /// The metadata is fetched again whatever its age.
+    is_doubted: bool,
     /// When metadata last gave the number of partitions.
     counted_at: Option<Instant>,
     partitions: Partitions,
@@ -150,6 +152,7 @@ pub struct Topic {
     settings: SettingsCache,
     /// The topic's records in the main producer, those of earlier streams and staged ones included.
     in_main: usize,
+    last_accepted_at: Option<Instant>,
     probing: Probing,
     /// The newest record of a batch that was refused for its size.
     oversized: Option<Seq>,
@@ -168,11 +171,13 @@ impl Topic {
             not_created: None,
             answered: TopicState::Unasked,
             asked_at: None,
+            is_doubted: false,
             counted_at: None,
             partitions: Partitions::default(),
             resized: None,
             settings: SettingsCache::default(),
             in_main: 0,
+            last_accepted_at: None,
             probing: Probing::default(),
             oversized: None,
             has_refused_keyless: false,
@@ -303,6 +308,7 @@ impl Topic {
     /// Applies the result of a request for metadata. Returns whether it decides the topic's state.
     pub fn on_metadata(&mut self, now: Instant, answer: Option<TopicMetadata>) -> bool {
         self.asked_at = Some(now);
+        self.is_doubted = false;
         let Some(answer) = answer else {
             return false;
         };
@@ -347,12 +353,22 @@ impl Topic {
             return false;
         };
         let age = now.duration_since(asked_at);
-        age >= max_age
+        self.is_doubted
+            || age >= max_age
             || (age >= HEALTH_MAX_AGE && self.partitions.chosen_at() >= Some(asked_at))
             || (age >= STALLED_AFTER && self.stalled_partition(now).is_some())
     }
 
+    pub fn doubt_metadata(&mut self) {
+        self.is_doubted = true;
+    }
+
     // Routing.
+
+    /// Returns when the main producer last got a record of this topic.
+    pub fn last_accepted_at(&self) -> Option<Instant> {
+        self.last_accepted_at
+    }
 
     pub fn is_ready(&self) -> bool {
         self.is_open() && !self.settings.is_awaited() && !self.probing.is_busy()
@@ -497,6 +513,7 @@ impl Topic {
     pub fn on_accepted(&mut self, now: Instant, partition: usize, seq: Seq) {
         debug_assert!(!self.probing.is_busy(), "{seq:?} would pass a probe");
         self.in_main += 1;
+        self.last_accepted_at = Some(now);
         self.partitions.sent(partition, now);
     }
 

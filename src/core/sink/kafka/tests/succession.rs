@@ -99,6 +99,31 @@ fn a_failed_proof_keeps_the_producer_is_no_trouble_and_doubles_the_pause() {
 }
 
 #[test]
+fn the_proof_prefers_a_busy_topic_and_leaves_out_one_that_is_gone() {
+    let mut run = Run::distant();
+    let later = run.now.instant + Duration::from_secs(1);
+    let mut topics = ["idle", "busy"].map(Topic::new);
+    for topic in &mut topics {
+        let mut answer = TopicMetadata::new(TopicState::Open, 1);
+        answer.health = vec![health(2)];
+        topic.on_metadata(run.now.instant, Some(answer));
+    }
+    topics[0].on_accepted(run.now.instant, 0, Seq(0));
+    topics[1].on_accepted(later, 0, Seq(1));
+    assert_eq!(
+        candidates::one_of_each_leader(&topics),
+        [("busy".into(), 0)]
+    );
+
+    assert_eq!(run.be_slow().unwrap().partitions, [("a".into(), 0)]);
+    run.handle(KafkaEvent::Candidates(Box::new(Err(anyhow!("unknown")))));
+    assert_eq!(run.asked(), [A]);
+    run.answer(A, TopicState::Missing);
+    let proof = candidates::one_of_each_leader(&run.sink.cluster.topics);
+    assert_eq!(proof, [("b".into(), 0)]);
+}
+
+#[test]
 fn candidates_are_dropped_if_they_no_longer_fit_or_the_drain_could_take_long() {
     let changes: [fn(&mut Run); 5] = [
         |run| assert_eq!(run.replace_main(), None),
