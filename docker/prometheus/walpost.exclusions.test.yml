@@ -59,10 +59,10 @@ tests:
         eval_time: 19m
         exp_samples: [{labels: '{alertname="WalpostNoPublisher"}', value: 1}]
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 22m
+        eval_time: 24m
         exp_samples: [{labels: '{alertname="WalpostStalled"}', value: 1}]
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 26m
+        eval_time: 27m
         exp_samples: [{labels: '{alertname="WalpostNotReady"}', value: 1}]
   - name: The slot is lost
     interval: 1m
@@ -258,3 +258,115 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 30m
         exp_samples: [{labels: '{alertname="WalpostConsumerNotReady"}', value: 1}]
+  # Here and below, count_over_time gives the minutes in which an alert fired.
+  - name: A standby is dead, and the publisher keeps crashing
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 0x20}
+      - {series: 'up{job="walpost",instance="b"}', values: 1 0 0 1 0 0 1 0 0 1 0 0 0 0 1 0 0 0 0 1 0}
+    promql_expr_test:
+      - expr: count_over_time(count(ALERTS{alertstate="firing"})[1h:1m])
+        eval_time: 20m
+        exp_samples: [{labels: '{}', value: 19}]
+  - name: Both processes keep crashing, in turn
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1 0 0 0 1 0 0 0 1 0 0 0 1 0 0 0 1 0 0 0}
+      - {series: 'up{job="walpost",instance="b"}', values: 0 0 1 0 0 0 1 0 0 0 1 0 0 0 1 0 0 0 1 0}
+    promql_expr_test:
+      - expr: count_over_time(count(ALERTS{alertstate="firing"})[1h:1m])
+        eval_time: 19m
+        exp_samples: [{labels: '{}', value: 9}]
+  - name: The alert has no gap when the publisher dies after the standby
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 0x20}
+      - {series: 'up{job="walpost",instance="b"}', values: 1x9 0x10}
+    promql_expr_test:
+      - expr: count_over_time(count(ALERTS{alertstate="firing"})[1h:1m])
+        eval_time: 20m
+        exp_samples: [{labels: '{}', value: 19}]
+  - name: Both processes die at once
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x9 0x10}
+      - {series: 'up{job="walpost",instance="b"}', values: 1x9 0x10}
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 20m
+        exp_samples: [{labels: '{alertname="WalpostDown"}', value: 9}]
+  - name: A new process takes a minute to answer
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x9 0 stale}
+      - {series: 'up{job="walpost",instance="b"}', values: _x10 0 0 1x8}
+    promql_expr_test:
+      - expr: count_over_time(count(ALERTS{alertstate="firing"})[1h:1m])
+        eval_time: 20m
+        exp_samples: []
+  - name: A lost slot in one namespace does not hide an outage in another
+    interval: 1m
+    input_series:
+      - {series: 'walpost_slot_wal_status{job="walpost",instance="a",namespace="staging",status="lost"}', values: 1x10}
+      - {series: 'walpost_ready{job="walpost",instance="a",namespace="staging"}', values: 0x10}
+      - {series: 'walpost_not_ready{job="walpost",instance="a",namespace="staging",reason="paused"}', values: 1x10}
+      - {series: 'up{job="walpost",instance="b",namespace="shop"}', values: 1x10}
+      - {series: 'walpost_ready{job="walpost",instance="b",namespace="shop"}', values: 0x10}
+      - {series: 'walpost_not_ready{job="walpost",instance="b",namespace="shop",reason="kafka"}', values: 1x10}
+    promql_expr_test:
+      - expr: count by (alertname, namespace) (ALERTS{alertstate="firing"})
+        eval_time: 10m
+        exp_samples: [{labels: '{alertname="WalpostSlotLost",namespace="staging"}', value: 1}, {labels: '{alertname="WalpostNotReady",namespace="shop"}', value: 1}]
+    alert_rule_test:
+      - alertname: WalpostNotReady
+        eval_time: 10m
+        exp_alerts:
+          - exp_labels: {job: walpost, namespace: shop, severity: critical}
+            exp_annotations:
+              summary: "No process of walpost is ready: Kafka is unavailable"
+              description: "Events wait, some or all of them. The first line of the command says why."
+              command: walpost status
+              runbook: docs/operations.md#check-the-status
+  - name: The stream keeps failing, and then works
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x30}
+      - {series: 'walpost_role{job="walpost",instance="a",role="publisher"}', values: 0 0 0 1 0 0 0 1 0 0 0 1 0 0 0 1 0 0 0 1 1x10}
+      - {series: 'walpost_ready{job="walpost",instance="a"}', values: 0x19 1x10}
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="WalpostNoPublisher"}', value: 18}]
+  - name: The only topic is deleted
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x20}
+      - {series: 'walpost_ready{job="walpost",instance="a"}', values: 1x9 0x10}
+      - {series: 'walpost_not_ready{job="walpost",instance="a",reason="topic"}', values: 0x9 1x10}
+      - {series: 'walpost_waiting_rows{job="walpost",instance="a",topic="order"}', values: _x10 1+60x10}
+      - {series: 'walpost_events_published_total{job="walpost",instance="a",topic="order"}', values: 0+60x10 600x9}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="WalpostNotReady"}', value: 1}, {labels: '{alertname="WalpostTopicWaiting"}', value: 1}]
+  - name: A topic is missing beside one that has an event every eight minutes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x30}
+      - {series: 'walpost_ready{job="walpost",instance="a"}', values: 0x30}
+      - {series: 'walpost_not_ready{job="walpost",instance="a",reason="topic"}', values: 1x30}
+      - {series: 'walpost_waiting_rows{job="walpost",instance="a",topic="gone"}', values: 1x30}
+      - {series: 'walpost_events_published_total{job="walpost",instance="a",topic="order"}', values: 0 1x7 2x7 3x7 4x7}
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="WalpostTopicWaiting",instance="a"}', value: 26}]
+  - name: PostgreSQL crashes every five minutes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x30}
+      - {series: 'walpost_restarts_total{job="walpost",instance="a",reason="stream"}', values: 0x4 8x4 16x4 24x4 32x4 40x4 48}
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="WalpostRestarting"}', value: 18}]

@@ -1,18 +1,26 @@
 # Alerts for walpost. docs/metrics.md#alerts lists them: what each means, the command to begin with, where to read on.
 #
 # Scrape all processes of a slot, standbys included, as one job whose name begins with "walpost". Slots are jobs of their own.
+# Jobs of one name in two namespaces are kept apart. Targets need no label `namespace`.
 #
 # One trouble fires one alert. A rule that reports an effect yields to the alert that names the cause, by reading ALERTS: so it
 # is silent only while that alert fires. Prometheus evaluates a group from the top, so a cause comes before its effects.
 groups:
   - name: walpost
     rules:
-      # If all of several processes are down, one alert without an instance stands for them.
+      # If all of several processes are down, one alert without an instance stands for them. The two minutes are in the
+      # expression, because each change between the two forms would start `for` again. The shorter window joins deaths that
+      # are seconds apart.
       - alert: WalpostDown
         expr: |
-          (max by (job) (up{job=~"walpost.*"}) == 0 and count by (job) (up{job=~"walpost.*"}) > 1)
-          or on (job) up{job=~"walpost.*"} == 0
-        for: 2m
+          (
+            max by (job, namespace) (max_over_time(up{job=~"walpost.*"}[90s])) == 0
+            and count by (job, namespace) (up{job=~"walpost.*"}) > 1
+            and on (job, namespace) up{job=~"walpost.*"} offset 2m == 0
+          ) or on (job, namespace) (
+            up{job=~"walpost.*"} == 0 and up{job=~"walpost.*"} offset 2m == 0
+            unless max_over_time(up{job=~"walpost.*"}[2m]) == 1
+          )
         labels: {severity: critical}
         annotations:
           summary: "{{ if $labels.instance }}walpost at {{ $labels.instance }} does not answer{{ else }}No process of {{ $labels.job }} answers{{ end }}"
@@ -21,7 +29,7 @@ groups:
           runbook: docs/operations.md#start-and-stop
 
       - alert: WalpostAbsent
-        expr: (group by (job) (max_over_time(up{job=~"walpost.*"}[1d])) unless group by (job) (up{job=~"walpost.*"})) or on () absent(up{job=~"walpost.*"})
+        expr: (group by (job, namespace) (max_over_time(up{job=~"walpost.*"}[1d])) unless group by (job, namespace) (up{job=~"walpost.*"})) or on () absent(up{job=~"walpost.*"})
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -31,7 +39,7 @@ groups:
           runbook: docs/operations.md#start-and-stop
 
       - alert: WalpostSlotLost
-        expr: max by (job, status) (walpost_slot_wal_status{status=~"unreserved|lost"}) == 1
+        expr: max by (job, namespace, status) (walpost_slot_wal_status{status=~"unreserved|lost"}) == 1
         labels: {severity: critical}
         annotations:
           summary: "The slot of {{ $labels.job }} is {{ $labels.status }}"
@@ -39,17 +47,23 @@ groups:
           command: walpost recover --dry-run
           runbook: docs/incidents.md#the-slot-is-lost
 
-      # The reason is no label, because each change of it would start `for` again.
+      # The reason is no label, because each change of it would start `for` again. A stream that keeps failing has a publisher
+      # for moments, so the alert goes on until a process is ready or has stayed the publisher.
       - alert: WalpostNoPublisher
         expr: |
-          sum by (job) (walpost_role{role="publisher"}) == 0
-          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
+          (
+            sum by (job, namespace) (walpost_role{role="publisher"}) == 0
+            or max by (job, namespace) (min_over_time(walpost_role{role="publisher"}[2m])) == 0
+            and max by (job, namespace) (walpost_ready) == 0
+            and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostNoPublisher"}
+          )
+          unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
         for: 2m
         labels: {severity: critical}
         annotations:
           summary: >-
             No process of {{ $labels.job }} publishes
-            {{- range $i, $it := printf `group by (reason) (walpost_not_ready{job=%q,reason!="standby"} == 1)` $labels.job | query | sortByLabel "reason" }}
+            {{- range $i, $it := printf `group by (reason) (walpost_not_ready{job=%q,namespace=%q,reason!="standby"} == 1)` $labels.job $labels.namespace | query | sortByLabel "reason" }}
             {{- if $i }};{{ else }}:{{ end }}{{ $reason := $it.Labels.reason }}
             {{- if eq $reason "postgres" }} PostgreSQL cannot be reached or queried
             {{- else if eq $reason "kafka" }} Kafka is unavailable
@@ -64,7 +78,7 @@ groups:
           runbook: docs/operations.md#when-the-publisher-pauses
 
       - alert: WalpostBackfill
-        expr: max by (job) (walpost_backfill_rows_sent)
+        expr: max by (job, namespace) (walpost_backfill_rows_sent)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -76,18 +90,21 @@ groups:
       # WalpostBackfill covers a backfill that advances, and WalpostTopicWaiting a topic beside others that flow.
       - alert: WalpostNotReady
         expr: |
-          max by (job) (walpost_ready) == 0
-          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
-          unless on (job) ALERTS{alertstate="firing",alertname="WalpostNoPublisher"}
-          unless on (job) (walpost_backfill_rows_sent and changes(walpost_backfill_rows_sent[5m]) > 0)
-          unless on (job) walpost_not_ready{reason="backfill_search"} == 1
-          unless on (job) (walpost_not_ready{reason="topic"} == 1 and on (job) rate(walpost_events_published_total[5m]) > 0)
+          max by (job, namespace) (walpost_ready) == 0
+          unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
+          unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostNoPublisher"}
+          unless on (job, namespace) (walpost_backfill_rows_sent and changes(walpost_backfill_rows_sent[5m]) > 0)
+          unless on (job, namespace) walpost_not_ready{reason="backfill_search"} == 1
+          unless on (job, namespace) (
+            walpost_not_ready{reason="topic"} == 1
+            and on (job, namespace) (rate(walpost_events_published_total[5m]) > 0 unless on (job, namespace, topic) walpost_waiting_rows > 0)
+          )
         for: 5m
         labels: {severity: critical}
         annotations:
           summary: >-
             No process of {{ $labels.job }} is ready
-            {{- range $i, $it := printf `group by (reason) (walpost_not_ready{job=%q,reason!="standby"} == 1)` $labels.job | query | sortByLabel "reason" }}
+            {{- range $i, $it := printf `group by (reason) (walpost_not_ready{job=%q,namespace=%q,reason!="standby"} == 1)` $labels.job $labels.namespace | query | sortByLabel "reason" }}
             {{- if $i }};{{ else }}:{{ end }}{{ $reason := $it.Labels.reason }}
             {{- if eq $reason "postgres" }} PostgreSQL cannot be reached or queried
             {{- else if eq $reason "kafka" }} Kafka is unavailable
@@ -104,7 +121,7 @@ groups:
           runbook: docs/operations.md#check-the-status
 
       - alert: WalpostSlotNearLimit
-        expr: min by (job) (walpost_slot_limit_seconds) < 3600
+        expr: min by (job, namespace) (walpost_slot_limit_seconds) < 3600
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -115,8 +132,8 @@ groups:
 
       - alert: WalpostSlotFilling
         expr: |
-          min by (job) (walpost_slot_limit_seconds) < 14400
-          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotNearLimit"}
+          min by (job, namespace) (walpost_slot_limit_seconds) < 14400
+          unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotNearLimit"}
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -126,7 +143,7 @@ groups:
           runbook: docs/incidents.md#the-slot-fills-up
 
       - alert: WalpostSlotUnlimited
-        expr: max by (job) (walpost_slot_retained_wal_bytes unless on (job, instance) walpost_slot_limit_bytes) > 10e9
+        expr: max by (job, namespace) (walpost_slot_retained_wal_bytes unless on (job, namespace, instance) walpost_slot_limit_bytes) > 10e9
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -138,13 +155,13 @@ groups:
       # A standby that cannot see the slot does not learn that an event was published, so its age does not count.
       - alert: WalpostStalled
         expr: |
-          max by (job) (
+          max by (job, namespace) (
             walpost_oldest_unpublished_seconds
-            unless on (job, instance) (walpost_role{role="publisher"} == 0 unless on (job, instance) walpost_slot_info)
+            unless on (job, namespace, instance) (walpost_role{role="publisher"} == 0 unless on (job, namespace, instance) walpost_slot_info)
           ) > 300
-          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
-          unless on (job) ALERTS{alertstate="firing",alertname=~"WalpostNoPublisher|WalpostNotReady"}
-          unless on (job) ALERTS{alertname="WalpostBackfill"}
+          unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
+          unless on (job, namespace) ALERTS{alertstate="firing",alertname=~"WalpostNoPublisher|WalpostNotReady"}
+          unless on (job, namespace) ALERTS{alertname="WalpostBackfill"}
         for: 2m
         labels: {severity: critical}
         annotations:
@@ -155,11 +172,11 @@ groups:
 
       - alert: WalpostSlotStuck
         expr: |
-          max by (job) (walpost_slot_confirmed_lsn_bytes) == max by (job) (walpost_slot_confirmed_lsn_bytes offset 5m)
-          and max by (job) (walpost_slot_confirmed_lag_bytes) > max by (job) (walpost_slot_confirmed_lag_bytes offset 5m)
-          unless on (job) walpost_backfill_rows_sent
-          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
-          unless on (job) ALERTS{alertstate="firing",alertname=~"WalpostNoPublisher|WalpostNotReady|WalpostStalled"}
+          max by (job, namespace) (walpost_slot_confirmed_lsn_bytes) == max by (job, namespace) (walpost_slot_confirmed_lsn_bytes offset 5m)
+          and max by (job, namespace) (walpost_slot_confirmed_lag_bytes) > max by (job, namespace) (walpost_slot_confirmed_lag_bytes offset 5m)
+          unless on (job, namespace) walpost_backfill_rows_sent
+          unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
+          unless on (job, namespace) ALERTS{alertstate="firing",alertname=~"WalpostNoPublisher|WalpostNotReady|WalpostStalled"}
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -190,7 +207,7 @@ groups:
       - alert: WalpostDeadLettersGrow
         expr: |
           delta(walpost_dead_letters{status="pending"}[15m]) > 10
-          unless on (job) (ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"} and on (job) walpost_refused_dead_letters == 0)
+          unless on (job, namespace) (ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"} and on (job, namespace) walpost_refused_dead_letters == 0)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -201,8 +218,8 @@ groups:
 
       - alert: WalpostDeadLetterOld
         expr: |
-          max by (job) (walpost_oldest_dead_letter_seconds) > 300
-          unless on (job) (ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"} and on (job) walpost_refused_dead_letters == 0)
+          max by (job, namespace) (walpost_oldest_dead_letter_seconds) > 300
+          unless on (job, namespace) (ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"} and on (job, namespace) walpost_refused_dead_letters == 0)
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -221,13 +238,14 @@ groups:
           command: walpost dead-letters list
           runbook: docs/dead-letters.md#later-events-of-the-same-key
 
-      # The counter also counts each refused connection. One outage leaves the short window before `for` has passed.
+      # The counter also counts each refused connection. An outage of up to two minutes leaves the short window before `for`
+      # has passed, and outages that are five minutes apart never leave it.
       - alert: WalpostRestarting
         expr: |
-          max by (job, reason) (increase(walpost_restarts_total[15m]) > 5 and increase(walpost_restarts_total[4m]) > 0)
-          unless on (job) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
-          unless on (job) ALERTS{alertstate="firing",alertname=~"WalpostNoPublisher|WalpostNotReady"}
-        for: 7m
+          max by (job, namespace, reason) (increase(walpost_restarts_total[15m]) > 5 and increase(walpost_restarts_total[6m]) > 0)
+          unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
+          unless on (job, namespace) ALERTS{alertstate="firing",alertname=~"WalpostNoPublisher|WalpostNotReady"}
+        for: 8m
         labels: {severity: warning}
         annotations:
           summary: "The {{ $labels.reason }} of {{ $labels.job }} failed {{ $value | humanize }} times within 15 minutes"
@@ -247,8 +265,8 @@ groups:
 
       - alert: WalpostSlow
         expr: |
-          histogram_quantile(0.99, sum by (job, le) (rate(walpost_publish_latency_seconds_bucket[5m]))) > 5
-          unless on (job) ALERTS{alertstate="firing",alertname=~"WalpostNotReady|WalpostBackfill|WalpostStalled"}
+          histogram_quantile(0.99, sum by (job, namespace, le) (rate(walpost_publish_latency_seconds_bucket[5m]))) > 5
+          unless on (job, namespace) ALERTS{alertstate="firing",alertname=~"WalpostNotReady|WalpostBackfill|WalpostStalled"}
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -268,7 +286,7 @@ groups:
           runbook: docs/cleanup.md#when-no-rows-are-deleted
 
       - alert: WalpostDelayedStuck
-        expr: max by (job, outbox) (walpost_delayed_overdue_seconds) > 60 or max by (job, outbox) (walpost_delayed_failed_rows) > 0
+        expr: max by (job, namespace, outbox) (walpost_delayed_overdue_seconds) > 60 or max by (job, namespace, outbox) (walpost_delayed_failed_rows) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -278,7 +296,7 @@ groups:
           runbook: docs/delayed.md#when-events-are-held-up
 
       - alert: WalpostCatalogXminOld
-        expr: max by (job) (walpost_slot_catalog_xmin_age) > 500e6
+        expr: max by (job, namespace) (walpost_slot_catalog_xmin_age) > 500e6
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -291,7 +309,7 @@ groups:
   - name: walpost-consumers
     rules:
       - alert: WalpostConsumerNotReady
-        expr: count by (job, consumer) (walpost_consumer_ready == 0)
+        expr: count by (job, namespace, consumer) (walpost_consumer_ready == 0)
         for: 5m
         labels: {severity: critical}
         annotations:
@@ -302,8 +320,8 @@ groups:
 
       - alert: WalpostConsumerBehind
         expr: |
-          max by (job, consumer) (walpost_consumer_oldest_unapplied_seconds) > 300
-          unless on (job, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerNotReady"}
+          max by (job, namespace, consumer) (walpost_consumer_oldest_unapplied_seconds) > 300
+          unless on (job, namespace, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerNotReady"}
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -313,7 +331,7 @@ groups:
           runbook: docs/consume.md#monitoring
 
       - alert: WalpostConsumerDeadLetters
-        expr: max by (job, consumer) (walpost_consumer_dead_letters{status="dead"}) > 0
+        expr: max by (job, namespace, consumer) (walpost_consumer_dead_letters{status="dead"}) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} events of consumer {{ $labels.consumer }} wait for an operator"
@@ -322,7 +340,7 @@ groups:
           runbook: docs/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerDeadLettersGrow
-        expr: sum by (job, consumer) (increase(walpost_consumer_events_total{result="dead_letter"}[15m])) > 10
+        expr: sum by (job, namespace, consumer) (increase(walpost_consumer_events_total{result="dead_letter"}[15m])) > 10
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -332,7 +350,7 @@ groups:
           runbook: docs/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerDeadLetterOld
-        expr: max by (job, consumer) (walpost_consumer_oldest_dead_letter_seconds) > 300
+        expr: max by (job, namespace, consumer) (walpost_consumer_oldest_dead_letter_seconds) > 300
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -342,7 +360,7 @@ groups:
           runbook: docs/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerKeysHeld
-        expr: max by (job, consumer) (walpost_consumer_dead_letters{status="held"}) > 0
+        expr: max by (job, namespace, consumer) (walpost_consumer_dead_letters{status="held"}) > 0
         for: 1h
         labels: {severity: warning}
         annotations:

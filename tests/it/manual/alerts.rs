@@ -145,7 +145,8 @@ fn named(text: &str) -> Names {
         let labels = found.get(2).map_or("", |labels| labels.as_str()).split(',');
         let labels = labels.filter_map(|label| label.split(['=', '!']).next());
         // Those that Prometheus adds, and a histogram's.
-        let labels = labels.filter(|label| !["", "job", "instance", "le"].contains(label));
+        let labels =
+            labels.filter(|label| !["", "job", "namespace", "instance", "le"].contains(label));
         let name = found[1].trim_end_matches("_bucket").to_owned();
         names
             .entry(name)
@@ -342,6 +343,8 @@ impl Prometheus {
         let folder = new_folder("prometheus");
         let waits = Regex::new(r"for: \d+[mh]").expect("a pattern");
         let rules = waits.replace_all(RULES, "for: 0s").replace("[5m]", "[10s]");
+        let rules = rules.replace("[2m]", "[10s]");
+        let rules = rules.replace("offset 2m", "offset 10s");
         fs::write(folder.join("rules.yml"), rules).expect("write the rules");
         let config = format!(
             "global: {{scrape_interval: 1s, evaluation_interval: 1s}}\nrule_files: [rules.yml]\n\
