@@ -9,7 +9,7 @@ from pathlib import Path
 
 from harness.checks import Failure, exit_with
 from history import HORIZON, STEP, TREND, Alert, evaluate
-from scene import Scene
+from scene import HEALTHY, Scene
 from troubles import TROUBLES
 
 # The default of delivery.setup_retry_for, in seconds.
@@ -41,11 +41,11 @@ def observe(name: str, rules: Path, watch: int) -> list[Alert]:
     settings = "" if watch > SETUP_RETRY_FOR + TREND else '[delivery]\nsetup_retry_for = "5s"'
     with ExitStack() as cleanup:
         scene = Scene(name, rules, trouble.postgres, trouble.has_consumers, settings, cleanup)
-        began = time.time()
+        began = scene.prometheus.moment_with(f"{HEALTHY} unless on () up == 0")
         trouble.stage(scene)
         # The recording ends at a whole step, and the trend must not include the staging.
         time.sleep(watch + STEP)
-        recording = scene.prometheus.recorded_since(began)
+        recording = scene.prometheus.steady_recording_since(began)
     return evaluate(rules, recording, began, scene.folder / "history.json")
 
 

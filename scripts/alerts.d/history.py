@@ -5,6 +5,7 @@ import re
 import subprocess
 from dataclasses import dataclass
 from pathlib import Path
+from statistics import mode
 
 from harness.checks import LIMIT, expect
 
@@ -13,14 +14,16 @@ STEP = 5
 BEFORE = 20 * 60
 HORIZON = 30 * 60
 EVALUATION = 15
-# The trend is read from the end of the recording. The age of dead letters is up to 30 s old.
+# The trend is read from the end of the recording.
 TREND = 35
 
 # The labels of each series, and its value at each step; None where it was absent.
 Recording = list[tuple[dict[str, str], list[float | None]]]
 
 AGE = re.compile(r"oldest_\w+_seconds$")
-AMOUNT = re.compile(r"_(total|bucket|count|sum|lsn_bytes|lag_bytes|retained_wal_bytes|rows_sent|dead_letters|waiting_rows|held_keys)$")
+# Without histograms: one stall would become a lasting share of slow events.
+AMOUNT = re.compile(r"_(total|lsn_bytes|lag_bytes|retained_wal_bytes|rows_sent|dead_letters|waiting_rows|held_keys)$")
+STATES = ("up", "walpost_role", "walpost_ready", "walpost_not_ready", "walpost_consumer_ready")
 
 
 @dataclass
@@ -35,17 +38,29 @@ class Alert:
     summary: str
 
 
+def trend_of(values: list[float | None]) -> list[float | None]:
+    return values[-TREND // STEP - 1:]
+
+
+def ends_steadily(recording: Recording) -> bool:
+    """The last sample lasts until the horizon, so it must not be an exception, such as a scrape that timed out."""
+    return all(values[-1] == mode(trend_of(values)) for labels, values in recording if labels["__name__"] in STATES)
+
+
 def rate_of(name: str, values: list[float | None]) -> float:
     """Returns by how much the series goes on changing in a second."""
-    recent = [value for value in values[-TREND // STEP - 1:] if value is not None]
+    recent = [value for value in trend_of(values) if value is not None]
     if name == "walpost_slot_limit_seconds":
         return -1
+    if name.endswith("oldest_dead_letter_seconds"):
+        # It is updated too seldom to show a trend, and no trouble closes a dead letter.
+        return 1 if recent[-1] > 0 else 0
     if recent != sorted(recent) or recent[0] == recent[-1]:
         return 0
     risen = recent[-1] - recent[0]
     if AGE.search(name):
-        # A healthy process also shows an age of a second or two.
-        return 1 if risen > STEP else 0
+        # A healthy process also shows an age, after a stall. That of a trouble spans the trend, but can be two steps old.
+        return 1 if risen > STEP and recent[-1] >= TREND - 2 * STEP else 0
     # A single step is no trend.
     return risen / ((len(recent) - 1) * STEP) if AMOUNT.search(name) and len(set(recent)) > 2 else 0
 

@@ -20,6 +20,7 @@ INSERT = """INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payloa
 SELECT %s, %s, 'Changed', jsonb_build_object('note', %s::text) FROM generate_series(1, %s)"""
 # Transactions a second.
 RATE = 5
+HEALTHY = 'walpost_ready == 1 and on () walpost_role{role="standby"} == 1 and on () walpost_oldest_unpublished_seconds < 1'
 
 
 class Scene:
@@ -81,7 +82,7 @@ class Scene:
             service.start()
 
     def wait_healthy(self) -> None:
-        self.prometheus.wait_for('walpost_ready == 1 and on () walpost_role{role="standby"} == 1 and on () walpost_oldest_unpublished_seconds < 1')
+        self.prometheus.wait_for(HEALTHY)
         self.prometheus.wait_for("walpost_events_published_total > 0")
         wait_until("the consumers are ready", lambda: self.prometheus.count("walpost_consumer_ready == 1") == len(self.consumers))
 

@@ -14,7 +14,10 @@ from urllib.request import ProxyHandler, build_opener
 
 from harness.checks import LIMIT, expect, wait_until
 from harness.processes import WORK, free_port, running
-from history import STEP, Recording
+from history import STEP, Recording, ends_steadily
+
+# Seconds between scrapes, and so the longest that one takes.
+SCRAPE = 2
 
 
 def control(*arguments: object) -> None:
@@ -68,7 +71,7 @@ class Prometheus:
         self.address = f"127.0.0.1:{free_port()}"
         scrapes = [{"job_name": job, "static_configs": [{"targets": [f"127.0.0.1:{port}" for port in ports]}]} for job, ports in jobs.items()]
         config = folder / "prometheus.yml"
-        config.write_text(json.dumps({"global": {"scrape_interval": "2s", "evaluation_interval": "5s"}, "rule_files": [str(rules)], "scrape_configs": scrapes}))
+        config.write_text(json.dumps({"global": {"scrape_interval": f"{SCRAPE}s", "evaluation_interval": "5s"}, "rule_files": [str(rules)], "scrape_configs": scrapes}))
         command = ["prometheus", f"--config.file={config}", f"--storage.tsdb.path={folder / 'tsdb'}", f"--web.listen-address={self.address}"]
         cleanup.enter_context(running(command, folder / "prometheus.log"))
         targets = sum(map(len, jobs.values()))
@@ -89,6 +92,25 @@ class Prometheus:
 
     def wait_for(self, expression: str) -> None:
         wait_until(f"Prometheus has {expression}", lambda: self.count(expression))
+
+    def moment_with(self, expression: str) -> float:
+        """Waits for the expression, and returns a time at which it held and whose scrapes have all ended."""
+        moment = 0.0
+
+        def held() -> object:
+            nonlocal moment
+            moment = time.time() - SCRAPE - 1
+            return self.get("query", query=expression, time=moment)["result"]
+
+        wait_until(f"Prometheus had {expression}", held)
+        return moment
+
+    def steady_recording_since(self, start: float) -> Recording:
+        end = time.monotonic() + LIMIT
+        while not ends_steadily(recording := self.recorded_since(start)):
+            expect(time.monotonic() < end, f"the processes still change their state after {LIMIT} s")
+            time.sleep(STEP)
+        return recording
 
     def recorded_since(self, start: float) -> Recording:
         failed = [f"{rule['name']}: {rule['lastError']}" for group in self.get("rules")["groups"] for rule in group["rules"] if rule.get("lastError")]

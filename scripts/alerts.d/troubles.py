@@ -105,7 +105,7 @@ def approach_idle_limit(scene: Scene) -> None:
 def refuse_event(scene: Scene, key: str | None) -> None:
     scene.insert(key, secrets.token_hex(800_000))
     scene.insert(key, count=3)
-    scene.prometheus.wait_for('walpost_dead_letters{status="pending"} > 0')
+    scene.prometheus.wait_for('walpost_dead_letters{status="pending"} > 0 and on () walpost_oldest_dead_letter_seconds > 0')
 
 
 def miss_topic(scene: Scene) -> None:
