@@ -112,8 +112,26 @@ pub async fn perform(
     }
     if !is_replay {
         warn_after_ignore(operator, &ids, &mut report).await?;
+        warn_of_cancelled_retries(operator, &candidates, &mut report);
     }
     Ok(report)
+}
+
+/// A selection also takes a dead letter that the operator has replayed, if nothing has delivered it for a minute.
+fn warn_of_cancelled_retries(operator: Operator<'_>, selected: &[Candidate], report: &mut Report) {
+    let is_done = |id: i64| report.done.binary_search_by_key(&id, |it| it.id).is_ok();
+    let cancelled = selected
+        .iter()
+        .filter(|it| it.status == Status::Replaying && is_done(it.id));
+    let ids = Vec::from_iter(cancelled.map(|it| it.id.to_string()));
+    if !ids.is_empty() {
+        let owner = operator.owner;
+        report.warnings.push(format!(
+            "the replay or retry of {} is given up too. To deliver them after all: `{}`",
+            quantity(ids.len() as u64, "ignored event"),
+            owner.command(&format!("{} {}", owner.undo(), ids.join(" ")))
+        ));
+    }
 }
 
 /// Whether the dead letter was retried since it was selected: at its time, or because an earlier one was replayed.

@@ -68,7 +68,9 @@ pub fn start(setup: &Setup, subject: Subject) -> anyhow::Result<StreamStart> {
     match scan.cleanup_policies(&[topic]) {
         Ok(policies) if policies.get(topic).is_some_and(|it| it.is_compacted) => {
             let fix = setup.tools(0).set(topic, "cleanup.policy=delete");
-            bail!("topic {topic} is compacted, and would refuse receipts: change that with `{fix}`");
+            bail!(
+                "topic {topic} is compacted, and would refuse receipts: change that with `{fix}`"
+            );
         }
         Ok(_) => {}
         Err(why) => warn!("cannot check whether topic {topic} is compacted: {why}"),

@@ -174,7 +174,7 @@ fn ignoring_a_selection_names_recent_retries_and_takes_stuck_ones() {
             assert_eq!(scene.sql.column(&open), ["1"]);
             retry_began("61 s");
             let later = walpost.command(&words);
-            later.expect(0, &["dead letter 1: ignored"]);
+            later.expect(0, &["dead letter 1: ignored", "is given up too"]);
             assert_eq!(scene.sql.column(&open), [""; 0]);
         }
     }
