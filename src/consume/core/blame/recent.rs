@@ -16,7 +16,7 @@ const MOST_EXTRA_TRIES: f32 = 60.0;
 /// Each answer shrinks the extra tries by this factor, so they reflect about the last 50 events.
 const DECAY: f32 = 0.98;
 
-/// So many failing events among the last 32 are an outage.
+/// If at least this many of the last 32 events fail, that counts as an outage.
 const OUTAGE_EVENTS: u32 = 8;
 
 #[derive(Clone, Copy, Debug, Default)]
