@@ -1,4 +1,4 @@
-//! What to do about a failure: wait and try again, or stop with an exit code. No I/O.
+//! Sorts failures into transient ones, which are retried, and fatal ones, which have an exit code.
 
 use std::fmt;
 
@@ -24,8 +24,8 @@ pub enum Exit {
     Grace = 6,
 }
 
-/// The end of a command: what happened, to whom, what to do next, and the exit code.
-/// Rides in an `anyhow` chain; `Exit::of` finds it there.
+/// A fatal error: its cause, its fix, and the exit code of the process. It can be part of an `anyhow`
+/// chain, where [`Exit::of`] finds it.
 #[derive(Debug)]
 pub struct Stop {
     pub exit: Exit,
@@ -85,26 +85,26 @@ impl Exit {
     }
 }
 
-/// A failure of the stream or of a connection, sorted by what to do. What isn't known is passing.
+/// A failure of the stream or of a connection, sorted by what to do. An unknown error is transient.
 #[derive(Debug)]
 pub enum Failure {
-    /// Wait and try again, without limit.
-    Passing(anyhow::Error),
-    /// Retrying cannot help: end with this exit code.
-    Stop(Stop),
+    /// The caller waits and tries again, without a limit.
+    Transient(anyhow::Error),
+    /// Another attempt cannot help, so the process ends with this exit code.
+    Fatal(Stop),
 }
 
 impl From<Stop> for Failure {
     fn from(stop: Stop) -> Self {
-        Failure::Stop(stop)
+        Failure::Fatal(stop)
     }
 }
 
 impl fmt::Display for Failure {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Failure::Passing(error) => write!(f, "{error:#}"),
-            Failure::Stop(stop) => stop.fmt(f),
+            Failure::Transient(error) => write!(f, "{error:#}"),
+            Failure::Fatal(stop) => stop.fmt(f),
         }
     }
 }
@@ -112,8 +112,8 @@ impl fmt::Display for Failure {
 impl From<Failure> for anyhow::Error {
     fn from(failure: Failure) -> Self {
         match failure {
-            Failure::Passing(error) => error,
-            Failure::Stop(stop) => stop.into(),
+            Failure::Transient(error) => error,
+            Failure::Fatal(stop) => stop.into(),
         }
     }
 }

@@ -60,8 +60,8 @@ pub async fn connect_with(
 /// Treats every error as transient, unless it is a [`Stop`].
 pub fn classify(error: anyhow::Error) -> Failure {
     match error.downcast::<Stop>() {
-        Ok(stop) => Failure::Stop(stop),
-        Err(error) => Failure::Passing(error),
+        Ok(stop) => Failure::Fatal(stop),
+        Err(error) => Failure::Transient(error),
     }
 }
 

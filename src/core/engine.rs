@@ -342,7 +342,7 @@ impl<S: Sink> Engine<S> {
         commands.extend(self.copies.drain(..).map(Command::Copy));
         match self.sink.take_notice() {
             Some(Notice::HasFenced) => self.session.doubt_and_check(now),
-            Some(Notice::Broken(reason)) => return Err(Failure::Passing(anyhow!(reason))),
+            Some(Notice::Broken(reason)) => return Err(Failure::Transient(anyhow!(reason))),
             None => {}
         }
         let may = self.session.begin_turn(now, &self.rows.ledger);

@@ -415,7 +415,7 @@ impl Session {
         }
         // A stop ends cleanly, and leaves the request to the next publisher.
         if found.has_backfill && !self.is_stopping() {
-            return Err(Failure::Passing(BackfillRequested.into()));
+            return Err(Failure::Transient(BackfillRequested.into()));
         }
         self.state.on_checked(now.instant, found.reader.is_some());
         // A change of the publication that is committed but not visible yet may have left out rows
@@ -457,14 +457,14 @@ impl Session {
     ) -> Result<bool, Failure> {
         let (slot, ours) = (&self.settings.slot, &self.stream);
         if found.server != ours.server {
-            return Err(Failure::Passing(anyhow!(
+            return Err(Failure::Transient(anyhow!(
                 "the connection that checks slot {slot} reached a different server than the stream"
             )));
         }
         // While a table is read we hold the locks, so a reader of the slot is no publisher.
         let reader = found.reader.filter(|_| ours.table.is_none());
         if let Some(pid) = reader.filter(|pid| *pid != ours.pid) {
-            return Err(Failure::Passing(anyhow!(
+            return Err(Failure::Transient(anyhow!(
                 "slot {slot} is read by another connection (pid {pid}); ours is gone"
             )));
         }
@@ -474,7 +474,7 @@ impl Session {
         }
         if reader.is_none() {
             self.lease.supersede(now.instant);
-            return Err(Failure::Passing(anyhow!(
+            return Err(Failure::Transient(anyhow!(
                 "another publisher took over slot {slot}; our connection is gone"
             )));
         }
@@ -558,7 +558,7 @@ impl Session {
         self.feedback.check_silence(now, last_message_at)?;
         let may_send = self.permissions(now).send;
         if self.state.is_half_closed_too_long(now, may_send) {
-            return Err(Failure::Passing(anyhow!(
+            return Err(Failure::Transient(anyhow!(
                 "no process reads slot {}; our connection is gone",
                 self.settings.slot
             )));
@@ -577,7 +577,7 @@ impl Session {
         let is_late = now.since(since) >= self.settings.server_shutdown_grace
             || self.stop_requested_at.is_some_and(is_stop_late);
         if (is_finished && is_sent) || is_late {
-            return Err(Failure::Passing(anyhow!(
+            return Err(Failure::Transient(anyhow!(
                 "the server is shutting down; released the slot with {} unconfirmed rows",
                 ledger.window().rows()
             )));

@@ -150,7 +150,7 @@ impl DeadLetterWriter {
                 None => {
                     self.waiting = false;
                     let ended = anyhow!("internal error: the task that writes dead letters ended");
-                    return Err(RequestError::Passing(ended, None));
+                    return Err(RequestError::Transient(ended, None));
                 }
             }
         }
@@ -226,7 +226,7 @@ impl WriterTask {
                     Some(Ok(WriterStep::Continues)) => {}
                     Some(done) => break done,
                     None => {
-                        break Err(Failure::Passing(anyhow!(
+                        break Err(Failure::Transient(anyhow!(
                             "PostgreSQL did not answer within {} s",
                             (limit + moved.time()).as_secs()
                         ))
@@ -244,7 +244,7 @@ impl WriterTask {
                 }
                 (Ok(WriterStep::Written(..) | WriterStep::Continues), _) => {
                     let other = anyhow!("internal error: the reply does not match the request");
-                    Err(RequestError::Passing(other, None))
+                    Err(RequestError::Transient(other, None))
                 }
                 (Ok(WriterStep::Reply(done)), _) => Ok(done),
                 (Err(WriterError::Fenced), _) => Err(RequestError::Fenced),
@@ -255,7 +255,7 @@ impl WriterTask {
                         StoreRequest::Write(writes) => Some(writes),
                         _ => None,
                     };
-                    Err(RequestError::Passing(error, writes))
+                    Err(RequestError::Transient(error, writes))
                 }
             };
             if answers.send((number, answer)).await.is_err() {
@@ -281,7 +281,7 @@ impl WriterTask {
             self.client = Some(client);
         }
         let Some(client) = &mut self.client else {
-            return Err(Failure::Passing(anyhow!("no connection to PostgreSQL")).into());
+            return Err(Failure::Transient(anyhow!("no connection to PostgreSQL")).into());
         };
         let is_write = matches!(request, StoreRequest::Write(_));
         let done = match request {
@@ -429,8 +429,8 @@ enum WriterError {
 impl From<Failure> for WriterError {
     fn from(failure: Failure) -> Self {
         WriterError::Failed(match failure {
-            Failure::Passing(error) => error,
-            Failure::Stop(stop) => stop.into(),
+            Failure::Transient(error) => error,
+            Failure::Fatal(stop) => stop.into(),
         })
     }
 }

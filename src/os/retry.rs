@@ -1,4 +1,4 @@
-//! The loop that keeps publishers and consumers going: a passing failure is logged once and followed by a pause and the
+//! The loop that keeps publishers and consumers going: a transient failure is logged once and followed by a pause and the
 //! next attempt; a stop ends it.
 
 use std::{ops::ControlFlow, time::Duration};
@@ -40,8 +40,8 @@ pub(crate) async fn keep_trying(
         let error = match work.attempt(&mut pauses).await {
             Ok(ControlFlow::Break(())) => return Ok(true),
             Ok(ControlFlow::Continue(())) => continue,
-            Err(Failure::Stop(stop)) => return Err(stop),
-            Err(Failure::Passing(error)) => format!("{error:#}"),
+            Err(Failure::Fatal(stop)) => return Err(stop),
+            Err(Failure::Transient(error)) => format!("{error:#}"),
         };
         if work.failed(&error) {
             warn!("{error}; trying again");

@@ -381,7 +381,7 @@ impl<Io: SinkIo> Driver<Io> {
         let start = subject.start;
         let read = self.io.read_receipts(topic.clone(), subject).await;
         let (event, found) = read.map_err(|error| {
-            Failure::Passing(error.context("cannot start exactly-once delivery"))
+            Failure::Transient(error.context("cannot start exactly-once delivery"))
         })?;
         self.observer.on_receipts(&topic, start, &found);
         (self.started, self.receipted) = (Some(event), Some(found.letters));
@@ -414,7 +414,7 @@ impl<Io: SinkIo> Driver<Io> {
                 });
             }
             Ok(_) => anyhow!("internal error: the reply does not match the request"),
-            Err(RequestError::Passing(error, _)) => {
+            Err(RequestError::Transient(error, _)) => {
                 error.context("cannot read walpost.dead_letter")
             }
             // The locks ended with a connection whose failure has not shown yet.
@@ -423,7 +423,7 @@ impl<Io: SinkIo> Driver<Io> {
                 self.config.postgres.slot
             ),
         };
-        Err(Failure::Passing(error))
+        Err(Failure::Transient(error))
     }
 
     /// Closes the connection that writes dead letters. It is not needed between streams, and a
@@ -496,7 +496,7 @@ fn settings(config: &Config) -> Settings {
 
 /// Returns whether the stream failed at a transaction's content, and so would fail there again.
 fn is_caused_by_content(failure: &Failure) -> bool {
-    let Failure::Passing(error) = failure else {
+    let Failure::Transient(error) = failure else {
         return false;
     };
     let server = error.chain().find_map(|cause| cause.downcast_ref());

@@ -204,10 +204,10 @@ impl<Io: SinkIo> Publisher<Io> {
             self.driver.slot_advanced(advanced_to);
         }
         let failure = explain_stream_failure(&mut self.slot, failure).await;
-        let Failure::Passing(error) = failure else {
+        let Failure::Transient(error) = failure else {
             return Err(failure);
         };
-        Err(Failure::Passing(match undecodable.commit_lsn {
+        Err(Failure::Transient(match undecodable.commit_lsn {
             Some(commit) => undecodable::explain(&mut self.stuck, &self.slot, commit, error),
             None => self
                 .unreadable_wal
@@ -282,7 +282,7 @@ impl<Io: SinkIo> Publisher<Io> {
 /// Returns whether the stream has ended at a change of slot, publication or table. One for which the
 /// application's commits wait must close at once instead.
 fn may_need_recovery(failure: &Failure) -> bool {
-    matches!(failure, Failure::Stop(stop)
+    matches!(failure, Failure::Fatal(stop)
         if matches!(stop.exit, Exit::Slot | Exit::Usage) && !stop.cause.is::<WaitedFor>())
 }
 
@@ -301,8 +301,8 @@ impl<Io: SinkIo> Retried for Publisher<Io> {
             self.halts.reset_backoff();
         }
         match ended {
-            Err(Failure::Stop(stop)) => self.on_stop(stop).await?,
-            Err(Failure::Passing(reason)) if reason.is::<BackfillRequested>() => {
+            Err(Failure::Fatal(stop)) => self.on_stop(stop).await?,
+            Err(Failure::Transient(reason)) if reason.is::<BackfillRequested>() => {
                 info!("{reason}");
                 self.slot.state().set_role(Role::None, None);
                 tokio::time::sleep(LOCK_RELEASE).await;

@@ -185,7 +185,7 @@ impl<F: FnMut(u64)> RowSource for ReplaySource<F> {
                     break Event::Locked(Instant::now());
                 }
                 row = self.replay.rows.next(), if reading && self.next.is_none() => {
-                    match row.map_err(Failure::Passing)? {
+                    match row.map_err(Failure::Transient)? {
                         Some(row) => self.keep_if_passing(row),
                         None => break Event::TableEnd,
                     }

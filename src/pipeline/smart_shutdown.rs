@@ -31,7 +31,7 @@ pub async fn watch(info: ConnInfo, state: Arc<State>, monitor: Refresh) {
         }
         // Other errors say nothing about the connections that are open.
         let login = timeout(INTERVAL, sql::connect(&info, "walpost:probe")).await;
-        if matches!(login, Ok(Err(Failure::Passing(error))) if error.is::<CannotConnectNow>()) {
+        if matches!(login, Ok(Err(Failure::Transient(error))) if error.is::<CannotConnectNow>()) {
             monitor.reconnect();
         }
     }

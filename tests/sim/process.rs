@@ -729,7 +729,7 @@ impl Process {
             let event = match self.link.buffer.pop_front() {
                 Some(frame) => Event::Frame(frame),
                 None if self.link.is_closed => Event::StreamFailed {
-                    failure: Failure::Passing(anyhow!("closed")),
+                    failure: Failure::Transient(anyhow!("closed")),
                     by_content: self.link.by_content,
                 },
                 None => break,
@@ -1095,11 +1095,11 @@ impl Process {
             outside.judge_passed(passed);
         }
         match failure {
-            Failure::Passing(_) if self.is_told_to_stop => {
+            Failure::Transient(_) if self.is_told_to_stop => {
                 self.kill(outside, outside.clock + SECOND)
             }
-            Failure::Passing(_) => self.pause(outside),
-            Failure::Stop(stop) => {
+            Failure::Transient(_) => self.pause(outside),
+            Failure::Fatal(stop) => {
                 let is_fair = match stop.exit {
                     Exit::Policy => {
                         outside.kafka.borrow_mut().raise_limits();
@@ -1135,7 +1135,7 @@ fn failed(request: StoreRequest) -> RequestError {
         StoreRequest::Write(writes) => Some(writes),
         _ => None,
     };
-    RequestError::Passing(anyhow!("lost"), writes)
+    RequestError::Transient(anyhow!("lost"), writes)
 }
 
 fn tell(write: &Write) -> String {

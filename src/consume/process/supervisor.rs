@@ -147,10 +147,10 @@ impl Retried for ConsumerSupervisor {
             self.runtime.section.maintenance.close_if_unusable(error);
         }
         verified.map_err(|error| match classify(error) {
-            Failure::Passing(error) => {
+            Failure::Transient(error) => {
                 // If Kafka has refused the login, this adds the probable cause.
                 let text = with_login_hint(format!("{error:#}"), &self.runtime.config().kafka);
-                Failure::Passing(anyhow::Error::msg(text))
+                Failure::Transient(anyhow::Error::msg(text))
             }
             stop => stop,
         })?;

@@ -46,7 +46,7 @@ pub fn pool_size(workers: usize) -> usize {
 
 /// Whether the server, the database or the role has no connection left.
 pub(super) fn is_out_of_connections(failure: &Failure) -> bool {
-    matches!(failure, Failure::Passing(error) if sqlstates(error).contains(&SqlState::TOO_MANY_CONNECTIONS))
+    matches!(failure, Failure::Transient(error) if sqlstates(error).contains(&SqlState::TOO_MANY_CONNECTIONS))
 }
 
 pub struct SharedPool {

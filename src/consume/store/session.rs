@@ -66,9 +66,9 @@ impl PreparedSession {
         else {
             task.abort();
             let error = anyhow!("PostgreSQL does not answer on a new connection");
-            return Err(Failure::Passing(error));
+            return Err(Failure::Transient(error));
         };
-        set.map_err(Failure::Passing)?;
+        set.map_err(Failure::Transient)?;
         Ok(PreparedSession {
             client,
             task,

@@ -33,7 +33,7 @@ pub async fn wait_if_added(
     if !pool.borrow().await?.was_added(partition).await? {
         return Ok(());
     }
-    let ends = reader.ends_of_lower().await.map_err(Failure::Passing)?;
+    let ends = reader.ends_of_lower().await.map_err(Failure::Transient)?;
     warn!(
         "partition {partition} was added to the topic, so keys have moved: it waits for the backlog of the older partitions, \
          but a key that has moved between two of those can be applied out of order; see `walpost docs consume-failures`"

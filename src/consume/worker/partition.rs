@@ -242,8 +242,8 @@ impl<R: PartitionReader> PartitionWorker<R> {
                 connection.set_stop(&self.stop);
                 executor.step(&mut connection).await
             }
-            Err(Failure::Passing(error)) => Err(StoreError(error)),
-            Err(Failure::Stop(stop)) => return Err(stop),
+            Err(Failure::Transient(error)) => Err(StoreError(error)),
+            Err(Failure::Fatal(stop)) => return Err(stop),
         };
         match &result {
             Ok(_) => {
@@ -321,7 +321,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
                 Ok(connection.mark_out_of_range(ownership, offset).await?)
             };
             match store.await {
-                Err(Failure::Passing(error)) => self.report_database_error(&error),
+                Err(Failure::Transient(error)) => self.report_database_error(&error),
                 stored => return stored,
             }
             sleep(backoff.pause()).await;
@@ -334,7 +334,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
         while executor.drain().await {
             let mut connection = self.runtime.pool.borrow().await?;
             match executor.step(&mut connection).await {
-                Err(StoreError(error)) => return Err(Failure::Passing(error)),
+                Err(StoreError(error)) => return Err(Failure::Transient(error)),
                 Ok(StepResult::Fenced) => break,
                 Ok(StepResult::Worked(summary)) => summary.log_skipped(self.partition),
                 Ok(StepResult::Idle | StepResult::Failing(..)) => {}

@@ -126,7 +126,7 @@ impl<'a> Exchange<'a> {
                 handled.is_fenced = true;
                 return handled;
             }
-            Err(RequestError::Passing(error, writes)) => {
+            Err(RequestError::Transient(error, writes)) => {
                 let random = &mut self.parts.random;
                 handled.error = Some(self.schedule.on_error(cx.now, kind, &error, random));
                 self.parts.writes.retry(writes);

@@ -82,7 +82,7 @@ pub enum RequestError {
     /// Another publisher took the slot over.
     Fenced,
     /// A transient error. The writes of the request are returned for the next attempt.
-    Passing(anyhow::Error, Option<Vec<Write>>),
+    Transient(anyhow::Error, Option<Vec<Write>>),
 }
 
 /// The publisher for which a request runs. The database refuses the requests of an earlier epoch.

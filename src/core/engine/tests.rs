@@ -235,7 +235,7 @@ impl Run {
             let ownership = self.engine.session.lease().ownership(self.now.instant);
             assert_eq!(ownership, Ownership::Verified, "it sends");
         }
-        if let Err(Failure::Stop(stop)) = &result {
+        if let Err(Failure::Fatal(stop)) = &result {
             panic!("{stop}");
         }
         if result.is_err() {
@@ -813,7 +813,7 @@ fn a_stop_waits_until_the_standby_has_the_dead_letters() {
 fn a_stop_names_the_standby_that_has_outlasted_its_grace() {
     let (mut run, _) = stopping_before_a_standby();
     run.pass(SECOND);
-    let Err(Failure::Stop(stop)) = run.engine.turn(run.now, &mut Vec::new()) else {
+    let Err(Failure::Fatal(stop)) = run.engine.turn(run.now, &mut Vec::new()) else {
         panic!("it goes on");
     };
     assert_eq!(stop.exit as i32, 6);
@@ -958,7 +958,7 @@ fn rows_of_a_missing_topic_become_dead_letters_before_an_undecodable_transaction
         if run.status().has_stream {
             run.read_transaction();
             run.handle(Event::StreamFailed {
-                failure: Failure::Passing(anyhow::anyhow!("invalid byte sequence")),
+                failure: Failure::Transient(anyhow::anyhow!("invalid byte sequence")),
                 by_content: true,
             });
         }

@@ -91,7 +91,7 @@ impl Feedback {
         self.last_message_at = self.last_message_at.max(last_message_at);
         let silence = now.since(self.last_message_at.max(self.walsender_busy_at));
         if silence >= self.receive_timeout {
-            return Err(Failure::Passing(anyhow!(
+            return Err(Failure::Transient(anyhow!(
                 "PostgreSQL sent nothing on the replication connection for {} s (postgres.receive_timeout)",
                 silence.as_secs()
             )));

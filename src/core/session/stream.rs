@@ -258,7 +258,7 @@ impl StreamReader {
         if self.relations.learn(relation, commit) {
             return Ok(());
         }
-        Err(Failure::Passing(anyhow!(
+        Err(Failure::Transient(anyhow!(
             "table {}.{} has lost a mapped column since the stream started, or one has a new type; reading the catalogue again",
             relation.namespace,
             relation.name

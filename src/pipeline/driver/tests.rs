@@ -263,7 +263,7 @@ async fn a_stop_by_signal_that_leaves_a_refused_row_ends_as_the_policy_says() {
     };
     let run = driver.run(stream, start(0), &mut monitor, &shutdown);
     match tokio::join!(run, signal).0 {
-        Err(Failure::Stop(stop)) => assert_eq!(stop.exit, Exit::Policy, "{stop}"),
+        Err(Failure::Fatal(stop)) => assert_eq!(stop.exit, Exit::Policy, "{stop}"),
         other => panic!("{other:?}"),
     }
 }
@@ -490,7 +490,7 @@ async fn an_event_that_cannot_be_sent_at_all_counts_as_a_failure() {
     let script = Script::default().begin(100).rows("not a topic's name", 1);
     let (stream, _server) = script.commit(100).write().await;
     let ended = driver.run(stream, start(0), &mut monitor, &shutdown).await;
-    assert!(matches!(ended, Err(Failure::Stop(_))), "{ended:?}");
+    assert!(matches!(ended, Err(Failure::Fatal(_))), "{ended:?}");
     let text = metrics.text(&state, "s", Duration::from_secs(60));
     let name = "walpost_delivery_failures_total";
     let failures = text.lines().filter_map(|line| line.strip_prefix(name));

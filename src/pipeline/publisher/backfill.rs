@@ -72,9 +72,9 @@ impl Backfills {
         let result = self.publish(slot, driver, shutdown, owned, &table).await;
         slot.state().lock().search = None;
         match result {
-            Err(Failure::Passing(error)) => {
+            Err(Failure::Transient(error)) => {
                 let what = format!("cannot publish rows of table {table}");
-                Err(Failure::Passing(error.context(what)))
+                Err(Failure::Transient(error.context(what)))
             }
             result => result,
         }
@@ -260,6 +260,6 @@ async fn find_start(
 fn classify(error: anyhow::Error) -> Failure {
     match error.downcast::<Stop>() {
         Ok(stop) => stop.into(),
-        Err(error) => Failure::Passing(anyhow!("{error:#}")),
+        Err(error) => Failure::Transient(anyhow!("{error:#}")),
     }
 }

@@ -32,7 +32,7 @@ async fn root_cause(slot: &mut Slot, stop: Stop) -> Stop {
         return stop;
     }
     match slot.check().await {
-        Err(Failure::Stop(cause)) if cause.exit != Exit::Policy => {
+        Err(Failure::Fatal(cause)) if cause.exit != Exit::Policy => {
             warn!("{stop}");
             slot.record_missed_rows(&cause).await;
             cause
@@ -44,11 +44,11 @@ async fn root_cause(slot: &mut Slot, stop: Stop) -> Stop {
 /// Resolves SQLSTATE 42704 on the stream. It means a missing slot, or a publication that did not
 /// exist at some position of the stream; a check distinguishes the two.
 pub async fn explain_stream_failure(slot: &mut Slot, failure: Failure) -> Failure {
-    let Failure::Passing(error) = failure else {
+    let Failure::Transient(error) = failure else {
         return failure;
     };
     if ServerError::code_of(&error) != Some(SqlState::UNDEFINED_OBJECT) {
-        return Failure::Passing(error);
+        return Failure::Transient(error);
     }
     match slot.check().await {
         Ok(facts) => {
@@ -61,7 +61,7 @@ pub async fn explain_stream_failure(slot: &mut Slot, failure: Failure) -> Failur
             let text = format!("slot {} cannot be read any further: {error:#}", names.slot);
             Stop::new(Exit::Slot, anyhow::Error::new(missed).context(text)).into()
         }
-        Err(Failure::Stop(stop)) => stop.into(),
-        Err(Failure::Passing(_)) => Failure::Passing(error),
+        Err(Failure::Fatal(stop)) => stop.into(),
+        Err(Failure::Transient(_)) => Failure::Transient(error),
     }
 }

@@ -140,16 +140,16 @@ impl Halts {
             match shutdown.until_requested(poll).await {
                 None => return Err(stop),
                 Some(Ok(())) => break,
-                Some(Err(Failure::Stop(found))) if !self.waits_for(slot, &found) => {
+                Some(Err(Failure::Fatal(found))) if !self.waits_for(slot, &found) => {
                     return Err(found);
                 }
-                Some(Err(Failure::Stop(found))) => {
+                Some(Err(Failure::Fatal(found))) => {
                     // A check that shows the cause also shows its repair, so no backoff is needed.
                     (self.last, pause) = (None, POLL_INTERVAL);
                     slot.record_missed_rows(&found).await;
                     report(slot, &found, &mut logged);
                 }
-                Some(Err(Failure::Passing(error))) => debug!("{error:#}"),
+                Some(Err(Failure::Transient(error))) => debug!("{error:#}"),
             }
         }
         if repeats == 0 || self.last.is_none() {
@@ -228,7 +228,7 @@ pub async fn lift_recorded(slot: &Slot, facts: &SlotFacts) -> Result<(), Failure
             .await
     };
     let lifted = within_timeout(lift).await;
-    lifted.map(drop).map_err(Failure::Passing)
+    lifted.map(drop).map_err(Failure::Transient)
 }
 
 /// Records the halt, retrying until that succeeds. Otherwise a restart would end the halt.

@@ -37,7 +37,7 @@ impl ServerId {
         if self == other {
             return Ok(());
         }
-        Err(Failure::Passing(anyhow!(
+        Err(Failure::Transient(anyhow!(
             "two connections reached different servers: system identifier {}, timeline {}, and system identifier {}, timeline {}",
             self.system_identifier,
             self.timeline,
@@ -54,7 +54,7 @@ impl ServerId {
         }) else {
             return Ok(());
         };
-        Err(Failure::Passing(anyhow!(
+        Err(Failure::Transient(anyhow!(
             "the server is on timeline {}, but the slot was last read on timeline {}: this is a former primary. Nothing is read from it; stop it, \
              or connect to the new primary",
             self.timeline,

@@ -124,7 +124,7 @@ pub async fn start_replication(
             .start_replication(&names.slot, &names.publication, start)
             .await
         {
-            Err(Failure::Passing(error))
+            Err(Failure::Transient(error))
                 if ServerError::code_of(&error) == Some(SqlState::OBJECT_IN_USE) =>
             {
                 error

@@ -118,7 +118,7 @@ pub async fn acquire(
     let confirmed = facts
         .start()
         .context("the slot has no position")
-        .map_err(Failure::Passing)?;
+        .map_err(Failure::Transient)?;
     promotion::warn_if_unverified(slot, config, &facts).await;
     let is_exactly_once = config.delivery.is_exactly_once();
     slot.take_over(&facts, confirmed, is_exactly_once).await?;
@@ -142,7 +142,9 @@ async fn follow_renames(client: &Client, renamed: &NamesByOid) -> Result<(), Fai
     let answer = followed
         .await
         .context("no answer while recording a table's new name");
-    answer.map_err(Failure::Passing)?.map_err(Failure::Passing)
+    answer
+        .map_err(Failure::Transient)?
+        .map_err(Failure::Transient)
 }
 
 /// Loads what the engine needs before the first row, and starts replication.
@@ -201,7 +203,7 @@ async fn ensure_unchanged(slot: &mut Slot) -> Result<(), Failure> {
     let facts = slot.check().await?;
     unmoved(&facts, slot.names())?;
     if facts.state.epoch() != Some(slot.epoch()) {
-        return Err(Failure::Passing(anyhow!(
+        return Err(Failure::Transient(anyhow!(
             "slot {} was made again while its stream began",
             slot.names().slot
         )));
@@ -227,5 +229,5 @@ fn table_oids(facts: &SlotFacts) -> Result<Vec<u32>, Failure> {
     let oid = |found: &TableFacts| Some(found.table.as_ref()?.oid);
     let oids: Option<_> = facts.tables.iter().map(oid).collect();
     oids.context("a table was dropped")
-        .map_err(Failure::Passing)
+        .map_err(Failure::Transient)
 }

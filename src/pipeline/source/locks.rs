@@ -53,7 +53,7 @@ impl Locks {
     pub async fn next_verification(&mut self) -> Result<Instant, Failure> {
         match self.verified_at.changed().await {
             Ok(()) => Ok(*self.verified_at.borrow_and_update()),
-            Err(_) => Err(Failure::Passing(anyhow!(
+            Err(_) => Err(Failure::Transient(anyhow!(
                 "the session that holds the locks of the slot ended"
             ))),
         }

@@ -47,12 +47,12 @@ impl RowSource for TableSource<'_> {
             verified_at = self.locks.next_verification() => Event::Locked(verified_at?),
             result = saved, if is_saving => {
                 self.saving = None;
-                result.map_err(Failure::Passing)?;
+                result.map_err(Failure::Transient)?;
                 Event::RowsNoted
             }
             row = self.limit.bound_since(since.into(), self.rows.next()), if reading => {
                 self.waiting_since = None;
-                row.map_err(Failure::Passing)?.map_or(Event::TableEnd, Event::Row)
+                row.map_err(Failure::Transient)?.map_or(Event::TableEnd, Event::Row)
             }
         };
         Ok(Input::Event(event))

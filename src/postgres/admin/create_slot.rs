@@ -149,9 +149,9 @@ async fn create_on(
                 answer = &mut creation => break answer,
                 () = sleep_until(deadline) => {
                     if waiting_for.is_empty() {
-                        waiting_for = blockers(client, pid).await.map_err(Failure::Passing)?;
+                        waiting_for = blockers(client, pid).await.map_err(Failure::Transient)?;
                     }
-                    cancel(client, pid).await.map_err(Failure::Passing)?;
+                    cancel(client, pid).await.map_err(Failure::Transient)?;
                     let late = timeout_at(Instant::now() + CANCEL_TIMEOUT, &mut creation).await;
                     break late.map_err(|_| stop!(
                         Exit::Grace,
@@ -161,7 +161,7 @@ async fn create_on(
                     ))?;
                 }
                 () = sleep(POLL_EVERY) => {
-                    let blockers = blockers(client, pid).await.map_err(Failure::Passing)?;
+                    let blockers = blockers(client, pid).await.map_err(Failure::Transient)?;
                     if waiting_for.is_empty() && !blockers.is_empty() {
                         let blamed = blamed(&blockers);
                         tracing::info!(slot, "waiting for older transactions to end{blamed}");
@@ -219,13 +219,13 @@ where
     let cell = rows.first().and_then(|row| row.get(column)?.as_deref());
     let text = cell
         .ok_or_else(|| anyhow::anyhow!("the server's answer lacks column {}", column + 1))
-        .map_err(Failure::Passing)?;
+        .map_err(Failure::Transient)?;
     text.parse()
-        .map_err(|error: T::Err| Failure::Passing(error.into()))
+        .map_err(|error: T::Err| Failure::Transient(error.into()))
 }
 
 fn code(failure: &Failure) -> Option<SqlState> {
-    let (Failure::Passing(error) | Failure::Stop(Stop { cause: error, .. })) = failure;
+    let (Failure::Transient(error) | Failure::Fatal(Stop { cause: error, .. })) = failure;
     let server = error.chain().find_map(|e| e.downcast_ref::<ServerError>());
     server.map(|error| error.code.clone())
 }

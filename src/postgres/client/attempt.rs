@@ -51,7 +51,7 @@ impl Attempt {
             self.wanted
         );
         Err(Refused {
-            failure: Failure::Passing(error),
+            failure: Failure::Transient(error),
             other_way: false,
         })
     }
@@ -90,8 +90,8 @@ impl Attempt {
         };
         let who = self.who();
         let failure = match self.info.is_first() {
-            true => Failure::Stop(stop!(Exit::Error, "{who}: {why}{password}")),
-            false => Failure::Passing(anyhow!("{who}: {why}{password}")),
+            true => Failure::Fatal(stop!(Exit::Error, "{who}: {why}{password}")),
+            false => Failure::Transient(anyhow!("{who}: {why}{password}")),
         };
         Refused {
             failure,
@@ -102,7 +102,7 @@ impl Attempt {
 
     /// The connection broke during login.
     pub fn broken(&self, error: impl Into<anyhow::Error>) -> Refused {
-        let failure = Failure::Passing(error.into().context(self.who().to_string()));
+        let failure = Failure::Transient(error.into().context(self.who().to_string()));
         Refused {
             failure,
             other_way: false,
@@ -112,7 +112,7 @@ impl Attempt {
     /// The same for the replication connection, whose errors carry a [`ServerError`].
     pub(in crate::postgres) fn replication_refused(&self, failure: Failure) -> Refused {
         match failure {
-            Failure::Passing(error) => match error.downcast::<ServerError>() {
+            Failure::Transient(error) => match error.downcast::<ServerError>() {
                 Ok(server) => self.refused(&server.code, &server.message, During::ReplicationLogin),
                 Err(error) => match Forbidden::find(error.as_ref()) {
                     Some(why) => self.disagreed(&why.to_string()),

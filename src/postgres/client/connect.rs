@@ -39,7 +39,7 @@ struct Unreached {
 }
 
 /// Logs in with `login` at the first host that takes it. The login's errors decide how to go on:
-/// a passing one leads to the next host, a `Stop` ends the search.
+/// a transient one leads to the next host, a fatal one ends the search.
 pub async fn open<T, F>(
     info: &ConnInfo,
     reading: Reading,
@@ -89,7 +89,7 @@ where
                         info.has_logged_in(number);
                         return Ok(session);
                     }
-                    Err(Failure::Passing(error)) => {
+                    Err(Failure::Transient(error)) => {
                         // A host that starts beside the server that we use says nothing of that one.
                         stopping |= error.is::<CannotConnectNow>() && !info.is_elsewhere(number);
                         codes.extend_from_slice(sqlstates(&error));
@@ -102,7 +102,7 @@ where
     }
     let text = format!("cannot connect to PostgreSQL: {}", troubles.join("; "));
     let error = SqlStateError { text, codes };
-    Err(Failure::Passing(if stopping {
+    Err(Failure::Transient(if stopping {
         CannotConnectNow(error).into()
     } else {
         error.into()
@@ -134,7 +134,7 @@ where
                 Ok(stream) => stream,
                 Err(Unreached { error, other_way }) => {
                     let error = error.context(attempt.host.to_string());
-                    return Ok(Err((Failure::Passing(error), other_way)));
+                    return Ok(Err((Failure::Transient(error), other_way)));
                 }
             };
             let by_tcp = matches!(target, Target::Tcp(_));
@@ -154,7 +154,9 @@ where
             Ok(Err((failure, true))) => last = Some(failure),
             Ok(Err((failure, false))) => return Err(failure),
             Err(silence) => {
-                return Err(Failure::Passing(silence.context(attempt.host.to_string())));
+                return Err(Failure::Transient(
+                    silence.context(attempt.host.to_string()),
+                ));
             }
         }
     }
@@ -304,7 +306,7 @@ mod tests {
                     false => refusal(SqlState::TOO_MANY_CONNECTIONS).into(),
                 };
                 std::future::ready(Err::<(), _>(Refused {
-                    failure: Failure::Passing(error),
+                    failure: Failure::Transient(error),
                     other_way: false,
                 }))
             });

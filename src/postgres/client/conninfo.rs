@@ -85,7 +85,7 @@ impl ConnInfo {
 
     /// Everything that `[postgres]`, with its `url` or none, and the environment say. Files of certificates, keys and
     /// passwords are looked at too, so that a wrong path ends the command at its start; later
-    /// they are read again at each connection, and trouble with them is passing.
+    /// they are read again at each connection, and trouble with them is transient.
     pub fn new(
         url: Option<&Secret>,
         password_file: Option<PathBuf>,

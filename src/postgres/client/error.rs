@@ -114,8 +114,8 @@ pub fn classify(code: &SqlState, message: &str, during: During, who: &Who) -> Fa
         anyhow::Error::new(SqlStateError::new(code, text))
     };
     let typing_error = |advice: &str| match info.is_first() {
-        true => Failure::Stop(stop!(Exit::Error, "{}", text(advice))),
-        false => Failure::Passing(text(advice)),
+        true => Failure::Fatal(stop!(Exit::Error, "{}", text(advice))),
+        false => Failure::Transient(text(advice)),
     };
     let login = during != During::Statement;
     let (user, database) = (ident(&info.user), ident(&info.database));
@@ -141,7 +141,7 @@ pub fn classify(code: &SqlState, message: &str, during: During, who: &Who) -> Fa
         ),
         c if *c == SqlState::INSUFFICIENT_PRIVILEGE => {
             let stop = Stop::new(Exit::Error, text(""));
-            Failure::Stop(match during {
+            Failure::Fatal(match during {
                 During::Login => stop.with_fix(
                     "; as its owner: ",
                     Fix::steps(FixId::GrantConnect).sql(
@@ -170,16 +170,16 @@ pub fn classify(code: &SqlState, message: &str, during: During, who: &Who) -> Fa
                 "end other connections, raise {setting} (ALTER SYSTEM SET {setting} = …, then restart the server) \
                 or the role's limit (ALTER ROLE {user} CONNECTION LIMIT -1)"
             );
-            Failure::Passing(text(&advice))
+            Failure::Transient(text(&advice))
         }
         c if *c == SqlState::CANNOT_CONNECT_NOW => {
             let text = text("the server is starting, stopping or recovering");
-            Failure::Passing(CannotConnectNow(SqlStateError::new(code, text.to_string())).into())
+            Failure::Transient(CannotConnectNow(SqlStateError::new(code, text.to_string())).into())
         }
-        c if *c == SqlState::READ_ONLY_SQL_TRANSACTION => Failure::Passing(text(
+        c if *c == SqlState::READ_ONLY_SQL_TRANSACTION => Failure::Transient(text(
             "the server is a standby, or default_transaction_read_only is on; target_session_attrs=primary selects the primary",
         )),
-        _ => Failure::Passing(text("")),
+        _ => Failure::Transient(text("")),
     }
 }
 
@@ -193,7 +193,7 @@ pub fn of_statement(error: tokio_postgres::Error, doing: &str, info: &ConnInfo) 
             During::Statement,
             &who,
         ),
-        None => Failure::Passing(anyhow!(error).context(format!("{who}: cannot {doing}"))),
+        None => Failure::Transient(anyhow!(error).context(format!("{who}: cannot {doing}"))),
     }
 }
 

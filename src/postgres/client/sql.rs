@@ -147,9 +147,9 @@ fn behind_pooler(attempt: &Attempt) -> Refused {
         attempt.who()
     );
     let failure = if attempt.info.is_first() {
-        Failure::Stop(Stop::new(Exit::Error, error))
+        Failure::Fatal(Stop::new(Exit::Error, error))
     } else {
-        Failure::Passing(error)
+        Failure::Transient(error)
     };
     Refused {
         failure,

@@ -94,7 +94,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         while !self.outgoing.is_empty() {
             let sent = ready!(Pin::new(&mut self.stream).poll_write(cx, &self.outgoing))
                 .context("send to PostgreSQL")
-                .map_err(Failure::Passing)?;
+                .map_err(Failure::Transient)?;
             if sent == 0 {
                 return Poll::Ready(Err(closed()));
             }
@@ -104,7 +104,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         if self.unflushed {
             ready!(Pin::new(&mut self.stream).poll_flush(cx))
                 .context("send to PostgreSQL")
-                .map_err(Failure::Passing)?;
+                .map_err(Failure::Transient)?;
             self.unflushed = false;
         }
         Poll::Ready(Ok(()))
@@ -122,7 +122,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
                 return Poll::Pending;
             }
             let read = ready!(self.poll_read(cx)).context("receive from PostgreSQL");
-            match read.map_err(Failure::Passing)? {
+            match read.map_err(Failure::Transient)? {
                 0 => return Poll::Ready(Err(closed())),
                 read => bytes += read,
             }
@@ -151,7 +151,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
         };
         let length = u32::from_be_bytes([a, b, c, d]) as usize;
         if length < 4 || length > self.longest {
-            return Err(Failure::Passing(anyhow!(
+            return Err(Failure::Transient(anyhow!(
                 "the server announced a message of {length} bytes, but at most {} are possible: it is not PostgreSQL, or the connection is \
                  damaged",
                 self.longest
@@ -195,7 +195,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
             return Ok(Some((tag, left)));
         }
         if self.incoming.capacity() < whole {
-            let mut room = memory::for_row(whole).map_err(Failure::Passing)?;
+            let mut room = memory::for_row(whole).map_err(Failure::Transient)?;
             room.extend_from_slice(&self.incoming);
             self.incoming = BytesMut::from(Bytes::from(room));
         }
@@ -204,7 +204,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Framed<S> {
 }
 
 fn closed() -> Failure {
-    Failure::Passing(anyhow!("PostgreSQL closed the connection"))
+    Failure::Transient(anyhow!("PostgreSQL closed the connection"))
 }
 
 #[cfg(test)]

@@ -61,7 +61,7 @@ impl ReplicationSession {
     }
 
     fn timed_out(&self) -> Failure {
-        Failure::Passing(anyhow!(
+        Failure::Transient(anyhow!(
             "no answer from PostgreSQL for {} s on the replication connection",
             self.timeout.as_secs()
         ))
@@ -75,7 +75,7 @@ impl ReplicationSession {
         cell(0)
             .zip(timeline)
             .context("the server's answer to IDENTIFY_SYSTEM lacks its columns")
-            .map_err(Failure::Passing)
+            .map_err(Failure::Transient)
     }
 
     /// Makes the server end this session, and so release its locks, once it is idle for `limit`.

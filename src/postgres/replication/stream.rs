@@ -70,7 +70,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Replication<S> {
             .iter()
             .map(|(name, value)| (name.as_str(), value.as_str()));
         frontend::startup_message(fixed.into_iter().chain(given), io.outgoing())
-            .map_err(passing)?;
+            .map_err(transient)?;
         log_in(&mut io, &start).await?;
         let mut connection = Replication {
             io,
@@ -83,7 +83,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Replication<S> {
                 b'S' => connection.parameter(&body)?,
                 b'K' => {
                     let pid = Reader::new("BackendKeyData", &body).i32();
-                    connection.pid = pid.map_err(passing)?;
+                    connection.pid = pid.map_err(transient)?;
                 }
                 b'N' => {}
                 b'Z' => break,
@@ -103,7 +103,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Replication<S> {
 
     fn parameter(&mut self, body: &[u8]) -> Result<(), Failure> {
         let mut r = Reader::new("ParameterStatus", body);
-        let (name, value) = (r.text().map_err(passing)?, r.text().map_err(passing)?);
+        let (name, value) = (r.text().map_err(transient)?, r.text().map_err(transient)?);
         if name == "server_encoding" {
             self.server_encoding = Some(value.into_owned());
         }
@@ -117,20 +117,20 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Replication<S> {
 
     /// One statement, its rows as text. An error leaves the connection usable.
     pub async fn simple_query(&mut self, sql: &str) -> Result<Vec<TextRow>, Failure> {
-        frontend::query(sql, self.io.outgoing()).map_err(passing)?;
+        frontend::query(sql, self.io.outgoing()).map_err(transient)?;
         let mut rows = Vec::new();
         let mut failure = None;
         loop {
             let (tag, body) = self.io.message().await?;
             match tag {
-                b'D' => rows.push(text_row(&body).map_err(passing)?),
+                b'D' => rows.push(text_row(&body).map_err(transient)?),
                 b'S' => self.parameter(&body)?,
                 b'T' | b'C' | b'I' | b'N' => {}
                 // FATAL is not followed by ReadyForQuery: the next read says that it closed.
                 b'E' => {
-                    let error = ServerError::parse(&body).map_err(passing)?;
+                    let error = ServerError::parse(&body).map_err(transient)?;
                     let fatal = error.severity != "ERROR";
-                    failure = Some(Failure::Passing(error.into()));
+                    failure = Some(Failure::Transient(error.into()));
                     if fatal {
                         break;
                     }
@@ -167,7 +167,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Replication<S> {
             slot,
             literal(&ident(publication)),
         );
-        frontend::query(&sql, self.io.outgoing()).map_err(passing)?;
+        frontend::query(&sql, self.io.outgoing()).map_err(transient)?;
         let mut failure = None;
         loop {
             let (tag, body) = self.io.message().await?;
@@ -196,7 +196,7 @@ async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<(), Failure> {
     let password = || {
         let missing = || {
-            Failure::Passing(anyhow!(
+            Failure::Transient(anyhow!(
                 "the server asks for a password, but none is configured"
             ))
         };
@@ -212,13 +212,17 @@ async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(
             tag => return Err(unexpected(tag, "log-in")),
         }
         let mut r = Reader::new("Authentication", &body);
-        match r.u32().map_err(passing)? {
+        match r.u32().map_err(transient)? {
             0 => return Ok(()),
-            3 => frontend::password_message(password()?, io.outgoing()).map_err(passing)?,
+            3 => frontend::password_message(password()?, io.outgoing()).map_err(transient)?,
             5 => {
-                let salt = r.take(4).map_err(passing)?.try_into().expect("four bytes");
+                let salt = r
+                    .take(4)
+                    .map_err(transient)?
+                    .try_into()
+                    .expect("four bytes");
                 let hash = md5_hash(start.user.as_bytes(), password()?, salt);
-                frontend::password_message(hash.as_bytes(), io.outgoing()).map_err(passing)?;
+                frontend::password_message(hash.as_bytes(), io.outgoing()).map_err(transient)?;
             }
             10 => {
                 let mut offered = r.rest().split(|b| *b == 0);
@@ -235,21 +239,21 @@ async fn log_in<S: AsyncRead + AsyncWrite + Unpin>(
                 };
                 let exchange = ScramSha256::new(password()?, binding);
                 frontend::sasl_initial_response(mechanism, exchange.message(), io.outgoing())
-                    .map_err(passing)?;
+                    .map_err(transient)?;
                 scram = Some(exchange);
             }
             11 => {
                 let exchange = scram.as_mut().ok_or_else(|| unexpected(tag, "log-in"))?;
-                exchange.update(r.rest()).map_err(passing)?;
-                frontend::sasl_response(exchange.message(), io.outgoing()).map_err(passing)?;
+                exchange.update(r.rest()).map_err(transient)?;
+                frontend::sasl_response(exchange.message(), io.outgoing()).map_err(transient)?;
             }
             12 => {
                 let exchange = scram.as_mut().ok_or_else(|| unexpected(tag, "log-in"))?;
                 // The server proves that it knows the password too.
-                exchange.finish(r.rest()).map_err(passing)?;
+                exchange.finish(r.rest()).map_err(transient)?;
             }
             kind => {
-                return Err(Failure::Passing(anyhow!(
+                return Err(Failure::Transient(anyhow!(
                     "the server asks for authentication method {kind}; use scram-sha-256 in pg_hba.conf"
                 )));
             }
@@ -342,27 +346,27 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Stream<S> {
 fn event(tag: u8, body: Bytes) -> Result<Event, Failure> {
     match tag {
         b'd' => Ok(Event::Data(body)),
-        b'N' => Ok(Event::Notice(ServerError::parse(&body).map_err(passing)?)),
+        b'N' => Ok(Event::Notice(ServerError::parse(&body).map_err(transient)?)),
         b'E' => Err(server_error(&body)?),
-        b'c' | b'C' => Err(Failure::Passing(anyhow!(
+        b'c' | b'C' => Err(Failure::Transient(anyhow!(
             "the server ended the replication stream"
         ))),
         tag => Err(unexpected(tag, "the replication stream")),
     }
 }
 
-fn passing(error: impl Into<anyhow::Error>) -> Failure {
-    Failure::Passing(error.into())
+fn transient(error: impl Into<anyhow::Error>) -> Failure {
+    Failure::Transient(error.into())
 }
 
 fn server_error(body: &[u8]) -> Result<Failure, Failure> {
-    Ok(Failure::Passing(
-        ServerError::parse(body).map_err(passing)?.into(),
+    Ok(Failure::Transient(
+        ServerError::parse(body).map_err(transient)?.into(),
     ))
 }
 
 fn unexpected(tag: u8, during: &str) -> Failure {
-    Failure::Passing(anyhow!(
+    Failure::Transient(anyhow!(
         "the server sent an unexpected message {:?} during {during}",
         tag as char
     ))

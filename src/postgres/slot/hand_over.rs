@@ -99,7 +99,7 @@ pub fn plan(peers: &Peers, takes_messages: bool) -> Result<Option<HandOver<'_>>,
 pub async fn slots(session: &mut ReplicationSession, names: &Names) -> Result<Slots, Failure> {
     let rows = session.query(&shards::query(&names.group)).await?;
     let rows = rows.iter().filter_map(|row| row.first()?.as_deref());
-    Slots::parse(names, rows).map_err(Failure::Passing)
+    Slots::parse(names, rows).map_err(Failure::Transient)
 }
 
 /// Gives our layout the turn for all its tables, or returns why it must wait. The session holds

@@ -111,7 +111,7 @@ pub async fn read_holder<S: AsyncRead + AsyncWrite + Unpin>(
     keys: &str,
 ) -> Result<(String, bool), Failure> {
     let rows = match connection.simple_query(&holder(keys)).await {
-        Err(Failure::Passing(error))
+        Err(Failure::Transient(error))
             if ServerError::code_of(&error) == Some(SqlState::INSUFFICIENT_PRIVILEGE) =>
         {
             return Ok((

@@ -280,7 +280,7 @@ async fn refresh(side: &mut SideConnection, reply: oneshot::Sender<SlotFacts>) -
             let _ = reply.send(facts);
             (side.times_opened() != before).then_some(SlotNews::Reconnected)
         }
-        Err(Failure::Stop(_)) => None,
+        Err(Failure::Fatal(_)) => None,
         Err(failure) => Some(failed(failure)),
     }
 }
@@ -296,9 +296,9 @@ fn result_of(check: Result<SlotFacts, Failure>) -> SlotNews {
 
 fn failed(failure: Failure) -> SlotNews {
     match failure {
-        Failure::Stop(stop) => SlotNews::Broken(stop),
-        Failure::Passing(error) if error.is::<ServerStopping>() => SlotNews::ServerStopping,
-        Failure::Passing(error) => SlotNews::Unknown(error),
+        Failure::Fatal(stop) => SlotNews::Broken(stop),
+        Failure::Transient(error) if error.is::<ServerStopping>() => SlotNews::ServerStopping,
+        Failure::Transient(error) => SlotNews::Unknown(error),
     }
 }
 

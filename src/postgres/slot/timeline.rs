@@ -68,7 +68,7 @@ async fn ask(info: &ConnInfo, was: u32, now: u32) -> Result<Answer, Failure> {
     let mut connection = connect::connect(info, "walpost:timeline").await?;
     let history = format!("TIMELINE_HISTORY {now}");
     let rows = match connection.simple_query(&history).await {
-        Err(Failure::Passing(error)) if error.downcast_ref().is_some_and(is_refusal) => {
+        Err(Failure::Transient(error)) if error.downcast_ref().is_some_and(is_refusal) => {
             debug!("the server refuses {history}: {error:#}");
             return Ok(Answer::Refused);
         }

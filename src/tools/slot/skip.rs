@@ -225,7 +225,7 @@ impl Skip {
             let frame = match stream.next(true).await {
                 Ok(Event::Data(frame)) => frame,
                 Ok(Event::Notice(_)) => continue,
-                Err(Failure::Passing(error)) if open == Some(self.at) && error.is::<NoRoom>() => {
+                Err(Failure::Transient(error)) if open == Some(self.at) && error.is::<NoRoom>() => {
                     let NoRoom(bytes) = error.downcast()?;
                     return Ok(Proof {
                         code: SqlState::OUT_OF_MEMORY,
@@ -234,7 +234,7 @@ impl Skip {
                         decoded,
                     });
                 }
-                Err(Failure::Passing(error)) => match (error.downcast::<ServerError>(), open) {
+                Err(Failure::Transient(error)) => match (error.downcast::<ServerError>(), open) {
                     (Ok(error), Some(at)) if at == self.at && error.is_of_content() => {
                         return Ok(Proof {
                             code: error.code,
@@ -253,7 +253,7 @@ impl Skip {
                     (Ok(error), _) => return Err(error.into()),
                     (Err(error), _) => return Err(error),
                 },
-                Err(Failure::Stop(stop)) => return Err(stop.into()),
+                Err(Failure::Fatal(stop)) => return Err(stop.into()),
             };
             match reader.read(&frame)? {
                 None => {

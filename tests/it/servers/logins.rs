@@ -564,7 +564,7 @@ async fn sessions_are_pinned(server: &Server) {
 /// Exit code, or none for a passing failure, and text.
 async fn refusal(info: &ConnInfo) -> (Option<Exit>, String) {
     match sql::connect(info, "x").await.expect_err("a refusal") {
-        Failure::Stop(stop) => (Some(stop.exit), stop.to_string()),
+        Failure::Fatal(stop) => (Some(stop.exit), stop.to_string()),
         failure => (None, failure.to_string()),
     }
 }
@@ -642,7 +642,7 @@ async fn refusals(server: &Server) {
         .map(drop)
         .expect_err("no right")
     {
-        Failure::Stop(stop) => {
+        Failure::Fatal(stop) => {
             assert_eq!(stop.exit, Exit::Error);
             assert!(
                 stop.to_string().contains(

@@ -172,7 +172,7 @@ impl Process {
         } else {
             self.ends(
                 outside,
-                Failure::Passing(anyhow!("taken over, or asked again")),
+                Failure::Transient(anyhow!("taken over, or asked again")),
             );
         }
         true
@@ -187,7 +187,7 @@ impl Process {
         }
         if self.cut_off.is_some() {
             if clock - table.used >= HOLDS_LOCKS {
-                self.ends(outside, Failure::Passing(anyhow!("no answer")));
+                self.ends(outside, Failure::Transient(anyhow!("no answer")));
             }
             return;
         }
@@ -198,7 +198,7 @@ impl Process {
         } else {
             self.ends(
                 outside,
-                Failure::Passing(anyhow!("the session with the locks ended")),
+                Failure::Transient(anyhow!("the session with the locks ended")),
             );
         }
     }

@@ -72,8 +72,8 @@ impl TopicMonitor {
             let is_clean = compared.is_ok() && behind.is_empty();
             match compared.map_err(classify) {
                 Ok(()) => status.clear_failure(Component::Comparison),
-                Err(Failure::Stop(stop)) => return stop,
-                Err(Failure::Passing(error)) => {
+                Err(Failure::Fatal(stop)) => return stop,
+                Err(Failure::Transient(error)) => {
                     let why = format!("cannot compare the positions with the topic: {error:#}");
                     status.warn_once(Component::Comparison, why);
                 }

@@ -85,8 +85,8 @@ impl<'a> QueueLock<'a> {
                     self.status.clear_failure(Component::Lock);
                     return Ok(is_ours);
                 }
-                Err(Failure::Stop(stop)) => return Err(stop),
-                Err(Failure::Passing(error)) => {
+                Err(Failure::Fatal(stop)) => return Err(stop),
+                Err(Failure::Transient(error)) => {
                     self.status.warn_once(Component::Lock, format!("{error:#}"));
                 }
             }
@@ -110,7 +110,7 @@ impl<'a> QueueLock<'a> {
             Err(_) => Err(anyhow::anyhow!("PostgreSQL does not answer")),
         };
         // Only a session that works is kept.
-        let is_ours = is_ours.map_err(Failure::Passing)?;
+        let is_ours = is_ours.map_err(Failure::Transient)?;
         self.session = Some(session);
         Ok(is_ours)
     }

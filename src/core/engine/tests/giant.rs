@@ -78,7 +78,7 @@ fn a_conversion_that_outlasts_the_grace_period_leaves_its_row_in_the_slot() {
     work(&mut run);
     run.pass(7 * SECOND);
     let ended = run.engine.turn(run.now, &mut Vec::new()).unwrap_err();
-    assert!(matches!(ended, Failure::Stop(_)), "{ended}");
+    assert!(matches!(ended, Failure::Fatal(_)), "{ended}");
     assert!(run.engine.rows.ledger.rows_settled_lsn() < Some(end_of(0)));
     assert_eq!(run.arrived, [0]);
 }

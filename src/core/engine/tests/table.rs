@@ -156,7 +156,7 @@ fn policy_stop_ends_at_a_poison_row_and_notes_only_the_ranges_before_it() {
     assert_eq!(reading.noted(), [Reached::Row(place(2), 2)]);
     reading.run.handle(Event::RowsNoted);
     let mut commands = Vec::new();
-    let Err(Failure::Stop(stop)) = reading.run.engine.turn(reading.run.now, &mut commands) else {
+    let Err(Failure::Fatal(stop)) = reading.run.engine.turn(reading.run.now, &mut commands) else {
         panic!("it goes on");
     };
     assert_eq!(stop.exit, crate::base::error::Exit::Policy);

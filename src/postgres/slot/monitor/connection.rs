@@ -177,7 +177,7 @@ impl SideConnection {
                 self.attempt(&attempt).await
             }
         };
-        if let Err(Failure::Passing(_)) = result {
+        if let Err(Failure::Transient(_)) = result {
             self.client = None;
             (self.seen)(None);
         }
@@ -201,7 +201,7 @@ impl SideConnection {
         self.timeout
             .record(began.elapsed(), matches!(result, Ok(Ok(_))));
         result.unwrap_or_else(|_| {
-            Err(Failure::Passing(anyhow!(
+            Err(Failure::Transient(anyhow!(
                 "the check of slot {} had no answer within {} s",
                 self.names.slot,
                 limit.as_secs()
@@ -236,7 +236,7 @@ impl SideConnection {
     pub async fn advance(&self, epoch: i64, to: ConfirmedLsn) -> Result<(), Failure> {
         if !self.is_verified {
             let lost = anyhow!("the connection to the server of the stream was lost");
-            return Err(Failure::Passing(lost));
+            return Err(Failure::Transient(lost));
         }
         let (client, slot) = (self.client(), &self.names.slot);
         let advanced = statements::advance(client, slot, epoch, to).await;
@@ -252,11 +252,11 @@ impl SideConnection {
     /// Returns a time before the transactions that committed after this position, if one is known.
     pub async fn time_before(&self, position: Lsn) -> Result<Option<Timestamp>, Failure> {
         let passed = horizon::newest(self.client(), position).await;
-        let Some(passed) = passed.map_err(Failure::Passing)? else {
+        let Some(passed) = passed.map_err(Failure::Transient)? else {
             return Ok(None);
         };
         let time = horizon::time_before(self.client(), &passed).await;
-        time.map(Some).map_err(Failure::Passing)
+        time.map(Some).map_err(Failure::Transient)
     }
 
     /// Raises the epoch, unless another publisher was quicker, and returns the new one.
@@ -282,14 +282,14 @@ impl SideConnection {
                 self.is_verified = true;
                 Ok(epoch)
             }
-            Ok(None) => Err(Failure::Passing(anyhow!(
+            Ok(None) => Err(Failure::Transient(anyhow!(
                 "another publisher took over slot {slot} meanwhile"
             ))),
             Err(error) if statements::is_locked(&error) => {
                 let ended = statements::end_waits(client, slot).await;
                 ended.map_err(|error| self.failure(error))?;
                 let holders = statements::holders(client).await;
-                Err(Failure::Passing(anyhow!(
+                Err(Failure::Transient(anyhow!(
                     "slot {slot} cannot be taken over, as its row in walpost.slot is locked by {holders}: end that transaction"
                 )))
             }
@@ -315,7 +315,7 @@ impl SideConnection {
         (self.seen)(Some(&facts));
         if facts.server.in_recovery {
             // A standby shows an earlier state of the slot.
-            return Err(Failure::Passing(anyhow!(
+            return Err(Failure::Transient(anyhow!(
                 "database {} is on a standby in recovery, not on the primary",
                 self.info.database
             )));
@@ -508,8 +508,8 @@ impl SideConnection {
         let connecting =
             sql::connect_and_hear(&self.info, &application, &settings, on_notification);
         let client = connecting.await.map_err(|failure| match failure {
-            Failure::Passing(error) if error.is::<CannotConnectNow>() => {
-                Failure::Passing(ServerStopping.into())
+            Failure::Transient(error) if error.is::<CannotConnectNow>() => {
+                Failure::Transient(ServerStopping.into())
             }
             other => other,
         })?;

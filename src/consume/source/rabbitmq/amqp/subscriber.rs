@@ -130,20 +130,20 @@ impl Subscriber {
             let recorded = in_time(async {
                 let client = runtime.connect().await?;
                 // `record` stores nothing for a queue that was never read. `check` fails with a `Stop` if a
-                // gap is stored, so `Failure::Stop` is the usual result here.
+                // gap is stored, so `Failure::Fatal` is the usual result here.
                 queue_gap::record(&client, consumer).await?;
                 queue_gap::check(&client, consumer).await
             });
             match recorded.await.map_err(classify) {
                 Ok(()) => return Ok(()),
-                Err(Failure::Stop(stop)) => {
+                Err(Failure::Fatal(stop)) => {
                     runtime
                         .status
                         .record_failure(Component::Queue, stop.to_string());
                     self.wait_until_settled(first).await;
                     return Err(stop);
                 }
-                Err(Failure::Passing(error)) => {
+                Err(Failure::Transient(error)) => {
                     let why = format!(
                         "queue {} was deleted, which cannot be recorded yet: {error:#}",
                         consumer.topic
