@@ -1,6 +1,7 @@
 //! The manual: the pages of `docs/`, which `walpost docs` prints.
 
 mod files;
+mod released;
 mod sections;
 mod wrap;
 
@@ -110,7 +111,9 @@ impl Document {
         match self {
             Document::Page(page) => page.wrapped(),
             Document::Section { page, anchor } => {
-                let section = sections::find(page.text(), &sections::to_anchor(anchor));
+                let anchor = sections::to_anchor(anchor);
+                let (page, anchor) = released::resolve(*page, &anchor);
+                let section = sections::find(page.text(), anchor);
                 // The link may come from the rules of another version.
                 section.map_or_else(|| page.wrapped(), |section| page.wrap(section.trim_end()))
             }
@@ -138,12 +141,15 @@ impl Page {
         wrapped
     }
 
-    /// What is below this heading, up to the next one.
+    /// Returns the text below this heading, up to the next one.
+    ///
+    /// # Panics
+    ///
+    /// If the page has no such heading. The pages are compiled in, so the caller's tests find that.
+    #[track_caller]
     pub fn section(self, heading: &str) -> &'static str {
-        let (_, below) = self
-            .text()
-            .split_once(&format!("# {heading}\n"))
-            .unwrap_or_default();
+        let split = self.text().split_once(&format!("# {heading}\n"));
+        let (_, below) = split.expect("the page has this heading");
         below.split("\n#").next().unwrap_or_default()
     }
 }
@@ -254,6 +260,12 @@ mod tests {
         assert!(!section.contains("## The slot is lost"), "{section}");
         assert_eq!(render(Page::Incidents, "gone"), Page::Incidents.wrapped());
         assert!(!Page::Metrics.wrapped().contains("- alert: "));
+    }
+
+    #[test]
+    #[should_panic(expected = "the page has this heading")]
+    fn a_missing_heading_fails() {
+        Page::Incidents.section("No such heading");
     }
 
     #[test]
