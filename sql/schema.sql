@@ -2,7 +2,7 @@
 --
 -- It is for reading. To create or upgrade the schema, run `walpost init`, or the SQL of `walpost init --print-sql --as schema`.
 -- `init` also writes the row of walpost.meta, and from PostgreSQL 15 on creates an unlogged sequence for each slot.
--- The glossary in docs/architecture.md explains terms such as epoch, life and mark.
+-- The glossary in docs/internals/architecture.md explains terms such as epoch, life and mark.
 -- Every table has a primary key, so that a publication FOR ALL TABLES does not make updates fail.
 
 -- A function may call one that is defined further down.

@@ -1,7 +1,7 @@
 //! walpost publishes a PostgreSQL outbox table to Kafka or RabbitMQ from the write-ahead log.
 //!
 //! This crate is no library: its modules are public only for `main.rs` and the tests, and change
-//! without notice. `docs/architecture.md` follows a row through them.
+//! without notice. `docs/internals/architecture.md` follows a row through them.
 //!
 //! # For reviewers
 //!
@@ -29,11 +29,11 @@
 //! A rule that several need is repeated between `-- shared` and `-- end`, and a test keeps the copies equal.
 //!
 //! Some names are public without being declared so: error codes and classes are stored and label metrics, kept
-//! histories hold the names of steps, and `docs/incidents.md` quotes messages. Tests pin them.
+//! histories hold the names of steps, and `docs/operate/incidents.md` quotes messages. Tests pin them.
 //!
 //! # Glossary
 //!
-//! `docs/architecture.md` explains the stored terms: epoch, generation, horizon and reserve.
+//! `docs/internals/architecture.md` explains the stored terms: epoch, generation, horizon and reserve.
 //!
 //! - **aggregate**: For a consumer, a key within its scope.
 //! - **answer**: Of a consumer's handler: a success or a permanent failure. Either shows that the handler

@@ -326,7 +326,7 @@ tests:
               summary: "No process of walpost is ready: Kafka is unavailable"
               description: "Events wait, some or all of them. The first line of the command says why."
               command: walpost status
-              runbook: docs/operations.md#check-the-status
+              runbook: docs/operate/operations.md#check-the-status
   - name: The stream keeps failing, and then works
     interval: 1m
     input_series:

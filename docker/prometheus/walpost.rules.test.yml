@@ -24,13 +24,13 @@ tests:
               summary: "walpost at a:9464 does not answer"
               description: "While no publisher of a slot runs, no event reaches Kafka, and PostgreSQL keeps WAL. While no process of a consumer runs, its events are not applied."
               command: walpost status
-              runbook: docs/operations.md#start-and-stop
+              runbook: docs/operate/operations.md#start-and-stop
           - exp_labels: {job: walpost-pair, severity: critical}
             exp_annotations:
               summary: "No process of walpost-pair answers"
               description: "While no publisher of a slot runs, no event reaches Kafka, and PostgreSQL keeps WAL. While no process of a consumer runs, its events are not applied."
               command: walpost status
-              runbook: docs/operations.md#start-and-stop
+              runbook: docs/operate/operations.md#start-and-stop
   - name: WalpostAbsent
     interval: 1m
     input_series:
@@ -52,7 +52,7 @@ tests:
               summary: "Prometheus has no target of walpost-gone"
               description: "Service discovery lists none of its processes, so no other alert can fire for it. A job that was removed on purpose is forgotten after a day."
               command: walpost status
-              runbook: docs/operations.md#start-and-stop
+              runbook: docs/operate/operations.md#start-and-stop
   - name: WalpostAbsent without any job
     interval: 1m
     input_series:
@@ -67,7 +67,7 @@ tests:
               summary: "Prometheus has no target of walpost"
               description: "Service discovery lists none of its processes, so no other alert can fire for it. A job that was removed on purpose is forgotten after a day."
               command: walpost status
-              runbook: docs/operations.md#start-and-stop
+              runbook: docs/operate/operations.md#start-and-stop
   - name: WalpostNoPublisher
     interval: 1m
     input_series:
@@ -86,7 +86,7 @@ tests:
               summary: "No process of walpost publishes"
               description: "Processes run, but none reads the slot: no event reaches Kafka, and PostgreSQL keeps WAL."
               command: walpost status
-              runbook: docs/operations.md#when-the-publisher-pauses
+              runbook: docs/operate/operations.md#when-the-publisher-pauses
   - name: WalpostNoPublisher with its reason
     interval: 1m
     input_series:
@@ -107,7 +107,7 @@ tests:
               summary: "No process of walpost publishes: the publisher has paused, and needs an operator; PostgreSQL cannot be reached or queried"
               description: "Processes run, but none reads the slot: no event reaches Kafka, and PostgreSQL keeps WAL."
               command: walpost status
-              runbook: docs/operations.md#when-the-publisher-pauses
+              runbook: docs/operate/operations.md#when-the-publisher-pauses
   - name: WalpostBackfill
     interval: 1m
     input_series:
@@ -124,7 +124,7 @@ tests:
               summary: "New events of walpost wait for a backfill, which has published 6k rows"
               description: "They follow when it has ended, and PostgreSQL keeps WAL until then. The command shows how many rows are left."
               command: walpost status
-              runbook: docs/recovery.md#during-a-backfill
+              runbook: docs/operate/recovery.md#during-a-backfill
   - name: WalpostNotReady
     interval: 1m
     input_series:
@@ -143,7 +143,7 @@ tests:
               summary: "No process of walpost is ready"
               description: "Events wait, some or all of them. The first line of the command says why."
               command: walpost status
-              runbook: docs/operations.md#check-the-status
+              runbook: docs/operate/operations.md#check-the-status
   - name: WalpostNotReady with its reason
     interval: 1m
     input_series:
@@ -166,7 +166,7 @@ tests:
               summary: "No process of walpost is ready: Kafka is unavailable"
               description: "Events wait, some or all of them. The first line of the command says why."
               command: walpost status
-              runbook: docs/operations.md#check-the-status
+              runbook: docs/operate/operations.md#check-the-status
   - name: WalpostSlotLost
     interval: 1m
     input_series:
@@ -185,7 +185,7 @@ tests:
               summary: "The slot of walpost is unreserved"
               description: "unreserved: the next checkpoint of PostgreSQL removes WAL that the slot needs, unless the publisher catches up before. lost: it is gone, and events have to be published again from the table."
               command: walpost recover --dry-run
-              runbook: docs/incidents.md#the-slot-is-lost
+              runbook: docs/operate/incidents.md#the-slot-is-lost
   - name: WalpostSlotNearLimit
     interval: 1m
     input_series:
@@ -202,7 +202,7 @@ tests:
               summary: "The slot of walpost is lost in 30m 0s"
               description: "Its WAL reaches max_slot_wal_keep_size at the present rate, or nothing reads it and it reaches idle_replication_slot_timeout. The command names the cause."
               command: walpost status
-              runbook: docs/incidents.md#the-slot-fills-up
+              runbook: docs/operate/incidents.md#the-slot-fills-up
   - name: WalpostSlotFilling
     interval: 1m
     input_series:
@@ -219,7 +219,7 @@ tests:
               summary: "The slot of walpost is lost in 2h 0m 0s"
               description: "Its WAL reaches max_slot_wal_keep_size at the present rate, or nothing reads it and it reaches idle_replication_slot_timeout. The command names the cause."
               command: walpost status
-              runbook: docs/incidents.md#the-slot-fills-up
+              runbook: docs/operate/incidents.md#the-slot-fills-up
   - name: WalpostSlotUnlimited
     interval: 1m
     input_series:
@@ -238,7 +238,7 @@ tests:
               summary: "PostgreSQL keeps 20GiB of WAL for the slot of walpost, without a limit"
               description: "This goes on until the disk of the database is full."
               command: walpost check
-              runbook: docs/incidents.md#the-slot-fills-up
+              runbook: docs/operate/incidents.md#the-slot-fills-up
   - name: WalpostSlotStuck
     interval: 1m
     input_series:
@@ -290,7 +290,7 @@ tests:
               summary: "The slot of walpost does not advance although the WAL does"
               description: "PostgreSQL keeps all new WAL for it, even if events are published. The command says what holds the slot."
               command: walpost status
-              runbook: docs/incidents.md#the-slot-fills-up
+              runbook: docs/operate/incidents.md#the-slot-fills-up
   - name: WalpostStalled
     interval: 1m
     input_series:
@@ -307,7 +307,7 @@ tests:
               summary: "An event of walpost has waited for 9m 0s"
               description: "Consumers miss it and what comes after it. The command says what it waits for."
               command: walpost status
-              runbook: docs/incidents.md#nothing-is-published
+              runbook: docs/operate/incidents.md#nothing-is-published
   - name: WalpostTopicWaiting
     interval: 1m
     input_series:
@@ -324,7 +324,7 @@ tests:
               summary: "7 events wait for topic orders"
               description: "The topic is missing or may not be written to. Its events become dead letters, which are published once it accepts records. The command prints what creates it or grants the right."
               command: walpost check
-              runbook: docs/incidents.md#kafka-doesnt-accept-events
+              runbook: docs/operate/incidents.md#kafka-doesnt-accept-events
   - name: WalpostDeadLetters
     interval: 1m
     input_series:
@@ -343,7 +343,7 @@ tests:
               summary: "2 events of walpost failed at their last retry"
               description: "They are not published until an operator replays or ignores them, and later events of their keys wait behind them."
               command: walpost dead-letters list --status dead
-              runbook: docs/dead-letters.md#repair-then-publish
+              runbook: docs/operate/dead-letters.md#repair-then-publish
   - name: WalpostDeadLettersGrow
     interval: 1m
     input_series:
@@ -360,7 +360,7 @@ tests:
               summary: "30 more events of walpost failed within 15 minutes"
               description: "They are retried unless dead_letters.retry_after is empty. So many have a common cause: a topic, a limit, a change of the application."
               command: walpost dead-letters list --since 15m
-              runbook: docs/dead-letters.md#repair-then-publish
+              runbook: docs/operate/dead-letters.md#repair-then-publish
   - name: WalpostDeadLetterOld
     interval: 1m
     input_series:
@@ -384,7 +384,7 @@ tests:
               summary: "A dead letter of walpost has been open for 11m 0s"
               description: "Its event is not published. Its next retry may be hours away, or it may have none."
               command: walpost dead-letters list
-              runbook: docs/dead-letters.md#repair-then-publish
+              runbook: docs/operate/dead-letters.md#repair-then-publish
   - name: WalpostKeysHeld
     interval: 1m
     input_series:
@@ -401,7 +401,7 @@ tests:
               summary: "Events of 3 keys of walpost wait behind a dead letter"
               description: "They follow in order once it is published or ignored."
               command: walpost dead-letters list
-              runbook: docs/dead-letters.md#later-events-of-the-same-key
+              runbook: docs/operate/dead-letters.md#later-events-of-the-same-key
   - name: WalpostRestarting
     interval: 1m
     input_series:
@@ -418,7 +418,7 @@ tests:
               summary: "The stream of walpost failed 15 times within 15 minutes"
               description: "Nothing is lost, but events wait meanwhile, and the last ones may be published twice. The reason is in the log of walpost."
               command: walpost status
-              runbook: docs/incidents.md#the-server-answers-slowly-or-something-is-locked
+              runbook: docs/operate/incidents.md#the-server-answers-slowly-or-something-is-locked
   - name: WalpostReceiptDoubt
     interval: 1m
     input_series:
@@ -441,13 +441,13 @@ tests:
               summary: "Events of walpost may arrive twice despite exactly-once delivery"
               description: "Nothing is lost, but a start could use no receipts. That is expected at the first start and with each backfill."
               command: walpost status
-              runbook: docs/exactly-once.md#doubts
+              runbook: docs/how-to/exactly-once.md#doubts
           - exp_labels: {job: walpost, instance: "b:9464", severity: warning}
             exp_annotations:
               summary: "Events of walpost may arrive twice despite exactly-once delivery"
               description: "Nothing is lost, but a start could use no receipts. That is expected at the first start and with each backfill."
               command: walpost status
-              runbook: docs/exactly-once.md#doubts
+              runbook: docs/how-to/exactly-once.md#doubts
   - name: WalpostSlow
     interval: 1m
     input_series:
@@ -470,7 +470,7 @@ tests:
               summary: "One event of a hundred of walpost takes longer than 14.9s"
               description: "From the commit to the acknowledgement of Kafka. Events arrive, but late."
               command: walpost status
-              runbook: docs/performance.md#settings
+              runbook: docs/reference/performance.md#settings
   - name: WalpostCleanupStale
     interval: 1m
     input_series:
@@ -487,7 +487,7 @@ tests:
               summary: "Table public.outbox was last cleaned up 1d 2h 0m 0s ago"
               description: "Published rows stay, and the table grows."
               command: walpost cleanup --dry-run
-              runbook: docs/cleanup.md#when-no-rows-are-deleted
+              runbook: docs/operate/cleanup.md#when-no-rows-are-deleted
   - name: WalpostDelayedStuck
     interval: 1m
     input_series:
@@ -508,13 +508,13 @@ tests:
               summary: "Delayed events of public.outbox are due, and do not reach the outbox"
               description: "They stay in their table, and follow after the repair. Other events are published."
               command: walpost status
-              runbook: docs/delayed.md#when-events-are-held-up
+              runbook: docs/how-to/delayed.md#when-events-are-held-up
           - exp_labels: {job: walpost-refused, outbox: public.outbox, severity: warning}
             exp_annotations:
               summary: "Delayed events of public.outbox are due, and do not reach the outbox"
               description: "They stay in their table, and follow after the repair. Other events are published."
               command: walpost status
-              runbook: docs/delayed.md#when-events-are-held-up
+              runbook: docs/how-to/delayed.md#when-events-are-held-up
   - name: WalpostCatalogXminOld
     interval: 1m
     input_series:
@@ -531,7 +531,7 @@ tests:
               summary: "The slot of walpost keeps vacuum from the system catalogues for 600M transactions"
               description: "PostgreSQL stops accepting writes after about 2,000 million."
               command: walpost status
-              runbook: docs/incidents.md#the-slot-fills-up
+              runbook: docs/operate/incidents.md#the-slot-fills-up
   - name: WalpostConsumerNotReady
     interval: 1m
     input_series:
@@ -548,7 +548,7 @@ tests:
               summary: "Consumer inventory is not ready in 1 of its processes"
               description: "Events of some or all partitions are not applied. The command says why, in the line of this consumer."
               command: walpost status
-              runbook: docs/consume.md#monitoring
+              runbook: docs/consume/consume.md#monitoring
   - name: WalpostConsumerBehind
     interval: 1m
     input_series:
@@ -565,7 +565,7 @@ tests:
               summary: "Consumer inventory is 10m 0s behind"
               description: "That is the age of the oldest event that it has not applied. Its handler is too slow, limits its rate, or works off a backlog."
               command: walpost status
-              runbook: docs/consume.md#monitoring
+              runbook: docs/consume/consume.md#monitoring
   - name: WalpostConsumerDeadLetters
     interval: 1m
     input_series:
@@ -584,7 +584,7 @@ tests:
               summary: "2 events of consumer inventory wait for an operator"
               description: "They are not applied until they are replayed, and later events of their keys wait behind them."
               command: walpost dead-letters --consumer inventory list --status dead
-              runbook: docs/consume.md#when-an-event-fails
+              runbook: docs/consume/consume.md#when-an-event-fails
   - name: WalpostConsumerDeadLettersGrow
     interval: 1m
     input_series:
@@ -601,7 +601,7 @@ tests:
               summary: "30 events of consumer inventory failed within 15 minutes"
               description: "So many have a common cause: a change of the handler, or of the events."
               command: walpost dead-letters --consumer inventory list --since 15m
-              runbook: docs/consume.md#when-an-event-fails
+              runbook: docs/consume/consume.md#when-an-event-fails
   - name: WalpostConsumerDeadLetterOld
     interval: 1m
     input_series:
@@ -623,7 +623,7 @@ tests:
               summary: "A dead letter of consumer stock has been open for 11m 0s"
               description: "Its event is not applied. Its next retry may be hours away, or it may have none."
               command: walpost dead-letters --consumer stock list
-              runbook: docs/consume.md#when-an-event-fails
+              runbook: docs/consume/consume.md#when-an-event-fails
   - name: WalpostConsumerKeysHeld
     interval: 1m
     input_series:
@@ -640,7 +640,7 @@ tests:
               summary: "7 events of consumer inventory wait behind dead letters of their keys"
               description: "They follow in order once those are applied or ignored, or a missing version arrives. More than dead_letters.max_held_rows stop the consumer."
               command: walpost dead-letters --consumer inventory list
-              runbook: docs/consume.md#when-an-event-fails
+              runbook: docs/consume/consume.md#when-an-event-fails
   - name: WalpostSlotUnwatched
     interval: 1m
     input_series:
@@ -663,4 +663,4 @@ tests:
               summary: "Nothing reads slot walpost, or it is about to be lost"
               description: "PostgreSQL keeps WAL for it. A publisher reads it once it has published the requested rows of its table. If none runs, start one; if none will, remove the slot with walpost uninstall."
               command: walpost status
-              runbook: docs/incidents.md#the-slot-fills-up
+              runbook: docs/operate/incidents.md#the-slot-fills-up

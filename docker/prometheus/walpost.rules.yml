@@ -1,4 +1,4 @@
-# Alerts for walpost. docs/metrics.md#alerts lists them: what each means, the command to begin with, where to read on.
+# Alerts for walpost. docs/reference/metrics.md#alerts lists them: what each means, the command to begin with, where to read on.
 #
 # Scrape all processes of a slot, standbys included, as one job whose name begins with "walpost". Slots are jobs of their own.
 # Jobs of one name in two namespaces are kept apart. Targets need no label `namespace`.
@@ -26,7 +26,7 @@ groups:
           summary: "{{ if $labels.instance }}walpost at {{ $labels.instance }} does not answer{{ else }}No process of {{ $labels.job }} answers{{ end }}"
           description: "While no publisher of a slot runs, no event reaches Kafka, and PostgreSQL keeps WAL. While no process of a consumer runs, its events are not applied."
           command: walpost status
-          runbook: docs/operations.md#start-and-stop
+          runbook: docs/operate/operations.md#start-and-stop
 
       - alert: WalpostAbsent
         expr: (group by (job, namespace) (max_over_time(up{job=~"walpost.*"}[1d])) unless group by (job, namespace) (up{job=~"walpost.*"})) or on () absent(up{job=~"walpost.*"})
@@ -36,7 +36,7 @@ groups:
           summary: "Prometheus has no target of {{ or $labels.job \"walpost\" }}"
           description: "Service discovery lists none of its processes, so no other alert can fire for it. A job that was removed on purpose is forgotten after a day."
           command: walpost status
-          runbook: docs/operations.md#start-and-stop
+          runbook: docs/operate/operations.md#start-and-stop
 
       - alert: WalpostSlotLost
         expr: max by (job, namespace, status) (walpost_slot_wal_status{status=~"unreserved|lost"}) == 1
@@ -45,7 +45,7 @@ groups:
           summary: "The slot of {{ $labels.job }} is {{ $labels.status }}"
           description: "unreserved: the next checkpoint of PostgreSQL removes WAL that the slot needs, unless the publisher catches up before. lost: it is gone, and events have to be published again from the table."
           command: walpost recover --dry-run
-          runbook: docs/incidents.md#the-slot-is-lost
+          runbook: docs/operate/incidents.md#the-slot-is-lost
 
       # The reason is no label, because each change of it would start `for` again. A stream that keeps failing has a publisher
       # for moments, so the alert goes on until a process is ready or has stayed the publisher.
@@ -75,7 +75,7 @@ groups:
             {{- else }} {{ $reason }}{{ end }}{{ end }}
           description: "Processes run, but none reads the slot: no event reaches Kafka, and PostgreSQL keeps WAL."
           command: walpost status
-          runbook: docs/operations.md#when-the-publisher-pauses
+          runbook: docs/operate/operations.md#when-the-publisher-pauses
 
       - alert: WalpostBackfill
         expr: max by (job, namespace) (walpost_backfill_rows_sent)
@@ -85,7 +85,7 @@ groups:
           summary: "New events of {{ $labels.job }} wait for a backfill, which has published {{ $value | humanize }} rows"
           description: "They follow when it has ended, and PostgreSQL keeps WAL until then. The command shows how many rows are left."
           command: walpost status
-          runbook: docs/recovery.md#during-a-backfill
+          runbook: docs/operate/recovery.md#during-a-backfill
 
       # WalpostBackfill covers a backfill that advances, and WalpostTopicWaiting a topic beside others that flow.
       - alert: WalpostNotReady
@@ -118,7 +118,7 @@ groups:
             {{- else }} {{ $reason }}{{ end }}{{ end }}
           description: "Events wait, some or all of them. The first line of the command says why."
           command: walpost status
-          runbook: docs/operations.md#check-the-status
+          runbook: docs/operate/operations.md#check-the-status
 
       - alert: WalpostSlotNearLimit
         expr: min by (job, namespace) (walpost_slot_limit_seconds) < 3600
@@ -128,7 +128,7 @@ groups:
           summary: "The slot of {{ $labels.job }} is lost in {{ $value | humanizeDuration }}"
           description: "Its WAL reaches max_slot_wal_keep_size at the present rate, or nothing reads it and it reaches idle_replication_slot_timeout. The command names the cause."
           command: walpost status
-          runbook: docs/incidents.md#the-slot-fills-up
+          runbook: docs/operate/incidents.md#the-slot-fills-up
 
       - alert: WalpostSlotFilling
         expr: |
@@ -140,7 +140,7 @@ groups:
           summary: "The slot of {{ $labels.job }} is lost in {{ $value | humanizeDuration }}"
           description: "Its WAL reaches max_slot_wal_keep_size at the present rate, or nothing reads it and it reaches idle_replication_slot_timeout. The command names the cause."
           command: walpost status
-          runbook: docs/incidents.md#the-slot-fills-up
+          runbook: docs/operate/incidents.md#the-slot-fills-up
 
       - alert: WalpostSlotUnlimited
         expr: max by (job, namespace) (walpost_slot_retained_wal_bytes unless on (job, namespace, instance) walpost_slot_limit_bytes) > 10e9
@@ -150,7 +150,7 @@ groups:
           summary: "PostgreSQL keeps {{ $value | humanize1024 }}B of WAL for the slot of {{ $labels.job }}, without a limit"
           description: "This goes on until the disk of the database is full."
           command: walpost check
-          runbook: docs/incidents.md#the-slot-fills-up
+          runbook: docs/operate/incidents.md#the-slot-fills-up
 
       # A standby that cannot see the slot does not learn that an event was published, so its age does not count.
       - alert: WalpostStalled
@@ -168,7 +168,7 @@ groups:
           summary: "An event of {{ $labels.job }} has waited for {{ $value | humanizeDuration }}"
           description: "Consumers miss it and what comes after it. The command says what it waits for."
           command: walpost status
-          runbook: docs/incidents.md#nothing-is-published
+          runbook: docs/operate/incidents.md#nothing-is-published
 
       - alert: WalpostSlotStuck
         expr: |
@@ -183,7 +183,7 @@ groups:
           summary: "The slot of {{ $labels.job }} does not advance although the WAL does"
           description: "PostgreSQL keeps all new WAL for it, even if events are published. The command says what holds the slot."
           command: walpost status
-          runbook: docs/incidents.md#the-slot-fills-up
+          runbook: docs/operate/incidents.md#the-slot-fills-up
 
       - alert: WalpostTopicWaiting
         expr: walpost_waiting_rows > 0
@@ -193,7 +193,7 @@ groups:
           summary: "{{ $value }} events wait for topic {{ $labels.topic }}"
           description: "The topic is missing or may not be written to. Its events become dead letters, which are published once it accepts records. The command prints what creates it or grants the right."
           command: walpost check
-          runbook: docs/incidents.md#kafka-doesnt-accept-events
+          runbook: docs/operate/incidents.md#kafka-doesnt-accept-events
 
       - alert: WalpostDeadLetters
         expr: walpost_dead_letters{status="dead"} > 0
@@ -202,7 +202,7 @@ groups:
           summary: "{{ $value }} events of {{ $labels.job }} failed at their last retry"
           description: "They are not published until an operator replays or ignores them, and later events of their keys wait behind them."
           command: walpost dead-letters list --status dead
-          runbook: docs/dead-letters.md#repair-then-publish
+          runbook: docs/operate/dead-letters.md#repair-then-publish
 
       - alert: WalpostDeadLettersGrow
         expr: |
@@ -214,7 +214,7 @@ groups:
           summary: "{{ $value | humanize }} more events of {{ $labels.job }} failed within 15 minutes"
           description: "They are retried unless dead_letters.retry_after is empty. So many have a common cause: a topic, a limit, a change of the application."
           command: walpost dead-letters list --since 15m
-          runbook: docs/dead-letters.md#repair-then-publish
+          runbook: docs/operate/dead-letters.md#repair-then-publish
 
       - alert: WalpostDeadLetterOld
         expr: |
@@ -226,7 +226,7 @@ groups:
           summary: "A dead letter of {{ $labels.job }} has been open for {{ $value | humanizeDuration }}"
           description: "Its event is not published. Its next retry may be hours away, or it may have none."
           command: walpost dead-letters list
-          runbook: docs/dead-letters.md#repair-then-publish
+          runbook: docs/operate/dead-letters.md#repair-then-publish
 
       - alert: WalpostKeysHeld
         expr: walpost_held_keys > 0
@@ -236,7 +236,7 @@ groups:
           summary: "Events of {{ $value }} keys of {{ $labels.job }} wait behind a dead letter"
           description: "They follow in order once it is published or ignored."
           command: walpost dead-letters list
-          runbook: docs/dead-letters.md#later-events-of-the-same-key
+          runbook: docs/operate/dead-letters.md#later-events-of-the-same-key
 
       # The counter also counts each refused connection. An outage of up to two minutes leaves the short window before `for`
       # has passed, and outages that are five minutes apart never leave it.
@@ -251,7 +251,7 @@ groups:
           summary: "The {{ $labels.reason }} of {{ $labels.job }} failed {{ $value | humanize }} times within 15 minutes"
           description: "Nothing is lost, but events wait meanwhile, and the last ones may be published twice. The reason is in the log of walpost."
           command: walpost status
-          runbook: docs/incidents.md#the-server-answers-slowly-or-something-is-locked
+          runbook: docs/operate/incidents.md#the-server-answers-slowly-or-something-is-locked
 
       # A doubt at the start of a process comes before its first sample, so it is no increase.
       - alert: WalpostReceiptDoubt
@@ -261,7 +261,7 @@ groups:
           summary: "Events of {{ $labels.job }} may arrive twice despite exactly-once delivery"
           description: "Nothing is lost, but a start could use no receipts. That is expected at the first start and with each backfill."
           command: walpost status
-          runbook: docs/exactly-once.md#doubts
+          runbook: docs/how-to/exactly-once.md#doubts
 
       - alert: WalpostSlow
         expr: |
@@ -273,7 +273,7 @@ groups:
           summary: "One event of a hundred of {{ $labels.job }} takes longer than {{ $value | humanizeDuration }}"
           description: "From the commit to the acknowledgement of Kafka. Events arrive, but late."
           command: walpost status
-          runbook: docs/performance.md#settings
+          runbook: docs/reference/performance.md#settings
 
       - alert: WalpostCleanupStale
         expr: time() - walpost_cleanup_last_success_timestamp_seconds > 86400
@@ -283,7 +283,7 @@ groups:
           summary: "Table {{ $labels.outbox }} was last cleaned up {{ $value | humanizeDuration }} ago"
           description: "Published rows stay, and the table grows."
           command: walpost cleanup --dry-run
-          runbook: docs/cleanup.md#when-no-rows-are-deleted
+          runbook: docs/operate/cleanup.md#when-no-rows-are-deleted
 
       - alert: WalpostDelayedStuck
         expr: max by (job, namespace, outbox) (walpost_delayed_overdue_seconds) > 60 or max by (job, namespace, outbox) (walpost_delayed_failed_rows) > 0
@@ -293,7 +293,7 @@ groups:
           summary: "Delayed events of {{ $labels.outbox }} are due, and do not reach the outbox"
           description: "They stay in their table, and follow after the repair. Other events are published."
           command: walpost status
-          runbook: docs/delayed.md#when-events-are-held-up
+          runbook: docs/how-to/delayed.md#when-events-are-held-up
 
       - alert: WalpostCatalogXminOld
         expr: max by (job, namespace) (walpost_slot_catalog_xmin_age) > 500e6
@@ -303,7 +303,7 @@ groups:
           summary: "The slot of {{ $labels.job }} keeps vacuum from the system catalogues for {{ $value | humanize }} transactions"
           description: "PostgreSQL stops accepting writes after about 2,000 million."
           command: walpost status
-          runbook: docs/incidents.md#the-slot-fills-up
+          runbook: docs/operate/incidents.md#the-slot-fills-up
 
   # Of `walpost consume`. WalpostDown and WalpostAbsent watch its processes too.
   - name: walpost-consumers
@@ -316,7 +316,7 @@ groups:
           summary: "Consumer {{ $labels.consumer }} is not ready in {{ $value }} of its processes"
           description: "Events of some or all partitions are not applied. The command says why, in the line of this consumer."
           command: walpost status
-          runbook: docs/consume.md#monitoring
+          runbook: docs/consume/consume.md#monitoring
 
       - alert: WalpostConsumerBehind
         expr: |
@@ -328,7 +328,7 @@ groups:
           summary: "Consumer {{ $labels.consumer }} is {{ $value | humanizeDuration }} behind"
           description: "That is the age of the oldest event that it has not applied. Its handler is too slow, limits its rate, or works off a backlog."
           command: walpost status
-          runbook: docs/consume.md#monitoring
+          runbook: docs/consume/consume.md#monitoring
 
       - alert: WalpostConsumerDeadLetters
         expr: max by (job, namespace, consumer) (walpost_consumer_dead_letters{status="dead"}) > 0
@@ -337,7 +337,7 @@ groups:
           summary: "{{ $value }} events of consumer {{ $labels.consumer }} wait for an operator"
           description: "They are not applied until they are replayed, and later events of their keys wait behind them."
           command: walpost dead-letters --consumer {{ $labels.consumer }} list --status dead
-          runbook: docs/consume.md#when-an-event-fails
+          runbook: docs/consume/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerDeadLettersGrow
         expr: sum by (job, namespace, consumer) (increase(walpost_consumer_events_total{result="dead_letter"}[15m])) > 10
@@ -347,7 +347,7 @@ groups:
           summary: "{{ $value | humanize }} events of consumer {{ $labels.consumer }} failed within 15 minutes"
           description: "So many have a common cause: a change of the handler, or of the events."
           command: walpost dead-letters --consumer {{ $labels.consumer }} list --since 15m
-          runbook: docs/consume.md#when-an-event-fails
+          runbook: docs/consume/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerDeadLetterOld
         expr: max by (job, namespace, consumer) (walpost_consumer_oldest_dead_letter_seconds) > 300
@@ -357,7 +357,7 @@ groups:
           summary: "A dead letter of consumer {{ $labels.consumer }} has been open for {{ $value | humanizeDuration }}"
           description: "Its event is not applied. Its next retry may be hours away, or it may have none."
           command: walpost dead-letters --consumer {{ $labels.consumer }} list
-          runbook: docs/consume.md#when-an-event-fails
+          runbook: docs/consume/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerKeysHeld
         expr: max by (job, namespace, consumer) (walpost_consumer_dead_letters{status="held"}) > 0
@@ -367,7 +367,7 @@ groups:
           summary: "{{ $value }} events of consumer {{ $labels.consumer }} wait behind dead letters of their keys"
           description: "They follow in order once those are applied or ignored, or a missing version arrives. More than dead_letters.max_held_rows stop the consumer."
           command: walpost dead-letters --consumer {{ $labels.consumer }} list
-          runbook: docs/consume.md#when-an-event-fails
+          runbook: docs/consume/consume.md#when-an-event-fails
 
   # From outside, for the day on which no walpost runs. Needs postgres_exporter 0.20 or newer, which renamed these metrics, and slots whose
   # names begin with "walpost". A standby's copy of a failover slot is never active, so a slot counts as read if any server of its cluster
@@ -382,4 +382,4 @@ groups:
           summary: "Nothing reads slot {{ $labels.slot_name }}, or it is about to be lost"
           description: "PostgreSQL keeps WAL for it. A publisher reads it once it has published the requested rows of its table. If none runs, start one; if none will, remove the slot with walpost uninstall."
           command: walpost status
-          runbook: docs/incidents.md#the-slot-fills-up
+          runbook: docs/operate/incidents.md#the-slot-fills-up

@@ -174,7 +174,7 @@ def summary_column(result: dict[str, Any], who: str) -> dict[str, str]:
 
 
 def detail_row(result: dict[str, Any], setup: Setup, who: str) -> dict[str, str]:
-    """Returns a row of the table in docs/performance.md, by the headings of its columns."""
+    """Returns a row of the table in docs/reference/performance.md, by the headings of its columns."""
     figures = medians(result, setup, who)
     p99s = [run["p99 ms"] for run in result["setups"][setup.label()]["runs"][who]]
     return {
@@ -198,7 +198,7 @@ def table(result: dict[str, Any]) -> None:
     if len(result["setups"]) < len(SETUPS):
         return
     ours, theirs = (summary_column(result, who) for who in PUBLISHERS)
-    header = [f"on {result['machine']['cores']} cores ([method](docs/performance.md))", "walpost", "Debezium 3.6, tuned"]
+    header = [f"on {result['machine']['cores']} cores ([method](docs/reference/performance.md))", "walpost", "Debezium 3.6, tuned"]
     print_markdown(header, [[label, ours[label], theirs[label]] for label in ours])
     details = [detail_row(result, setup, who) for setup in SETUPS for who in PUBLISHERS]
     print_markdown(list(details[0]), [list(row.values()) for row in details])

@@ -1,4 +1,4 @@
-"""A standby that copies failover slots, set up as docs/failover.md says."""
+"""A standby that copies failover slots, set up as docs/operate/failover.md says."""
 
 import os
 import shutil

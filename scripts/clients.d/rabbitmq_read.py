@@ -1,4 +1,4 @@
-"""A client reads the queue of docs/rabbitmq.md, with the settings of docs/clients.md and the mapping that `check` proposes."""
+"""A client reads the queue of docs/how-to/rabbitmq.md, with the settings of docs/reference/clients.md and the mapping that `check` proposes."""
 
 import json
 import os
@@ -40,10 +40,10 @@ def create_vhost(name: str, cleanup: ExitStack) -> str:
 
 
 def expect_documented_nestjs() -> None:
-    page = (HERE.parents[1] / "docs/clients.md").read_text("utf-8")
+    page = (HERE.parents[1] / "docs/reference/clients.md").read_text("utf-8")
     settings = page.partition("```js\n")[2].partition("```")[0].splitlines()
     program = (HERE / "node/nestjs.js").read_text("utf-8")
-    expect(settings and all(line in program for line in settings), "nestjs.js lacks the settings of docs/clients.md")
+    expect(settings and all(line in program for line in settings), "nestjs.js lacks the settings of docs/reference/clients.md")
 
 
 def prove(client: str) -> str:

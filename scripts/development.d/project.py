@@ -13,14 +13,14 @@ from harness.database import new_database, on_server
 from harness.processes import BINARY, WORK, Walpost
 from harness.topics import new_topics
 
-DOCS = Path(__file__).parents[2] / "docs"
+DOCS = Path(__file__).parents[2] / "docs/how-to"
 
 
 def block(language: str, words: str, page: str = "development") -> str:
     """Returns the page's one block in this language that has these words."""
     blocks: list[str] = re.findall(f"^```{language}\n(.*?)^```$", (DOCS / f"{page}.md").read_text("utf-8"), re.DOTALL | re.MULTILINE)
     found = [one for one in blocks if words in one]
-    expect(len(found) == 1, f"docs/{page}.md has {len(found)} blocks of {language} with {words!r} instead of one")
+    expect(len(found) == 1, f"docs/how-to/{page}.md has {len(found)} blocks of {language} with {words!r} instead of one")
     return found[0]
 
 

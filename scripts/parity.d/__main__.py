@@ -31,7 +31,7 @@ def main() -> bool:
     if unknown := set(options.names) - shapes.keys():
         parser.error(f"no shape {', '.join(sorted(unknown))}; tests/golden/parity/shapes.toml has the names")
     if unknown := {shape for shape, _ in listed()} - shapes.keys():
-        raise Failure(f"docs/debezium.md names shapes that do not exist: {', '.join(sorted(unknown))}")
+        raise Failure(f"docs/reference/debezium.md names shapes that do not exist: {', '.join(sorted(unknown))}")
     chosen = [shape for name, shape in shapes.items() if name in options.names or not options.names]
     with new_worker(WORK) as worker:
         return compare(chosen, worker, WORK, options.record)

@@ -93,9 +93,9 @@ def judge(name: str, lines: list[dict[str, Any]], allowed: set[tuple[str, str]])
             found.add((name, field))
             if (name, field) not in allowed:
                 theirs = line["debezium"] if field == "record" else line["debezium"][field]
-                problems.append(f"row {line['row']} differs in {field}, which docs/debezium.md does not list\n"
+                problems.append(f"row {line['row']} differs in {field}, which docs/reference/debezium.md does not list\n"
                                 f"    Debezium  {json.dumps(theirs, ensure_ascii=False)}\n    walpost   {json.dumps(ours, ensure_ascii=False)}")
-    return problems + [f"docs/debezium.md lists a difference in {field} that does not occur" for shape, field in allowed - found if shape == name]
+    return problems + [f"docs/reference/debezium.md lists a difference in {field} that does not occur" for shape, field in allowed - found if shape == name]
 
 
 def compare(shapes: list[Shape], worker: Worker, work: Path, record: bool) -> bool:

@@ -61,7 +61,7 @@ def writing(database: Database) -> Iterator[Load]:
 
 
 def content(record: Record) -> object:
-    """Returns what both publishers must agree on; docs/debezium.md lists the timestamp and the context headers as differences."""
+    """Returns what both publishers must agree on; docs/reference/debezium.md lists the timestamp and the context headers as differences."""
     return record.partition, record.key, record.value, [header for header in record.headers if not header[0].startswith("__debezium.context.")]
 
 

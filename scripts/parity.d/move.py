@@ -1,4 +1,4 @@
-"""The walk of docs/move.md under load: from a running Debezium to walpost, and back."""
+"""The walk of docs/how-to/move.md under load: from a running Debezium to walpost, and back."""
 
 import json
 import secrets

@@ -75,7 +75,7 @@ def differences(debezium: Result, walpost: Result) -> dict[str, Any]:
 def listed() -> set[tuple[str, str]]:
     """Returns shape and field of each difference in the manual's table, whose last column reads like: key, value: `one`, `two`."""
     found = set()
-    for line in (ROOT / "docs/debezium.md").read_text("utf-8").splitlines():
+    for line in (ROOT / "docs/reference/debezium.md").read_text("utf-8").splitlines():
         if line.startswith("|"):
             fields, _, shapes = line.split("|")[-2].partition(":")
             found |= {(shape, field.strip()) for shape in re.findall("`(.*?)`", shapes) for field in fields.split(",")}

@@ -1,4 +1,4 @@
-"""The two ways of docs/failover.md to keep the slot under Patroni."""
+"""The two ways of docs/operate/failover.md to keep the slot under Patroni."""
 
 import re
 from abc import ABC, abstractmethod
@@ -12,12 +12,12 @@ from harness.deployment import Deployment
 from harness.processes import BINARY
 from harness.progress import PASSES_WITHIN
 
-MANUAL = Path(__file__).parents[2] / "docs/failover.md"
+MANUAL = Path(__file__).parents[2] / "docs/operate/failover.md"
 SLOT = "SELECT FROM pg_replication_slots WHERE slot_name = %s"
 
 
 class Setup(Deployment, ABC):
-    """A deployment whose application uses the cluster. Its publishers have only the rights of docs/install.md."""
+    """A deployment whose application uses the cluster. Its publishers have only the rights of docs/how-to/install.md."""
 
     # The seconds in which the slot must pass a settled event while the former primary is down.
     alone_within = PASSES_WITHIN

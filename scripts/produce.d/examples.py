@@ -1,4 +1,4 @@
-"""Takes the examples from docs/produce.md and docs/examples, and builds each into a writer.
+"""Takes the examples from docs/how-to/produce.md and docs/examples, and builds each into a writer.
 
 A writer connects by the PG… variables. It reads one call on each line: payment, order, cents and traceparent, separated
 by tabs. It answers each with a line: the example's result, or `error` and the SQLSTATE.
@@ -15,7 +15,7 @@ from harness.checks import expect
 
 HERE = Path(__file__).parent
 DOCS = HERE.parents[1] / "docs"
-PAGE = (DOCS / "produce.md").read_text(encoding="utf-8")
+PAGE = (DOCS / "how-to/produce.md").read_text(encoding="utf-8")
 FILES = {"python": "payments.py", "java": "Payments.java", "go": "payments.go", "typescript": "payments.ts"}
 # Seconds. Go's first build compiles its standard library.
 BUILD_LIMIT = 600
@@ -26,7 +26,7 @@ def block(language: str) -> str:
     if language in ("java", "go", "typescript"):
         return (DOCS / "examples" / FILES[language]).read_text(encoding="utf-8")
     found: list[str] = re.findall(f"^```{language}\n(.*?)^```$", PAGE, re.DOTALL | re.MULTILINE)
-    expect(len(found) == 1, f"docs/produce.md has {len(found)} blocks of {language} instead of one")
+    expect(len(found) == 1, f"docs/how-to/produce.md has {len(found)} blocks of {language} instead of one")
     return found[0]
 
 

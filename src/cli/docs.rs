@@ -13,14 +13,14 @@ use self::files::LINKED_FILES;
 pub use self::files::LinkedFile;
 
 macro_rules! pages {
-    ($($group:literal { $($page:ident $name:literal,)* })*) => {
-        /// The title and the pages of each group, in the order of the README.
+    ($($folder:literal $group:literal { $($page:ident $name:literal,)* })*) => {
+        /// The title and the pages of each folder, in the order of the README.
         const GROUPS: &[(&str, &[Page])] = &[$(($group, &[$(Page::$page,)*]),)*];
 
         /// A page of the manual.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
         pub enum Page {
-            $($(#[value(help = title(include_str!(concat!("../../docs/", $name, ".md"))))] $page,)*)*
+            $($(#[value(help = title(include_str!(concat!("../../docs/", $folder, $name, ".md"))))] $page,)*)*
         }
 
         impl Page {
@@ -28,69 +28,77 @@ macro_rules! pages {
                 match self { $($(Page::$page => $name,)*)* }
             }
 
+            /// Returns the page's path in the repository.
+            pub fn path(self) -> &'static str {
+                match self { $($(Page::$page => concat!("docs/", $folder, $name, ".md"),)*)* }
+            }
+
             pub fn text(self) -> &'static str {
-                match self { $($(Page::$page => include_str!(concat!("../../docs/", $name, ".md")),)*)* }
+                match self { $($(Page::$page => include_str!(concat!("../../docs/", $folder, $name, ".md")),)*)* }
             }
         }
     };
 }
 
 pages! {
-    "Learn" {
+    "" "Start" {
+        Guide "guide",
         Tutorial "tutorial",
+        Concepts "concepts",
     }
-    "Publish" {
-        Produce "produce",
+    "how-to/" "How-to" {
         Install "install",
         Platforms "platforms",
+        Produce "produce",
         AnyTable "any-table",
         Libraries "libraries",
-        Requests "requests",
-        Delayed "delayed",
+        Move "move",
         Testing "testing",
         Development "development",
+        Requests "requests",
+        Delayed "delayed",
         Schemas "schemas",
         ExactlyOnce "exactly-once",
         Rabbitmq "rabbitmq",
-        Move "move",
-    }
-    "Consume" {
-        Consume "consume",
-        ConsumeSeveral "consume-several",
-        ConsumeRabbitmq "consume-rabbitmq",
-        Projections "projections",
-    }
-    "Operate" {
-        Operations "operations",
+        Shards "shards",
         Kubernetes "kubernetes",
-        Page "page",
-        Find "find",
-        DeadLetters "dead-letters",
+        PersonalData "personal-data",
+    }
+    "operate/" "Operate" {
+        Operations "operations",
         Incidents "incidents",
+        DeadLetters "dead-letters",
         Recovery "recovery",
         Failover "failover",
         Backup "backup",
         Cleanup "cleanup",
-        PersonalData "personal-data",
-        Shards "shards",
+        Find "find",
+        Page "page",
     }
-    "Look up" {
-        Configuration "configuration",
-        Connections "connections",
-        Records "records",
-        Clients "clients",
-        SchemaTypes "schema-types",
-        Http "http",
-        Metrics "metrics",
-        Limits "limits",
-        Debezium "debezium",
+    "consume/" "Consume" {
+        Consume "consume",
         ConsumeFailures "consume-failures",
+        ConsumeSeveral "consume-several",
+        ConsumeRabbitmq "consume-rabbitmq",
+        Projections "projections",
     }
-    "Understand" {
-        Concepts "concepts",
+    "reference/" "Reference" {
         Guarantees "guarantees",
+        Commands "commands",
+        Configuration "configuration",
+        Records "records",
+        SchemaTypes "schema-types",
+        Metrics "metrics",
+        Http "http",
+        Connections "connections",
+        Clients "clients",
+        Debezium "debezium",
         Performance "performance",
+        Limits "limits",
+    }
+    "internals/" "Internals" {
         Architecture "architecture",
+        Benchmarks "benchmarks",
     }
 }
 
@@ -134,7 +142,7 @@ impl Page {
         let columns = size.map_or(WIDTH, |(_, columns)| columns.clamp(40, WIDTH));
         let mut wrapped = wrap::wrap(part, self.name(), columns);
         for LinkedFile { path, text } in LINKED_FILES {
-            if path.starts_with("examples/") && part.contains(&format!("]({path})")) {
+            if path.starts_with("examples/") && part.contains(&format!("{path})")) {
                 let _ = write!(wrapped, "\n\n## {path}\n\n```\n{text}```");
             }
         }
@@ -192,7 +200,7 @@ mod tests {
     /// Name and text of README and pages.
     fn files() -> impl Iterator<Item = (String, &'static str)> {
         let pages = Page::value_variants().iter();
-        let pages = pages.map(|page| (format!("docs/{}.md", page.name()), page.text()));
+        let pages = pages.map(|page| (page.path().to_owned(), page.text()));
         pages.chain([("README.md".to_owned(), README)])
     }
 
@@ -223,13 +231,12 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_and_the_list_have_the_same_groups() {
+    fn the_readme_and_the_list_have_all_pages() {
         for (group, pages) in GROUPS {
-            let (_, row) = README.split_once(&format!("| {group} | ")).expect(group);
-            let links = row.lines().next().expect(group).split("](docs/").skip(1);
-            let linked = links.filter_map(|link| link.split_once(".md)"));
-            let names = pages.iter().map(|page| page.name().to_string());
-            assert!(linked.map(|(name, _)| name).eq(names), "{group}");
+            for page in *pages {
+                let link = format!("]({})", page.path());
+                assert!(README.contains(&link), "the README lacks {link}");
+            }
             let head = format!("{group}\n  {} ", pages[0].name());
             assert!(list().contains(&head), "{head}");
         }
@@ -239,7 +246,7 @@ mod tests {
     fn a_page_prints_the_examples_that_it_links_to() {
         let folder = Path::new(env!("CARGO_MANIFEST_DIR")).join("docs/examples");
         for page in Page::value_variants() {
-            for link in page.text().split("](examples/").skip(1) {
+            for link in page.text().split("](../examples/").skip(1) {
                 let (name, _) = link.split_once(')').expect("the link's end");
                 let code = fs::read_to_string(folder.join(name)).expect(name);
                 assert!(page.wrapped().contains(&code), "{page:?}: {name}");
@@ -265,14 +272,14 @@ mod tests {
     #[test]
     #[should_panic(expected = "the page has this heading")]
     fn a_missing_heading_fails() {
-        Page::Incidents.section("No such heading");
+        Page::Incidents.section("no such heading");
     }
 
     #[test]
     fn each_file_has_a_link_and_can_be_printed_alone() {
         for file in LINKED_FILES {
             let mut pages = Page::value_variants().iter();
-            let link = format!("]({})", file.path);
+            let link = format!("{})", file.path);
             assert!(pages.any(|page| page.text().contains(&link)), "{link}");
             assert_eq!(LinkedFile::find(file.name()), Some(*file));
             assert_eq!(Document::File(*file).render() + "\n", file.text);
@@ -281,14 +288,14 @@ mod tests {
 
     #[test]
     fn each_page_is_printed() {
-        let pages = fs::read_dir(Path::new(env!("CARGO_MANIFEST_DIR")).join("docs"));
-        let count = pages
-            .expect("docs/")
-            .filter(|entry| {
-                let path = entry.as_ref().expect("an entry").path();
-                path.extension().is_some_and(|kind| kind == "md")
-            })
-            .count();
+        fn count_pages(path: &Path) -> usize {
+            let Ok(entries) = fs::read_dir(path) else {
+                return usize::from(path.extension().is_some_and(|kind| kind == "md"));
+            };
+            let paths = entries.map(|entry| entry.expect("an entry").path());
+            paths.map(|path| count_pages(&path)).sum()
+        }
+        let count = count_pages(&Path::new(env!("CARGO_MANIFEST_DIR")).join("docs"));
         assert_eq!(count, Page::value_variants().len(), "a page isn't printed");
     }
 }

@@ -28,7 +28,8 @@ impl TypedValueParser for PageParser {
         if let Some(file) = LinkedFile::find(path) {
             return Ok(Document::File(file));
         }
-        let file = path.trim_start_matches("./").trim_start_matches("docs/");
+        // The names are unique, so the folder is ignored. Releases up to 0.7.0 had all pages in `docs/` itself.
+        let file = path.rsplit('/').next().unwrap_or(path);
         let name = file.trim_end_matches(".md").replace(['_', ' '], "-");
         let page = EnumValueParser::<Page>::new().parse_ref(command, arg, OsStr::new(&name))?;
         if anchor.is_empty() {
@@ -62,6 +63,9 @@ mod tests {
             " any table ",
             "any-table#a",
             "./docs/any-table.md#a.md",
+            "docs/how-to/any-table.md",
+            "../how-to/any-table.md#a",
+            "how-to/any-table",
         ] {
             let is_found = matches!(
                 parse(name),

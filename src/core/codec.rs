@@ -1,5 +1,5 @@
 //! Converts between JSON and Confluent's wire format for Avro, Protobuf and JSON Schema. A value
-//! is converted exactly or refused; `docs/schema-types.md` has the rules.
+//! is converted exactly or refused; `docs/reference/schema-types.md` has the rules.
 //!
 //! This module performs no I/O and imports nothing else of the crate. The caller supplies each
 //! schema that another one refers to.

@@ -313,7 +313,7 @@ fn an_operator_needs_what_the_manual_grants_and_nothing_else() {
         (shop.letters() == ["1 pending"]).then_some(())
     });
     run.stop(0);
-    let manual = include_str!("../../docs/consume.md");
+    let manual = include_str!("../../docs/consume/consume.md");
     let blocks = manual.split("```sql\n").skip(1);
     let mut blocks = blocks.filter_map(|block| block.split("```").next());
     let grants = blocks.find(|block| block.starts_with("GRANT"));

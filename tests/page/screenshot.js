@@ -1,4 +1,4 @@
-// Makes docs/page.png: a publisher after some minutes of orders, with a few dead letters.
+// Makes docs/operate/page.png: a publisher after some minutes of orders, with a few dead letters.
 
 import { setTimeout as sleep } from "node:timers/promises";
 import { Tab, launch } from "./harness/browser.js";

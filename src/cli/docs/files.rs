@@ -3,7 +3,7 @@
 /// An example program, the alert rules, or the dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkedFile {
-    /// The target of the links, relative to `docs/`.
+    /// The file's path, relative to `docs/`.
     pub path: &'static str,
     pub text: &'static str,
 }

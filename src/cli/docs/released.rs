@@ -8,6 +8,8 @@ const MOVED_SECTIONS: &[(Page, &str, Page, &str)] = &[
     (Page::Cleanup, "what-to-know", Page::Cleanup, "when-no-rows-are-deleted"),
     (Page::Cleanup, "when-nothing-goes", Page::Cleanup, "when-no-rows-are-deleted"),
     (Page::Consume, "watch-it", Page::Consume, "monitoring"),
+    (Page::Operations, "kafka-and-rabbitmq", Page::Limits, "kafka-and-rabbitmq"),
+    (Page::Operations, "resources", Page::Limits, "resources"),
     (Page::Operations, "see-how-it-is", Page::Operations, "check-the-status"),
     (Page::Operations, "when-only-you-can-help", Page::Operations, "when-the-publisher-pauses"),
 ];

@@ -11,10 +11,11 @@ static LINK: LazyLock<Regex> = LazyLock::new(|| {
 });
 
 /// Returns `page` with paragraphs, list items and tables wrapped at `width` columns. No word is cut.
-/// `name` is the page's name, for the links within it.
+/// `name` is the page's name, for the links within it. The comments around generated text are left out.
 pub fn wrap(page: &str, name: &str, width: u16) -> String {
     let mut out = Vec::new();
-    let mut lines = page.lines().peekable();
+    let lines = page.lines().filter(|line| !line.starts_with("<!-- "));
+    let mut lines = lines.peekable();
     while let Some(line) = lines.next() {
         let text = line.trim_start();
         if text.starts_with("```") {
@@ -47,12 +48,21 @@ pub fn wrap(page: &str, name: &str, width: u16) -> String {
 
 /// A terminal cannot follow a link, so its target is named as `walpost docs` takes it.
 fn plain_links(text: &str, this_page: &str) -> String {
-    let plain = |link: &Captures| match (link[2].trim_end_matches(".md"), &link[3]) {
+    let plain = |link: &Captures| match (target_name(&link[2]), &link[3]) {
         (page, "") if page == &link[1] => link[1].to_owned(),
         ("", anchor) => format!("{} (see {this_page}{anchor})", &link[1]),
         (page, anchor) => format!("{} (see {page}{anchor})", &link[1]),
     };
     LINK.replace_all(text, plain).into_owned()
+}
+
+/// Returns the name of the page that a link leads to. Any other target is unchanged.
+fn target_name(target: &str) -> &str {
+    let page = target
+        .strip_suffix(".md")
+        .filter(|_| !target.contains("://"));
+    page.and_then(|page| page.rsplit('/').next())
+        .unwrap_or(target)
 }
 
 /// Whether a line belongs to the paragraph or list item above it.
@@ -162,7 +172,7 @@ mod tests {
 
     #[test]
     fn a_link_names_its_page_and_section() {
-        let page = "Set [`[kafka]`](configuration.md#kafka), then [go\non](#next).";
+        let page = "Set [`[kafka]`](../reference/configuration.md#kafka), then [go\non](#next).";
         let plain = "Set `[kafka]` (see configuration#kafka), then go on (see this#next).";
         assert_eq!(wrap(page, "this", 80), plain);
     }

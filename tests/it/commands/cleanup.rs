@@ -54,7 +54,7 @@ fn clean(walpost: &Walpost) -> Value {
 
 /// The manual's statement with these words, for a `keep` of zero.
 fn from_manual(words: &str) -> String {
-    let page = include_str!("../../../docs/cleanup.md").replace("'14 days'", "'0'");
+    let page = include_str!("../../../docs/operate/cleanup.md").replace("'14 days'", "'0'");
     let blocks = page.split("```sql\n").skip(1);
     let mut blocks = blocks.filter_map(|block| block.split("```").next());
     let block = blocks.find(|block| block.contains(words));

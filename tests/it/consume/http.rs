@@ -409,7 +409,7 @@ impl Drop for Receives {
 
 /// The manual's example in a language, for this port.
 fn example(language: &str, port: u16) -> String {
-    let manual = include_str!("../../../docs/consume.md");
+    let manual = include_str!("../../../docs/consume/consume.md");
     let code = manual.split_once(&format!("```{language}\n"));
     let code = code.and_then(|(_, rest)| rest.split_once("```"));
     let (code, _) = code.expect("an example");
@@ -476,7 +476,7 @@ fn applies_once(code: &str, file: &str, start: impl FnOnce(&Path) -> Command) {
     let code = code.replace("8080", &port.to_string());
     std::fs::write(folder.path().join(file), code).expect("write the example");
     let shop = shop_at(port);
-    let manual = include_str!("../../../docs/consume.md");
+    let manual = include_str!("../../../docs/consume/consume.md");
     let mut blocks = manual.split("```sql\n").skip(1);
     let tables = blocks.find(|block| block.starts_with("CREATE TABLE seen"));
     let tables = tables.and_then(|block| block.split("```").next());

@@ -192,7 +192,7 @@ fn a_consumer_that_is_renamed_as_the_manual_says_keeps_its_state() {
     let sql = &shop.scene.sql;
     sql.run("DELETE FROM walpost.inbox");
 
-    let manual = include_str!("../../../docs/consume-failures.md");
+    let manual = include_str!("../../../docs/consume/consume-failures.md");
     let (_, section) = manual.split_once("## Rename, reset").expect("the section");
     let step = section.split('`').find(|it| it.starts_with("UPDATE"));
     let name = format!("{}_new", shop.scene.tag);

@@ -33,7 +33,7 @@ fn the_grants_of_check_and_of_the_manual_are_enough_on_every_version() {
     shop.wait_effects(&["1", "2"]);
     run.stop(0);
 
-    let manual = include_str!("../../../docs/consume-failures.md");
+    let manual = include_str!("../../../docs/consume/consume-failures.md");
     let grants = manual
         .split("```")
         .find_map(|block| block.strip_prefix("sql\nGRANT"));

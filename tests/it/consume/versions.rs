@@ -131,7 +131,7 @@ fn a_function_waits_for_the_transaction_of_another_version() {
 #[test]
 fn the_functions_of_the_manual_keep_the_newest_state() {
     let shop = Shop::with(1, "function = \"public.both\"\nversion = \"payload->v\"");
-    let blocks = include_str!("../../../docs/projections.md")
+    let blocks = include_str!("../../../docs/consume/projections.md")
         .split("```sql\n")
         .skip(1);
     let blocks: String = blocks

@@ -12,7 +12,7 @@ use crate::harness::{
 fn shop() -> (Scene, Walpost) {
     let scene = Scene::new();
     let walpost = scene.ready(1);
-    let page = include_str!("../../../docs/requests.md");
+    let page = include_str!("../../../docs/how-to/requests.md");
     let example = page
         .split("```")
         .find(|block| block.contains("CREATE FUNCTION"));

@@ -86,7 +86,7 @@ fn findings(walpost: &Walpost) -> Vec<String> {
 /// The rows of shard `number` of two, by the manual's expression.
 fn of_shard(number: u8) -> String {
     let hash = "(hash_array(ARRAY[aggregate_id]) & 2147483647) % 4 + 1";
-    assert!(include_str!("../../../docs/shards.md").contains(hash));
+    assert!(include_str!("../../../docs/how-to/shards.md").contains(hash));
     format!("outbox WHERE {} = {number}", hash.replace("% 4", "% 2"))
 }
 

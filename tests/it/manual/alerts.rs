@@ -92,7 +92,9 @@ fn each_alert_has_a_command_that_exists_and_a_row_of_the_manual() {
             .find(|line| line.starts_with(&format!("| `{alert}` |")));
         let row = row.unwrap_or_else(|| panic!("{alert} is not in the manual"));
         // That its links lead somewhere is another test.
-        let link = runbook.trim_start_matches("docs/");
+        let link = runbook
+            .replace("docs/reference/", "")
+            .replace("docs/", "../");
         assert!(
             row.contains(&format!("| `{command}` | [")) && row.ends_with(&format!("]({link}) |")),
             "{row}"

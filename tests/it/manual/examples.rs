@@ -21,10 +21,10 @@ use crate::{
 };
 
 /// Its examples name servers that no test can reach.
-const PLATFORMS: &str = include_str!("../../../docs/platforms.md");
+const PLATFORMS: &str = include_str!("../../../docs/how-to/platforms.md");
 
 /// Its recipes are run by the tests of `check`.
-const LIBRARIES: &str = include_str!("../../../docs/libraries.md");
+const LIBRARIES: &str = include_str!("../../../docs/how-to/libraries.md");
 
 /// README and the other pages, one behind the other.
 static MANUAL: LazyLock<String> = LazyLock::new(|| {

@@ -1,10 +1,10 @@
-//! What `status` says in the commonest incidents leads to their causes in `docs/incidents.md`.
+//! What `status` says in the commonest incidents leads to their causes in `docs/operate/incidents.md`.
 
 use regex::Regex;
 
 use crate::harness::{Scene, Walpost, free_port, kafka_server::Breakable, pass, until};
 
-const PAGE: &str = include_str!("../../../docs/incidents.md");
+const PAGE: &str = include_str!("../../../docs/operate/incidents.md");
 
 /// Returns the first paragraph, list item or table row that quotes a part of the message.
 #[track_caller]
@@ -105,7 +105,7 @@ fn events_wait_for_a_publisher_an_operator_a_topic_or_a_connection() {
 /// The messages of these causes lead to other sections, which `slot::advice::fixes` reads.
 #[test]
 fn sections_on_a_cause_name_the_repair() {
-    let pages = [PAGE, include_str!("../../../docs/failover.md")].concat();
+    let pages = [PAGE, include_str!("../../../docs/operate/failover.md")].concat();
     for heading in ["A restored backup", "The table changes", "Patroni"] {
         let section = pages.split("\n## ").find(|one| one.starts_with(heading));
         assert!(section.expect(heading).contains("walpost recover"));

@@ -1,4 +1,4 @@
-//! What a giant row costs in memory, as a multiple of its payload: the table in `docs/limits.md`.
+//! What a giant row costs in memory, as a multiple of its payload: the table in `docs/reference/limits.md`.
 
 use rustix::process::Signal;
 

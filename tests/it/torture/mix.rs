@@ -68,10 +68,10 @@ const AXES: [&[Feature]; 12] = [
 const EXCLUDED: [(Feature, Feature); 5] = [
     // Only Kafka compacts.
     (RabbitMq, Compaction),
-    // docs/delayed.md: a delayed event's version is old when it arrives.
+    // docs/how-to/delayed.md: a delayed event's version is old when it arrives.
     (Delayed, VersionGuard),
     (Delayed, HeldGaps),
-    // docs/projections.md: the consumer must get every version.
+    // docs/consume/projections.md: the consumer must get every version.
     (HeldGaps, Compaction),
     (HeldGaps, Where),
 ];

@@ -1,4 +1,4 @@
-//! Changes the number of shards under load, by the steps of docs/shards.md.
+//! Changes the number of shards under load, by the steps of docs/how-to/shards.md.
 
 use super::{
     history::{Moment, now},

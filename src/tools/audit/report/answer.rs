@@ -1,4 +1,4 @@
-//! The answer of `find`, as JSON and as lines. `docs/find.md` explains the states.
+//! The answer of `find`, as JSON and as lines. `docs/operate/find.md` explains the states.
 
 use std::fmt;
 

@@ -1,4 +1,4 @@
-//! The result of an audit, as `--json` prints it. `docs/find.md` explains the counts.
+//! The result of an audit, as `--json` prints it. `docs/operate/find.md` explains the counts.
 
 use std::collections::BTreeMap;
 

@@ -9,7 +9,7 @@ use std::ops::Range;
 use super::{GUESSED, Table, kept, plain, text, topic_of};
 use crate::{config::Outbox, core::record::mapping::Role, postgres::client::quote};
 
-const PAGE: &str = include_str!("../../../../docs/libraries.md");
+const PAGE: &str = include_str!("../../../../docs/how-to/libraries.md");
 
 /// Keys, other than roles, whose first string names a column.
 const COLUMN_KEYS: [&str; 4] = ["topic_column", "key", "order_by", "additional"];

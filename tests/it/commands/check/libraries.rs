@@ -4,7 +4,7 @@
 use super::check;
 use crate::harness::Scene;
 
-const PAGE: &str = include_str!("../../../../docs/libraries.md");
+const PAGE: &str = include_str!("../../../../docs/how-to/libraries.md");
 
 /// A table, one event in it, and its record. `TOPIC` stands for a topic name of this run.
 struct Library {
