@@ -191,7 +191,7 @@ pub enum Command {
     ///
     /// Exits with 3 if it finds a fault, and with 6 if it is interrupted. Duplicates and records without a row are not faults.
     Audit(Box<Audit>),
-    /// Wait until all committed events are published or are dead letters; pause the application's writes first
+    /// Wait until the events committed so far are published or are dead letters
     Drain(Drain),
     /// List, show, replay, ignore or resend events that could not be published
     DeadLetters(Box<dead_letters::DeadLetters>),
