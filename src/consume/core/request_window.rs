@@ -30,6 +30,15 @@
 //!   usual time, and slow events after quick ones cause no cut.
 //! - `consumer.max_requests` fixes the window at any size. Results then change nothing.
 //!
+//! # Limits
+//!
+//! `consumer.max_requests` exists for the queues that the results show too late, or never:
+//!
+//! - If a service with few workers is silent for 5 s, the window doubles before any result can be late.
+//! - A plain 503 is a quick failure, so a service that sheds load does not shrink the window.
+//! - Requests that bypass the queue, such as those that a proxy answers, overtake all that wait in it.
+//! - A service that suddenly becomes slow has received a whole window before the first cut.
+//!
 //! # Example
 //!
 //! A service answers 40 requests a second, and the usual time is 0.5 s. Above 60 open requests the results are late.
