@@ -57,6 +57,9 @@ impl Fingerprint {
 
     /// Returns whether only the row in `pg_publication` was updated, as by a new owner. The owner is
     /// not recorded, because a released version would take an unknown part for a change.
+    ///
+    /// A new owner loses no row. But a publication option that was changed and then changed back
+    /// looks the same, so the operator has to decide.
     pub fn matches_but_for_pg_publication(&self, today: &Fingerprint) -> bool {
         let mut today = today.tables().to_vec();
         for (now, was) in today.iter_mut().zip(self.tables()) {

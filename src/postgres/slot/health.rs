@@ -129,6 +129,8 @@ pub fn unfinished(facts: &SlotFacts, slot: &str) -> Result<(), Stop> {
 }
 
 /// Fails if the slot is missing, is another program's, or has lost its WAL.
+///
+/// Only `recover` replaces a missing slot, because a new slot alone would hide the gap.
 pub fn check_slot_usable(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     let name = &names.slot;
     let Some(slot) = &facts.slot else {

@@ -38,6 +38,9 @@ const MOST_ROWS: u64 = 1_000_000;
 const APPLICATION: &str = "walpost:recover";
 
 /// The requested rows of a table that the slot may lack.
+///
+/// They can include the last published rows, which then seem to be missing from the slot. That happens after a publisher
+/// was killed, or if a transaction began before those rows and stayed open until the publisher paused.
 pub(super) struct WantedRows {
     /// As SQL.
     pub condition: String,
