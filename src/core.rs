@@ -13,6 +13,7 @@
 //! | [`sink`] | the contract with a broker, and its implementations |
 //! | [`ledger`] | the open rows, and the position that may be confirmed |
 //! | [`receipt`] | the names of delivered events, for exactly-once delivery |
+//! | [`decode`] | which changes of the slot are events, and their positions |
 //! | [`record`] | the mapping of a row to a record |
 //! | [`wal`] | positions and the pgoutput protocol |
 //! | [`codec`] | JSON to and from Avro and Protobuf, and validation by JSON Schema |
@@ -20,6 +21,7 @@
 pub(crate) mod clock;
 pub(crate) mod codec;
 pub mod dead_letter;
+pub(crate) mod decode;
 pub(crate) mod dispatch;
 pub(crate) mod engine;
 pub mod lane;

@@ -118,6 +118,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "sink",
             "ledger",
             "receipt",
+            "decode",
             "record",
             "wal",
         ],

@@ -136,7 +136,7 @@ impl Preview {
                         moved = Instant::now();
                     }
                     match target {
-                        Some(target) => copy.is_moving(moved, target)?,
+                        Some(target) => copy.ensure_progress(moved, target)?,
                         None => ensure!(
                             moved.elapsed() < self.patience,
                             "no answer from PostgreSQL for {} s on the replication connection",

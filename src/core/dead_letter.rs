@@ -78,7 +78,7 @@ use self::{
 };
 pub use self::{
     poison::{MAX_HELD_ROWS, Poison},
-    reread::{StreamRow, TableReread},
+    reread::{ExistingDeadLetter, TableReread},
 };
 use crate::{
     core::{
@@ -272,18 +272,20 @@ impl DeadLetters {
 
     // Rows as they are read.
 
-    /// Decides what to do with the stream's row at the position that the ledger counted last.
+    /// Returns the dead letter that a row of the stream has from an earlier reading, if it has one.
     #[inline]
-    pub fn on_stream_row(
+    pub fn existing_for(
         &self,
-        ledger: &mut Ledger,
         position: Position,
         shape: &Shape,
         tuple: Tuple<'_>,
-    ) -> StreamRow {
-        self.parts
-            .reread
-            .on_stream_row(ledger, position, shape, tuple)
+    ) -> Option<ExistingDeadLetter> {
+        self.parts.reread.existing_for(position, shape, tuple)
+    }
+
+    /// Notes that a row of the stream is skipped because its dead letter is stored already.
+    pub fn skip_row(&self, ledger: &mut Ledger) {
+        self.parts.reread.skip_row(ledger);
     }
 
     /// Gives dead letter `id` the position of its row `seq`, which the stream has repeated.

@@ -145,21 +145,23 @@ impl Ledger {
         Ok(())
     }
 
-    /// Counts an insert or a transactional message, whether or not it is an event.
-    pub fn next_position(&mut self) -> Result<Position, StreamOrderError> {
+    /// Notes that the open transaction was read up to the change with this ordinal, whether or not that
+    /// change is an event.
+    pub fn read_change(&mut self, ordinal: u32) -> Result<(), StreamOrderError> {
         let read = self.transaction.as_mut();
         let read = read.ok_or(StreamOrderError::NoTransaction)?;
-        read.changes += 1;
-        Ok(read.end())
+        debug_assert_eq!(ordinal, read.changes + 1, "each change is read once");
+        read.changes = ordinal;
+        Ok(())
     }
 
-    /// Returns whether the change that was counted last is to be skipped.
+    /// Returns whether the change that was read last is to be skipped.
     pub fn is_already_delivered(&self) -> bool {
         let read = self.transaction.as_ref();
         read.is_some_and(|read| self.already_delivered.contains(read))
     }
 
-    /// Opens the change that was counted last as a row.
+    /// Opens the change that was read last as a row.
     pub fn open_row(
         &mut self,
         shape: Arc<Shape>,

@@ -1,7 +1,8 @@
-//! Transactions that call `walpost.quiet()`: what they insert after the call is not published.
+//! A transaction is *quiet* from its call of `walpost.quiet()` on: its later events are not published.
 //!
-//! The function writes a transactional logical message, which a rollback to a savepoint takes back. Any role may write
-//! such a message, and could so hide the events of triggers. Therefore only one with the slot's key counts.
+//! The function writes a transactional logical message, so a rollback to a savepoint undoes the call.
+//! Any role may write such a message, and could use it to hide the events of triggers. A message
+//! therefore counts only if it contains the slot's secret key.
 
 use std::fmt;
 
@@ -9,7 +10,7 @@ use serde::Deserialize;
 
 const PREFIX: &[u8] = b"walpost.quiet";
 
-/// Column `quiet_key` of `walpost.slot`.
+/// The secret in column `quiet_key` of `walpost.slot`.
 #[derive(Clone, Deserialize)]
 pub struct Key(String);
 
@@ -19,40 +20,47 @@ impl fmt::Debug for Key {
     }
 }
 
-/// Follows the transactions of one stream.
-#[derive(Debug, Default)]
+/// Tracks whether the open transaction of a stream is quiet.
+#[derive(Debug)]
 pub struct Quiet {
     key: Option<Key>,
-    /// How many rows of the open transaction were left out; `None`: it is not quiet.
-    rows: Option<u64>,
+    is_on: bool,
+    /// How many events of the open transaction were left out.
+    left_out: u64,
 }
 
 impl Quiet {
-    /// Without a key no transaction is quiet.
+    /// Without a key, no transaction is quiet.
     pub fn new(key: Option<Key>) -> Quiet {
-        Quiet { key, rows: None }
-    }
-
-    /// Takes note of a transactional message.
-    pub fn hear(&mut self, prefix: &[u8], content: &[u8]) {
-        let is_key = |key: &Key| key.0.as_bytes() == content;
-        if prefix == PREFIX && self.key.as_ref().is_some_and(is_key) {
-            self.rows.get_or_insert(0);
+        Quiet {
+            key,
+            is_on: false,
+            left_out: 0,
         }
     }
 
-    /// Whether the event at hand is left out; then it is counted.
-    pub fn leaves_out(&mut self) -> bool {
-        let Some(rows) = &mut self.rows else {
-            return false;
-        };
-        *rows += 1;
-        true
+    /// Makes the transaction quiet if `walpost.quiet()` wrote this transactional message.
+    pub fn on_message(&mut self, prefix: &[u8], content: &[u8]) {
+        let is_key = |key: &Key| key.0.as_bytes() == content;
+        if prefix == PREFIX && self.key.as_ref().is_some_and(is_key) {
+            self.is_on = true;
+        }
     }
 
-    /// The transaction ends. Returns how many of its events were left out, if it was quiet.
-    pub fn commit(&mut self) -> Option<u64> {
-        self.rows.take()
+    /// Returns whether the open transaction is quiet.
+    pub fn is_on(&self) -> bool {
+        self.is_on
+    }
+
+    /// Counts an event that is not published because its transaction is quiet.
+    pub fn count_left_out(&mut self) {
+        self.left_out += 1;
+    }
+
+    /// Ends the transaction, and returns how many of its events were left out.
+    pub fn on_commit(&mut self) -> u64 {
+        self.is_on = false;
+        std::mem::take(&mut self.left_out)
     }
 }
 
@@ -63,16 +71,17 @@ mod tests {
     #[test]
     fn rows_are_left_out_from_the_message_with_the_key_to_the_commit() {
         let mut quiet = Quiet::new(Some(Key("key".into())));
-        quiet.hear(PREFIX, b"");
-        quiet.hear(PREFIX, b"of another slot");
-        quiet.hear(b"walpost", b"key");
-        assert!(!quiet.leaves_out());
+        quiet.on_message(PREFIX, b"");
+        quiet.on_message(PREFIX, b"of another slot");
+        quiet.on_message(b"walpost", b"key");
+        assert!(!quiet.is_on());
         for _ in 0..2 {
-            quiet.hear(PREFIX, b"key");
-            assert!(quiet.leaves_out());
+            quiet.on_message(PREFIX, b"key");
+            assert!(quiet.is_on());
+            quiet.count_left_out();
         }
-        assert_eq!(quiet.commit(), Some(2));
-        assert!(!quiet.leaves_out());
-        assert_eq!(quiet.commit(), None);
+        assert_eq!(quiet.on_commit(), 2);
+        assert!(!quiet.is_on());
+        assert_eq!(quiet.on_commit(), 0);
     }
 }

@@ -7,5 +7,4 @@ pub mod connect;
 pub(crate) mod framed;
 pub mod session;
 pub(crate) mod stream;
-pub(crate) mod transactions;
 pub(crate) mod truncate;

@@ -1,5 +1,8 @@
-//! Copies of a slot. A temporary one is read as `run` would read the slot, which stays where it is,
-//! whoever reads it; the copy goes with its connection.
+//! Reads the events of a slot without consuming them, for `preview`, `audit` and other tools.
+//!
+//! The tool streams a temporary copy of the slot, and decodes it as `run` would. The slot itself
+//! stays where it is, and a publisher may read it meanwhile. The server drops the copy when its
+//! connection ends.
 
 use std::{
     sync::mpsc::{self, RecvTimeoutError},
@@ -17,11 +20,11 @@ use crate::{
     base::error::{Exit, Failure, Stop},
     config::{Config, mappings},
     core::{
+        decode::{self, Content, Decoded, Decoder},
         ledger::ConfirmedLsn,
-        quiet::Quiet,
-        record::relation::{Relations, Shape, Table},
+        record::relation::Shape,
         wal::{
-            pgoutput::{Change, Relation, Tuple, message::StatusUpdate},
+            pgoutput::{Tuple, message::StatusUpdate},
             position::{Lsn, PgTime, Position},
         },
     },
@@ -35,7 +38,6 @@ use crate::{
         replication::{
             connect,
             stream::{Event, Replication, Stream},
-            transactions::TransactionReader,
         },
         slot::{
             facts::{Names, SlotFacts},
@@ -47,10 +49,10 @@ use crate::{
 
 pub const PGOUTPUT: &str = "pgoutput";
 
-/// How often the server is asked how far it is.
+/// How often a status update asks the server how far it has read the WAL.
 const ASK_EVERY: Duration = Duration::from_millis(200);
 
-/// A row or a message that is an event.
+/// An event: a row of an outbox table, or a logical message that was converted to one.
 pub struct Row<'a> {
     pub shape: &'a Shape,
     pub tuple: Tuple<'a>,
@@ -63,14 +65,12 @@ pub struct SlotCopy<'a> {
     client: &'a Client,
     publication: String,
     stream: Stream<Socket>,
-    relations: Relations,
-    quiet: Quiet,
-    reader: TransactionReader,
-    /// A server that gets no further for so long is given up.
-    patience: Duration,
+    decoder: Decoder,
+    /// Reading fails if the server makes no progress for this long.
+    timeout: Duration,
 }
 
-/// A temporary copy that keeps its WAL, and needs no attention until it is read.
+/// A temporary slot whose stream has not started. It retains its WAL, and needs no status updates.
 pub struct Unread {
     connection: Replication<Socket>,
     name: String,
@@ -79,7 +79,8 @@ pub struct Unread {
 }
 
 impl Unread {
-    /// Of the slot in `names`, whatever its plugin. `application`: such as `walpost:preview`.
+    /// Copies the slot in `names`, whatever its plugin is. `application` names the connection, as in
+    /// `walpost:preview`.
     pub async fn copy(
         info: &ConnInfo,
         (names, facts): (&Names, &SlotFacts),
@@ -103,7 +104,7 @@ impl Unread {
         facts: &SlotFacts,
         application: &str,
     ) -> anyhow::Result<Unread> {
-        not_waited_for(facts, application)?;
+        ensure_not_synchronous(facts, application)?;
         let connection = connect::connect(info, application).await?;
         Ok(Unread {
             name: format!("{}_{}", application.replace(':', "_"), connection.pid()),
@@ -116,7 +117,7 @@ impl Unread {
         &self.name
     }
 
-    /// Creates a slot that is no copy, and has what commits from now on.
+    /// Creates a new temporary slot instead of a copy. It has the transactions that commit from now on.
     pub async fn create(self, client: &Client, within: Within) -> anyhow::Result<Unread> {
         let mut slot = self;
         slot.position = create_temporary(&mut slot.connection, client, &slot.name, within).await?;
@@ -136,15 +137,17 @@ impl<'a> SlotCopy<'a> {
         SlotCopy::start(copy, config, client, (names, facts)).await
     }
 
+    /// Starts to read a temporary slot that exists already.
     pub async fn start(
         copy: Unread,
         config: &Config,
         client: &'a Client,
         (names, facts): (&Names, &SlotFacts),
     ) -> anyhow::Result<SlotCopy<'a>> {
-        let mut relations = Relations::new(mappings(config)?);
+        let mut decoder = Decoder::new(mappings(config)?, None);
+        let quiet_key = facts.state.record().and_then(|r| r.quiet_key.clone());
         let tables = known_tables(client, facts).await?;
-        relations.restart(tables, known_types(client).await?);
+        decoder.restart(tables, known_types(client).await?, quiet_key);
         let mut connection = copy.connection;
         let started = connection.start_replication(&copy.name, &names.publication);
         started.await?;
@@ -152,40 +155,44 @@ impl<'a> SlotCopy<'a> {
             client,
             publication: names.publication.clone(),
             stream: connection.into_stream(config.longest_message()),
-            relations,
-            quiet: Quiet::new(facts.state.record().and_then(|r| r.quiet_key.clone())),
-            reader: TransactionReader::START,
-            patience: config.postgres.receive_timeout,
+            decoder,
+            timeout: config.postgres.receive_timeout,
         })
     }
 
-    /// All that was committed until now lies before this position.
+    /// Returns an LSN beyond all transactions that have committed so far.
     pub async fn end_of_wal(&self) -> anyhow::Result<Lsn> {
         slot_position::flushed_wal_end(self.client).await
     }
 
-    /// All that was committed before this position was read.
+    /// Returns whether all transactions that committed before `target` have been read.
     pub fn is_past(&self, target: Lsn) -> bool {
-        self.reader.open().unwrap_or(self.reader.seen()) >= target
+        self.decoder
+            .open_commit()
+            .unwrap_or(self.decoder.server_lsn())
+            >= target
     }
 
-    /// Reads until [`SlotCopy::is_past`], or until `on_row` returns `false`, as this does then.
+    /// Passes each event that committed before `target` to `on_row`. If that returns `false`, reading
+    /// ends early and the result is `false` too.
     pub async fn read_to(
         &mut self,
         target: Lsn,
         mut on_row: impl FnMut(Row<'_>) -> bool,
     ) -> anyhow::Result<bool> {
-        let (mut ask, mut moved, mut goes_on) = (ticks(), Instant::now(), true);
+        let mut ask = ticks();
+        let mut moved_at = Instant::now();
+        let mut goes_on = true;
         while goes_on && !self.is_past(target) {
             tokio::select! {
                 biased;
                 _ = ask.tick() => {
                     self.ask();
-                    self.is_moving(moved, target)?;
+                    self.ensure_progress(moved_at, target)?;
                 }
                 event = self.next(true) => {
                     if self.on_event(event?, |row| goes_on = on_row(row)).await? {
-                        moved = Instant::now();
+                        moved_at = Instant::now();
                     }
                 }
             }
@@ -193,8 +200,8 @@ impl<'a> SlotCopy<'a> {
         Ok(goes_on)
     }
 
-    /// Queues a status update that asks how far the server is, which [`SlotCopy::next`] sends. The server
-    /// ends a connection that sends none.
+    /// Queues a status update that requests a keepalive, and [`SlotCopy::next`] sends it. The server
+    /// ends a connection that sends no status updates.
     pub fn ask(&mut self) {
         self.stream.queue_status(&self.status());
     }
@@ -202,7 +209,8 @@ impl<'a> SlotCopy<'a> {
     /// Runs `work`, which blocks. Another thread sends status updates meanwhile, as `work` may outlast
     /// `wal_sender_timeout`.
     pub fn keep_alive_during<T>(&mut self, work: impl FnOnce() -> T) -> T {
-        let (status, stream) = (self.status(), &mut self.stream);
+        let status = self.status();
+        let stream = &mut self.stream;
         let (working, ended) = mpsc::channel::<()>();
         thread::scope(|scope| {
             scope.spawn(move || {
@@ -219,25 +227,25 @@ impl<'a> SlotCopy<'a> {
 
     fn status(&self) -> StatusUpdate {
         StatusUpdate {
-            received: self.reader.seen(),
-            confirmed: Some(ConfirmedLsn::of_copy(self.reader.seen())),
+            received: self.decoder.server_lsn(),
+            confirmed: Some(ConfirmedLsn::of_copy(self.decoder.server_lsn())),
             reply_requested: true,
         }
     }
 
-    /// `moved`: when the server last got further.
-    pub fn is_moving(&self, moved: Instant, target: Lsn) -> anyhow::Result<()> {
-        if moved.elapsed() < self.patience {
+    /// Fails if the server's last progress, at `moved_at`, is longer ago than the timeout.
+    pub fn ensure_progress(&self, moved_at: Instant, target: Lsn) -> anyhow::Result<()> {
+        if moved_at.elapsed() < self.timeout {
             return Ok(());
         }
         Err(anyhow!(
             "PostgreSQL made no progress for {} s: it is at {}, and the WAL ended at {target}",
-            self.patience.as_secs(),
-            self.reader.seen(),
+            self.timeout.as_secs(),
+            self.decoder.server_lsn(),
         ))
     }
 
-    /// As [`Stream::next`]; cancel-safe.
+    /// Sends the queued status updates and, if `reading`, returns the next message. Cancel-safe.
     pub async fn next(&mut self, reading: bool) -> anyhow::Result<Event> {
         let event = self.stream.next(reading).await;
         event.map_err(|failure: Failure| {
@@ -249,7 +257,8 @@ impl<'a> SlotCopy<'a> {
         })
     }
 
-    /// `true`: the server got further.
+    /// Decodes a message of the stream, and calls `on_row` if it is an event. Returns whether the
+    /// server has made progress.
     pub async fn on_event(
         &mut self,
         event: Event,
@@ -260,103 +269,82 @@ impl<'a> SlotCopy<'a> {
             Event::Notice(notice) => {
                 match notice.routine.as_deref() {
                     _ if notice.severity != "WARNING" => {}
-                    // From 18 on rows are skipped with this warning alone.
+                    // From PostgreSQL 18 on, a missing publication only causes this warning, and rows are skipped.
                     Some("LoadPublications") => return Err(self.missed()),
                     _ => warn!(%notice, "warning from the server"),
                 }
                 return Ok(false);
             }
         };
-        let before = self.reader.seen();
-        match self.reader.read(&frame)? {
-            None => Ok(self.reader.seen() > before),
-            Some(change) => self.on_change(change, on_row).await.map(|()| true),
+        let lsn_before = self.decoder.server_lsn();
+        match self.decoder.decode(&frame)?.decoded {
+            Decoded::Event(event) => pass_as_row(&event, on_row),
+            Decoded::Keepalive { wal_end, .. } => return Ok(wal_end > lsn_before),
+            // A column's type may have been created after the catalogue was read.
+            Decoded::Relation {
+                relation,
+                is_catalogue_stale: true,
+                ..
+            } => {
+                let types = known_types(self.client).await?;
+                self.decoder.describe_again(relation, types);
+            }
+            _ => {}
         }
+        if let Some((table, is_wanted)) = self.decoder.take_described() {
+            self.stream.reads(table, is_wanted);
+        }
+        Ok(true)
     }
 
+    /// Returns the fatal error for a change that is older than the publication.
     fn missed(&self) -> anyhow::Error {
         let missed = Missed {
             publication: self.publication.clone(),
-            after: self.reader.seen(),
+            after: self.decoder.server_lsn(),
         };
         Stop::new(Exit::Slot, missed).into()
     }
-
-    async fn on_change(
-        &mut self,
-        change: Change<'_>,
-        on_row: impl FnOnce(Row<'_>),
-    ) -> anyhow::Result<()> {
-        match change {
-            Change::Commit { .. } => _ = self.quiet.commit(),
-            Change::Relation(relation) => self.learn(&relation).await?,
-            Change::Insert { relation, tuple } => {
-                let (position, committed_at) = self.reader.count()?;
-                if let Some(Table::Ours(shape)) = self.relations.table(relation)
-                    && !self.quiet.leaves_out()
-                {
-                    on_row(Row {
-                        shape,
-                        tuple,
-                        position,
-                        committed_at,
-                    });
-                }
-            }
-            Change::Message {
-                transactional: true,
-                prefix,
-                content,
-                length,
-                ..
-            } => {
-                let (position, committed_at) = self.reader.count()?;
-                self.quiet.hear(prefix, content);
-                if let Some(messages) = self.relations.messages_of(prefix)
-                    && !self.quiet.leaves_out()
-                {
-                    let (shape, tuple) = messages.row(content, length);
-                    on_row(Row {
-                        shape: &shape,
-                        tuple: Tuple::from_bytes(&tuple),
-                        position,
-                        committed_at,
-                    });
-                }
-            }
-            Change::Begin { .. } | Change::Message { .. } | Change::Ignored(_) => {}
-        }
-        Ok(())
-    }
-
-    async fn learn(&mut self, relation: &Relation) -> anyhow::Result<()> {
-        let commit = self.reader.open().unwrap_or(Lsn::ZERO);
-        // A type that is younger than our look at the catalogue.
-        if !self.relations.learn(relation, commit) {
-            self.relations.know(known_types(self.client).await?);
-            let _ = self.relations.learn(relation, commit);
-        }
-        if let Some((table, is_read)) = self.relations.take_described() {
-            self.stream.reads(table, is_read);
-        }
-        Ok(())
-    }
 }
 
-/// When to call [`SlotCopy::ask`].
+/// Calls `on_row` with the event's row. A logical message is converted to one first.
+fn pass_as_row(event: &decode::Event<'_>, on_row: impl FnOnce(Row<'_>)) {
+    let converted;
+    let (shape, tuple) = match event.content {
+        Content::Row { shape, tuple, .. } => (shape, tuple),
+        Content::Message {
+            messages,
+            content,
+            length,
+        } => {
+            converted = messages.row(content, length);
+            let (shape, tuple) = &converted;
+            (shape, Tuple::from_bytes(tuple))
+        }
+    };
+    on_row(Row {
+        shape,
+        tuple,
+        position: event.position,
+        committed_at: event.committed_at,
+    });
+}
+
+/// Returns a timer that ticks whenever [`SlotCopy::ask`] is due.
 pub fn ticks() -> Interval {
     let mut ticks = interval(ASK_EVERY);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     ticks
 }
 
-/// The stream had a change from before the publication was created.
+/// Returns whether the stream failed at a change from before the publication was created.
 pub fn is_before_publication(error: &anyhow::Error) -> bool {
     let stop = error.downcast_ref::<Stop>();
     stop.is_some_and(|stop| stop.cause.is::<Missed>())
 }
 
-fn not_waited_for(facts: &SlotFacts, application: &str) -> Result<(), Stop> {
+/// Fails if the application's commits would wait for a stream with this name.
+fn ensure_not_synchronous(facts: &SlotFacts, application: &str) -> Result<(), Stop> {
     let standbys = &facts.server.synchronous_standby_names;
     if !standbys.contains('*') && !standbys.contains(application) {
         return Ok(());
@@ -369,7 +357,7 @@ fn not_waited_for(facts: &SlotFacts, application: &str) -> Result<(), Stop> {
     ))
 }
 
-/// The position of another program's slot, if a copy of it can be read in this database.
+/// Returns the confirmed LSN of another program's slot, if a copy of it can be read in this database.
 pub fn position(facts: &SlotFacts, name: &str) -> Result<Lsn, Stop> {
     let refused = |why: &str| Err(stop!(Exit::Slot, "slot {name} {why}"));
     let Some(slot) = &facts.slot else {
@@ -377,9 +365,10 @@ pub fn position(facts: &SlotFacts, name: &str) -> Result<Lsn, Stop> {
         let logical: Vec<_> = logical.map(|slot| slot.name.as_str()).collect();
         return refused(&format!(
             "does not exist: name the slot that the connector reads (its `slot.name`). Logical slots of this server: {}",
-            match logical.is_empty() {
-                true => "none".into(),
-                false => logical.join(", "),
+            if logical.is_empty() {
+                "none".into()
+            } else {
+                logical.join(", ")
             }
         ));
     };

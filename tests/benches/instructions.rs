@@ -116,7 +116,7 @@ fn ledger(count: u64) {
     for n in 1..=count {
         let at = Lsn::new(n * 1000);
         ledger.begin(at, PgTime::new(0)).expect("in turn");
-        ledger.next_position().expect("in turn");
+        ledger.read_change(1).expect("in turn");
         let seq = ledger
             .open_row(shape.clone(), tuple.as_slice().into())
             .expect("in turn");

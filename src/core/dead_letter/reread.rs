@@ -1,9 +1,10 @@
-//! Rows that are read a second time and already have a dead letter. Such a row is not sent: its dead
-//! letter is, when its turn comes.
+//! Recognises rows that are read a second time and already have a dead letter. Such a row is not
+//! sent. Its dead letter is redelivered instead, in the order of its key.
 //!
-//! After a restart the slot repeats rows at their old positions, and the position identifies them.
-//! After `recover` or `init --include-existing` they have new positions: each reading of a table, and
-//! the stream after it, is a new *generation* of the slot. Then the event identifies them.
+//! After a restart the slot repeats rows at their old positions, so the position identifies a row.
+//! After `recover` or `init --include-existing`, rows have new positions, and only the event's id and
+//! columns identify them. Each reading of a table, and the stream after it, is then a new *generation*
+//! of the slot. That stream begins with a *repeat*: it brings rows again that the tables had too.
 //!
 //! | phase | open dead letters move to their rows | redelivered | next phase |
 //! |---|---|---|---|
@@ -41,36 +42,43 @@ use crate::{
     fault,
 };
 
+/// Only a planted fault claims to have read this far.
+const AFTER_ALL_ROWS: Position = Position {
+    commit: Lsn::new(u64::MAX),
+    ordinal: 0,
+};
+
 /// A table whose rows are read instead of the stream.
 #[derive(Debug)]
 pub struct TableReread {
-    /// The table, with its schema.
+    /// The table's name, with its schema.
     pub outbox: String,
-    /// Id and value of `order_by` of its open dead letters, in that order.
+    /// The id and the value of `order_by` for each open dead letter of the table, sorted by that value.
     pub letters: Vec<(i64, Box<str>)>,
 }
 
-/// What to do with a row of the stream.
+/// The dead letter that a row of the stream has from an earlier reading.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum StreamRow {
-    /// It is delivered or stored already.
-    Skip,
-    Open,
-    /// Open it, and move the dead letter with this id to its position instead of sending it.
-    Move(i64),
+pub enum ExistingDeadLetter {
+    /// The dead letter has the row's position already, or is closed. The row is skipped.
+    Stays,
+    /// The dead letter is open and has a position of an earlier generation. It must get the row's.
+    MustMove { id: i64 },
 }
 
 /// The rows that have a dead letter at the start of a stream.
 #[derive(Debug, Default)]
 pub(super) struct StoredRows {
-    /// Positions of open and ignored dead letters in this generation.
+    /// The positions of this generation's open and ignored dead letters.
     pub positions: HashSet<Position>,
-    /// Their events, in all generations. In phase `Stream` only those that were ignored in another slot.
+    /// The events that have such a dead letter in any generation. In phase `Stream` it holds only the
+    /// events that were ignored in another slot.
     pub events: EventsWithDeadLetter,
-    /// The WAL position at which all of them were durable.
+    /// The LSN at which all these dead letters were durable.
     pub durable: Lsn,
 }
 
+/// Where the rows come from. The table at the top of this file has the rules of each phase.
 #[derive(Debug, Default)]
 enum RereadPhase {
     #[default]
@@ -84,6 +92,7 @@ enum RereadPhase {
     Repeat(Lsn),
 }
 
+/// Matches the rows of one stream, or of one reading of a table, with the stored dead letters.
 #[derive(Debug, Default)]
 pub(super) struct Reread {
     generation: i32,
@@ -113,6 +122,7 @@ impl Reread {
         }
     }
 
+    /// Returns the row's position together with the present generation.
     pub fn position_of(&self, row: &OpenRow) -> LogPosition {
         LogPosition {
             generation: self.generation,
@@ -120,7 +130,8 @@ impl Reread {
         }
     }
 
-    /// Returns the row as the first open dead letter of its key.
+    /// Describes a failed row as a *cause*: the first open dead letter of a key, behind which the
+    /// key's later rows wait.
     pub fn cause_at(&self, row: &OpenRow) -> Cause {
         Cause {
             place: self.position_of(row),
@@ -136,32 +147,36 @@ impl Reread {
         cause.precedes(self.position_of(row), rank.as_ref())
     }
 
+    /// Returns the dead letter that a row of the stream has from an earlier reading, if it has one.
     #[inline]
-    pub fn on_stream_row(
+    pub fn existing_for(
         &self,
-        ledger: &mut Ledger,
         position: Position,
         shape: &Shape,
         tuple: Tuple<'_>,
-    ) -> StreamRow {
-        let positions = &self.stored.positions;
-        let is_stored =
-            !positions.is_empty() && positions.contains(&position) && !fault!(ForgetLetters);
-        if !is_stored {
-            match self.dead_letter_of(shape, tuple) {
-                None if ledger.is_already_delivered() => return StreamRow::Skip,
-                None => return StreamRow::Open,
-                Some(StandIn::Open(id)) if !fault!(KeepPlaces) => {
-                    return StreamRow::Move(id);
-                }
-                Some(_) => {}
-            }
+    ) -> Option<ExistingDeadLetter> {
+        if self.has_dead_letter_at(position) {
+            return Some(ExistingDeadLetter::Stays);
         }
+        match self.dead_letter_of(shape, tuple)? {
+            StandIn::Open(id) if !fault!(KeepPlaces) => Some(ExistingDeadLetter::MustMove { id }),
+            _ => Some(ExistingDeadLetter::Stays),
+        }
+    }
+
+    #[inline]
+    fn has_dead_letter_at(&self, position: Position) -> bool {
+        let positions = &self.stored.positions;
+        !positions.is_empty() && positions.contains(&position) && !fault!(ForgetLetters)
+    }
+
+    /// Notes that a row is skipped because its dead letter is stored. The slot may pass that row only
+    /// when the standbys have the dead letter too.
+    pub fn skip_row(&self, ledger: &mut Ledger) {
         if !fault!(PassKnown) {
             let progress = ledger.progress_mut();
             progress.rely_on_dead_letters(self.stored.durable);
         }
-        StreamRow::Skip
     }
 
     /// Returns the position for the table's next row, or `None` if its event has a dead letter.
@@ -182,6 +197,7 @@ impl Reread {
         letter.is_none().then_some(position)
     }
 
+    /// Looks for the dead letter of the row's event, whatever its position.
     #[inline]
     fn dead_letter_of(&self, shape: &Shape, tuple: Tuple<'_>) -> Option<StandIn> {
         if self.stored.events.is_empty() || fault!(SendLeft) {
@@ -210,10 +226,7 @@ impl Reread {
     /// Returns the position below which dead letters may be redelivered, or `None` if none may.
     pub fn read_up_to(&self, ledger: &Ledger) -> Option<LogPosition> {
         let position = match &self.phase {
-            _ if fault!(SendUnread) => Position {
-                commit: Lsn::new(u64::MAX),
-                ordinal: 0,
-            },
+            _ if fault!(SendUnread) => AFTER_ALL_ROWS,
             RereadPhase::Table { last_row, .. } => last_row.map(|last| Position {
                 ordinal: last.ordinal + 1,
                 ..last
@@ -235,7 +248,8 @@ impl Reread {
         !self.postpones(outbox) && Some(place) < self.read_up_to(ledger)
     }
 
-    /// `max_held_rows` does not apply during a repeat, because nothing can be released then.
+    /// Returns whether the stream is in its repeat. `max_held_rows` does not apply then, because no
+    /// dead letter can be redelivered to make room.
     pub fn is_repeating(&self) -> bool {
         matches!(self.phase, RereadPhase::Repeat(_))
     }
@@ -260,6 +274,7 @@ impl Reread {
     }
 }
 
+/// Returns the row's *rank*: its table and its value of `order_by`, which order rows across generations.
 fn rank_of(row: &OpenRow) -> Option<Rank> {
     Some(Rank {
         outbox: row::outbox(row).into(),

@@ -21,7 +21,7 @@ use crate::{
     config::{self, Delivery},
     core::{
         dead_letter::{
-            DeadLetters, StreamRow,
+            DeadLetters,
             messages::{
                 self, DeadLetterBody, DeadLetterCounts, DueDeadLetter, HeldKey, LoadedDeadLetters,
                 OwnDeadLetters, Polled, SlotOwner, StoreReply, StoreRequest, Take, Taken, Write,
@@ -281,14 +281,15 @@ impl Run {
         };
         let commit = commit_of(self.next);
         ledger.begin(commit, PgTime::new(0)).unwrap();
-        let position = ledger.next_position().unwrap();
+        let position = ledger.read_up_to();
+        ledger.read_change(position.ordinal).unwrap();
         let shape = &self.shapes[self.next % TABLES.len()];
         let row = tuple(TOPIC, Some(KEYS[*key]), &self.next.to_string());
         let columns = Tuple::from_bytes(&row);
-        let action = self
-            .dead_letters
-            .on_stream_row(ledger, position, shape, columns);
-        if action == StreamRow::Open {
+        let existing = self.dead_letters.existing_for(position, shape, columns);
+        if existing.is_some() {
+            self.dead_letters.skip_row(ledger);
+        } else {
             ledger.open_row(shape.clone(), row.into()).unwrap();
         }
         ledger.commit(Lsn::new(commit.bytes() + 1)).unwrap();

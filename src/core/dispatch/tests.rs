@@ -247,7 +247,7 @@ impl Run {
             .ledger
             .begin(Lsn::new(number + 1), PgTime::new(0))
             .unwrap();
-        self.rows.ledger.next_position().unwrap();
+        self.rows.ledger.read_change(1).unwrap();
         self.rows
             .ledger
             .open_row(self.shape.clone(), tuple.into())

@@ -37,9 +37,9 @@ fn run(script: &str) -> String {
             "reserve" => ledger.progress_mut().reserve(lsn()),
             "unreserved" => ledger.restart(lsn(), lsn()),
             "begin" => ledger.begin(Lsn::new(1), PgTime::new(0)).unwrap(),
-            "message" => drop(ledger.next_position().unwrap()),
+            "message" => read_next_change(&mut ledger),
             "row" => {
-                ledger.next_position().unwrap();
+                read_next_change(&mut ledger);
                 let seq = ledger
                     .open_row(Shape::for_tests(), Box::new([0; 10]))
                     .unwrap();
@@ -61,6 +61,10 @@ fn run(script: &str) -> String {
         .confirmed()
         .map_or("nothing".to_owned(), |c| c.to_string());
     format!("confirmed {confirmed} open {}", ledger.window().rows())
+}
+
+fn read_next_change(ledger: &mut Ledger) {
+    ledger.read_change(ledger.read_up_to().ordinal).unwrap();
 }
 
 #[test]
@@ -86,23 +90,20 @@ fn golden_scripts() {
 }
 
 #[test]
-fn positions_count_every_change_of_the_transaction() {
+fn a_row_has_the_position_of_the_change_that_was_read_last() {
     let mut ledger = Ledger::new(10, 1000);
     ledger.begin(Lsn::new(7), PgTime::new(0)).unwrap();
-    ledger.next_position().unwrap();
-    let at = ledger.next_position().unwrap();
-    assert_eq!(
-        at,
-        Position {
-            commit: Lsn::new(7),
-            ordinal: 2
-        }
-    );
+    ledger.read_change(1).unwrap();
+    ledger.read_change(2).unwrap();
+    let at = Position {
+        commit: Lsn::new(7),
+        ordinal: 2,
+    };
     let seq = ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
     assert_eq!(ledger.window().row(seq).unwrap().position, at);
     ledger.commit(Lsn::new(9)).unwrap();
     ledger.begin(Lsn::new(12), PgTime::new(0)).unwrap();
-    assert_eq!(ledger.next_position().unwrap().ordinal, 1);
+    assert_eq!(ledger.read_up_to().ordinal, 1);
 }
 
 #[test]
@@ -113,7 +114,7 @@ fn a_stream_out_of_turn_is_an_error() {
         Err(StreamOrderError::NoTransaction)
     );
     assert_eq!(
-        ledger.next_position().unwrap_err(),
+        ledger.read_change(1).unwrap_err(),
         StreamOrderError::NoTransaction
     );
     ledger.keepalive(Lsn::new(50));
@@ -133,7 +134,7 @@ fn a_stream_out_of_turn_is_an_error() {
 fn room_is_bounded_in_rows_and_bytes_and_a_larger_row_goes_alone() {
     let mut ledger = Ledger::new(3, 1000);
     ledger.begin(Lsn::new(7), PgTime::new(0)).unwrap();
-    ledger.next_position().unwrap();
+    read_next_change(&mut ledger);
     assert!(ledger.window().has_room(5000), "alone");
     let large = ledger
         .open_row(Shape::for_tests(), vec![0; 5000].into())
@@ -154,7 +155,7 @@ fn room_is_bounded_in_rows_and_bytes_and_a_larger_row_goes_alone() {
 fn one_row_that_waits_costs_nothing_behind_it() {
     let mut ledger = Ledger::new(10, 1 << 20);
     ledger.begin(Lsn::new(7), PgTime::new(0)).unwrap();
-    ledger.next_position().unwrap();
+    read_next_change(&mut ledger);
     let stuck = ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
     for _ in 0..100_000 {
         let seq = ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
@@ -270,7 +271,7 @@ proptest! {
                     model.transactions.push((model.boundary, None, Vec::new()));
                 }
                 Step::Row if ledger.in_transaction() => {
-                    ledger.next_position().unwrap();
+                    read_next_change(&mut ledger);
                     let seq = ledger.open_row(Shape::for_tests(), Box::default()).unwrap();
                     model.transactions.last_mut().unwrap().2.push(seq);
                     open.push(seq);
@@ -305,7 +306,7 @@ proptest! {
                     model.dead_letters_end = durable;
                 }
                 Step::Pass if ledger.in_transaction() => {
-                    ledger.next_position().unwrap();
+                    read_next_change(&mut ledger);
                     ledger.progress_mut().rely_on_dead_letters(known);
                     model.dead_letters_end = durable;
                 }

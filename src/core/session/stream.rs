@@ -1,4 +1,21 @@
-//! Decodes the replication stream into the ledger's rows and transaction boundaries.
+//! Enters the events of the replication stream into the ledger.
+//!
+//! The [`Decoder`] says what each frame means. The [`Ledger`] keeps a row *open* until it is settled:
+//! acknowledged by the broker, or stored as a dead letter. From the open rows and the commits it
+//! derives the LSN that may be confirmed. This file connects the two:
+//!
+//! | decoded | effect |
+//! |---|---|
+//! | `Begin` | The ledger opens a transaction |
+//! | `Event` | The ledger opens a row, which the caller then sends: see [`StreamReader::on_insert`] |
+//! | `Commit` | The transaction's end may be confirmed, once all rows before it are settled |
+//! | `Keepalive` | Between transactions its LSN counts like a commit's, so an idle slot advances too |
+//!
+//! # Backpressure
+//!
+//! The ledger holds a bounded number of rows and bytes. The frame of an event that does not fit is
+//! kept as the *pending* frame. The caller must try it again before it reads another frame, or rows
+//! would change their order. Meanwhile the socket is not read, which makes the server wait.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -13,55 +30,53 @@ use crate::{
     },
     core::{
         clock::Now,
-        dead_letter::{DeadLetters, StreamRow},
+        dead_letter::{DeadLetters, ExistingDeadLetter},
+        decode::{Content, Decoded, Decoder, Event, NoEvent},
         ledger::Ledger,
-        quiet::{self, Quiet},
+        quiet,
         record::{
             GIANT,
-            emitted::{self, Messages},
-            relation::{Mapping, Relations, Shape, Table, Types},
+            emitted::Messages,
+            relation::{Mapping, Relations, Shape, Types},
             today::Today,
         },
         wal::{
-            pgoutput::{Change, Relation, Tuple, message::ServerMessage},
-            position::{Lsn, PgTime},
+            pgoutput::{Relation, Tuple},
+            position::{Lsn, PgTime, Position},
         },
     },
     stop,
 };
 
-/// What the caller must do after a message.
+/// What the caller must do after a frame.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum FollowUp {
     Nothing,
-    /// Dispatch the row that was opened.
+    /// Offer the row that was opened to the sink.
     Dispatch,
     /// Send a status update, which the server has requested.
     SendStatus,
 }
 
-/// Reads the messages of one stream after another.
-///
-/// A message whose row does not fit in the ledger is kept as the pending frame. No other message
-/// may be read before it, or rows would change their order.
+/// Reads the frames of one stream after another.
 pub struct StreamReader {
-    relations: Relations,
-    quiet: Quiet,
+    decoder: Decoder,
+    /// The frame whose event did not fit into the ledger.
     pending: Option<Bytes>,
     /// Rows that `walpost.quiet()` left out since the last `take_quiet_rows`.
     quiet_rows: u64,
-    /// Events of `walpost.emit` that no mapping takes, since the last `take_untaken_messages`.
+    /// Events of `walpost.emit` that no outbox takes, since the last `take_untaken_messages`.
     untaken_messages: u64,
-    /// When the newest transaction committed, and when the server sent the last message.
+    /// When the newest transaction committed.
     committed_at: PgTime,
+    /// When the server sent the newest change. `None` after a keepalive.
     sent_at: Option<PgTime>,
 }
 
 impl StreamReader {
     pub fn new(mappings: Vec<Arc<Mapping>>) -> Self {
         StreamReader {
-            relations: Relations::new(mappings),
-            quiet: Quiet::default(),
+            decoder: Decoder::new(mappings, None),
             pending: None,
             quiet_rows: 0,
             untaken_messages: 0,
@@ -70,26 +85,182 @@ impl StreamReader {
         }
     }
 
-    /// Starts over for a new stream, which describes its tables again.
+    /// Starts over for a new stream. `tables` and `types` say what the catalogue has for the outboxes.
     pub fn restart(&mut self, tables: Vec<Today>, types: Types, quiet_key: Option<quiet::Key>) {
-        self.relations.restart(tables, types);
-        self.quiet = Quiet::new(quiet_key);
-        (self.pending, self.sent_at) = (None, None);
+        self.decoder.restart(tables, types, quiet_key);
+        self.pending = None;
+        self.sent_at = None;
     }
 
-    /// Returns how long after its commit the server sent the newest change. Both times are the
-    /// server's, so its clock may differ from ours.
+    /// Applies one frame, the body of a CopyData message, to the ledger.
+    pub fn on_frame(
+        &mut self,
+        now: Now,
+        frame: Bytes,
+        ledger: &mut Ledger,
+        dead_letters: &mut DeadLetters,
+    ) -> Result<FollowUp, Failure> {
+        debug_assert!(self.pending.is_none(), "a frame overtakes the pending one");
+        let received = self.decoder.decode(&frame).map_err(protocol_error)?;
+        let lsn = received.lsn;
+        self.sent_at = Some(received.sent_at);
+        let follow_up = match with_planted_fault(received.decoded) {
+            Decoded::Begin {
+                commit_lsn,
+                committed_at,
+            } => self.on_begin(commit_lsn, committed_at, ledger)?,
+            Decoded::Event(Event {
+                position, content, ..
+            }) => match content {
+                Content::Row { shape, tuple, .. } => {
+                    let shape = shape.clone();
+                    let range = range_in(&frame, tuple.bytes());
+                    let tuple = FramePart { frame, range };
+                    self.on_insert(position, shape, tuple, ledger, dead_letters)?
+                }
+                Content::Message {
+                    messages,
+                    content,
+                    length,
+                } => {
+                    let messages = messages.clone();
+                    let range = range_in(&frame, content);
+                    let content = FramePart { frame, range };
+                    self.on_message(position, &messages, content, length, ledger, dead_letters)?
+                }
+            },
+            Decoded::NoEvent { position, reason } => {
+                self.untaken_messages += u64::from(matches!(reason, NoEvent::UntakenEmit { .. }));
+                on_no_event(now, position, &reason, ledger, dead_letters)?
+            }
+            Decoded::Commit {
+                end_lsn,
+                quiet_events,
+            } => self.on_commit(end_lsn, quiet_events, ledger)?,
+            Decoded::Keepalive {
+                wal_end,
+                reply_requested,
+            } => self.on_keepalive(wal_end, reply_requested, ledger),
+            Decoded::Relation {
+                relation,
+                is_catalogue_stale: true,
+                ..
+            } => return Err(stale_catalogue(&relation)),
+            Decoded::Relation { .. } | Decoded::Ignored => FollowUp::Nothing,
+        };
+        if self.pending.is_none() {
+            ledger.progress_mut().receive(lsn);
+        }
+        Ok(follow_up)
+    }
+
+    fn on_begin(
+        &mut self,
+        commit_lsn: Lsn,
+        committed_at: PgTime,
+        ledger: &mut Ledger,
+    ) -> Result<FollowUp, Failure> {
+        self.committed_at = committed_at;
+        let begun = ledger.begin(commit_lsn, committed_at);
+        begun.map_err(protocol_error)?;
+        Ok(FollowUp::Nothing)
+    }
+
+    /// Opens a row that was inserted into an outbox table. `shape` says what its columns mean.
     ///
-    /// Zero after a keepalive, which the server sends when it has caught up. An empty socket would
-    /// not show that, as the server is often the slower side.
-    pub fn lag(&self) -> Duration {
-        let since_commit = |at: PgTime| at.micros().saturating_sub(self.committed_at.micros());
-        let micros = self.sent_at.map_or(0, since_commit);
-        Duration::from_micros(micros.try_into().unwrap_or(0))
+    /// A healthy row passes all three conditions. The last two concern only rows that the server
+    /// sends a second time, as it does with all unconfirmed rows when a stream restarts.
+    #[inline]
+    fn on_insert(
+        &mut self,
+        position: Position,
+        shape: Arc<Shape>,
+        tuple: FramePart,
+        ledger: &mut Ledger,
+        dead_letters: &mut DeadLetters,
+    ) -> Result<FollowUp, Failure> {
+        if !ledger.window().has_room(tuple.range.len()) {
+            return Ok(self.wait_for_room(tuple.frame));
+        }
+        ledger
+            .read_change(position.ordinal)
+            .map_err(protocol_error)?;
+        let columns = Tuple::from_bytes(tuple.bytes());
+        if let Some(existing) = dead_letters.existing_for(position, &shape, columns) {
+            return leave_to_dead_letter(existing, shape, tuple.into_owned(), ledger, dead_letters);
+        }
+        if ledger.is_already_delivered() {
+            return Ok(FollowUp::Nothing);
+        }
+        ledger
+            .open_row(shape, tuple.into_owned())
+            .map_err(protocol_error)?;
+        Ok(FollowUp::Dispatch)
     }
 
-    pub fn relations(&self) -> &Relations {
-        &self.relations
+    /// Converts a logical message to a row, and opens that by the steps of [`Self::on_insert`].
+    /// `content` is shorter than `length` if the message is too long for any record.
+    fn on_message(
+        &mut self,
+        position: Position,
+        messages: &Messages,
+        content: FramePart,
+        length: usize,
+        ledger: &mut Ledger,
+        dead_letters: &mut DeadLetters,
+    ) -> Result<FollowUp, Failure> {
+        if !ledger.window().has_room(content.range.len()) {
+            return Ok(self.wait_for_room(content.frame));
+        }
+        ledger
+            .read_change(position.ordinal)
+            .map_err(protocol_error)?;
+        let (shape, tuple) = messages.row_in_place(content.into_bytes(), length);
+        let columns = Tuple::from_bytes(&tuple);
+        if let Some(existing) = dead_letters.existing_for(position, &shape, columns) {
+            return leave_to_dead_letter(existing, shape, tuple, ledger, dead_letters);
+        }
+        if ledger.is_already_delivered() {
+            return Ok(FollowUp::Nothing);
+        }
+        ledger.open_row(shape, tuple).map_err(protocol_error)?;
+        Ok(FollowUp::Dispatch)
+    }
+
+    /// Keeps the frame of the event that was just decoded. It gets the same position at the next try.
+    fn wait_for_room(&mut self, frame: Bytes) -> FollowUp {
+        self.decoder.put_back_event();
+        self.pending = Some(frame);
+        FollowUp::Nothing
+    }
+
+    fn on_commit(
+        &mut self,
+        end_lsn: Lsn,
+        quiet_rows: u64,
+        ledger: &mut Ledger,
+    ) -> Result<FollowUp, Failure> {
+        if quiet_rows > 0 {
+            self.quiet_rows += quiet_rows;
+            info!(rows = quiet_rows, lsn = %end_lsn, "rows were not published: their transaction called walpost.quiet()");
+        }
+        ledger.commit(end_lsn).map_err(protocol_error)?;
+        Ok(FollowUp::Nothing)
+    }
+
+    fn on_keepalive(
+        &mut self,
+        wal_end: Lsn,
+        reply_requested: bool,
+        ledger: &mut Ledger,
+    ) -> FollowUp {
+        self.sent_at = None;
+        ledger.keepalive(wal_end);
+        if reply_requested {
+            FollowUp::SendStatus
+        } else {
+            FollowUp::Nothing
+        }
     }
 
     pub fn has_pending(&self) -> bool {
@@ -101,10 +272,25 @@ impl StreamReader {
         self.pending.take()
     }
 
+    /// Returns how long after its commit the server sent the newest change. Both times come from the
+    /// server's clock, so ours may differ from it.
+    ///
+    /// The lag is zero after a keepalive, which the server sends when it has caught up. An empty
+    /// socket would not show that, as the server is often the slower side.
+    pub fn lag(&self) -> Duration {
+        let since_commit = |at: PgTime| at.micros().saturating_sub(self.committed_at.micros());
+        let micros = self.sent_at.map_or(0, since_commit);
+        Duration::from_micros(micros.try_into().unwrap_or(0))
+    }
+
+    pub fn relations(&self) -> &Relations {
+        self.decoder.relations()
+    }
+
     /// Returns the OID of a table that the stream has described since the last call, and whether
     /// its rows are published.
     pub fn take_described(&mut self) -> Option<(u32, bool)> {
-        self.relations.take_described()
+        self.decoder.take_described()
     }
 
     pub fn take_quiet_rows(&mut self) -> u64 {
@@ -114,213 +300,210 @@ impl StreamReader {
     pub fn take_untaken_messages(&mut self) -> u64 {
         std::mem::take(&mut self.untaken_messages)
     }
-
-    /// Reads the body of one CopyData message.
-    pub fn on_frame(
-        &mut self,
-        now: Now,
-        frame: Bytes,
-        ledger: &mut Ledger,
-        dead_letters: &mut DeadLetters,
-    ) -> Result<FollowUp, Failure> {
-        debug_assert!(self.pending.is_none(), "a frame overtakes the pending one");
-        let (wal_start, data) = match ServerMessage::parse(&frame).map_err(protocol_error)? {
-            ServerMessage::XLogData {
-                wal_start,
-                sent_at,
-                data,
-                ..
-            } => {
-                self.sent_at = Some(sent_at);
-                (wal_start, data)
-            }
-            ServerMessage::Keepalive {
-                wal_end,
-                reply_requested,
-                ..
-            } => {
-                self.sent_at = None;
-                ledger.keepalive(wal_end);
-                return Ok(if reply_requested {
-                    FollowUp::SendStatus
-                } else {
-                    FollowUp::Nothing
-                });
-            }
-        };
-        let follow_up = match Change::parse(data).map_err(protocol_error)? {
-            Change::Insert { relation, tuple } => {
-                let tuple = tuple.bytes();
-                let shape = self.published_shape(relation)?;
-                if shape.is_some() && !ledger.window().has_room(tuple.len()) {
-                    self.pending = Some(frame);
-                    return Ok(FollowUp::Nothing);
-                }
-                let start = tuple.as_ptr().addr() - frame.as_ptr().addr();
-                let range = start..start + tuple.len();
-                on_insert(shape, frame, range, ledger, dead_letters)?
-            }
-            Change::Message {
-                transactional: true,
-                prefix,
-                content,
-                length,
-                ..
-            } => {
-                if let Some(messages) = self.relations.messages_of(prefix).cloned() {
-                    if !ledger.window().has_room(content.len()) {
-                        self.pending = Some(frame);
-                        return Ok(FollowUp::Nothing);
-                    }
-                    let content = frame.slice_ref(content);
-                    // The row can take over the buffer only if it has no other owner.
-                    drop(frame);
-                    self.on_emitted(&messages, content, length, ledger, dead_letters)?
-                } else {
-                    // Any role may write this message, so it only prompts a look at the table.
-                    if prefix == emitted::COMMAND {
-                        dead_letters.on_action(now, content);
-                    }
-                    self.untaken_messages += u64::from(prefix == emitted::PREFIX);
-                    self.quiet.hear(prefix, content);
-                    ledger.next_position().map_err(protocol_error)?;
-                    FollowUp::Nothing
-                }
-            }
-            Change::Begin {
-                commit_lsn,
-                committed_at,
-                ..
-            } => {
-                self.committed_at = committed_at;
-                let begun = ledger.begin(commit_lsn, committed_at);
-                begun.map_err(protocol_error)?;
-                FollowUp::Nothing
-            }
-            Change::Commit { end_lsn, .. } => {
-                self.on_commit(end_lsn, ledger)?;
-                FollowUp::Nothing
-            }
-            Change::Relation(relation) => {
-                self.on_relation(&relation, ledger)?;
-                FollowUp::Nothing
-            }
-            Change::Message { .. } | Change::Ignored(_) => FollowUp::Nothing,
-        };
-        ledger.progress_mut().receive(wal_start);
-        Ok(follow_up)
-    }
-
-    /// Returns the shape of an inserted row, or `None` if the row is not published.
-    fn published_shape(&mut self, relation: u32) -> Result<Option<Arc<Shape>>, Failure> {
-        match self.relations.table(relation) {
-            Some(Table::Other) => Ok(None),
-            Some(Table::Ours(_)) if self.quiet.leaves_out() => Ok(None),
-            Some(Table::Ours(shape)) => Ok(Some(shape.clone())),
-            None => Err(protocol_error(format_args!(
-                "a row of relation {relation} arrived before its description"
-            ))),
-        }
-    }
-
-    /// Opens a row for a logical message whose prefix belongs to an outbox.
-    fn on_emitted(
-        &mut self,
-        messages: &Messages,
-        content: Bytes,
-        length: usize,
-        ledger: &mut Ledger,
-        dead_letters: &mut DeadLetters,
-    ) -> Result<FollowUp, Failure> {
-        let position = ledger.next_position().map_err(protocol_error)?;
-        if self.quiet.leaves_out() {
-            return Ok(FollowUp::Nothing);
-        }
-        let (shape, tuple) = messages.row_in_place(content, length);
-        let action =
-            dead_letters.on_stream_row(ledger, position, &shape, Tuple::from_bytes(&tuple));
-        open_row(action, shape, || tuple, ledger, dead_letters)
-    }
-
-    fn on_commit(&mut self, end_lsn: Lsn, ledger: &mut Ledger) -> Result<(), Failure> {
-        if let Some(rows @ 1..) = self.quiet.commit() {
-            self.quiet_rows += rows;
-            info!(rows, lsn = %end_lsn, "rows were not published: their transaction called walpost.quiet()");
-        }
-        ledger.commit(end_lsn).map_err(protocol_error)
-    }
-
-    fn on_relation(&mut self, relation: &Relation, ledger: &Ledger) -> Result<(), Failure> {
-        if self.relations.table(relation.id).is_some() {
-            Planted::LoseAtChange.arm();
-        }
-        let commit = ledger.open_commit().unwrap_or(Lsn::ZERO);
-        if self.relations.learn(relation, commit) {
-            return Ok(());
-        }
-        Err(Failure::Transient(anyhow!(
-            "table {}.{} has lost a mapped column since the stream started, or one has a new type; reading the catalogue again",
-            relation.namespace,
-            relation.name
-        )))
-    }
 }
 
-/// Counts an insert, and opens its row if it has a `shape`. `range`: the tuple within the frame.
-fn on_insert(
-    shape: Option<Arc<Shape>>,
+/// Handles a row that failed on an earlier stream and has a dead letter. The row is not sent, because
+/// its dead letter stands in for it.
+#[cold]
+fn leave_to_dead_letter(
+    existing: ExistingDeadLetter,
+    shape: Arc<Shape>,
+    tuple: Box<[u8]>,
+    ledger: &mut Ledger,
+    dead_letters: &mut DeadLetters,
+) -> Result<FollowUp, Failure> {
+    match existing {
+        ExistingDeadLetter::Stays => dead_letters.skip_row(ledger),
+        ExistingDeadLetter::MustMove { id } => {
+            // The row stays open until the dead letter's new position is stored.
+            let seq = ledger.open_row(shape, tuple).map_err(protocol_error)?;
+            dead_letters.move_letter(ledger, seq, id);
+        }
+    }
+    Ok(FollowUp::Nothing)
+}
+
+/// Handles an insert or a message that is not published.
+fn on_no_event(
+    now: Now,
+    position: Position,
+    reason: &NoEvent<'_>,
+    ledger: &mut Ledger,
+    dead_letters: &mut DeadLetters,
+) -> Result<FollowUp, Failure> {
+    match reason {
+        NoEvent::UndescribedTable { table_oid } => {
+            return Err(protocol_error(format_args!(
+                "a row of relation {table_oid} arrived before its description"
+            )));
+        }
+        // Any role may write this message, so it only prompts a query of the dead letters.
+        NoEvent::OperatorAction { content } => dead_letters.on_action(now, content),
+        _ => {}
+    }
+    ledger
+        .read_change(position.ordinal)
+        .map_err(protocol_error)?;
+    Ok(FollowUp::Nothing)
+}
+
+/// A row's tuple or a message's content, together with the frame that contains it.
+struct FramePart {
     frame: Bytes,
     range: Range<usize>,
-    ledger: &mut Ledger,
-    dead_letters: &mut DeadLetters,
-) -> Result<FollowUp, Failure> {
-    let position = ledger.next_position().map_err(protocol_error)?;
-    let Some(shape) = shape else {
-        return Ok(FollowUp::Nothing);
-    };
-    if Planted::LoseAtChange.strikes() {
-        return Ok(FollowUp::Nothing);
-    }
-    let tuple = Tuple::from_bytes(&frame[range.clone()]);
-    let action = dead_letters.on_stream_row(ledger, position, &shape, tuple);
-    open_row(action, shape, || owned(frame, range), ledger, dead_letters)
 }
 
-/// Opens the row at the position that was counted last, unless `action` skips it.
-fn open_row(
-    action: StreamRow,
-    shape: Arc<Shape>,
-    tuple: impl FnOnce() -> Box<[u8]>,
-    ledger: &mut Ledger,
-    dead_letters: &mut DeadLetters,
-) -> Result<FollowUp, Failure> {
-    if let StreamRow::Skip = action {
-        return Ok(FollowUp::Nothing);
+impl FramePart {
+    fn bytes(&self) -> &[u8] {
+        &self.frame[self.range.clone()]
     }
-    let seq = ledger.open_row(shape, tuple()).map_err(protocol_error)?;
-    if let StreamRow::Move(id) = action {
-        dead_letters.move_letter(ledger, seq, id);
-        return Ok(FollowUp::Nothing);
+
+    /// Returns the part in memory of its own. An ordinary part is copied, or it would keep the whole
+    /// read buffer alive. A frame above [`GIANT`] bytes has a buffer to itself, which is reused.
+    #[inline]
+    fn into_owned(self) -> Box<[u8]> {
+        if self.range.len() <= GIANT {
+            return self.bytes().into();
+        }
+        Vec::from(self.into_bytes()).into()
     }
-    Ok(FollowUp::Dispatch)
+
+    /// Returns the part and drops the frame, because only a sole owner can reuse the buffer.
+    fn into_bytes(self) -> Bytes {
+        self.frame.slice(self.range)
+    }
 }
 
-/// Copies a part of the frame. A giant frame has a buffer of its own, which is reused instead.
-fn owned(frame: Bytes, range: Range<usize>) -> Box<[u8]> {
-    if range.len() <= GIANT {
-        return frame[range].into();
-    }
-    let part = frame.slice(range);
-    drop(frame);
-    Vec::from(part).into()
+/// Returns where `part`, which is a slice of `frame`, lies in it.
+fn range_in(frame: &[u8], part: &[u8]) -> Range<usize> {
+    let start = part.as_ptr().addr() - frame.as_ptr().addr();
+    start..start + part.len()
 }
 
-/// Returns the error for a stream that breaks the protocol. It ends the process: a guess could
-/// lose rows.
+/// Returns its argument. Only a build for tests can plant a fault here, to prove that they notice a
+/// lost row: the first one after a table has changed.
+#[inline(always)]
+fn with_planted_fault(decoded: Decoded<'_>) -> Decoded<'_> {
+    match decoded {
+        Decoded::Relation {
+            is_repeated: true, ..
+        } => Planted::LoseAtChange.arm(),
+        Decoded::Event(Event {
+            position,
+            content: Content::Row { .. },
+            ..
+        }) if Planted::LoseAtChange.strikes() => {
+            let reason = NoEvent::Quiet;
+            return Decoded::NoEvent { position, reason };
+        }
+        _ => {}
+    }
+    decoded
+}
+
+/// Returns the transient error that restarts the stream, and so makes the publisher read the catalogue.
+fn stale_catalogue(relation: &Relation) -> Failure {
+    Failure::Transient(anyhow!(
+        "table {}.{} has lost a mapped column since the stream started, or one has a new type; reading the catalogue again",
+        relation.namespace,
+        relation.name
+    ))
+}
+
+/// Returns the error for a stream that breaks the protocol. It is fatal, because a guess could lose rows.
 fn protocol_error(error: impl std::fmt::Display) -> Failure {
     stop!(
         Exit::Error,
         "internal error: cannot read the replication stream: {error}"
     )
     .into()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        config::{self, Delivery},
+        core::{
+            decode::tests::{OUTBOX, begin, commit, insert, message, outbox, quiet_key, relation},
+            ledger::Seq,
+            tests::now,
+        },
+    };
+
+    /// A reader whose ledger has room for one row.
+    struct Fixture {
+        reader: StreamReader,
+        ledger: Ledger,
+        dead_letters: DeadLetters,
+    }
+
+    impl Fixture {
+        /// Returns a reader that has read the beginning of a transaction.
+        fn new() -> Self {
+            let settings = config::DeadLetters::default().settings(&Delivery::default());
+            let mut reader = StreamReader::new(vec![outbox("message_prefixes = [\"shop\"]")]);
+            reader.restart(Vec::new(), Types::default(), Some(quiet_key()));
+            let mut fixture = Fixture {
+                reader,
+                ledger: Ledger::new(1, 1 << 20),
+                dead_letters: DeadLetters::new(now(), settings, 1),
+            };
+            fixture.read(frame(&begin(10)));
+            fixture.read(frame(&relation(OUTBOX)));
+            fixture
+        }
+
+        fn read(&mut self, frame: Bytes) -> FollowUp {
+            let read = self
+                .reader
+                .on_frame(now(), frame, &mut self.ledger, &mut self.dead_letters);
+            read.unwrap()
+        }
+
+        fn retry(&mut self) -> FollowUp {
+            let pending = self.reader.take_pending().expect("a pending frame");
+            self.read(pending)
+        }
+
+        /// Settles the only open row, and returns its ordinal.
+        fn settle(&mut self) -> u32 {
+            let seq = self.ledger.window().next_seq();
+            let row = self.ledger.settle(Seq(seq.0 - 1));
+            row.expect("an open row").position.ordinal
+        }
+    }
+
+    fn frame(change: &[u8]) -> Bytes {
+        [&b"w"[..], &[0; 24], change].concat().into()
+    }
+
+    #[test]
+    fn an_event_that_waits_for_room_is_counted_once() {
+        let mut stream = Fixture::new();
+        let row = insert(OUTBOX, b"{}");
+        assert_eq!(stream.read(frame(&row)), FollowUp::Dispatch);
+        for (ordinal, next) in [(1, &row), (2, &message("shop", "{}"))] {
+            assert_eq!(stream.read(frame(next)), FollowUp::Nothing);
+            assert_eq!(stream.retry(), FollowUp::Nothing);
+            assert_eq!(stream.settle(), ordinal);
+            assert_eq!(stream.retry(), FollowUp::Dispatch);
+        }
+        // What a quiet transaction leaves out needs no room.
+        for change in [message("walpost.quiet", "key"), row, commit(20)] {
+            stream.read(frame(&change));
+        }
+        assert_eq!(stream.settle(), 3);
+        assert_eq!(stream.reader.take_quiet_rows(), 1);
+    }
+
+    #[test]
+    fn a_giant_row_takes_over_the_buffer_of_its_frame() {
+        let frame = frame(&insert(OUTBOX, &vec![b'x'; GIANT]));
+        let buffer = frame.as_ptr();
+        let range = 31..frame.len();
+        let part = FramePart { frame, range }.into_bytes();
+        let tuple = Vec::from(part);
+        assert_eq!(tuple.as_ptr(), buffer);
+    }
 }

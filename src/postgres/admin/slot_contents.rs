@@ -1,4 +1,5 @@
-//! Looks into a slot that no process reads, before a command gives it up. The slot stays where it is.
+//! Counts the events that wait in a slot, so that a command can say what giving up the slot, or one of
+//! its tables, would lose. It peeks by SQL, so the slot stays where it is.
 
 use std::{collections::BTreeMap, pin::pin, time::Duration};
 
@@ -11,12 +12,11 @@ use tokio_postgres::{
 use tracing::debug;
 
 use crate::{
-    config::Config,
+    config::{Config, mappings},
     core::{
-        quiet::Quiet,
-        record::emitted,
+        decode::{Content, DecodeError, Decoded, Decoder, Event, NoEvent},
         wal::{
-            pgoutput::{Change, Relation, Tuple},
+            pgoutput::{Relation, Tuple},
             position::Lsn,
         },
     },
@@ -29,7 +29,8 @@ use crate::{
     },
 };
 
-/// The server stores the changes before it returns them, and its disk may be nearly full.
+/// The count ends after this many changes. The server stores them before it returns them, and its disk
+/// may be nearly full.
 const MOST_CHANGES: i32 = 200_000;
 
 const TIME_LIMIT: Duration = Duration::from_secs(20);
@@ -40,9 +41,9 @@ const PEEK: &str = "SELECT data FROM pg_catalog.pg_logical_slot_peek_binary_chan
 /// The unpublished events that a slot holds.
 #[derive(Clone, Debug, Default)]
 pub struct SlotContents {
-    /// Inserts, by the OID of their table.
+    /// The number of inserts for each table, by its OID. Tables that are not configured count too.
     pub rows: BTreeMap<u32, u64>,
-    /// Events without a row that the configuration publishes, or that the last publisher did.
+    /// The number of logical messages that the configuration takes, or that the last publisher took.
     pub messages: u64,
     /// There was too much to count it all.
     pub is_partial: bool,
@@ -55,7 +56,8 @@ impl SlotContents {
     }
 }
 
-/// Counts the events that committed before `until`, or all. `None`: the slot cannot be decoded.
+/// Counts the events that committed before `until`, or all of them, in a slot that no process reads.
+/// Returns `None` if the slot cannot be decoded.
 pub async fn count(
     client: &Client,
     config: &Config,
@@ -65,7 +67,7 @@ pub async fn count(
     read(client, config, slot, until, &mut |_, _| {}).await
 }
 
-/// Like [`count`], and passes each counted row to `visit`.
+/// Counts as [`count`] does, and passes each counted row to `visit`.
 pub async fn read(
     client: &Client,
     config: &Config,
@@ -73,7 +75,8 @@ pub async fn read(
     until: Option<Lsn>,
     visit: &mut (dyn FnMut(&Relation, Tuple<'_>) + Send),
 ) -> anyhow::Result<Option<SlotContents>> {
-    let (publication, until) = (ident(&names.publication), until.map(|at| at.to_string()));
+    let publication = ident(&names.publication);
+    let until = until.map(|lsn| lsn.to_string());
     let values = [
         (&names.slot as &(dyn ToSql + Sync), Type::NAME),
         (&publication, Type::TEXT),
@@ -81,45 +84,27 @@ pub async fn read(
         (&MOST_CHANGES, Type::INT4),
     ];
     let record = facts.state.record();
-    // A restart of the server can set the slot back to events that are published.
-    let published = record.map(|_| lost_position(facts));
-    let mut quiet = Quiet::new(record.and_then(|record| record.quiet_key.clone()));
-    let mut contents = SlotContents::default();
+    let quiet_key = record.and_then(|record| record.quiet_key.clone());
+    let mut counter = EventCounter::new(
+        Decoder::new(mappings(config)?, quiet_key),
+        record.map(|_| lost_position(facts)),
+        facts.took_messages(),
+    );
     let peek = async {
         let mut changes = pin!(client.query_typed_raw(PEEK, values).await?);
-        let (mut relations, mut is_new, mut seen) = (BTreeMap::new(), true, 0_u64);
+        let mut changes_read = 0_u64;
         while let Some(change) = changes.try_next().await? {
-            seen += 1;
-            match Change::parse(change.try_get(0)?)? {
-                Change::Begin { commit_lsn, .. } => is_new = Some(commit_lsn) >= published,
-                Change::Commit { .. } => _ = quiet.commit(),
-                Change::Relation(relation) => _ = relations.insert(relation.id, relation),
-                _ if !is_new || quiet.leaves_out() => {}
-                Change::Insert { relation, tuple } => {
-                    *contents.rows.entry(relation).or_default() += 1;
-                    if let Some(relation) = relations.get(&relation) {
-                        visit(relation, tuple);
-                    }
-                }
-                Change::Message {
-                    transactional: true,
-                    prefix,
-                    content,
-                    ..
-                } => {
-                    quiet.hear(prefix, content);
-                    contents.messages += u64::from(is_event(config, facts, prefix));
-                }
-                _ => {}
-            }
+            changes_read += 1;
+            counter.on_change(change.try_get(0)?, visit)?;
         }
-        anyhow::Ok(seen >= MOST_CHANGES as u64)
+        anyhow::Ok(changes_read >= MOST_CHANGES as u64)
     };
     let limit = TIME_LIMIT.as_millis();
     let begin = format!("BEGIN; SET LOCAL statement_timeout = {limit}");
     client.batch_execute(&begin).await.map_err(explain)?;
     let peeked = peek.await;
     client.batch_execute("ROLLBACK").await.map_err(explain)?;
+    let mut contents = counter.contents;
     contents.is_partial = match peeked {
         Ok(is_partial) => is_partial,
         Err(error) => {
@@ -137,7 +122,7 @@ pub async fn read(
     Ok(Some(contents))
 }
 
-/// Like [`read`], for a slot that a process may be reading. It then looks into a temporary copy.
+/// Counts as [`read`] does. If a process is reading the slot, it counts in a temporary copy.
 pub async fn read_beside_reader(
     client: &Client,
     config: &Config,
@@ -170,15 +155,136 @@ pub async fn read_beside_reader(
     Ok(contents)
 }
 
-/// Whether a message with this prefix is an event of the slot.
-fn is_event(config: &Config, facts: &SlotFacts, prefix: &[u8]) -> bool {
-    let outboxes = || config.outbox.iter();
-    if prefix == emitted::PREFIX {
-        return facts.took_messages() || outboxes().any(|outbox| outbox.messages);
+/// Adds up the changes of one peek.
+struct EventCounter {
+    decoder: Decoder,
+    /// Transactions that committed before this LSN are published. A restart of the server can set the
+    /// slot back to them.
+    published_lsn: Option<Lsn>,
+    /// The last publisher took the events of `walpost.emit`, whatever is configured now.
+    took_messages: bool,
+    /// The server's description of each table, by its OID.
+    relations: BTreeMap<u32, Relation>,
+    contents: SlotContents,
+}
+
+impl EventCounter {
+    fn new(decoder: Decoder, published_lsn: Option<Lsn>, took_messages: bool) -> Self {
+        EventCounter {
+            decoder,
+            published_lsn,
+            took_messages,
+            relations: BTreeMap::new(),
+            contents: SlotContents::default(),
+        }
     }
-    let mut patterns = outboxes().flat_map(|outbox| &outbox.message_prefixes);
-    patterns.any(|pattern| match pattern.strip_suffix('*') {
-        Some(start) => prefix.starts_with(start.as_bytes()),
-        None => prefix == pattern.as_bytes(),
-    })
+
+    /// Counts one message of `pgoutput`, and passes it to `visit` if it is an unpublished row.
+    fn on_change(
+        &mut self,
+        change: &[u8],
+        visit: &mut (dyn FnMut(&Relation, Tuple<'_>) + Send),
+    ) -> Result<(), DecodeError> {
+        let is_published = self.decoder.open_commit() < self.published_lsn;
+        let contents = &mut self.contents;
+        match self.decoder.decode_change(change)? {
+            Decoded::Relation { relation, .. } => _ = self.relations.insert(relation.id, relation),
+            _ if is_published => {}
+            // A table that has left the configuration may still have events in the slot.
+            Decoded::Event(Event {
+                content: Content::Row {
+                    table_oid, tuple, ..
+                },
+                ..
+            })
+            | Decoded::NoEvent {
+                reason: NoEvent::OtherTable { table_oid, tuple },
+                ..
+            } => {
+                *contents.rows.entry(table_oid).or_default() += 1;
+                if let Some(relation) = self.relations.get(&table_oid) {
+                    visit(relation, tuple);
+                }
+            }
+            Decoded::Event(_) => contents.messages += 1,
+            Decoded::NoEvent { reason, .. } => match reason {
+                NoEvent::UntakenEmit { is_quiet: false } if self.took_messages => {
+                    contents.messages += 1;
+                }
+                NoEvent::UndescribedTable { table_oid } => {
+                    *contents.rows.entry(table_oid).or_default() += 1;
+                }
+                _ => {}
+            },
+            _ => {}
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::decode::tests::{
+        OTHER, OUTBOX, begin, commit, decoder, insert, message, relation,
+    };
+
+    /// Returns the counts, and the table of each row that was visited.
+    fn count_all(mut counter: EventCounter, changes: &[Vec<u8>]) -> (SlotContents, Vec<u32>) {
+        let mut visited = Vec::new();
+        for change in changes {
+            let mut visit = |relation: &Relation, _: Tuple<'_>| visited.push(relation.id);
+            counter.on_change(change, &mut visit).unwrap();
+        }
+        (counter.contents, visited)
+    }
+
+    #[test]
+    fn a_wildcard_does_not_count_the_messages_of_walpost_itself() {
+        let changes = [
+            begin(10),
+            message("shop", "{}"),
+            message("walpost.command", ""),
+            message("walpost.quiet", "key"),
+            message("shop", "{}"),
+            commit(20),
+        ];
+        let counter = EventCounter::new(decoder("message_prefixes = [\"*\"]"), None, false);
+        assert_eq!(count_all(counter, &changes).0.messages, 1);
+    }
+
+    #[test]
+    fn emitted_events_count_if_they_are_taken_now_or_were_by_the_last_publisher() {
+        let changes = [
+            begin(10),
+            message("walpost", ""),
+            message("walpost.quiet", "key"),
+            message("walpost", ""),
+            commit(20),
+        ];
+        for (keys, took_messages, expected) in
+            [("", false, 0), ("", true, 1), ("messages = true", false, 1)]
+        {
+            let counter = EventCounter::new(decoder(keys), None, took_messages);
+            assert_eq!(count_all(counter, &changes).0.messages, expected);
+        }
+    }
+
+    #[test]
+    fn rows_of_all_tables_count_unless_they_are_published_or_quiet() {
+        let rows = [insert(OUTBOX, b""), insert(OTHER, b"")];
+        let changes = [
+            &[begin(10), relation(OUTBOX), relation(OTHER)][..],
+            &rows,
+            &[commit(20), begin(20)],
+            &rows,
+            &[message("walpost.quiet", "key")],
+            &rows,
+            &[commit(30)],
+        ];
+        let counter = EventCounter::new(decoder(""), Some(Lsn::new(20)), false);
+        let (contents, visited) = count_all(counter, &changes.concat());
+        assert_eq!(contents.rows, BTreeMap::from([(OUTBOX, 1), (OTHER, 1)]));
+        assert_eq!(visited, [OUTBOX, OTHER]);
+    }
 }

@@ -21,11 +21,9 @@ use crate::{
     base::error::{Failure, Stop},
     config::{Config, Mode, mappings},
     core::{
+        decode::{Decoded, Decoder},
         record::{column_types::Types, relation::Relations},
-        wal::{
-            pgoutput::{Change, message::StatusUpdate},
-            position::Lsn,
-        },
+        wal::{pgoutput::message::StatusUpdate, position::Lsn},
     },
     dead_letters::operator::letter_order,
     os::memory::NoRoom,
@@ -36,7 +34,6 @@ use crate::{
         replication::{
             connect,
             stream::{Event, Stream},
-            transactions::TransactionReader,
         },
         slot::{
             facts::{Names, SlotFacts},
@@ -218,10 +215,11 @@ impl Skip {
         stream: &mut Stream<tls::Stream>,
         relations: Relations,
     ) -> anyhow::Result<Proof> {
-        let mut reader = TransactionReader::START;
+        // The proof counts all changes, whether or not they are events, so it needs no mappings.
+        let mut decoder = Decoder::new(Vec::new(), None);
         let mut decoded = 0;
         loop {
-            let open = reader.open();
+            let open = decoder.open_commit();
             let frame = match stream.next(true).await {
                 Ok(Event::Data(frame)) => frame,
                 Ok(Event::Notice(_)) => continue,
@@ -255,9 +253,9 @@ impl Skip {
                 },
                 Err(Failure::Fatal(stop)) => return Err(stop.into()),
             };
-            match reader.read(&frame)? {
-                None => {
-                    if open.is_none() && reader.seen() > self.at {
+            match decoder.decode(&frame)?.decoded {
+                Decoded::Keepalive { .. } => {
+                    if open.is_none() && decoder.server_lsn() > self.at {
                         let why = "the slot has no such transaction of the publication";
                         return Err(self.refuse(why).into());
                     }
@@ -268,36 +266,30 @@ impl Skip {
                         reply_requested: false,
                     });
                 }
-                Some(change) => match change {
-                    Change::Begin { commit_lsn, .. } => {
-                        if commit_lsn > self.at {
-                            let why = format!("the next one in the slot commits at {commit_lsn}");
-                            return Err(self.refuse(&why).into());
-                        }
+                Decoded::Begin { commit_lsn, .. } => {
+                    if commit_lsn > self.at {
+                        let why = format!("the next one in the slot commits at {commit_lsn}");
+                        return Err(self.refuse(&why).into());
                     }
-                    Change::Commit { .. } if open == Some(self.at) => {
-                        let why = "it can be decoded: `walpost run` publishes it. If that lacks the memory, run this command under a lower memory limit";
-                        return Err(self.refuse(why).into());
+                }
+                Decoded::Commit { .. } if open == Some(self.at) => {
+                    let why = "it can be decoded: `walpost run` publishes it. If that lacks the memory, run this command under a lower memory limit";
+                    return Err(self.refuse(why).into());
+                }
+                // PostgreSQL 14 sends transactions without content too.
+                Decoded::Commit { .. } => {}
+                Decoded::Relation { relation, .. } => {
+                    stream.reads(relation.id, relations.is_ours(&relation));
+                }
+                Decoded::Ignored => {}
+                Decoded::Event(_) | Decoded::NoEvent { .. } => match open {
+                    Some(at) if at < self.at => {
+                        let why = format!(
+                            "the one that commits at {at} comes before it and is not confirmed: let `walpost run` publish it first"
+                        );
+                        return Err(self.refuse(&why).into());
                     }
-                    // PostgreSQL 14 sends transactions without content too.
-                    Change::Commit { .. } => {}
-                    Change::Relation(relation) => {
-                        stream.reads(relation.id, relations.is_ours(&relation));
-                    }
-                    Change::Ignored(_) => {}
-                    Change::Message {
-                        transactional: false,
-                        ..
-                    } => {}
-                    Change::Insert { .. } | Change::Message { .. } => match open {
-                        Some(at) if at < self.at => {
-                            let why = format!(
-                                "the one that commits at {at} comes before it and is not confirmed: let `walpost run` publish it first"
-                            );
-                            return Err(self.refuse(&why).into());
-                        }
-                        _ => decoded += 1,
-                    },
+                    _ => decoded += 1,
                 },
             }
         }
