@@ -31,7 +31,7 @@ use self::{
 };
 use crate::{
     config::{Config, Delayed, mappings},
-    core::record::relation::Mapping,
+    core::record::mapping::Mapping,
     dead_letters::{operator, operator_session::OperatorSession, writer::DeadLetterWriter},
     observe::{metrics::Metrics, snapshot::State, wal},
     os::{env::Env, shutdown::Shutdown},

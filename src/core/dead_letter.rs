@@ -87,9 +87,7 @@ use crate::{
         ledger::{Ledger, OpenRow, RowContent, Seq},
         random::Random,
         record::{
-            hold_key::HoldKey,
-            mapper::Mapper,
-            relation::{Relations, Shape},
+            hold_key::HoldKey, mapper::Mapper, relations::Relations, shape::Shape,
             stored::LogPosition,
         },
         sink::Fault,
@@ -248,7 +246,9 @@ impl DeadLetters {
             durable: loaded.durable,
         };
         self.parts.reread = Reread::new(generation, rows, table, loaded.repeats_to);
-        self.parts.held.restart(relations.loose());
+        self.parts
+            .held
+            .restart(relations.tables_that_hold_no_keys());
         self.parts.writes.restart(loaded.counts.held);
         self.parts.redelivery.restart();
         self.schedule.restart(owner);

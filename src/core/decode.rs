@@ -34,9 +34,12 @@ use std::sync::Arc;
 use crate::core::{
     quiet::{self, Quiet},
     record::{
+        catalogue::CatalogueTable,
+        column_types::Types,
         emitted::{self, Messages},
-        relation::{Mapping, Relations, Shape, Table, Types},
-        today::Today,
+        mapping::Mapping,
+        relations::{Relations, Table},
+        shape::Shape,
     },
     wal::{
         pgoutput::{Change, Relation, Tuple, bytes::Malformed, message::ServerMessage},
@@ -170,7 +173,12 @@ impl Decoder {
 
     /// Prepares for a new stream, which begins between transactions and describes its tables again.
     /// `tables` and `types` say what the catalogue has for the outboxes.
-    pub fn restart(&mut self, tables: Vec<Today>, types: Types, quiet_key: Option<quiet::Key>) {
+    pub fn restart(
+        &mut self,
+        tables: Vec<CatalogueTable>,
+        types: Types,
+        quiet_key: Option<quiet::Key>,
+    ) {
         self.relations.restart(tables, types);
         self.quiet = Quiet::new(quiet_key);
         self.transaction = None;
@@ -245,7 +253,7 @@ impl Decoder {
 
     /// Resolves a table's columns again, with the types that the catalogue has now.
     pub fn describe_again(&mut self, relation: Relation, types: Types) {
-        self.relations.know(types);
+        self.relations.set_types(types);
         self.describe(relation);
     }
 

@@ -51,7 +51,7 @@ use crate::{
             empty_parts::EmptyPart,
             giant::{Conversion, Converted},
             mapper::Mapper,
-            relation::Mapping,
+            mapping::Mapping,
             schemas::cache::{Answer, Cache, Lookup, News},
             span::Span,
         },
@@ -445,7 +445,7 @@ impl<S: Sink> Engine<S> {
             quiet_rows: self.stream.take_quiet_rows(),
             untaken_messages: self.stream.take_untaken_messages(),
             dropped_headers: self.rows.mapper.take_dropped_headers(),
-            times_ahead: self.rows.mapper.take_ahead(),
+            times_ahead: self.rows.mapper.take_times_ahead(),
             sink: self.sink.take_counters(),
             failures: self.dead_letters.take_failures(),
         }

@@ -34,7 +34,7 @@ use crate::{
     base::faults::Planted,
     core::{
         receipt::Delivered,
-        record::{relation::Shape, row::Origin},
+        record::{row::Origin, shape::Shape},
         wal::position::{Lsn, PgTime, Position},
     },
     fault,

@@ -1,5 +1,6 @@
 //! The outbox tables and what becomes of their rows. This folder knows neither server.
 
+pub mod catalogue;
 pub(crate) mod cloudevents;
 pub mod column_types;
 pub(crate) mod connect;
@@ -19,13 +20,13 @@ pub mod mapping;
 pub(crate) mod own_messages;
 pub(crate) mod path;
 mod payload;
-pub mod relation;
+pub mod relations;
 pub(crate) mod routing;
 pub mod row;
 pub(crate) mod schemas;
+pub mod shape;
 pub mod span;
 pub mod stored;
-pub mod today;
 pub(crate) mod topic_template;
 pub(crate) mod tracing_context;
 

@@ -55,7 +55,7 @@ use crate::{
         ledger::{Ledger, Seq},
         quiet,
         receipt::Delivered,
-        record::{relation::Types, row::Reread, today::Today},
+        record::{catalogue::CatalogueTable, column_types::Types, row::Reread},
         settings::Settings,
         wal::{
             pgoutput::message::StatusUpdate,
@@ -79,7 +79,7 @@ pub struct Start {
     /// The slot's position.
     pub confirmed: Lsn,
     /// The configured tables, in the order of the configuration.
-    pub tables: Vec<Today>,
+    pub tables: Vec<CatalogueTable>,
     pub types: Types,
     pub epoch: i64,
     /// `None`: no dead letter is read or written.

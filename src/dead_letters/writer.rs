@@ -30,7 +30,7 @@ use crate::{
         dead_letter::messages::{
             DeadLetter, RequestError, SlotOwner, StoreReply, StoreRequest, WriteResult, Written,
         },
-        record::relation::Relations,
+        record::relations::Relations,
         wal::position::Lsn,
     },
     os::shutdown::Vital,

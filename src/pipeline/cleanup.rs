@@ -8,7 +8,7 @@ use tracing::{debug, info, warn};
 
 use crate::{
     config::{Config, Mode, Outbox},
-    core::record::relation::Mapping,
+    core::record::mapping::Mapping,
     observe::{
         metrics::Metrics,
         snapshot::{Role, Snapshot, State},

@@ -30,8 +30,7 @@ use crate::{
         },
         receipt::{Delivered, Run, Subject},
         record::{
-            relation::{Mapping, Relations, Types},
-            today::Today,
+            catalogue::CatalogueTable, column_types::Types, mapping::Mapping, relations::Relations,
         },
         sink::Sink,
         wal::position::Lsn,
@@ -396,7 +395,7 @@ impl<Io: SinkIo> Driver<Io> {
         owner: SlotOwner,
         confirmed: Lsn,
         repeats_to: Option<Lsn>,
-        (tables, types): (Vec<Today>, Types),
+        (tables, types): (Vec<CatalogueTable>, Types),
     ) -> Result<OwnDeadLetters, Failure> {
         let mut relations = Box::new(Relations::new(mappings(&self.config)?));
         relations.restart(tables, types);

@@ -46,7 +46,7 @@ use crate::{
         error::{Exit, Failure, Stop},
     },
     config::Config,
-    core::{Start, record::relation::Mapping, session::BackfillRequested, wal::position::Lsn},
+    core::{Start, record::mapping::Mapping, session::BackfillRequested, wal::position::Lsn},
     observe::{metrics::Metrics, snapshot::Role},
     os::{
         retry::{Attempted, Retried, keep_trying},

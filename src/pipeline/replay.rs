@@ -27,10 +27,7 @@ use crate::{
     core::{
         Event, OwnDeadLetters, Start, TICK,
         dead_letter::messages::{LoadedDeadLetters, SlotOwner},
-        record::{
-            relation::{Mapping, Shape, Types},
-            row::Reread,
-        },
+        record::{column_types::Types, mapping::Mapping, row::Reread, shape::Shape},
         session::table::{Reached, Requested, TableRow},
         wal::position::Lsn,
     },

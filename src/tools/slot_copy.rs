@@ -22,7 +22,7 @@ use crate::{
     core::{
         decode::{self, Content, Decoded, Decoder},
         ledger::ConfirmedLsn,
-        record::relation::Shape,
+        record::shape::Shape,
         wal::{
             pgoutput::{Tuple, message::StatusUpdate},
             position::{Lsn, PgTime, Position},

@@ -8,8 +8,9 @@ use walpost::core::{
     ledger::{Ledger, Seq},
     record::{
         mapper::Mapper,
-        relation::{Relations, Shape, Table},
+        relations::{Relations, Table},
         row::{Origin, OutboxRow},
+        shape::Shape,
     },
     wal::{
         pgoutput::{Change, Column, Relation, Tuple, message::ServerMessage},

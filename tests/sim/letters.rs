@@ -24,7 +24,7 @@ use walpost::core::{
     receipt::Run,
     record::{
         column_types::TEXT,
-        relation::Relations,
+        relations::Relations,
         row::Origin,
         stored::{LogPosition, Raw, SourceRow, StoredRecord},
     },

@@ -26,8 +26,8 @@ use walpost::{
         lane::LaneId,
         ledger::Seq,
         record::{
-            GIANT, column_types::Types, giant::Conversion, mapping::Mapping, relation::Relations,
-            today::Today,
+            GIANT, catalogue::CatalogueTable, column_types::Types, giant::Conversion,
+            mapping::Mapping, relations::Relations,
         },
         sink::kafka::{
             self, ClientReport, DeliveryReport, KafkaSink, ProducerRole, TopicQuestion, TopicState,
@@ -676,9 +676,9 @@ impl Process {
         let confirmed = outside.postgres.confirmed;
         Start {
             confirmed,
-            tables: vec![Today {
+            tables: vec![CatalogueTable {
                 oid: TABLE,
-                ..Today::default()
+                ..CatalogueTable::default()
             }],
             types: Types::default(),
             epoch: self.taken.0,

@@ -9,9 +9,9 @@ use crate::{
             headers::Headers,
             json::{self, Object},
             mapper::{Mapper, Record},
-            relation::Shape,
             row::{Origin, OutboxRow, Unmappable},
             schemas::cache::is_of_setup,
+            shape::Shape,
         },
         sink::{
             Fault,
@@ -250,7 +250,7 @@ mod tests {
 
     use super::*;
     use crate::core::{
-        record::{relation::Relations, tests::mapping},
+        record::{relations::Relations, tests::mapping},
         wal::{
             pgoutput::{Column, Relation},
             position::Lsn,
@@ -276,7 +276,7 @@ mod tests {
             },
             crate::core::wal::position::Lsn::ZERO,
         );
-        let Some(crate::core::record::relation::Table::Ours(shape)) = relations.table(1) else {
+        let Some(crate::core::record::relations::Table::Ours(shape)) = relations.table(1) else {
             panic!()
         };
         let mut tuple = (values.len() as u16).to_be_bytes().to_vec();

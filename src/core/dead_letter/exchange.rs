@@ -26,7 +26,7 @@ use crate::core::{
     ledger::OpenRow,
     record::{
         hold_key::{HoldKey, Release},
-        relation::Relations,
+        relations::Relations,
     },
 };
 

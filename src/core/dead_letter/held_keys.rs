@@ -24,7 +24,7 @@ use crate::core::{
     record::{
         hold_key::{HoldKey, Release},
         mapping::OnPoison,
-        relation::Shape,
+        shape::Shape,
         stored::LogPosition,
     },
 };

@@ -17,7 +17,7 @@ pub use crate::core::sink::{Class, Fault};
 use crate::core::{
     receipt::Run,
     record::{
-        relation::Relations,
+        relations::Relations,
         row::{Origin, Reread},
         stored::{KeptRow, LogPosition, Raw, SourceRow, StoredRecord},
     },

@@ -33,7 +33,7 @@ use crate::{
         ledger::{self, Ledger, OpenRow, RowContent, Seq},
         record::{
             hold_key::{HoldKey, Release},
-            relation::Relations,
+            relations::Relations,
             row::Origin,
             stored::{LogPosition, RESEND, StoredRecord},
         },

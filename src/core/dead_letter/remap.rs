@@ -20,8 +20,9 @@ use crate::core::{
         GIANT, REWORKED,
         mapper::Mapper,
         mapping::{ColumnText, Mapping, SINCE_LAYOUTS},
-        relation::{Relations, Shape},
+        relations::Relations,
         row::{Origin, OutboxRow, Reread},
+        shape::Shape,
         stored::{Header, KeptRow, RESEND, SourceRow, StoredRecord, reread_of},
         topic_template::is_valid_topic,
     },
@@ -51,7 +52,7 @@ struct Address {
 impl Address {
     /// Returns `None` if the row lacks one of their columns.
     fn of(shape: &Shape, row: &KeptRow) -> Option<Self> {
-        if shape.lacks_place() {
+        if shape.lacks_address() {
             return None;
         }
         let row = OutboxRow::new(shape, Tuple::from_bytes(&row.tuple)).ok()?;
@@ -175,7 +176,7 @@ fn follow(
 
 fn require_columns(shape: &Shape) -> Result<(), String> {
     shape
-        .fault
+        .error
         .as_ref()
         .map_or(Ok(()), |fault| Err(fault.text.clone()))
 }

@@ -33,7 +33,7 @@ use super::row;
 use crate::{
     core::{
         ledger::{Ledger, OpenRow},
-        record::{relation::Shape, row::OutboxRow, stored::LogPosition},
+        record::{row::OutboxRow, shape::Shape, stored::LogPosition},
         wal::{
             pgoutput::Tuple,
             position::{Lsn, Position},

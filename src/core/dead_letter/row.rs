@@ -25,7 +25,7 @@ pub fn map<'a>(mapper: &'a mut Mapper, row: &'a OpenRow) -> Result<Record<'a>, U
     match &row.content {
         RowContent::StoredRecord(stored) => {
             let resend = row.letter.as_ref().is_some_and(|letter| letter.resend);
-            Ok(mapper.stored(stored, resend))
+            Ok(mapper.record_of_dead_letter(stored, resend))
         }
         RowContent::Tuple { shape, tuple } => {
             let mapped = OutboxRow::new(shape, Tuple::from_bytes(tuple))?;
@@ -34,7 +34,7 @@ pub fn map<'a>(mapper: &'a mut Mapper, row: &'a OpenRow) -> Result<Record<'a>, U
                 return mapper.record(&mapped, origin, position, committed_at);
             }
             let converted = row.converted().expect("dispatch waits for the conversion");
-            mapper.converted(&mapped, converted, origin, position, committed_at)
+            mapper.record_of_giant(&mapped, converted, origin, position, committed_at)
         }
     }
 }
@@ -61,9 +61,10 @@ pub fn end_span(mapper: &mut Mapper, row: &OpenRow, now: Now, error_code: Option
         return;
     }
     let (topic, headers) = match (&row.content, columns(row)) {
-        (RowContent::StoredRecord(stored), _) => {
-            (stored.topic.clone(), &*mapper.stored(stored, false).headers)
-        }
+        (RowContent::StoredRecord(stored), _) => (
+            stored.topic.clone(),
+            &*mapper.record_of_dead_letter(stored, false).headers,
+        ),
         (_, Some(columns)) => (
             mapper.topic(&columns).unwrap_or_default().to_owned(),
             mapper.headers(&columns, row.origin, row.position),
@@ -139,7 +140,7 @@ pub fn on_poison(row: &OpenRow) -> OnPoison {
 
 /// Returns whether the row lacks a column that gives its key or topic.
 pub(super) fn hides_address(row: &OpenRow) -> bool {
-    matches!(&row.content, RowContent::Tuple { shape, .. } if shape.hides_place)
+    matches!(&row.content, RowContent::Tuple { shape, .. } if shape.hides_address)
 }
 
 fn columns(row: &OpenRow) -> Option<OutboxRow<'_>> {

@@ -33,7 +33,8 @@ use crate::{
         ledger::Seq,
         record::{
             mapper::Record,
-            relation::{Relations, Shape},
+            relations::Relations,
+            shape::Shape,
             stored::{LogPosition, StoredRecord},
         },
         sink::kafka::{

@@ -25,7 +25,9 @@ use crate::{
         ledger::Seq,
         record::{
             mapper::Record,
-            relation::{Relations, Role, Shape, Table},
+            mapping::Role,
+            relations::{Relations, Table},
+            shape::Shape,
             stored::StoredRecord,
         },
         sink::{

@@ -17,7 +17,7 @@ use crate::{
         dead_letter::messages::{LoadedDeadLetters, OwnDeadLetters, Polled, WriteResult, Written},
         dispatch::tests::tuple,
         random::Random,
-        record::{column_types::Types, mapper::Record, mapping::Role, today::Today},
+        record::{catalogue::CatalogueTable, column_types::Types, mapper::Record, mapping::Role},
         session::{checks::Checked, lease::Ownership, notes::RESERVE, standbys::SlotCopies},
         sink::kafka::{
             self, ClientReport, DeliveryOutcome, DeliveryReport, Enqueue, KafkaSink, ProducerRole,
@@ -189,9 +189,9 @@ impl Run {
     fn start(&self, reserved: Lsn) -> Start {
         Start {
             confirmed: self.confirmed.unwrap_or(Lsn::new(1)),
-            tables: vec![Today {
+            tables: vec![CatalogueTable {
                 oid: TABLE,
-                ..Today::default()
+                ..CatalogueTable::default()
             }],
             types: Types::default(),
             epoch: self.epoch,

@@ -11,9 +11,10 @@ use super::{
     event_time::parse,
     headers::Headers,
     json::{self, Object},
+    mapping::Role,
     payload::{Content, Payload},
-    relation::{Role, Slot},
     row::{OutboxRow, Unmappable},
+    shape::TemplatePart,
 };
 use crate::core::record::column_types::Form;
 use crate::core::record::mapping::Placement;
@@ -189,8 +190,8 @@ fn source(row: &OutboxRow<'_>, to: &mut String) -> Result<(), Unmappable> {
     };
     for part in &row.shape.source {
         match part {
-            Slot::Literal(text) => to.push_str(text),
-            Slot::Column { field, name } => {
+            TemplatePart::Literal(text) => to.push_str(text),
+            TemplatePart::Column { field, name } => {
                 let text = row.column(field.index)?.ok_or_else(|| {
                     let text =
                         format!("column {name} is NULL, but part of the CloudEvent's source");

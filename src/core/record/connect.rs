@@ -13,8 +13,8 @@ use super::{
     json,
     mapping::{Encoding, Format, Placement, Role},
     payload::{Content, Payload},
-    relation::{Field, Slot},
     row::{OutboxRow, Unmappable},
+    shape::{Field, TemplatePart},
 };
 
 /// Buffers that are used again for every record.
@@ -208,9 +208,9 @@ fn schema_name(row: &OutboxRow<'_>, to: &mut String) -> Result<(), Unmappable> {
     to.clear();
     for part in &row.shape.schema_name {
         to.push_str(match part {
-            Slot::Literal(text) => text,
+            TemplatePart::Literal(text) => text,
             // As Java joins a null to a text.
-            Slot::Column { field, name } => {
+            TemplatePart::Column { field, name } => {
                 json::utf8(row.column(field.index)?.unwrap_or(b"null"), name)?
             }
         });

@@ -11,11 +11,11 @@ use serde_json::value::RawValue;
 
 use super::{
     GIANT,
+    catalogue::CatalogueTable,
     mapping::{Mapping, Role},
     own_messages,
-    relation::Shape,
     row::{OutboxRow, Unmappable},
-    today::Today,
+    shape::Shape,
 };
 use crate::core::record::column_types::{BYTES, INT4, INT8, JSONB, TEXT, TIMESTAMPTZ, Types, UUID};
 use crate::core::wal::pgoutput::{self, Column, Relation};
@@ -112,7 +112,7 @@ impl Messages {
     }
 
     /// The table as it is today.
-    pub fn beside(&mut self, table: &Today, types: &Types) {
+    pub fn beside(&mut self, table: &CatalogueTable, types: &Types) {
         let name = self.json.mapping.column(Role::AggregateId);
         let mut columns = table.columns.iter();
         self.has_uuids = name.is_some()
@@ -123,7 +123,7 @@ impl Messages {
 
     /// Why no message can be mapped: a mapped column that messages don't have.
     pub fn fault(&self) -> Option<&Unmappable> {
-        self.json.fault.as_ref()
+        self.json.error.as_ref()
     }
 
     /// The row that the message stands for: its shape and its tuple. Of one that is malformed, or that
@@ -193,7 +193,7 @@ impl Messages {
         line.payload = None;
         let mapping = &self.json.mapping;
         let mut shape = cut_shape(mapping, &names(mapping, CUT_MARK));
-        if let Some(fault) = &mut shape.fault {
+        if let Some(fault) = &mut shape.error {
             fault.text = format!("{} ({length} bytes)", fault.text);
         }
         let tuple = self.tuple(&shape, &line, b"", 0);
@@ -297,7 +297,7 @@ pub fn stored(mapping: &Arc<Mapping>, names: &[String]) -> Option<Shape> {
 /// Of a message whose payload was not read.
 fn cut_shape(mapping: &Arc<Mapping>, names: &[String]) -> Shape {
     let mut shape = shape(mapping, names, JSONB);
-    shape.fault = Some(Unmappable::new("message_too_long", TOO_LONG));
+    shape.error = Some(Unmappable::new("message_too_long", TOO_LONG));
     shape
 }
 
@@ -326,7 +326,7 @@ fn shape(mapping: &Arc<Mapping>, names: &[String], payload: u32) -> Shape {
         columns: names.iter().map(column).collect(),
     };
     let mut shape = Shape::new(&relation, mapping, &Types::default());
-    if let Some(fault) = &mut shape.fault {
+    if let Some(fault) = &mut shape.error {
         fault.text = fault
             .text
             .replace("its table had", "it is a message, which has")

@@ -5,9 +5,8 @@ use jiff::Timestamp;
 use super::{
     headers::{Headers, trace_id},
     json::{self, Object},
-    mapping::{PAYLOAD_BASE64, TRACE_ID},
+    mapping::{PAYLOAD_BASE64, Role, TRACE_ID},
     payload::{Content, Payload},
-    relation::Role,
     row::{OutboxRow, Unmappable},
 };
 use crate::core::record::mapping::Placement;

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use jiff::Timestamp;
 
 use super::{
-    relation::{Field, Mapping, Role},
+    mapping::{Mapping, Role},
     row::{OutboxRow, Unmappable},
+    shape::Field,
 };
 use crate::core::record::column_types::Form;
 use crate::core::wal::position::PgTime;

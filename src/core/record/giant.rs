@@ -6,12 +6,15 @@ use std::{ops::Range, sync::Arc};
 use bytes::Bytes;
 
 use super::{
-    GIANT, REWORKED, json,
+    GIANT, REWORKED,
+    column_types::Form,
+    json,
     json_expansion::Pruner,
     mapper::Mapper,
+    mapping::Role,
     payload::{Content, Payload, content_of, decode_digits, is_blank, is_hex, not_hex},
-    relation::{Form, Role, Shape},
     row::{Origin, OutboxRow, Unmappable},
+    shape::Shape,
 };
 use crate::core::wal::{
     pgoutput::{Tuple, Value},

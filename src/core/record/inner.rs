@@ -9,8 +9,8 @@ use super::{
     GIANT,
     column_types::Form,
     payload::decode_bytea,
-    relation::Field,
     row::{OutboxRow, Unmappable},
+    shape::Field,
 };
 
 /// The paths of one version of a table, by column.

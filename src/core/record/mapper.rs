@@ -14,12 +14,13 @@ use super::{
     giant::Converted,
     headers::Headers,
     mapping::{
-        ColumnText, Encoding, Mapping, OCCURRED_AT, WAL_POSITION, WALPOST_REPLAY, WALPOST_TIME,
+        ColumnText, Encoding, Mapping, OCCURRED_AT, Role, WAL_POSITION, WALPOST_REPLAY,
+        WALPOST_TIME,
     },
     payload::{Content, Payload, Tools, bytes, payload},
-    relation::{Field, Role, Slot},
     row::{Origin, OutboxRow, Reread, Unmappable},
     schemas::{Schemas, cache::Cache, warnings::Warning},
+    shape::{Field, TemplatePart},
     span::{Parent, Span},
     tracing_context,
 };
@@ -146,7 +147,7 @@ impl Mapper {
     }
 
     /// The same of a row whose giant values were taken out.
-    pub fn converted<'a>(
+    pub fn record_of_giant<'a>(
         &'a mut self,
         row: &OutboxRow<'a>,
         converted: &'a Converted,
@@ -187,7 +188,7 @@ impl Mapper {
         payload: impl FnOnce(&'a mut Vec<u8>, &mut Tools) -> Result<Option<Payload<'a>>, Unmappable>,
     ) -> Result<Record<'a>, Unmappable> {
         let (shape, mapping) = (row.shape, &row.shape.mapping);
-        if let Some(fault) = &shape.fault {
+        if let Some(fault) = &shape.error {
             return Err(fault.clone());
         }
         self.render_topic(row)?;
@@ -281,7 +282,11 @@ impl Mapper {
     }
 
     /// The record that a letter keeps, with the reason why it goes out once more.
-    pub fn stored<'a>(&'a mut self, stored: &'a StoredRecord, resend: bool) -> Record<'a> {
+    pub fn record_of_dead_letter<'a>(
+        &'a mut self,
+        stored: &'a StoredRecord,
+        resend: bool,
+    ) -> Record<'a> {
         let reason = if resend {
             Reread::Resend.name()
         } else {
@@ -421,7 +426,7 @@ impl Mapper {
 
     fn render_topic(&mut self, row: &OutboxRow<'_>) -> Result<(), Unmappable> {
         self.topic.clear();
-        if let Some(fault) = &row.shape.fault
+        if let Some(fault) = &row.shape.error
             && row.shape.topic.len() < row.shape.mapping.route.template.parts().len()
         {
             return Err(fault.clone());
@@ -439,14 +444,14 @@ impl Mapper {
         let mut empty_column = None;
         for (index, part) in row.shape.topic.iter().enumerate() {
             match part {
-                Slot::Literal(text) => {
+                TemplatePart::Literal(text) => {
                     let end = to.len();
                     to.push_str(text);
                     let Some((name, start)) = before.take() else {
                         continue;
                     };
                     let mut rest = row.shape.topic[index..].iter();
-                    let is_between = rest.any(|part| matches!(part, Slot::Column { .. }));
+                    let is_between = rest.any(|part| matches!(part, TemplatePart::Column { .. }));
                     if is_between && to[start..].find(text) != Some(end - start) {
                         let text = format!(
                             "column {name} contains {text:?}, which separates it from the next column in the topic's name: the event could go to a \
@@ -455,7 +460,7 @@ impl Mapper {
                         return Err(Unmappable::new("topic_ambiguous", text));
                     }
                 }
-                Slot::Column { field, name } => {
+                TemplatePart::Column { field, name } => {
                     let text = row.column(field.index)?.ok_or_else(|| {
                         let text = format!("column {name} is NULL, but part of the topic's name");
                         Unmappable::new("topic_null", text)
@@ -496,7 +501,7 @@ impl Mapper {
     }
 
     /// Rows since the last call whose time lay ahead of their commit, and the table of one of them.
-    pub fn take_ahead(&mut self) -> Option<(u64, Arc<Mapping>)> {
+    pub fn take_times_ahead(&mut self) -> Option<(u64, Arc<Mapping>)> {
         self.event_times.take_ahead()
     }
 

@@ -5,8 +5,8 @@ use serde::Deserialize;
 use crate::{
     base::table_name::TableName,
     core::record::{
-        column_types::Form, own_messages::is_reserved, path::column_of, relation::Field,
-        routing::Route, schemas::rule::Rules, topic_template::Template,
+        column_types::Form, own_messages::is_reserved, path::column_of, routing::Route,
+        schemas::rule::Rules, shape::Field, topic_template::Template,
     },
 };
 

@@ -7,8 +7,8 @@ use super::{
     column_types::{TEXT, Types},
     emitted::{self, Tuple},
     mapping::Mapping,
-    relation::Shape,
     row::Unmappable,
+    shape::Shape,
 };
 use crate::core::wal::pgoutput::{Column, Relation};
 

@@ -7,10 +7,10 @@ use base64::{
 
 use super::{
     json,
-    mapping::Encoding,
-    relation::{Field, Mapping, Role},
+    mapping::{Encoding, Mapping, Role},
     row::{OutboxRow, Unmappable},
     schemas::Schemas,
+    shape::Field,
 };
 use crate::core::record::{column_types::Form, json_expansion::Pruner};
 

@@ -5,8 +5,10 @@ use std::cell::OnceCell;
 
 use super::{
     GIANT, REWORKED,
+    column_types::Form,
     inner::Found,
-    relation::{Field, Form, Role, Shape},
+    mapping::Role,
+    shape::{Field, Shape},
 };
 use crate::core::wal::pgoutput::{Place, Tuple, Value};
 

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use super::{
     mapper,
     mapping::Mapping,
-    relation::{Relations, Shape, Table},
+    relations::{Relations, Table},
     row::{Origin, OutboxRow, Reread, Unmappable},
+    shape::Shape,
 };
 use crate::{
     config::{self, Outbox},
@@ -279,7 +280,7 @@ fn the_own_time_of_a_record_with_the_time_of_sending_stands_before_the_events_he
     // A letter keeps its own time, whatever time it was sent with.
     let stored = StoredRecord::of(&mapper.record(&row, Origin::Stream, AT, COMMITTED).unwrap());
     for _ in 0..2 {
-        let mut record = mapper.stored(&stored, false);
+        let mut record = mapper.record_of_dead_letter(&stored, false);
         assert_eq!(record.timestamp, 1_709_210_096_789);
         mapper::stamp(&mut record, now);
         assert!(names(&record).contains("wal_position walpost_replay occurred_at traceparent ce_"));

@@ -35,10 +35,8 @@ use crate::{
         ledger::Ledger,
         quiet,
         record::{
-            GIANT,
-            emitted::Messages,
-            relation::{Mapping, Relations, Shape, Types},
-            today::Today,
+            GIANT, catalogue::CatalogueTable, column_types::Types, emitted::Messages,
+            mapping::Mapping, relations::Relations, shape::Shape,
         },
         wal::{
             pgoutput::{Relation, Tuple},
@@ -86,7 +84,12 @@ impl StreamReader {
     }
 
     /// Starts over for a new stream. `tables` and `types` say what the catalogue has for the outboxes.
-    pub fn restart(&mut self, tables: Vec<Today>, types: Types, quiet_key: Option<quiet::Key>) {
+    pub fn restart(
+        &mut self,
+        tables: Vec<CatalogueTable>,
+        types: Types,
+        quiet_key: Option<quiet::Key>,
+    ) {
         self.decoder.restart(tables, types, quiet_key);
         self.pending = None;
         self.sent_at = None;

@@ -29,8 +29,8 @@ use crate::{
         dead_letter::DeadLetters,
         ledger::{Ledger, RowContent, Seq},
         record::{
-            relation::Shape,
             row::{Origin, Reread},
+            shape::Shape,
         },
         wal::pgoutput::Tuple,
     },

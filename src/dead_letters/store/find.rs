@@ -25,7 +25,7 @@ use crate::{
         },
         record::{
             path::Path,
-            relation::Relations,
+            relations::Relations,
             row::{Origin, Reread},
             stored::{KeptRow, SourceRow},
         },

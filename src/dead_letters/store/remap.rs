@@ -35,7 +35,7 @@ use crate::{
         },
         record::{
             REWORKED,
-            relation::Relations,
+            relations::Relations,
             row::Origin,
             stored::{KeptRow, Raw, SourceRow, headers_from_json},
         },

@@ -17,7 +17,7 @@ use crate::{
     core::{
         SlotNews,
         dispatch::tests::tuple,
-        record::{column_types::Types, mapping::Role, today::Today},
+        record::{catalogue::CatalogueTable, column_types::Types, mapping::Role},
     },
     observe::status::PublisherPart,
     os::env::{Env, Secret},
@@ -82,9 +82,9 @@ pub fn idle_engine() -> Engine<impl Sink> {
 fn start(epoch: i64) -> Start {
     Start {
         confirmed: Lsn::new(1),
-        tables: vec![Today {
+        tables: vec![CatalogueTable {
             oid: TABLE,
-            ..Today::default()
+            ..CatalogueTable::default()
         }],
         types: Types::default(),
         epoch,

@@ -5,7 +5,7 @@ use crate::{
     core::{
         dispatch::tests::{shape_of, tuple},
         ledger::{RowContent, SentDeadLetter},
-        record::{relation::Shape, row::Origin},
+        record::{row::Origin, shape::Shape},
         wal::position::PgTime,
     },
     observe::status::PublisherPart,

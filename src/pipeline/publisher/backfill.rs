@@ -19,7 +19,7 @@ use crate::{
     core::{
         Start,
         dead_letter::messages::SlotOwner,
-        record::{relation::Mapping, row::Reread},
+        record::{mapping::Mapping, row::Reread},
         session::table::Requested,
         wal::position::Lsn,
     },

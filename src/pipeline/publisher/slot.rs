@@ -8,7 +8,7 @@ use tracing::{debug, warn};
 use super::server::ServerId;
 use crate::{
     base::error::{Failure, Stop},
-    core::{Undecodable, record::relation::Mapping, wal::position::Lsn},
+    core::{Undecodable, record::mapping::Mapping, wal::position::Lsn},
     observe::snapshot::State,
     postgres::{
         client::conninfo::ConnInfo,

@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 
 use crate::core::{
     dead_letter::reread::EventsWithDeadLetter,
-    record::{mapper::Mapper, relation::Shape, row::OutboxRow},
+    record::{mapper::Mapper, row::OutboxRow, shape::Shape},
     wal::pgoutput::Tuple,
 };
 

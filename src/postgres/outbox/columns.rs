@@ -7,9 +7,9 @@ use tokio_postgres::{Client, SimpleQueryMessage, types::Type};
 use crate::{
     core::{
         record::{
+            catalogue::{CatalogueColumn, CatalogueTable},
             connect::column::Declared,
             mapping::Mapping,
-            today::{ColumnToday, Today},
         },
         wal::position::Lsn,
     },
@@ -61,7 +61,7 @@ pub fn query(facts: &SlotFacts) -> String {
 }
 
 /// `rows`: what [`query`] returned.
-pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<Today> {
+pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<CatalogueTable> {
     let mut by_table: HashMap<_, Vec<_>> = HashMap::new();
     for row in rows {
         by_table.entry(text(row, 0)).or_default().push(row);
@@ -74,7 +74,7 @@ pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<Today> {
         let has_list = published.is_some_and(|published| published.columns.is_some());
         let declared = of_it.clone().filter_map(|row| text(row, 5));
         let declared = declared.filter_map(|json| serde_json::from_str(&json).ok());
-        let column = |row: &&TextRow| ColumnToday {
+        let column = |row: &&TextRow| CatalogueColumn {
             name: text(row, 1),
             type_oid: text(row, 2).and_then(|oid| oid.parse().ok()).unwrap_or(0),
             before: (text(row, 4).as_deref() == Some("t"))
@@ -83,7 +83,7 @@ pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<Today> {
         let of_stream = of_it
             .clone()
             .filter(|row| !has_list && text(row, 6).as_deref() != Some("t"));
-        Some(Today {
+        Some(CatalogueTable {
             oid,
             as_of: facts.server.wal_lsn.unwrap_or(Lsn::ZERO),
             columns: of_stream.map(column).collect(),
@@ -115,7 +115,10 @@ pub async fn declared(client: &Client, mapping: &Mapping) -> anyhow::Result<Vec<
         .collect()
 }
 
-pub async fn known_tables(client: &Client, facts: &SlotFacts) -> anyhow::Result<Vec<Today>> {
+pub async fn known_tables(
+    client: &Client,
+    facts: &SlotFacts,
+) -> anyhow::Result<Vec<CatalogueTable>> {
     let found = client.simple_query(&query(facts)).await.map_err(explain)?;
     let rows = found.iter().filter_map(|message| match message {
         SimpleQueryMessage::Row(row) => {

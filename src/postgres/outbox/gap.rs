@@ -6,7 +6,7 @@ use tokio::time::timeout;
 use tracing::debug;
 
 use crate::{
-    core::{record::relation::Mapping, wal::position::Lsn},
+    core::{record::mapping::Mapping, wal::position::Lsn},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, settings, sql},
         outbox::{

@@ -24,7 +24,7 @@ use crate::{
         error::{Exit, Stop},
         fix::{Fix, FixId, RunAs},
     },
-    core::record::{mapping::Mapping, path::Path, relation::Shape},
+    core::record::{mapping::Mapping, path::Path, shape::Shape},
     postgres::{
         client::{
             conninfo::ConnInfo,

@@ -3,7 +3,7 @@
 use super::{columns, table::types};
 use crate::{
     base::error::Failure,
-    core::record::{relation::Types, today::Today},
+    core::record::{catalogue::CatalogueTable, column_types::Types},
     postgres::{replication::session::ReplicationSession, slot::facts::SlotFacts},
 };
 
@@ -11,7 +11,7 @@ use crate::{
 pub async fn read(
     session: &mut ReplicationSession,
     facts: &SlotFacts,
-) -> Result<(Vec<Today>, Types), Failure> {
+) -> Result<(Vec<CatalogueTable>, Types), Failure> {
     let rows = session.query(&types()).await?;
     let types = Types::new(rows.iter().filter_map(|row| {
         let oid = |column: usize| row.get(column)?.as_deref()?.parse().ok();

@@ -14,10 +14,10 @@ use crate::{
     },
     core::{
         record::{
-            column_types::FIRST_OF_USERS,
+            column_types::{FIRST_OF_USERS, Types},
             mapping::Mapping,
             path::Path,
-            relation::{Shape, Types},
+            shape::Shape,
         },
         wal::pgoutput::{Column, Relation},
     },
@@ -127,7 +127,12 @@ impl OutboxTable {
         Ok(OutboxTable {
             name: mapping.table.clone(),
             oid: attributes.first().map(|attribute| attribute.table_oid),
-            shape: Arc::new(Shape::declared(&relation, &declared, mapping, &known_types)),
+            shape: Arc::new(Shape::with_declared(
+                &relation,
+                &declared,
+                mapping,
+                &known_types,
+            )),
             types: read()
                 .map(|attribute| attribute.type_name.clone())
                 .collect(),

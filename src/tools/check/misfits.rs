@@ -5,7 +5,7 @@ use crate::core::record::mapping::Placement;
 use crate::core::record::{
     column_types::Form,
     mapping::{Encoding, Mapping, Role},
-    relation::{Field, Shape, Slot},
+    shape::{Field, Shape, TemplatePart},
 };
 
 /// A column whose type does not suit its use.
@@ -50,7 +50,7 @@ pub fn misfits(shape: &Shape) -> Vec<Misfit> {
         note(Some(field), &json);
     }
     for slot in &shape.topic {
-        if let Slot::Column { field, .. } = slot {
+        if let TemplatePart::Column { field, .. } = slot {
             note(Some(*field), &topic);
         }
     }
@@ -187,8 +187,7 @@ mod tests {
     use super::*;
     use crate::core::{
         record::{
-            column_types::{BOOL, BYTEA, INT4, JSONB, TEXT, TIMESTAMP, TIMESTAMPTZ},
-            relation::Types,
+            column_types::{BOOL, BYTEA, INT4, JSONB, TEXT, TIMESTAMP, TIMESTAMPTZ, Types},
             tests::mapping,
         },
         wal::pgoutput::{Column, Relation},
@@ -230,7 +229,7 @@ mod tests {
             }],
         };
         let shape = Shape::new(&relation, &mapping, &Types::default());
-        assert_eq!(shape.fault, None, "{written}");
+        assert_eq!(shape.error, None, "{written}");
         misfits(&shape).iter().map(|misfit| misfit.never).collect()
     }
 

@@ -8,9 +8,9 @@ use crate::core::{
         empty_parts::EmptyPart,
         event_time::other_unit,
         mapper::Mapper,
-        relation::Shape,
         row::{Origin, OutboxRow},
         schemas::{cache::is_of_schema, warnings::Warning},
+        shape::Shape,
     },
     wal::{
         pgoutput::Tuple,
@@ -137,8 +137,7 @@ mod tests {
     use super::*;
     use crate::core::{
         record::{
-            column_types::{INT4, TEXT},
-            relation::Types,
+            column_types::{INT4, TEXT, Types},
             tests::mapping,
         },
         wal::pgoutput::{Column, Relation},

@@ -22,7 +22,7 @@ use crate::{
     config::{Config, Mode, mappings},
     core::{
         decode::{Decoded, Decoder},
-        record::{column_types::Types, relation::Relations},
+        record::{column_types::Types, relations::Relations},
         wal::{pgoutput::message::StatusUpdate, position::Lsn},
     },
     dead_letters::operator::letter_order,

@@ -3,7 +3,7 @@
 use std::sync::{Arc, LazyLock};
 
 use walpost::core::{
-    record::{column_types::Types, mapping::Role, relation::Shape, row::Reread},
+    record::{column_types::Types, mapping::Role, row::Reread, shape::Shape},
     session::table::{Reached, Requested, RowPlace, TableRow},
     wal::pgoutput::{Column, Relation},
 };

@@ -91,11 +91,7 @@ mod tests {
     use super::*;
     use crate::core::{
         dispatch::tests::tuple,
-        record::{
-            mapping::Role,
-            relation::{Shape, Types},
-            tests::mapping,
-        },
+        record::{column_types::Types, mapping::Role, shape::Shape, tests::mapping},
         wal::pgoutput::{Column, Relation, Tuple},
     };
 

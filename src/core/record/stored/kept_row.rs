@@ -7,15 +7,15 @@ use serde::{Deserialize, Serialize, de::IgnoredAny};
 
 use crate::core::{
     record::{
+        catalogue::{AddedColumn, CatalogueTable},
         column_types::{Form, TEXT, Types},
         emitted,
         mapping::Mapping,
         own_messages,
         path::column_of,
         payload::is_hex,
-        relation::Shape,
         row::Unmappable,
-        today::{Added, Today},
+        shape::Shape,
     },
     wal::pgoutput::{Column, Relation, Tuple, Value},
 };
@@ -87,7 +87,7 @@ impl KeptRow {
     pub fn shape<'m>(
         &self,
         mapping: &'m Arc<Mapping>,
-        today: &Today,
+        today: &CatalogueTable,
         types: &Types,
     ) -> (Shape, Vec<&'m str>) {
         if let Some(shape) = self.shape_of_message(mapping) {
@@ -136,14 +136,18 @@ impl KeptRow {
             let text = format!(
                 "the dead letter has {cause}: {RESEND}; or map the earlier column until such events are published"
             );
-            shape.fault = Some(Unmappable::new("column_missing", text));
+            shape.error = Some(Unmappable::new("column_missing", text));
         }
         (shape, unknown.unwrap_or_default())
     }
 
     /// Returns the row's version of the table with today's names, and the columns that were added
     /// since, if those are known.
-    fn compare(&self, mapping: &Mapping, today: &Today) -> (Relation, Option<Vec<Added>>) {
+    fn compare(
+        &self,
+        mapping: &Mapping,
+        today: &CatalogueTable,
+    ) -> (Relation, Option<Vec<AddedColumn>>) {
         let column = |(name, type_oid)| Column { name, type_oid };
         let mut relation = Relation {
             id: 0,
@@ -196,7 +200,7 @@ impl KeptRow {
 
 /// Gives a column whose type was not stored its present type. It is hidden if its text may be that
 /// of another type, and so stand for other bytes.
-fn untyped_column(name: &str, value: Value<'_>, today: &Today, types: &Types) -> Column {
+fn untyped_column(name: &str, value: Value<'_>, today: &CatalogueTable, types: &Types) -> Column {
     let fits = |type_oid: &u32| match (value, types.form(*type_oid)) {
         (Value::Text(text), Form::Json) => serde_json::from_slice::<IgnoredAny>(text).is_ok(),
         (Value::Text(text), form) => is_hex(text) == (form == Form::Bytea),

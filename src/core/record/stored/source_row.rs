@@ -18,7 +18,7 @@ use crate::core::{
         own_messages,
         path::column_of,
         payload::{Content, decode_bytea},
-        relation::Shape,
+        shape::Shape,
     },
     wal::pgoutput::{Tuple, Value as Cell},
 };

@@ -20,7 +20,7 @@ fn record(config: &str, type_oid: u32, declared: Declared, text: Option<&str>) -
         }],
     };
     let declared = [Declared { name, ..declared }];
-    let shape = Shape::declared(&relation, &declared, &mapping, &Types::default());
+    let shape = Shape::with_declared(&relation, &declared, &mapping, &Types::default());
     tell(&shape, &tuple(&[("c", type_oid, text)]), Origin::Stream).unwrap()
 }
 

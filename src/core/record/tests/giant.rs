@@ -23,7 +23,7 @@ fn apart(
     }
     let row = OutboxRow::new(&shape, Tuple::from_bytes(&rest)).unwrap();
     let mut mapper = Mapper::default();
-    let record = mapper.converted(&row, &converted, Origin::Stream, AT, COMMITTED);
+    let record = mapper.record_of_giant(&row, &converted, Origin::Stream, AT, COMMITTED);
     Some(record.map(|record| StoredRecord::of(&record)))
 }
 

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::core::record::{
+    catalogue::{CatalogueColumn, CatalogueTable},
     column_types::Types,
     emitted::{self, Messages},
-    today::{ColumnToday, Today},
 };
 
 fn message(config: &str, content: &[u8]) -> Result<OwnedRecord, Unmappable> {
@@ -52,14 +52,14 @@ fn it_is_mapped_like_the_row() {
 fn a_uuid_has_one_key_however_it_is_written() {
     let mapping = mapping("table = \"outbox\"\nmessages = true");
     let mut messages = Messages::new(&mapping);
-    let column = ColumnToday {
+    let column = CatalogueColumn {
         name: Some("aggregate_id".into()),
         type_oid: 20_000,
         before: None,
     };
-    let today = Today {
+    let today = CatalogueTable {
         columns: vec![column],
-        ..Today::default()
+        ..CatalogueTable::default()
     };
     // The column is of a domain over uuid.
     messages.beside(&today, &Types::new([(20_000, 2950)].into_iter()));

@@ -2,9 +2,9 @@
 
 use super::*;
 use crate::core::record::{
+    catalogue::{CatalogueColumn, CatalogueTable},
     column_types::Types,
     connect::column::Declared,
-    today::{ColumnToday, Today},
 };
 
 const CATALOGUE_READ_AT: Lsn = Lsn::new(100);
@@ -14,8 +14,8 @@ pub(super) fn relations(config: &str, today: &[Cell<'_>]) -> Relations {
     with_table(config, table(today))
 }
 
-pub(super) fn table(today: &[Cell<'_>]) -> Today {
-    let column = |(name, type_oid, default): &Cell<'_>| ColumnToday {
+pub(super) fn table(today: &[Cell<'_>]) -> CatalogueTable {
+    let column = |(name, type_oid, default): &Cell<'_>| CatalogueColumn {
         name: (*name != "-").then(|| (*name).into()),
         type_oid: *type_oid,
         before: Some(default.map(Into::into)),
@@ -24,7 +24,7 @@ pub(super) fn table(today: &[Cell<'_>]) -> Today {
         name: (*name).into(),
         ..Declared::default()
     };
-    Today {
+    CatalogueTable {
         oid: 1,
         as_of: CATALOGUE_READ_AT,
         columns: today.iter().map(column).collect(),
@@ -33,7 +33,7 @@ pub(super) fn table(today: &[Cell<'_>]) -> Today {
     }
 }
 
-pub(super) fn with_table(config: &str, today: Today) -> Relations {
+pub(super) fn with_table(config: &str, today: CatalogueTable) -> Relations {
     let mut relations = Relations::new(vec![mapping(&format!("table = 'outbox'\n{config}"))]);
     relations.restart(vec![today], Types::default());
     relations

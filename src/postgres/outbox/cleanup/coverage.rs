@@ -11,7 +11,7 @@ use tokio_postgres::types::Type;
 
 use super::{Cleaner, Limits};
 use crate::{
-    core::record::relation::Mapping,
+    core::record::mapping::Mapping,
     postgres::{
         client::{
             conninfo::ConnInfo,

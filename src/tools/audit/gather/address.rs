@@ -6,8 +6,8 @@ use crate::{
         connect,
         mapper::{self, Mapper},
         mapping::{ColumnText, Mapping, Role},
-        relation::Shape,
         row::OutboxRow,
+        shape::Shape,
     },
     tools::audit::judge::event::{Identity, TopicIndex, digest},
 };

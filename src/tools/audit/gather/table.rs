@@ -73,7 +73,7 @@ impl AuditedTable {
         let facts = query_facts(reader.client(), &names, &info.user).await?;
         check_tables_exist(&facts, &names)?;
         health::initialised(&facts, &names)?;
-        if let Some(fault) = &reader.shape().fault {
+        if let Some(fault) = &reader.shape().error {
             return Err(stop!(Exit::Usage, "cannot audit table {}: {fault}", mapping.table).into());
         }
         // An audit changes nothing, so it gives up rather than keep the application waiting.

@@ -12,8 +12,8 @@ use crate::{
         record::{
             mapper::Mapper,
             mapping::Mapping,
-            relation::Shape,
             row::{Origin, OutboxRow, Unmappable},
+            shape::Shape,
         },
         wal::{
             pgoutput::Tuple,

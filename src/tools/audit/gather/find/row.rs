@@ -12,7 +12,7 @@ use crate::{
     base::table_name::TableName,
     config::{Delayed, mappings},
     core::{
-        record::{event_time::own_time, mapping::Role, relation::Shape, row::OutboxRow},
+        record::{event_time::own_time, mapping::Role, row::OutboxRow, shape::Shape},
         wal::{pgoutput::Tuple, position::PgTime},
     },
     postgres::outbox::{

@@ -25,20 +25,20 @@ use crate::core::{
 };
 
 #[derive(Clone, Debug)]
-pub struct Today {
+pub struct CatalogueTable {
     pub oid: u32,
     /// The log ended there when the catalogue was read: what commits later may know columns that aren't here.
     pub as_of: Lsn,
     /// In the order in which they were added, dropped ones included. None: nothing is known of them.
-    pub columns: Vec<ColumnToday>,
+    pub columns: Vec<CatalogueColumn>,
     /// Also those that were dropped before the slot's position, which a dead letter may have.
-    pub all_columns: Vec<ColumnToday>,
+    pub all_columns: Vec<CatalogueColumn>,
     /// Of those that exist.
     pub declared: Vec<Declared>,
 }
 
 #[derive(Clone, Debug)]
-pub struct ColumnToday {
+pub struct CatalogueColumn {
     /// `None`: it was dropped.
     pub name: Option<String>,
     pub type_oid: u32,
@@ -49,15 +49,15 @@ pub struct ColumnToday {
 
 /// A column that the row's version of the table lacked.
 #[derive(Debug)]
-pub struct Added {
+pub struct AddedColumn {
     pub name: String,
     pub type_oid: u32,
     pub value: Option<Vec<u8>>,
 }
 
-impl Default for Today {
+impl Default for CatalogueTable {
     fn default() -> Self {
-        Today {
+        CatalogueTable {
             oid: 0,
             as_of: Lsn::ZERO,
             columns: Vec::new(),
@@ -67,10 +67,10 @@ impl Default for Today {
     }
 }
 
-impl Today {
+impl CatalogueTable {
     /// Gives the columns of this older version their names of today, and returns those that were
     /// added since. A column that may be either renamed or new is left out of both.
-    pub fn complete(&self, relation: &mut Relation) -> Vec<Added> {
+    pub fn complete(&self, relation: &mut Relation) -> Vec<AddedColumn> {
         let candidates = self.candidates(&relation.columns, true);
         let Some(candidates) = candidates.or_else(|| self.candidates(&relation.columns, false))
         else {
@@ -89,20 +89,20 @@ impl Today {
 
     /// The same for a version that may be older than the slot's position. Without the columns that
     /// were dropped in between, a new column would be taken for a renamed one.
-    pub fn complete_stored(&self, relation: &mut Relation) -> Vec<Added> {
+    pub fn complete_stored(&self, relation: &mut Relation) -> Vec<AddedColumn> {
         if self.columns.is_empty() || self.columns.len() == self.all_columns.len() {
             return self.complete(relation);
         }
         let columns = self.all_columns.clone();
-        Today {
+        CatalogueTable {
             columns,
-            ..Today::default()
+            ..CatalogueTable::default()
         }
         .complete(relation)
     }
 
     /// Returns the columns that this older version lacks, whose own may be in any order.
-    pub fn added(&self, relation: &Relation) -> Vec<Added> {
+    pub fn added(&self, relation: &Relation) -> Vec<AddedColumn> {
         if !relation.columns.iter().all(|column| self.has(&column.name)) {
             // A column that was dropped, or one with another name: what looks new may be that one.
             return Vec::new();
@@ -116,7 +116,7 @@ impl Today {
         &self,
         mapping: &'m Mapping,
         relation: &Relation,
-        added: &mut Vec<Added>,
+        added: &mut Vec<AddedColumn>,
     ) -> Vec<&'m str> {
         let exists = |name: &str| self.declared.iter().any(|column| column.name == name);
         let column = |name: &'m str| column_of(name, exists);
@@ -130,7 +130,7 @@ impl Today {
                 && !required.any(|other| column(other) == name)
             {
                 unknown.push(name);
-                added.push(Added {
+                added.push(AddedColumn {
                     name: name.to_owned(),
                     type_oid: TEXT,
                     value: None,
@@ -160,10 +160,10 @@ impl Today {
             .any(|column| column.name.as_deref() == Some(name))
     }
 
-    fn added_from(&self, first: usize, relation: &Relation) -> Vec<Added> {
+    fn added_from(&self, first: usize, relation: &Relation) -> Vec<AddedColumn> {
         let added = self.columns[first..].iter().filter_map(|column| {
             let name = column.name.as_ref();
-            Some(Added {
+            Some(AddedColumn {
                 name: name
                     .filter(|name| !contains(&relation.columns, name))?
                     .clone(),
@@ -181,7 +181,7 @@ impl Today {
     /// today's, without those dropped columns that were gone already. For example, if today has
     /// `a (dropped) x`, then `c` of `a b c` is `x`, but `b` of `a b` may be `x` or the dropped one.
     fn candidates(&self, then: &[Column], renames_keep_type: bool) -> Option<Vec<Vec<usize>>> {
-        let may_be = |column: &Column, today: &ColumnToday| {
+        let may_be = |column: &Column, today: &CatalogueColumn| {
             today.name.as_deref().is_none_or(|name| {
                 name == column.name
                     || (!self.has(&column.name)
@@ -261,7 +261,7 @@ mod tests {
             name: "outbox".into(),
             columns: then.iter().map(column).collect(),
         };
-        let column = |name: &&str| ColumnToday {
+        let column = |name: &&str| CatalogueColumn {
             name: Some((*name).to_owned()).filter(|name| name != "-"),
             type_oid: TEXT,
             before: match name.strip_prefix("new_") {
@@ -269,9 +269,9 @@ mod tests {
                 value => Some(value.map(Into::into)),
             },
         };
-        let today = Today {
+        let today = CatalogueTable {
             columns: today.iter().map(column).collect(),
-            ..Today::default()
+            ..CatalogueTable::default()
         };
         let added = today.complete(&mut relation).into_iter().map(|added| {
             let value = added.value.unwrap_or_default();

@@ -1,34 +1,19 @@
-//! Relation messages → where our columns are. Each row is read by the shape that its table had
-//! when the row was written.
+//! Finds the mapped columns in one version of a table.
 
-use std::{
-    collections::{BTreeMap, HashSet},
-    sync::{Arc, Once},
-};
+use std::sync::Arc;
 
-use tracing::warn;
-
-use super::mapping::{ColumnText, Encoding, OnPoison};
-pub use super::mapping::{Mapping, Role};
 use super::{
+    catalogue::AddedColumn,
+    column_types::{BYTEA, Form, TEXT, Types},
     connect::column::{self as connect, Declared},
     inner::Paths,
+    mapping::{ColumnText, Encoding, Mapping, Role},
     own_messages,
     path::{Path, column_of},
     row::Unmappable,
-    stored::KeptRow,
-    today::{Added, Today},
-};
-pub use crate::core::record::column_types::{Form, Types};
-use crate::core::record::{
-    column_types::{BYTEA, TEXT},
-    emitted::{self, Messages},
     topic_template::{Part, Template},
 };
-use crate::core::wal::{
-    pgoutput::{Column, Relation},
-    position::Lsn,
-};
+use crate::core::wal::pgoutput::{Column, Relation};
 
 /// A column's place in the tuple. Behind those come the columns that were added since, and then the paths.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,7 +24,7 @@ pub struct Field {
 
 /// A piece of a template, with its column found.
 #[derive(Debug)]
-pub enum Slot {
+pub enum TemplatePart {
     Literal(String),
     Column { field: Field, name: String },
 }
@@ -55,9 +40,9 @@ pub struct Shape {
     /// 0 unless the row is one of the stream.
     pub(super) table_oid: u32,
     roles: [Option<Field>; Role::ALL.len()],
-    pub topic: Vec<Slot>,
-    pub source: Vec<Slot>,
-    pub schema_name: Vec<Slot>,
+    pub topic: Vec<TemplatePart>,
+    pub source: Vec<TemplatePart>,
+    pub schema_name: Vec<TemplatePart>,
     /// The columns that select a schema.
     schema_fields: Vec<(String, Field)>,
     pub key: Option<Field>,
@@ -75,18 +60,18 @@ pub struct Shape {
     pub(super) reworks_key: bool,
     pub(super) reworks_payload: bool,
     /// Rows have a key or a topic, but under a name that is no longer known.
-    pub hides_place: bool,
+    pub hides_address: bool,
     /// Why rows of this version of the table cannot be mapped: a mapped column that it doesn't have.
-    pub fault: Option<Unmappable>,
+    pub error: Option<Unmappable>,
 }
 
 impl Shape {
     pub fn new(relation: &Relation, mapping: &Arc<Mapping>, types: &Types) -> Self {
-        Shape::declared(relation, &[], mapping, types)
+        Shape::with_declared(relation, &[], mapping, types)
     }
 
     /// With what Connect's types depend on beside the columns' own.
-    pub fn declared(
+    pub fn with_declared(
         relation: &Relation,
         declared: &[Declared],
         mapping: &Arc<Mapping>,
@@ -98,7 +83,7 @@ impl Shape {
     /// `added`: columns that the table got since.
     pub(super) fn with(
         relation: &Relation,
-        added: Vec<Added>,
+        added: Vec<AddedColumn>,
         declared: &[Declared],
         mapping: &Arc<Mapping>,
         types: &Types,
@@ -129,8 +114,8 @@ impl Shape {
         let named = |name: &Option<String>| field(name.as_deref()?);
         let slots = |template: &Template| {
             let slot = |part: &Part| match part {
-                Part::Literal(text) => Some(Slot::Literal(text.clone())),
-                Part::Column(name) => Some(Slot::Column {
+                Part::Literal(text) => Some(TemplatePart::Literal(text.clone())),
+                Part::Column(name) => Some(TemplatePart::Column {
                     field: field(name)?,
                     name: name.clone(),
                 }),
@@ -175,7 +160,7 @@ impl Shape {
             tracing: named(&mapping.tracing),
             order_by: column(&mapping.order_by),
             additional: additional.map(|one| field(&one.column)).collect(),
-            fault: mapping.columns().find(|name| field(name).is_none()).map(|name| {
+            error: mapping.columns().find(|name| field(name).is_none()).map(|name| {
                 let column = column_of(name, |name| column(name).is_some());
                 let text = format!("its table had no column {column} when it was written; map the earlier column until such events are published");
                 Unmappable::new("column_missing", text)
@@ -190,7 +175,7 @@ impl Shape {
             connect,
             paths,
             mapping: mapping.clone(),
-            hides_place: false,
+            hides_address: false,
             added: added.into_iter().map(|column| column.value).collect(),
         }
     }
@@ -207,13 +192,13 @@ impl Shape {
             }],
         };
         Shape {
-            fault: Some(fault),
+            error: Some(fault),
             ..Shape::new(&relation, mapping, &Types::default())
         }
     }
 
     /// Returns whether a column of the topic or the key is missing.
-    pub fn lacks_place(&self) -> bool {
+    pub fn lacks_address(&self) -> bool {
         (self.mapping.key.is_some() && self.key.is_none())
             || self.topic.len() < self.mapping.route.template.parts().len()
     }
@@ -276,7 +261,7 @@ impl Shape {
     }
 
     /// The fields that become something else than their text, by their types.
-    fn typed(&self) -> impl Iterator<Item = Field> {
+    pub(super) fn typed(&self) -> impl Iterator<Item = Field> {
         let roles = [Role::Payload, Role::OccurredAt].map(|role| self.role(role));
         let more = roles.into_iter().chain([self.key, self.timestamp]);
         let more = more.chain(self.additional.iter().copied()).flatten();
@@ -315,255 +300,4 @@ fn paths(mapping: &Mapping, column: impl Fn(&str) -> Option<Field>) -> Paths {
         }
     }
     paths
-}
-
-/// What is known of a table of the stream.
-#[derive(Clone, Debug)]
-pub enum Table {
-    /// Not a configured one: its rows are passed over.
-    Other,
-    Ours(Arc<Shape>),
-}
-
-/// A configured table in this database.
-#[derive(Debug)]
-struct Ours {
-    mapping: Arc<Mapping>,
-    /// It is ours under any name it had then, and the table that had the configured name then is ours too: it may
-    /// have been dropped and created again since.
-    today: Today,
-}
-
-/// The tables of the stream, by OID.
-#[derive(Debug)]
-pub struct Relations {
-    ours: Vec<Ours>,
-    /// Of the mapping that takes messages, if one does.
-    messages: Option<Messages>,
-    /// Of the mappings that list prefixes of the application's own messages.
-    own_messages: Vec<Messages>,
-    types: Types,
-    /// Types that the catalogue didn't have when it was read, and was read again for.
-    looked_for: HashSet<u32>,
-    known: BTreeMap<u32, Table>,
-    /// The table that was described last, by its OID, and whether it is ours.
-    described: Option<(u32, bool)>,
-    /// Limits the warning about the unknown values of dead letters.
-    warned: Once,
-}
-
-impl Relations {
-    pub fn new(mappings: Vec<Arc<Mapping>>) -> Self {
-        let messages = mappings.iter().find(|mapping| mapping.messages);
-        let messages = messages.map(Messages::new);
-        let listing = mappings
-            .iter()
-            .filter(|mapping| !mapping.message_prefixes.is_empty());
-        let own_messages = listing.map(Messages::own).collect();
-        let ours = mappings.into_iter();
-        Relations {
-            messages,
-            own_messages,
-            ours: ours
-                .map(|mapping| Ours {
-                    mapping,
-                    today: Today::default(),
-                })
-                .collect(),
-            types: Types::default(),
-            looked_for: HashSet::new(),
-            known: BTreeMap::new(),
-            described: None,
-            warned: Once::new(),
-        }
-    }
-
-    /// A new stream describes every table again. `tables` are those of the mappings, in their order.
-    pub fn restart(&mut self, tables: Vec<Today>, types: Types) {
-        for (ours, today) in self.ours.iter_mut().zip(tables) {
-            if ours.mapping.messages
-                && let Some(messages) = &mut self.messages
-            {
-                messages.beside(&today, &types);
-            }
-            ours.today = today;
-        }
-        self.types = types;
-        self.known.clear();
-    }
-
-    /// The catalogue was read again.
-    pub fn know(&mut self, types: Types) {
-        self.types = types;
-    }
-
-    /// Notes a table's shape, which holds for the rows that follow. `commit`: of their transaction.
-    ///
-    /// Returns `false` if the catalogue must be read again, because a mapped column has vanished
-    /// since it was read, or has a new type. That happens once for each change.
-    #[must_use]
-    pub fn learn(&mut self, relation: &Relation, commit: Lsn) -> bool {
-        let mut settled = true;
-        let table = match self.ours(relation) {
-            None => Table::Other,
-            Some(Ours { mapping, today }) => {
-                let (mut complete, mut added) = (relation.clone(), Vec::new());
-                if commit <= today.as_of {
-                    if today.oid == relation.id {
-                        added = today.complete(&mut complete);
-                    }
-                    for column in today.stand_in(mapping, &complete, &mut added) {
-                        warn!(
-                            "waiting events of table {} were written without column {column}: they are published as if it were NULL",
-                            mapping.table
-                        );
-                    }
-                }
-                let mut shape =
-                    Shape::with(&complete, added, &today.declared, mapping, &self.types);
-                shape.hides_place = shape.lacks_place();
-                settled = shape.fault.is_none() || !today.is_older_than(commit);
-                for field in shape.typed() {
-                    if field.form == Form::Gone
-                        && let Some(column) = relation.columns.get(field.index)
-                    {
-                        settled &= !self.looked_for.insert(column.type_oid);
-                    }
-                }
-                Table::Ours(Arc::new(shape))
-            }
-        };
-        self.described = Some((relation.id, matches!(table, Table::Ours(_))));
-        self.known.insert(relation.id, table);
-        settled
-    }
-
-    /// The OID of the table that was described since the last call, and whether its rows are read.
-    pub fn take_described(&mut self) -> Option<(u32, bool)> {
-        self.described.take()
-    }
-
-    pub fn is_ours(&self, relation: &Relation) -> bool {
-        self.ours(relation).is_some()
-    }
-
-    /// By its OID before its name: names may have been exchanged.
-    fn ours(&self, relation: &Relation) -> Option<&Ours> {
-        let named = |mapping: &Mapping| {
-            let table = &mapping.table;
-            relation.namespace == table.schema && relation.name == table.name
-        };
-        let by_oid = self.ours.iter().find(|ours| ours.today.oid == relation.id);
-        by_oid.or_else(|| self.ours.iter().find(|ours| named(&ours.mapping)))
-    }
-
-    /// Returns the shape of a dead letter's row, or `None` if its table is not configured.
-    pub fn shape_of_stored(&self, outbox: &str, row: &KeptRow) -> Option<Arc<Shape>> {
-        let mut ours = self.ours.iter();
-        let Ours { mapping, today } = ours.find(|ours| ours.mapping.table.is(outbox))?;
-        let (shape, unknown) = row.shape(mapping, today, &self.types);
-        if let Some(column) = unknown.first() {
-            self.warned.call_once(|| {
-                warn!(
-                    "dead letters of table {outbox} were written without column {column}: \
-                     they are published as if it were NULL"
-                );
-            });
-        }
-        Some(Arc::new(shape))
-    }
-
-    /// Tables whose dead letters hold no keys.
-    pub fn loose(&self) -> Vec<Box<str>> {
-        let mappings = self.ours.iter().map(|ours| &ours.mapping);
-        let loose = mappings.filter(|mapping| mapping.on_poison != OnPoison::HoldKey);
-        loose
-            .map(|mapping| mapping.table.to_string().into())
-            .collect()
-    }
-
-    pub fn mappings(&self) -> impl Iterator<Item = &Arc<Mapping>> {
-        self.ours.iter().map(|ours| &ours.mapping)
-    }
-
-    /// The mapping of the outbox table with this name.
-    pub fn mapping_of(&self, outbox: &str) -> Option<&Arc<Mapping>> {
-        let mappings = self.ours.iter().map(|ours| &ours.mapping);
-        mappings
-            .into_iter()
-            .find(|mapping| mapping.table.is(outbox))
-    }
-
-    /// What makes rows of messages of prefix `walpost`; `None`: nothing does.
-    pub fn messages(&self) -> Option<&Messages> {
-        self.messages.as_ref()
-    }
-
-    /// What makes rows of transactional messages with this prefix; `None`: nothing does.
-    pub fn messages_of(&self, prefix: &[u8]) -> Option<&Messages> {
-        if prefix == emitted::PREFIX {
-            return self.messages();
-        }
-        let mut own = self.own_messages.iter();
-        own.find(|messages| messages.mapping().lists_prefix(prefix))
-    }
-
-    /// `None`: a row of a table that was never described.
-    pub fn table(&self, relation: u32) -> Option<&Table> {
-        self.known.get(&relation)
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::core::record::tests::mapping;
-
-    #[test]
-    fn the_catalogue_is_read_again_once_for_each_type_it_lacked() {
-        let mapping = mapping("table = \"outbox\"\ntopic = \"t\"\nkey = \"\"");
-        let relation = |id, payload| Relation {
-            id,
-            namespace: "public".into(),
-            name: if id == 1 { "outbox" } else { "other" }.into(),
-            columns: vec![Column {
-                name: "payload".into(),
-                type_oid: payload,
-            }],
-        };
-        let today = || Today {
-            oid: 1,
-            ..Today::default()
-        };
-        let mut relations = Relations::new(vec![mapping]);
-        relations.restart(
-            vec![today()],
-            Types::new([(20_000, BYTEA), (20_001, 20_001)].into_iter()),
-        );
-        for known in [BYTEA, 25, 20_000, 20_001] {
-            assert!(relations.learn(&relation(1, known), Lsn::ZERO));
-        }
-        assert!(
-            relations.learn(&relation(2, 30_000), Lsn::ZERO),
-            "not our table"
-        );
-        assert!(!relations.learn(&relation(1, 30_000), Lsn::ZERO));
-        assert!(
-            relations.learn(&relation(1, 30_000), Lsn::ZERO),
-            "it is gone"
-        );
-        relations.restart(vec![today()], Types::new([(30_000, BYTEA)].into_iter()));
-        assert!(relations.learn(&relation(1, 30_000), Lsn::ZERO));
-        let Some(Table::Ours(shape)) = relations.table(1) else {
-            panic!()
-        };
-        assert_eq!(
-            shape.role(Role::Payload).map(|field| field.form),
-            Some(Form::Bytea)
-        );
-        assert!(
-            !relations.learn(&relation(1, 30_001), Lsn::ZERO),
-            "another one"
-        );
-    }
 }
