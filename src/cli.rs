@@ -21,6 +21,7 @@ use clap_complete::Shell;
 use jiff::Timestamp;
 
 pub use audit::{Audit, Find};
+pub(crate) use help::EXIT_CODES;
 pub use import_debezium::ImportDebezium;
 pub use replay::Replay;
 pub use shadow::Shadow;
@@ -222,6 +223,7 @@ pub enum Command {
     ///
     /// PAGE#SECTION prints one section. The name of a file that a page links to, such as walpost.rules.yml, prints that file.
     Docs {
+        /// The name or the path of a page
         #[arg(value_name = "PAGE", ignore_case = true, value_parser = page::PageParser)]
         page: Option<Document>,
     },
@@ -229,6 +231,7 @@ pub enum Command {
     ///
     /// For bash: `walpost completions bash > /etc/bash_completion.d/walpost`
     Completions {
+        /// The shell for which the script is written
         #[arg(value_name = "SHELL", ignore_case = true)]
         shell: Shell,
     },

@@ -1,4 +1,4 @@
-# Alerts for walpost. docs/reference/metrics.md#alerts lists them: what each means, the command to begin with, where to read on.
+# Alerts for walpost. The table in docs/reference/metrics.md#alerts is generated from each rule's meaning, command and runbook.
 #
 # Scrape all processes of a slot, standbys included, as one job whose name begins with "walpost". Slots are jobs of their own.
 # Jobs of one name in two namespaces are kept apart. Targets need no label `namespace`.
@@ -12,6 +12,7 @@ groups:
       # expression, because each change between the two forms would start `for` again. The shorter window joins deaths that
       # are seconds apart.
       - alert: WalpostDown
+        # Meaning: A process hasn't answered for two minutes. If all of a job's several processes are down, one alert without label `instance` stands for them.
         expr: |
           (
             max by (job, namespace) (max_over_time(up{job=~"walpost.*"}[90s])) == 0
@@ -29,6 +30,7 @@ groups:
           runbook: docs/operate/operations.md#start-and-stop
 
       - alert: WalpostAbsent
+        # Meaning: A job has lost all the targets that it had within the last day, or there is no walpost target at all.
         expr: (group by (job, namespace) (max_over_time(up{job=~"walpost.*"}[1d])) unless group by (job, namespace) (up{job=~"walpost.*"})) or on () absent(up{job=~"walpost.*"})
         for: 5m
         labels: {severity: critical}
@@ -39,6 +41,7 @@ groups:
           runbook: docs/operate/operations.md#start-and-stop
 
       - alert: WalpostSlotLost
+        # Meaning: PostgreSQL is about to drop the slot's WAL, or has dropped it.
         expr: max by (job, namespace, status) (walpost_slot_wal_status{status=~"unreserved|lost"}) == 1
         labels: {severity: critical}
         annotations:
@@ -50,6 +53,7 @@ groups:
       # The reason is no label, because each change of it would start `for` again. A stream that keeps failing has a publisher
       # for moments, so the alert goes on until a process is ready or has stayed the publisher.
       - alert: WalpostNoPublisher
+        # Meaning: Processes are running, but none is publishing. It ends when one is ready, or has been the publisher for two minutes. The summary has the reason.
         expr: |
           (
             sum by (job, namespace) (walpost_role{role="publisher"}) == 0
@@ -78,6 +82,7 @@ groups:
           runbook: docs/operate/operations.md#when-the-publisher-pauses
 
       - alert: WalpostBackfill
+        # Meaning: New events have waited for a backfill for five minutes. Silence `WalpostSlotUnwatched` before a planned backfill.
         expr: max by (job, namespace) (walpost_backfill_rows_sent)
         for: 5m
         labels: {severity: warning}
@@ -89,6 +94,7 @@ groups:
 
       # WalpostBackfill covers a backfill that advances, and WalpostTopicWaiting a topic beside others that flow.
       - alert: WalpostNotReady
+        # Meaning: No process is ready, so events wait. The summary has the reason, such as Kafka or a backfill that stands still.
         expr: |
           max by (job, namespace) (walpost_ready) == 0
           unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
@@ -121,6 +127,7 @@ groups:
           runbook: docs/operate/operations.md#check-the-status
 
       - alert: WalpostSlotNearLimit
+        # Meaning: The slot will be lost within an hour, by its WAL or its idle time.
         expr: min by (job, namespace) (walpost_slot_limit_seconds) < 3600
         for: 2m
         labels: {severity: critical}
@@ -131,6 +138,7 @@ groups:
           runbook: docs/operate/incidents.md#the-slot-fills-up
 
       - alert: WalpostSlotFilling
+        # Meaning: The slot will be lost within four hours.
         expr: |
           min by (job, namespace) (walpost_slot_limit_seconds) < 14400
           unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotNearLimit"}
@@ -143,6 +151,7 @@ groups:
           runbook: docs/operate/incidents.md#the-slot-fills-up
 
       - alert: WalpostSlotUnlimited
+        # Meaning: More than 10 GB of WAL is kept for the slot, and no limit protects the disk.
         expr: max by (job, namespace) (walpost_slot_retained_wal_bytes unless on (job, namespace, instance) walpost_slot_limit_bytes) > 10e9
         for: 10m
         labels: {severity: warning}
@@ -154,6 +163,7 @@ groups:
 
       # A standby that cannot see the slot does not learn that an event was published, so its age does not count.
       - alert: WalpostStalled
+        # Meaning: An event has waited for more than five minutes.
         expr: |
           max by (job, namespace) (
             walpost_oldest_unpublished_seconds
@@ -171,6 +181,7 @@ groups:
           runbook: docs/operate/incidents.md#nothing-is-published
 
       - alert: WalpostSlotStuck
+        # Meaning: The slot has not advanced for ten minutes although the WAL has, and no backfill runs.
         expr: |
           max by (job, namespace) (walpost_slot_confirmed_lsn_bytes) == max by (job, namespace) (walpost_slot_confirmed_lsn_bytes offset 5m)
           and max by (job, namespace) (walpost_slot_confirmed_lag_bytes) > max by (job, namespace) (walpost_slot_confirmed_lag_bytes offset 5m)
@@ -186,6 +197,7 @@ groups:
           runbook: docs/operate/incidents.md#the-slot-fills-up
 
       - alert: WalpostTopicWaiting
+        # Meaning: A topic is missing, or may not be written to.
         expr: walpost_waiting_rows > 0
         for: 5m
         labels: {severity: warning}
@@ -196,6 +208,7 @@ groups:
           runbook: docs/operate/incidents.md#kafka-doesnt-accept-events
 
       - alert: WalpostDeadLetters
+        # Meaning: An event failed at its last retry. With `retry_after = []`, rely on `WalpostDeadLetterOld`.
         expr: walpost_dead_letters{status="dead"} > 0
         labels: {severity: warning}
         annotations:
@@ -205,6 +218,7 @@ groups:
           runbook: docs/operate/dead-letters.md#repair-then-publish
 
       - alert: WalpostDeadLettersGrow
+        # Meaning: Many events fail.
         expr: |
           delta(walpost_dead_letters{status="pending"}[15m]) > 10
           unless on (job, namespace) (ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"} and on (job, namespace) walpost_refused_dead_letters == 0)
@@ -217,6 +231,7 @@ groups:
           runbook: docs/operate/dead-letters.md#repair-then-publish
 
       - alert: WalpostDeadLetterOld
+        # Meaning: A dead letter has been open for ten minutes, whatever its status.
         expr: |
           max by (job, namespace) (walpost_oldest_dead_letter_seconds) > 300
           unless on (job, namespace) (ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"} and on (job, namespace) walpost_refused_dead_letters == 0)
@@ -229,6 +244,7 @@ groups:
           runbook: docs/operate/dead-letters.md#repair-then-publish
 
       - alert: WalpostKeysHeld
+        # Meaning: Events have waited behind a dead letter for an hour.
         expr: walpost_held_keys > 0
         for: 1h
         labels: {severity: warning}
@@ -241,6 +257,7 @@ groups:
       # The counter also counts each refused connection. An outage of up to two minutes leaves the short window before `for`
       # has passed, and outages that are five minutes apart never leave it.
       - alert: WalpostRestarting
+        # Meaning: The stream or the producer keeps failing.
         expr: |
           max by (job, namespace, reason) (increase(walpost_restarts_total[15m]) > 5 and increase(walpost_restarts_total[6m]) > 0)
           unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
@@ -255,6 +272,7 @@ groups:
 
       # A doubt at the start of a process comes before its first sample, so it is no increase.
       - alert: WalpostReceiptDoubt
+        # Meaning: Events may arrive twice despite exactly-once delivery.
         expr: increase(walpost_receipt_doubts_total[15m]) > 0 or walpost_receipt_doubts_total > 0 and time() - process_start_time_seconds < 900
         labels: {severity: warning}
         annotations:
@@ -264,6 +282,7 @@ groups:
           runbook: docs/how-to/exactly-once.md#doubts
 
       - alert: WalpostSlow
+        # Meaning: More than 1 % of events take longer than five seconds.
         expr: |
           histogram_quantile(0.99, sum by (job, namespace, le) (rate(walpost_publish_latency_seconds_bucket[5m]))) > 5
           unless on (job, namespace) ALERTS{alertstate="firing",alertname=~"WalpostNotReady|WalpostBackfill|WalpostStalled"}
@@ -276,6 +295,7 @@ groups:
           runbook: docs/reference/performance.md#settings
 
       - alert: WalpostCleanupStale
+        # Meaning: Published rows are not removed from the table.
         expr: time() - walpost_cleanup_last_success_timestamp_seconds > 86400
         for: 1h
         labels: {severity: warning}
@@ -286,6 +306,7 @@ groups:
           runbook: docs/operate/cleanup.md#when-no-rows-are-deleted
 
       - alert: WalpostDelayedStuck
+        # Meaning: Delayed events are overdue, or the outbox refuses some.
         expr: max by (job, namespace, outbox) (walpost_delayed_overdue_seconds) > 60 or max by (job, namespace, outbox) (walpost_delayed_failed_rows) > 0
         for: 5m
         labels: {severity: warning}
@@ -296,6 +317,7 @@ groups:
           runbook: docs/how-to/delayed.md#when-events-are-held-up
 
       - alert: WalpostCatalogXminOld
+        # Meaning: The slot holds back vacuum of the system catalogues.
         expr: max by (job, namespace) (walpost_slot_catalog_xmin_age) > 500e6
         for: 10m
         labels: {severity: warning}
@@ -309,6 +331,7 @@ groups:
   - name: walpost-consumers
     rules:
       - alert: WalpostConsumerNotReady
+        # Meaning: One or more processes of a consumer are not ready, so the events of some or all of its partitions wait.
         expr: count by (job, namespace, consumer) (walpost_consumer_ready == 0)
         for: 5m
         labels: {severity: critical}
@@ -319,6 +342,7 @@ groups:
           runbook: docs/consume/consume.md#monitoring
 
       - alert: WalpostConsumerBehind
+        # Meaning: A consumer applies events that are more than five minutes old.
         expr: |
           max by (job, namespace, consumer) (walpost_consumer_oldest_unapplied_seconds) > 300
           unless on (job, namespace, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerNotReady"}
@@ -331,6 +355,7 @@ groups:
           runbook: docs/consume/consume.md#monitoring
 
       - alert: WalpostConsumerDeadLetters
+        # Meaning: An event has no retry left.
         expr: max by (job, namespace, consumer) (walpost_consumer_dead_letters{status="dead"}) > 0
         labels: {severity: warning}
         annotations:
@@ -340,6 +365,7 @@ groups:
           runbook: docs/consume/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerDeadLettersGrow
+        # Meaning: Many events fail at a consumer.
         expr: sum by (job, namespace, consumer) (increase(walpost_consumer_events_total{result="dead_letter"}[15m])) > 10
         for: 5m
         labels: {severity: warning}
@@ -350,6 +376,7 @@ groups:
           runbook: docs/consume/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerDeadLetterOld
+        # Meaning: A consumer's dead letter has been open for ten minutes.
         expr: max by (job, namespace, consumer) (walpost_consumer_oldest_dead_letter_seconds) > 300
         for: 5m
         labels: {severity: warning}
@@ -360,6 +387,7 @@ groups:
           runbook: docs/consume/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerKeysHeld
+        # Meaning: A consumer's events were held for an hour.
         expr: max by (job, namespace, consumer) (walpost_consumer_dead_letters{status="held"}) > 0
         for: 1h
         labels: {severity: warning}
@@ -375,6 +403,7 @@ groups:
   - name: walpost-postgres-exporter
     rules:
       - alert: WalpostSlotUnwatched
+        # Meaning: Nothing reads the slot on any server of its cluster, or the slot is about to be lost. This alert uses the metrics of postgres_exporter. If one scrape job covers several clusters, give their targets a label `cluster`.
         expr: max by (job, cluster, slot_name) (pg_replication_slots_slot_is_active{slot_name=~"walpost.*"}) == 0 or max by (job, cluster, slot_name) (pg_replication_slots_wal_status{slot_name=~"walpost.*",wal_status=~"unreserved|lost"}) == 1
         for: 5m
         labels: {severity: critical}

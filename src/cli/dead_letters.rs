@@ -107,6 +107,7 @@ pub struct List {
 
 #[derive(Clone, Debug, Args)]
 pub struct Show {
+    /// The dead letter's id
     #[arg(value_name = "ID")]
     pub id: i64,
 

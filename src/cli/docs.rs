@@ -1,6 +1,8 @@
 //! The manual: the pages of `docs/`, which `walpost docs` prints.
 
 mod files;
+#[cfg(test)]
+pub(crate) mod generated;
 mod released;
 mod sections;
 mod wrap;

@@ -7,6 +7,8 @@ use clap::{
     error::{ContextKind, ContextValue},
 };
 
+use crate::base::error::Exit;
+
 const EXAMPLE: &str = r#"  export DATABASE_URL=postgres://app@localhost/app KAFKA_BROKERS=localhost:9092
   printf '[[outbox]]\ntable = "public.outbox"\n' > walpost.toml
   walpost check                  # shows what is missing, and proposes a mapping for your own table
@@ -24,17 +26,48 @@ const GROUPS: [(&str, &str); 5] = [
     ("Move from Debezium", "import-debezium shadow"),
 ];
 
-const END: &str = "\
-Exit codes:
-  0  Success
-  1  An error occurred
-  2  The command line or the configuration is wrong
-  3  check, find, audit, shadow or import-debezium found failures
-  4  The slot or the publication needs an operator
-  5  walpost stopped at an event that cannot be published
-  6  A timeout expired, or a signal interrupted the command
+/// Each exit code with its meaning, which the help prints, and the details that the manual and the man page add.
+/// The links are relative to `docs/operate/operations.md`.
+pub const EXIT_CODES: [(Exit, &str, &str); 7] = [
+    (Exit::Done, "Success", ""),
+    (
+        Exit::Error,
+        "An error occurred",
+        "The error is unexpected, a connection or a privilege is missing, or another publisher took over. Follow the message. \
+         A restart is safe",
+    ),
+    (
+        Exit::Usage,
+        "The command line or the configuration is wrong",
+        "This includes a missing table or column, and a schema `walpost` that [does not match this binary](#upgrade). \
+         `walpost init` upgrades an older schema",
+    ),
+    (
+        Exit::Findings,
+        "check, find, audit, shadow or import-debezium found failures",
+        "Follow the findings",
+    ),
+    (
+        Exit::Slot,
+        "The slot or the publication needs an operator",
+        "See [incidents](incidents.md). A command that [would lose events](recovery.md#commands-that-can-lose-events) also \
+         exits with this code",
+    ),
+    (
+        Exit::Policy,
+        "walpost stopped at an event that cannot be published",
+        "Failed or held events caused the stop. See [dead letters](dead-letters.md#when-the-publisher-stops)",
+    ),
+    (
+        Exit::Grace,
+        "A timeout expired, or a signal interrupted the command",
+        "This includes an expired grace period, and an interrupted `audit` or `replay`. Remove the cause that the message \
+         names, if any, and run the command again",
+    ),
+];
 
-`walpost COMMAND --help` lists a command's options. `walpost docs tutorial` is a good start.";
+const END: &str = "`walpost COMMAND --help` lists a command's options. `walpost docs guide` takes you to production, and\n\
+                   `walpost docs tutorial` shows an example.";
 
 /// Gives the top-level help an example, and its commands in groups, which clap cannot do.
 pub(super) fn with_overview(command: Command) -> Command {
@@ -59,9 +92,12 @@ pub(super) fn with_overview(command: Command) -> Command {
         // Scripts find the commands in the indented block below "Commands:", so every line stays indented.
         let _ = write!(commands, "  \n  {header}{title}:{header:#}\n{lines}");
     }
+    let exit_codes = EXIT_CODES.map(|(exit, meaning, _)| format!("  {}  {meaning}\n", exit as u8));
+    let exit_codes = exit_codes.concat();
     let template = format!(
         "{{about}}\n\n{header}Example:{header:#}\n{EXAMPLE}\n\n{{usage-heading}} {{usage}}\n\n\
-         {header}Commands:{header:#}\n{commands}\n{header}Options of all commands:{header:#}\n{{options}}\n\n{END}"
+         {header}Commands:{header:#}\n{commands}\n{header}Options of all commands:{header:#}\n{{options}}\n\n\
+         Exit codes:\n{exit_codes}\n{END}"
     );
     command.help_template(template)
 }

@@ -15,7 +15,7 @@ use clap_mangen::{
 };
 
 use super::output::TO_STDOUT;
-use crate::cli::{Cli, docs::Page};
+use crate::cli::{Cli, EXIT_CODES, docs::Page};
 
 pub fn completions(shell: Shell) -> anyhow::Result<()> {
     let mut script = Vec::new();
@@ -74,17 +74,11 @@ fn main_page(command: Command) -> anyhow::Result<Vec<u8>> {
     let text = Page::Configuration.text();
     paragraphs(&mut more, text.split("\n\n").nth(1).unwrap_or_default());
     more.control("SH", ["EXIT STATUS"]);
-    let rows = Page::Operations.section("Start and stop").lines();
-    for row in rows.filter(|line| line.starts_with("| ")) {
-        let mut cells = row.trim_matches(['|', ' ']).split(" | ");
-        let (Some(code), Some(meaning)) = (cells.next(), cells.next()) else {
-            continue;
-        };
-        if code.parse::<u8>().is_ok() {
-            more.control("TP", []);
-            more.text([bold(code)]);
-            more.text([roman(plain(meaning))]);
-        }
+    for (exit, meaning, details) in EXIT_CODES {
+        let text = format!("{meaning}. {}", plain(details));
+        more.control("TP", []);
+        more.text([bold((exit as u8).to_string())]);
+        more.text([roman(text.trim_end_matches(['.', ' ']))]);
     }
     more.to_writer(&mut page)?;
     Ok(page)

@@ -77,8 +77,8 @@ pub(super) fn register(tables: &[DelayedStatus], registry: &mut Registry) {
         overdue.get_or_create_owned(&labels).set(seconds);
         failed.get_or_create_owned(&labels).set(rows);
     }
-    let help = "For how long the oldest delayed event that was not refused has been due";
+    let help = "For how long the oldest delayed event that the outbox has not refused has been due";
     registry.register("delayed_overdue_seconds", help, overdue);
-    let help = "Delayed events that are due, and that the outbox has refused";
+    let help = "Delayed events that the outbox has refused, counted among the 100,000 oldest events that are due";
     registry.register("delayed_failed_rows", help, failed);
 }

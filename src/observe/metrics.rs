@@ -48,7 +48,11 @@ pub fn register_build_info(registry: &mut Registry) {
     ];
     let info = Family::<_, Gauge>::default();
     info.get_or_create(&labels).set(1);
-    registry.register("build_info", "Version of this process", info);
+    registry.register(
+        "build_info",
+        "Always 1; the labels have the version of this process",
+        info,
+    );
 }
 
 pub struct Metrics {
@@ -167,27 +171,27 @@ impl Metrics {
         );
         r.register(
             "delivery_failures",
-            "Records that the broker or its client rejected, by class and code of the error",
+            "Failed attempts to send an event, by class and code of the error",
             Described(self.delivery_failures.clone()),
         );
         r.register(
             "restarts",
-            "Restarts of the replication stream and of the producer",
+            "Restarts by reason: stream is the replication stream, and producer is the Kafka client or the connection to RabbitMQ",
             self.restarts.clone(),
         );
         r.register(
             "duplicates_possible",
-            "Records sent again although an earlier attempt may have arrived",
+            "Records that were sent again because their outcome was unknown; duplicates after a restart of the process do not count",
             self.duplicates_possible.clone(),
         );
         r.register(
             "receipt_doubts",
-            "Starts of exactly-once delivery after which events may arrive twice",
+            "Starts of exactly-once delivery that could not use the receipts, after which events may arrive twice",
             self.receipt_doubts.clone(),
         );
         r.register(
             "dropped_headers",
-            "Entries of the JSON headers that were dropped because their names are reserved",
+            "Entries of the JSON headers, or of a trace context, that were dropped because their names are reserved",
             self.dropped_headers.clone(),
         );
         r.register(
@@ -197,13 +201,13 @@ impl Metrics {
         );
         r.register(
             "untaken_messages",
-            "Events of walpost.emit that no publisher of the database takes",
+            "Events of walpost.emit that no publisher of the database is configured to publish",
             self.untaken_messages.clone(),
         );
         r.register(
             "replaced_timestamps",
-            "Records whose timestamp is not the row's time: ahead (of the commit, whose time is used) or old (for the topic, so the time \
-             of sending is used)",
+            "Records whose timestamp is not the row's time: the reason is ahead if that time was later than the commit, and old if \
+             it was too old for the topic",
             self.replaced_times.clone(),
         );
         r.register(

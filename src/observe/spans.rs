@@ -213,7 +213,7 @@ pub fn register(registry: &mut Registry) {
     );
     registry.register(
         "walpost_spans_lost",
-        "Spans that were dropped, because their queue was full or their export failed",
+        "Spans that were dropped, by reason: queue_full or export_failed",
         lost,
     );
 }

@@ -11,11 +11,10 @@ static LINK: LazyLock<Regex> = LazyLock::new(|| {
 });
 
 /// Returns `page` with paragraphs, list items and tables wrapped at `width` columns. No word is cut.
-/// `name` is the page's name, for the links within it. The comments around generated text are left out.
+/// `name` is the page's name, for the links within it.
 pub fn wrap(page: &str, name: &str, width: u16) -> String {
     let mut out = Vec::new();
-    let lines = page.lines().filter(|line| !line.starts_with("<!-- "));
-    let mut lines = lines.peekable();
+    let mut lines = visible_lines(page).peekable();
     while let Some(line) = lines.next() {
         let text = line.trim_start();
         if text.starts_with("```") {
@@ -44,6 +43,11 @@ pub fn wrap(page: &str, name: &str, width: u16) -> String {
         }
     }
     out.join("\n")
+}
+
+/// Leaves out the comments around generated text.
+fn visible_lines(page: &str) -> impl Iterator<Item = &str> {
+    page.lines().filter(|line| !line.starts_with("<!-- "))
 }
 
 /// A terminal cannot follow a link, so its target is named as `walpost docs` takes it.
@@ -182,7 +186,7 @@ mod tests {
         for page in Page::value_variants() {
             let wrapped = wrap(page.text(), page.name(), 80);
             let plain = plain_links(page.text(), page.name());
-            let words = plain.split_whitespace();
+            let words = visible_lines(&plain).flat_map(str::split_whitespace);
             for word in words.filter(|word| !word.contains('|')) {
                 assert!(wrapped.contains(word), "{page:?}: {word}");
             }

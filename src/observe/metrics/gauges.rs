@@ -43,10 +43,14 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
     let mut all = Gauges(Registry::with_prefix("walpost"));
     let reason = not_ready_reason(state, not_ready_after);
     let is_ready = reason.is_none();
-    all.number("ready", "1 when /ready answers 200", Some(is_ready.into()));
+    all.number(
+        "ready",
+        "1 when /ready answers 200, otherwise 0",
+        Some(is_ready.into()),
+    );
     all.labelled(
         "not_ready",
-        "1 for the reason why /ready does not answer 200",
+        "1 for the reason why /ready does not answer 200, and 0 for the other reasons",
         NOT_READY_REASONS.map(|known| ([("reason", known)], (reason == Some(known)).into())),
     );
     all.number(
@@ -63,14 +67,14 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
             database: facts.database.clone(),
         };
         info.get_or_create_owned(&labels).set(1);
-        let help = "Slot and database of this process";
+        let help = "Always 1; the labels have the slot and the database of this process";
         all.0.register("slot_info", help, info);
     }
     let waiting = Family::<Topic, Gauge>::default();
     register_build_info(&mut all.0);
     all.labelled(
         "role",
-        "Role of this process: publisher, or standby that waits for the slot",
+        "1 for the role of this process: publisher, or standby that waits for the slot",
         [("publisher", Role::Publisher), ("standby", Role::Standby)]
             .map(|(name, role)| ([("role", name)], (state.role == role).into())),
     );
@@ -95,7 +99,7 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
     }
     all.number(
         "oldest_dead_letter_seconds",
-        "Age of the oldest open dead letter; 0 without one",
+        "Age of the oldest open dead letter since its first failure, updated at least every 30 s; 0 without one",
         stream.and_then(|stream| stream.dead_letters?.oldest_open_seconds),
     );
     all.number(
@@ -116,7 +120,7 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
     }
     all.0.register(
         "waiting_rows",
-        "Events that wait for a topic that does not accept records, dead letters included",
+        "Events that wait for a topic that does not accept records or lacks a schema, dead letters included",
         waiting,
     );
     all.number(
@@ -146,7 +150,8 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
     );
     all.seconds(
         "oldest_unpublished_seconds",
-        "Age of the oldest event that is not published, sent by the server or not; 0 without one",
+        "Age of the oldest unpublished event, even if PostgreSQL has not sent it yet; 0 without one. Dead letters do not count, \
+         nor do published events after the slot's confirmed position",
         state.oldest_unpublished(),
     );
     all.seconds(
@@ -187,7 +192,7 @@ impl Gauges {
         );
         self.number(
             "slot_safe_wal_size_bytes",
-            "WAL that may still be written before the slot is lost; absent without a limit",
+            "WAL that may still be written before the slot is lost; absent without max_slot_wal_keep_size",
             slot.and_then(|s| s.safe_wal_size)
                 .map(|bytes| bytes.max(0) as u64),
         );
@@ -197,7 +202,7 @@ impl Gauges {
             slot.map(|s| s.active.into()),
         );
         let name = "slot_spilled_bytes";
-        let help = "Bytes of large transactions that the server wrote to disk for the slot";
+        let help = "Bytes of large transactions that the server wrote to disk for the slot; absent on PostgreSQL 14";
         match facts.spilled_bytes {
             Some(bytes) => self.0.register(name, help, ConstCounter::new(bytes)),
             None => {
@@ -208,18 +213,18 @@ impl Gauges {
         let backfill = facts.to_publish();
         self.number(
             "backfill_rows_sent",
-            "Rows of the table published before the stream; absent without such",
+            "Rows that the backfill has published; absent without a backfill",
             backfill.map(|backfill| backfill.rows_sent),
         );
         self.number(
             "backfill_rows_left",
-            "Rows of the table still to be published before the stream, about",
+            "Estimated rows that the backfill has yet to publish",
             backfill.and_then(|backfill| backfill.rows_left),
         );
         if let Some(status) = slot.and_then(|s| s.wal_status.as_deref()) {
             self.labelled(
                 "slot_wal_status",
-                "1 for the slot's current wal_status",
+                "1 for the slot's current wal_status: reserved, extended, unreserved or lost",
                 WAL_STATUSES.map(|known| ([("status", known)], (status == known).into())),
             );
         }
@@ -246,7 +251,7 @@ impl Gauges {
         let slot = facts.slot.as_ref();
         self.number(
             "slot_catalog_xmin_age",
-            "Transactions for which vacuum has left the system catalogues alone because of the slot",
+            "Age of the slot's catalog_xmin in transactions, which holds back vacuum of the system catalogues",
             slot.and_then(|slot| slot.catalog_xmin_age?.try_into().ok()),
         );
         let others = Family::<Slot, Gauge>::default();
@@ -257,7 +262,7 @@ impl Gauges {
                 .get_or_create_owned(&Slot { slot })
                 .set(retained.cast_signed());
         }
-        let help = "WAL that the server keeps for each of the other slots, for at most 20";
+        let help = "WAL that the server keeps for each of its other slots, for at most 20 slots";
         self.0.register("other_slots_retained_bytes", help, others);
     }
 

@@ -40,22 +40,22 @@ impl Tables {
         );
         r.register(
             "cleanup_last_success_timestamp_seconds",
-            "When the last successful pass of clean-up ended, in seconds since 1970",
+            "When clean-up last completed a pass that was not blocked, in seconds since 1970",
             self.cleaned_at.clone(),
         );
         r.register(
             "outbox_rows_estimate",
-            "Rows of the table, as PostgreSQL estimates them",
+            "Rows of the table, as PostgreSQL estimates them; updated every ten minutes",
             self.table_rows.clone(),
         );
         r.register(
             "outbox_dead_rows",
-            "Removed rows of the table that still take space, as PostgreSQL estimates them",
+            "Removed rows of the table that still take space, as PostgreSQL estimates them; updated every ten minutes",
             self.table_dead_rows.clone(),
         );
         r.register(
             "outbox_bytes",
-            "Bytes of the table with its indexes and partitions",
+            "Bytes of the table with its indexes and partitions; updated every ten minutes",
             self.table_bytes.clone(),
         );
     }

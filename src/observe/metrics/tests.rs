@@ -4,8 +4,9 @@ use serde_json::json;
 
 use super::*;
 use crate::{
+    cli::docs::{Page, generated},
     core::{dead_letter::messages::DeadLetterCounts, wal::position::Lsn},
-    observe::snapshot::{Role, Streaming},
+    observe::snapshot::{Role, Streaming, WaitingTopic},
     postgres::slot::facts::tests::{facts, good},
 };
 
@@ -134,26 +135,53 @@ fn the_way_to_the_limit_and_rows_of_a_table_are_told_while_there_are_such() {
     );
 }
 
+/// A metric with labels needs a sample here, or the manual would lack its labels.
 #[test]
 fn the_manual_lists_every_metric() {
     let (metrics, state) = (Metrics::new(), State::default());
+    metrics.topic("a");
+    metrics.delivery_failure("event", "code");
+    metrics.copy_failure("code");
+    metrics.tables().cleans("public.outbox");
+    metrics.tables().set_size("public.outbox", Size::default());
+    let mut facts = good();
+    facts["other_slots"] =
+        json!([{"slot_name": "other", "active": false, "restart_lsn": "0/1000100"}]);
+    let delayed = json!({"outbox": "a", "table": "b", "overdue_seconds": 0, "failed_rows": 0});
+    let start = std::time::Instant::now();
     let mut now = state.lock();
-    let mut facts = facts();
-    facts.slot.as_mut().unwrap().safe_wal_size = Some(1);
-    now.slot = Some((facts, std::time::Instant::now()));
+    now.slot = Some((serde_json::from_value(facts).unwrap(), start));
+    now.delayed = vec![serde_json::from_value(delayed).unwrap()];
     now.stream = Some(Streaming {
-        confirmed: Some(Lsn::new(1)),
         dead_letters: Some(DeadLetterCounts::default()),
-        ..Streaming::begin(std::time::Instant::now())
+        waiting_topics: vec![WaitingTopic {
+            topic: "a".into(),
+            reason: "missing".into(),
+            rows: 1,
+            since: jiff::Timestamp::now(),
+            holds_slot: false,
+            fix: None,
+        }],
+        ..Streaming::begin(start)
     });
-    drop(now);
-    let manual = crate::cli::docs::Page::Metrics.text();
-    let text = metrics.text(&state, "s", Duration::from_secs(60));
-    let names = text
-        .lines()
-        .filter_map(|line| line.strip_prefix("# TYPE ")?.split(' ').next());
-    let missing: Vec<_> = names.filter(|name| !manual.contains(*name)).collect();
-    assert_eq!(missing, [""; 0]);
+    let gauges = gauges::registry(&now, "s", Duration::from_secs(60));
+    let table = manual_table(&[&metrics.registry, &gauges]);
+    generated::assert_current(Page::Metrics, "src/observe/metrics.rs", &table);
+}
+
+#[cfg(target_os = "linux")]
+#[test]
+fn the_manual_lists_every_metric_of_the_process() {
+    let table = manual_table(&[&process::registry(jiff::Timestamp::now())]);
+    generated::assert_current(Page::Metrics, "src/observe/metrics/process.rs", &table);
+}
+
+fn manual_table(registries: &[&Registry]) -> String {
+    let mut text = String::new();
+    for registry in registries {
+        prometheus_text::encode(&mut text, registry).unwrap();
+    }
+    generated::metrics_table(&text)
 }
 
 #[test]

@@ -325,19 +325,23 @@ impl Metrics {
         let mut all = Registry::with_prefix("walpost");
         register_build_info(&mut all);
         // Not `walpost_ready`: in a job with a publisher it would hide that the publisher isn't ready.
-        all.register("consumer_ready", "1 when the consumer is ready", self.ready);
+        all.register(
+            "consumer_ready",
+            "1 when the consumer is ready, otherwise 0",
+            self.ready,
+        );
         all.register(
             "consumer_lag_records",
-            "Records of a partition that are not settled",
+            "Unprocessed records in each partition of this process",
             self.lag,
         );
         all.register(
             "consumer_oldest_unapplied_seconds",
-            "Age of the oldest event that was read and is not settled",
+            "Age of the oldest event that was read and not yet processed",
             self.oldest,
         );
-        all.register("consumer_events", "Events that were settled", self.events);
-        all.register("consumer_dead_letters", "Open dead letters", self.letters);
+        all.register("consumer_events", "Processed events by result: applied, duplicate, stale (an older version), held or dead_letter", self.events);
+        all.register("consumer_dead_letters", "Open dead letters; those that wait for a missing version count as held. Each process reports the total for its consumer", self.letters);
         all.register(
             "consumer_oldest_dead_letter_seconds",
             "Age of the oldest open dead letter; 0 without one",
@@ -345,29 +349,57 @@ impl Metrics {
         );
         all.register(
             "consumer_inbox_bytes",
-            "Size of the inbox with its indexes, for all consumers of the database",
+            "Size of the inbox with its indexes. All consumers of a database share it, so do not add the values",
             self.inbox_bytes,
         );
         all.register(
             "consumer_handler_seconds",
-            "Time of a call of the function, or of a request",
+            "Time of one request, or of one call of the function for a batch",
             self.handler_seconds,
         );
         all.register(
             "consumer_request_window",
-            "Requests that the partitions of an HTTP handler share",
+            "Size of an HTTP handler's window, in requests. The topics of a consumer share it, so do not add the values",
             self.request_window,
         );
         all.register(
             "consumer_retries",
-            "Calls that failed for a transient reason, or were throttled",
+            "Calls that failed for a transient reason or were throttled, and are repeated without creating a dead letter",
             self.retries,
         );
         all.register(
             "consumer_rebalances",
-            "Assignments by the group, or subscriptions to the queue",
+            "Assignments by the Kafka group, or subscriptions to the queue",
             self.rebalances,
         );
         all
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{
+        cli::docs::{Page, generated},
+        core::dead_letter::messages::DeadLetterCounts,
+    };
+
+    #[test]
+    fn the_manual_lists_every_metric() {
+        let mut seen = StatusSnapshot::default();
+        seen.partitions.entry(0).or_default().end = Some(1);
+        seen.inbox_bytes = Some(1);
+        seen.letters = Some(DeadLetterCounts {
+            oldest_open_seconds: Some(0),
+            ..DeadLetterCounts::default()
+        });
+        let mut metrics = Metrics::default();
+        metrics.add("a", &seen, true);
+        metrics.add_calls("a", &CallStats::default());
+        metrics.set_request_window("a", 1);
+        let mut text = String::new();
+        prometheus_text::encode(&mut text, &metrics.into_registry()).unwrap();
+        let table = generated::metrics_table(&text);
+        generated::assert_current(Page::Metrics, "src/service/http/consumer.rs", &table);
     }
 }

@@ -76,31 +76,12 @@ fn targets(panel: &Value) -> impl Iterator<Item = (&str, &str)> {
 }
 
 #[test]
-fn each_alert_has_a_command_that_exists_and_a_row_of_the_manual() {
-    let alerts = of_rules("alert");
-    let (commands, runbooks) = (of_rules("command"), of_rules("runbook"));
-    assert_eq!(
-        (alerts.len(), alerts.len()),
-        (commands.len(), runbooks.len())
-    );
-    let manual = Page::Metrics.section("Alerts");
-    assert_eq!(manual.matches("\n| `Walpost").count(), alerts.len());
-    for ((alert, command), runbook) in alerts.iter().zip(commands).zip(runbooks) {
+fn each_alert_has_a_command_that_exists() {
+    let (alerts, commands) = (of_rules("alert"), of_rules("command"));
+    assert_eq!(alerts.len(), commands.len());
+    for (alert, command) in alerts.iter().zip(commands) {
         let command = command.replace("{{ $labels.consumer }}", "NAME");
-        let row = manual
-            .lines()
-            .find(|line| line.starts_with(&format!("| `{alert}` |")));
-        let row = row.unwrap_or_else(|| panic!("{alert} is not in the manual"));
-        // That its links lead somewhere is another test.
-        let link = runbook
-            .replace("docs/reference/", "")
-            .replace("docs/", "../");
-        assert!(
-            row.contains(&format!("| `{command}` | [")) && row.ends_with(&format!("]({link}) |")),
-            "{row}"
-        );
-        let words = command.split(' ');
-        let known = Cli::try_parse_from(words).map(|_| ());
+        let known = Cli::try_parse_from(command.split(' ')).map(|_| ());
         assert!(known.is_ok(), "{alert}: {known:?}");
     }
 }
@@ -274,7 +255,9 @@ fn check_metrics(page: &str, is_expected: impl Fn(&str) -> bool) {
     }
     let samples: Vec<_> = page.lines().filter(|line| !line.starts_with('#')).collect();
     let there = named(&samples.join("\n"));
-    let (manual, _) = Page::Metrics.text().split_once("\n## ").expect("the table");
+    let tables = ["a publisher", "a consumer", "every process"];
+    let tables = tables.map(|whose| Page::Metrics.section(&format!("Metrics of {whose}")));
+    let manual: &str = &tables.concat();
     for (source, text) in [
         ("rules", RULES),
         ("dashboard", DASHBOARD),
