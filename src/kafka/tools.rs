@@ -105,14 +105,14 @@ impl Tools {
         }
     }
 
-    /// What the publisher does with a topic.
+    /// Lets the publisher write to a topic and read its settings, and lets `find` and `audit` read its records.
     pub fn allow(&self, topic: &str) -> String {
         let create = self
             .new_topic
             .as_ref()
             .map_or("", |_| " --operation Create");
         self.acl(&format!(
-            "--operation Write --operation DescribeConfigs{create} --topic {topic}"
+            "--operation Write --operation Read --operation DescribeConfigs{create} --topic {topic}"
         ))
     }
 

@@ -8,11 +8,12 @@ use tokio_postgres::types::Type;
 use crate::{
     base::{command_line, error::Stop},
     config::{Config, Delayed, mappings},
+    core::record::mapping::{Mapping, Preset},
     postgres::{
         admin::{install::outbox_sql, repeatable},
         client::{
             conninfo::ConnInfo,
-            quote::{ident, literal},
+            quote::{ident, literal, table},
             sql,
         },
         outbox::delayed,
@@ -143,6 +144,9 @@ pub async fn for_publisher(
         parts.push((Runner::Owner, table.trim_end().to_owned()));
     }
     let mut grants = fill(include_str!("../../../sql/templates/table-grants.sql"));
+    for mapping in mappings(config)?.iter() {
+        grants += &format!("\n{}", application_grants(mapping));
+    }
     for one in config.outbox.iter().filter_map(Delayed::of) {
         let text = format!(
             "-- The table of delayed events, unless it exists. The application needs SELECT, INSERT, UPDATE and DELETE on it.\n{}",
@@ -200,6 +204,19 @@ pub async fn for_publisher(
         ));
     }
     Ok(parts.join("\n\n"))
+}
+
+/// Returns the grants for the role that writes events. They are comments, because the configuration does not name that role.
+fn application_grants(mapping: &Mapping) -> String {
+    let key = match mapping.preset {
+        Preset::Walpost => "seq",
+        Preset::Debezium => "id",
+    };
+    let text = include_str!("../../../sql/templates/application-grants.sql");
+    text.trim_end()
+        .replace("{key}", key)
+        .replace("{schema}", &ident(&mapping.table.schema))
+        .replace("{table}", &table(&mapping.table))
 }
 
 /// Returns the script for a database that only has consumers, which needs no replication.

@@ -166,7 +166,7 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
             return;
         }
     };
-    // From Kafka 3.0 on the right to write to a topic is enough, which is missing then.
+    // From Kafka 2.8 on the right to write to a topic is enough, which is missing then.
     let is_denied = |found: &Result<Found, _>| {
         found
             .as_ref()
@@ -176,7 +176,7 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
     if let Some(error) = error.filter(|_| !queried.topics.values().any(is_denied)) {
         let message = format!("brokers {brokers}: they reject an idempotent producer: {error}");
         let fix = format!(
-            "`{}`; brokers before Kafka 3.0 also need `{}`",
+            "`{}`; brokers before Kafka 2.8 also need `{}`",
             tools.allow_all(config),
             tools.allow_idempotence()
         );

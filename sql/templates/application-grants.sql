@@ -1,0 +1,4 @@
+  -- For the role of your application, unless it owns the table. ORMs read back the primary key, so put yours in place of {key} if it differs.
+  -- A serial column also needs USAGE on its sequence.
+  -- GRANT USAGE ON SCHEMA {schema} TO application;
+  -- GRANT INSERT, SELECT ({key}) ON {table} TO application;
