@@ -117,7 +117,7 @@ fn no_file() -> Stop {
     stop!(
         Exit::Usage,
         "no configuration file: there is no {}. `walpost --config FILE` reads another one. \
-         To begin, write into it an [[outbox]] to publish (`walpost docs install`), or a [[consumer]] to consume (`walpost docs consume`)",
+         To begin, write into it an [[outbox]] to publish (`walpost docs guide`), or a [[consumer]] to consume (`walpost docs consume`)",
         folder.join(DEFAULT_FILE).display()
     )
 }

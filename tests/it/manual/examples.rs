@@ -26,10 +26,13 @@ const PLATFORMS: &str = include_str!("../../../docs/how-to/platforms.md");
 /// Its recipes are run by the tests of `check`.
 const LIBRARIES: &str = include_str!("../../../docs/how-to/libraries.md");
 
+/// Its own test runs its configuration, with the files and grants that it needs.
+const GUIDE: &str = include_str!("../../../docs/guide.md");
+
 /// README and the other pages, one behind the other.
 static MANUAL: LazyLock<String> = LazyLock::new(|| {
     let pages = Page::value_variants().iter().map(|page| page.text());
-    let pages = pages.filter(|text| ![PLATFORMS, LIBRARIES].contains(text));
+    let pages = pages.filter(|text| ![PLATFORMS, LIBRARIES, GUIDE].contains(text));
     let all = [include_str!("../../../README.md")]
         .into_iter()
         .chain(pages);
@@ -50,8 +53,9 @@ fn blocks_of(text: &'static str, language: &str) -> Vec<&'static str> {
 /// The manual's statement that creates this table.
 fn create_table(name: &str) -> &'static str {
     let head = format!("CREATE TABLE {name} (");
-    let start = MANUAL.find(&head).expect("the manual creates the table");
-    let text = &MANUAL[start..];
+    let mut pages = [GUIDE, MANUAL.as_str()].into_iter();
+    let text = pages.find_map(|page| Some(&page[page.find(&head)?..]));
+    let text = text.expect("the manual creates the table");
     &text[..text.find("\n);").expect("its end") + 3]
 }
 
@@ -310,7 +314,7 @@ fn every_example_configuration_works() {
     let mut examples = blocks("toml");
     // The tests of that sink load its examples.
     examples.retain(|example| !example.lines().any(|line| line == "[rabbitmq]"));
-    assert_eq!(examples.len(), 22);
+    assert_eq!(examples.len(), 21);
     for example in examples {
         match example.contains("[[consumer]]") {
             true => consume(example),
