@@ -19,7 +19,7 @@ use crate::{
     os::env::Env,
     postgres::{
         client::{conninfo::ConnInfo, sql},
-        replication::stream::Event,
+        replication::stream::StreamMessage,
         slot::{
             diagnosis::fit_to_run,
             facts::{Names, SlotFacts},
@@ -171,7 +171,11 @@ impl Preview {
     }
 
     /// `true`: the server got further.
-    async fn on_event(&mut self, copy: &mut SlotCopy<'_>, event: Event) -> anyhow::Result<bool> {
+    async fn on_event(
+        &mut self,
+        copy: &mut SlotCopy<'_>,
+        event: StreamMessage,
+    ) -> anyhow::Result<bool> {
         let mut loaded = Ok(());
         let print = |row: Row<'_>| {
             loaded = self.lines.load_schemas(row.shape, row.tuple);
@@ -184,7 +188,7 @@ impl Preview {
                 .row(row.shape, row.tuple, place, row.committed_at, to);
             to.push(b'\n');
         };
-        let has_moved = copy.on_event(event, print).await?;
+        let has_moved = copy.on_message(event, print).await?;
         loaded.map(|()| has_moved)
     }
 }

@@ -14,7 +14,7 @@ use crate::{
     core::{Event, session::table::Reached, wal::pgoutput::message::StatusUpdate},
     postgres::{
         client::server_error::ServerError,
-        replication::stream::{self, Stream},
+        replication::stream::{Stream, StreamMessage},
     },
 };
 
@@ -55,35 +55,35 @@ pub trait RowSource {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> RowSource for Stream<S> {
     async fn next(&mut self, reading: bool) -> Result<Input, Failure> {
-        self.next(reading).await.map(Input::from)
+        Stream::next(self, reading).await.map(Input::from)
     }
 
     fn buffered(&mut self) -> Option<Result<Input, Failure>> {
-        Some(self.buffered()?.map(Input::from))
+        Some(Stream::buffered(self)?.map(Input::from))
     }
 
     fn last_received_at(&self) -> Instant {
-        self.heard()
+        Stream::last_received_at(self)
     }
 
     fn is_flushed(&self) -> bool {
-        self.is_sent()
+        Stream::is_flushed(self)
     }
 
     fn set_wanted(&mut self, table: u32, is_wanted: bool) {
-        self.reads(table, is_wanted);
+        Stream::set_wanted(self, table, is_wanted);
     }
 
     fn confirm(&mut self, update: &StatusUpdate) {
-        self.queue_status(update);
+        Stream::confirm(self, update);
     }
 }
 
-impl From<stream::Event> for Input {
-    fn from(event: stream::Event) -> Self {
-        match event {
-            stream::Event::Data(frame) => Input::Event(Event::Frame(frame)),
-            stream::Event::Notice(notice) => Input::Notice(notice),
+impl From<StreamMessage> for Input {
+    fn from(message: StreamMessage) -> Self {
+        match message {
+            StreamMessage::Frame(frame) => Input::Event(Event::Frame(frame)),
+            StreamMessage::Notice(notice) => Input::Notice(notice),
         }
     }
 }

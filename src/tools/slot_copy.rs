@@ -20,7 +20,7 @@ use crate::{
     base::error::{Exit, Failure, Stop},
     config::{Config, mappings},
     core::{
-        decode::{self, Content, Decoded, Decoder},
+        decode::{Content, Decoded, Decoder, Event},
         ledger::ConfirmedLsn,
         record::shape::Shape,
         wal::{
@@ -37,7 +37,8 @@ use crate::{
         outbox::{columns::known_tables, table::known_types},
         replication::{
             connect,
-            stream::{Event, Replication, Stream},
+            connection::ReplicationConnection,
+            stream::{Stream, StreamMessage},
         },
         slot::{
             facts::{Names, SlotFacts},
@@ -72,7 +73,7 @@ pub struct SlotCopy<'a> {
 
 /// A temporary slot whose stream has not started. It retains its WAL, and needs no status updates.
 pub struct Unread {
-    connection: Replication<Socket>,
+    connection: ReplicationConnection<Socket>,
     name: String,
     /// The slot had confirmed this position when it was copied.
     pub position: Lsn,
@@ -190,8 +191,8 @@ impl<'a> SlotCopy<'a> {
                     self.ask();
                     self.ensure_progress(moved_at, target)?;
                 }
-                event = self.next(true) => {
-                    if self.on_event(event?, |row| goes_on = on_row(row)).await? {
+                message = self.next(true) => {
+                    if self.on_message(message?, |row| goes_on = on_row(row)).await? {
                         moved_at = Instant::now();
                     }
                 }
@@ -203,7 +204,7 @@ impl<'a> SlotCopy<'a> {
     /// Queues a status update that requests a keepalive, and [`SlotCopy::next`] sends it. The server
     /// ends a connection that sends no status updates.
     pub fn ask(&mut self) {
-        self.stream.queue_status(&self.status());
+        self.stream.confirm(&self.status());
     }
 
     /// Runs `work`, which blocks. Another thread sends status updates meanwhile, as `work` may outlast
@@ -215,7 +216,7 @@ impl<'a> SlotCopy<'a> {
         thread::scope(|scope| {
             scope.spawn(move || {
                 while ended.recv_timeout(ASK_EVERY) == Err(RecvTimeoutError::Timeout) {
-                    stream.queue_status(&status);
+                    stream.confirm(&status);
                     // The next read reports a broken connection.
                     let _ = stream.next(false).now_or_never();
                 }
@@ -246,9 +247,9 @@ impl<'a> SlotCopy<'a> {
     }
 
     /// Sends the queued status updates and, if `reading`, returns the next message. Cancel-safe.
-    pub async fn next(&mut self, reading: bool) -> anyhow::Result<Event> {
-        let event = self.stream.next(reading).await;
-        event.map_err(|failure: Failure| {
+    pub async fn next(&mut self, reading: bool) -> anyhow::Result<StreamMessage> {
+        let message = self.stream.next(reading).await;
+        message.map_err(|failure: Failure| {
             let error = anyhow::Error::from(failure);
             match ServerError::code_of(&error) {
                 Some(SqlState::UNDEFINED_OBJECT) => self.missed(),
@@ -259,14 +260,14 @@ impl<'a> SlotCopy<'a> {
 
     /// Decodes a message of the stream, and calls `on_row` if it is an event. Returns whether the
     /// server has made progress.
-    pub async fn on_event(
+    pub async fn on_message(
         &mut self,
-        event: Event,
+        message: StreamMessage,
         on_row: impl FnOnce(Row<'_>),
     ) -> anyhow::Result<bool> {
-        let frame = match event {
-            Event::Data(frame) => frame,
-            Event::Notice(notice) => {
+        let frame = match message {
+            StreamMessage::Frame(frame) => frame,
+            StreamMessage::Notice(notice) => {
                 match notice.routine.as_deref() {
                     _ if notice.severity != "WARNING" => {}
                     // From PostgreSQL 18 on, a missing publication only causes this warning, and rows are skipped.
@@ -292,7 +293,7 @@ impl<'a> SlotCopy<'a> {
             _ => {}
         }
         if let Some((table, is_wanted)) = self.decoder.take_described() {
-            self.stream.reads(table, is_wanted);
+            self.stream.set_wanted(table, is_wanted);
         }
         Ok(true)
     }
@@ -308,7 +309,7 @@ impl<'a> SlotCopy<'a> {
 }
 
 /// Calls `on_row` with the event's row. A logical message is converted to one first.
-fn pass_as_row(event: &decode::Event<'_>, on_row: impl FnOnce(Row<'_>)) {
+fn pass_as_row(event: &Event<'_>, on_row: impl FnOnce(Row<'_>)) {
     let converted;
     let (shape, tuple) = match event.content {
         Content::Row { shape, tuple, .. } => (shape, tuple),

@@ -24,7 +24,7 @@ use crate::{
             server_error::ServerError,
             tls::Stream as Socket,
         },
-        replication::{connect, stream::Replication},
+        replication::{connect, connection::ReplicationConnection},
         slot::facts::Names,
     },
     stop,
@@ -95,7 +95,7 @@ async fn create(
 
 /// Creates a slot that ends with this connection, and returns where it begins.
 pub async fn create_temporary(
-    replication: &mut Replication<Socket>,
+    replication: &mut ReplicationConnection<Socket>,
     client: &Client,
     slot: &str,
     within: Within,
@@ -125,7 +125,7 @@ pub async fn await_removal(client: &Client, slot: &str) -> anyhow::Result<()> {
 
 /// `kind`: what follows the slot's name in CREATE_REPLICATION_SLOT.
 async fn create_on(
-    replication: &mut Replication<Socket>,
+    replication: &mut ReplicationConnection<Socket>,
     client: &Client,
     (slot, kind): (&str, &str),
     within: Within,

@@ -13,7 +13,7 @@ use crate::{
         client::{
             error::explain, quote::literal, server_error::ServerError, tls::Stream as Socket,
         },
-        replication::stream::Replication,
+        replication::connection::ReplicationConnection,
     },
     stop,
 };
@@ -67,7 +67,7 @@ pub async fn advance(client: &Client, slot: &str, to: Lsn, within: Duration) -> 
 
 /// Copies a slot and returns the copy's position. A temporary copy ends with its connection.
 pub async fn copy(
-    connection: &mut Replication<Socket>,
+    connection: &mut ReplicationConnection<Socket>,
     slot: &str,
     name: &str,
     is_temporary: bool,

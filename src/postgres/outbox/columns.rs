@@ -15,7 +15,7 @@ use crate::{
     },
     postgres::{
         client::error::explain,
-        replication::stream::TextRow,
+        replication::connection::TextRow,
         slot::{
             facts::{SlotFacts, TableFacts},
             horizon::was_before,

@@ -1,8 +1,8 @@
-//! Replication connections: log in where `conninfo` says, then `wire` takes over.
+//! Opens a replication connection to the first host of the connection string that is suitable.
 
 use tokio_postgres::config::ChannelBinding;
 
-use super::stream::{Replication, StartUp};
+use super::{connection::ReplicationConnection, login::Login};
 use crate::{
     base::error::Failure,
     postgres::client::{
@@ -15,23 +15,28 @@ use crate::{
     },
 };
 
-/// A connection in replication mode with the start-up parameters that every connection pins.
+/// Connects in replication mode, with the same start-up parameters as every other connection of walpost.
 pub async fn connect(
     info: &ConnInfo,
     application_name: &str,
-) -> Result<Replication<Stream>, Failure> {
+) -> Result<ReplicationConnection<Stream>, Failure> {
     open(info, Reading::Gathered, |opened| {
-        log_in(opened, application_name)
+        set_up(opened, application_name)
     })
     .await
 }
 
-async fn log_in(opened: Opened, application_name: &str) -> Result<Replication<Stream>, Refused> {
+/// Logs in on an open socket, checks the server's role if `target_session_attrs` asks for one, and applies
+/// the settings of a stream.
+async fn set_up(
+    opened: Opened,
+    application_name: &str,
+) -> Result<ReplicationConnection<Stream>, Refused> {
     let Opened { stream, attempt } = opened;
     let info = &attempt.info;
     let mut parameters = info.startup_parameters();
     parameters.push(("application_name".into(), application_name.into()));
-    let start = StartUp {
+    let login = Login {
         parameters: &parameters,
         user: &info.user,
         password: attempt
@@ -44,7 +49,7 @@ async fn log_in(opened: Opened, application_name: &str) -> Result<Replication<St
         },
     };
     let refused = |failure| attempt.replication_refused(failure);
-    let mut connection = Replication::start_up(stream, start)
+    let mut connection = ReplicationConnection::start_up(stream, login)
         .await
         .map_err(refused)?;
     if attempt.asks_for_role() {

@@ -9,7 +9,8 @@ use anyhow::{Context as _, anyhow};
 
 use super::{
     connect::connect,
-    stream::{Replication, Stream, TextRow},
+    connection::{ReplicationConnection, TextRow},
+    stream::Stream,
 };
 use crate::{
     base::error::Failure,
@@ -17,8 +18,9 @@ use crate::{
     postgres::client::{conninfo::ConnInfo, settings, tls},
 };
 
+/// A [`ReplicationConnection`] whose statements have a time limit.
 pub struct ReplicationSession {
-    connection: Replication<tls::Stream>,
+    connection: ReplicationConnection<tls::Stream>,
     timeout: Duration,
 }
 
@@ -49,12 +51,13 @@ impl ReplicationSession {
     /// Runs `work` on the connection within the time limit.
     pub async fn run<T>(
         &mut self,
-        work: impl AsyncFnOnce(&mut Replication<tls::Stream>) -> Result<T, Failure>,
+        work: impl AsyncFnOnce(&mut ReplicationConnection<tls::Stream>) -> Result<T, Failure>,
     ) -> Result<T, Failure> {
         let result = tokio::time::timeout(self.timeout, work(&mut self.connection)).await;
         result.unwrap_or_else(|_| Err(self.timed_out()))
     }
 
+    /// Runs one statement within the time limit, and returns its rows.
     pub async fn query(&mut self, sql: &str) -> Result<Vec<TextRow>, Failure> {
         let rows = tokio::time::timeout(self.timeout, self.connection.simple_query(sql)).await;
         rows.unwrap_or_else(|_| Err(self.timed_out()))
@@ -89,7 +92,8 @@ impl ReplicationSession {
         self.query("SELECT 1").await.map(drop)
     }
 
-    /// Gives the session a `wal_sender_timeout` if it has none, and returns it. `None`: the URL disables it.
+    /// Gives the session a `wal_sender_timeout` if it has none, and returns it. Returns `None` if the
+    /// connection string disables the timeout.
     pub async fn ensure_wal_sender_timeout(&mut self) -> Result<Option<Duration>, Failure> {
         self.query(settings::PUBLISHER_STREAM).await?;
         let sql = "SELECT setting FROM pg_catalog.pg_settings WHERE name = 'wal_sender_timeout'";
@@ -100,6 +104,7 @@ impl ReplicationSession {
         Ok(setting.filter(|ms| *ms > 0).map(Duration::from_millis))
     }
 
+    /// Makes the server stream `slot` from `start`, or from its confirmed LSN if that is later.
     pub async fn start_replication(
         &mut self,
         slot: &str,

@@ -1,74 +1,127 @@
-//! What is left of a long message that walpost does not read. Any role that may connect can write logical
-//! messages of up to 1 GB: they count in the positions of rows, and their content is of no use, or
-//! too long for any record. So do rows of other tables in the publication.
+//! Replaces a long frame whose content is not needed by a short one, so that it takes no memory.
+//!
+//! Any role that may connect can write logical messages of up to 1 GB, and other tables in the
+//! publication can have rows of that size. Such a frame cannot simply be dropped: every insert and
+//! every transactional message counts in the positions of its transaction's rows. So the replacement
+//! counts exactly if the original would have.
+//!
+//! | long frame | replacement |
+//! |---|---|
+//! | An insert into a wanted table | None: the frame is needed whole |
+//! | An insert into another table | An empty transactional message |
+//! | A message that may be an event | None, or its beginning if it is too long for any record |
+//! | Any other message | The message without its content |
+//! | An update or a delete | An empty message that is not transactional |
+
+use std::collections::HashSet;
 
 use bytes::{BufMut, Bytes, BytesMut};
 
-use crate::core::record::emitted::{COMMAND, PREFIX};
-use crate::core::wal::pgoutput::{CUT, bytes::Reader, message::ServerMessage};
+use crate::core::{
+    record::emitted::{COMMAND, PREFIX},
+    wal::pgoutput::{CUT, bytes::Reader, message::ServerMessage},
+};
 
-/// This many bytes of a message's body tell what of it is needed.
-pub const HEAD: usize = 64;
+/// The first bytes of a frame, this many, show whether it is needed.
+const HEAD: usize = 64;
 
-/// In bytes: so much stays of a body that is cut. It holds what `walpost.emit` writes before the payload.
+/// A message that is cut keeps this many bytes. They hold what `walpost.emit` writes before the payload.
 pub const BEGINNING: usize = 128 << 10;
 
-/// Where the flags of a logical message are: behind the head of XLogData and the tag.
+/// The offset of a logical message's flags in its frame, after the header of XLogData and the tag.
 const FLAGS: usize = 26;
 
-/// What stays of a long message.
-pub enum Abridged {
-    /// See [`cut`].
-    Beginning,
-    /// In its place: a logical message without content.
-    Counted(Bytes),
+/// What is to be done with a long frame that has arrived in part.
+pub enum LongFrame {
+    /// More of it must arrive before that can be decided.
+    Undecided,
+    Keep,
+    /// Pass this frame on instead, and discard the original.
+    Replace(Bytes),
 }
 
-/// Of a body of `length` bytes that begins with `head`; `None`: all of it is needed. `longest`: longer messages that
-/// may be events are cut, and with 0 none is read. `is_passed`: whether rows of the table with this OID are passed over.
-pub fn abridged(
-    head: &[u8; HEAD],
-    length: usize,
-    longest: usize,
-    is_passed: impl Fn(u32) -> bool,
-) -> Option<Abridged> {
-    let Ok(ServerMessage::XLogData { data, .. }) = ServerMessage::parse(head) else {
-        return None;
-    };
-    let mut r = Reader::new("head", data);
-    let (is_transactional, lsn, prefix) = match r.u8().ok()? {
-        b'M' => {
-            let is_transactional = r.u8().ok()? & 1 != 0;
-            let lsn = r.lsn().ok()?;
-            // Ours are short; of others it is enough to know that they aren't.
-            let prefix = r.bytes_to_zero().unwrap_or_default();
-            // Any other prefix may be one that an outbox lists.
-            if longest > 0 && is_transactional && prefix != COMMAND {
-                return (length > longest).then_some(Abridged::Beginning);
-            }
-            let is_ours = [PREFIX, COMMAND].contains(&prefix);
-            (
-                is_transactional,
-                lsn.bytes(),
-                if is_ours { prefix } else { b"" },
-            )
+/// The rules that say which long frames are needed.
+#[derive(Default)]
+pub struct Truncation {
+    /// A logical message of more bytes is too long for any record. 0 says that no message is an event.
+    longest_message: usize,
+    /// The OIDs of the tables whose rows are not needed.
+    unwanted_tables: HashSet<u32>,
+}
+
+impl Truncation {
+    pub fn set_longest_message(&mut self, bytes: usize) {
+        self.longest_message = bytes;
+    }
+
+    pub fn set_wanted(&mut self, table: u32, is_wanted: bool) {
+        if is_wanted {
+            self.unwanted_tables.remove(&table);
+        } else {
+            self.unwanted_tables.insert(table);
         }
-        b'I' if is_passed(r.u32().ok()?) => (true, 0, &b""[..]),
-        // Passed over, and not counted.
-        b'U' | b'D' => (false, 0, &b""[..]),
-        _ => return None,
-    };
-    let mut left = BytesMut::from(&head[..head.len() - data.len()]);
-    left.put_slice(&[b'M', is_transactional.into()]);
-    left.put_u64(lsn);
-    left.put_slice(prefix);
-    left.put_slice(&[0; 5]); // The prefix's end, and the content's length.
-    Some(Abridged::Counted(left.freeze()))
+    }
+
+    /// Decides on a frame from the part that has `arrived`. Its whole message has `length` bytes.
+    pub fn decide(&self, arrived: &[u8], length: usize) -> LongFrame {
+        if arrived.len() < HEAD {
+            return LongFrame::Undecided;
+        }
+        // A frame that cannot be parsed is kept, so that the decoder reports it.
+        self.shorten(arrived, length).unwrap_or(LongFrame::Keep)
+    }
+
+    /// Applies the table at the top of this file. Returns `None` if the frame's head cannot be parsed.
+    fn shorten(&self, arrived: &[u8], length: usize) -> Option<LongFrame> {
+        let head = &arrived[..HEAD];
+        let Ok(ServerMessage::XLogData { data, .. }) = ServerMessage::parse(head) else {
+            return None;
+        };
+        let header = &head[..HEAD - data.len()];
+        let mut change = Reader::new("head", data);
+        Some(match change.u8().ok()? {
+            b'M' => {
+                let is_transactional = change.u8().ok()? & 1 != 0;
+                let lsn = change.lsn().ok()?;
+                // The prefixes of walpost are short, so one that ends beyond the head is not among them.
+                let prefix = change.bytes_to_zero().unwrap_or_default();
+                // An outbox may list any prefix but that of an operator's command.
+                if self.longest_message > 0 && is_transactional && prefix != COMMAND {
+                    return Some(self.keep_or_cut(arrived, length));
+                }
+                let is_ours = [PREFIX, COMMAND].contains(&prefix);
+                let prefix = if is_ours { prefix } else { b"" };
+                empty_message(header, is_transactional, lsn.bytes(), prefix)
+            }
+            b'I' if self.unwanted_tables.contains(&change.u32().ok()?) => {
+                empty_message(header, true, 0, b"")
+            }
+            b'U' | b'D' => empty_message(header, false, 0, b""),
+            _ => LongFrame::Keep,
+        })
+    }
+
+    /// Keeps a message that may be an event. If it is too long, its beginning is kept and flagged as cut.
+    fn keep_or_cut(&self, arrived: &[u8], length: usize) -> LongFrame {
+        if length <= self.longest_message {
+            return LongFrame::Keep;
+        }
+        let Some(beginning) = arrived.get(..BEGINNING) else {
+            return LongFrame::Undecided;
+        };
+        let mut frame = BytesMut::from(beginning);
+        frame[FLAGS] |= CUT;
+        LongFrame::Replace(frame.freeze())
+    }
 }
 
-/// The beginning of a logical message's body, marked as such.
-pub fn cut(beginning: &[u8]) -> Bytes {
-    let mut left = BytesMut::from(beginning);
-    left[FLAGS] |= CUT;
-    left.freeze()
+/// Builds a replacement from the original's XLogData `header` and a logical message without content.
+fn empty_message(header: &[u8], is_transactional: bool, lsn: u64, prefix: &[u8]) -> LongFrame {
+    let mut frame = BytesMut::from(header);
+    frame.put_slice(&[b'M', is_transactional.into()]);
+    frame.put_u64(lsn);
+    frame.put_slice(prefix);
+    frame.put_u8(0); // This ends the prefix.
+    frame.put_u32(0); // This is the length of the content.
+    LongFrame::Replace(frame.freeze())
 }

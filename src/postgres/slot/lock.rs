@@ -12,7 +12,7 @@ use crate::{
     base::error::{Exit, Failure},
     postgres::{
         client::{error::explain, quote::literal, server_error::ServerError},
-        replication::stream::Replication,
+        replication::connection::ReplicationConnection,
     },
     stop,
 };
@@ -48,7 +48,7 @@ pub async fn take(
 
 /// Takes the lock until the connection ends, unless another session holds it.
 pub async fn try_take<S: AsyncRead + AsyncWrite + Unpin>(
-    connection: &mut Replication<S>,
+    connection: &mut ReplicationConnection<S>,
     keys: &str,
 ) -> Result<bool, Failure> {
     let text = format!("SELECT pg_catalog.pg_try_advisory_lock({keys})");
@@ -107,7 +107,7 @@ pub fn holder(keys: &str) -> String {
 
 /// Who has the lock, and whether its role is ours.
 pub async fn read_holder<S: AsyncRead + AsyncWrite + Unpin>(
-    connection: &mut Replication<S>,
+    connection: &mut ReplicationConnection<S>,
     keys: &str,
 ) -> Result<(String, bool), Failure> {
     let rows = match connection.simple_query(&holder(keys)).await {

@@ -33,7 +33,7 @@ use crate::{
         outbox::columns::known_tables,
         replication::{
             connect,
-            stream::{Event, Stream},
+            stream::{Stream, StreamMessage},
         },
         slot::{
             facts::{Names, SlotFacts},
@@ -221,8 +221,8 @@ impl Skip {
         loop {
             let open = decoder.open_commit();
             let frame = match stream.next(true).await {
-                Ok(Event::Data(frame)) => frame,
-                Ok(Event::Notice(_)) => continue,
+                Ok(StreamMessage::Frame(frame)) => frame,
+                Ok(StreamMessage::Notice(_)) => continue,
                 Err(Failure::Transient(error)) if open == Some(self.at) && error.is::<NoRoom>() => {
                     let NoRoom(bytes) = error.downcast()?;
                     return Ok(Proof {
@@ -260,7 +260,7 @@ impl Skip {
                         return Err(self.refuse(why).into());
                     }
                     // Only a sign of life.
-                    stream.queue_status(&StatusUpdate {
+                    stream.confirm(&StatusUpdate {
                         received: Lsn::ZERO,
                         confirmed: None,
                         reply_requested: false,
@@ -279,7 +279,7 @@ impl Skip {
                 // PostgreSQL 14 sends transactions without content too.
                 Decoded::Commit { .. } => {}
                 Decoded::Relation { relation, .. } => {
-                    stream.reads(relation.id, relations.is_ours(&relation));
+                    stream.set_wanted(relation.id, relations.is_ours(&relation));
                 }
                 Decoded::Ignored => {}
                 Decoded::Event(_) | Decoded::NoEvent { .. } => match open {
