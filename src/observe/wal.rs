@@ -17,7 +17,7 @@ use crate::{
     config::Config,
     postgres::slot::{
         facts::{SlotFacts, Transaction},
-        monitor::Seen,
+        monitor::FactsObserver,
     },
 };
 
@@ -153,7 +153,7 @@ fn open(transaction: &Transaction, facts: &SlotFacts) -> Option<String> {
 }
 
 /// Takes what each check finds, and logs when the slot comes into danger and when that is over.
-pub fn seen(state: Arc<State>, slot: String, config: &Config) -> Seen {
+pub fn seen(state: Arc<State>, slot: String, config: &Config) -> FactsObserver {
     let (warn_before, not_ready_after) = (config.wal.warn_before, config.http.not_ready_after);
     Box::new(move |facts| {
         let Some(facts) = facts else {

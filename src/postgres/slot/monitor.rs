@@ -1,11 +1,17 @@
 //! The slot monitor: a task that checks slot and publication, takes the slot over and records
-//! progress, on an SQL connection beside the stream.
+//! progress, on an SQL connection beside the stream. A publisher confirms an LSN only after a check has
+//! found both intact, because an altered publication leaves rows out of the stream without any error.
 //!
-//! The task serves one request at a time, in order. During a stream the driver never waits for it:
-//! it calls [`Monitor::begin_check`] and receives the result from [`Monitor::news`]. Between two
-//! streams the publisher awaits the other methods.
+//! This file has the task's loop and the handles that talk to it. `connection` does the work.
+//!
+//! The task serves one request at a time, in order. During a stream the publisher's event loop never
+//! waits for it: it calls [`Monitor::begin_check`], and receives the result from [`Monitor::news`].
+//! *News* is whatever the task reports: such a result, a loss of its connection, or a notification that
+//! another publisher has taken the slot over. Between two streams the publisher awaits the other methods.
 
 mod connection;
+mod hints;
+mod round_trip;
 #[cfg(test)]
 pub(crate) mod scripted;
 mod statements;
@@ -22,7 +28,10 @@ use tokio::{
     time::{MissedTickBehavior, interval},
 };
 
-use self::connection::{Attempt, BoxFuture, Hints, ServerStopping, SideConnection};
+use self::{
+    connection::{Attempt, BoxFuture, MonitorConnection, ServerStopping},
+    hints::{HintListener, Hints},
+};
 use super::facts::{Names, SlotFacts};
 pub use super::store::{StreamEnd, TakeOver};
 use crate::{
@@ -42,35 +51,38 @@ const HINT_INTERVAL: Duration = Duration::from_secs(1);
 const CLOSED_POLL: Duration = Duration::from_millis(200);
 
 enum Request {
-    /// Its result is sent as news, so that it keeps its order with a loss of the connection.
+    /// A check's result is sent as news, so that it keeps its order with a loss of the connection.
     Check(Note),
     /// Any other request. It carries the channel for its reply.
     Call(Call),
 }
 
-type Call = Box<dyn for<'a> FnOnce(&'a mut SideConnection) -> BoxFuture<'a, ()> + Send>;
+type Call = Box<dyn for<'a> FnOnce(&'a mut MonitorConnection) -> BoxFuture<'a, ()> + Send>;
 
 /// Receives the facts of each check, or `None` when the server cannot be reached.
-pub type Seen = Box<dyn Fn(Option<&SlotFacts>) + Send + Sync>;
+pub type FactsObserver = Box<dyn Fn(Option<&SlotFacts>) + Send + Sync>;
 
 /// The publisher's handle of the task. Dropping it ends the task.
 pub struct Monitor {
     requests: mpsc::UnboundedSender<Request>,
-    /// `true` marks the result of a check.
+    /// Each item comes with whether it is the result of [`Monitor::begin_check`].
     news: mpsc::Receiver<(bool, SlotNews)>,
+    /// The notifications of take-overs. Any role can send one, so they are only hints to check.
     hints: watch::Receiver<Hints>,
     last_hint_at: Option<Instant>,
     is_checking: bool,
 }
 
 impl Monitor {
-    pub fn spawn(info: ConnInfo, names: Names, seen: Seen) -> (Monitor, Refresh) {
+    /// Starts the task, which connects at its first request.
+    pub fn spawn(info: ConnInfo, names: Names, observe: FactsObserver) -> (Monitor, Refresh) {
         let (hints_sender, hints) = watch::channel(Hints::default());
         let (monitor, requests, news) = Monitor::with_channels(hints);
         let (refreshes_sender, refreshes) = mpsc::channel(4);
         let reconnect = Arc::new(Notify::new());
-        let side = SideConnection::new(info, names, seen, hints_sender);
-        let task = run(side, requests, news, refreshes, reconnect.clone());
+        let connection =
+            MonitorConnection::new(info, names, observe, HintListener::new(hints_sender));
+        let task = run(connection, requests, news, refreshes, reconnect.clone());
         tokio::spawn(task);
         let refresh = Refresh {
             requests: refreshes_sender,
@@ -81,7 +93,7 @@ impl Monitor {
 
     /// Returns a handle and the task's ends of its channels.
     fn with_channels(hints: watch::Receiver<Hints>) -> (Monitor, Requests, NewsSender) {
-        // Unbounded, but the owner of the handle has one request open at a time.
+        // The channel is unbounded, but the owner of the handle has one request open at a time.
         let (requests_sender, requests) = mpsc::unbounded_channel();
         let (news_sender, news) = mpsc::channel(4);
         let monitor = Monitor {
@@ -94,7 +106,7 @@ impl Monitor {
         (monitor, requests, news_sender)
     }
 
-    /// Starts to write the note and then to check the slot, unless a check is in flight.
+    /// Starts a check, unless one is in flight. It first writes the note, which is the publisher's progress.
     pub fn begin_check(&mut self, note: Note) {
         self.is_checking = self.is_checking || self.requests.send(Request::Check(note)).is_ok();
     }
@@ -129,35 +141,38 @@ impl Monitor {
 
     /// Checks slot and publication, and returns their facts if both are healthy.
     pub async fn facts(&mut self) -> Result<SlotFacts, Failure> {
-        self.call(|side| Box::pin(side.check(None))).await
+        self.call(|connection| Box::pin(connection.check(None)))
+            .await
     }
 
-    /// Begins the next epoch, and returns it. The caller holds the locks.
+    /// Raises the slot's epoch, which fences earlier publishers, and returns it. The caller holds the
+    /// slot's advisory locks.
     pub async fn take_over(&mut self, claim: TakeOver) -> Result<i64, Failure> {
-        self.call(move |side| Box::pin(side.take_over(claim.clone())))
+        self.call(move |connection| Box::pin(connection.take_over(claim.clone())))
             .await
     }
 
     /// Records how far a stream has confirmed, so that any later move of the slot is detected.
     pub async fn release(&mut self, end: StreamEnd) -> Result<(), Failure> {
-        self.call(move |side| Box::pin(side.release(end))).await
+        self.call(move |connection| Box::pin(connection.release(end)))
+            .await
     }
 
     /// Advances the slot by SQL, for a stream that can no longer confirm.
     pub async fn advance(&mut self, epoch: i64, to: ConfirmedLsn) -> Result<(), Failure> {
-        self.call(move |side| Box::pin(side.advance(epoch, to)))
+        self.call(move |connection| Box::pin(connection.advance(epoch, to)))
             .await
     }
 
     /// Records that the stream lacks rows after this position, which the catalogue does not show.
     pub async fn record_missed(&mut self, after: Lsn) -> Result<(), Failure> {
-        self.call(move |side| Box::pin(side.record_missed(after)))
+        self.call(move |connection| Box::pin(connection.record_missed(after)))
             .await
     }
 
     /// Returns a time before the transactions that committed after this position, if one is known.
     pub async fn time_before(&mut self, position: Lsn) -> Option<Timestamp> {
-        let time = self.call(move |side| Box::pin(side.time_before(position)));
+        let time = self.call(move |connection| Box::pin(connection.time_before(position)));
         time.await.ok()?
     }
 
@@ -165,14 +180,14 @@ impl Monitor {
     /// channel would block the task.
     async fn call<T: Send + 'static>(
         &mut self,
-        attempt: impl for<'a> Fn(&'a mut SideConnection) -> Attempt<'a, T> + Send + Sync + 'static,
+        attempt: impl for<'a> Fn(&'a mut MonitorConnection) -> Attempt<'a, T> + Send + Sync + 'static,
     ) -> Result<T, Failure> {
         let (reply, mut replied) = oneshot::channel();
-        let call: Call = Box::new(move |side| {
+        let call: Call = Box::new(move |connection| {
             Box::pin(async move {
-                // A caller that was cancelled before its turn may have released the locks.
+                // A caller that was cancelled while its request waited may have released the locks.
                 if !reply.is_closed() {
-                    let _ = reply.send(side.request(attempt).await);
+                    let _ = reply.send(connection.request(attempt).await);
                 }
             })
         });
@@ -187,7 +202,7 @@ impl Monitor {
         }
     }
 
-    /// Without a stream only one kind of news matters: the task cannot connect again.
+    /// Waits for news while there is no stream. Only a fatal failure to connect again matters then.
     async fn discard_news(&mut self) -> Result<(), Stop> {
         match self.news().await {
             (false, SlotNews::Broken(stop)) => Err(stop),
@@ -216,7 +231,7 @@ impl Refresh {
         replied.await.ok()
     }
 
-    /// Closes the side connection and opens another. The driver receives the same news as when the
+    /// Closes the monitor's connection and opens another. The driver receives the same news as when the
     /// server closes it.
     pub fn reconnect(&self) {
         self.reconnect.notify_one();
@@ -226,8 +241,9 @@ impl Refresh {
 type Requests = mpsc::UnboundedReceiver<Request>;
 type NewsSender = mpsc::Sender<(bool, SlotNews)>;
 
+/// The task's loop. It ends when the [`Monitor`] is dropped.
 async fn run(
-    mut side: SideConnection,
+    mut connection: MonitorConnection,
     mut requests: Requests,
     news: NewsSender,
     mut refreshes: mpsc::Receiver<oneshot::Sender<SlotFacts>>,
@@ -240,29 +256,29 @@ async fn run(
             request = requests.recv() => match request {
                 None => return,
                 Some(Request::Check(note)) => {
-                    let facts = side.request(move |side| Box::pin(side.check(Some(note.clone()))));
+                    let facts = connection.request(move |connection| Box::pin(connection.check(Some(note.clone()))));
                     (true, result_of(facts.await))
                 }
                 Some(Request::Call(call)) => {
-                    call(&mut side).await;
+                    call(&mut connection).await;
                     continue;
                 }
             },
-            Some(reply) = refreshes.recv() => match refresh(&mut side, reply).await {
+            Some(reply) = refreshes.recv() => match refresh(&mut connection, reply).await {
                 Some(next) => (false, next),
                 None => continue,
             },
             () = reconnect.notified() => {
-                if !side.close() {
+                if !connection.close() {
                     continue;
                 }
-                (false, reopen(&mut side).await)
+                (false, reopen(&mut connection).await)
             }
             _ = polls.tick() => {
-                if !side.is_closed_by_server() {
+                if !connection.is_closed_by_server() {
                     continue;
                 }
-                (false, reopen(&mut side).await)
+                (false, reopen(&mut connection).await)
             }
         };
         if news.send((is_result, next)).await.is_err() {
@@ -271,22 +287,28 @@ async fn run(
     }
 }
 
-/// Returns news if this check was the first to find the connection lost.
-async fn refresh(side: &mut SideConnection, reply: oneshot::Sender<SlotFacts>) -> Option<SlotNews> {
-    let before = side.times_opened();
-    match side.request(|side| Box::pin(side.check(None))).await {
+/// Runs a check for [`Refresh::facts`]. Returns news if it was the first to find the connection lost.
+async fn refresh(
+    connection: &mut MonitorConnection,
+    reply: oneshot::Sender<SlotFacts>,
+) -> Option<SlotNews> {
+    let before = connection.times_opened();
+    match connection
+        .request(|connection| Box::pin(connection.check(None)))
+        .await
+    {
         Ok(facts) => {
             // If the receiver is gone, the facts are not needed.
             let _ = reply.send(facts);
-            (side.times_opened() != before).then_some(SlotNews::Reconnected)
+            (connection.times_opened() != before).then_some(SlotNews::Reconnected)
         }
         Err(Failure::Fatal(_)) => None,
         Err(failure) => Some(failed(failure)),
     }
 }
 
-async fn reopen(side: &mut SideConnection) -> SlotNews {
-    let opened = side.request(|_| Box::pin(async { Ok(()) })).await;
+async fn reopen(connection: &mut MonitorConnection) -> SlotNews {
+    let opened = connection.request(|_| Box::pin(async { Ok(()) })).await;
     opened.map_or_else(failed, |()| SlotNews::Reconnected)
 }
 

@@ -1,15 +1,14 @@
-//! The SQL connection that a publisher keeps beside its replication stream. It has three jobs:
+//! The SQL connection that a publisher keeps beside its replication stream, which cannot run queries.
+//! It has three jobs:
 //!
-//! - **Take the slot over** before a stream begins. That raises the *epoch* in `walpost.slot`, which
-//!   fences the writes of any earlier publisher.
-//! - **Check** regularly that slot and publication are unchanged. Each check first writes a
-//!   [`Note`]: the publisher's progress, for `status` and for a later `recover`.
+//! - **Take the slot over** before a stream begins. That raises the *epoch*, a counter in the slot's row
+//!   of table `walpost.slot`. Writes name their epoch, so those of an earlier publisher have no effect.
+//! - **Check** regularly that slot and publication are unchanged. An altered publication leaves rows out
+//!   of the stream without any error, so an LSN is confirmed only after a check. Each check also writes
+//!   a [`Note`]: the publisher's progress, for `walpost status` and `walpost recover`.
 //! - **Release the slot** when the stream ends.
 //!
-//! It also listens for the NOTIFY of another publisher's take-over. Any role can send one, so it is
-//! only a *hint* to check at once.
-//!
-//! Each job runs inside [`SideConnection::request`], which connects if necessary and sets a time limit.
+//! Each job runs inside [`MonitorConnection::request`], which connects if necessary and sets a time limit.
 //!
 //! # Invariant
 //!
@@ -24,31 +23,27 @@ use std::{
 
 use anyhow::anyhow;
 use jiff::Timestamp;
-use tokio::{sync::watch, time::timeout};
-use tokio_postgres::{Client, Notification};
+use tokio::time::timeout;
+use tokio_postgres::Client;
 use tracing::{debug, warn};
 
 use super::{
-    Seen, StreamEnd, TakeOver,
-    statements::{self, unless_locked},
+    FactsObserver, StreamEnd, TakeOver,
+    hints::{HintListener, announce_take_over},
+    round_trip::{RoundTrip, Target},
+    statements::{self, check_failure, ignore_lock_timeout},
 };
 use crate::{
     base::{error::Failure, growing_timeout::GrowingTimeout},
-    core::{Note, RESERVE, ledger::ConfirmedLsn, wal::position::Lsn},
+    core::{Note, ledger::ConfirmedLsn, wal::position::Lsn},
     postgres::{
-        client::{
-            conninfo::ConnInfo,
-            error::{CannotConnectNow, of_statement},
-            quote::ident,
-            settings, sql,
-        },
+        client::{conninfo::ConnInfo, error::CannotConnectNow, quote::ident, settings, sql},
         slot::{
             changes::warn_of_rewrite,
             diagnosis::health,
             facts::{Names, SlotFacts},
-            horizon::{self, PendingHorizon, PendingHorizons},
+            horizon::{self, PendingHorizons},
             position::reserve_after_loss,
-            query::{Prepared, QueryVariant, facts_in, prepare, variant},
             sequence,
             store::SlotStore,
             timeline::History,
@@ -56,91 +51,235 @@ use crate::{
     },
 };
 
-/// The time limit of a request, including the time to connect, and how far it grows.
+/// The time limit of a request, including the time to connect. It doubles when it runs out, up to
+/// `LONGEST_TIMEOUT`, because a slow server looks like a silent one.
 const TIMEOUT: Duration = Duration::from_secs(10);
 const LONGEST_TIMEOUT: Duration = Duration::from_secs(40);
-
-/// More hints than this on one connection cannot all be take-overs, and they delay its replies.
-const FLOOD: u64 = 100;
-
-/// The notifications of take-overs that one connection has received.
-#[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Hints {
-    /// The highest epoch that they name.
-    pub epoch: i64,
-    count: u64,
-}
 
 /// The server refuses new connections.
 #[derive(Debug, thiserror::Error)]
 #[error("the server is starting or stopping")]
 pub(super) struct ServerStopping;
 
-/// What became of the note of a check.
-enum NoteOutcome {
-    /// There was nothing to write, or the connection is not verified.
-    Skipped,
-    Written,
-    /// Another session holds a lock. The text is the warning.
-    Locked(String),
-}
-
 pub(super) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
 /// One run of a request, on an open connection.
 pub(super) type Attempt<'a, T> = BoxFuture<'a, Result<T, Failure>>;
 
-pub(super) struct SideConnection {
+/// The monitor's connection. It is opened on demand, and again after each transient failure.
+pub(super) struct MonitorConnection {
     info: ConnInfo,
     names: Names,
-    /// Passes each check's facts on to metrics and `status`.
-    seen: Seen,
-    hints: watch::Sender<Hints>,
+    /// Passes the result of each check on to the metrics and to `status`.
+    observe: FactsObserver,
+    /// Receives the notifications by which other publishers announce their take-overs.
+    hints: HintListener,
+    /// `None` while the connection is closed.
     client: Option<Client>,
     times_opened: u64,
     timeout: GrowingTimeout,
     /// `client` is known to be connected to the server of our stream.
     is_verified: bool,
-    /// Cleared for good by a flood of notifications.
-    is_listening: bool,
-    /// After a promotion: where the server's timeline left the one that the slot was last read on.
-    history: History,
-    /// The text of the check's query depends on the server and its schema. The last check used this one.
-    variant: Option<QueryVariant>,
-    /// The statements of that variant, prepared on `client`.
-    prepared: Option<Prepared>,
-    /// The warning for the last note, if a lock kept it from being written.
-    lock_warning: Option<String>,
+    /// Sends the statements of each check.
+    round_trip: RoundTrip,
+    /// Finds out, after a promotion, where the server's timeline left the one that the slot was read on.
+    timeline_history: History,
     /// The warnings of the last check, without their digits.
-    warned: Vec<String>,
-    /// WAL positions, each with the oldest transaction that was open there. Once the slot has passed
-    /// one, `release` may record it, so that a later `recover` publishes fewer rows again.
+    last_warnings: Vec<String>,
+    /// A *horizon* is an LSN with the oldest transaction that was open there. Each check adds one.
+    /// `release` records the newest that the slot has passed, so that `recover` repeats fewer rows.
     pending_horizons: PendingHorizons,
-    /// The slot has the rows of all transactions below this id. They had ended when a check on this
-    /// connection found the publication unchanged.
+    /// The slot has the rows of all transactions below this ID. They had ended when a check on this
+    /// connection found the publication unchanged. `release` records it for the clean-up of the outbox.
     streamed_xid: Option<u64>,
 }
 
-impl SideConnection {
-    pub fn new(info: ConnInfo, names: Names, seen: Seen, hints: watch::Sender<Hints>) -> Self {
-        SideConnection {
+impl MonitorConnection {
+    pub fn new(info: ConnInfo, names: Names, observe: FactsObserver, hints: HintListener) -> Self {
+        MonitorConnection {
             info,
             names,
-            seen,
+            observe,
             hints,
             client: None,
             times_opened: 0,
             timeout: GrowingTimeout::new(TIMEOUT, LONGEST_TIMEOUT),
             is_verified: false,
-            is_listening: true,
-            history: History::default(),
-            variant: None,
-            prepared: None,
-            lock_warning: None,
-            warned: Vec::new(),
+            round_trip: RoundTrip::default(),
+            timeline_history: History::default(),
+            last_warnings: Vec::new(),
             pending_horizons: PendingHorizons::default(),
             streamed_xid: None,
         }
+    }
+
+    /// Writes the note, and checks the slot and its publication. If both are healthy, it returns their
+    /// *facts*: what the catalogue and `walpost.slot` say about them. Otherwise the error is fatal.
+    pub async fn check(&mut self, note: Option<Note>) -> Result<SlotFacts, Failure> {
+        let mut facts = self.write_note_and_query(note.as_ref()).await?;
+        self.timeline_history
+            .complete(&self.info, &mut facts)
+            .await?;
+        let verdict = health(&facts, &self.names);
+
+        let recorded = self.record_findings(&facts, verdict.is_ok()).await;
+        recorded.map_err(|error| self.failure(error))?;
+        self.update_horizons(&facts, verdict.is_ok());
+        self.is_verified |= note.is_some_and(|note| is_read_by(&facts, note.pid));
+        (self.observe)(Some(&facts));
+
+        if facts.server.in_recovery {
+            // A standby shows an earlier state of the slot, so its verdict does not count.
+            return Err(Failure::Transient(anyhow!(
+                "database {} is on a standby in recovery, not on the primary",
+                self.info.database
+            )));
+        }
+        let mut warnings = verdict?;
+        warnings.extend(self.round_trip.lock_warning());
+        self.log_new_warnings(&warnings);
+        Ok(facts)
+    }
+
+    async fn write_note_and_query(&mut self, note: Option<&Note>) -> Result<SlotFacts, Failure> {
+        let target = Target {
+            client: self.client.as_ref().expect("each attempt connects first"),
+            info: &self.info,
+            names: &self.names,
+            is_verified: self.is_verified,
+        };
+        let horizons = &mut self.pending_horizons;
+        self.round_trip.run(target, note, horizons).await
+    }
+
+    /// Records two rare findings of a check in `walpost.slot`.
+    async fn record_findings(
+        &self,
+        facts: &SlotFacts,
+        is_healthy: bool,
+    ) -> Result<(), tokio_postgres::Error> {
+        let state = &facts.state;
+        // The slot is missing, invalidated or moved. Its *reserve*, the LSN up to which walpost may
+        // have confirmed, is lowered to the LSN up to which events are known to be published.
+        if let (Some(epoch), Some(was)) = (state.epoch(), state.positions().reserved_lsn)
+            && let Some(reserve) = reserve_after_loss(facts)
+        {
+            ignore_lock_timeout(self.store().record_loss(epoch, was, reserve).await)?;
+        }
+        // A migration has rewritten a table, which changes the publication's *fingerprint*, its recorded
+        // description. Only a running publisher can tell that this hid no rows, so it accepts the new one.
+        if is_healthy
+            && !facts.server.in_recovery
+            && warn_of_rewrite(facts, &self.names).is_some()
+            && let (Some(was), Some(current)) = (state.fingerprint(), facts.fingerprint())
+        {
+            ignore_lock_timeout(self.store().record_fingerprint(was, &current).await)?;
+        }
+        Ok(())
+    }
+
+    /// Updates the two fields that [`Self::release`] records.
+    fn update_horizons(&mut self, facts: &SlotFacts, is_healthy: bool) {
+        if is_healthy && !facts.is_changing {
+            self.streamed_xid = self.pending_horizons.newest_xid();
+        }
+        self.pending_horizons.prune(facts.confirmed());
+    }
+
+    /// Logs the warnings that the last check did not have. One that differs only in its figures is not new.
+    fn log_new_warnings(&mut self, warnings: &[String]) {
+        let kind = |text: &String| text.replace(|c: char| c.is_ascii_digit(), "");
+        let kinds: Vec<_> = warnings.iter().map(kind).collect();
+        for (warning, kind) in warnings.iter().zip(&kinds) {
+            if !self.last_warnings.contains(kind) {
+                warn!("{warning}");
+            }
+        }
+        self.last_warnings = kinds;
+    }
+
+    /// Raises the epoch and returns the new one. It fails if another publisher was quicker.
+    pub async fn take_over(&mut self, mut claim: TakeOver) -> Result<i64, Failure> {
+        let client = self.client();
+        let slot = &self.names.slot;
+        // Checks record the settled LSN in a sequence. A publisher that cannot use it runs without.
+        if claim.may_note {
+            let warning = sequence::warning(client, slot, &self.info.user).await;
+            if let Some(warning) = warning.map_err(|error| self.failure(error))? {
+                warn!("{warning}");
+                claim.may_note = false;
+            }
+        }
+        let taken = async {
+            let epoch = self.store().take_over(&claim).await?;
+            if let Some(epoch) = epoch {
+                announce_take_over(client, slot, epoch).await?;
+                ignore_lock_timeout(statements::write_horizon(client).await)?;
+            }
+            Ok(epoch)
+        };
+        match taken.await {
+            Ok(Some(epoch)) => {
+                self.is_verified = true;
+                Ok(epoch)
+            }
+            Ok(None) => Err(Failure::Transient(anyhow!(
+                "another publisher took over slot {slot} meanwhile"
+            ))),
+            Err(error) if statements::is_lock_timeout(&error) => {
+                // The lock's holder may be an earlier publisher whose commit waits for a standby.
+                let cancelled = statements::cancel_waits_for_standby(client, slot).await;
+                cancelled.map_err(|error| self.failure(error))?;
+                let holders = statements::lock_holders(client).await;
+                Err(Failure::Transient(anyhow!(
+                    "slot {slot} cannot be taken over, as its row in walpost.slot is locked by {holders}: end that transaction"
+                )))
+            }
+            Err(error) => Err(self.failure(error)),
+        }
+    }
+
+    /// Records where the stream has ended, so that any move of the slot before the next stream is detected.
+    pub async fn release(&self, end: StreamEnd) -> Result<(), Failure> {
+        let released = async {
+            // Progress may not be written here. Older progress is safe: it only causes repeats.
+            if !self.is_verified {
+                return self.store().release_unverified(end).await;
+            }
+            if let Some(horizon) = self.pending_horizons.newest_passed(end.confirmed) {
+                horizon.write(self.client()).await?;
+            }
+            self.store().release(end, self.streamed_xid).await
+        };
+        released.await.map_err(|error| self.failure(error))
+    }
+
+    /// Advances the slot by SQL, for a stream that can no longer confirm.
+    pub async fn advance(&self, epoch: i64, to: ConfirmedLsn) -> Result<(), Failure> {
+        if !self.is_verified {
+            let lost = anyhow!("the connection to the server of the stream was lost");
+            return Err(Failure::Transient(lost));
+        }
+        let client = self.client();
+        let slot = &self.names.slot;
+        let advanced = statements::advance(client, slot, epoch, to).await;
+        advanced.map_err(|error| self.failure(error))
+    }
+
+    /// Records that the stream lacks rows after this LSN. No check passes until `recover` has run.
+    pub async fn record_missed(&self, after: Lsn) -> Result<(), Failure> {
+        let recorded = self.store().record_missed_rows(after).await;
+        recorded.map_err(|error| self.failure(error))
+    }
+
+    /// Returns a time before the transactions that committed after this position, if one is known.
+    pub async fn time_before(&self, position: Lsn) -> Result<Option<Timestamp>, Failure> {
+        let passed = horizon::newest(self.client(), position).await;
+        let Some(passed) = passed.map_err(Failure::Transient)? else {
+            return Ok(None);
+        };
+        let time = horizon::time_before(self.client(), &passed).await;
+        time.map(Some).map_err(Failure::Transient)
     }
 
     pub fn times_opened(&self) -> u64 {
@@ -151,51 +290,49 @@ impl SideConnection {
         self.client.as_ref().is_some_and(Client::is_closed)
     }
 
-    /// Returns whether it was open.
+    /// Closes the connection, and returns whether it was open.
     pub fn close(&mut self) -> bool {
         self.client.take().is_some()
     }
 
-    /// Runs a request, and closes the connection after a transient failure. A flood of
-    /// notifications makes it run twice, so each request must be safe to repeat.
+    /// Runs one of the jobs above, and closes the connection after a transient failure. A flood of
+    /// notifications makes the job run twice, so each must be safe to repeat.
     pub async fn request<T>(
         &mut self,
-        attempt: impl for<'a> Fn(&'a mut Self) -> Attempt<'a, T>,
+        job: impl for<'a> Fn(&'a mut Self) -> Attempt<'a, T>,
     ) -> Result<T, Failure> {
-        let (mut hints, is_listening) = (self.hints.subscribe(), self.is_listening);
-        let is_flood = move |hints: &Hints| is_listening && hints.count > FLOOD;
-        let flood = async move { hints.wait_for(is_flood).await.is_ok() };
+        let flood = self.hints.flood();
         let first = tokio::select! {
-            result = self.attempt(&attempt) => Some(result),
+            result = self.attempt(&job) => Some(result),
             true = flood => None,
         };
         let result = match first {
             Some(result) => result,
-            // The reply would come after all notifications. The next connection does not listen.
+            // The reply would come only after all notifications. The next connection does not listen.
             None => {
                 self.client = None;
-                self.attempt(&attempt).await
+                self.attempt(&job).await
             }
         };
         if let Err(Failure::Transient(_)) = result {
             self.client = None;
-            (self.seen)(None);
+            (self.observe)(None);
         }
         result
     }
 
+    /// Connects if necessary and runs the job, both within the time limit.
     async fn attempt<T>(
         &mut self,
-        attempt: &impl for<'a> Fn(&'a mut Self) -> Attempt<'a, T>,
+        job: &impl for<'a> Fn(&'a mut Self) -> Attempt<'a, T>,
     ) -> Result<T, Failure> {
         let limit = self.timeout.get();
         let began = Instant::now();
         let connected = async {
-            if self.stop_listening_to_flood() || self.client.as_ref().is_none_or(Client::is_closed)
-            {
+            if self.detect_flood() || self.client.as_ref().is_none_or(Client::is_closed) {
                 self.connect().await?;
             }
-            attempt(self).await
+            job(self).await
         };
         let result = timeout(limit, connected).await;
         self.timeout
@@ -217,262 +354,17 @@ impl SideConnection {
         SlotStore::new(self.client(), &self.names.slot)
     }
 
-    /// Records where the stream has ended, and gives back the LSNs that it had reserved beyond that.
-    pub async fn release(&self, end: StreamEnd) -> Result<(), Failure> {
-        let released = async {
-            // Progress may not be written here. Older progress is safe: it only causes repeats.
-            if !self.is_verified {
-                return self.store().release_unverified(end).await;
-            }
-            if let Some(horizon) = self.pending_horizons.newest_passed(end.confirmed) {
-                horizon.write(self.client()).await?;
-            }
-            self.store().release(end, self.streamed_xid).await
-        };
-        released.await.map_err(|error| self.failure(error))
-    }
-
-    /// Advances the slot by SQL, for a stream that can no longer confirm.
-    pub async fn advance(&self, epoch: i64, to: ConfirmedLsn) -> Result<(), Failure> {
-        if !self.is_verified {
-            let lost = anyhow!("the connection to the server of the stream was lost");
-            return Err(Failure::Transient(lost));
-        }
-        let (client, slot) = (self.client(), &self.names.slot);
-        let advanced = statements::advance(client, slot, epoch, to).await;
-        advanced.map_err(|error| self.failure(error))
-    }
-
-    /// Records that the stream lacks rows after this LSN. No check passes until `recover` has run.
-    pub async fn record_missed(&self, after: Lsn) -> Result<(), Failure> {
-        let recorded = self.store().record_missed_rows(after).await;
-        recorded.map_err(|error| self.failure(error))
-    }
-
-    /// Returns a time before the transactions that committed after this position, if one is known.
-    pub async fn time_before(&self, position: Lsn) -> Result<Option<Timestamp>, Failure> {
-        let passed = horizon::newest(self.client(), position).await;
-        let Some(passed) = passed.map_err(Failure::Transient)? else {
-            return Ok(None);
-        };
-        let time = horizon::time_before(self.client(), &passed).await;
-        time.map(Some).map_err(Failure::Transient)
-    }
-
-    /// Raises the epoch, unless another publisher was quicker, and returns the new one.
-    pub async fn take_over(&mut self, mut claim: TakeOver) -> Result<i64, Failure> {
-        let (client, slot) = (self.client(), &self.names.slot);
-        if claim.may_note {
-            let warning = sequence::warning(client, slot, &self.info.user).await;
-            if let Some(warning) = warning.map_err(|error| self.failure(error))? {
-                warn!("{warning}");
-                claim.may_note = false;
-            }
-        }
-        let taken = async {
-            let epoch = self.store().take_over(&claim).await?;
-            if let Some(epoch) = epoch {
-                statements::notify(client, slot, epoch).await?;
-                unless_locked(statements::write_horizon(client).await)?;
-            }
-            Ok(epoch)
-        };
-        match taken.await {
-            Ok(Some(epoch)) => {
-                self.is_verified = true;
-                Ok(epoch)
-            }
-            Ok(None) => Err(Failure::Transient(anyhow!(
-                "another publisher took over slot {slot} meanwhile"
-            ))),
-            Err(error) if statements::is_locked(&error) => {
-                let ended = statements::end_waits(client, slot).await;
-                ended.map_err(|error| self.failure(error))?;
-                let holders = statements::holders(client).await;
-                Err(Failure::Transient(anyhow!(
-                    "slot {slot} cannot be taken over, as its row in walpost.slot is locked by {holders}: end that transaction"
-                )))
-            }
-            Err(error) => Err(self.failure(error)),
-        }
-    }
-
-    /// Writes the note, then returns the facts if slot and publication are healthy.
-    pub async fn check(&mut self, note: Option<Note>) -> Result<SlotFacts, Failure> {
-        let walsender = note.as_ref().map(|note| note.pid);
-        let mut facts = self.write_and_query(note.as_ref()).await?;
-        self.history.complete(&self.info, &mut facts).await?;
-        let verdict = health(&facts, &self.names);
-        let recorded = self.record_findings(&facts, verdict.is_ok()).await;
-        recorded.map_err(|error| self.failure(error))?;
-        if verdict.is_ok() && !facts.is_changing {
-            self.streamed_xid = self.pending_horizons.newest_xid();
-        }
-        self.pending_horizons.prune(facts.confirmed());
-        // The epoch proves nothing: after a restore another publisher may have our number.
-        let reader = facts.slot.as_ref().and_then(|slot| slot.active_pid);
-        self.is_verified |= walsender.is_some() && reader == walsender;
-        (self.seen)(Some(&facts));
-        if facts.server.in_recovery {
-            // A standby shows an earlier state of the slot.
-            return Err(Failure::Transient(anyhow!(
-                "database {} is on a standby in recovery, not on the primary",
-                self.info.database
-            )));
-        }
-        let mut warnings = verdict?;
-        warnings.extend(self.lock_warning.clone());
-        self.warn_once(&warnings);
-        Ok(facts)
-    }
-
-    /// Records two things that a check can find. One is the loss of the slot. The other is a table that
-    /// a migration has rewritten. Only a running publisher can tell that this hid no rows.
-    async fn record_findings(
-        &self,
-        facts: &SlotFacts,
-        is_healthy: bool,
-    ) -> Result<(), tokio_postgres::Error> {
-        let state = &facts.state;
-        if let (Some(epoch), Some(was)) = (state.epoch(), state.positions().reserved_lsn)
-            && let Some(reserve) = reserve_after_loss(facts)
-        {
-            unless_locked(self.store().record_loss(epoch, was, reserve).await)?;
-        }
-        if is_healthy
-            && !facts.server.in_recovery
-            && warn_of_rewrite(facts, &self.names).is_some()
-            && let (Some(was), Some(current)) = (state.fingerprint(), facts.fingerprint())
-        {
-            unless_locked(self.store().record_fingerprint(was, &current).await)?;
-        }
-        Ok(())
-    }
-
-    /// Writes the note and reads the facts, pipelined in one round trip. It guesses that the query is
-    /// still that of the last check, and asks a second time if not.
-    ///
-    /// The order of the statements matters. The horizon is read before the note adds WAL, and the
-    /// facts are read last, so that they include the note.
-    async fn write_and_query(&mut self, note: Option<&Note>) -> Result<SlotFacts, Failure> {
-        let (client, names) = (self.client(), &self.names);
-        // The one write that needs no verified connection: this position is confirmed to the server as
-        // soon as the check has succeeded, so it must be noted first.
-        let settled = async {
-            let Some((epoch, settled)) = note.and_then(|note| Some((note.epoch, note.settled?)))
-            else {
-                return Ok(());
-            };
-            self.store().note_settled(epoch, settled).await
-        };
-        let written = async {
-            let Some(note) = note.filter(|_| self.is_verified) else {
-                return Ok((None, NoteOutcome::Skipped));
-            };
-            // Without a horizon, `recover` only publishes more rows again.
-            let horizon = async {
-                self.variant.as_ref().filter(|it| it.reads_transactions())?;
-                PendingHorizon::current(client).await.ok()
-            };
-            let (horizon, outcome) = tokio::join!(biased; horizon, self.write(note));
-            Ok::<_, Failure>((horizon, outcome?))
-        };
-        let variant = variant(client, names, self.prepared.as_ref());
-        let expected = async {
-            let facts = facts_in(
-                client,
-                names,
-                self.variant.as_ref()?,
-                self.prepared.as_ref(),
-            );
-            facts.await.ok()
-        };
-        let prepared = async {
-            match (&self.variant, &self.prepared) {
-                (Some(variant), None) => prepare(client, variant).await.ok(),
-                (_, prepared) => prepared.clone(),
-            }
-        };
-        let (settled, written, variant, expected, prepared) =
-            tokio::join!(biased; settled, written, variant, expected, prepared);
-        let (horizon, outcome) = written?;
-        let variant = variant.map_err(|error| self.failure(error))?;
-        let (facts, prepared) = match expected.filter(|_| self.variant.as_ref() == Some(&variant)) {
-            Some(facts) => (Ok(facts), prepared),
-            None => (facts_in(client, names, &variant, None).await, None),
-        };
-        (self.variant, self.prepared) = (Some(variant), prepared);
-        if let Some(horizon) = horizon {
-            self.pending_horizons.push(horizon);
-        }
-        match outcome {
-            NoteOutcome::Skipped => {}
-            NoteOutcome::Written => self.lock_warning = None,
-            NoteOutcome::Locked(warning) => self.lock_warning = Some(warning),
-        }
-        let facts = facts.map_err(|error| self.failure(error))?;
-        // Facts that stop the publisher say more than the error of the note that they caused.
-        match settled {
-            Err(error) if !facts.server.in_recovery && health(&facts, &self.names).is_ok() => {
-                Err(self.failure(error))
-            }
-            _ => Ok(facts),
-        }
-    }
-
-    /// Writes the note's progress. A lock on the table is only a warning, because a failed check would
-    /// stop all sending.
-    async fn write(&self, note: &Note) -> Result<NoteOutcome, Failure> {
-        if note.is_empty() {
-            return Ok(NoteOutcome::Skipped);
-        }
-        let slot = &self.names.slot;
-        let written = async {
-            self.store().record_progress(note).await?;
-            if note.horizon {
-                statements::write_horizon(self.client()).await?;
-            }
-            Ok(())
-        };
-        match written.await {
-            Ok(()) => Ok(NoteOutcome::Written),
-            Err(error) if statements::is_locked(&error) => {
-                let holders = statements::holders(self.client()).await;
-                Ok(NoteOutcome::Locked(format!(
-                    "the progress of slot {slot} cannot be written, as walpost.slot or walpost.mark is locked by {holders}. Publishing \
-                     goes on, but the slot moves at most {} MiB further: end that transaction",
-                    RESERVE >> 20
-                )))
-            }
-            Err(error) => Err(self.failure(error)),
-        }
-    }
-
-    /// Logs the warnings that the last check did not have. Their figures may differ.
-    fn warn_once(&mut self, warnings: &[String]) {
-        let kind = |text: &String| text.replace(|c: char| c.is_ascii_digit(), "");
-        let kinds: Vec<_> = warnings.iter().map(kind).collect();
-        for (warning, kind) in warnings.iter().zip(&kinds) {
-            if !self.warned.contains(kind) {
-                warn!("{warning}");
-            }
-        }
-        self.warned = kinds;
-    }
-
-    /// A missing privilege stops the publisher; every other error is transient.
+    /// Classifies the error of a statement. A missing privilege is fatal, and every other error is transient.
     fn failure(&self, error: tokio_postgres::Error) -> Failure {
-        of_statement(error, "check the slot", &self.info)
+        check_failure(error, &self.info)
     }
 
-    /// Returns `true` when it first detects a flood. A new connection is then the fastest way to a
-    /// reply.
-    fn stop_listening_to_flood(&mut self) -> bool {
-        let count = self.hints.borrow().count;
-        if !self.is_listening || count <= FLOOD {
+    /// Returns `true`, and warns, when a flood of notifications has begun. A new connection is then the
+    /// fastest way to a reply.
+    fn detect_flood(&mut self) -> bool {
+        let Some(count) = self.hints.give_up_if_flooded() else {
             return false;
-        }
-        self.is_listening = false;
+        };
         warn!(
             "{count} notifications reported a take-over of slot {} that did not happen: they are ignored until this process restarts, and \
              only the regular check detects a take-over. Any role that may connect can send them: REVOKE CONNECT ON DATABASE {} FROM \
@@ -483,27 +375,15 @@ impl SideConnection {
         true
     }
 
+    /// Opens a new connection. It may lead to another server, so what the last one has shown is forgotten.
     async fn connect(&mut self) -> Result<(), Failure> {
-        (self.client, self.prepared, self.is_verified) = (None, None, false);
+        self.client = None;
+        self.is_verified = false;
+        self.round_trip.on_new_connection();
         self.pending_horizons = PendingHorizons::default();
         self.streamed_xid = None;
         let application = format!("walpost:{}", self.names.slot);
-        let (hints, slot) = (self.hints.clone(), self.names.slot.clone());
-        if self.is_listening {
-            hints.send_if_modified(|hints| {
-                hints.count = 0;
-                false
-            });
-        }
-        let on_notification = move |notification: Notification| {
-            if let Some(epoch) = statements::heard(&notification, &slot) {
-                hints.send_if_modified(|hints| {
-                    hints.epoch = hints.epoch.max(epoch);
-                    hints.count += 1;
-                    hints.count <= FLOOD + 1
-                });
-            }
-        };
+        let on_notification = self.hints.on_new_connection(self.names.slot.clone());
         let settings = settings::monitor_options(self.timeout.for_server());
         let connecting =
             sql::connect_and_hear(&self.info, &application, &settings, on_notification);
@@ -513,13 +393,17 @@ impl SideConnection {
             }
             other => other,
         })?;
-        if self.is_listening {
-            let listening = statements::listen(&client).await;
-            listening.map_err(|error| self.failure(error))?;
-        }
+        let listening = self.hints.listen(&client).await;
+        listening.map_err(|error| self.failure(error))?;
         debug!("side connection open");
         self.client = Some(client);
         self.times_opened += 1;
         Ok(())
     }
+}
+
+/// Returns whether the walsender with this process ID reads the slot. That identifies the server of our
+/// stream. The epoch would not, because after a restore another publisher may have the same one.
+fn is_read_by(facts: &SlotFacts, walsender: i32) -> bool {
+    facts.slot.as_ref().and_then(|slot| slot.active_pid) == Some(walsender)
 }

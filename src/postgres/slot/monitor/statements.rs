@@ -1,83 +1,57 @@
-//! The statements of the monitor's connection that change no row of `walpost.slot`: notifications of
-//! take-overs, horizons, and the handling of other sessions' locks.
+//! The monitor's statements that change no row of `walpost.slot`, and its handling of other sessions' locks.
 //!
-//! Sending depends on this connection's checks, so nothing here waits long for a lock.
+//! The publisher sends records only while its checks succeed, so nothing here waits long for a lock.
 
-use tokio_postgres::{Client, Notification, error::SqlState, types::Type};
+use tokio_postgres::{Client, error::SqlState, types::Type};
 
 use crate::{
+    base::error::Failure,
     core::ledger::ConfirmedLsn,
     postgres::{
         client::{
-            quote::literal,
+            conninfo::ConnInfo,
+            error::of_statement,
             script::{script, sql_file},
         },
         slot::horizon,
     },
 };
 
-/// Each take-over in this database is announced here: slot and epoch, with a blank in between.
-const CHANNEL: &str = "walpost.slot";
-
-/// Subscribes to the announcements of take-overs.
-pub(super) async fn listen(client: &Client) -> Result<(), tokio_postgres::Error> {
-    let listening = client.batch_execute(&format!("LISTEN \"{CHANNEL}\"")).await;
-    match listening {
-        // A standby in recovery takes no listeners, and has no publishers.
-        Err(error) if error.code() == Some(&SqlState::READ_ONLY_SQL_TRANSACTION) => Ok(()),
-        other => other,
-    }
+/// Classifies the error of a statement. A missing privilege is fatal, and every other error is transient.
+pub(super) fn check_failure(error: tokio_postgres::Error, info: &ConnInfo) -> Failure {
+    of_statement(error, "check the slot", info)
 }
 
-/// Returns the epoch that a notification announces for this slot. Any role can send one.
-pub(super) fn heard(notification: &Notification, slot: &str) -> Option<i64> {
-    let (of, epoch) = notification.payload().rsplit_once(' ')?;
-    (notification.channel() == CHANNEL && of == slot)
-        .then(|| epoch.parse().ok())
-        .flatten()
-}
-
-/// Announces a take-over in a transaction of its own, and only if that is possible at once. A commit
-/// with a notification waits for every other such commit of the server, which may wait for a standby.
-/// A publisher that misses it finds out by its next check.
-pub(super) async fn notify(
-    client: &Client,
-    slot: &str,
-    epoch: i64,
-) -> Result<(), tokio_postgres::Error> {
-    let payload = literal(&format!("{slot} {epoch}"));
-    let notify = format!("SELECT pg_catalog.pg_notify('{CHANNEL}', {payload})");
-    unless_locked(client.batch_execute(&soon(&notify)).await)
-}
-
-/// Waits for locks of others for a moment only. Several statements at once are one transaction.
-fn soon(statements: &str) -> String {
+/// Makes the statements fail if they wait more than a moment for a lock. The server runs the whole text
+/// as one transaction, so the setting ends with it.
+pub(super) fn with_lock_timeout(statements: &str) -> String {
     format!("SET LOCAL lock_timeout = '100ms'; {statements}")
 }
 
 /// Returns whether a statement has waited too long for another session's lock.
-pub(super) fn is_locked(error: &tokio_postgres::Error) -> bool {
+pub(super) fn is_lock_timeout(error: &tokio_postgres::Error) -> bool {
     error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE)
 }
 
-/// Leaves a write that met a lock to the next check.
-pub(super) fn unless_locked(
+/// Treats a write that met a lock as done. A later check repeats it, or it can be spared.
+pub(super) fn ignore_lock_timeout(
     done: Result<(), tokio_postgres::Error>,
 ) -> Result<(), tokio_postgres::Error> {
     match done {
-        Err(error) if is_locked(&error) => Ok(()),
+        Err(error) if is_lock_timeout(&error) => Ok(()),
         done => done,
     }
 }
 
+/// Records the present end of the WAL with its oldest open transaction, and prunes older such records.
 pub(super) async fn write_horizon(client: &Client) -> Result<(), tokio_postgres::Error> {
     let write = horizon::write_sql(client, &[]).await;
     let write = format!("{write}; {}", horizon::prune());
-    client.batch_execute(&soon(&write)).await
+    client.batch_execute(&with_lock_timeout(&write)).await
 }
 
 /// Names the other sessions that hold locks on the slot's tables, if the role may see them.
-pub(super) async fn holders(client: &Client) -> String {
+pub(super) async fn lock_holders(client: &Client) -> String {
     let text = sql_file!("slot/lock_holders");
     let row = client.query_typed_one(text, &[]).await;
     let pids = row.and_then(|row| row.try_get("pids"));
@@ -97,7 +71,10 @@ pub(super) async fn advance(
 
 /// Cancels the waits of this slot's own commits for a synchronous standby. Such a commit is done on
 /// this server, but keeps its locks while it waits. The slot waits for the standbys by itself.
-pub(super) async fn end_waits(client: &Client, slot: &str) -> Result<(), tokio_postgres::Error> {
+pub(super) async fn cancel_waits_for_standby(
+    client: &Client,
+    slot: &str,
+) -> Result<(), tokio_postgres::Error> {
     let text = "SELECT pg_catalog.pg_cancel_backend(pid) FROM pg_catalog.pg_stat_activity
         WHERE wait_event = 'SyncRep' AND usename = current_user AND application_name = $1 AND pid <> pg_catalog.pg_backend_pid()";
     let application = format!("walpost:{slot}");
