@@ -16,7 +16,8 @@ use crate::{
     postgres::client::error::{ASK_CHECK, PermissionDenied},
 };
 
-/// Must be called before any thread starts. `allocator` has the allocator's name and version.
+/// Runs the command that the command line names. Call it before any thread starts. `allocator` has
+/// the allocator's name and version.
 ///
 /// It is not async, because a future is compiled in the crate that polls it, which would compile much of this one twice.
 pub fn main(allocator: Option<(&'static str, String)>) -> ExitCode {
@@ -27,7 +28,7 @@ pub fn main(allocator: Option<(&'static str, String)>) -> ExitCode {
         Command::Run(_) | Command::Consume(_) => Reader::Log,
         _ => Reader::Person,
     };
-    let stops_itself = matches!(
+    let handles_signals = matches!(
         cli.command,
         Command::Run(_)
             | Command::Consume(_)
@@ -44,14 +45,16 @@ pub fn main(allocator: Option<(&'static str, String)>) -> ExitCode {
         .build()
         .map_err(anyhow::Error::from)
         .and_then(|runtime| {
-            if !stops_itself {
+            if !handles_signals {
                 end_as_first_process(&runtime);
             }
             let is_publisher = matches!(cli.command, Command::Run(_));
             let command = execute(cli, Env::of_process());
-            let outcome = match is_publisher {
-                true => reactor::block_on(&runtime, command)?,
-                false => runtime.block_on(command),
+            let outcome = if is_publisher {
+                // This thread then waits for the replication socket itself, which saves a wake-up.
+                reactor::block_on(&runtime, command)?
+            } else {
+                runtime.block_on(command)
             };
             // A name look-up that hangs must not keep the process from ending.
             runtime.shutdown_background();
@@ -85,7 +88,8 @@ fn find_authorities() {
     }
 }
 
-/// The first process of a container dies of no signal that it doesn't listen to.
+/// Exits at SIGTERM and SIGINT if this is the first process of a container, for which the kernel
+/// ignores signals that have no handler.
 fn end_as_first_process(runtime: &tokio::runtime::Runtime) {
     if std::process::id() != 1 {
         return;
