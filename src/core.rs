@@ -9,6 +9,7 @@
 //! | [`session`] | the lease on the slot, checks, status updates, stops, and the readers of rows |
 //! | [`dispatch`] | the pass that offers open rows to the sink, and applies its reports |
 //! | [`dead_letter`] | rows that cannot be delivered, held keys, and redelivery |
+//! | [`rows`] | the open rows as the two modules above see them, and their records |
 //! | [`lane`] | a queue and a state for each destination |
 //! | [`sink`] | the contract with a broker, and its implementations |
 //! | [`ledger`] | the open rows, and the position that may be confirmed |
@@ -30,6 +31,7 @@ pub(crate) mod quiet;
 pub(crate) mod random;
 pub mod receipt;
 pub mod record;
+pub(crate) mod rows;
 pub mod session;
 pub(crate) mod settings;
 pub mod sink;
@@ -43,9 +45,9 @@ pub use self::{
     engine::{Activity, Command, Engine, Event, Status, StreamEnd},
     random::Random,
     session::{
-        Start,
         checks::{Checked, SlotNews},
         notes::{Note, Progress, RESERVE},
+        start::{OwnedSlot, Start},
         stopping::Undecodable,
     },
     settings::Settings,

@@ -1,5 +1,5 @@
-//! One replication slot, published to one sink. Imports neither `service` nor `commands`, and
-//! reaches the broker only through [`SinkIo`].
+//! Publishes one replication slot to one broker. This folder has the I/O around the state machine in
+//! `core/`, and reaches the broker only through [`SinkIo`].
 //!
 //! - [`Pipeline`] builds the parts from the configuration and runs them.
 //! - `publisher` takes the slot over, starts a stream, and starts another when that one fails.
@@ -23,7 +23,7 @@ use std::sync::Arc;
 use tokio::task::JoinSet;
 use tracing::info;
 
-pub use self::publisher::OnStop;
+pub use self::publisher::OnFatal;
 use self::{
     cleanup::Cleanup,
     driver::Driver,
@@ -50,6 +50,7 @@ pub struct Pipeline {
     config: Arc<Config>,
     info: ConnInfo,
     mappings: Vec<Arc<Mapping>>,
+    /// The second connection to PostgreSQL, which checks the slot and its publication.
     monitor: Monitor,
     handle: PipelineHandle,
 }
@@ -60,7 +61,9 @@ pub struct PipelineHandle {
     pub names: Arc<Names>,
     pub state: Arc<State>,
     pub metrics: Arc<Metrics>,
+    /// Asks the monitor to read the slot's state again.
     pub refresh: Refresh,
+    /// Lists, replays and ignores dead letters.
     pub operator: Arc<OperatorSession>,
 }
 
@@ -96,11 +99,15 @@ impl Pipeline {
     }
 
     /// Publishes until a signal or a fatal error.
-    pub async fn run(self, shutdown: &Shutdown, on_stop: OnStop) -> anyhow::Result<()> {
-        with_sink!(self.config, Io => self.publish::<Io>(shutdown, on_stop).await)
+    pub async fn run(self, shutdown: &Shutdown, on_fatal: OnFatal) -> anyhow::Result<()> {
+        with_sink!(self.config, Io => self.publish::<Io>(shutdown, on_fatal).await)
     }
 
-    async fn publish<Io: SinkIo>(self, shutdown: &Shutdown, on_stop: OnStop) -> anyhow::Result<()> {
+    async fn publish<Io: SinkIo>(
+        self,
+        shutdown: &Shutdown,
+        on_fatal: OnFatal,
+    ) -> anyhow::Result<()> {
         self.log_start(Io::address(&self.config));
         let PipelineHandle {
             names,
@@ -117,9 +124,15 @@ impl Pipeline {
         )?;
         let background = self.spawn_background();
         let slot = Slot::new(self.info, names, self.mappings.clone(), state, self.monitor);
-        let (config, mappings, shutdown) = (self.config, self.mappings, shutdown.clone());
-        let mut publisher =
-            Publisher::new(config, mappings, slot, driver, metrics, shutdown, on_stop);
+        let mut publisher = Publisher::new(
+            self.config,
+            self.mappings,
+            slot,
+            driver,
+            metrics,
+            shutdown.clone(),
+            on_fatal,
+        );
         let result = publisher.run().await;
         drop(background);
         publisher.finish().await;

@@ -20,11 +20,11 @@ use crate::{
     consume::process::ConsumerProcess,
     observe::spans,
     os::env::Env,
-    pipeline::{OnStop, Pipeline},
+    pipeline::{OnFatal, Pipeline},
 };
 
 /// Runs the pipeline until a signal or a fatal error.
-pub async fn publish(config: Config, env: &Env, on_stop: OnStop) -> anyhow::Result<()> {
+pub async fn publish(config: Config, env: &Env, on_fatal: OnFatal) -> anyhow::Result<()> {
     let config = Arc::new(config);
     let exporter = spans::start(&config, env);
     let pipeline = Pipeline::new(config.clone(), env)?;
@@ -37,7 +37,7 @@ pub async fn publish(config: Config, env: &Env, on_stop: OnStop) -> anyhow::Resu
         api.routes().merge(find).merge(history::routes(sampler))
     };
     let process = Process::start(&config.http, routes).await?;
-    let result = pipeline.run(process.shutdown(), on_stop).await;
+    let result = pipeline.run(process.shutdown(), on_fatal).await;
     exporter.finish().await;
     process.end().await?;
     result

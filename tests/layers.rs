@@ -114,6 +114,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "session",
             "dispatch",
             "dead_letter",
+            "rows",
             "lane",
             "sink",
             "ledger",

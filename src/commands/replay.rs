@@ -17,11 +17,8 @@ use crate::{
     cli,
     commands::{output::Out, progress::Progress},
     config::{Config, Outbox, mappings},
-    core::{
-        dead_letter::messages::SlotOwner, record::mapping::OnPoison, session::table::TableRow,
-        wal::position::Lsn,
-    },
-    dead_letters::store::{self, StoreError},
+    core::{record::mapping::OnPoison, session::table::TableRow},
+    dead_letters::store::{self},
     os::{env::Env, shutdown::Shutdown, terminal::quantity},
     pipeline::replay::{self, Failures, Filter, Pace, Replay, Summary},
     postgres::{
@@ -291,20 +288,8 @@ async fn load_filter(
     outbox: &Outbox,
     options: &cli::Replay,
 ) -> anyhow::Result<Filter> {
-    let owner = SlotOwner {
-        slot: slot.to_owned(),
-        epoch: 0,
-        timeline: 0,
-        generation: 0,
-    };
-    // Any row may have a letter.
-    let loaded = store::load(client, &owner, &[outbox.into()], Lsn::ZERO, Some(Lsn::ZERO)).await;
-    let loaded = loaded.map_err(|refused| match refused {
-        StoreError::Sql(error) => explain(error),
-        StoreError::Fenced => {
-            anyhow::anyhow!("internal: reading letters needs no right to write them")
-        }
-    })?;
+    let loaded = store::load_all(client, slot, &[outbox.into()]).await;
+    let loaded = loaded.map_err(explain)?;
     let name = outbox.table.to_string();
     let holds = outbox.on_poison == OnPoison::HoldKey;
     let keys = loaded.keys.into_iter();

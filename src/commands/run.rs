@@ -1,13 +1,13 @@
 //! `walpost run`: publishes until a signal or a fatal error.
 
-use crate::{base::error::Exit, cli, config::Config, os::env::Env, pipeline::OnStop, service};
+use crate::{base::error::Exit, cli, config::Config, os::env::Env, pipeline::OnFatal, service};
 
 pub async fn run(config: Config, env: &Env, options: &cli::Run) -> anyhow::Result<Exit> {
-    let on_stop = if options.exit_on_stop {
-        OnStop::Exit
+    let on_fatal = if options.exit_on_stop {
+        OnFatal::Exit
     } else {
-        OnStop::Halt
+        OnFatal::Halt
     };
-    service::publish(config, env, on_stop).await?;
+    service::publish(config, env, on_fatal).await?;
     Ok(Exit::Done)
 }

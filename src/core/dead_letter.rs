@@ -53,7 +53,7 @@ pub(crate) mod privacy;
 mod redelivery;
 pub mod remap;
 pub mod reread;
-pub(crate) mod row;
+mod row;
 pub mod rule;
 mod schedule;
 pub mod state;
@@ -69,7 +69,7 @@ use self::{
     exchange::Exchange,
     held_keys::HeldKeys,
     intake::Intake,
-    messages::{DeadLetterCounts, HeldKey, OwnDeadLetters, Write},
+    messages::{DeadLetterCounts, HeldKey, OwnDeadLetters, Requester, Write},
     redelivery::Redelivery,
     reread::Reread,
     schedule::Schedule,
@@ -86,10 +86,8 @@ use crate::{
         lane::{LaneId, Lanes},
         ledger::{Ledger, OpenRow, RowContent, Seq},
         random::Random,
-        record::{
-            hold_key::HoldKey, mapper::Mapper, relations::Relations, shape::Shape,
-            stored::LogPosition,
-        },
+        record::{hold_key::HoldKey, relations::Relations, shape::Shape, stored::LogPosition},
+        rows::Context,
         sink::Fault,
         wal::{
             pgoutput::Tuple,
@@ -119,14 +117,6 @@ pub struct Settings {
     pub in_flight_bytes: u64,
     /// A stop waits this long for the dead letters in flight.
     pub shutdown_grace: Duration,
-}
-
-/// The state that [`DeadLetters`] shares with the dispatcher, borrowed for one call.
-pub struct Context<'a> {
-    pub now: Now,
-    pub ledger: &'a mut Ledger,
-    pub lanes: &'a mut Lanes,
-    pub mapper: &'a mut Mapper,
 }
 
 /// The dispatcher's progress.
@@ -251,7 +241,7 @@ impl DeadLetters {
             .restart(relations.tables_that_hold_no_keys());
         self.parts.writes.restart(loaded.counts.held);
         self.parts.redelivery.restart();
-        self.schedule.restart(owner);
+        self.schedule.restart(owner.map(Requester::Publisher));
         self.intake.restart();
         self.counts = None;
         for held in loaded.keys {
@@ -268,6 +258,14 @@ impl DeadLetters {
             let lane = lanes.id(&topic);
             lanes[lane].set_dead_letters(count);
         }
+    }
+
+    /// Begins a replay of `table`, whose failed rows are only reported. No held row is expected to be
+    /// released, and closed lanes have no limit.
+    pub fn begin_replay(&mut self, lanes: &mut Lanes, relations: &Relations, table: TableReread) {
+        self.intake.store_only();
+        self.restart(lanes, relations, None, Some(table));
+        self.schedule.restart(Some(Requester::Replay));
     }
 
     // Rows as they are read.
@@ -441,11 +439,6 @@ impl DeadLetters {
     /// Forgets the failures that opened the circuit breaker, once an operator has seen them.
     pub fn reset_circuit_breaker(&mut self) {
         self.intake.reset_circuit_breaker();
-    }
-
-    /// From now on no held row is expected to be released, and closed lanes have no limit.
-    pub fn store_only(&mut self) {
-        self.intake.store_only();
     }
 
     #[cfg(test)]

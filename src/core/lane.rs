@@ -1,5 +1,9 @@
-//! A queue and a state for each destination, so that one that takes no records delays no other.
-//! This module must not import the dispatcher or dead letters, and names no broker.
+//! A *lane* is the queue and the state of one destination, such as a Kafka topic. Each has its own, so
+//! that a destination that takes no records delays no other. A healthy row only looks its lane up, and
+//! is not queued.
+//!
+//! A lane is *closed* while its destination refuses all records, as a missing topic does. A dead letter
+//! that has failed before is *isolated*: it is sent alone, so that a new failure affects no other record.
 //!
 //! | state | its rows | until the sink reports |
 //! |---|---|---|
@@ -114,7 +118,7 @@ impl Lane {
         self.has_work() || self.has_dead_letters || self.is_state_wanted
     }
 
-    /// Returns since when rows have waited for the destination itself, not for their turn.
+    /// Returns since when rows have waited for the destination itself, not for earlier rows.
     pub fn waiting_since(&self) -> Option<Now> {
         self.waiting_since
     }

@@ -1,20 +1,25 @@
 //! The ledger follows the replication stream, keeps each row until it is settled, and derives from
 //! that how far the slot may advance. A row is *settled* once the broker has acknowledged it or its
-//! dead letter is committed.
+//! dead letter is committed, and *open* until then.
 //!
-//! [`Ledger`] tracks the transaction that is being read, and joins three parts:
-//!
-//! | part | job |
-//! |---|---|
-//! | [`RowWindow`] | Holds the open rows, within their bounds |
-//! | `AlreadyDelivered` | Names the rows that a new stream skips |
-//! | [`SlotProgress`] | Decides which LSN is confirmed. Its file has the invariants and an example |
+//! The slot can only stand at a *boundary*, an LSN between two transactions: the end of a commit, or
+//! a keepalive outside of a transaction.
 //!
 //! # Invariant
 //!
-//! Each open row carries the newest boundary between transactions that was received before it. The
-//! slot never advances beyond that of the oldest open row. So no list of transactions is needed, and
-//! settled rows cost no memory, however long an earlier one waits.
+//! Each open row carries the newest boundary that was received before it. The slot never advances
+//! beyond that of the oldest open row. So no list of transactions is needed, and settled rows cost no
+//! memory, however long an earlier one waits.
+//!
+//! # Example
+//!
+//! | call | open rows, each with its boundary | [`Ledger::rows_settled_lsn`] |
+//! |---|---|---|
+//! | `keepalive(10)` | | 10 |
+//! | `begin`, `open_row`, `commit(20)` | 1: 10 | 10 |
+//! | `begin`, `open_row`, `commit(40)` | 1: 10, 2: 20 | 10 |
+//! | `settle(2)` | 1: 10 | 10 |
+//! | `settle(1)` | | 40 |
 
 mod already_delivered;
 mod progress;
@@ -31,7 +36,6 @@ pub use self::{
 };
 pub use crate::core::wal::position::ConfirmedLsn;
 use crate::{
-    base::faults::Planted,
     core::{
         receipt::Delivered,
         record::{row::Origin, shape::Shape},
@@ -40,28 +44,14 @@ use crate::{
     fault,
 };
 
-/// Faults that tests can plant, each with the state of the rows that the slot then wrongly passes.
-const PLANTED_PASSES: [(Planted, RowState); 2] = [
-    (Planted::ConfirmBeforeDelivery, RowState::InSink),
-    (Planted::ConfirmUnwritten, RowState::Storing),
-];
-
-/// The stream breaks its own order. The server or our reading of it is at fault.
-#[derive(Debug, PartialEq, Eq, thiserror::Error)]
-pub enum StreamOrderError {
-    #[error("a transaction begins inside another one")]
-    Begin,
-    #[error("a change or a commit outside of a transaction")]
-    NoTransaction,
-    #[error("a transaction ends at {end}, but {boundary} was reached before")]
-    Backwards { end: Lsn, boundary: Lsn },
-}
-
 #[derive(Debug)]
 pub struct Ledger {
+    /// The open rows, within the bounds on their number and their bytes.
     window: RowWindow,
-    already_delivered: AlreadyDelivered,
+    /// The LSNs from which the confirmed one follows.
     progress: SlotProgress,
+    /// The rows that a new stream skips, because the broker is known to have them.
+    already_delivered: AlreadyDelivered,
     /// What was read of the open transaction.
     transaction: Option<TransactionPrefix>,
     /// The end of the last transaction that had an insert or a message.
@@ -79,60 +69,9 @@ impl Ledger {
         }
     }
 
-    pub fn window(&self) -> &RowWindow {
-        &self.window
-    }
+    // Reading the stream
 
-    /// Lets the caller change the state of rows. Only the ledger adds and removes them.
-    pub fn window_mut(&mut self) -> &mut RowWindow {
-        &mut self.window
-    }
-
-    pub fn progress(&self) -> &SlotProgress {
-        &self.progress
-    }
-
-    pub fn progress_mut(&mut self) -> &mut SlotProgress {
-        &mut self.progress
-    }
-
-    /// Lets the next stream skip the settled rows of the open transaction. Call it before
-    /// [`Ledger::restart`]. Unless that stream `continues` this one, on the same server and with no
-    /// other publisher in between, it sends all rows again.
-    pub fn keep_settled(&mut self, continues: bool) {
-        if !continues && !fault!(KeepAllSettled) {
-            return self.already_delivered.forget_prefix();
-        }
-        let Some(mut settled) = self.transaction.take() else {
-            return;
-        };
-        let mut events = self.window.iter().filter(|row| row.letter.is_none());
-        if let Some(first_open) = events.find(|row| row.position.commit == settled.commit_lsn) {
-            settled.changes = first_open.position.ordinal - 1;
-        }
-        self.already_delivered.remember_prefix(settled);
-    }
-
-    /// Begins a stream from a slot that stands at `start`. It forgets the open rows, which the server
-    /// sends again.
-    pub fn restart(&mut self, start: Lsn, reserved: Lsn) {
-        self.window.clear();
-        self.already_delivered.on_new_stream();
-        self.progress = SlotProgress::new(start, reserved);
-        self.transaction = None;
-        self.last_change_end = None;
-    }
-
-    /// Skips the rows that receipts name. Call it after [`Ledger::restart`]. The dead letters among
-    /// them were closed durably at `durable_at`.
-    pub fn skip_delivered(&mut self, delivered: Delivered, durable_at: Lsn) {
-        // A standby that still has them open must not get a slot that has passed their receipts.
-        if delivered.has_letters() {
-            self.progress.rely_on_dead_letters(durable_at);
-        }
-        self.already_delivered.set_receipted(delivered);
-    }
-
+    /// Begins a transaction whose commit record is at `commit_lsn`.
     pub fn begin(&mut self, commit_lsn: Lsn, committed_at: PgTime) -> Result<(), StreamOrderError> {
         if self.transaction.is_some() {
             return Err(StreamOrderError::Begin);
@@ -155,13 +94,7 @@ impl Ledger {
         Ok(())
     }
 
-    /// Returns whether the change that was read last is to be skipped.
-    pub fn is_already_delivered(&self) -> bool {
-        let read = self.transaction.as_ref();
-        read.is_some_and(|read| self.already_delivered.contains(read))
-    }
-
-    /// Opens the change that was read last as a row.
+    /// Opens the change that was read last as a row. `shape` says what the tuple's columns mean.
     pub fn open_row(
         &mut self,
         shape: Arc<Shape>,
@@ -174,26 +107,7 @@ impl Ledger {
         Ok(self.open(Origin::Stream, read.end(), read.committed_at, content))
     }
 
-    /// Opens a dead letter that is to be sent.
-    pub fn open_dead_letter(
-        &mut self,
-        origin: Origin,
-        committed_at: PgTime,
-        content: RowContent,
-        dead_letter: SentDeadLetter,
-    ) -> Seq {
-        let nowhere = Position {
-            commit: Lsn::ZERO,
-            ordinal: 0,
-        };
-        let position = dead_letter.place.map_or(nowhere, |place| place.position);
-        let boundary = self.progress.boundary();
-        let mut row = OpenRow::new(origin, position, committed_at, content, boundary);
-        row.letter = Some(Box::new(dead_letter));
-        self.window.push(row)
-    }
-
-    /// Opens a row of any origin.
+    /// Opens a row of any origin, and returns its number.
     #[inline]
     pub fn open(
         &mut self,
@@ -228,9 +142,8 @@ impl Ledger {
         self.progress.receive(wal_end);
         if self.transaction.is_none() {
             self.on_boundary(wal_end);
-            if fault!(ConfirmKeepalives) {
-                self.window.overwrite_boundaries(self.progress.boundary());
-            }
+            self.window
+                .plant_fault_at_keepalive(self.progress.boundary());
         }
     }
 
@@ -239,16 +152,123 @@ impl Ledger {
         self.progress.receive_boundary(boundary);
     }
 
+    // Settling and confirming
+
     /// Settles a row that the broker has acknowledged. Returns `None` if the row is not open.
     pub fn settle(&mut self, seq: Seq) -> Option<OpenRow> {
         self.window.remove(seq)
     }
 
-    /// Settles a row whose outcome is in the table of dead letters, durably at `durable_at`.
+    /// Returns the newest boundary with no open row before it.
+    pub fn rows_settled_lsn(&self) -> Option<Lsn> {
+        match oldest_open_row(&self.window) {
+            Some(row) => row.boundary_before,
+            None => self.progress.boundary(),
+        }
+    }
+
+    /// Returns whether a check of slot and publication would let the slot advance. Only an LSN that
+    /// such a check has verified is confirmed.
+    pub fn wants_check(&self) -> bool {
+        self.rows_settled_lsn() > self.progress.verified_lsn()
+    }
+
+    /// Returns the LSN that a status update may confirm.
+    pub fn confirmed(&mut self) -> Option<ConfirmedLsn> {
+        self.progress.confirm(self.rows_settled_lsn())
+    }
+
+    // Dead letters
+
+    /// Settles a row whose outcome was committed to the table of dead letters before the LSN `durable_at`.
     pub fn settle_written(&mut self, seq: Seq, durable_at: Lsn) -> Option<OpenRow> {
         let row = self.window.remove(seq)?;
         self.progress.rely_on_dead_letters(durable_at);
         Some(row)
+    }
+
+    /// Opens a dead letter that is to be sent again.
+    pub fn open_dead_letter(
+        &mut self,
+        origin: Origin,
+        committed_at: PgTime,
+        content: RowContent,
+        dead_letter: SentDeadLetter,
+    ) -> Seq {
+        let nowhere = Position {
+            commit: Lsn::ZERO,
+            ordinal: 0,
+        };
+        let position = dead_letter.place.map_or(nowhere, |place| place.position);
+        let boundary = self.progress.boundary();
+        let mut row = OpenRow::new(origin, position, committed_at, content, boundary);
+        row.letter = Some(Box::new(dead_letter));
+        self.window.push(row)
+    }
+
+    // A new stream, which repeats all rows after the slot's position
+
+    /// Begins a stream from a slot that stands at `start`. It forgets the open rows, which the server
+    /// sends again.
+    pub fn restart(&mut self, start: Lsn, reserved: Lsn) {
+        self.window.clear();
+        self.already_delivered.on_new_stream();
+        self.progress = SlotProgress::new(start, reserved);
+        self.transaction = None;
+        self.last_change_end = None;
+    }
+
+    /// Lets the next stream skip the settled rows of the open transaction. Call it before
+    /// [`Ledger::restart`]. Unless that stream `continues` this one, on the same server and with no
+    /// other publisher in between, it sends all rows again.
+    pub fn keep_settled(&mut self, continues: bool) {
+        if !continues && !fault!(KeepAllSettled) {
+            self.already_delivered.forget_prefix();
+            return;
+        }
+        let Some(mut settled) = self.transaction.take() else {
+            return;
+        };
+        let mut events = self.window.iter().filter(|row| row.letter.is_none());
+        if let Some(first_open) = events.find(|row| row.position.commit == settled.commit_lsn) {
+            settled.changes = first_open.position.ordinal - 1;
+        }
+        self.already_delivered.remember_prefix(settled);
+    }
+
+    /// With exactly-once delivery, skips the rows that Kafka is known to have. Call it after
+    /// [`Ledger::restart`]. The dead letters among them were resolved before the LSN `durable_at`.
+    pub fn skip_delivered(&mut self, delivered: Delivered, durable_at: Lsn) {
+        // A standby server that still has them open must not get a slot that has passed them.
+        if delivered.has_letters() {
+            self.progress.rely_on_dead_letters(durable_at);
+        }
+        self.already_delivered.set_receipted(delivered);
+    }
+
+    /// Returns whether the change that was read last is skipped, because the broker has it already.
+    pub fn is_already_delivered(&self) -> bool {
+        let read = self.transaction.as_ref();
+        read.is_some_and(|read| self.already_delivered.contains(read))
+    }
+
+    // State
+
+    pub fn window(&self) -> &RowWindow {
+        &self.window
+    }
+
+    /// Lets the caller change the state of rows. Only the ledger adds and removes them.
+    pub fn window_mut(&mut self) -> &mut RowWindow {
+        &mut self.window
+    }
+
+    pub fn progress(&self) -> &SlotProgress {
+        &self.progress
+    }
+
+    pub fn progress_mut(&mut self) -> &mut SlotProgress {
+        &mut self.progress
     }
 
     pub fn in_transaction(&self) -> bool {
@@ -279,25 +299,29 @@ impl Ledger {
             },
         }
     }
+}
 
-    /// Returns the newest boundary with no open row before it.
-    pub fn rows_settled_lsn(&self) -> Option<Lsn> {
-        let oldest = match PLANTED_PASSES.iter().find(|(fault, _)| fault.is_on()) {
-            None => self.window.oldest(),
-            Some((_, passed)) => self.window.iter().find(|row| row.state != *passed),
-        };
-        oldest.map_or(self.progress.boundary(), |row| row.boundary_before)
-    }
+/// The stream breaks its own order. The server or our reading of it is at fault.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum StreamOrderError {
+    #[error("a transaction begins inside another one")]
+    Begin,
+    #[error("a change or a commit outside of a transaction")]
+    NoTransaction,
+    #[error("a transaction ends at {end}, but {boundary} was reached before")]
+    Backwards { end: Lsn, boundary: Lsn },
+}
 
-    /// Returns whether a check of slot and publication would let the slot advance.
-    pub fn wants_check(&self) -> bool {
-        self.rows_settled_lsn() > self.progress.verified_lsn()
-    }
-
-    /// Returns the LSN that the server may be told.
-    pub fn confirmed(&mut self) -> Option<ConfirmedLsn> {
-        self.progress.confirm(self.rows_settled_lsn())
-    }
+/// Returns the oldest open row, unless a test has planted a fault that overlooks the rows in one state.
+fn oldest_open_row(window: &RowWindow) -> Option<&OpenRow> {
+    let overlooked = if fault!(ConfirmBeforeDelivery) {
+        RowState::InSink
+    } else if fault!(ConfirmUnwritten) {
+        RowState::Storing
+    } else {
+        return window.oldest();
+    };
+    window.iter().find(|row| row.state != overlooked)
 }
 
 #[cfg(test)]

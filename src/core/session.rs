@@ -1,31 +1,39 @@
-//! The publisher's session with PostgreSQL: whether it may read, send and confirm, when it checks
-//! the slot, and when the stream ends. Nothing here names a sink.
+//! The publisher's session with PostgreSQL. It decides whether the publisher may read and send, which
+//! LSN it reports to the server, and when the stream ends. It performs no I/O.
 //!
-//! [`Session`] combines two state machines: the [`lease`] says whether the slot is ours, and the
-//! [`state`] says what the stream does. Three schedules depend on them: [`checks`], their
-//! [`notes`], and [`feedback`]. [`stream`] and [`table`] read rows into the ledger, and [`standbys`]
-//! decides how long the slot waits for standby servers.
+//! The session relies on *checks*. A check is a query on a second connection, the *monitor*, which
+//! asks whether the slot is still ours and its publication unchanged. A successful check does two
+//! things:
+//!
+//! - It renews the *lease*, the time for which no other publisher can have taken the slot over.
+//! - It *verifies* the stream up to the LSN that was settled when the check began. A row is
+//!   *settled* once the broker has acknowledged it or its dead letter is committed.
+//!
+//! So a settled LSN passes through [`Session::next_check`], [`Session::on_monitor_news`] and
+//! [`Session::next_status_update`], in this order.
 //!
 //! # Invariants
 //!
-//! - Records are sent only under a verified lease.
-//! - A reported position is settled, and verified and noted by a check that began after that.
-//! - A superseded session reports no new position and writes no dead letter.
+//! - Records are sent only under a valid lease.
+//! - A reported LSN is settled, and a check that began after that has verified it.
+//! - Once another publisher has taken over, this one reports no new LSN and writes no dead letter.
 //!
 //! # Example
 //!
 //! The process is paused for a minute, with two rows in the sink. The server ends the stream, and a
-//! standby publisher takes over with the next epoch. The first event after the pause shows the gap:
-//! the lease is doubted, sending stops, and a check begins. The deadline of the lease has passed,
-//! so the next tick withdraws the two records. The check finds another walsender on the slot, and
-//! the stream ends with a transient failure. This publisher becomes the standby.
+//! standby publisher takes over. The first event after the pause shows the gap: the lease is in
+//! doubt, sending is suspended, and a check begins. The deadline of the lease has passed, so the
+//! next tick drops the two records. The check finds another walsender on the slot, and the stream
+//! ends with a transient failure. This publisher becomes the standby.
 
 pub(crate) mod checks;
+mod claim;
 pub(crate) mod feedback;
 pub(crate) mod lease;
 pub(crate) mod notes;
 mod pause;
 pub mod standbys;
+pub(crate) mod start;
 pub(crate) mod state;
 pub(crate) mod stopping;
 pub(crate) mod stream;
@@ -38,35 +46,35 @@ use tracing::{debug, info, warn};
 
 use self::{
     checks::{CheckSchedule, Checked, PendingCheck, SlotNews},
+    claim::{Claim, Verdict},
     feedback::Feedback,
     lease::{Lease, Ownership},
     notes::{Note, NoteSchedule},
     pause::PauseDetector,
     standbys::{StandbyReport, StandbyWait},
+    start::Start,
     state::{Permissions, StreamState},
-    stopping::{Stage, StopFacts, StopReason, Stopping, Undecodable},
-    table::{Requested, TableReader},
+    stopping::{Obstacles, Stage, StopFacts, StopReason, Stopping, Undecodable},
+    table::TableReader,
 };
 use crate::{
-    base::error::{Exit, Failure},
+    base::error::Failure,
     core::{
         clock::Now,
-        dead_letter::{Poison, messages::OwnDeadLetters},
+        dead_letter::Poison,
         ledger::{Ledger, Seq},
-        quiet,
-        receipt::Delivered,
-        record::{catalogue::CatalogueTable, column_types::Types, row::Reread},
+        record::row::Reread,
         settings::Settings,
         wal::{
             pgoutput::message::StatusUpdate,
             position::{Lsn, PgTime},
         },
     },
-    fault, stop,
+    fault,
 };
 
-/// When sending has been forbidden for this long, unsent records are withdrawn from the sink. A
-/// slow check alone should not cost them.
+/// When sending has been forbidden for this long, the sink drops its unsent records. A slow check
+/// alone should not cost them.
 const WITHDRAW_AFTER: Duration = Duration::from_secs(2);
 
 /// Ends a stream although nothing has failed.
@@ -74,74 +82,57 @@ const WITHDRAW_AFTER: Duration = Duration::from_secs(2);
 #[error("backfill requested: rows of a table come before the stream")]
 pub struct BackfillRequested;
 
-/// The facts with which a stream starts, or a table that is read instead.
-pub struct Start {
-    /// The slot's position.
-    pub confirmed: Lsn,
-    /// The configured tables, in the order of the configuration.
-    pub tables: Vec<CatalogueTable>,
-    pub types: Types,
-    pub epoch: i64,
-    /// `None`: no dead letter is read or written.
-    pub letters: Option<OwnDeadLetters>,
-    /// Positions up to this one are recorded as ours.
-    pub reserved: Lsn,
-    /// System identifier and timeline.
-    pub server: (String, u32),
-    /// The start of the last check before the stream.
-    pub checked: Instant,
-    /// Our walsender's pid.
-    pub pid: i32,
-    /// `None`: the server never ends a silent connection. With a table, this is the timeout of the
-    /// connection that holds the slot's locks.
-    pub wal_sender_timeout: Option<Duration>,
-    /// The table to read instead of the stream.
-    pub table: Option<Requested>,
-    /// The key in the messages of `walpost.quiet()`.
-    pub quiet_key: Option<quiet::Key>,
-    /// The rows that receipts name; `None` unless delivery is exactly once.
-    pub delivered: Option<Delivered>,
+/// What the session reads. See [`Start`].
+enum Source {
+    /// Nothing has been started yet.
+    None,
+    Stream(Claim),
+    Backfill(Claim, Reread),
+    Replay,
 }
 
-/// What may keep a stop from settling all rows.
-pub struct Obstacles<'a> {
-    pub poison: Option<&'a Poison>,
-    /// The number of rows whose destinations accept no records.
-    pub rows_in_closed_lanes: usize,
-    /// Why no record will be acknowledged, however long the stop waits.
-    pub locked_out: Option<&'a str>,
-    /// The progress of a table, or a receipt, is being saved.
-    pub is_saving_progress: bool,
+impl Source {
+    fn of(start: &Start) -> Self {
+        match start {
+            Start::Stream { slot, .. } => Source::Stream(Claim::of(slot)),
+            Start::Backfill { slot, table } => Source::Backfill(Claim::of(slot), table.reason),
+            Start::Replay(_) => Source::Replay,
+        }
+    }
+
+    fn claim(&self) -> Option<&Claim> {
+        match self {
+            Source::Stream(claim) | Source::Backfill(claim, _) => Some(claim),
+            Source::None | Source::Replay => None,
+        }
+    }
+
+    fn is_stream(&self) -> bool {
+        matches!(self, Source::Stream(_))
+    }
 }
 
-/// The part of [`Start`] that identifies the present stream.
-#[derive(Debug, Default)]
-struct StreamInfo {
-    epoch: i64,
-    server: (String, u32),
-    generation: Option<i32>,
-    pid: i32,
-    start_lsn: Lsn,
-    /// Why a table is read instead of the stream, if one is.
-    table: Option<Reread>,
-}
-
-/// See the module's comment. It outlives each stream, and describes the last one until the next
-/// one starts.
+/// The session outlives each stream, and describes the last one until the next one starts.
 pub struct Session {
     settings: Settings,
-    stream: StreamInfo,
+    source: Source,
     lease: Lease,
     state: StreamState,
+    /// Decides when a check begins.
     checks: CheckSchedule,
+    /// Decides what a check writes into table `walpost.slot`.
     notes: NoteSchedule,
+    /// Decides when a status update is sent.
     feedback: Feedback,
+    /// Keeps the slot before a dead letter that a standby server has not received.
     standbys: StandbyWait,
     pauses: PauseDetector,
     /// The slot's position at the last check.
     slot_lsn: Option<Lsn>,
     stop_requested_at: Option<Instant>,
+    /// Since when sending is forbidden.
     suspended_since: Option<Instant>,
+    /// Set when the stream has ended at a transaction that the server cannot decode.
     undecodable: Option<Undecodable>,
     /// The last error of a check, until it is taken.
     new_error: Option<String>,
@@ -152,7 +143,7 @@ pub struct Session {
 impl Session {
     pub fn new(now: Instant, settings: Settings) -> Self {
         Session {
-            stream: StreamInfo::default(),
+            source: Source::None,
             lease: Lease::new(now, None),
             state: StreamState::Streaming,
             checks: CheckSchedule::new(now, settings.status_interval),
@@ -174,31 +165,25 @@ impl Session {
     /// Returns whether `start` continues the last stream: on the same server, with no other
     /// publisher in between. A table continues nothing, because its rows have another order.
     pub fn is_continued_by(&self, start: &Start) -> bool {
-        start.table.is_none()
-            && start.epoch == self.stream.epoch + 1
-            && start.server == self.stream.server
+        match (self.source.claim(), start) {
+            (Some(last), Start::Stream { slot, .. }) => last.is_followed_by(slot),
+            _ => false,
+        }
     }
 
     /// Starts a new stream or table, which begins with a check.
     pub fn restart(&mut self, now: Now, start: &Start) {
-        let timeout = start.wal_sender_timeout;
-        let generation = start.letters.as_ref().map(|own| own.owner.generation);
-        // Otherwise the same LSNs may name other WAL.
-        let is_same_wal =
-            start.server == self.stream.server && generation == self.stream.generation;
+        let last = std::mem::replace(&mut self.source, Source::of(start));
+        let claims = last.claim().zip(self.source.claim());
+        let is_same_wal = claims.is_some_and(|(last, next)| last.has_same_wal(next));
         if !is_same_wal || fault!(RestartStandbyWait) {
             self.standbys = StandbyWait::default();
         }
-        self.stream = StreamInfo {
-            epoch: start.epoch,
-            server: start.server.clone(),
-            generation,
-            pid: start.pid,
-            start_lsn: start.confirmed,
-            table: start.table.as_ref().map(|table| table.reason),
-        };
+        let timeout = start.slot().and_then(|slot| slot.wal_sender_timeout);
         self.lease = Lease::new(now.instant, timeout);
-        if now.since(start.checked) > pause::MAX_GAP {
+        if let Some(slot) = start.slot()
+            && now.since(slot.verified_at) > pause::MAX_GAP
+        {
             // The process may have been paused since that check.
             self.lease.doubt(now.instant);
         }
@@ -216,164 +201,78 @@ impl Session {
     /// Ends the stream. Returns what is left to do if it ended at an undecodable transaction.
     pub fn end(&mut self, ledger: &Ledger) -> Option<Undecodable> {
         self.log_ownership(Ownership::Doubted, ledger);
-        // Each stream ends at that transaction, maybe sooner than a standby needs for a new candidate.
+        // Each new stream ends at that transaction too, perhaps before a standby server has caught
+        // up. So the position that waits for the standby is kept in that case.
         if self.undecodable.is_none() || fault!(ForgetCandidate) {
             self.standbys.forget_positions();
         }
         self.undecodable.take()
     }
 
-    // What may be done
+    // From a settled LSN to the status update
 
-    #[inline]
-    pub fn permissions(&self, now: Now) -> Permissions {
-        if fault!(SendUnverified) {
-            return self.state.permissions(Ownership::Verified);
-        }
-        self.state.permissions(self.lease.ownership(now.instant))
-    }
-
-    /// Returns whether one more message may be read.
-    #[inline]
-    pub fn may_read_next(&self, now: Now, ledger: &Ledger) -> bool {
-        // A stop cannot wait for a turn to end its reading: with a backlog, hardly any turn falls
-        // between two transactions.
-        self.permissions(now).read && (!self.is_stopping() || ledger.in_transaction())
-    }
-
-    /// Returns whether the sink must drop its unsent records, because they could arrive after
-    /// those of another publisher.
-    pub fn must_withdraw(&self, now: Now) -> bool {
-        let is_past_deadline = self.lease.deadline().is_some_and(|at| now.instant >= at);
-        self.suspended_since
-            .is_some_and(|since| is_past_deadline || now.since(since) >= WITHDRAW_AFTER)
-    }
-
-    /// Applies the transitions that need no event, and returns the permissions for this turn.
-    pub fn begin_turn(&mut self, now: Now, ledger: &Ledger) -> Permissions {
-        self.detect_pause(now);
-        if self.is_half_closed_and_empty(ledger) && self.permissions(now).send {
-            // All rows of this round are settled, so the next round of reading begins.
-            self.state = StreamState::HalfClosed { since: now.instant };
-            self.lease.doubt(now.instant);
-        }
-        // While the server shuts down, that takes precedence over a signal.
-        if let Some(requested_at) = self.stop_requested_at
-            && self.state.is_running()
-        {
-            let may_read = !self.state.is_half_closed();
-            self.begin_stop(StopReason::Signal, requested_at, may_read);
-        }
-        self.log_ownership(self.lease.ownership(now.instant), ledger);
-        let may = self.permissions(now);
-        self.suspended_since = (!may.send).then(|| self.suspended_since.unwrap_or(now.instant));
-        may
-    }
-
-    fn is_half_closed_and_empty(&self, ledger: &Ledger) -> bool {
-        self.state.is_half_closed() && ledger.window().rows() == 0
-    }
-
-    fn log_ownership(&mut self, ownership: Ownership, ledger: &Ledger) {
-        if std::mem::replace(&mut self.logged_ownership, ownership) != ownership {
-            let records = ledger.window().rows_in_sink();
-            debug!(?ownership, records, "slot ownership changed");
-        }
-    }
-
-    // The lease and its checks
-
-    /// Doubts the lease if the process was paused. Must be called before any event is handled.
-    #[inline]
-    pub fn detect_pause(&mut self, now: Now) {
-        if let Some(pause) = self.pauses.observe(now) {
-            info!(
-                seconds = pause.as_secs(),
-                "this process was paused; checking that it still owns the slot"
-            );
-            self.doubt_and_check(now);
-        }
-    }
-
-    pub fn doubt_and_check(&mut self, now: Now) {
-        self.lease.doubt(now.instant);
-        self.checks.request();
-    }
-
-    pub fn request_check(&mut self) {
-        self.checks.request();
-    }
-
-    /// Renews the lease while a table is read: a statement that started at `began` has succeeded on
-    /// the connection with the slot's locks.
-    pub fn on_locks_verified(&mut self, now: Now, began: Instant) {
-        self.lease.verify(began, now.instant);
-    }
-
-    /// Ends the lease, because `walpost.slot` has another epoch. The next check shows whether our
-    /// connection is gone.
-    pub fn on_fenced(&mut self, now: Now) {
-        self.lease.supersede(now.instant);
-        self.checks.request();
-    }
-
-    /// Begins a check if one is due, and returns what it writes. See [`CheckSchedule::is_due`] for
-    /// `ends_repeat`.
-    pub fn next_check(&mut self, now: Now, ledger: &Ledger, ends_repeat: bool) -> Option<Note> {
-        let (state, feedback) = (&self.state, &self.feedback);
+    /// Begins a check if one is due, and returns what it writes into table `walpost.slot`.
+    /// `reading_waits` says that no further row is read until a check has verified the earlier ones.
+    pub fn next_check(&mut self, now: Now, ledger: &Ledger, reading_waits: bool) -> Option<Note> {
+        let claim = self.source.claim()?;
         let may_send = self.permissions(now).send;
-        if !self
-            .checks
-            .is_due(now, state, ledger, feedback, may_send, ends_repeat)
-        {
+        let is_due = self.checks.is_due(
+            now,
+            &self.state,
+            ledger,
+            &self.feedback,
+            may_send,
+            reading_waits,
+        );
+        if !is_due {
             return None;
         }
-        let progress = feedback.reported_lsn();
-        let progress =
-            progress.and_then(|lsn| self.notes.next_progress(now, lsn, state.is_stopping()));
-        let reserve = notes::next_reserve(ledger, self.stream.start_lsn);
+        let is_stopping = self.is_stopping();
+        let reported = self.feedback.reported_lsn();
+        let progress = reported.and_then(|lsn| self.notes.next_progress(now, lsn, is_stopping));
         self.checks.begin(now.instant, ledger, progress.clone());
-        Some(Note {
-            epoch: self.stream.epoch,
-            pid: self.stream.pid,
-            settled: ledger
-                .rows_settled_lsn()
-                .filter(|_| self.stream.table.is_none()),
+        let mut note = Note {
+            epoch: claim.epoch,
+            pid: claim.pid,
+            settled: None,
             progress,
-            reserve: reserve.filter(|_| self.stream.table.is_none()),
+            reserve: None,
             horizon: self.notes.take_horizon(now),
-        })
+        };
+        // A backfill does not move the slot.
+        if self.source.is_stream() {
+            note.settled = ledger.rows_settled_lsn();
+            note.reserve = notes::next_reserve(ledger, claim.start_lsn);
+        }
+        Some(note)
     }
 
-    /// Handles news from the monitor connection. `asked`: it is the result of the check in flight.
-    pub fn on_slot_news(
+    /// Handles news from the monitor connection. With `is_reply`, it ends the check in flight.
+    pub fn on_monitor_news(
         &mut self,
         now: Now,
-        asked: bool,
+        is_reply: bool,
         news: SlotNews,
         ledger: &mut Ledger,
         poison: Option<&Poison>,
     ) -> Result<(), Failure> {
-        let check = if asked { self.checks.finish() } else { None };
-        // A check skips its write if the row in `walpost.slot` is locked.
-        if let Some(progress) = check.as_ref().and_then(|check| check.progress.as_ref())
-            && !matches!(&news, SlotNews::Fine(found) if found.noted == Some(progress.confirmed))
-        {
+        let check = if is_reply { self.checks.finish() } else { None };
+        if let Some(progress) = check.as_ref().and_then(|it| it.unwritten_progress(&news)) {
             self.notes.on_unwritten(progress);
         }
         match news {
             SlotNews::Fine(found) => {
                 if let Some(check) = check {
-                    return self.on_checked(now, &check, &found, ledger);
+                    return self.on_checked(now, &check, found, ledger);
                 }
             }
             // The poison event came first and says more. The next start reports the rest.
             SlotNews::Broken(_) if matches!(self.state.stop_reason(), Some(StopReason::Poison)) => {
-                return Err(self.poisoned(poison));
+                return Err(self.poison_error(poison));
             }
-            SlotNews::Broken(stop) => return Err(stop.into()),
+            SlotNews::Broken(fatal) => return Err(fatal.into()),
             SlotNews::TakenOver(epoch) => {
-                if epoch > self.stream.epoch {
+                if self.source.claim().is_some_and(|ours| epoch > ours.epoch) {
                     debug!(epoch, "notified of a take-over");
                     self.doubt_and_check(now);
                 }
@@ -398,100 +297,213 @@ impl Session {
         Ok(())
     }
 
+    /// Applies a check that has found the slot and the publication intact.
     fn on_checked(
         &mut self,
         now: Now,
         check: &PendingCheck,
-        found: &Checked,
+        mut found: Checked,
         ledger: &mut Ledger,
     ) -> Result<(), Failure> {
-        if !self.verify_owner(now, check, found)? {
+        let Some(claim) = self.source.claim() else {
             return Ok(());
+        };
+        let is_stream = self.source.is_stream();
+        if !is_stream {
+            // A backfill holds the locks without streaming, so a reader of the slot is no publisher.
+            found.walsender_pid = None;
         }
-        self.checks.clear_error();
-        if self.stream.table.is_some() {
-            // Only the connection with the slot's locks renews the lease.
+        let slot = &self.settings.slot;
+        match claim.verify(slot, check.began, &found, &mut self.lease, now.instant)? {
+            Verdict::Ours => self.checks.clear_error(),
+            Verdict::CheckAgain => {
+                self.on_fenced(now);
+                return Ok(());
+            }
+        }
+        if !is_stream {
+            // During a backfill, `on_locks_verified` renews the lease.
             return Ok(());
         }
         // A stop ends cleanly, and leaves the request to the next publisher.
         if found.has_backfill && !self.is_stopping() {
             return Err(Failure::Transient(BackfillRequested.into()));
         }
-        self.state.on_checked(now.instant, found.reader.is_some());
-        // A change of the publication that is committed but not visible yet may have left out rows
-        // below the boundary. The next check looks again.
-        let progress = ledger.progress_mut();
-        if !found.is_changing || fault!(ClearUnverified) {
-            progress.verify_to(check.candidate.position);
-            let standbys = &mut self.standbys;
-            let cleared = standbys.on_checked(check.began, check.candidate, &found.copies);
-            // An earlier stream's position may be behind the slot by now.
-            progress.replicate_to(cleared.filter(|lsn| *lsn >= self.stream.start_lsn));
-        }
-        progress.reserve(found.reserved.unwrap_or(Lsn::ZERO));
-        if found.is_at_work {
+        self.state
+            .on_checked(now.instant, found.walsender_pid.is_some());
+        self.verify_stream(check, &found, ledger);
+        if found.is_walsender_busy {
             self.feedback.on_walsender_busy(check.began);
         }
-        self.slot_lsn = found.stands;
-        self.notes.on_checked(found.noted);
-        self.lease.verify(check.began, now.instant);
-        if self.is_half_closed_and_empty(ledger) {
-            // There is nothing to send, so the stream is read, which needs a doubted lease.
-            self.lease.doubt(now.instant);
-        }
-        self.warn_if_slow(now.since(check.began));
+        self.slot_lsn = found.confirmed_flush_lsn;
+        self.notes.on_checked(found.stored_progress);
+        self.renew_lease(now, check.began, ledger);
         Ok(())
     }
 
-    /// Returns `true` if the slot has our epoch and is read by our walsender or by none, and
-    /// `false` if only another check can tell.
-    ///
-    /// If our connection is gone, so are its locks: the failure is transient, and this publisher
-    /// becomes a standby. An epoch that changes while our connection holds the locks is the work
-    /// of another program, and ends the process.
-    fn verify_owner(
+    /// Lets the slot advance to the LSN that was settled when the check began, unless a standby
+    /// server lacks a dead letter before it.
+    fn verify_stream(&mut self, check: &PendingCheck, found: &Checked, ledger: &mut Ledger) {
+        let progress = ledger.progress_mut();
+        // A change of the publication that is committed but not visible yet may have left out rows
+        // before that LSN. The next check looks again.
+        if !found.is_publication_changing || fault!(ClearUnverified) {
+            progress.verify_to(check.candidate.position);
+            let replicated = self
+                .standbys
+                .on_checked(check.began, check.candidate, &found.copies);
+            // An earlier stream's position may be behind the slot by now.
+            progress.replicate_to(replicated.filter(|lsn| *lsn >= self.start_lsn()));
+        }
+        progress.reserve(found.reserved.unwrap_or(Lsn::ZERO));
+    }
+
+    /// Returns a status update if one is due. Without `may_confirm` it repeats the last LSN.
+    pub fn next_status_update(
         &mut self,
         now: Now,
-        check: &PendingCheck,
-        found: &Checked,
-    ) -> Result<bool, Failure> {
-        let (slot, ours) = (&self.settings.slot, &self.stream);
-        if found.server != ours.server {
-            return Err(Failure::Transient(anyhow!(
-                "the connection that checks slot {slot} reached a different server than the stream"
-            )));
+        ledger: &mut Ledger,
+        may_confirm: bool,
+    ) -> Option<StatusUpdate> {
+        if !self.source.is_stream() || !self.has_stream() {
+            return None;
         }
-        // While a table is read we hold the locks, so a reader of the slot is no publisher.
-        let reader = found.reader.filter(|_| ours.table.is_none());
-        if let Some(pid) = reader.filter(|pid| *pid != ours.pid) {
-            return Err(Failure::Transient(anyhow!(
-                "slot {slot} is read by another connection (pid {pid}); ours is gone"
-            )));
+        let confirmed = if may_confirm {
+            ledger.confirmed()
+        } else {
+            self.feedback.reported()
+        };
+        let is_stopping = self.is_stopping();
+        self.feedback
+            .next_update(now, ledger.progress().received(), confirmed, is_stopping)
+    }
+
+    /// Counts settled rows. `latest_commit` is the newest commit time among them.
+    pub fn on_settled(&mut self, rows: u64, latest_commit: Option<PgTime>) {
+        self.notes.on_settled(rows, latest_commit);
+    }
+
+    pub fn request_status_update(&mut self) {
+        self.feedback.on_update_requested();
+    }
+
+    /// Records that the slot was seen at `lsn`, or advanced to it, after the stream ended.
+    pub fn on_slot_advanced(&mut self, lsn: Lsn) {
+        self.slot_lsn = self.slot_lsn.max(Some(lsn));
+    }
+
+    // What the publisher may do
+
+    /// Returns whether the publisher may read, send and confirm now.
+    #[inline]
+    pub fn permissions(&self, now: Now) -> Permissions {
+        self.state.permissions(self.ownership(now))
+    }
+
+    /// Returns what the lease says about the slot's owner. A planted fault ignores the lease.
+    #[inline]
+    fn ownership(&self, now: Now) -> Ownership {
+        if fault!(SendUnverified) {
+            return Ownership::Verified;
         }
-        let superseded_at = self.lease.superseded_at();
-        if found.epoch == Some(ours.epoch) && superseded_at.is_none() {
-            return Ok(true);
+        self.lease.ownership(now.instant)
+    }
+
+    /// Returns whether one more message may be read.
+    #[inline]
+    pub fn may_read_next(&self, now: Now, ledger: &Ledger) -> bool {
+        // A stop reads to the end of the open transaction. This is decided for each message, because
+        // with a backlog hardly any turn of the event loop falls between two transactions.
+        self.permissions(now).read && (!self.is_stopping() || ledger.in_transaction())
+    }
+
+    /// Returns whether the sink must drop its unsent records, because they could arrive after
+    /// those of another publisher.
+    pub fn must_withdraw(&self, now: Now) -> bool {
+        let is_past_deadline = self.lease.deadline().is_some_and(|at| now.instant >= at);
+        self.suspended_since
+            .is_some_and(|since| is_past_deadline || now.since(since) >= WITHDRAW_AFTER)
+    }
+
+    /// Applies the transitions that need no event, and returns the permissions for this turn of the
+    /// event loop.
+    pub fn begin_turn(&mut self, now: Now, ledger: &Ledger) -> Permissions {
+        self.detect_pause(now);
+        if self.has_drained_half_closed(ledger) && self.permissions(now).send {
+            self.state = StreamState::HalfClosed { since: now.instant };
+            self.lease.doubt(now.instant);
         }
-        if reader.is_none() {
-            self.lease.supersede(now.instant);
-            return Err(Failure::Transient(anyhow!(
-                "another publisher took over slot {slot}; our connection is gone"
-            )));
+        // While the server shuts down, that takes precedence over a signal.
+        if let Some(requested_at) = self.stop_requested_at
+            && self.state.is_running()
+        {
+            let may_read = !self.state.is_half_closed();
+            self.begin_stop(StopReason::Signal, requested_at, may_read);
         }
-        // A connection that ends releases its locks a moment before the slot.
-        if superseded_at.is_none_or(|at| check.began <= at) {
-            self.on_fenced(now);
-            return Ok(false);
+        self.log_ownership(self.lease.ownership(now.instant), ledger);
+        let may = self.permissions(now);
+        self.suspended_since = (!may.send).then(|| self.suspended_since.unwrap_or(now.instant));
+        may
+    }
+
+    /// Returns whether the stream is *half-closed* and has no open row. Its walsender has then ended,
+    /// but our buffers still hold data. Another publisher may take over at any time, so reading and
+    /// sending alternate: the next round of reading begins when the lease is put in doubt.
+    fn has_drained_half_closed(&self, ledger: &Ledger) -> bool {
+        self.state.is_half_closed() && ledger.window().rows() == 0
+    }
+
+    fn log_ownership(&mut self, ownership: Ownership, ledger: &Ledger) {
+        if std::mem::replace(&mut self.logged_ownership, ownership) != ownership {
+            let records = ledger.window().rows_in_sink();
+            debug!(?ownership, records, "slot ownership changed");
         }
-        Err(stop!(
-            Exit::Error,
-            "fenced: slot {slot} has epoch {}, ours is {}, but our connection (pid {}) still holds its lock. Another program changed \
-             walpost.slot; stopped sending, confirming and dead-lettering",
-            found.epoch.map_or("unknown".into(), |e| e.to_string()),
-            ours.epoch,
-            ours.pid,
-        )
-        .into())
+    }
+
+    // The lease
+
+    /// Renews the lease after a successful check that started at `began`.
+    fn renew_lease(&mut self, now: Now, began: Instant, ledger: &Ledger) {
+        self.lease.verify(began, now.instant);
+        if self.has_drained_half_closed(ledger) {
+            self.lease.doubt(now.instant);
+        }
+        self.warn_if_slow(now.since(began));
+    }
+
+    /// Doubts the lease if the process was paused. Must be called before any event is handled.
+    #[inline]
+    pub fn detect_pause(&mut self, now: Now) {
+        if let Some(pause) = self.pauses.observe(now) {
+            info!(
+                seconds = pause.as_secs(),
+                "this process was paused; checking that it still owns the slot"
+            );
+            self.doubt_and_check(now);
+        }
+    }
+
+    /// Suspends sending until a new check has found the slot ours.
+    pub fn doubt_and_check(&mut self, now: Now) {
+        self.lease.doubt(now.instant);
+        self.checks.request();
+    }
+
+    pub fn request_check(&mut self) {
+        self.checks.request();
+    }
+
+    /// Renews the lease while a table is read: a statement that started at `began` has succeeded on
+    /// the connection with the slot's locks.
+    pub fn on_locks_verified(&mut self, now: Now, began: Instant) {
+        self.lease.verify(began, now.instant);
+    }
+
+    /// Ends the lease, because table `walpost.slot` records a later take-over than ours. The next
+    /// check shows whether our connection is gone.
+    pub fn on_fenced(&mut self, now: Now) {
+        self.lease.supersede(now.instant);
+        self.checks.request();
     }
 
     fn warn_if_slow(&mut self, took: Duration) {
@@ -507,51 +519,16 @@ impl Session {
         }
     }
 
-    // Progress
-
-    /// Counts settled rows. `latest_commit` is the newest commit time among them.
-    pub fn on_settled(&mut self, rows: u64, latest_commit: Option<PgTime>) {
-        self.notes.on_settled(rows, latest_commit);
-    }
-
-    pub fn request_status_update(&mut self) {
-        self.feedback.on_update_requested();
-    }
-
-    /// Returns a status update if one is due. Without `may_confirm` it repeats the last position.
-    pub fn next_status_update(
-        &mut self,
-        now: Now,
-        ledger: &mut Ledger,
-        may_confirm: bool,
-    ) -> Option<StatusUpdate> {
-        if !self.has_stream() || self.stream.table.is_some() {
-            return None;
-        }
-        let confirmed = if may_confirm {
-            ledger.confirmed()
-        } else {
-            self.feedback.reported()
-        };
-        let is_stopping = self.is_stopping();
-        self.feedback
-            .next_update(now, ledger.progress().received(), confirmed, is_stopping)
-    }
-
-    /// Records that the slot was seen at `lsn`, or advanced to it, after the stream ended.
-    pub fn on_slot_advanced(&mut self, lsn: Lsn) {
-        self.slot_lsn = self.slot_lsn.max(Some(lsn));
-    }
-
-    // The end of the stream
+    // The end of the stream. A *stop* is an orderly end: it settles and confirms what it can,
+    // within a grace period.
 
     /// Fails if the stream must be given up: the server is silent or shuts down, or a half-closed
-    /// stream makes no progress. `is_sent`: the operating system has accepted all status updates.
+    /// stream makes no progress. With `is_flushed`, the operating system has all status updates.
     pub fn on_tick(
         &mut self,
         now: Now,
         last_message_at: Instant,
-        is_sent: bool,
+        is_flushed: bool,
         ledger: &Ledger,
         table: Option<&TableReader>,
     ) -> Result<(), Failure> {
@@ -576,7 +553,7 @@ impl Session {
         let is_stop_late = |at| now.since(at) >= self.settings.shutdown_grace;
         let is_late = now.since(since) >= self.settings.server_shutdown_grace
             || self.stop_requested_at.is_some_and(is_stop_late);
-        if (is_finished && is_sent) || is_late {
+        if (is_finished && is_flushed) || is_late {
             return Err(Failure::Transient(anyhow!(
                 "the server is shutting down; released the slot with {} unconfirmed rows",
                 ledger.window().rows()
@@ -590,7 +567,8 @@ impl Session {
         self.stop_requested_at.get_or_insert(now.instant);
     }
 
-    /// Begins a stop at a poison event, unless a stop is under way.
+    /// Begins a stop at a poison event, unless a stop is under way. A *poison event* is a row that can
+    /// be neither delivered nor stored as a dead letter.
     pub fn on_poison(&mut self, now: Now, poison: &Poison) {
         if self.state.is_running() {
             warn!(event_id = %poison.event_id, position = %poison.position, code = %poison.code, "poison event: stopping");
@@ -598,15 +576,16 @@ impl Session {
         }
     }
 
-    /// Returns the failure. If the next stream would fail at the same transaction (`by_content`),
-    /// begins a stop instead, which settles the rows before it and then returns the failure.
+    /// Returns the failure. If the server cannot decode a transaction, the next stream would fail
+    /// there too. This then begins a stop instead, which settles the earlier rows and returns the
+    /// failure at its end.
     pub fn on_stream_failed(
         &mut self,
         now: Now,
         failure: Failure,
-        by_content: bool,
+        is_undecodable: bool,
     ) -> Result<(), Failure> {
-        if !by_content || self.stream.table.is_some() || !self.state.is_running() {
+        if !is_undecodable || !self.source.is_stream() || !self.state.is_running() {
             return Err(failure);
         }
         self.begin_stop(StopReason::Undecodable(failure), now.instant, false);
@@ -632,14 +611,15 @@ impl Session {
         ledger: &mut Ledger,
         obstacles: &Obstacles<'_>,
     ) -> Result<Option<Lsn>, Failure> {
-        // A stop does not wait for closed lanes, except before an undecodable transaction: no
-        // later stream would last long enough to see them open.
-        let only_closed_lanes =
-            self.has_stream() && ledger.window().rows() == obstacles.rows_in_closed_lanes;
-        let waiting = ledger
-            .window()
-            .first_from(Seq(0))
-            .filter(|_| only_closed_lanes);
+        // A stop does not wait for topics that refuse all records, except before an undecodable
+        // transaction: no later stream would last long enough to see them repaired.
+        let only_closed_topics =
+            self.has_stream() && ledger.window().rows() == obstacles.rows_of_closed_topics;
+        let waiting = if only_closed_topics {
+            ledger.window().first_from(Seq(0))
+        } else {
+            None
+        };
         let StreamState::Stopping(stopping) = &mut self.state else {
             return Ok(None);
         };
@@ -655,22 +635,27 @@ impl Session {
                 Err(stopping::unconfirmed(ledger, why))
             }
             (Stage::Reading | Stage::Flushing | Stage::Confirming, ..) => Ok(None),
-            (_, StopReason::Poison, _) => Err(self.poisoned(obstacles.poison)),
+            (_, StopReason::Poison, _) => Err(self.poison_error(obstacles.poison)),
             // Whatever began the stop, the operator must learn of the poison event.
-            _ if obstacles.poison.is_some() => Err(self.poisoned(obstacles.poison)),
+            _ if obstacles.poison.is_some() => Err(self.poison_error(obstacles.poison)),
             (_, StopReason::Undecodable(_), _) => Err(self.end_at_undecodable(ledger)),
             (Stage::TimedOut, StopReason::Signal, _) => {
                 Err(stopping::timed_out(ledger, self.standbys.awaited()))
             }
             (Stage::Done, StopReason::Signal, _) => {
                 stopping::check_complete(ledger, waiting.is_some())?;
-                Ok(Some(facts.reported_lsn.unwrap_or(self.stream.start_lsn)))
+                Ok(Some(facts.reported_lsn.unwrap_or(self.start_lsn())))
             }
         }
     }
 
-    fn poisoned(&self, poison: Option<&Poison>) -> Failure {
-        stopping::poisoned(poison, &self.settings.slot, self.stream.table)
+    fn poison_error(&self, poison: Option<&Poison>) -> Failure {
+        let table = match self.source {
+            Source::None | Source::Stream(_) => None,
+            Source::Backfill(_, reason) => Some(reason),
+            Source::Replay => Some(Reread::Replay),
+        };
+        stopping::poisoned(poison, &self.settings.slot, table)
     }
 
     /// Ends a stop at an undecodable transaction, and returns the failure of the stream.
@@ -715,9 +700,9 @@ impl Session {
             && (ledger.window().rows() > 0 || ledger.has_read_beyond(self.slot_lsn))
     }
 
-    /// Returns the slot's position at the start of the stream.
+    /// Returns the slot's position at the start of the stream, or zero without a slot.
     pub fn start_lsn(&self) -> Lsn {
-        self.stream.start_lsn
+        self.source.claim().map_or(Lsn::ZERO, |ours| ours.start_lsn)
     }
 
     /// Returns since when sending is forbidden, if it is.

@@ -1,8 +1,11 @@
-//! The seam between the engine and a broker. This module must not import lanes or dead letters.
+//! The contract between the engine and a broker.
 //!
 //! A [`Sink`] is the half of a broker's support that decides. It performs no I/O, so the simulator
 //! runs its real logic. Records enter through [`Sink::offer`]. Everything else that needs the
 //! network leaves as a [`Sink::Command`], and the result returns as a [`Sink::Event`].
+//!
+//! A record is known by the number of its row, a [`Seq`], and by its *lane*, which stands for its topic.
+//! A healthy record is answered with [`Offer::Accepted`], and later reported as [`Report::Durable`].
 //!
 //! # Contract
 //!
@@ -10,7 +13,7 @@
 //!    [`Report::Returned`], also after [`Sink::withdraw`] and [`Sink::restart`]. Records of a stream
 //!    that has ended need none once the broker has fenced their producer.
 //! 2. A refusal concerns the record itself, never its batch. If the sink cannot tell which record
-//!    was at fault, it returns them with `isolate`.
+//!    was at fault, it returns them with `isolate`, and each is then sent alone.
 //! 3. No record becomes visible before an earlier one of its lane and key that is refused, or that
 //!    is returned without having arrived. A record is not `Durable` behind a returned one of its
 //!    key, because the repeated older record would be the key's last.
@@ -63,7 +66,7 @@ pub trait Sink {
         false
     }
 
-    /// Returns what the session must learn. Called before each turn.
+    /// Returns what a sink with transactions has found out. Called in each pass of the event loop.
     #[inline]
     fn take_notice(&mut self) -> Option<Notice> {
         None
@@ -139,13 +142,13 @@ pub trait Sink {
     /// Returns what was counted since the last call.
     fn take_counters(&mut self) -> Counters;
 
-    /// Returns the newest trouble since the last call.
+    /// Returns the newest error since the last call.
     fn take_error(&mut self) -> Option<String>;
 }
 
 /// The work that waits in front of a sink.
 pub trait Backlog {
-    /// Counts the unsettled rows, wherever they are.
+    /// Counts the rows that are neither acknowledged nor stored, wherever they are.
     fn open_rows(&self) -> usize;
 
     /// Counts the rows that wait in the lane.
@@ -155,7 +158,7 @@ pub trait Backlog {
     /// destination of such a lane again and again until it is open.
     fn is_needed(&self, lane: LaneId) -> bool;
 
-    /// Returns the name of an open row in a receipt, if it has one.
+    /// Returns the name under which exactly-once delivery records this row in Kafka, if it has one.
     fn name(&self, seq: Seq, generation: i32) -> Option<Run>;
 
     /// Returns the position beyond which nothing was read.
@@ -201,7 +204,7 @@ pub enum Offer {
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Report {
-    /// The broker has stored the record, so its row may be settled.
+    /// The broker has stored the record, so the slot may pass its row.
     Durable(Seq),
     /// The record cannot be delivered. `partition` is stored with its dead letter.
     Refused {
@@ -362,7 +365,7 @@ impl Class {
 
 #[derive(Clone, Copy, Debug)]
 pub struct Status<'a> {
-    /// Why the broker as a whole accepts no records.
+    /// Why the broker as a whole accepts no records. Such a lasting error is called a *trouble*.
     pub trouble: Option<&'a str>,
     pub trouble_since: Option<Instant>,
     /// Why records in flight will not arrive, however long a stop waits for them.

@@ -9,10 +9,10 @@ use std::{
 
 use super::{
     Now, Settings,
-    dead_letter::Context,
     lane::Lanes,
     ledger::{Ledger, Seq},
     record::mapper::{Mapper, Record},
+    rows::Context,
     sink::kafka::{self, Enqueue, ProducerFailure, error_code::Code, partitioner::Partitioner},
 };
 

@@ -3,13 +3,10 @@
 
 use tokio_postgres::{Client, types::Type};
 
-use super::store::{self, OutboxSource, StoreError};
+use super::store::{self, OutboxSource};
 use crate::{
     base::fix::Fix,
-    core::{
-        dead_letter::{messages::SlotOwner, reread::EventsWithDeadLetter, state::Status},
-        wal::position::Lsn,
-    },
+    core::dead_letter::{reread::EventsWithDeadLetter, state::Status},
     postgres::client::{
         error::{OUR_ROLE, explain, unless_denied},
         script::sql_file,
@@ -97,20 +94,9 @@ pub async fn of_table_by_shard(
     let shards = client.query_typed(text, &values).await;
     let mut all = Vec::new();
     for shard in shards.map_err(read_error)? {
-        // It loads as a publisher that starts at position zero after a backfill, for which any row may come
-        // again. Only a writer needs a real epoch, timeline and generation.
-        let owner = SlotOwner {
-            slot: shard.try_get("slot")?,
-            epoch: 0,
-            timeline: 0,
-            generation: 0,
-        };
         let tables = std::slice::from_ref(table);
-        match store::load(client, &owner, tables, Lsn::ZERO, Some(Lsn::ZERO)).await {
-            Ok(loaded) => all.push(loaded.with_letter),
-            Err(StoreError::Sql(error)) => return Err(read_error(error)),
-            Err(StoreError::Fenced) => anyhow::bail!("internal: a read cannot be fenced"),
-        }
+        let loaded = store::load_all(client, shard.try_get("slot")?, tables).await;
+        all.push(loaded.map_err(read_error)?.with_letter);
     }
     Ok(all)
 }

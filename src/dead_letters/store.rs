@@ -26,7 +26,7 @@ pub use self::{
     fetch::fetch,
     find::{OutboxSource, OutboxTables, find_event},
     giant::BytesMoved,
-    load::{DeadLetterLoader, load},
+    load::{DeadLetterLoader, load_all},
     poll::{ClosedCounts, opened, poll, retire},
     receipted::resolve_receipted,
     remap::Remapping,

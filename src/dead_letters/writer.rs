@@ -28,7 +28,8 @@ use crate::{
     config::Config,
     core::{
         dead_letter::messages::{
-            DeadLetter, RequestError, SlotOwner, StoreReply, StoreRequest, WriteResult, Written,
+            DeadLetter, RequestError, Requester, SlotOwner, StoreReply, StoreRequest, WriteResult,
+            Written,
         },
         record::relations::Relations,
         wal::position::Lsn,
@@ -51,7 +52,7 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(40);
 const LARGE: u64 = 16 << 20;
 
 /// Events that operators want sent again are looked for in their tables for this long at once: without
-/// an index each of them takes a while, and others wait for their turn.
+/// an index each of them takes a while, and other requests wait meanwhile.
 const FINDING: Duration = Duration::from_secs(1);
 
 /// Whether the database lacks characters that UTF-8 has. One without an encoding takes any.
@@ -59,7 +60,7 @@ const ENCODING: &str = "SELECT pg_catalog.current_setting('server_encoding') NOT
 
 /// The driver's end of the task.
 pub struct DeadLetterWriter {
-    requests: mpsc::Sender<(u64, SlotOwner, StoreRequest)>,
+    requests: mpsc::Sender<(u64, Requester, StoreRequest)>,
     answers: mpsc::Receiver<(u64, Result<StoreReply, RequestError>)>,
     asked: u64,
     waiting: bool,
@@ -114,7 +115,7 @@ impl DeadLetterWriter {
     }
 
     fn at(
-        requests: mpsc::Sender<(u64, SlotOwner, StoreRequest)>,
+        requests: mpsc::Sender<(u64, Requester, StoreRequest)>,
         answers: mpsc::Receiver<(u64, Result<StoreReply, RequestError>)>,
     ) -> DeadLetterWriter {
         DeadLetterWriter {
@@ -131,11 +132,14 @@ impl DeadLetterWriter {
     }
 
     /// Begins a request. The writer must be free.
-    pub fn request(&mut self, owner: SlotOwner, request: StoreRequest) {
+    pub fn request(&mut self, requester: Requester, request: StoreRequest) {
         assert!(self.is_free());
         self.asked += 1;
         // The channel has room: the last answer was taken.
-        self.waiting = self.requests.try_send((self.asked, owner, request)).is_ok();
+        self.waiting = self
+            .requests
+            .try_send((self.asked, requester, request))
+            .is_ok();
     }
 
     /// Waits for the reply. Cancel-safe.
@@ -159,13 +163,13 @@ impl DeadLetterWriter {
     /// Waits for the request in progress, then makes this one and waits for its reply.
     pub async fn request_now(
         &mut self,
-        owner: SlotOwner,
+        requester: Requester,
         request: StoreRequest,
     ) -> Result<StoreReply, RequestError> {
         if self.waiting {
             let _ = self.answer().await;
         }
-        self.request(owner, request);
+        self.request(requester, request);
         self.answer().await
     }
 }
@@ -187,7 +191,7 @@ struct WriterTask {
 impl WriterTask {
     async fn run(
         mut self,
-        mut requests: mpsc::Receiver<(u64, SlotOwner, StoreRequest)>,
+        mut requests: mpsc::Receiver<(u64, Requester, StoreRequest)>,
         answers: mpsc::Sender<(u64, Result<StoreReply, RequestError>)>,
         disconnect: Arc<Notify>,
     ) {
@@ -202,8 +206,11 @@ impl WriterTask {
                 }
                 next = requests.recv() => next,
             };
-            let Some((number, owner, mut request)) = next else {
+            let Some((number, requester, mut request)) = next else {
                 return;
+            };
+            let Requester::Publisher(owner) = requester else {
+                unreachable!("a replay's requests go to `DeadLetterWriter::answering`");
             };
             self.loading = None;
             if let StoreRequest::Load { relations, .. } = &mut request {
@@ -299,7 +306,7 @@ impl WriterTask {
                 repeats_to,
                 ..
             } => {
-                let loading = DeadLetterLoader::new(*confirmed, *repeats_to);
+                let loading = DeadLetterLoader::new(owner.generation, *confirmed, *repeats_to);
                 self.load_next(owner, loading, moved).await
             }
             StoreRequest::Write(writes) => store::write(client, owner, writes, self.ascii, moved)
@@ -355,7 +362,9 @@ impl WriterTask {
             None => (Remapping::begin(client, owner, relations).await?, empty),
         };
         if remapping.is_done() {
-            loading.next_page(client, owner, &self.sources).await?;
+            loading
+                .next_page(client, &owner.slot, &self.sources)
+                .await?;
         } else {
             remapping
                 .next_page(

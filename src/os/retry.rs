@@ -1,5 +1,5 @@
-//! The loop that keeps publishers and consumers going: a transient failure is logged once and followed by a pause and the
-//! next attempt; a stop ends it.
+//! The loop that keeps publishers and consumers going. A transient failure is logged once, and the
+//! next attempt follows after a pause. A fatal error ends the loop.
 
 use std::{ops::ControlFlow, time::Duration};
 
@@ -15,11 +15,13 @@ use crate::{
     os::shutdown::until,
 };
 
-/// `Break`: the work is done. `Continue`: the next attempt follows at once.
+/// The result of an attempt. With `Break` the work is done, and with `Continue` the next attempt
+/// follows at once.
 pub type Attempted = Result<ControlFlow<()>, Failure>;
 
 pub(crate) trait Retried {
-    /// It is never cancelled, so it can finish what it has begun. It resets `pauses` when it makes progress.
+    /// Makes one attempt, which is never cancelled, so it can finish what it has begun. It resets
+    /// `pauses` when it makes progress.
     async fn attempt(&mut self, pauses: &mut Backoff) -> Attempted;
 
     /// Records the error for `/ready`. Returns whether it is new, and so worth a warning.
@@ -30,17 +32,17 @@ pub(crate) trait Retried {
     }
 }
 
-/// Returns whether the work is done. Otherwise `stop` came between two attempts.
+/// Returns whether the work is done. Otherwise a stop was requested between two attempts.
 pub(crate) async fn keep_trying(
     work: &mut impl Retried,
     mut pauses: Backoff,
-    stop: &CancellationToken,
+    stop_requested: &CancellationToken,
 ) -> Result<bool, Stop> {
-    while !stop.is_cancelled() {
+    while !stop_requested.is_cancelled() {
         let error = match work.attempt(&mut pauses).await {
             Ok(ControlFlow::Break(())) => return Ok(true),
             Ok(ControlFlow::Continue(())) => continue,
-            Err(Failure::Fatal(stop)) => return Err(stop),
+            Err(Failure::Fatal(fatal)) => return Err(fatal),
             Err(Failure::Transient(error)) => format!("{error:#}"),
         };
         if work.failed(&error) {
@@ -48,7 +50,7 @@ pub(crate) async fn keep_trying(
         } else {
             debug!("{error}; trying again");
         }
-        until(stop, sleep(work.pause(&mut pauses))).await;
+        until(stop_requested, sleep(work.pause(&mut pauses))).await;
     }
     Ok(false)
 }

@@ -1,9 +1,15 @@
-//! The event loop around the engine. It passes events from the row source, the sink and the helper
-//! tasks to the engine, and executes the engine's commands. It decides nothing itself.
+//! The publisher's event loop. The *engine* makes all decisions and performs no I/O. The driver passes
+//! it the events of the replication stream, the broker's client and the helper tasks, and executes the
+//! commands that it returns.
 //!
-//! No branch of the loop waits for a broker or for SQL. A full sink leaves its rows in the ledger,
-//! other tasks run the checks and write the dead letters, and status updates continue while reading
-//! is paused.
+//! Each pass of [`Driver::run_loop`] is a *turn*: the engine says what is to be done, and the driver
+//! starts that and waits for the next events.
+//!
+//! No branch of the loop waits for a broker or for SQL. Rows that the broker's client cannot take stay
+//! in the engine, other tasks check the slot and write dead letters, and status updates continue while
+//! reading is paused.
+
+mod stream_errors;
 
 use std::{sync::Arc, time::Instant};
 
@@ -13,24 +19,25 @@ use tokio::{
     task::JoinSet,
     time::{Interval, MissedTickBehavior, interval},
 };
-use tokio_postgres::error::SqlState;
 
+use self::stream_errors::{event_of_failure, event_of_notice};
 use super::{
     observer::Observer,
     source::{Input, RowSource},
 };
 use crate::{
-    base::error::{Exit, Failure, Stop},
+    base::error::Failure,
     config::{Config, mappings},
     core::{
-        Command, Engine, Event, Now, OwnDeadLetters, Settings, Start, TICK, Undecodable,
+        Command, Engine, Event, Now, OwnDeadLetters, Settings, Start, Status, TICK, Undecodable,
         dead_letter::{
             DeadLetters,
-            messages::{RequestError, SlotOwner, StoreReply, StoreRequest},
+            messages::{RequestError, Requester, SlotOwner, StoreReply, StoreRequest},
         },
         receipt::{Delivered, Run, Subject},
         record::{
             catalogue::CatalogueTable, column_types::Types, mapping::Mapping, relations::Relations,
+            shape::Shape,
         },
         sink::Sink,
         wal::position::Lsn,
@@ -38,10 +45,7 @@ use crate::{
     dead_letters::writer::DeadLetterWriter,
     observe::{metrics::Metrics, snapshot::State, spans},
     os::{memory, shutdown::Shutdown},
-    postgres::{
-        client::server_error::ServerError,
-        slot::{monitor::Monitor, publication::Missed},
-    },
+    postgres::slot::monitor::Monitor,
     registry::Source,
     sink::{self, SinkIo},
 };
@@ -49,40 +53,38 @@ use crate::{
 /// The most items that are read from the source before the sink's events are polled again.
 const READ_BATCH: usize = 512;
 
-/// In events a second. Below this rate the wake-ups for acknowledgements cost little, and each is handled at once.
+/// Below this many events a second, wake-ups cost little, so each acknowledgement is handled at once.
 const BUSY_FROM: f64 = 100.0;
 
-/// The engine with its I/O. It outlives each stream, and so do the sink's connections.
+/// The engine with its I/O. It outlives each stream, and so do the connections to the brokers.
 pub struct Driver<Io: SinkIo> {
     config: Arc<Config>,
     engine: Engine<Io::Sink>,
+    /// The half of the sink that talks to the brokers. The engine has the half that decides.
     io: Io,
+    /// The task that reads and writes the table of dead letters.
     writer: DeadLetterWriter,
+    /// Turns the engine's state into status, metrics and log lines.
     observer: Observer,
     ticks: Interval,
     /// The rate at the last tick was at least [`BUSY_FROM`].
     is_busy: bool,
-    /// `None`: no table has schemas.
+    /// Where schemas are looked up, if a table has any.
     schemas: Option<Source>,
-    /// Lookups of schemas and conversions of giant payloads, also those that earlier streams left.
+    /// Lookups of schemas and conversions of large payloads, also those that earlier streams left.
     tasks: JoinSet<Event>,
     /// The task that asks whether the brokers answer. It is never removed from the set.
     contact: JoinSet<()>,
     /// The highest position that the last stream may have confirmed.
     confirmed: Lsn,
+    /// Set if the last stream ended at a transaction that the server cannot decode.
     undecodable: Option<Undecodable>,
-    /// What [`Driver::read_receipts`] has left for the next stream: its producer, and the dead letters
-    /// to resolve. A start that fails leaves them to be replaced.
-    started: Option<sink::Event<Io>>,
-    receipted: Option<Vec<Run>>,
+    /// With exactly-once delivery, the event that gives the sink its producer for the next stream. It
+    /// is kept here, because a start that fails or is cancelled must not drop a client on this thread.
+    next_producer: Option<sink::Event<Io>>,
 }
 
 impl<Io: SinkIo> Driver<Io> {
-    /// For `replay`, whose writer reports dead letters instead of storing them.
-    pub fn announce_no_dead_letters(&mut self) {
-        self.observer.announce_no_dead_letters();
-    }
-
     /// Opens the sink. Fails if its client rejects the configuration, but not at an outage.
     pub fn new(
         config: Arc<Config>,
@@ -96,14 +98,14 @@ impl<Io: SinkIo> Driver<Io> {
         let (sink, io) = Io::open(config.clone(), clock(), on_copy_failure)?;
         let dead_letters = config.dead_letters.settings(&config.delivery);
         let dead_letters = DeadLetters::new(clock(), dead_letters, rand::random());
-        let (sink_name, not_ready_after) = (Io::Sink::NAME, config.http.not_ready_after);
+        let not_ready_after = config.http.not_ready_after;
         let mut ticks = interval(TICK);
         ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
         let has_schemas = mappings.iter().any(|mapping| mapping.schemas.is_some());
         Ok(Driver {
             schemas: has_schemas.then(|| Source::new(&config)),
             engine: Engine::new(clock(), settings(&config), mappings, sink, dead_letters),
-            observer: Observer::new(state, metrics, sink_name, io.fixes(), not_ready_after),
+            observer: Observer::new(state, metrics, Io::Sink::NAME, io.fixes(), not_ready_after),
             io,
             writer,
             ticks,
@@ -112,38 +114,16 @@ impl<Io: SinkIo> Driver<Io> {
             contact: JoinSet::new(),
             confirmed: Lsn::ZERO,
             undecodable: None,
-            started: None,
-            receipted: None,
+            next_producer: None,
             config,
         })
     }
 
-    /// Starts to watch the brokers, once. While none answers, the process is neither ready nor a
-    /// healthy standby.
-    pub fn contact_brokers(&mut self) {
-        if !self.contact.is_empty() {
-            return;
-        }
-        let contact = self.observer.contact(Io::address(&self.config));
-        let watch = self.io.contact(Box::new(move |news| contact.report(news)));
-        self.contact.spawn(watch);
-    }
+    // The event loop
 
-    /// Publishes until the source fails, a stop has drained, or a table is done. Returns the slot's
-    /// position.
+    /// Publishes until the source fails, an orderly stop is done, or a table has ended. Returns the
+    /// slot's position. The source stays open, with the locks that its connection holds.
     pub async fn run(
-        &mut self,
-        mut source: impl RowSource,
-        start: Start,
-        monitor: &mut Monitor,
-        shutdown: &Shutdown,
-    ) -> Result<Lsn, Failure> {
-        self.run_and_keep(&mut source, start, monitor, shutdown)
-            .await
-    }
-
-    /// The same, but leaves the source open, with the locks that it holds.
-    pub async fn run_and_keep(
         &mut self,
         source: &mut impl RowSource,
         start: Start,
@@ -154,7 +134,7 @@ impl<Io: SinkIo> Driver<Io> {
         monitor.discard_check().await?;
         self.io.resume().await;
         let now = clock();
-        match self.started.take() {
+        match self.next_producer.take() {
             Some(event) => self.on_sink_event(now, event),
             None => self.observer.count_repeats(self.engine.ledger()),
         }
@@ -163,25 +143,15 @@ impl<Io: SinkIo> Driver<Io> {
         self.engine.begin(now, start);
         let result = self.run_loop(source, Some(monitor), shutdown).await;
         let end = self.engine.end();
-        (self.confirmed, self.undecodable) = (end.confirmed, end.undecodable);
+        self.confirmed = end.confirmed;
+        self.undecodable = end.undecodable;
         // Another publisher may take over now, and unsent records would arrive behind its records.
         self.io.suspend(self.engine.sink_mut());
         self.observer.end(&mut self.engine, clock());
         result
     }
 
-    /// Publishes all rows of the source, without checks of a slot. Dead letters are never retried.
-    pub async fn run_without_slot(
-        &mut self,
-        source: &mut impl RowSource,
-        start: Start,
-    ) -> Result<(), Failure> {
-        self.engine.store_only();
-        self.engine.begin(clock(), start);
-        let never = Shutdown::default();
-        self.run_loop(source, None, &never).await.map(drop)
-    }
-
+    /// Runs one turn after another. `monitor` is the second connection, which checks the slot.
     async fn run_loop(
         &mut self,
         source: &mut impl RowSource,
@@ -201,8 +171,13 @@ impl<Io: SinkIo> Driver<Io> {
             if let Some(confirmed) = done? {
                 return Ok(confirmed);
             }
-            let (reading, status) = (self.engine.is_reading(now), self.engine.status(now));
-            let (has_stream, is_stop_requested) = (status.has_stream, status.is_stop_requested);
+
+            let is_reading = self.engine.is_reading(now);
+            let Status {
+                has_stream,
+                is_stop_requested,
+                ..
+            } = self.engine.status(now);
             let may_defer = self.is_busy && self.engine.may_defer_acknowledgements(now);
             self.io.set_may_defer(may_defer);
             tokio::select! {
@@ -210,11 +185,11 @@ impl<Io: SinkIo> Driver<Io> {
                 () = shutdown.forced.cancelled() => return Err(self.engine.abort("second stop signal")),
                 () = shutdown.requested.cancelled(), if !is_stop_requested => self.handle(Event::Stop)?,
                 event = self.io.next_event() => self.on_sink_events(event),
-                reply = self.writer.answer(), if !self.writer.is_free() => self.handle(Event::Letters(Box::new(reply)))?,
+                reply = self.writer.answer(), if !self.writer.is_free() => self.handle(Event::DeadLetters(Box::new(reply)))?,
                 Some(done) = self.tasks.join_next() => self.handle(done.expect("a task does not panic"))?,
                 _ = self.ticks.tick() => self.on_tick(source)?,
-                event = slot_event(&mut monitor) => self.handle(event)?,
-                input = source.next(reading), if has_stream => self.on_inputs(source, input)?,
+                event = monitor_event(&mut monitor) => self.handle(event)?,
+                input = source.next(is_reading), if has_stream => self.on_inputs(source, input)?,
             }
         }
     }
@@ -233,8 +208,8 @@ impl<Io: SinkIo> Driver<Io> {
                     monitor.begin_check(note);
                 }
             }
-            Command::NoteRows(reached) => source.save_progress(reached),
-            Command::Letters(owner, request) => self.writer.request(owner, request),
+            Command::SaveProgress(reached) => source.save_progress(reached),
+            Command::DeadLetters(requester, request) => self.writer.request(requester, request),
             Command::Convert(seq, conversion) => {
                 let run = move || Event::Converted(seq, Box::new(conversion.run(memory::buffer)));
                 self.tasks.spawn_blocking(run);
@@ -242,50 +217,6 @@ impl<Io: SinkIo> Driver<Io> {
             Command::Copy(copy) => self.io.copy(copy),
             Command::Sink(command) => self.io.execute(self.engine.sink(), command),
         }
-    }
-
-    fn look_up_schemas(&mut self, now: Now) {
-        let Some(source) = &self.schemas else { return };
-        let refresh = self.config.registry.refresh;
-        for lookup in self.engine.schema_lookups(now, refresh) {
-            let source = source.clone();
-            let answer = async move { Event::Schema(Box::new(source.look_up(lookup).await)) };
-            self.tasks.spawn(answer);
-        }
-    }
-
-    fn handle(&mut self, event: Event) -> Result<(), Failure> {
-        self.engine.handle(clock(), event)
-    }
-
-    /// Handles an event of the sink and the rest of its batch.
-    fn on_sink_events(&mut self, first: sink::Event<Io>) {
-        let now = clock();
-        let mut next = Some(first);
-        while let Some(event) = next {
-            self.on_sink_event(now, event);
-            next = self.io.buffered_event();
-        }
-    }
-
-    fn on_sink_event(&mut self, now: Now, event: sink::Event<Io>) {
-        let arrived_at = self.io.deferred_at().unwrap_or(now.time);
-        let observer = &mut self.observer;
-        self.engine.handle_sink(now, event, |lanes, outcome| {
-            observer.on_outcome(lanes, outcome, arrived_at)
-        });
-    }
-
-    fn on_tick(&mut self, source: &impl RowSource) -> Result<(), Failure> {
-        let now = clock();
-        if let Some(event) = self.io.tick(self.engine.sink())? {
-            self.on_sink_event(now, event);
-        }
-        let (heard, is_sent) = (source.last_received_at(), source.is_flushed());
-        self.engine.handle(now, Event::Tick { heard, is_sent })?;
-        self.observer.tick(&mut self.engine, now);
-        self.is_busy = self.observer.events_per_second() >= BUSY_FROM;
-        Ok(())
     }
 
     /// Handles an item of the source, and those behind it that need no waiting.
@@ -309,6 +240,7 @@ impl<Io: SinkIo> Driver<Io> {
         self.on_input(source, now, input)
     }
 
+    /// Passes one item of the source to the engine. Usually that is a message of the stream.
     fn on_input(
         &mut self,
         source: &mut impl RowSource,
@@ -317,63 +249,94 @@ impl<Io: SinkIo> Driver<Io> {
     ) -> Result<(), Failure> {
         let event = match input {
             Ok(Input::Event(event)) => event,
-            Ok(Input::Notice(notice)) => return self.on_notice(now, &notice),
-            Err(failure) => Event::StreamFailed {
-                by_content: is_caused_by_content(&failure),
-                failure,
-            },
+            Ok(Input::Notice(notice)) => {
+                self.observer.on_notice(&notice, now);
+                let received = self.engine.ledger().progress().received();
+                match event_of_notice(&notice, &self.config.postgres.publication, received) {
+                    Some(event) => event,
+                    None => return Ok(()),
+                }
+            }
+            Err(failure) => event_of_failure(failure),
         };
         self.engine.handle(now, event)?;
+        // The source need not keep the large rows of a table that is not published.
         if let Some((table, is_wanted)) = self.engine.take_described() {
             source.set_wanted(table, is_wanted);
         }
         Ok(())
     }
 
-    fn on_notice(&mut self, now: Now, notice: &ServerError) -> Result<(), Failure> {
-        self.observer.on_notice(notice, now);
-        match notice.routine.as_deref() {
-            _ if notice.severity != "WARNING" => Ok(()),
-            // PostgreSQL 18 skips the rows of a missing publication with only this warning.
-            Some("LoadPublications") => {
-                let missed = Missed {
-                    publication: self.config.postgres.publication.clone(),
-                    after: self.engine.ledger().progress().received(),
-                };
-                let (failure, by_content) = (Stop::new(Exit::Slot, missed).into(), true);
-                let event = Event::StreamFailed {
-                    failure,
-                    by_content,
-                };
-                self.engine.handle(now, event)
-            }
-            // The walsender waits for a standby that must receive the WAL first.
-            Some("StandbySlotsHaveCaughtup") => Ok(()),
-            _ => self.engine.handle(now, Event::Warning),
+    /// Handles an event of the broker's client, such as an acknowledgement, and the rest of its batch.
+    fn on_sink_events(&mut self, first: sink::Event<Io>) {
+        let now = clock();
+        let mut next = Some(first);
+        while let Some(event) = next {
+            self.on_sink_event(now, event);
+            next = self.io.buffered_event();
         }
     }
 
-    /// Waits for the reply to the request about dead letters that is in flight, if there is one.
-    pub async fn finish_write(&mut self) -> Result<(), Failure> {
-        if self.writer.is_free() {
-            return Ok(());
+    fn on_sink_event(&mut self, now: Now, event: sink::Event<Io>) {
+        // The latency must not include the time for which the acknowledgement was left waiting.
+        let arrived_at = self.io.deferred_at().unwrap_or(now.time);
+        let observer = &mut self.observer;
+        self.engine.handle_sink(now, event, |lanes, outcome| {
+            observer.on_outcome(lanes, outcome, arrived_at)
+        });
+    }
+
+    fn on_tick(&mut self, source: &impl RowSource) -> Result<(), Failure> {
+        let now = clock();
+        if let Some(event) = self.io.tick(self.engine.sink())? {
+            self.on_sink_event(now, event);
         }
-        let reply = self.writer.answer().await;
-        self.handle(Event::Letters(Box::new(reply)))
+        let tick = Event::Tick {
+            last_received_at: source.last_received_at(),
+            is_flushed: source.is_flushed(),
+        };
+        self.engine.handle(now, tick)?;
+        self.observer.tick(&mut self.engine, now);
+        self.is_busy = self.observer.events_per_second() >= BUSY_FROM;
+        Ok(())
     }
 
-    pub fn config(&self) -> &Config {
-        &self.config
+    fn handle(&mut self, event: Event) -> Result<(), Failure> {
+        self.engine.handle(clock(), event)
     }
 
-    /// Fences earlier publishers in the sink, and returns the rows that they have delivered.
-    /// [`Driver::load_letters`] must follow, which shows that no later publisher was fenced.
+    fn look_up_schemas(&mut self, now: Now) {
+        let Some(source) = &self.schemas else { return };
+        let refresh = self.config.registry.refresh;
+        for lookup in self.engine.schema_lookups(now, refresh) {
+            let source = source.clone();
+            let answer = async move { Event::Schema(Box::new(source.look_up(lookup).await)) };
+            self.tasks.spawn(answer);
+        }
+    }
+
+    // Before a stream
+
+    /// Starts to watch the brokers, once. While none answers, the process is neither ready nor a
+    /// healthy standby.
+    pub fn contact_brokers(&mut self) {
+        if !self.contact.is_empty() {
+            return;
+        }
+        let contact = self.observer.contact(Io::address(&self.config));
+        let watch = self.io.contact(Box::new(move |news| contact.report(news)));
+        self.contact.spawn(watch);
+    }
+
+    /// For exactly-once delivery: fences earlier publishers in Kafka, and reads their *receipts*, the
+    /// records in `topic` that name the rows and the dead letters that they have delivered.
+    /// [`Driver::load_dead_letters`] must follow, which shows that no later publisher was fenced.
     pub async fn read_receipts(
         &mut self,
         topic: String,
         subject: Subject,
-    ) -> Result<Delivered, Failure> {
-        if let Some(unused) = self.started.take() {
+    ) -> Result<(Delivered, Vec<Run>), Failure> {
+        if let Some(unused) = self.next_producer.take() {
             // Dropping a client waits for its threads.
             tokio::task::spawn_blocking(move || drop(unused));
         }
@@ -383,29 +346,34 @@ impl<Io: SinkIo> Driver<Io> {
             Failure::Transient(error.context("cannot start exactly-once delivery"))
         })?;
         self.observer.on_receipts(&topic, start, &found);
-        (self.started, self.receipted) = (Some(event), Some(found.letters));
-        Ok(found.delivered)
+        self.next_producer = Some(event);
+        Ok((found.delivered, found.letters))
     }
 
     /// Loads the dead letters that matter to rows from `confirmed` on. Up to `repeats_to`, the
-    /// stream repeats rows that a backfill has published. Those of another configuration are first
-    /// mapped again, which needs the tables' columns.
-    pub async fn load_letters(
+    /// stream repeats rows that a backfill has published.
+    ///
+    /// It first resolves the dead letters that are `receipted`, and maps those of another
+    /// configuration again, which needs the tables' columns.
+    pub async fn load_dead_letters(
         &mut self,
         owner: SlotOwner,
         confirmed: Lsn,
         repeats_to: Option<Lsn>,
-        (tables, types): (Vec<CatalogueTable>, Types),
+        receipted: Option<Vec<Run>>,
+        tables: Vec<CatalogueTable>,
+        types: Types,
     ) -> Result<OwnDeadLetters, Failure> {
         let mut relations = Box::new(Relations::new(mappings(&self.config)?));
         relations.restart(tables, types);
         let request = StoreRequest::Load {
-            receipted: self.receipted.take(),
+            receipted,
             relations,
             confirmed,
             repeats_to,
         };
-        let error = match self.writer.request_now(owner.clone(), request).await {
+        let requester = Requester::Publisher(owner.clone());
+        let error = match self.writer.request_now(requester, request).await {
             Ok(StoreReply::Loaded(loaded)) => {
                 return Ok(OwnDeadLetters {
                     owner,
@@ -425,15 +393,12 @@ impl<Io: SinkIo> Driver<Io> {
         Err(Failure::Transient(error))
     }
 
+    // After a stream
+
     /// Closes the connection that writes dead letters. It is not needed between streams, and a
     /// smart shutdown of PostgreSQL would wait for it.
     pub fn disconnect_writer(&self) {
         self.writer.disconnector().notify_one();
-    }
-
-    /// Returns the number of rows settled since the driver was created.
-    pub fn settled_rows(&self) -> u64 {
-        self.engine.status(clock()).settled_rows
     }
 
     /// Returns the highest position that the last stream may have confirmed.
@@ -441,7 +406,7 @@ impl<Io: SinkIo> Driver<Io> {
         self.confirmed
     }
 
-    /// Returns the number of rows that were read but not settled when the last stream ended.
+    /// Returns the number of rows that were read but neither acknowledged nor stored when the last stream ended.
     pub fn in_flight(&self) -> usize {
         self.engine.ledger().window().rows()
     }
@@ -461,7 +426,7 @@ impl<Io: SinkIo> Driver<Io> {
         self.engine.slot_advanced(to);
     }
 
-    /// Forgets the failures that stopped the publisher, because an operator has resumed it.
+    /// Forgets the failed events that halted the publisher, because an operator has resumed it.
     pub fn reset_circuit_breaker(&mut self) {
         self.engine.reset_circuit_breaker();
     }
@@ -469,6 +434,38 @@ impl<Io: SinkIo> Driver<Io> {
     /// Waits briefly for copies of dead letters that are in flight.
     pub async fn finish_copies(&self) {
         self.io.finish().await;
+    }
+
+    pub fn config(&self) -> &Config {
+        &self.config
+    }
+
+    // Replays
+
+    /// Publishes all rows of a table again, without a slot. Rows that fail are only reported.
+    pub async fn replay(
+        &mut self,
+        source: &mut impl RowSource,
+        shape: Arc<Shape>,
+    ) -> Result<(), Failure> {
+        self.observer.announce_no_dead_letters();
+        self.engine.begin(clock(), Start::Replay(shape));
+        let never = Shutdown::default();
+        self.run_loop(source, None, &never).await.map(drop)
+    }
+
+    /// Waits for the reply to the request about dead letters that is in flight, if there is one.
+    pub async fn finish_write(&mut self) -> Result<(), Failure> {
+        if self.writer.is_free() {
+            return Ok(());
+        }
+        let reply = self.writer.answer().await;
+        self.handle(Event::DeadLetters(Box::new(reply)))
+    }
+
+    /// Returns the number of rows settled since the driver was created.
+    pub fn settled_rows(&self) -> u64 {
+        self.engine.status(clock()).settled_rows
     }
 }
 
@@ -493,25 +490,14 @@ fn settings(config: &Config) -> Settings {
     }
 }
 
-/// Returns whether the stream failed at a transaction's content, and so would fail there again.
-fn is_caused_by_content(failure: &Failure) -> bool {
-    let Failure::Transient(error) = failure else {
-        return false;
-    };
-    let server = error.chain().find_map(|cause| cause.downcast_ref());
-    // The publication did not exist when the transaction was written.
-    let is_missed = ServerError::code_of(error) == Some(SqlState::UNDEFINED_OBJECT);
-    server.is_some_and(ServerError::is_of_content) || is_missed || error.is::<memory::NoRoom>()
-}
-
-/// Waits for news of the side connection, or for ever if there is none. Cancel-safe.
-async fn slot_event(monitor: &mut Option<&mut Monitor>) -> Event {
+/// Waits for news of the monitor connection, or for ever if there is none. Cancel-safe.
+async fn monitor_event(monitor: &mut Option<&mut Monitor>) -> Event {
     let Some(monitor) = monitor else {
         return std::future::pending().await;
     };
-    let (asked, news) = monitor.news().await;
+    let (is_reply, news) = monitor.news().await;
     let news = Box::new(news);
-    Event::Slot { asked, news }
+    Event::Monitor { is_reply, news }
 }
 
 #[cfg(test)]

@@ -1,4 +1,5 @@
-//! The supervisor of a pipeline: it takes the slot over, runs the driver, and retries.
+//! The supervisor of a publisher: it takes the slot over, runs the event loop (the *driver*), and
+//! retries.
 //!
 //! Each attempt starts from what the database records, so no failure is repaired in place:
 //!
@@ -7,8 +8,11 @@
 //!                     (or stand by)                         └─► stream ─► signal: done
 //! ```
 //!
-//! A transient failure of any step leads to the next attempt, after a pause. A stop that needs an
-//! operator halts the publisher until the cause is repaired. Any other stop ends it.
+//! A transient failure of any step leads to the next attempt, after a pause. A fatal error that an
+//! operator can repair *halts* the publisher: it stays alive but not ready until the repair. Any other
+//! fatal error ends the process.
+//!
+//! A *backfill* publishes the existing rows of a table before the stream, if an operator has asked for that.
 
 mod backfill;
 mod explain;
@@ -32,13 +36,13 @@ use tracing::info;
 
 use self::{
     backfill::Backfills,
-    explain::{explain_stop, explain_stream_failure},
+    explain::{explain_fatal, explain_stream_failure},
     halt::Halts,
     slot::{RELEASE_AT_EXIT, RELEASE_AT_HALT},
     take_over::Owned,
     undecodable::{StuckTransaction, UnreadableWal},
 };
-pub use self::{halt::OnStop, slot::Slot};
+pub use self::{halt::OnFatal, slot::Slot};
 use super::driver::Driver;
 use crate::{
     base::{
@@ -46,7 +50,10 @@ use crate::{
         error::{Exit, Failure, Stop},
     },
     config::Config,
-    core::{Start, record::mapping::Mapping, session::BackfillRequested, wal::position::Lsn},
+    core::{
+        Start, Undecodable, record::mapping::Mapping, session::BackfillRequested,
+        wal::position::Lsn,
+    },
     observe::{metrics::Metrics, snapshot::Role},
     os::{
         retry::{Attempted, Retried, keep_trying},
@@ -65,12 +72,14 @@ const LOCK_RELEASE: Duration = Duration::from_millis(200);
 
 pub struct Publisher<Io: SinkIo> {
     config: Arc<Config>,
+    /// Checks the replication slot, and keeps its row in table `walpost.slot`.
     slot: Slot,
     driver: Driver<Io>,
     backfills: Backfills,
     halts: Halts,
     /// The transaction that ended the last stream because the server could not decode it.
     stuck: Option<StuckTransaction>,
+    /// Counts the streams that have failed at the same LSN before any transaction.
     unreadable_wal: UnreadableWal,
     metrics: Arc<Metrics>,
     shutdown: Shutdown,
@@ -81,7 +90,8 @@ pub struct Publisher<Io: SinkIo> {
 /// What an attempt publishes once it owns the slot.
 enum Work {
     Backfill(Box<Owned>),
-    Stream(Box<(ReplicationSession, Start)>),
+    /// A session that has started replication at this LSN.
+    Stream(Box<(ReplicationSession, Start)>, Lsn),
 }
 
 impl<Io: SinkIo> Publisher<Io> {
@@ -92,12 +102,12 @@ impl<Io: SinkIo> Publisher<Io> {
         driver: Driver<Io>,
         metrics: Arc<Metrics>,
         shutdown: Shutdown,
-        on_stop: OnStop,
+        on_fatal: OnFatal,
     ) -> Self {
         slot.state().lock().guarantee = Some(config.delivery.guarantee);
         Publisher {
             backfills: Backfills::new(mappings, config.postgres.receive_timeout),
-            halts: Halts::new(on_stop),
+            halts: Halts::new(on_fatal),
             stuck: None,
             unreadable_wal: UnreadableWal::default(),
             last_error: None,
@@ -112,8 +122,8 @@ impl<Io: SinkIo> Publisher<Io> {
     /// Runs one attempt after another, until a signal or a fatal error.
     pub async fn run(&mut self) -> Result<(), Stop> {
         let pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
-        let stop = self.shutdown.requested.clone();
-        let has_drained = keep_trying(self, pauses, &stop).await?;
+        let stop_requested = self.shutdown.requested.clone();
+        let has_drained = keep_trying(self, pauses, &stop_requested).await?;
         if has_drained {
             Ok(())
         } else {
@@ -127,62 +137,74 @@ impl<Io: SinkIo> Publisher<Io> {
         self.log_end();
         let copies = self.driver.finish_copies();
         self.shutdown.until_forced(copies).await;
-        // Dropping a client waits for brokers that may be gone, and the process is about to end.
+        // Dropping a Kafka client waits for brokers that may be gone, and the process is about to end.
         std::mem::forget(self);
     }
 
     /// Takes the slot over, and starts the stream unless a backfill comes first.
     async fn start(&mut self) -> Result<Work, Failure> {
-        let (slot, halts) = (&mut self.slot, &self.halts);
+        let slot = &mut self.slot;
+        let halts = &self.halts;
         let receive_timeout = self.config.postgres.receive_timeout;
         let connected = take_over::connect(slot, halts, receive_timeout).await?;
-        // Before the locks, so that a standby reports whether it could publish.
+        // This comes before the locks, so that a standby publisher reports whether it could publish.
         self.driver.contact_brokers();
         let owned = take_over::acquire(slot, halts, connected, &self.config).await?;
         if owned.facts.to_publish().is_some() {
             slot.set_last_server(owned.server());
             return Ok(Work::Backfill(Box::new(owned)));
         }
+        let start_lsn = owned.confirmed;
         let stream = take_over::start_stream(slot, &mut self.driver, owned).await?;
-        Ok(Work::Stream(Box::new(stream)))
+        Ok(Work::Stream(Box::new(stream), start_lsn))
     }
 
+    /// Runs the work. `Break` ends the publisher, and `Continue` begins the next attempt at once.
     async fn publish(&mut self, work: Work) -> Attempted {
         match work {
             Work::Backfill(owned) => {
                 self.slot.state().set_role(Role::Publisher, None);
-                let (slot, driver) = (&mut self.slot, &mut self.driver);
-                let backfill = self.backfills.run(slot, driver, &self.shutdown, *owned);
+                let backfill =
+                    self.backfills
+                        .run(&mut self.slot, &mut self.driver, &self.shutdown, *owned);
                 // Other tables may follow, and then the stream.
                 backfill.await.map(ControlFlow::Continue)
             }
-            Work::Stream(stream) => {
+            Work::Stream(stream, start_lsn) => {
                 let (session, start) = *stream;
-                self.stream(session, start).await.map(ControlFlow::Break)
+                self.stream(session, start, start_lsn)
+                    .await
+                    .map(ControlFlow::Break)
             }
         }
     }
 
-    /// Publishes the stream. Returns `Ok` only after a signal and a clean drain.
-    async fn stream(&mut self, session: ReplicationSession, start: Start) -> Result<(), Failure> {
+    /// Publishes the stream. Returns `Ok` only after a signal, once all rows are confirmed.
+    async fn stream(
+        &mut self,
+        session: ReplicationSession,
+        start: Start,
+        start_lsn: Lsn,
+    ) -> Result<(), Failure> {
         // A stream that fails at the same transaction each time is no change of state.
         if self.stuck.is_none() {
             let slot = &self.slot.names().slot;
-            info!(slot, start_lsn = %start.confirmed, "replication started");
+            info!(slot, %start_lsn, "replication started");
             self.last_error = None;
         }
         self.slot.state().set_role(Role::Publisher, None);
-        let start_lsn = start.confirmed;
         let mut stream = session.into_stream(self.config.longest_message());
         let monitor = self.slot.monitor();
         let ended = self
             .driver
-            .run_and_keep(&mut stream, start, monitor, &self.shutdown)
+            .run(&mut stream, start, monitor, &self.shutdown)
             .await;
+
         let undecodable = self.driver.take_undecodable();
         let confirmed = self.driver.confirmed().max(start_lsn);
         self.slot.end_stream(confirmed);
-        // `recover` may run as soon as the slot is free, and needs this note to keep a sound slot.
+        // Releasing records how far walpost has confirmed. `walpost recover` relies on that, and may
+        // run as soon as the stream is dropped.
         match &ended {
             Ok(_) => self.slot.release(RELEASE_AT_EXIT).await,
             Err(failure) if undecodable.is_none() && may_need_recovery(failure) => {
@@ -196,31 +218,43 @@ impl<Io: SinkIo> Publisher<Io> {
         let Err(failure) = ended else {
             return Ok(());
         };
-        let Some(undecodable) = undecodable else {
-            self.stuck = None;
-            return Err(explain_stream_failure(&mut self.slot, failure).await);
-        };
-        if let Some(advanced_to) = self.slot.advance(&undecodable).await {
+        if let Some(undecodable) = undecodable {
+            return Err(self.on_undecodable(&undecodable, confirmed, failure).await);
+        }
+        self.stuck = None;
+        Err(explain_stream_failure(&mut self.slot, failure).await)
+    }
+
+    /// Advances the slot up to the transaction that the server cannot decode, so that the next stream
+    /// does not repeat the rows before it. Returns the failure with advice for the operator.
+    async fn on_undecodable(
+        &mut self,
+        undecodable: &Undecodable,
+        confirmed: Lsn,
+        failure: Failure,
+    ) -> Failure {
+        if let Some(advanced_to) = self.slot.advance(undecodable).await {
             self.driver.slot_advanced(advanced_to);
         }
         let failure = explain_stream_failure(&mut self.slot, failure).await;
         let Failure::Transient(error) = failure else {
-            return Err(failure);
+            return failure;
         };
-        Err(Failure::Transient(match undecodable.commit_lsn {
+        Failure::Transient(match undecodable.commit_lsn {
             Some(commit) => undecodable::explain(&mut self.stuck, &self.slot, commit, error),
             None => self
                 .unreadable_wal
                 .explain(self.slot.names(), confirmed, error),
-        }))
+        })
     }
 
-    /// Waits for an operator if the stop allows that, and otherwise returns it with its context.
-    async fn on_stop(&mut self, stop: Stop) -> Result<(), Stop> {
-        if !self.halts.waits_for(&self.slot, &stop) {
-            return Err(explain_stop(&mut self.slot, stop).await);
+    /// Halts until an operator has repaired the cause, if the error allows that. Otherwise returns
+    /// the error with its context.
+    async fn on_fatal(&mut self, fatal: Stop) -> Result<(), Stop> {
+        if !self.halts.waits_for(&self.slot, &fatal) {
+            return Err(explain_fatal(&mut self.slot, fatal).await);
         }
-        let halted = self.halts.wait(&mut self.slot, &self.shutdown, stop);
+        let halted = self.halts.wait(&mut self.slot, &self.shutdown, fatal);
         if halted.await? == Exit::Policy {
             self.driver.reset_circuit_breaker();
         }
@@ -279,11 +313,12 @@ impl<Io: SinkIo> Publisher<Io> {
     }
 }
 
-/// Returns whether the stream has ended at a change of slot, publication or table. One for which the
-/// application's commits wait must close at once instead.
+/// Returns whether the stream has ended at a change of slot, publication or table. The exception is a
+/// stream that the server takes for a synchronous standby: the application's commits wait for it, so
+/// it must close at once.
 fn may_need_recovery(failure: &Failure) -> bool {
-    matches!(failure, Failure::Fatal(stop)
-        if matches!(stop.exit, Exit::Slot | Exit::Usage) && !stop.cause.is::<WaitedFor>())
+    matches!(failure, Failure::Fatal(fatal)
+        if matches!(fatal.exit, Exit::Slot | Exit::Usage) && !fatal.cause.is::<WaitedFor>())
 }
 
 impl<Io: SinkIo> Retried for Publisher<Io> {
@@ -301,7 +336,7 @@ impl<Io: SinkIo> Retried for Publisher<Io> {
             self.halts.reset_backoff();
         }
         match ended {
-            Err(Failure::Fatal(stop)) => self.on_stop(stop).await?,
+            Err(Failure::Fatal(fatal)) => self.on_fatal(fatal).await?,
             Err(Failure::Transient(reason)) if reason.is::<BackfillRequested>() => {
                 info!("{reason}");
                 self.slot.state().set_role(Role::None, None);

@@ -25,11 +25,9 @@ use crate::{
     base::error::{Exit, Failure},
     config::Config,
     core::{
-        Event, OwnDeadLetters, Start, TICK,
-        dead_letter::messages::{LoadedDeadLetters, SlotOwner},
-        record::{column_types::Types, mapping::Mapping, row::Reread, shape::Shape},
-        session::table::{Reached, Requested, TableRow},
-        wal::position::Lsn,
+        Event, TICK,
+        record::{mapping::Mapping, shape::Shape},
+        session::table::{Reached, TableRow},
     },
     observe::snapshot::State,
     os::shutdown::Shutdown,
@@ -69,7 +67,6 @@ pub async fn run(
     let on_tick = |left_out| on_progress(left_out + settled.lock().settled_rows);
     with_sink!(config, Io => {
         let mut driver = Driver::<Io>::new(config, state, Arc::default(), mappings, writer)?;
-        driver.announce_no_dead_letters();
         let result = publish(&mut driver, replay, &failures, shutdown, on_tick).await;
         // Dropping a client waits for brokers that may be gone, and the process is about to end.
         std::mem::forget(driver);
@@ -84,7 +81,7 @@ async fn publish(
     shutdown: &Shutdown,
     on_tick: impl FnMut(u64),
 ) -> anyhow::Result<Summary> {
-    let start = start(&replay.shape);
+    let shape = replay.shape.clone();
     let mut source = ReplaySource {
         replay,
         next: None,
@@ -93,7 +90,7 @@ async fn publish(
         on_tick,
     };
     // A signal does not wait for records in flight: the next replay repeats them anyway.
-    let run = driver.run_without_slot(&mut source, start);
+    let run = driver.replay(&mut source, shape);
     let result = shutdown
         .until_requested(run)
         .await
@@ -114,38 +111,6 @@ async fn publish(
     }
 }
 
-/// Returns the start of a backfill that has no slot, no epoch and no stored dead letters.
-fn start(shape: &Arc<Shape>) -> Start {
-    let owner = SlotOwner {
-        slot: String::new(),
-        epoch: 0,
-        timeline: 0,
-        generation: 0,
-    };
-    Start {
-        confirmed: Lsn::ZERO,
-        tables: Vec::new(),
-        types: Types::default(),
-        epoch: 0,
-        letters: Some(OwnDeadLetters {
-            owner,
-            loaded: LoadedDeadLetters::default(),
-        }),
-        reserved: Lsn::ZERO,
-        server: Default::default(),
-        checked: Instant::now(),
-        pid: 0,
-        wal_sender_timeout: None,
-        quiet_key: None,
-        delivered: None,
-        table: Some(Requested {
-            shape: shape.clone(),
-            reason: Reread::Replay,
-            letters: Vec::new(),
-        }),
-    }
-}
-
 struct ReplaySource<F> {
     replay: Replay,
     /// A row that passed the filter and waits for the pace.
@@ -158,7 +123,7 @@ struct ReplaySource<F> {
 }
 
 impl<F> ReplaySource<F> {
-    fn keep_if_passing(&mut self, row: TableRow) {
+    fn keep_if_selected(&mut self, row: TableRow) {
         let filtered = self.replay.filter.apply(&self.replay.shape, &row.tuple);
         self.next = (filtered == Filtered::Passes).then_some(row);
     }
@@ -168,7 +133,7 @@ impl<F: FnMut(u64)> RowSource for ReplaySource<F> {
     async fn next(&mut self, reading: bool) -> Result<Input, Failure> {
         let event = loop {
             if std::mem::take(&mut self.is_save_pending) {
-                break Event::RowsNoted;
+                break Event::ProgressSaved;
             }
             if reading && let Some(input) = self.buffered() {
                 return input;
@@ -179,11 +144,11 @@ impl<F: FnMut(u64)> RowSource for ReplaySource<F> {
                     let counts = self.replay.filter.counts();
                     (self.on_tick)(counts.left_out() + counts.other_topics);
                     // No other process competes for these rows, so ownership is never in doubt.
-                    break Event::Locked(Instant::now());
+                    break Event::LocksVerified(Instant::now());
                 }
                 row = self.replay.rows.next(), if reading && self.next.is_none() => {
                     match row.map_err(Failure::Transient)? {
-                        Some(row) => self.keep_if_passing(row),
+                        Some(row) => self.keep_if_selected(row),
                         None => break Event::TableEnd,
                     }
                 }
@@ -195,7 +160,7 @@ impl<F: FnMut(u64)> RowSource for ReplaySource<F> {
     fn buffered(&mut self) -> Option<Result<Input, Failure>> {
         while self.next.is_none() {
             let row = self.replay.rows.buffered()?;
-            self.keep_if_passing(row);
+            self.keep_if_selected(row);
         }
         let pace = &mut self.replay.pace;
         let row = self.next.take_if(|_| pace.takes(Instant::now()))?;

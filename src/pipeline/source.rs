@@ -49,7 +49,7 @@ pub trait RowSource {
     /// Queues a status update for the server.
     fn confirm(&mut self, _: &StatusUpdate) {}
 
-    /// Starts to store the progress in a table. [`Event::RowsNoted`] follows when that is done.
+    /// Starts to store the progress in a table. [`Event::ProgressSaved`] follows when that is done.
     fn save_progress(&mut self, _: Reached) {}
 }
 

@@ -703,13 +703,13 @@ impl Postgres {
         }
         Checked {
             server: ("1".into(), disk.timeline),
-            reader: self.active,
-            is_at_work: false,
+            walsender_pid: self.active,
+            is_walsender_busy: false,
             epoch: Some(disk.epoch),
             reserved: Some(disk.reserved),
-            noted: disk.noted,
-            stands: Some(self.confirmed),
-            is_changing: disk.unpublished.is_some(),
+            stored_progress: disk.noted,
+            confirmed_flush_lsn: Some(self.confirmed),
+            is_publication_changing: disk.unpublished.is_some(),
             has_backfill: self.disk.request.is_some() || self.is_due_again(),
             copies: self.copies(),
         }

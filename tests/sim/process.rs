@@ -18,10 +18,13 @@ use walpost::{
     base::error::{Exit, Failure},
     config::{self, Outbox},
     core::{
-        Command, Engine, Event, Note, Now, OwnDeadLetters, Settings, SlotNews, Start, TICK,
+        Command, Engine, Event, Note, Now, OwnDeadLetters, OwnedSlot, Settings, SlotNews, Start,
+        TICK,
         dead_letter::{
             self, DeadLetters,
-            messages::{RequestError, SlotOwner, StoreReply, StoreRequest, Write, Written},
+            messages::{
+                RequestError, Requester, SlotOwner, StoreReply, StoreRequest, Write, Written,
+            },
         },
         lane::LaneId,
         ledger::Seq,
@@ -416,8 +419,8 @@ impl Process {
             Phase::Streaming if clock - self.ticked >= TICK => {
                 self.ticked = clock;
                 let tick = Event::Tick {
-                    heard: *ORIGIN + self.link.heard,
-                    is_sent: self.cut_off.is_none(),
+                    last_received_at: *ORIGIN + self.link.heard,
+                    is_flushed: self.cut_off.is_none(),
                 };
                 self.handle(outside, tick);
                 self.use_locks(outside);
@@ -458,8 +461,8 @@ impl Process {
             };
             self.handle(
                 outside,
-                Event::Slot {
-                    asked: false,
+                Event::Monitor {
+                    is_reply: false,
                     news: Box::new(news),
                 },
             );
@@ -601,7 +604,10 @@ impl Process {
                     self.pause(outside);
                     return true;
                 }
-                let start = self.begins(outside);
+                let start = Start::Stream {
+                    slot: self.begins(outside),
+                    quiet_key: None,
+                };
                 self.stream(outside, start);
                 return true;
             }
@@ -672,9 +678,9 @@ impl Process {
         self.letters = Some(OwnDeadLetters { owner, loaded });
     }
 
-    fn begins(&mut self, outside: &Outside) -> Start {
+    fn begins(&mut self, outside: &Outside) -> OwnedSlot {
         let confirmed = outside.postgres.confirmed;
-        Start {
+        OwnedSlot {
             confirmed,
             tables: vec![CatalogueTable {
                 oid: TABLE,
@@ -682,21 +688,19 @@ impl Process {
             }],
             types: Types::default(),
             epoch: self.taken.0,
-            letters: self.letters.take(),
+            dead_letters: self.letters.take(),
             reserved: confirmed,
             server: ("1".into(), self.taken.1),
-            checked: self.now(outside.clock).instant,
+            verified_at: self.now(outside.clock).instant,
             pid: self.link.pid,
             wal_sender_timeout: Some(outside.setup.timeout()),
-            table: None,
-            quiet_key: None,
             delivered: self.hand_over(outside),
         }
     }
 
     fn stream(&mut self, outside: &mut Outside, start: Start) {
         let now = self.now(outside.clock);
-        self.began_at = start.confirmed;
+        self.began_at = start.slot().expect("no replay").confirmed;
         self.engine().begin(now, start);
         self.question = Question::None;
         (self.phase, self.ticked) = (Phase::Streaming, outside.clock);
@@ -730,7 +734,7 @@ impl Process {
                 Some(frame) => Event::Frame(frame),
                 None if self.link.is_closed => Event::StreamFailed {
                     failure: Failure::Transient(anyhow!("closed")),
-                    by_content: self.link.by_content,
+                    is_undecodable: self.link.by_content,
                 },
                 None => break,
             };
@@ -775,8 +779,8 @@ impl Process {
             Question::Answered(news) => {
                 self.handle(
                     outside,
-                    Event::Slot {
-                        asked: true,
+                    Event::Monitor {
+                        is_reply: true,
                         news: Box::new(news),
                     },
                 );
@@ -799,7 +803,7 @@ impl Process {
     fn write(&mut self, outside: &mut Outside) -> bool {
         if let Some(done) = self.reply.take_if(|_| self.asleep.is_none()) {
             if self.streams() {
-                self.handle(outside, Event::Letters(Box::new(done)));
+                self.handle(outside, Event::DeadLetters(Box::new(done)));
                 self.turn(outside);
             }
             return true;
@@ -1038,9 +1042,10 @@ impl Process {
                 outside.judge_passed(passed);
             }
             Command::Confirm(_) | Command::Copy(_) => {}
-            Command::NoteRows(reached) => self.note_rows(reached),
+            Command::SaveProgress(reached) => self.note_rows(reached),
             Command::Check(note) => self.question = Question::Asked(note, clock),
-            Command::Letters(owner, request) => {
+            Command::DeadLetters(Requester::Replay, _) => unreachable!("no history has a replay"),
+            Command::DeadLetters(Requester::Publisher(owner), request) => {
                 if self.request.is_some() || self.reply.is_some() {
                     outside.blame("orders: two at a time".into());
                 }

@@ -15,7 +15,7 @@ use super::{
     copy::DeadLetterCopy,
     intake::{Intake, REPORTED_KEYS},
     messages::{
-        DeadLetter, DeadLetterCounts, Poll, Polled, RequestError, SlotOwner, StoreReply,
+        DeadLetter, DeadLetterCounts, Poll, Polled, RequestError, Requester, StoreReply,
         StoreRequest, Take, Taken, Write, WriteResult, Written,
     },
     schedule::{RequestKind, Schedule},
@@ -57,7 +57,7 @@ impl<'a> Exchange<'a> {
         cx: &mut Context,
         dispatched: Dispatched,
         only_writes: bool,
-    ) -> Option<(SlotOwner, StoreRequest)> {
+    ) -> Option<(Requester, StoreRequest)> {
         let is_overdue = self
             .schedule
             .limit_pause(cx.now, self.parts.redelivery.pauses_reading());
@@ -69,7 +69,7 @@ impl<'a> Exchange<'a> {
             return None;
         }
         let mut request = self.parts.writes.take_retry().map(StoreRequest::Write);
-        if request.is_none() && self.parts.writes.yields_turn() && !only_writes {
+        if request.is_none() && self.parts.writes.yields_to_reads() && !only_writes {
             request = self.next_read(cx, dispatched);
         }
         let request =

@@ -59,7 +59,7 @@ struct KeyState {
 
 /// The key whose dead letters are requested next.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Turn {
+pub struct ReadyKey {
     pub key: HoldKey,
     /// The first dead letter that is not in the table yet. Only earlier ones may be taken.
     pub first_unwritten: Option<LogPosition>,
@@ -309,10 +309,10 @@ impl HeldKeys {
     }
 
     /// Returns the first ready key.
-    pub fn turn(&self) -> Option<Turn> {
+    pub fn first_ready_key(&self) -> Option<ReadyKey> {
         let key = self.ready.front()?;
         let held = self.get(key)?;
-        Some(Turn {
+        Some(ReadyKey {
             key: key.clone(),
             first_unwritten: held.unwritten.first().copied(),
             rest: held.stored + held.unwritten.len(),
@@ -323,14 +323,14 @@ impl HeldKeys {
     }
 
     /// Moves the first ready key behind the others.
-    pub fn skip_turn(&mut self) {
+    pub fn postpone_ready_key(&mut self) {
         if !self.ready.is_empty() {
             self.ready.rotate_left(1);
         }
     }
 
     /// Starts the release of the first ready key.
-    pub fn take_turn(&mut self) {
+    pub fn release_ready_key(&mut self) {
         if let Some(key) = self.ready.pop_front()
             && let Some(held) = self.get_mut(&key)
         {

@@ -28,6 +28,7 @@ use crate::core::{
     lane::{LaneId, Lanes},
     ledger::{Ledger, Seq},
     record::{hold_key::HoldKey, mapping::OnPoison, schemas::cache},
+    rows,
     sink::{Class, DEFERRED_FOR, Fault},
 };
 
@@ -100,7 +101,7 @@ impl Intake {
             return Ok(());
         };
         if row.letter.is_some() {
-            row::end_span(cx.mapper, row, cx.now, Some(&fault.code));
+            rows::end_span(cx.mapper, row, cx.now, Some(&fault.code));
             self.on_redelivery_failed(parts, cx.ledger, seq, fault);
             return Ok(());
         }
@@ -109,11 +110,11 @@ impl Intake {
         // are no topics.
         let is_first = |lane: LaneId| cx.lanes[lane].dead_letters() == 0;
         let counts = fault.class == Class::Event || row.lane.is_some_and(is_first);
-        if counts && row::on_poison(row) != OnPoison::Stop {
+        if counts && rows::on_poison(row) != OnPoison::Stop {
             let what = || {
                 format!(
                     "event {}: {}",
-                    row::event_name(row),
+                    rows::event_name(row),
                     privacy::public(&fault)
                 )
             };
@@ -142,7 +143,7 @@ impl Intake {
         let Some(row) = cx.ledger.window().row(seq) else {
             return Ok(());
         };
-        let (policy, place) = (row::on_poison(row), parts.reread.position_of(row));
+        let (policy, place) = (rows::on_poison(row), parts.reread.position_of(row));
         let mut letter = StoredRow::of(cx.mapper, row).into_new_letter(row, place);
         // A held row can also have a fault of its own.
         letter.fault = fault.or(letter.fault);
@@ -197,7 +198,7 @@ impl Intake {
         }
         // A row that is only held has not failed: its span ends when it is sent.
         if let Some(fault) = &letter.fault {
-            row::end_span(cx.mapper, row, cx.now, Some(&fault.code));
+            rows::end_span(cx.mapper, row, cx.now, Some(&fault.code));
         }
         if !is_held {
             letter.retry_after = rule::pause(&parts.settings.retry_after, 0, &mut parts.random);

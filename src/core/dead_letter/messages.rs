@@ -85,6 +85,14 @@ pub enum RequestError {
     Transient(anyhow::Error, Option<Vec<Write>>),
 }
 
+/// Who makes a request.
+#[derive(Clone, Debug)]
+pub enum Requester {
+    Publisher(SlotOwner),
+    /// A replay owns no slot, so its requests never reach the table.
+    Replay,
+}
+
 /// The publisher for which a request runs. The database refuses the requests of an earlier epoch.
 #[derive(Clone, Debug)]
 pub struct SlotOwner {

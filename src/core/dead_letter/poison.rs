@@ -1,8 +1,9 @@
-//! The row at which the publisher stops, because it can be neither delivered nor stored.
+//! The *poison event*: the row at which the publisher stops, because it can be neither delivered nor
+//! stored as a dead letter. `on_poison` decides whether a failed row may be stored.
 
 use std::fmt;
 
-use super::row::event_name;
+use crate::core::rows::event_name;
 use crate::core::{
     ledger::{OpenRow, Seq},
     record::row::Origin,

@@ -1,4 +1,5 @@
-//! Dead letters on their way from the table back into the ledger.
+//! Dead letters on their way from the table back into the ledger. To *redeliver* an open dead letter is
+//! to send it again. A *release* does that for all dead letters of one key, in their order.
 //!
 //! Dead letters of a held key are *taken*: in order, one batch of a key at a time, and many keys in
 //! one request, each with its [share](super::key_share). All others are *fetched* by id, in any
@@ -18,7 +19,7 @@ use std::{
 
 use super::{
     Context, Dispatched,
-    held_keys::{HeldKeys, Turn},
+    held_keys::{HeldKeys, ReadyKey},
     key_share::ReleaseRoom,
     messages::{
         DeadLetter, DeadLetterBody, DueDeadLetter, KeyTake, Polled, StoreRequest, Take, Taken,
@@ -140,7 +141,7 @@ impl Redelivery {
     pub fn abandon_pause(&mut self, held: &mut HeldKeys) {
         self.arrears = None;
         if self.pending_take.is_empty() && std::mem::take(&mut self.is_in_final_release) {
-            held.skip_turn();
+            held.postpone_ready_key();
         }
     }
 
@@ -219,44 +220,44 @@ impl Redelivery {
         let (mut keys, mut group) = (Vec::new(), None);
         // Keys that are skipped go to the back, so the next call looks at others.
         for _ in 0..held.ready_keys().min(MAX_BATCH) {
-            let Some(turn) = held.turn() else {
+            let Some(ready) = held.first_ready_key() else {
                 break;
             };
-            let key = &turn.key;
-            let of_key = whole.share(keys_by_lane.len() * keys_by_lane[&key.lane], turn.pace);
-            let rows = turn.stored.clamp(1, of_key.rows);
+            let key = &ready.key;
+            let of_key = whole.share(keys_by_lane.len() * keys_by_lane[&key.lane], ready.pace);
+            let rows = ready.stored.clamp(1, of_key.rows);
             let limit = of_key.rows.min(room);
             if group.is_some_and(|group| group != key.group || rows > room) {
                 break;
             }
             // A batch makes room among the held rows and needs memory. Freeing a key does neither.
-            let has_room = if turn.stored == 0 {
+            let has_room = if ready.stored == 0 {
                 !writes.overflows()
             } else {
                 !exceeds_share(key.lane)
             };
             if !has_room || in_flight.contains(key) || !ask_for_state(cx.lanes, key.lane) {
-                held.skip_turn();
+                held.postpone_ready_key();
                 continue;
             }
             // Reading must not wait for a long queue of writes. In a closed lane the batch fails, so
             // the key stays held anyway.
-            let is_final = turn.rest <= limit
+            let is_final = ready.rest <= limit
                 && !writes.is_longer_than(self.batch)
                 && !cx.lanes.is_blocked(key.lane);
             // Nor must it wait for a sink that is down.
             if is_final && !dispatched.is_sink_ready {
                 break;
             }
-            if is_final && turn.is_busy {
+            if is_final && ready.is_busy {
                 self.is_in_final_release = true;
-                if has_rows_under_way(cx, dispatched, &turn) {
+                if has_rows_under_way(cx, dispatched, &ready) {
                     break;
                 }
             }
-            let Some(below) = take_below(cx, dispatched, held, reread, &turn, read) else {
+            let Some(below) = take_below(cx, dispatched, held, reread, &ready, read) else {
                 // The key stays ready, so that `max_held_rows` does not stop the publisher meanwhile.
-                held.skip_turn();
+                held.postpone_ready_key();
                 continue;
             };
             let (topic, max_rows) = (cx.lanes[key.lane].name().to_owned(), rows.min(room));
@@ -270,11 +271,11 @@ impl Redelivery {
             });
             last_limit = limit;
             self.pending_take.push(PendingKey {
-                key: turn.key,
+                key: ready.key,
                 is_final,
                 revision: held.revision(),
             });
-            held.take_turn();
+            held.release_ready_key();
         }
         // A key may have more dead letters than were counted.
         keys.last_mut()?.max_rows = last_limit;
@@ -324,7 +325,7 @@ impl Redelivery {
             match taken.waits_for {
                 Some(first) => held.block(&key, first),
                 None if is_exhausted || frees_early => held.free(&key),
-                // The next turn takes the dead letters that are still being written.
+                // The next request takes the dead letters that are still being written.
                 None if taken.left == 0 => {
                     held.on_taken(cx.now.instant, &key, 0, 0);
                     held.retry(&key);
@@ -482,10 +483,10 @@ fn ask_for_state(lanes: &mut Lanes, lane: LaneId) -> bool {
 }
 
 /// Returns whether a row that was read may still become a dead letter of the key.
-fn has_rows_under_way(cx: &Context, dispatched: Dispatched, turn: &Turn) -> bool {
-    turn.first_unwritten.is_some()
+fn has_rows_under_way(cx: &Context, dispatched: Dispatched, ready: &ReadyKey) -> bool {
+    ready.first_unwritten.is_some()
         || cx.ledger.window().first_from(dispatched.cursor).is_some()
-        || !cx.lanes[turn.key.lane].waiting().is_empty()
+        || !cx.lanes[ready.key.lane].waiting().is_empty()
 }
 
 /// Returns the position, at most `read`, below which the key's dead letters overtake none of its rows.
@@ -495,12 +496,12 @@ fn take_below(
     dispatched: Dispatched,
     held: &HeldKeys,
     reread: &Reread,
-    turn: &Turn,
+    ready: &ReadyKey,
     read: LogPosition,
 ) -> Option<LogPosition> {
     // A row that waits in the lane is not held yet, and can precede rows that were held since.
-    let waiting = first_waiting(cx, turn.key.lane).map(|row| reread.position_of(row));
-    if let (Some(waiting), Some(cause)) = (waiting, held.cause_of(&turn.key))
+    let waiting = first_waiting(cx, ready.key.lane).map(|row| reread.position_of(row));
+    if let (Some(waiting), Some(cause)) = (waiting, held.cause_of(&ready.key))
         && cause.place > waiting
     {
         return None;
@@ -510,7 +511,7 @@ fn take_below(
     }
     let undispatched = first_undispatched(cx.ledger, dispatched);
     let undispatched = undispatched.map(|row| reread.position_of(row));
-    let bounds = [turn.first_unwritten, waiting, undispatched];
+    let bounds = [ready.first_unwritten, waiting, undispatched];
     Some(bounds.into_iter().flatten().fold(read, LogPosition::min))
 }
 

@@ -8,7 +8,7 @@ use std::{
 
 use tracing::{debug, info, warn};
 
-use super::messages::{Polled, SlotOwner, StoreRequest};
+use super::messages::{Polled, Requester, StoreRequest};
 use crate::{
     base::backoff::Backoff,
     core::{clock::Now, random::Random},
@@ -61,8 +61,8 @@ struct Action {
 }
 
 pub struct Schedule {
-    /// Nothing is requested without an owner.
-    owner: Option<SlotOwner>,
+    /// Nothing is requested before a stream has named the requester.
+    requester: Option<Requester>,
     in_progress: Option<RequestKind>,
     backoff: Backoff,
     paused_until: Instant,
@@ -92,7 +92,7 @@ pub struct Schedule {
 impl Schedule {
     pub fn new(now: Instant) -> Self {
         Schedule {
-            owner: None,
+            requester: None,
             in_progress: None,
             backoff: Backoff::new(Duration::from_millis(200), Duration::from_secs(10)),
             paused_until: now,
@@ -114,8 +114,8 @@ impl Schedule {
     }
 
     /// Forgets the request in progress, whose reply the driver drops, and schedules a poll.
-    pub fn restart(&mut self, owner: Option<SlotOwner>) {
-        self.owner = owner;
+    pub fn restart(&mut self, requester: Option<Requester>) {
+        self.requester = requester;
         (self.in_progress, self.reading_paused_since) = (None, None);
         self.write_error = None;
         self.is_poll_requested = true;
@@ -130,20 +130,20 @@ impl Schedule {
     }
 
     pub fn may_request(&self, now: Now) -> bool {
-        self.owner.is_some() && !self.is_busy() && now.instant >= self.paused_until
+        self.requester.is_some() && !self.is_busy() && now.instant >= self.paused_until
     }
 
-    /// Marks the request as in progress, and returns it with its owner.
-    pub fn begin(&mut self, request: StoreRequest) -> Option<(SlotOwner, StoreRequest)> {
+    /// Marks the request as in progress, and returns it with its requester.
+    pub fn begin(&mut self, request: StoreRequest) -> Option<(Requester, StoreRequest)> {
         assert_eq!(self.in_progress, None, "a second request");
-        let owner = self.owner.clone()?;
+        let requester = self.requester.clone()?;
         self.in_progress = Some(match request {
             StoreRequest::Write(_) => RequestKind::Write,
             StoreRequest::Take(_) => RequestKind::Take,
             StoreRequest::Fetch { .. } => RequestKind::Fetch,
             _ => RequestKind::Other,
         });
-        Some((owner, request))
+        Some((requester, request))
     }
 
     /// Ends the request in progress and returns its kind.

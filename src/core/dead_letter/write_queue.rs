@@ -41,7 +41,7 @@ pub struct WriteQueue {
     /// The writes of that batch, if the request failed.
     retry: Option<Vec<Write>>,
     /// Whether the last request was a batch of writes.
-    had_last_turn: bool,
+    was_last_request: bool,
     /// Polls that are left before the publisher stops; `None` while there is room.
     polls_before_stop: Option<u8>,
     /// Whether the poll in progress began after the room ran out.
@@ -58,7 +58,7 @@ impl WriteQueue {
             queued: Vec::new(),
             in_progress: Vec::new(),
             retry: None,
-            had_last_turn: false,
+            was_last_request: false,
             polls_before_stop: None,
             is_polling_for_room: false,
         }
@@ -139,10 +139,10 @@ impl WriteQueue {
     /// Writes have priority. But rows of a held key can arrive as fast as they are written, and the
     /// key would never be released, so new dead letters alternate with other requests. The outcome of
     /// a redelivery never waits: the table would show that dead letter in its old state.
-    pub fn yields_turn(&mut self) -> bool {
-        let had_last_turn = std::mem::take(&mut self.had_last_turn);
+    pub fn yields_to_reads(&mut self) -> bool {
+        let was_last_request = std::mem::take(&mut self.was_last_request);
         let is_new = |write: &Write| matches!(write, Write::NewDeadLetter(_));
-        self.queued.is_empty() || (had_last_turn && self.queued().all(is_new))
+        self.queued.is_empty() || (was_last_request && self.queued().all(is_new))
     }
 
     /// Returns the writes for the next transaction.
@@ -150,7 +150,7 @@ impl WriteQueue {
         if self.queued.is_empty() {
             return None;
         }
-        self.had_last_turn = true;
+        self.was_last_request = true;
         let count = self.queued.len().min(self.batch);
         let (rows, writes): (Vec<_>, Vec<_>) = self.queued.drain(..count).unzip();
         self.in_progress.extend(rows);

@@ -14,8 +14,9 @@ use std::{
 use proptest::prelude::*;
 
 use super::{
-    Dispatcher, give_up,
+    Dispatcher,
     tests::{shapes_of, tuple},
+    unsent::give_up,
 };
 use crate::{
     config::{self, Delivery},

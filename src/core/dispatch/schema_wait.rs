@@ -1,6 +1,6 @@
 //! Decides whether a row that lacks its schema, or does not fit it, waits in its lane or becomes a
 //! dead letter. [`Cache::judge`](cache::Cache::judge) says who is at fault; this module adds the
-//! row's turn, its key, `on_poison` and the room for dead letters.
+//! row's place in its lane, its key, `on_poison` and the room for dead letters.
 //!
 //! # Invariants
 //!
@@ -10,9 +10,12 @@
 
 use std::time::Duration;
 
-use super::{Attempt, OVERFLOW_AFTER, store_or_wait};
+use super::{
+    Attempt, FoundAt,
+    unsent::{OVERFLOW_AFTER, Unsent},
+};
 use crate::core::{
-    dead_letter::{Context, DeadLetters, Hold, row},
+    dead_letter::{DeadLetters, Hold},
     lane::LaneId,
     ledger::Seq,
     record::{
@@ -23,6 +26,7 @@ use crate::core::{
             cache::{self, Kind, Verdict},
         },
     },
+    rows::{self, Address, Context},
     sink::{Class, Fault},
 };
 
@@ -40,20 +44,19 @@ pub(super) struct FailedRow {
     lane: LaneId,
     hold: Hold,
     /// No row waits before it.
-    has_turn: bool,
+    is_next: bool,
     is_redelivery: bool,
     /// Its dead letter would hold its key.
     holds_key: bool,
 }
 
 impl FailedRow {
-    /// Returns `None` if the failure with this code is not one of a schema. `is_first`: the row is
-    /// at the head of its lane.
+    /// Returns `None` if the failure with this code is not one of a schema.
     pub(super) fn new(
         cx: &mut Context<'_>,
         dead_letters: &DeadLetters,
         seq: Seq,
-        is_first: bool,
+        found_at: FoundAt,
         code: &str,
     ) -> Option<Self> {
         let row = cx
@@ -61,15 +64,15 @@ impl FailedRow {
             .window()
             .row(seq)
             .filter(|_| cache::is_of_schema(code))?;
-        let (topic, key, _) = row::address(cx.mapper, row);
+        let Address { topic, key, .. } = rows::address(cx.mapper, row);
         let lane = cx.lanes.id(&topic);
         Some(FailedRow {
             seq,
             lane,
             hold: dead_letters.check(row, lane, key.as_deref()),
-            has_turn: is_first || cx.lanes[lane].waiting().is_empty(),
+            is_next: found_at.is_next(cx.lanes, lane),
             is_redelivery: row.letter.is_some(),
-            holds_key: row::on_poison(row) == OnPoison::HoldKey,
+            holds_key: rows::on_poison(row) == OnPoison::HoldKey,
         })
     }
 
@@ -85,8 +88,8 @@ impl FailedRow {
         let verdict = cx.mapper.schemas_mut().judge(cx.now, seq.0, is_redelivery);
         let is_outage = fault.code == Kind::Unavailable.code() || verdict == Verdict::Doubt;
         let obstacle = self.obstacle(cx, dead_letters, is_outage);
-        let may_fail = self.has_turn && hold == Hold::Free;
-        let may_store = self.has_turn && obstacle.is_none() && hold != Hold::Behind;
+        let may_fail = self.is_next && hold == Hold::Free;
+        let may_store = self.is_next && obstacle.is_none() && hold != Hold::Behind;
         fault.class = match verdict {
             Verdict::Refuse if may_fail => Class::Event,
             Verdict::Doubt if may_fail && self.holds_key => Class::Event,
@@ -96,13 +99,22 @@ impl FailedRow {
             Verdict::Store | Verdict::Blocked if !is_redelivery => {
                 return self.wait(cx, dead_letters, obstacle);
             }
-            _ => return store_or_wait(cx, dead_letters, seq, lane, hold, is_redelivery),
+            _ => return self.unsent(is_redelivery).store_or_wait(cx, dead_letters),
         };
         let trouble = cx.mapper.schemas().trouble();
         if let Some((reason, _)) = trouble.filter(|_| fault.code == MISMATCH) {
             fault = fault.followed_by(&format!(". That schema may be outdated: {reason}"));
         }
         dead_letters.on_refused(cx, seq, fault, None).into()
+    }
+
+    fn unsent(&self, is_redelivery: bool) -> Unsent {
+        Unsent {
+            seq: self.seq,
+            lane: self.lane,
+            hold: self.hold,
+            is_redelivery,
+        }
     }
 
     /// Returns why the row may not become a dead letter for lack of its schema, if it may not.
@@ -130,12 +142,12 @@ impl FailedRow {
     ) -> Attempt {
         let lane = self.lane;
         let trouble = cx.mapper.schemas().trouble();
-        if let Some((cause, since)) = trouble.filter(|_| self.has_turn) {
+        if let Some((cause, since)) = trouble.filter(|_| self.is_next) {
             let reason = || format!("{cause}{}", obstacle.unwrap_or_default());
             cx.lanes.wait_for_schema(lane, reason, since);
         }
         if obstacle.is_none() {
-            return store_or_wait(cx, dead_letters, self.seq, lane, self.hold, false);
+            return self.unsent(false).store_or_wait(cx, dead_letters);
         }
         // The count may be that of an earlier outage. This has the next poll correct it.
         let count = cx.lanes[lane].dead_letters();

@@ -13,7 +13,7 @@ use std::{
 use jiff::Timestamp;
 use proptest::prelude::*;
 
-use super::{Dispatcher, give_up};
+use super::{Dispatcher, unsent::give_up};
 use crate::{
     config::{self, Delivery},
     core::{

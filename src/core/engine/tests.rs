@@ -13,11 +13,17 @@ use super::*;
 use crate::{
     config::{self, Delivery},
     core::{
+        SlotNews,
         clock::TICK,
-        dead_letter::messages::{LoadedDeadLetters, OwnDeadLetters, Polled, WriteResult, Written},
+        dead_letter::messages::{
+            LoadedDeadLetters, OwnDeadLetters, Polled, SlotOwner, StoreRequest, WriteResult,
+            Written,
+        },
         dispatch::tests::tuple,
         random::Random,
+        record::giant::Conversion,
         record::{catalogue::CatalogueTable, column_types::Types, mapper::Record, mapping::Role},
+        session::table::Reached,
         session::{checks::Checked, lease::Ownership, notes::RESERVE, standbys::SlotCopies},
         sink::kafka::{
             self, ClientReport, DeliveryOutcome, DeliveryReport, Enqueue, KafkaSink, ProducerRole,
@@ -186,8 +192,8 @@ impl Run {
     }
 
     /// Where the slot stands. Positions up to `reserved` are recorded as ours.
-    fn start(&self, reserved: Lsn) -> Start {
-        Start {
+    fn slot(&self, reserved: Lsn) -> OwnedSlot {
+        OwnedSlot {
             confirmed: self.confirmed.unwrap_or(Lsn::new(1)),
             tables: vec![CatalogueTable {
                 oid: TABLE,
@@ -195,14 +201,12 @@ impl Run {
             }],
             types: Types::default(),
             epoch: self.epoch,
-            letters: None,
+            dead_letters: None,
             reserved,
             server: ("1".into(), 1),
-            checked: self.now.instant,
+            verified_at: self.now.instant,
             pid: 7,
             wal_sender_timeout: None,
-            table: None,
-            quiet_key: None,
             delivered: None,
         }
     }
@@ -210,9 +214,9 @@ impl Run {
     /// A stream from there.
     fn begin(&mut self) {
         self.epoch += 1;
-        let start = self.start(Lsn::new(u64::MAX));
-        let confirmed = start.confirmed;
-        self.engine.begin(self.now, start);
+        let slot = self.slot(Lsn::new(u64::MAX));
+        let confirmed = slot.confirmed;
+        self.engine.begin(self.now, stream(slot));
         self.frames.clear();
         self.next = (0..).find(|number| end_of(*number) > confirmed).unwrap();
         (self.received, self.checked, self.pending) = (Lsn::ZERO, Lsn::ZERO, None);
@@ -309,8 +313,8 @@ impl Run {
                 }
                 Command::Sink(command) => self.execute(command),
                 Command::Convert(seq, work) => self.conversions.push_back((seq, work)),
-                Command::NoteRows(reached) => self.notes.push(reached),
-                Command::Letters(_, request) => {
+                Command::SaveProgress(reached) => self.notes.push(reached),
+                Command::DeadLetters(_, request) => {
                     let done = match request {
                         StoreRequest::Poll(_) => StoreReply::Polled(Polled::default()),
                         StoreRequest::Retire(..) => StoreReply::Retired {
@@ -319,7 +323,7 @@ impl Run {
                         },
                         _ => panic!("no event failed"),
                     };
-                    self.handle(Event::Letters(Box::new(Ok(done))));
+                    self.handle(Event::DeadLetters(Box::new(Ok(done))));
                 }
                 Command::Copy(_) => panic!("no event failed"),
             }
@@ -405,26 +409,29 @@ impl Run {
         self.checked = self.checked.max(received);
         let found = Checked {
             server: ("1".into(), 1),
-            reader,
-            is_at_work: false,
+            walsender_pid: reader,
+            is_walsender_busy: false,
             epoch: Some(self.epoch),
             reserved: None,
-            noted: self.noted.last().copied(),
-            stands: self.stands,
-            is_changing: false,
+            stored_progress: self.noted.last().copied(),
+            confirmed_flush_lsn: self.stands,
+            is_publication_changing: false,
             has_backfill: false,
             copies: self.copies.clone(),
         };
         let news = SlotNews::Fine(found);
-        self.handle(Event::Slot {
-            asked: true,
+        self.handle(Event::Monitor {
+            is_reply: true,
             news: Box::new(news),
         });
     }
 
     fn tick(&mut self) {
         let (heard, is_sent) = (self.now.instant, true);
-        self.handle(Event::Tick { heard, is_sent });
+        self.handle(Event::Tick {
+            last_received_at: heard,
+            is_flushed: is_sent,
+        });
     }
 
     /// Until all that was read is in Kafka.
@@ -595,7 +602,10 @@ fn nothing_comes_back_into_the_queue_of_a_publisher_that_may_have_lost_the_slot(
     let producer = run.producer.clone();
     // A take-over notification arrives; no check is answered any more, and no report comes.
     let news = Box::new(SlotNews::TakenOver(run.epoch + 1));
-    run.handle(Event::Slot { asked: false, news });
+    run.handle(Event::Monitor {
+        is_reply: false,
+        news,
+    });
     let mut purges = |seconds: u32| {
         let before = producer.0.borrow().purges;
         for _ in 0..seconds * 20 {
@@ -677,8 +687,8 @@ fn nothing_is_lost_or_out_of_order_whatever_fails() {
                 _ if chance.is_multiple_of(4) => SlotNews::ServerStopping,
                 _ => SlotNews::Reconnected,
             };
-            run.handle(Event::Slot {
-                asked: false,
+            run.handle(Event::Monitor {
+                is_reply: false,
                 news: Box::new(news),
             });
         }
@@ -750,7 +760,7 @@ fn a_stop_does_not_wait_for_a_missing_topic() {
 #[test]
 fn the_first_check_of_a_stream_raises_what_is_recorded_as_ours() {
     let mut run = Run::new();
-    let start = run.start(Lsn::new(1));
+    let start = stream(run.slot(Lsn::new(1)));
     run.engine.begin(run.now, start);
     let mut commands = Vec::new();
     run.engine.turn(run.now, &mut commands).unwrap();
@@ -777,13 +787,13 @@ fn stopping_before_a_standby() -> (Run, Lsn) {
     let mut commands = Vec::new();
     run.engine.turn(run.now, &mut commands).unwrap();
     let request = commands.into_iter().find_map(|command| match command {
-        Command::Letters(_, request) => Some(request),
+        Command::DeadLetters(_, request) => Some(request),
         _ => None,
     });
     run.arrived.extend(0..ROWS);
     let durable = Lsn::new(end_of(0).bytes() + 100);
     let done = written(request.unwrap(), durable);
-    run.handle(Event::Letters(Box::new(Ok(done))));
+    run.handle(Event::DeadLetters(Box::new(Ok(done))));
     run.received = end_of(0);
     run.copies.flushed.insert("second".into(), end_of(0));
     run.handle(Event::Stop);
@@ -886,6 +896,13 @@ fn a_stream_that_broke_left_rows_unless_the_slot_was_seen_behind_them_or_is_anot
     );
 }
 
+fn stream(slot: OwnedSlot) -> Start {
+    Start::Stream {
+        slot,
+        quiet_key: None,
+    }
+}
+
 fn no_letters() -> OwnDeadLetters {
     let owner = SlotOwner {
         slot: "walpost".into(),
@@ -959,7 +976,7 @@ fn rows_of_a_missing_topic_become_dead_letters_before_an_undecodable_transaction
             run.read_transaction();
             run.handle(Event::StreamFailed {
                 failure: Failure::Transient(anyhow::anyhow!("invalid byte sequence")),
-                by_content: true,
+                is_undecodable: true,
             });
         }
         run.turn();
@@ -991,7 +1008,10 @@ fn checks_that_fail_at_the_end_of_a_repeat_come_at_the_usual_pace() {
         if run.pending.take().is_some() {
             checks += 1;
             let news = Box::new(SlotNews::Unknown(anyhow::anyhow!("too many connections")));
-            run.handle(Event::Slot { asked: true, news });
+            run.handle(Event::Monitor {
+                is_reply: true,
+                news,
+            });
         }
     }
     assert!((2..10).contains(&checks), "{checks} in five seconds");
@@ -1033,14 +1053,14 @@ fn what_operators_did_is_looked_for_although_rows_are_written_without_a_pause() 
             None => None,
         };
         if let Some(done) = done {
-            run.handle(Event::Letters(Box::new(Ok(done))));
+            run.handle(Event::DeadLetters(Box::new(Ok(done))));
         }
         run.pass(SECOND);
         run.engine.dead_letters.on_action(run.now, b"");
         let mut commands = Vec::new();
         run.engine.turn(run.now, &mut commands).unwrap();
         request = commands.into_iter().find_map(|command| match command {
-            Command::Letters(_, request) => Some(request),
+            Command::DeadLetters(_, request) => Some(request),
             _ => None,
         });
     }
@@ -1060,17 +1080,17 @@ fn messages_that_no_action_is_behind_cause_ever_fewer_polls() {
         run.engine.turn(run.now, &mut commands).unwrap();
         for command in commands {
             let done = match command {
-                Command::Letters(_, StoreRequest::Poll(_)) => {
+                Command::DeadLetters(_, StoreRequest::Poll(_)) => {
                     polls += 1;
                     StoreReply::Polled(Polled::default())
                 }
-                Command::Letters(_, StoreRequest::Retire(..)) => StoreReply::Retired {
+                Command::DeadLetters(_, StoreRequest::Retire(..)) => StoreReply::Retired {
                     gone: 0,
                     next: None,
                 },
                 _ => continue,
             };
-            run.handle(Event::Letters(Box::new(Ok(done))));
+            run.handle(Event::DeadLetters(Box::new(Ok(done))));
         }
     }
     assert!((10..100).contains(&polls), "{polls} in a minute");

@@ -143,17 +143,23 @@ impl SlotProgress {
         if allowed > Some(self.reserved) {
             return self.confirmed;
         }
-        let next = allowed.map(ConfirmedLsn::of_ledger);
-        // The tests' verdict has to find these planted faults, not the assertion.
-        if (fault!(ConfirmBeforeDelivery) || fault!(ConfirmUnwritten)) && next < self.confirmed {
-            return self.confirmed;
-        }
+        let next = self.hide_planted_fall(allowed.map(ConfirmedLsn::of_ledger));
         assert!(
             next >= self.confirmed,
             "the confirmed position would move back: {:?} -> {next:?}",
             self.confirmed
         );
         self.confirmed = next;
+        next
+    }
+
+    /// Returns `next`. Two faults that tests can plant make it fall, and the tests' verdict has to
+    /// find those, not the assertion.
+    #[inline]
+    fn hide_planted_fall(&self, next: Option<ConfirmedLsn>) -> Option<ConfirmedLsn> {
+        if fault!(ConfirmBeforeDelivery) || fault!(ConfirmUnwritten) {
+            return next.max(self.confirmed);
+        }
         next
     }
 }

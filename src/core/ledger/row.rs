@@ -1,4 +1,5 @@
-//! An open row: an event that was read and is not settled yet, with all that is needed to send it again.
+//! An open row: an event that was read, and that is neither acknowledged by the broker nor stored as a
+//! dead letter yet. It has all that is needed to send it again.
 //!
 //! It comes from the replication stream, from an outbox table, or from the table of dead letters. Its
 //! content never changes, except that a giant value (over 1 MiB) is taken out once and converted
@@ -78,12 +79,12 @@ pub struct SentDeadLetter {
     pub event_id: Option<String>,
     /// Where its event was committed. `None`: an operator sends a row of the table once more.
     pub place: Option<LogPosition>,
-    /// The hold that it was taken from, if its key is held.
+    /// Set if later events of its key are held behind it, and identifies that hold.
     pub release: Option<Release>,
     /// An operator asked for it with `resend`.
     pub resend: bool,
-    /// It failed before, so it is sent in isolation unless its lane was repaired. Its key stays held
-    /// meanwhile, and rows of other keys may pass it.
+    /// It failed before, so it is sent alone, unless the last such dead letters of its topic were
+    /// delivered. Its key stays held meanwhile, and rows of other keys may pass it.
     pub alone: bool,
 }
 
@@ -101,18 +102,20 @@ pub struct GiantValues {
 #[derive(Debug)]
 pub struct OpenRow {
     pub origin: Origin,
-    /// A row that was read from its table has the slot's start, and its running number.
+    /// The commit's LSN and the row's number in its transaction. A row that was read from its table
+    /// has the slot's start instead, and a running number.
     pub position: Position,
     /// A row that was read from its table has the time of reading.
     pub committed_at: PgTime,
     pub content: RowContent,
     pub giant: Option<Box<GiantValues>>,
+    /// Set if the row is a dead letter that is being sent again.
     pub letter: Option<Box<SentDeadLetter>>,
-    /// Known once the row was mapped.
+    /// The queue of its topic, known once the row was mapped.
     pub lane: Option<LaneId>,
     /// Bytes of key and payload, known once the sink has accepted the record.
     pub sent_bytes: u64,
-    /// The record or its batch has failed, so it is to be sent in isolation.
+    /// The record or its batch has failed, so it is sent alone, where a failure affects no other.
     pub isolate: bool,
     /// Its acknowledgement ends a tracing span. Known once the sink has accepted the record.
     pub is_sampled: bool,
@@ -156,7 +159,8 @@ impl OpenRow {
         cost_of(content + self.giant.as_ref().map_or(0, |giant| giant.bytes))
     }
 
-    /// Returns its name in a receipt. Rows of a table and resends have none.
+    /// Returns the name under which exactly-once delivery records the row in Kafka. Rows of a table and
+    /// resends have none.
     pub fn name(&self, generation: i32) -> Option<Run> {
         let position = self.position;
         let place = match (&self.letter, self.origin) {
@@ -168,6 +172,12 @@ impl OpenRow {
             (None, _) => return None,
         };
         Some(Run::of(place, self.committed_at, self.letter.is_some()))
+    }
+
+    /// Returns whether the row is a dead letter whose last attempt failed.
+    #[inline]
+    pub fn has_failed(&self) -> bool {
+        self.letter.as_ref().is_some_and(|letter| letter.alone)
     }
 
     pub fn is_converting(&self) -> bool {

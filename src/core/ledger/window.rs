@@ -1,11 +1,12 @@
-//! The open rows, in the order in which they were read, and the bounds on their number and bytes.
+//! The open rows, in the order in which they were read, and the bounds on their number and bytes. A
+//! row is *open* until it is *settled*: acknowledged by the broker, or stored as a dead letter.
 //!
 //! # Invariants
 //!
 //! - Each row gets the next [`Seq`], and no number is used twice. So a late report for a row that was
 //!   settled, or that belongs to an earlier stream, finds nothing and changes nothing.
 //! - The counters are the sums over the open rows.
-//! - A row that waits for long does not make the window grow: it becomes a *straggler*.
+//! - A row that waits for long does not make the deque grow: it moves into a map of *stragglers*.
 //!
 //! # Example
 //!
@@ -62,9 +63,7 @@ impl RowWindow {
     pub(super) fn clear(&mut self) {
         let next = self.next_seq().0;
         *self = RowWindow::new(self.max_rows, self.max_bytes);
-        if !fault!(CountFromOne) {
-            self.base = next;
-        }
+        self.base = if fault!(CountFromOne) { 1 } else { next };
     }
 
     /// Returns whether a row of this many bytes may be added. An empty window takes one of any size.
@@ -229,7 +228,7 @@ impl RowWindow {
         }
     }
 
-    /// Notes that the sink has given a row's record back.
+    /// Notes that the sink has given a row's record back. With `isolate`, it is sent alone next time.
     pub fn set_returned(&mut self, seq: Seq, isolate: bool) {
         self.set_state(seq, RowState::Waiting);
         if let Some(row) = self.row_mut(seq) {
@@ -237,12 +236,14 @@ impl RowWindow {
         }
     }
 
+    /// Notes the queue of the row's topic.
     pub fn set_lane(&mut self, seq: Seq, lane: LaneId) {
         if let Some(row) = self.row_mut(seq) {
             row.lane = Some(lane);
         }
     }
 
+    /// Notes that the row's acknowledgement ends a tracing span.
     #[cold]
     pub fn set_sampled(&mut self, seq: Seq) {
         if let Some(row) = self.row_mut(seq) {
@@ -258,9 +259,13 @@ impl RowWindow {
         }
     }
 
-    /// Returns whether the row waits for the conversion of a giant value. The first call puts that
-    /// work into `begun`.
-    pub fn converts(&mut self, seq: Seq, begun: &mut Option<(Seq, Box<Conversion>)>) -> bool {
+    /// Returns whether the row waits for the conversion of a value of more than 1 MiB, which runs
+    /// outside the event loop. The first call puts that work into `begun`.
+    pub fn awaits_conversion(
+        &mut self,
+        seq: Seq,
+        begun: &mut Option<(Seq, Box<Conversion>)>,
+    ) -> bool {
         let Some(row) = self.row_mut(seq) else {
             return false;
         };
@@ -270,6 +275,7 @@ impl RowWindow {
         row.is_converting()
     }
 
+    /// Stores the result of that work.
     pub fn set_converted(&mut self, seq: Seq, converted: Converted) {
         let Some(row) = self.row_mut(seq) else { return };
         let Some(giant) = &mut row.giant else { return };
@@ -280,10 +286,13 @@ impl RowWindow {
         self.bytes += growth;
     }
 
-    /// Serves only the planted fault `ConfirmKeepalives`.
-    pub(super) fn overwrite_boundaries(&mut self, boundary: Option<Lsn>) {
-        let rows = self.recent.iter_mut().flatten();
-        rows.for_each(|row| row.boundary_before = boundary);
+    /// Does nothing, unless a test has planted the fault that confirms a keepalive past open rows.
+    #[inline]
+    pub(super) fn plant_fault_at_keepalive(&mut self, boundary: Option<Lsn>) {
+        if fault!(ConfirmKeepalives) {
+            let rows = self.recent.iter_mut().flatten();
+            rows.for_each(|row| row.boundary_before = boundary);
+        }
     }
 
     #[cfg(test)]

@@ -1,11 +1,16 @@
-//! Schedules the checks of slot and publication, which run on the monitor connection.
+//! Decides when the slot and its publication are checked. The check itself is a query on a second
+//! connection, the *monitor*. One check is in flight at a time.
 //!
-//! A successful check renews the lease, and verifies the stream up to the boundary that was settled
-//! when the check began. Only verified positions are confirmed: a publication that was changed
-//! earlier may have left rows out of the stream. The check also notes that boundary on the server,
-//! so a slot beyond the note was moved by another program.
+//! A successful check allows the publisher to go on sending. It also *verifies* the stream up to the
+//! LSN before which all rows were acknowledged or stored when the check began. Only verified LSNs
+//! are confirmed, because a publication that was changed may have left rows out of the stream.
 //!
-//! One check is in flight at a time.
+//! | a check begins | at most every |
+//! |---|---|
+//! | when an LSN waits to be confirmed | `postgres.status_interval` |
+//! | while WAL arrives | [`TRAFFIC_INTERVAL`] |
+//! | in any case | [`IDLE_INTERVAL`] |
+//! | when sending or reading waits for it, the server is silent, or the publisher stops | see [`CheckSchedule::is_due`] |
 
 use std::time::{Duration, Instant};
 
@@ -34,7 +39,7 @@ const IDLE_INTERVAL: Duration = Duration::from_secs(10);
 /// server took us for a synchronous standby, the application's commits would be waiting for us.
 const TRAFFIC_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The time between the checks of a stop that waits for a standby, which can take its whole grace period.
+/// The time between the checks of a stop that waits for a standby server, which can take its whole grace period.
 const STANDBY_INTERVAL: Duration = Duration::from_millis(250);
 
 /// News of the slot from the monitor connection.
@@ -42,14 +47,14 @@ const STANDBY_INTERVAL: Duration = Duration::from_millis(250);
 pub enum SlotNews {
     /// The slot and the publication are intact.
     Fine(Checked),
-    /// They are not, or we lack the right to look. No position may move.
+    /// They are not, or our role may not read them. This is fatal, and no LSN may be confirmed.
     Broken(Stop),
     /// The connection failed.
     Unknown(anyhow::Error),
     /// The server refuses new connections because it shuts down or starts.
     ServerStopping,
-    /// A notification says that a publisher took the slot over with this epoch. Any role may send
-    /// one, so it is only a reason to check.
+    /// A notification says that a publisher took the slot over, and gives the number of that
+    /// take-over. Any role may send one, so it is only a reason to check.
     TakenOver(i64),
     /// The connection was lost and established again.
     Reconnected,
@@ -58,23 +63,24 @@ pub enum SlotNews {
 /// What a check found.
 #[derive(Clone, Debug)]
 pub struct Checked {
-    /// System identifier and timeline.
+    /// The server's system identifier and timeline.
     pub server: (String, u32),
-    /// The pid of the walsender that reads the slot.
-    pub reader: Option<i32>,
-    /// That walsender waits neither for WAL nor for its client.
-    pub is_at_work: bool,
+    /// The pid of the walsender that reads the slot, if one does.
+    pub walsender_pid: Option<i32>,
+    /// That walsender is decoding: it waits neither for WAL nor for its client.
+    pub is_walsender_busy: bool,
+    pub confirmed_flush_lsn: Option<Lsn>,
+    /// The number of the last take-over, from table `walpost.slot`.
     pub epoch: Option<i64>,
-    /// No position beyond this one may be confirmed.
+    /// That table records the LSNs up to this one as walpost's own. No later one may be confirmed.
     pub reserved: Option<Lsn>,
-    /// The progress in `walpost.slot`.
-    pub noted: Option<Lsn>,
-    /// The slot's `confirmed_flush_lsn`.
-    pub stands: Option<Lsn>,
+    /// The confirmed LSN that was last written into that table.
+    pub stored_progress: Option<Lsn>,
     /// A transaction that changes the publication is not visible yet.
-    pub is_changing: bool,
-    /// A table must be published before the stream.
+    pub is_publication_changing: bool,
+    /// The existing rows of a table must be published before the stream.
     pub has_backfill: bool,
+    /// How far the standby servers with a copy of the slot have flushed the WAL.
     pub copies: SlotCopies,
 }
 
@@ -82,10 +88,22 @@ pub struct Checked {
 #[derive(Debug)]
 pub struct PendingCheck {
     pub began: Instant,
-    /// The boundary that it verifies if it succeeds.
+    /// The LSN that it verifies if it succeeds.
     pub candidate: Candidate,
-    /// The progress that it writes.
-    pub progress: Option<Progress>,
+    /// The progress that it writes into table `walpost.slot`.
+    progress: Option<Progress>,
+}
+
+impl PendingCheck {
+    /// Returns the progress that this check has failed to write. It skips its write if the row in
+    /// `walpost.slot` is locked.
+    pub fn unwritten_progress(&self, result: &SlotNews) -> Option<&Progress> {
+        let progress = self.progress.as_ref()?;
+        match result {
+            SlotNews::Fine(found) if found.stored_progress == Some(progress.confirmed) => None,
+            _ => Some(progress),
+        }
+    }
 }
 
 /// The timing of one stream's checks, and the error of the last one.
@@ -119,8 +137,8 @@ impl CheckSchedule {
         self.is_requested = true;
     }
 
-    /// Returns whether a check should begin now. `ends_repeat`: reading is paused at the end of
-    /// the rows that are read a second time, until a check has verified them.
+    /// Returns whether a check should begin now. `reading_waits` says that no further row is read
+    /// until a check has verified the earlier ones, which happens once after a backfill.
     pub fn is_due(
         &self,
         now: Now,
@@ -128,7 +146,7 @@ impl CheckSchedule {
         ledger: &Ledger,
         feedback: &Feedback,
         may_send: bool,
-        ends_repeat: bool,
+        reading_waits: bool,
     ) -> bool {
         if self.pending.is_some() {
             return false;
@@ -151,16 +169,16 @@ impl CheckSchedule {
             }
         };
         // If nothing is new, the last check failed or found the publication changing: do not spin.
-        let repeat_interval =
+        let retry_interval =
             if has_traffic || ledger.rows_settled_lsn() > self.settled_at_last_check {
                 TICK
             } else {
                 feedback.interval()
             };
-        let for_reading = ends_repeat
+        let for_reading = reading_waits
             && ledger.progress().verified_lsn() < ledger.progress().boundary()
-            && since >= repeat_interval;
-        // A half-closed stream has little time for the rows that it has read.
+            && since >= retry_interval;
+        // After its walsender has ended, a stream has little time for the rows that it has read.
         let lease_interval = if state.is_half_closed() && ledger.window().rows() > 0 {
             MIN_STATUS_INTERVAL
         } else {
@@ -219,7 +237,8 @@ impl CheckSchedule {
     }
 }
 
-/// Returns whether a settled position waits for a check: to be verified, replicated or reserved.
+/// Returns whether only a check keeps the slot from advancing. The check must verify the LSN, find
+/// that a standby server has caught up, or record more WAL as walpost's own.
 fn waits_for_check(ledger: &Ledger) -> bool {
     let progress = ledger.progress();
     ledger.wants_check()

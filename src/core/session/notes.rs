@@ -1,4 +1,11 @@
-//! Decides what a check writes into `walpost.slot`: progress, the reserve, and horizons.
+//! Decides what a check of the slot writes into table `walpost.slot`. That is called its *note*.
+//!
+//! | part of a note | purpose |
+//! |---|---|
+//! | settled LSN | All rows before it are acknowledged or stored. A slot beyond it was moved by another program |
+//! | progress | The confirmed LSN and the newest commit time, for `status` and clean-up |
+//! | reserve | The LSN up to which walpost may confirm without a further write. Unlike the settled LSN, it survives a crash |
+//! | horizon | Relates an LSN to a time and a transaction id, so that `recover` and clean-up can tell which rows the slot has passed |
 //!
 //! Each write produces WAL and so moves the slot. An idle publisher therefore writes rarely.
 

@@ -1,10 +1,11 @@
-//! Keeps the slot before a failed row until the standby servers have its dead letter.
+//! Keeps the slot before a failed row until the standby servers have its dead letter. Without dead
+//! letters, or without a standby server that has a copy of the slot, nothing waits here.
 //!
 //! A standby's copy of the slot travels outside the WAL. If it passed a row whose dead letter the
 //! standby lacks, a promotion would lose that event.
 //!
-//! Each check brings a [`Candidate`]: a settled position, and the end of the writes to dead letters
-//! until then. The position may be confirmed once no standby is in its way:
+//! Each periodic check of the slot brings a [`Candidate`]: a position before which all rows are
+//! acknowledged or stored, and the end of the writes to dead letters until then. The position may be confirmed once no standby is in its way:
 //!
 //! | the primary shows | a failover slot waits | any other slot waits |
 //! |---|---|---|
@@ -107,7 +108,7 @@ struct WaitingCandidate {
     since: Instant,
 }
 
-/// See the module's comment. It outlives a stream, so that streams which keep failing do not make
+/// The positions that wait for standbys. It outlives a stream, so that streams which keep failing do not make
 /// the slot wait for ever.
 #[derive(Debug, Default)]
 pub struct StandbyWait {

@@ -59,6 +59,17 @@ pub struct Undecodable {
     pub settled: Option<ConfirmedLsn>,
 }
 
+/// What may keep a stop from settling all rows.
+pub struct Obstacles<'a> {
+    pub poison: Option<&'a Poison>,
+    /// The number of rows whose topics accept no records.
+    pub rows_of_closed_topics: usize,
+    /// Why no record will be acknowledged, however long the stop waits.
+    pub locked_out: Option<&'a str>,
+    /// The progress of a table, or a receipt, is being saved.
+    pub is_saving_progress: bool,
+}
+
 /// The facts outside the ledger on which the stage of a stop depends.
 pub struct StopFacts {
     /// The oldest row that cannot be settled before the stop ends.

@@ -12,7 +12,7 @@ use std::collections::{HashMap, HashSet};
 
 use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 
-use super::{OutboxSource, StoreError, Values, position_of, wal_end};
+use super::{OutboxSource, Values, position_of, wal_end};
 use crate::{
     core::{
         dead_letter::{
@@ -88,6 +88,8 @@ impl<'a> DeadLetterGroup<'a> {
 
 #[derive(Debug)]
 pub struct DeadLetterLoader {
+    /// Only the positions of this generation name rows of the stream.
+    generation: i32,
     /// Where the stream begins.
     confirmed: Lsn,
     repeats_to: Option<Lsn>,
@@ -106,8 +108,9 @@ pub struct DeadLetterLoader {
 }
 
 impl DeadLetterLoader {
-    pub fn new(confirmed: Lsn, repeats_to: Option<Lsn>) -> Self {
+    pub fn new(generation: i32, confirmed: Lsn, repeats_to: Option<Lsn>) -> Self {
         DeadLetterLoader {
+            generation,
             confirmed,
             repeats_to,
             phase: LoadPhase::OpenDeadLetters,
@@ -142,21 +145,21 @@ impl DeadLetterLoader {
     pub async fn next_page(
         &mut self,
         client: &Client,
-        owner: &SlotOwner,
+        slot: &str,
         sources: &[OutboxSource],
     ) -> Result<(), Error> {
         match &self.phase {
             LoadPhase::OpenDeadLetters => {
-                if self.load_open(client, owner).await? < PAGE as usize {
-                    self.load_ignored(client, owner).await?;
+                if self.load_open(client, slot).await? < PAGE as usize {
+                    self.load_ignored(client, slot).await?;
                     self.durable = wal_end(client).await?;
                     self.after = 0;
-                    self.phase = self.phase_after_positions(client, owner, sources).await?;
+                    self.phase = self.phase_after_positions(client, slot, sources).await?;
                 }
             }
             LoadPhase::Events(ordered) => {
                 let values: Values = &[
-                    (&owner.slot, Type::TEXT),
+                    (&slot, Type::TEXT),
                     (&self.after, Type::INT8),
                     (&PAGE, Type::INT8),
                     (ordered, Type::TEXT_ARRAY),
@@ -177,9 +180,9 @@ impl DeadLetterLoader {
     }
 
     /// Loads a page of open dead letters, and returns its size.
-    async fn load_open(&mut self, client: &Client, owner: &SlotOwner) -> Result<usize, Error> {
+    async fn load_open(&mut self, client: &Client, slot: &str) -> Result<usize, Error> {
         let values: Values = &[
-            (&owner.slot, Type::TEXT),
+            (&slot, Type::TEXT),
             (&self.after, Type::INT8),
             (&PAGE, Type::INT8),
         ];
@@ -190,7 +193,7 @@ impl DeadLetterLoader {
         for row in &rows {
             let group = DeadLetterGroup::of(row)?;
             size += group.keys.len();
-            self.add_group(&group, owner.generation);
+            self.add_group(&group, self.generation);
         }
         Ok(size)
     }
@@ -232,10 +235,10 @@ impl DeadLetterLoader {
         }
     }
 
-    async fn load_ignored(&mut self, client: &Client, owner: &SlotOwner) -> Result<(), Error> {
+    async fn load_ignored(&mut self, client: &Client, slot: &str) -> Result<(), Error> {
         let values: Values = &[
-            (&owner.slot, Type::TEXT),
-            (&owner.generation, Type::INT4),
+            (&slot, Type::TEXT),
+            (&self.generation, Type::INT4),
             (&self.confirmed.to_string(), Type::TEXT),
         ];
         for row in client
@@ -280,11 +283,11 @@ impl DeadLetterLoader {
     async fn phase_after_positions(
         &self,
         client: &Client,
-        owner: &SlotOwner,
+        slot: &str,
         sources: &[OutboxSource],
     ) -> Result<LoadPhase, Error> {
         let values: Values = &[
-            (&owner.slot, Type::TEXT),
+            (&slot, Type::TEXT),
             (&self.confirmed.to_string(), Type::TEXT),
         ];
         let text = sql_file!("dead_letters/has_ignored_of_other_slots");
@@ -332,17 +335,16 @@ impl DeadLetterLoader {
     }
 }
 
-/// Loads all pages, one after the other.
-pub async fn load(
+/// Loads the dead letters of all rows, for a command that only reads them. Such a command has no
+/// stream, so any row may come again, as after a backfill, and no generation is its own.
+pub async fn load_all(
     client: &Client,
-    owner: &SlotOwner,
+    slot: &str,
     sources: &[OutboxSource],
-    confirmed: Lsn,
-    repeats_to: Option<Lsn>,
-) -> Result<LoadedDeadLetters, StoreError> {
-    let mut loading = DeadLetterLoader::new(confirmed, repeats_to);
+) -> Result<LoadedDeadLetters, Error> {
+    let mut loading = DeadLetterLoader::new(0, Lsn::ZERO, Some(Lsn::ZERO));
     while !loading.is_done() {
-        loading.next_page(client, owner, sources).await?;
+        loading.next_page(client, slot, sources).await?;
     }
     Ok(loading.finish())
 }

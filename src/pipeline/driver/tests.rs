@@ -13,9 +13,10 @@ use tokio::io::{AsyncWriteExt, DuplexStream};
 use self::broker::{Broker, TestIo};
 use super::*;
 use crate::{
+    base::error::Exit,
     config::Outbox,
     core::{
-        SlotNews,
+        OwnedSlot, SlotNews,
         dispatch::tests::tuple,
         record::{catalogue::CatalogueTable, column_types::Types, mapping::Role},
     },
@@ -80,7 +81,12 @@ pub fn idle_engine() -> Engine<impl Sink> {
 
 /// Of the connection that `facts` tell of.
 fn start(epoch: i64) -> Start {
-    Start {
+    start_after(epoch, Duration::ZERO)
+}
+
+/// The process was paused for this long since the last check.
+fn start_after(epoch: i64, pause: Duration) -> Start {
+    let slot = OwnedSlot {
         confirmed: Lsn::new(1),
         tables: vec![CatalogueTable {
             oid: TABLE,
@@ -88,15 +94,17 @@ fn start(epoch: i64) -> Start {
         }],
         types: Types::default(),
         epoch,
-        letters: Default::default(),
+        dead_letters: None,
         reserved: Lsn::new(u64::MAX),
         server: facts().server.identity(),
-        checked: Instant::now(),
+        verified_at: Instant::now() - pause,
         pid: 7,
         wal_sender_timeout: None,
-        table: None,
-        quiet_key: None,
         delivered: None,
+    };
+    Start::Stream {
+        slot,
+        quiet_key: None,
     }
 }
 
@@ -200,9 +208,9 @@ async fn silence_ends_the_stream_only_once_the_walsender_is_not_at_work() {
         facts.holder.as_mut().unwrap().at_work = is_at_work;
         facts
     });
-    let (stream, _server) = Script::default().write().await;
+    let (mut stream, _server) = Script::default().write().await;
     let ended = driver
-        .run(stream, start(0), &mut monitor, &Shutdown::default())
+        .run(&mut stream, start(0), &mut monitor, &Shutdown::default())
         .await;
     let text = ended.unwrap_err().to_string();
     assert!(text.contains("receive_timeout"), "{text}");
@@ -226,9 +234,9 @@ async fn rows_before_one_that_cannot_be_decoded_are_sent_once() {
     // Another publisher had the slot in the fourth epoch.
     for (epoch, sent) in [(1, 3), (2, 3), (3, 3), (5, 6), (6, 6)] {
         let script = Script::default().begin(100).rows(TOPIC, 3).fails();
-        let (stream, _server) = script.write().await;
+        let (mut stream, _server) = script.write().await;
         let mut monitor = monitor(epoch);
-        let ended = driver.run(stream, start(epoch), &mut monitor, &shutdown);
+        let ended = driver.run(&mut stream, start(epoch), &mut monitor, &shutdown);
         let text = ended.await.unwrap_err().to_string();
         assert!(text.contains("22P05"), "{text}");
         assert_eq!(
@@ -239,10 +247,10 @@ async fn rows_before_one_that_cannot_be_decoded_are_sent_once() {
     }
     // The cause was repaired: what is behind those rows arrives, and they don't.
     let script = Script::default().begin(100).rows(TOPIC, 5).commit(100);
-    let (stream, _server) = script.write().await;
+    let (mut stream, _server) = script.write().await;
     let mut monitor = monitor(7);
     tokio::select! {
-        ended = driver.run(stream, start(7), &mut monitor, &shutdown) => panic!("{ended:?}"),
+        ended = driver.run(&mut stream, start(7), &mut monitor, &shutdown) => panic!("{ended:?}"),
         () = settled(&state, 8) => {}
     }
 }
@@ -254,14 +262,14 @@ async fn a_stop_by_signal_that_leaves_a_refused_row_ends_as_the_policy_says() {
     let (mut monitor, shutdown) = (scripted::monitor(good), Shutdown::default());
     broker.refuse_records();
     let script = Script::default().begin(100).rows(TOPIC, 1).commit(100);
-    let (stream, _server) = script.write().await;
+    let (mut stream, _server) = script.write().await;
     let signal = async {
         while in_flight(&state) == 0 {
             tokio::task::yield_now().await;
         }
         shutdown.requested.cancel();
     };
-    let run = driver.run(stream, start(0), &mut monitor, &shutdown);
+    let run = driver.run(&mut stream, start(0), &mut monitor, &shutdown);
     match tokio::join!(run, signal).0 {
         Err(Failure::Fatal(stop)) => assert_eq!(stop.exit, Exit::Policy, "{stop}"),
         other => panic!("{other:?}"),
@@ -281,7 +289,7 @@ async fn a_server_that_stops_lets_nobody_send_who_must_not() {
         0 => SlotNews::Unknown(anyhow!("no answer")),
         _ => SlotNews::ServerStopping,
     });
-    let (stream, mut server) = Script::default().write().await;
+    let (mut stream, mut server) = Script::default().write().await;
     let rows = async {
         while state.lock().last_error.is_none() {
             tokio::task::yield_now().await;
@@ -290,7 +298,7 @@ async fn a_server_that_stops_lets_nobody_send_who_must_not() {
         server.write_all(&script.0).await.unwrap();
     };
     let shutdown = Shutdown::default();
-    let run = driver.run(stream, start(0), &mut monitor, &shutdown);
+    let run = driver.run(&mut stream, start(0), &mut monitor, &shutdown);
     let text = tokio::join!(run, rows).0.unwrap_err().to_string();
     assert!(text.contains("with 3 unconfirmed rows"), "{text}");
     assert_eq!(state.lock().settled_rows, 0);
@@ -347,7 +355,7 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
         state.set_facts(facts);
     };
     let is_ready = || told(&state).0.is_none().then_some(());
-    let (stream, mut server) = Script::default().keepalive(100).write().await;
+    let (mut stream, mut server) = Script::default().keepalive(100).write().await;
     let (mut monitor, shutdown) = (scripted::monitor(good), Shutdown::default());
     let states = async {
         state.lock().role = crate::observe::snapshot::Role::Publisher;
@@ -388,7 +396,7 @@ async fn what_is_told_is_true_when_idle_stalled_by_the_server_or_by_one_partitio
         until(|| told(&state).0.filter(|reason| reason.contains(cause))).await;
         drop(server);
     };
-    let run = driver.run(stream, start(0), &mut monitor, &shutdown);
+    let run = driver.run(&mut stream, start(0), &mut monitor, &shutdown);
     assert!(tokio::join!(run, states).0.is_err());
     let (reason, seconds) = told(&state);
     assert_eq!(reason.as_deref(), Some("no replication stream"));
@@ -407,9 +415,9 @@ async fn a_side_connection_to_another_server_vouches_for_nothing() {
         facts.server.timeline += 1;
         facts
     });
-    let (stream, _server) = Script::default().write().await;
+    let (mut stream, _server) = Script::default().write().await;
     let shutdown = Shutdown::default();
-    let run = driver.run(stream, start(0), &mut monitor, &shutdown);
+    let run = driver.run(&mut stream, start(0), &mut monitor, &shutdown);
     let ended = tokio::time::timeout(Duration::from_secs(60), run).await;
     let text = ended.expect("it goes on").unwrap_err().to_string();
     assert!(text.contains("different server"), "{text}");
@@ -424,11 +432,12 @@ async fn a_process_that_was_paused_before_its_stream_sends_nothing_until_a_check
         _ => SlotNews::ServerStopping,
     });
     let script = Script::default().begin(100).rows(TOPIC, 3).commit(100);
-    let (stream, _server) = script.write().await;
-    let mut start = start(0);
-    start.checked -= Duration::from_secs(10);
+    let (mut stream, _server) = script.write().await;
+    let start = start_after(0, Duration::from_secs(10));
     let shutdown = Shutdown::default();
-    let ended = driver.run(stream, start, &mut monitor, &shutdown).await;
+    let ended = driver
+        .run(&mut stream, start, &mut monitor, &shutdown)
+        .await;
     let text = ended.unwrap_err().to_string();
     assert!(text.contains("with 3 unconfirmed rows"), "{text}");
     assert_eq!(
@@ -441,9 +450,8 @@ async fn a_process_that_was_paused_before_its_stream_sends_nothing_until_a_check
 #[tokio::test]
 async fn each_turn_tells_that_the_loop_lives_and_since_when_nothing_may_be_sent() {
     let (mut driver, state) = driver(config(|_| {}));
-    let (began, mut start) = (clock(), start(1));
-    // The process was paused since.
-    start.checked -= Duration::from_secs(10);
+    let began = clock();
+    let start = start_after(1, Duration::from_secs(10));
     driver.observer.begin(began);
     driver.engine.begin(began, start);
     let instant = began.instant + TICK;
@@ -460,7 +468,7 @@ async fn without_a_stream_nothing_is_sent_that_was_not_sent_before() {
     let (mut driver, state) = driver(config(|config| broker.configure(config)));
     let (mut monitor, shutdown) = (scripted::monitor(good), Shutdown::default());
     let script = Script::default().begin(100).rows(TOPIC, 1).commit(100);
-    let (stream, mut server) = script.write().await;
+    let (mut stream, mut server) = script.write().await;
     let ends = async {
         settled(&state, 1).await;
         // The next ones are on their way when the stream ends.
@@ -471,7 +479,7 @@ async fn without_a_stream_nothing_is_sent_that_was_not_sent_before() {
         tokio::time::sleep(4 * TICK).await;
         drop(server);
     };
-    let run = driver.run(stream, start(0), &mut monitor, &shutdown);
+    let run = driver.run(&mut stream, start(0), &mut monitor, &shutdown);
     assert!(tokio::join!(run, ends).0.is_err());
     // Their connection breaks, and the client would send them once more.
     broker.stop();
@@ -488,8 +496,10 @@ async fn an_event_that_cannot_be_sent_at_all_counts_as_a_failure() {
     let (mut driver, state) = driver_with_metrics(config(|_| {}), metrics.clone());
     let (mut monitor, shutdown) = (scripted::monitor(good), Shutdown::default());
     let script = Script::default().begin(100).rows("not a topic's name", 1);
-    let (stream, _server) = script.commit(100).write().await;
-    let ended = driver.run(stream, start(0), &mut monitor, &shutdown).await;
+    let (mut stream, _server) = script.commit(100).write().await;
+    let ended = driver
+        .run(&mut stream, start(0), &mut monitor, &shutdown)
+        .await;
     assert!(matches!(ended, Err(Failure::Fatal(_))), "{ended:?}");
     let text = metrics.text(&state, "s", Duration::from_secs(60));
     let name = "walpost_delivery_failures_total";

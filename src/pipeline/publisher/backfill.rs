@@ -17,7 +17,7 @@ use crate::{
         fix::{Fix, FixId},
     },
     core::{
-        Start,
+        OwnedSlot, Start,
         dead_letter::messages::SlotOwner,
         record::{mapping::Mapping, row::Reread},
         session::table::Requested,
@@ -98,7 +98,8 @@ impl Backfills {
                 timeline: facts.server.timeline,
                 generation: work.generation,
             };
-            let delivered = receipts::read(slot, driver, &facts, &owner, owned.confirmed).await?;
+            let receipts = receipts::read(slot, driver, &facts, &owner, owned.confirmed).await?;
+            let (delivered, receipted) = receipts.unzip();
             let schema = self.limit.bound(async {
                 let client = selection.reader().client();
                 Ok((
@@ -107,8 +108,9 @@ impl Backfills {
                 ))
             });
             let schema = schema.await.map_err(classify)?;
+            let (tables, types) = schema.clone();
             let letters = driver
-                .load_letters(owner, Lsn::ZERO, Some(Lsn::ZERO), schema.clone())
+                .load_dead_letters(owner, Lsn::ZERO, Some(Lsn::ZERO), receipted, tables, types)
                 .await?;
             Ok::<_, Failure>((selection, work, from, letters, delivered, schema))
         };
@@ -118,27 +120,33 @@ impl Backfills {
             lost = locks.lost() => return Err(lost),
             prepared = prepare => prepared?,
         };
-        let start = Start {
+        let owned_slot = OwnedSlot {
             confirmed: owned.confirmed,
             reserved: owned.confirmed,
             tables,
             types,
             epoch: slot.epoch(),
-            letters: Some(letters),
+            dead_letters: Some(letters),
             server: facts.server.identity(),
-            checked: locks.verified_at(),
+            verified_at: locks.verified_at(),
             pid,
             wal_sender_timeout: Some(IDLE_TIMEOUT),
-            quiet_key: None,
             delivered,
-            table: Some(Requested {
+        };
+        let start = Start::Backfill {
+            slot: owned_slot,
+            table: Requested {
                 shape: selection.reader().shape().clone(),
                 reason: work.reason,
                 letters: std::mem::take(&mut work.letters),
-            }),
+            },
         };
-        let rows = TableSource::new(selection.ranges(from), work, &mut locks, self.limit.clone());
-        driver.run(rows, start, slot.monitor(), shutdown).await?;
+        let mut rows =
+            TableSource::new(selection.ranges(from), work, &mut locks, self.limit.clone());
+        driver
+            .run(&mut rows, start, slot.monitor(), shutdown)
+            .await?;
+        drop(rows);
         self.limit.reset();
         // The next attempt needs the locks at once. A process that stops does not wait for this.
         shutdown.until_requested(locks.release()).await;
@@ -256,7 +264,7 @@ async fn find_start(
     Ok(start)
 }
 
-/// Keeps a stop, which needs an operator. Every other error is transient.
+/// Keeps a fatal error, which needs an operator. Every other error is transient.
 fn classify(error: anyhow::Error) -> Failure {
     match error.downcast::<Stop>() {
         Ok(stop) => stop.into(),

@@ -13,8 +13,8 @@ use crate::{
     },
 };
 
-/// Replaces a stop by its root cause. A stop at the slot also reports how many rows are waiting.
-pub async fn explain_stop(slot: &mut Slot, stop: Stop) -> Stop {
+/// Replaces a fatal error by its root cause. A fatal error at the slot also reports how many rows are waiting.
+pub async fn explain_fatal(slot: &mut Slot, stop: Stop) -> Stop {
     let stop = root_cause(slot, stop).await;
     let Some(facts) = slot.last_facts().filter(|_| stop.exit == Exit::Slot) else {
         return stop;
@@ -25,7 +25,7 @@ pub async fn explain_stop(slot: &mut Slot, stop: Stop) -> Stop {
     }
 }
 
-/// Checks the slot after a stop at an event. A publication that omits a column makes every event
+/// Checks the slot after a fatal error at an event. A publication that omits a column makes every event
 /// look broken, and repairing the events would not help.
 async fn root_cause(slot: &mut Slot, stop: Stop) -> Stop {
     if slot.record_missed_rows(&stop).await || stop.exit != Exit::Policy {

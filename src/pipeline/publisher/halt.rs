@@ -1,11 +1,11 @@
-//! Halts: the publisher stays alive but not ready until an operator has repaired the cause of a
-//! stop. Restarts by a service manager would only hide the problem and retry the same events.
+//! Halts: the publisher stays alive but not ready until an operator has repaired the cause of a fatal
+//! error. Restarts by a service manager would only hide the problem and retry the same events.
 //!
-//! A stop at the slot (exit 4) is visible to every check, so polling detects its repair. A stop by
-//! policy (exit 5) is not. It is recorded in `walpost.slot`, and lasts until `walpost resume`.
+//! An error of the slot (exit 4) is visible to every check, so polling detects its repair. An error
+//! by policy (exit 5) is not. It is recorded in `walpost.slot`, and lasts until `walpost resume`.
 //!
 //! A missing table or column (exit 2) is a mistake in the configuration at first. Once a check has
-//! found them, it is the work of a migration, and halts the publisher like a stop at the slot.
+//! found them, it is the work of a migration, and halts the publisher like an error of the slot.
 
 use std::time::{Duration, Instant};
 
@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use tracing::{debug, error, info, warn};
 
 use super::{
-    explain::explain_stop,
+    explain::explain_fatal,
     slot::{RELEASE_AT_EXIT, Slot},
 };
 use crate::{
@@ -38,23 +38,23 @@ use crate::{
 /// The time between two checks for a repair.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// How often the interval doubles for a stop that no check shows and that recurs at once.
+/// How often the interval doubles for a fatal error that no check shows and that recurs at once.
 const MAX_DOUBLINGS: u32 = 5;
 
 /// How long a write to `walpost.slot` may take, with its connection and its wait for a lock.
 static WRITE_TIMEOUT: GrowingTimeout =
     GrowingTimeout::new(Duration::from_secs(5), Duration::from_secs(40));
 
-/// What the publisher does at a stop that needs an operator.
+/// What the publisher does at a fatal error that needs an operator.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum OnStop {
+pub enum OnFatal {
     Halt,
     /// `--exit-on-stop`. The next start then counts as the operator's action.
     Exit,
 }
 
 pub struct Halts {
-    on_stop: OnStop,
+    on_fatal: OnFatal,
     last: Option<LastHalt>,
 }
 
@@ -69,21 +69,21 @@ struct LastHalt {
 struct Recorded(halt::Halt);
 
 impl Halts {
-    pub fn new(on_stop: OnStop) -> Self {
+    pub fn new(on_fatal: OnFatal) -> Self {
         Halts {
-            on_stop,
+            on_fatal,
             last: None,
         }
     }
 
-    /// Returns whether this stop halts the publisher instead of ending it.
+    /// Returns whether this fatal error halts the publisher instead of ending it.
     pub fn waits_for(&self, slot: &Slot, stop: &Stop) -> bool {
         let is_migration = slot.has_passed_check() && stop.cause.is::<MissingTableOrColumn>();
-        self.on_stop == OnStop::Halt
+        self.on_fatal == OnFatal::Halt
             && (is_migration || matches!(stop.exit, Exit::Slot | Exit::Policy))
     }
 
-    /// Treats the next stop as a new one, even if its message is the same.
+    /// Treats the next fatal error as a new one, even if its message is the same.
     pub fn reset_backoff(&mut self) {
         self.last = None;
     }
@@ -91,7 +91,7 @@ impl Halts {
     /// Fails if a recorded halt has not been lifted.
     pub fn ensure_none_recorded(&self, facts: &SlotFacts) -> Result<(), Stop> {
         match recorded(facts) {
-            Some(halt) if self.on_stop == OnStop::Halt => {
+            Some(halt) if self.on_fatal == OnFatal::Halt => {
                 Err(Stop::new(Exit::Policy, Recorded(halt.clone())))
             }
             _ => Ok(()),
@@ -99,7 +99,7 @@ impl Halts {
     }
 
     /// Waits until the cause is repaired, and returns the exit code of that cause. Fails with the
-    /// stop itself if a signal comes first.
+    /// fatal error itself if a signal comes first.
     pub async fn wait(
         &mut self,
         slot: &mut Slot,
@@ -107,15 +107,15 @@ impl Halts {
         stop: Stop,
     ) -> Result<Exit, Stop> {
         let was_synchronous = stop.cause.is::<WaitedFor>();
-        let is_new_policy_stop = stop.exit == Exit::Policy && !stop.cause.is::<Recorded>();
+        let is_new_policy_error = stop.exit == Exit::Policy && !stop.cause.is::<Recorded>();
         let repeats = self.count_repeats(&stop);
         let stop = if repeats == 0 {
-            explain_stop(slot, stop).await
+            explain_fatal(slot, stop).await
         } else {
             stop
         };
-        // The root cause of a stop by policy may be visible to a check, and then needs no record.
-        let mut needs_record = is_new_policy_stop && stop.exit == Exit::Policy;
+        // The root cause of a fatal error by policy may be visible to a check, and then needs no record.
+        let mut needs_record = is_new_policy_error && stop.exit == Exit::Policy;
         // Before the log line, so that `/ready` and `status` never lag behind it.
         slot.release(RELEASE_AT_EXIT).await;
         slot.state().set_paused(stop.to_string());
@@ -161,7 +161,7 @@ impl Halts {
         Ok(stop.exit)
     }
 
-    /// Returns how often in a row this stop has recurred, at most [`MAX_DOUBLINGS`].
+    /// Returns how often in a row this fatal error has recurred, at most [`MAX_DOUBLINGS`].
     fn count_repeats(&mut self, stop: &Stop) -> u32 {
         let message = stop.to_string();
         let last = self.last.take().filter(|last| last.message == message);
@@ -201,8 +201,8 @@ fn report(slot: &Slot, found: &Stop, logged: &mut String) {
     }
 }
 
-/// Returns what a stop is about, without details such as positions, which can change at each check.
-/// Stops by policy are all one: a check only finds the record of such a stop.
+/// Returns what a fatal error is about, without details such as positions, which can change at each check.
+/// Fatal errors by policy are all one: a check only finds the record of such a fatal error.
 fn subject(stop: &Stop) -> String {
     if stop.exit == Exit::Policy {
         return String::new();
@@ -216,7 +216,7 @@ fn recorded(facts: &SlotFacts) -> Option<&halt::Halt> {
     facts.state.halt()
 }
 
-/// Lifts a recorded halt. Only a start with [`OnStop::Exit`] gets this far while there is one.
+/// Lifts a recorded halt. Only a start with [`OnFatal::Exit`] gets this far while there is one.
 pub async fn lift_recorded(slot: &Slot, facts: &SlotFacts) -> Result<(), Failure> {
     if recorded(facts).is_none() {
         return Ok(());

@@ -8,7 +8,7 @@ use crate::{
     base::error::Failure,
     core::{
         dead_letter::messages::SlotOwner,
-        receipt::{Delivered, Subject},
+        receipt::{Delivered, Run, Subject},
         wal::position::Lsn,
     },
     observe::snapshot::Role,
@@ -17,15 +17,15 @@ use crate::{
     sink::SinkIo,
 };
 
-/// Returns the rows to skip; `None` without the mode. The caller holds the slot's locks, and `facts`
-/// are from just before its take-over.
+/// Returns the rows to skip and the dead letters to resolve, or `None` without exactly-once delivery.
+/// The caller holds the slot's locks, and `facts` are from just before its take-over.
 pub async fn read(
     slot: &Slot,
     driver: &mut Driver<impl SinkIo>,
     facts: &SlotFacts,
     owner: &SlotOwner,
     start: Lsn,
-) -> Result<Option<Delivered>, Failure> {
+) -> Result<Option<(Delivered, Vec<Run>)>, Failure> {
     let (config, database) = (driver.config(), &slot.info().database);
     let record = facts.state.record();
     if !config.delivery.is_exactly_once() {

@@ -1,5 +1,5 @@
 //! The publisher's view of its slot between streams: checks, the epoch, and the bookkeeping in
-//! `walpost.slot`. All requests go through the side connection, and all wait for their reply.
+//! `walpost.slot`. All requests go through the monitor connection, and all wait for their reply.
 
 use std::{sync::Arc, time::Duration};
 
@@ -86,7 +86,7 @@ impl Slot {
         self.epoch
     }
 
-    /// Lends the side connection to the driver, which checks the slot while rows flow.
+    /// Lends the monitor connection to the driver, which checks the slot while rows flow.
     pub fn monitor(&mut self) -> &mut Monitor {
         &mut self.monitor
     }
@@ -96,7 +96,7 @@ impl Slot {
         format!("walpost:{}", self.names.slot)
     }
 
-    /// Returns the result of the last check, unless the side connection has failed since.
+    /// Returns the result of the last check, unless the monitor connection has failed since.
     pub fn last_facts(&self) -> Option<SlotFacts> {
         let state = self.state.lock();
         state.slot.as_ref().map(|(facts, _)| facts.clone())
@@ -189,8 +189,8 @@ impl Slot {
         Some(to.lsn())
     }
 
-    /// If the stop is about rows that the slot never delivered, records where `recover` has to
-    /// start. Returns whether it is such a stop.
+    /// If the fatal error is about rows that the slot never delivered, records where `recover` has to
+    /// start. Returns whether it is such an error.
     pub async fn record_missed_rows(&mut self, stop: &Stop) -> bool {
         let after = match stop.cause.downcast_ref::<Missed>() {
             Some(missed) => missed.after,

@@ -1,6 +1,11 @@
 //! The steps from no connection to a running stream: [`connect`], [`acquire`], [`start_stream`].
 //!
-//! The slot is checked three times. The first check finds the server and the tables to lock. The
+//! Only one publisher may read a slot. It holds advisory locks on its replication connection, and the
+//! others *stand by* until those are free. The one that gets the locks *takes the slot over*: it raises
+//! a number in table `walpost.slot`, the *epoch*, after which an earlier publisher can write nothing.
+//!
+//! A *check* reads the state of the slot and its publication on a second connection, and fails if they
+//! are not fit to be read. The slot is checked three times. The first check finds the server and the tables to lock. The
 //! second runs under the locks, so no other walpost can change its result. The third runs once the
 //! slot is active, so no other reader can either.
 
@@ -24,7 +29,7 @@ use super::{
 use crate::{
     base::error::Failure,
     config::Config,
-    core::{Start, dead_letter::messages::SlotOwner, wal::position::Lsn},
+    core::{OwnedSlot, Start, dead_letter::messages::SlotOwner, wal::position::Lsn},
     pipeline::driver::Driver,
     postgres::{
         client::sql,
@@ -50,7 +55,7 @@ const PING_INTERVAL: Duration = Duration::from_secs(10);
 const RENAME_TIMEOUT: Duration = Duration::from_secs(600);
 const RENAME_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// A replication connection to the server that the side connection has checked.
+/// A replication connection to the server that the first check has found.
 pub struct Connected {
     session: ReplicationSession,
     server: ServerId,
@@ -79,10 +84,12 @@ pub async fn connect(
     receive_timeout: Duration,
 ) -> Result<Connected, Failure> {
     let facts = slot.check().await?;
+    // An earlier publisher may have halted at an event, which lasts until `walpost resume`.
     halts.ensure_none_recorded(&facts)?;
     let server = ServerId::of(&facts);
     slot.accept_server(&server)?;
-    // Before the locks, which a standby may get first.
+    // This records how far our last stream has confirmed. It comes before the locks, which another
+    // publisher may get first.
     slot.lower_reserve().await?;
     let application = slot.application_name();
     let mut session = ReplicationSession::open(slot.info(), &application, receive_timeout).await?;
@@ -114,6 +121,7 @@ pub async fn acquire(
     }
     halts.ensure_none_recorded(&facts)?;
     connected.server.ensure_same(&ServerId::of(&facts))?;
+    // Fails if another program has advanced the slot, which then has passed unpublished rows.
     unmoved(&facts, slot.names())?;
     let confirmed = facts
         .start()
@@ -133,6 +141,7 @@ pub async fn acquire(
     })
 }
 
+/// Gives stored dead letters the new names of their renamed tables.
 async fn follow_renames(client: &Client, renamed: &NamesByOid) -> Result<(), Failure> {
     let followed = timeout(RENAME_TIMEOUT, async {
         sql::without_time_limits(client).await?;
@@ -165,34 +174,41 @@ pub async fn start_stream(
         timeline: facts.server.timeline,
         generation: facts.state.generation().unwrap_or_default(),
     };
-    let delivered = receipts::read(slot, driver, &facts, &owner, confirmed);
-    let delivered = keep_alive_during(&mut session, delivered).await?;
-    let schema = stream_schema::read(&mut session, &facts).await?;
-    let letters = driver.load_letters(owner, confirmed, facts.repeats_to(), schema.clone());
-    let letters = keep_alive_during(&mut session, letters).await?;
+    // Only exactly-once delivery has receipts, which name what Kafka has already.
+    let receipts = receipts::read(slot, driver, &facts, &owner, confirmed);
+    let (delivered, receipted) = keep_alive_during(&mut session, receipts).await?.unzip();
+    let (tables, types) = stream_schema::read(&mut session, &facts).await?;
+    let dead_letters = driver.load_dead_letters(
+        owner,
+        confirmed,
+        facts.repeats_to(),
+        receipted,
+        tables.clone(),
+        types.clone(),
+    );
+    let dead_letters = keep_alive_during(&mut session, dead_letters).await?;
     let wal_sender_timeout = session.ensure_wal_sender_timeout().await?;
-    let (tables, types) = schema;
+
     standby::start_replication(slot, &mut session, confirmed).await?;
-    let checked = Instant::now();
+    let verified_at = Instant::now();
     ensure_unchanged(slot).await?;
     slot.set_last_server(ServerId::of(&facts));
-    let start = Start {
-        reserved: confirmed,
-        confirmed,
-        letters: Some(letters),
-        tables,
-        types,
-        epoch,
-        server: facts.server.identity(),
-        checked,
-        pid: session.pid(),
-        wal_sender_timeout,
-        table: None,
-        delivered,
-        quiet_key: facts
-            .state
-            .record()
-            .and_then(|record| record.quiet_key.clone()),
+    let record = facts.state.record();
+    let start = Start::Stream {
+        slot: OwnedSlot {
+            confirmed,
+            reserved: confirmed,
+            epoch,
+            server: facts.server.identity(),
+            pid: session.pid(),
+            wal_sender_timeout,
+            verified_at,
+            tables,
+            types,
+            dead_letters: Some(dead_letters),
+            delivered,
+        },
+        quiet_key: record.and_then(|record| record.quiet_key.clone()),
     };
     Ok((session, start))
 }

@@ -44,11 +44,11 @@ impl RowSource for TableSource<'_> {
         let saved = async { self.saving.as_mut().expect("a write is in flight").await };
         let event = tokio::select! {
             biased;
-            verified_at = self.locks.next_verification() => Event::Locked(verified_at?),
+            verified_at = self.locks.next_verification() => Event::LocksVerified(verified_at?),
             result = saved, if is_saving => {
                 self.saving = None;
                 result.map_err(Failure::Transient)?;
-                Event::RowsNoted
+                Event::ProgressSaved
             }
             row = self.limit.bound_since(since.into(), self.rows.next()), if reading => {
                 self.waiting_since = None;

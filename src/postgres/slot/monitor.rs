@@ -329,13 +329,13 @@ fn checked(facts: &SlotFacts) -> Checked {
     let slot = facts.slot.as_ref();
     Checked {
         server: facts.server.identity(),
-        reader: slot.and_then(|slot| slot.active_pid),
-        is_at_work: facts.holder.as_ref().is_some_and(|holder| holder.at_work),
+        walsender_pid: slot.and_then(|slot| slot.active_pid),
+        is_walsender_busy: facts.holder.as_ref().is_some_and(|holder| holder.at_work),
         epoch: facts.state.epoch(),
         reserved: facts.state.positions().reserved_lsn,
-        noted: facts.state.positions().confirmed_lsn,
-        stands: slot.and_then(|slot| slot.confirmed_flush_lsn),
-        is_changing: facts.is_changing,
+        stored_progress: facts.state.positions().confirmed_lsn,
+        confirmed_flush_lsn: slot.and_then(|slot| slot.confirmed_flush_lsn),
+        is_publication_changing: facts.is_changing,
         has_backfill: facts.to_publish().is_some(),
         copies: SlotCopies {
             is_failover_slot: slot.is_some_and(|slot| slot.failover == Some(true)),

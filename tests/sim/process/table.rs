@@ -87,17 +87,17 @@ impl Process {
             used: outside.clock,
         });
         self.load(outside, generation, Lsn::ZERO, Some(Lsn::ZERO));
-        let mut start = self.begins(outside);
-        start.wal_sender_timeout = Some(HOLDS_LOCKS);
-        start.table = Some(Requested {
+        let mut slot = self.begins(outside);
+        slot.wal_sender_timeout = Some(HOLDS_LOCKS);
+        let table = Requested {
             shape: SHAPES[usize::from(outside.setup.stops_at_poison)].clone(),
             reason: Reread::Recover,
             letters,
-        });
+        };
         outside.say(self.number, || {
             format!("reads the table from event {} on", request.next)
         });
-        self.stream(outside, start);
+        self.stream(outside, Start::Backfill { slot, table });
     }
 
     pub(super) fn read_table(&mut self, outside: &mut Outside, most: usize) -> bool {
@@ -167,7 +167,7 @@ impl Process {
         };
         if outside.postgres.note(term, table.number, &reached) {
             outside.say(self.number, || format!("notes {reached:?}"));
-            self.handle(outside, Event::RowsNoted);
+            self.handle(outside, Event::ProgressSaved);
             self.turn(outside);
         } else {
             self.ends(
@@ -194,7 +194,7 @@ impl Process {
         table.used = clock;
         if outside.postgres.ping(self.link.pid, clock) {
             let began = self.now(clock).instant;
-            self.handle(outside, Event::Locked(began));
+            self.handle(outside, Event::LocksVerified(began));
         } else {
             self.ends(
                 outside,

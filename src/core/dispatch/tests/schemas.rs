@@ -43,8 +43,8 @@ impl Shop {
         let ([shape], relations) = shapes_with(&keys, ["t"]);
         (run.shape, run.relations) = (shape, relations);
         run.load_dead_letters();
-        run.dispatcher.in_flight_rows = 8;
-        run.dispatcher.setup_retry_for = Duration::from_secs(SETUP_RETRY_FOR);
+        run.dispatcher.limits.in_flight_rows = 8;
+        run.dispatcher.limits.setup_retry_for = Duration::from_secs(SETUP_RETRY_FOR);
         Shop {
             run,
             schema: schema(100),
@@ -205,7 +205,7 @@ fn a_backfill_waits_for_the_registry_as_long_as_for_a_missing_topic() {
         // The row fills the smaller limit.
         for in_flight_rows in [8, 1] {
             let mut shop = Shop::new("hold-key", failure, 100);
-            shop.run.dispatcher.in_flight_rows = in_flight_rows;
+            shop.run.dispatcher.limits.in_flight_rows = in_flight_rows;
             shop.run.world.borrow_mut().closed.insert(0, topic);
             let content = RowContent::Tuple {
                 shape: shop.run.shape.clone(),

@@ -26,12 +26,11 @@ impl Reading {
             reason: Reread::Recover,
             letters: Vec::new(),
         };
-        let start = Start {
-            table: Some(table),
+        let slot = OwnedSlot {
             wal_sender_timeout: Some(LOCKED),
-            ..run.start(Lsn::new(1))
+            ..run.slot(Lsn::new(1))
         };
-        run.engine.begin(run.now, start);
+        run.engine.begin(run.now, Start::Backfill { slot, table });
         Reading { run, rows: 0 }
     }
 
@@ -87,11 +86,11 @@ fn a_range_is_noted_once_all_its_rows_are_in_kafka_and_the_table_last() {
     assert!(!reading.run.engine.is_reading(reading.run.now));
     assert_eq!(reading.deliver(1), 1);
     assert_eq!(reading.noted(), [], "the last note is not written");
-    reading.run.handle(Event::RowsNoted);
+    reading.run.handle(Event::ProgressSaved);
     assert_eq!(reading.noted(), [Reached::Row(place(6), 2)]);
-    reading.run.handle(Event::RowsNoted);
+    reading.run.handle(Event::ProgressSaved);
     assert_eq!(reading.noted(), [Reached::End]);
-    reading.run.handle(Event::RowsNoted);
+    reading.run.handle(Event::ProgressSaved);
     assert_eq!(reading.run.turn(), Some(Lsn::new(1)));
 }
 
@@ -111,24 +110,26 @@ fn only_an_answer_of_the_session_with_the_locks_renews_the_right_to_send() {
         0,
         "another publisher may have the locks soon"
     );
-    reading.run.handle(Event::Locked(checked));
+    reading.run.handle(Event::LocksVerified(checked));
     assert_eq!(reading.deliver(1), 1);
     let began = reading.run.now.instant;
     reading.run.pass(SECOND / 10);
     let news = SlotNews::TakenOver(reading.run.epoch + 1);
     let asked = false;
-    reading.run.handle(Event::Slot {
-        asked,
+    reading.run.handle(Event::Monitor {
+        is_reply: asked,
         news: Box::new(news),
     });
-    reading.run.handle(Event::Locked(began));
+    reading.run.handle(Event::LocksVerified(began));
     reading.read(1);
     assert_eq!(
         reading.deliver(1),
         0,
         "the statement began before the notification"
     );
-    reading.run.handle(Event::Locked(reading.run.now.instant));
+    reading
+        .run
+        .handle(Event::LocksVerified(reading.run.now.instant));
     assert_eq!(reading.deliver(1), 1);
 }
 
@@ -140,7 +141,7 @@ fn a_stop_waits_for_what_was_read_and_for_its_note() {
     assert_eq!(reading.deliver(3), 3);
     assert!(!reading.run.engine.is_reading(reading.run.now));
     assert_eq!(reading.noted(), [Reached::Row(place(2), 2)]);
-    reading.run.handle(Event::RowsNoted);
+    reading.run.handle(Event::ProgressSaved);
     assert_eq!(reading.run.turn(), Some(Lsn::new(1)));
     assert_eq!(reading.run.notes, [], "the third row's range has more");
 }
@@ -154,7 +155,7 @@ fn policy_stop_ends_at_a_poison_row_and_notes_only_the_ranges_before_it() {
     assert_eq!(reading.deliver(usize::MAX), 3);
     assert_eq!(reading.run.arrived, [0, 1, 2]);
     assert_eq!(reading.noted(), [Reached::Row(place(2), 2)]);
-    reading.run.handle(Event::RowsNoted);
+    reading.run.handle(Event::ProgressSaved);
     let mut commands = Vec::new();
     let Err(Failure::Fatal(stop)) = reading.run.engine.turn(reading.run.now, &mut commands) else {
         panic!("it goes on");
@@ -164,6 +165,6 @@ fn policy_stop_ends_at_a_poison_row_and_notes_only_the_ranges_before_it() {
     for words in ["topic_invalid", "goes on with the rows of the table"] {
         assert!(text.contains(words), "{text}");
     }
-    let is_note = |command: &Command<_>| matches!(command, Command::NoteRows(_));
+    let is_note = |command: &Command<_>| matches!(command, Command::SaveProgress(_));
     assert!(!commands.iter().any(is_note), "the poison row is passed");
 }
