@@ -32,6 +32,35 @@
 //!    (`consume/core/blame.rs`).
 //! 7. Ids, a function's effects, dead letters and position commit together, which **settles** the records. Only then are
 //!    they acknowledged to the broker.
+//!
+//! # Terms
+//!
+//! - **aggregate**: A key within its scope.
+//! - **answer**: A handler's success or permanent failure. Either shows that the handler works.
+//! - **applier**: The state machine that applies one partition's records: `core/sql.rs` or `core/http.rs`.
+//! - **blame**: To attribute a handler's transient failures to the event instead of an outage, which makes it a
+//!   dead letter.
+//! - **claim**: To insert an event's id into the inbox. If the id is already there, the event is a duplicate.
+//! - **fenced**: A worker is fenced once the partition's row has another fencing token. It can then commit nothing.
+//! - **gap, offset**: Records that Kafka lost before a consumer applied them: to retention, a truncated log or
+//!   a recreated topic. The consumer stops until an operator passes `--accept-gap`.
+//! - **gap, queue**: Messages that were lost because a RabbitMQ queue was deleted. It stops the consumer as an
+//!   offset gap does.
+//! - **gap, version**: A missing version of an aggregate. With `version_gaps = "hold"`, later events wait for
+//!   it as gap letters. `--accept-gap` does not apply.
+//! - **gap letter**: A dead letter that waits for an earlier version of its aggregate.
+//! - **late**: With `version_gaps = "hold"`, an event is late if a higher version was applied first. It waits for
+//!   an operator. Compare *stale*.
+//! - **longer name**: An event's id with its scope, such as `7@@payment`. The inbox uses it where ids can
+//!   repeat across scopes.
+//! - **refill**: A paused Kafka partition reserves room, fills that, and is paused again (`worker/fetch.rs`).
+//! - **repeat**: An event that was sent again.
+//! - **scope**: The namespace of an event's id and key, usually its aggregate type.
+//! - **stale**: An event is stale if a higher version of its aggregate was applied, and is then skipped.
+//! - **turn**: A partition's right to keep records in the Kafka client while its worker is full. This is not the
+//!   publisher's word for a pass of its event loop.
+//! - **urgent**: A RabbitMQ message is urgent if it is so near its queue's delivery limit that the consumer stores
+//!   it before any call.
 
 pub(crate) mod check;
 pub(crate) mod consumer;

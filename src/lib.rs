@@ -20,6 +20,7 @@
 //! | `postgres/slot/store.rs` | Each change of `walpost.slot` and `walpost.backfill`, and its fence. `state.rs` beside it parses the row |
 //! | `postgres/slot/diagnosis.rs` | Whether the slot and its publication may be read |
 //! | `core/dead_letter.rs` | Which rows are stored, held and sent again. `dead_letters/store.rs` writes them |
+//! | `core/decode.rs` | Which changes are events |
 //! | `core/sink/kafka.rs` | When a record counts as delivered |
 //!
 //! What protects the application stands in `postgres/outbox/read.rs`, the one way to read its table.
@@ -31,74 +32,26 @@
 //! Some names are public without being declared so: error codes and classes are stored and label metrics, kept
 //! histories hold the names of steps, and `docs/operate/incidents.md` quotes messages. Tests pin them.
 //!
-//! # Glossary
+//! # Terms on the path of a row
 //!
-//! `docs/internals/architecture.md` explains the stored terms: epoch, generation, horizon and reserve.
+//! Any other private term is defined in the module that owns it. The consumer's are in `consume.rs`.
 //!
-//! - **aggregate**: For a consumer, a key within its scope.
-//! - **answer**: Of a consumer's handler: a success or a permanent failure. Either shows that the handler
-//!   works.
-//! - **applier**: The state machine that applies one partition's records: `consume/core/sql.rs` or `http.rs`.
-//! - **blame**: To attribute a handler's transient failures to the event instead of an outage, which makes it a
-//!   dead letter.
-//! - **boundary**: The position up to which the stream was read, between two transactions.
-//! - **candidate**: A settled position with the end of the writes to dead letters until then. It is confirmed
-//!   once the standbys have those writes.
-//! - **claim**: To insert an event's id into a consumer's inbox. If the id is already there, the event is a
-//!   duplicate.
-//! - **closed**: Of a dead letter: resolved or ignored; all others are *open*. Of a lane: its topic refuses all
-//!   records.
-//! - **copy**: A record that is no event: the copy of a dead letter in `dead_letters.topic`. A consumer skips
-//!   it, and receipts too.
-//! - **facts**: A snapshot of the server's state, as `SlotFacts`.
-//! - **fenced**: Of a consumer's worker: the partition's row no longer has its fencing token, so it can commit
-//!   nothing.
-//! - **gap, offset**: Records that Kafka lost before a consumer applied them: to retention, a truncated log or
-//!   a recreated topic. The consumer stops until an operator passes `--accept-gap`.
-//! - **gap, queue**: Messages that were lost because a RabbitMQ queue was deleted. It stops the consumer as an
-//!   offset gap does.
-//! - **gap, version**: A missing version of an aggregate. With `version_gaps = "hold"`, later events wait for
-//!   it as gap letters. `--accept-gap` does not apply.
-//! - **gap letter**: A consumer's dead letter that waits for an earlier version of its aggregate.
-//! - **giant**: A value of more than 1 MiB, which is moved in pieces.
-//! - **isolate**: To send a record so that its failure affects no other. Kafka's sink uses a second producer,
-//!   the probe.
-//! - **lane**: The queue and the state of one destination, such as a topic.
-//! - **late**: Of a consumed event, with `version_gaps = "hold"`: a higher version was applied first, so it
-//!   waits for an operator. Compare *stale*.
-//! - **lease**: The publisher's evidence that the slot is its own. A pause puts it in doubt, and a check renews
-//!   it.
-//! - **letter**: A dead letter.
-//! - **longer name**: An event's id with its scope, such as `7@@payment`. The inbox uses it where ids can
-//!   repeat across scopes.
-//! - **marker**: What Kafka writes to each partition of a transaction after it has decided to commit or abort.
-//!   A commit's *check* looks for it.
-//! - **news**: A result or a notification from a task that does I/O.
-//! - **note**: What a check writes into `walpost.slot`: progress and reserve.
-//! - **passing**: Transient: a failure that may end by itself.
-//! - **poison event**: An event that cannot be delivered. By default it becomes a dead letter; `on_poison`
-//!   decides.
-//! - **receipt**: With exactly-once delivery, a record that names the rows of its Kafka transaction.
-//! - **redeliver**: To send an open dead letter again. A *release* does that for the dead letters of one key,
-//!   in their order.
-//! - **refill**: Of a paused Kafka partition: it reserves room, fills that, and is paused again
-//!   (`consume/worker/fetch.rs`).
-//! - **repeat**: The part of the stream after a backfill that brings its rows again. For a consumer, an event
-//!   that was sent again.
-//! - **scope**: The namespace of a consumed event's id and key, usually its aggregate type.
-//! - **shape**: A table's columns, resolved against its mapping.
-//! - **sink**: The support for one kind of broker.
-//! - **stage**: To keep an accepted record from Kafka's client, until a backlog's batch is full or its
-//!   partition has acknowledged a first record.
-//! - **stale**: Of a consumed event: a higher version of its aggregate was applied, so it is skipped.
-//! - **suspect**: A record of a refused batch, until it was sent alone.
-//! - **today**: Of the catalogue as it is now, not as the stream described it.
-//! - **trouble**: A lasting error state, such as brokers that are down.
-//! - **turn**: A partition's right to keep records in the Kafka client while its worker is full.
-//! - **urgent**: Of a RabbitMQ message: so near its queue's delivery limit that the consumer stores it before
-//!   any call.
-//! - **withdraw**: To drop the records that are not on the wire yet, because another publisher may have the
-//!   slot.
+//! - **boundary**: An LSN between two transactions. The slot can only stand at one.
+//! - **check**: A query on a second connection, the *monitor*, which asks whether the slot is still ours
+//!   and its publication unchanged.
+//! - **dead letter**: An event that cannot be delivered, and is stored in table `walpost.dead_letter`.
+//! - **epoch**: A number in table `walpost.slot`, which each publisher raises when it takes the slot over.
+//! - **fatal**, **transient**: A fatal error halts the publisher or ends the process, and has the type
+//!   `Stop`. A transient one is retried.
+//! - **lane**: The queue and the state of one topic.
+//! - **lease**: The time after a check for which no other publisher can have taken the slot over.
+//! - **ledger**: The rows that were read and are not settled, which are called *open*.
+//! - **settled**: A row is settled once the broker has acknowledged it, or its dead letter is committed.
+//! - **shape**: A table's columns, resolved against the mapping that the configuration gives for it.
+//! - **sink**: The support for one kind of broker. One half decides, and the other performs the I/O.
+//! - **slot**: PostgreSQL's replication slot.
+//! - **stop**: An orderly end of a stream, which first settles and confirms what it can.
+//! - **turn**: One pass of the event loop.
 
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 // Code that serves only these features is compiled without them too.

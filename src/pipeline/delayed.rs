@@ -29,8 +29,8 @@ use crate::{
 /// From the start of one round to the start of the next, unless due rows are left.
 const ROUND: Duration = Duration::from_secs(1);
 
-/// A table begins no further batch in a round after this, so that the others get their turn.
-const TURN: Duration = Duration::from_millis(250);
+/// A table begins no further batch in a round after this, so that the others do not wait.
+const TIME_SLICE: Duration = Duration::from_millis(250);
 
 /// The least time between two logins.
 const RECONNECT: Duration = Duration::from_secs(5);
@@ -47,11 +47,11 @@ pub(super) async fn work(tables: Vec<Delayed>, info: ConnInfo, state: Arc<State>
     let is_publisher = || state.lock().role == Role::Publisher;
     loop {
         while !is_publisher() {
-            sleep(TURN).await;
+            sleep(TIME_SLICE).await;
         }
         let deposed = async {
             while is_publisher() {
-                sleep(TURN).await;
+                sleep(TIME_SLICE).await;
             }
         };
         // This closes the connection too, for which a server that shuts down may be waiting.
@@ -93,7 +93,7 @@ async fn serve(tables: &[Delayed], info: &ConnInfo, state: &State) {
     }
 }
 
-/// Gives each table a turn. Returns whether due rows are left, and fails if the server is silent.
+/// Moves rows of each table. Returns whether due rows are left, and fails if the server is silent.
 async fn round(
     mover: &Mover,
     tables: &mut [Table<'_>],
@@ -105,7 +105,7 @@ async fn round(
     let mut has_more = false;
     for (table, backlog) in tables.iter_mut().zip(backlogs) {
         match backlog {
-            Ok(backlog) => has_more |= table.take_turn(mover, backlog, patience).await?,
+            Ok(backlog) => has_more |= table.move_rows(mover, backlog, patience).await?,
             Err(error) => table.on_unread(&error),
         }
     }
@@ -144,7 +144,7 @@ impl<'a> Table<'a> {
 
     /// Moves the rows that are due, and then retries refused ones. Returns whether rows of the first
     /// kind are left, and fails if the server is silent.
-    async fn take_turn(
+    async fn move_rows(
         &mut self,
         mover: &Mover,
         backlog: Backlog,
@@ -155,7 +155,7 @@ impl<'a> Table<'a> {
             (Attempt::First, backlog.overdue_seconds.is_some()),
             (Attempt::Retry, backlog.has_retries),
         ];
-        let (end, mut has_more) = (Instant::now() + TURN, false);
+        let (end, mut has_more) = (Instant::now() + TIME_SLICE, false);
         for (attempt, mut has_rows) in attempts {
             while has_rows {
                 // After a failure one row goes alone, which gets large ones through in time.

@@ -53,7 +53,7 @@ pub struct Client {
     /// Whether it connects from this machine.
     is_here: bool,
     /// Its permit for a list of dead letters, released when the connection ends.
-    turn: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
+    permit: Arc<Mutex<Option<OwnedSemaphorePermit>>>,
 }
 
 /// Binds `http.listen`. Returns `None` if that is empty, which switches HTTP off.
@@ -95,7 +95,7 @@ pub async fn serve(listener: TcpListener, routes: Router, shutdown: Cancellation
         let client = Client {
             address,
             is_here: ip.is_loopback() || ours.is_ok_and(|ours| ours == ip),
-            turn: Arc::default(),
+            permit: Arc::default(),
         };
         let connection = http1::Builder::new()
             .timer(TokioTimer::new())

@@ -1,5 +1,5 @@
 //! The copy of a dead letter for `dead_letters.topic`: the original record, with headers that
-//! describe its failure.
+//! describe its failure. A copy is no event, so a consumer skips it.
 
 use bytes::Bytes;
 use serde_json::Value;

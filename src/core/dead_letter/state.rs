@@ -1,4 +1,5 @@
-//! The states of a dead letter, for publisher and consumer. [`Status::after`] is this table:
+//! The states of a dead letter, for publisher and consumer. A dead letter is *closed* once it is resolved
+//! or ignored, and *open* until then. [`Status::after`] is this table:
 //!
 //! | change | from | to | when |
 //! |---|---|---|---|

@@ -1,3 +1,5 @@
+//! A value is *giant* if it has more than 1 MiB.
+//!
 //! A giant payload leaves its row and is converted to the record's value once, off the loop. The ledger, the producer
 //! and a dead letter then share that value. Giant values of other columns leave the row too, and no record is made of them.
 

@@ -25,7 +25,7 @@ use crate::{
     },
 };
 
-/// From the turn at the connection to the answer of the database.
+/// From the permit at the connection to the answer of the database.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The longest list that is sent, in bytes without the explanations: it is put together in memory.
@@ -63,13 +63,13 @@ impl Letters {
     }
 
     /// Takes one of the [`LISTS`] permits, until the client's connection ends.
-    pub async fn wait_for_turn(&self, client: &Client) -> Result<(), Refused> {
-        let turn = self.lists.clone().acquire_owned();
-        let Ok(Ok(turn)) = timeout(ANSWER_TIMEOUT, turn).await else {
+    pub async fn wait_for_permit(&self, client: &Client) -> Result<(), Refused> {
+        let permit = self.lists.clone().acquire_owned();
+        let Ok(Ok(permit)) = timeout(ANSWER_TIMEOUT, permit).await else {
             let why = "other clients are still reading their lists: try again";
             return Err(refused(StatusCode::SERVICE_UNAVAILABLE, why));
         };
-        *client.turn.lock().await = Some(turn);
+        *client.permit.lock().await = Some(permit);
         Ok(())
     }
 }
@@ -153,7 +153,7 @@ pub async fn list<P: HasLetters>(
     let (selection, with_content) = selection(&flags).map_err(bad)?;
     let is_operator = has_token(&shared, (&headers, &client), &selection, with_content)?;
     if !is_operator {
-        letters.wait_for_turn(&client).await?;
+        letters.wait_for_permit(&client).await?;
     }
     let list = letters
         .operator

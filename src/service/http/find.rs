@@ -28,14 +28,14 @@ struct Finder {
     config: Arc<Config>,
     info: Arc<ConnInfo>,
     /// One search at a time: each has connections of its own, and may take a replication slot.
-    turn: Arc<Semaphore>,
+    permit: Arc<Semaphore>,
 }
 
 pub fn routes<P: Probed>(process: P, config: Arc<Config>, info: ConnInfo) -> Router {
     let finder = Finder {
         config,
         info: Arc::new(info),
-        turn: Arc::new(Semaphore::new(1)),
+        permit: Arc::new(Semaphore::new(1)),
     };
     Router::new()
         .route("/api/find", get(search::<P>))
@@ -51,20 +51,24 @@ struct Wanted {
 
 async fn search<P: Probed>(
     State(process): State<P>,
-    Extension(Finder { config, info, turn }): Extension<Finder>,
+    Extension(Finder {
+        config,
+        info,
+        permit,
+    }): Extension<Finder>,
     Extension(client): Extension<Client>,
     headers: HeaderMap,
     wanted: Result<Query<Wanted>, QueryRejection>,
 ) -> Result<Json<Answer>, Refused> {
     let why = "name the event, and nothing else: /api/find?event_id=ID";
     let Query(wanted) = wanted.map_err(|_| refused(StatusCode::BAD_REQUEST, why))?;
-    let Ok(turn) = turn.try_acquire_owned() else {
+    let Ok(permit) = permit.try_acquire_owned() else {
         let why = "another search is running: try again in a few seconds, or use `walpost find`";
         return Err(refused(StatusCode::TOO_MANY_REQUESTS, why));
     };
-    // The task keeps the turn: a client that hangs up cannot end the broker's calls at once.
+    // The task keeps the permit: a client that hangs up cannot end the broker's calls at once.
     let search = tokio::spawn(async move {
-        let _turn = turn;
+        let _permit = permit;
         find(&config, &info, &wanted.event_id, Limits::DEFAULT).await
     });
     let found = search.await.unwrap_or_else(|error| Err(error.into()));

@@ -85,7 +85,7 @@ async fn entries<P: Reviewed>(
     }
     let is_operator = process.is_operator(&headers, &client);
     if !is_operator {
-        letters.wait_for_turn(&client).await?;
+        letters.wait_for_permit(&client).await?;
     }
     let entries = letters
         .operator
@@ -141,7 +141,7 @@ async fn browse<P: Reviewed>(
     }
     let is_operator = has_token(&process, (&headers, &client), &selection, false)?;
     if !is_operator {
-        letters.wait_for_turn(&client).await?;
+        letters.wait_for_permit(&client).await?;
     }
     let browsed = letters
         .operator

@@ -267,11 +267,11 @@ async fn who_opens_many_connections_keeps_out_no_probe() {
 #[tokio::test]
 async fn only_a_few_lists_are_in_memory_until_they_are_read() {
     let Server { shared, .. } = server(None).await;
-    let ask = async |turn: &Arc<Mutex<_>>| {
+    let ask = async |permit: &Arc<Mutex<_>>| {
         let client = Client {
             address: "192.0.2.1:1".parse().unwrap(),
             is_here: false,
-            turn: turn.clone(),
+            permit: permit.clone(),
         };
         let (state, client) = (State(shared.clone()), Extension(client));
         let answer = dead_letters::list(state, client, HeaderMap::new(), Query(Vec::new()));
@@ -296,7 +296,7 @@ async fn what_errors_say_is_not_for_strangers() {
         let client = Client {
             address: "192.0.2.1:1".parse().unwrap(),
             is_here,
-            turn: Arc::default(),
+            permit: Arc::default(),
         };
         let (state, client, headers) = (State(shared.clone()), Extension(client), HeaderMap::new());
         let wanted = Query(Wanted { standby: None });
