@@ -1,6 +1,9 @@
 //! `[kafka]`: the brokers, and the properties of Kafka Connect's Java producer as librdkafka's.
 
-use std::{collections::BTreeMap, sync::LazyLock};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    sync::LazyLock,
+};
 
 use regex::Regex;
 
@@ -59,6 +62,14 @@ const IN_FILES: [(&str, &str, &str); 5] = [
     ("ssl.truststore.certificates", "ssl.ca.pem", "kafka-ca.pem"),
 ];
 
+/// The defaults of Kafka Connect's producer that differ from walpost's, by librdkafka's names.
+const JAVA_DEFAULTS: [(&str, &str); 2] = [
+    // walpost's own is lz4, which the topic's consumers may be unable to read.
+    ("compression.type", "none"),
+    // librdkafka's own is 1,000,000, which would refuse the connector's largest records.
+    ("message.max.bytes", "1048576"),
+];
+
 const LOGINS: &str = "set the login by hand: `walpost docs platforms`";
 
 struct Producer<'k> {
@@ -69,7 +80,8 @@ struct Producer<'k> {
     files: Section,
     token: Section,
     brokers: String,
-    has_codec: bool,
+    /// The names of the properties that were taken from the connector or the worker.
+    translated: BTreeSet<String>,
 }
 
 /// `brokers_create`: a row can name a new topic, and only the broker would create it.
@@ -94,18 +106,17 @@ pub fn translate(keys: &mut Keys, brokers_create: bool) -> [Section; 4] {
         files: Section::new("[kafka.property_files]"),
         token: Section::new("[kafka.token]"),
         brokers: String::new(),
-        has_codec: false,
+        translated: BTreeSet::new(),
     };
     let kafka = producer.brokers();
     for (property, key) in producer.given.clone() {
         producer.property(&property, &key);
     }
-    if !producer.has_codec {
-        // walpost's own default is lz4, which the topic's consumers may be unable to read.
-        let source = "the default of Kafka Connect's producer";
-        producer
-            .properties
-            .string("compression.type", "none", source);
+    for (name, value) in JAVA_DEFAULTS {
+        if !producer.translated.contains(name) {
+            let source = "the default of Kafka Connect's producer";
+            producer.properties.string(name, value, source);
+        }
     }
     if brokers_create {
         producer.let_brokers_create();
@@ -236,7 +247,7 @@ impl Producer<'_> {
     }
 
     fn write(&mut self, ours: &str, value: &str, key: &str) {
-        self.has_codec |= ours == "compression.type";
+        self.translated.insert(ours.to_owned());
         self.properties.string(ours, value, &self.keys.source(key));
         self.keys
             .mapped(key, &format!("`{ours}` of [kafka.properties]"));
