@@ -77,6 +77,10 @@ impl Code {
     /// Explains why a broker refuses a record. `limit` names the topic's size limit, if it is known.
     pub fn explain(self, limit: Option<&str>) -> String {
         match self {
+            // Kafka's RECORD_LIST_TOO_LARGE: a batch must fit into one segment of the log.
+            Code::MessageBatchTooLarge => {
+                "too large for one segment of the topic: raise the topic's segment.bytes".into()
+            }
             code if code.is_size() => {
                 let limit = limit
                     .unwrap_or("the topic's max.message.bytes or the broker's message.max.bytes");
@@ -158,6 +162,13 @@ mod tests {
         ] {
             assert_eq!(code.class(), Class::Setup, "{code:?}");
         }
+    }
+
+    #[test]
+    fn each_refusal_of_a_size_names_its_own_setting() {
+        let explain = |code: Code| code.explain(None);
+        assert!(explain(Code::MessageBatchTooLarge).ends_with("the topic's segment.bytes"));
+        assert!(explain(Code::MessageSizeTooLarge).ends_with("the topic's max.message.bytes"));
     }
 
     #[test]
