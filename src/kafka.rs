@@ -27,7 +27,7 @@ mod topic_scan;
 pub(crate) use self::{
     bootstrap::{Bootstrap, LastAddresses},
     caller::Caller,
-    cluster::{Broker, Cluster, Found},
+    cluster::{Broker, Cluster, Found, Listing},
     configs::{Configs, Settings, SettingsUnknown, broker_settings, topic_configs},
     credential_files::Files,
     errors::{code_name, no_producer},

@@ -124,6 +124,42 @@ impl Broker {
     }
 }
 
+/// What the metadata of all topics says about the brokers.
+pub struct Listing {
+    pub up: Vec<Broker>,
+    /// The ids of the brokers that have replicas and are down.
+    pub down: BTreeSet<i32>,
+    /// There are partitions, and none lists a replica. Such a service keeps its copies in a way of its
+    /// own, so the number of its brokers says nothing about them.
+    pub hides_replicas: bool,
+}
+
+impl Listing {
+    fn of(metadata: &Metadata) -> Listing {
+        let topics = metadata.topics().iter();
+        let mut partitions = topics.flat_map(|topic| topic.partitions()).peekable();
+        Listing {
+            up: Broker::all(metadata),
+            down: super::absent_brokers(metadata),
+            hides_replicas: partitions.peek().is_some()
+                && partitions.all(|partition| partition.replicas().is_empty()),
+        }
+    }
+
+    pub fn broker_count(&self) -> usize {
+        self.up.len() + self.down.len()
+    }
+
+    /// Returns the number of brokers on which a topic can be asked to have replicas.
+    pub fn brokers_for_replicas(&self) -> usize {
+        if self.hides_replicas {
+            0
+        } else {
+            self.broker_count()
+        }
+    }
+}
+
 impl Cluster {
     /// With the settings of a producer, so that what refuses that one refuses this too.
     pub fn open(factory: &Factory) -> anyhow::Result<Cluster> {
@@ -151,12 +187,12 @@ impl Cluster {
         })
     }
 
-    /// The brokers that are up, and the ids of those that are down. An error is the client's own reason, where it has one.
-    pub fn brokers(&self, timeout: Duration) -> Result<(Vec<Broker>, BTreeSet<i32>), String> {
+    /// Lists the brokers. An error is the client's own reason, where it has one.
+    pub fn brokers(&self, timeout: Duration) -> Result<Listing, String> {
         let metadata = self.producer.client().fetch_metadata(None, timeout);
         self.hear();
         match metadata {
-            Ok(metadata) => Ok((Broker::all(&metadata), super::absent_brokers(&metadata))),
+            Ok(metadata) => Ok(Listing::of(&metadata)),
             Err(error) => {
                 let failure = self.producer.context().lock().failure.clone();
                 Err(failure.unwrap_or(error.to_string()))

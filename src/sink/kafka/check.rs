@@ -7,10 +7,7 @@ mod new_topics;
 mod receipts;
 mod topic;
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
 use anyhow::{anyhow, bail};
 use futures_util::future::join_all;
@@ -29,7 +26,7 @@ use crate::{
     },
     core::sink::kafka::{TopicState, partitioner::Partitioner},
     kafka::{
-        Broker, Cluster, Configs, Factory, Found, Settings, SettingsUnknown, Tools,
+        Broker, Cluster, Configs, Factory, Found, Listing, Settings, SettingsUnknown, Tools,
         log_line::{is_missing_token, is_refused_login, with_login_hint},
         settings::{main_producer, reader},
         warn_of_sole_address,
@@ -103,8 +100,8 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         );
     }
     let tools = match &queried.brokers {
-        Ok(advertised) => {
-            let count = advertised.len();
+        Ok(listing) => {
+            let count = listing.up.len();
             for (address, error) in &queried.unreachable {
                 let message = format!("brokers {brokers}: they answer, but {error}");
                 let fix = "correct `advertised.listeners` of that broker, or open the network to that address: records go there, not to `kafka.brokers`";
@@ -115,24 +112,9 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
             }
             let message = format!("brokers {brokers}: connected, {count} in the cluster");
             findings.pass("kafka.connect", brokers, message);
-            warn_of_sole_address(brokers, advertised, findings);
-            for id in &queried.absent {
-                let message = format!("brokers {brokers}: broker {id} has replicas, and is down");
-                let fix =
-                    "start that broker, or move its replicas (`kafka-reassign-partitions.sh`)";
-                findings.warn("kafka.copies", brokers, message, fix);
-            }
-            let count = count + queried.absent.len();
-            let tools = Tools::new(&config.kafka, count);
-            if tools.is_small() {
-                let message = format!(
-                    "brokers {brokers}: the cluster has {count} of the 3 brokers that keep records safe, and topics writable, when one fails"
-                );
-                let fix = "for production, use 3 brokers, and topics with 3 replicas and min.insync.replicas = 2";
-                findings.warn("kafka.copies", brokers, message, fix);
-            } else {
-                new_copies::check(config, findings).await;
-            }
+            warn_of_sole_address(brokers, &listing.up, findings);
+            let tools = Tools::new(&config.kafka, listing.brokers_for_replicas());
+            check_copies(config, listing, &tools, findings).await;
             tools
         }
         Err(error) if is_refused_login(error) => {
@@ -232,6 +214,30 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
     compare_records(config, sample, &queried, &tools, findings).await;
 }
 
+/// Judges whether the cluster, and the topics that walpost creates, survive the loss of a broker.
+async fn check_copies(config: &Config, listing: &Listing, tools: &Tools, findings: &mut Findings) {
+    if listing.hides_replicas {
+        return;
+    }
+    let brokers = &config.kafka.brokers;
+    for id in &listing.down {
+        let message = format!("brokers {brokers}: broker {id} has replicas, and is down");
+        let fix = "start that broker, or move its replicas (`kafka-reassign-partitions.sh`)";
+        findings.warn("kafka.copies", brokers, message, fix);
+    }
+    if tools.is_small() {
+        let message = format!(
+            "brokers {brokers}: the cluster has {} of the 3 brokers that keep records safe, and topics writable, when one fails",
+            listing.broker_count()
+        );
+        let fix =
+            "for production, use 3 brokers, and topics with 3 replicas and min.insync.replicas = 2";
+        findings.warn("kafka.copies", brokers, message, fix);
+    } else {
+        new_copies::check(config, findings).await;
+    }
+}
+
 fn precedes_init(findings: &Findings) -> bool {
     matches!(
         findings.then(),
@@ -310,10 +316,10 @@ pub async fn missing_topics(
     let settings = settings(config)?;
     let queried = spawn_blocking(move || query(&settings, &names)).await??;
     let brokers = &config.kafka.brokers;
-    let count = queried
+    let listing = queried
         .brokers
-        .map_err(|error| anyhow!("brokers {brokers}: {error}"))?
-        .len();
+        .map_err(|error| anyhow!("brokers {brokers}: {error}"))?;
+    let count = listing.up.len();
     if let Some((_, error)) = queried
         .unreachable
         .first()
@@ -321,7 +327,7 @@ pub async fn missing_topics(
     {
         bail!("brokers {brokers}: {error} (advertised.listeners)");
     }
-    let tools = Tools::new(&config.kafka, count + queried.absent.len());
+    let tools = Tools::new(&config.kafka, listing.brokers_for_replicas());
     let mut missing = BTreeMap::new();
     for (name, found) in queried.topics {
         let found = found.map_err(|error| anyhow!("topic {name}: {error}"))?;
@@ -368,10 +374,7 @@ fn settings(config: &Config) -> anyhow::Result<Factory> {
 struct Queried {
     /// About the configuration.
     warnings: Vec<String>,
-    /// Those that are up.
-    brokers: Result<Vec<Broker>, String>,
-    /// The ids of those that are down.
-    absent: BTreeSet<i32>,
+    brokers: Result<Listing, String>,
     /// Advertised addresses that cannot be used, and why.
     unreachable: Vec<(String, String)>,
     fatal: Option<String>,
@@ -389,21 +392,16 @@ impl Queried {
 
 fn query(settings: &Factory, names: &[String]) -> anyhow::Result<Queried> {
     let cluster = Cluster::open(settings)?;
-    let (advertised, absent) = match cluster.brokers(PATIENCE) {
-        Ok((brokers, absent)) => (Ok(brokers), absent),
-        Err(error) => (Err(error), BTreeSet::new()),
-    };
-    let brokers = advertised.as_deref().unwrap_or_default();
-    let unreachable = Handle::current().block_on(unreachable(brokers));
-    let mut is_reached = unreachable.len() < brokers.len();
-    let mut brokers = advertised;
+    let mut brokers = cluster.brokers(PATIENCE);
+    let up = brokers.as_ref().map_or(&[][..], |listing| &listing.up);
+    let unreachable = Handle::current().block_on(unreachable(up));
+    let mut is_reached = unreachable.len() < up.len();
     // An advertised address may take connections and still fail, such as for the name in its certificate.
     if is_reached && let Err(error) = cluster.reach(PATIENCE) {
         (brokers, is_reached) = (Err(error.to_string()), false);
     }
     let mut queried = Queried {
         brokers,
-        absent,
         unreachable,
         warnings: cluster.warnings(),
         fatal: None,
@@ -456,6 +454,25 @@ mod tests {
     use tokio::net::{TcpListener, TcpSocket};
 
     use super::*;
+
+    #[tokio::test]
+    async fn one_broker_is_too_few_only_if_the_metadata_lists_replicas() {
+        for (hides_replicas, warnings) in [(false, 1), (true, 0)] {
+            let listing = Listing {
+                up: vec![Broker {
+                    id: 1,
+                    host: "k".into(),
+                    port: 9092,
+                }],
+                down: [].into(),
+                hides_replicas,
+            };
+            let (config, mut findings) = (Config::default(), Findings::default());
+            let tools = Tools::new(&config.kafka, listing.brokers_for_replicas());
+            check_copies(&config, &listing, &tools, &mut findings).await;
+            assert_eq!(findings.found().len(), warnings);
+        }
+    }
 
     #[tokio::test]
     async fn an_advertised_address_that_takes_no_connection_is_named() {

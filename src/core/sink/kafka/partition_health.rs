@@ -56,7 +56,9 @@ impl Health {
             return "it has no leader".into();
         };
         let in_sync = format!("{} of {} replicas in sync", self.in_sync, self.replicas);
-        let lacks = needed.filter(|needed| self.in_sync < *needed);
+        // A service that lists no replicas has none that could be missing.
+        let lists_replicas = self.replicas > 0;
+        let lacks = needed.filter(|needed| lists_replicas && self.in_sync < *needed);
         match (lacks, failure) {
             (Some(needed), _) if failure.is_none() || self.is_under_replicated() => {
                 format!("{in_sync}, and the topic needs {needed} (min.insync.replicas)")
@@ -67,6 +69,7 @@ impl Health {
             }
             // The records may still wait for the broker that has failed, and not for the new leader.
             _ if self.is_under_replicated() => in_sync,
+            _ if !lists_replicas => format!("its leader {address} does not acknowledge records"),
             _ => format!(
                 "its leader {address} does not acknowledge records ({in_sync}); look at that broker's log, disk and quotas"
             ),
@@ -87,6 +90,19 @@ pub mod tests {
             in_sync,
             out_of_sync: (in_sync as i32..2).collect(),
         }
+    }
+
+    #[test]
+    fn replicas_that_are_not_listed_are_not_counted() {
+        let unlisted = Health {
+            replicas: 0,
+            in_sync: 0,
+            ..health(2)
+        };
+        assert_eq!(
+            unlisted.reason(Some(1)),
+            "its leader b:1 does not acknowledge records"
+        );
     }
 
     #[test]

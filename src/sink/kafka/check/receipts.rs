@@ -94,11 +94,11 @@ pub(super) async fn check(
 
 fn query(factory: &Factory, name: &str) -> anyhow::Result<Queried> {
     let cluster = Cluster::open(factory)?;
-    let (up, down) = cluster.brokers(PATIENCE).map_err(|error| anyhow!(error))?;
+    let listing = cluster.brokers(PATIENCE).map_err(|error| anyhow!(error))?;
     let found = cluster.topic(name, TOPIC_PATIENCE)?;
     let settings = cluster.settings(&[name], TOPIC_PATIENCE)?.remove(name);
     Ok(Queried {
-        brokers: up.len() + down.len(),
+        brokers: listing.broker_count(),
         found,
         settings: settings.map(|configs| configs.values),
         has_rights: cluster.may_write_and_read(name, TOPIC_PATIENCE)?,

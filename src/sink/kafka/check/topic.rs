@@ -134,6 +134,10 @@ impl Topic<'_> {
     /// A record that one broker alone has is lost with it.
     pub fn copies(&self, settings: &Settings, findings: &mut Findings) {
         let (name, replicas) = (self.name, self.found.replicas());
+        // A service that lists no replicas keeps its copies in a way of its own.
+        if replicas == 0 {
+            return;
+        }
         // Redpanda has no such setting: a majority of the replicas acknowledges each record.
         let Some(least) = number(settings, "min.insync.replicas") else {
             return;
@@ -147,7 +151,7 @@ impl Topic<'_> {
         }
         let message = format!("{message}: a confirmed record may be lost with its broker");
         let fix = match replicas {
-            0 | 1 => "give it 3 replicas (`kafka-reassign-partitions.sh`) and min.insync.replicas = 2, to survive the loss of a broker".into(),
+            1 => "give it 3 replicas (`kafka-reassign-partitions.sh`) and min.insync.replicas = 2, to survive the loss of a broker".into(),
             _ => Fix::steps(FixId::RequireTwoReplicas).command(self.tools.set(name, "min.insync.replicas=2")),
         };
         findings.warn("kafka.copies", name, message, fix);
@@ -245,15 +249,21 @@ pub fn length(millis: i64) -> String {
 mod tests {
     use super::*;
     use crate::{
-        base::finding::Level, config::Kafka, core::sink::kafka::partition_health::tests::health,
+        base::finding::Level,
+        config::Kafka,
+        core::sink::kafka::partition_health::{Health, tests::health},
     };
 
     /// Warnings and failures of a topic with two replicas, of which so many are in sync in each partition.
     fn complaints(in_sync: &[usize], needed: Option<&str>) -> Vec<String> {
+        complaints_of(in_sync.iter().copied().map(health).collect(), needed)
+    }
+
+    fn complaints_of(health: Vec<Health>, needed: Option<&str>) -> Vec<String> {
         let found = Found {
             state: TopicState::Open,
-            partitions: in_sync.len(),
-            health: in_sync.iter().copied().map(health).collect(),
+            partitions: health.len(),
+            health,
         };
         let needed = needed.map(|needed| ("min.insync.replicas".to_owned(), needed.to_owned()));
         let topic = Topic {
@@ -283,6 +293,16 @@ mod tests {
               its partitions accept none"
             ]
         );
+    }
+
+    #[test]
+    fn a_topic_that_lists_no_replicas_gets_no_warning_of_its_copies() {
+        let unlisted = Health {
+            replicas: 0,
+            in_sync: 0,
+            ..health(2)
+        };
+        assert_eq!(complaints_of(vec![unlisted], Some("1")), [""; 0]);
     }
 
     #[test]
