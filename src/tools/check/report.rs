@@ -1,10 +1,13 @@
 //! The findings as people read them: what is wrong, grouped by who repairs it, and one last line with
-//! the sum and what comes next.
+//! the sum and what comes next. Failures come first, and then warnings by their weight.
+
+mod weight;
 
 use std::fmt::Write as _;
 
 use anstyle::{AnsiColor, Style};
 
+use self::weight::Weight;
 use crate::{
     base::{
         finding::{Finding, Level, Then},
@@ -61,6 +64,7 @@ impl Who {
             "cleanup.sequence" | "cleanup.vacuum" => Who::Owner,
             "table.index" | "delayed.columns" | "delayed.rights" | "delayed.index" => Who::Owner,
             "table.rows" | "table.delay" | "delayed.rows" => Who::Application,
+            "table.large_objects" => Who::Application,
             id if Profile::of(config).administrator_findings.contains(&id) => Who::Broker,
             id if id.starts_with("postgres.") => Who::Superuser,
             _ => Who::You,
@@ -81,11 +85,11 @@ pub fn report(found: &[Finding], then: Then, config: &Config, all: bool) -> Stri
         wrong.retain(|one| Who::of(one, config) == who);
         // Two checks can fail for one cause.
         wrong.dedup_by(|a, b| a.message == b.message && a.fix == b.fix);
+        wrong.sort_by_key(|one| rank(one));
         wrong
     };
     let mut groups = Who::ALL.map(|who| (who, wrong(who)));
-    // Groups with a failure come first, because `Fail` sorts before `Warn`.
-    groups.sort_by_key(|(_, wrong)| wrong.first().map(|one| one.level));
+    groups.sort_by_key(|(_, wrong)| wrong.first().map(|one| rank(one)));
     for (who, wrong) in groups.iter().filter(|(_, wrong)| !wrong.is_empty()) {
         let bold = Style::new().bold();
         let _ = writeln!(text, "{bold}{}:{bold:#}", who.heading(config));
@@ -120,6 +124,13 @@ pub fn report(found: &[Finding], then: Then, config: &Config, all: bool) -> Stri
         next(is_sound, then, found)
     );
     text
+}
+
+/// Returns the key by which findings are sorted. Failures keep the order of the checks, because an
+/// early one can cause later ones.
+fn rank(finding: &Finding) -> (Level, Option<Weight>) {
+    let weight = (finding.level == Level::Warn).then(|| Weight::of(finding.id));
+    (finding.level, weight)
 }
 
 /// Each finding with its fix, in this order, without groups or a last line.
@@ -308,6 +319,36 @@ mod tests {
 
         1 passed. Next: `walpost init`
         "#);
+    }
+
+    #[test]
+    fn warnings_and_their_groups_come_in_the_order_of_their_weight() {
+        let warning = |id| finding(id, Level::Warn, id, "repair it");
+        let of_superuser = |id| Finding {
+            run_as: Some(RunAs::Superuser),
+            ..warning(id)
+        };
+        let found = [
+            warning("table.tracing"),
+            warning("config.file"),
+            of_superuser("postgres.messages"),
+            of_superuser("wal.limit"),
+            warning("table.large_objects"),
+        ];
+        let text = plain(&found, Then::Init, false);
+        let warned = text
+            .lines()
+            .filter_map(|line| line.strip_prefix("  WARN  "));
+        assert_eq!(
+            warned.collect::<Vec<_>>(),
+            [
+                "table.large_objects",
+                "wal.limit",
+                "postgres.messages",
+                "config.file",
+                "table.tracing"
+            ]
+        );
     }
 
     #[test]
