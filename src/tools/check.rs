@@ -88,7 +88,15 @@ pub async fn check(
         }
         log_in(&info, &mut findings).await
     } else {
-        publisher(config, &info, announce, &mut sample, &mut findings).await?
+        publisher(
+            config,
+            settings,
+            &info,
+            announce,
+            &mut sample,
+            &mut findings,
+        )
+        .await?
     };
     if let Some(client) = &client {
         check_dump(client, config, &mut findings).await;
@@ -112,6 +120,7 @@ async fn check_dump(client: &Client, config: &Config, findings: &mut Findings) {
 /// What publishing takes.
 async fn publisher(
     config: &Config,
+    settings: &[Setting],
     info: &ConnInfo,
     announce: impl Fn(&str),
     sample: &mut Sample,
@@ -141,7 +150,7 @@ async fn publisher(
             dead_letters::check(client, &names.slot, facts, sample, findings).await;
             shards::check(client, config, (&names, facts), findings).await;
             let what = (info, &names, facts);
-            table::check(client, config, what, sample, findings).await?;
+            table::check(client, config, settings, what, sample, findings).await?;
         }
     }
     if config.delivery.is_exactly_once() {

@@ -12,7 +12,7 @@ use crate::{
     postgres::{
         client::quote::ident,
         outbox::{
-            column::SEQUENCE,
+            column::{SEQUENCE, is_version_7_default},
             contents::read,
             reader::Reader,
             table::{RISES, UNIQUE, known_types},
@@ -33,6 +33,8 @@ pub struct Described {
     /// It is a primary key or has a unique index, alone.
     pub is_unique: bool,
     pub has_default: bool,
+    /// Its default gives uuids of version 7.
+    pub has_version_7_default: bool,
 }
 
 /// The columns that are in the log: no generated ones.
@@ -41,7 +43,9 @@ pub async fn columns(client: &Client, table: &TableName) -> anyhow::Result<Vec<D
           {RISES},
           {UNIQUE},
           a.atthasdef,
-          EXISTS (SELECT FROM pg_catalog.pg_sequence q WHERE q.seqrelid = {SEQUENCE} AND (q.seqcache > 1 OR q.seqincrement <> 1))
+          EXISTS (SELECT FROM pg_catalog.pg_sequence q WHERE q.seqrelid = {SEQUENCE} AND (q.seqcache > 1 OR q.seqincrement <> 1)),
+          coalesce((SELECT pg_catalog.pg_get_expr(d.adbin, d.adrelid) FROM pg_catalog.pg_attrdef d
+            WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum), '') AS default_sql
         FROM pg_catalog.pg_attribute a
           JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
         WHERE n.nspname = $1 AND c.relname = $2 AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
@@ -62,6 +66,7 @@ pub async fn columns(client: &Client, table: &TableName) -> anyhow::Result<Vec<D
             is_pooled: row.try_get(5)?,
             is_unique: row.try_get(3)?,
             has_default: row.try_get(4)?,
+            has_version_7_default: is_version_7_default(row.try_get("default_sql")?),
         });
     }
     Ok(columns)
@@ -102,6 +107,15 @@ pub async fn common_values(
     rows.iter()
         .map(|row| Ok((row.try_get(0)?, row.try_get(1)?)))
         .collect()
+}
+
+/// Returns how many of these numbers are OIDs of large objects.
+pub async fn count_large_objects(client: &Client, numbers: &[u32]) -> anyhow::Result<usize> {
+    let text = include_str!("../../../sql/queries/outbox/count_large_objects.sql");
+    let row = client
+        .query_typed_one(text, &[(&numbers, Type::OID_ARRAY)])
+        .await?;
+    Ok(usize::try_from(row.try_get::<_, i64>("objects")?)?)
 }
 
 /// By column, the JSON objects that it holds in a few rows. Other columns have no entry.

@@ -39,12 +39,18 @@ pub struct Sequence {
 impl ColumnFacts {
     pub fn has_random_default(&self) -> bool {
         let functions = ["gen_random_uuid", "uuidv4", "uuid_generate_v4"];
-        // The default of `init --create-table` takes only its last bits from a random uuid.
-        let begins_with_time = self.default.starts_with(
-            "((OVERLAY(lpad(to_hex(((EXTRACT(epoch FROM clock_timestamp()) * (4096000)",
-        );
-        !begins_with_time && functions.iter().any(|name| self.default.contains(name))
+        !is_version_7_default(&self.default)
+            && functions.iter().any(|name| self.default.contains(name))
     }
+}
+
+/// Returns whether a column's default, as SQL, is known to give uuids of version 7.
+pub fn is_version_7_default(default: &str) -> bool {
+    // The default of `init --create-table` takes only its last bits from a random uuid.
+    const OURS: &str = "((OVERLAY(lpad(to_hex(((EXTRACT(epoch FROM clock_timestamp()) * (4096000)";
+    // The functions of PostgreSQL 18 and of the extension pg_uuidv7, in any schema.
+    let call = default.rsplit('.').next().unwrap_or(default);
+    default.starts_with(OURS) || ["uuidv7()", "uuid_generate_v7()"].contains(&call)
 }
 
 /// Describes a column. It finds the table by its names, because `regclass` needs a right on the schema.

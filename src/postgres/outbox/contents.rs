@@ -15,6 +15,9 @@ const COMPARED_CHARACTERS: u32 = 200;
 /// The values that stand for none, as an SQL list. Migrations fill a new uuid column with zeros.
 const BLANKS: &str = "('', '00000000-0000-0000-0000-000000000000')";
 
+/// The text of a uuid of version 7, as a regular expression.
+const VERSION_7: &str = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$";
+
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Contents {
     /// The number of different values, without NULL. Only texts, bytes and integers are compared; other columns have 0 or 1.
@@ -25,6 +28,8 @@ pub struct Contents {
     pub has_gaps: bool,
     /// More rows have a value than there are different ones.
     pub has_repeats: bool,
+    /// Every row has a uuid of version 7.
+    pub is_version_7: bool,
     /// How many seconds the latest time lies in the future, or 0. A time without a zone counts as UTC.
     pub seconds_ahead: f64,
 }
@@ -44,6 +49,7 @@ pub async fn sample<'c>(
         let blanks: Vec<bool> = row.try_get("blanks")?;
         let gaps: Vec<bool> = row.try_get("gaps")?;
         let filled: Vec<i64> = row.try_get("filled")?;
+        let version_7: Vec<bool> = row.try_get("version_7")?;
         let ahead: Vec<f64> = row.try_get("ahead")?;
         for (index, (name, _)) in columns.iter().enumerate() {
             let column = Contents {
@@ -51,6 +57,7 @@ pub async fn sample<'c>(
                 is_blank: blanks[index],
                 has_gaps: gaps[index],
                 has_repeats: filled[index] > values[index],
+                is_version_7: version_7[index],
                 seconds_ahead: ahead[index],
             };
             contents.insert((*name).to_owned(), column);
@@ -116,6 +123,7 @@ fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
     let (mut values, mut blanks, mut ahead) = (Vec::new(), Vec::new(), Vec::new());
     let mut gaps = Vec::new();
     let mut filled = Vec::new();
+    let mut version_7 = Vec::new();
     for (name, form) in columns {
         let column = ident(name);
         let compared = match form {
@@ -135,6 +143,9 @@ fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
             "pg_catalog.bool_or(({compared} IN {BLANKS}) IS NOT FALSE)"
         ));
         filled.push(format!("pg_catalog.count({column})"));
+        version_7.push(format!(
+            "pg_catalog.bool_and(({compared} ~ '{VERSION_7}') IS TRUE)"
+        ));
         ahead.push(match form {
             Form::Time | Form::LocalTime => format!(
                 "greatest(0, extract(epoch FROM pg_catalog.max({column}) FILTER (WHERE pg_catalog.isfinite({column})))
@@ -145,12 +156,14 @@ fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
     }
     let names: Vec<_> = columns.iter().map(|(name, _)| ident(name)).collect();
     format!(
-        "SELECT ARRAY[{}] AS values, ARRAY[{}] AS blanks, ARRAY[{}] AS gaps, ARRAY[{}] AS filled, ARRAY[{}]::float8[] AS ahead
+        "SELECT ARRAY[{}] AS values, ARRAY[{}] AS blanks, ARRAY[{}] AS gaps, ARRAY[{}] AS filled,
+           ARRAY[{}] AS version_7, ARRAY[{}]::float8[] AS ahead
          FROM ({}) AS sample HAVING pg_catalog.count(*) > 0",
         values.join(", "),
         blanks.join(", "),
         gaps.join(", "),
         filled.join(", "),
+        version_7.join(", "),
         ahead.join(", "),
         sample_of(reader, &names.join(", ")),
     )

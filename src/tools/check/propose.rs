@@ -5,8 +5,10 @@ mod content_type;
 mod example;
 mod guess;
 mod library;
+mod order;
 mod rabbitmq;
 mod refute;
+mod topic;
 mod unsent;
 
 use std::{collections::BTreeMap, sync::Arc};
@@ -24,6 +26,7 @@ use crate::{
         path::column_of,
         topic_template::{Template, is_of_topic},
     },
+    os::env::Setting,
     postgres::{
         admin::catalogue::{self, Described, Objects},
         client::{conninfo::ConnInfo, quote},
@@ -36,6 +39,9 @@ use crate::{
 
 /// Ends a line that the user has to review.
 const GUESSED: &str = "  # guessed";
+
+/// Stands in place of the example of a record.
+const UNTRIED: &str = "\n# no row was read, so this mapping was not tried on one";
 
 /// Names of JSON fields that hold a record's key, the surest first, as `plain` writes them.
 const KEY_FIELDS: [&str; 7] = [
@@ -77,7 +83,28 @@ pub struct Proposal {
     pub changes_route: bool,
 }
 
+/// Empties the `topic` and the `order_by` of the outbox at `index` unless a file or a variable sets them.
+///
+/// A proposal keeps the user's choices, and a default is none. The text cannot tell them apart,
+/// because a user may have written the default's.
+pub fn without_defaults(outbox: &Outbox, index: usize, settings: &[Setting]) -> Outbox {
+    let mut written = outbox.clone();
+    for (key, value) in [
+        ("topic", &mut written.topic),
+        ("order_by", &mut written.order_by),
+    ] {
+        let key = format!("outbox.{index}.{key}");
+        let setting = settings.iter().find(|setting| setting.key == key);
+        // An empty `topic` selects the default too.
+        if setting.is_none_or(|setting| setting.value.as_deref() == Some("\"\"")) {
+            value.clear();
+        }
+    }
+    written
+}
+
 /// Proposes the `[[outbox]]` of the table that `reader` describes; `None` if no good one is found.
+/// `outbox` comes from [`without_defaults`].
 pub async fn propose(
     config: &Config,
     info: &ConnInfo,
@@ -135,7 +162,7 @@ pub async fn propose(
         fix: format!(
             "replace its `[[outbox]]` with this ({source}: review the lines marked as guessed, and keep your other keys):\n[[outbox]]\n{}{}{}",
             block.trim_end(),
-            example.unwrap_or_default(),
+            example.as_deref().unwrap_or(UNTRIED),
             route.map(|route| route.section()).unwrap_or_default()
         ),
         mapping,
@@ -165,6 +192,20 @@ pub async fn propose_route(
         route.additional(),
         route.section().trim_start()
     ))
+}
+
+/// Returns an unmapped column that is named like the topic, and the line that would use it, if the
+/// user has chosen no topic. `outbox` comes from [`without_defaults`].
+pub async fn propose_topic(outbox: &Outbox, reader: &Reader) -> Option<(String, String)> {
+    if !outbox.topic.is_empty() || !outbox.topic_column.is_empty() {
+        return None;
+    }
+    // Only a hint, so a failure to read the columns is not reported.
+    let columns = within(catalogue::columns(reader.client(), &outbox.table)).await;
+    let (columns, mapping) = (columns.ok()?, &reader.shape().mapping);
+    let is_unmapped = |column: &&str| mapping.all_columns().all(|mapped| mapped != *column);
+    let column = topic::topic_columns(&columns).find(is_unmapped)?;
+    Some((column.to_owned(), topic::line_for_column(column)))
 }
 
 /// What a proposal is made from.
@@ -321,7 +362,7 @@ mod tests {
         }
     }
 
-    /// `name type`, then `serial`, `pooled`, `unique` and `default` where they are so.
+    /// `name type`, then `serial`, `pooled`, `unique`, `default` and `v7` (its default) where they are so.
     /// `row`: the JSON that columns hold.
     pub(super) fn table_of(columns: &str, row: &[(&str, &str)]) -> Table {
         let one = |column: &str| {
@@ -341,12 +382,33 @@ mod tests {
                 is_pooled: words.contains(&"pooled"),
                 is_unique: words.contains(&"unique"),
                 has_default: words.contains(&"default") || words.contains(&"serial"),
+                has_version_7_default: words.contains(&"v7"),
             }
         };
         let object =
             |(column, json): &(&str, &str)| ((*column).to_owned(), vec![json.parse().unwrap()]);
         let columns = columns.split(", ").map(one).collect();
         Table::new(columns, row.iter().map(object).collect(), BTreeMap::new())
+    }
+
+    /// Parses the lines below `[[outbox]]`, as a proposal gets them.
+    pub(super) fn written(lines: &str) -> Outbox {
+        let keys: toml::Table = lines.parse().unwrap();
+        let setting = |(key, value): (&String, &toml::Value)| Setting {
+            key: format!("outbox.0.{key}"),
+            value: value.as_str().map(text),
+            from: String::new(),
+        };
+        let settings: Vec<_> = keys.iter().map(setting).collect();
+        without_defaults(&toml::from_str(lines).unwrap(), 0, &settings)
+    }
+
+    /// Returns the line of `key` in the guessed mapping.
+    pub(super) fn line_of(key: &str, outbox: &str, table: &Table) -> String {
+        let block = guess::block(&written(outbox), table).unwrap();
+        let start = format!("{key} = ");
+        let line = block.lines().find(|line| line.starts_with(&start));
+        line.unwrap().to_owned()
     }
 
     #[test]

@@ -2,7 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use super::{keys::Keys, paths::Paths, routes::Routes, table::traces::BadContexts};
+use super::{
+    keys::Keys,
+    paths::Paths,
+    routes::Routes,
+    table::{large_objects::SampledNumbers, traces::BadContexts},
+};
 use crate::core::{
     record::{
         empty_parts::EmptyPart,
@@ -37,6 +42,7 @@ pub struct Outcome {
     pub routes: Routes,
     pub keys: Keys,
     pub contexts: BadContexts,
+    pub numbers: SampledNumbers,
     /// About rows that are published with their schemas all the same.
     pub warnings: Vec<Warning>,
     pub empty_parts: Vec<EmptyPart>,
@@ -81,6 +87,7 @@ impl Trial {
             return;
         }
         self.outcome.rows += 1;
+        self.outcome.numbers.add(tuple);
         if let Ok(row) = &row {
             self.outcome.paths.add(row);
             self.outcome.contexts.add(row);

@@ -2,6 +2,7 @@
 //! become.
 
 mod event_ids;
+pub(super) mod large_objects;
 pub(super) mod traces;
 
 use std::{sync::Arc, time::Duration};
@@ -10,7 +11,7 @@ use tokio_postgres::Client;
 
 use super::{
     APPLICATION, cleanup, delayed,
-    propose::{meant, propose, propose_route},
+    propose::{meant, propose, propose_route, propose_topic, without_defaults},
     routes::Routes,
     rows::{Outcome, Trial, is_of_route},
     schemas,
@@ -31,6 +32,7 @@ use crate::{
         },
         wal::{pgoutput::Tuple, position::PgTime},
     },
+    os::env::Setting,
     postgres::{
         admin::{catalogue, server_settings::default_time_zone},
         client::{conninfo::ConnInfo, quote::table},
@@ -67,6 +69,7 @@ const RECEIVE_WITHIN: Duration = Duration::from_secs(60);
 pub async fn check(
     client: &Client,
     config: &Config,
+    settings: &[Setting],
     (info, names, facts): (&ConnInfo, &Names, &SlotFacts),
     sample: &mut Sample,
     findings: &mut Findings,
@@ -81,6 +84,7 @@ pub async fn check(
             name: table(&outbox.table),
             config,
             outbox,
+            written: without_defaults(outbox, index, settings),
             mapping,
             info,
             client,
@@ -121,6 +125,8 @@ struct One<'a> {
     name: String,
     config: &'a Config,
     outbox: &'a Outbox,
+    /// The same, with an empty `topic` and `order_by` unless the user has set them.
+    written: Outbox,
     mapping: &'a Arc<Mapping>,
     info: &'a ConnInfo,
     client: &'a Client,
@@ -221,6 +227,9 @@ impl One<'_> {
             );
             findings.warn("table.route", name, message, &fix);
         }
+        if self.is_new {
+            self.warn_of_topic_column(&reader, findings).await;
+        }
         traces::check_unmapped(&reader, findings).await;
         event_ids::warn_if_absent(self.mapping, findings);
         let uniqueness = self.event_ids(&reader, may_read, findings).await;
@@ -243,6 +252,22 @@ impl One<'_> {
         };
         self.topics(self.mapping, may_read, rows, sample).await;
         uniqueness
+    }
+
+    /// Warns if the default topic applies although the table seems to have a column for the topic.
+    async fn warn_of_topic_column(&self, reader: &Reader, findings: &mut Findings) {
+        let Some((column, line)) = propose_topic(&self.written, reader).await else {
+            return;
+        };
+        let (name, default) = (&self.name, &self.outbox.topic);
+        let message = format!(
+            "table {name}: column {column} is named like a topic, but its rows go to the default, {default}"
+        );
+        let fix = format!(
+            "set `{line}` in its `[[outbox]]` if that column names the topic, and otherwise `topic = {}`",
+            serde_json::Value::from(default.as_str())
+        );
+        findings.warn("table.topic", name, message, &fix);
     }
 
     async fn event_ids(
@@ -318,7 +343,7 @@ impl One<'_> {
         }
         // A proposal would drop what was meant as a path.
         let proposal = if self.is_new && !self.mapping.columns().any(is_malformed) {
-            propose(self.config, self.info, self.outbox, reader, may_read).await
+            propose(self.config, self.info, &self.written, reader, may_read).await
         } else {
             None
         };
@@ -436,7 +461,7 @@ impl One<'_> {
                 || base.is_some_and(|base| SEVERAL_TEXTS.contains(&base))
         });
         let key = key.map(|index| (&reader.shape().columns[index], &reader.table().types[index]));
-        let has_large_objects = self.large_objects(reader, findings);
+        let has_large_objects = large_objects::check_types(reader, findings);
         if let Some((column, is)) = key {
             let message = format!(
                 "table {name}: column {column} of type {is} is the key, and equal values of this type may differ in their text, as 42 and 42.0 do, or a and A: \
@@ -465,27 +490,6 @@ impl One<'_> {
                 false => findings.warn("table.types", name, message, misfit.fix),
             }
         }
-    }
-
-    /// Warns of each mapped column that refers to a large object. Returns whether there is one.
-    fn large_objects(&self, reader: &Reader, findings: &mut Findings) -> bool {
-        let name = &self.name;
-        let columns = reader
-            .shape()
-            .columns
-            .iter()
-            .zip(&reader.table().base_types);
-        let mut is_found = false;
-        for (column, _) in columns.filter(|(_, base)| *base == "oid") {
-            let message = format!(
-                "table {name}: column {column} of type oid holds the number of a large object, not its bytes. PostgreSQL does not \
-                 stream large objects, so records get only that number"
-            );
-            let fix = "let the application write the bytes into a bytea or text column (with Hibernate: no @Lob), and map that column";
-            findings.warn("table.types", name, message, fix);
-            is_found = true;
-        }
-        is_found
     }
 
     /// How many were tried.
@@ -519,6 +523,7 @@ impl One<'_> {
         tried.routes.judge(name, self.mapping, findings);
         tried.contexts.judge(name, self.mapping, findings);
         tried.keys.judge(name, self.mapping, findings);
+        tried.numbers.judge(reader, findings).await;
         for warning in &tried.warnings {
             schemas::warn_once(name, warning, findings);
         }

@@ -3,7 +3,12 @@
 use std::fmt::Write as _;
 
 use super::{
-    GUESSED, Table, kept, plain, rabbitmq::is_routing_key, refute::Refuted, text, topic_of,
+    GUESSED, Table, kept,
+    order::{self, Candidates},
+    plain,
+    rabbitmq::is_routing_key,
+    refute::Refuted,
+    text, topic,
 };
 use crate::{
     config::Outbox,
@@ -13,9 +18,6 @@ use crate::{
     },
     postgres::{admin::catalogue::Described, client::quote},
 };
-
-/// Names of a column that holds the topic's name.
-const TOPIC_NAMES: [&str; 4] = ["topic", "topicname", "kafkatopic", "destination"];
 
 /// Names of a column that the application fills with the record's key.
 const KEY_NAMES: [&str; 4] = ["partitionkey", "messagekey", "recordkey", "key"];
@@ -258,7 +260,7 @@ fn evidence(role: Role, column: &Described, table: &Table) -> Evidence {
 struct Guess<'a> {
     table: &'a Table,
     roles: [Option<&'a str>; Role::ALL.len()],
-    /// By role: the column is not the one that the configuration names.
+    /// By role: the column is not the one that the configuration names, or it may have been missed.
     is_guessed: [bool; Role::ALL.len()],
 }
 
@@ -331,7 +333,19 @@ impl<'a> Guess<'a> {
             });
         }
         guess.prefer_uuid();
+        for role in wanted {
+            guess.is_guessed[role as usize] |= guess.may_have_missed(role);
+        }
         guess
+    }
+
+    /// Returns whether a role has no column, although an unexplained one has a suitable type.
+    fn may_have_missed(&self, role: Role) -> bool {
+        let topic = topic::topic_columns(&self.table.columns).next();
+        let is_unexplained = |column: &Described| {
+            topic != Some(&column.name) && (role == Role::EventId || !column.rises)
+        };
+        self.roles[role as usize].is_none() && self.free(role).any(is_unexplained)
     }
 
     /// Replaces a row's number as the event id by a unique uuid, which the application made for that purpose.
@@ -393,18 +407,7 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
     let is_kept = |start: &str| kept.lines().any(|line| line.starts_with(start));
     let mut toml = format!("table = {}\n{kept}", text(&quote::table(&outbox.table)));
     if !is_kept("topic =") {
-        let is_topic =
-            |c: &&Described| c.form == Form::Text && TOPIC_NAMES.contains(&&*plain(&c.name));
-        let topic = match (
-            columns.iter().find(is_topic),
-            column_of(Role::AggregateType),
-        ) {
-            _ if table.is_refuted(&Refuted::Topic) => topic_of(&outbox.table),
-            (Some(column), _) => format!("{{{}}}", column.name),
-            (None, Some(column)) => format!("outbox.event.{{{column}}}"),
-            (None, None) => topic_of(&outbox.table),
-        };
-        let _ = writeln!(toml, "topic = {}{GUESSED}", text(&topic));
+        toml += &topic::lines(&outbox.table, table, column_of(Role::AggregateType));
     }
     if let Some(column) = guess.filled_key().filter(|_| !is_kept("key =")) {
         let _ = writeln!(toml, "key = {}{GUESSED}", text(&column.name));
@@ -417,41 +420,33 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
         let _ = writeln!(toml, "key = {}{GUESSED}", text(&key));
         has_key = true;
     }
-    let order = columns.iter().find(|column| column.name == outbox.order_by);
-    let order = order.or_else(|| columns.iter().find(|c| c.rises && !c.is_pooled));
-    let pooled = columns.iter().find(|c| c.is_pooled && order.is_none());
-    // The time is nearer to the order of writing than numbers from pools are.
-    let time = column_of(Role::OccurredAt).filter(|name| table.has_column(name));
-    let order = order.map(|column| column.name.as_str()).or(time);
-    let order = order.unwrap_or_default();
-    let mark = |is_guessed: bool| if is_guessed { GUESSED } else { "" };
-    let is_guessed = !order.is_empty() && order != outbox.order_by;
-    let _ = writeln!(toml, "order_by = {}{}", text(order), mark(is_guessed));
+    let candidates = Candidates {
+        event_id: column_of(Role::EventId),
+        occurred_at: column_of(Role::OccurredAt),
+    };
+    toml += &order::lines(&outbox.order_by, table, &candidates);
     let is_base64 = column_of(Role::Payload).is_some_and(|name| plain(name).ends_with("base64"));
     if is_base64 && !table.is_refuted(&Refuted::Base64) {
         let _ = writeln!(toml, "decode_base64 = true{GUESSED}");
     }
     if column_of(Role::Payload).is_none() {
-        toml +=
-            "format = \"envelope\"  # no column was found for the payload, so records have none\n";
+        let why = "no column was found for the payload, so records have none";
+        let _ = writeln!(toml, "format = \"envelope\"{GUESSED}: {why}");
     }
     toml += &tracing(outbox, columns);
     toml += &advice(outbox, table);
     toml += "[outbox.columns]\n";
     for role in Role::ALL {
         let column = column_of(role).map_or("false".into(), text);
-        let mark = mark(guess.is_guessed[role as usize]);
+        let mark = if guess.is_guessed[role as usize] {
+            GUESSED
+        } else {
+            ""
+        };
         let _ = writeln!(toml, "{} = {column}{mark}", role.name());
     }
     for refuted in &table.refuted {
         let _ = writeln!(toml, "# {}", refuted.reason());
-    }
-    if let Some(column) = pooled {
-        let name = column.name.escape_debug();
-        let _ = writeln!(
-            toml,
-            "# {name} can be order_by if its sequence has CACHE 1 and INCREMENT BY 1"
-        );
     }
     if !has_key {
         toml += "# aggregate_id is the record's key: without it events have no order\n";
@@ -517,7 +512,10 @@ fn advice(outbox: &Outbox, table: &Table) -> String {
 #[cfg(test)]
 mod tests {
     use super::{
-        super::{tests::table_of, unsent::annotate},
+        super::{
+            tests::{table_of, written},
+            unsent::annotate,
+        },
         *,
     };
     use crate::postgres::outbox::contents::Contents;
@@ -527,7 +525,7 @@ mod tests {
     }
 
     fn proposed_for(outbox: &str, table: &Table) -> String {
-        let outbox = toml::from_str(outbox).unwrap();
+        let outbox = written(outbox);
         let Some(block) = block(&outbox, table) else {
             return String::new();
         };
@@ -597,8 +595,8 @@ mod tests {
         [outbox.columns]
         event_id = "uid"  # guessed
         aggregate_type = false
-        aggregate_id = false
-        aggregate_version = false
+        aggregate_id = false  # guessed
+        aggregate_version = false  # guessed
         event_type = "kind"  # guessed
         schema_version = "version"  # guessed
         payload = "doc"  # guessed
@@ -743,7 +741,10 @@ mod tests {
     fn no_arbitrary_id_becomes_the_key() {
         let columns = "n int serial unique, tenant_id text, kind text, payload jsonb";
         let text = proposed("table = \"public.events\"", columns);
-        assert!(text.contains("\naggregate_id = false\n"), "{text}");
+        assert!(
+            text.contains("\naggregate_id = false  # guessed\n"),
+            "{text}"
+        );
         assert!(
             text.contains("# columns without a role are not sent: tenant_id."),
             "{text}"
@@ -766,7 +767,7 @@ mod tests {
         }
         let row = [("blob", r#"{"userId": 1, "aggregateId": 2}"#)];
         let table = table_of("what text, blob text", &row);
-        let text = block(&toml::from_str(outbox).unwrap(), &table).unwrap();
+        let text = block(&written(outbox), &table).unwrap();
         assert!(text.contains("\npayload = \"blob\"  # guessed\n"), "{text}");
         assert!(
             text.contains("\nkey = \"blob->aggregateId\"  # guessed\n"),

@@ -151,14 +151,17 @@ fn with_columns(line: &str, table: &Table) -> String {
 
 #[cfg(test)]
 mod tests {
-    use super::{super::tests::table_of, *};
+    use super::{
+        super::tests::{table_of, written},
+        *,
+    };
 
     const WATERMILL: &str =
         "offset int, uuid text, created_at timestamptz, payload jsonb, metadata jsonb";
 
     fn printed(outbox: &str, table: &Table) -> (&'static str, String) {
         let recipe = recognise(table).expect("a library");
-        let outbox = toml::from_str(outbox).unwrap();
+        let outbox = written(outbox);
         (recipe.library, recipe.block(&outbox, table, false))
     }
 

@@ -8,7 +8,10 @@ use super::{Table, guess};
 use crate::{
     config::Outbox,
     core::{
-        record::mapping::{Mapping, Role},
+        record::{
+            column_types::Form,
+            mapping::{Mapping, Role},
+        },
         wal::{pgoutput::Tuple, position::PgTime},
     },
     postgres::{
@@ -39,8 +42,10 @@ pub enum Refuted {
     Role(Role, String),
     /// The payload is base64.
     Base64,
-    /// A column gives the topic's name.
-    Topic,
+    /// These columns, separated by commas, give the topic's name.
+    Topic(String),
+    /// This column has only uuids of version 7.
+    Version7(String),
 }
 
 impl Refuted {
@@ -58,7 +63,14 @@ impl Refuted {
                 format!("{} is not {}: {why}", column.escape_debug(), role.name())
             }
             Refuted::Base64 => "some payloads are not base64, so they are sent as text".into(),
-            Refuted::Topic => "no sampled row gives a valid topic name".into(),
+            Refuted::Topic(columns) => format!(
+                "no sampled row gives a valid topic name with {}",
+                columns.escape_debug()
+            ),
+            Refuted::Version7(column) => format!(
+                "not all uuids of {} have version 7, so they do not order the rows",
+                column.escape_debug()
+            ),
         }
     }
 }
@@ -95,6 +107,9 @@ async fn refute(
     if !version_rises(&reader, mapping, table).await? {
         refuted.extend(of_role(Role::AggregateVersion));
     }
+    if has_other_uuids(&reader, table).await? {
+        refuted.push(Refuted::Version7(mapping.order_by.clone()));
+    }
     let (mut trial, now) = (Trial::default(), PgTime::from(Timestamp::now()));
     let mut topics = Sample::default();
     for tuple in reader
@@ -116,9 +131,23 @@ async fn refute(
     }
     // One topic for all rows is no repair for a few bad ones.
     if tried.rows > 0 && rows_without_topic == tried.rows {
-        refuted.push(Refuted::Topic);
+        let columns: Vec<_> = mapping.route.template.columns().collect();
+        refuted.push(Refuted::Topic(columns.join(", ")));
     }
     Ok(refuted)
+}
+
+/// Returns whether `order_by` has uuids of version 7 in the table's first rows, and others too.
+///
+/// This sample has the highest values, by the index. Nearly all random uuids sort above those of
+/// version 7, so it finds them anywhere in a large table.
+async fn has_other_uuids(reader: &Reader, table: &Table) -> anyhow::Result<bool> {
+    let column = reader.order_by().name.as_str();
+    if !table.contents.get(column).is_some_and(|it| it.is_version_7) {
+        return Ok(false);
+    }
+    let highest = contents::sample(reader, [(column, Form::Text)]).await?;
+    Ok(highest.values().any(|contents| !contents.is_version_7))
 }
 
 /// Returns true also if the mapping has no version, or no column that identifies the aggregate.

@@ -95,6 +95,75 @@ fn a_proposal_does_not_contradict_its_rows() {
 }
 
 #[test]
+fn a_topic_column_and_uuids_of_version_7_are_proposed_unless_rows_refute_them() {
+    const V7: &str = "('01900000-0000-7000-8000-' || lpad(i::text, 12, '0'))::uuid";
+    const V4: &str = "'c0000000-0000-4000-8000-000000000000'";
+    let scene = Scene::new();
+    let role = scene.server.publisher_name();
+    let rows = |table: &str, destination: &str| {
+        format!(
+            "INSERT INTO {table} SELECT {V7}, 'a', '{destination}', 'b', now() FROM generate_series(1, 1100) i"
+        )
+    };
+    // The random uuid lies behind the rows that are sampled first.
+    scene.sql.run(&format!(
+        "SET ROLE {role};
+         CREATE TABLE fit (id uuid PRIMARY KEY, aggregate_type text, destination text, body text, created_at timestamptz);
+         CREATE TABLE unfit (LIKE fit INCLUDING ALL); CREATE TABLE empty (LIKE fit INCLUDING ALL);
+         CREATE FUNCTION public.uuid_generate_v7() RETURNS uuid LANGUAGE sql AS 'SELECT NULL::uuid';
+         ALTER TABLE empty ALTER id SET DEFAULT public.uuid_generate_v7();
+         {}; {}; INSERT INTO unfit VALUES ({V4}, 'a', 'https://a/b', 'b', now());
+         RESET ROLE",
+        rows("fit", "parcels"),
+        rows("unfit", "https://a/b"),
+    ));
+    let mut walpost = scene.walpost();
+    let found = check(
+        walpost.outbox(
+            "[[outbox]]\ntable = 'fit'\n[[outbox]]\ntable = 'unfit'\n[[outbox]]\ntable = 'empty'\ntopic = 'outbox.event.{aggregate_type}'\n",
+        ),
+        3,
+    );
+    let blocks = found.iter().filter(|one| one["id"] == "table.columns");
+    let blocks: Vec<_> = blocks.filter_map(|one| one["fix"].as_str()).collect();
+    let expected = [
+        "\ntopic = \"{destination}\"  # guessed\norder_by = \"id\"  # guessed\n",
+        "\ntopic = \"outbox.event.{aggregate_type}\"  # guessed\norder_by = \"created_at\"  # guessed\n",
+        "\ntopic = \"outbox.event.{aggregate_type}\"\norder_by = \"id\"  # guessed\n",
+    ];
+    assert_eq!(blocks.len(), expected.len(), "{found:#?}");
+    for (block, lines) in blocks.iter().zip(expected) {
+        assert!(block.contains(lines), "{lines} in\n{block}");
+    }
+    assert!(blocks[2].contains("# no row was read"), "{}", blocks[2]);
+}
+
+#[test]
+fn an_unused_topic_column_and_the_numbers_of_large_objects_are_named() {
+    let scene = Scene::new();
+    scene.create_table("text");
+    // The publisher's role may not read the objects. The keys are numbers too, and one is that of an object.
+    scene.sql.run(
+        "ALTER TABLE outbox ADD topic text; SELECT lo_create(1);
+         INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+         SELECT 'a', i, 'T', lo_from_bytea(0, '{}') FROM generate_series(1, 6) i",
+    );
+    let mut walpost = scene.walpost();
+    let found = check(walpost.outbox("[[outbox]]\ntable = 'outbox'\n"), 3);
+    let objects = found
+        .iter()
+        .filter(|one| one["id"] == "table.large_objects");
+    assert_eq!(objects.count(), 1, "{found:#?}");
+    let message = message(&found, "table.large_objects", "public.outbox");
+    assert!(
+        message.contains("column payload") && message.contains("6 of its 6"),
+        "{message}"
+    );
+    let fix = fix(&found, "table.topic");
+    assert!(fix.starts_with("set `topic = \"{topic}\"`"), "{fix}");
+}
+
+#[test]
 fn columns_of_zeros_are_proposed_neither_as_the_id_nor_as_the_key() {
     const ZEROS: &str = "uuid DEFAULT '00000000-0000-0000-0000-000000000000'";
     let scene = Scene::new();
