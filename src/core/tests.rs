@@ -102,7 +102,7 @@ impl<B: Brokers> Enqueue for Fake<B> {
         Ok(())
     }
 
-    fn fatal(&self) -> Option<ProducerFailure> {
+    fn failure(&self) -> Option<ProducerFailure> {
         self.dead.borrow().then(|| ProducerFailure {
             by_record: true,
             is_fenced: false,
@@ -110,7 +110,7 @@ impl<B: Brokers> Enqueue for Fake<B> {
         })
     }
 
-    fn largest(&self) -> usize {
+    fn max_record_size(&self) -> usize {
         1_000_000
     }
 

@@ -232,11 +232,11 @@ impl Enqueue for Handle {
             .fail_queue(self.number, Code::PurgeQueue);
     }
 
-    fn largest(&self) -> usize {
+    fn max_record_size(&self) -> usize {
         1_000_000
     }
 
-    fn fatal(&self) -> Option<ProducerFailure> {
+    fn failure(&self) -> Option<ProducerFailure> {
         let kafka = self.kafka.borrow();
         let producer = kafka.producers[self.number].as_ref()?;
         // A refused record fails only its transaction, which the client does not call fatal.

@@ -73,7 +73,7 @@ impl Enqueue for Fake {
         queue.purges += 1;
     }
 
-    fn largest(&self) -> usize {
+    fn max_record_size(&self) -> usize {
         1_000_000
     }
 }

@@ -1,33 +1,49 @@
-//! The Kafka sink without its I/O: which partition a record goes to, and what a delivery report
-//! means. Producers are behind [`Enqueue`], so this module does not name `rdkafka`.
+//! The half of the Kafka sink that decides: which partition a record goes to, and what a delivery
+//! report means. It performs no I/O. Producers are behind the trait [`Enqueue`], which
+//! `sink/kafka/producer.rs` implements with librdkafka.
 //!
-//! This file is the default path. [`Sink::offer`] gives a record to the main producer, or stages it
-//! for a batch, and the broker's acknowledgement makes its row durable. Three jobs branch off:
+//! A healthy row passes two functions here:
+//!
+//! 1. `KafkaSink::send` chooses the record's partition, and gives the record to the *main producer*,
+//!    the idempotent producer that sends batches.
+//! 2. `KafkaSink::on_delivery` reads the record's delivery report. If the broker has acknowledged the
+//!    record, it reports the row as *durable*, which allows the ledger to settle the row.
+//!
+//! The dispatcher keeps the rows of each topic in a queue, the topic's *lane*. It *offers* them to
+//! the sink in commit order, each with its number, a `Seq`. The sink *returns* a record that it has
+//! accepted but could not deliver, and the dispatcher offers that record again.
+//!
+//! Each rare case has a module of its own:
 //!
 //! | module | job |
 //! |---|---|
-//! | `renewal` | Replaces a producer that has failed, and sizes its batches and its [`pool`] |
-//! | `isolation` | Sends the records of a refused batch one at a time, to find the bad one |
-//! | `mode` | Adds [`transaction`]s, for exactly-once delivery |
+//! | `staging` | Keeps records back for a moment, such as to fill batches during a backlog |
+//! | `failure` | Decides what follows when a record is not enqueued or not acknowledged |
+//! | `isolation` | Sends the records of a refused batch one at a time through a second producer, the *probe producer*, to find the bad one |
+//! | `renewal` | Replaces a producer that has failed, or that needs other settings |
+//! | `metadata` | Asks the brokers about topics |
+//! | `mode` | Adds Kafka's [`transaction`]s, for exactly-once delivery |
 //!
 //! # Invariants
 //!
 //! - A row is reported as durable only after a broker has acknowledged its record.
-//! - The main producer is idempotent, and its first failure ends it. Its unacknowledged records are
-//!   returned, and are sent again in order. So no record passes a failed one.
-//! - A partition has one record in flight until it has acknowledged one: see [`partitions`]. Its
-//!   later records wait in `staging`, as do those of a backlog.
+//! - The main producer's first failure ends it. Its unacknowledged records are returned, and a new
+//!   producer sends them again in order. So no record overtakes a failed one.
+//! - A partition has only one record in flight until it has acknowledged one, because Kafka does not
+//!   check the sequence number of a producer's first batch. Its later records are staged meanwhile.
 //!
 //! # Example
 //!
 //! Records 1, 2 and 3 are in flight. Record 1 is acknowledged and is durable. Record 2 times out, so
-//! the producer is purged, and 2 and 3 are returned. The sink accepts nothing until it has a new
-//! producer. Then it reports a rewind, and is offered 2 and 3 again.
+//! the producer's queue is purged, and 2 and 3 are returned. The sink accepts nothing until it has a
+//! new producer. Then it asks the dispatcher to rewind, and is offered 2 and 3 again.
 
 mod batch_size;
 mod candidates;
+mod client;
 pub mod creation;
 pub mod error_code;
+mod failure;
 mod health;
 mod in_flight;
 mod isolation;
@@ -38,11 +54,13 @@ pub mod partition_health;
 pub mod partitioner;
 pub(crate) mod partitions;
 pub mod pool;
+mod pool_size;
 mod probe;
 mod producers;
 mod renewal;
 mod shut_out;
 mod staging;
+mod stalls;
 mod topic;
 pub mod topic_settings;
 pub mod transaction;
@@ -51,16 +69,17 @@ use std::time::{Duration, Instant};
 
 pub use self::{
     candidates::CandidateOrder,
-    messages::{KafkaCommand, KafkaEvent},
-    metadata::TopicQuestion,
-    producers::{
+    client::{
         ClientReport, DeliveryOutcome, DeliveryReport, Enqueue, ProducerFailure, ProducerRole,
         UNCONFIRMED,
     },
-    topic::{TRIAL_AFTER, TopicMetadata, TopicState},
+    messages::{KafkaCommand, KafkaEvent},
+    metadata::TopicQuestion,
+    topic::status::{TRIAL_AFTER, TopicMetadata, TopicState},
 };
 use self::{
     error_code::Code,
+    failure::FailedRecord,
     health::{ClusterHealth, ClusterTrouble},
     in_flight::InFlight,
     metadata::MetadataRequests,
@@ -72,59 +91,60 @@ use self::{
     topic::Topic,
     transaction::TransactionEvent,
 };
-use super::{
-    Backlog, Class, Counters, FailedAttempt, Fault, LaneId, Notice, Offer, Report, Retry, Sink,
-    Stall, Status, Ticket,
-};
-use crate::{
-    core::{clock::Now, random::Random, record::mapper::Record},
-    fault,
-};
+use super::{Backlog, Counters, LaneId, Notice, Offer, Report, Sink, Stall, Status, Ticket};
+use crate::core::{clock::Now, random::Random, record::mapper::Record};
 
-/// Operators filter the log by target, so the jobs that branch off use this module's.
+/// Operators filter the log by target, so `renewal` and `metadata` use this module's.
 const LOG_TARGET: &str = module_path!();
 
 #[derive(Clone, Debug)]
 pub struct KafkaSinkSettings {
-    /// Names the cluster in messages.
+    /// The configured brokers, which name the cluster in messages.
     pub brokers: String,
     /// The producers' `batch.size`, in bytes.
     pub batch_size: u32,
     pub partitioner: Partitioner,
-    /// The most producers in the main one's pool.
+    /// How many producers may share the main producer's work, as a [`pool`].
     pub max_producers: usize,
     /// The user has set `linger.ms`, which then alone decides how long records wait for a batch.
     pub has_linger: bool,
 }
 
-/// The sink's view of Kafka, which all its jobs work on. Each field guards its own invariants.
+/// The state that the sink shares with the modules for rare cases. Each field guards its own invariants.
 struct ClusterView<P> {
     producers: Producers<P>,
-    /// One for each lane, by its index.
+    /// The topic of each lane, at the lane's index.
     topics: Vec<Topic>,
+    /// Why the cluster as a whole accepts no records, during an outage.
     health: ClusterHealth,
     partitioner: Partitioner,
     /// Varies the pauses between attempts.
     random: Random,
-    /// Commands for the I/O half, until the next poll.
+    /// Commands for the I/O half, which the next [`Sink::poll`] hands out.
     commands: Vec<KafkaCommand<P>>,
 }
 
+/// Delivers records to Kafka through producers of type `P`.
 pub struct KafkaSink<P> {
     cluster: ClusterView<P>,
+    /// The accepted records that have no delivery report yet.
     in_flight: InFlight,
+    /// Those of them that no producer has yet.
     staging: Staging,
     metadata: MetadataRequests,
     renewal: ProducerRenewal,
+    /// At-least-once delivery, which is the default, or exactly-once delivery.
     mode: DeliveryMode,
+    /// The user has set `linger.ms`, so no records are staged to fill batches.
     has_linger: bool,
+    /// Staged records may leave. This is false while another publisher may have the slot.
     may_send: bool,
-    /// [`Counters::restamped`], until the metrics take it.
+    /// How many records got the time of sending as their timestamp, and the last one's lane.
     restamped: Option<(u64, LaneId)>,
 }
 
 impl<P: Enqueue> KafkaSink<P> {
-    /// `seed` determines the pauses between attempts.
+    /// Creates a sink with its two producers. `seed` determines the pauses between attempts.
     pub fn new(now: Now, settings: KafkaSinkSettings, main: P, probe: P, seed: u64) -> Self {
         KafkaSink {
             in_flight: InFlight::default(),
@@ -146,33 +166,7 @@ impl<P: Enqueue> KafkaSink<P> {
         }
     }
 
-    /// Returns the main producer, unless it has failed.
-    pub fn main(&self) -> Option<&P> {
-        self.cluster.producers.main()
-    }
-
-    pub fn probe(&self) -> &P {
-        self.cluster.producers.probe()
-    }
-
-    /// Returns the producers that may hold records.
-    pub fn producers(&self) -> impl Iterator<Item = &P> {
-        self.cluster.producers.iter()
-    }
-
-    /// Returns a topic about which any producer may ask, to find out whether a broker answers.
-    pub fn open_topic(&self) -> Option<&str> {
-        let mut topics = self.cluster.topics.iter();
-        topics.find(|topic| topic.is_listed()).map(Topic::name)
-    }
-
-    /// Gives up the transactional producer of a stream that has ended.
-    pub fn take_transactional(&mut self) -> Option<P> {
-        let is_exactly_once = self.mode.is_exactly_once();
-        is_exactly_once.then(|| self.cluster.producers.take_main())?
-    }
-
-    /// Sends a record, or returns why it cannot be sent now.
+    /// Sends a record, or returns the answer that tells the dispatcher why it was not sent.
     #[inline]
     fn send(
         &mut self,
@@ -180,80 +174,112 @@ impl<P: Enqueue> KafkaSink<P> {
         record: &mut Record<'_>,
         ticket: Ticket<'_>,
     ) -> Result<(), Offer> {
-        let topic = &mut self.cluster.topics[ticket.lane.index()];
-        if topic.is_closed() {
-            return Err(Offer::LaneChanged(topic.lane_state()));
+        let Ticket { seq, lane, .. } = ticket;
+        let cluster = &mut self.cluster;
+        let topic = &mut cluster.topics[lane.index()];
+
+        // Check that the topic takes this record now.
+        topic.reject_if_closed()?;
+        topic.wait_if_resizing(now)?;
+        if self.mode.is_exactly_once() {
+            mode::refuse_keyless_if_compacted(now, topic, record)?;
         }
-        if !topic.resize(now) {
-            return Err(Offer::LaneBusy);
-        }
-        self.mode.admit(now, topic, record)?;
-        let role = topic.source_for(now, record, ticket.isolate);
-        let role = role.ok_or(Offer::LaneBusy)?;
+        let role = topic.choose_producer(now, record, ticket.isolate)?;
         if let Some(named) = record.partition {
             topic.require_partition(now, named)?;
         }
-        let fixed = topic.partition_of(self.cluster.partitioner, record.key, record.partition);
-        match role {
-            ProducerRole::Main => self.send_in_batch(now, fixed, record, ticket)?,
-            ProducerRole::Probe => {
-                isolation::send(now, &mut self.cluster, &self.mode, fixed, record, ticket)?;
-            }
+        if role == ProducerRole::Probe {
+            return isolation::send(now, cluster, &mut self.mode, record, ticket);
         }
-        self.mode.on_accepted(now, ticket.lane, record, role);
-        Ok(())
-    }
 
-    /// Gives a record to the main producer, or stages it. `fixed`: the partition that its key or its
-    /// row determines.
-    #[inline]
-    fn send_in_batch(
-        &mut self,
-        now: Instant,
-        fixed: Option<usize>,
-        record: &mut Record<'_>,
-        ticket: Ticket<'_>,
-    ) -> Result<(), Offer> {
-        let Ticket { seq, lane, .. } = ticket;
-        let producers = &mut self.cluster.producers;
-        let topic = &mut self.cluster.topics[lane.index()];
-        let linger = self.cluster.partitioner.linger;
-        let partition = fixed.unwrap_or_else(|| topic.choose_partition(now, linger));
-        if topic.awaits_raised_limit(now, record, ticket) {
-            return Err(Offer::LaneBusy);
+        // Choose the partition.
+        let partition = topic
+            .partition_of(cluster.partitioner, record.key, record.partition)
+            .unwrap_or_else(|| topic.choose_any_partition(now, cluster.partitioner.linger));
+        if ticket.is_redelivery {
+            topic.wait_if_limit_may_have_risen(now, record)?;
         }
         record.partition = Some(partition as i32);
-        let must_wait = self.staging.has(lane, partition) || !topic.accepts_more(partition);
-        // The first record of a cold partition goes at once, so that a burst can follow it.
-        let joins_burst = self.staging.is_collecting() && topic.is_warm(partition);
-        // A giant payload is not copied. A record that is too large is refused here, as a later
-        // refusal would end the producer.
-        let giant = ticket.giant_payload;
-        let fits = || giant.is_none() && record.size() <= producers.largest(ProducerRole::Main);
-        if (must_wait || joins_burst) && fits() {
-            self.staging.push(now, (lane, partition), record, seq);
-        } else if must_wait {
-            return Err(Offer::LaneBusy);
+
+        // Give the record to the main producer, or keep it for a later `poll`.
+        let producers = &mut cluster.producers;
+        if should_stage(&self.staging, topic, producers, partition, record, ticket)? {
+            self.staging.push(now, lane, partition, record, seq);
         } else {
-            let member = topic.member(partition, producers.turns());
-            if let Err(code) = producers.enqueue(ProducerRole::Main, member, record, giant, seq) {
-                return Err(on_not_enqueued(
-                    now,
-                    topic,
-                    producers,
-                    ProducerRole::Main,
-                    record,
-                    code,
-                ));
-            }
+            let member = topic.pool_member(partition, producers.assignment());
+            producers
+                .enqueue(role, member, record, ticket.giant_payload, seq)
+                .map_err(|code| {
+                    failure::on_not_enqueued(now, topic, producers, role, record, code)
+                })?;
             topic.on_enqueued(partition, seq);
         }
+
+        // Count the record until its delivery report arrives.
         topic.on_accepted(now, partition, seq);
-        producers.on_accepted(ProducerRole::Main);
+        producers.on_accepted(role);
+        if self.mode.is_exactly_once() {
+            self.mode.add_to_transaction(now, lane, record, role);
+        }
         Ok(())
     }
 
-    /// Gives the main producer the staged records that are due, or returns them if it has ended.
+    /// Handles the delivery report of one record, and adds the result for its row to `reports`.
+    fn on_delivery(
+        &mut self,
+        now: Instant,
+        mut delivery: DeliveryReport,
+        reports: &mut Vec<Report>,
+    ) {
+        let cluster = &mut self.cluster;
+        let reported_by = delivery.source;
+        if self.mode.is_exactly_once() {
+            match mode::read_in_transaction(delivery, &self.in_flight, &cluster.topics) {
+                Some(adjusted) => delivery = adjusted,
+                None => return,
+            }
+        }
+
+        // Whatever its outcome, the record has left the producer.
+        cluster.producers.on_report(reported_by);
+        let record = self.in_flight.remove(delivery.seq);
+        let topic = &mut cluster.topics[record.lane.index()];
+        let probe = topic.on_report(now, delivery);
+
+        if let DeliveryOutcome::Failed(code) = topic.outcome_in_order(delivery, record) {
+            let failed = FailedRecord {
+                record,
+                delivery,
+                code,
+                probe,
+            };
+            let batch_size = self.renewal.batch_size();
+            return failure::on_failed(now, cluster, &mut self.mode, batch_size, failed, reports);
+        }
+
+        // The broker has acknowledged the record.
+        topic.on_acknowledged(delivery);
+        match delivery.source {
+            ProducerRole::Main => self.renewal.record_latency(delivery.waited),
+            ProducerRole::Probe => {
+                let batch_size = self.renewal.batch_size();
+                isolation::on_acknowledged(topic, record.lane, delivery.seq, batch_size, reports);
+            }
+        }
+        if !record.is_of_earlier_stream {
+            // Kafka accepts records, so any outage is over.
+            cluster.producers.reset_backoff();
+            cluster.health.on_success();
+        }
+        if self.mode.is_exactly_once() {
+            self.mode.hold_until_commit(now, record.lane, &delivery);
+        } else {
+            reports.push(Report::Durable(delivery.seq));
+        }
+    }
+
+    /// Gives the main producer the staged records that are due. If that producer has ended, all
+    /// staged records fail as its own queued ones do.
     fn release_staged(&mut self, now: Instant, reports: &mut Vec<Report>) {
         if !self.is_working() {
             self.staging.purge();
@@ -264,7 +290,7 @@ impl<P: Enqueue> KafkaSink<P> {
                 if !topic.accepts_more(partition) {
                     return Ok(false);
                 }
-                let member = topic.member(partition, producers.turns());
+                let member = topic.pool_member(partition, producers.assignment());
                 let record = Record {
                     topic: topic.name(),
                     ..record
@@ -282,167 +308,128 @@ impl<P: Enqueue> KafkaSink<P> {
         }
     }
 
-    fn on_delivery(&mut self, now: Instant, report: DeliveryReport, reports: &mut Vec<Report>) {
-        let cluster = &mut self.cluster;
-        let carrier = report.source;
-        let Some(report) = self
-            .mode
-            .interpret(report, &self.in_flight, &cluster.topics)
-        else {
-            return;
-        };
-        let DeliveryReport { source, seq, .. } = report;
-        cluster.producers.on_report(carrier);
-        let (lane, is_stale) = self.in_flight.remove(seq);
-        let topic = &mut cluster.topics[lane.index()];
-        let probe = topic.on_report(now, report);
-        let outcome = match source {
-            ProducerRole::Main => topic.keep_order(report, is_stale),
-            ProducerRole::Probe => report.outcome,
-        };
-        let returned = |retry| Report::Returned {
-            seq,
-            retry,
-            isolate: false,
-        };
-        match outcome {
-            DeliveryOutcome::Delivered => {
-                topic.on_delivered(report);
-                if source == ProducerRole::Main {
-                    self.renewal.on_delivered(report.waited);
-                } else if isolation::on_delivered(cluster, lane, &report, reports) {
-                    self.renewal.batch_size().on_batch_cleared();
-                }
-                if !is_stale {
-                    cluster.producers.reset_backoff();
-                    cluster.health.on_success();
-                }
-                self.mode.on_acknowledged(now, lane, &report, reports);
-            }
-            DeliveryOutcome::Failed(_) if fault!(DropOutcome) => reports.push(Report::Durable(seq)),
-            // A new stream has purged it, which is no reason to end the producer.
-            DeliveryOutcome::Failed(_) if is_stale => reports.push(returned(Retry::First)),
-            DeliveryOutcome::Failed(Code::PurgeQueue)
-                if source == ProducerRole::Main && cluster.producers.is_retiring() =>
-            {
-                reports.push(returned(Retry::AfterRewind));
-            }
-            DeliveryOutcome::Failed(code) => {
-                self.on_failed_attempt(now, lane, &report, code, reports);
-                reports.extend(match source {
-                    ProducerRole::Main => self.on_failed_batch(now, lane, &report, code),
-                    ProducerRole::Probe => {
-                        let (cluster, mode) = (&mut self.cluster, &mut self.mode);
-                        Some(isolation::on_failed(
-                            now, cluster, mode, lane, &report, code, probe,
-                        ))
-                    }
-                });
-            }
-        }
-    }
-
-    /// Reports a record's failure, and applies what it shows about the topic.
-    #[cold]
-    fn on_failed_attempt(
+    /// Installs a producer that the I/O half has created, or orders it again if that has failed.
+    fn on_producer_created(
         &mut self,
         now: Instant,
-        lane: LaneId,
-        report: &DeliveryReport,
-        code: Code,
+        role: ProducerRole,
+        created: anyhow::Result<P>,
+        backlog: &impl Backlog,
         reports: &mut Vec<Report>,
     ) {
-        let is_exactly_once = self.mode.is_exactly_once();
-        reports.push(Report::Failed(Box::new(FailedAttempt {
-            seq: report.seq,
-            code: P::code_name(code),
-            is_outage: code.is_uncertain(),
-            may_have_arrived: code.is_uncertain() && !is_exactly_once,
-        })));
-        let topic = &mut self.cluster.topics[lane.index()];
-        // A transaction with a denied topic fails without blaming any, so each is asked about again.
-        let is_unexplained = is_exactly_once
-            && code.class() == Class::Transient
-            && topic.state() == TopicState::Open;
-        if code.class() == Class::Setup || is_unexplained {
-            topic.close(now, TopicState::after(code));
-            reports.push(topic.inferred_state(lane));
-        }
-        if code == Code::InvalidTimestamp {
-            topic.settings_mut().distrust_times();
+        let cluster = &mut self.cluster;
+        match (created, role) {
+            (Ok(main), ProducerRole::Main) => {
+                self.renewal
+                    .install_main(cluster, main, backlog.open_rows());
+                self.mode.on_new_producer(now);
+                if self.mode.is_exactly_once() {
+                    self.metadata.hurry(now);
+                }
+                reports.push(Report::Rewind);
+            }
+            (Ok(probe), ProducerRole::Probe) => cluster.producers.install_probe(probe),
+            (Err(error), _) => {
+                let reason = format!("{error:#}");
+                cluster
+                    .health
+                    .on_trouble(now, ClusterTrouble::NoProducer, &reason);
+                self.renewal
+                    .on_missing(cluster, &mut self.mode, role, reports);
+            }
         }
     }
 
-    /// Ends the main producer, and returns a record of the batch that has failed.
-    #[cold]
-    fn on_failed_batch(
+    /// Begins exactly-once delivery for a new stream, or continues its open transaction.
+    fn on_transaction_event(
         &mut self,
         now: Instant,
-        lane: LaneId,
-        report: &DeliveryReport,
-        code: Code,
-    ) -> Option<Report> {
-        if code.class() != Class::Event && fault!(ForgetFailed) {
-            return None;
+        event: TransactionEvent<P>,
+        reports: &mut Vec<Report>,
+    ) {
+        let cluster = &mut self.cluster;
+        match event {
+            TransactionEvent::Started(main, chain, timeout) => {
+                self.mode.start(now, cluster, main, chain, timeout);
+                // The last stream's producer is fenced, so none of its records can arrive any more.
+                self.staging = Staging::default();
+                self.in_flight.forget_all();
+                self.renewal.batch_size().reset();
+                self.metadata.hurry(now);
+            }
+            result => self.mode.on_step_done(now, cluster, result, reports),
         }
-        if code.is_size() {
-            self.cluster.topics[lane.index()].on_oversized_batch(now, report.seq);
-            self.renewal.batch_size().on_oversized_record();
-        }
-        self.cluster.producers.abandon_main();
-        Some(Report::Returned {
-            seq: report.seq,
-            retry: Retry::AfterRewind,
-            // The fault may be that of another record of its batch.
-            isolate: code.class() == Class::Event,
-        })
     }
 
-    /// While rows wait for an acknowledgement, an answer shows only that a broker can be reached.
+    /// Ends an outage after a broker has answered a question. If rows wait for an acknowledgement,
+    /// the answer shows only that a broker can be reached, not that it accepts records.
     fn on_broker_answered(&mut self, backlog: &impl Backlog) {
-        let is_awaited = |(lane, topic): (LaneId, &Topic)| {
-            !topic.is_closed() && (topic.has_records() || backlog.waiting(lane) > 0)
+        let has_waiting_rows = |(lane, topic): (LaneId, &Topic)| {
+            !topic.status().is_closed() && (topic.has_records() || backlog.waiting(lane) > 0)
         };
-        if !self.is_ready() || topic::by_lane(&self.cluster.topics).any(is_awaited) {
+        if !self.is_ready() || topic::by_lane(&self.cluster.topics).any(has_waiting_rows) {
             self.cluster.health.on_reached();
         } else {
             self.cluster.health.on_success();
         }
     }
+
+    /// Returns the main producer, unless it has failed.
+    pub fn main(&self) -> Option<&P> {
+        self.cluster.producers.main()
+    }
+
+    /// Returns the producer that sends records in isolation.
+    pub fn probe(&self) -> &P {
+        self.cluster.producers.probe()
+    }
+
+    /// Returns the producers that may hold records.
+    pub fn producers(&self) -> impl Iterator<Item = &P> {
+        self.cluster.producers.iter()
+    }
+
+    /// Returns a topic about which any producer may ask, to find out whether a broker answers.
+    pub fn open_topic(&self) -> Option<&str> {
+        let mut topics = self.cluster.topics.iter();
+        topics
+            .find(|topic| topic.status().is_listed())
+            .map(Topic::name)
+    }
+
+    /// Gives up the transactional producer of a stream that has ended.
+    pub fn take_transactional(&mut self) -> Option<P> {
+        let is_exactly_once = self.mode.is_exactly_once();
+        is_exactly_once.then(|| self.cluster.producers.take_main())?
+    }
 }
 
-/// Interprets the code with which a producer did not take a record.
-#[cold]
-fn on_not_enqueued<P: Enqueue>(
-    now: Instant,
-    topic: &mut Topic,
-    producers: &mut Producers<P>,
-    role: ProducerRole,
+/// Returns whether a record is staged instead of being enqueued at once. The error tells the lane to
+/// wait, if the record may not be enqueued yet and is too large to be staged.
+#[inline]
+fn should_stage<P: Enqueue>(
+    staging: &Staging,
+    topic: &Topic,
+    producers: &Producers<P>,
+    partition: usize,
     record: &Record<'_>,
-    code: Code,
-) -> Offer {
-    if code.is_size() && topic.settings_mut().renew(now) {
-        return Offer::LaneBusy;
-    }
-    match (code.class(), role) {
-        (Class::Setup, _) => Offer::LaneChanged(topic.close(now, TopicState::after(code))),
-        (Class::Event, _) => {
-            let text = if code == Code::MessageSizeTooLarge {
-                let largest = producers.largest(role);
-                error_code::over_client_limit(record.size(), largest, topic.settings().limit())
-            } else {
-                code.explain(None)
-            };
-            Offer::Refused(Box::new(Fault::event(code.name(), text)))
-        }
-        // The probe producer recovers or is replaced, and the main one goes on meanwhile.
-        (Class::Transient, ProducerRole::Probe) => Offer::LaneBusy,
-        (Class::Transient, ProducerRole::Main) => {
-            if code != Code::QueueFull {
-                producers.abandon_main();
-            }
-            Offer::SinkFull
-        }
+    ticket: Ticket<'_>,
+) -> Result<bool, Offer> {
+    let must_wait = staging.has(ticket.lane, partition) || !topic.accepts_more(partition);
+    // A partition's first record goes at once, because no batch can follow until it is acknowledged.
+    let fills_batch = staging.is_collecting() && topic.is_warm(partition);
+    // Staging copies the record, so it takes no giant payload. Nor does it take a record that the
+    // producer will refuse for its size, because a refusal at the release would end the producer.
+    let fits = || {
+        ticket.giant_payload.is_none()
+            && record.size() <= producers.max_record_size(ProducerRole::Main)
+    };
+    if (must_wait || fills_batch) && fits() {
+        Ok(true)
+    } else if must_wait {
+        Err(Offer::LaneBusy)
+    } else {
+        Ok(false)
     }
 }
 
@@ -480,9 +467,11 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         if !self.is_ready() {
             return Offer::SinkFull;
         }
+        // Kafka refuses a record whose timestamp is out of the topic's range, or deletes it too soon.
         let settings = self.cluster.topics[lane.index()].settings();
-        let is_restamped = settings.stamp(record, now.time);
+        let is_restamped = settings.restamp_if_out_of_range(record, now.time);
         if let Err(offer) = self.send(now.instant, record, ticket) {
+            // The lane may be waiting for its staged records, so they must not wait for a fuller batch.
             self.staging.hurry(lane);
             return offer;
         }
@@ -491,7 +480,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             let count = self.restamped.map_or(0, |(count, _)| count);
             self.restamped = Some((count + 1, lane));
         } else {
-            self.cluster.topics[lane.index()].on_time_kept(now.time, record);
+            self.cluster.topics[lane.index()].warn_once_of_assumed_retention(now.time, record);
         }
         Offer::Accepted
     }
@@ -506,47 +495,20 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         let now = now.instant;
         let cluster = &mut self.cluster;
         match event {
-            KafkaEvent::Delivery(report) => self.on_delivery(now, report, reports),
-            KafkaEvent::Producer(role, made) => match (*made, role) {
-                (Ok(main), ProducerRole::Main) => {
-                    self.renewal
-                        .install_main(cluster, main, backlog.open_rows());
-                    self.mode.on_new_producer(now);
-                    if self.mode.is_exactly_once() {
-                        self.metadata.hurry(now);
-                    }
-                    reports.push(Report::Rewind);
-                }
-                (Ok(probe), ProducerRole::Probe) => cluster.producers.install_probe(probe),
-                (Err(error), _) => {
-                    let reason = format!("{error:#}");
-                    cluster
-                        .health
-                        .on_trouble(now, ClusterTrouble::NoProducer, &reason);
-                    self.renewal
-                        .on_missing(cluster, &mut self.mode, role, reports);
-                }
-            },
-            KafkaEvent::Candidates(proved) => self.renewal.on_candidates(now, cluster, *proved),
-            KafkaEvent::Transaction(event) => match *event {
-                // The records of the last stream are forgotten, because their producer is fenced.
-                TransactionEvent::Started(main, chain, timeout) => {
-                    self.mode.start(now, cluster, main, chain, timeout);
-                    self.staging = Staging::default();
-                    self.in_flight.forget_all();
-                    self.renewal.batch_size().reset();
-                    self.metadata.hurry(now);
-                }
-                result => self.mode.on_step_done(now, cluster, result, reports),
-            },
+            KafkaEvent::Delivery(delivery) => self.on_delivery(now, delivery, reports),
+            KafkaEvent::Producer(role, created) => {
+                self.on_producer_created(now, role, *created, backlog, reports);
+            }
+            KafkaEvent::Candidates(pool) => self.renewal.on_candidates(now, cluster, *pool),
+            KafkaEvent::Transaction(event) => self.on_transaction_event(now, *event, reports),
             KafkaEvent::Client(report) => self.renewal.on_client_report(now, cluster, report),
             KafkaEvent::Credentials => self.renewal.on_new_credentials(cluster),
             KafkaEvent::Topics(answers) => {
                 self.renewal.on_topic_ids(cluster, &answers);
-                if self
+                let has_answer = self
                     .metadata
-                    .on_metadata(now, cluster, answers, backlog, reports)
-                {
+                    .on_metadata(now, cluster, answers, backlog, reports);
+                if has_answer {
                     self.on_broker_answered(backlog);
                 }
             }
@@ -571,7 +533,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             self.renewal.on_backlog();
         }
         if !self.has_linger {
-            // No record can join a burst while the sink accepts none.
+            // No batch can fill while the sink accepts no records.
             let lag = if self.is_ready() { lag } else { Duration::ZERO };
             self.staging.set_lag(lag);
         }
@@ -592,7 +554,8 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         self.release_staged(now, reports);
         let cluster = &mut self.cluster;
         self.renewal.poll(now, cluster, &mut self.mode, reports);
-        if self.mode.poll(cluster, self.may_send, backlog, reports) {
+        let needs_producer = self.mode.poll(cluster, self.may_send, backlog, reports);
+        if needs_producer {
             self.renewal.order(cluster, ProducerRole::Main);
         }
         self.metadata.poll(now, cluster, &self.mode, backlog);
@@ -603,13 +566,14 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         let now = now.instant;
         let cluster = &mut self.cluster;
         for (lane, topic) in (0..).map(LaneId::new).zip(&mut cluster.topics) {
-            if topic.is_long_closed(now) && !backlog.is_needed(lane) {
-                topic.forget_state(now);
-                reports.push(topic.inferred_state(lane));
+            let status = topic.status_mut();
+            if status.is_long_closed(now) && !backlog.is_needed(lane) {
+                status.forget(now);
+                reports.push(status.inferred_report(lane));
             }
         }
         self.renewal.tick(now, cluster, &self.mode);
-        if cluster.producers.purge_again(now) {
+        if cluster.producers.purge_again_if_due(now) {
             isolation::expire(now, cluster, &self.mode);
         }
         if let Some(records) = cluster.producers.take_slow_drain(now) {
@@ -627,7 +591,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
     fn restart(&mut self) {
         self.producers().for_each(P::purge_queue);
         self.staging.purge();
-        self.in_flight.mark_stale();
+        self.in_flight.on_new_stream();
         self.renewal.on_new_stream();
         self.cluster
             .topics
@@ -645,22 +609,13 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
     }
 
     fn stall(&self, now: Instant, lane: LaneId) -> Option<Stall> {
-        let mut stall = self.cluster.topics.get(lane.index())?.stall(now)?;
-        // A broker that throttles also keeps back the metadata that any other reason comes from.
-        if let Some(throttling) = self.cluster.health.throttling(now) {
-            let other = stall
-                .reason
-                .map_or_else(String::new, |reason| format!("; {reason}"));
-            stall.reason = Some(format!("{throttling}{other}"));
-        }
-        Some(stall)
+        let topic = self.cluster.topics.get(lane.index())?;
+        stalls::explain(now, topic, &self.cluster.health)
     }
 
     fn has_interrupted_stall(&self, lane: LaneId) -> bool {
-        self.cluster
-            .topics
-            .get(lane.index())
-            .is_some_and(Topic::has_interrupted_stall)
+        let topic = self.cluster.topics.get(lane.index());
+        topic.is_some_and(|topic| topic.partitions().has_interrupted_stall())
     }
 
     fn locate(&self, lane: LaneId, key: Option<&[u8]>, partition: Option<i32>) -> Option<String> {

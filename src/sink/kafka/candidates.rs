@@ -24,7 +24,7 @@ pub fn prove(members: &[Producer], partitions: &[(String, i32)]) -> anyhow::Resu
                         .client()
                         .fetch_watermarks(topic, *partition, PROOF_WITHIN);
                     fetched.map(drop).map_err(|error| {
-                        let cause = client.context().candidate_failure();
+                        let cause = client.context().errors().candidate_failure();
                         let cause = cause.unwrap_or_else(|| error.to_string());
                         anyhow!("partition {partition} of topic {topic}: {cause}")
                     })

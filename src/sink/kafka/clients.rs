@@ -10,11 +10,7 @@ use rdkafka::{
 };
 use tokio::task::{JoinSet, spawn_blocking};
 
-use super::{
-    candidates,
-    context::{Context, Deliveries},
-    producer::Producer,
-};
+use super::{candidates, context::Context, deliveries::Deliveries, producer::Producer};
 use crate::{
     config::{Config, kafka::read_property_files},
     core::sink::kafka::{CandidateOrder, KafkaEvent, ProducerRole, pool::Pool},
@@ -97,7 +93,7 @@ impl Clients {
 
     pub fn promote(&mut self, pool: Pool<Producer>) {
         for member in pool.members() {
-            member.client().context().promote();
+            member.client().context().errors().promote();
         }
         let made = KafkaEvent::Producer(ProducerRole::Main, Box::new(Ok(pool)));
         self.making.spawn(std::future::ready(made));

@@ -124,19 +124,22 @@ impl TopicCreator {
             }
         }
         let mut topics = Vec::new();
-        for (lane, slot) in answers {
-            if slot.as_ref().is_some_and(|answer| answer.partitions > 0) {
+        for (lane, metadata) in answers {
+            if metadata
+                .as_ref()
+                .is_some_and(|answer| answer.partitions > 0)
+            {
                 self.existing.insert(lane.index());
             }
             if let Some(topic) = self.awaited.remove(&lane.index())
-                && let Some(answer) = slot
+                && let Some(answer) = metadata
                 && answer.state == TopicState::Missing
             {
                 if self.existing.remove(&lane.index()) {
                     warn!(%topic, "{DELETED} `walpost replay --topic {topic}`");
                 }
                 match self.creations.on_missing(now, &topic, &mut topics) {
-                    Verdict::Withheld => *slot = None,
+                    Verdict::Withheld => *metadata = None,
                     Verdict::Missing(why) => answer.not_created = why,
                 }
             }

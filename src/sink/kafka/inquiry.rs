@@ -73,7 +73,7 @@ impl Inquiry {
         let metadata = from_advertised(self.producer.client(), Some(topic), timeout)?;
         self.last_addresses.update(&metadata);
         let failure = |broker| {
-            let text = self.producer.context().failure_of(broker)?;
+            let text = self.producer.context().errors().failure_of(broker)?;
             Some(with_origin(text, &self.brokers))
         };
         Ok(Answer {

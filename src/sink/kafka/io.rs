@@ -1,4 +1,9 @@
-//! Connects [`KafkaSink`] to librdkafka.
+//! Connects [`KafkaSink`], which only decides, to librdkafka. The event loop gives [`KafkaIo`] the
+//! sink's commands, and gets events for the sink in return.
+//!
+//! Records do not leave through this file, because the sink enqueues them itself. Their delivery
+//! reports come back through it: `next_event` waits for a batch of reports, and `buffered_event`
+//! returns them one by one. The rest creates producers, asks about topics, and serves optional features.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -15,9 +20,9 @@ use super::{
     check,
     clients::{Clients, discard},
     contact,
-    context::{Batch, Deliveries},
     copies::{Copies, ROOM_KIBIBYTES},
     create_topics::TopicCreator,
+    deliveries::{Deliveries, DeliveryBatch},
     metadata::{Metadata, Response},
     open_transactions::OpenTransactions,
     producer::{Producer, Queue},
@@ -53,8 +58,8 @@ use crate::{
     stop,
 };
 
-/// Time between two purges while suspended. A request whose connection breaks goes back into
-/// librdkafka's queue, and is sent again after 80 ms at the earliest.
+/// How often the producers' queues are emptied between two streams. A request whose connection breaks
+/// goes back into librdkafka's queue, and is sent again after 80 ms at the earliest.
 const PURGE_INTERVAL: Duration = Duration::from_millis(50);
 
 /// How long a publisher that stops waits for copies of dead letters.
@@ -63,35 +68,45 @@ const COPIES_WITHIN: Duration = Duration::from_secs(2);
 /// Creates producers, fetches metadata, and collects what librdkafka's threads report.
 pub struct KafkaIo {
     config: Arc<Config>,
+    /// Where librdkafka's callbacks leave their reports.
     deliveries: Arc<Deliveries>,
-    clients: Clients,
-    metadata: Metadata,
-    limits: TopicLimits,
-    creator: Option<TopicCreator>,
-    /// Exists during a stream that is delivered exactly once.
-    transactions: Option<Transactions>,
-    across_streams: Arc<AcrossStreams>,
-    open_transactions: OpenTransactions,
-    /// Exists if a topic for copies of dead letters is configured.
-    copies: Option<Copies>,
-    /// Holds the task that purges the producers while suspended.
-    purging: JoinSet<()>,
-    /// Is notified whenever a broker answers a producer's question, or acknowledges a record.
-    answered: Arc<Notify>,
-    /// The current batch of delivery reports, and how many of them were returned as events.
-    batch: Batch,
-    returned: usize,
-    /// These follow the batch.
+    /// The delivery reports that were last taken from there.
+    batch: DeliveryBatch,
+    /// The index in `batch` of the next report to return.
+    next_report: usize,
+    /// Errors that concern no record. They are returned after the batch with which they were taken.
     client_reports: VecDeque<ClientReport>,
+    /// Creates producers in the background.
+    clients: Clients,
+    /// Fetches the topics' metadata.
+    metadata: Metadata,
+    /// Fetches the topics' settings, such as their size limits.
+    limits: TopicLimits,
+    /// Creates missing topics, if that is configured.
+    creator: Option<TopicCreator>,
+    /// Runs the transactions of a stream that is delivered exactly once.
+    transactions: Option<Transactions>,
+    /// The part of exactly-once delivery's state that outlives a stream.
+    across_streams: Arc<AcrossStreams>,
+    /// Watches committed transactions that may still be open in a partition.
+    open_transactions: OpenTransactions,
+    /// Publishes copies of dead letters, if a topic for them is configured.
+    copies: Option<Copies>,
+    /// Holds the task that empties the producers' queues between two streams.
+    purging: JoinSet<()>,
+    /// Is notified whenever a broker answers a question or acknowledges a record, which shows that the
+    /// cluster can be reached.
+    answered: Arc<Notify>,
 }
 
 impl KafkaIo {
-    /// Replaces the batch, which must be exhausted, with what was reported since.
+    /// Takes the reports that have arrived since the last call. All earlier ones must have been returned.
     fn take_batch(&mut self) {
-        debug_assert_eq!(self.returned, self.batch.reports.len());
-        self.returned = 0;
+        debug_assert_eq!(self.next_report, self.batch.reports.len());
+        self.next_report = 0;
         for mut report in self.deliveries.take(&mut self.batch) {
             if let ClientReport::Down(reason) | ClientReport::Refused(reason) = &mut report {
+                // Add what the configuration shows about the cause, and watch for new credentials.
                 let kafka = &self.config.kafka;
                 let located = with_origin(std::mem::take(reason), &kafka.brokers);
                 *reason = with_login_hint(located, kafka);
@@ -99,16 +114,13 @@ impl KafkaIo {
             }
             self.client_reports.push_back(report);
         }
-        if self
-            .batch
-            .reports
-            .iter()
-            .any(|one| one.outcome == DeliveryOutcome::Delivered)
-        {
+        let mut outcomes = self.batch.reports.iter().map(|report| report.outcome);
+        if outcomes.any(|outcome| outcome == DeliveryOutcome::Delivered) {
             self.answered.notify_one();
         }
     }
 
+    /// Makes an event of the brokers' answer, and has missing topics created if that is configured.
     fn on_metadata(&mut self, response: Response) -> KafkaEvent<Pool<Producer>> {
         let (is_answered, event) = match response {
             Response::Topics(mut topics) => {
@@ -121,7 +133,7 @@ impl KafkaIo {
             Response::Reached(reached) => (reached, KafkaEvent::Reached(reached)),
         };
         if is_answered {
-            self.deliveries.answered();
+            self.deliveries.on_broker_answered();
             self.answered.notify_one();
         }
         event
@@ -133,6 +145,45 @@ impl SinkIo for KafkaIo {
 
     const PROFILE: &'static Profile = &PROFILE;
 
+    /// Returns the next report of the batch, or else waits for whatever comes first.
+    async fn next_event(&mut self) -> KafkaEvent<Pool<Producer>> {
+        loop {
+            if let Some(event) = self.buffered_event() {
+                return event;
+            }
+            tokio::select! {
+                biased; // Delivery reports come first, because they free memory.
+                () = self.deliveries.ready() => self.take_batch(),
+                event = Transactions::next_event(&mut self.transactions) => return event,
+                made = self.clients.made() => return made,
+                response = self.metadata.answered() => return self.on_metadata(response),
+                answers = self.limits.answered() => return KafkaEvent::Limits(answers),
+            }
+        }
+    }
+
+    /// Returns the next report of the batch without waiting.
+    #[inline]
+    fn buffered_event(&mut self) -> Option<KafkaEvent<Pool<Producer>>> {
+        let Some(&delivery) = self.batch.reports.get(self.next_report) else {
+            return self.client_reports.pop_front().map(KafkaEvent::Client);
+        };
+        self.next_report += 1;
+        Some(KafkaEvent::Delivery(delivery))
+    }
+
+    /// Sets whether acknowledgements may be *deferred*: left in `deliveries` without waking the loop.
+    fn set_may_defer(&mut self, may_defer: bool) {
+        self.deliveries.set_may_defer(may_defer);
+    }
+
+    /// Returns when the report that was last returned had arrived, if it was deferred.
+    #[inline]
+    fn deferred_at(&self) -> Option<Timestamp> {
+        let last = self.next_report.checked_sub(1)?;
+        self.batch.deferred_at.get(last).copied()
+    }
+
     fn address(config: &Config) -> &str {
         &config.kafka.brokers
     }
@@ -141,32 +192,22 @@ impl SinkIo for KafkaIo {
         producer_settings(&config.kafka).map(drop)
     }
 
+    /// Creates both halves of the sink, and its first producers.
     fn open(
         config: Arc<Config>,
         now: Now,
         on_copy_failure: OnFailure,
     ) -> anyhow::Result<(Self::Sink, Self)> {
         let properties = producer_settings(&config.kafka)?;
-        let property = |name: &str| {
-            let mut properties = properties.iter();
-            properties.find_map(|(known, value)| (known == name).then_some(value.as_str()))
-        };
-        let batch_size = property("batch.size").and_then(|size| size.parse().ok());
-        let partitioner = property("partitioner").unwrap_or(PARTITIONER);
-        let settings = KafkaSinkSettings {
-            brokers: config.kafka.brokers.clone(),
-            batch_size: batch_size.unwrap_or(DEFAULT_BATCH_SIZE),
-            partitioner: Partitioner::configured(partitioner, property),
-            max_producers: config.kafka.max_producers,
-            has_linger: property("linger.ms").is_some(),
-        };
+        let settings = sink_settings(&config, &properties);
         let deliveries = Arc::new(Deliveries::default());
         let clients = Clients::new(config.clone(), &properties, deliveries.clone());
-        let make = |source| {
-            let made = clients.make(source);
+        let make = |role| {
+            let made = clients.make(role);
             made.map_err(|error| stop!(Exit::Usage, "kafka.properties: {error:#}"))
         };
-        let (main, probe) = (make(ProducerRole::Main)?, make(ProducerRole::Probe)?);
+        let main = make(ProducerRole::Main)?;
+        let probe = make(ProducerRole::Probe)?;
         let topic = &config.dead_letters.topic;
         let copies = (!topic.is_empty()).then(|| {
             let settings = Box::new(clients.copy_settings(ROOM_KIBIBYTES));
@@ -185,14 +226,16 @@ impl SinkIo for KafkaIo {
             open_transactions: OpenTransactions::default(),
             purging: JoinSet::new(),
             answered: Arc::default(),
-            batch: Batch::default(),
-            returned: 0,
+            batch: DeliveryBatch::default(),
+            next_report: 0,
             client_reports: VecDeque::new(),
         };
         let sink = KafkaSink::new(now, settings, main, probe, rand::random());
         Ok((sink, io))
     }
 
+    /// Begins exactly-once delivery for a stream. It creates a transactional producer, which fences all
+    /// earlier ones, and reads the *receipts*: the records that name the rows of each transaction.
     async fn read_receipts(
         &mut self,
         topic: String,
@@ -209,7 +252,7 @@ impl SinkIo for KafkaIo {
             shared: self.across_streams.clone(),
             watched: self.open_transactions.watched(),
         });
-        // If this future is dropped, so is this, which interrupts the start.
+        // Dropping this future drops `transactions`, which interrupts the blocking task.
         let transactions = Transactions::new(setup.clone());
         let start = move || setup.attempt(|| receipts::start(&setup, subject));
         let started = tokio::task::spawn_blocking(start).await??;
@@ -217,10 +260,11 @@ impl SinkIo for KafkaIo {
         self.open_transactions
             .watch(&started.found.may_be_open, recipe);
         let producer = Pool::new(vec![started.producer]);
-        let news = TransactionEvent::Started(producer, started.found.chain.clone(), timeout);
-        Ok((KafkaEvent::Transaction(Box::new(news)), started.found))
+        let event = TransactionEvent::Started(producer, started.found.chain.clone(), timeout);
+        Ok((KafkaEvent::Transaction(Box::new(event)), started.found))
     }
 
+    /// Starts a command in the background. Its result, if it has one, comes from `next_event`.
     fn execute(&mut self, sink: &Self::Sink, command: KafkaCommand<Pool<Producer>>) {
         match command {
             KafkaCommand::MakeProducer {
@@ -258,44 +302,10 @@ impl SinkIo for KafkaIo {
         }
     }
 
-    async fn next_event(&mut self) -> KafkaEvent<Pool<Producer>> {
-        loop {
-            if let Some(event) = self.buffered_event() {
-                return event;
-            }
-            tokio::select! {
-                biased; // Delivery reports come first, as they free memory.
-                () = self.deliveries.ready() => self.take_batch(),
-                event = Transactions::next_event(&mut self.transactions) => return event,
-                made = self.clients.made() => return made,
-                response = self.metadata.answered() => return self.on_metadata(response),
-                answers = self.limits.answered() => return KafkaEvent::Limits(answers),
-            }
-        }
-    }
-
-    #[inline]
-    fn buffered_event(&mut self) -> Option<KafkaEvent<Pool<Producer>>> {
-        let Some(&settled) = self.batch.reports.get(self.returned) else {
-            return self.client_reports.pop_front().map(KafkaEvent::Client);
-        };
-        self.returned += 1;
-        Some(KafkaEvent::Delivery(settled))
-    }
-
-    fn set_may_defer(&mut self, may_defer: bool) {
-        self.deliveries.set_may_defer(may_defer);
-    }
-
-    #[inline]
-    fn deferred_at(&self) -> Option<Timestamp> {
-        let last = self.returned.checked_sub(1)?;
-        self.batch.deferred_at.get(last).copied()
-    }
-
+    /// Looks for what wakes nobody: a polling thread that has died, new credentials, or a slow commit.
     fn tick(&mut self, sink: &Self::Sink) -> Result<Option<KafkaEvent<Pool<Producer>>>, Stop> {
         let mut producers = sink.producers().flat_map(Pool::members);
-        if producers.any(Producer::is_deaf) {
+        if producers.any(Producer::has_lost_poller) {
             return Err(stop!(
                 Exit::Error,
                 "internal error: the thread that polls Kafka's delivery reports ended"
@@ -308,6 +318,8 @@ impl SinkIo for KafkaIo {
         Ok(credentials.or_else(|| self.transactions.as_ref()?.delay()))
     }
 
+    /// Keeps dropping unsent records until `resume`, because another publisher may take over the slot
+    /// between two streams. They would arrive behind that publisher's records.
     fn suspend(&mut self, sink: &mut Self::Sink) {
         self.transactions = None;
         sink.take_transactional().into_iter().for_each(discard);
@@ -326,8 +338,10 @@ impl SinkIo for KafkaIo {
         self.purging.shutdown().await;
     }
 
+    /// Returns a task that checks, on a connection of its own, that the brokers can be reached.
     fn contact(&self, report: OnContact) -> Pin<Box<dyn Future<Output = ()> + Send>> {
-        let (kafka, settings) = (self.config.kafka.clone(), self.clients.contact_settings());
+        let kafka = self.config.kafka.clone();
+        let settings = self.clients.contact_settings();
         Box::pin(contact::watch(
             kafka,
             settings,
@@ -336,8 +350,10 @@ impl SinkIo for KafkaIo {
         ))
     }
 
+    /// Returns a function that gives operators the command to repair a topic that takes no records.
     fn fixes(&self) -> Fixes {
-        let (config, brokers) = (self.config.clone(), self.metadata.brokers());
+        let config = self.config.clone();
+        let brokers = self.metadata.brokers();
         Box::new(move |topic, kind| {
             Tools::new(&config.kafka, brokers.load(Relaxed)).open(topic, kind)
         })
@@ -367,5 +383,22 @@ impl SinkIo for KafkaIo {
 
     async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         check::check(config, sample, findings).await;
+    }
+}
+
+/// Returns what the deciding half needs of the configuration and of the producers' `properties`.
+fn sink_settings(config: &Config, properties: &[(String, String)]) -> KafkaSinkSettings {
+    let property = |name: &str| {
+        let mut properties = properties.iter();
+        properties.find_map(|(known, value)| (known == name).then_some(value.as_str()))
+    };
+    let batch_size = property("batch.size").and_then(|size| size.parse().ok());
+    let partitioner = property("partitioner").unwrap_or(PARTITIONER);
+    KafkaSinkSettings {
+        brokers: config.kafka.brokers.clone(),
+        batch_size: batch_size.unwrap_or(DEFAULT_BATCH_SIZE),
+        partitioner: Partitioner::configured(partitioner, property),
+        max_producers: config.kafka.max_producers,
+        has_linger: property("linger.ms").is_some(),
     }
 }

@@ -1,4 +1,5 @@
-//! The thread that takes a producer's reports out of librdkafka and hands them to the context.
+//! librdkafka runs a producer's callbacks only while its `poll` is being called. So each producer has a
+//! thread that does nothing else. The callbacks themselves are in `context.rs`.
 
 use std::{
     sync::{
@@ -17,24 +18,28 @@ use rdkafka::{
 use super::context::Context;
 use crate::kafka::{Bootstrap, Client};
 
-/// One call of `poll` hands over reports as they come, for so long. The thread ends between two calls.
-const POLL: Duration = Duration::from_millis(100);
+/// How long one call of `poll` lasts. It runs each callback as soon as that is due, so this adds no
+/// latency. The thread can end only between two calls.
+const POLL_FOR: Duration = Duration::from_millis(100);
 
+/// One producer's polling thread, which ends when this is dropped.
 pub struct Poller {
-    stop: Arc<AtomicBool>,
+    should_end: Arc<AtomicBool>,
     thread: Option<JoinHandle<()>>,
 }
 
 impl Poller {
+    /// Starts the thread. Between two polls it also calls `bootstrap`, which gives addresses to a
+    /// client that has lost those of all brokers.
     pub fn start(
         client: Arc<Client<BaseProducer<Context>>>,
         mut bootstrap: Bootstrap,
     ) -> KafkaResult<Self> {
-        let stop = Arc::new(AtomicBool::new(false));
-        let is_stopped = stop.clone();
+        let should_end = Arc::new(AtomicBool::new(false));
+        let flag = should_end.clone();
         let poll = move || {
-            while !is_stopped.load(Relaxed) {
-                client.poll(POLL);
+            while !flag.load(Relaxed) {
+                client.poll(POLL_FOR);
                 bootstrap.tend(client.client(), Instant::now());
             }
         };
@@ -44,20 +49,20 @@ impl Poller {
         let thread =
             thread.map_err(|_| KafkaError::ClientCreation("cannot start a thread".into()))?;
         let thread = Some(thread);
-        Ok(Poller { stop, thread })
+        Ok(Poller { should_end, thread })
     }
 
-    /// The thread ended unexpectedly.
-    pub fn is_over(&self) -> bool {
+    /// Returns whether the thread has ended, which before the drop only a panic can cause.
+    pub fn has_ended(&self) -> bool {
         self.thread.as_ref().is_none_or(JoinHandle::is_finished)
     }
 }
 
 impl Drop for Poller {
     fn drop(&mut self) {
-        self.stop.store(true, Relaxed);
+        self.should_end.store(true, Relaxed);
         if let Some(thread) = self.thread.take() {
-            // Its panic was seen as its end already.
+            // `has_ended` has shown a panic already.
             let _ = thread.join();
         }
     }

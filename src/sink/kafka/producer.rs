@@ -1,8 +1,9 @@
-//! A producer with the thread that polls its reports. `enqueue` copies a record into librdkafka
-//! and nothing else; each enqueued record is reported exactly once.
+//! One librdkafka producer. `Producer::produce` copies a record into the library's queue, and returns
+//! at once. The library's own threads send the record, and later report it exactly once, to the
+//! callback in `context.rs`.
 //!
-//! Why librdkafka's own calls: rdkafka's `send` allocates the topic's name and each header's name
-//! for every record and looks the topic up by name; here a topic is looked up once.
+//! This file calls the C functions directly. The `send` of the crate `rdkafka` allocates the topic's
+//! name and each header's name for every record, and looks the topic up by name each time.
 
 use std::{
     collections::HashMap,
@@ -27,11 +28,7 @@ use rdkafka::{
     types::{RDKafkaErrorCode as Native, RDKafkaRespErr},
 };
 
-use super::{
-    context::{Context, Deliveries},
-    inquiry::Inquiry,
-    poller::Poller,
-};
+use super::{context::Context, deliveries::Deliveries, inquiry::Inquiry, poller::Poller};
 use crate::{
     config::kafka::DEFAULT_MESSAGE_MAX_BYTES,
     core::{
@@ -42,7 +39,7 @@ use crate::{
     kafka::{Bootstrap, Client, Factory, code_name},
 };
 
-/// librdkafka's `RD_KAFKA_PARTITION_UA`: the partitioner chooses by the key.
+/// librdkafka's `RD_KAFKA_PARTITION_UA`, with which the library chooses the partition.
 const UNASSIGNED: i32 = -1;
 
 /// A topic's handle inside librdkafka.
@@ -53,32 +50,37 @@ unsafe impl Send for NativeTopic {}
 
 impl Drop for NativeTopic {
     fn drop(&mut self) {
-        // SAFETY: made by rd_kafka_topic_new and destroyed once; the client outlives it, see `Producer`.
+        // SAFETY: `rd_kafka_topic_new` made the handle, and it is destroyed once. The order of the
+        // fields of `Producer` makes the client outlive it.
         unsafe { rd_kafka_topic_destroy(self.0) };
     }
 }
 
+/// Fields are dropped in their order. The topics' handles and the polling thread use the client, so
+/// they stand before it.
 pub struct Producer {
-    /// Before the client: handles must go first.
+    /// The handle of each topic that has had a record.
     topics: HashMap<Box<str>, NativeTopic>,
-    /// Before the client, as the handles.
+    /// The thread on which the callbacks run.
     poller: Poller,
     client: Arc<Client<BaseProducer<Context>>>,
+    /// Fetches metadata through this producer's connections.
     inquiry: Inquiry,
-    /// How many purges were requested and are not complete.
+    /// How many calls of [`Queue::purge`] are not complete yet.
     purges: Arc<AtomicUsize>,
-    /// In bytes.
-    largest: usize,
+    /// The producer's `message.max.bytes`.
+    max_record_size: usize,
 }
 
 impl Producer {
-    /// Takes about a millisecond and no connection; unknown properties and values are errors.
+    /// Creates a producer, which takes about a millisecond and waits for no connection. An unknown
+    /// property or value is an error.
     pub fn new(
         factory: &Factory,
-        source: ProducerRole,
+        role: ProducerRole,
         deliveries: &Arc<Deliveries>,
     ) -> KafkaResult<Self> {
-        Producer::with_context(factory, Context::new(source, deliveries.clone()))
+        Producer::with_context(factory, Context::new(role, deliveries.clone()))
     }
 
     pub(super) fn with_context(factory: &Factory, context: Context) -> KafkaResult<Self> {
@@ -90,7 +92,7 @@ impl Producer {
             inquiry: Inquiry::new(client.clone(), factory),
             client,
             purges: Arc::default(),
-            largest: settings
+            max_record_size: settings
                 .get("message.max.bytes")
                 .and_then(|bytes| bytes.parse().ok())
                 .unwrap_or(DEFAULT_MESSAGE_MAX_BYTES as usize),
@@ -99,23 +101,24 @@ impl Producer {
 }
 
 impl Enqueue for Producer {
-    /// Copies the record into the producer's queue. Refused with `QueueFull`, with the record's own
-    /// fault, or with `Fatal` when this producer can't go on; a refused record has no report.
+    /// Copies the record into the producer's queue. This fails if the queue is full, if the record is
+    /// invalid, or if the producer has failed. The record then gets no delivery report.
     fn enqueue(&mut self, record: &Record<'_>, seq: Seq) -> Result<(), Code> {
         // SAFETY: the payload is copied.
         unsafe { self.produce(record, seq, RD_KAFKA_MSG_F_COPY) }
     }
 
+    /// Enqueues a record whose payload is too large to copy, and lends the payload to librdkafka.
     fn enqueue_giant(&mut self, record: &Record<'_>, value: &Bytes, seq: Seq) -> Result<(), Code> {
         let is_value = |payload: &[u8]| ptr::eq(payload, &value[..]);
         assert!(
             record.payload.is_some_and(is_value),
             "not the record's value"
         );
-        self.client.context().lend(value);
+        self.client.context().loans().lend(value);
         // SAFETY: the context keeps the payload until the report, and outlives the client.
         let produced = unsafe { self.produce(record, seq, 0) };
-        produced.inspect_err(|_| self.client.context().take_back(&value[..]))
+        produced.inspect_err(|_| self.client.context().loans().take_back(&value[..]))
     }
 
     fn is_connected(&self, _member: usize, address: &str) -> Option<bool> {
@@ -126,11 +129,11 @@ impl Enqueue for Producer {
         self.queue().purge();
     }
 
-    fn largest(&self) -> usize {
-        self.largest
+    fn max_record_size(&self) -> usize {
+        self.max_record_size
     }
 
-    fn fatal(&self) -> Option<ProducerFailure> {
+    fn failure(&self) -> Option<ProducerFailure> {
         let (code, reason) = self.fatal_error()?;
         Some(ProducerFailure {
             by_record: code == Native::GaplessGuarantee,
@@ -145,29 +148,31 @@ impl Enqueue for Producer {
 }
 
 impl Producer {
+    /// Gives a record to librdkafka. `seq`, the number of its row, comes back in its delivery report.
+    ///
     /// # Safety
     ///
     /// Without `RD_KAFKA_MSG_F_COPY` in `flags`, the payload must stay valid until the record is reported.
     unsafe fn produce(&mut self, record: &Record<'_>, seq: Seq, flags: i32) -> Result<(), Code> {
-        // The purge could drop this record, and leave later ones to pass it.
+        // A purge that is still running could drop this record, and later ones would overtake it.
         if self.purges.load(SeqCst) > 0 {
             return Err(Code::QueueFull);
         }
-        let topic = self.topic(record.topic)?;
+        let topic = self.topic_handle(record.topic)?;
         let bytes = |part: Option<&[u8]>| match part {
             None => (ptr::null(), 0),
             Some(bytes) => (bytes.as_ptr().cast::<c_void>(), bytes.len()),
         };
         let (key, key_length) = bytes(record.key);
         let (value, value_length) = bytes(record.payload);
-        // SAFETY: every pointer is valid for its length during the call, which copies what they
-        // point to (the payload: see above); the header list is given away only on success and destroyed here
-        // otherwise; the topic handle belongs to this client.
+        // SAFETY: every pointer is valid for its length during these calls, which copy the bytes. The
+        // caller answers for a payload that is not copied. librdkafka owns the list of headers after a
+        // success, and otherwise it is destroyed here. The topic's handle belongs to this client.
         let error = unsafe {
             let headers = rd_kafka_headers_new(record.headers.len());
             for (name, value) in record.headers.iter() {
                 let (value, length) = bytes(value);
-                // Fails for a read-only list alone, which a new one isn't.
+                // This fails only for a read-only list, which a new one is not.
                 rd_kafka_header_add(
                     headers,
                     name.as_ptr().cast(),
@@ -176,6 +181,7 @@ impl Producer {
                     length as isize,
                 );
             }
+            // The arguments are tags, each followed by its values.
             let error = rd_kafka_producev(
                 self.client.client().native_ptr(),
                 V::RD_KAFKA_VTYPE_RKT,
@@ -209,12 +215,13 @@ impl Producer {
         }
     }
 
-    fn topic(&mut self, name: &str) -> Result<*mut rd_kafka_topic_t, Code> {
+    /// Returns the handle of a topic, and creates it for the topic's first record.
+    fn topic_handle(&mut self, name: &str) -> Result<*mut rd_kafka_topic_t, Code> {
         if let Some(topic) = self.topics.get(name) {
             return Ok(topic.0);
         }
         let text = CString::new(name).map_err(|_| Code::InvalidTopic)?;
-        // SAFETY: the client is alive, the name ends with a zero byte, no configuration is given.
+        // SAFETY: the client is alive, the name ends with a zero byte, and the configuration may be null.
         let topic = unsafe {
             rd_kafka_topic_new(
                 self.client.client().native_ptr(),
@@ -233,6 +240,7 @@ impl Producer {
         &self.client
     }
 
+    /// Returns a handle with which another task can purge this producer.
     pub fn queue(&self) -> Queue {
         Queue {
             client: self.client.clone(),
@@ -240,23 +248,24 @@ impl Producer {
         }
     }
 
-    /// What answers questions about topics: blocks, so it is used off the loop.
+    /// Returns a handle that fetches metadata. Its calls block, so the event loop must not make them.
     pub fn inquiry(&self) -> Inquiry {
         self.inquiry.clone()
     }
 
-    /// Why this producer can't go on, if it can't.
+    /// Returns the error that has ended this producer, which librdkafka calls its fatal error.
     pub fn fatal_error(&self) -> Option<(Native, String)> {
         self.client.client().fatal_error()
     }
 
-    /// The thread that polls the reports ended unexpectedly.
-    pub fn is_deaf(&self) -> bool {
-        self.poller.is_over()
+    /// Returns whether the polling thread has died, so that no delivery report can arrive.
+    pub fn has_lost_poller(&self) -> bool {
+        self.poller.has_ended()
     }
 }
 
-/// Records that a producer has not sent yet.
+/// The records that a producer has not sent yet. To *purge* them is to drop them, and each then gets a
+/// delivery report that says so.
 #[derive(Clone)]
 pub struct Queue {
     client: Arc<Client<BaseProducer<Context>>>,

@@ -1,7 +1,8 @@
 //! A pool of another size, which must prove itself before it replaces the working producer.
 //!
 //! A broker may serve its open connections and admit no new one: it is at its limit, the login has changed, or the
-//! issuer of tokens is down. So the candidates first connect to every leader, while the working producer goes on.
+//! issuer of tokens is down. So the new pool's producers, the *candidates*, first connect to every leader, while the
+//! working producer goes on. That is their *proof*.
 //!
 //! # Invariants
 //!
@@ -40,7 +41,7 @@ pub(super) struct Trial {
 /// an idle one may have been deleted unnoticed.
 pub(super) fn one_of_each_leader(topics: &[Topic]) -> Vec<(String, i32)> {
     let mut by_leader = BTreeMap::new();
-    let mut listed = Vec::from_iter(topics.iter().filter(|topic| topic.is_listed()));
+    let mut listed = Vec::from_iter(topics.iter().filter(|topic| topic.status().is_listed()));
     listed.sort_by_key(|topic| Reverse(topic.last_accepted_at()));
     for topic in listed {
         for (partition, leader) in (0..).zip(topic.leaders()) {

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - The topics that were created, that may have been, or that are in flight are at most `limit`.
-//! - A topic's state is withheld only while it waits for its first attempt, during that attempt, and for [`SETTLE`] after a
+//! - A topic's state is withheld only while it waits for its first attempt, during that attempt, and for [`BETWEEN_ATTEMPTS`] after a
 //!   success. So the rows of a topic that never appears still become dead letters.
 //!
 //! # Example
@@ -19,7 +19,7 @@ use std::{
 use crate::core::sink::{Closure, ClosureKind};
 
 /// The time between two attempts for one topic, in which the brokers' metadata also gets a new topic.
-const SETTLE: Duration = Duration::from_secs(10);
+const BETWEEN_ATTEMPTS: Duration = Duration::from_secs(10);
 
 /// Returns the closure of a missing topic, with a text that names the cause.
 pub const fn missing(text: &'static str) -> Closure {
@@ -87,7 +87,9 @@ impl Creations {
         }
         let verdict = match self.attempted.get(topic) {
             None => Verdict::Withheld,
-            Some((ended, verdict)) if now.duration_since(*ended) < SETTLE => return *verdict,
+            Some((ended, verdict)) if now.duration_since(*ended) < BETWEEN_ATTEMPTS => {
+                return *verdict;
+            }
             // The topic was deleted again, or has not appeared.
             Some((_, Verdict::Withheld)) => Verdict::Missing(None),
             Some((_, verdict)) => *verdict,
@@ -141,7 +143,7 @@ mod tests {
         }
         let past_limit = Verdict::Missing(Some(&PAST_LIMIT));
         assert_eq!(judge(creations, now, "last"), (past_limit, false));
-        assert!(judge(creations, now + SETTLE, "unanswered").1);
+        assert!(judge(creations, now + BETWEEN_ATTEMPTS, "unanswered").1);
     }
 
     #[test]
@@ -151,7 +153,10 @@ mod tests {
         creations.on_attempted(now, "t".into(), Creation::Refused(&DENIED));
         let denied = Verdict::Missing(Some(&DENIED));
         assert_eq!(judge(creations, now, "t"), (denied, false));
-        assert_eq!(judge(creations, now + SETTLE, "t"), (denied, true));
+        assert_eq!(
+            judge(creations, now + BETWEEN_ATTEMPTS, "t"),
+            (denied, true)
+        );
     }
 
     #[test]
@@ -160,7 +165,7 @@ mod tests {
         judge(creations, now, "t");
         creations.on_attempted(now, "t".into(), Creation::Exists);
         assert_eq!(judge(creations, now, "t"), (Verdict::Withheld, false));
-        let (later, missing) = (now + SETTLE, Verdict::Missing(None));
+        let (later, missing) = (now + BETWEEN_ATTEMPTS, Verdict::Missing(None));
         assert_eq!(judge(creations, later, "t"), (missing, true));
         creations.on_attempted(later, "t".into(), Creation::Exists);
         assert_eq!(judge(creations, later, "t"), (missing, false));

@@ -1,5 +1,9 @@
-//! The lanes of the records that the producers have not reported. A delivery report carries only a
-//! row's number, and the row may be gone by then.
+//! Remembers the topic of each record that is *in flight*: the sink has accepted it, and its delivery
+//! report has not arrived.
+//!
+//! A report carries only the number of the record's row, its [`Seq`]. The ledger cannot say which
+//! topic that row had, because it drops its rows when the replication stream restarts, and reports
+//! for them still arrive afterwards. A topic is known here by its *lane*, its queue in the dispatcher.
 
 use std::{
     collections::HashMap,
@@ -8,13 +12,21 @@ use std::{
 
 use crate::core::{ledger::Seq, sink::LaneId};
 
+/// What is known about a record when its delivery report arrives.
+#[derive(Clone, Copy)]
+pub struct ReportedRecord {
+    pub lane: LaneId,
+    /// The stream has restarted since the record was accepted, and reads its row again.
+    pub is_of_earlier_stream: bool,
+}
+
 #[derive(Default)]
 pub struct InFlight {
     lanes: HashMap<Seq, LaneId, BuildHasherDefault<SeqHasher>>,
     /// The highest number that was inserted.
     newest: u64,
     /// Records up to this number belong to earlier streams.
-    stale_through: u64,
+    earlier_streams_end: u64,
 }
 
 impl InFlight {
@@ -25,27 +37,31 @@ impl InFlight {
         debug_assert!(earlier.is_none(), "{seq:?} is in flight twice");
     }
 
-    /// Returns a reported record's lane, and whether the record belongs to an earlier stream.
+    /// Removes a record whose delivery report has arrived.
     #[inline]
-    pub fn remove(&mut self, seq: Seq) -> (LaneId, bool) {
+    pub fn remove(&mut self, seq: Seq) -> ReportedRecord {
         let Some(lane) = self.lanes.remove(&seq) else {
             panic!("a report for a record that was not enqueued: {seq:?}");
         };
-        (lane, seq.0 <= self.stale_through)
+        ReportedRecord {
+            lane,
+            is_of_earlier_stream: seq.0 <= self.earlier_streams_end,
+        }
     }
 
-    /// Returns the lane of a record, unless it was forgotten.
+    /// Returns the lane of a record, if it is in flight.
     pub fn lane_of(&self, seq: Seq) -> Option<LaneId> {
         self.lanes.get(&seq).copied()
     }
 
+    /// Forgets all records, for a producer whose reports do not matter any more.
     pub fn forget_all(&mut self) {
         self.lanes.clear();
     }
 
     /// Marks all records so far as those of an earlier stream. A new stream's numbers are higher.
-    pub fn mark_stale(&mut self) {
-        self.stale_through = self.newest;
+    pub fn on_new_stream(&mut self) {
+        self.earlier_streams_end = self.newest;
     }
 }
 

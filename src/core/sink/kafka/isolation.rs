@@ -1,8 +1,8 @@
-//! Sends a record in isolation, to learn whether a broker refuses this very record.
+//! Sends a record in isolation, to show whether a broker refuses this very record.
 //!
-//! A broker refuses a batch as a whole, so the records of a refused batch are *suspects*. They go one
-//! at a time through the *probe* producer, which survives a refusal. Each topic remembers its own
-//! probe, in [`super::probe`].
+//! A broker refuses a batch as a whole, so the records of a refused batch are *suspects*. Each is
+//! *isolated*: it goes alone through the *probe producer*, which survives a refusal. Such a record is a
+//! *probe*, and each topic remembers its own in [`super::probe`].
 //!
 //! # Invariants
 //!
@@ -19,64 +19,75 @@
 use std::time::Instant;
 
 use super::{
-    ClusterView, DeliveryReport, Enqueue, ProducerRole,
+    ClusterView, Enqueue, ProducerRole,
+    batch_size::BatchSize,
     error_code::Code,
+    failure::{FailedRecord, on_not_enqueued},
     mode::DeliveryMode,
-    on_not_enqueued,
-    probe::{self, Probe},
+    probe, stalls,
+    topic::Topic,
 };
-use crate::core::{
-    record::mapper::Record,
-    sink::{Class, LaneId, Offer, Report, Retry, Ticket},
+use crate::{
+    core::{
+        ledger::Seq,
+        record::mapper::Record,
+        sink::{Class, Fault, LaneId, Offer, Report, Retry, Ticket},
+    },
+    fault,
 };
 
-/// Sends a suspect. `fixed`: the partition that its key or its row determines.
+/// Sends a suspect, or returns the answer that tells the dispatcher why it was not sent.
 #[cold]
 pub(super) fn send<P: Enqueue>(
     now: Instant,
     cluster: &mut ClusterView<P>,
-    mode: &DeliveryMode,
-    fixed: Option<usize>,
+    mode: &mut DeliveryMode,
     record: &mut Record<'_>,
     ticket: Ticket<'_>,
 ) -> Result<(), Offer> {
     let takes_suspects = mode.takes_suspects(now, cluster);
     let topic = &mut cluster.topics[ticket.lane.index()];
-    if ticket.is_redelivery && topic.defers(now, fixed) {
+    let fixed = topic.partition_of(cluster.partitioner, record.key, record.partition);
+    let is_unavailable = |partition| topic.probing().is_unavailable(now, partition);
+    if ticket.is_redelivery && fixed.is_some_and(is_unavailable) {
         return Err(Offer::Refused(Box::new(probe::deferral())));
     }
     let partition =
-        fixed.unwrap_or_else(|| topic.choose_partition(now, cluster.partitioner.linger));
-    if !takes_suspects || topic.awaits_raised_limit(now, record, ticket) {
+        fixed.unwrap_or_else(|| topic.choose_any_partition(now, cluster.partitioner.linger));
+    if !takes_suspects {
         return Err(Offer::LaneBusy);
+    }
+    if ticket.is_redelivery {
+        topic.wait_if_limit_may_have_risen(now, record)?;
     }
     record.partition = Some(partition as i32);
     let carrier = mode.carrier(ProducerRole::Probe);
     let producers = &mut cluster.producers;
-    if let Err(code) = producers.enqueue(carrier, 0, record, ticket.giant_payload, ticket.seq) {
-        return Err(on_not_enqueued(
-            now, topic, producers, carrier, record, code,
-        ));
-    }
+    producers
+        .enqueue(carrier, 0, record, ticket.giant_payload, ticket.seq)
+        .map_err(|code| on_not_enqueued(now, topic, producers, carrier, record, code))?;
     topic.on_probe_sent(now, partition, record, ticket);
     producers.on_accepted(carrier);
+    mode.add_to_transaction(now, ticket.lane, record, ProducerRole::Probe);
     Ok(())
 }
 
-/// Notes that a suspect was delivered. Returns whether that clears the last record of a batch which
-/// was refused for its size, so that the batch itself was too large.
+/// Notes that a suspect was acknowledged. If it is the last record of a batch that was refused for its
+/// size, then no record was too large but the batch itself, so batches must become smaller.
 #[cold]
-pub(super) fn on_delivered<P>(
-    cluster: &mut ClusterView<P>,
+pub(super) fn on_acknowledged(
+    topic: &mut Topic,
     lane: LaneId,
-    report: &DeliveryReport,
+    seq: Seq,
+    batch_size: &mut BatchSize,
     reports: &mut Vec<Report>,
-) -> bool {
-    let topic = &mut cluster.topics[lane.index()];
-    if topic.end_trial() {
-        reports.push(topic.inferred_state(lane));
+) {
+    if topic.status_mut().end_trial() {
+        reports.push(topic.status().inferred_report(lane));
     }
-    topic.clears_oversized_batch(report.seq)
+    if topic.probing_mut().clears_oversized_batch(seq) {
+        batch_size.on_batch_cleared();
+    }
 }
 
 /// Returns the verdict on a suspect that has failed: it is refused, or is to be sent again.
@@ -84,30 +95,42 @@ pub(super) fn on_failed<P: Enqueue>(
     now: Instant,
     cluster: &mut ClusterView<P>,
     mode: &mut DeliveryMode,
-    lane: LaneId,
-    report: &DeliveryReport,
-    code: Code,
-    probe: Option<Probe>,
+    failed: FailedRecord,
 ) -> Report {
-    let topic = &mut cluster.topics[lane.index()];
-    let fault = probe.and_then(|probe| topic.judge(now, probe, report.partition, code));
+    let fault = judge(now, &mut cluster.topics[failed.record.lane.index()], failed);
     let retry = if mode.abort_after_suspect(cluster, fault.is_some()) {
         Retry::AfterRewind
     } else {
         Retry::First
     };
+    let seq = failed.delivery.seq;
     match fault {
         Some(fault) => Report::Refused {
-            seq: report.seq,
+            seq,
             fault: Box::new(fault),
-            partition: Some(report.partition).filter(|partition| *partition >= 0),
+            partition: Some(failed.delivery.partition).filter(|partition| *partition >= 0),
         },
         None => Report::Returned {
-            seq: report.seq,
+            seq,
             retry,
-            isolate: code.class() != Class::Setup,
+            isolate: failed.code.class() != Class::Setup,
         },
     }
+}
+
+/// Returns the fault with which a failed probe is refused, or `None` if it is to be sent again.
+fn judge(now: Instant, topic: &mut Topic, failed: FailedRecord) -> Option<Fault> {
+    let probe = failed.probe?;
+    let code = failed.code;
+    let probing = topic.probing_mut();
+    if code == Code::PurgeQueue && probing.on_purged(now, probe, failed.delivery.partition) {
+        return Some(probe::deferral());
+    }
+    if code.class() != Class::Event {
+        return None;
+    }
+    probing.on_refused(now, probe, code);
+    Some(probe.fault(code, topic.settings().limit()))
 }
 
 /// Takes back the dead letters that have waited too long for their partitions, as each blocks its topic.
@@ -115,8 +138,10 @@ pub(super) fn expire<P: Enqueue>(now: Instant, cluster: &mut ClusterView<P>, mod
     let mut is_overdue = false;
     for topic in &mut cluster.topics {
         // Taking one back aborts a transaction, and on a slow link the next one would be as slow.
-        is_overdue |= topic.expire_probe(now, cluster.health.is_down())
-            && (!mode.is_exactly_once() || topic.has_unavailable_stall(now));
+        is_overdue |= topic.probing_mut().expire(now, cluster.health.is_down())
+            && (!mode.is_exactly_once()
+                || stalls::has_unavailable_partition(now, topic)
+                || fault!(DeferWhenSlow));
     }
     if is_overdue {
         match mode.carrier(ProducerRole::Probe) {

@@ -6,9 +6,10 @@ use std::time::{Duration, Instant};
 use tracing::debug;
 
 use super::{
-    ClusterView, Enqueue, KafkaCommand, LOG_TARGET, TopicMetadata,
+    ClusterView, Enqueue, KafkaCommand, LOG_TARGET, TopicMetadata, TopicState,
     mode::DeliveryMode,
-    topic::{Topic, TopicState, by_lane},
+    partitions::STALLED_AFTER,
+    topic::{Topic, by_lane},
     topic_settings::TopicSettings,
 };
 use crate::{
@@ -27,6 +28,9 @@ const UNANSWERED_PAUSE: Duration = Duration::from_millis(500);
 
 /// The time between two searches for open topics whose metadata is too old.
 const REFRESH_INTERVAL: Duration = Duration::from_secs(1);
+
+/// How often metadata is fetched while records without a key flow, which avoid unhealthy partitions.
+const HEALTH_MAX_AGE: Duration = Duration::from_secs(10);
 
 /// The most topics in one request for metadata: a template can make any number of wrong names.
 const MAX_QUESTIONS: usize = 200;
@@ -58,9 +62,9 @@ impl TopicQuestion {
             lane,
             name: topic.name().into(),
             again,
-            is_closed: topic.is_closed(),
-            partitions: topic.described_partitions(),
-            is_denied: topic.state() == TopicState::Denied,
+            is_closed: topic.status().is_closed(),
+            partitions: described_partitions(topic),
+            is_denied: topic.status().state() == TopicState::Denied,
             needs_right: false,
             is_awaited: false,
         }
@@ -141,13 +145,13 @@ impl MetadataRequests {
         }
         // A closed topic is asked about although nothing waits. A dead letter may come due, and
         // would fail for a state that is out of date.
-        let wanted = by_lane(topics).filter(|(lane, topic)| match topic.state() {
+        let wanted = by_lane(topics).filter(|(lane, topic)| match topic.status().state() {
             TopicState::Open => false,
             _ if topic.name().is_empty() => false,
-            _ => topic.is_closed() || backlog.is_needed(*lane),
+            _ => topic.status().is_closed() || backlog.is_needed(*lane),
         });
         let (mut next, mut closed): (Vec<_>, Vec<_>) =
-            wanted.partition(|(_, topic)| topic.state() == TopicState::Unasked);
+            wanted.partition(|(_, topic)| topic.status().state() == TopicState::Unasked);
         let start = closed.partition_point(|(lane, _)| lane.index() < self.round_start);
         closed.rotate_left(start);
         next.append(&mut closed);
@@ -182,7 +186,7 @@ impl MetadataRequests {
         }
         self.next_refresh_at = now + REFRESH_INTERVAL;
         let questions: Vec<_> = by_lane(topics)
-            .filter(|(_, topic)| topic.needs_refresh(now, max_age))
+            .filter(|(_, topic)| needs_refresh(now, topic, max_age))
             .take(MAX_QUESTIONS)
             .map(|(lane, topic)| TopicQuestion::new(lane, topic, true))
             .collect();
@@ -203,17 +207,17 @@ impl MetadataRequests {
         self.schedule_lookup(now, answered == answers.len(), &mut cluster.random);
         for (lane, answer) in answers {
             let topic = &mut cluster.topics[lane.index()];
-            let before = topic.state();
+            let before = topic.status().state();
             if topic.on_metadata(now, answer) {
                 reports.push(Report::Lane {
                     lane,
-                    state: topic.lane_state(),
+                    state: topic.status().lane_state(),
                     is_checked: true,
                 });
             }
-            if topic.state() != before {
+            if topic.status().state() != before {
                 let rows = backlog.waiting(lane);
-                debug!(target: LOG_TARGET, topic = %topic.name(), rows, state = ?topic.state(), "topic metadata received");
+                debug!(target: LOG_TARGET, topic = %topic.name(), rows, state = ?topic.status().state(), "topic metadata received");
             }
         }
         answered > 0
@@ -221,12 +225,10 @@ impl MetadataRequests {
 
     /// `is_complete`: each topic of the last request has an answer.
     fn schedule_lookup(&mut self, now: Instant, is_complete: bool, random: &mut Random) {
-        let pause = if !is_complete {
-            UNANSWERED_PAUSE
-        } else if fault!(AskAtOnce) {
-            Duration::ZERO
+        let pause = if is_complete {
+            planted_pause().unwrap_or_else(|| pause(random))
         } else {
-            pause(random)
+            UNANSWERED_PAUSE
         };
         if self.pending.take() != Some(Request::Refresh) {
             self.next_lookup_at = now + pause;
@@ -252,7 +254,7 @@ impl MetadataRequests {
         let mut wanted = Vec::new();
         for (lane, topic) in (0..).map(LaneId::new).zip(topics) {
             if wanted.len() < MAX_SETTINGS
-                && topic.state() == TopicState::Open
+                && topic.status().state() == TopicState::Open
                 && topic.settings_mut().begin_request()
             {
                 wanted.push((lane, topic.name().to_owned()));
@@ -273,6 +275,34 @@ impl MetadataRequests {
             topics[lane.index()].settings_mut().on_answer(now, settings);
         }
     }
+}
+
+/// Returns the newest number of partitions of an open topic, in use or not. Any other topic has 0.
+fn described_partitions(topic: &Topic) -> usize {
+    if !topic.status().is_open() {
+        return 0;
+    }
+    let pending = topic.resizing().pending_count();
+    pending.unwrap_or(topic.partitions().count())
+}
+
+/// Returns whether an open topic's metadata is too old.
+fn needs_refresh(now: Instant, topic: &Topic, max_age: Duration) -> bool {
+    let status = topic.status();
+    let asked_at = match status.asked_at() {
+        Some(asked_at) if status.is_open() => asked_at,
+        _ => return false,
+    };
+    let age = now.duration_since(asked_at);
+    status.is_doubted()
+        || age >= max_age
+        || (age >= HEALTH_MAX_AGE && topic.partitions().chosen_at() >= Some(asked_at))
+        || (age >= STALLED_AFTER && topic.stalled_partition(now).is_some())
+}
+
+/// A planted fault, which the simulator must find: a closed topic is asked about without a pause.
+fn planted_pause() -> Option<Duration> {
+    fault!(AskAtOnce).then_some(Duration::ZERO)
 }
 
 fn pause(random: &mut Random) -> Duration {

@@ -1,19 +1,21 @@
-//! All that exactly-once delivery changes in the sink. The sink calls these methods in both modes,
-//! and each begins with what happens in the default mode, at-least-once delivery.
+//! What exactly-once delivery adds to the sink. With the default, at-least-once delivery, there are no
+//! transactions, and a healthy row passes none of this.
 //!
 //! With exactly-once delivery there is a single producer, which has [`Transactions`]. It also carries
-//! the records that are sent in isolation, so each refusal ends it.
+//! the *suspects*, the records that are sent alone to show whether a broker refuses them. So each
+//! refusal ends it. Each transaction also writes a *receipt*, a record that names its rows.
 //!
 //! # Invariant
 //!
-//! With exactly-once delivery an acknowledgement settles no row. Only a commit that has passed its
-//! check does. If the producer ends earlier, all records of its transaction are sent again.
+//! With exactly-once delivery an acknowledgement makes no row durable. Only a commit that has passed
+//! its check does. If the producer ends earlier, all records of its transaction are sent again.
 
 use std::time::{Duration, Instant};
 
 use super::{
     ClusterView, DeliveryOutcome, DeliveryReport, Enqueue, KafkaCommand, ProducerFailure,
     ProducerRole, UNCONFIRMED,
+    error_code::Code,
     in_flight::InFlight,
     topic::Topic,
     transaction::{CommitOutcome, SENT_ONCE, TransactionEvent, Transactions},
@@ -22,12 +24,12 @@ use crate::{
     core::{
         receipt::Chain,
         record::mapper::Record,
-        sink::{Backlog, LaneId, Notice, Offer, Report},
+        sink::{Backlog, Fault, LaneId, Notice, Offer, Report},
     },
     fault,
 };
 
-/// Has transactions from the first [`TransactionEvent::Started`] on.
+/// The mode has transactions from the first [`TransactionEvent::Started`] on.
 #[derive(Default)]
 pub(super) struct DeliveryMode(Option<Box<Transactions>>);
 
@@ -56,63 +58,25 @@ impl DeliveryMode {
         }
     }
 
-    /// Refuses a record that the topic is known to refuse, where a broker's refusal would cost a producer.
+    /// Adds an accepted record to the open transaction, if there are transactions.
     #[inline]
-    pub fn admit(&self, now: Instant, topic: &mut Topic, record: &Record<'_>) -> Result<(), Offer> {
-        if self.is_exactly_once() && record.key.is_none() {
-            topic.accept_without_key(now)?;
-        }
-        Ok(())
-    }
-
-    #[inline]
-    pub fn on_accepted(
+    pub fn add_to_transaction(
         &mut self,
         now: Instant,
         lane: LaneId,
         record: &Record<'_>,
-        by: ProducerRole,
+        role: ProducerRole,
     ) {
         if let Some(transactions) = &mut self.0 {
-            transactions.on_accepted(now, lane, record, by == ProducerRole::Probe);
+            transactions.on_accepted(now, lane, record, role == ProducerRole::Probe);
         }
     }
 
-    /// Returns a delivery report as the sink is to read it, or `None` if it no longer matters.
+    /// Keeps an acknowledged record in the open transaction, whose commit makes its row durable.
     #[inline]
-    pub fn interpret(
-        &self,
-        mut report: DeliveryReport,
-        in_flight: &InFlight,
-        topics: &[Topic],
-    ) -> Option<DeliveryReport> {
-        if !self.is_exactly_once() {
-            return Some(report);
-        }
-        // The producer of an earlier stream is fenced, and the receipts have told its outcome.
-        let lane = in_flight.lane_of(report.seq)?;
-        if topics[lane.index()].is_probing() {
-            report.source = ProducerRole::Probe;
-        }
-        // The commit could not be checked without an offset.
-        if report.outcome == DeliveryOutcome::Delivered && report.offset < 0 {
-            report.outcome = UNCONFIRMED;
-        }
-        Some(report)
-    }
-
-    #[inline]
-    pub fn on_acknowledged(
-        &mut self,
-        now: Instant,
-        lane: LaneId,
-        report: &DeliveryReport,
-        reports: &mut Vec<Report>,
-    ) {
-        match &mut self.0 {
-            None => reports.push(Report::Durable(report.seq)),
-            Some(transactions) => transactions.on_acknowledged(now, lane, report),
-        }
+    pub fn hold_until_commit(&mut self, now: Instant, lane: LaneId, delivery: &DeliveryReport) {
+        let transactions = self.0.as_mut().expect("no transaction was begun");
+        transactions.on_acknowledged(now, lane, delivery);
     }
 
     /// Ends the transaction in which an isolated record has failed. Returns false if there is none.
@@ -141,8 +105,13 @@ impl DeliveryMode {
         chain: Chain,
         timeout: Duration,
     ) {
-        let transactions =
-            Transactions::new(now, chain, timeout, main.largest(), self.0.as_deref());
+        let transactions = Transactions::new(
+            now,
+            chain,
+            timeout,
+            main.max_record_size(),
+            self.0.as_deref(),
+        );
         self.0 = Some(Box::new(transactions));
         let old = cluster.producers.take_main();
         let end = old.map(|old| KafkaCommand::EndProducer(ProducerRole::Main, old));
@@ -173,7 +142,7 @@ impl DeliveryMode {
                 }
             }
             TransactionEvent::Committed(CommitOutcome::Failed(reason)) => {
-                let cause = transactions.on_failed(now, cluster.producers.main_fatal().as_ref());
+                let cause = transactions.on_failed(now, cluster.producers.main_failure().as_ref());
                 transactions.on_broken(cause.unwrap_or(&reason));
                 cluster.producers.abandon_main();
             }
@@ -218,9 +187,9 @@ impl DeliveryMode {
     pub fn on_producer_ended(
         &mut self,
         now: Instant,
-        fatal: Option<&ProducerFailure>,
+        failure: Option<&ProducerFailure>,
     ) -> Option<&'static str> {
-        self.0.as_mut()?.on_failed(now, fatal)
+        self.0.as_mut()?.on_failed(now, failure)
     }
 
     /// Gives back the records of a transaction that has lost its producer. Returns false if there
@@ -237,5 +206,108 @@ impl DeliveryMode {
 
     pub fn take_notice(&mut self) -> Option<Notice> {
         self.0.as_mut()?.take_notice()
+    }
+}
+
+/// Refuses a record without a key, if its topic is compacted and so would refuse it. A broker's
+/// refusal would cost the transactional producer.
+///
+/// A broker must have refused such a record before, and the settings must be fresh. Either alone would
+/// be a guess: the refusal may have had another cause, and an operator may have changed the topic.
+#[inline]
+pub(super) fn refuse_keyless_if_compacted(
+    now: Instant,
+    topic: &mut Topic,
+    record: &Record<'_>,
+) -> Result<(), Offer> {
+    let would_be_refused = record.key.is_none()
+        && topic.status().is_open()
+        && topic.probing().has_refused_keyless()
+        && topic.settings().is_compacted();
+    if !would_be_refused {
+        return Ok(());
+    }
+    if !fault!(RefuseByOldSettings) && topic.settings_mut().await_if_old(now) {
+        return Err(Offer::LaneBusy);
+    }
+    let code = Code::InvalidRecord;
+    let fault = Fault::event(code.name(), code.explain(None));
+    Err(Offer::Refused(Box::new(fault)))
+}
+
+/// Returns a transactional producer's delivery report as the sink is to read it, or `None` if the
+/// report does not matter any more.
+#[inline]
+pub(super) fn read_in_transaction(
+    mut delivery: DeliveryReport,
+    in_flight: &InFlight,
+    topics: &[Topic],
+) -> Option<DeliveryReport> {
+    // The producer of an earlier stream is fenced, and the receipts have shown what it committed.
+    let lane = in_flight.lane_of(delivery.seq)?;
+    if topics[lane.index()].probing().is_busy() {
+        delivery.source = ProducerRole::Probe;
+    }
+    // The commit could not be checked without an offset.
+    if delivery.outcome == DeliveryOutcome::Delivered && delivery.offset < 0 {
+        delivery.outcome = UNCONFIRMED;
+    }
+    Some(delivery)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::core::{
+        record::headers::Headers,
+        sink::kafka::{TopicMetadata, TopicState, topic_settings::TopicSettings},
+    };
+
+    fn record<'a>(key: Option<&'a [u8]>, headers: &'a mut Headers) -> Record<'a> {
+        Record {
+            topic: "t",
+            key,
+            headers,
+            timestamp: 1,
+            partition: None,
+            payload: None,
+        }
+    }
+
+    fn answer_settings(topic: &mut Topic, now: Instant, is_compacted: bool) {
+        assert!(topic.settings_mut().begin_request(), "none are wanted");
+        let settings = TopicSettings {
+            is_compacted,
+            ..TopicSettings::with_limit(1000)
+        };
+        topic.settings_mut().on_answer(now, settings);
+    }
+
+    #[test]
+    fn a_record_without_a_key_is_refused_only_after_a_refusal_and_by_fresh_settings() {
+        let start = Instant::now();
+        let at = |second| start + Duration::from_secs(second);
+        let check = |topic: &mut Topic, second, key| {
+            refuse_keyless_if_compacted(at(second), topic, &record(key, &mut Headers::default()))
+        };
+        let topic = &mut Topic::new("t");
+        topic.on_metadata(at(0), Some(TopicMetadata::new(TopicState::Open, 1)));
+        answer_settings(topic, at(0), true);
+        assert_eq!(check(topic, 0, None), Ok(()), "no broker has refused one");
+
+        let probing = topic.probing_mut();
+        probing.begin(at(0), &record(None, &mut Headers::default()), false);
+        let probe = probing.finish(false).unwrap();
+        probing.on_refused(at(0), probe, Code::InvalidRecord);
+        assert!(matches!(check(topic, 0, None), Err(Offer::Refused(_))));
+        assert_eq!(check(topic, 0, Some(b"k")), Ok(()));
+
+        assert_eq!(check(topic, 10, None), Err(Offer::LaneBusy));
+        answer_settings(topic, at(10), true);
+        assert!(matches!(check(topic, 10, None), Err(Offer::Refused(_))));
+
+        assert_eq!(check(topic, 20, None), Err(Offer::LaneBusy));
+        answer_settings(topic, at(20), false);
+        assert_eq!(check(topic, 20, None), Ok(()));
     }
 }

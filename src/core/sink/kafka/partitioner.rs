@@ -1,25 +1,29 @@
-//! Which partition a key goes to, by the client library's properties. The core chooses, so that it knows where each record is.
+//! Computes the partition of a key, exactly as librdkafka would with the same properties. The sink
+//! chooses partitions itself, because it counts the records in flight for each of them.
 
 use std::time::Duration;
 
-/// A key's number; modulo the count of partitions it is the key's partition.
+/// Hashes a key. The hash, modulo the number of partitions, is the key's partition.
 type Hash = fn(&[u8]) -> u32;
 
-/// librdkafka's property `partitioner`, as far as it keeps a key in one partition.
+/// What librdkafka's property `partitioner` and two related ones prescribe.
 #[derive(Clone, Copy, Debug)]
 pub struct Partitioner {
+    /// The partitioner `random` has no hash, and sends every record to any partition.
     hash: Option<Hash>,
-    /// Records without a key, or with an empty one, go anywhere.
+    /// A record without a key may go to any partition.
     null_anywhere: bool,
+    /// A record with an empty key may go to any partition.
     empty_anywhere: bool,
-    /// Those that go anywhere go to one partition for so long.
+    /// How long such records keep going to the same partition, so that batches fill.
     pub linger: Duration,
-    /// The brokers are asked so often how many partitions a topic has.
+    /// How often the brokers are asked how many partitions a topic has.
     pub refresh: Duration,
 }
 
 impl Partitioner {
-    /// `name`: the partitioner in force. The user's other properties were accepted by librdkafka.
+    /// Returns the partitioner with this name, adapted to the user's other properties. librdkafka
+    /// checks their values.
     pub fn configured<'a>(name: &str, property: impl Fn(&str) -> Option<&'a str>) -> Self {
         let mut partitioner = Partitioner::named(name);
         let millis = |name| property(name)?.trim().parse::<i64>().ok();
@@ -34,7 +38,7 @@ impl Partitioner {
         partitioner
     }
 
-    /// By the property's value; an unknown one is refused by librdkafka itself.
+    /// Returns the partitioner with this name. librdkafka itself refuses an unknown name.
     pub fn named(name: &str) -> Self {
         let (hash, null_anywhere, empty_anywhere): (Option<Hash>, bool, bool) = match name {
             "murmur2_random" => (Some(murmur2), true, false),
@@ -55,13 +59,12 @@ impl Partitioner {
         }
     }
 
-    /// Each key has one partition.
+    /// Returns whether all records of a key go to the same partition.
     pub fn keeps_keys(self) -> bool {
         self.hash.is_some()
     }
 
-    /// The partition of `count` that librdkafka chooses; none where its choice is random, and order
-    /// has no meaning.
+    /// Returns the key's partition among `count`, or `None` if the record may go to any.
     pub fn partition(self, key: Option<&[u8]>, count: usize) -> Option<usize> {
         let anywhere = match key {
             None => self.null_anywhere,
@@ -75,7 +78,7 @@ impl Partitioner {
     }
 }
 
-/// As Kafka's Java clients have it, without the sign.
+/// Computes the hash of Kafka's Java clients, without its sign bit.
 fn murmur2(key: &[u8]) -> u32 {
     const M: u32 = 0x5bd1_e995;
     let mut hash = 0x9747_b28c ^ key.len() as u32;
@@ -94,7 +97,7 @@ fn murmur2(key: &[u8]) -> u32 {
     (hash ^ (hash >> 15)) & 0x7fff_ffff
 }
 
-/// As the Go client Sarama has it: the absolute value.
+/// Computes the hash of the Go client Sarama, which is the absolute value of FNV-1a.
 fn fnv1a(key: &[u8]) -> u32 {
     let mix = |hash: u32, byte: &u8| (hash ^ u32::from(*byte)).wrapping_mul(0x0100_0193);
     key.iter()
@@ -103,7 +106,7 @@ fn fnv1a(key: &[u8]) -> u32 {
         .unsigned_abs()
 }
 
-/// As zlib has it.
+/// Computes the CRC-32 of zlib.
 fn crc32(key: &[u8]) -> u32 {
     static OF_BYTE: [u32; 256] = {
         let (mut table, mut byte) = ([0; 256], 0);

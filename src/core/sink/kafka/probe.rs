@@ -1,17 +1,20 @@
-//! A topic's use of the probe producer, which sends one record at a time.
+//! What one topic remembers about its *probes*: the records that are sent alone, through the probe
+//! producer, to show whether a broker refuses them.
 //!
-//! Records that resemble a refused one are probed before they fail in a batch. A run of bad events
-//! then costs a round trip each, and not a new main producer each.
+//! A refused probe leaves a *symptom*, such as its size. Records with that symptom are probed before
+//! they can fail in a batch. A run of bad events then costs a round trip each, and not a new main
+//! producer each.
 //!
 //! All rows of a topic wait while its probe is in flight. So a dead letter does not wait for a
-//! partition that has no leader or whose broker is away: it is deferred, and returns to its table.
+//! partition that has no leader or whose broker is away. It is *deferred*: it returns to its table.
 
 use std::time::{Duration, Instant};
 
-use super::error_code::Code;
+use super::{error_code::Code, topic_settings::Limit};
 use crate::core::{
+    ledger::Seq,
     record::mapper::Record,
-    sink::{DEFERRED_FOR, Fault},
+    sink::{Class, DEFERRED_FOR, Fault},
 };
 
 /// How long a refused record makes similar ones suspect.
@@ -23,24 +26,28 @@ const DEFER_AFTER: Duration = Duration::from_secs(3);
 /// A record in the probe producer.
 #[derive(Clone, Copy, Debug)]
 pub struct Probe {
-    /// Of key and payload, in bytes.
+    /// The size of key and payload, in bytes.
     size: usize,
-    /// With the headers.
+    /// The size with the headers.
     record_size: usize,
     has_key: bool,
-    /// Since when a dead letter has waited for its partition; `None` for a row.
+    /// Since when a dead letter has waited for its partition. A row from the stream has `None`.
     waits_since: Option<Instant>,
     is_overdue: bool,
 }
 
 impl Probe {
-    /// An upper bound of its batch's size, which framing and compression can increase.
-    pub fn batch_size(self) -> usize {
+    /// Returns an upper bound of its batch's size, which framing and compression can increase.
+    fn batch_size(self) -> usize {
         self.record_size + self.record_size / 100 + 256
     }
 
-    pub fn has_key(self) -> bool {
-        self.has_key
+    /// Returns the fault of this probe after a broker has refused it. `limit` is its topic's.
+    pub fn fault(self, code: Code, limit: &Limit) -> Fault {
+        // A limit that the record fits was lowered since it was read, so the text does not name it.
+        let is_exceeded = limit.is_below(self.batch_size());
+        let named_limit = if is_exceeded { limit.known() } else { None };
+        Fault::event(code.name(), code.explain(named_limit))
     }
 }
 
@@ -55,13 +62,18 @@ enum Symptom {
 #[derive(Debug, Default)]
 pub struct Probing {
     in_flight: Option<Probe>,
-    /// With the time at which it expires.
+    /// The symptom of the last refusal, and when it expires.
     symptom: Option<(Symptom, Instant)>,
     /// Partitions that did not acknowledge a dead letter, and when that was deferred.
     unavailable: Vec<(i32, Instant)>,
+    /// The newest record of a batch that was refused for its size.
+    oversized: Option<Seq>,
+    /// A broker has refused a record without a key as invalid.
+    has_refused_keyless: bool,
 }
 
 impl Probing {
+    /// Returns whether a probe is in flight.
     pub fn is_busy(&self) -> bool {
         self.in_flight.is_some()
     }
@@ -90,7 +102,7 @@ impl Probing {
 
     /// Returns whether the record resembles one that was refused recently.
     #[inline]
-    pub fn suspects(&self, now: Instant, record: &Record<'_>) -> bool {
+    pub fn resembles_refused(&self, now: Instant, record: &Record<'_>) -> bool {
         match self.symptom(now) {
             Some(Symptom::Size(least)) => record.key_and_payload_size() >= least,
             Some(Symptom::NoKey) => record.key.is_none(),
@@ -104,8 +116,42 @@ impl Probing {
         (now < expires_at).then_some(symptom)
     }
 
-    /// Makes records like the refused one suspect.
+    /// Notes that a broker has refused the probe for a fault of its own.
     pub fn on_refused(&mut self, now: Instant, probe: Probe, code: Code) {
+        debug_assert_eq!(code.class(), Class::Event);
+        self.note_symptom(now, probe, code);
+        self.has_refused_keyless |= code == Code::InvalidRecord && !probe.has_key;
+        if code.is_size() {
+            // This record explains why its batch was too large.
+            self.forget_oversized();
+        }
+    }
+
+    pub fn has_refused_keyless(&self) -> bool {
+        self.has_refused_keyless
+    }
+
+    pub fn forget_refused_keyless(&mut self) {
+        self.has_refused_keyless = false;
+    }
+
+    /// Notes a record whose batch was refused for its size.
+    pub fn on_oversized_batch(&mut self, seq: Seq) {
+        self.oversized = self.oversized.max(Some(seq));
+    }
+
+    /// Returns whether this acknowledged probe is the last record of an oversized batch, and none of
+    /// the others was too large.
+    pub fn clears_oversized_batch(&mut self, seq: Seq) -> bool {
+        self.oversized.take_if(|last| *last <= seq).is_some()
+    }
+
+    pub fn forget_oversized(&mut self) {
+        self.oversized = None;
+    }
+
+    /// Makes records like the refused one suspect.
+    fn note_symptom(&mut self, now: Instant, probe: Probe, code: Code) {
         let symptom = match self.symptom(now) {
             Some(Symptom::Size(least)) if code.is_size() => Symptom::Size(least.min(probe.size)),
             _ if code.is_size() => Symptom::Size(probe.size),
@@ -137,26 +183,28 @@ impl Probing {
     /// Returns whether a purged record is deferred. Its partition is then unavailable for a while.
     pub fn on_purged(&mut self, now: Instant, probe: Probe, partition: i32) -> bool {
         if probe.is_overdue {
-            self.on_delivered(partition);
+            self.mark_available(partition);
             self.unavailable.push((partition, now));
         }
         probe.is_overdue
     }
 
-    /// Marks the partition as available.
+    /// Lets dead letters for this partition be probed again.
     #[inline]
-    pub fn on_delivered(&mut self, partition: i32) {
+    pub fn mark_available(&mut self, partition: i32) {
         self.unavailable.retain(|(known, _)| *known != partition);
     }
 
+    /// Returns whether a dead letter for this partition is deferred without a probe.
     pub fn is_unavailable(&self, now: Instant, partition: usize) -> bool {
         self.unavailable.iter().any(|(known, since)| {
             usize::try_from(*known) == Ok(partition) && now.duration_since(*since) < DEFERRED_FOR
         })
     }
 
-    /// Stops timing the record in flight, whose dead letter has left the ledger.
+    /// Forgets what concerns the last stream's rows and dead letters, which have left the ledger.
     pub fn on_new_stream(&mut self) {
+        self.forget_oversized();
         if let Some(probe) = &mut self.in_flight {
             probe.waits_since = None;
         }

@@ -1,139 +1,50 @@
-//! The two producers, and when each is replaced.
+//! The sink's two producers, and how many records each of them still has to report.
 //!
-//! A producer is replaced only after it has reported every record that it took. Otherwise one of
-//! its records could land behind newer ones. The main producer has three states:
+//! The *main producer* sends all ordinary records. The *probe producer* sends the records of a refused
+//! batch one at a time. A healthy row passes [`Producers::enqueue`], [`Producers::on_accepted`] and
+//! [`Producers::on_report`]. The other methods replace a producer.
 //!
-//! | | it fails, or must end | it has reported all records | the next one is made |
+//! The main producer is *abandoned* when it fails, or *retired* when it works but one with other
+//! settings is wanted. In both cases its queue is *purged*: the records that it has not sent are
+//! dropped, and are reported as failed. It then *drains*: it takes no record, and reports the rest.
+//!
+//! | state | it is abandoned or retired | it has reported all records | the next one is installed |
 //! |---|---|---|---|
 //! | `Ready` | `Draining` | `Ready` | a bug |
 //! | `Draining` | `Draining` | `Absent` | a bug |
 //! | `Absent` | `Absent` | `Absent` | `Ready` |
 //!
-//! Draining is the one wait that all topics share. Queued records are purged at once, but a request
-//! on the wire is reported only when it is answered or its connection ends.
+//! # Invariant
+//!
+//! A producer is replaced only after it has reported every record that it took. Otherwise one of its
+//! records could arrive behind newer ones. So all topics wait for a drain, which lasts until each
+//! request on the wire is answered or has lost its connection.
 
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 
-use super::{error_code::Code, pool::Turns};
+use super::{Enqueue, ProducerFailure, ProducerRole, error_code::Code, pool::MemberAssignment};
 use crate::{
     base::backoff::Backoff,
     core::{ledger::Seq, record::mapper::Record},
     fault,
 };
 
-/// How often a producer that is to end is purged. A request whose connection breaks goes back into
-/// the queue.
+/// How often a producer that is to end is purged again. One purge is not enough, because a request
+/// whose connection breaks goes back into the queue.
 const PURGE_INTERVAL: Duration = Duration::from_secs(1);
 
-/// How long the main producer may drain before that counts as trouble.
+/// How long the main producer may drain before that is reported as an outage.
 const SLOW_DRAIN: Duration = Duration::from_secs(30);
 
-/// What the sink needs of a producer. No method waits.
-pub trait Enqueue {
-    /// Queues a copy of the record. Its delivery report carries `seq`.
-    fn enqueue(&mut self, record: &Record<'_>, seq: Seq) -> Result<(), Code>;
-
-    /// Queues the record without copying `value`, which is its giant payload.
-    fn enqueue_giant(&mut self, record: &Record<'_>, _value: &Bytes, seq: Seq) -> Result<(), Code> {
-        self.enqueue(record, seq)
-    }
-
-    /// Returns the member of a pool that has this number. Any other producer is its only member.
-    fn member(&mut self, _number: usize) -> &mut impl Enqueue
-    where
-        Self: Sized,
-    {
-        self
-    }
-
-    /// Returns whether that member has a connection to the broker at this address, if that is known.
-    fn is_connected(&self, _member: usize, _address: &str) -> Option<bool> {
-        None
-    }
-
-    /// Drops what was not sent yet. Each such record is reported as purged.
-    fn purge_queue(&self);
-
-    /// Returns the size of the largest message that the producer takes, in bytes.
-    fn largest(&self) -> usize;
-
-    /// Returns why the producer cannot go on, if it cannot.
-    fn fatal(&self) -> Option<ProducerFailure> {
-        None
-    }
-
-    /// Names a code. The client library also has names for [`Code::Other`].
-    fn code_name(code: Code) -> String {
-        code.name()
-    }
-}
-
-/// One of the two producers.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum ProducerRole {
-    /// Sends batches, and ends at its first failure.
-    Main,
-    /// Sends one record of a topic at a time, and survives its refusal.
-    Probe,
-}
-
-/// What became of one record.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum DeliveryOutcome {
-    /// The brokers have it, as `acks=all` means it.
-    Delivered,
-    /// It was refused or purged, or its fate is unknown.
-    Failed(Code),
-}
-
-/// A success of the client library that does not settle the row.
-pub const UNCONFIRMED: DeliveryOutcome = DeliveryOutcome::Failed(Code::Unconfirmed);
-
-/// A delivery report.
-#[derive(Clone, Copy, Debug)]
-pub struct DeliveryReport {
-    pub source: ProducerRole,
-    pub seq: Seq,
-    /// Where the record went, or was to go; -1 if that is unknown.
-    pub partition: i32,
-    /// Negative if no broker gave one.
-    pub offset: i64,
-    pub outcome: DeliveryOutcome,
-    /// The time from its enqueuing to this report.
-    pub waited: Duration,
-}
-
-/// Why a producer failed.
-#[derive(Clone, Debug)]
-pub struct ProducerFailure {
-    /// A record was refused, which is no trouble of the cluster.
-    pub by_record: bool,
-    /// A newer producer has its transactional id, or its transaction has timed out.
-    pub is_fenced: bool,
-    pub reason: String,
-}
-
-/// An error of the client library that concerns no record.
-#[derive(Clone, Debug)]
-pub enum ClientReport {
-    /// This producer reported an error, which may be fatal.
-    Error(ProducerRole),
-    /// No broker can be reached.
-    Down(String),
-    /// A broker refuses the login.
-    Refused(String),
-    /// The broker at this address reads no request for so long, because a quota is used up.
-    Throttled { broker: String, pause: Duration },
-}
-
+/// How long the main producer has been draining.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Drain {
-    /// No tick has seen it yet.
+    /// The drain has begun since the last tick, and the next one notes the time.
     Begun,
     Since(Instant),
-    /// It was reported as slow.
+    /// The drain was reported as slow.
     Slow,
 }
 
@@ -147,15 +58,18 @@ pub struct Producers<P> {
     main: Main<P>,
     /// The main producer ends without having failed.
     is_retiring: bool,
-    /// The proved pool for which it was retired, with its size.
+    /// The pool of producers that replaces the retired one after its drain, and the pool's size.
     successor: Option<(P, usize)>,
-    turns: Turns,
+    /// The main producer may be a pool of several. This divides the partitions among them.
+    assignment: MemberAssignment,
     probe: P,
     /// Replaces `probe` once that has reported all its records.
     next_probe: Option<P>,
     is_probe_requested: bool,
-    /// Records without a report, those of earlier streams and staged ones included.
+    /// How many records were accepted for the main producer and have no delivery report yet. This
+    /// includes those of earlier streams, and those that the sink has not enqueued yet.
     in_main: usize,
+    /// The same number for the probe producer.
     in_probe: usize,
     /// Keeps a producer that fails at once from being replaced at once.
     backoff: Backoff,
@@ -168,7 +82,7 @@ impl<P: Enqueue> Producers<P> {
             main: Main::Ready(main),
             is_retiring: false,
             successor: None,
-            turns: Turns::default(),
+            assignment: MemberAssignment::default(),
             probe,
             next_probe: None,
             is_probe_requested: false,
@@ -177,6 +91,46 @@ impl<P: Enqueue> Producers<P> {
             backoff: Backoff::new(Duration::from_millis(100), Duration::from_secs(10)),
             purged_at: now,
         }
+    }
+
+    /// Gives a record to a producer. If that is a pool, `member` says which of its producers takes it.
+    /// A `giant_payload` is the record's own payload, if that is too large to copy.
+    pub fn enqueue(
+        &mut self,
+        role: ProducerRole,
+        member: usize,
+        record: &Record<'_>,
+        giant_payload: Option<&Bytes>,
+        seq: Seq,
+    ) -> Result<(), Code> {
+        let producer = match (role, &mut self.main) {
+            (ProducerRole::Probe, _) => &mut self.probe,
+            (ProducerRole::Main, Main::Ready(main)) => main,
+            (ProducerRole::Main, _) => return Err(Code::FATAL),
+        };
+        let producer = producer.member(planted_member(seq).unwrap_or(member));
+        match giant_payload {
+            Some(payload) => producer.enqueue_giant(record, payload, seq),
+            None => producer.enqueue(record, seq),
+        }
+    }
+
+    /// Counts a record that the sink has accepted for this producer.
+    pub fn on_accepted(&mut self, role: ProducerRole) {
+        match role {
+            ProducerRole::Main => self.in_main += 1,
+            ProducerRole::Probe => self.in_probe += 1,
+        }
+    }
+
+    /// Counts a delivery report of this producer, whatever its outcome.
+    pub fn on_report(&mut self, role: ProducerRole) {
+        let records = match role {
+            ProducerRole::Main => &mut self.in_main,
+            ProducerRole::Probe => &mut self.in_probe,
+        };
+        assert!(*records > 0, "{role:?} reports a record it did not take");
+        *records -= 1;
     }
 
     /// Returns the main producer if it takes records.
@@ -188,9 +142,9 @@ impl<P: Enqueue> Producers<P> {
     }
 
     /// Returns why the main producer has failed, also while it drains.
-    pub fn main_fatal(&self) -> Option<ProducerFailure> {
+    pub fn main_failure(&self) -> Option<ProducerFailure> {
         match &self.main {
-            Main::Ready(main) | Main::Draining(main, _) => main.fatal(),
+            Main::Ready(main) | Main::Draining(main, _) => main.failure(),
             Main::Absent => None,
         }
     }
@@ -208,59 +162,19 @@ impl<P: Enqueue> Producers<P> {
         main.into_iter().chain([&self.probe])
     }
 
-    pub fn largest(&self, source: ProducerRole) -> usize {
-        let main = self.main().filter(|_| source == ProducerRole::Main);
-        main.unwrap_or(&self.probe).largest()
-    }
-
-    /// Returns how the main producer's pool shares out the partitions.
-    pub fn turns(&mut self) -> &mut Turns {
-        &mut self.turns
-    }
-
-    /// `member`: which one of the producer's pool takes the record.
-    pub fn enqueue(
-        &mut self,
-        source: ProducerRole,
-        member: usize,
-        record: &Record<'_>,
-        giant_payload: Option<&Bytes>,
-        seq: Seq,
-    ) -> Result<(), Code> {
-        let producer = match (source, &mut self.main) {
-            (ProducerRole::Probe, _) => &mut self.probe,
-            (ProducerRole::Main, Main::Ready(main)) => main,
-            (ProducerRole::Main, _) => return Err(Code::FATAL),
-        };
-        let producer = producer.member(if fault!(AnyProducer) {
-            seq.0 as usize
-        } else {
-            member
-        });
-        match giant_payload {
-            Some(payload) => producer.enqueue_giant(record, payload, seq),
-            None => producer.enqueue(record, seq),
+    /// Returns the size of the largest record that this producer takes, in bytes.
+    pub fn max_record_size(&self, role: ProducerRole) -> usize {
+        match (role, self.main()) {
+            (ProducerRole::Main, Some(main)) => main.max_record_size(),
+            _ => self.probe.max_record_size(),
         }
     }
 
-    /// Counts a record that was enqueued or staged.
-    pub fn on_accepted(&mut self, source: ProducerRole) {
-        match source {
-            ProducerRole::Main => self.in_main += 1,
-            ProducerRole::Probe => self.in_probe += 1,
-        }
+    pub fn assignment(&mut self) -> &mut MemberAssignment {
+        &mut self.assignment
     }
 
-    pub fn on_report(&mut self, source: ProducerRole) {
-        let records = match source {
-            ProducerRole::Main => &mut self.in_main,
-            ProducerRole::Probe => &mut self.in_probe,
-        };
-        assert!(*records > 0, "{source:?} reports a record it did not take");
-        *records -= 1;
-    }
-
-    /// Ends the main producer: purges its queue and awaits its last reports.
+    /// Ends the main producer: purges its queue, and lets it drain.
     pub fn abandon_main(&mut self) {
         self.is_retiring = false;
         self.main = match std::mem::replace(&mut self.main, Main::Absent) {
@@ -272,13 +186,13 @@ impl<P: Enqueue> Producers<P> {
         };
     }
 
-    /// The same for a producer that has not failed. The next one is made without a pause.
+    /// Ends a main producer that has not failed, so the next one is created without a pause.
     pub fn retire_main(&mut self) {
         self.abandon_main();
         self.is_retiring = true;
     }
 
-    /// Retires the main producer for a proved pool of this size, which waits until it is drained.
+    /// Retires the main producer for a pool of this size, which has already reached the brokers.
     pub fn retire_for(&mut self, successor: P, size: usize) {
         self.retire_main();
         self.successor = Some((successor, size));
@@ -297,7 +211,7 @@ impl<P: Enqueue> Producers<P> {
         matches!(self.main, Main::Draining(..)) && (self.in_main == 0 || fault!(ReplaceEarly))
     }
 
-    /// Gives up a drained main producer, so that the next one may be made.
+    /// Gives up a drained main producer, so that the next one may be created.
     pub fn take_drained(&mut self) -> Option<P> {
         if !self.is_drained() {
             return None;
@@ -329,19 +243,21 @@ impl<P: Enqueue> Producers<P> {
         assert_eq!(self.in_main, 0, "records without a delivery report");
         self.main = Main::Ready(main);
         self.is_retiring = false;
-        self.turns = Turns::default();
+        self.assignment = MemberAssignment::default();
     }
 
-    /// Gives up the main producer without awaiting its reports. Only if the next one fences it.
+    /// Gives up the main producer without a drain. This is safe only for a transactional producer,
+    /// whose records the brokers refuse once the next one has begun.
     pub fn take_main(&mut self) -> Option<P> {
-        (self.in_main, self.is_retiring) = (0, false);
+        self.in_main = 0;
+        self.is_retiring = false;
         match std::mem::replace(&mut self.main, Main::Absent) {
             Main::Ready(old) | Main::Draining(old, _) => Some(old),
             Main::Absent => None,
         }
     }
 
-    /// Returns whether a probe producer is to be made: once, however often the present one fails.
+    /// Notes that a new probe producer is needed. Returns false if one was requested already.
     pub fn request_probe(&mut self) -> bool {
         !std::mem::replace(&mut self.is_probe_requested, true)
     }
@@ -349,20 +265,22 @@ impl<P: Enqueue> Producers<P> {
     /// Ends the probe producer. `next` takes records once the present one has reported its own.
     pub fn install_probe(&mut self, next: P) {
         self.probe.purge_queue();
-        (self.next_probe, self.is_probe_requested) = (Some(next), false);
+        self.next_probe = Some(next);
+        self.is_probe_requested = false;
     }
 
     pub fn is_probe_ending(&self) -> bool {
         self.next_probe.is_some()
     }
 
+    /// Changes to the next probe producer if the present one has drained, and returns the old one.
     pub fn take_replaced_probe(&mut self) -> Option<P> {
         let next = self.next_probe.take_if(|_| self.in_probe == 0)?;
         Some(std::mem::replace(&mut self.probe, next))
     }
 
-    /// Purges the producers that are to end, and returns false if it is not time for that yet.
-    pub fn purge_again(&mut self, now: Instant) -> bool {
+    /// Purges the producers that are to end. Returns false if it is not time for that yet.
+    pub fn purge_again_if_due(&mut self, now: Instant) -> bool {
         if now.duration_since(self.purged_at) < PURGE_INTERVAL {
             return false;
         }
@@ -376,7 +294,8 @@ impl<P: Enqueue> Producers<P> {
         true
     }
 
-    /// Purges the producers that hold records.
+    /// Drops all records that are not on the wire yet, because another publisher may have taken over
+    /// the slot. They would arrive behind that publisher's records.
     pub fn withdraw(&mut self) {
         match &self.main {
             Main::Draining(main, _) => main.purge_queue(),
@@ -389,7 +308,7 @@ impl<P: Enqueue> Producers<P> {
         }
     }
 
-    /// Returns the longest pause before the next producer is made, and doubles it for the one after.
+    /// Returns the longest pause before the next producer is created, and doubles it for the one after.
     pub fn next_backoff(&mut self) -> Duration {
         if self.is_retiring {
             return Duration::ZERO;
@@ -400,4 +319,10 @@ impl<P: Enqueue> Producers<P> {
     pub fn reset_backoff(&mut self) {
         self.backoff.reset();
     }
+}
+
+/// A planted fault, which the simulator must find: a partition's records use different members.
+#[inline]
+fn planted_member(seq: Seq) -> Option<usize> {
+    fault!(AnyProducer).then_some(seq.0 as usize)
 }

@@ -20,7 +20,8 @@ use super::{
     candidates::{self, CandidateOrder, Trial},
     health::ClusterTrouble,
     mode::DeliveryMode,
-    pool::{self, PoolSize},
+    pool,
+    pool_size::PoolSize,
     shut_out::ShutOut,
     topic::Topic,
 };
@@ -61,10 +62,11 @@ impl ProducerRenewal {
         &mut self.batch_size
     }
 
-    /// Notes how long a record of a batch has waited for its acknowledgement.
+    /// Notes how long a record of a batch has waited for its acknowledgement, which decides
+    /// on the size of the pool.
     #[inline]
-    pub fn on_delivered(&mut self, waited: Duration) {
-        self.pool_size.on_delivered(waited);
+    pub fn record_latency(&mut self, waited: Duration) {
+        self.pool_size.record_latency(waited);
     }
 
     pub fn on_backlog(&mut self) {
@@ -84,11 +86,11 @@ impl ProducerRenewal {
         let health = &mut cluster.health;
         match report {
             ClientReport::Error(ProducerRole::Main) => {
-                let Some(fatal) = cluster.producers.main().and_then(P::fatal) else {
+                let Some(failure) = cluster.producers.main().and_then(P::failure) else {
                     return;
                 };
-                let reason = fatal.reason;
-                if fatal.by_record {
+                let reason = failure.reason;
+                if failure.by_record {
                     info!(target: LOG_TARGET, reason, "the producer failed; creating a new one");
                 } else {
                     health.on_trouble(now, ClusterTrouble::ProducerEnded, &reason);
@@ -96,7 +98,7 @@ impl ProducerRenewal {
                 cluster.producers.abandon_main();
             }
             ClientReport::Error(ProducerRole::Probe) => {
-                if let Some(ProducerFailure { reason, .. }) = cluster.producers.probe().fatal() {
+                if let Some(ProducerFailure { reason, .. }) = cluster.producers.probe().failure() {
                     debug!(target: LOG_TARGET, reason, "the probe producer failed");
                     self.replace_probe(cluster);
                 }
@@ -181,7 +183,9 @@ impl ProducerRenewal {
             && cluster.producers.is_drained()
             && self.halve_batches(&cluster.topics)
         {
-            cluster.topics.iter_mut().for_each(Topic::forget_oversized);
+            for topic in &mut cluster.topics {
+                topic.probing_mut().forget_oversized();
+            }
             reports.push(Report::ClearIsolation);
         }
         let is_ready = cluster.producers.main().is_some() && mode.takes_records();
@@ -196,10 +200,10 @@ impl ProducerRenewal {
         let Some(old) = cluster.producers.take_drained() else {
             return;
         };
-        let fatal = old.fatal();
-        let cause = mode.on_producer_ended(now, fatal.as_ref());
+        let failure = old.failure();
+        let cause = mode.on_producer_ended(now, failure.as_ref());
         // A record's failure may have ended it before its own error was reported.
-        if let Some(ProducerFailure { reason, .. }) = fatal.filter(|fatal| !fatal.by_record) {
+        if let Some(ProducerFailure { reason, .. }) = failure.filter(|it| !it.by_record) {
             let reason = cause.unwrap_or(&reason);
             cluster
                 .health
@@ -321,7 +325,7 @@ impl ProducerRenewal {
                 // The next proof leaves out a topic that is gone.
                 let asked = |topic: &&mut Topic| trial.topics.iter().any(|it| it == topic.name());
                 let asked = cluster.topics.iter_mut().filter(asked);
-                asked.for_each(Topic::doubt_metadata);
+                asked.for_each(|topic| topic.status_mut().doubt());
                 let pause_s = self.pool_size.pause(now).as_secs();
                 return warn!(
                     target: LOG_TARGET,
@@ -368,5 +372,5 @@ fn may_replace<P: Enqueue>(now: Instant, cluster: &ClusterView<P>) -> bool {
         && cluster
             .topics
             .iter()
-            .all(|topic| topic.stall(now).is_none())
+            .all(|topic| topic.stalled_partition(now).is_none())
 }

@@ -5,7 +5,7 @@
 
 use std::time::{Duration, Instant};
 
-use super::{Enqueue, topic::Topic};
+use super::{Enqueue, stalls::stalled_members, topic::Topic};
 
 /// After a broker's restart the members reconnect one by one, within librdkafka's longest back-off of 10 s.
 const PATIENCE: Duration = Duration::from_secs(12);
@@ -25,7 +25,7 @@ impl ShutOut {
         size: usize,
         topics: &'a [Topic],
     ) -> Option<&'a str> {
-        let stalls = topics.iter().flat_map(|topic| topic.stalled_members(now));
+        let stalls = topics.iter().flat_map(|topic| stalled_members(now, topic));
         let leader = pool.filter(|_| size > 1).and_then(|pool| {
             selective_leader(stalls, size, |member, leader| {
                 pool.is_connected(member, leader)

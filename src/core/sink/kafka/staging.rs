@@ -1,21 +1,25 @@
-//! Records that the sink has accepted and not yet given to the main producer, in a queue for each
-//! partition. They wait here for one of two reasons.
+//! A record is *staged* if the sink has accepted it, but has not given it to the producer yet. Staged
+//! records wait in a queue for each partition, for one of two reasons. Without either, a record skips
+//! this module.
 //!
-//! - **The source is behind.** librdkafka sends a record at once, in a request for its partition
-//!   alone, and each request costs every replica work. So a backlog is collected, and handed over in
-//!   bursts, one partition after the other.
-//! - **The partition is cold**, and has its first record in flight: see [`super::partitions`]. Only
-//!   that partition's records wait.
+//! - **The stream has a backlog.** librdkafka sends a record at once, in a request for its partition
+//!   alone, and each request costs every replica work. So late records are collected, and are
+//!   *released* to the producer together, one partition after the other. That is a *burst*.
+//! - **The partition has not acknowledged a record of this producer yet.** Until then Kafka would not
+//!   keep the order of two batches, so only the first record is in flight, and the others wait here.
+//!
+//! A topic is known here by its *lane*, its queue in the dispatcher.
 //!
 //! # Invariants
 //!
-//! - No record passes a staged one of its partition.
-//! - A staged record counts as one in the main producer's queue, and is purged with that.
+//! - No record overtakes a staged one of its partition.
+//! - A staged record counts as one in the main producer's queue. When that queue is purged, the
+//!   staged records are dropped too, and each gets a delivery report that says so.
 //!
 //! # Example
 //!
 //! The stream is 10 s behind. Its records are staged for 250 ms, and then leave together. With the
-//! last transaction the stream catches up, so the rest leaves in the same turn.
+//! last transaction the stream catches up, so the rest leaves at once.
 
 use std::{
     collections::BTreeMap,
@@ -31,7 +35,7 @@ use crate::core::{
     sink::LaneId,
 };
 
-/// From this lag on, the source has a backlog.
+/// From this lag on, the stream has a backlog.
 const BACKLOG_FROM: Duration = Duration::from_millis(100);
 
 /// A burst is collected for at most this fraction of the lag, so it delays late events little.
@@ -55,25 +59,26 @@ struct Burst {
 
 #[derive(Default)]
 pub struct Staging {
-    /// None is empty.
+    /// The queue of each partition, by lane and partition. An empty queue is removed.
     queues: BTreeMap<(LaneId, usize), Queue>,
-    /// How long a burst may be collected. Zero unless the source has a backlog.
+    /// How long a burst may be collected. This is zero unless the stream has a backlog.
     max_wait: Duration,
     burst: Option<Burst>,
     /// A row waits for staged records, so the burst cannot fill.
     is_urgent: bool,
     /// Reports of records that never reached the producer.
     dropped: Vec<DeliveryReport>,
-    /// Empty between calls; kept for its capacity.
+    /// Holds the headers of the record that is being released, so that none needs an allocation.
     headers: Headers,
 }
 
-/// Returns whether a source with this lag has a backlog.
+/// Returns whether a stream with this lag has a backlog.
 pub fn is_backlog(lag: Duration) -> bool {
     lag >= BACKLOG_FROM
 }
 
 impl Staging {
+    /// Notes how long ago the rows that come next were committed.
     pub fn set_lag(&mut self, lag: Duration) {
         self.max_wait = if is_backlog(lag) {
             MAX_WAIT.min(lag / LAG_DIVISOR)
@@ -92,20 +97,28 @@ impl Staging {
         self.queues.is_empty()
     }
 
+    /// Returns whether records of this partition are staged.
     #[inline]
     pub fn has(&self, lane: LaneId, partition: usize) -> bool {
         self.queues.contains_key(&(lane, partition))
     }
 
-    /// Ends the burst if it has records of this lane.
+    /// Makes the burst due at once, if it has records of this lane.
     pub fn hurry(&mut self, lane: LaneId) {
         let mut of_lane = self.queues.range((lane, 0)..=(lane, usize::MAX));
         self.is_urgent |= of_lane.next().is_some();
     }
 
     /// Copies a record into the queue of its partition.
-    pub fn push(&mut self, now: Instant, to: (LaneId, usize), record: &Record<'_>, seq: Seq) {
-        let queue = self.queues.entry(to).or_default();
+    pub fn push(
+        &mut self,
+        now: Instant,
+        lane: LaneId,
+        partition: usize,
+        record: &Record<'_>,
+        seq: Seq,
+    ) {
+        let queue = self.queues.entry((lane, partition)).or_default();
         let before = queue.0.len();
         queue.push(record, seq);
         let burst = self.burst.get_or_insert(Burst {
@@ -126,8 +139,9 @@ impl Staging {
             })
     }
 
-    /// If the burst is due, gives the records of each partition to `enqueue`, until that returns
-    /// false. The records have no topic. An error fails its record, and purges all others.
+    /// If the burst is due, gives the records of each partition to `enqueue`, which must fill in the
+    /// topic's name. `enqueue` returns whether it took the record. If not, the rest of that partition
+    /// stays staged. An error fails its record, and purges all others.
     pub fn release(
         &mut self,
         now: Instant,
@@ -136,7 +150,8 @@ impl Staging {
         if !self.is_due(now) {
             return;
         }
-        (self.burst, self.is_urgent) = (None, false);
+        self.burst = None;
+        self.is_urgent = false;
         let mut has_failed = false;
         self.queues.retain(|&(lane, partition), queue| {
             while !has_failed && !queue.0.is_empty() {
@@ -176,6 +191,7 @@ impl Staging {
     }
 }
 
+/// Returns the delivery report of a record that never reached the producer.
 fn failure(seq: Seq, partition: usize, code: Code) -> DeliveryReport {
     DeliveryReport {
         source: ProducerRole::Main,
@@ -204,7 +220,7 @@ impl Queue {
         }
     }
 
-    /// No part has 4 GiB, as a producer takes no message above 1 GB.
+    /// Appends a length and its bytes. The length fits, because a producer takes no record above 1 GB.
     fn push_part(&mut self, part: Option<&[u8]>) {
         self.0
             .put_u32_ne(part.map_or(NULL, |bytes| bytes.len() as u32));
@@ -214,13 +230,15 @@ impl Queue {
     /// Returns the first record, and its length in the buffer.
     fn front<'a>(&'a self, partition: usize, headers: &'a mut Headers) -> (Seq, Record<'a>, usize) {
         let mut rest = &self.0[..];
-        let (seq, timestamp) = (Seq(rest.get_u64_ne()), rest.get_i64_ne());
+        let seq = Seq(rest.get_u64_ne());
+        let timestamp = rest.get_i64_ne();
         let header_count = rest.get_u32_ne();
         let mut part = || {
             let length = Some(rest.get_u32_ne()).filter(|length| *length != NULL)?;
             rest.split_off(..length as usize)
         };
-        let (key, payload) = (part(), part());
+        let key = part();
+        let payload = part();
         headers.clear();
         for _ in 0..header_count {
             let name = part().unwrap_or_default();
@@ -260,7 +278,7 @@ mod tests {
             partition: None,
             payload: Some(payload),
         };
-        staging.push(now, (LANE, partition), &record, Seq(seq));
+        staging.push(now, LANE, partition, &record, Seq(seq));
     }
 
     fn released(staging: &mut Staging, now: Instant) -> Vec<u64> {
@@ -289,7 +307,7 @@ mod tests {
                 partition: None,
                 payload: parts[2 - n],
             };
-            staging.push(now, (LANE, 4), &record, Seq(n as u64));
+            staging.push(now, LANE, 4, &record, Seq(n as u64));
         }
         let mut n = 0;
         staging.release(now, |_, _, record, seq| {

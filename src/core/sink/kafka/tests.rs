@@ -2,8 +2,15 @@
 
 use std::cell::{Cell, RefCell};
 
-use super::{renewal::PRODUCER_REMEMBERED, topic::FORGET_AFTER, topic_settings::TopicSettings, *};
-use crate::core::{ledger::Seq, record::headers::Headers, sink::LaneState, tests as fixture};
+use super::{
+    renewal::PRODUCER_REMEMBERED, topic::status::FORGET_AFTER, topic_settings::TopicSettings, *,
+};
+use crate::core::{
+    ledger::Seq,
+    record::headers::Headers,
+    sink::{FailedAttempt, LaneState},
+    tests as fixture,
+};
 
 mod succession;
 
@@ -25,7 +32,7 @@ impl Enqueue for Willing {
 
     fn purge_queue(&self) {}
 
-    fn largest(&self) -> usize {
+    fn max_record_size(&self) -> usize {
         usize::MAX
     }
 }
@@ -311,7 +318,9 @@ fn trouble_with_rows_waiting_ends_with_an_acknowledgement() {
     run.handle(KafkaEvent::Client(ClientReport::Refused("wrong".into())));
     assert!(has_trouble_after(&mut run, TopicState::Open));
     // The rows then wait for the topic, not for the cluster.
-    run.sink.cluster.topics[0].close(run.now.instant, TopicState::Unasked);
+    run.sink.cluster.topics[0]
+        .status_mut()
+        .close(run.now.instant, TopicState::Unasked);
     assert!(!has_trouble_after(&mut run, TopicState::Missing));
 }
 

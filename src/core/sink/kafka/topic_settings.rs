@@ -1,5 +1,5 @@
 //! What a topic's settings ask of its records: the largest batch, and the times that brokers accept
-//! and keep. They are asked for before the first record of a topic.
+//! and keep. The sink fetches the settings before a topic's first record, and caches them.
 
 use std::time::{Duration, Instant};
 
@@ -17,6 +17,7 @@ const TIME_OF_SENDING: Window = Window { past: 0, future: 0 };
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct TopicSettings {
     pub limit: Limit,
+    /// The timestamps that records may keep.
     pub window: Window,
     /// The window follows from a retention that was read, and not from Kafka's default.
     pub has_retention: bool,
@@ -27,7 +28,7 @@ pub struct TopicSettings {
 }
 
 impl TopicSettings {
-    /// They cannot be read.
+    /// Returns what is assumed of a topic whose settings cannot be read.
     pub fn unknown() -> Self {
         TopicSettings {
             limit: Limit::Unknown,
@@ -53,9 +54,9 @@ impl TopicSettings {
 pub enum Limit {
     Unasked,
     Known {
-        /// As it bounds a batch.
+        /// The size of the largest batch.
         bytes: u32,
-        /// As a person is told.
+        /// Names the setting and its value in messages.
         text: String,
     },
     /// The setting cannot be read.
@@ -63,7 +64,7 @@ pub enum Limit {
 }
 
 impl Limit {
-    /// It is known, and less than `size` bytes.
+    /// Returns whether the limit is known, and is less than `size` bytes.
     pub fn is_below(&self, size: usize) -> bool {
         matches!(self, Limit::Known { bytes, .. } if size > *bytes as usize)
     }
@@ -75,6 +76,7 @@ impl Limit {
         }
     }
 
+    /// Returns the limit's text for messages, if it is known.
     pub fn known(&self) -> Option<&str> {
         match self {
             Limit::Known { text, .. } => Some(text),
@@ -97,14 +99,14 @@ const HOUR: i64 = 3_600_000;
 const RETENTION: i64 = 7 * 24 * HOUR;
 
 impl Default for Window {
-    /// Of a topic with Kafka's defaults.
+    /// Returns the window of a topic with Kafka's defaults.
     fn default() -> Self {
         Window::of(|_| None)
     }
 }
 
 impl Window {
-    /// From the topic's settings by their names.
+    /// Computes the window. `setting` returns the value of the topic's setting with this name.
     pub fn of<'a>(setting: impl Fn(&str) -> Option<&'a str>) -> Window {
         let number = |name: &str, default: i64| {
             let number = setting(name).and_then(|text| text.parse().ok());
@@ -113,11 +115,12 @@ impl Window {
         };
         // A topic that is only compacted deletes no record for its age.
         let deletes = setting("cleanup.policy").is_none_or(|policy| policy.contains("delete"));
-        let retention = match deletes {
-            true => number("retention.ms", RETENTION),
-            false => i64::MAX,
+        let retention = if deletes {
+            number("retention.ms", RETENTION)
+        } else {
+            i64::MAX
         };
-        // Both directions, until Kafka 4.0.
+        // Before Kafka 4.0, this setting limits both directions.
         let difference = number("message.timestamp.difference.max.ms", i64::MAX);
         let before = number("message.timestamp.before.max.ms", i64::MAX);
         let after = number("message.timestamp.after.max.ms", HOUR);
@@ -127,13 +130,14 @@ impl Window {
         }
     }
 
-    /// A record of this time, sent `now`, is accepted and stays for its consumers.
+    /// Returns whether a record of this time, sent `now`, is accepted and stays for its consumers.
     pub fn holds(self, time: i64, now: i64) -> bool {
         let age = now.saturating_sub(time);
         age <= self.past && age >= -self.future
     }
 }
 
+/// How far the next request for a topic's settings has come.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Request {
     None,
@@ -183,6 +187,7 @@ impl SettingsCache {
         self.settings.is_compacted
     }
 
+    /// Returns whether the topic's records wait for the next answer.
     pub fn is_awaited(&self) -> bool {
         self.is_awaited
     }
@@ -190,7 +195,7 @@ impl SettingsCache {
     /// Gives a record the time of sending if the topic would refuse its own, or would delete it
     /// before its consumers have read it. Returns whether it did.
     #[inline]
-    pub fn stamp(&self, record: &mut Record<'_>, now: jiff::Timestamp) -> bool {
+    pub fn restamp_if_out_of_range(&self, record: &mut Record<'_>, now: jiff::Timestamp) -> bool {
         let window = self.settings.window;
         let fits = window.holds(record.timestamp, now.as_millisecond());
         if !fits {
@@ -208,7 +213,7 @@ impl SettingsCache {
             && !std::mem::replace(&mut self.has_warned_of_retention, true)
     }
 
-    /// Stamps all later records, because the topic refused a time that its settings allow.
+    /// Restamps all later records, because the topic refused a time that its settings allow.
     pub fn distrust_times(&mut self) {
         self.settings.window = TIME_OF_SENDING;
     }
@@ -220,17 +225,19 @@ impl SettingsCache {
         }
     }
 
-    /// Does the same after a failure that the settings may explain, but not for each of many.
+    /// Has the settings fetched again after a failure that they may explain, at most once a minute.
     pub fn want_if_old(&mut self, now: Instant) {
         let is_old = |at| now.duration_since(at) >= ASK_AGAIN_AFTER;
         if self.request == Request::None && self.wanted_at.is_none_or(is_old) {
-            (self.request, self.wanted_at) = (Request::Wanted, Some(now));
+            self.request = Request::Wanted;
+            self.wanted_at = Some(now);
         }
     }
 
-    /// Returns whether a record that these settings would refuse must wait for a new answer, as an
-    /// operator may just have changed them.
-    pub fn renew(&mut self, now: Instant) -> bool {
+    /// Makes the topic's records wait for new settings, unless the known ones are fresh. Returns whether
+    /// they wait. The sink calls this before it refuses a record, because an operator may just have
+    /// changed the settings.
+    pub fn await_if_old(&mut self, now: Instant) -> bool {
         let is_old = |at| now.duration_since(at) > FRESH_FOR;
         if self.limit().known().is_some() && self.answered_at.is_some_and(is_old) {
             self.is_awaited = true;
@@ -250,7 +257,9 @@ impl SettingsCache {
     }
 
     pub fn on_answer(&mut self, now: Instant, mut settings: TopicSettings) {
-        (self.request, self.answered_at, self.is_awaited) = (Request::None, Some(now), false);
+        self.request = Request::None;
+        self.answered_at = Some(now);
+        self.is_awaited = false;
         // A request without an answer takes back nothing that is known, except a reason to refuse records.
         if settings.limit == Limit::Unknown && self.settings.limit != Limit::Unasked {
             self.settings.is_compacted = false;

@@ -211,8 +211,8 @@ impl Transactions {
         }
     }
 
-    pub fn on_acknowledged(&mut self, now: Instant, lane: LaneId, settled: &DeliveryReport) {
-        self.contents.acknowledge(lane, settled);
+    pub fn on_acknowledged(&mut self, now: Instant, lane: LaneId, delivery: &DeliveryReport) {
+        self.contents.acknowledge(lane, delivery);
         let is_probing = self.has_suspect && now.duration_since(self.began) < PROBING_FOR;
         if self.state == State::Open && !is_probing {
             self.state = State::Closed;
@@ -245,17 +245,15 @@ impl Transactions {
         if std::mem::take(&mut self.is_new) && self.contents.unacknowledged() > 0 {
             return self.chain.empty().map(TransactionStep::Begin);
         }
-        let is_early = self.state == State::Closed && fault!(CommitUnacknowledged);
-        if !self.is_sending() || (self.contents.unacknowledged() > 0 && !is_early) {
+        let is_complete = self.contents.unacknowledged() == 0 || self.plants_early_commit();
+        if !self.is_sending() || !is_complete {
             return None;
         }
         self.state = State::Committing;
         let name = |seq: &Seq| backlog.name(*seq, self.chain.generation());
         let names = self.contents.sorted().iter().filter_map(name).collect();
         let offsets = self.contents.take_offsets();
-        if fault!(DurableUncommitted) {
-            reports.extend(self.contents.drain().map(Report::Durable));
-        }
+        self.plant_early_durability(reports);
         let receipt = self.chain.write(names, backlog.read_to());
         Some(TransactionStep::Commit(CommitRequest {
             receipt,
@@ -263,6 +261,18 @@ impl Transactions {
             spare_bytes: self.contents.spare_bytes(self.receipt_room),
             began: self.began,
         }))
+    }
+
+    /// A planted fault, which the simulator must find: a commit does not wait for acknowledgements.
+    fn plants_early_commit(&self) -> bool {
+        fault!(CommitUnacknowledged) && self.state == State::Closed
+    }
+
+    /// A planted fault, which the simulator must find: records are durable before their commit.
+    fn plant_early_durability(&mut self, reports: &mut Vec<Report>) {
+        if fault!(DurableUncommitted) {
+            reports.extend(self.contents.drain().map(Report::Durable));
+        }
     }
 
     /// Reports the records as durable. Returns the pause before the next transaction, if it needs one.
@@ -286,19 +296,23 @@ impl Transactions {
 
     /// Ends the stream, after a commit that is not known to have arrived.
     pub fn on_broken(&mut self, reason: &str) {
-        self.state = if fault!(RepeatFailedCommit) {
-            State::Closed
-        } else {
-            State::Broken(format!("kafka did not confirm a commit: {reason}"))
-        };
+        self.state = State::Broken(format!("kafka did not confirm a commit: {reason}"));
+        self.plant_repeat_after_failed_commit();
     }
 
-    /// Learns from a producer that has ended before its transaction was decided. `fatal`: its own error, if it has one.
+    /// A planted fault, which the simulator must find: the stream goes on, and sends the records again.
+    fn plant_repeat_after_failed_commit(&mut self) {
+        if fault!(RepeatFailedCommit) {
+            self.state = State::Closed;
+        }
+    }
+
+    /// Learns from a producer that has ended before its transaction was decided. `failure`: its own error, if it has one.
     /// Returns the cause, if that error would hide it.
     pub fn on_failed(
         &mut self,
         now: Instant,
-        fatal: Option<&ProducerFailure>,
+        failure: Option<&ProducerFailure>,
     ) -> Option<&'static str> {
         self.size_limit.restart();
         // The coordinator ends a transaction that has timed out by fencing its producer.
@@ -318,7 +332,7 @@ impl Transactions {
             );
             return Some(TIMED_OUT);
         }
-        let is_repeated = fatal?.is_fenced && self.fences.count(now);
+        let is_repeated = failure?.is_fenced && self.fences.count(now);
         if is_repeated && self.fences.take_warning(now) {
             warn!("{SHARED_ID}. A copy of a database server has the default id of its original");
         }

@@ -56,11 +56,11 @@ impl TransactionContents {
         });
     }
 
-    pub fn acknowledge(&mut self, lane: LaneId, settled: &DeliveryReport) {
-        self.acknowledged.push(settled.seq);
-        let first = self.partitions.get_mut(&(lane, settled.partition));
+    pub fn acknowledge(&mut self, lane: LaneId, delivery: &DeliveryReport) {
+        self.acknowledged.push(delivery.seq);
+        let first = self.partitions.get_mut(&(lane, delivery.partition));
         let first = first.expect("a record goes to the partition that it names");
-        first.offset = first.offset.min(settled.offset);
+        first.offset = first.offset.min(delivery.offset);
     }
 
     /// Returns the acknowledged records, oldest first. The ledger settles its oldest row most quickly.
