@@ -162,41 +162,31 @@ impl CommitCheck {
             worst >= Obstacle::NoAnswer || arrived_at.duration_since(*began) >= RECENT
         });
         let since = match self.obstacle {
-            Some((before, since)) if before == worst => since,
-            Some((Obstacle::NoAnswer, since)) if fault!(CountSilence) => since,
+            Some((before, since)) if before == worst || plants_counted_silence(before) => since,
             _ => arrived_at,
         };
         self.obstacle = Some((worst, since));
         // A broker may have answered at any moment in between, so only this span is certain.
         let (limit, result) = self.limit_of(worst);
-        (asked_at.duration_since(since) >= limit).then_some(result)
+        (asked_at.duration_since(since) >= limit || plants_haste(worst)).then_some(result)
     }
 
     /// Applies the table at the top of this file. Returns `None` if the partition is done. An epoch that has ended is
     /// forgotten, because its deposed leader may still answer.
     fn judge(&self, first: &mut FirstOffset, answer: &StableOffset) -> Option<Obstacle> {
+        if let Some(verdict) = self.planted_verdict(first, answer) {
+            return verdict;
+        }
         Some(match *answer {
-            StableOffset::At { offset, .. } if offset > first.offset || fault!(TrustCommit) => {
-                return None;
-            }
-            StableOffset::At { offset, .. } if offset == first.offset || fault!(WaitForOthers) => {
-                Obstacle::Open
-            }
-            StableOffset::At { .. } if self.is_at_start && fault!(TrustHiddenAtStart) => {
-                Obstacle::Hidden
-            }
+            StableOffset::At { offset, .. } if offset > first.offset => return None,
+            StableOffset::At { offset, .. } if offset == first.offset => Obstacle::Open,
             StableOffset::At { epoch, .. } => {
-                first.epoch.take_if(|before| {
-                    *before != epoch && (self.is_at_start || !fault!(TrustHidden))
-                });
+                first.epoch.take_if(|before| *before != epoch);
                 first
                     .epoch
                     .map_or(Obstacle::HiddenInOtherEpoch, |_| Obstacle::Hidden)
             }
             StableOffset::Gone => return None,
-            StableOffset::NoLeader | StableOffset::Unknown(_) if fault!(TrustSilence) => {
-                return None;
-            }
             StableOffset::NoLeader => {
                 first.epoch = None;
                 Obstacle::NoLeader
@@ -205,11 +195,32 @@ impl CommitCheck {
         })
     }
 
+    /// Planted faults, which the simulator must find. Returns the wrong result of [`Self::judge`], if
+    /// one of them applies.
+    fn planted_verdict(
+        &self,
+        first: &FirstOffset,
+        answer: &StableOffset,
+    ) -> Option<Option<Obstacle>> {
+        let trusts_any_epoch = if self.is_at_start {
+            fault!(TrustHiddenAtStart)
+        } else {
+            fault!(TrustHidden) && first.epoch.is_some()
+        };
+        match *answer {
+            StableOffset::At { .. } if fault!(TrustCommit) => Some(None),
+            StableOffset::At { offset, .. } if offset >= first.offset => None,
+            StableOffset::At { .. } if fault!(WaitForOthers) => Some(Some(Obstacle::Open)),
+            StableOffset::At { .. } if trusts_any_epoch => Some(Some(Obstacle::Hidden)),
+            StableOffset::NoLeader | StableOffset::Unknown(_) if fault!(TrustSilence) => Some(None),
+            _ => None,
+        }
+    }
+
     /// Returns how long an obstacle may last, and the result after that time.
     fn limit_of(&self, obstacle: Obstacle) -> (Duration, CheckResult) {
         use CheckResult::{Arrived, Open, Unanswered};
         match obstacle {
-            Obstacle::Hidden if fault!(TrustHiddenAtOnce) => (Duration::ZERO, Arrived),
             Obstacle::Hidden if self.answered_since.is_some() || fault!(TrustDeposed) => {
                 (HIDDEN_FOR, Arrived)
             }
@@ -242,6 +253,16 @@ impl CommitCheck {
             _ => format!("{first} does not show the last commit"),
         }
     }
+}
+
+/// A planted fault, which the simulator must find: the time without an answer counts for the next obstacle.
+fn plants_counted_silence(before: Obstacle) -> bool {
+    fault!(CountSilence) && before == Obstacle::NoAnswer
+}
+
+/// A planted fault, which the simulator must find: a hidden commit counts as arrived at once.
+fn plants_haste(obstacle: Obstacle) -> bool {
+    fault!(TrustHiddenAtOnce) && obstacle == Obstacle::Hidden
 }
 
 #[cfg(test)]
