@@ -3,8 +3,8 @@
 use crate::{
     dice::Dice,
     exactly_once::Once::{
-        DamageReceipt, Depose, DropEventMarker, DropReceiptMarker, Fence, Foreign, FreezeLeader,
-        LoseCommit, OtherCluster, OtherTopics, SlowCommit, Switch,
+        Compact, DamageReceipt, Depose, DropEventMarker, DropReceiptMarker, Fence, Foreign,
+        FreezeLeader, LoseCommit, OtherCluster, OtherTopics, SlowCommit, Switch,
     },
     history::{
         Setup,
@@ -123,6 +123,15 @@ pub fn choose(setup: &mut Setup, dice: &mut Dice) -> Option<Vec<(What, u32)>> {
             (Hurry, 60),
             (Wait, 30),
         ],
+        // A topic refuses events without a key until it is not compacted any more. Nothing else replaces the producer, which
+        // would fetch the settings too, and no retry lets the hour pass after which they are fetched in any case.
+        12 if dice.one_in(4) => {
+            setup.tells_limits = true;
+            setup.retries = 0;
+            setup.one_harmful_in = 1_000_000;
+            setup.stops_at_poison = false;
+            vec![(Once(Compact), 4), (Operate, 20), (Hurry, 60)]
+        }
         _ => return None,
     })
 }
