@@ -4,6 +4,7 @@ pub mod alerts;
 mod correction;
 mod erasure;
 pub mod examples;
+mod guide;
 mod idle_timeout;
 pub mod incidents;
 pub mod resources;

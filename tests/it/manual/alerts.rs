@@ -25,7 +25,7 @@ use crate::harness::{
     until,
 };
 
-const RULES: &str = include_str!("../../../docker/prometheus/walpost.rules.yml");
+pub const RULES: &str = include_str!("../../../docker/prometheus/walpost.rules.yml");
 const DASHBOARD: &str = include_str!("../../../docker/grafana/walpost.json");
 
 /// There only while rows of the table are published, after a minute on the way to the limit, or half a minute after a

@@ -7,6 +7,7 @@ use crate::harness::{
     Scene, Walpost,
     kafka::Kafka,
     postgres::{Cluster, Server, url},
+    process::new_folder,
     sql::Sql,
     until,
 };
@@ -106,6 +107,46 @@ fn the_printed_scripts_are_all_the_rights_that_are_needed_on_every_version() {
     }
     let roles = "SELECT rolname FROM pg_roles WHERE rolname = 'walpost'";
     assert!(scene.sql.column(roles).is_empty());
+}
+
+#[test]
+fn the_printed_grants_and_acls_suffice_for_an_insert_and_for_find_and_audit() {
+    let cluster = Cluster::start("");
+    let scene = without_rights(&cluster.server);
+    let mut walpost = scene.walpost();
+    walpost.log_in_as_alice();
+    let owner_script = script(&walpost, "owner");
+    let lines = owner_script.lines();
+    let for_application = lines.filter(|line| line.ends_with("TO application;"));
+    let grants = for_application.collect::<String>().replace("-- ", "");
+    scene.sql.run(&format!(
+        "CREATE ROLE application; CREATE SCHEMA walpost AUTHORIZATION walpost;
+         SET ROLE app_owner; {owner_script}; {grants} RESET ROLE"
+    ));
+    walpost.command(&["init"]).expect(0, &[]);
+    // An ORM reads the new key in this way.
+    scene.sql.run(
+        "SET ROLE application;
+         INSERT INTO outbox (aggregate_type, aggregate_id, event_type) VALUES ('order', 'a', 'Placed') RETURNING seq;
+         RESET ROLE",
+    );
+
+    let report = walpost.command(&["check"]).expect(3, &[]).out;
+    let start = report.find("kafka-acls.sh").expect("an ACL");
+    let acl = report[start..].lines().next().expect("a line");
+    scene.kafka.run_tool(&new_folder("acl"), acl);
+    let _run = scene.started(&walpost);
+    walpost.command(&["drain"]).expect(0, &[]);
+    let id = scene
+        .sql
+        .value("SELECT event_id FROM outbox")
+        .expect("an id");
+    walpost
+        .command(&["find", &id])
+        .expect(0, &["published: topic"]);
+    walpost
+        .command(&["audit"])
+        .expect(0, &["1 found in their topics"]);
 }
 
 #[test]
