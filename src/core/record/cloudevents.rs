@@ -151,10 +151,10 @@ impl CloudEvents {
         for (one, field) in mapping.additional.iter().zip(&shape.additional) {
             if let Some(field) = field
                 && one.placement == Placement::Envelope
-                && let Some(value) = row.column(field.index)?
+                && let Some(value) = row.text(*field)?
             {
                 self.text.clear();
-                let value = match field.form {
+                let value = match field.form() {
                     Form::Boolean => json::boolean(value).as_bytes(),
                     Form::Time if write_time(value, &mut self.text) => self.text.as_bytes(),
                     _ => value,
@@ -192,7 +192,7 @@ fn source(row: &OutboxRow<'_>, to: &mut String) -> Result<(), Unmappable> {
         match part {
             TemplatePart::Literal(text) => to.push_str(text),
             TemplatePart::Column { field, name } => {
-                let text = row.column(field.index)?.ok_or_else(|| {
+                let text = row.text(*field)?.ok_or_else(|| {
                     let text =
                         format!("column {name} is NULL, but part of the CloudEvent's source");
                     Unmappable::new("cloudevent_incomplete", text)

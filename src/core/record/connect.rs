@@ -124,7 +124,7 @@ impl Converter {
     ) -> Result<(), Unmappable> {
         let (shape, mapping) = (row.shape, &row.shape.mapping);
         let field = shape.role(Role::Payload).expect("the encoding needs one");
-        let (column, encoding) = (&shape.connect[field.index], mapping.value_encoding);
+        let (column, encoding) = (shape.connect_column(field), mapping.value_encoding);
         match payload {
             Some(Payload {
                 bytes,
@@ -152,10 +152,10 @@ impl Converter {
         field: Field,
         encoding: Encoding,
     ) -> Result<(), Unmappable> {
-        let column = &row.shape.connect[field.index];
-        match row.column(field.index)? {
+        let column = row.shape.connect_column(field);
+        match row.text(field)? {
             None => self.value.extend(b"null"),
-            Some(bytes) if field.form == Form::Bytes => json::base64(&mut self.value, bytes),
+            Some(bytes) if field.form() == Form::Bytes => json::base64(&mut self.value, bytes),
             Some(text) => {
                 let text = json::utf8(text, &column.name)?;
                 if has_json_type(row, field) && self.expand(row, text, column, None, encoding) {
@@ -201,7 +201,7 @@ impl Converter {
 
 /// A value from inside JSON that is no string there is none in the record either.
 fn has_json_type(row: &OutboxRow<'_>, field: Field) -> bool {
-    field.form == Form::Path && row.form(field) != Form::Text
+    field.is_json_path() && row.form(field) != Form::Text
 }
 
 fn schema_name(row: &OutboxRow<'_>, to: &mut String) -> Result<(), Unmappable> {
@@ -211,7 +211,7 @@ fn schema_name(row: &OutboxRow<'_>, to: &mut String) -> Result<(), Unmappable> {
             TemplatePart::Literal(text) => text,
             // As Java joins a null to a text.
             TemplatePart::Column { field, name } => {
-                json::utf8(row.column(field.index)?.unwrap_or(b"null"), name)?
+                json::utf8(row.text(*field)?.unwrap_or(b"null"), name)?
             }
         });
     }
@@ -221,8 +221,10 @@ fn schema_name(row: &OutboxRow<'_>, to: &mut String) -> Result<(), Unmappable> {
 /// Appends Connect's text of a column's value, as its `SimpleHeaderConverter` writes it.
 pub fn text(row: &OutboxRow<'_>, field: Field, value: &[u8], to: &mut Vec<u8>) {
     match std::str::from_utf8(value) {
-        Ok(text) if field.form != Form::Bytes => {
-            row.shape.connect[field.index].write(text, Style::Header, to);
+        Ok(text) if field.form() != Form::Bytes => {
+            row.shape
+                .connect_column(field)
+                .write(text, Style::Header, to);
         }
         _ => to.extend(value),
     }

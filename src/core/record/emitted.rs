@@ -111,10 +111,10 @@ impl Messages {
         &self.json.mapping
     }
 
-    /// The table as it is today.
-    pub fn beside(&mut self, table: &CatalogueTable, types: &Types) {
+    /// Notes whether the table's keys are uuids, so that a message spells its key as a row would.
+    pub fn match_key_type(&mut self, table: &CatalogueTable, types: &Types) {
         let name = self.json.mapping.column(Role::AggregateId);
-        let mut columns = table.columns.iter();
+        let mut columns = table.stream_columns.iter();
         self.has_uuids = name.is_some()
             && columns.any(|column| {
                 column.name.as_deref() == name && types.base(column.type_oid) == UUID

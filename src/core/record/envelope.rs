@@ -60,7 +60,7 @@ pub fn write(
         if let Some(field) = field
             && one.placement == Placement::Envelope
         {
-            let value = row.column(field.index)?;
+            let value = row.text(*field)?;
             let to = envelope.key(one.name_of(*field));
             json::value(to, value, row.form(*field), &one.column)?;
         }

@@ -67,12 +67,12 @@ fn event_time(
     name: &str,
     mut parse: impl FnMut(&[u8]) -> Option<Timestamp>,
 ) -> Result<Option<Timestamp>, Unmappable> {
-    let Some(text) = row.field(field)? else {
+    let Some(text) = row.optional_text(field)? else {
         return Ok(None);
     };
     let number = || std::str::from_utf8(text).ok()?.parse::<i64>().ok();
     let from_millis = || Timestamp::from_millisecond(number()?).ok();
-    match field.map(|field| field.form) {
+    match field.map(Field::form) {
         Some(Form::Time | Form::LocalTime) => Ok(parse(text)),
         Some(Form::Integer) => Ok(from_millis()),
         Some(Form::Path) if number().is_some() => Ok(from_millis()),
@@ -122,7 +122,7 @@ pub fn is_later(row: &OutboxRow<'_>, committed_at: PgTime) -> bool {
 fn configured_time(row: &OutboxRow<'_>) -> Option<(Form, i64)> {
     let field = time_field(row)?;
     let event_time = event_time(row, Some(field), "the timestamp", parse_bytes).ok()??;
-    Some((field.form, event_time.as_millisecond()))
+    Some((field.form(), event_time.as_millisecond()))
 }
 
 /// The column that gives the record's timestamp.
@@ -138,8 +138,9 @@ const NEAR: u64 = 20 * 365 * 86_400_000;
 
 /// The unit in which the row's time is counted, where that seems to be another one than milliseconds, and the column.
 pub fn other_unit<'a>(row: &OutboxRow<'a>, now: PgTime) -> Option<(&'static str, &'a str)> {
-    let field = time_field(row).filter(|field| matches!(field.form, Form::Integer | Form::Path))?;
-    let text = std::str::from_utf8(row.column(field.index).ok()??).ok()?;
+    let field =
+        time_field(row).filter(|field| matches!(field.form(), Form::Integer | Form::Path))?;
+    let text = std::str::from_utf8(row.text(field).ok()??).ok()?;
     let number: i64 = text.parse().ok()?;
     let is_near = |ms: i64| ms.abs_diff(now.unix_millis()) < NEAR;
     let units = [
@@ -148,7 +149,7 @@ pub fn other_unit<'a>(row: &OutboxRow<'a>, now: PgTime) -> Option<(&'static str,
         ("nanoseconds", number / 1_000_000),
     ];
     let unit = units.iter().find(|(_, ms)| is_near(*ms));
-    let column = row.shape.name(field.index)?;
+    let column = row.shape.name(field)?;
     unit.filter(|_| !is_near(number))
         .map(|(unit, _)| (*unit, column))
 }

@@ -68,11 +68,11 @@ impl Conversion {
         let (mut rest, mut payload, mut end) = (Vec::new(), 0..0, 0);
         let mut cut = Vec::new();
         for (index, value) in Tuple::from_bytes(tuple).values().enumerate() {
-            let is_reworked = shape.reworks(index);
+            let is_reworked = shape.reworks_column(index);
             let is_payload = !is_reworked
                 && shape
                     .role(Role::Payload)
-                    .is_some_and(|field| field.index == index);
+                    .is_some_and(|field| field.column_index() == Some(index));
             let most = match is_reworked {
                 true => REWORKED,
                 false if is_payload => most,
@@ -125,8 +125,8 @@ impl Conversion {
             return Ok(Converted::Unused);
         };
         let (mapping, text) = (&self.shape.mapping, &self.tuple[self.payload.clone()]);
-        let is_hex = matches!(field.form, Form::Bytea | Form::Gone) && is_hex(text);
-        let (content, bytes) = match field.form {
+        let is_hex = matches!(field.form(), Form::Bytea | Form::Gone) && is_hex(text);
+        let (content, bytes) = match field.form() {
             _ if is_hex => (Content::Bytes, &text[2..]),
             Form::Bytea => return Err(not_hex("payload")),
             form => (content_of(text, form, mapping), text),
@@ -150,7 +150,8 @@ impl Conversion {
         let (origin, position, committed_at) = self.read;
         let row = OutboxRow::new(&self.shape, Tuple::from_bytes(&self.tuple))?;
         let mut mapper = Mapper::default();
-        let record = mapper.around(&row, content, origin, position, committed_at)?;
+        let record =
+            mapper.record_with_placeholder(&row, content, origin, position, committed_at)?;
         let end: &[u8] = match content {
             Some(Content::Json) => b"}",
             _ => b"\"\"}",

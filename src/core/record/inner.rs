@@ -127,11 +127,11 @@ impl Found {
 
 impl Buffers {
     fn search(&mut self, row: &OutboxRow<'_>, field: Field, step: &Step) -> Result<(), Unmappable> {
-        let Some(text) = row.reworked(field.index)? else {
+        let Some(text) = row.text_to_rework(field)? else {
             return Ok(());
         };
         let mut decoded = DECODED.take();
-        let is_hex = matches!(field.form, Form::Bytea | Form::Gone)
+        let is_hex = matches!(field.form(), Form::Bytea | Form::Gone)
             && decode_bytea(text, &mut decoded).is_some();
         let json = if is_hex { &decoded[..] } else { text };
         // The parser's message may quote the value; its place in the text says enough.
@@ -149,7 +149,7 @@ impl Buffers {
             DECODED.set(decoded);
         }
         flaw.map_or(Ok(()), |flaw| {
-            let text = format!("{} {flaw}", row.shape.describe(field.index));
+            let text = format!("{} {flaw}", row.shape.describe(field));
             Err(Unmappable::new("json_invalid", text))
         })
     }

@@ -5,8 +5,8 @@ use serde::Deserialize;
 use crate::{
     base::table_name::TableName,
     core::record::{
-        column_types::Form, own_messages::is_reserved, path::column_of, routing::Route,
-        schemas::rule::Rules, shape::Field, topic_template::Template,
+        own_messages::is_reserved, path::column_of, routing::Route, schemas::rule::Rules,
+        shape::Field, topic_template::Template,
     },
 };
 
@@ -170,7 +170,7 @@ impl Additional {
 
     /// The same where the table is known: a column's own name may look like a path.
     pub fn name_of(&self, field: Field) -> &str {
-        match self.alias.is_empty() && field.form != Form::Path {
+        match self.alias.is_empty() && !field.is_json_path() {
             true => &self.column,
             false => self.name(),
         }

@@ -82,13 +82,13 @@ pub fn payload<'a>(
     if row.shape.reworks_payload {
         return reworked(row, field, buffer, tools);
     }
-    let Some(text) = row.stored_of_any_length(field.index)? else {
+    let Some(text) = row.payload_text(field)? else {
         return Ok(None);
     };
     let is_decoded = bytes(text, field, "payload", buffer)?;
     let (content, decoded) = match is_decoded {
         true => (Content::Bytes, &buffer[..]),
-        false => (content_of(text, field.form, mapping), text),
+        false => (content_of(text, field.form(), mapping), text),
     };
     if mapping.tombstone_on_empty && is_blank(decoded, content) {
         return Ok(None);
@@ -116,11 +116,11 @@ fn reworked<'a>(
     Tools { pruner, schemas }: &mut Tools,
 ) -> Result<Option<Payload<'a>>, Unmappable> {
     let mapping = &row.shape.mapping;
-    let Some(text) = row.reworked(field.index)? else {
+    let Some(text) = row.text_to_rework(field)? else {
         return Ok(None);
     };
     let content = if mapping.decode_base64 {
-        decode_base64(text, field.form, buffer).ok_or_else(|| {
+        decode_base64(text, field.form(), buffer).ok_or_else(|| {
             Unmappable::new(
                 "base64_invalid",
                 "the payload is not base64, though decode_base64 is set",
@@ -130,7 +130,7 @@ fn reworked<'a>(
     } else if bytes(text, field, "payload", buffer)? {
         Content::Bytes
     } else {
-        let content = match (field.form, row.form(field)) {
+        let content = match (field.form(), row.form(field)) {
             (Form::Path, Form::Integer | Form::Number) => Content::Json,
             (_, form) => content_of(text, form, mapping),
         };
@@ -207,7 +207,7 @@ pub fn bytes(
     what: &str,
     buffer: &mut Vec<u8>,
 ) -> Result<bool, Unmappable> {
-    match field.form {
+    match field.form() {
         Form::Bytea => {
             decode_bytea(text, buffer).ok_or_else(|| not_hex(what))?;
             Ok(true)

@@ -1,25 +1,224 @@
-//! A row of the outbox table: its tuple, by the shape that it was written in. Nothing is parsed
-//! that isn't mapped.
+//! Reads the values of one outbox row.
+//!
+//! A row arrives as a pgoutput *tuple*: the text of each column, without names. Its [`Shape`] has
+//! resolved the names in the table's configuration to [`Field`]s. An [`OutboxRow`] joins the two, and
+//! returns the text of a field, or `None` for NULL. It parses only what is asked for.
+//!
+//! Keys, headers and topic names are copied freely, so the length of a value is limited by its use:
+//!
+//! | method | use | limit |
+//! |---|---|---|
+//! | `text`, `optional_text`, `role`, `column_text` | Anything but the payload | [`GIANT`], 1 MiB |
+//! | `text_to_rework` | A column that is searched for JSON paths, or a payload that is decoded or encoded | [`REWORKED`], 16 MiB |
+//! | `payload_text` | Any other payload | None |
 
 use std::cell::OnceCell;
 
 use super::{
     GIANT, REWORKED,
     column_types::Form,
-    inner::Found,
+    inner::Found as JsonPathValues,
     mapping::Role,
     shape::{Field, Shape},
 };
 use crate::core::wal::pgoutput::{Place, Tuple, Value};
 
-/// A row that no record can be made from, or that no topic will take.
+/// This many columns are located in one pass when a row is opened. Reading a later column scans the
+/// tuple again.
+const LOCATED_COLUMNS: usize = 24;
+
+/// A tuple together with the shape that its table had when it was written.
+pub struct OutboxRow<'a> {
+    pub shape: &'a Shape,
+    tuple: Tuple<'a>,
+    /// The offsets and lengths of the first columns. The values themselves would take three times as
+    /// much room, which every row would have to fill and to move.
+    places: [Place; LOCATED_COLUMNS],
+    /// The number of valid entries in `places`.
+    located: usize,
+    /// The values of all JSON paths. They are found together when the first one is read.
+    json_path_values: OnceCell<JsonPathValues>,
+}
+
+impl<'a> OutboxRow<'a> {
+    /// Opens a row. Fails if the tuple has fewer values than the shape has columns.
+    pub fn new(shape: &'a Shape, tuple: Tuple<'a>) -> Result<Self, Unmappable> {
+        let count = tuple.count();
+        let expected = shape.columns.len();
+        if count < expected {
+            let text = format!("the row has {count} of its table's {expected} columns");
+            return Err(Unmappable::new("row_shape", text));
+        }
+        let mut places = [Place::default(); LOCATED_COLUMNS];
+        let located = tuple.find_texts(&mut places);
+        Ok(OutboxRow {
+            shape,
+            tuple,
+            places,
+            located,
+            json_path_values: OnceCell::new(),
+        })
+    }
+
+    /// Returns the text of a field, or `None` for NULL.
+    #[inline]
+    pub fn text(&self, field: Field) -> Result<Option<&[u8]>, Unmappable> {
+        self.refuse_giant(field, self.read(field)?)
+    }
+
+    /// Like [`Self::text`], but an absent field counts as NULL.
+    #[inline]
+    pub fn optional_text(&self, field: Option<Field>) -> Result<Option<&[u8]>, Unmappable> {
+        match field {
+            Some(field) => self.text(field),
+            None => Ok(None),
+        }
+    }
+
+    /// Returns the text of the field that has this role. An unused role counts as NULL.
+    #[inline]
+    pub fn role(&self, role: Role) -> Result<Option<&[u8]>, Unmappable> {
+        self.optional_text(self.shape.role(role))
+    }
+
+    /// Like [`Self::text`], for a field that is not a JSON path. The text lives as long as the tuple,
+    /// so a record can borrow it after this `OutboxRow` is dropped.
+    #[inline]
+    pub(super) fn column_text(&self, field: Field) -> Result<Option<&'a [u8]>, Unmappable> {
+        self.refuse_giant(field, self.read_column(field)?)
+    }
+
+    /// Like [`Self::column_text`], but the text may have any length.
+    #[inline]
+    pub(super) fn payload_text(&self, field: Field) -> Result<Option<&'a [u8]>, Unmappable> {
+        self.read_column(field)
+    }
+
+    /// Like [`Self::text`], but with the higher limit for a value that is parsed, decoded or encoded.
+    pub(super) fn text_to_rework(&self, field: Field) -> Result<Option<&[u8]>, Unmappable> {
+        match self.read(field)? {
+            Some(text) if text.len() > REWORKED => {
+                let name = self.shape.describe(field);
+                let length = text.len();
+                let text = format!(
+                    "{name} has {length} bytes, but schemas, paths, decode_base64 and value_encoding take at most {REWORKED}"
+                );
+                Err(Unmappable::new("column_too_long", text))
+            }
+            text => Ok(text),
+        }
+    }
+
+    /// Returns how to read the field's text. A column's type decides that, but a JSON path may lead
+    /// to a number in one row and to a string in the next.
+    pub fn form(&self, field: Field) -> Form {
+        match field {
+            Field::Column { form, .. } | Field::Added { form, .. } => form,
+            Field::JsonPath { index } => match self.json_path_value(index) {
+                Ok(Some((_, form))) => form,
+                Ok(None) | Err(_) => Form::Text,
+            },
+        }
+    }
+
+    /// Returns the event's id, if the row has one that can be read.
+    pub fn event_id(&self) -> Option<&[u8]> {
+        self.role(Role::EventId).ok().flatten()
+    }
+
+    /// Returns the value by which a backfill or replay sorts this row, if it can be read.
+    pub fn order_by(&self) -> Option<&'a [u8]> {
+        self.column_text(self.shape.order_by?).ok().flatten()
+    }
+
+    /// Reads any field, whatever its length.
+    #[inline]
+    fn read(&self, field: Field) -> Result<Option<&[u8]>, Unmappable> {
+        match field {
+            Field::Column { index, .. } if index < self.located => {
+                Ok(self.tuple.text_at(self.places[index]))
+            }
+            _ => self.read_unlocated(field),
+        }
+    }
+
+    /// Reads a field that is not a JSON path, whatever its length.
+    #[inline]
+    fn read_column(&self, field: Field) -> Result<Option<&'a [u8]>, Unmappable> {
+        match field {
+            Field::Column { index, .. } if index < self.located => {
+                Ok(self.tuple.text_at(self.places[index]))
+            }
+            _ => self.read_unlocated_column(field),
+        }
+    }
+
+    #[cold]
+    fn read_unlocated(&self, field: Field) -> Result<Option<&[u8]>, Unmappable> {
+        match field {
+            Field::JsonPath { index } => Ok(self.json_path_value(index)?.map(|(text, _)| text)),
+            Field::Column { .. } | Field::Added { .. } => self.read_unlocated_column(field),
+        }
+    }
+
+    #[cold]
+    fn read_unlocated_column(&self, field: Field) -> Result<Option<&'a [u8]>, Unmappable> {
+        match field {
+            Field::Column { index, .. } => self.tuple.values().nth(index).map_or(Ok(None), text_of),
+            Field::Added { index, .. } => Ok(self.shape.added_value(index)),
+            Field::JsonPath { .. } => unreachable!("a JSON path's value is not in the tuple"),
+        }
+    }
+
+    fn json_path_value(&self, index: usize) -> Result<Option<(&[u8], Form)>, Unmappable> {
+        let find_all = || JsonPathValues::in_row(self);
+        self.json_path_values.get_or_init(find_all).get(index)
+    }
+
+    #[inline]
+    fn refuse_giant<'t>(
+        &self,
+        field: Field,
+        text: Option<&'t [u8]>,
+    ) -> Result<Option<&'t [u8]>, Unmappable> {
+        match text {
+            Some(text) if text.len() > GIANT => Err(self.giant_error(field, text.len())),
+            text => Ok(text),
+        }
+    }
+
+    #[cold]
+    fn giant_error(&self, field: Field, length: usize) -> Unmappable {
+        let name = self.shape.describe(field);
+        let text = format!(
+            "{name} has {length} bytes, but only a record's payload may have more than {GIANT}"
+        );
+        Unmappable::new("column_too_long", text)
+    }
+}
+
+/// Returns the text of one value of a tuple. An insert in pgoutput's text mode has only texts and
+/// NULLs, so anything else is refused rather than published as data.
+fn text_of(value: Value<'_>) -> Result<Option<&[u8]>, Unmappable> {
+    match value {
+        Value::Null => Ok(None),
+        Value::Text(text) => Ok(Some(text)),
+        Value::Unchanged => Err(Unmappable::new(
+            "row_shape",
+            "a value was left out of the stream",
+        )),
+        Value::Binary(_) => Err(Unmappable::new("row_shape", "a value came in binary form")),
+    }
+}
+
+/// Why a row cannot become a record, or why no topic will take the record.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{text}")]
 pub struct Unmappable {
     /// A stable name for metrics and filters.
     pub code: &'static str,
     pub text: String,
-    /// The same without what `text` quotes of the event, if it may quote any.
+    /// If `text` may quote the event's data, this is the same message without that data.
     pub summary: Option<Box<str>>,
 }
 
@@ -33,37 +232,53 @@ impl Unmappable {
     }
 }
 
-/// Where a row was read.
+/// Where a row was read. That decides whether its record has the headers `wal_position` and
+/// `walpost_replay`. A *dead letter* is an event that could not be delivered, and was stored to be
+/// sent later.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Origin {
-    /// From the log: its record tells its position.
+    /// The replication stream. The record has its WAL position.
     Stream,
-    /// From its dead letter: its record tells its position, and that it comes from there.
+    /// The dead letter of a row of the stream. The record has its WAL position, and is marked as
+    /// `dead-letter`.
     DeadLetter,
-    /// From the dead letter of a row that was read from the table, which has no position: its record
-    /// tells only that it comes from there.
+    /// The dead letter of a row that was selected from the table. The record has no WAL position, and
+    /// is marked as `dead-letter`.
     TableDeadLetter(Reread),
-    /// From the table itself: its record tells why.
+    /// A `SELECT` on the table. The record has no WAL position, and is marked with the reason.
     Table(Reread),
 }
 
-/// Why a row was read from the table.
+impl Origin {
+    /// Returns whether the row may have been written long before it was selected from its table. Its
+    /// commit time is unknown then, and the time of the `SELECT` is no substitute.
+    #[inline]
+    pub(super) fn may_be_old(self) -> bool {
+        match self {
+            Origin::Stream | Origin::DeadLetter => false,
+            // An ordinary recovery reads only recent rows.
+            Origin::Table(reason) | Origin::TableDeadLetter(reason) => reason != Reread::Recover,
+        }
+    }
+}
+
+/// Why a row was selected from its table instead of being read from the replication stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Reread {
-    /// It was there before the slot.
+    /// The row is older than the replication slot.
     Backfill,
-    /// Its place in the log is lost.
+    /// The slot has lost the WAL that may have held the row.
     Recover,
-    /// The same, or no slot is lost, and an operator chose how far back the rows go.
+    /// An operator has started a recovery, and has chosen how far back it goes.
     RecoverChosen,
-    /// An operator wants the rows of some time once more.
+    /// An operator has asked to publish the rows of a period again.
     Replay,
-    /// An operator wants the event once more.
+    /// An operator has asked to publish this one event again.
     Resend,
 }
 
 impl Reread {
-    /// The value of header `walpost_replay`.
+    /// Returns the value of header `walpost_replay`.
     pub fn name(self) -> &'static str {
         match self {
             Reread::Backfill => "backfill",
@@ -71,174 +286,5 @@ impl Reread {
             Reread::Replay => "replay",
             Reread::Resend => "resend",
         }
-    }
-}
-
-/// The first columns of a row are found once; those of a wider table are looked for when asked for.
-const NEAR: usize = 24;
-
-/// A row's columns: each one's text, or `None` for NULL.
-pub struct OutboxRow<'a> {
-    pub shape: &'a Shape,
-    tuple: Tuple<'a>,
-    /// Not the values themselves: those are three times as much to fill and to move.
-    near: [Place; NEAR],
-    /// The number of entries of `near` that are valid.
-    found: usize,
-    /// The values inside its JSON columns, once one was asked for.
-    inner: OnceCell<Found>,
-}
-
-impl<'a> OutboxRow<'a> {
-    pub fn new(shape: &'a Shape, tuple: Tuple<'a>) -> Result<Self, Unmappable> {
-        let (count, expected) = (tuple.count(), shape.columns.len());
-        if count < expected {
-            let text = format!("the row has {count} of its table's {expected} columns");
-            return Err(Unmappable::new("row_shape", text));
-        }
-        let mut near = [Place::default(); NEAR];
-        let found = tuple.find_texts(&mut near).min(expected);
-        Ok(OutboxRow {
-            shape,
-            tuple,
-            near,
-            found,
-            inner: OnceCell::new(),
-        })
-    }
-
-    /// The column with this role; `None` too where no column has it.
-    #[inline]
-    pub fn role(&self, role: Role) -> Result<Option<&[u8]>, Unmappable> {
-        self.field(self.shape.role(role))
-    }
-
-    #[inline]
-    pub fn field(&self, field: Option<Field>) -> Result<Option<&[u8]>, Unmappable> {
-        match field {
-            Some(field) => self.column(field.index),
-            None => Ok(None),
-        }
-    }
-
-    /// Any column or path, by its index. A giant value is refused: keys, headers and names are copied freely.
-    #[inline]
-    pub fn column(&self, index: usize) -> Result<Option<&[u8]>, Unmappable> {
-        self.short(index, self.of_any_length(index)?)
-    }
-
-    /// The same of what is no path. It lives as long as the tuple.
-    #[inline]
-    pub fn stored(&self, index: usize) -> Result<Option<&'a [u8]>, Unmappable> {
-        self.short(index, self.stored_of_any_length(index)?)
-    }
-
-    /// A column that paths lead into, or a payload that is decoded or encoded.
-    pub(super) fn reworked(&self, index: usize) -> Result<Option<&[u8]>, Unmappable> {
-        match self.of_any_length(index)? {
-            Some(text) if text.len() > REWORKED => {
-                let (name, length) = (self.shape.describe(index), text.len());
-                let text = format!(
-                    "{name} has {length} bytes, but schemas, paths, decode_base64 and value_encoding take at most {REWORKED}"
-                );
-                Err(Unmappable::new("column_too_long", text))
-            }
-            text => Ok(text),
-        }
-    }
-
-    /// What the field's text stands for in this row.
-    pub fn form(&self, field: Field) -> Form {
-        match self.shape.path_at(field.index) {
-            None => field.form,
-            Some(number) => match self.inner(number) {
-                Ok(Some((_, form))) => form,
-                Ok(None) | Err(_) => Form::Text,
-            },
-        }
-    }
-
-    #[inline]
-    fn short<'t>(
-        &self,
-        index: usize,
-        text: Option<&'t [u8]>,
-    ) -> Result<Option<&'t [u8]>, Unmappable> {
-        match text {
-            Some(text) if text.len() > GIANT => Err(self.too_long(index, text.len())),
-            text => Ok(text),
-        }
-    }
-
-    #[cold]
-    fn too_long(&self, index: usize, length: usize) -> Unmappable {
-        let name = self.shape.describe(index);
-        let text = format!(
-            "{name} has {length} bytes, but only a record's payload may have more than {GIANT}"
-        );
-        Unmappable::new("column_too_long", text)
-    }
-
-    #[inline]
-    fn of_any_length(&self, index: usize) -> Result<Option<&[u8]>, Unmappable> {
-        match index < self.found {
-            true => Ok(self.tuple.text_at(self.near[index])),
-            false => self.far_or_inner(index),
-        }
-    }
-
-    /// Only for the payload, which may be giant.
-    #[inline]
-    pub(super) fn stored_of_any_length(
-        &self,
-        index: usize,
-    ) -> Result<Option<&'a [u8]>, Unmappable> {
-        match index < self.found {
-            true => Ok(self.tuple.text_at(self.near[index])),
-            false => self.far(index),
-        }
-    }
-
-    #[cold]
-    fn far_or_inner(&self, index: usize) -> Result<Option<&[u8]>, Unmappable> {
-        match self.shape.path_at(index) {
-            Some(number) => Ok(self.inner(number)?.map(|(text, _)| text)),
-            None => self.far(index),
-        }
-    }
-
-    fn inner(&self, number: usize) -> Result<Option<(&[u8], Form)>, Unmappable> {
-        self.inner.get_or_init(|| Found::in_row(self)).get(number)
-    }
-
-    #[cold]
-    fn far(&self, index: usize) -> Result<Option<&'a [u8]>, Unmappable> {
-        if let Some(value) = self.shape.added_value(index) {
-            return Ok(value);
-        }
-        self.tuple.values().nth(index).map_or(Ok(None), text)
-    }
-
-    /// The value of the column that orders the rows of the table.
-    pub fn order_by(&self) -> Option<&'a [u8]> {
-        self.stored(self.shape.order_by?.index).ok().flatten()
-    }
-
-    /// What identifies the event; `None` where nothing does.
-    pub fn event_id(&self) -> Option<&[u8]> {
-        self.role(Role::EventId).ok().flatten()
-    }
-}
-
-fn text(value: Value<'_>) -> Result<Option<&[u8]>, Unmappable> {
-    match value {
-        Value::Null => Ok(None),
-        Value::Text(text) => Ok(Some(text)),
-        // Neither is part of an Insert in text mode; a marker is never sent as data.
-        Value::Unchanged => Err(Unmappable::new(
-            "row_shape",
-            "a value was left out of the stream",
-        )),
-        Value::Binary(_) => Err(Unmappable::new("row_shape", "a value came in binary form")),
     }
 }

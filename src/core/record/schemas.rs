@@ -29,7 +29,7 @@ const LONGEST_NAME: usize = 500;
 const KEPT_DOUBTS: usize = 64;
 
 /// A record's key and value.
-type KeyAndValue<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
+pub(super) type KeyAndValue<'a> = (Option<&'a [u8]>, Option<&'a [u8]>);
 
 /// The schemas of a mapper, with buffers that are used again for every row.
 #[derive(Default)]
@@ -227,7 +227,7 @@ fn render<'a>(
 }
 
 fn text<'a>(row: &'a OutboxRow<'_>, column: &str) -> Result<Option<&'a str>, Unmappable> {
-    let Some(bytes) = row.field(row.shape.schema_field(column))? else {
+    let Some(bytes) = row.optional_text(row.shape.schema_field(column))? else {
         return Ok(None);
     };
     let text = std::str::from_utf8(bytes).ok();

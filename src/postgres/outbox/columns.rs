@@ -77,7 +77,7 @@ pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<CatalogueTable> {
         let column = |row: &&TextRow| CatalogueColumn {
             name: text(row, 1),
             type_oid: text(row, 2).and_then(|oid| oid.parse().ok()).unwrap_or(0),
-            before: (text(row, 4).as_deref() == Some("t"))
+            value_in_older_rows: (text(row, 4).as_deref() == Some("t"))
                 .then(|| text(row, 3).map(String::into_bytes)),
         };
         let of_stream = of_it
@@ -85,8 +85,8 @@ pub fn tables(facts: &SlotFacts, rows: &[TextRow]) -> Vec<CatalogueTable> {
             .filter(|row| !has_list && text(row, 6).as_deref() != Some("t"));
         Some(CatalogueTable {
             oid,
-            as_of: facts.server.wal_lsn.unwrap_or(Lsn::ZERO),
-            columns: of_stream.map(column).collect(),
+            read_at: facts.server.wal_lsn.unwrap_or(Lsn::ZERO),
+            stream_columns: of_stream.map(column).collect(),
             all_columns: of_it.map(column).collect(),
             declared: declared.collect(),
         })

@@ -27,17 +27,17 @@ pub fn misfits(shape: &Shape) -> Vec<Misfit> {
     let mut found = Vec::new();
     let mut note = |field: Option<Field>, judge: &dyn Fn(Form) -> Option<Verdict>| {
         // What a path leads to, only a row tells.
-        let field = field.filter(|field| field.form != Form::Path);
-        let judged = field.and_then(|field| Some((field, judge(field.form)?)));
-        found.extend(
-            judged.map(|(Field { index, form }, (never, text, fix))| Misfit {
+        if let Some(Field::Column { index, form }) = field
+            && let Some((never, text, fix)) = judge(form)
+        {
+            found.push(Misfit {
                 index,
                 form,
                 never,
                 text,
                 fix,
-            }),
-        );
+            });
+        }
     };
     note(shape.role(Role::Headers), &headers);
     note(shape.role(Role::OccurredAt), &|form| {

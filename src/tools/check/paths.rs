@@ -26,8 +26,8 @@ pub struct Paths {
 impl Paths {
     pub fn add(&mut self, row: &OutboxRow) {
         self.has_cap_string |= is_cap_string(row);
-        for (index, name) in row.shape.paths() {
-            match row.column(index) {
+        for (field, name) in row.shape.json_paths() {
+            match row.text(field) {
                 Ok(Some(_)) => {
                     self.missing.remove(name);
                     self.found.insert(name.to_owned());
@@ -90,8 +90,9 @@ fn is_cap_string(row: &OutboxRow) -> bool {
 /// Follows the fields whose names are most like the path's.
 fn meant(row: &OutboxRow, name: &str) -> Option<String> {
     let path = Path::parse(name)?;
-    let index = row.shape.columns.iter().position(|c| c == path.column)?;
-    let root: Value = serde_json::from_slice(row.stored(index).ok()??).ok()?;
+    let mut columns = row.shape.json_columns();
+    let column = columns.find(|it| row.shape.name(*it) == Some(path.column))?;
+    let root: Value = serde_json::from_slice(row.text(column).ok()??).ok()?;
     let (mut at, mut meant) = (&root, path.column.to_owned());
     for step in &path.steps {
         let step = step.to_lowercase();

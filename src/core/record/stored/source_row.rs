@@ -72,13 +72,16 @@ impl SourceRow {
         self.set_made_by(&shape.mapping);
         let values = names.iter().zip(Tuple::from_bytes(tuple).values());
         for (index, (name, cell)) in values.enumerate() {
-            let field = shape.role(Role::Payload).filter(|it| it.index == index);
+            let field = shape
+                .role(Role::Payload)
+                .filter(|it| it.column_index() == Some(index));
             let payload = field.zip(record.payload.as_deref());
             let value = match cell {
                 _ if cut.contains(&index) => {
                     self.is_partial = true;
-                    payload
-                        .and_then(|(field, value)| giant_payload(&shape.mapping, field.form, value))
+                    payload.and_then(|(field, value)| {
+                        giant_payload(&shape.mapping, field.form(), value)
+                    })
                 }
                 Cell::Null | Cell::Unchanged => Some(Value::Null),
                 Cell::Text(text) | Cell::Binary(text) => {
@@ -244,9 +247,8 @@ fn columns_behind<'a>(shape: &Shape, mapped: impl Iterator<Item = &'a str>) -> V
 
 fn gives_address(shape: &Shape, index: usize) -> bool {
     let columns = columns_behind(shape, shape.mapping.address_columns());
-    shape
-        .name(index)
-        .is_some_and(|name| columns.contains(&name))
+    let name = shape.columns.get(index);
+    name.is_some_and(|name| columns.contains(&name.as_str()))
 }
 
 /// Returns those of the stored `names` whose columns the mapping does not read.
@@ -254,7 +256,7 @@ fn unmapped(shape: &Shape, names: &[String]) -> Vec<String> {
     if emitted::is_message(names) {
         return Vec::new();
     }
-    let order_by = shape.order_by.and_then(|field| shape.name(field.index));
+    let order_by = shape.order_by.and_then(|field| shape.name(field));
     let mapped = columns_behind(shape, shape.mapping.all_columns().chain(order_by));
     let others = names
         .iter()

@@ -55,14 +55,14 @@ fn a_uuid_has_one_key_however_it_is_written() {
     let column = CatalogueColumn {
         name: Some("aggregate_id".into()),
         type_oid: 20_000,
-        before: None,
+        value_in_older_rows: None,
     };
-    let today = CatalogueTable {
-        columns: vec![column],
+    let current = CatalogueTable {
+        stream_columns: vec![column],
         ..CatalogueTable::default()
     };
     // The column is of a domain over uuid.
-    messages.beside(&today, &Types::new([(20_000, 2950)].into_iter()));
+    messages.match_key_type(&current, &Types::new([(20_000, 2950)].into_iter()));
     for id in [
         "a0eebc99-9c0b-4ef8-bb6d-6bb9bd380a11",
         "{A0EEBC99-9C0B-4EF8-BB6D-6BB9BD380A11}",

@@ -197,7 +197,7 @@ proptest! {
 
         // The slot has passed the change, so the stream knows no dropped column any more.
         let mut later = table(&today);
-        later.columns.retain(|column| column.name.is_some());
+        later.stream_columns.retain(|column| column.name.is_some());
         let found = sent(&with_table(&second, later), &mut letter, &mut source, origin);
         let is_value = ["", CONTENTS[2], CONTENTS[5]].contains(&then.1);
         let is_whole = as_row || padding != Some(GIANT) || is_value;
@@ -289,6 +289,43 @@ fn the_fingerprints_of_a_mapping_never_change() {
         let [all, content] = [mapping.fingerprint, mapping.content_fingerprint].map(|it| it as u32);
         assert_eq!(format!("{all:08x} {content:08x}"), low_halves, "{config}");
     }
+}
+
+/// The values are those of release 0.7.0. They cover the types that only a setting brings into the text.
+#[test]
+fn the_fingerprints_of_a_full_mapping_never_change() {
+    let mapping = outbox(
+        r#"
+        where = "tenant = 'a'"
+        topic_column = "kind"
+        topic_regex = "(.*)"
+        topic_replacement = "shop.$1"
+        key = "body->customer"
+        format = "debezium-envelope"
+        key_encoding = "json"
+        value_encoding = "json-with-schema"
+        value_schema_name = "shop.{kind}"
+        column_text = "connect"
+        on_poison = "skip"
+        order_by = "id"
+        keep = "7d"
+        delayed = "shop.delayed"
+        timestamp_column = "sent_at"
+        tracing_column = "trace"
+        tombstone_on_empty = true
+        expand_json = true
+        json_nulls = "keep"
+        additional = [
+            { column = "body->region", placement = "header", missing = "ignore" },
+            { column = "tenant", placement = "envelope", as = "owner" },
+            { column = "part", placement = "partition" },
+        ]
+        constant_headers = { source = "shop" }
+        columns = { payload = "body", headers = false }
+        "#,
+    );
+    let hashes = [mapping.fingerprint, mapping.content_fingerprint].map(|it| format!("{it:016x}"));
+    assert_eq!(hashes, ["64b661830aec0c2e", "96a464752dd78564"]);
 }
 
 #[test]

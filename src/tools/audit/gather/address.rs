@@ -89,7 +89,7 @@ pub fn unquoted(id: &[u8]) -> &[u8] {
 pub fn skew_ms(shape: &Shape) -> i64 {
     let occurred_at = shape.role(Role::OccurredAt);
     let mut times = shape.timestamp.into_iter().chain(occurred_at);
-    let lacks_zone = times.any(|field| field.form == Form::LocalTime);
+    let lacks_zone = times.any(|field| field.form() == Form::LocalTime);
     CLOCK_SKEW_MS + if lacks_zone { ZONE_SKEW_MS } else { 0 }
 }
 

@@ -52,7 +52,7 @@ pub struct BadContexts {
 
 impl BadContexts {
     pub fn add(&mut self, row: &OutboxRow) {
-        let Ok(Some(context)) = row.field(row.shape.tracing) else {
+        let Ok(Some(context)) = row.optional_text(row.shape.tracing) else {
             return;
         };
         let context = String::from_utf8_lossy(context);
