@@ -320,6 +320,23 @@ fn commands_run_no_sql_of_their_own() {
     assert_none(found);
 }
 
+#[test]
+fn the_path_of_a_row_links_to_at_most_15_functions_that_exist() {
+    let page = include_str!("../docs/internals/architecture.md");
+    let link = Regex::new(r"\[`(\w+)::(\w+)`\]\(\.\./\.\./src/([\w/]+)\.rs\)").unwrap();
+    let links: Vec<_> = link.captures_iter(page).map(|it| it.extract().1).collect();
+    assert_eq!(links.len(), page.matches("[`").count());
+    assert!((1..=15).contains(&links.len()), "{} functions", links.len());
+    let modules = modules();
+    let missing = links.iter().filter(|[name, function, module]| {
+        let method = format!(r"(?s)\nimpl[^{{]* {name}[ <\n][^{{]*\{{\n(?:\n|    [^\n]*\n)*?    [\w() ]*fn {function}[(<]");
+        !modules.get(*module).is_some_and(|code| Regex::new(&method).unwrap().is_match(code))
+    });
+    assert_none(
+        missing.map(|[name, function, module]| format!("{module} has no {name}::{function}")),
+    );
+}
+
 fn assert_none(found: impl IntoIterator<Item = String>) {
     let found: Vec<_> = found.into_iter().collect();
     assert!(found.is_empty(), "\n{}\n", found.join("\n"));
