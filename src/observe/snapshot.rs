@@ -1,5 +1,5 @@
 //! The state of a pipeline that `/ready`, `/metrics` and `/api/status` report. The publisher, the
-//! driver and the side connection write it, and the HTTP server reads it.
+//! driver and the monitor connection write it, and the HTTP server reads it.
 
 mod behind;
 mod reason;
@@ -105,7 +105,7 @@ pub struct Snapshot {
     pub sink_silent_seconds: Option<u64>,
     /// The last trouble and when it was, for `status`; stays when it is over.
     pub last_error: Option<(String, Timestamp)>,
-    /// The result of the last check, and its time; `None` while the side connection is down.
+    /// The result of the last check, and its time; `None` while the monitor connection is down.
     pub slot: Option<(SlotFacts, Instant)>,
     /// Bytes that the server spilled between the last two checks.
     pub just_spilled: u64,

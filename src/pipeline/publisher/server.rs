@@ -15,7 +15,7 @@ pub struct ServerId {
 }
 
 impl ServerId {
-    /// Identifies the server of the side connection.
+    /// Identifies the server of the monitor connection.
     pub fn of(facts: &SlotFacts) -> Self {
         ServerId {
             system_identifier: facts.server.system_identifier.clone(),
