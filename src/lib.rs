@@ -46,6 +46,8 @@
 //! - **lane**: The queue and the state of one topic.
 //! - **lease**: The time after a check for which no other publisher can have taken the slot over.
 //! - **ledger**: The rows that were read and are not settled, which are called *open*.
+//! - **reserve**: The LSN up to which table `walpost.slot` records the WAL as walpost's own. A slot beyond
+//!   it was moved by another program.
 //! - **settled**: A row is settled once the broker has acknowledged it, or its dead letter is committed.
 //! - **shape**: A table's columns, resolved against the mapping that the configuration gives for it.
 //! - **sink**: The support for one kind of broker. One half decides, and the other performs the I/O.

@@ -27,7 +27,7 @@ pub use self::publisher::OnFatal;
 use self::{
     cleanup::Cleanup,
     driver::Driver,
-    publisher::{Publisher, Slot},
+    publisher::{Publisher, SlotKeeper},
 };
 use crate::{
     config::{Config, Delayed, mappings},
@@ -123,7 +123,7 @@ impl Pipeline {
             DeadLetterWriter::of(&self.config, &self.info),
         )?;
         let background = self.spawn_background();
-        let slot = Slot::new(self.info, names, self.mappings.clone(), state, self.monitor);
+        let slot = SlotKeeper::new(self.info, names, self.mappings.clone(), state, self.monitor);
         let mut publisher = Publisher::new(
             self.config,
             self.mappings,

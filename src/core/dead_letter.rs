@@ -33,13 +33,13 @@
 //! | call | effect | table afterwards |
 //! |---|---|---|
 //! | `on_refused(1)` | holds the key, queues a write | |
-//! | `check(2)` returns `Held`; `hold(2)` | queues a write | |
+//! | `hold_for(2)` returns `Held`; `hold(2)` | queues a write | |
 //! | `Write`, `Written` | settles rows 1 and 2 | 1 `pending`, 2 `held` |
 //! | `on_action`, `Poll`, `Polled` | an operator replayed 1: the key is ready | 1 `replaying` |
 //! | `Take`, `Taken` | opens 1 in the ledger, alone because it failed before | |
 //! | `on_durable(1)`, `Write`, `Written` | the key is ready again | 1 `resolved` |
 //! | `Take`, `Taken` | opens 2, frees the key | 2 `replaying` |
-//! | `check(3)` returns `Free` | row 3 follows 2 in their lane | |
+//! | `hold_for(3)` returns `Free` | row 3 follows 2 in their lane | |
 
 pub(crate) mod circuit_breaker;
 pub(crate) mod copy;
@@ -330,7 +330,7 @@ impl DeadLetters {
     /// Returns whether a dead letter keeps this row from being sent. `lane` and `key` are those of
     /// its record.
     #[inline]
-    pub fn check(&self, row: &OpenRow, lane: LaneId, key: Option<&[u8]>) -> Hold {
+    pub fn hold_for(&self, row: &OpenRow, lane: LaneId, key: Option<&[u8]>) -> Hold {
         if self.parts.held.is_empty() {
             return Hold::Free;
         }
@@ -348,7 +348,7 @@ impl DeadLetters {
         }
     }
 
-    /// Stores a row that [`DeadLetters::check`] did not find free, behind its key's dead letter.
+    /// Stores a row that [`DeadLetters::hold_for`] did not find free, behind its key's dead letter.
     pub fn hold(&mut self, cx: &mut Context, seq: Seq) -> Result<(), Stopped> {
         self.intake.hold(&mut self.parts, cx, seq)
     }

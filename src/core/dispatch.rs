@@ -1,6 +1,6 @@
 //! Moves rows from the ledger into the sink, and applies the sink's reports to them. The *ledger*
 //! keeps each row that was read until it is *settled*: acknowledged by the broker, or stored as a
-//! dead letter. The *sink* is the broker's client.
+//! dead letter. The *sink* takes records for the broker, and reports what became of them.
 //!
 //! A cursor passes over the ledger once, in commit order. [`Dispatcher::send`] maps each row that it
 //! reaches and offers the record to the sink. [`on_durable`] settles the row when the sink reports
@@ -14,7 +14,7 @@
 //!
 //! - A waiting row before the cursor is in its lane, unless the sink has returned it and not yet
 //!   asked for a rewind, or the publisher stops at or before it.
-//! - A row at or behind the cursor is in no lane.
+//! - A row at or after the cursor is in no lane.
 //! - No row is offered from the *poison event* on, which is a row that can be neither delivered nor stored.
 //!
 //! # Example
@@ -32,8 +32,9 @@ pub use self::describe::describe;
 use self::unsent::{ClosedLaneLimits, Unsent};
 use crate::{
     core::{
+        clock::Now,
         dead_letter::{DeadLetters, Dispatched, Hold},
-        lane::{LaneId, Lanes},
+        lane::{Lane, LaneId, Lanes},
         ledger::{Ledger, OpenRow, RowState, Seq},
         record::giant::Conversion,
         rows::{self, Context},
@@ -164,30 +165,33 @@ impl Dispatcher {
         let lane = cx.lanes.id(record.topic);
         self.announce_lanes(cx.lanes, sink);
 
-        // The row must not pass a dead letter of its key, nor a row that waits for its topic.
-        let hold = dead_letters.check(row, lane, record.key);
-        let unsent = Unsent::new(seq, row, lane, hold);
+        // Keep the order. A healthy row is `Free`, which says that its key has no open dead letter, and
+        // no earlier row waits in its lane. Only a topic's first rows wait there, for its metadata.
+        let hold = dead_letters.hold_for(row, lane, record.key);
         let is_next = found_at.is_next(cx.lanes, lane) || fault!(PassWaiting);
         if hold != Hold::Free || !is_next || !cx.lanes[lane].takes_records() {
-            return unsent.store_or_wait(cx, dead_letters);
+            return Unsent::new(seq, row, lane, hold).store_or_wait(cx, dead_letters);
         }
 
+        // Offer the record. The last three fields of its ticket are unset for a healthy row.
         let ticket = Ticket {
             seq,
             lane,
-            isolate: row.isolate || (row.has_failed() && !cx.lanes[lane].is_repaired(cx.now)),
+            isolate: must_go_alone(row, &cx.lanes[lane], cx.now),
             is_redelivery: row.letter.is_some(),
             giant_payload: row.giant_value(),
         };
         let offer = sink.offer(cx.now, &mut record, ticket);
         if !matches!(offer, Offer::Accepted) {
-            return unsent.on_declined(cx, dead_letters, offer);
+            return Unsent::new(seq, row, lane, hold).on_declined(cx, dead_letters, offer);
         }
 
+        // The row stays in the ledger until the sink reports on it.
         let sent_bytes = record.key_and_payload_size() as u64;
         cx.mapper.shrink();
         cx.ledger.window_mut().set_in_sink(seq, lane, sent_bytes);
         if cx.mapper.is_sampled() {
+            // OpenTelemetry traces this event.
             cx.ledger.window_mut().set_sampled(seq);
         }
         Attempt::Done
@@ -283,6 +287,7 @@ impl Dispatcher {
         if may_send {
             self.dispatch_waiting(cx, dead_letters, sink);
             self.dispatch_new(cx, dead_letters, sink);
+            // This concerns only rows that wait for room in the table of dead letters.
             dead_letters.admit_held_rows(cx);
         }
         self.announce_lanes(cx.lanes, sink);
@@ -406,6 +411,13 @@ fn on_dead_letter_delivered(cx: &mut Context<'_>, dead_letters: &mut DeadLetters
         cx.lanes[lane].on_redelivered(cx.now);
     }
     dead_letters.on_durable(cx.ledger, seq);
+}
+
+/// Returns whether the row has failed before, and so is sent in a batch of its own. Dead letters share
+/// batches again once several in a row were delivered, because their cause is then repaired.
+#[inline]
+fn must_go_alone(row: &OpenRow, lane: &Lane, now: Now) -> bool {
+    row.isolate || (row.has_failed() && !lane.is_repaired(now))
 }
 
 /// Returns whether the row is the poison event, or comes after it.

@@ -3,7 +3,8 @@
 //! arrived together it calls [`Engine::turn`] once, and executes the commands that this returns. Such
 //! a pass of its loop is a *turn*.
 //!
-//! The engine decides nothing itself. It routes each event to the part that owns the decision:
+//! The engine routes each event to the part that owns the decision, and answers the questions that
+//! concern several parts, such as whether the next message may be read:
 //!
 //! | part | job |
 //! |---|---|

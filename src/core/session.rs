@@ -120,7 +120,7 @@ pub struct Session {
     state: StreamState,
     /// Decides when a check begins.
     checks: CheckSchedule,
-    /// Decides what a check writes into table `walpost.slot`.
+    /// Decides what a check records on the server.
     notes: NoteSchedule,
     /// Decides when a status update is sent.
     feedback: Feedback,
@@ -211,7 +211,7 @@ impl Session {
 
     // From a settled LSN to the status update
 
-    /// Begins a check if one is due, and returns what it writes into table `walpost.slot`.
+    /// Begins a check if one is due, and returns its *note*, which the check records on the server.
     /// `reading_waits` says that no further row is read until a check has verified the earlier ones.
     pub fn next_check(&mut self, now: Now, ledger: &Ledger, reading_waits: bool) -> Option<Note> {
         let claim = self.source.claim()?;
@@ -230,6 +230,7 @@ impl Session {
         let is_stopping = self.is_stopping();
         let reported = self.feedback.reported_lsn();
         let progress = reported.and_then(|lsn| self.notes.next_progress(now, lsn, is_stopping));
+        // This remembers the settled LSN as the check's *candidate*, which `verify_stream` gets back.
         self.checks.begin(now.instant, ledger, progress.clone());
         let mut note = Note {
             epoch: claim.epoch,
@@ -239,7 +240,8 @@ impl Session {
             reserve: None,
             horizon: self.notes.take_horizon(now),
         };
-        // A backfill does not move the slot.
+        // Only the stream moves the slot. The note records the settled LSN, and a *reserve* far ahead of
+        // it. A slot that is later found beyond those was moved by another program.
         if self.source.is_stream() {
             note.settled = ledger.rows_settled_lsn();
             note.reserve = notes::next_reserve(ledger, claim.start_lsn);
@@ -286,11 +288,11 @@ impl Session {
                 self.checks.set_error(text.clone());
                 self.new_error = Some(text);
             }
-            SlotNews::ServerStopping => {
-                if !matches!(self.state, StreamState::ServerStopping { .. }) {
+            SlotNews::ServerShutdown => {
+                if !matches!(self.state, StreamState::ServerShutdown { .. }) {
                     let rows = ledger.window().rows();
                     info!(rows, "the server is stopping; releasing the slot");
-                    self.state = StreamState::ServerStopping { since: now.instant };
+                    self.state = StreamState::ServerShutdown { since: now.instant };
                 }
             }
         }
@@ -341,20 +343,22 @@ impl Session {
         Ok(())
     }
 
-    /// Lets the slot advance to the LSN that was settled when the check began, unless a standby
-    /// server lacks a dead letter before it.
+    /// Lets the slot advance to the check's candidate, the LSN that was settled when the check began.
     fn verify_stream(&mut self, check: &PendingCheck, found: &Checked, ledger: &mut Ledger) {
         let progress = ledger.progress_mut();
         // A change of the publication that is committed but not visible yet may have left out rows
         // before that LSN. The next check looks again.
         if !found.is_publication_changing || fault!(ClearUnverified) {
             progress.verify_to(check.candidate.position);
+            // This is the candidate itself, unless a standby server with a copy of the slot has not yet
+            // received a dead letter before it.
             let replicated = self
                 .standbys
                 .on_checked(check.began, check.candidate, &found.copies);
-            // An earlier stream's position may be behind the slot by now.
+            // The slot may have passed an earlier stream's candidate by now.
             progress.replicate_to(replicated.filter(|lsn| *lsn >= self.start_lsn()));
         }
+        // No LSN is confirmed beyond the reserve that the server has recorded.
         progress.reserve(found.reserved.unwrap_or(Lsn::ZERO));
     }
 
@@ -540,8 +544,8 @@ impl Session {
                 self.settings.slot
             )));
         }
-        // A server that shuts down waits for us, so release it once nothing more can be confirmed.
-        let StreamState::ServerStopping { since } = self.state else {
+        // A server that shuts down waits for us, so end the stream once nothing more can be confirmed.
+        let StreamState::ServerShutdown { since } = self.state else {
             return Ok(());
         };
         let is_settled = match table {
@@ -662,7 +666,7 @@ impl Session {
     fn end_at_undecodable(&mut self, ledger: &mut Ledger) -> Failure {
         self.undecodable = Some(Undecodable {
             commit_lsn: ledger.open_commit(),
-            settled: ledger.confirmed(),
+            confirmed: ledger.confirmed(),
         });
         let state = std::mem::replace(&mut self.state, StreamState::Streaming);
         if let StreamState::Stopping(stopping) = state

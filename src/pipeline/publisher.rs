@@ -42,7 +42,7 @@ use self::{
     take_over::Owned,
     undecodable::{StuckTransaction, UnreadableWal},
 };
-pub use self::{halt::OnFatal, slot::Slot};
+pub use self::{halt::OnFatal, slot::SlotKeeper};
 use super::driver::Driver;
 use crate::{
     base::{
@@ -73,7 +73,7 @@ const LOCK_RELEASE: Duration = Duration::from_millis(200);
 pub struct Publisher<Io: SinkIo> {
     config: Arc<Config>,
     /// Checks the replication slot, and keeps its row in table `walpost.slot`.
-    slot: Slot,
+    slot: SlotKeeper,
     driver: Driver<Io>,
     backfills: Backfills,
     halts: Halts,
@@ -98,7 +98,7 @@ impl<Io: SinkIo> Publisher<Io> {
     pub fn new(
         config: Arc<Config>,
         mappings: Vec<Arc<Mapping>>,
-        slot: Slot,
+        slot: SlotKeeper,
         driver: Driver<Io>,
         metrics: Arc<Metrics>,
         shutdown: Shutdown,
@@ -127,7 +127,7 @@ impl<Io: SinkIo> Publisher<Io> {
         if has_drained {
             Ok(())
         } else {
-            self.stop_without_stream()
+            self.exit_between_streams()
         }
     }
 
@@ -263,7 +263,7 @@ impl<Io: SinkIo> Publisher<Io> {
 
     /// Decides the exit code for a signal between two streams. Rows of the last stream may be
     /// published again, because the server may have missed the last confirmation.
-    fn stop_without_stream(&self) -> Result<(), Stop> {
+    fn exit_between_streams(&self) -> Result<(), Stop> {
         if self.is_standby() || !self.driver.has_unconfirmed_rows() {
             return Ok(());
         }

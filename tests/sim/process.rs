@@ -457,7 +457,7 @@ impl Process {
                 Hint::TakenOver(epoch) => SlotNews::TakenOver(epoch),
                 Hint::Reconnected => SlotNews::Reconnected,
                 Hint::Lost => SlotNews::Unknown(anyhow!("lost")),
-                Hint::ServerStopping => SlotNews::ServerStopping,
+                Hint::ServerStopping => SlotNews::ServerShutdown,
             };
             self.handle(
                 outside,
@@ -770,7 +770,7 @@ impl Process {
                     SlotNews::Broken(stop!(Exit::Slot, "there is no slot"))
                 }
                 Server::Up => SlotNews::Fine(outside.postgres.check(&note, self.taken.1)),
-                Server::Stopping | Server::Down(_) => SlotNews::ServerStopping,
+                Server::Stopping | Server::Down(_) => SlotNews::ServerShutdown,
             }),
             Question::Answered(news) if !self.is_awake() => {
                 self.question = Question::Answered(news);

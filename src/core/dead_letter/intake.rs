@@ -68,7 +68,7 @@ impl Intake {
         self.poison = None;
     }
 
-    /// Stores a row that [`check`](super::DeadLetters::check) did not find free, behind its key's dead letter.
+    /// Stores a row that [`hold_for`](super::DeadLetters::hold_for) did not find free, behind its key's dead letter.
     pub fn hold(&mut self, parts: &mut Parts, cx: &mut Context, seq: Seq) -> Result<(), Stopped> {
         let Some(letter) = cx
             .ledger

@@ -69,7 +69,7 @@ impl FailedRow {
         Some(FailedRow {
             seq,
             lane,
-            hold: dead_letters.check(row, lane, key.as_deref()),
+            hold: dead_letters.hold_for(row, lane, key.as_deref()),
             is_next: found_at.is_next(cx.lanes, lane),
             is_redelivery: row.letter.is_some(),
             holds_key: rows::on_poison(row) == OnPoison::HoldKey,

@@ -6,7 +6,7 @@
 //! | The row cannot be mapped, or the broker refuses its record | A dead letter |
 //! | Its key has an open dead letter, and so is *held* | A dead letter behind that one |
 //! | Its schema is missing | `schema_wait` decides |
-//! | The sink is busy, or an earlier row waits in its lane | It waits |
+//! | The sink is busy, the topic's metadata has not arrived, or an earlier row waits in its lane | It waits |
 //! | Its lane is *closed*, because the topic refuses all records | It waits for `delivery.setup_retry_for`, and then becomes a dead letter. Later rows follow at once |
 
 use std::time::Duration;
@@ -90,11 +90,15 @@ impl Unsent {
         let has_room = !dead_letters.stays_in_slot(cx.lanes, lane);
         let follows_others = has_room && cx.lanes[lane].has_dead_letters();
         match (hold, closure) {
+            // The row is a dead letter that is sent again, and an earlier one of its key has failed since.
             (Hold::Behind, _) => dead_letters.hold(cx, seq).into(),
+            // The row's key has an open dead letter, so the row is stored behind that.
             (Hold::Held, _) if has_room => dead_letters.hold(cx, seq).into(),
+            // The topic refuses all records, and the row does not wait for its repair.
             (Hold::Free, Some(closure)) if is_redelivery || follows_others => dead_letters
                 .on_refused(cx, seq, closure.fault(), None)
                 .into(),
+            // A healthy row ends here, such as one that waits for its topic's metadata.
             _ => Attempt::LaneBusy(lane),
         }
     }

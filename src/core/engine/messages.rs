@@ -78,7 +78,7 @@ pub enum Event {
 pub enum Command<C> {
     /// Send a standby status update, which confirms an LSN to the slot.
     Confirm(StatusUpdate),
-    /// Write this into table `walpost.slot`, and check the slot and the publication. One check is in
+    /// Record this on the server, and check the slot and the publication. One check is in
     /// flight at a time.
     Check(Note),
     /// Pass this to the broker's client.

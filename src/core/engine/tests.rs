@@ -684,7 +684,7 @@ fn nothing_is_lost_or_out_of_order_whatever_fails() {
                 }
                 21 => SlotNews::TakenOver(run.epoch + 1),
                 22 => SlotNews::Unknown(anyhow::anyhow!("lost")),
-                _ if chance.is_multiple_of(4) => SlotNews::ServerStopping,
+                _ if chance.is_multiple_of(4) => SlotNews::ServerShutdown,
                 _ => SlotNews::Reconnected,
             };
             run.handle(Event::Monitor {

@@ -11,8 +11,8 @@
 //! | rows settled | The boundary before the oldest open row, or else the newest. The caller supplies it |
 //! | verified | A check that began after this boundary was settled found slot and publication unchanged |
 //! | dead letters' end | The writes to dead letters by which rows were settled lie before it. It is no boundary |
-//! | replicated | The standbys have those writes for the rows before this boundary. `session/standbys.rs` decides that |
-//! | reserved | `walpost.slot` records the LSNs up to here as walpost's own |
+//! | replicated | The standbys have those writes for the rows before this boundary. Without dead letters or standbys it equals verified |
+//! | reserved | `walpost.slot` records the LSNs up to here as walpost's own. Each check keeps it 32 to 64 MiB ahead of the stream |
 //! | confirmed | What the server is told |
 //!
 //! # Invariants
@@ -103,7 +103,7 @@ impl SlotProgress {
         }
     }
 
-    /// Notes that a check has succeeded which began after `boundary` was received.
+    /// Notes that a check has succeeded which began after `boundary` was settled.
     #[inline]
     pub fn verify_to(&mut self, boundary: Option<Lsn>) {
         assert!(
@@ -139,7 +139,7 @@ impl SlotProgress {
     #[inline]
     pub(super) fn confirm(&mut self, rows_settled: Option<Lsn>) -> Option<ConfirmedLsn> {
         let allowed = rows_settled.min(self.replicated);
-        // The reserve is no boundary, so the LSN cannot be lowered to it.
+        // The reserve is no boundary, so the LSN cannot be lowered to it. The next check raises it.
         if allowed > Some(self.reserved) {
             return self.confirmed;
         }

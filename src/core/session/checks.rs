@@ -5,11 +5,11 @@
 //! LSN before which all rows were acknowledged or stored when the check began. Only verified LSNs
 //! are confirmed, because a publication that was changed may have left rows out of the stream.
 //!
-//! | a check begins | at most every |
+//! | a check begins | this long after the last one |
 //! |---|---|
 //! | when an LSN waits to be confirmed | `postgres.status_interval` |
 //! | while WAL arrives | [`TRAFFIC_INTERVAL`] |
-//! | in any case | [`IDLE_INTERVAL`] |
+//! | when nothing happens | [`IDLE_INTERVAL`] |
 //! | when sending or reading waits for it, the server is silent, or the publisher stops | see [`CheckSchedule::is_due`] |
 
 use std::time::{Duration, Instant};
@@ -19,7 +19,7 @@ use tracing::{debug, warn};
 use super::{
     feedback::{Feedback, MIN_STATUS_INTERVAL},
     notes::Progress,
-    standbys::{Candidate, SlotCopies},
+    standbys::SlotCopies,
     state::StreamState,
 };
 use crate::{
@@ -52,7 +52,7 @@ pub enum SlotNews {
     /// The connection failed.
     Unknown(anyhow::Error),
     /// The server refuses new connections because it shuts down or starts.
-    ServerStopping,
+    ServerShutdown,
     /// A notification says that a publisher took the slot over, and gives the number of that
     /// take-over. Any role may send one, so it is only a reason to check.
     TakenOver(i64),
@@ -84,21 +84,29 @@ pub struct Checked {
     pub copies: SlotCopies,
 }
 
+/// The LSN that was settled when a check began. It may be confirmed once the check has succeeded.
+#[derive(Clone, Copy, Debug)]
+pub struct Candidate {
+    pub position: Option<Lsn>,
+    /// The dead letters of rows before `position` were committed before this LSN.
+    pub dead_letters_end: Lsn,
+}
+
 /// A check in flight.
 #[derive(Debug)]
 pub struct PendingCheck {
     pub began: Instant,
     /// The LSN that it verifies if it succeeds.
     pub candidate: Candidate,
-    /// The progress that it writes into table `walpost.slot`.
-    progress: Option<Progress>,
+    /// The confirmed LSN and commit time that it writes into table `walpost.slot`, if it does.
+    noted_progress: Option<Progress>,
 }
 
 impl PendingCheck {
     /// Returns the progress that this check has failed to write. It skips its write if the row in
     /// `walpost.slot` is locked.
     pub fn unwritten_progress(&self, result: &SlotNews) -> Option<&Progress> {
-        let progress = self.progress.as_ref()?;
+        let progress = self.noted_progress.as_ref()?;
         match result {
             SlotNews::Fine(found) if found.stored_progress == Some(progress.confirmed) => None,
             _ => Some(progress),
@@ -155,7 +163,7 @@ impl CheckSchedule {
         let has_traffic = ledger.progress().received() > self.received_at_last_check;
         let for_position = match state {
             // The server accepts no connections.
-            StreamState::ServerStopping { .. } => return false,
+            StreamState::ServerShutdown { .. } => return false,
             StreamState::Stopping(_) if ledger.progress().waits_for_standby() => {
                 since >= STANDBY_INTERVAL
             }
@@ -195,8 +203,8 @@ impl CheckSchedule {
             || since >= IDLE_INTERVAL
     }
 
-    /// Records that a check begins.
-    pub fn begin(&mut self, now: Instant, ledger: &Ledger, progress: Option<Progress>) {
+    /// Records that a check begins, with the settled LSN as its candidate.
+    pub fn begin(&mut self, now: Instant, ledger: &Ledger, noted_progress: Option<Progress>) {
         assert!(self.pending.is_none(), "in flight: {:?}", self.pending);
         self.pending = Some(PendingCheck {
             began: now,
@@ -204,7 +212,7 @@ impl CheckSchedule {
                 position: ledger.rows_settled_lsn(),
                 dead_letters_end: ledger.progress().dead_letters_end(),
             },
-            progress,
+            noted_progress,
         });
         self.is_requested = false;
         self.last_began_at = now;

@@ -1,4 +1,5 @@
-//! Decides what a check of the slot writes into table `walpost.slot`. That is called its *note*.
+//! Decides what a check of the slot records on the server. That is called its *note*. The settled LSN
+//! goes into an unlogged sequence, and the rest into table `walpost.slot`.
 //!
 //! | part of a note | purpose |
 //! |---|---|
@@ -7,7 +8,7 @@
 //! | reserve | The LSN up to which walpost may confirm without a further write. Unlike the settled LSN, it survives a crash |
 //! | horizon | Relates an LSN to a time and a transaction id, so that `recover` and clean-up can tell which rows the slot has passed |
 //!
-//! Each write produces WAL and so moves the slot. An idle publisher therefore writes rarely.
+//! Each write to the table produces WAL and so moves the slot. An idle publisher therefore writes rarely.
 
 use std::time::{Duration, Instant};
 
@@ -17,7 +18,7 @@ use crate::core::{
     wal::position::{Lsn, PgTime},
 };
 
-/// How far ahead of the received position the WAL is recorded as ours, in bytes. A slot beyond
+/// How far ahead of the last transaction's end the WAL is recorded as ours, in bytes. A slot beyond
 /// the recorded position was moved or created by another program.
 pub const RESERVE: u64 = 64 << 20;
 
@@ -30,11 +31,11 @@ const IDLE_PROGRESS_INTERVAL: Duration = Duration::from_secs(600);
 /// While rows are settled, a horizon is written this often.
 const HORIZON_INTERVAL: Duration = Duration::from_secs(60);
 
-/// What a check writes into `walpost.slot`, provided that the slot is still ours.
+/// What a check records, provided that the slot is still ours.
 #[derive(Clone, Debug)]
 pub struct Note {
     pub epoch: i64,
-    /// Our walsender's pid. On a server without that walsender, nothing is written.
+    /// Our walsender's pid. On a server without that walsender, nothing is written to the table.
     pub pid: i32,
     /// Every row before it is settled. It is noted without WAL, so [`Note::is_empty`] ignores it.
     pub settled: Option<Lsn>,

@@ -40,6 +40,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 use tracing::{info, warn};
 
+use super::checks::Candidate;
 use crate::{core::wal::position::Lsn, fault};
 
 /// Long enough for a standby's restart. Without a limit, one dead letter beside a dead standby would
@@ -59,14 +60,6 @@ pub struct SlotCopies {
     pub has_physical_slot: bool,
     /// The WAL that each standby with a logical slot has flushed, by the name of its physical slot.
     pub flushed: BTreeMap<String, Lsn>,
-}
-
-/// A position that is to be confirmed.
-#[derive(Clone, Copy, Debug)]
-pub struct Candidate {
-    pub position: Option<Lsn>,
-    /// The writes to dead letters on which the position relies were committed before this LSN.
-    pub dead_letters_end: Lsn,
 }
 
 /// What keeps a candidate waiting.

@@ -1,6 +1,6 @@
 //! The state of the replication stream, and what the publisher may do in each state.
 //!
-//! | may | Streaming | HalfClosed | ServerStopping | Stopping |
+//! | may | Streaming | HalfClosed | ServerShutdown | Stopping |
 //! |---|---|---|---|---|
 //! | **Verified** | read, send, write | send, write | send, write | read¹, send, write |
 //! | **Doubted** | read, write | read, write | write | read¹, write |
@@ -11,9 +11,9 @@
 //!
 //! | from | to | when |
 //! |---|---|---|
-//! | Streaming, ServerStopping | HalfClosed | a check finds that no process reads the slot |
-//! | HalfClosed, ServerStopping | Streaming | a check finds that our walsender reads the slot |
-//! | any | ServerStopping | the server refuses connections because it shuts down |
+//! | Streaming, ServerShutdown | HalfClosed | a check finds that no process reads the slot |
+//! | HalfClosed, ServerShutdown | Streaming | a check finds that our walsender reads the slot |
+//! | any | ServerShutdown | the server refuses connections because it shuts down |
 //! | Streaming, HalfClosed | Stopping | a signal, a poison event, an undecodable transaction |
 //!
 //! # A half-closed stream
@@ -50,7 +50,7 @@ pub enum StreamState {
         since: Instant,
     },
     /// The server shuts down. No check is possible, and the server waits for our last confirmation.
-    ServerStopping {
+    ServerShutdown {
         since: Instant,
     },
     /// This publisher stops.
@@ -73,7 +73,7 @@ impl StreamState {
         let read = match self {
             Self::Streaming => true,
             Self::HalfClosed { .. } => ownership != Verified,
-            Self::ServerStopping { .. } => false,
+            Self::ServerShutdown { .. } => false,
             Self::Stopping(stopping) => stopping.is_reading(),
         };
         let (send, write) = match ownership {
@@ -140,7 +140,7 @@ mod tests {
         let states = [
             (StreamState::Streaming, true),
             (StreamState::HalfClosed { since }, true),
-            (StreamState::ServerStopping { since }, false),
+            (StreamState::ServerShutdown { since }, false),
             (stopping(true), true),
             (stopping(false), false),
         ];

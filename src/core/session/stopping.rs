@@ -56,7 +56,7 @@ pub struct Undecodable {
     /// The transaction's commit record; `None` if the server failed before it named one.
     pub commit_lsn: Option<Lsn>,
     /// The position that the stream would have confirmed.
-    pub settled: Option<ConfirmedLsn>,
+    pub confirmed: Option<ConfirmedLsn>,
 }
 
 /// What may keep a stop from settling all rows.

@@ -13,6 +13,9 @@
 //! the sink in commit order, each with its number, a `Seq`. The sink *returns* a record that it has
 //! accepted but could not deliver, and the dispatcher offers that record again.
 //!
+//! A topic's first rows wait in their lane until `metadata` has asked the brokers for the topic's
+//! partitions and settings.
+//!
 //! Each rare case has a module of its own:
 //!
 //! | module | job |
@@ -21,7 +24,6 @@
 //! | `failure` | Decides what follows when a record is not enqueued or not acknowledged |
 //! | `isolation` | Sends the records of a refused batch one at a time through a second producer, the *probe producer*, to find the bad one |
 //! | `renewal` | Replaces a producer that has failed, or that needs other settings |
-//! | `metadata` | Asks the brokers about topics |
 //! | `mode` | Adds Kafka's [`transaction`]s, for exactly-once delivery |
 //!
 //! # Invariants
@@ -184,6 +186,8 @@ impl<P: Enqueue> KafkaSink<P> {
         if self.mode.is_exactly_once() {
             mode::refuse_keyless_if_compacted(now, topic, record)?;
         }
+        // This is the main producer, unless the record must go alone. Before the topic's settings are
+        // known, the lane waits here.
         let role = topic.choose_producer(now, record, ticket.isolate)?;
         if let Some(named) = record.partition {
             topic.require_partition(now, named)?;
@@ -206,6 +210,7 @@ impl<P: Enqueue> KafkaSink<P> {
         if should_stage(&self.staging, topic, producers, partition, record, ticket)? {
             self.staging.push(now, lane, partition, record, seq);
         } else {
+            // The main producer is a pool of clients. It has one member, unless the brokers are far away.
             let member = topic.pool_member(partition, producers.assignment());
             producers
                 .enqueue(role, member, record, ticket.giant_payload, seq)
@@ -215,7 +220,7 @@ impl<P: Enqueue> KafkaSink<P> {
             topic.on_enqueued(partition, seq);
         }
 
-        // Count the record until its delivery report arrives.
+        // Staged or enqueued, the record is accepted. Count it until its delivery report arrives.
         topic.on_accepted(now, partition, seq);
         producers.on_accepted(role);
         if self.mode.is_exactly_once() {
@@ -246,6 +251,7 @@ impl<P: Enqueue> KafkaSink<P> {
         let topic = &mut cluster.topics[record.lane.index()];
         let probe = topic.on_report(now, delivery);
 
+        // A record also counts as failed if it has overtaken a failed one of its partition.
         if let DeliveryOutcome::Failed(code) = topic.outcome_in_order(delivery, record) {
             let failed = FailedRecord {
                 record,

@@ -287,7 +287,7 @@ async fn a_server_that_stops_lets_nobody_send_who_must_not() {
     let seen = state.clone();
     let mut monitor = scripted::answering(move || match in_flight(&seen) {
         0 => SlotNews::Unknown(anyhow!("no answer")),
-        _ => SlotNews::ServerStopping,
+        _ => SlotNews::ServerShutdown,
     });
     let (mut stream, mut server) = Script::default().write().await;
     let rows = async {
@@ -429,7 +429,7 @@ async fn a_process_that_was_paused_before_its_stream_sends_nothing_until_a_check
     driver.io.assume_topics_exist(true);
     let mut monitor = scripted::answering(move || match in_flight(&state) {
         0 => SlotNews::Unknown(anyhow!("no answer")),
-        _ => SlotNews::ServerStopping,
+        _ => SlotNews::ServerShutdown,
     });
     let script = Script::default().begin(100).rows(TOPIC, 3).commit(100);
     let (mut stream, _server) = script.write().await;

@@ -8,7 +8,7 @@ use tracing::info;
 
 use super::{
     receipts,
-    slot::Slot,
+    slot::SlotKeeper,
     take_over::{IDLE_TIMEOUT, Owned},
 };
 use crate::{
@@ -57,7 +57,7 @@ impl Backfills {
     /// Publishes the requested rows of the next table, until they are done or a signal comes.
     pub async fn run(
         &self,
-        slot: &mut Slot,
+        slot: &mut SlotKeeper,
         driver: &mut Driver<impl SinkIo>,
         shutdown: &Shutdown,
         owned: Owned,
@@ -82,7 +82,7 @@ impl Backfills {
 
     async fn publish(
         &self,
-        slot: &mut Slot,
+        slot: &mut SlotKeeper,
         driver: &mut Driver<impl SinkIo>,
         shutdown: &Shutdown,
         owned: Owned,
@@ -156,7 +156,7 @@ impl Backfills {
     /// Opens the table and its request, and finds the first row to read.
     async fn open(
         &self,
-        slot: &Slot,
+        slot: &SlotKeeper,
         table: &str,
     ) -> anyhow::Result<(Selection, BackfillRun, ranges::Start)> {
         let mut mappings = self.mappings.iter();
@@ -205,7 +205,7 @@ async fn wait_for_open_transactions(work: &BackfillRun, limit: &TimeLimit) -> an
 async fn find_start(
     selection: &mut Selection,
     work: &BackfillRun,
-    slot: &Slot,
+    slot: &SlotKeeper,
     table: &str,
     limit: &TimeLimit,
 ) -> anyhow::Result<ranges::Start> {

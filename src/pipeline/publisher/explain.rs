@@ -4,7 +4,7 @@ use anyhow::anyhow;
 use tokio_postgres::error::SqlState;
 use tracing::warn;
 
-use super::slot::Slot;
+use super::slot::SlotKeeper;
 use crate::{
     base::error::{Exit, Failure, Stop},
     core::wal::position::Lsn,
@@ -14,7 +14,7 @@ use crate::{
 };
 
 /// Replaces a fatal error by its root cause. A fatal error at the slot also reports how many rows are waiting.
-pub async fn explain_fatal(slot: &mut Slot, stop: Stop) -> Stop {
+pub async fn explain_fatal(slot: &mut SlotKeeper, stop: Stop) -> Stop {
     let stop = root_cause(slot, stop).await;
     let Some(facts) = slot.last_facts().filter(|_| stop.exit == Exit::Slot) else {
         return stop;
@@ -27,7 +27,7 @@ pub async fn explain_fatal(slot: &mut Slot, stop: Stop) -> Stop {
 
 /// Checks the slot after a fatal error at an event. A publication that omits a column makes every event
 /// look broken, and repairing the events would not help.
-async fn root_cause(slot: &mut Slot, stop: Stop) -> Stop {
+async fn root_cause(slot: &mut SlotKeeper, stop: Stop) -> Stop {
     if slot.record_missed_rows(&stop).await || stop.exit != Exit::Policy {
         return stop;
     }
@@ -43,7 +43,7 @@ async fn root_cause(slot: &mut Slot, stop: Stop) -> Stop {
 
 /// Resolves SQLSTATE 42704 on the stream. It means a missing slot, or a publication that did not
 /// exist at some position of the stream; a check distinguishes the two.
-pub async fn explain_stream_failure(slot: &mut Slot, failure: Failure) -> Failure {
+pub async fn explain_stream_failure(slot: &mut SlotKeeper, failure: Failure) -> Failure {
     let Failure::Transient(error) = failure else {
         return failure;
     };

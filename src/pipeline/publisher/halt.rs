@@ -15,7 +15,7 @@ use tracing::{debug, error, info, warn};
 
 use super::{
     explain::explain_fatal,
-    slot::{RELEASE_AT_EXIT, Slot},
+    slot::{RELEASE_AT_EXIT, SlotKeeper},
 };
 use crate::{
     base::{
@@ -77,7 +77,7 @@ impl Halts {
     }
 
     /// Returns whether this fatal error halts the publisher instead of ending it.
-    pub fn waits_for(&self, slot: &Slot, stop: &Stop) -> bool {
+    pub fn waits_for(&self, slot: &SlotKeeper, stop: &Stop) -> bool {
         let is_migration = slot.has_passed_check() && stop.cause.is::<MissingTableOrColumn>();
         self.on_fatal == OnFatal::Halt
             && (is_migration || matches!(stop.exit, Exit::Slot | Exit::Policy))
@@ -102,7 +102,7 @@ impl Halts {
     /// fatal error itself if a signal comes first.
     pub async fn wait(
         &mut self,
-        slot: &mut Slot,
+        slot: &mut SlotKeeper,
         shutdown: &Shutdown,
         stop: Stop,
     ) -> Result<Exit, Stop> {
@@ -172,7 +172,11 @@ impl Halts {
 
     /// Runs the checks of a start. `was_synchronous`: the server treated the stream as a
     /// synchronous standby. That cannot be observed without a stream, so the setting must change.
-    async fn ensure_repaired(&self, slot: &mut Slot, was_synchronous: bool) -> Result<(), Failure> {
+    async fn ensure_repaired(
+        &self,
+        slot: &mut SlotKeeper,
+        was_synchronous: bool,
+    ) -> Result<(), Failure> {
         let facts = slot.check().await?;
         if was_synchronous {
             check_synchronous_names(&facts, slot.names())?;
@@ -183,7 +187,7 @@ impl Halts {
 }
 
 /// Shows the reason that a check found during a halt, and logs it if its subject is not `logged`.
-fn report(slot: &Slot, found: &Stop, logged: &mut String) {
+fn report(slot: &SlotKeeper, found: &Stop, logged: &mut String) {
     let subject = subject(found);
     let is_new = subject != *logged;
     *logged = subject;
@@ -217,7 +221,7 @@ fn recorded(facts: &SlotFacts) -> Option<&halt::Halt> {
 }
 
 /// Lifts a recorded halt. Only a start with [`OnFatal::Exit`] gets this far while there is one.
-pub async fn lift_recorded(slot: &Slot, facts: &SlotFacts) -> Result<(), Failure> {
+pub async fn lift_recorded(slot: &SlotKeeper, facts: &SlotFacts) -> Result<(), Failure> {
     if recorded(facts).is_none() {
         return Ok(());
     }
@@ -232,7 +236,7 @@ pub async fn lift_recorded(slot: &Slot, facts: &SlotFacts) -> Result<(), Failure
 }
 
 /// Records the halt, retrying until that succeeds. Otherwise a restart would end the halt.
-async fn record(slot: &Slot, stop: &Stop) {
+async fn record(slot: &SlotKeeper, stop: &Stop) {
     let reason = stop.to_string();
     let write = || halt::record(slot.info(), &slot.names().slot, slot.epoch(), &reason);
     while let Err(error) = within_timeout(write()).await {

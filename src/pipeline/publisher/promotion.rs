@@ -5,11 +5,11 @@
 
 use tracing::warn;
 
-use super::slot::Slot;
+use super::slot::SlotKeeper;
 use crate::{config::Config, core::wal::position::Lsn, postgres::slot::facts::SlotFacts};
 
 /// Call it before the take-over, which records the new timeline.
-pub async fn warn_if_unverified(slot: &mut Slot, config: &Config, facts: &SlotFacts) {
+pub async fn warn_if_unverified(slot: &mut SlotKeeper, config: &Config, facts: &SlotFacts) {
     let Some((recorded, stands)) = unverified_range(facts) else {
         return;
     };

@@ -3,7 +3,7 @@
 
 use tracing::warn;
 
-use super::slot::Slot;
+use super::slot::SlotKeeper;
 use crate::{
     base::error::Failure,
     core::{
@@ -20,7 +20,7 @@ use crate::{
 /// Returns the rows to skip and the dead letters to resolve, or `None` without exactly-once delivery.
 /// The caller holds the slot's locks, and `facts` are from just before its take-over.
 pub async fn read(
-    slot: &Slot,
+    slot: &SlotKeeper,
     driver: &mut Driver<impl SinkIo>,
     facts: &SlotFacts,
     owner: &SlotOwner,

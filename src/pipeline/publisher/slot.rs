@@ -27,7 +27,7 @@ pub const RELEASE_AT_EXIT: Duration = Duration::from_secs(2);
 /// The same where `recover` is likely to follow, which depends on that write.
 pub const RELEASE_AT_HALT: Duration = Duration::from_secs(10);
 
-pub struct Slot {
+pub struct SlotKeeper {
     info: ConnInfo,
     names: Arc<Names>,
     mappings: Vec<Arc<Mapping>>,
@@ -44,7 +44,7 @@ pub struct Slot {
     last_stream: Option<StreamEnd>,
 }
 
-impl Slot {
+impl SlotKeeper {
     pub fn new(
         info: ConnInfo,
         names: Arc<Names>,
@@ -52,7 +52,7 @@ impl Slot {
         state: Arc<State>,
         monitor: Monitor,
     ) -> Self {
-        Slot {
+        SlotKeeper {
             info,
             names,
             mappings,
@@ -181,7 +181,7 @@ impl Slot {
     /// stream could not confirm. Returns the new position. After a failure the next attempt
     /// publishes the same rows and tries again.
     pub async fn advance(&mut self, left: &Undecodable) -> Option<Lsn> {
-        let to = left.settled?;
+        let to = left.confirmed?;
         if let Err(answer) = self.monitor.advance(self.epoch, to).await {
             debug!(?answer, "the slot was not advanced");
             return None;

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use tokio_postgres::error::SqlState;
 use tracing::{info, warn};
 
-use super::slot::Slot;
+use super::slot::SlotKeeper;
 use crate::{
     base::error::Failure,
     core::wal::position::Lsn,
@@ -33,7 +33,7 @@ const WARN_INTERVAL: Duration = Duration::from_secs(60);
 /// Takes the locks of the slot and of its tables. Tables are locked in the order of their OIDs, so
 /// that two publishers with tables in common do not keep each other out.
 pub async fn take_locks(
-    slot: &mut Slot,
+    slot: &mut SlotKeeper,
     session: &mut ReplicationSession,
     mut table_oids: Vec<u32>,
 ) -> Result<(), Failure> {
@@ -54,7 +54,10 @@ pub async fn take_locks(
     Ok(())
 }
 
-async fn take_slot_lock(slot: &mut Slot, session: &mut ReplicationSession) -> Result<(), Failure> {
+async fn take_slot_lock(
+    slot: &mut SlotKeeper,
+    session: &mut ReplicationSession,
+) -> Result<(), Failure> {
     let lock = PublisherLock::of_slot(&slot.names().slot);
     let mut wait = Wait::new();
     while !lock.try_take(session).await? {
@@ -77,7 +80,7 @@ async fn take_slot_lock(slot: &mut Slot, session: &mut ReplicationSession) -> Re
 /// Takes the locks of all tables, or returns the reason to wait and keeps none: a publisher with
 /// another number of shards may have to run first.
 async fn try_tables(
-    slot: &Slot,
+    slot: &SlotKeeper,
     session: &mut ReplicationSession,
     table_oids: &[u32],
 ) -> Result<Option<String>, Failure> {
@@ -113,7 +116,7 @@ async fn try_tables(
 /// Starts replication once the slot is inactive. An active slot belongs to another program, or to
 /// a dead connection that the server has not noticed yet. Neither is terminated.
 pub async fn start_replication(
-    slot: &mut Slot,
+    slot: &mut SlotKeeper,
     session: &mut ReplicationSession,
     start: Lsn,
 ) -> Result<(), Failure> {
@@ -141,7 +144,7 @@ pub async fn start_replication(
 }
 
 /// Describes the session that was reading the slot at the last check.
-fn describe_reader(slot: &Slot) -> Option<String> {
+fn describe_reader(slot: &SlotKeeper) -> Option<String> {
     let holder = slot.last_facts()?.holder?;
     let since = holder
         .since
@@ -185,7 +188,7 @@ impl Wait {
         self.logged_at = None;
     }
 
-    async fn check_if_due(&mut self, slot: &mut Slot) -> Result<(), Failure> {
+    async fn check_if_due(&mut self, slot: &mut SlotKeeper) -> Result<(), Failure> {
         if self.checked_at.elapsed() >= CHECK_INTERVAL {
             self.checked_at = Instant::now();
             slot.check().await?;
@@ -195,7 +198,7 @@ impl Wait {
 
     /// Reports the reason and sleeps until the next attempt. The warning is repeated only while
     /// nobody reads the slot, because only then does WAL pile up.
-    async fn pause(&mut self, slot: &Slot, reason: String, reader: Reader) {
+    async fn pause(&mut self, slot: &SlotKeeper, reason: String, reader: Reader) {
         slot.state().set_role(Role::Standby, Some(reason.clone()));
         let is_due = |at: Instant| reader == Reader::Nobody && at.elapsed() >= WARN_INTERVAL;
         if self.logged_at.is_none_or(is_due) {

@@ -5,7 +5,10 @@
 //! a number in table `walpost.slot`, the *epoch*, after which an earlier publisher can write nothing.
 //!
 //! A *check* reads the state of the slot and its publication on a second connection, and fails if they
-//! are not fit to be read. The slot is checked three times. The first check finds the server and the tables to lock. The
+//! are not fit to be read. It also compares the slot with the *reserve*, the LSN up to which that table
+//! records the WAL as walpost's own. A slot beyond the reserve was moved by another program.
+//!
+//! The slot is checked three times. The first check finds the server and the tables to lock. The
 //! second runs under the locks, so no other walpost can change its result. The third runs once the
 //! slot is active, so no other reader can either.
 
@@ -23,7 +26,7 @@ use super::{
     halt::{self, Halts},
     promotion, receipts,
     server::ServerId,
-    slot::Slot,
+    slot::SlotKeeper,
     standby,
 };
 use crate::{
@@ -79,7 +82,7 @@ impl Owned {
 
 /// Checks the slot and opens the replication connection.
 pub async fn connect(
-    slot: &mut Slot,
+    slot: &mut SlotKeeper,
     halts: &Halts,
     receive_timeout: Duration,
 ) -> Result<Connected, Failure> {
@@ -88,8 +91,8 @@ pub async fn connect(
     halts.ensure_none_recorded(&facts)?;
     let server = ServerId::of(&facts);
     slot.accept_server(&server)?;
-    // This records how far our last stream has confirmed. It comes before the locks, which another
-    // publisher may get first.
+    // Lower the reserve to what our last stream has confirmed. This comes before the locks, which
+    // another publisher may get first.
     slot.lower_reserve().await?;
     let application = slot.application_name();
     let mut session = ReplicationSession::open(slot.info(), &application, receive_timeout).await?;
@@ -105,7 +108,7 @@ pub async fn connect(
 
 /// Takes the locks, as a standby for as long as another process holds them, and starts an epoch.
 pub async fn acquire(
-    slot: &mut Slot,
+    slot: &mut SlotKeeper,
     halts: &Halts,
     connected: Connected,
     config: &Config,
@@ -158,7 +161,7 @@ async fn follow_renames(client: &Client, renamed: &NamesByOid) -> Result<(), Fai
 
 /// Loads what the engine needs before the first row, and starts replication.
 pub async fn start_stream(
-    slot: &mut Slot,
+    slot: &mut SlotKeeper,
     driver: &mut Driver<impl SinkIo>,
     owned: Owned,
 ) -> Result<(ReplicationSession, Start), Failure> {
@@ -197,6 +200,7 @@ pub async fn start_stream(
     let start = Start::Stream {
         slot: OwnedSlot {
             confirmed,
+            // The stream's first check raises the reserve.
             reserved: confirmed,
             epoch,
             server: facts.server.identity(),
@@ -215,7 +219,7 @@ pub async fn start_stream(
 
 /// Fails if the slot was moved or recreated since the take-over. Until the stream starts, a reader
 /// that ignores the locks (pg_recvlogical, an SQL function) can consume rows.
-async fn ensure_unchanged(slot: &mut Slot) -> Result<(), Failure> {
+async fn ensure_unchanged(slot: &mut SlotKeeper) -> Result<(), Failure> {
     let facts = slot.check().await?;
     unmoved(&facts, slot.names())?;
     if facts.state.epoch() != Some(slot.epoch()) {

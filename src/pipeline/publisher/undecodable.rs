@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::anyhow;
 
-use super::slot::Slot;
+use super::slot::SlotKeeper;
 use crate::{
     base::backoff::Backoff,
     core::wal::position::Lsn,
@@ -80,7 +80,7 @@ impl UnreadableWal {
 /// once the same transaction has failed repeatedly.
 pub fn explain(
     stuck: &mut Option<StuckTransaction>,
-    slot: &Slot,
+    slot: &SlotKeeper,
     commit: Lsn,
     error: anyhow::Error,
 ) -> anyhow::Error {

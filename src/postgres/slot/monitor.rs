@@ -29,7 +29,7 @@ use tokio::{
 };
 
 use self::{
-    connection::{Attempt, BoxFuture, MonitorConnection, ServerStopping},
+    connection::{Attempt, BoxFuture, MonitorConnection, ServerShutdown},
     hints::{HintListener, Hints},
 };
 use super::facts::{Names, SlotFacts};
@@ -319,7 +319,7 @@ fn result_of(check: Result<SlotFacts, Failure>) -> SlotNews {
 fn failed(failure: Failure) -> SlotNews {
     match failure {
         Failure::Fatal(stop) => SlotNews::Broken(stop),
-        Failure::Transient(error) if error.is::<ServerStopping>() => SlotNews::ServerStopping,
+        Failure::Transient(error) if error.is::<ServerShutdown>() => SlotNews::ServerShutdown,
         Failure::Transient(error) => SlotNews::Unknown(error),
     }
 }

@@ -8,7 +8,7 @@ impl Postgres {
     /// As `advance` of `src/postgres/monitor/statements.rs`. Events that the slot passes.
     pub fn advance(&mut self, term: (i64, u32), left: &Undecodable) -> Vec<usize> {
         let is_free = term == self.disk.term() && self.lock.is_none() && self.has_slot;
-        match left.settled {
+        match left.confirmed {
             Some(to) if is_free => self.confirm(to.lsn()),
             _ => Vec::new(),
         }

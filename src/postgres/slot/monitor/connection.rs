@@ -6,14 +6,14 @@
 //! - **Check** regularly that slot and publication are unchanged. An altered publication leaves rows out
 //!   of the stream without any error, so an LSN is confirmed only after a check. Each check also writes
 //!   a [`Note`]: the publisher's progress, for `walpost status` and `walpost recover`.
-//! - **Release the slot** when the stream ends.
+//! - **Record the end** of the stream, in [`MonitorConnection::release`].
 //!
 //! Each job runs inside [`MonitorConnection::request`], which connects if necessary and sets a time limit.
 //!
 //! # Invariant
 //!
-//! Progress is written only to the server that the stream reads. A new connection may lead to a promoted
-//! standby or to a restored copy, where the same LSNs name other WAL. So it counts as *verified* only
+//! Table `walpost.slot` is written only on the server that the stream reads. A new connection may lead to
+//! a promoted standby or to a restored copy, where the same LSNs name other WAL. So it counts as *verified* only
 //! once it has taken the slot over, or has seen our walsender read the slot.
 
 use std::{
@@ -59,7 +59,7 @@ const LONGEST_TIMEOUT: Duration = Duration::from_secs(40);
 /// The server refuses new connections.
 #[derive(Debug, thiserror::Error)]
 #[error("the server is starting or stopping")]
-pub(super) struct ServerStopping;
+pub(super) struct ServerShutdown;
 
 pub(super) type BoxFuture<'a, T> = Pin<Box<dyn Future<Output = T> + Send + 'a>>;
 
@@ -86,8 +86,8 @@ pub(super) struct MonitorConnection {
     timeline_history: History,
     /// The warnings of the last check, without their digits.
     last_warnings: Vec<String>,
-    /// A *horizon* is an LSN with the oldest transaction that was open there. Each check adds one.
-    /// `release` records the newest that the slot has passed, so that `recover` repeats fewer rows.
+    /// A *horizon* is an LSN with the oldest transaction that was open there. Checks during a stream
+    /// add them. `release` records the newest that the slot has passed, so that `recover` repeats fewer rows.
     pending_horizons: PendingHorizons,
     /// The slot has the rows of all transactions below this ID. They had ended when a check on this
     /// connection found the publication unchanged. `release` records it for the clean-up of the outbox.
@@ -114,7 +114,11 @@ impl MonitorConnection {
     }
 
     /// Writes the note, and checks the slot and its publication. If both are healthy, it returns their
-    /// *facts*: what the catalogue and `walpost.slot` say about them. Otherwise the error is fatal.
+    /// *facts*: what the catalogue and `walpost.slot` say about them. Otherwise the error is fatal,
+    /// unless the server cannot be reached or is a standby.
+    ///
+    /// The facts include the epoch and the pid that reads the slot. From those the caller decides
+    /// whether the slot is still ours.
     pub async fn check(&mut self, note: Option<Note>) -> Result<SlotFacts, Failure> {
         let mut facts = self.write_note_and_query(note.as_ref()).await?;
         self.timeline_history
@@ -141,6 +145,7 @@ impl MonitorConnection {
         Ok(facts)
     }
 
+    /// Runs the check's statements, which are in `round_trip.rs`.
     async fn write_note_and_query(&mut self, note: Option<&Note>) -> Result<SlotFacts, Failure> {
         let target = Target {
             client: self.client.as_ref().expect("each attempt connects first"),
@@ -389,7 +394,7 @@ impl MonitorConnection {
             sql::connect_and_hear(&self.info, &application, &settings, on_notification);
         let client = connecting.await.map_err(|failure| match failure {
             Failure::Transient(error) if error.is::<CannotConnectNow>() => {
-                Failure::Transient(ServerStopping.into())
+                Failure::Transient(ServerShutdown.into())
             }
             other => other,
         })?;

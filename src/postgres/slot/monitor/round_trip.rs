@@ -2,7 +2,7 @@
 //!
 //! The server runs them in this order:
 //!
-//! 1. Record the settled LSN of the [`Note`], which is the publisher's progress.
+//! 1. Record the settled LSN of the [`Note`] in an unlogged sequence, which writes no WAL.
 //! 2. Read a *horizon*: the end of the WAL, and the oldest transaction that is open there. It comes before
 //!    step 3, which adds WAL. If the slot is lost, horizons tell `recover` which rows were published.
 //! 3. Write the rest of the note into `walpost.slot`.
