@@ -18,6 +18,9 @@ const BLANKS: &str = "('', '00000000-0000-0000-0000-000000000000')";
 /// The text of a uuid of version 7, as a regular expression.
 const VERSION_7: &str = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}-[0-9a-f]{12}$";
 
+/// The name of a Kafka topic, as a regular expression.
+const TOPIC_NAME: &str = "^[A-Za-z0-9._-]{1,249}$";
+
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Contents {
     /// The number of different values, without NULL. Only texts, bytes and integers are compared; other columns have 0 or 1.
@@ -95,6 +98,46 @@ pub async fn rises_within_keys(
          LIMIT 1"
     );
     Ok(read(reader, &query).await?.is_empty())
+}
+
+/// Returns whether the sample has two events of one `key` whose uuids of version 7 share their
+/// millisecond, and sort against their `time`. The generator is then random within a millisecond.
+pub async fn uuids_contradict_time(
+    reader: &Reader,
+    id: &str,
+    key: &str,
+    time: &str,
+) -> anyhow::Result<bool> {
+    let expressions = format!(
+        "{}::text COLLATE \"C\" AS sampled_id, {}::text AS sampled_key, {} AS sampled_time",
+        ident(id),
+        ident(key),
+        ident(time)
+    );
+    let sample = sample_of(reader, &expressions);
+    let query = format!(
+        "SELECT FROM (
+           SELECT sampled_time, pg_catalog.lag(sampled_time)
+               OVER (PARTITION BY sampled_key, pg_catalog.left(sampled_id, 13) ORDER BY sampled_id) AS previous
+           FROM ({sample}) AS sample WHERE sampled_key IS NOT NULL) AS steps
+         WHERE sampled_time < previous
+         LIMIT 1"
+    );
+    Ok(!read(reader, &query).await?.is_empty())
+}
+
+/// Returns whether most sampled events have no valid name of a topic in this column.
+pub async fn mostly_lacks_topic_names(reader: &Reader, column: &str) -> anyhow::Result<bool> {
+    let is_name = format!(
+        "{}::text COLLATE \"C\" ~ '{TOPIC_NAME}' AS is_name",
+        ident(column)
+    );
+    let sample = sample_of(reader, &is_name);
+    let query = format!(
+        "SELECT FROM ({sample}) AS sample
+         HAVING 2 * pg_catalog.count(*) FILTER (WHERE is_name IS NOT TRUE) > pg_catalog.count(*)"
+    );
+    Ok(!read(reader, &query).await?.is_empty())
 }
 
 /// Runs a query in a transaction of its own, for at most two seconds.

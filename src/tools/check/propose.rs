@@ -196,7 +196,11 @@ pub async fn propose_route(
 
 /// Returns an unmapped column that is named like the topic, and the line that would use it, if the
 /// user has chosen no topic. `outbox` comes from [`without_defaults`].
-pub async fn propose_topic(outbox: &Outbox, reader: &Reader) -> Option<(String, String)> {
+pub async fn propose_topic(
+    outbox: &Outbox,
+    reader: &Reader,
+    may_read: bool,
+) -> Option<(String, String)> {
     if !outbox.topic.is_empty() || !outbox.topic_column.is_empty() {
         return None;
     }
@@ -205,6 +209,13 @@ pub async fn propose_topic(outbox: &Outbox, reader: &Reader) -> Option<(String, 
     let (columns, mapping) = (columns.ok()?, &reader.shape().mapping);
     let is_unmapped = |column: &&str| mapping.all_columns().all(|mapped| mapped != *column);
     let column = topic::topic_columns(&columns).find(is_unmapped)?;
+    if may_read
+        && within(contents::mostly_lacks_topic_names(reader, column))
+            .await
+            .unwrap_or_default()
+    {
+        return None;
+    }
     Some((column.to_owned(), topic::line_for_column(column)))
 }
 

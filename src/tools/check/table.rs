@@ -228,7 +228,7 @@ impl One<'_> {
             findings.warn("table.route", name, message, &fix);
         }
         if self.is_new {
-            self.warn_of_topic_column(&reader, findings).await;
+            self.warn_of_topic_column(&reader, may_read, findings).await;
         }
         traces::check_unmapped(&reader, findings).await;
         event_ids::warn_if_absent(self.mapping, findings);
@@ -255,8 +255,8 @@ impl One<'_> {
     }
 
     /// Warns if the default topic applies although the table seems to have a column for the topic.
-    async fn warn_of_topic_column(&self, reader: &Reader, findings: &mut Findings) {
-        let Some((column, line)) = propose_topic(&self.written, reader).await else {
+    async fn warn_of_topic_column(&self, reader: &Reader, may_read: bool, findings: &mut Findings) {
+        let Some((column, line)) = propose_topic(&self.written, reader, may_read).await else {
             return;
         };
         let (name, default) = (&self.name, &self.outbox.topic);

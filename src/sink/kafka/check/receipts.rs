@@ -98,7 +98,7 @@ fn query(factory: &Factory, name: &str) -> anyhow::Result<Queried> {
     let found = cluster.topic(name, TOPIC_PATIENCE)?;
     let settings = cluster.settings(&[name], TOPIC_PATIENCE)?.remove(name);
     Ok(Queried {
-        brokers: listing.broker_count(),
+        brokers: listing.brokers_for_replicas(),
         found,
         settings: settings.map(|configs| configs.values),
         has_rights: cluster.may_write_and_read(name, TOPIC_PATIENCE)?,

@@ -57,6 +57,7 @@ fn is_version_7_id(column: &Described, table: &Table, event_id: Option<&str>) ->
         && is_made_with_row
         && has_version_7
         && !table.is_refuted(&Refuted::Version7(column.name.clone()))
+        && !table.is_refuted(&Refuted::Monotonic(column.name.clone()))
 }
 
 #[cfg(test)]

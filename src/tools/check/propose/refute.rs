@@ -46,6 +46,8 @@ pub enum Refuted {
     Topic(String),
     /// This column has only uuids of version 7.
     Version7(String),
+    /// The uuids of version 7 in this column rise within each millisecond too.
+    Monotonic(String),
 }
 
 impl Refuted {
@@ -64,11 +66,15 @@ impl Refuted {
             }
             Refuted::Base64 => "some payloads are not base64, so they are sent as text".into(),
             Refuted::Topic(columns) => format!(
-                "no sampled row gives a valid topic name with {}",
+                "most sampled rows give no valid topic name with {}",
                 columns.escape_debug()
             ),
             Refuted::Version7(column) => format!(
                 "not all uuids of {} have version 7, so they do not order the rows",
+                column.escape_debug()
+            ),
+            Refuted::Monotonic(column) => format!(
+                "the uuids of {} are random within a millisecond, so they do not order the rows",
                 column.escape_debug()
             ),
         }
@@ -110,6 +116,9 @@ async fn refute(
     if has_other_uuids(&reader, table).await? {
         refuted.push(Refuted::Version7(mapping.order_by.clone()));
     }
+    if uuids_contradict_time(&reader, mapping, table).await? {
+        refuted.push(Refuted::Monotonic(mapping.order_by.clone()));
+    }
     let (mut trial, now) = (Trial::default(), PgTime::from(Timestamp::now()));
     let mut topics = Sample::default();
     for tuple in reader
@@ -129,8 +138,8 @@ async fn refute(
             _ => {}
         }
     }
-    // One topic for all rows is no repair for a few bad ones.
-    if tried.rows > 0 && rows_without_topic == tried.rows {
+    // Another topic for all rows is no repair for a few bad ones.
+    if rows_without_topic * 2 > tried.rows {
         let columns: Vec<_> = mapping.route.template.columns().collect();
         refuted.push(Refuted::Topic(columns.join(", ")));
     }
@@ -148,6 +157,23 @@ async fn has_other_uuids(reader: &Reader, table: &Table) -> anyhow::Result<bool>
     }
     let highest = contents::sample(reader, [(column, Form::Text)]).await?;
     Ok(highest.values().any(|contents| !contents.is_version_7))
+}
+
+/// Returns whether `order_by` has uuids of version 7 that put a key's events out of their times' order.
+async fn uuids_contradict_time(
+    reader: &Reader,
+    mapping: &Mapping,
+    table: &Table,
+) -> anyhow::Result<bool> {
+    let id = reader.order_by().name.as_str();
+    let column = |role| mapping.column(role).filter(|name| table.has_column(name));
+    let is_version_7 = table.contents.get(id).is_some_and(|it| it.is_version_7);
+    match (column(Role::AggregateId), column(Role::OccurredAt)) {
+        (Some(key), Some(time)) if is_version_7 => {
+            contents::uuids_contradict_time(reader, id, key, time).await
+        }
+        _ => Ok(false),
+    }
 }
 
 /// Returns true also if the mapping has no version, or no column that identifies the aggregate.

@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use crate::{
     base::finding::Findings,
     core::{
-        record::{path::column_of, shape::Shape},
+        record::{mapping::Role, path::column_of, shape::Shape},
         wal::pgoutput::{Tuple, Value},
     },
     postgres::{admin::catalogue, outbox::reader::Reader},
@@ -51,7 +51,7 @@ impl SampledNumbers {
         }
     }
 
-    /// Warns of each mapped text column whose numbers are mostly those of existing large objects.
+    /// Warns if the payload or the headers are a text column whose numbers are mostly those of existing large objects.
     ///
     /// Digits alone prove nothing, because a payload can be an order's number. A few such numbers can
     /// equal an object's by chance, and a few objects may have been removed.
@@ -60,7 +60,7 @@ impl SampledNumbers {
         for (&index, numbers) in &self.0 {
             let (column, base) = (&shape.columns[index], &reader.table().base_types[index]);
             let is_text = base == "text" || base.starts_with("character varying");
-            if !is_text || !is_published(shape, column) {
+            if !is_text || !is_content(shape, column) {
                 continue;
             }
             match within(catalogue::count_large_objects(reader.client(), numbers)).await {
@@ -82,10 +82,12 @@ impl SampledNumbers {
     }
 }
 
-/// A tuple also has the column `order_by`, which need not reach the record.
-fn is_published(shape: &Shape, column: &str) -> bool {
+/// Returns whether the column has the payload or the headers. Keys and ids are often numbers in
+/// sequence, as OIDs are, so they can all equal those of unrelated objects.
+fn is_content(shape: &Shape, column: &str) -> bool {
     let exists = |name: &str| shape.columns.iter().any(|known| known == name);
-    let mut mapped = shape.mapping.all_columns();
+    let roles = [Role::Payload, Role::Headers].into_iter();
+    let mut mapped = roles.filter_map(|role| shape.mapping.column(role));
     mapped.any(|name| column_of(name, exists) == column)
 }
 

@@ -139,14 +139,36 @@ fn a_topic_column_and_uuids_of_version_7_are_proposed_unless_rows_refute_them() 
 }
 
 #[test]
+fn a_mostly_empty_topic_column_and_uuids_that_are_random_within_a_millisecond_are_not_proposed() {
+    let scene = Scene::new();
+    let role = scene.server.publisher_name();
+    scene.sql.run(&format!(
+        "SET ROLE {role};
+         CREATE TABLE sent (id uuid PRIMARY KEY, aggregate_type text, aggregate_id text, topic text, body text, created_at timestamptz);
+         INSERT INTO sent SELECT ('01900000-0000-7000-8000-' || lpad((9 - i)::text, 12, '0'))::uuid, 'a', 'k',
+           CASE WHEN i = 1 THEN 'parcels' END, 'b', now() + i * interval '1 microsecond' FROM generate_series(1, 6) i;
+         RESET ROLE"
+    ));
+    let mut walpost = scene.walpost();
+    let found = check(walpost.outbox("[[outbox]]\ntable = 'sent'\n"), 3);
+    let block = fix(&found, "table.columns");
+    for line in [
+        "topic = \"outbox.event.{aggregate_type}\"",
+        "order_by = \"created_at\"",
+    ] {
+        assert!(block.contains(line), "{line} in\n{block}");
+    }
+}
+
+#[test]
 fn an_unused_topic_column_and_the_numbers_of_large_objects_are_named() {
     let scene = Scene::new();
     scene.create_table("text");
-    // The publisher's role may not read the objects. The keys are numbers too, and one is that of an object.
+    // The publisher's role may not read the objects. The keys are those of objects too, by chance.
     scene.sql.run(
-        "ALTER TABLE outbox ADD topic text; SELECT lo_create(1);
-         INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
-         SELECT 'a', i, 'T', lo_from_bytea(0, '{}') FROM generate_series(1, 6) i",
+        "ALTER TABLE outbox ADD topic text; SELECT lo_create(i) FROM generate_series(1, 6) i;
+         INSERT INTO outbox (aggregate_type, aggregate_id, event_type, topic, payload)
+         SELECT 'a', i, 'T', 'parcels', lo_from_bytea(0, '{}') FROM generate_series(1, 6) i",
     );
     let mut walpost = scene.walpost();
     let found = check(walpost.outbox("[[outbox]]\ntable = 'outbox'\n"), 3);
@@ -161,6 +183,14 @@ fn an_unused_topic_column_and_the_numbers_of_large_objects_are_named() {
     );
     let fix = fix(&found, "table.topic");
     assert!(fix.starts_with("set `topic = \"{topic}\"`"), "{fix}");
+    scene
+        .sql
+        .run("UPDATE outbox SET topic = 'https://a/b' WHERE seq > 2");
+    let found = check(&walpost, 3);
+    assert!(
+        found.iter().all(|one| one["id"] != "table.topic"),
+        "{found:#?}"
+    );
 }
 
 #[test]
