@@ -3,6 +3,8 @@
 use crate::{base::error::Exit, cli, config::Config, os::env::Env, pipeline::OnFatal, service};
 
 pub async fn run(config: Config, env: &Env, options: &cli::Run) -> anyhow::Result<Exit> {
+    // At a fatal error that an operator can repair, the publisher *halts* by default: it stays alive,
+    // but is not ready until the repair. With `--exit-on-stop` it exits instead.
     let on_fatal = if options.exit_on_stop {
         OnFatal::Exit
     } else {

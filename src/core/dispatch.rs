@@ -10,6 +10,9 @@
 //! on. Waiting rows are offered again before the cursor moves. The module `unsent` decides whether a
 //! row waits or becomes a dead letter.
 //!
+//! The parameter `cx` lends a function the ledger, the lanes and the mapper. Through it the sink also
+//! learns how many rows wait.
+//!
 //! # Invariants
 //!
 //! - A waiting row before the cursor is in its lane, unless the sink has returned it and not yet
@@ -146,7 +149,8 @@ impl Dispatcher {
         }
     }
 
-    /// Maps a row and offers its record to the sink. This is the only way into the sink.
+    /// Makes a row's record with `Mapper::record`, and offers it to the sink. This is the only way into
+    /// the sink.
     fn send(
         &mut self,
         cx: &mut Context<'_>,

@@ -16,7 +16,7 @@
 //! | [`DeadLetters`] | Stores a row that cannot be delivered, and the later rows of its key |
 //! | [`TableReader`] | Takes the place of the stream during a backfill or a replay |
 //!
-//! A record goes straight into the sink: there is no command, channel or allocation for it.
+//! A record is passed to the sink by a call: there is no command, channel or allocation for it.
 //!
 //! # Example
 //!
@@ -235,13 +235,18 @@ impl<S: Sink> Engine<S> {
         now: Now,
         commands: &mut Vec<Command<S::Command>>,
     ) -> Result<Option<Lsn>, Failure> {
+        // Only dead letters and exactly-once delivery leave such work from the last events.
         commands.extend(self.copies.drain(..).map(Command::Copy));
         self.apply_sink_notice(now)?;
+
+        // Send the rows that could not be sent when they were read.
         let may = self.session.begin_turn(now, &self.rows.ledger);
         if may.read {
             self.retry_pending_row(now)?;
         }
         self.dispatch(now, may.send, commands);
+
+        // Without failed rows or a backfill, this only polls the table of dead letters now and then.
         if let Some(poison) = self.dead_letters.poison() {
             self.session.on_poison(now, poison);
         }
@@ -250,6 +255,8 @@ impl<S: Sink> Engine<S> {
             commands.extend(self.next_dead_letter_request(now));
         }
 
+        // Have the settled LSN checked, and confirm the one that was checked before. `may.write` ends
+        // when another publisher takes over, and reading waits for a check only after a backfill.
         let ledger = &mut self.rows.ledger;
         let reading_waits = self.dead_letters.is_finishing_repeat(ledger);
         let check = self.session.next_check(now, ledger, reading_waits);
@@ -302,7 +309,8 @@ impl<S: Sink> Engine<S> {
         }
     }
 
-    /// Returns whether the next message of the stream, or row of the table, may be handled now.
+    /// Returns whether the next message of the stream, or row of the table, may be handled now. While
+    /// nothing fails, that depends only on the room in the ledger.
     pub fn is_reading(&self, now: Now) -> bool {
         let ledger = &self.rows.ledger;
         !self.stream.has_pending()

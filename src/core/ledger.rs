@@ -173,7 +173,7 @@ impl Ledger {
         self.rows_settled_lsn() > self.progress.verified_lsn()
     }
 
-    /// Returns the LSN that a status update may confirm.
+    /// Advances the LSN that a status update may confirm, and returns it.
     pub fn confirmed(&mut self) -> Option<ConfirmedLsn> {
         self.progress.confirm(self.rows_settled_lsn())
     }

@@ -229,15 +229,18 @@ impl Session {
         }
         let is_stopping = self.is_stopping();
         let reported = self.feedback.reported_lsn();
-        let progress = reported.and_then(|lsn| self.notes.next_progress(now, lsn, is_stopping));
+        let noted_progress =
+            reported.and_then(|lsn| self.notes.next_progress(now, lsn, is_stopping));
         // This remembers the settled LSN as the check's *candidate*, which `verify_stream` gets back.
-        self.checks.begin(now.instant, ledger, progress.clone());
+        self.checks
+            .begin(now.instant, ledger, noted_progress.clone());
         let mut note = Note {
             epoch: claim.epoch,
             pid: claim.pid,
             settled: None,
-            progress,
+            progress: noted_progress,
             reserve: None,
+            // A horizon relates an LSN to the transactions that were open there, for `recover`.
             horizon: self.notes.take_horizon(now),
         };
         // Only the stream moves the slot. The note records the settled LSN, and a *reserve* far ahead of
@@ -351,7 +354,7 @@ impl Session {
         if !found.is_publication_changing || fault!(ClearUnverified) {
             progress.verify_to(check.candidate.position);
             // This is the candidate itself, unless a standby server with a copy of the slot has not yet
-            // received a dead letter before it.
+            // received a dead letter before it. The next status update may confirm up to here.
             let replicated = self
                 .standbys
                 .on_checked(check.began, check.candidate, &found.copies);
@@ -373,6 +376,7 @@ impl Session {
             return None;
         }
         let confirmed = if may_confirm {
+            // This advances the confirmed LSN as far as the checks allow.
             ledger.confirmed()
         } else {
             self.feedback.reported()
@@ -548,12 +552,12 @@ impl Session {
         let StreamState::ServerShutdown { since } = self.state else {
             return Ok(());
         };
-        let is_settled = match table {
+        let has_confirmed_all = match table {
             Some(table) => ledger.window().rows() == 0 && !table.is_saving(),
             // Rows beyond the last check cannot be confirmed anyway.
             None => ledger.rows_settled_lsn() >= ledger.progress().verified_lsn(),
         };
-        let is_finished = is_settled || (!may_send && ledger.window().rows_in_sink() == 0);
+        let is_finished = has_confirmed_all || (!may_send && ledger.window().rows_in_sink() == 0);
         let is_stop_late = |at| now.since(at) >= self.settings.shutdown_grace;
         let is_late = now.since(since) >= self.settings.server_shutdown_grace
             || self.stop_requested_at.is_some_and(is_stop_late);

@@ -151,7 +151,8 @@ impl<Io: SinkIo> Driver<Io> {
         result
     }
 
-    /// Runs one turn after another. `monitor` is the second connection, which checks the slot.
+    /// Runs one turn after another. `source` is the replication `Stream`, or a table during a backfill.
+    /// `monitor` is the second connection, which checks the slot.
     async fn run_loop(
         &mut self,
         source: &mut impl RowSource,
@@ -178,17 +179,20 @@ impl<Io: SinkIo> Driver<Io> {
                 is_stop_requested,
                 ..
             } = self.engine.status(now);
+            // Under load, acknowledgements may wait for the next wake-up instead of causing their own.
             let may_defer = self.is_busy && self.engine.may_defer_acknowledgements(now);
             self.io.set_may_defer(may_defer);
             tokio::select! {
                 biased; // The order is the priority: what frees memory comes before what takes it.
                 () = shutdown.forced.cancelled() => return Err(self.engine.abort("second stop signal")),
                 () = shutdown.requested.cancelled(), if !is_stop_requested => self.handle(Event::Stop)?,
+                // Acknowledgements arrive here.
                 event = self.io.next_event() => self.on_sink_events(event),
                 reply = self.writer.answer(), if !self.writer.is_free() => self.handle(Event::DeadLetters(Box::new(reply)))?,
                 Some(done) = self.tasks.join_next() => self.handle(done.expect("a task does not panic"))?,
                 _ = self.ticks.tick() => self.on_tick(source)?,
                 event = monitor_event(&mut monitor) => self.handle(event)?,
+                // Rows arrive here.
                 input = source.next(is_reading), if has_stream => self.on_inputs(source, input)?,
             }
         }

@@ -1,11 +1,11 @@
 //! The half of the Kafka sink that decides: which partition a record goes to, and what a delivery
-//! report means. It performs no I/O. Producers are behind the trait [`Enqueue`], which
-//! `sink/kafka/producer.rs` implements with librdkafka.
+//! report means. It performs no I/O. Producers are behind the trait [`Enqueue`]. A record goes
+//! from `Producers::enqueue` through a `Pool` of clients to `Producer::produce`, which calls librdkafka.
 //!
 //! A healthy row passes two functions here:
 //!
-//! 1. `KafkaSink::send` chooses the record's partition, and gives the record to the *main producer*,
-//!    the idempotent producer that sends batches.
+//! 1. `KafkaSink::send`, which [`Sink::offer`] calls, chooses the record's partition. It gives the record
+//!    to the *main producer*, the idempotent producer that sends batches.
 //! 2. `KafkaSink::on_delivery` reads the record's delivery report. If the broker has acknowledged the
 //!    record, it reports the row as *durable*, which allows the ledger to settle the row.
 //!
@@ -16,7 +16,7 @@
 //! A topic's first rows wait in their lane until `metadata` has asked the brokers for the topic's
 //! partitions and settings.
 //!
-//! Each rare case has a module of its own:
+//! Each other case has a module of its own:
 //!
 //! | module | job |
 //! |---|---|
@@ -33,6 +33,7 @@
 //!   producer sends them again in order. So no record overtakes a failed one.
 //! - A partition has only one record in flight until it has acknowledged one, because Kafka does not
 //!   check the sequence number of a producer's first batch. Its later records are staged meanwhile.
+//!   After that the partition is *warm*.
 //!
 //! # Example
 //!
@@ -220,7 +221,7 @@ impl<P: Enqueue> KafkaSink<P> {
             topic.on_enqueued(partition, seq);
         }
 
-        // Staged or enqueued, the record is accepted. Count it until its delivery report arrives.
+        // Staged or enqueued, the record is accepted. `offer` adds it to those in flight.
         topic.on_accepted(now, partition, seq);
         producers.on_accepted(role);
         if self.mode.is_exactly_once() {
@@ -452,6 +453,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
     }
 
     fn is_ready(&self) -> bool {
+        // Only a transaction that is being committed makes the mode refuse records.
         self.is_working() && self.mode.takes_records()
     }
 
@@ -560,6 +562,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         self.release_staged(now, reports);
         let cluster = &mut self.cluster;
         self.renewal.poll(now, cluster, &mut self.mode, reports);
+        // This does nothing without exactly-once delivery.
         let needs_producer = self.mode.poll(cluster, self.may_send, backlog, reports);
         if needs_producer {
             self.renewal.order(cluster, ProducerRole::Main);

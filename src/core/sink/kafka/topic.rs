@@ -1,6 +1,6 @@
 //! One topic, as the sink sees it: whether it takes a record now, which partition gets the record, and
-//! how many records are in flight. The methods for a healthy row come first, in the order in which
-//! `KafkaSink::send` and `KafkaSink::on_delivery` call them.
+//! how many records are in flight. The methods that `KafkaSink::send` and `KafkaSink::on_delivery`
+//! call come first, in that order.
 //!
 //! A check that fails returns the [`Offer`] with which the sink answers the dispatcher. `LaneBusy`
 //! means that the topic's rows wait in their queue, its *lane*, and are offered again later.

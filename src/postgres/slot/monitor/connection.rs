@@ -5,14 +5,14 @@
 //!   of table `walpost.slot`. Writes name their epoch, so those of an earlier publisher have no effect.
 //! - **Check** regularly that slot and publication are unchanged. An altered publication leaves rows out
 //!   of the stream without any error, so an LSN is confirmed only after a check. Each check also writes
-//!   a [`Note`]: the publisher's progress, for `walpost status` and `walpost recover`.
+//!   a [`Note`]: the publisher's progress, and the *reserve*, the LSN up to which it may move the slot.
 //! - **Record the end** of the stream, in [`MonitorConnection::release`].
 //!
 //! Each job runs inside [`MonitorConnection::request`], which connects if necessary and sets a time limit.
 //!
 //! # Invariant
 //!
-//! Table `walpost.slot` is written only on the server that the stream reads. A new connection may lead to
+//! Progress and reserve are written only to the server that the stream reads. A new connection may lead to
 //! a promoted standby or to a restored copy, where the same LSNs name other WAL. So it counts as *verified* only
 //! once it has taken the slot over, or has seen our walsender read the slot.
 
