@@ -16,6 +16,7 @@ pub enum Method {
     None,
     /// In clear text.
     Password,
+    /// Accepted without TLS, as in libpq, because many servers still use it.
     Md5,
     Gss,
     Sspi,

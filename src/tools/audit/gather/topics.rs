@@ -135,6 +135,7 @@ impl<'a> Topics<'a> {
     }
 
     /// Reads each topic from the window's start to its end. `on_record` returns whether the record has a row.
+    /// The read goes beyond the window's end, because an event can arrive late.
     pub fn read_window(&mut self, mut on_record: impl FnMut(TopicIndex, &Record<'_>) -> bool) {
         let window = self.window;
         let times = window.start_ms().unwrap_or(i64::MIN)..window.end_ms().unwrap_or(i64::MAX);
