@@ -190,7 +190,13 @@ impl StreamReader {
             .map_err(protocol_error)?;
         let columns = Tuple::from_bytes(tuple.bytes());
         if let Some(existing) = dead_letters.existing_for(position, &shape, columns) {
-            return leave_to_dead_letter(existing, shape, tuple.into_owned(), ledger, dead_letters);
+            return leave_to_dead_letter(
+                existing,
+                shape,
+                || tuple.into_owned(),
+                ledger,
+                dead_letters,
+            );
         }
         if ledger.is_already_delivered() {
             return Ok(FollowUp::Nothing);
@@ -221,7 +227,7 @@ impl StreamReader {
         let (shape, tuple) = messages.row_in_place(content.into_bytes(), length);
         let columns = Tuple::from_bytes(&tuple);
         if let Some(existing) = dead_letters.existing_for(position, &shape, columns) {
-            return leave_to_dead_letter(existing, shape, tuple, ledger, dead_letters);
+            return leave_to_dead_letter(existing, shape, || tuple, ledger, dead_letters);
         }
         if ledger.is_already_delivered() {
             return Ok(FollowUp::Nothing);
@@ -311,7 +317,7 @@ impl StreamReader {
 fn leave_to_dead_letter(
     existing: ExistingDeadLetter,
     shape: Arc<Shape>,
-    tuple: Box<[u8]>,
+    copy_tuple: impl FnOnce() -> Box<[u8]>,
     ledger: &mut Ledger,
     dead_letters: &mut DeadLetters,
 ) -> Result<FollowUp, Failure> {
@@ -319,7 +325,9 @@ fn leave_to_dead_letter(
         ExistingDeadLetter::Stays => dead_letters.skip_row(ledger),
         ExistingDeadLetter::MustMove { id } => {
             // The row stays open until the dead letter's new position is stored.
-            let seq = ledger.open_row(shape, tuple).map_err(protocol_error)?;
+            let seq = ledger
+                .open_row(shape, copy_tuple())
+                .map_err(protocol_error)?;
             dead_letters.move_letter(ledger, seq, id);
         }
     }
