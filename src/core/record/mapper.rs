@@ -317,6 +317,7 @@ impl Mapper {
 
 /// Returns the partition that a column of the row chooses, if the mapping has such a column. Only the
 /// producer can check that the topic has this partition.
+#[inline]
 pub fn partition(row: &OutboxRow<'_>) -> Result<Option<i32>, Unmappable> {
     let mapping = &row.shape.mapping;
     let mut additional = mapping.additional.iter().zip(&row.shape.additional);
@@ -341,7 +342,7 @@ pub fn partition(row: &OutboxRow<'_>) -> Result<Option<i32>, Unmappable> {
 }
 
 /// Returns the row's key: the text of its column, or the bytes of a `bytea`, decoded into `buffer`.
-#[inline]
+#[inline(always)]
 fn read_key<'a>(
     row: &OutboxRow<'a>,
     buffer: &'a mut Vec<u8>,

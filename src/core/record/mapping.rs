@@ -374,7 +374,12 @@ impl Mapping {
     /// Headers that only walpost sets: entries of the JSON column with these names are dropped.
     pub fn is_built_in(&self, name: &[u8]) -> bool {
         let is = |known: &str| known.as_bytes() == name;
-        self.headers().iter().any(|(_, header)| is(header))
+        // With a constant list in each arm, the compiler tests the length once instead of looping.
+        let is_of_role = match self.preset {
+            Preset::Walpost => WALPOST_HEADERS.iter().any(|(_, header)| is(header)),
+            Preset::Debezium => DEBEZIUM_HEADERS.iter().any(|(_, header)| is(header)),
+        };
+        is_of_role
             || is(WALPOST_REPLAY)
             || is(OCCURRED_AT)
             || self.includes_position() && is(WAL_POSITION)
