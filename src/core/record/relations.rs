@@ -219,7 +219,7 @@ impl Relations {
             if let Field::Column { index, form } = field
                 && form == Form::Gone
             {
-                let type_oid = relation.columns[index].type_oid;
+                let type_oid = relation.columns[index as usize].type_oid;
                 has_new_type |= self.types_looked_up.insert(type_oid);
             }
         }

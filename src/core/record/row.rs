@@ -61,13 +61,13 @@ impl<'a> OutboxRow<'a> {
     }
 
     /// Returns the text of a field, or `None` for NULL.
-    #[inline]
+    #[inline(always)]
     pub fn text(&self, field: Field) -> Result<Option<&[u8]>, Unmappable> {
         self.refuse_giant(field, self.read(field)?)
     }
 
     /// Like [`Self::text`], but an absent field counts as NULL.
-    #[inline]
+    #[inline(always)]
     pub fn optional_text(&self, field: Option<Field>) -> Result<Option<&[u8]>, Unmappable> {
         match field {
             Some(field) => self.text(field),
@@ -76,14 +76,14 @@ impl<'a> OutboxRow<'a> {
     }
 
     /// Returns the text of the field that has this role. An unused role counts as NULL.
-    #[inline]
+    #[inline(always)]
     pub fn role(&self, role: Role) -> Result<Option<&[u8]>, Unmappable> {
         self.optional_text(self.shape.role(role))
     }
 
     /// Like [`Self::text`], for a field that is not a JSON path. The text lives as long as the tuple,
     /// so a record can borrow it after this `OutboxRow` is dropped.
-    #[inline]
+    #[inline(always)]
     pub(super) fn column_text(&self, field: Field) -> Result<Option<&'a [u8]>, Unmappable> {
         self.refuse_giant(field, self.read_column(field)?)
     }
@@ -132,22 +132,22 @@ impl<'a> OutboxRow<'a> {
     }
 
     /// Reads any field, whatever its length.
-    #[inline]
+    #[inline(always)]
     fn read(&self, field: Field) -> Result<Option<&[u8]>, Unmappable> {
         match field {
-            Field::Column { index, .. } if index < self.located => {
-                Ok(self.tuple.text_at(self.places[index]))
+            Field::Column { index, .. } if (index as usize) < self.located => {
+                Ok(self.tuple.text_at(self.places[index as usize]))
             }
             _ => self.read_unlocated(field),
         }
     }
 
     /// Reads a field that is not a JSON path, whatever its length.
-    #[inline]
+    #[inline(always)]
     fn read_column(&self, field: Field) -> Result<Option<&'a [u8]>, Unmappable> {
         match field {
-            Field::Column { index, .. } if index < self.located => {
-                Ok(self.tuple.text_at(self.places[index]))
+            Field::Column { index, .. } if (index as usize) < self.located => {
+                Ok(self.tuple.text_at(self.places[index as usize]))
             }
             _ => self.read_unlocated_column(field),
         }
@@ -164,18 +164,24 @@ impl<'a> OutboxRow<'a> {
     #[cold]
     fn read_unlocated_column(&self, field: Field) -> Result<Option<&'a [u8]>, Unmappable> {
         match field {
-            Field::Column { index, .. } => self.tuple.values().nth(index).map_or(Ok(None), text_of),
+            Field::Column { index, .. } => self
+                .tuple
+                .values()
+                .nth(index as usize)
+                .map_or(Ok(None), text_of),
             Field::Added { index, .. } => Ok(self.shape.added_value(index)),
             Field::JsonPath { .. } => unreachable!("a JSON path's value is not in the tuple"),
         }
     }
 
-    fn json_path_value(&self, index: usize) -> Result<Option<(&[u8], Form)>, Unmappable> {
+    fn json_path_value(&self, index: u32) -> Result<Option<(&[u8], Form)>, Unmappable> {
         let find_all = || JsonPathValues::in_row(self);
-        self.json_path_values.get_or_init(find_all).get(index)
+        self.json_path_values
+            .get_or_init(find_all)
+            .get(index as usize)
     }
 
-    #[inline]
+    #[inline(always)]
     fn refuse_giant<'t>(
         &self,
         field: Field,

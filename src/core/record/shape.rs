@@ -39,14 +39,16 @@ use crate::core::wal::pgoutput::{Column, Relation};
 
 /// Where a row has the value for one name in the mapping. The [`Form`] says how to read the value's
 /// text: as JSON, as a number, as the hexadecimal digits of a `bytea`, and so on.
+///
+/// The indexes have 32 bits, so that a field fits into one register.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Field {
     /// A column of the row. `index` counts the values of the tuple.
-    Column { index: usize, form: Form },
+    Column { index: u32, form: Form },
     /// A column that was added after the row was written. `index` counts the added columns.
-    Added { index: usize, form: Form },
+    Added { index: u32, form: Form },
     /// A value inside a JSON column. `index` counts the mapping's JSON paths.
-    JsonPath { index: usize },
+    JsonPath { index: u32 },
 }
 
 impl Field {
@@ -63,7 +65,7 @@ impl Field {
     /// Returns the field's index in the tuple, if it is a column of the row.
     pub fn column_index(self) -> Option<usize> {
         match self {
-            Field::Column { index, .. } => Some(index),
+            Field::Column { index, .. } => Some(index as usize),
             Field::Added { .. } | Field::JsonPath { .. } => None,
         }
     }
@@ -225,13 +227,13 @@ impl Shape {
     }
 
     /// Returns the value of the [`Field::Added`] with this index, or `None` for NULL.
-    pub(super) fn added_value(&self, index: usize) -> Option<&[u8]> {
-        self.added_values[index].as_deref()
+    pub(super) fn added_value(&self, index: u32) -> Option<&[u8]> {
+        self.added_values[index as usize].as_deref()
     }
 
     /// Returns the mapping's JSON paths, each with its name.
     pub fn json_paths(&self) -> impl Iterator<Item = (Field, &str)> {
-        let names = self.paths.names().iter().enumerate();
+        let names = (0..).zip(self.paths.names());
         names.map(|(index, name)| (Field::JsonPath { index }, name.as_str()))
     }
 
@@ -243,9 +245,9 @@ impl Shape {
     /// Returns the name of a column or JSON path. The shape keeps no names of added columns.
     pub fn name(&self, field: Field) -> Option<&str> {
         match field {
-            Field::Column { index, .. } => Some(&self.columns[index]),
+            Field::Column { index, .. } => Some(&self.columns[index as usize]),
             Field::Added { .. } => None,
-            Field::JsonPath { index } => Some(&self.paths.names()[index]),
+            Field::JsonPath { index } => Some(&self.paths.names()[index as usize]),
         }
     }
 
@@ -276,9 +278,9 @@ impl Shape {
     /// encodings.
     pub(super) fn connect_column(&self, field: Field) -> &ConnectColumn {
         match field {
-            Field::Column { index, .. } => &self.connect_columns.columns[index],
-            Field::Added { index, .. } => &self.connect_columns.added[index],
-            Field::JsonPath { index } => &self.connect_columns.json_paths[index],
+            Field::Column { index, .. } => &self.connect_columns.columns[index as usize],
+            Field::Added { index, .. } => &self.connect_columns.added[index as usize],
+            Field::JsonPath { index } => &self.connect_columns.json_paths[index as usize],
         }
     }
 
@@ -348,7 +350,7 @@ impl<'a> Resolver<'a> {
     /// a path.
     fn field(&self, name: &str) -> Option<Field> {
         self.column(name).or_else(|| {
-            let index = self.paths.number(name)?;
+            let index = self.paths.number(name)? as u32;
             Some(Field::JsonPath { index })
         })
     }
@@ -357,11 +359,17 @@ impl<'a> Resolver<'a> {
     fn column(&self, name: &str) -> Option<Field> {
         if let Some(index) = self.columns.iter().position(|it| it.name == name) {
             let form = self.types.form(self.columns[index].type_oid);
-            return Some(Field::Column { index, form });
+            return Some(Field::Column {
+                index: index as u32,
+                form,
+            });
         }
         let index = self.added.iter().position(|it| it.name == name)?;
         let form = self.types.form(self.added[index].type_oid);
-        Some(Field::Added { index, form })
+        Some(Field::Added {
+            index: index as u32,
+            form,
+        })
     }
 
     /// Resolves a template, and omits the parts whose columns are missing.

@@ -31,7 +31,7 @@ pub fn misfits(shape: &Shape) -> Vec<Misfit> {
             && let Some((never, text, fix)) = judge(form)
         {
             found.push(Misfit {
-                index,
+                index: index as usize,
                 form,
                 never,
                 text,
