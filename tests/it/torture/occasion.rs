@@ -13,6 +13,7 @@ use super::{
 use crate::harness::{
     Dice, Run,
     load::{noise, rows},
+    sql::Sql,
 };
 
 /// Neither the writers nor the lasting faults use this key and this type.
@@ -28,6 +29,8 @@ pub enum Occasion {
     Gaps,
     /// A topic refuses its first record while more of that key follow, and takes it later.
     RefusedFirst,
+    /// A record is refused while the table of dead letters is locked.
+    LockedLetters,
     /// The publisher is killed when it has read rows of the table that have not reached Kafka.
     KilledInTable,
     /// The publisher loses the slot unnoticed, with rows that its Kafka client does not have yet.
@@ -42,6 +45,7 @@ impl Occasion {
             Planted::DropOutcome | Planted::PassHeld | Planted::TrustBrokers => {
                 Some(Occasion::RefusedFirst)
             }
+            Planted::ConfirmUnwritten => Some(Occasion::LockedLetters),
             Planted::NoteEarly => Some(Occasion::KilledInTable),
             Planted::SendUnverified => Some(Occasion::Superseded),
             _ => None,
@@ -51,7 +55,7 @@ impl Occasion {
     pub fn kinds(self) -> Kinds {
         Kinds {
             occasion: Some(self),
-            poison: self == Occasion::RefusedFirst,
+            poison: matches!(self, Occasion::RefusedFirst | Occasion::LockedLetters),
             take_overs: self == Occasion::Superseded,
             ..Kinds::none()
         }
@@ -73,6 +77,7 @@ impl Keeper<'_> {
                 }
             }
             Occasion::RefusedFirst => self.refuse_first(dice),
+            Occasion::LockedLetters => self.refuse_while_locked(dice),
             Occasion::KilledInTable => self.kill_in_table(dice),
             Occasion::Superseded => self.supersede(),
         }
@@ -90,6 +95,20 @@ impl Keeper<'_> {
         self.sql.run(&format!("BEGIN; {refused} {behind} COMMIT"));
         self.rest();
         wire.forward();
+        self.rest();
+        self.scene
+            .kafka
+            .configure(&self.scene.topic(KIND), &world::topic_settings(KIND));
+    }
+
+    fn refuse_while_locked(&mut self, dice: &mut Dice) {
+        self.scene
+            .create_topic_at(KIND, &[&[1]], &world::limited_to("500000"));
+        let locker = Sql::new(self.scene.server.superuser(&self.scene.tag));
+        locker.run("BEGIN; LOCK TABLE walpost.dead_letter IN SHARE MODE");
+        self.sql.run(&rows(KEY, KIND, 1, &noise(dice, 995_000)));
+        self.wait(TEMPTED, |_| false);
+        locker.run("ROLLBACK");
         self.rest();
         self.scene
             .kafka
