@@ -115,6 +115,18 @@ impl Inquiry {
         rights(self.producer.client(), topic, timeout)
     }
 
+    /// Returns whether the login may write to each of these topics, as far as the brokers say. That takes two
+    /// requests, however many topics there are.
+    pub fn may_write(&self, topics: &[&str], timeout: Duration) -> KafkaResult<Vec<Option<bool>>> {
+        let Some(first) = topics.first() else {
+            return Ok(Vec::new());
+        };
+        let client = self.producer.client();
+        let broker = from_advertised(client, Some(first), timeout)?.orig_broker_id();
+        let described = describe(client, broker, topics, true, timeout)?;
+        Ok(described.into_iter().map(|it| it?.may_write).collect())
+    }
+
     pub fn settings(
         &self,
         topics: &[&str],

@@ -14,7 +14,6 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rdkafka::error::KafkaResult;
 use tokio::sync::mpsc;
 
 use super::inquiry::Inquiry;
@@ -162,10 +161,9 @@ fn confirm(
     ask: &(impl Fn(&Inquiry, &[&str]) -> Vec<TopicMetadata> + Sync),
     limit: Duration,
 ) -> Answers {
-    let probe = clients.last().expect("there is a probe producer");
     let (mut answers, mut confirmed) = (answers.into_iter(), Answers::new());
     // After one time-out the other topics that need the same stay as they are, and delay no question.
-    let (mut do_all_answer, mut right) = (true, KafkaResult::Ok(None));
+    let mut do_all_answer = true;
     // The topics behind the first one without an answer were not asked about.
     for topic in topics.iter().take(answers.len() + 1) {
         let mut answer = answers.next();
@@ -178,20 +176,39 @@ fn confirm(
                 .flatten();
             do_all_answer = answer.is_some();
         }
-        if let Some(found) = &mut answer
-            && found.state == TopicState::Open
-            && (topic.is_denied || topic.needs_right)
-        {
-            right = right.and_then(|_| Ok(probe.rights(&topic.name, limit)?.may_write));
-            match right {
-                Ok(None | Some(true)) => {}
-                Err(_) if !topic.is_denied => answer = None,
-                _ => found.state = TopicState::Denied,
-            }
-        }
         confirmed.push((topic.lane, answer));
     }
+    let probe = clients.last().expect("there is a probe producer");
+    apply_rights(probe, topics, &mut confirmed, limit);
     confirmed
+}
+
+/// Asks for the right to write to the open topics that need it, and marks those that lack it as denied.
+/// Without an answer, a denied topic stays denied, and any other loses its answer.
+fn apply_rights(probe: &Inquiry, topics: &[TopicQuestion], answers: &mut Answers, limit: Duration) {
+    let is_open = |answer: &Option<TopicMetadata>| {
+        answer
+            .as_ref()
+            .is_some_and(|it| it.state == TopicState::Open)
+    };
+    let unsure: Vec<_> = topics
+        .iter()
+        .zip(answers)
+        .filter(|(topic, (_, answer))| is_open(answer) && (topic.is_denied || topic.needs_right))
+        .collect();
+    let names: Vec<_> = unsure.iter().map(|(topic, _)| &*topic.name).collect();
+    let rights = probe.may_write(&names, limit);
+    for (index, (topic, (_, answer))) in unsure.into_iter().enumerate() {
+        let is_denied = match &rights {
+            Ok(rights) => rights.get(index) == Some(&Some(false)),
+            Err(_) => topic.is_denied,
+        };
+        match answer {
+            Some(found) if is_denied => found.state = TopicState::Denied,
+            _ if rights.is_err() => *answer = None,
+            _ => {}
+        }
+    }
 }
 
 /// Asks all clients at once, and returns the answer that promises least: a record may go to any of
@@ -253,5 +270,39 @@ mod tests {
         let health = |(_, answer): &(_, Option<TopicMetadata>)| Some(answer.as_ref()?.health.len());
         assert!(answers.iter().map(health).eq([None, Some(2)]));
         assert!(answers[1].1.as_ref().unwrap().id.is_some());
+    }
+
+    #[test]
+    fn without_an_answer_about_rights_no_topic_that_needs_one_opens() {
+        let silent = TcpListener::bind("127.0.0.1:0").unwrap();
+        let address = silent.local_addr().unwrap().to_string();
+        let factory = Factory::without_token(probe_producer(&address, &[], "test"));
+        let probe = Producer::new(&factory, ProducerRole::Probe, &Arc::default()).unwrap();
+        let topics =
+            [(false, false), (true, false), (false, true)].map(|(is_denied, needs_right)| {
+                TopicQuestion {
+                    lane: LaneId::new(0),
+                    name: format!("{is_denied}-{needs_right}").into(),
+                    again: false,
+                    is_closed: is_denied,
+                    partitions: 0,
+                    is_denied,
+                    needs_right,
+                    is_awaited: false,
+                }
+            });
+        let open =
+            |topic: &TopicQuestion| (topic.lane, Some(TopicMetadata::new(TopicState::Open, 1)));
+        let mut answers = topics.iter().map(open).collect();
+        apply_rights(
+            &probe.inquiry(),
+            &topics,
+            &mut answers,
+            Duration::from_millis(50),
+        );
+        let states = answers
+            .iter()
+            .map(|(_, answer)| Some(answer.as_ref()?.state));
+        assert!(states.eq([Some(TopicState::Open), Some(TopicState::Denied), None]));
     }
 }

@@ -128,6 +128,7 @@ impl ProducerRenewal {
         cluster: &mut ClusterView<P>,
         answers: &[(LaneId, Option<TopicMetadata>)],
     ) {
+        let mut is_any_new = false;
         for (lane, answer) in answers {
             let topic = &mut cluster.topics[lane.index()];
             let id = answer.as_ref().and_then(|answer| answer.id.as_deref());
@@ -137,8 +138,15 @@ impl ProducerRenewal {
                     topic = %topic.name(),
                     "the topic was deleted and created again, so it lacks the earlier events; creating new producers"
                 );
-                cluster.producers.abandon_main();
-                self.replace_probe(cluster);
+                is_any_new = true;
+            }
+        }
+        if is_any_new {
+            cluster.producers.abandon_main();
+            self.replace_probe(cluster);
+            // Topics are often created again together. Found one by one, each would replace the producers.
+            for topic in &mut cluster.topics {
+                topic.status_mut().doubt();
             }
         }
     }

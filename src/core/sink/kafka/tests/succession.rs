@@ -167,3 +167,17 @@ fn only_another_id_replaces_both_producers_and_the_settings() {
     run.handle(KafkaEvent::Limits(vec![(A, TopicSettings::unknown())]));
     assert!(run.sink.is_lane_ready(A));
 }
+
+#[test]
+fn another_id_of_one_topic_has_the_others_asked_about_at_once() {
+    let mut run = Run::distant();
+    run.tell_id(Some("old"));
+    run.tell_id(Some("new"));
+    run.pass(Duration::from_secs(2));
+    let asked = run.poll().into_iter().find_map(|command| match command {
+        KafkaCommand::AskTopics(questions) => Some(questions),
+        _ => None,
+    });
+    let lanes: Vec<_> = asked.iter().flatten().map(|topic| topic.lane).collect();
+    assert_eq!(lanes, [B]);
+}
