@@ -59,10 +59,36 @@ tests:
         eval_time: 19m
         exp_samples: [{labels: '{alertname="WalpostNoPublisher"}', value: 1}]
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
-        eval_time: 24m
-        exp_samples: [{labels: '{alertname="WalpostStalled"}', value: 1}]
+        eval_time: 22m
+        exp_samples: [{labels: '{alertname="WalpostNoPublisher"}', value: 1}]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 25m
+        exp_samples: [{labels: '{alertname="WalpostNoPublisher"}', value: 1}]
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 27m
+        exp_samples: [{labels: '{alertname="WalpostNotReady"}', value: 1}]
+  - name: Kafka goes down during a backfill
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x60}
+      - {series: 'walpost_role{job="walpost",instance="a",role="publisher"}', values: 1x60}
+      - {series: 'walpost_ready{job="walpost",instance="a"}', values: 0x60}
+      - {series: 'walpost_backfill_rows_sent{job="walpost",instance="a"}', values: 0+1000x9 9000x50}
+      - {series: 'walpost_not_ready{job="walpost",instance="a",reason="kafka"}', values: 0x9 1x50}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 15m
+        exp_samples: [{labels: '{alertname="WalpostNotReady"}', value: 1}]
+  - name: The search of a backfill keeps starting again
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x15}
+      - {series: 'walpost_role{job="walpost",instance="a",role="publisher"}', values: 1x15}
+      - {series: 'walpost_ready{job="walpost",instance="a"}', values: 0x15}
+      - {series: 'walpost_not_ready{job="walpost",instance="a",reason="backfill_search"}', values: 0 1 1 0 1 1 0 1 1 0 1 1 0 1 1 0}
+    promql_expr_test:
+      - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
+        eval_time: 14m
         exp_samples: [{labels: '{alertname="WalpostNotReady"}', value: 1}]
   - name: The slot is lost
     interval: 1m

@@ -51,13 +51,13 @@ groups:
           runbook: docs/operate/incidents.md#the-slot-is-lost
 
       # The reason is no label, because each change of it would start `for` again. A stream that keeps failing has a publisher
-      # for moments, so the alert goes on until a process is ready or has stayed the publisher.
+      # for moments, so the alert goes on until a process is ready, or WalpostNotReady has had the time to take over.
       - alert: WalpostNoPublisher
-        # Meaning: Processes are running, but none is publishing. It ends when one is ready, or has been the publisher for two minutes. The summary has the reason.
+        # Meaning: Processes are running, but none is publishing. It ends when one is ready, or when `WalpostNotReady` takes over. The summary has the reason.
         expr: |
           (
             sum by (job, namespace) (walpost_role{role="publisher"}) == 0
-            or max by (job, namespace) (min_over_time(walpost_role{role="publisher"}[2m])) == 0
+            or max by (job, namespace) (min_over_time(walpost_role{role="publisher"}[7m30s])) == 0
             and max by (job, namespace) (walpost_ready) == 0
             and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostNoPublisher"}
           )
@@ -98,9 +98,15 @@ groups:
         expr: |
           max by (job, namespace) (walpost_ready) == 0
           unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
-          unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostNoPublisher"}
-          unless on (job, namespace) (walpost_backfill_rows_sent and changes(walpost_backfill_rows_sent[5m]) > 0)
-          unless on (job, namespace) walpost_not_ready{reason="backfill_search"} == 1
+          unless on (job, namespace) (
+            ALERTS{alertstate="firing",alertname="WalpostNoPublisher"}
+            and on (job, namespace) max by (job, namespace) (min_over_time(walpost_role{role="publisher"}[2m])) == 0
+          )
+          unless on (job, namespace) (
+            walpost_backfill_rows_sent and changes(walpost_backfill_rows_sent[5m]) > 0
+            unless on (job, namespace) walpost_not_ready{reason=~"kafka|rabbitmq|dead_letter_store"} == 1
+          )
+          unless on (job, namespace) min_over_time(walpost_not_ready{reason="backfill_search"}[4m]) == 1
           unless on (job, namespace) (
             walpost_not_ready{reason="topic"} == 1
             and on (job, namespace) (rate(walpost_events_published_total[5m]) > 0 unless on (job, namespace, topic) walpost_waiting_rows > 0)
