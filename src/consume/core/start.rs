@@ -238,7 +238,9 @@ impl StartFacts {
         for (&partition, stored) in &self.after {
             let was = self.earlier_position(partition);
             let ends = self.topic.ends_of(partition);
-            if stored.has_gap || ends.is_some_and(|ends| was > ends.end) {
+            // A running worker also records a gap when retention has passed its position.
+            let is_removed = ends.is_some_and(|ends| stored.position < ends.beginning);
+            if (stored.has_gap && !is_removed) || ends.is_some_and(|ends| was > ends.end) {
                 return Some(NewTopic::Shortened(partition));
             }
             if ends.is_none() && was > 0 {

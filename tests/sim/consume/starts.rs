@@ -447,16 +447,16 @@ fn removed_records_stop_a_running_consumer_once_it_has_none_of_them_in_hand() {
 
 #[test]
 fn without_topic_ids_one_shortened_partition_is_a_gap_of_all() {
-    let gaps = |id: Option<&str>, has_gap, ends: &[i64]| {
+    let gaps_from = |id: Option<&str>, has_gap, beginnings: [i64; 2], ends: &[i64]| {
         let row = |position, has_gap| StoredPosition {
             position,
             has_gap,
             ..StoredPosition::default()
         };
         let positions = StoredPositions::from([(0, row(40, false)), (1, row(500, has_gap))]);
-        let range = |(partition, &end)| PartitionRange {
+        let range = |(partition, &end): (i32, _)| PartitionRange {
             partition,
-            beginning: 0,
+            beginning: beginnings[partition as usize],
             end,
         };
         let topic = TopicFacts {
@@ -473,6 +473,12 @@ fn without_topic_ids_one_shortened_partition_is_a_gap_of_all() {
         let partitions: Vec<_> = missing.gaps.iter().map(|gap| gap.partition).collect();
         Some((partitions, missing.is_final(&facts.topic, |_| None)))
     };
+    // Retention concerns only its own partition.
+    assert_eq!(
+        gaps_from(None, true, [0, 600], &[900, 900]),
+        Some((vec![1], false))
+    );
+    let gaps = |id, has_gap, ends: &[i64]| gaps_from(id, has_gap, [0, 0], ends);
     assert_eq!(gaps(None, false, &[100, 500]), None);
     assert_eq!(gaps(None, false, &[100, 100]), Some((vec![0, 1], true)));
     assert_eq!(gaps(None, true, &[900, 900]), Some((vec![0, 1], true)));
