@@ -90,6 +90,15 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing",severity="critical"})
         eval_time: 14m
         exp_samples: [{labels: '{alertname="WalpostNotReady"}', value: 1}]
+  - name: One of two processes is down, and each is scraped every two minutes
+    interval: 15s
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 0 _x7 0 _x7 0 _x7 0}
+      - {series: 'up{job="walpost",instance="b"}', values: _ 1 _x7 1 _x7 1 _x7 1}
+    promql_expr_test:
+      - expr: count by (instance) (count_over_time(ALERTS{alertname="WalpostDown"}[4m]))
+        eval_time: 7m
+        exp_samples: [{labels: '{instance="a"}', value: 1}]
   - name: The slot is lost
     interval: 1m
     input_series:

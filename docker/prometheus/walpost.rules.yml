@@ -16,6 +16,7 @@ groups:
         expr: |
           (
             max by (job, namespace) (max_over_time(up{job=~"walpost.*"}[90s])) == 0
+            and max by (job, namespace) (up{job=~"walpost.*"}) == 0
             and count by (job, namespace) (up{job=~"walpost.*"}) > 1
             and on (job, namespace) up{job=~"walpost.*"} offset 2m == 0
           ) or on (job, namespace) (
