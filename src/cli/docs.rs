@@ -233,12 +233,13 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_and_the_list_have_all_pages() {
+    fn the_readme_and_the_list_have_the_same_groups() {
         for (group, pages) in GROUPS {
-            for page in *pages {
-                let link = format!("]({})", page.path());
-                assert!(README.contains(&link), "the README lacks {link}");
-            }
+            let (_, row) = README.split_once(&format!("| {group} | ")).expect(group);
+            let links = row.lines().next().expect(group).split("](").skip(1);
+            let linked = links.filter_map(|link| Some(link.split_once(')')?.0));
+            let paths = pages.iter().map(|page| page.path().to_string());
+            assert_eq!(Vec::from_iter(linked), Vec::from_iter(paths), "{group}");
             let head = format!("{group}\n  {} ", pages[0].name());
             assert!(list().contains(&head), "{head}");
         }
