@@ -1,6 +1,6 @@
 //! Compares the generated parts of the manual with their sources.
 //!
-//! `WALPOST_TEST_REWRITE=1 cargo test --lib the_manual_lists` writes them anew.
+//! `WALPOST_TEST_REWRITE=1 cargo test --lib the_manual_lists` writes them again.
 
 use std::{env, fmt::Write as _, fs, path::Path, sync::Mutex};
 

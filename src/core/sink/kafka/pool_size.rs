@@ -187,7 +187,7 @@ impl PoolSize {
 mod tests {
     use super::*;
 
-    /// Returns the size after periods of so many records, with their shortest and their usual wait
+    /// Returns the size after periods of this many records, with their shortest and their usual wait
     /// in microseconds.
     fn size_after(partitions: usize, periods: &[(u32, u64, u64)]) -> usize {
         size_with(|_| {}, partitions, periods)
