@@ -185,6 +185,11 @@ impl Decoder {
         self.server_lsn = Lsn::ZERO;
     }
 
+    /// Makes `walpost.quiet()` leave out no event until the next stream.
+    pub fn forget_quiet_key(&mut self) {
+        self.quiet = Quiet::new(None);
+    }
+
     /// Decodes one frame of a replication stream.
     // Inlining merges this match with the caller's, so the result is never built in memory.
     #[inline(always)]

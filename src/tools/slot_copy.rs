@@ -161,6 +161,11 @@ impl<'a> SlotCopy<'a> {
         })
     }
 
+    /// Lets later reads include the events that `walpost.quiet()` leaves out.
+    pub fn include_quiet_events(&mut self) {
+        self.decoder.forget_quiet_key();
+    }
+
     /// Returns an LSN beyond all transactions that have committed so far.
     pub async fn end_of_wal(&self) -> anyhow::Result<Lsn> {
         slot_position::flushed_wal_end(self.client).await

@@ -174,10 +174,13 @@ impl Search<'_> {
         }
         // A rotation may take the table out of the publication without a gap. The last published rows then seem to be missing.
         if recovering.is_some() && !self.has_slot_gap() {
-            let is_unpublished =
+            let is_young =
                 horizon::is_after_record(former.client(), self.facts, &self.setup.names().slot)
                     .await?;
-            let certain = format!("(({of_backfill}) OR ({of_gap}) AND {is_unpublished})");
+            // An UPDATE makes an old row look young, but leaves it among the old ones.
+            let is_old = format!("NOT ({is_young})");
+            let is_last = comparison.rows_after_last(&is_old).await?;
+            let certain = format!("(({of_backfill}) OR ({of_gap}) AND {is_young} AND {is_last})");
             ensure!(
                 self.count_stranded(&former, &mut comparison, replaced, &certain)
                     .await?
@@ -186,10 +189,15 @@ impl Search<'_> {
                 quantity(rows, "row")
             );
         }
-        *found = Some(StrandedRows::Found { rows, copy: None });
+        let with_copy = |copy| StrandedRows::Found {
+            rows,
+            copy,
+            has_backfill: replaced.backfill.is_some(),
+        };
+        *found = Some(with_copy(None));
         let condition = comparison.rows_from_first(&due).await?;
         let copy = Some(self.copy_statement(replaced, &as_former, &condition));
-        *found = Some(StrandedRows::Found { rows, copy });
+        *found = Some(with_copy(copy));
         Ok(())
     }
 
@@ -297,6 +305,10 @@ impl Search<'_> {
             &self.application(),
         )
         .await?;
+        // The application has left out its quiet rows on purpose. Only a backfill makes them due.
+        if replaced.backfill.is_none() {
+            copy.include_quiet_events();
+        }
         let end = copy.end_of_wal().await?;
         let mut left = missing.clone();
         let read = copy.read_to(end, |row| {

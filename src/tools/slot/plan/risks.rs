@@ -54,6 +54,8 @@ pub enum StrandedRows {
         rows: u64,
         /// The statement that copies them into the successor, if their start was found in time.
         copy: Option<String>,
+        /// Without a backfill, only their `xmin` makes the rows due, and an UPDATE renews that.
+        has_backfill: bool,
     },
     /// Why they could not be looked for.
     Unchecked(String),
@@ -139,14 +141,20 @@ pub(super) fn stranded_rows(survey: &Survey) -> impl Iterator<Item = Cost> {
             None => format!("the former {outbox}"),
         };
         match stranded {
-            StrandedRows::Found { rows, copy } => {
+            StrandedRows::Found { rows, copy, has_backfill } => {
                 let what = format!(
                     "events may be lost: {former} has at least {} due for publishing that neither the slot nor the new table has",
                     quantity(*rows, "row")
                 );
                 let copy = copy.as_ref().map(|sql| format!(" with `{sql}`"));
+                let doubt = if *has_backfill {
+                    ""
+                } else {
+                    "Rows that were updated or rewritten can look due, so none is missing if `walpost drain` ended with 0 after the last \
+                     insert into that table. "
+                };
                 let way = format!(
-                    "To publish them first, make sure that {outbox} continues the former table's values of `order_by` (`walpost docs \
+                    "{doubt}To publish them first, make sure that {outbox} continues the former table's values of `order_by` (`walpost docs \
                      recovery`), copy them into it{}, and repeat this command",
                     copy.unwrap_or_default()
                 );

@@ -208,6 +208,50 @@ fn a_rotation_that_takes_the_table_out_of_the_publication_needs_no_flag_after_a_
     assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
 }
 
+/// Publishes three events, stops cleanly, runs `statement`, and rotates the table out of the publication.
+/// The new table gets a fourth event.
+fn drained_rotation(statement: impl Fn(&Scene) -> String) -> (Scene, Walpost) {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.insert("a", 3);
+    publish(&scene, &walpost);
+    scene.sql.run(&statement(&scene));
+    let replace = format!("ALTER PUBLICATION {} SET TABLE outbox", scene.tag);
+    as_owner(&scene, &[RENAME, CREATE, CONTINUE, &replace]);
+    scene.insert("a", 1);
+    (scene, walpost)
+}
+
+#[test]
+fn a_drained_rotation_needs_no_flag_after_an_update_or_a_quiet_insert() {
+    let statements: [fn(&Scene) -> String; 2] = [
+        |_| "UPDATE outbox SET headers = NULL WHERE seq = 2".into(),
+        |scene| {
+            let rows = scene.rows("b", 2, 0);
+            format!("BEGIN; SELECT walpost.quiet(); {rows}; COMMIT")
+        },
+    ];
+    for statement in statements {
+        let (scene, walpost) = drained_rotation(statement);
+        let costs = gives_up(&walpost, "recover");
+        assert!(costs.iter().all(|it| it["kind"] != "events"), "{costs:?}");
+        publish(&scene, &walpost);
+        assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
+        assert!(seqs(&scene, "b").is_empty());
+    }
+}
+
+#[test]
+fn a_refusal_says_that_updated_rows_can_look_due() {
+    let (scene, walpost) = drained_rotation(|_| "UPDATE outbox SET headers = NULL".into());
+    walpost
+        .command(&["recover"])
+        .expect(4, &["updated or rewritten can look due", "--force"]);
+    gives_up(&walpost, "recover --force");
+    publish(&scene, &walpost);
+    assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
+}
+
 #[test]
 fn due_rows_that_the_new_table_has_need_no_flag() {
     let retype =
