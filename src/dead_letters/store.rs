@@ -27,7 +27,7 @@ pub use self::{
     find::{OutboxSource, OutboxTables, find_event},
     giant::BytesMoved,
     load::{DeadLetterLoader, load_all},
-    poll::{ClosedCounts, opened, poll, retire},
+    poll::{PacedCounts, opened, poll, retire},
     receipted::resolve_receipted,
     remap::Remapping,
     take::take,

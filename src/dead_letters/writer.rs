@@ -20,7 +20,7 @@ use tokio_postgres::Client;
 use tracing::debug;
 
 use super::store::{
-    self, BytesMoved, ClosedCounts, DeadLetterLoader, OutboxSource, OutboxTables, Remapping,
+    self, BytesMoved, DeadLetterLoader, OutboxSource, OutboxTables, PacedCounts, Remapping,
     StoreError, find_event,
 };
 use crate::{
@@ -84,7 +84,7 @@ impl DeadLetterWriter {
             sources,
             client: None,
             ascii: false,
-            closed: ClosedCounts::default(),
+            paced_counts: PacedCounts::default(),
             loading: None,
             relations: Relations::new(Vec::new()),
         };
@@ -181,7 +181,7 @@ struct WriterTask {
     client: Option<Client>,
     /// The database may have no character for what dead letters say.
     ascii: bool,
-    closed: ClosedCounts,
+    paced_counts: PacedCounts,
     /// The progress of [`StoreRequest::Load`].
     loading: Option<(Remapping, DeadLetterLoader)>,
     /// Those of the last load.
@@ -315,7 +315,7 @@ impl WriterTask {
             StoreRequest::Take(take) => store::take(client, owner, take, moved)
                 .await
                 .map(|taken| WriterStep::Reply(StoreReply::Taken(taken))),
-            StoreRequest::Poll(poll) => store::poll(client, owner, poll, &mut self.closed)
+            StoreRequest::Poll(poll) => store::poll(client, owner, poll, &mut self.paced_counts)
                 .await
                 .map(|polled| WriterStep::Reply(StoreReply::Polled(polled))),
             StoreRequest::Fetch { ids, max_bytes } => fetch(

@@ -4,7 +4,7 @@
 //! # Invariant
 //!
 //! Each change handles a bounded page, so that many dead letters do not delay the writes that let the
-//! slot advance. Counts grow with the table. That of closed ones is made the less often the longer it takes.
+//! slot advance. Counts grow with the table. Those that only report are made the less often the longer they take.
 
 use std::time::{Duration, Instant};
 
@@ -29,32 +29,44 @@ const OPENED_PAGE: i64 = 500;
 /// The dead letters, and the entries of the audit log, that are looked through at once for old ones.
 const RETIRED_PAGE: i64 = 10_000;
 
-/// The pause after a count of closed dead letters, as a multiple of its duration.
+/// The pause after a count that only reports, as a multiple of its duration.
 const COUNT_PAUSE_FACTOR: u32 = 20;
 
-/// The last count of resolved and ignored dead letters.
+/// The counts that only report, and are too costly for each poll.
 #[derive(Debug, Default)]
-pub struct ClosedCounts {
-    counts: DeadLetterCounts,
+pub struct PacedCounts {
+    /// Of resolved and ignored dead letters.
+    closed: Paced<DeadLetterCounts>,
+    refused: Paced<u64>,
+}
+
+/// The last result of a count.
+#[derive(Debug, Default)]
+struct Paced<T> {
+    last: Option<T>,
     /// When it was made, and how long it took.
     counted: Option<(Instant, Duration)>,
 }
 
-impl ClosedCounts {
-    async fn refresh(&mut self, client: &Client, slot: &str) -> Result<(), Error> {
+impl<T: Copy> Paced<T> {
+    /// Runs `count` unless its pause lasts, and returns the latest result.
+    async fn get(
+        &mut self,
+        count: impl Future<Output = Result<T, Error>>,
+    ) -> Result<Option<T>, Error> {
         let is_early = |(at, took): (Instant, Duration)| at.elapsed() < took * COUNT_PAUSE_FACTOR;
         if self.counted.is_some_and(is_early) {
-            return Ok(());
+            return Ok(self.last);
         }
         let began = Instant::now();
-        match count(client, sql_file!("dead_letters/count_closed"), slot).await {
-            Ok(counts) => self.counts = counts,
+        match count.await {
+            Ok(result) => self.last = Some(result),
             // The last figures are better than no poll.
             Err(error) if error.code() == Some(&SqlState::QUERY_CANCELED) => {}
             Err(error) => return Err(error),
         }
         self.counted = Some((Instant::now(), began.elapsed()));
-        Ok(())
+        Ok(self.last)
     }
 }
 
@@ -88,7 +100,7 @@ pub async fn poll(
     client: &mut Client,
     owner: &SlotOwner,
     poll: &Poll,
-    closed: &mut ClosedCounts,
+    paced: &mut PacedCounts,
 ) -> Result<Polled, StoreError> {
     let next_due = make_due(client, owner).await?;
     let (client, slot) = (&*client, owner.slot.as_str());
@@ -101,13 +113,16 @@ pub async fn poll(
         count_by_closed_topic(client, slot, poll),
     )
     .await?;
-    closed.refresh(client, slot).await?;
+    let closed = count(client, sql_file!("dead_letters/count_closed"), slot);
+    let closed = paced.closed.get(closed).await?.unwrap_or_default();
     let is_full = replaying.len() as i64 == REPLAYING_PAGE;
     let refused = if closed_topics.is_empty() {
+        paced.refused = Paced::default();
         Some(open.pending + open.replaying + open.dead)
     } else {
         // It only reports, so its failure fails no poll.
-        count_refused(client, slot, poll).await.ok()
+        let refused = paced.refused.get(count_refused(client, slot, poll)).await;
+        refused.unwrap_or(None)
     };
     Ok(Polled {
         blockers: read_blockers(client, slot, poll).await?,
@@ -116,8 +131,8 @@ pub async fn poll(
         first,
         ignored,
         counts: DeadLetterCounts {
-            resolved: closed.counts.resolved,
-            ignored: closed.counts.ignored,
+            resolved: closed.resolved,
+            ignored: closed.ignored,
             refused,
             ..open
         },
@@ -298,4 +313,23 @@ pub async fn retire(
         count_of(&page, "deleted")? + entries,
         page.try_get("next_after")?,
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[test]
+    fn a_slow_count_is_repeated_only_after_its_pause() {
+        for (took, expected) in [(Duration::from_secs(60), 1), (Duration::ZERO, 2)] {
+            let mut paced = Paced {
+                last: Some(1),
+                counted: Some((Instant::now(), took)),
+            };
+            let found = paced.get(async { Ok(2) }).now_or_never();
+            assert_eq!(found.unwrap().unwrap(), Some(expected));
+        }
+    }
 }
