@@ -40,9 +40,10 @@ class Setup:
 
 
 NEAR = Setup(round_trip_ms=2, partitions=6, events_per_second=1000)
+BUSY = Setup(round_trip_ms=2, partitions=6, events_per_second=4000)
 DISTANT = Setup(round_trip_ms=20, partitions=200, events_per_second=1000)
 REPLICATED = Setup(round_trip_ms=2, partitions=48, events_per_second=300, brokers=3)
-SETUPS = [NEAR, DISTANT, REPLICATED]
+SETUPS = [NEAR, BUSY, DISTANT, REPLICATED]
 
 
 def current_setup() -> Setup:
@@ -177,15 +178,17 @@ def detail_row(result: dict[str, Any], setup: Setup, who: str) -> dict[str, str]
     """Returns a row of the table in docs/reference/performance.md, by the headings of its columns."""
     figures = medians(result, setup, who)
     p99s = [run["p99 ms"] for run in result["setups"][setup.label()]["runs"][who]]
+    # These two setups differ only in their steady rate, so the figures of their backlog stand once.
+    is_repeated = setup == BUSY
     return {
         "round trip to Kafka, partitions, events a second": setup.label() if who == "walpost" else "",
         "publisher": PUBLISHERS[who],
-        "backlog, rows/s": backlog_rate(figures),
+        "backlog, rows/s": "" if is_repeated else backlog_rate(figures),
         "p50": f"{figures['p50 ms']:.1f} ms",
-        "p99, and its range": f"{figures['p99 ms']:,.0f} ms ({min(p99s):,.0f} to {max(p99s):,.0f})",
+        "p99, and its range": f"{figures['p99 ms']:,.1f} ms ({min(p99s):,.1f} to {max(p99s):,.1f})",
         "its CPU an event": f"{figures['publisher µs']:,.0f} µs",
         "the brokers'": f"{figures['brokers µs']:,.0f} µs",
-        "peak memory": f"{figures['peak MiB']:,.0f} MiB",
+        "peak memory": "" if is_repeated else f"{figures['peak MiB']:,.0f} MiB",
     }
 
 
@@ -198,7 +201,7 @@ def table(result: dict[str, Any]) -> None:
     if len(result["setups"]) < len(SETUPS):
         return
     ours, theirs = (summary_column(result, who) for who in PUBLISHERS)
-    header = [f"on {result['machine']['cores']} cores ([method](docs/reference/performance.md))", "walpost", "Debezium 3.6, tuned"]
+    header = [f"on {result['machine']['cores']} cores ([method](docs/reference/performance.md))", "walpost", "Debezium 3.7, tuned"]
     print_markdown(header, [[label, ours[label], theirs[label]] for label in ours])
     details = [detail_row(result, setup, who) for setup in SETUPS for who in PUBLISHERS]
     print_markdown(list(details[0]), [list(row.values()) for row in details])
