@@ -29,11 +29,12 @@ mod tests {
     use crate::cli::{Cli, Command, docs::Document};
 
     /// Add the new pages with each release, and never remove one.
-    const NAMES: &str = "any-table architecture backup cleanup clients concepts configuration connections consume \
-        consume-failures consume-rabbitmq consume-several dead-letters debezium delayed development \
-        exactly-once failover find guarantees http incidents install kubernetes libraries limits metrics \
-        move operations page performance personal-data platforms produce projections rabbitmq records \
-        recovery requests schema-types schemas shards testing tutorial";
+    const NAMES: &str = "any-table architecture backup benchmarks cleanup clients commands concepts configuration \
+        connections consume consume-failures consume-rabbitmq consume-several dead-letters debezium \
+        delayed development exactly-once failover find guarantees guide http incidents install \
+        kubernetes libraries limits metrics move operations page performance personal-data platforms \
+        produce projections rabbitmq records recovery requests schema-types schemas shards testing \
+        tutorial";
 
     /// The runbooks in the alert rules of all releases.
     const RUNBOOKS: &[&str] = &[
@@ -43,15 +44,31 @@ mod tests {
         "docs/consume.md#monitoring",
         "docs/consume.md#watch-it",
         "docs/consume.md#when-an-event-fails",
+        "docs/consume/consume.md#monitoring",
+        "docs/consume/consume.md#when-an-event-fails",
         "docs/dead-letters.md#later-events-of-the-same-key",
         "docs/dead-letters.md#repair-then-publish",
         "docs/delayed.md#when-events-are-held-up",
         "docs/exactly-once.md#doubts",
+        "docs/how-to/delayed.md#when-events-are-held-up",
+        "docs/how-to/exactly-once.md#doubts",
         "docs/incidents.md#kafka-doesnt-accept-events",
         "docs/incidents.md#nothing-is-published",
         "docs/incidents.md#the-server-answers-slowly-or-something-is-locked",
         "docs/incidents.md#the-slot-fills-up",
         "docs/incidents.md#the-slot-is-lost",
+        "docs/operate/cleanup.md#when-no-rows-are-deleted",
+        "docs/operate/dead-letters.md#later-events-of-the-same-key",
+        "docs/operate/dead-letters.md#repair-then-publish",
+        "docs/operate/incidents.md#kafka-doesnt-accept-events",
+        "docs/operate/incidents.md#nothing-is-published",
+        "docs/operate/incidents.md#the-server-answers-slowly-or-something-is-locked",
+        "docs/operate/incidents.md#the-slot-fills-up",
+        "docs/operate/incidents.md#the-slot-is-lost",
+        "docs/operate/operations.md#check-the-status",
+        "docs/operate/operations.md#start-and-stop",
+        "docs/operate/operations.md#when-the-publisher-pauses",
+        "docs/operate/recovery.md#during-a-backfill",
         "docs/operations.md#check-the-status",
         "docs/operations.md#see-how-it-is",
         "docs/operations.md#start-and-stop",
@@ -59,6 +76,7 @@ mod tests {
         "docs/operations.md#when-the-publisher-pauses",
         "docs/performance.md#settings",
         "docs/recovery.md#during-a-backfill",
+        "docs/reference/performance.md#settings",
     ];
 
     fn parse(argument: &str) -> Document {
