@@ -36,6 +36,7 @@ excuses! {
     GONE_TOPIC = "A topic is denied or deleted between a commit and its check",
     DROPPED_ABORT = "Those versions drop an abort's marker",
     LEFT_OPEN = "A transaction stays open, and the log does not name it",
+    ONLY_RESENDS = "the transaction had only resends",
     LOST_RESOLUTION = "A failover loses the resolution of a dead letter",
     DOUBT = "The receipts are [incomplete]",
 }

@@ -12,7 +12,7 @@ pub struct Sent {
     position: Option<Position>,
     /// Where the broker first appended it. Only transactions count offsets.
     pub(super) offset: Option<i64>,
-    is_resent: bool,
+    pub(super) is_resent: bool,
     term: usize,
     /// The broker has it, though its answer was lost.
     pub(super) is_there: bool,

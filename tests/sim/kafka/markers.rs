@@ -26,6 +26,8 @@ pub struct LeftRecord {
     pub end: End,
     /// A doubt that covers its event was announced since.
     pub is_doubted: bool,
+    /// Its transaction had only resends, so the receipt names nothing.
+    is_among_resends: bool,
 }
 
 /// A topic and one of its partitions.
@@ -105,6 +107,8 @@ impl Kafka {
     /// Sends a marker to each partition of the transaction.
     pub(super) fn send_markers(&mut self, end: End) {
         let clock = self.clock;
+        self.coordinator.has_only_resends =
+            places().all(|place| self.log(place).records.iter().all(|sent| sent.is_resent));
         for place in places() {
             let log = self.log(place);
             log.marker = log.has_records().then_some((end, clock));
@@ -176,6 +180,7 @@ impl Kafka {
     fn drop_marker(&mut self, place: Place, end: End) {
         self.tell(|| format!("drops the marker of an {end:?} for {place:?}"));
         let fencer = self.coordinator.fencer.filter(|_| end == End::Abort);
+        let is_among_resends = self.coordinator.has_only_resends;
         let log = self.log(place);
         log.marker = None;
         log.owes_warning = fencer.or(log.owes_warning);
@@ -184,6 +189,7 @@ impl Kafka {
             sent,
             end,
             is_doubted: false,
+            is_among_resends,
         }));
     }
 
@@ -309,7 +315,8 @@ impl Kafka {
             .is_some_and(|from| from <= first.offset)
     }
 
-    /// A start must watch each partition that keeps a committed transaction open, unless receipts are lost.
+    /// A start must watch each partition that keeps a committed transaction open, unless receipts are lost or the
+    /// transaction had only resends. Those are sent again whatever the receipt says, so a start does not check their commit.
     pub fn expect_watched(&mut self, watched: &[FirstOffset]) {
         for place in places() {
             let is_open = self
@@ -324,8 +331,14 @@ impl Kafka {
             {
                 continue;
             }
+            let left = self.log(place).left.iter();
+            let has_only_resends = left
+                .filter(|left| left.end == End::Commit)
+                .all(|left| left.is_among_resends);
             if self.receipts.has_lost_any {
                 excuses::LEFT_OPEN.count();
+            } else if has_only_resends {
+                excuses::ONLY_RESENDS.count();
             } else {
                 self.fault
                     .get_or_insert(format!("unwatched: a transaction stays open in {place:?}"));

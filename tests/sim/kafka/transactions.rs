@@ -40,6 +40,8 @@ pub struct Coordinator {
     /// The publisher that is fencing now, and the one that has sent the last receipt.
     pub(super) fencer: Option<usize>,
     pub(super) committer: Option<usize>,
+    /// Each record of the transaction that was decided last is a resend.
+    pub(super) has_only_resends: bool,
 }
 
 impl Kafka {
