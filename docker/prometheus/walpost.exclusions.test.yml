@@ -405,3 +405,60 @@ tests:
       - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 30m
         exp_samples: [{labels: '{alertname="WalpostRestarting"}', value: 18}]
+  - name: Eight processes of a consumer restart in turn
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x30}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="a",consumer="stock"}', values: 1x1 0 1x27}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="b",consumer="stock"}', values: 1x2 0 1x26}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="c",consumer="stock"}', values: 1x3 0 1x25}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="d",consumer="stock"}', values: 1x4 0 1x24}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="e",consumer="stock"}', values: 1x5 0 1x23}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="f",consumer="stock"}', values: 1x6 0 1x22}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="g",consumer="stock"}', values: 1x7 0 1x21}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="h",consumer="stock"}', values: 1x8 0 1x20}
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 30m
+        exp_samples: []
+  - name: New processes of a consumer start in turn, and each takes four minutes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x30}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="a",consumer="stock"}', values: _x1 0x3 1x25}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="b",consumer="stock"}', values: _x4 0x3 1x22}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="c",consumer="stock"}', values: _x7 0x3 1x19}
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 30m
+        exp_samples: []
+  - name: Two processes of a consumer are not ready in turn, again and again
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x30}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="a",consumer="stock"}', values: 0x4 1x4 0x4 1x4 0x4 1x4}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="b",consumer="stock"}', values: 1x4 0x4 1x4 0x4 1x4 0x4 1}
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 30m
+        exp_samples: []
+  - name: One process of a consumer is not ready for ten minutes, from the end of another's restart
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x30}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="a",consumer="stock"}', values: 1x1 0x2 1x25}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="b",consumer="stock"}', values: 1x4 0x9 1x15}
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="WalpostConsumerNotReady"}', value: 5}]
+  - name: The alert has no gap when a consumer's process is replaced while its handler is down
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x30}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="a",consumer="stock"}', values: 0x9 stale}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="b",consumer="stock"}', values: _x10 0x9 1x10}
+    promql_expr_test:
+      - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="WalpostConsumerNotReady"}', value: 15}]

@@ -337,10 +337,17 @@ groups:
   # Of `walpost consume`. WalpostDown and WalpostAbsent watch its processes too.
   - name: walpost-consumers
     rules:
+      # The five minutes are in the expression, because `for` would add up the processes of a rolling restart. Once the alert
+      # fires, any process that is not ready keeps it firing, so that replacing the processes does not page a second time.
       - alert: WalpostConsumerNotReady
-        # Meaning: One or more processes of a consumer are not ready, so the events of some or all of its partitions wait.
-        expr: count by (job, namespace, consumer) (walpost_consumer_ready == 0)
-        for: 5m
+        # Meaning: A process of a consumer has not been ready for five minutes, so the events of some or all partitions wait. It ends when all processes of the consumer are ready.
+        expr: |
+          count by (job, namespace, consumer) (walpost_consumer_ready == 0)
+          and on (job, namespace, consumer) (
+            walpost_consumer_ready == 0 and walpost_consumer_ready offset 5m == 0
+            unless max_over_time(walpost_consumer_ready[5m]) == 1
+            or ALERTS{alertstate="firing",alertname="WalpostConsumerNotReady"}
+          )
         labels: {severity: critical}
         annotations:
           summary: "Consumer {{ $labels.consumer }} is not ready in {{ $value }} of its processes"
