@@ -4,6 +4,7 @@ import json
 import re
 import subprocess
 from dataclasses import dataclass
+from itertools import pairwise
 from pathlib import Path
 from statistics import mode
 
@@ -16,13 +17,15 @@ HORIZON = 30 * 60
 EVALUATION = 15
 # The trend is read from the end of the recording.
 TREND = 35
+# A process reads the progress of a backfill this often, so it can show a rise that much later.
+SLOT_CHECK = 10
 
 # The labels of each series, and its value at each step; None where it was absent.
 Recording = list[tuple[dict[str, str], list[float | None]]]
 
 AGE = re.compile(r"oldest_\w+_seconds$")
 # Without histograms: one stall would become a lasting share of slow events.
-AMOUNT = re.compile(r"_(total|lsn_bytes|lag_bytes|retained_wal_bytes|rows_sent|dead_letters|waiting_rows|held_keys)$")
+AMOUNT = re.compile(r"_(total|lsn_bytes|lag_bytes|retained_wal_bytes|dead_letters|waiting_rows|held_keys)$")
 STATES = ("up", "walpost_role", "walpost_ready", "walpost_not_ready", "walpost_consumer_ready")
 
 
@@ -65,15 +68,41 @@ def rate_of(name: str, values: list[float | None]) -> float:
     return risen / ((len(recent) - 1) * STEP) if AMOUNT.search(name) and len(set(recent)) > 2 else 0
 
 
+def backfill_growth(values: list[float | None]) -> list[float]:
+    """Returns what the rows of a backfill have gained at each step after the recording.
+
+    The publisher saves its progress once for each range of rows, so TREND may hold a single rise of a backfill that advances.
+    The last rise of the whole recording is therefore repeated, after the longest pause that was seen between two.
+    """
+    rises = [(step * STEP, after - before) for step, (before, after) in enumerate(pairwise(values), 1)
+             if before is not None and after is not None and after > before]
+    future = range(STEP, HORIZON, STEP)
+    if len(rises) > 1:
+        pause = max(later - earlier for (earlier, _), (later, _) in pairwise(rises))
+        last, rows = rises[-1]
+        flat_for = (len(values) - 1) * STEP - last
+        if flat_for <= pause + SLOT_CHECK:
+            return [rows * ((flat_for + seconds) // pause) for seconds in future]
+    # A single rise is no trend, and a backfill whose next rise is overdue stands still.
+    return [0 for _ in future]
+
+
+def growth_of(name: str, values: list[float | None]) -> list[float]:
+    """Returns what the series has gained at each step after the recording."""
+    if name == "walpost_backfill_rows_sent":
+        return backfill_growth(values)
+    rate = rate_of(name, values)
+    # In whole units, so that a summary has no fraction of an event.
+    return [round(rate * seconds) for seconds in range(STEP, HORIZON, STEP)]
+
+
 def extend(name: str, values: list[float | None]) -> str:
     """Returns the whole history in promtool's notation."""
     words = ["_" if values[0] is None else f"{values[0]:f}"] * (BEFORE // STEP)
     for previous, value in zip([None, *values], values):
         words.append(f"{value:f}" if value is not None else "_" if previous is None else "stale")
     if values[-1] is not None:
-        rate = rate_of(name, values)
-        # In whole units, so that a summary has no fraction of an event.
-        words += [f"{values[-1] + round(rate * seconds):f}" for seconds in range(STEP, HORIZON, STEP)]
+        words += [f"{values[-1] + gain:f}" for gain in growth_of(name, values)]
     return " ".join(words)
 
 

@@ -79,6 +79,8 @@ def slow_backfill(scene: Scene) -> None:
     request_backfill(scene)
     scene.start_publishers()
     scene.prometheus.wait_for("walpost_backfill_rows_sent > 0")
+    # The first ranges are small, so only a later rise shows how long a range takes.
+    scene.prometheus.wait_for("walpost_backfill_rows_sent > (walpost_backfill_rows_sent offset 10s > 0)")
 
 
 def block_backfill(scene: Scene) -> None:
