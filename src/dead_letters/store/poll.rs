@@ -32,41 +32,54 @@ const RETIRED_PAGE: i64 = 10_000;
 /// The pause after a count that only reports, as a multiple of its duration.
 const COUNT_PAUSE_FACTOR: u32 = 20;
 
-/// The counts that only report, and are too costly for each poll.
+/// The last results of the counts that only report, and are too costly for each poll.
 #[derive(Debug, Default)]
 pub struct PacedCounts {
     /// Of resolved and ignored dead letters.
-    closed: Paced<DeadLetterCounts>,
-    refused: Paced<u64>,
+    closed: DeadLetterCounts,
+    closed_pace: Pace,
+    refused: Option<u64>,
+    refused_pace: Pace,
 }
 
-/// The last result of a count.
+impl PacedCounts {
+    async fn refresh_closed(&mut self, client: &Client, slot: &str) -> Result<(), Error> {
+        let count = count(client, sql_file!("dead_letters/count_closed"), slot);
+        match self.closed_pace.run(count).await {
+            Some(Ok(counts)) => self.closed = counts,
+            Some(Err(error)) if error.code() != Some(&SqlState::QUERY_CANCELED) => {
+                return Err(error);
+            }
+            // The last figures are better than no poll.
+            Some(Err(_)) | None => {}
+        }
+        Ok(())
+    }
+
+    /// A failure fails no poll. It leaves no figure, because an old 0 would silence alerts.
+    async fn refresh_refused(&mut self, client: &Client, slot: &str, poll: &Poll) {
+        let count = count_refused(client, slot, poll);
+        if let Some(result) = self.refused_pace.run(count).await {
+            self.refused = result.ok();
+        }
+    }
+}
+
+/// When a count last ended, and how long it took.
 #[derive(Debug, Default)]
-struct Paced<T> {
-    last: Option<T>,
-    /// When it was made, and how long it took.
-    counted: Option<(Instant, Duration)>,
-}
+struct Pace(Option<(Instant, Duration)>);
 
-impl<T: Copy> Paced<T> {
-    /// Runs `count` unless its pause lasts, and returns the latest result.
-    async fn get(
-        &mut self,
-        count: impl Future<Output = Result<T, Error>>,
-    ) -> Result<Option<T>, Error> {
+impl Pace {
+    /// Runs `count`, or returns `None` while its pause lasts.
+    async fn run<T>(&mut self, count: impl Future<Output = T>) -> Option<T> {
         let is_early = |(at, took): (Instant, Duration)| at.elapsed() < took * COUNT_PAUSE_FACTOR;
-        if self.counted.is_some_and(is_early) {
-            return Ok(self.last);
+        if self.0.is_some_and(is_early) {
+            return None;
         }
         let began = Instant::now();
-        match count.await {
-            Ok(result) => self.last = Some(result),
-            // The last figures are better than no poll.
-            Err(error) if error.code() == Some(&SqlState::QUERY_CANCELED) => {}
-            Err(error) => return Err(error),
-        }
-        self.counted = Some((Instant::now(), began.elapsed()));
-        Ok(self.last)
+        let result = count.await;
+        self.0 = Some((Instant::now(), began.elapsed()));
+        Some(result)
     }
 }
 
@@ -113,17 +126,13 @@ pub async fn poll(
         count_by_closed_topic(client, slot, poll),
     )
     .await?;
-    let closed = count(client, sql_file!("dead_letters/count_closed"), slot);
-    let closed = paced.closed.get(closed).await?.unwrap_or_default();
+    paced.refresh_closed(client, slot).await?;
     let is_full = replaying.len() as i64 == REPLAYING_PAGE;
-    let refused = if closed_topics.is_empty() {
-        paced.refused = Paced::default();
-        Some(open.pending + open.replaying + open.dead)
+    if closed_topics.is_empty() {
+        paced.refused = Some(open.pending + open.replaying + open.dead);
     } else {
-        // It only reports, so its failure fails no poll.
-        let refused = paced.refused.get(count_refused(client, slot, poll)).await;
-        refused.unwrap_or(None)
-    };
+        paced.refresh_refused(client, slot, poll).await;
+    }
     Ok(Polled {
         blockers: read_blockers(client, slot, poll).await?,
         next: replaying.last().map(|last| last.id).filter(|_| is_full),
@@ -131,9 +140,9 @@ pub async fn poll(
         first,
         ignored,
         counts: DeadLetterCounts {
-            resolved: closed.resolved,
-            ignored: closed.ignored,
-            refused,
+            resolved: paced.closed.resolved,
+            ignored: paced.closed.ignored,
+            refused: paced.refused,
             ..open
         },
         closed_topics,
@@ -323,13 +332,9 @@ mod tests {
 
     #[test]
     fn a_slow_count_is_repeated_only_after_its_pause() {
-        for (took, expected) in [(Duration::from_secs(60), 1), (Duration::ZERO, 2)] {
-            let mut paced = Paced {
-                last: Some(1),
-                counted: Some((Instant::now(), took)),
-            };
-            let found = paced.get(async { Ok(2) }).now_or_never();
-            assert_eq!(found.unwrap().unwrap(), Some(expected));
+        for (took, expected) in [(Duration::from_secs(60), None), (Duration::ZERO, Some(2))] {
+            let mut pace = Pace(Some((Instant::now(), took)));
+            assert_eq!(pace.run(async { 2 }).now_or_never(), Some(expected));
         }
     }
 }
