@@ -174,13 +174,11 @@ impl Search<'_> {
         }
         // A rotation may take the table out of the publication without a gap. The last published rows then seem to be missing.
         if recovering.is_some() && !self.has_slot_gap() {
-            let is_young =
+            let is_unpublished =
                 horizon::is_after_record(former.client(), self.facts, &self.setup.names().slot)
                     .await?;
-            // An UPDATE makes an old row look young, but leaves it among the old ones.
-            let is_old = format!("NOT ({is_young})");
-            let is_last = comparison.rows_after_last(&is_old).await?;
-            let certain = format!("(({of_backfill}) OR ({of_gap}) AND {is_young} AND {is_last})");
+            // An updated row counts too. Its place among old rows proves nothing, because an insert can have a low `order_by`.
+            let certain = format!("(({of_backfill}) OR ({of_gap}) AND {is_unpublished})");
             ensure!(
                 self.count_stranded(&former, &mut comparison, replaced, &certain)
                     .await?

@@ -223,27 +223,22 @@ fn drained_rotation(statement: impl Fn(&Scene) -> String) -> (Scene, Walpost) {
 }
 
 #[test]
-fn a_drained_rotation_needs_no_flag_after_an_update_or_a_quiet_insert() {
-    let statements: [fn(&Scene) -> String; 2] = [
-        |_| "UPDATE outbox SET headers = NULL WHERE seq = 2".into(),
-        |scene| {
-            let rows = scene.rows("b", 2, 0);
-            format!("BEGIN; SELECT walpost.quiet(); {rows}; COMMIT")
-        },
-    ];
-    for statement in statements {
-        let (scene, walpost) = drained_rotation(statement);
-        let costs = gives_up(&walpost, "recover");
-        assert!(costs.iter().all(|it| it["kind"] != "events"), "{costs:?}");
-        publish(&scene, &walpost);
-        assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
-        assert!(seqs(&scene, "b").is_empty());
-    }
+fn a_drained_rotation_needs_no_flag_after_a_quiet_insert() {
+    let (scene, walpost) = drained_rotation(|scene| {
+        let rows = scene.rows("b", 2, 0);
+        format!("BEGIN; SELECT walpost.quiet(); {rows}; COMMIT")
+    });
+    let costs = gives_up(&walpost, "recover");
+    assert!(costs.iter().all(|it| it["kind"] != "events"), "{costs:?}");
+    publish(&scene, &walpost);
+    assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
+    assert!(seqs(&scene, "b").is_empty());
 }
 
 #[test]
 fn a_refusal_says_that_updated_rows_can_look_due() {
-    let (scene, walpost) = drained_rotation(|_| "UPDATE outbox SET headers = NULL".into());
+    let (scene, walpost) =
+        drained_rotation(|_| "UPDATE outbox SET headers = NULL WHERE seq = 2".into());
     walpost
         .command(&["recover"])
         .expect(4, &["updated or rewritten can look due", "--force"]);
