@@ -20,7 +20,7 @@ PARTS = {
 CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "catch-up": {"round-trip": 5, "postgres-round-trip": 5, "partitions": 3, "held": 500, "seconds": 60},
     "exactly-once": {"rows": 200_000, "rate": 300, "seconds": 30, "warm-up": 15_000, "idle-wait": 2},
-    "headline": {"rows": 200_000, "seconds": 30, "warm-up": 45_000, "idle-wait": 3},
+    "headline": {"rows": 200_000, "seconds": 15, "warm-up": 45_000, "idle-wait": 3},
     "held-key": {"postgres-round-trip": 10, "partitions": 1, "seconds": 120, "idle-wait": 3},
     "memory": {"seconds": 40},
     "service": {"seconds": 120, "runs": 1},
