@@ -397,7 +397,14 @@ impl<'a> Recovery<'a, '_> {
             ))?;
         }
         let (count, which) = if plan.steps.iter().any(|it| matches!(it, Step::Resume(..))) {
-            (0, "the slot has every row of the gap, and delivers its events in commit order, also those that no table has".into())
+            let rows = match self.replaced.is_empty() {
+                true => "every row of the gap",
+                false => "the gap's rows of the current tables",
+            };
+            let which = format!(
+                "the slot has {rows}, and delivers its events in commit order, also those that no table has"
+            );
+            (0, which)
         } else {
             (starts.count().await?, since(&self.marks, starts.requests()))
         };

@@ -242,7 +242,10 @@ fn a_refusal_says_that_updated_rows_can_look_due() {
     walpost
         .command(&["recover"])
         .expect(4, &["updated or rewritten can look due", "--force"]);
-    gives_up(&walpost, "recover --force");
+    // Nothing has shown that the slot has every row of the former table.
+    walpost
+        .command(&["recover", "--force"])
+        .expect(0, &["the slot has the gap's rows of the current tables"]);
     publish(&scene, &walpost);
     assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
 }
