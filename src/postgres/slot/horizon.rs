@@ -189,23 +189,28 @@ pub fn was_before(xmin: &str, position: Lsn) -> String {
     )
 }
 
-/// Returns the SQL condition for a row that the slot has certainly not passed. Such a row is younger than the slot's record,
-/// and that has the slot's position, as after a clean stop.
-pub async fn is_after_record(
+/// Returns the SQL condition for a row that the slot has certainly not passed, because its transaction got its ID when the WAL
+/// had reached the slot's position. Two things show that: the slot's record if it has that position, as after a clean stop,
+/// and the `next_xid` of a horizon at or above it.
+pub async fn is_not_passed(
     client: &Client,
     facts: &SlotFacts,
     slot: &str,
 ) -> anyhow::Result<String> {
-    if facts.state.published_to() < facts.confirmed() {
+    let Some(position) = facts.confirmed() else {
         return Ok("false".into());
-    }
+    };
+    let has_position = facts.state.published_to() >= Some(position);
     let text = format!(
-        "SELECT {} AS xid FROM walpost.slot WHERE slot = $1",
+        "SELECT least(
+           (SELECT {} FROM walpost.slot WHERE slot = $1 AND {has_position}),
+           (SELECT pg_catalog.min((numbers ->> 'next_xid')::bigint) FROM walpost.mark
+            WHERE lsn >= '{position}' AND xmin = written_by::pg_catalog.xid)) AS xid",
         writer("xmin")
     );
     let row = client.query_typed_one(&text, &[(&slot, Type::TEXT)]).await;
-    let xid: i64 = row.map_err(explain)?.try_get("xid")?;
-    Ok(is_recent(xid.cast_unsigned()))
+    let xid: Option<i64> = row.map_err(explain)?.try_get("xid")?;
+    Ok(xid.map_or("false".into(), |xid| is_recent(xid.cast_unsigned())))
 }
 
 /// Returns a time before the oldest transaction that a slot, restored from a dump, may not have published.
@@ -225,6 +230,8 @@ pub struct PendingHorizon {
     xid: u64,
     /// As `xid`, among the transactions that can write into this database.
     own_xid: u64,
+    /// Transactions from this ID on commit above `lsn`.
+    next_xid: u64,
 }
 
 impl PendingHorizon {
@@ -238,16 +245,24 @@ impl PendingHorizon {
             at: row.try_get("at")?,
             xid: number("xid")?,
             own_xid: number("own_xid")?,
+            next_xid: number("next_xid")?,
         })
     }
 
     /// Writes it with the sequence values of the previous horizon, which can only overstate the
-    /// number of deleted rows.
+    /// number of deleted rows. `next_xid` stands among them, under a key that is no sequence's OID.
     pub async fn write(self, client: &Client) -> Result<(), tokio_postgres::Error> {
-        let PendingHorizon { lsn, at, xid, .. } = self;
+        let PendingHorizon {
+            lsn,
+            at,
+            xid,
+            next_xid,
+            ..
+        } = self;
         let text = format!(
             "INSERT INTO walpost.mark (lsn, xid, at, numbers) SELECT '{lsn}', '{xid}', $1,
-               (SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1)
+               coalesce((SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1), '{{}}')
+                 || pg_catalog.jsonb_build_object('next_xid', {next_xid})
              ON CONFLICT DO NOTHING"
         );
         let written = client.query_typed(&text, &[(&at, Type::TIMESTAMPTZ)]).await;
@@ -288,5 +303,10 @@ impl PendingHorizons {
     pub fn newest_passed(&self, confirmed: Lsn) -> Option<PendingHorizon> {
         let mut horizons = self.0.iter().copied();
         horizons.rfind(|horizon| horizon.lsn <= confirmed)
+    }
+
+    pub fn oldest_from(&self, confirmed: Lsn) -> Option<PendingHorizon> {
+        let mut horizons = self.0.iter().copied();
+        horizons.find(|horizon| horizon.lsn >= confirmed)
     }
 }

@@ -175,7 +175,7 @@ impl Search<'_> {
         // A rotation may take the table out of the publication without a gap. The last published rows then seem to be missing.
         if recovering.is_some() && !self.has_slot_gap() {
             let is_unpublished =
-                horizon::is_after_record(former.client(), self.facts, &self.setup.names().slot)
+                horizon::is_not_passed(former.client(), self.facts, &self.setup.names().slot)
                     .await?;
             // An updated row counts too. Its place among old rows proves nothing, because an insert can have a low `order_by`.
             let certain = format!("(({of_backfill}) OR ({of_gap}) AND {is_unpublished})");

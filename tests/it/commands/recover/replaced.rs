@@ -1,5 +1,6 @@
 //! Another table takes the outbox's name: when `init` and `recover` refuse, and when they need no flag.
 
+use rustix::process::Signal;
 use serde_json::Value;
 use walpost::cli::docs::Page;
 
@@ -208,6 +209,47 @@ fn a_rotation_that_takes_the_table_out_of_the_publication_needs_no_flag_after_a_
     assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
 }
 
+/// The publisher is suspended while the table leaves the publication, gets `missed` rows, and is replaced.
+/// An open transaction is older than the three published rows, so no horizon shows that those were published.
+fn rotation_beside_a_publisher(missed: u64) -> (Scene, Walpost) {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let mut run = scene.started(&walpost);
+    let older = Sql::new(scene.server.superuser(&scene.tag));
+    older.run("BEGIN; SELECT pg_current_xact_id()");
+    scene.insert("a", 3);
+    scene.wait_confirmed(60);
+    run.signal(Signal::STOP);
+    let leave = format!("ALTER PUBLICATION {} DROP TABLE outbox", scene.tag);
+    as_owner(&scene, &[&leave]);
+    scene.insert("a", missed);
+    as_owner(&scene, &[RENAME, CREATE, CONTINUE]);
+    run.signal(Signal::CONT);
+    // A check that was in flight can see the publication without the table, and then has other words.
+    run.expect_end(4, &["publication"], 60);
+    // Before the stop this row could overtake the missed ones, as the guarantees say.
+    scene.insert("a", 1);
+    older.run("COMMIT");
+    (scene, walpost)
+}
+
+#[test]
+fn rows_between_leaving_the_publication_and_the_stop_are_saved_on_every_version() {
+    let (scene, walpost) = rotation_beside_a_publisher(2);
+    copy_as_advised(&scene, &walpost, "recover", "rows due");
+    gives_up(&walpost, "recover");
+    publish(&scene, &walpost);
+    assert_eq!(first_arrivals(&scene), [1, 2, 3, 4, 5, 6]);
+}
+
+#[test]
+fn a_rotation_beside_a_publisher_needs_no_flag_if_no_row_was_missed() {
+    let (scene, walpost) = rotation_beside_a_publisher(0);
+    gives_up(&walpost, "recover");
+    publish(&scene, &walpost);
+    assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
+}
+
 /// Publishes three events, stops cleanly, runs `statement`, and rotates the table out of the publication.
 /// The new table gets a fourth event.
 fn drained_rotation(statement: impl Fn(&Scene) -> String) -> (Scene, Walpost) {
@@ -321,7 +363,7 @@ fn events_of_a_renamed_table_are_counted_beside_a_reader_and_given_up_by_force()
     scene.insert("a", 1);
     scene.wait_records(1);
     // A stopped process keeps its connection, and so the slot.
-    run.signal(rustix::process::Signal::STOP);
+    run.signal(Signal::STOP);
     let insert = scene.row(&[]).replace("outbox", "outbox_old");
     as_owner(&scene, &[RENAME, &insert]);
     walpost
