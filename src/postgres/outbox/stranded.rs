@@ -96,15 +96,41 @@ impl<'a> Comparison<'a> {
         let order_by = self.former.order_by();
         let n = order_by.quoted();
         let mut either = Vec::from_iter(order_by.is_nullable.then(|| format!("{n} IS NULL")));
-        let select = "SELECT (SELECT n FROM wanted ORDER BY 1 LIMIT 1)::text AS first";
-        let mut walk = Walk::to_the_end(self.former, self.scope(condition));
-        while let Some(range) = walk.aggregate(&format!("{n} AS n"), select).await? {
-            if let Some(first) = range.try_get::<_, Option<&str>>("first")? {
-                either.insert(0, format!("{n} >= {}", literal(first)));
-                break;
-            }
+        if let Some(first) = self.first_value(condition, Direction::Up).await? {
+            either.insert(0, format!("{n} >= {}", literal(&first)));
         }
         Ok(either.join(" OR "))
+    }
+
+    /// Returns a condition on `order_by` alone that selects the rows after the last event which meets `condition`, and those
+    /// without a value.
+    pub async fn rows_after_last(&self, condition: &str) -> anyhow::Result<String> {
+        let n = self.former.order_by().quoted();
+        let last = self.first_value(condition, Direction::Down).await?;
+        Ok(last.map_or("true".into(), |last| {
+            format!("({n} > {}) IS NOT FALSE", literal(&last))
+        }))
+    }
+
+    /// Returns the first value of `order_by` in this direction among the events that meet `condition`.
+    async fn first_value(
+        &self,
+        condition: &str,
+        direction: Direction,
+    ) -> anyhow::Result<Option<String>> {
+        let column = format!("{} AS n", self.former.order_by().quoted());
+        let select = format!(
+            "SELECT (SELECT n FROM wanted WHERE n IS NOT NULL ORDER BY 1 {} LIMIT 1)::text AS first",
+            direction.keyword()
+        );
+        let mut walk = Walk::new(self.former, self.scope(condition), direction);
+        walk.set_next_rows(FIRST_RANGE);
+        while let Some(range) = walk.aggregate(&column, &select).await? {
+            if let Some(first) = range.try_get("first")? {
+                return Ok(Some(first));
+            }
+        }
+        Ok(None)
     }
 
     fn scope(&self, condition: &str) -> Scope {

@@ -189,28 +189,38 @@ pub fn was_before(xmin: &str, position: Lsn) -> String {
     )
 }
 
-/// Returns the SQL condition for a row that the slot has certainly not passed, because its transaction got its ID when the WAL
-/// had reached the slot's position. Two things show that: the slot's record if it has that position, as after a clean stop,
-/// and the `next_xid` of a horizon at or above it.
-pub async fn is_not_passed(
+/// Returns the SQL condition for a row that the slot has certainly not passed. Such a row is younger than the slot's record,
+/// and that has the slot's position, as after a clean stop.
+pub async fn is_after_record(
     client: &Client,
     facts: &SlotFacts,
     slot: &str,
 ) -> anyhow::Result<String> {
-    let Some(position) = facts.confirmed() else {
+    if facts.state.published_to() < facts.confirmed() {
         return Ok("false".into());
-    };
-    let has_position = facts.state.published_to() >= Some(position);
+    }
     let text = format!(
-        "SELECT least(
-           (SELECT {} FROM walpost.slot WHERE slot = $1 AND {has_position}),
-           (SELECT pg_catalog.min((numbers ->> 'next_xid')::bigint) FROM walpost.mark
-            WHERE lsn >= '{position}' AND xmin = written_by::pg_catalog.xid)) AS xid",
+        "SELECT {} AS xid FROM walpost.slot WHERE slot = $1",
         writer("xmin")
     );
     let row = client.query_typed_one(&text, &[(&slot, Type::TEXT)]).await;
+    let xid: i64 = row.map_err(explain)?.try_get("xid")?;
+    Ok(is_recent(xid.cast_unsigned()))
+}
+
+/// Returns the SQL condition for a row whose transaction got its ID when the WAL had reached the slot's position.
+/// Returns `None` unless a horizon at or above that position has a `next_xid`.
+pub async fn is_above_slot(client: &Client, facts: &SlotFacts) -> anyhow::Result<Option<String>> {
+    let Some(position) = facts.confirmed() else {
+        return Ok(None);
+    };
+    let text = format!(
+        "SELECT pg_catalog.min((numbers ->> 'next_xid')::bigint) AS xid FROM walpost.mark
+         WHERE lsn >= '{position}' AND xmin = written_by::pg_catalog.xid"
+    );
+    let row = client.query_typed_one(&text, &[]).await;
     let xid: Option<i64> = row.map_err(explain)?.try_get("xid")?;
-    Ok(xid.map_or("false".into(), |xid| is_recent(xid.cast_unsigned())))
+    Ok(xid.map(|xid| is_recent(xid.cast_unsigned())))
 }
 
 /// Returns a time before the oldest transaction that a slot, restored from a dump, may not have published.

@@ -174,10 +174,7 @@ impl Search<'_> {
         }
         // A rotation may take the table out of the publication without a gap. The last published rows then seem to be missing.
         if recovering.is_some() && !self.has_slot_gap() {
-            let is_unpublished =
-                horizon::is_not_passed(former.client(), self.facts, &self.setup.names().slot)
-                    .await?;
-            // An updated row counts too. Its place among old rows proves nothing, because an insert can have a low `order_by`.
+            let is_unpublished = self.is_unpublished(&former, &comparison, &of_gap).await?;
             let certain = format!("(({of_backfill}) OR ({of_gap}) AND {is_unpublished})");
             ensure!(
                 self.count_stranded(&former, &mut comparison, replaced, &certain)
@@ -197,6 +194,25 @@ impl Search<'_> {
         let copy = Some(self.copy_statement(replaced, &as_former, &condition));
         *found = Some(with_copy(copy));
         Ok(())
+    }
+
+    /// Returns the SQL condition for a row of the gap that is reason enough to refuse.
+    async fn is_unpublished(
+        &self,
+        former: &Reader,
+        comparison: &Comparison<'_>,
+        of_gap: &str,
+    ) -> anyhow::Result<String> {
+        let slot = &self.setup.names().slot;
+        // An updated row counts too. Its place among old rows proves nothing, because an insert can have a low `order_by`.
+        let is_after_stop = horizon::is_after_record(former.client(), self.facts, slot).await?;
+        let Some(is_above) = horizon::is_above_slot(former.client(), self.facts).await? else {
+            return Ok(is_after_stop);
+        };
+        // Beside a running publisher, an update of an old row must not stop a sound rotation.
+        let is_old = format!("NOT ({of_gap})");
+        let is_last = comparison.rows_after_last(&is_old).await?;
+        Ok(format!("({is_after_stop} OR {is_above} AND {is_last})"))
     }
 
     fn application(&self) -> String {

@@ -209,19 +209,21 @@ fn a_rotation_that_takes_the_table_out_of_the_publication_needs_no_flag_after_a_
     assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
 }
 
-/// The publisher is suspended while the table leaves the publication, gets `missed` rows, and is replaced.
-/// An open transaction is older than the three published rows, so no horizon shows that those were published.
+/// The publisher is suspended while the first row is updated, and the table leaves the publication, gets `missed` rows,
+/// and is replaced. An open transaction is older than the third published row, so no horizon shows that it was published.
 fn rotation_beside_a_publisher(missed: u64) -> (Scene, Walpost) {
     let scene = Scene::new();
     let walpost = scene.ready(1);
-    let mut run = scene.started(&walpost);
+    scene.insert("a", 2);
     let older = Sql::new(scene.server.superuser(&scene.tag));
     older.run("BEGIN; SELECT pg_current_xact_id()");
-    scene.insert("a", 3);
+    let mut run = scene.started(&walpost);
+    scene.insert("a", 1);
     scene.wait_confirmed(60);
     run.signal(Signal::STOP);
+    let update = "UPDATE outbox SET headers = NULL WHERE seq = 1";
     let leave = format!("ALTER PUBLICATION {} DROP TABLE outbox", scene.tag);
-    as_owner(&scene, &[&leave]);
+    as_owner(&scene, &[update, &leave]);
     scene.insert("a", missed);
     as_owner(&scene, &[RENAME, CREATE, CONTINUE]);
     run.signal(Signal::CONT);
