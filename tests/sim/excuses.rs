@@ -26,7 +26,7 @@ excuses! {
     LATE_MESSAGE = "A message of a connection that was lost",
     LATE_RECORD = "A publisher still has records queued when another takes over",
     FAILOVER = "loses a published transaction",
-    UNPUBLISHED = "A table is taken out of the publication and put back",
+    UNPUBLISHED = "A table is taken out of the publication, and put back",
     FORGOTTEN_PRODUCER = "A Kafka partition drops walpost's producer state",
     OLD_ROWS = "You publish old rows after clean-up has removed newer ones",
     ONLY_COPY = "the only copy of an event",

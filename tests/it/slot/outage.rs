@@ -70,6 +70,8 @@ fn each_time_and_count_is_true_after_an_outage_has_cost_the_slot() {
     until("the outage is noticed", 60, || {
         broker_error().as_str().map(drop)
     });
+    // Otherwise the publisher may know a later position than the slot has when it is lost.
+    scene.wait_confirmed(60);
     let waiting = scene.insert("a", WAITING);
     let first_at = written_at(&scene, &waiting[0]);
     until("the events are in flight", 60, || {
