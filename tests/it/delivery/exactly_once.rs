@@ -245,8 +245,7 @@ fn neighbours_of_refused_records_arrive_once_and_so_does_a_dead_letter_whose_out
     let mut tail = scene.kafka.tail(&scene.topic("order"));
     until("the dead letter arrives", 60, || {
         let _ = scene.sql.try_rows(&format!(
-            "SELECT walpost.replay(id) FROM walpost.dead_letter WHERE event_id = '{released}'
-               AND (status = 'dead' OR status = 'pending' AND next_retry_at > now() + interval '1 hour')"
+            "SELECT walpost.replay(id) FROM walpost.dead_letter WHERE event_id = '{released}' AND status IN ('dead', 'pending')"
         ));
         while tail.poll(Duration::ZERO) {}
         (tail.records.len() > ids.len()).then_some(())
