@@ -42,6 +42,8 @@ planted! {
     SendUnverified = "send-unverified",
     /// A check that began before a doubt ends it.
     TrustOldChecks = "trust-old-checks",
+    /// Rows are sent across a change of the publication that no check has seen.
+    SendAcrossChange = "send-across-change",
     /// A new stream uses the numbers of the last one's rows again.
     CountFromOne = "count-from-one",
     /// Rows that were settled are left out, although another publisher had the slot since.

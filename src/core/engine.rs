@@ -194,6 +194,7 @@ impl<S: Sink> Engine<S> {
             FollowUp::Nothing => {}
             FollowUp::Dispatch => self.dispatch_new(now),
             FollowUp::SendStatus => self.session.request_status_update(),
+            FollowUp::CheckPublication(commit) => self.session.on_table_described(commit),
         }
         Ok(())
     }
@@ -256,7 +257,7 @@ impl<S: Sink> Engine<S> {
         }
 
         // Have the settled LSN checked, and confirm the one that was checked before. `may.write` ends
-        // when another publisher takes over, and reading waits for a check only after a backfill.
+        // when another publisher takes over, and `reading_waits` is true only after a backfill.
         let ledger = &mut self.rows.ledger;
         let reading_waits = self.dead_letters.is_finishing_repeat(ledger);
         let check = self.session.next_check(now, ledger, reading_waits);

@@ -15,6 +15,7 @@
 //! # Invariants
 //!
 //! - Records are sent only under a valid lease.
+//! - No row is read across a change of the publication that no check has seen.
 //! - A reported LSN is settled, and a check that began after that has verified it.
 //! - Once another publisher has taken over, this one reports no new LSN and writes no dead letter.
 //!
@@ -32,6 +33,7 @@ pub(crate) mod feedback;
 pub(crate) mod lease;
 pub(crate) mod notes;
 mod pause;
+mod publication_gate;
 pub mod standbys;
 pub(crate) mod start;
 pub(crate) mod state;
@@ -45,12 +47,13 @@ use anyhow::anyhow;
 use tracing::{debug, info, warn};
 
 use self::{
-    checks::{CheckSchedule, Checked, PendingCheck, SlotNews},
+    checks::{CheckSchedule, Checked, PendingCheck, SlotNews, Waiting},
     claim::{Claim, Verdict},
     feedback::Feedback,
     lease::{Lease, Ownership},
     notes::{Note, NoteSchedule},
     pause::PauseDetector,
+    publication_gate::PublicationGate,
     standbys::{StandbyReport, StandbyWait},
     start::Start,
     state::{Permissions, StreamState},
@@ -120,6 +123,8 @@ pub struct Session {
     state: StreamState,
     /// Decides when a check begins.
     checks: CheckSchedule,
+    /// Pauses reading where the publication may have changed.
+    gate: PublicationGate,
     /// Decides what a check records on the server.
     notes: NoteSchedule,
     /// Decides when a status update is sent.
@@ -147,6 +152,7 @@ impl Session {
             lease: Lease::new(now, None),
             state: StreamState::Streaming,
             checks: CheckSchedule::new(now, settings.status_interval),
+            gate: PublicationGate::new(Lsn::ZERO),
             notes: NoteSchedule::new(now),
             feedback: Feedback::new(now, &settings, None),
             standbys: StandbyWait::default(),
@@ -190,6 +196,8 @@ impl Session {
         self.state = StreamState::Streaming;
         self.checks = CheckSchedule::new(now.instant, self.settings.status_interval);
         self.checks.request();
+        let covered = start.slot().map(|slot| slot.publication_checked_to);
+        self.gate = PublicationGate::new(covered.unwrap_or(Lsn::ZERO));
         self.notes.restart(now.instant);
         self.feedback = Feedback::new(now.instant, &self.settings, timeout);
         self.pauses.restart(now, timeout);
@@ -215,18 +223,21 @@ impl Session {
     /// `reading_waits` says that no further row is read until a check has verified the earlier ones.
     pub fn next_check(&mut self, now: Now, ledger: &Ledger, reading_waits: bool) -> Option<Note> {
         let claim = self.source.claim()?;
-        let may_send = self.permissions(now).send;
-        let is_due = self.checks.is_due(
-            now,
-            &self.state,
-            ledger,
-            &self.feedback,
-            may_send,
-            reading_waits,
-        );
+        if self.gate.needs_first_check() {
+            self.checks.request();
+        }
+        let waiting = Waiting {
+            to_send: !self.permissions(now).send,
+            after_backfill: reading_waits,
+            at_gate: self.gate.is_closed(),
+        };
+        let is_due = self
+            .checks
+            .is_due(now, &self.state, ledger, &self.feedback, waiting);
         if !is_due {
             return None;
         }
+        self.gate.on_check_begun();
         let is_stopping = self.is_stopping();
         let reported = self.feedback.reported_lsn();
         let noted_progress =
@@ -337,6 +348,7 @@ impl Session {
         self.state
             .on_checked(now.instant, found.walsender_pid.is_some());
         self.verify_stream(check, &found, ledger);
+        self.gate.on_checked(&found);
         if found.is_walsender_busy {
             self.feedback.on_walsender_busy(check.began);
         }
@@ -422,7 +434,14 @@ impl Session {
     pub fn may_read_next(&self, now: Now, ledger: &Ledger) -> bool {
         // A stop reads to the end of the open transaction. This is decided for each message, because
         // with a backlog hardly any turn of the event loop falls between two transactions.
-        self.permissions(now).read && (!self.is_stopping() || ledger.in_transaction())
+        self.permissions(now).read
+            && (!self.is_stopping() || ledger.in_transaction())
+            && !self.gate.is_closed()
+    }
+
+    /// Pauses reading until a check has covered the transaction that commits at `commit`.
+    pub fn on_table_described(&mut self, commit: Lsn) {
+        self.gate.on_described(commit);
     }
 
     /// Returns whether the sink must drop its unsent records, because they could arrive after

@@ -514,6 +514,9 @@ impl Snapshot {
                 None => format!("{row}; in flight: {}", row_count(count)),
             },
             (None, None, count @ 1..) => format!("in flight: {}", row_count(count)),
+            (None, None, 0) if self.slot.as_ref().is_some_and(|(it, _)| it.is_changing) => {
+                "the publication is being changed by a transaction that has not ended".into()
+            }
             (None, None, 0) => self.table_progress().unwrap_or_else(|| {
                 let passed = self.behind.passed();
                 let end = self

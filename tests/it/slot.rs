@@ -2,6 +2,7 @@
 
 pub mod advice;
 pub mod backups;
+mod brief_gaps;
 mod foreseen;
 pub mod halted;
 pub mod health;

@@ -139,10 +139,9 @@ impl World {
         self.start(command);
     }
 
-    fn restore_table(&mut self) {
+    pub fn restore_table(&mut self) {
         let disk = &self.postgres.disk;
         if disk.unpublished.is_some() && disk.installed.has_publication {
-            self.excuse_unpublished();
             self.postgres.publish();
         }
     }

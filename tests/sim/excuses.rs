@@ -26,7 +26,6 @@ excuses! {
     LATE_MESSAGE = "A message of a connection that was lost",
     LATE_RECORD = "A publisher still has records queued when another takes over",
     FAILOVER = "loses a published transaction",
-    UNPUBLISHED = "A table is taken out of the publication, and put back",
     FORGOTTEN_PRODUCER = "A Kafka partition drops walpost's producer state",
     OLD_ROWS = "You publish old rows after clean-up has removed newer ones",
     ONLY_COPY = "the only copy of an event",
@@ -102,16 +101,6 @@ impl World {
             self.trace.say(self.clock, "operator", || {
                 format!("has given up events {gap:?}")
             });
-        }
-    }
-
-    /// The table is put back into the publication. A publisher that still streams sends later rows until its next check.
-    pub fn excuse_unpublished(&mut self) {
-        let disk = &self.postgres.disk;
-        if self.postgres.is_read() {
-            let missed = disk.installed.unpublished_from..disk.events;
-            UNPUBLISHED.count_if(!missed.is_empty());
-            self.kafka.borrow_mut().overtaken.extend(missed);
         }
     }
 

@@ -77,6 +77,8 @@ pub enum What {
     Giant,
     /// The table leaves the publication until an operator recovers.
     Unpublish,
+    /// The table leaves the publication for a few transactions, between two checks.
+    BriefGap,
     /// The publication is altered, and leaves out no row.
     Touch,
     /// A transaction that the server cannot decode.
@@ -146,7 +148,7 @@ const USUAL: [(What, u32); 4] = [
     (What::Wait, 30),
 ];
 
-const FAULTS: [(What, u32); 39] = [
+const FAULTS: [(What, u32); 40] = [
     (What::Operate, 20),
     (What::Kill, 3),
     (What::Stop, 3),
@@ -186,6 +188,7 @@ const FAULTS: [(What, u32); 39] = [
     (What::Rest, 8),
     (What::Restore, 1),
     (What::Touch, 2),
+    (What::BriefGap, 1),
 ];
 
 /// A storm keeps these, if its history has them: they decide the way of dead letters.
@@ -743,7 +746,7 @@ impl World {
             // Copies of a megabyte take as long as a whole history.
             What::Giant if !self.dice.one_in(8) => {}
             What::Giant => self.postgres.disk.added = Some((TEXT, GIANT + 1)),
-            What::Touch if !self.setup.commands_take_steps => {}
+            What::Touch | What::BriefGap if !self.setup.commands_take_steps => {}
             What::Touch => {
                 self.trace
                     .say(clock, "operator", || "alters the publication".into());
@@ -754,12 +757,14 @@ impl World {
                 self.trace
                     .say(clock, "postgres", || "no longer publishes the table".into());
                 let visible = clock + self.dice.between(Duration::ZERO, 5 * SECOND);
-                let disk = &mut self.postgres.disk;
-                if disk.unpublished.is_none() {
-                    disk.unpublished = Some(visible);
-                    disk.installed.unpublished_from = disk.events;
-                }
+                self.postgres.disk.unpublished.get_or_insert(visible);
                 self.postgres.was_lost = true;
+            }
+            What::BriefGap => {
+                self.apply(What::Unpublish);
+                (0..=self.dice.below(3)).for_each(|_| self.insert());
+                self.restore_table();
+                self.insert();
             }
             What::Undecodable => {
                 self.trace.say(clock, "application", || {

@@ -87,6 +87,8 @@ struct Description {
     added: Option<u32>,
     /// How often walsenders had to forget what they knew, as after an `ANALYZE`.
     invalidations: usize,
+    /// The publication's version. Each change makes walsenders forget too.
+    publication: u32,
 }
 
 /// What a backup or a standby has, too.
@@ -406,7 +408,7 @@ impl Postgres {
         let invalidations = self.disk.log.len() / (self.between_invalidations + 1);
         for (id, added) in [(TABLE, added), (OTHER, None)] {
             let is_its = |change: &Change| match change {
-                Change::Row(..) => id == TABLE,
+                Change::Row(..) => id == TABLE && self.disk.unpublished.is_none(),
                 Change::Other => id == OTHER,
                 Change::Action(_) => false,
             };
@@ -415,6 +417,7 @@ impl Postgres {
                     id,
                     added,
                     invalidations,
+                    publication: self.disk.installed.publication,
                 }));
             }
         }
@@ -672,6 +675,11 @@ impl Postgres {
             && self.disk.unpublished.is_none_or(|visible| clock < visible)
     }
 
+    /// How far the checks of a take-over cover the WAL.
+    pub fn unchanged_to(&self) -> Lsn {
+        Lsn::new(if self.is_sound() { self.disk.end } else { 0 })
+    }
+
     fn confirm(&mut self, to: Lsn) -> Vec<usize> {
         self.confirmed = self.confirmed.max(to);
         self.sync_slot();
@@ -709,6 +717,7 @@ impl Postgres {
             reserved: Some(disk.reserved),
             stored_progress: disk.noted,
             confirmed_flush_lsn: Some(self.confirmed),
+            wal_end: Some(Lsn::new(disk.end)),
             is_publication_changing: disk.unpublished.is_some(),
             has_backfill: self.disk.request.is_some() || self.is_due_again(),
             copies: self.copies(),

@@ -692,6 +692,7 @@ impl Process {
             reserved: confirmed,
             server: ("1".into(), self.taken.1),
             verified_at: self.now(outside.clock).instant,
+            publication_checked_to: outside.postgres.unchanged_to(),
             pid: self.link.pid,
             wal_sender_timeout: Some(outside.setup.timeout()),
             delivered: self.hand_over(outside),

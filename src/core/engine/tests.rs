@@ -3,6 +3,7 @@
 
 mod backlog;
 mod giant;
+mod publication;
 mod table;
 
 use std::{cell::RefCell, collections::VecDeque, rc::Rc, time::Duration};
@@ -205,6 +206,7 @@ impl Run {
             reserved,
             server: ("1".into(), 1),
             verified_at: self.now.instant,
+            publication_checked_to: Lsn::new(u64::MAX),
             pid: 7,
             wal_sender_timeout: None,
             delivered: None,
@@ -403,22 +405,28 @@ impl Run {
 
     /// The check under way is answered. `reader`: the process that reads the slot.
     fn check(&mut self, reader: Option<i32>) {
+        self.answer_check(|found| found.walsender_pid = reader);
+    }
+
+    fn answer_check(&mut self, change: impl FnOnce(&mut Checked)) {
         let Some(received) = self.pending.take() else {
             return;
         };
         self.checked = self.checked.max(received);
-        let found = Checked {
+        let mut found = Checked {
             server: ("1".into(), 1),
-            walsender_pid: reader,
+            walsender_pid: Some(7),
             is_walsender_busy: false,
             epoch: Some(self.epoch),
             reserved: None,
             stored_progress: self.noted.last().copied(),
             confirmed_flush_lsn: self.stands,
+            wal_end: None,
             is_publication_changing: false,
             has_backfill: false,
             copies: self.copies.clone(),
         };
+        change(&mut found);
         let news = SlotNews::Fine(found);
         self.handle(Event::Monitor {
             is_reply: true,

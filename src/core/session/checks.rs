@@ -70,6 +70,8 @@ pub struct Checked {
     /// That walsender is decoding: it waits neither for WAL nor for its client.
     pub is_walsender_busy: bool,
     pub confirmed_flush_lsn: Option<Lsn>,
+    /// The end of the WAL, which the check has read after its snapshot of the catalogue.
+    pub wal_end: Option<Lsn>,
     /// The number of the last take-over, from table `walpost.slot`.
     pub epoch: Option<i64>,
     /// That table records the LSNs up to this one as walpost's own. No later one may be confirmed.
@@ -90,6 +92,17 @@ pub struct Candidate {
     pub position: Option<Lsn>,
     /// The dead letters of rows before `position` were committed before this LSN.
     pub dead_letters_end: Lsn,
+}
+
+/// What waits for the next successful check.
+#[derive(Clone, Copy, Debug)]
+pub struct Waiting {
+    /// No record may be sent, because the lease is in doubt.
+    pub to_send: bool,
+    /// No further row is read until the earlier ones are verified, which happens once after a backfill.
+    pub after_backfill: bool,
+    /// No further row is read, because the publication may have changed before it.
+    pub at_gate: bool,
 }
 
 /// A check in flight.
@@ -145,16 +158,14 @@ impl CheckSchedule {
         self.is_requested = true;
     }
 
-    /// Returns whether a check should begin now. `reading_waits` says that no further row is read
-    /// until a check has verified the earlier ones, which happens once after a backfill.
+    /// Returns whether a check should begin now.
     pub fn is_due(
         &self,
         now: Now,
         state: &StreamState,
         ledger: &Ledger,
         feedback: &Feedback,
-        may_send: bool,
-        reading_waits: bool,
+        waiting: Waiting,
     ) -> bool {
         if self.pending.is_some() {
             return false;
@@ -183,7 +194,7 @@ impl CheckSchedule {
             } else {
                 feedback.interval()
             };
-        let for_reading = reading_waits
+        let for_reading = waiting.after_backfill
             && ledger.progress().verified_lsn() < ledger.progress().boundary()
             && since >= retry_interval;
         // After its walsender has ended, a stream has little time for the rows that it has read.
@@ -192,13 +203,16 @@ impl CheckSchedule {
         } else {
             feedback.interval()
         };
-        let for_sending = !may_send && since >= lease_interval;
+        let for_sending = waiting.to_send && since >= lease_interval;
+        // The first check for a closed gate is requested, so this one is a retry.
+        let for_gate = waiting.at_gate && since >= feedback.interval();
         // The check shows whether a silent walsender is decoding.
         let for_silence = feedback.is_silent(now) && since >= feedback.interval();
         self.is_requested
             || for_position
             || for_reading
             || for_sending
+            || for_gate
             || for_silence
             || since >= IDLE_INTERVAL
     }

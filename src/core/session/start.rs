@@ -53,6 +53,8 @@ pub struct OwnedSlot {
     pub wal_sender_timeout: Option<Duration>,
     /// The start of the last check that found the slot ours.
     pub verified_at: Instant,
+    /// The take-over has found that no commit before this LSN has changed the publication.
+    pub publication_checked_to: Lsn,
     /// The configured tables as the catalogue describes them, in the order of the configuration.
     pub tables: Vec<CatalogueTable>,
     pub types: Types,

@@ -8,6 +8,7 @@
 //! |---|---|
 //! | `Begin` | The ledger opens a transaction |
 //! | `Event` | The ledger opens a row, which the caller then sends: see [`StreamReader::on_insert`] |
+//! | `Relation` | For an outbox table, the caller has the publication checked before it reads on |
 //! | `Commit` | The transaction's end may be confirmed, once all rows before it are settled |
 //! | `Keepalive` | Between transactions its LSN counts like a commit's, so an idle slot advances too |
 //!
@@ -54,6 +55,8 @@ pub enum FollowUp {
     Dispatch,
     /// Send a status update, which the server has requested.
     SendStatus,
+    /// Read on only when the publication is known to be unchanged up to this commit record.
+    CheckPublication(Lsn),
 }
 
 /// Reads the frames of one stream after another.
@@ -149,7 +152,8 @@ impl StreamReader {
                 is_catalogue_stale: true,
                 ..
             } => return Err(stale_catalogue(&relation)),
-            Decoded::Relation { .. } | Decoded::Ignored => FollowUp::Nothing,
+            Decoded::Relation { relation, .. } => self.on_relation(&relation),
+            Decoded::Ignored => FollowUp::Nothing,
         };
         if self.pending.is_none() {
             ledger.progress_mut().receive(lsn);
@@ -167,6 +171,16 @@ impl StreamReader {
         let begun = ledger.begin(commit_lsn, committed_at);
         begun.map_err(protocol_error)?;
         Ok(FollowUp::Nothing)
+    }
+
+    /// The server describes a table again after any change of the publication, and for harmless reasons too.
+    fn on_relation(&self, relation: &Relation) -> FollowUp {
+        match self.decoder.open_commit() {
+            Some(commit) if self.relations().is_ours(relation) => {
+                FollowUp::CheckPublication(commit)
+            }
+            _ => FollowUp::Nothing,
+        }
     }
 
     /// Opens a row that was inserted into an outbox table. `shape` says what its columns mean.

@@ -98,6 +98,7 @@ fn start_after(epoch: i64, pause: Duration) -> Start {
         reserved: Lsn::new(u64::MAX),
         server: facts().server.identity(),
         verified_at: Instant::now() - pause,
+        publication_checked_to: facts().server.wal_lsn.unwrap(),
         pid: 7,
         wal_sender_timeout: None,
         delivered: None,

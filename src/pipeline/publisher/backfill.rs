@@ -129,6 +129,8 @@ impl Backfills {
             dead_letters: Some(letters),
             server: facts.server.identity(),
             verified_at: locks.verified_at(),
+            // The rows of a table do not pass through the publication.
+            publication_checked_to: Lsn::ZERO,
             pid,
             wal_sender_timeout: Some(IDLE_TIMEOUT),
             delivered,

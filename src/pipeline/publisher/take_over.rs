@@ -194,7 +194,7 @@ pub async fn start_stream(
 
     standby::start_replication(slot, &mut session, confirmed).await?;
     let verified_at = Instant::now();
-    ensure_unchanged(slot).await?;
+    let latest = ensure_unchanged(slot).await?;
     slot.set_last_server(ServerId::of(&facts));
     let record = facts.state.record();
     let start = Start::Stream {
@@ -207,6 +207,7 @@ pub async fn start_stream(
             pid: session.pid(),
             wal_sender_timeout,
             verified_at,
+            publication_checked_to: covered_wal(&facts, &latest).unwrap_or(Lsn::ZERO),
             tables,
             types,
             dead_letters: Some(dead_letters),
@@ -217,9 +218,16 @@ pub async fn start_stream(
     Ok((session, start))
 }
 
+/// Returns the end of the WAL that two successful checks in a row show to have no change of the publication.
+/// A backlog before that LSN waits for no further check.
+fn covered_wal(earlier: &SlotFacts, later: &SlotFacts) -> Option<Lsn> {
+    let is_covered = !later.is_changing && later.server.identity() == earlier.server.identity();
+    earlier.server.wal_lsn.filter(|_| is_covered)
+}
+
 /// Fails if the slot was moved or recreated since the take-over. Until the stream starts, a reader
 /// that ignores the locks (pg_recvlogical, an SQL function) can consume rows.
-async fn ensure_unchanged(slot: &mut SlotKeeper) -> Result<(), Failure> {
+async fn ensure_unchanged(slot: &mut SlotKeeper) -> Result<SlotFacts, Failure> {
     let facts = slot.check().await?;
     unmoved(&facts, slot.names())?;
     if facts.state.epoch() != Some(slot.epoch()) {
@@ -228,7 +236,7 @@ async fn ensure_unchanged(slot: &mut SlotKeeper) -> Result<(), Failure> {
             slot.names().slot
         )));
     }
-    Ok(())
+    Ok(facts)
 }
 
 /// Runs `work` and pings the session meanwhile, so that [`IDLE_TIMEOUT`] does not end its locks.

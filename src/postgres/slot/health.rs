@@ -328,7 +328,7 @@ pub fn warn_uncommitted_change(facts: &SlotFacts, names: &Names) -> Option<Probl
     facts.is_changing.then(|| {
         let cause = format!(
             "publication {} is being changed by a transaction that has not ended, or waits for a synchronous standby: no position is \
-             confirmed until that transaction ends",
+             confirmed until that transaction ends, and new events may wait as long",
             names.publication
         );
         let fix = Fix::from("end that transaction, or start the standby that it waits for");

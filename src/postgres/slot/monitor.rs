@@ -335,6 +335,7 @@ fn checked(facts: &SlotFacts) -> Checked {
         reserved: facts.state.positions().reserved_lsn,
         stored_progress: facts.state.positions().confirmed_lsn,
         confirmed_flush_lsn: slot.and_then(|slot| slot.confirmed_flush_lsn),
+        wal_end: facts.server.wal_lsn,
         is_publication_changing: facts.is_changing,
         has_backfill: facts.to_publish().is_some(),
         copies: SlotCopies {

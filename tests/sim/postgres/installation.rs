@@ -44,8 +44,6 @@ pub struct Installed {
     pub recorded: u32,
     /// `walpost.covered`: clean-up removes no row before this one; `None`: none at all.
     pub covered: Option<usize>,
-    /// For the verdict: the first event since the table left the publication.
-    pub unpublished_from: usize,
     /// For the verdict: an operator has given up the events from this one on, until the next slot begins.
     gap_from: Option<usize>,
     /// For the verdict: those of earlier gaps, unless they were requested since.
