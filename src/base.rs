@@ -1,7 +1,7 @@
 //! Plain types that every folder may use. They import no other folder.
 
 pub(crate) mod backoff;
-pub(crate) mod command_line;
+pub mod command_line;
 pub mod error;
 pub mod faults;
 pub(crate) mod finding;

@@ -21,7 +21,7 @@ use tokio::{
 
 use self::{api::Api, by_id::ById, subject::Subject};
 use crate::{
-    base::problem::Problem,
+    base::{command_line::CommandLine, problem::Problem},
     config::Config,
     core::{
         Now,
@@ -61,16 +61,17 @@ impl Source {
     }
 
     /// Returns a shell command that registers a file as the subject's next version. It has no login.
-    pub fn register_command(&self, subject: &str, format: codec::Format) -> String {
+    pub fn register_command(&self, subject: &str, format: codec::Format) -> CommandLine {
         let (kind, file) = match format {
             codec::Format::Avro => ("AVRO", "schema.avsc"),
             codec::Format::Protobuf => ("PROTOBUF", "schema.proto"),
             codec::Format::JsonSchema => ("JSON", "schema.json"),
         };
-        let url = self.api.versions_url(subject).replace('\'', "%27");
-        format!(
-            "jq -Rs '{{schemaType: \"{kind}\", schema: .}}' {file} | curl -H 'Content-Type: application/json' -d @- '{url}'"
-        )
+        CommandLine::new("jq -Rs")
+            .value(format!("{{schemaType: \"{kind}\", schema: .}}"))
+            .words(file)
+            .words("| curl -H 'Content-Type: application/json' -d @-")
+            .quoted(self.api.versions_url(subject))
     }
 
     /// Returns the words that name the registry's proxy, if it has one.

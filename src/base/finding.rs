@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use super::{
+    command_line::walpost,
     fix::{Fix, FixId, Procedure, RunAs},
     problem::{Problem, ToProblem},
 };
@@ -141,7 +142,7 @@ impl Findings {
         let message = format!("{message}, and belongs to another program");
         let fix = Fix::steps(FixId::TakeOver)
             .text("if walpost replaces it, run ")
-            .walpost(&format!("init --from-slot {slot}"))
+            .command(walpost("init").option("--from-slot", slot))
             .text("; otherwise set `postgres.slot` to another name");
         self.add(id, Level::Next, slot, message, Some(fix));
     }

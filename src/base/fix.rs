@@ -10,7 +10,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 pub use self::id::FixId;
-use super::command_line;
+use super::command_line::{self, CommandLine};
 
 /// The role that runs a statement.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -99,22 +99,24 @@ impl Fix {
             .step(FixStep::Sql { sql, role })
     }
 
-    /// Appends a command of walpost. Its step has this process's `--config` and shard.
-    pub fn walpost(self, arguments: &str) -> Fix {
-        let command = command_line::walpost(arguments);
-        self.by(RunAs::Walpost)
-            .text(&format!("`walpost {arguments}`"))
-            .step(FixStep::Command { command })
+    /// Appends a command of walpost that has no values.
+    pub fn walpost(self, words: &str) -> Fix {
+        self.command(command_line::unquoted(words))
     }
 
-    /// Appends a command line of another program.
-    pub fn command(self, command: String) -> Fix {
-        self.text(&format!("`{command}`"))
-            .step(FixStep::Command { command })
+    /// Appends a command. The step of one of walpost has this process's `--config` and shard.
+    pub fn command(mut self, command: CommandLine) -> Fix {
+        if command.is_walpost() {
+            self = self.by(RunAs::Walpost);
+        }
+        let text = command.inline();
+        let command = command.to_string();
+        self.text(&text).step(FixStep::Command { command })
     }
 
-    /// Appends the same without backticks, for a line of its own.
-    pub fn line(self, command: String) -> Fix {
+    /// Appends a command of another program without backticks, for a line of its own.
+    pub fn line(self, command: CommandLine) -> Fix {
+        let command = command.to_string();
         self.text(&command).step(FixStep::Command { command })
     }
 

@@ -20,7 +20,10 @@ use super::{
     variables::{LISTS, OUTSIDE, PREFIX, Variable, variables},
 };
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        command_line::walpost,
+        error::{Exit, Stop},
+    },
     os::{
         env::{Env, Setting},
         text_file,
@@ -55,7 +58,8 @@ pub fn load(file: Option<&Path>, env: &Env) -> Result<(Config, Vec<Setting>), St
     if file.is_none() && is_of_stranger(path, env) {
         return Err(stop!(
             Exit::Usage,
-            "{name} in this directory is not root's, and it can name files that only root may read. If you trust it: `walpost --config {name}`"
+            "{name} in this directory is not root's, and it can name files that only root may read. If you trust it: {}",
+            walpost("--config").value(&name).inline()
         ));
     }
     let bytes = match fs::read(path) {

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use crate::{
     base::{
-        command_line::shell_quoted,
+        command_line::CommandLine,
         fix::{Fix, FixId},
     },
     config::{Config, Kafka, Outbox, kafka::CreateTopics},
@@ -13,31 +13,23 @@ use crate::{
 
 /// For one cluster.
 pub struct Tools {
-    /// What each command needs to connect.
-    connect: String,
-    principal: String,
-    names_user: bool,
+    bootstrap: String,
+    needs_login: bool,
+    user: Option<String>,
     brokers: usize,
-    /// The flags for a topic like those that walpost creates, if it does.
-    new_topic: Option<String>,
+    /// The rules for the topics that walpost creates, if it does.
+    new_topic: Option<CreateTopics>,
 }
 
 impl Tools {
     pub fn new(kafka: &Kafka, brokers: usize) -> Tools {
         let protocol = kafka.properties.get("security.protocol");
-        let is_plain = protocol.is_none_or(|protocol| protocol.eq_ignore_ascii_case("plaintext"));
-        let login = if is_plain {
-            ""
-        } else {
-            " --command-config admin.properties"
-        };
-        let user = kafka.properties.get("sasl.username");
         Tools {
-            connect: format!("--bootstrap-server {}{login}", kafka.brokers),
-            principal: format!("User:{}", user.map_or("NAME", String::as_str)),
-            names_user: user.is_some(),
+            bootstrap: kafka.brokers.to_string(),
+            needs_login: protocol.is_some_and(|it| !it.eq_ignore_ascii_case("plaintext")),
+            user: kafka.properties.get("sasl.username").cloned(),
             brokers,
-            new_topic: kafka.create_topics.as_ref().map(CreateTopics::as_flags),
+            new_topic: kafka.create_topics.clone(),
         }
     }
 
@@ -48,42 +40,37 @@ impl Tools {
 
     /// Whether the commands for rights have the login, and no placeholder for it.
     pub fn names_user(&self) -> bool {
-        self.names_user
+        self.user.is_some()
     }
 
-    pub fn create(&self, topic: &str) -> String {
-        let copies = match self.is_small() {
-            true => "",
-            false => " --replication-factor 3 --config min.insync.replicas=2",
-        };
-        let usual = format!(" --partitions 6{copies}");
-        self.create_with(topic, self.new_topic.as_ref().unwrap_or(&usual))
+    pub fn create(&self, topic: &str) -> CommandLine {
+        if let Some(rules) = &self.new_topic {
+            return self.create_with(topic, rules);
+        }
+        let copies = "--replication-factor 3 --config min.insync.replicas=2";
+        self.topics("--create", topic)
+            .words("--partitions 6")
+            .words_if(!self.is_small(), copies)
     }
 
-    /// `flags`: each behind a blank.
-    pub fn create_with(&self, topic: &str, flags: &str) -> String {
-        format!(
-            "kafka-topics.sh {} --create --topic {topic}{flags}",
-            self.connect
-        )
+    pub fn create_with(&self, topic: &str, rules: &CreateTopics) -> CommandLine {
+        rules.add_flags(self.topics("--create", topic))
     }
 
-    pub fn create_if_missing(&self, topic: &str) -> String {
-        format!("{} --if-not-exists", self.create(topic))
+    pub fn create_if_missing(&self, topic: &str) -> CommandLine {
+        self.create(topic).words("--if-not-exists")
     }
 
-    pub fn partitions(&self, topic: &str, partitions: i64) -> String {
-        format!(
-            "kafka-topics.sh {} --alter --topic {topic} --partitions {partitions}",
-            self.connect
-        )
+    pub fn partitions(&self, topic: &str, partitions: i64) -> CommandLine {
+        self.topics("--alter", topic)
+            .option("--partitions", partitions)
     }
 
-    pub fn set(&self, topic: &str, setting: &str) -> String {
-        format!(
-            "kafka-configs.sh {} --alter --entity-type topics --entity-name {topic} --add-config {setting}",
-            self.connect
-        )
+    pub fn set(&self, topic: &str, setting: &str) -> CommandLine {
+        self.tool("kafka-configs.sh")
+            .words("--alter --entity-type topics")
+            .option("--entity-name", topic)
+            .option("--add-config", setting)
     }
 
     /// What makes a topic accept records, where a command does.
@@ -94,7 +81,7 @@ impl Tools {
                 "remove the cause, and restart if it is in [kafka.create_topics]; or adapt and run: {}",
                 self.create(topic)
             )),
-            ClosureKind::Missing => Some(self.create(topic)),
+            ClosureKind::Missing => Some(self.create(topic).to_string()),
             // Kafka doesn't say whether a topic exists that may not be described.
             ClosureKind::Denied => Some(format!(
                 "{}; {}",
@@ -106,82 +93,117 @@ impl Tools {
     }
 
     /// Lets the publisher write to a topic and read its settings, and lets `find` and `audit` read its records.
-    pub fn allow(&self, topic: &str) -> String {
-        let create = self
-            .new_topic
-            .as_ref()
-            .map_or("", |_| " --operation Create");
-        self.acl(&format!(
-            "--operation Write --operation Read --operation DescribeConfigs{create} --topic {topic}"
-        ))
+    pub fn allow(&self, topic: &str) -> CommandLine {
+        self.acl("--operation Write --operation Read --operation DescribeConfigs")
+            .words_if(self.new_topic.is_some(), "--operation Create")
+            .option("--topic", topic)
     }
 
     /// Returns the commands that let the login write to every topic that the configuration can name.
     pub fn allow_all(&self, config: &Config) -> String {
-        let mut resources: BTreeSet<_> = config.outbox.iter().map(topics_of).collect();
+        let mut resources: BTreeSet<_> = config.outbox.iter().map(Topics::of).collect();
         let copies = &config.dead_letters.topic;
-        resources.extend((!copies.is_empty()).then(|| copies.clone()));
-        let commands: Vec<_> = resources.iter().map(|topics| self.allow(topics)).collect();
-        commands.join("; ")
+        resources.extend((!copies.is_empty()).then(|| Topics::named(copies)));
+        let allow = |topics: &Topics<'_>| {
+            self.allow(topics.name)
+                .words_if(topics.is_prefix, "--resource-pattern-type prefixed")
+                .to_string()
+        };
+        resources.iter().map(allow).collect::<Vec<_>>().join("; ")
     }
 
     pub fn allow_topic_settings(&self, topic: &str) -> Fix {
         Fix::steps(FixId::AllowTopicSettings)
             .text("grant DescribeConfigs: ")
-            .command(self.acl(&format!("--operation DescribeConfigs --topic {topic}")))
-            .runnable_if(self.names_user)
+            .command(
+                self.acl("--operation DescribeConfigs")
+                    .option("--topic", topic),
+            )
+            .runnable_if(self.names_user())
     }
 
     /// What a consumer does with its topic.
-    pub fn allow_reading(&self, topic: &str) -> String {
-        self.acl(&format!("--operation Read --topic {topic}"))
+    pub fn allow_reading(&self, topic: &str) -> CommandLine {
+        self.acl("--operation Read").option("--topic", topic)
     }
 
-    /// Lets a consumer join its group, whose name may have any character.
-    pub fn allow_group(&self, group: &str) -> String {
-        let group = shell_quoted(group);
-        self.acl(&format!("--operation Read --group {group}"))
+    /// Lets a consumer join its group.
+    pub fn allow_group(&self, group: &str) -> CommandLine {
+        self.acl("--operation Read --group").quoted(group)
     }
 
     /// What the publisher does with the topic of its receipts.
-    pub fn allow_receipts(&self, topic: &str) -> String {
-        self.acl(&format!(
-            "--operation Create --operation Write --operation Read --operation DescribeConfigs --topic {topic}"
-        ))
+    pub fn allow_receipts(&self, topic: &str) -> CommandLine {
+        self.acl(
+            "--operation Create --operation Write --operation Read --operation DescribeConfigs",
+        )
+        .option("--topic", topic)
     }
 
-    pub fn allow_transactions(&self, id: &str) -> String {
-        self.acl(&format!("--operation Write --transactional-id {id}"))
+    pub fn allow_transactions(&self, id: &str) -> CommandLine {
+        self.acl("--operation Write")
+            .option("--transactional-id", id)
     }
 
     /// Aborts the open transaction that begins at this offset.
-    pub fn abort(&self, topic: &str, partition: i32, offset: i64) -> String {
-        format!(
-            "kafka-transactions.sh {} abort --topic {topic} --partition {partition} --start-offset {offset}",
-            self.connect
-        )
+    pub fn abort(&self, topic: &str, partition: i32, offset: i64) -> CommandLine {
+        self.tool("kafka-transactions.sh")
+            .words("abort")
+            .option("--topic", topic)
+            .option("--partition", partition)
+            .option("--start-offset", offset)
     }
 
-    pub fn allow_idempotence(&self) -> String {
+    pub fn allow_idempotence(&self) -> CommandLine {
         self.acl("--operation IdempotentWrite --cluster")
     }
 
-    fn acl(&self, what: &str) -> String {
-        let Tools {
-            connect, principal, ..
-        } = self;
-        format!("kafka-acls.sh {connect} --add --allow-principal '{principal}' {what}")
+    fn acl(&self, operations: &'static str) -> CommandLine {
+        self.tool("kafka-acls.sh")
+            .words("--add --allow-principal")
+            .quoted(format!("User:{}", self.user.as_deref().unwrap_or("NAME")))
+            .words(operations)
+    }
+
+    fn topics(&self, action: &'static str, topic: &str) -> CommandLine {
+        self.tool("kafka-topics.sh")
+            .words(action)
+            .option("--topic", topic)
+    }
+
+    /// Begins a command with what it needs to connect.
+    fn tool(&self, program: &'static str) -> CommandLine {
+        CommandLine::new(program)
+            .option("--bootstrap-server", &self.bootstrap)
+            .words_if(self.needs_login, "--command-config admin.properties")
     }
 }
 
-/// Returns what follows `--topic`: the name, the prefix of the template, or a placeholder.
-fn topics_of(outbox: &Outbox) -> String {
-    let is_routed = !outbox.topic_column.is_empty() || !outbox.topic_regex.is_empty();
-    match outbox.topic.split_once('{') {
-        _ if is_routed => "TOPIC".into(),
-        None => outbox.topic.clone(),
-        Some(("", _)) => "TOPIC".into(),
-        Some((prefix, _)) => format!("{prefix} --resource-pattern-type prefixed"),
+/// The topics that an ACL covers.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Topics<'a> {
+    name: &'a str,
+    is_prefix: bool,
+}
+
+impl<'a> Topics<'a> {
+    fn named(name: &'a str) -> Self {
+        let is_prefix = false;
+        Topics { name, is_prefix }
+    }
+
+    /// Returns the outbox's topic, the prefix of its template, or a placeholder.
+    fn of(outbox: &'a Outbox) -> Self {
+        let is_routed = !outbox.topic_column.is_empty() || !outbox.topic_regex.is_empty();
+        match outbox.topic.split_once('{') {
+            _ if is_routed => Topics::named("TOPIC"),
+            None => Topics::named(&outbox.topic),
+            Some(("", _)) => Topics::named("TOPIC"),
+            Some((name, _)) => Topics {
+                name,
+                is_prefix: true,
+            },
+        }
     }
 }
 
@@ -213,14 +235,14 @@ mod tests {
             ..Kafka::default()
         };
         assert_eq!(
-            Tools::new(&kafka, 1).create("a"),
+            Tools::new(&kafka, 1).create("a").to_string(),
             "kafka-topics.sh --bootstrap-server k1:9092 --create --topic a --partitions 6"
         );
         for (name, value) in [("security.protocol", "SASL_SSL"), ("sasl.username", "shop")] {
             kafka.properties.insert(name.into(), value.into());
         }
         let tools = Tools::new(&kafka, 3);
-        let create = tools.create("a");
+        let create = tools.create("a").to_string();
         assert!(
             create.contains("--command-config admin.properties --create"),
             "{create}"
@@ -229,7 +251,7 @@ mod tests {
             create.ends_with("--replication-factor 3 --config min.insync.replicas=2"),
             "{create}"
         );
-        let allow = tools.allow("a");
+        let allow = tools.allow("a").to_string();
         assert!(
             allow.contains("--allow-principal 'User:shop' --operation Write"),
             "{allow}"
@@ -238,5 +260,12 @@ mod tests {
         let both = format!("{create} --if-not-exists; {allow}");
         assert_eq!(tools.open("a", ClosureKind::Denied), Some(both));
         assert_eq!(tools.open("a", ClosureKind::Unsupported), None);
+
+        kafka
+            .properties
+            .insert("sasl.username".into(), "o'brien".into());
+        let allow = Tools::new(&kafka, 3).allow_transactions("a b").to_string();
+        let quoted = r"'User:o'\''brien' --operation Write --transactional-id 'a b'";
+        assert!(allow.ends_with(quoted), "{allow}");
     }
 }

@@ -8,10 +8,7 @@ use std::{
 
 use super::wait::{wait_for_held, wait_for_outcomes};
 use crate::{
-    base::{
-        command_line::{shell_word, walpost},
-        error::Exit,
-    },
+    base::{command_line::walpost, error::Exit},
     commands::{
         output::{Out, agreed, print},
         progress::Progress,
@@ -136,7 +133,7 @@ fn describe(
         "held" => "held; it follows the earlier events of its key".into(),
         "replaying" if is_read => format!("replaying; it is not {delivered} yet, see `{}`", walpost("status")),
         "replaying" => match owner.consumer() {
-            Some(name) => format!("replaying, as soon as `{}` is started", walpost(&format!("consume {}", shell_word(name)))),
+            Some(name) => format!("replaying, as soon as `{}` is started", walpost("consume").value(name)),
             None => format!(
                 "replaying, as soon as a publisher reads the slot. `{}` is stopped or paused: see `{}`",
                 walpost("run"),

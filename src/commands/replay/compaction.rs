@@ -3,10 +3,7 @@
 use anyhow::Context as _;
 
 use crate::{
-    base::{
-        command_line::shell_word,
-        error::{Exit, Stop},
-    },
+    base::error::{Exit, Stop},
     cli,
     os::terminal::quantity,
     pipeline::replay::{Filter, Filtered},
@@ -76,12 +73,13 @@ async fn set_back(
 
 fn advice(repeat: &Repeat<'_>, options: &cli::Replay, from: Option<i64>) -> String {
     let repair = Repair::of(repeat.config, repeat.mapping);
-    // Without `=` a leading dash would begin a flag.
-    let flags: String = [("key", &options.key), ("topic", &options.topic)]
-        .into_iter()
-        .filter_map(|(flag, value)| Some(format!(" --{flag}={}", shell_word(value.as_ref()?))))
-        .collect();
     from.map_or_else(String::new, |from| {
-        format!(" with `{}{flags}`", repair.replay_from(from))
+        let mut command = repair.replay_from(from);
+        for (flag, value) in [("--key", &options.key), ("--topic", &options.topic)] {
+            if let Some(value) = value {
+                command = command.joined_option(flag, value);
+            }
+        }
+        format!(" with `{command}`")
     })
 }

@@ -2,7 +2,7 @@
 
 use crate::{
     base::{
-        command_line::{shell_word, walpost},
+        command_line::{CommandLine, walpost},
         error::Exit,
     },
     cli,
@@ -34,29 +34,16 @@ pub fn explain(
 }
 
 /// Times are absolute, because an age such as `2h` would select other rows by then.
-fn command(outbox: &Outbox, options: &cli::Replay) -> String {
+fn command(outbox: &Outbox, options: &cli::Replay) -> CommandLine {
     let bounds = &options.bounds;
-    let mut command = walpost(&format!(
-        "replay --table {}",
-        shell_word(&table(&outbox.table))
-    ));
-    for (flag, value) in [
-        ("key", options.key.clone()),
-        ("topic", options.topic.clone()),
-        ("from", options.from.map(|time| time.to_string())),
-        ("to", bounds.to.map(|time| time.to_string())),
-        ("from-seq", bounds.from_seq.map(|number| number.to_string())),
-        ("to-seq", bounds.to_seq.map(|number| number.to_string())),
-        ("rate", options.rate.map(|rate| format!("{rate}/s"))),
-    ] {
-        if let Some(value) = value {
-            // Without `=` a leading dash would begin a flag.
-            let between = if value.starts_with('-') { '=' } else { ' ' };
-            command += &format!(" --{flag}{between}{}", shell_word(&value));
-        }
-    }
-    if options.force {
-        command += " --force";
-    }
-    command
+    walpost("replay")
+        .option("--table", table(&outbox.table))
+        .option_if("--key", options.key.as_ref())
+        .option_if("--topic", options.topic.as_ref())
+        .option_if("--from", options.from)
+        .option_if("--to", bounds.to)
+        .option_if("--from-seq", bounds.from_seq)
+        .option_if("--to-seq", bounds.to_seq)
+        .option_if("--rate", options.rate.map(|rate| format!("{rate}/s")))
+        .words_if(options.force, "--force")
 }

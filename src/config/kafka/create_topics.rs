@@ -6,7 +6,7 @@ use serde::Deserialize;
 
 use super::{Properties, is_false};
 use crate::{
-    base::command_line::shell_word,
+    base::command_line::CommandLine,
     config::{Kafka, Problem, units},
 };
 
@@ -55,19 +55,14 @@ impl CreateTopics {
         }
     }
 
-    /// Returns the flags with which `kafka-topics.sh` creates such a topic, each behind a blank.
-    pub fn as_flags(&self) -> String {
-        let partitions = self.partitions.map(|n| format!(" --partitions {n}"));
-        let replicas = self.replicas.map(|n| format!(" --replication-factor {n}"));
-        let config = self
-            .config
-            .iter()
-            .map(|(name, value)| format!(" --config {}", shell_word(&format!("{name}={value}"))));
-        partitions
-            .into_iter()
-            .chain(replicas)
-            .chain(config)
-            .collect()
+    /// Appends the flags with which `kafka-topics.sh` creates such a topic.
+    pub fn add_flags(&self, command: CommandLine) -> CommandLine {
+        let command = command
+            .option_if("--partitions", self.partitions)
+            .option_if("--replication-factor", self.replicas);
+        self.config.iter().fold(command, |command, (name, value)| {
+            command.words("--config").quoted(format!("{name}={value}"))
+        })
     }
 }
 

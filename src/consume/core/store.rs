@@ -22,7 +22,7 @@ use super::{
     versions::{VersionGaps, VersionGuard, VersionVerdict},
 };
 use crate::{
-    base::command_line::dead_letters,
+    base::command_line::dead_letters_of,
     core::dead_letter::{messages::Fault, privacy::public, rule, state::Change},
 };
 
@@ -214,7 +214,7 @@ impl RetryOutcome {
             // The full text may quote the event. `public` returns a summary that does not.
             let text = public(fault);
             let dead = pause.is_none();
-            let show = dead_letters(Some(consumer), &format!("show {id}"));
+            let show = dead_letters_of(Some(consumer)).words("show").value(id);
             warn!(code, dead, "dead letter {id} failed: {text}; see `{show}`");
         }
     }

@@ -8,7 +8,10 @@ use tokio_postgres::{Client, Row};
 
 use super::statement::statement;
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        command_line::dead_letters_of,
+        error::{Exit, Stop},
+    },
     dead_letters::operator::replay_risk,
     stop,
 };
@@ -50,11 +53,15 @@ pub async fn check(client: &Client, name: &str) -> anyhow::Result<()> {
 fn stop_of(name: &str, dead_letter: &Row, reason: &str) -> anyhow::Result<Stop> {
     let letter: i64 = dead_letter.try_get("id")?;
     let code: &str = dead_letter.try_get("error_code")?;
-    let command = format!("walpost dead-letters --consumer {name}");
+    let command = dead_letters_of(Some(name));
     let advice = match replay_risk(code) {
-        None => format!("repair the cause, run `{command} replay --all`"),
+        None => format!(
+            "repair the cause, run {}",
+            command.words("replay --all").inline()
+        ),
         Some(risk) => format!(
-            "its replay {risk}, so look at `{command} list --code {code}`, ignore or replay those with the same --code"
+            "its replay {risk}, so look at {}, ignore or replay those with the same --code",
+            command.words("list").option("--code", code).inline()
         ),
     };
     let until = format!("until dead letter {letter} is replayed or ignored");

@@ -12,7 +12,7 @@ use super::{
     statement::statement,
 };
 use crate::{
-    base::error::Exit,
+    base::{command_line::walpost, error::Exit},
     consume::{
         consumer::Consumer,
         core::{
@@ -156,7 +156,8 @@ pub async fn accept_gaps(
 /// operator must act.
 pub fn gap_error(consumer: &Consumer, why: &str, remedy: &str) -> anyhow::Error {
     let name = &consumer.name;
-    let fix = format!("{remedy}: `walpost consume {name} --accept-gap`");
+    let accept = walpost("consume").value(name).words("--accept-gap");
+    let fix = format!("{remedy}: {}", accept.inline());
     let stop = stop!(Exit::Slot, "events of consumer {name} are missing: {why}");
     stop.with_fix(". ", &fix).into()
 }

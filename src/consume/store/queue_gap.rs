@@ -37,9 +37,12 @@ async fn find(client: &Client, consumer: &Consumer) -> anyhow::Result<Option<Str
     let since = since.map_or("TIME_OF_THE_FIRST_EVENT".into(), |at| at.to_string());
     Ok(Some(format!(
         "queue {} was deleted, with its messages and its bindings. Once it is created and bound again, \
-         run `walpost replay --from {since}` with the publisher's configuration (if rows are backdated or lack \
+         run {} with the publisher's configuration (if rows are backdated or lack \
          a time, select them by --from-seq instead)",
-        consumer.topic
+        consumer.topic,
+        command_line::walpost("replay")
+            .option("--from", since)
+            .inline()
     )))
 }
 
@@ -47,8 +50,9 @@ async fn find(client: &Client, consumer: &Consumer) -> anyhow::Result<Option<Str
 pub async fn describe(client: &Client, consumer: &Consumer) -> anyhow::Result<Option<String>> {
     let name = &consumer.name;
     Ok(find(client, consumer).await?.map(|gap| {
-        let word = command_line::shell_word(name);
-        let accept = command_line::walpost(&format!("consume {word} --accept-gap"));
+        let accept = command_line::walpost("consume")
+            .value(name)
+            .words("--accept-gap");
         format!("events of consumer {name} may be missing: {gap}. To go on: `{accept}`")
     }))
 }

@@ -15,11 +15,14 @@ use super::{
     messages::{DeadLetterCounts, NewDeadLetter, RedeliveryFailure, Write, WrittenDeadLetter},
     privacy::public,
 };
-use crate::core::{
-    clock::Now,
-    lane::LaneId,
-    ledger::Seq,
-    sink::{Class, Fault},
+use crate::{
+    base::command_line::walpost,
+    core::{
+        clock::Now,
+        lane::LaneId,
+        ledger::Seq,
+        sink::{Class, Fault},
+    },
 };
 
 /// Operators filter the log by this released name.
@@ -93,8 +96,8 @@ impl WriteLog {
         });
         warn!(
             target: TARGET, topic = cx.lanes[lane].name(), class = class.name(), code,
-            "events become dead letters: {}; only the first is logged, see `walpost dead-letters show {id}`",
-            public(fault)
+            "events become dead letters: {}; only the first is logged, see {}",
+            public(fault), show_command(id)
         );
     }
 }
@@ -109,8 +112,8 @@ fn log_new(letter: &NewDeadLetter, fault: &Fault, id: i64) {
     } else {
         warn!(
             target: TARGET, %position, topic, class = class.name(), code,
-            "event {event_id} cannot be published: {}; see `walpost dead-letters show {id}`",
-            public(fault)
+            "event {event_id} cannot be published: {}; see {}",
+            public(fault), show_command(id)
         );
     }
 }
@@ -122,10 +125,14 @@ fn log_failed(failure: &RedeliveryFailure) {
     if *class == Class::Event {
         warn!(
             target: TARGET, class = class.name(), code, dead,
-            "dead letter {id} failed again: {}; see `walpost dead-letters show {id}`",
-            public(&failure.fault)
+            "dead letter {id} failed again: {}; see {}",
+            public(&failure.fault), show_command(id)
         );
     } else {
         debug!(target: TARGET, id, code, dead, "dead letter: its topic does not accept records");
     }
+}
+
+fn show_command(id: impl std::fmt::Display) -> String {
+    walpost("dead-letters show").value(id).inline()
 }

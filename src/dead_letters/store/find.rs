@@ -16,7 +16,7 @@ use super::{
     reason,
 };
 use crate::{
-    base::{command_line::shell_word, table_name::TableName},
+    base::{command_line::walpost, table_name::TableName},
     config::{Outbox, Shard},
     core::{
         dead_letter::{
@@ -184,12 +184,14 @@ fn nowhere(letter: &DeadLetter, sources: &[OutboxSource], slot: &str) -> String 
 fn ambiguous(letter: &DeadLetter, found: &[FoundEvent]) -> String {
     let event = letter.event_id.as_deref().unwrap_or_default();
     let tables: Vec<&str> = found.iter().map(|found| found.outbox.as_str()).collect();
+    let resend = walpost("dead-letters resend")
+        .joined_option("--event-id", event)
+        .option("--table", tables[0]);
     format!(
-        "event {event} is in several tables: {}; name one: `walpost dead-letters resend --event-id={} --table {}`, or by SQL: SET \
+        "event {event} is in several tables: {}; name one: {}, or by SQL: SET \
          walpost.outbox = {}; SELECT walpost.resend({})",
         tables.join(", "),
-        shell_word(event),
-        shell_word(tables[0]),
+        resend.inline(),
         literal(tables[0]),
         literal(event)
     )

@@ -6,7 +6,10 @@
 use tracing::warn;
 
 use super::slot::SlotKeeper;
-use crate::{config::Config, core::wal::position::Lsn, postgres::slot::facts::SlotFacts};
+use crate::{
+    base::command_line::walpost, config::Config, core::wal::position::Lsn,
+    postgres::slot::facts::SlotFacts,
+};
 
 /// Call it before the take-over, which records the new timeline.
 pub async fn warn_if_unverified(slot: &mut SlotKeeper, config: &Config, facts: &SlotFacts) {
@@ -14,13 +17,15 @@ pub async fn warn_if_unverified(slot: &mut SlotKeeper, config: &Config, facts: &
         return;
     };
     let advice = if config.rabbitmq.is_some() {
-        format!("In that case, `walpost recover --since {recorded}` publishes their rows again")
+        let recover = walpost("recover").option("--since", recorded).inline();
+        format!("In that case, {recover} publishes their rows again")
     } else {
         let time = slot.monitor().time_before(recorded).await;
         let has_times = slot.mappings().iter().all(|it| it.time_column().is_some());
         let since = time.filter(|_| has_times);
-        let since = since.map_or(String::new(), |time| format!(" --since {time:.0}"));
-        format!("`walpost audit{since}` shows whether any is missing")
+        let since = since.map(|time| format!("{time:.0}"));
+        let audit = walpost("audit").option_if("--since", since).inline();
+        format!("{audit} shows whether any is missing")
     };
     let risk = if facts.is_history_refused {
         "the server refuses TIMELINE_HISTORY, so it is unknown whether another program has moved the slot past them"

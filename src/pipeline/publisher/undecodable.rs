@@ -7,7 +7,7 @@ use anyhow::anyhow;
 
 use super::slot::SlotKeeper;
 use crate::{
-    base::backoff::Backoff,
+    base::{backoff::Backoff, command_line::walpost},
     core::wal::position::Lsn,
     os::memory::NoRoom,
     postgres::slot::{
@@ -92,16 +92,17 @@ pub fn explain(
         return error;
     }
     let minutes = MAX_PAUSE.as_secs() / 60;
+    let skip = walpost("skip").option("--transaction", commit);
+    let skip = skip.words("--reason TEXT").inline();
     let text = if error.is::<NoRoom>() {
         format!(
             "slot {name} is stuck at the transaction that commits at {commit}: {error:#}. To leave out the whole transaction, stop this publisher and run \
-             `walpost skip --transaction {commit} --reason TEXT` under the same or a lower memory limit"
+             {skip} under the same or a lower memory limit"
         )
     } else {
         format!(
             "slot {name} is stuck: the server cannot decode the transaction that commits at {commit}: {error:#}. The pause between attempts grows to \
-             {minutes} minutes. {UPDATE_SERVER}. If the cause cannot be repaired, stop this publisher and skip the transaction with `walpost skip --transaction {commit} \
-             --reason TEXT`"
+             {minutes} minutes. {UPDATE_SERVER}. If the cause cannot be repaired, stop this publisher and skip the transaction with {skip}"
         )
     };
     slot.state().lock().stuck = Some((commit, text.clone()));

@@ -33,7 +33,7 @@ use super::{
     conninfo::{ConnInfo, Root, SslMode, Tls},
     socket::Socket,
 };
-use crate::os::env::Secret;
+use crate::{base::command_line::protect_file, os::env::Secret};
 
 /// A TLS record carries one small message and a read returns one record, so what the socket has
 /// is gathered below TLS: one system call instead of thousands.
@@ -179,7 +179,10 @@ fn private_key(file: &Path, password: Option<&Secret>) -> anyhow::Result<PKey<Pr
     let name = file.display();
     let exposed = key_is_exposed(file).with_context(|| format!("cannot read sslkey {name}"))?;
     if exposed {
-        bail!("sslkey {name} can be read by others; chmod 600 {name}");
+        bail!(
+            "sslkey {name} can be read by others; {}",
+            protect_file(&name)
+        );
     }
     let pem = fs::read(file).with_context(|| format!("cannot read sslkey {name}"))?;
     let answer = |buffer: &mut [u8]| {

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     base::{
+        command_line::walpost,
         error::{Exit, Stop},
         fix::{Fix, FixId},
         problem::Problem,
@@ -169,7 +170,8 @@ pub fn warn_of_rewrite(facts: &SlotFacts, names: &Names) -> Option<Problem> {
         "an ALTER TABLE or pg_repack rewrote {relations} (table {outboxes}); publishing goes on. Only if it was UNLOGGED in the seconds before \
          that are rows missing from the stream"
     );
-    let fix = format!("then run `walpost recover --since {}`", facts.confirmed()?);
+    let recover = walpost("recover").option("--since", facts.confirmed()?);
+    let fix = format!("then run {}", recover.inline());
     Some(Problem::new(cause, ": ", &fix))
 }
 

@@ -27,7 +27,7 @@ use super::{
     store::SlotStore,
 };
 use crate::{
-    base::error::Failure,
+    base::{command_line::walpost, error::Failure},
     core::wal::position::Lsn,
     postgres::{client::quote::literal, replication::session::ReplicationSession},
 };
@@ -54,30 +54,38 @@ pub fn plan(peers: &Peers, takes_messages: bool) -> Result<Option<HandOver<'_>>,
     // The old publishers could no longer catch up for a shard that joins later.
     if let Some(shard) = peers.missing().first() {
         return Err(format!(
-            "shard {shard} is not initialised, and slot {first} publishes its rows until then: run `walpost init --shard {shard}`"
+            "shard {shard} is not initialised, and slot {first} publishes its rows until then: run {}",
+            walpost("init").option("--shard", shard).inline()
         ));
     }
     if let Some(lost) = new.clone().find(|peer| peer.is_lost) {
         return Err(format!(
-            "slot {} is lost, and slot {first} publishes its rows until that is repaired: see `walpost status --shard {}`",
+            "slot {} is lost, and slot {first} publishes its rows until that is repaired: see {}",
             lost.slot,
-            lost.shard_option()
+            walpost("status")
+                .option("--shard", lost.shard_option())
+                .inline()
         ));
     }
     let ours = new.clone().filter_map(|peer| peer.position).max();
     let is_behind = |peer: &&Peer| peer.has_backfill || peer.position < ours;
     if let Some(behind) = old.clone().find(is_behind) {
-        let option = behind.shard_option();
+        let command = |verb| {
+            walpost(verb)
+                .option("--shard", behind.shard_option())
+                .inline()
+        };
         let first_step = if behind.is_lost {
-            format!("it is lost, so run `walpost recover --shard {option}`; then ")
+            format!("it is lost, so run {}; then ", command("recover"))
         } else {
             String::new()
         };
         return Err(format!(
             "slot {}, which has another number of shards, must first publish everything up to {}: {first_step}start its publisher, run \
-             `walpost drain --shard {option}`, and stop it",
+             {}, and stop it",
             behind.slot,
             ours.unwrap_or(Lsn::ZERO),
+            command("drain"),
         ));
     }
     let rows = new.clone().next().and_then(Peer::conditions);
@@ -154,9 +162,9 @@ async fn open_letter(
     Ok(id.map(|id| {
         format!(
             "slot {}, which has another number of shards, has open dead letter {id}, and later events of its key would overtake it: \
-             start its publisher, and replay or ignore what `walpost dead-letters list --shard {}` shows",
+             start its publisher, and replay or ignore what {} shows",
             old.slot,
-            old.shard_option()
+            walpost("dead-letters list").option("--shard", old.shard_option()).inline()
         )
     }))
 }

@@ -4,6 +4,7 @@ use bytesize::ByteSize;
 
 use crate::{
     base::{
+        command_line::walpost,
         error::{Exit, Stop},
         fix::{Fix, FixId, ManualAction, RunAs},
         problem::Problem,
@@ -74,7 +75,8 @@ fn init_fix(facts: &SlotFacts, slot: &str) -> Fix {
         return Fix::init();
     }
     Fix::init().text(&format!(
-        ", or `walpost init --from-slot {slot}` to replace a connector and keep a rollback slot"
+        ", or {} to replace a connector and keep a rollback slot",
+        walpost("init").option("--from-slot", slot).inline()
     ))
 }
 

@@ -10,7 +10,10 @@ use serde::Deserialize;
 use tokio_postgres::{Client, types::Type};
 
 use crate::{
-    base::fix::{Fix, FixId},
+    base::{
+        command_line::{CommandLine, walpost},
+        fix::{Fix, FixId},
+    },
     config::Shard,
     core::wal::position::Lsn,
     postgres::{
@@ -261,19 +264,25 @@ impl Peers {
             );
             return Some((
                 what,
-                Fix::from(&format!("run `walpost status --shard {shard}`")),
+                Fix::from(&format!(
+                    "run {}",
+                    walpost("status").option("--shard", shard).inline()
+                )),
             ));
         }
         let first = missing.first()?;
         let listed: Vec<_> = missing.iter().map(Shard::to_string).collect();
+        let of_shard = |command: CommandLine| command.option("--shard", first);
+        let init_with =
+            |options: &str| options.split(' ').fold(walpost("init"), CommandLine::value);
         let run = Fix::steps(FixId::InitShard).text("run ");
         let mut fix = match (self.init_options(), self.published_since()) {
-            (Some(options), _) => run.walpost(&format!("init {options} --shard {first}")),
-            (None, None) => run.walpost(&format!("init --shard {first}")),
+            (Some(options), _) => run.command(of_shard(init_with(options))),
+            (None, None) => run.command(of_shard(walpost("init"))),
             (None, Some(since)) => run
-                .walpost(&format!("init --shard {first}"))
+                .command(of_shard(walpost("init")))
                 .text(" and ")
-                .walpost(&format!("recover --since {since} --shard {first}")),
+                .command(of_shard(walpost("recover").option("--since", since))),
         };
         if missing.len() > 1 {
             fix = fix.text(", and the same for the others");

@@ -332,7 +332,7 @@ pub async fn missing_topics(
     for (name, found) in queried.topics {
         let found = found.map_err(|error| anyhow!("topic {name}: {error}"))?;
         if found.state == TopicState::Missing {
-            let create = tools.create(&name);
+            let create = tools.create(&name).to_string();
             missing.insert(name, create);
         }
     }

@@ -18,6 +18,7 @@ use tracing::{debug, info, warn};
 
 use super::clients::Clients;
 use crate::{
+    base::command_line::walpost,
     config::kafka::CreateTopics,
     core::sink::{
         Closure, LaneId,
@@ -136,7 +137,8 @@ impl TopicCreator {
                 && answer.state == TopicState::Missing
             {
                 if self.existing.remove(&lane.index()) {
-                    warn!(%topic, "{DELETED} `walpost replay --topic {topic}`");
+                    let replay = walpost("replay").option("--topic", &topic);
+                    warn!(%topic, "{DELETED} {}", replay.inline());
                 }
                 match self.creations.on_missing(now, &topic, &mut topics) {
                     Verdict::Withheld => *metadata = None,

@@ -178,7 +178,7 @@ fn create(setup: &Setup, brokers: usize) -> anyhow::Result<()> {
     let mut results =
         create_topics::request(recipe.admin(), &rules, vec![topic.clone()], Mode::Create);
     if let Some((_, Creation::Refused(why) | Creation::Unanswered(why))) = results.pop() {
-        let fix = setup.tools(brokers).create_with(topic, &rules.as_flags());
+        let fix = setup.tools(brokers).create_with(topic, &rules);
         bail!("topic {topic}: {}; create it with `{fix}`", why.text);
     }
     Ok(())

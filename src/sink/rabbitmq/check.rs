@@ -247,12 +247,11 @@ impl Routes<'_> {
             _ => "rabbitmq.exchange",
         };
         let message = format!("{route}: its events would wait: {text}");
-        let open = |id| Fix::steps(id).command(self.tools.open(topic, kind).unwrap_or_default());
         // A command for permissions replaces the present ones, so the operator has to adapt it.
-        let fix = match kind {
+        let fix = match (kind, self.tools.command(topic, kind)) {
             _ if refuses_routing_key(&text) => Fix::from(&permit_keys),
-            ClosureKind::Missing => open(FixId::DeclareExchange),
-            ClosureKind::Unbound => open(FixId::DeclareQueue),
+            (ClosureKind::Missing, Some(open)) => Fix::steps(FixId::DeclareExchange).command(open),
+            (ClosureKind::Unbound, Some(open)) => Fix::steps(FixId::DeclareQueue).command(open),
             _ => Fix::from(&fix(kind)),
         };
         if is_certain {

@@ -5,7 +5,7 @@ use std::{collections::BTreeSet, fs, os::unix::fs::MetadataExt as _, path::Path}
 
 use crate::{
     base::{
-        command_line::shell_word,
+        command_line::protect_file,
         finding::Findings,
         fix::{Fix, FixId, RunAs},
     },
@@ -33,8 +33,7 @@ pub fn check(config: &Config, settings: &[Setting], info: &ConnInfo, findings: &
         let name = file.display().to_string();
         let message =
             format!("file {name} holds a secret, and other users of this machine can read it");
-        let word = shell_word(&name);
-        let fix = Fix::steps(FixId::ProtectFile).command(format!("chmod 600 {word}"));
+        let fix = Fix::steps(FixId::ProtectFile).command(protect_file(&name));
         findings.warn("config.file", &name, message, fix);
     }
 }

@@ -10,6 +10,7 @@ use anstyle::{AnsiColor, Style};
 use self::weight::Weight;
 use crate::{
     base::{
+        command_line::walpost,
         finding::{Finding, Level, Then},
         fix::RunAs,
     },
@@ -146,7 +147,8 @@ pub fn lines(found: &[Finding]) -> String {
 fn next(is_sound: bool, then: Then, found: &[Finding]) -> String {
     let initialised = found.iter().find(|one| one.id == "slot.initialised");
     let slot = initialised.map_or("SLOT", |one| one.subject.as_str());
-    let take_over = format!("`walpost init --from-slot {slot}`; see `walpost docs move`");
+    let init = walpost("init").option("--from-slot", slot).inline();
+    let take_over = format!("{init}; see `walpost docs move`");
     let line = match (is_sound, then) {
         (false, Then::Init) => "Next: repair the failures, then `walpost check && walpost init`",
         (false, _) => "Next: repair the failures, then `walpost check` again",

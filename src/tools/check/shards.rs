@@ -4,7 +4,7 @@ use tokio_postgres::Client;
 
 use super::within;
 use crate::{
-    base::{finding::Findings, fix::Fix, problem::Problem},
+    base::{command_line::walpost, finding::Findings, fix::Fix, problem::Problem},
     config::{Config, Shard},
     postgres::{
         client::quote::table,
@@ -145,14 +145,17 @@ impl Judge<'_> {
             self.report(
                 "shard.missing",
                 &format!("slot {slot} of shard {shard} is lost, so its rows are not published"),
-                &format!("run `walpost status --shard {shard}`"),
+                &format!(
+                    "run {}",
+                    walpost("status").option("--shard", shard).inline()
+                ),
             );
         } else if is_running && !peer.is_read && !peer.has_backfill {
             let message = format!(
                 "table {}: no publisher reads shard {shard}, so its rows wait and slot {slot} retains WAL",
                 self.table
             );
-            let fix = format!("start `walpost run --shard {shard}`");
+            let fix = format!("start {}", walpost("run").option("--shard", shard).inline());
             self.findings
                 .warn("shard.unread", self.table, message, &fix);
         }

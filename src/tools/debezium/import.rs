@@ -27,6 +27,7 @@ use serde::Serialize;
 use self::{converters::Converters, document::Section, keys::Keys};
 use crate::{
     base::{
+        command_line::walpost,
         error::{Exit, Stop},
         finding::{Finding, Level},
     },
@@ -110,13 +111,15 @@ impl Import {
         findings.sort_by_key(|one| std::cmp::Reverse(one.level));
         let next = match self.count(Level::Fail) {
             0 => format!(
-                "`walpost check` and `walpost {}`; then stop the connector, and run `walpost init --from-slot {}`",
+                "`walpost check` and {}; then stop the connector, and run {}",
                 if self.has_schemas {
-                    "preview --from-table"
+                    "`walpost preview --from-table`"
                 } else {
-                    "shadow"
+                    "`walpost shadow`"
                 },
-                self.slot.as_deref().unwrap_or("SLOT")
+                walpost("init")
+                    .option("--from-slot", self.slot.as_deref().unwrap_or("SLOT"))
+                    .inline()
             ),
             _ => "settle the failures; until then the records would differ from Debezium's".into(),
         };

@@ -12,6 +12,7 @@ use tracing::warn;
 
 use super::host::{Address, Host, SOCKETS};
 use crate::{
+    base::command_line::protect_file,
     net::token::PasswordSource,
     os::{env::Secret, text_file},
 };
@@ -125,7 +126,8 @@ impl Passwords {
             } if others_can_read(file) => {
                 let file = file.display();
                 warn!(
-                    "password file {file} is ignored: group or others can read it; chmod 600 {file}"
+                    "password file {file} is ignored: group or others can read it; {}",
+                    protect_file(&file)
                 );
             }
             _ => {}

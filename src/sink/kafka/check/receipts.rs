@@ -131,7 +131,7 @@ async fn judge_creation(
     findings: &mut Findings,
 ) {
     let name = topic.name;
-    let create = topic.tools.create_with(name, &rules.as_flags());
+    let create = topic.tools.create_with(name, &rules);
     match validate(config, rules, [name.to_owned()].into())
         .await
         .pop()

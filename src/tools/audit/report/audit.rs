@@ -154,7 +154,7 @@ pub fn add_table(
         passes: totals.passes,
         notes: notes(table, &totals, topics.first_failure()),
         cleaned_up: table.may_be_cleaned_up,
-        replay: replay_from.map(|number| repair.replay_from(number)),
+        replay: replay_from.map(|number| repair.replay_from(number).to_string()),
         needs_recovery: need_of_recovery(&totals.slot_health).is_some(),
         incomplete: incomplete(&totals, topics.first_failure()),
         faults: totals.faults,

@@ -7,7 +7,10 @@ use super::{
     repair::for_shard,
 };
 use crate::{
-    base::{command_line::walpost, time::in_utc},
+    base::{
+        command_line::{CommandLine, walpost},
+        time::in_utc,
+    },
     config::{Config, Shard},
     core::dead_letter::state::Status,
     dead_letters::of_event::DeadLetterOfEvent,
@@ -77,7 +80,7 @@ pub fn answer(
         dead_letter: dead_letter.map(|it| it.id),
         dead_letter_status: dead_letter.map(|it| it.status.name()),
         consumers: inboxes.into_iter().map(at_consumer).collect(),
-        command: next_command(config, facts, verdict),
+        command: next_command(config, facts, verdict).map(|it| it.to_string()),
         notes,
     }
 }
@@ -178,19 +181,18 @@ fn doubt_in_words(facts: &EventFacts, doubt: Doubt) -> Option<String> {
     })
 }
 
-fn next_command(config: &Config, facts: &EventFacts, verdict: Verdict) -> Option<String> {
-    let own_shard = config.postgres.shard;
+fn next_command(config: &Config, facts: &EventFacts, verdict: Verdict) -> Option<CommandLine> {
     match verdict {
         Verdict::Delayed if !facts.tables.delayed.as_ref()?.event.is_due => None,
-        Verdict::Delayed | Verdict::Waiting => Some(for_shard(own_shard, "status")),
+        Verdict::Delayed | Verdict::Waiting => Some(for_shard(config, walpost("status"))),
         Verdict::Missing | Verdict::Displaced => repair_command(config, facts),
         Verdict::DeadLetter => {
-            let show = format!("dead-letters show {}", facts.dead_letter_of_any_shard()?.id);
+            let show = walpost("dead-letters show").value(facts.dead_letter_of_any_shard()?.id);
             let Some(other) = &facts.other_shard else {
-                return Some(for_shard(own_shard, &show));
+                return Some(for_shard(config, show));
             };
             let shard = Shard::of_slot(&other.slot).map_or("1/1".into(), |it| it.to_string());
-            Some(walpost(&format!("{show} --shard {shard}")))
+            Some(show.option("--shard", shard))
         }
         _ => None,
     }

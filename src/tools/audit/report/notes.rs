@@ -2,6 +2,7 @@
 
 use super::repair::{RESEND_IS_LATE, Repair, for_shard};
 use crate::{
+    base::command_line::{CommandLine, walpost},
     config::Config,
     tools::audit::{
         gather::find::{facts::EventFacts, slot::SlotSearch},
@@ -49,7 +50,7 @@ pub fn notes(config: &Config, facts: &EventFacts, verdict: Verdict) -> Vec<Strin
     add_verdict_notes(config, facts, verdict, &mut notes);
     notes.extend(tables.failure.as_ref().map(|error| format!("{error:#}")));
     if facts.evidence().shares_id {
-        let audit = for_shard(config.postgres.shard, "audit");
+        let audit = for_shard(config, walpost("audit"));
         notes.push(format!(
             "its table has several events with this id, and one was followed: `{audit}` checks each"
         ));
@@ -66,11 +67,11 @@ fn absence_note(config: &Config, facts: &EventFacts) -> Option<String> {
         }
         Absence::SearchUnfinished if facts.tables.row.is_some() => format!(
             "the topic was not searched to its end: a longer --timeout, or `{}`, does that",
-            for_shard(config.postgres.shard, "audit")
+            for_shard(config, walpost("audit"))
         ),
         Absence::SearchUnfinished => format!(
             "only the newest records of the topics were searched: `{}` searches all",
-            for_shard(config.postgres.shard, "find --all --timeout 10m")
+            for_shard(config, walpost("find --all --timeout 10m"))
         ),
         _ => return None,
     })
@@ -109,7 +110,7 @@ pub fn slot_failure(facts: &EventFacts) -> Option<String> {
     Some(format!("the slot cannot tell whether it waits: {error:#}"))
 }
 
-pub fn repair_command(config: &Config, facts: &EventFacts) -> Option<String> {
+pub fn repair_command(config: &Config, facts: &EventFacts) -> Option<CommandLine> {
     let row = facts.tables.row.as_ref()?;
     let repair = Repair::of(config, &row.shape.mapping);
     Some(repair.event(&row.id_in_table, !facts.may_have_later_rows, row.number))

@@ -123,7 +123,7 @@ impl Topics {
         ];
         let (factory, partitioner) = configure(config, "walpost-shadow", &tuning)?;
         let allow = Tools::new(&config.kafka, 0).allow_reading("TOPIC");
-        Topics::new(factory, partitioner, allow)
+        Topics::new(factory, partitioner, allow.to_string())
     }
 
     fn new(factory: Factory, partitioner: Partitioner, allow: String) -> anyhow::Result<Topics> {
