@@ -1,4 +1,4 @@
--- Schema walpost, version 9. scripts/schema-sql generates this file from sql/migrations.
+-- Schema walpost, version 10. scripts/schema-sql generates this file from sql/migrations.
 --
 -- It is for reading. To create or upgrade the schema, run `walpost init`, or the SQL of `walpost init --print-sql --as schema`.
 -- `init` also writes the row of walpost.meta, and from PostgreSQL 15 on creates an unlogged sequence for each slot.
@@ -60,7 +60,8 @@ CREATE TABLE walpost.slot (
   streamed_epoch bigint,
   repeats_to pg_catalog.pg_lsn,
   once_epochs bigint,
-  last_once_epoch bigint
+  last_once_epoch bigint,
+  init_takes_messages boolean
 );
 COMMENT ON TABLE walpost.slot IS 'slots created by walpost init, with the position confirmed by walpost run';
 COMMENT ON COLUMN walpost.slot.quiet_key IS 'tells a message of walpost.quiet from one that another role wrote; a role that can read it can make its transactions quiet';
@@ -79,6 +80,7 @@ COMMENT ON COLUMN walpost.slot.streamed_epoch IS 'streamed_xid counts only in th
 COMMENT ON COLUMN walpost.slot.repeats_to IS 'up to here the stream may bring events that have a dead letter of an earlier generation';
 COMMENT ON COLUMN walpost.slot.once_epochs IS 'take-overs with guarantee = "exactly-once"; any other rise of the epoch ends the trust in earlier receipts';
 COMMENT ON COLUMN walpost.slot.last_once_epoch IS 'the epoch that the last of those take-overs began';
+COMMENT ON COLUMN walpost.slot.init_takes_messages IS 'whether walpost init had messages = true for the new slot; counts until a publisher sets takes_messages';
 
 CREATE TABLE walpost.timeline (
   slot text PRIMARY KEY,
@@ -654,6 +656,12 @@ DECLARE
   id uuid := event_id;
   line text;
 BEGIN
+  -- Only the recorded setting counts, so a stopped publisher or a lost slot never fails the application. A database without
+  -- slots, such as one for tests, accepts the event, and so does a slot whose setting is not known.
+  IF (SELECT bool_and(coalesce(s.takes_messages, s.init_takes_messages) IS FALSE) FROM walpost.slot s) THEN
+    RAISE object_not_in_prerequisite_state USING MESSAGE = 'no publisher of this database takes the events of walpost.emit, so this one '
+      'would be lost: set messages = true in an [[outbox]], and start or restart walpost run with it before the application emits';
+  END IF;
   IF id IS NULL AND current_setting('server_version_num')::integer >= 180000 THEN
     id := uuidv7();
   ELSIF id IS NULL THEN
@@ -747,18 +755,6 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET j
 $$;
 COMMENT ON FUNCTION walpost.horizon IS 'where each slot of an outbox table stood that long ago; NULL: no row may be removed';
 
--- No row: nothing may be removed.
-CREATE FUNCTION walpost.published(outbox regclass, keep interval DEFAULT '0') RETURNS TABLE (after xid8, before xid8)
-LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
-  SELECT greatest(c.since_xid, walpost.attached(published.outbox),
-      -- One range serves all partitions, so it begins after the last one that may have been attached with rows.
-      (SELECT p.since_xid FROM walpost.partition_coverage(published.outbox) p WHERE p.above IS DISTINCT FROM '' ORDER BY p.since_xid DESC LIMIT 1)),
-    m.xid
-  FROM walpost.coverage(published.outbox) c, walpost.passed_mark(published.outbox, published.keep) m
-  WHERE m.xid > c.since_xid AND walpost.nameless_letter(published.outbox) IS NULL
-$$;
-COMMENT ON FUNCTION walpost.published IS 'transactions whose rows of an outbox table were published that long ago: after <= walpost.writer(xmin) < before';
-
 -- After a dead letter is closed, or has begun to wait for a version: the next one of its aggregate no longer waits.
 -- Statistics from before an incident make the indexes of open dead letters look empty, and the planner would read them whole.
 -- So each statement has either a key, or an id and no condition that such an index matches.
@@ -834,7 +830,7 @@ BEGIN
   WHERE d.id = consumer_replay.id FOR UPDATE OF p;
   SELECT d.id, d.consumer, d.key, d.scope, d.version, d.error_code, d.status, d.is_accepted INTO l
   FROM walpost.consumer_dead_letter d WHERE d.id = consumer_replay.id;
-  IF reach = 'failed' AND l.error_code IN ('older_than_inbox', 'version_gap', 'version_late') THEN
+  IF reach = 'failed' AND l.error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late') THEN
     RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('dead letter %s has code %s: replay it by its id or its code', l.id, l.error_code);
   END IF;
   IF coalesce(l.error_code, '') NOT IN ('version_gap', 'version_late') THEN
@@ -1130,7 +1126,7 @@ LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $$
 $$;
 COMMENT ON FUNCTION walpost.shard IS 'internal: which shard a slot publishes, by its name and its row filter; 1 of 1 without shards';
 
-CREATE FUNCTION walpost.schema_version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 9';
+CREATE FUNCTION walpost.schema_version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 10';
 COMMENT ON FUNCTION walpost.schema_version IS 'the version of this schema, from which walpost init restores the row of walpost.meta';
 
 --

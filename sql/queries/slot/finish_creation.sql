@@ -8,13 +8,13 @@ WITH timeline AS (
   UPDATE walpost.backfill SET open_below = pg_catalog.pg_current_xact_id(), reads_again = outbox = ANY (:'reads_again'::text[])
   WHERE slot = :'slot' AND read_to IS NULL
 )
-INSERT INTO walpost.slot (
+INSERT INTO walpost.slot AS s (
   slot, state, group_name, system_identifier, database, database_oid, plugin,
-  consistent_point, reserved_lsn, publication, outboxes, life, epoch)
+  consistent_point, reserved_lsn, publication, outboxes, init_takes_messages, life, epoch)
 VALUES (
   :'slot', 'ready', :'group', :'system_identifier', :'database',
   (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()), 'pgoutput',
-  :'start', :'start', :'fingerprint', :'outboxes',
+  :'start', :'start', :'fingerprint', :'outboxes', :'takes_messages',
   -- shared: first generation and epoch
   -- Dead letters outlive their slot's row, and come before all that a new slot brings. That includes those of other slots, which
   -- an operator may hand over.
@@ -28,4 +28,6 @@ ON CONFLICT (slot) DO UPDATE SET
   database_oid = excluded.database_oid, plugin = excluded.plugin,
   consistent_point = excluded.consistent_point, reserved_lsn = excluded.reserved_lsn,
   publication = excluded.publication, outboxes = excluded.outboxes,
+  -- Only a new row lacks a start. A recovery must not make walpost.emit fail, whatever its configuration has.
+  init_takes_messages = CASE WHEN s.consistent_point IS NULL THEN excluded.init_takes_messages ELSE s.init_takes_messages END,
   confirmed_lsn = NULL, committed_at = NULL, published_before = NULL, repeats_to = NULL, holder = NULL, updated_at = pg_catalog.now()

@@ -20,6 +20,7 @@ pub const MIGRATIONS: &[&str] = &[
     include_str!("../../../sql/migrations/07-recovery.sql"),
     include_str!("../../../sql/migrations/08-resend.sql"),
     include_str!("../../../sql/migrations/09-event-ids.sql"),
+    include_str!("../../../sql/migrations/10-safe-defaults.sql"),
 ];
 
 /// Upgrades a schema of [`OLDER_6`]. The first migration takes the place of `{version_1}`.

@@ -12,7 +12,7 @@
 //! |---|---|---|---|
 //! | `begin_creation` | none | command | `state`, `life`, `epoch`, progress; all |
 //! | `abandon_creation` | `creating` | command | deletes both |
-//! | `finish_creation` | the slot exists | command | `state`, origin, positions, `publication`, `outboxes`; `open_below`, `reads_again` |
+//! | `finish_creation` | the slot exists | command | `state`, origin, positions, `publication`, `outboxes`, `init_takes_messages`; `open_below`, `reads_again` |
 //! | `keep_slot` | the slot exists | command | those of both above, `repeats_to` |
 //! | `record_publication` | `ready` | command | `publication`, `outboxes`; deletes |
 //! | `request_backfills` | `ready` | command | none; all |
@@ -217,6 +217,7 @@ impl<'a> SlotStore<'a> {
             start = start,
             fingerprint = facts.fingerprint(),
             outboxes = outboxes::as_json(facts, names),
+            takes_messages = names.messages,
             reads_again = reads_again,
         );
         ready.then(self.coverage(facts, names, true))

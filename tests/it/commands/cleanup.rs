@@ -8,6 +8,9 @@ use serde_json::Value;
 
 use crate::harness::{Dice, Scene, Walpost, kafka_server::Breakable, pass, sql::Sql, until};
 
+/// The transaction before which clean-up counts all rows as published. There is no row while it may remove none.
+const PUBLISHED_BEFORE: &str = "SELECT m.xid FROM walpost.coverage('outbox') c, walpost.passed_mark('outbox', '0') m WHERE m.xid > c.since_xid";
+
 /// Clean-up without a pause after the confirmation, in small batches.
 fn cleaning(scene: &Scene) -> Walpost {
     let mut walpost = scene.ready(1);
@@ -34,8 +37,10 @@ pub fn publish(scene: &Scene, walpost: &Walpost) {
         let mut run = scene.started(walpost);
         scene.wait_confirmed(60);
         run.stop(0);
-        let younger = "SELECT count(*) FROM outbox WHERE walpost.writer(xmin) < (SELECT before FROM walpost.published('outbox')) IS NOT true";
-        (scene.sql.number(younger) == 0).then_some(())
+        let younger = format!(
+            "SELECT count(*) FROM outbox WHERE walpost.writer(xmin) < ({PUBLISHED_BEFORE}) IS NOT true"
+        );
+        (scene.sql.number(&younger) == 0).then_some(())
     });
 }
 
@@ -350,7 +355,7 @@ fn nothing_goes_while_a_slot_is_lost_or_behind_or_rows_come_again() {
     );
     other.command(&["uninstall", "--yes"]);
     // Somebody else's job gets the same answer.
-    let published = "SELECT count(*) FROM walpost.published('outbox')";
+    let published = &format!("SELECT count(*) FROM ({PUBLISHED_BEFORE}) p");
     assert_eq!(scene.sql.number(published), 1);
     // With a lower number than rows that were removed.
     scene.sql.run("INSERT INTO outbox (seq, aggregate_type, aggregate_id, event_type, payload) VALUES (1, 'order', 'late', 'made', '{\"seq\": 1}')");

@@ -71,8 +71,9 @@ fn assert_at_its_record(scene: &Scene, walpost: &Walpost, typed: &str, id: &str)
 #[test]
 fn each_state_of_an_event_is_told() {
     let scene = Scene::new();
-    let mut walpost = scene.ready(2);
-    walpost.set("outbox.messages", true);
+    scene.create_topic("order", 2, &[]);
+    let mut walpost = scene.walpost();
+    walpost.set("outbox.messages", true).init();
     let published = scene.insert("a", 3).remove(1);
     let keyless = scene.insert_row(&[("aggregate_id", "NULL")]);
     let ahead = scene.insert_row(&[("occurred_at", "now() + interval '3 days'")]);

@@ -427,6 +427,7 @@ fn a_ready_slot_that_is_gone_or_foreign_is_never_made_again() {
 fn new_event_ids_have_version_7_and_rise_on_every_version() {
     let scene = Scene::new();
     let mut walpost = scene.walpost();
+    walpost.set("outbox.messages", true);
     walpost.set("outbox.order_by", "event_id").init();
     let checked = walpost.command(&["check"]);
     assert!(!checked.out.contains("random uuid"), "{}", checked.out);

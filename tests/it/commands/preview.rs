@@ -114,8 +114,9 @@ fn what_preview_says_is_what_run_does_on_every_version() {
 #[test]
 fn poison_is_shown_as_poison_and_the_rest_as_it_is() {
     let scene = Scene::new();
-    let mut walpost = scene.ready(1);
-    walpost.set("outbox.messages", true);
+    scene.create_topic("order", 1, &[]);
+    let mut walpost = scene.walpost();
+    walpost.set("outbox.messages", true).init();
     let bad = scene.insert_row(&[("headers", "'[1]'"), ("aggregate_id", "'k'")]);
     let nowhere = scene.insert_row(&[("aggregate_type", "'no topic'")]);
     let large = scene.insert_row(&[("payload", "jsonb_build_object('x', repeat('y', 1100000))")]);

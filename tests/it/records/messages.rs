@@ -64,14 +64,38 @@ fn events_without_a_table_become_records_like_rows_on_every_version() {
 }
 
 #[test]
-fn messages_are_left_alone_by_default() {
+fn emit_fails_only_if_its_event_is_sure_to_be_dropped() {
     let scene = Scene::new();
-    let walpost = scene.ready(1);
-    let mut run = scene.started(&walpost);
-    scene.sql.run(EMIT);
-    scene.wait_confirmed(60);
-    assert!(scene.records().is_empty());
-    run.assert_alive();
+    let mut walpost = scene.ready(1);
+    let emit = || {
+        let attempt = format!(
+            "DO $$ BEGIN PERFORM ({EMIT}); PERFORM set_config('test.emit', 'accepted', false);
+             EXCEPTION WHEN SQLSTATE '55000' THEN PERFORM set_config('test.emit', SQLERRM, false); END $$"
+        );
+        scene.sql.run(&attempt);
+        scene.sql.column("SHOW test.emit").concat()
+    };
+    assert!(emit().contains("messages = true"));
+    // Only a take-over changes the setting of an existing slot.
+    walpost.set("outbox.messages", true);
+    walpost.init();
+    assert!(emit().contains("restart walpost run"));
+    scene.started(&walpost).stop(0);
+    assert_eq!(emit(), "accepted");
+    scene.drop_slot();
+    assert_eq!(emit(), "accepted");
+
+    scene
+        .sql
+        .run("UPDATE walpost.slot SET takes_messages = false, init_takes_messages = true");
+    assert_ne!(emit(), "accepted");
+    // An earlier release has recorded no setting for this slot.
+    scene
+        .sql
+        .run("INSERT INTO walpost.slot (slot, state) VALUES ('other', 'ready')");
+    assert_eq!(emit(), "accepted");
+    scene.sql.run("DELETE FROM walpost.slot");
+    assert_eq!(emit(), "accepted");
 }
 
 #[test]

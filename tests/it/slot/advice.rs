@@ -276,11 +276,13 @@ fn recover_says_first_that_an_empty_table_may_have_lost_events() {
 #[test]
 fn an_event_of_emit_that_no_publisher_takes_is_reported() {
     let mut site = Site::on(None);
+    site.walpost.set("outbox.messages", true);
     site.walpost.init();
-    site.start();
     site.scene
         .sql
         .run("SELECT walpost.emit('order', 'k', 'T', '{}')");
+    site.walpost.set("outbox.messages", false);
+    site.start();
     site.run
         .as_mut()
         .expect("a publisher")

@@ -245,6 +245,18 @@ fn a_schema_only_dump_of_each_version_can_be_initialised() {
 }
 
 #[test]
+fn function_published_is_dropped_unless_a_view_depends_on_it() {
+    let view = "CREATE VIEW public.mine AS SELECT * FROM walpost.published('public.outbox')";
+    for (statement, left) in [("SELECT", 0), (view, 1)] {
+        let (scene, walpost) = stored(AB32535);
+        scene.sql.run(statement);
+        walpost.command(&["init"]).expect(0, &["migrated schema"]);
+        let functions = "SELECT count(*) FROM pg_proc WHERE proname = 'published'";
+        assert_eq!(scene.sql.number(functions), left);
+    }
+}
+
+#[test]
 fn a_role_that_could_dump_the_database_still_can() {
     let (scene, walpost) = stored(AB32535);
     scene.sql.run(

@@ -5,11 +5,6 @@ use serde_json::json;
 use super::{clean, cleaning, from_manual, publish, rows};
 use crate::harness::{Scene, Walpost, kafka::Kafka, postgres::Cluster};
 
-/// The job that the manual of release ab32535 gave.
-const BY_TRANSACTIONS: &str = "DELETE FROM public.outbox o USING walpost.published('public.outbox', '0') p
-    WHERE walpost.writer(o.xmin) >= p.after AND walpost.writer(o.xmin) < p.before
-      AND NOT EXISTS (SELECT FROM walpost.open_event e WHERE e.outbox = 'public.outbox' AND e.event_id = format('%s', o.event_id))";
-
 /// An outbox with a partition for the numbers below 1000. Needs PostgreSQL 15: on 14 an attached
 /// partition stops the publisher.
 fn partitioned() -> Option<(Scene, Walpost)> {
@@ -85,7 +80,6 @@ fn rows_from_before_the_attachment_stay_until_an_operator_removes_them() {
     scene.insert("a", 3);
     publish(&scene, &walpost);
     let never = ["1000", "2000", "3000"];
-    assert_eq!(left_by(&scene, BY_TRANSACTIONS), never);
     // The first pass records each partition's highest number.
     assert_eq!(clean(&walpost)["removed_rows"], 3);
     scene.sql.run("UPDATE outbox SET schema_version = 2");
@@ -127,7 +121,6 @@ fn partitions_that_were_empty_or_backfilled_are_cleaned_up() {
     scene.sql.run(&insert("outbox", 2000, "b"));
     scene.sql.run(&insert("outbox", 3000, "c"));
     publish(&scene, &walpost);
-    assert!(left_by(&scene, BY_TRANSACTIONS).is_empty());
     assert_eq!(clean(&walpost)["removed_rows"], 3);
 }
 
