@@ -145,7 +145,8 @@ impl Line {
 }
 
 /// Estimates a quantile as Prometheus does, by interpolation within its bucket. `counts` is
-/// cumulative, and has one more entry than `bounds` for all values. `None` without any value.
+/// cumulative, and has one more entry than `bounds` for all values. `None` without any value, and
+/// beyond the last bound, where no estimate is possible.
 pub fn quantile(bounds: &[f64], counts: &[u64], quantile: f64) -> Option<f64> {
     let total = counts.last().copied().filter(|total| *total > 0)?;
     let rank = quantile * total as f64;
@@ -157,12 +158,13 @@ pub fn quantile(bounds: &[f64], counts: &[u64], quantile: f64) -> Option<f64> {
         }
         (lower, below) = (upper, count);
     }
-    Some(lower)
+    None
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::observe::metrics::{LATENCY_BUCKETS, Metrics};
 
     const SERIES: &[Series] = &[("rate", Fold::Mean), ("lag", Fold::Max)];
 
@@ -216,6 +218,16 @@ mod tests {
         assert_eq!(of([0, 0, 0], 0.5), None);
         assert_eq!(of([0, 4, 4], 0.5), Some(2.0));
         assert_eq!(of([4, 4, 4], 0.5), Some(0.5));
-        assert_eq!(of([1, 1, 4], 0.99), Some(3.0));
+        assert_eq!(of([1, 1, 4], 0.99), None);
+    }
+
+    #[test]
+    fn a_latency_of_minutes_is_overstated_by_at_most_half() {
+        for seconds in (61..=600).map(f64::from) {
+            let metrics = Metrics::new();
+            metrics.observe_latency(seconds);
+            let p99 = quantile(&LATENCY_BUCKETS, &metrics.latency_counts(), 0.99).unwrap();
+            assert!(p99 <= seconds * 1.5, "{seconds} s appear as {p99} s");
+        }
     }
 }

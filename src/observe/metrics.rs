@@ -27,9 +27,9 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4";
 
 /// Upper bounds in seconds: from a local broker's acknowledgement to an outage of ten minutes. Close
 /// together in the usual range of a few milliseconds.
-pub const LATENCY_BUCKETS: [f64; 19] = [
+pub const LATENCY_BUCKETS: [f64; 26] = [
     0.001, 0.002, 0.003, 0.005, 0.006, 0.007, 0.01, 0.015, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5,
-    5.0, 15.0, 60.0, 600.0,
+    5.0, 15.0, 30.0, 60.0, 90.0, 120.0, 180.0, 240.0, 300.0, 420.0, 600.0,
 ];
 
 /// Closed sets of labels. Their counters start at 0, as a first sample of 1 is no increase to Prometheus.
