@@ -39,10 +39,10 @@ pub use owner::DeadLetterOwner;
 pub use perform::perform;
 pub use reach::{ReplayReach, replay_risk};
 pub use report::{Done, Refusal, Report};
-pub use request::{Action, Request, Scope, plan};
+pub use request::{Action, MOST_COUNTED, Request, Scope, plan};
 pub use resend::{ResendGuard, ResendOptions};
-pub use review::{AuditEntry, Summary, audit_log, summaries};
-pub use select::{Candidate, ListOrder, Pages, Selection, content_bytes, one, window};
+pub use review::{AuditEntry, Summary, audit_log, audit_log_before, summaries};
+pub use select::{Candidate, Extent, ListOrder, Pages, Selection, content_bytes, one, window};
 
 use crate::{
     base::error::{Exit, Stop},

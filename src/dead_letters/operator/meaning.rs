@@ -56,15 +56,7 @@ pub(super) fn explain(operator: Operator<'_>, letter: &DeadLetter) -> Explanatio
     } else if status.allows(Change::Replay) {
         actions.push(replay(operator, "The event", letter.code()));
     } else if is_consumer && status.allows(Change::Reopen) {
-        let text = if letter.code() == "version_gap" {
-            "The event waits for its earlier versions again.".into()
-        } else {
-            format!(
-                "The event is tried after those that were applied meanwhile.{}",
-                risk(letter.code())
-            )
-        };
-        actions.push(offer("replay", text));
+        actions.push(reopen("The event", letter.code()));
     }
     if status.allows(Change::IgnoreStuck) {
         let mut ignore = ignore(operator, "The event");
@@ -93,11 +85,13 @@ pub(super) fn explain(operator: Operator<'_>, letter: &DeadLetter) -> Explanatio
 /// Returns the actions for several dead letters of a list.
 pub fn offers_for(operator: Operator<'_>, selection: &Selection) -> [Offer; 2] {
     let code = selection.code.as_deref().unwrap_or_default().to_lowercase();
-    let mut replay = replay(operator, "Each event", &code);
+    let (mut replay, change) = if selection.reopens(operator.owner) {
+        (reopen("Each event", &code), Change::Reopen)
+    } else {
+        (replay(operator, "Each event", &code), Change::Replay)
+    };
     let mut ignore = ignore(operator, "Each event");
-    replay
-        .statuses
-        .extend(Change::Replay.sources().map(Status::name));
+    replay.statuses.extend(change.sources().map(Status::name));
     ignore
         .statuses
         .extend(Change::Ignore.sources().map(Status::name));
@@ -110,19 +104,18 @@ pub fn offers_for(operator: Operator<'_>, selection: &Selection) -> [Offer; 2] {
     [replay, ignore]
 }
 
-/// Returns the verbs that include this dead letter if it is ticked with others of its list. An id
-/// accepts a replay's risk, but one click ticks a whole page, so the list's filters must name the risk.
+/// Returns the verbs that include a dead letter with this status and code if it is ticked with others of
+/// its list. One click ticks them all, so the list's filters must name a replay's risk.
 pub fn verbs_in_list(
     owner: &DeadLetterOwner,
     selection: &Selection,
-    letter: &DeadLetter,
+    status: Status,
+    code: &str,
 ) -> Vec<&'static str> {
-    let reopens =
-        owner.consumer().is_some() && selection.statuses.as_deref() == Some(&[Status::Ignored]);
-    let is_decided = selection.code.is_some() || replay_risk(letter.code()).is_none();
-    let replay =
-        (is_decided && (reopens || letter.status.allows(Change::Replay))).then_some("replay");
-    let ignore = letter.status.allows(Change::Ignore).then_some("ignore");
+    let reopens = selection.reopens(owner);
+    let is_decided = selection.code.is_some() || replay_risk(code).is_none();
+    let replay = (is_decided && (reopens || status.allows(Change::Replay))).then_some("replay");
+    let ignore = status.allows(Change::Ignore).then_some("ignore");
     replay.into_iter().chain(ignore).collect()
 }
 
@@ -141,6 +134,16 @@ fn replay(operator: Operator<'_>, subject: &str, code: &str) -> Offer {
     let text = format!(
         "{subject} is {done} from its stored copy{advice}.{risk} Any events that it holds then follow."
     );
+    offer("replay", text)
+}
+
+fn reopen(subject: &str, code: &str) -> Offer {
+    let text = if code == "version_gap" {
+        format!("{subject} waits for its earlier versions again.")
+    } else {
+        let risk = risk(code);
+        format!("{subject} is tried after those that were applied meanwhile.{risk}")
+    };
     offer("replay", text)
 }
 

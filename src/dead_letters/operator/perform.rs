@@ -21,7 +21,8 @@ use crate::{
     postgres::client::sql::set_lock_timeout,
 };
 
-/// A [`Scope::Counted`] request begins no further statement after this time, so that its answer can say what was done.
+/// A [`Scope::Counted`] or [`Scope::Listed`] request begins no further statement after this time, so that its answer
+/// can say what was done.
 const ACT_FOR: Duration = Duration::from_secs(6);
 
 /// `on_progress` gets the number of dead letters that were tried. After an error the connection must be closed.
@@ -38,7 +39,7 @@ pub async fn perform(
     } = plan;
     let actor = request.actor.as_ref();
     let mut ids = Vec::from_iter(candidates.iter().map(|it| it.id));
-    let reach = request.selection.reach(owner);
+    let reach = request.reach(owner);
     let verb = match &request.action {
         _ if report.rejection.is_some() => return Ok(report),
         Action::Resend(options) => {
@@ -53,7 +54,7 @@ pub async fn perform(
             BatchVerb::Ignore { reason }
         }
     };
-    let is_counted = matches!(request.scope, Scope::Counted(_));
+    let is_counted = matches!(request.scope, Scope::Counted(_) | Scope::Listed(_));
     let mut batches = Batches::new(client, owner, verb, &ids).await?;
     let mut results = Vec::new();
     while !batches.is_done() {
@@ -89,6 +90,8 @@ pub async fn perform(
     // If two operators replay the same dead letter, the second is told who was first.
     let is_strict = is_counted || (reach == ReplayReach::Named && ids.len() == 1);
     results.sort_by_key(|acted| acted.id);
+    let is_untried = |id: &i64| results.binary_search_by_key(id, |it| it.id).is_err();
+    report.untried = ids.iter().copied().filter(is_untried).collect();
     for acted in results {
         let id = acted.id;
         let candidate = &candidates[candidates.partition_point(|it| it.id < id)];

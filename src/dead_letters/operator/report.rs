@@ -27,6 +27,9 @@ pub struct Report {
     /// How many dead letters the selection has.
     #[serde(skip)]
     pub matches: u64,
+    /// The planned dead letters for which no time was left.
+    #[serde(skip)]
+    pub untried: Vec<i64>,
 }
 
 /// A dead letter that was changed, or created by a resend.

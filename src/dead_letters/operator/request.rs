@@ -8,18 +8,19 @@ use super::{
     Operator,
     actor::Actor,
     outcome::resends,
-    reach::replay_risk,
+    owner::DeadLetterOwner,
+    reach::{ReplayReach, replay_risk},
     report::{Refusal, Report},
     resend::ResendOptions,
-    select::{Candidate, ListOrder, Selection, candidates, count_undecided, window},
+    select::{Candidate, Extent, ListOrder, Selection, candidates, count_undecided, window},
 };
 use crate::{
     core::dead_letter::state::{Change, Status},
     os::terminal::quantity,
 };
 
-/// The most dead letters that a [`Scope::Counted`] request acts on.
-const MOST_COUNTED: u32 = 1000;
+/// The most dead letters that a [`Scope::Counted`] or [`Scope::Listed`] request acts on.
+pub const MOST_COUNTED: u32 = 1000;
 
 pub struct Request {
     pub action: Action,
@@ -27,6 +28,17 @@ pub struct Request {
     pub scope: Scope,
     /// Who asked over HTTP.
     pub actor: Option<Actor>,
+}
+
+impl Request {
+    /// Returns which dead letters a replay may touch.
+    pub(super) fn reach(&self, owner: &DeadLetterOwner) -> ReplayReach {
+        let mut named = self.selection.clone();
+        if matches!(self.scope, Scope::Listed(_)) && !named.reopens(owner) {
+            named.ids = None;
+        }
+        named.reach(owner)
+    }
 }
 
 pub enum Action {
@@ -46,6 +58,9 @@ pub enum Scope {
     Each,
     /// Exactly this number match. Each is tried, within limits of number and time.
     Counted(u64),
+    /// The same, or any number. The ids come from a list and only narrow the selection: they accept no
+    /// replay's risk, because a dead letter may have changed since the operator saw it.
+    Listed(Option<u64>),
 }
 
 /// The dead letters to try, by id, and the report so far.
@@ -84,21 +99,40 @@ pub async fn plan(operator: Operator<'_>, request: &Request) -> Result<Plan, Err
         ));
     }
     let candidates = match request.scope {
-        Scope::Counted(expected) => {
-            let order = ListOrder::For(change);
-            let (n, ids) = window(operator, selection, order, 0, MOST_COUNTED).await?;
-            let count = n.pending + n.replaying + n.held + n.dead + n.resolved + n.ignored;
-            report.matches = count;
-            if count != expected {
-                report.rejection = Some(format!(
-                    "the selection has {count} dead letters, not {expected}; nothing was done"
-                ));
-            }
-            candidates(operator, &Selection::of(&ids), change).await?
+        Scope::Counted(count) => {
+            choose_counted(operator, selection, change, Some(count), &mut report).await?
+        }
+        Scope::Listed(count) => {
+            choose_counted(operator, selection, change, count, &mut report).await?
         }
         _ => choose(operator, request, change, &mut report).await?,
     };
     Ok(Plan { candidates, report })
+}
+
+/// Returns the first [`MOST_COUNTED`] of the selection, and rejects the request unless `expected` is its size.
+async fn choose_counted(
+    operator: Operator<'_>,
+    selection: &Selection,
+    change: Change,
+    expected: Option<u64>,
+    report: &mut Report,
+) -> Result<Vec<Candidate>, Error> {
+    let extent = Extent {
+        offset: 0,
+        length: MOST_COUNTED,
+        most_members: 0,
+    };
+    let found = window(operator, selection, ListOrder::For(change), extent).await?;
+    let n = found.counts;
+    let count = n.pending + n.replaying + n.held + n.dead + n.resolved + n.ignored;
+    report.matches = count;
+    if let Some(expected) = expected.filter(|expected| *expected != count) {
+        report.rejection = Some(format!(
+            "the selection has {count} dead letters, not {expected}; nothing was done"
+        ));
+    }
+    candidates(operator, &Selection::of(&found.ids), change).await
 }
 
 async fn choose(

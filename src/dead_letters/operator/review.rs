@@ -87,11 +87,12 @@ pub struct AuditEntry {
     pub detail: Option<Value>,
 }
 
-/// Returns the newest entries of this owner, or of one of its dead letters. The table names no slot,
-/// so a slot also gets the entries of others that have no dead letter.
-pub async fn audit_log(
+/// Returns the newest entries of this owner, or of one of its dead letters, whose ids are below `before`.
+/// The table names no slot, so a slot also gets the entries of others that have no dead letter.
+pub async fn audit_log_before(
     operator: Operator<'_>,
     letter: Option<i64>,
+    before: Option<i64>,
     limit: i64,
 ) -> Result<Vec<AuditEntry>, Error> {
     let Operator { client, owner, .. } = operator;
@@ -103,10 +104,20 @@ pub async fn audit_log(
         (&owner.name(), Type::TEXT),
         (&letter, Type::INT8),
         (&limit, Type::INT8),
+        (&before, Type::INT8),
     ];
     let rows = client.query_typed(text, values).await?;
     let entry = |row: &Row| row.try_get("entry").map(|FromJson(entry)| entry);
     rows.iter().map(entry).collect()
+}
+
+/// Returns the newest of all those entries.
+pub async fn audit_log(
+    operator: Operator<'_>,
+    letter: Option<i64>,
+    limit: i64,
+) -> Result<Vec<AuditEntry>, Error> {
+    audit_log_before(operator, letter, None, limit).await
 }
 
 #[cfg(test)]

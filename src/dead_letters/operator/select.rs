@@ -4,6 +4,7 @@
 use std::collections::BTreeMap;
 
 use jiff::Timestamp;
+use serde::Deserialize;
 use tokio_postgres::{Error, Row, types::Type};
 
 use super::{
@@ -59,6 +60,11 @@ impl Selection {
         } else {
             ReplayReach::Failed
         }
+    }
+
+    /// Whether it has only a consumer's ignored dead letters, so that their replay is meant to reopen them.
+    pub(super) fn reopens(&self, owner: &DeadLetterOwner) -> bool {
+        owner.consumer().is_some() && self.statuses.as_deref() == Some(&[Status::Ignored])
     }
 
     /// Whether the change leaves out a consumer's *undecided* dead letters: those whose replay could apply
@@ -174,20 +180,45 @@ pub async fn count_undecided(
 /// The order of a [`window`].
 #[derive(Clone, Copy, Debug)]
 pub enum ListOrder {
-    /// Those that never failed, because they are held, come last.
+    /// By the first failure, which a retry does not move. Those that never failed come last.
     NewestFailure,
     /// Those that allow the change come first, so that repeated requests reach them all.
     For(Change),
 }
 
-/// Counts all that are selected, and returns the ids of some of them, both as of one moment.
+/// How much of a selection a [`Window`] names.
+#[derive(Clone, Copy, Debug)]
+pub struct Extent {
+    pub offset: u32,
+    pub length: u32,
+    /// A larger selection gets no `members`.
+    pub most_members: u32,
+}
+
+/// A selection as of one moment.
+pub struct Window {
+    pub counts: DeadLetterCounts,
+    /// Those from the offset on, in their order.
+    pub ids: Vec<i64>,
+    /// The whole selection, unless it is too large.
+    pub members: Option<Vec<Members>>,
+}
+
+/// Selected dead letters with equal status and error code.
+#[derive(Deserialize)]
+pub struct Members {
+    pub status: Status,
+    pub error_code: Option<String>,
+    pub ids: Vec<i64>,
+}
+
+/// Counts the selected dead letters and names them in one statement, so that counts and ids agree.
 pub async fn window(
     operator: Operator<'_>,
     selection: &Selection,
     order: ListOrder,
-    offset: u32,
-    length: u32,
-) -> Result<(DeadLetterCounts, Vec<i64>), Error> {
+    extent: Extent,
+) -> Result<Window, Error> {
     let change = match order {
         ListOrder::NewestFailure => None,
         ListOrder::For(change) => Some(change),
@@ -200,15 +231,21 @@ pub async fn window(
         (&leaves_out, Type::BOOL),
         (&first_statuses, Type::TEXT_ARRAY),
         (&is_newest_first, Type::BOOL),
-        (&i64::from(offset), Type::INT8),
-        (&i64::from(length), Type::INT8),
+        (&i64::from(extent.offset), Type::INT8),
+        (&i64::from(extent.length), Type::INT8),
+        (&i64::from(extent.most_members), Type::INT8),
     ];
     let text = statement_for!(operator.owner, "window");
     let rows = selection
         .query(operator, text, 0, selection.limit, more)
         .await?;
     let FromJson(counts) = rows[0].try_get("by_status")?;
-    Ok((counts, rows[0].try_get("ids")?))
+    let members: Option<FromJson<_>> = rows[0].try_get("members")?;
+    Ok(Window {
+        counts,
+        ids: rows[0].try_get("ids")?,
+        members: members.map(|FromJson(members)| members),
+    })
 }
 
 /// Returns about how many bytes of content the selected dead letters have.

@@ -1,5 +1,5 @@
-//! The routes that change dead letters: one by its id, or a selection that the client has counted, so
-//! that it never acts on more than an operator has seen.
+//! The routes that change dead letters: one by its id, or a selection that the client has counted or
+//! listed, so that it never acts on more than an operator has seen.
 
 use std::time::Duration;
 
@@ -23,8 +23,8 @@ use crate::{
     config::Config,
     core::dead_letter::state::Change,
     dead_letters::operator::{
-        Action, DeadLetterOwner, Refusal, Report, Request, ResendOptions, Scope, Selection,
-        perform, plan,
+        Action, DeadLetterOwner, MOST_COUNTED, Refusal, Report, Request, ResendOptions, Scope,
+        Selection, perform, plan,
     },
     tools::replay_guard::RESEND_GUARD,
 };
@@ -146,6 +146,8 @@ fn refuse_other_owner(
 struct BodyForSelection {
     select: Option<Map<String, Value>>,
     expect: Option<u64>,
+    /// The ids of a list that the client has read.
+    listed: Option<Vec<i64>>,
     reason: Option<String>,
 }
 
@@ -159,7 +161,11 @@ async fn change_all<P: HasLetters>(
 ) -> Result<Json<Value>, Refused> {
     process.allow(&headers, &client)?;
     let body: BodyForSelection = read(&headers, body).await?;
-    let (Some(select), Some(expect)) = (body.select, body.expect) else {
+    let scope = match body.listed {
+        Some(_) => Some(Scope::Listed(body.expect)),
+        None => body.expect.map(Scope::Counted),
+    };
+    let (Some(select), Some(scope)) = (body.select, scope) else {
         let why = r#"say which dead letters, and how many they are: {"select": {"status": "dead"}, "expect": 3}"#;
         return Err(bad(why));
     };
@@ -169,9 +175,17 @@ async fn change_all<P: HasLetters>(
     }
     query.extend(flags(select).map_err(bad)?);
     let letters = process.letters(&mut query)?;
-    let (selection, with_content) = selection(&query).map_err(bad)?;
+    let (mut selection, with_content) = selection(&query).map_err(bad)?;
     if with_content {
         return Err(bad("select: payload selects nothing; leave it out"));
+    }
+    if let Some(ids) = body.listed {
+        if selection.ids.is_some() || ids.len() > MOST_COUNTED as usize {
+            return Err(bad(format!(
+                "listed takes at most {MOST_COUNTED} ids, and replaces select.id"
+            )));
+        }
+        selection.ids = Some(ids);
     }
     let action = match change {
         Change::Replay => Action::Replay,
@@ -180,7 +194,7 @@ async fn change_all<P: HasLetters>(
     let request = Request {
         action,
         selection,
-        scope: Scope::Counted(expect),
+        scope,
         actor: Some(process.guard().actor(&headers, client.address)),
     };
     let report = submit(&letters, process.config(), request).await?;
@@ -188,10 +202,14 @@ async fn change_all<P: HasLetters>(
         return Err(refused(StatusCode::CONFLICT, why).with("count", report.matches));
     }
     let done = report.done.len() as u64;
-    let left = expect - done - report.refused.len() as u64;
+    let left = report.matches - done - report.refused.len() as u64;
     info!(client = %client.address, ?change, done, left, "dead letters changed over http");
     let refused = Vec::from_iter(report.refused.iter().map(refusal_of));
     let mut totals = json!({ "done": done, "refused": refused, "left": left });
+    if matches!(scope, Scope::Listed(_)) {
+        totals["done_ids"] = report.done.iter().map(|done| done.id).collect();
+        totals["left_ids"] = json!(report.untried);
+    }
     if let Some(count) = report.never_failed {
         totals["never_failed"] = count.into();
     }

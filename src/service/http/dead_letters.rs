@@ -136,7 +136,7 @@ pub async fn answer<T>(
             unavailable("PostgreSQL does not answer this now; the log says why".into())
         }),
         Err(_) => Err(unavailable(format!(
-            "PostgreSQL has not answered within {} s; see /api/dead-letters for what was done",
+            "PostgreSQL has not answered within {} s",
             ANSWER_TIMEOUT.as_secs()
         ))),
     }

@@ -1,11 +1,14 @@
 //! The routes that the page reads besides `/api/status`. None of them changes anything.
 
+use std::time::Duration;
+
 use axum::{
     Extension, Json, Router,
     extract::{Query, State},
     http::HeaderMap,
     routing::get,
 };
+use jiff::Timestamp;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -14,15 +17,18 @@ use super::{
     dead_letters::{Flags, HasLetters, Refused, answer, bad, has_token, hide_quotes, selection},
 };
 use crate::{
-    core::dead_letter::messages::DeadLetterCounts,
+    core::dead_letter::{messages::DeadLetterCounts, state::Status},
     dead_letters::operator::{
-        AuditEntry, ListOrder, Listed, Offer, Operator, Outcome, Pages, Selection, Summary,
-        audit_log, held_behind, offers_for, summaries, verbs_in_list, window,
+        AuditEntry, Extent, ListOrder, Listed, Offer, Operator, Outcome, Pages, Selection, Summary,
+        audit_log_before, held_behind, offers_for, summaries, verbs_in_list, window,
     },
 };
 
 /// Dead letters on one page.
 const PAGE: u32 = 50;
+
+/// The most ids with which a page names its whole selection.
+const MOST_MEMBERS: u32 = 200_000;
 
 /// Entries of the audit log in one answer: without `limit`, and at most.
 const ENTRIES: i64 = 100;
@@ -75,8 +81,9 @@ async fn entries<P: Reviewed>(
     let letters = process.letters(&mut flags)?;
     let limit = take_number(&mut flags, "limit")?.unwrap_or(ENTRIES);
     let letter = take_number(&mut flags, "dead_letter_id")?;
+    let before = take_number(&mut flags, "before")?;
     if let Some((name, _)) = flags.first() {
-        let why = format!("unknown parameter {name}; use limit, dead_letter_id");
+        let why = format!("unknown parameter {name}; use limit, dead_letter_id, before");
         return Err(bad(why));
     }
     if !(0..=MOST_ENTRIES).contains(&limit) {
@@ -90,7 +97,7 @@ async fn entries<P: Reviewed>(
     let entries = letters
         .operator
         .run(process.config(), is_operator, |operator| {
-            Box::pin(async move { Ok(audit_log(operator, letter, limit).await?) })
+            Box::pin(async move { Ok(audit_log_before(operator, letter, before, limit).await?) })
         });
     let mut entries = answer(is_operator, entries).await?;
     if !(is_operator || client.is_here) {
@@ -113,6 +120,19 @@ struct Browsed {
     dead_letters: Vec<Shown>,
     /// For several of them at once.
     actions: [Offer; 2],
+    /// The whole selection, unless it is larger than parameter `members`. The page acts on these ids only.
+    members: Option<Vec<Alike>>,
+    /// The times that the parameters have meant, which may have been ages.
+    since: Option<Timestamp>,
+    until: Option<Timestamp>,
+}
+
+/// Dead letters that the same actions include.
+#[derive(Serialize)]
+struct Alike {
+    status: &'static str,
+    verbs_in_list: Vec<&'static str>,
+    ids: Vec<i64>,
 }
 
 #[derive(Serialize)]
@@ -134,7 +154,14 @@ async fn browse<P: Reviewed>(
     Query(mut flags): Query<Flags>,
 ) -> Result<Json<Browsed>, Refused> {
     let letters = process.letters(&mut flags)?;
-    let offset = take_number(&mut flags, "offset")?.unwrap_or(0);
+    let extent = Extent {
+        offset: take_number(&mut flags, "offset")?.unwrap_or(0),
+        length: PAGE,
+        most_members: take_number(&mut flags, "members")?.unwrap_or(0),
+    };
+    if extent.most_members > MOST_MEMBERS {
+        return Err(bad(format!("members must be at most {MOST_MEMBERS}")));
+    }
     let (selection, with_content) = selection(&flags).map_err(bad)?;
     if with_content {
         return Err(bad("payloads are in /api/dead-letters only"));
@@ -146,19 +173,30 @@ async fn browse<P: Reviewed>(
     let browsed = letters
         .operator
         .run(process.config(), is_operator, |operator| {
-            Box::pin(read_page(operator, selection, offset, is_operator))
+            Box::pin(read_page(operator, selection, extent, is_operator))
         });
     answer(is_operator, browsed).await.map(Json)
 }
 
+/// Returns the end of the second that `until` names. The page shows whole seconds, and a time that is
+/// copied from a row must select that row.
+fn through_second(until: Timestamp) -> Timestamp {
+    if until.subsec_nanosecond() != 0 {
+        return until;
+    }
+    until.checked_add(Duration::from_secs(1)).unwrap_or(until)
+}
+
 async fn read_page(
     operator: Operator<'_>,
-    selection: Selection,
-    offset: u32,
+    mut selection: Selection,
+    extent: Extent,
     with_summaries: bool,
 ) -> anyhow::Result<Browsed> {
-    let (counts, ids) =
-        window(operator, &selection, ListOrder::NewestFailure, offset, PAGE).await?;
+    let until = selection.until;
+    selection.until = until.map(through_second);
+    let found = window(operator, &selection, ListOrder::NewestFailure, extent).await?;
+    let ids = found.ids;
     let mut pages = Pages::new(Selection::of(&ids), false);
     let mut listed = pages.next(operator).await?.unwrap_or_default();
     listed.sort_by_key(|listed| ids.iter().position(|id| *id == listed.letter.id));
@@ -169,16 +207,29 @@ async fn read_page(
         listed.iter_mut().for_each(hide_quotes);
         Default::default()
     };
+    let verbs =
+        |status: Status, code: &str| verbs_in_list(operator.owner, &selection, status, code);
+    let members = found.members.map(|members| {
+        let alike = members.into_iter().map(|it| Alike {
+            status: it.status.name(),
+            verbs_in_list: verbs(it.status, it.error_code.as_deref().unwrap_or_default()),
+            ids: it.ids,
+        });
+        alike.collect()
+    });
     let shown = listed.into_iter().map(|listed| Shown {
         held: held.get(&listed.letter.id).copied().unwrap_or(0),
         outcome: listed.letter.outcome(),
-        verbs_in_list: verbs_in_list(operator.owner, &selection, &listed.letter),
+        verbs_in_list: verbs(listed.letter.status, listed.letter.code()),
         content: contents.remove(&listed.letter.id),
         listed,
     });
     Ok(Browsed {
-        counts,
+        counts: found.counts,
         dead_letters: shown.collect(),
         actions: offers_for(operator, &selection),
+        members,
+        since: selection.since,
+        until,
     })
 }

@@ -249,6 +249,54 @@ fn command_and_http_do_the_same_for_both_owners() {
 }
 
 #[test]
+fn listed_ids_reopen_nothing_and_accept_no_risk_by_themselves() {
+    let scene = Scene::new();
+    let mut walpost = shared_file(&scene);
+    walpost.allow_changes();
+    let _run = walpost.spawn(&["consume"]);
+    until("it lists dead letters", 60, || {
+        walpost.get("/api/dead-letters").filter(|it| it.0 == 200)
+    });
+    for (select, expect, code, changed) in [
+        (json!({}), None, 200, "1 replaying"),
+        (json!({"status": "dead"}), Some(3), 409, ""),
+        (json!({"status": "dead"}), Some(2), 200, "1 replaying"),
+        (json!({"code": "version_late"}), None, 200, "5 replaying"),
+        (json!({"status": "ignored"}), None, 200, "4 replaying"),
+        (json!({"id": 1}), None, 400, ""),
+    ] {
+        reset(&scene);
+        let body = json!({"listed": [1, 4, 5], "select": select, "expect": expect}).to_string();
+        let headers = [("Content-Type", "application/json")];
+        let answer = walpost.post("/api/dead-letters/replay", &headers, &body);
+        assert_eq!(answer.0, code, "{body}: {}", answer.1);
+        assert_eq!(changes(&scene), ["", changed], "{body}");
+    }
+}
+
+#[test]
+fn the_confirmation_is_for_the_dead_letters_that_it_has_counted() {
+    let scene = Scene::new();
+    let walpost = shared_file(&scene);
+    reset(&scene);
+    let mut ignore = walpost.spawn_in_shell(
+        "PATH=$PATH:/usr/bin:/bin; mkfifo typed; exec 3<>typed; \
+         exec script -qec 'walpost --config walpost.toml dead-letters ignore --key a --reason x' /dev/null <&3",
+    );
+    until("the question", 60, || {
+        ignore.assert_alive();
+        ignore.out().contains("1 of the 2 selected").then_some(())
+    });
+    // As many match as before, but one of them is another.
+    scene.sql.run(
+        "DELETE FROM walpost.dead_letter WHERE id = 2; UPDATE walpost.dead_letter SET key = 'a' WHERE id = 5",
+    );
+    std::fs::write(walpost.file().with_file_name("typed"), "yes\n").unwrap();
+    ignore.expect_end(1, &[], 60);
+    assert_eq!(changes(&scene), ["1 ignored", ""]);
+}
+
+#[test]
 fn another_owner_of_a_number_is_named_on_every_version() {
     let scene = Scene::new();
     let tag = &scene.tag;
