@@ -11,6 +11,7 @@ use std::{
     time::{Duration, Instant},
 };
 
+use jiff::Timestamp;
 use tracing::warn;
 
 use super::core::BatchSummary;
@@ -102,6 +103,9 @@ pub struct StatusSnapshot {
     pub kafka_error: Option<String>,
     /// Why the broker does not answer the process's probe. That explains all else, so it is reported first.
     pub broker_outage: Option<String>,
+    /// The last attempt to open the maintenance connection has failed. That shows which server a failed start or
+    /// comparison lacks; it does not make the consumer unready.
+    is_disconnected: bool,
     /// The last iteration of the driver's loop, while that runs.
     heartbeat: Option<Instant>,
 }
@@ -140,6 +144,10 @@ impl ConsumerStatus {
         let mut state = self.lock();
         state.letters = Some(counts);
         state.awaiting_version = awaiting_version;
+    }
+
+    pub fn set_disconnected(&self, is_disconnected: bool) {
+        self.lock().is_disconnected = is_disconnected;
     }
 
     pub fn set_inbox_bytes(&self, bytes: Option<u64>) {
@@ -310,6 +318,25 @@ impl StatusSnapshot {
         });
         let backlog = self.lag_samples.backlog();
         backlog.filter(|it| !(is_stopped && matches!(it, Backlog::Shrinks { .. })))
+    }
+
+    /// Returns the age of the oldest event that was read and is not settled, if there is one.
+    pub fn oldest_unapplied_seconds(&self) -> Option<f64> {
+        let oldest = self.partitions.values().filter_map(|it| it.oldest).min()?;
+        Some((Timestamp::now().as_millisecond() - oldest).max(0) as f64 / 1000.0)
+    }
+
+    pub fn is_broker_failing(&self) -> bool {
+        let is_broker = |it: &Component| matches!(it, Component::Kafka | Component::Queue);
+        self.broker_outage.is_some() || self.failures.keys().any(is_broker)
+    }
+
+    pub fn is_database_failing(&self) -> bool {
+        self.failures.keys().any(|component| match component {
+            Component::Database(_) | Component::Lock => true,
+            Component::Start | Component::Comparison => self.is_disconnected,
+            _ => false,
+        })
     }
 
     /// The partitions whose lag this process reports: its own, and those that no process of this

@@ -121,7 +121,9 @@ impl ConsumerRuntime {
     }
 
     pub async fn maintenance_client(&self) -> Result<Arc<Client>, Failure> {
-        self.section.maintenance.client(&self.consumer).await
+        let client = self.section.maintenance.client(&self.consumer).await;
+        self.status.set_disconnected(client.is_err());
+        client
     }
 
     /// Returns the partitions that this process has taken over and not yet released.

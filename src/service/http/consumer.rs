@@ -175,6 +175,9 @@ impl Reviewed for ConsumerApi {
                 "applied": seen.applied,
                 "duplicates": seen.duplicates,
                 "stale": seen.stale,
+                "oldest_unapplied_seconds": seen.oldest_unapplied_seconds(),
+                "is_broker_failing": seen.is_broker_failing(),
+                "is_database_failing": seen.is_database_failing(),
             })
         });
         json!({
@@ -279,10 +282,7 @@ impl Metrics {
                     .set(lag);
             }
         }
-        let partitions = seen.partitions.values();
-        let oldest = partitions.filter_map(|partition| partition.oldest).min();
-        let now = Timestamp::now().as_millisecond();
-        let seconds = oldest.map_or(0, |oldest| (now - oldest).max(0) / 1000);
+        let seconds = seen.oldest_unapplied_seconds().unwrap_or(0.0) as i64;
         self.oldest.get_or_create(&vec![consumer()]).set(seconds);
         for (result, count) in [
             ("applied", seen.applied),

@@ -168,16 +168,20 @@ impl Sampler for ConsumerSampler {
         let applied = all.iter().map(|seen| seen.applied).sum();
         let events = applied - std::mem::replace(&mut self.applied, applied);
         let runs = all.iter().any(|seen| seen.has_joined);
-        let partitions = || all.iter().flat_map(|seen| seen.reported().into_values());
-        let lags = partitions().filter_map(|partition| partition.lag());
-        let oldest = partitions().filter_map(|partition| partition.oldest).min();
-        let now = Timestamp::now().as_millisecond();
+        let partitions = all.iter().flat_map(|seen| seen.reported().into_values());
+        let lags = partitions.filter_map(|partition| partition.lag());
+        let oldest = all
+            .iter()
+            .filter_map(|seen| seen.oldest_unapplied_seconds());
         let letters = all.iter().filter_map(|seen| seen.letters.map(open));
+        // What a server said before its outage is no longer known.
+        let has_broker = !all.iter().any(|seen| seen.is_broker_failing());
+        let has_database = !all.iter().any(|seen| seen.is_database_failing());
         vec![
             (runs || events > 0).then(|| events as f64 / seconds),
-            lags.map(|lag| lag as f64).reduce(|a, b| a + b),
-            runs.then(|| oldest.map_or(0.0, |oldest| (now - oldest).max(0) as f64 / 1000.0)),
-            letters.reduce(|a, b| a + b),
+            (lags.map(|lag| lag as f64).reduce(|a, b| a + b)).filter(|_| has_broker),
+            (oldest.reduce(f64::max)).or((runs && has_broker).then_some(0.0)),
+            letters.reduce(|a, b| a + b).filter(|_| has_database),
         ]
     }
 }

@@ -225,6 +225,8 @@ pub(super) async fn status(
         .or(state.slot.as_ref().map(|(facts, _)| facts));
     let publisher = PublisherPart::of(&state, api.not_ready_after);
     let mut object = object(&api.names, facts, counted, Some(&publisher));
+    // The state loses the facts with its connection, and no limit would then read as "unlimited".
+    object.wal.limit_bytes = facts.and_then(|facts| facts.server.slot_limit);
     if let Some(holder) = object.holder.as_mut().filter(|_| !shows_errors) {
         (holder.client, holder.application) = (None, None);
     }
