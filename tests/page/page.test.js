@@ -7,7 +7,8 @@ import { createServer, request } from "node:http";
 import { after, before, test } from "node:test";
 import { Tab, launch } from "./harness/browser.js";
 import { setMaxBytes } from "./harness/kafka.js";
-import { Scene, listen, literal, until } from "./harness/scene.js";
+import { Proxy } from "./harness/proxy.js";
+import { Scene, listen, literal, required, until } from "./harness/scene.js";
 
 const HOSTILE = `<script>window.ran=1</script><img src=x onerror="window.ran=1">`;
 const CONFLICT = /status of 409/;
@@ -42,6 +43,33 @@ async function post(path, body, headers = { Authorization: `Bearer ${token}` }) 
 
 /** @param {string[]} ids */
 const statusesOf = (...ids) => scene.sql(`SELECT string_agg(status, ' ' ORDER BY id) FROM walpost.dead_letter WHERE id IN (${ids})`);
+
+/**
+ * Writes dead letters of a topic directly, because so many failures would stop the publisher. Returns their ids.
+ * @param {string} topic @param {number} count @param {string} [failedAt] SQL, in which `n` counts from 1
+ */
+async function store(topic, count, failedAt = "now()") {
+  const ids = await scene.sql(`INSERT INTO walpost.dead_letter (slot, outbox, life, position_lsn, position_ordinal, event_id, topic, key, status, first_failed_at, last_failed_at)
+    SELECT '${scene.name}', 'public.outbox', 1, pg_current_wal_insert_lsn(), n, gen_random_uuid(), '${topic}', ('${topic}-' || n)::bytea, 'dead', ${failedAt}, now()
+    FROM generate_series(1, ${count}) n RETURNING id`);
+  return ids.split("\n");
+}
+
+/** Counts a topic's dead letters by status. @param {string} topic */
+const countsOf = (topic) =>
+  scene.sql(`SELECT string_agg(count || ' ' || status, ', ' ORDER BY status) FROM (SELECT status, count(*) FROM walpost.dead_letter WHERE topic = '${topic}' GROUP BY 1) c`);
+
+/** Waits until the list has these ids. @param {Tab} tab @param {string[]} ids */
+const lists = (tab, ids) =>
+  until(`the list ${ids}`, async () => String(await tab.page.locator("tbody:not([data-outdated]) td.id").allInnerTexts()) === String(ids));
+
+/** @param {Tab} tab @param {string} name */
+async function photograph(tab, name) {
+  for (const colorScheme of /** @type {const} */ (["dark", "light"])) {
+    await tab.page.emulateMedia({ colorScheme });
+    await tab.page.screenshot({ path: `${PICTURES}${name}-${colorScheme}.png` });
+  }
+}
 
 test("the page and its files have the promised headers", async () => {
   const promised = {
@@ -139,6 +167,8 @@ test("a corrected row is published from the table, and stays corrected", async (
   await tab.shows("#detail-next", "was published as dead letter");
   await tab.shows("#detail-history", "Resend by");
   await tab.shows("#detail-verbs", /^Resend from table…$/);
+  await tab.page.goto(`${publisher.url}?letter=${await scene.sql("SELECT max(id) FROM walpost.dead_letter")}`);
+  await tab.shows("#detail", "Keythat of its event");
   await tab.close();
 });
 
@@ -223,7 +253,7 @@ test("of two tabs that replay at once, the second is told who was first", async 
   await tabs[loser].close(CONFLICT);
 });
 
-test("a selection stays through refreshes, and is refused once more dead letters match", async () => {
+test("a selection stays through refreshes, and takes no dead letter that came later", async () => {
   const since = encodeURIComponent(await scene.sql(`SELECT to_json(now()) #>> '{}'`));
   const ids = [await scene.fail("small", "a"), await scene.fail("small", "b"), await scene.fail("small", "c")];
   const tab = await Tab.open(browser, `${publisher.url}?since=${since}`, { token });
@@ -240,15 +270,141 @@ test("a selection stays through refreshes, and is refused once more dead letters
   assert.equal(await tab.page.locator("td :checked").count(), 3);
   assert.equal(await tab.focused(), "confirm-reason");
   await tab.press("Enter");
-  await tab.shows("#result", "Nothing was done: 4 dead letters match now, not 3");
-  assert.equal(await statusesOf(...ids, late), "pending pending pending pending");
-  await tab.button("Select all that match (4)").click();
+  await tab.shows("#result", "3 dead letters ignored");
+  assert.equal(await statusesOf(...ids, late), "ignored ignored ignored pending");
+
+  // The topic still refuses them.
+  await scene.fail("small", "d2");
+  await tab.page.reload();
+  await tab.button("Select all that match (2)").click();
+  await tab.button("Replay…").click();
+  await tab.button("Replay").click();
+  await tab.shows("#result [data-tone=bad]", "Replay of 2 dead letters: 2 failed again");
+  await tab.button("Ignored").click();
+  await tab.button("Select all that match (3)").click();
+  await tab.shows("#matches", "All 3");
+  assert.equal(await tab.page.locator("#toolbar").getByRole("button", { name: /Replay|Ignore/ }).count(), 0);
+  await tab.close();
+});
+
+test("an action takes the listed dead letters, although as many others match its ages by then", async () => {
+  const ids = await store("aging", 4, "now() - n * interval '1 hour'");
+  const tab = await Tab.open(browser, `${publisher.url}?topic=aging&since=210m&until=90m`, { token });
+  await tab.button("Select all that match (2)").click();
   await tab.button("Ignore…").click();
-  await tab.page.keyboard.type("obsolete\n");
-  await tab.shows("#result", "4 dead letters ignored");
-  await tab.shows("#letters", "No dead letter matches");
-  assert.equal(await statusesOf(...ids, late), "ignored ignored ignored ignored");
+  await tab.page.keyboard.type("obsolete");
+  const dialog = await tab.page.locator("#confirm").innerText();
+  // An hour passes.
+  await scene.sql("UPDATE walpost.dead_letter SET first_failed_at = first_failed_at - interval '1 hour' WHERE topic = 'aging'");
+  await tab.press("Enter");
+  await tab.shows("#result", "2 dead letters ignored");
+  assert.equal(await statusesOf(...ids), "dead ignored ignored dead");
+  assert.match(dialog, /Topic\saging\sSince\s.* UTC \(210m\)\sUntil\s.* UTC \(90m\)/);
+  await tab.close();
+});
+
+test("if a listed dead letter has changed, nothing is done, and the reason stays", async () => {
+  const ids = await store("changing", 3);
+  const tab = await Tab.open(browser, `${publisher.url}?topic=changing&since=1h`, { token });
+  await tab.button("Select all that match (3)").click();
+  await tab.button("Ignore…").click();
+  await tab.page.keyboard.type("obsolete");
+  await scene.sql(`UPDATE walpost.dead_letter SET status = 'resolved' WHERE id = ${ids[0]}`);
+  ids.push(...(await store("changing", 1)));
+  await tab.press("Enter");
+  await tab.shows("#confirm-error, #result", /Nothing was done|ignored/);
+  assert.equal(await statusesOf(...ids), "resolved dead dead dead");
+  await tab.shows("#confirm-error", "1 of the 3 changed");
+  assert.equal(await tab.page.locator("#confirm-reason").inputValue(), "obsolete");
+  await photograph(tab, "refused");
+  await tab.press("Enter");
+  await tab.shows("#result", "2 dead letters ignored. 1 had changed");
+  assert.equal(await statusesOf(...ids), "resolved ignored ignored dead");
   await tab.close(CONFLICT);
+});
+
+test("form, address and list agree after Back, after typing, and after Lock", async () => {
+  const [[one], [other]] = [await store("one", 1), await store("other", 1)];
+  const tab = await Tab.open(browser, `${publisher.url}?topic=other`, { token });
+  const field = (/** @type {string} */ name) => tab.page.locator(`#filters [name=${name}]`);
+  /** @param {string} topic @param {string} id */
+  const agree = async (topic, id) => {
+    assert.deepEqual([await field("topic").inputValue(), new URL(tab.page.url()).searchParams.get("topic")], [topic, topic]);
+    await lists(tab, [id]);
+  };
+  await tab.page.getByRole("link", { name: "Review dead letters" }).click();
+  await field("topic").fill("one");
+  await tab.press("Enter");
+  await tab.page.getByLabel(`Select dead letter ${one}`, { exact: true }).check();
+  await tab.button(`Open dead letter ${one}`).click();
+  await tab.page.evaluate(() => new Promise((resolve) => (addEventListener("popstate", resolve), history.back())).then(() => {}));
+  await agree("other", other);
+  assert.equal(await tab.page.locator("dialog[open], td :checked").count(), 0);
+
+  await field("topic").fill("one");
+  await tab.page.locator("#statuses").getByRole("button", { name: "Dead" }).click();
+  await agree("one", one);
+  await field("topic").fill("other");
+  await tab.page.locator("#letters-title").click();
+  await agree("other", other);
+
+  await tab.page.goto(`${publisher.url}?key=one-1&limit=7`);
+  await lists(tab, [one]);
+  assert.ok(await field("limit").isVisible());
+  await tab.button("Lock").click();
+  await tab.shows("#matches", "dead letters");
+  assert.deepEqual([await field("key").inputValue(), tab.page.url()], ["", `${publisher.url}?limit=7`]);
+  await field("key").fill("one-1");
+  await tab.press("Enter");
+  await tab.shows("#letters-error", "enter it with Unlock");
+  await tab.close(/status of 401/);
+});
+
+test("a time that is copied from the list selects its row in any zone, and a huge payload has its command", async () => {
+  const ids = await store("timed", 3, "timestamptz '2026-07-01 12:00:00.5+00' + n * interval '1 second'");
+  const tab = await Tab.open(browser, `${publisher.url}?topic=timed`, { token, timezoneId: "Europe/Berlin" });
+  await lists(tab, ids.toReversed());
+  const copied = await tab.page.locator("td.when span").nth(1).innerText();
+  assert.equal(copied, "2026-07-01 12:00:02 UTC");
+  await photograph(tab, "times");
+  await tab.page.getByLabel("Since").fill(copied);
+  await tab.press("Enter");
+  await lists(tab, [ids[2], ids[1]]);
+  await tab.page.getByLabel("Until").fill(copied);
+  await tab.press("Enter");
+  await lists(tab, [ids[1]]);
+  await tab.button(`Open dead letter ${ids[1]}`).click();
+  await tab.shows("#detail-history", `${copied}Failed`);
+  await photograph(tab, "sheet");
+  await scene.sql(`UPDATE walpost.dead_letter SET status = 'ignored', payload = repeat('x', 17 << 20)::bytea WHERE id = ${ids[1]}`);
+  await tab.button("Show payload").click();
+  await tab.shows("#payload", `too large for this page. To print it: walpost dead-letters show ${ids[1]} --json`);
+  await tab.close(/status of 413/);
+});
+
+test("ticks last through pages, a long list is ignored whole, and the audit log has pages", async () => {
+  await store("many", 1100);
+  const tab = await Tab.open(browser, `${publisher.url}?topic=many`, { token });
+  await tab.page.getByLabel("Select all on this page").check();
+  await tab.button("Older").click();
+  await tab.shows("#matches", "50 selected, 50 of them not on this page");
+  await tab.button("Select all that match (1,100)").click();
+  await tab.button("Ignore…").click();
+  await tab.page.keyboard.type("the last of many");
+  await store("many", 1);
+  await tab.press("Enter");
+  await tab.shows("#result", /^1,100 dead letters ignored\.Dismiss/);
+  assert.equal(await countsOf("many"), "1 dead, 1100 ignored");
+
+  await tab.shows("#audit-table", "the last of many");
+  await tab.button("Older entries").click();
+  await tab.shows("#audit-page", "Page 2");
+  const id = await scene.sql("SELECT dead_letter_id FROM walpost.audit_log ORDER BY id DESC OFFSET 100 LIMIT 1");
+  assert.equal(await tab.page.locator("#audit-table td").nth(2).innerText(), id);
+  await photograph(tab, "audit");
+  await tab.close();
+  // Later tests check each visible row for accessibility.
+  await scene.sql("DELETE FROM walpost.audit_log WHERE detail->>'reason' = 'the last of many'");
 });
 
 test("a request for a selection needs token, count and reason, and names what it left", async () => {
@@ -333,6 +489,51 @@ test("the page of consumers replays a dead letter that a handler rejected", asyn
   await tab.shows("#audit-table", "replay");
   await tab.close();
   await consumers.stop();
+});
+
+test("a consumer says that it is behind, and which server fails", async (context) => {
+  const postgres = new Proxy(scene.database, false);
+  const kafka = new Proxy(new URL(`kafka://${required("KAFKA_BROKERS")}`), true);
+  context.after(() => Promise.all([postgres.stop(), kafka.stop()]));
+  const url = new URL(scene.database);
+  url.host = await postgres.start();
+  await scene.createTopic("slow");
+  await scene.sql(`CREATE TABLE public.brake AS SELECT;
+    CREATE OR REPLACE FUNCTION public.handle(e walpost.event) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
+      WHILE EXISTS (SELECT FROM public.brake) LOOP PERFORM pg_sleep(0.1); END LOOP;
+    END $$`);
+  const consumer = await scene.consumers(["slow"], { url: url.href, brokers: await kafka.start() });
+  await consumer.start("consume");
+  context.after(() => consumer.stop());
+  const tab = await Tab.open(browser, consumer.url);
+  await tab.shows("h1", /^Consuming$/);
+  await scene.sql(`INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, occurred_at) VALUES ('slow', 'late', 'Changed', '{}', now() - interval '4 min')`);
+  await tab.shows("[data-tone=warn] h1", /^Consuming, \d min behind$/);
+  await photograph(tab, "behind");
+  await scene.sql("DELETE FROM public.brake");
+  await tab.shows("[data-tone=good] h1", /^Consuming$/);
+
+  const failing = () => tab.page.locator("#path [data-tone=bad] b").allInnerTexts();
+  await postgres.stop();
+  await tab.shows("#path [data-tone=bad]", "PostgreSQL");
+  assert.deepEqual(await failing(), ["PostgreSQL"]);
+  await tab.shows("#figures", "Open dead letters–");
+  await postgres.start();
+  await kafka.stop();
+  await until("that only Kafka fails", async () => String(await failing()) === "Kafka");
+  await tab.shows("#figures", "Lag–");
+  await photograph(tab, "outage");
+  await tab.close(/status of 503/);
+});
+
+test("the WAL limit is unknown while the status has no figures of the server", async () => {
+  const tab = await Tab.open(browser, publisher.url);
+  const real = await publisher.get("api/status");
+  await tab.page.route(/api\/status/, (route) => route.fulfill({ json: { ...real, server: null, wal: { ...real.wal, limit_bytes: null } } }));
+  await tab.page.reload();
+  await tab.shows("#figures", "Until the WAL limit–");
+  await tab.page.unrouteAll({ behavior: "wait" });
+  await tab.close();
 });
 
 test("the group and delayed events that are held up show beside dead letters", async () => {

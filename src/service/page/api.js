@@ -49,7 +49,7 @@
  * @property {({table: string, cleaned_at: string | null} & Record<"rows" | "bytes" | "keep_seconds", number | null>)[]} tables
  * @property {{slot: string, plugin: string | null, active: boolean, retained_bytes: number | null}[] | null} other_slots
  *
- * @typedef {object} Consumer
+ * @typedef {object} OneConsumerStatus
  * @property {string} consumer
  * @property {string} topic
  * @property {string} [queue]
@@ -59,6 +59,16 @@
  * @property {{trend: "grows" | "stands"} | {trend: "shrinks", seconds_left: number} | null} backlog
  * @property {Counts | null} dead_letters
  *
+ * @typedef {object} OneConsumerOverview
+ * @property {string} consumer
+ * @property {number} applied
+ * @property {number} duplicates
+ * @property {number} stale
+ * @property {number | null} oldest_unapplied_seconds null if no event was read and waits
+ * @property {boolean} is_broker_failing
+ * @property {boolean} is_database_failing
+ *
+ * @typedef {OneConsumerStatus & Partial<OneConsumerOverview>} Consumer a new one may not be in the overview yet
  * @typedef {{ready: boolean, reason: string | null, consumers: Consumer[]}} ConsumerStatus
  *
  * @typedef {object} ConsumerOverview
@@ -67,10 +77,9 @@
  * @property {string} broker
  * @property {string} version
  * @property {string} started_at
- * @property {({consumer: string} & Record<"applied" | "duplicates" | "stale", number>)[]} consumers
  *
  * @typedef {PublisherStatus & PublisherOverview} Publisher
- * @typedef {ConsumerStatus & Omit<ConsumerOverview, "consumers"> & {totals: ConsumerOverview["consumers"]}} Consumers
+ * @typedef {ConsumerStatus & ConsumerOverview} Consumers
  * @typedef {Publisher | Consumers} Process
  *
  * @typedef {{step_seconds: number, until: string, series: Record<string, (number | null)[]>}} History
@@ -108,6 +117,7 @@
  * @property {string | null} first_failed_at
  * @property {string | null} last_failed_at
  * @property {string | null} next_retry_at
+ * @property {string | null} acted_at
  * @property {number | null} held_behind
  * @property {number | null} resent_as
  * @property {string} meaning
@@ -117,9 +127,18 @@
  * @property {number} held events that wait behind it
  * @property {Content | null} content null without the token
  *
- * @typedef {{counts: Counts, dead_letters: Letter[], actions: Offer[]}} Browsed
+ * @typedef {Pick<Letter, "status" | "verbs_in_list">} Member what decides whether an action includes a dead letter
+ *
+ * @typedef {object} Browsed one page of a selection
+ * @property {Counts} counts
+ * @property {Letter[]} dead_letters
+ * @property {Offer[]} actions
+ * @property {(Member & {ids: number[]})[] | null} members all of the selection, unless they are more than were asked for
+ * @property {string | null} since
+ * @property {string | null} until
  *
  * @typedef {object} AuditEntry
+ * @property {number} id
  * @property {string} at
  * @property {string} who
  * @property {string} verb
@@ -139,7 +158,8 @@ export const OPEN = ["dead", "pending", "replaying", "held"];
 export class Refused extends Error {
   /** @param {number} status @param {Record<string, any>} body */
   constructor(status, body) {
-    super(body.error ?? `HTTP status ${status}`);
+    // The server's text for a missing token explains a header, which the operator cannot send.
+    super(status === 401 && body.error ? "This needs the token: enter it with Unlock" : (body.error ?? `HTTP status ${status}`));
     this.status = status;
     this.body = body;
   }
@@ -178,9 +198,18 @@ export async function request(path, { query = {}, body, bearer = token.get(), ti
 /** @returns {Promise<Process>} */
 export async function readProcess() {
   const [status, overview] = await Promise.all(["status", "overview"].map((path) => request(path, { timeout: 6000 })));
-  if (overview.process === "publisher") return { ...status, ...overview };
-  // A process with one consumer answers with that consumer alone.
-  return { ...status, ...overview, consumers: status.consumers ?? [status], totals: overview.consumers };
+  // The connection may have ended between the two answers, and the status then has no figures of the server.
+  if (overview.process === "publisher") return { ...status, ...overview, ...(!status.server && { database: null }) };
+  const overviews = new Map(overview.consumers.map((/** @type {OneConsumerOverview} */ one) => [one.consumer, one]));
+  /** A process with one consumer answers with that consumer alone. @type {OneConsumerStatus[]} */
+  const consumers = status.consumers ?? [status];
+  return { ...status, ...overview, consumers: consumers.map((one) => withoutOutdated({ ...one, ...overviews.get(one.consumer) })) };
+}
+
+/** Removes the figures that a failing server gave before it failed. @param {Consumer} one @returns {Consumer} */
+function withoutOutdated(one) {
+  const withoutLag = { partitions: one.partitions.map((partition) => ({ ...partition, lag: null })), backlog: null };
+  return { ...one, ...(one.is_broker_failing && withoutLag), ...(one.is_database_failing && { dead_letters: null }) };
 }
 
 /** @param {Query} query @returns {Promise<Browsed>} */

@@ -115,6 +115,7 @@ class Chart {
       height: HEIGHT,
       padding: [8, 16, 0, 0],
       legend: { show: false },
+      tzDate: (at) => uPlot.tzDate(new Date(at * 1000), "Etc/UTC"),
       cursor: { y: false, points: { show: false }, drag: { x: false, y: false }, sync: { key: "history" } },
       scales: { y: { range: (plot, _low, high) => [0, this.topOfAxis(plot, high ?? 0)] } },
       axes: [
@@ -170,8 +171,8 @@ export function showHistory({ step_seconds: step, until, series }, limit) {
   const end = Date.parse(until) / 1000;
   const times = Array.from({ length }, (_, index) => end - (length - 1 - index) * step);
   if (known === 0) about = "No samples yet";
-  else if (known === points) about = `One point every ${duration(step)}`;
-  else about = `Recorded since ${clock(times[length - known] * 1000).slice(0, 5)}`;
+  else if (known === points) about = `One point every ${duration(step)}, times in UTC`;
+  else about = `Recorded since ${clock(times[length - known] * 1000)}`;
   const all = { ...series, [LIMIT]: times.map(() => limit) };
   charts.forEach((chart) => chart.show(times, all));
 }

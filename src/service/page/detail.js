@@ -1,8 +1,8 @@
 // One dead letter: its error, position, headers, payload and history.
 
 import { accessEvents, askForToken, mayChange } from "./access.js";
-import { askOne, keyOf, labelOf, ownerOf } from "./actions.js";
-import { messageOf, readAuditLog, readLetter, request } from "./api.js";
+import { askOne, describeKey, labelOf, ownerOf } from "./actions.js";
+import { Refused, messageOf, readAuditLog, readLetter, request } from "./api.js";
 import { detailsOf, whoOf } from "./audit.js";
 import { button, byId, facts, make, rebuild, setParameters, setText, showText } from "./dom.js";
 import { bytes, capital, count, cut, joined, moment, plural } from "./format.js";
@@ -29,7 +29,7 @@ function body(letter) {
     ["Retries", letter.first_failed_at && letter.attempts ? count(letter.attempts) : ""],
     ["Owner", ownerOf(letter)],
     ["Event id", letter.event_id],
-    ["Key", content ? (keyOf(letter) ?? "none") : hidden],
+    ["Key", content ? describeKey(letter) : hidden],
     ["Topic", letter.topic],
     ["Partition", letter.partition?.toString()],
     ["Offset", letter.offset?.toString()],
@@ -115,11 +115,14 @@ export function openLetter() {
   return shown?.letter;
 }
 
+/** @param {{id: number, consumer: string}} letter */
+const printCommand = ({ id, consumer }) => `walpost dead-letters ${consumer ? `--consumer ${consumer} ` : ""}show ${id} --json`;
+
 /** The payload is shown as stored: parsing JSON would round its large numbers. @param {Record<string, any>} stored */
 function payloadText({ id, consumer, payload: text, payload_base64: encoded, raw }) {
   const parts = [text === "" ? "(empty)" : text, encoded && `base64 ${encoded}`, raw && JSON.stringify(raw, null, 2)];
   const whole = parts.filter(Boolean).join("\n\n") || "No payload is stored.";
-  const rest = `\n\nThis is only its start. To print all: walpost dead-letters ${consumer ? `--consumer ${consumer} ` : ""}show ${id} --json`;
+  const rest = `\n\nThis is only its start. To print all: ${printCommand({ id, consumer })}`;
   return cut(whole, LONGEST_PAYLOAD) + (whole.length > LONGEST_PAYLOAD ? rest : "");
 }
 
@@ -130,7 +133,10 @@ showPayload.addEventListener("click", async () => {
   const query = { id: String(mine.id), consumer: mine.consumer, payload: "true" };
   const text = await request("dead-letters", { query }).then(
     ([stored]) => payloadText(stored ?? {}),
-    (error) => `The payload cannot be shown: ${messageOf(error)}`,
+    (error) =>
+      error instanceof Refused && error.status === 413
+        ? `The payload is too large for this page. To print it: ${printCommand(mine)}`
+        : `The payload cannot be shown: ${messageOf(error)}`,
   );
   if (mine !== shown) return;
   showText(payload, text);

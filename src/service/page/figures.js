@@ -3,10 +3,10 @@
 import { OPEN, sum } from "./api.js";
 import { byId, fillTable, make, resize, setText } from "./dom.js";
 import { UNKNOWN, bytes, count, duration, joined, plural, rate, relative } from "./format.js";
-import { isNearLimit, lettersOf } from "./state.js";
+import { isBehind, isNearLimit, lagOf, lettersOf, oldestOf, outlookOf, sumOfAll } from "./state.js";
 
 /**
- * @import { Consumer, Consumers, Counts, History, Process, Publisher } from "./api.js"
+ * @import { Consumers, Counts, History, Process, Publisher } from "./api.js"
  * @typedef {object} Figure
  * @property {string} name
  * @property {string} value
@@ -73,32 +73,22 @@ function publisherFigures(process, hour) {
   ];
 }
 
-/** @param {Consumer["partitions"]} partitions */
-function lagOf(partitions) {
-  const known = partitions.flatMap((partition) => partition.lag ?? []);
-  return known.length ? known.reduce((a, b) => a + b) : null;
-}
-
-/** @param {Consumer["backlog"]} backlog */
-function outlookOf(backlog) {
-  if (!backlog) return UNKNOWN;
-  if (backlog.trend === "shrinks") return `gone in ${duration(backlog.seconds_left)}`;
-  return backlog.trend === "grows" ? "grows" : "does not shrink";
-}
-
 /** @param {Consumers} process @param {History | null} hour @returns {Figure[]} */
 function consumerFigures(process, hour) {
   const partitions = process.consumers.flatMap((consumer) => consumer.partitions);
   const hasQueues = process.consumers.some((consumer) => consumer.queue);
   /** @param {"applied" | "duplicates" | "stale"} name */
-  const total = (name) => process.totals.reduce((all, one) => all + one[name], 0);
+  const total = (name) => process.consumers.reduce((all, one) => all + (one[name] ?? 0), 0);
+  const ages = process.consumers.map(oldestOf);
+  const oldest = sumOfAll(ages) === null ? null : Math.max(...ages.map(Number));
+  const isAlarming = process.consumers.some(isBehind);
   return [
     { name: "Events a second", value: rate(newest(hour, "events_per_second")), note: "applied" },
-    { name: "Lag", value: count(lagOf(partitions)), note: `events in ${plural(partitions.length, hasQueues ? "queue" : "partition")}` },
-    { name: "Oldest unapplied", value: duration(newest(hour, "oldest_unapplied_seconds")), note: "of those that were read" },
+    { name: "Lag", value: count(lagOf(partitions)), note: `events in ${plural(partitions.length, hasQueues ? "queue" : "partition")}`, isAlarming },
+    { name: "Oldest unapplied", value: duration(oldest), note: "of those that were read", isAlarming },
     { name: "Applied", value: count(total("applied")), note: "since the start" },
     { name: "Passed over", value: count(total("duplicates") + total("stale")), note: joined(plural(total("duplicates"), "duplicate"), `${count(total("stale"))} stale`) },
-    lettersFigure(lettersOf(process)),
+    lettersFigure(process.consumers.every((one) => one.dead_letters) ? lettersOf(process) : null),
   ];
 }
 
@@ -144,17 +134,16 @@ function showPublisherTables(process) {
 /** @param {Consumers} process */
 function showConsumers(process) {
   const rows = process.consumers.map((one) => {
-    const totals = process.totals.find(({ consumer }) => consumer === one.consumer);
     const [slowest] = one.partitions.toSorted((a, b) => (b.lag ?? 0) - (a.lag ?? 0));
     return [
       one.consumer,
       one.topic,
-      one.ready ? "ready" : `not ready: ${one.reason}`,
+      one.ready ? (isBehind(one) ? "behind" : "ready") : `not ready: ${one.reason}`,
       count(lagOf(one.partitions)),
       slowest?.lag && !one.queue ? `${count(slowest.lag)} in partition ${slowest.partition}` : UNKNOWN,
-      outlookOf(one.backlog),
-      count(totals?.applied),
-      count(totals?.duplicates),
+      one.backlog ? outlookOf(one.backlog) : UNKNOWN,
+      count(one.applied),
+      count(one.duplicates),
       count(one.dead_letters && sum(one.dead_letters, OPEN)),
     ];
   });

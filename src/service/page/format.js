@@ -50,17 +50,16 @@ export function relative(at) {
   return seconds > 0 ? `${duration(seconds)} ago` : `in ${duration(-seconds)}`;
 }
 
-/** The local time of day. @param {string | number} at */
+// All times are in UTC, as those of walpost's messages and commands are, and as a filter reads them.
+
+/** The time of day. @param {string | number} at */
 export function clock(at) {
-  return new Date(at).toTimeString().slice(0, 8);
+  return `${new Date(at).toISOString().slice(-13, -5)} UTC`;
 }
 
-/** The local date and time, or "". @param {string | number | null | undefined} at */
+/** The date and time, or "". @param {string | number | null | undefined} at */
 export function moment(at) {
-  if (!at) return "";
-  const date = new Date(at);
-  const day = [date.getMonth() + 1, date.getDate()].map((part) => String(part).padStart(2, "0"));
-  return `${date.getFullYear()}-${day.join("-")} ${clock(at)}`;
+  return at ? `${new Date(at).toISOString().slice(0, -14)} ${clock(at)}` : "";
 }
 
 /** @param {string} text @param {number} length */

@@ -2,21 +2,30 @@
 //
 // A refresh never moves a row that the operator may be about to act on. While the list is in use,
 // its rows change in place, and a button offers the new order.
+//
+// A selection is a set of ids that a list has had. It is never a filter, which could match others
+// by the time of the action. It lasts through refreshes and pages, and ends when the filters change.
 
 import { accessEvents, mayChange } from "./access.js";
-import { askMany, askOne, keyOf } from "./actions.js";
+import { askOne, keyOf, report } from "./actions.js";
 import { OPEN, browse, messageOf, sum } from "./api.js";
 import { refreshAuditLog } from "./audit.js";
+import { askMany } from "./bulk.js";
 import { openDetail } from "./detail.js";
 import { button, byId, isInUse, make, onSubmit, parameter, rebuild, setParameters, setText, showText } from "./dom.js";
+import { describeFilters, fillForm, filters, form, isEdited, isFiltered, typedFilters } from "./filters.js";
 import { capital, count, cut, joined, moment, plural, relative } from "./format.js";
 
 /**
- * @import { Counts, Letter, LetterStatus, Offer, Process, Query } from "./api.js"
+ * @import { Browsed, Counts, Letter, LetterStatus, Member, Process, Query } from "./api.js"
  * @typedef {{letter: Letter, element: HTMLTableRowElement, box: HTMLInputElement, opener: HTMLButtonElement}} Row
  */
 
 const PAGE = 50;
+
+/** A list comes with the ids of all its pages up to this size. A longer one is read again, with its ids, to select it. */
+const FEW_MEMBERS = 1000;
+const MOST_MEMBERS = 200_000;
 
 /** @type {LetterStatus[]} */
 const ALL = [...OPEN, "resolved", "ignored"];
@@ -24,8 +33,6 @@ const ALL = [...OPEN, "resolved", "ignored"];
 /** @type {[label: string, statuses: LetterStatus[]][]} */
 const TABS = [["open", OPEN], ["dead", ["dead"]], ["pending", ["pending"]], ["held", ["held"]], ["resolved", ["resolved"]], ["ignored", ["ignored"]]];
 
-const form = byId("filters", HTMLFormElement);
-const inputs = [...form.querySelectorAll("input")];
 const table = byId("letters-table", HTMLTableElement);
 const tbody = table.tBodies[0];
 const consumers = byId("consumer", HTMLSelectElement);
@@ -33,12 +40,17 @@ const selectPage = byId("select-page", HTMLInputElement);
 
 /** @type {Row[]} */
 let rows = [];
-/** Of all that match the filters, at the last refresh. @type {Counts | null} */
-let counts = null;
-/** The same at the moment when the operator selected them all. @type {Counts | null} */
-let matching = null;
-/** The actions for several of them. @type {Offer[]} */
-let offers = [];
+/** The answer that the rows are from, and its filters. @type {{found: Browsed, query: Query} | null} */
+let list = null;
+/** The filters and the consumer of the last request, as text. */
+let requested = "";
+let requestedPage = 1;
+/** The selected dead letters by id, also those of other pages. @type {Map<number, Member>} */
+const selection = new Map();
+/** The answer whose dead letters are all selected. @type {Browsed | null} */
+let wholeOf = null;
+/** The next list is read with all its ids, and selected. */
+let wantsWhole = false;
 /** Where a selection with Shift begins. @type {Row | null} */
 let anchor = null;
 let consumer = "";
@@ -49,12 +61,6 @@ export function shownConsumer() {
   return consumer;
 }
 
-/** The filters in the page's address, as parameters of the API. @returns {Query} */
-function filters() {
-  const given = inputs.map((input) => [input.name, parameter(input.name)]).filter(([, value]) => value);
-  return { status: parameter("status") || OPEN.join(","), ...Object.fromEntries(given) };
-}
-
 /** Without what a copy from a log or from JSON brings along, and a uuid as PostgreSQL writes it. @param {string} id */
 function tidied(id) {
   const bare = id.replace(/^[\s"'`“”‘’]+|[\s"'`“”‘’,]+$/g, "");
@@ -62,7 +68,7 @@ function tidied(id) {
 }
 
 const pageNumber = () => Math.max(1, Number.parseInt(parameter("page")) || 1);
-const selected = () => rows.filter((row) => row.box.checked);
+const totalOf = (/** @type {Browsed | undefined} */ found) => (found ? sum(found.counts, ALL) : 0);
 
 /** @param {Letter} letter @returns {Row} */
 function buildRow(letter) {
@@ -88,50 +94,98 @@ function showRow(row, letter) {
   row.letter = letter;
   const isHeld = letter.status === "held";
   const retry = letter.status === "pending" && letter.next_retry_at && `retry ${relative(letter.next_retry_at)}`;
+  const retried = letter.first_failed_at && letter.attempts && `retried ${plural(letter.attempts, "time")}`;
+  // This is the time that Since and Until compare.
+  const occurred = letter.committed_at ?? letter.record_at;
+  const at = letter.first_failed_at ?? occurred ?? letter.acted_at;
   const texts = [
     [letter.status, letter.held ? `holds ${count(letter.held)}` : ""],
     [letter.topic || "no topic", keyOf(letter) ?? `${letter.error_class === "resend" ? "resend of event" : "event"} ${letter.event_id ?? "without id"}`],
     isHeld ? [`Waits behind ${letter.held_behind ?? "an older one"}`, ""] : [letter.error_text ?? "", letter.error_code ?? ""],
-    [letter.last_failed_at ? relative(letter.last_failed_at) : "", retry || (letter.first_failed_at && letter.attempts ? `retried ${plural(letter.attempts, "time")}` : "")],
+    [moment(at), joined(at && `${letter.first_failed_at ? "" : occurred ? "occurred " : "requested "}${relative(at)}`, retry || retried)],
   ];
   const cells = [...row.element.cells].slice(2);
   cells.forEach((cell, column) => texts[column].forEach((text, line) => setText(cell.children[line], cut(text, 300))));
   /** @type {HTMLElement} */ (cells[0].children[0]).dataset.status = letter.status;
-  cells[3].title = moment(letter.last_failed_at);
+  cells[3].title = letter.last_failed_at ? `Last failure: ${moment(letter.last_failed_at)}` : "";
+  if (selection.has(letter.id)) selection.set(letter.id, letter);
   row.element.classList.toggle("is-held", isHeld);
 }
 
 /** Follows a change of the row's box. @param {Row} row @param {boolean} isRange */
 function select(row, isRange) {
-  if (isRange && anchor && rows.includes(anchor)) {
-    const [from, to] = [rows.indexOf(anchor), rows.indexOf(row)].sort((a, b) => a - b);
-    rows.slice(from, to + 1).forEach((other) => (other.box.checked = row.box.checked));
+  const start = isRange && anchor && rows.includes(anchor) ? anchor : row;
+  const [from, to] = [rows.indexOf(start), rows.indexOf(row)].sort((a, b) => a - b);
+  anchor = row;
+  tick(rows.slice(from, to + 1), row.box.checked);
+}
+
+/** Whether the rows are the answer to the form. If something else was typed, that is applied now. */
+function isCurrent() {
+  if (isEdited()) navigate({});
+  return !tbody.dataset.outdated;
+}
+
+/** @param {Row[]} some @param {boolean} isChecked */
+function tick(some, isChecked) {
+  for (const { letter } of isCurrent() ? some : []) {
+    if (isChecked) selection.set(letter.id, letter);
+    else selection.delete(letter.id);
   }
-  [anchor, matching] = [row, null];
+  wholeOf = null;
   showToolbar();
 }
 
-/** @param {boolean} isChecked @param {Counts | null} all */
-function selectAll(isChecked, all) {
-  rows.forEach((row) => (row.box.checked = isChecked));
-  matching = all;
+export function clearSelection() {
+  selection.clear();
+  wholeOf = null;
+  wantsWhole = false;
   showToolbar();
+}
+
+/** Selects the dead letters of all pages, as the answer has them that the rows are from. */
+function selectWhole() {
+  clearSelection();
+  if (!list?.found.members) return;
+  for (const member of list.found.members) member.ids.forEach((id) => selection.set(id, member));
+  for (const { letter } of rows) selection.set(letter.id, letter);
+  wholeOf = list.found;
+  showToolbar();
+}
+
+/** The row of the only selected dead letter, or without a selection the row that has the focus. */
+function soleRow() {
+  if (selection.size === 0) return focusedRow();
+  return selection.size === 1 ? rows.find((row) => selection.has(row.letter.id)) : undefined;
+}
+
+/** The list's offer of a verb, if the status of a selected dead letter allows it. @param {string} verb */
+function offerOf(verb) {
+  const offer = list?.found.actions.find((one) => one.verb === verb);
+  return [...selection.values()].some((member) => offer?.statuses?.includes(member.status)) ? offer : undefined;
 }
 
 function showToolbar() {
-  const total = counts ? sum(counts, ALL) : 0;
-  const chosen = matching ? sum(matching, ALL) : selected().length;
-  const verbsShown = chosen > 0 && mayChange();
-  let text = total ? `${plural(total, "dead letter")}, newest failure first` : "";
-  if (chosen) text = matching ? `All ${count(chosen)} that match are selected` : `${count(chosen)} selected`;
+  const total = totalOf(list?.found);
+  const chosen = selection.size;
+  for (const row of rows) row.box.checked = selection.has(row.letter.id);
+  const ticked = rows.filter((row) => row.box.checked).length;
+  const isWhole = wholeOf !== null && wholeOf === list?.found;
+  let text = total ? `${plural(total, "dead letter")}, newest first` : "";
+  if (chosen) text = `${count(chosen)} selected${chosen > ticked ? `, ${count(chosen - ticked)} of them not on this page` : ""}`;
+  if (isWhole) text = `All ${count(chosen)} of this list are selected`;
   setText(byId("matches"), text);
-  showText(byId("select-matching"), mayChange() && total > 1 && !matching ? `Select all that match (${count(total)})` : "");
+  const maySelectAll = mayChange() && total > 1 && total <= MOST_MEMBERS && !isWhole;
+  showText(byId("select-matching"), maySelectAll ? `Select all that match (${count(total)})` : "");
   byId("select-none").hidden = !chosen;
-  byId("replay-selected").hidden = byId("ignore-selected").hidden = !verbsShown;
+  for (const verb of ["replay", "ignore"]) {
+    const isAllowed = soleRow()?.letter.actions.some((offer) => offer.verb === verb) || offerOf(verb);
+    byId(`${verb}-selected`).hidden = !(chosen && isAllowed && mayChange());
+  }
   byId("toolbar").hidden = rows.length === 0;
   byId("toolbar").classList.toggle("has-selection", chosen > 0);
-  selectPage.checked = rows.length > 0 && selected().length === rows.length;
-  selectPage.indeterminate = chosen > 0 && !selectPage.checked;
+  selectPage.checked = rows.length > 0 && ticked === rows.length;
+  selectPage.indeterminate = ticked > 0 && !selectPage.checked;
   const first = (pageNumber() - 1) * PAGE;
   byId("pager").hidden = total <= PAGE;
   setText(byId("page-of"), `${count(first + 1)} to ${count(first + rows.length)} of ${count(total)}`);
@@ -140,11 +194,11 @@ function showToolbar() {
 }
 
 function showEmpty() {
-  const isFiltered = Object.keys(filters()).length > 1 || Boolean(parameter("status"));
+  const isNarrowed = isFiltered() || Boolean(parameter("status"));
   const done = consumer ? "the handler rejects" : "the broker refuses";
   const [title, text] = byId("letters-empty").children;
-  setText(title, isFiltered ? "No dead letter matches" : "No open dead letters");
-  setText(text, isFiltered ? "Filters compare whole values, and all of them must match." : `An event that ${done} appears here, with its error.`);
+  setText(title, isNarrowed ? "No dead letter matches" : "No open dead letters");
+  setText(text, isNarrowed ? "Filters compare whole values, and all of them must match." : `An event that ${done} appears here, with its error.`);
   byId("letters-empty").hidden = rows.length > 0;
   table.hidden = rows.length === 0;
 }
@@ -158,44 +212,47 @@ function replaceRows(letters) {
   if (focused >= 0) (rows[Math.min(focused, rows.length - 1)]?.opener ?? byId("letters")).focus();
 }
 
-/** Reads the list again. @param {boolean} [isAsked] by the operator: rows may move, and the selection ends */
+/** Reads the list again. @param {boolean} [isAsked] by the operator, so that rows may move */
 export async function refreshLetters(isAsked = false) {
   const mine = ++newestRequest;
-  if (isAsked) {
-    selectAll(false, null);
-    tbody.dataset.outdated = "true";
-  }
+  const query = filters();
+  const wanted = JSON.stringify([query, consumer]);
+  if (wanted !== requested) clearSelection();
+  if (isAsked || wanted !== requested || pageNumber() !== requestedPage) tbody.dataset.outdated = "true";
+  requested = wanted;
+  requestedPage = pageNumber();
   try {
-    const found = await browse({ ...filters(), consumer, offset: String((pageNumber() - 1) * PAGE) });
+    const members = String(wantsWhole ? MOST_MEMBERS : FEW_MEMBERS);
+    const found = await browse({ ...query, consumer, members, offset: String((pageNumber() - 1) * PAGE) });
     let letters = found.dead_letters;
     const isShown = (/** @type {Letter} */ letter) => rows.some((row) => row.letter.id === letter.id);
     const added = letters.filter((letter) => !isShown(letter)).length;
     const gone = rows.map((row) => row.letter.id).filter((id) => !letters.some((letter) => letter.id === id));
-    const isHeld = () => !tbody.dataset.outdated && rows.length > 0 && (selected().length > 0 || isInUse(tbody) || Boolean(document.querySelector("dialog[open]")));
+    const isHeld = () => !tbody.dataset.outdated && rows.length > 0 && (selection.size > 0 || isInUse(tbody) || Boolean(document.querySelector("dialog[open]")));
     if (isHeld() && gone.length) letters = [...letters, ...(await browse({ id: gone.join(","), consumer })).dead_letters];
     if (mine !== newestRequest) return;
-    counts = found.counts;
-    offers = found.actions;
     if (letters.length === 0 && pageNumber() > 1) return void navigate({});
     // Only after the id as it was typed has failed: one of type text may really look like that.
     const id = tidied(parameter("event_id"));
-    if (isAsked && letters.length === 0 && id && id !== parameter("event_id")) {
-      for (const input of inputs) if (input.name === "event_id") input.value = id;
-      return void navigate({ event_id: id });
-    }
+    if (isAsked && letters.length === 0 && id && id !== parameter("event_id")) return void navigate({ event_id: id });
     const isSame = String(found.dead_letters.map((letter) => letter.id)) === String(rows.map((row) => row.letter.id));
-    const waits = isHeld() && !isSame;
-    if (!waits && (!isSame || rows.length === 0)) replaceRows(found.dead_letters);
+    if (!isHeld() || (isSame && selection.size === 0)) {
+      list = { found, query };
+      if (!isSame || rows.length === 0) replaceRows(found.dead_letters);
+    }
+    const waits = list?.found !== found && (!isSame || totalOf(found) !== totalOf(list?.found));
     delete tbody.dataset.outdated;
     rows.forEach((row) => showRow(row, letters.find((letter) => letter.id === row.letter.id) ?? row.letter));
     showText(byId("newer"), waits ? (added ? `${count(added)}${added === PAGE ? "+" : ""} new` : "Update list") : "");
     showText(byId("letters-error"), "");
+    if (wantsWhole) selectWhole();
   } catch (error) {
     if (mine !== newestRequest) return;
     showText(byId("letters-error"), joined("The list is not up to date", messageOf(error)));
     // Rows of other filters must not pass for the result of these.
     if (tbody.dataset.outdated) {
-      counts = null;
+      list = null;
+      wantsWhole = false;
       replaceRows([]);
     }
     byId("letters-empty").hidden = true;
@@ -203,11 +260,22 @@ export async function refreshLetters(isAsked = false) {
   showToolbar();
 }
 
-/** @param {Query} parameters */
+/** Applies these parameters, together with all that is typed in the form. @param {Query} parameters */
 function navigate(parameters) {
-  setParameters({ page: "", consumer, ...parameters });
+  setParameters({ page: "", consumer, ...typedFilters(), ...parameters });
   showFilters();
   refreshLetters(true);
+}
+
+/** Makes the form and the list agree with an address that the browser has changed. */
+export function followAddress() {
+  if (consumer && parameter("consumer")) consumers.value = consumer = parameter("consumer");
+  // An entry of the browser's history may be from before Lock.
+  if (!mayChange()) setParameters({ key: "" });
+  showFilters();
+  if (!requested) return;
+  refreshLetters();
+  refreshAuditLog(consumer);
 }
 
 const tabs = TABS.map(([label, statuses]) => {
@@ -221,7 +289,7 @@ const tabs = TABS.map(([label, statuses]) => {
 
 function showFilters() {
   for (const { tab, status } of tabs) tab.ariaPressed = String(status === parameter("status"));
-  byId("clear-filters").hidden = inputs.every((input) => !parameter(input.name));
+  fillForm();
 }
 
 /**
@@ -243,9 +311,8 @@ export function showBook(process) {
     all = chosen?.dead_letters;
   }
   // The counts are of all dead letters, so they would contradict a filtered list.
-  const isFiltered = Object.keys(filters()).length > 1;
   for (const { statuses, number } of tabs) {
-    const total = all && !isFiltered ? sum(all, statuses) : 0;
+    const total = all && !isFiltered() ? sum(all, statuses) : 0;
     showText(number, total ? count(total) : "");
   }
   return all;
@@ -268,24 +335,23 @@ const focusedRow = () => rows.find((row) => row.element.contains(document.active
 
 /** Asks to apply the verb to the selection, or else to the row that has the focus. @param {"replay" | "ignore"} verb */
 export function actOnList(verb) {
-  const offer = offers.find((one) => one.verb === verb);
-  const focused = focusedRow();
-  const letters = (selected().length || !focused ? selected() : [focused]).map((row) => row.letter);
-  if (!offer || letters.length === 0) return;
-  if (matching) {
-    const statuses = (offer.statuses ?? []).filter((status) => filters().status.toLowerCase().split(",").includes(status));
-    const expect = sum(matching, statuses);
-    const select = { ...filters(), status: statuses.join(",") };
-    const held = statuses.includes("held") ? matching.held : 0;
-    return askMany(offer, { select, expect, others: sum(matching, ALL) - expect, held }, letters[0]);
-  }
-  const own = letters[0].actions.find((one) => one.verb === verb);
-  if (letters.length === 1 && own) return askOne(own, letters[0]);
-  const fitting = letters.filter((letter) => letter.verbs_in_list.includes(verb));
-  const { code } = filters();
-  const select = { id: fitting.map((letter) => letter.id).join(","), ...(code ? { code } : {}) };
-  const held = fitting.filter((letter) => letter.status === "held").length;
-  askMany(offer, { select, expect: fitting.length, others: letters.length - fitting.length, held }, letters[0]);
+  if (!mayChange() || !isCurrent() || !list || rows.length === 0) return;
+  const { found, query } = list;
+  const sole = soleRow()?.letter;
+  const own = sole?.actions.find((one) => one.verb === verb);
+  if (sole && own) return askOne(own, sole);
+  const offer = offerOf(verb);
+  if (!offer) return;
+  const chosen = [...selection].filter(([, member]) => member.verbs_in_list.includes(verb));
+  if (chosen.length === 0) return void report("warn", "Their replay has a risk. To accept it, filter by their error code, or replay them one by one.");
+  const group = {
+    ids: chosen.map(([id]) => id),
+    others: selection.size - chosen.length,
+    held: chosen.filter(([, member]) => member.status === "held").length,
+    code: query.code,
+    filters: describeFilters(query, found),
+  };
+  askMany(offer, group, rows[0].letter);
 }
 
 /** @param {1 | -1} step */
@@ -304,27 +370,30 @@ export function toggleFocused(isRange) {
   select(row, isRange);
 }
 
-export function focusFilters() {
-  inputs[0].focus();
-}
-
 onSubmit(form, () => {
-  navigate(Object.fromEntries(inputs.map((input) => [input.name, input.name === "key" ? input.value : input.value.trim()])));
+  navigate({});
   // Out of the field, so that the keys for the list work.
   byId("letters").focus({ preventScroll: true });
 });
+// A filter that is typed and left would otherwise stand above a list to which it does not apply.
+form.addEventListener("focusout", () => isEdited() && navigate({}));
 byId("clear-filters").addEventListener("click", () => {
-  inputs.forEach((input) => (input.value = ""));
+  form.reset();
   form.requestSubmit();
 });
 consumers.addEventListener("change", () => switchTo(consumers.value));
-selectPage.addEventListener("change", () => selectAll(selectPage.checked, null));
-byId("select-matching").addEventListener("click", () => {
-  selectAll(true, counts);
+selectPage.addEventListener("change", () => tick(rows, selectPage.checked));
+byId("select-matching").addEventListener("click", async () => {
+  if (!isCurrent()) return;
+  selectWhole();
+  if (!wholeOf) {
+    wantsWhole = true;
+    await refreshLetters(true);
+  }
   byId("select-none").focus();
 });
 byId("select-none").addEventListener("click", () => {
-  selectAll(false, null);
+  clearSelection();
   selectPage.focus();
 });
 byId("newer").addEventListener("click", () => {
@@ -336,11 +405,11 @@ byId("ignore-selected").addEventListener("click", () => actOnList("ignore"));
 byId("previous").addEventListener("click", () => navigate({ page: String(pageNumber() - 1) }));
 byId("next").addEventListener("click", () => navigate({ page: String(pageNumber() + 1) }));
 accessEvents.addEventListener("change", () => {
-  // Locking hides the keys, also if the server does not answer.
+  clearSelection();
+  if (mayChange()) return void refreshLetters();
+  // Locking hides the keys at once, also if the server does not answer.
   rows.forEach((row) => showRow(row, { ...row.letter, content: null }));
-  selectAll(false, null);
-  refreshLetters();
+  navigate({ key: "", page: parameter("key") ? "" : parameter("page") });
 });
 
-inputs.forEach((input) => (input.value = parameter(input.name)));
 showFilters();

@@ -1,15 +1,16 @@
 // Starts the page: the polls, which stop in a hidden tab, and the keys.
 
 import { refreshAccess } from "./access.js";
-import { actionEvents, askOne } from "./actions.js";
+import { actionEvents, askOne, closeConfirmation } from "./actions.js";
 import { Refused, readProcess, request } from "./api.js";
 import { refreshAuditLog } from "./audit.js";
 import { redrawCharts, showHistory } from "./charts.js";
 import { closeDetail, openLetter, refreshDetail } from "./detail.js";
 import { byId, parameter, setParameters } from "./dom.js";
 import { showFigures } from "./figures.js";
+import { focusFilters } from "./filters.js";
 import { focusFind, startFind } from "./find.js";
-import { actOnList, focusFilters, moveFocus, openLetterOf, refreshLetters, showBook, shownConsumer, toggleFocused } from "./letters.js";
+import { actOnList, clearSelection, followAddress, moveFocus, openLetterOf, refreshLetters, showBook, shownConsumer, toggleFocused } from "./letters.js";
 import { showLost, showStale, showState } from "./state.js";
 import { startTheme } from "./theme.js";
 
@@ -80,15 +81,21 @@ const pollStatus = poll(2, async () => {
   counted = counts === undefined ? "" : JSON.stringify([counts, process.ready]);
   if (isFirst || wasLost) pollHistory();
   if (isFirst || wasLost || counted !== before) pollLetters();
-  if (counted && !before && /^\d+$/.test(parameter("letter"))) openLetterOf(Number(parameter("letter")), shownConsumer());
+  if (counted && !before) showLetterOfAddress();
 });
+
+function showLetterOfAddress() {
+  if (/^\d+$/.test(parameter("letter"))) openLetterOf(Number(parameter("letter")), shownConsumer());
+  else closeDetail();
+}
 
 document.addEventListener("visibilitychange", () => document.hidden && showStale(answeredAt));
 
 actionEvents.addEventListener("sent", () => {
   closeDetail();
+  clearSelection();
   refreshLetters(true);
-  refreshAuditLog(shownConsumer());
+  refreshAuditLog(shownConsumer(), []);
   pollStatus();
 });
 actionEvents.addEventListener("settled", pollStatus);
@@ -102,6 +109,15 @@ for (const one of ranges) {
     pollHistory();
   });
 }
+
+// Back and Forward change the address without loading the page, and so does a link to one of its parts.
+addEventListener("popstate", () => {
+  closeConfirmation();
+  followAddress();
+  if (counted) showLetterOfAddress();
+  showRange();
+  pollHistory();
+});
 
 const help = byId("help", HTMLDialogElement);
 byId("help-open").addEventListener("click", () => help.showModal());

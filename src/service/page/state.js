@@ -5,14 +5,17 @@ import { byId, command, make, prose, rebuild, resize, setText } from "./dom.js";
 import { capital, clock, count, duration, joined, moment, plural, relative } from "./format.js";
 
 /**
- * @import { Consumers, Counts, Process, Publisher } from "./api.js"
+ * @import { Consumer, Consumers, Counts, Process, Publisher } from "./api.js"
  * @typedef {"good" | "warn" | "bad" | "idle"} Tone
  * @typedef {{tone: Tone, headline: string, summary: string, reason?: string | null}} Verdict
  * @typedef {{tone: Tone, name: string, text: string}} Stop one part of the path
  */
 
-/** A publisher whose oldest event has waited for this many seconds is behind. */
+/** A process whose oldest event has waited for this many seconds is behind. */
 const BEHIND = 30;
+
+/** So is a consumer with a lasting backlog, after this many. The server judges a slot's lag by the same time. */
+const BEHIND_WITH_BACKLOG = 5;
 
 /** A delayed event that has been due for this many seconds is held up. */
 const OVERDUE = 10;
@@ -135,6 +138,48 @@ function judgePublisher(process) {
   return { tone: "warn", headline: "Publishing, but delayed events are held up", summary: "", ...letters, reason: stuck.error };
 }
 
+/** The sum of some figures, which is unknown if one of them is. @param {(number | null | undefined)[]} figures */
+export function sumOfAll(figures) {
+  const known = figures.flatMap((figure) => figure ?? []);
+  return known.length && known.length === figures.length ? known.reduce((a, b) => a + b) : null;
+}
+
+/** @param {Consumer["partitions"]} partitions */
+export const lagOf = (partitions) => sumOfAll(partitions.map((partition) => partition.lag));
+
+/** The age of a consumer's oldest unapplied event. It is unknown while that may still be in the broker. @param {Consumer} one */
+export function oldestOf(one) {
+  return one.oldest_unapplied_seconds ?? (one.partitions.every((partition) => partition.lag === 0) && !one.is_broker_failing ? 0 : null);
+}
+
+/** @param {Consumer} one */
+export function isBehind(one) {
+  const oldest = oldestOf(one);
+  return oldest === null ? one.backlog !== null : oldest >= (one.backlog ? BEHIND_WITH_BACKLOG : BEHIND);
+}
+
+/** @param {Consumer["backlog"] & {}} backlog */
+export function outlookOf(backlog) {
+  if (backlog.trend === "shrinks") return `gone in ${duration(backlog.seconds_left)}`;
+  return backlog.trend === "grows" ? "grows" : "does not shrink";
+}
+
+/** Describes the consumer that is furthest behind, if any is. @param {Consumer[]} consumers @returns {Verdict | undefined} */
+function judgeBacklog(consumers) {
+  const behind = consumers.filter(isBehind).sort((a, b) => (oldestOf(b) ?? 0) - (oldestOf(a) ?? 0));
+  if (behind.length === 0) return undefined;
+  const [worst] = behind;
+  const oldest = oldestOf(worst);
+  const lag = lagOf(worst.partitions);
+  const sentences = [
+    consumers.length > 1 && `This concerns ${behind.length} of ${consumers.length} consumers, most of all ${worst.consumer}.`,
+    lag && `${plural(lag, "event")} ${lag === 1 ? "waits" : "wait"}.`,
+    worst.backlog && `The backlog ${worst.backlog.trend === "shrinks" ? "is " : ""}${outlookOf(worst.backlog)}.`,
+  ];
+  const headline = `Consuming, ${oldest === null ? "but" : duration(Math.round(oldest))} behind`;
+  return { tone: "warn", headline, summary: sentences.filter(Boolean).join(" ") };
+}
+
 /** @param {Consumers} process @returns {Verdict} */
 function judgeConsumers(process) {
   const { consumers, reason } = process;
@@ -148,19 +193,31 @@ function judgeConsumers(process) {
   const fine = hasWork
     ? { tone: "good", headline: "Consuming", summary: `Events are applied as they come from ${process.broker}.` }
     : { tone: "idle", headline: "Standby", summary: "This process has nothing to read at the moment." };
-  return judgeLetters(process, fine.headline, "applied") ?? fine;
+  return judgeBacklog(consumers) ?? judgeLetters(process, fine.headline, "applied") ?? fine;
+}
+
+/** A server is green only while events can pass it. @param {Consumers} process @returns {Stop[]} */
+function pathOfConsumers({ consumers, broker, ready }) {
+  const sources = consumers.length === 1 ? consumers[0].topic : plural(consumers.length, consumers.some((one) => one.queue) ? "queue" : "topic");
+  const isInUse = ready && consumers.some((one) => one.partitions.length > 0);
+  const failing = consumers.filter((one) => !one.ready);
+  const waitsForServer = failing.length > 0 && failing.every((one) => one.is_broker_failing || one.is_database_failing);
+  /** @type {Tone} */
+  const usual = isInUse ? "good" : "idle";
+  return [
+    failing.some((one) => one.is_broker_failing) ? { tone: "bad", name: broker, text: "unavailable" } : { tone: usual, name: broker, text: sources },
+    waitsForServer
+      ? { tone: "idle", name: "walpost", text: "waits" }
+      : { tone: ready ? "good" : "bad", name: "walpost", text: ready ? "consumer" : "not ready" },
+    failing.some((one) => one.is_database_failing)
+      ? { tone: "bad", name: "PostgreSQL", text: "fails" }
+      : { tone: usual, name: "PostgreSQL", text: "inbox" },
+  ];
 }
 
 /** @param {Process} process @returns {Stop[]} */
 function pathOf(process) {
-  if (process.process === "consumer") {
-    const { consumers } = process;
-    const one = consumers.length === 1 ? consumers[0] : null;
-    return [
-      { tone: "idle", name: process.broker, text: one ? one.topic : plural(consumers.length, consumers.some((other) => other.queue) ? "queue" : "topic") },
-      { tone: process.ready ? "good" : "bad", name: "walpost", text: process.ready ? "consumer" : "not ready" },
-    ];
-  }
+  if (process.process === "consumer") return pathOfConsumers(process);
   const hasDatabase = process.database !== null;
   /** @type {Record<Publisher["role"], Tone>} */
   const tones = { publisher: "good", standby: "idle", none: "bad" };
@@ -229,7 +286,6 @@ export function showState(process, answeredAt) {
     joined(
       `walpost ${process.version}`,
       `started ${moment(process.started_at)}`,
-      `times in ${Intl.DateTimeFormat().resolvedOptions().timeZone}`,
       lastError && `last error ${relative(process.last_error_at)}: ${lastError}`,
     ),
   );

@@ -1,0 +1,132 @@
+// Replay and ignore for several dead letters. Each request names the ids that the list has had, so no
+// other dead letter is changed, whatever matches the filters by then.
+
+import { POLLS, ask, finish, outcomeKnown, ownerOf, pause, report, reportDone, showProgress, typedReason } from "./actions.js";
+import { Refused, browse, messageOf, request } from "./api.js";
+import { facts } from "./dom.js";
+import { count, plural } from "./format.js";
+
+/**
+ * @import { Letter, Offer } from "./api.js"
+ * @typedef {object} Group several dead letters that allow an action
+ * @property {number[]} ids
+ * @property {number} others selected, but left out
+ * @property {number} held those that have this status
+ * @property {string | undefined} code the filter, with which a replay accepts that code's risk
+ * @property {[string, string][]} filters those of the list, by their labels
+ */
+
+/** The most ids that the server takes in one request. */
+const BATCH = 1000;
+
+/** The most ids in one address, which proxies limit to 8 KiB. */
+const IDS_IN_ADDRESS = 400;
+
+/** The dialog names the ids of a selection of up to this size. */
+const NAMED_IDS = 50;
+
+/** @param {Offer} offer @param {Group} group @param {Letter} letter one of their list */
+export function askMany(offer, { ids, others, held, code, filters }, letter) {
+  const { verb, statuses } = offer;
+  const { consumer = "" } = letter;
+  const past = verb === "replay" ? "queued for replay" : "ignored";
+  // Once the first dead letter of a key is ignored, those behind it are delivered. So the newest go first.
+  let rest = ids.toSorted((a, b) => (verb === "ignore" ? b - a : a - b));
+  // Several requests cannot be refused as a whole.
+  let isAllOrNone = ids.length <= BATCH;
+  /** @type {number[]} */
+  const done = [];
+  /** @type {Set<string>} */
+  const warnings = new Set();
+  let refusal = "";
+  let neverFailed = 0;
+
+  const sendBatch = async () => {
+    const listed = rest.slice(0, BATCH);
+    const body = { listed, select: { status: statuses, code }, ...(isAllOrNone && { expect: listed.length }), ...(verb === "ignore" && { reason: typedReason() }) };
+    const answer = await request(`dead-letters/${verb}`, { query: { consumer }, body });
+    if (answer.left_ids.length === listed.length) throw new Refused(408, { error: "PostgreSQL is too busy. Confirm again to go on" });
+    isAllOrNone = false;
+    done.push(...answer.done_ids);
+    rest = [...answer.left_ids, ...rest.slice(BATCH)];
+    for (const warning of answer.warnings) warnings.add(warning);
+    refusal ||= answer.refused[0]?.error ?? "";
+    neverFailed += answer.never_failed ?? 0;
+  };
+
+  /** @param {unknown} error */
+  const explain = (error) => {
+    if (!(error instanceof Refused)) return error;
+    if (error.status !== 409) {
+      const before = done.length ? `After ${count(done.length)} were ${past}: ` : "";
+      return new Refused(error.status, { error: before + messageOf(error) });
+    }
+    isAllOrNone = false;
+    const changed = `Nothing was done: ${count(ids.length - error.body.count)} of the ${count(ids.length)} changed after the list was read`;
+    return new Refused(409, { error: `${changed}. Confirm again to ${verb} those that still allow it` });
+  };
+
+  const subject = facts([
+    ["Owner", ownerOf(letter)],
+    ...filters,
+    ["Selected", ids.length <= NAMED_IDS ? ids.toSorted((a, b) => a - b).join(", ") : ""],
+    ["Held", held ? `${count(held)} of them, which never failed` : ""],
+    ["Left out", others ? `${count(others)} with another status or code` : ""],
+    ["Batches", isAllOrNone ? "" : `${count(BATCH)} at a time. One that no longer allows this when its turn comes is left out`],
+  ]);
+  ask(offer, plural(ids.length, "dead letter"), subject, async (closed) => {
+    try {
+      while (rest.length && !closed.aborted) {
+        if (ids.length > BATCH) showProgress(`${count(done.length)} of ${count(ids.length)} are ${past}. Cancel stops after this batch.`);
+        await sendBatch();
+      }
+    } catch (error) {
+      throw explain(error);
+    }
+    finish();
+    const changed = ids.length - done.length - rest.length;
+    const notes = [
+      rest.length && `${count(rest.length)} left, because you cancelled`,
+      changed && `${count(changed)} had changed, and ${changed === 1 ? "was" : "were"} left out${refusal && `: ${refusal}`}`,
+      ids.length > BATCH && neverFailed && `in all batches, ${count(neverFailed)} never failed`,
+      ...warnings,
+    ].flatMap((note) => note || []);
+    if (verb === "replay" && done.length) followMany(done, consumer, notes);
+    else reportDone(`${plural(done.length, "dead letter")} ${past}.`, notes);
+  });
+}
+
+/** Reports what becomes of queued dead letters. @param {number[]} ids @param {string} consumer @param {string[]} notes */
+async function followMany(ids, consumer, notes) {
+  const toast = report("idle", `${plural(ids.length, "dead letter")} queued for replay…`);
+  const total = { resolved: 0, failed: 0, held: 0, ignored: 0 };
+  let from = 0;
+  for (let polls = 0; from < ids.length && polls < POLLS; ) {
+    const found = await browse({ id: ids.slice(from, from + IDS_IN_ADDRESS).join(","), consumer }).catch(() => null);
+    if (!toast.isConnected) return;
+    if (!found || (found.counts.replaying > 0 && polls < POLLS - 1)) {
+      polls++;
+      await pause();
+      continue;
+    }
+    const { resolved, pending, dead, held, ignored, replaying } = found.counts;
+    total.resolved += resolved;
+    total.failed += pending + dead;
+    total.held += held;
+    total.ignored += ignored;
+    from += IDS_IN_ADDRESS;
+    polls = replaying ? POLLS : 0;
+  }
+  const unknown = ids.length - total.resolved - total.failed - total.held - total.ignored;
+  const parts = [
+    total.failed && `${count(total.failed)} failed again`,
+    // A consumer also resolves an event that is stale, without applying it.
+    total.resolved && `${count(total.resolved)} ${consumer ? "resolved" : "published"}`,
+    total.held && `${count(total.held)} held`,
+    total.ignored && `${count(total.ignored)} ignored`,
+    unknown && `${count(unknown)} without a known outcome yet, which the list will show`,
+  ];
+  const text = `Replay of ${plural(ids.length, "dead letter")}: ${parts.filter(Boolean).join(", ")}.`;
+  reportDone(text, notes, total.failed ? "bad" : total.resolved < ids.length ? "warn" : undefined);
+  outcomeKnown();
+}
