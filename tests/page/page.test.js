@@ -517,7 +517,7 @@ test("a consumer says that it is behind, and which server fails", async (context
   await postgres.stop();
   await tab.shows("#path [data-tone=bad]", "PostgreSQL");
   assert.deepEqual(await failing(), ["PostgreSQL"]);
-  await tab.shows("#figures", "Open dead letters–");
+  await tab.shows("#figures", /Oldest unapplied–.*Open dead letters–/);
   await postgres.start();
   await kafka.stop();
   await until("that only Kafka fails", async () => String(await failing()) === "Kafka");

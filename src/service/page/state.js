@@ -149,7 +149,7 @@ export const lagOf = (partitions) => sumOfAll(partitions.map((partition) => part
 
 /** The age of a consumer's oldest unapplied event. It is unknown while that may still be in the broker. @param {Consumer} one */
 export function oldestOf(one) {
-  return one.oldest_unapplied_seconds ?? (one.partitions.every((partition) => partition.lag === 0) && !one.is_broker_failing ? 0 : null);
+  return one.oldest_unapplied_seconds ?? (one.ready && one.partitions.every((partition) => partition.lag === 0) ? 0 : null);
 }
 
 /** @param {Consumer} one */
