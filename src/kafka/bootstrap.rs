@@ -1,8 +1,9 @@
-//! Gives addresses to a client that knows no broker. That has two causes:
+//! Gives addresses to a client that knows no broker. That has three causes:
 //!
 //! - While a cluster restarts, a broker may answer with an empty list of brokers. librdkafka then drops all addresses, also the
 //!   configured ones, and never connects again: <https://github.com/confluentinc/librdkafka/issues/5301>.
 //! - The client is new, and the configured addresses are down, while other brokers work.
+//! - All its connections have broken while the configured addresses are down. librdkafka then drops the brokers that it has learned.
 
 use std::{
     ffi::CString,
@@ -39,8 +40,7 @@ impl LastAddresses {
 
 pub struct Bootstrap {
     configured: String,
-    /// Serves only at the first look, so that a configured name which leads to another cluster by now still wins.
-    last_addresses: Option<LastAddresses>,
+    last_addresses: LastAddresses,
     pauses: Backoff,
     next_at: Instant,
 }
@@ -49,7 +49,7 @@ impl Bootstrap {
     pub fn new(factory: &Factory) -> Self {
         Bootstrap {
             configured: factory.configured().to_owned(),
-            last_addresses: Some(factory.last_addresses.clone()),
+            last_addresses: factory.last_addresses.clone(),
             pauses: Backoff::new(PAUSE.0, PAUSE.1),
             next_at: Instant::now() + PAUSE.0,
         }
@@ -60,9 +60,8 @@ impl Bootstrap {
         if now < self.next_at {
             return;
         }
-        let last_addresses = self.last_addresses.take();
         if known_brokers(client).is_empty() {
-            let last = last_addresses.map(|it| it.get()).unwrap_or_default();
+            let last = self.last_addresses.get();
             // No client is created with a zero byte in its settings, and none comes from librdkafka.
             let addresses = CString::new(format!("{},{last}", self.configured)).unwrap_or_default();
             // SAFETY: the client is alive, and copies the text.
@@ -87,12 +86,16 @@ mod tests {
     };
 
     use bytes::BufMut as _;
-    use rdkafka::{ClientConfig, mocking::MockCluster};
+    use rdkafka::{
+        ClientConfig,
+        mocking::MockCluster,
+        producer::{BaseProducer, DefaultProducerContext, Producer as _},
+    };
 
     use super::*;
     use crate::{
         core::sink::kafka::ProducerRole,
-        kafka::{Caller, metadata::NO_BROKERS, settings::probe_producer},
+        kafka::{Caller, Client, from_advertised, metadata::NO_BROKERS, settings::probe_producer},
         sink::kafka::producer::Producer,
     };
 
@@ -169,5 +172,32 @@ mod tests {
         ask_anew();
         kafka.broker_down(1).unwrap();
         assert_eq!(ask_anew().origin, 2);
+    }
+
+    #[test]
+    fn a_running_producer_finds_the_last_brokers_after_all_its_connections_broke() {
+        let kafka = MockCluster::new(2).unwrap();
+        kafka.create_topic("t", 1, 1).unwrap();
+        let addresses = kafka.bootstrap_servers();
+        let (first, _) = addresses.split_once(',').unwrap();
+        let factory = Factory::without_token(probe_producer(first, &[], "test"));
+        let producer: Client<BaseProducer> = factory.create(DefaultProducerContext).unwrap();
+        let client = producer.client();
+        let ask = |millis| from_advertised(client, Some("t"), Duration::from_millis(millis));
+        factory.last_addresses.update(&ask(60_000).unwrap());
+        let mut bootstrap = Bootstrap::new(&factory);
+        let began = Instant::now();
+        bootstrap.tend(client, began + PAUSE.1);
+
+        kafka.broker_down(1).unwrap();
+        kafka.broker_down(2).unwrap();
+        while ask(100).is_ok() || !known_brokers(client).is_empty() {
+            assert!(began.elapsed().as_secs() < 60, "the brokers stay known");
+        }
+        kafka.broker_up(2).unwrap();
+        bootstrap.tend(client, began + 2 * PAUSE.1);
+        while !ask(1000).is_ok_and(|answer| answer.orig_broker_id() == 2) {
+            assert!(began.elapsed().as_secs() < 120, "no broker is found");
+        }
     }
 }
