@@ -1020,7 +1020,11 @@ proptest! {
                 Step::Restart => run.restart(),
                 Step::Wait => run.pass(TRIAL_AFTER),
                 // The brokers may have forgotten the producer by then.
-                Step::Cool => run.pass(Duration::from_secs(3600)),
+                Step::Cool => {
+                    let time = Duration::from_secs(7200);
+                    run.rows.now.time += time;
+                    run.pass(time);
+                }
             }
             run.pump();
         }

@@ -33,7 +33,7 @@
 //!   producer sends them again in order. So no record overtakes a failed one.
 //! - A partition has only one record in flight until it has acknowledged one, because Kafka does not
 //!   check the sequence number of a producer's first batch. Its later records are staged meanwhile.
-//!   After that the partition is *warm*.
+//!   After that the partition is *warm*, until Kafka may have forgotten the producer.
 //!
 //! # Example
 //!
@@ -173,10 +173,11 @@ impl<P: Enqueue> KafkaSink<P> {
     #[inline]
     fn send(
         &mut self,
-        now: Instant,
+        clock: Now,
         record: &mut Record<'_>,
         ticket: Ticket<'_>,
     ) -> Result<(), Offer> {
+        let now = clock.instant;
         let Ticket { seq, lane, .. } = ticket;
         let cluster = &mut self.cluster;
         let topic = &mut cluster.topics[lane.index()];
@@ -207,6 +208,7 @@ impl<P: Enqueue> KafkaSink<P> {
         record.partition = Some(partition as i32);
 
         // Give the record to the main producer, or keep it for a later `poll`.
+        topic.cool_if_forgotten(clock, partition);
         let producers = &mut cluster.producers;
         if should_stage(&self.staging, topic, producers, partition, record, ticket)? {
             self.staging.push(now, lane, partition, record, seq);
@@ -223,6 +225,7 @@ impl<P: Enqueue> KafkaSink<P> {
 
         // Staged or enqueued, the record is accepted. `offer` adds it to those in flight.
         topic.on_accepted(now, partition, seq);
+        topic.set_last_timestamp(clock, partition, record.timestamp);
         producers.on_accepted(role);
         if self.mode.is_exactly_once() {
             self.mode.add_to_transaction(now, lane, record, role);
@@ -265,7 +268,7 @@ impl<P: Enqueue> KafkaSink<P> {
         }
 
         // The broker has acknowledged the record.
-        topic.on_acknowledged(delivery);
+        topic.on_acknowledged(now, delivery);
         match delivery.source {
             ProducerRole::Main => self.renewal.record_latency(delivery.waited),
             ProducerRole::Probe => {
@@ -478,7 +481,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         // Kafka refuses a record whose timestamp is out of the topic's range, or deletes it too soon.
         let settings = self.cluster.topics[lane.index()].settings();
         let is_restamped = settings.restamp_if_out_of_range(record, now.time);
-        if let Err(offer) = self.send(now.instant, record, ticket) {
+        if let Err(offer) = self.send(now, record, ticket) {
             // The lane may be waiting for its staged records, so they must not wait for a fuller batch.
             self.staging.hurry(lane);
             return offer;

@@ -7,18 +7,33 @@
 //! The reason is that a broker accepts any first sequence number from a producer that is new to it.
 //! If that producer's first batch is refused, a second one that is already in flight is appended, and
 //! overtakes the first.
+//!
+//! A broker also forgets a producer, by the timestamp of its last record and not by the time of writing.
+//! So a partition becomes cold again when it is idle and that timestamp is old.
 
 use std::time::{Duration, Instant};
 
 use super::{partition_health::Health, pool::MemberAssignment};
-use crate::core::ledger::Seq;
+use crate::core::{clock::Now, ledger::Seq};
 
 /// A partition is *stalled* if it has records in flight, and acknowledges none for so long.
 pub const STALLED_AFTER: Duration = Duration::from_secs(2);
 
+/// How long after its last record's timestamp a broker is assumed to remember a producer, in milliseconds. The
+/// broker's own limit is `producer.id.expiration.ms`, by default a day.
+const PRODUCER_REMEMBERED_MS: i64 = 3_600_000;
+
+/// A partition is *idle* if it has had no record in flight for so long. Without this pause, each gap in a
+/// backfill of old events would cost a round trip.
+const IDLE_AFTER: Duration = Duration::from_secs(1);
+
 #[derive(Clone, Debug, Default)]
 struct Partition {
-    is_warm: bool,
+    /// When it last acknowledged a record of the main producer. This is `None` while it is cold.
+    acknowledged_at: Option<Instant>,
+    /// The timestamp of the last record that was accepted for the main producer, in milliseconds. This is
+    /// `None` after a failure, because the broker then has an earlier record as its last.
+    last_timestamp: Option<i64>,
     /// The only record in flight while the partition is cold.
     first: Option<Seq>,
     /// The earliest record that the present main producer did not deliver.
@@ -45,8 +60,23 @@ impl Partition {
         leader.map_or("", |leader| &leader.address)
     }
 
+    fn is_warm(&self) -> bool {
+        self.acknowledged_at.is_some()
+    }
+
     fn accepts_more(&self) -> bool {
-        self.is_warm || self.first.is_none()
+        self.is_warm() || self.first.is_none()
+    }
+
+    #[inline]
+    fn may_have_forgotten_producer(&self, now: Now) -> bool {
+        let is_old = |timestamp| {
+            now.time.as_millisecond().saturating_sub(timestamp) > PRODUCER_REMEMBERED_MS
+        };
+        let is_long_ago = |at| now.instant.saturating_duration_since(at) >= IDLE_AFTER;
+        self.in_flight == 0
+            && self.last_timestamp.is_none_or(is_old)
+            && self.acknowledged_at.is_some_and(is_long_ago)
     }
 
     fn stalled_since(&self, now: Instant) -> Option<Instant> {
@@ -137,7 +167,26 @@ impl Partitions {
     pub fn is_warm(&self, partition: usize) -> bool {
         self.partitions
             .get(partition)
-            .is_some_and(|one| one.is_warm)
+            .is_some_and(Partition::is_warm)
+    }
+
+    /// Makes the partition cold if it is idle, and its last record's timestamp is old.
+    #[inline]
+    pub fn cool_if_forgotten(&mut self, partition: usize, now: Now) {
+        if let Some(partition) = self.partitions.get_mut(partition)
+            && partition.may_have_forgotten_producer(now)
+        {
+            partition.acknowledged_at = None;
+        }
+    }
+
+    /// Notes the timestamp of a record that was accepted for the main producer. One in the future counts
+    /// as the present time, which a topic with `LogAppendTime` stores instead.
+    #[inline]
+    pub fn set_last_timestamp(&mut self, partition: usize, now: Now, timestamp: i64) {
+        if let Some(partition) = self.partitions.get_mut(partition) {
+            partition.last_timestamp = Some(timestamp.min(now.time.as_millisecond()));
+        }
     }
 
     /// Returns the address of each partition's leader.
@@ -179,6 +228,7 @@ impl Partitions {
                 partition.is_stall_interrupted = false;
             } else {
                 partition.is_stall_interrupted |= partition.stalled_since(now).is_some();
+                partition.last_timestamp = None;
             }
             partition.since.take_if(|_| partition.in_flight == 0);
         }
@@ -187,16 +237,16 @@ impl Partitions {
     /// Notes that the main producer has taken a record.
     pub fn on_enqueued(&mut self, partition: usize, seq: Seq) {
         if let Some(partition) = self.partitions.get_mut(partition)
-            && !partition.is_warm
+            && !partition.is_warm()
         {
             partition.first = Some(seq);
         }
     }
 
     /// Notes that a record of the main producer was acknowledged, which warms its partition.
-    pub fn on_acknowledged(&mut self, partition: usize, seq: Seq) {
+    pub fn on_acknowledged(&mut self, partition: usize, now: Instant, seq: Seq) {
         if let Some(partition) = self.partitions.get_mut(partition) {
-            partition.is_warm = true;
+            partition.acknowledged_at = Some(now);
             partition.first.take_if(|first| *first == seq);
         }
     }
@@ -244,10 +294,10 @@ impl Partitions {
         self.partitions.iter().any(|one| one.is_stall_interrupted)
     }
 
-    /// Makes all partitions cold, as the brokers may not have the producer's state.
+    /// Makes all partitions cold, for a new producer.
     pub fn cool(&mut self) {
         for partition in &mut self.partitions {
-            partition.is_warm = false;
+            partition.acknowledged_at = None;
         }
     }
 
@@ -280,7 +330,7 @@ mod tests {
         partitions.describe(2, Vec::new());
         partitions.on_enqueued(0, Seq(1));
         assert!(!partitions.accepts_more(0) && partitions.accepts_more(1));
-        partitions.on_acknowledged(0, Seq(1));
+        partitions.on_acknowledged(0, Instant::now(), Seq(1));
         partitions.on_enqueued(0, Seq(2));
         assert!(partitions.accepts_more(0));
         partitions.cool();
@@ -295,8 +345,8 @@ mod tests {
     fn a_partition_that_another_record_warmed_and_time_cooled_is_not_blocked() {
         let mut partitions = Partitions::default();
         partitions.on_enqueued(0, Seq(1));
-        partitions.on_acknowledged(0, Seq(2));
-        partitions.on_acknowledged(0, Seq(1));
+        partitions.on_acknowledged(0, Instant::now(), Seq(2));
+        partitions.on_acknowledged(0, Instant::now(), Seq(1));
         partitions.cool();
         assert!(partitions.accepts_more(0));
     }

@@ -30,17 +30,16 @@ use crate::{
     fault,
 };
 
-/// How long the brokers are assumed to remember a producer. They forget one that sent nothing to a
-/// partition for `producer.id.expiration.ms`, by default a day.
-pub(super) const PRODUCER_REMEMBERED: Duration = Duration::from_secs(3600);
+/// How often the topics' settings are fetched again, which an operator may have changed.
+pub(super) const SETTINGS_INTERVAL: Duration = Duration::from_secs(3600);
 
 pub(super) struct ProducerRenewal {
     batch_size: BatchSize,
     pool_size: PoolSize,
     shut_out: ShutOut,
     trial: Option<Trial>,
-    /// When the brokers were last assumed to have forgotten the main producer.
-    forgotten_at: Instant,
+    /// When the settings of all topics were last requested.
+    settings_requested_at: Instant,
     /// Failures of the main producer that the metrics have not counted yet.
     restarts: u64,
 }
@@ -52,7 +51,7 @@ impl ProducerRenewal {
             pool_size: PoolSize::new(now, settings.max_producers),
             shut_out: ShutOut::default(),
             trial: None,
-            forgotten_at: now,
+            settings_requested_at: now,
             restarts: 0,
         }
     }
@@ -264,9 +263,11 @@ impl ProducerRenewal {
         cluster: &mut ClusterView<P>,
         mode: &DeliveryMode,
     ) {
-        if now.saturating_duration_since(self.forgotten_at) >= PRODUCER_REMEMBERED {
-            self.forgotten_at = now;
-            cluster.topics.iter_mut().for_each(Topic::cool);
+        if now.saturating_duration_since(self.settings_requested_at) >= SETTINGS_INTERVAL {
+            self.settings_requested_at = now;
+            for topic in &mut cluster.topics {
+                topic.settings_mut().want();
+            }
             // The topic that refused larger batches may take them by now.
             self.batch_size.reset();
         }

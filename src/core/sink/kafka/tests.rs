@@ -3,7 +3,7 @@
 use std::cell::{Cell, RefCell};
 
 use super::{
-    renewal::PRODUCER_REMEMBERED, topic::status::FORGET_AFTER, topic_settings::TopicSettings, *,
+    renewal::SETTINGS_INTERVAL, topic::status::FORGET_AFTER, topic_settings::TopicSettings, *,
 };
 use crate::core::{
     ledger::Seq,
@@ -12,6 +12,7 @@ use crate::core::{
     tests as fixture,
 };
 
+mod cooling;
 mod succession;
 
 struct Willing;
@@ -71,6 +72,8 @@ struct Run {
     now: Now,
     waiting: Waiting,
     reports: Vec<Report>,
+    /// The timestamp of the next records, in milliseconds.
+    timestamp: i64,
 }
 
 impl Run {
@@ -85,6 +88,7 @@ impl Run {
             now,
             waiting: Waiting::default(),
             reports: Vec::new(),
+            timestamp: 1,
         }
     }
 
@@ -118,6 +122,7 @@ impl Run {
 
     fn pass(&mut self, time: Duration) {
         self.now.instant += time;
+        self.now.time += time;
         self.sink.tick(self.now, &self.waiting, &mut self.reports);
     }
 
@@ -153,7 +158,7 @@ impl Run {
             topic: "a",
             key: Some(b"k"),
             headers: &mut Headers::default(),
-            timestamp: 1,
+            timestamp: self.timestamp,
             partition,
             payload: None,
         };
@@ -268,7 +273,7 @@ fn batches_that_were_made_smaller_are_as_configured_after_an_hour() {
     let mut run = Run::new();
     assert!(run.sink.renewal.halve_batches(&run.sink.cluster.topics));
     assert_eq!(run.replace_main(), Some(1 << 19));
-    run.pass(PRODUCER_REMEMBERED);
+    run.pass(SETTINGS_INTERVAL);
     assert_eq!(run.replace_main(), None);
 }
 
@@ -279,6 +284,14 @@ fn settings_are_fetched_again_for_a_new_producer_while_records_go_on() {
     run.replace_main();
     assert!(matches!(run.poll()[..], [KafkaCommand::AskLimits(_)]));
     assert_eq!(run.offer(1), Offer::Accepted);
+}
+
+#[test]
+fn settings_are_fetched_again_every_hour() {
+    let mut run = Run::open();
+    run.pass(SETTINGS_INTERVAL);
+    let is_request = |command: &_| matches!(command, KafkaCommand::AskLimits(_));
+    assert!(run.poll().iter().any(is_request));
 }
 
 #[test]

@@ -35,6 +35,7 @@ use super::{
 };
 use crate::{
     core::{
+        clock::Now,
         ledger::Seq,
         record::mapper::Record,
         sink::{Fault, LaneId, Offer, Ticket},
@@ -187,6 +188,12 @@ impl Topic {
         Ok(())
     }
 
+    /// Makes a partition cold if its broker may have forgotten the main producer.
+    #[inline]
+    pub fn cool_if_forgotten(&mut self, now: Now, partition: usize) {
+        self.partitions.cool_if_forgotten(partition, now);
+    }
+
     /// Returns whether the partition is *warm*: it has acknowledged a record of the main producer.
     #[inline]
     pub fn is_warm(&self, partition: usize) -> bool {
@@ -219,6 +226,13 @@ impl Topic {
         self.in_main += 1;
         self.last_accepted_at = Some(now);
         self.partitions.on_accepted(partition, now);
+    }
+
+    /// Notes the timestamp of that record, by which its broker will forget the producer.
+    #[inline]
+    pub fn set_last_timestamp(&mut self, now: Now, partition: usize, timestamp: i64) {
+        self.partitions
+            .set_last_timestamp(partition, now, timestamp);
     }
 
     /// Counts a record that was sent alone.
@@ -293,11 +307,11 @@ impl Topic {
 
     /// Notes that a partition has acknowledged a record.
     #[inline]
-    pub fn on_acknowledged(&mut self, delivery: DeliveryReport) {
+    pub fn on_acknowledged(&mut self, now: Instant, delivery: DeliveryReport) {
         self.probing.mark_available(delivery.partition);
         if delivery.source == ProducerRole::Main {
             self.partitions
-                .on_acknowledged(index(delivery.partition), delivery.seq);
+                .on_acknowledged(index(delivery.partition), now, delivery.seq);
         }
     }
 
@@ -334,15 +348,10 @@ impl Topic {
         is_new_topic
     }
 
-    /// Makes no partition count as warm, because the brokers may not have the producer's state. Also
-    /// has the settings fetched again, which may have changed.
-    pub fn cool(&mut self) {
+    /// Makes all partitions cold. Also has the settings fetched again, which may have changed.
+    pub fn on_new_producer(&mut self) {
         self.partitions.cool();
         self.settings.want();
-    }
-
-    pub fn on_new_producer(&mut self) {
-        self.cool();
         self.partitions.forget_records();
         self.partitions.forget_members();
     }
