@@ -270,7 +270,7 @@ impl<P: Enqueue> KafkaSink<P> {
         // The broker has acknowledged the record.
         topic.on_acknowledged(now, delivery);
         match delivery.source {
-            ProducerRole::Main => self.renewal.record_latency(delivery.waited),
+            ProducerRole::Main => self.renewal.record_latency(delivery.waited, record.bytes),
             ProducerRole::Probe => {
                 let batch_size = self.renewal.batch_size();
                 isolation::on_acknowledged(topic, record.lane, delivery.seq, batch_size, reports);
@@ -486,7 +486,8 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             self.staging.hurry(lane);
             return offer;
         }
-        self.in_flight.insert(seq, lane);
+        self.in_flight
+            .insert(seq, lane, record.key_and_payload_size());
         if is_restamped {
             let count = self.restamped.map_or(0, |(count, _)| count);
             self.restamped = Some((count + 1, lane));

@@ -6,9 +6,9 @@
 use std::{thread, time::Duration};
 
 use anyhow::{anyhow, bail};
-use rdkafka::producer::Producer as _;
+use rdkafka::{error::KafkaError, producer::Producer as _, types::RDKafkaErrorCode as Code};
 
-use super::producer::Producer;
+use super::{client_errors::ErrorListener, producer::Producer};
 
 const PROOF_WITHIN: Duration = Duration::from_secs(10);
 
@@ -24,8 +24,7 @@ pub fn prove(members: &[Producer], partitions: &[(String, i32)]) -> anyhow::Resu
                         .client()
                         .fetch_watermarks(topic, *partition, PROOF_WITHIN);
                     fetched.map(drop).map_err(|error| {
-                        let cause = client.context().errors().candidate_failure();
-                        let cause = cause.unwrap_or_else(|| error.to_string());
+                        let cause = explain(&error, client.context().errors());
                         anyhow!("partition {partition} of topic {topic}: {cause}")
                     })
                 };
@@ -39,5 +38,43 @@ pub fn prove(members: &[Producer], partitions: &[(String, i32)]) -> anyhow::Resu
     match members.iter().find_map(Producer::fatal_error) {
         Some((_, reason)) => bail!(reason),
         None => Ok(()),
+    }
+}
+
+/// Returns the cause of a failed request, with advice if a limit on connections can be that cause.
+fn explain(error: &KafkaError, listener: &ErrorListener) -> String {
+    let cause = listener.candidate_failure();
+    let cause = cause.unwrap_or_else(|| error.to_string());
+    let has_no_answer = matches!(
+        error.rdkafka_error_code(),
+        Some(Code::OperationTimedOut | Code::BrokerTransportFailure | Code::AllBrokersDown)
+    );
+    if has_no_answer && !listener.is_candidate_refused() {
+        format!(
+            "{cause}. If a broker limits connections, raise that limit, or lower `kafka.max_producers`"
+        )
+    } else {
+        cause
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::sync::Arc;
+
+    use super::*;
+    use crate::core::sink::kafka::ProducerRole;
+
+    #[test]
+    fn a_limit_on_connections_is_not_blamed_for_a_missing_topic_or_a_refused_login() {
+        let listener = ErrorListener::new(Arc::default());
+        listener.mute_until_promoted();
+        let blames_limit =
+            |code| explain(&KafkaError::MetadataFetch(code), &listener).contains("limit");
+        assert!(blames_limit(Code::OperationTimedOut));
+        assert!(!blames_limit(Code::UnknownPartition));
+        let refusal = KafkaError::Global(Code::Authentication);
+        listener.on_error(ProducerRole::Main, refusal, "wrong password");
+        assert!(!blames_limit(Code::OperationTimedOut));
     }
 }

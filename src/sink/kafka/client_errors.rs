@@ -141,6 +141,13 @@ impl ErrorListener {
         self.muted.with_errors(|errors| errors.last_error.clone())
     }
 
+    /// Returns whether a broker has refused a candidate's login.
+    pub fn is_candidate_refused(&self) -> bool {
+        let is_refusal = |report: &ClientReport| matches!(report, ClientReport::Refused(_));
+        self.muted
+            .with_errors(|errors| errors.reports.iter().any(is_refusal))
+    }
+
     /// Returns why a recent connection to this broker failed.
     pub fn failure_of(&self, broker: i32) -> Option<String> {
         self.deliveries.with_errors(|errors| {

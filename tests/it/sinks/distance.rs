@@ -74,6 +74,7 @@ fn the_working_producer_stays_if_the_broker_admits_no_other() {
     scene.judge_once(count);
     run.stop(0);
     assert!(!run.says("among several producers"), "{}", run.log());
+    assert!(run.says("raise that limit"), "{}", run.log());
 }
 
 #[test]

@@ -10,9 +10,9 @@
 //! - They can succeed only the producer for which they were ordered. Whatever ends that one, such as new credentials or a
 //!   topic that was created again, may have outdated them too.
 
-use std::{cmp::Reverse, collections::BTreeMap, time::Duration};
+use std::{cmp::Reverse, collections::BTreeMap};
 
-use super::topic::Topic;
+use super::{pool_size::Reason, topic::Topic};
 use crate::fault;
 
 /// What the I/O half is to make and to prove.
@@ -31,8 +31,7 @@ pub(super) struct Trial {
     pub batch_size: Option<u32>,
     /// The topics that the proof asks about.
     pub topics: Vec<String>,
-    /// The records' mean wait that called for this size.
-    pub waited: Duration,
+    pub reason: Reason,
     /// Another producer or another stream has begun since the order.
     pub is_outdated: bool,
 }

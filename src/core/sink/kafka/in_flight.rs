@@ -16,13 +16,16 @@ use crate::core::{ledger::Seq, sink::LaneId};
 #[derive(Clone, Copy)]
 pub struct ReportedRecord {
     pub lane: LaneId,
+    /// The size of its key and payload.
+    pub bytes: u32,
     /// The stream has restarted since the record was accepted, and reads its row again.
     pub is_of_earlier_stream: bool,
 }
 
 #[derive(Default)]
 pub struct InFlight {
-    lanes: HashMap<Seq, LaneId, BuildHasherDefault<SeqHasher>>,
+    /// The lane of each record, and the size of its key and payload.
+    lanes: HashMap<Seq, (LaneId, u32), BuildHasherDefault<SeqHasher>>,
     /// The highest number that was inserted.
     newest: u64,
     /// Records up to this number belong to earlier streams.
@@ -31,27 +34,29 @@ pub struct InFlight {
 
 impl InFlight {
     #[inline]
-    pub fn insert(&mut self, seq: Seq, lane: LaneId) {
+    pub fn insert(&mut self, seq: Seq, lane: LaneId, bytes: usize) {
+        let bytes = u32::try_from(bytes).unwrap_or(u32::MAX);
         self.newest = self.newest.max(seq.0);
-        let earlier = self.lanes.insert(seq, lane);
+        let earlier = self.lanes.insert(seq, (lane, bytes));
         debug_assert!(earlier.is_none(), "{seq:?} is in flight twice");
     }
 
     /// Removes a record whose delivery report has arrived.
     #[inline]
     pub fn remove(&mut self, seq: Seq) -> ReportedRecord {
-        let Some(lane) = self.lanes.remove(&seq) else {
+        let Some((lane, bytes)) = self.lanes.remove(&seq) else {
             panic!("a report for a record that was not enqueued: {seq:?}");
         };
         ReportedRecord {
             lane,
+            bytes,
             is_of_earlier_stream: seq.0 <= self.earlier_streams_end,
         }
     }
 
     /// Returns the lane of a record, if it is in flight.
     pub fn lane_of(&self, seq: Seq) -> Option<LaneId> {
-        self.lanes.get(&seq).copied()
+        self.lanes.get(&seq).map(|(lane, _)| *lane)
     }
 
     /// Forgets all records, for a producer whose reports do not matter any more.

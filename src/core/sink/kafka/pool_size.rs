@@ -7,6 +7,9 @@
 //! The wait alone does not show whether a broker is distant or busy. At a busy broker each further
 //! producer only queues requests that later records cannot join. So a pool that is slower than one
 //! producer would be is given up, and is tried again after a pause.
+//!
+//! A failure leaves a single producer. If the load needs more connections, its waits look like those at a
+//! busy broker. So the pool returns to its last proved size without a measurement.
 
 use std::time::{Duration, Instant};
 
@@ -32,6 +35,10 @@ const REQUESTS_AHEAD: usize = 6;
 const PERIODS_TO_GROW: u32 = 2;
 const PERIODS_TO_SHRINK: u32 = 4;
 
+/// From this many bytes in a round trip on, a single connection may not keep up. With Kafka's default
+/// `socket.receive.buffer.bytes` it carries about 100 kB.
+const CONNECTION_BYTES: u32 = 64 << 10;
+
 /// The pause after a pool was given up, or could not reach every leader. It doubles each time.
 const FIRST_PAUSE: Duration = Duration::from_secs(60);
 const LONGEST_PAUSE: Duration = Duration::from_secs(900);
@@ -41,6 +48,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(900);
 struct Waits {
     records: u32,
     total: Duration,
+    /// The size of their keys and payloads.
+    bytes: u64,
     has_backlog: bool,
 }
 
@@ -53,10 +62,18 @@ impl Waits {
         self.total / self.records
     }
 
-    /// Returns whether records waited longer than they would in a single producer. The large
-    /// batches of a backlog take long in any case.
+    /// Returns whether so many bytes were acknowledged that the link may limit a single producer.
+    fn fill_a_connection(&self, request: Duration) -> bool {
+        let in_round_trip = self.bytes as f64 * request.div_duration_f64(PERIOD);
+        in_round_trip >= f64::from(CONNECTION_BYTES)
+    }
+
+    /// Returns whether records waited longer than they would in a single producer. Large batches take
+    /// long in any case, also when the stream has no backlog because all of it is in flight.
     fn exceed_one_producer(&self, request: Duration, partitions: usize) -> bool {
-        !self.has_backlog && self.mean() > times(request, partitions + REQUESTS_AHEAD).max(SLOW)
+        !self.has_backlog
+            && !self.fill_a_connection(request)
+            && self.mean() > times(request, partitions + REQUESTS_AHEAD).max(SLOW)
     }
 
     /// Returns whether records waited for the requests of a leader's other `partitions`.
@@ -77,9 +94,22 @@ impl Waits {
     }
 }
 
+/// Why the pool is to have another size.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Reason {
+    /// Records wait so long on average for the requests of other partitions.
+    Slow(Duration),
+    /// Records wait so long on average, which is longer than with a single producer.
+    Crowded(Duration),
+    /// The pool had that size before a failure.
+    Restore,
+}
+
 /// How many producers the pool has, and whether another number would be better. It begins with one.
 pub struct PoolSize {
     size: usize,
+    /// The size to which the pool returns after a failure.
+    proved: usize,
     most: usize,
     waits: Waits,
     /// The shortest wait of all records so far. That of one period would rise with the brokers' load.
@@ -88,22 +118,25 @@ pub struct PoolSize {
     /// How many periods in a row called for more producers, and for fewer. Idle ones do not count.
     slow_periods: u32,
     crowded_periods: u32,
-    may_change_from: Instant,
-    pause: Backoff,
+    paused_until: Option<Instant>,
+    crowded_pause: Backoff,
+    proof_pause: Backoff,
 }
 
 impl PoolSize {
     pub fn new(now: Instant, most: usize) -> Self {
         PoolSize {
             size: 1,
+            proved: 1,
             most,
             waits: Waits::default(),
             shortest_wait: Duration::MAX,
             period_began: now,
             slow_periods: 0,
             crowded_periods: 0,
-            may_change_from: now,
-            pause: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
+            paused_until: None,
+            crowded_pause: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
+            proof_pause: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
         }
     }
 
@@ -111,9 +144,10 @@ impl PoolSize {
         self.size
     }
 
-    /// Notes how long a record has waited for its acknowledgement.
+    /// Notes how long a record of so many bytes has waited for its acknowledgement.
     #[inline]
-    pub fn record_latency(&mut self, waited: Duration) {
+    pub fn record_latency(&mut self, waited: Duration, bytes: u32) {
+        self.waits.bytes += u64::from(bytes);
         self.waits.records += 1;
         self.waits.total += waited;
         self.shortest_wait = self.shortest_wait.min(waited);
@@ -130,56 +164,86 @@ impl PoolSize {
         self.crowded_periods = 0;
     }
 
+    /// Notes that a single producer replaces one that has ended.
+    pub fn fall_back(&mut self) {
+        // A pause that has kept a pool at its size must not delay its return.
+        if self.size > 1 && self.proved > 1 {
+            self.paused_until = None;
+        }
+        self.set(1);
+    }
+
+    /// Notes that proved candidates of this size succeed the present producers. A single one ends a
+    /// crowded pool, and stays for a pause.
+    pub fn on_proved(&mut self, now: Instant, size: usize) {
+        self.proved = size;
+        self.proof_pause.reset();
+        if size == 1 {
+            self.paused_until = Some(now + self.crowded_pause.longest());
+        }
+    }
+
     /// Keeps the size for a pause, and returns its length.
-    pub fn pause(&mut self, now: Instant) -> Duration {
-        let pause = self.pause.longest();
-        self.may_change_from = now + pause;
+    pub fn on_failed_proof(&mut self, now: Instant) -> Duration {
+        let pause = self.proof_pause.longest();
+        self.paused_until = Some(now + pause);
         pause
     }
 
-    /// Keeps the size for the longest pause, and returns its length.
-    pub fn pause_longest(&mut self, now: Instant) -> Duration {
-        self.may_change_from = now + LONGEST_PAUSE;
+    /// Gives the pool up for the longest pause, and returns its length.
+    pub fn on_shut_out(&mut self, now: Instant) -> Duration {
+        self.proved = 1;
+        self.paused_until = Some(now + LONGEST_PAUSE);
         LONGEST_PAUSE
     }
 
-    /// Ends a period if that is due. Returns a better size, with the records' mean wait.
+    fn is_paused(&self, now: Instant) -> bool {
+        self.paused_until.is_some_and(|until| now < until)
+    }
+
+    /// Returns a better size: at once that from before a failure, and otherwise one at the end of a period.
     /// `partitions` counts those of one leader that take records now.
     pub fn adjust(
         &mut self,
         now: Instant,
-        partitions: impl FnOnce() -> usize,
-        may_replace: impl FnOnce() -> bool,
-    ) -> Option<(usize, Duration)> {
+        partitions: impl Fn() -> usize,
+        may_replace: impl Fn(Reason) -> bool,
+    ) -> Option<(usize, Reason)> {
+        let is_reduced = self.size < self.proved && !self.is_paused(now);
+        // Without open topics there would be no leader to prove the candidates.
+        if is_reduced && may_replace(Reason::Restore) && partitions() > 1 {
+            return Some((self.proved, Reason::Restore));
+        }
         if now.duration_since(self.period_began) < PERIOD {
             return None;
         }
         self.period_began = now;
         let waits = std::mem::take(&mut self.waits);
-        if waits.records == 0 || self.most == 1 || now < self.may_change_from {
+        if waits.records == 0 || self.most == 1 || self.is_paused(now) {
             return None;
         }
         let request = self.shortest_wait;
         let partitions = partitions();
-        let may_replace = may_replace();
+        let slow = Reason::Slow(waits.mean());
+        let crowded = Reason::Crowded(waits.mean());
         let useful = partitions.min(self.most);
-        let is_slow = may_replace
-            && useful > self.size
-            && waits.are_for_other_partitions(request, partitions);
+        let is_slow = useful > self.size
+            && waits.are_for_other_partitions(request, partitions)
+            && may_replace(slow);
         let is_crowded = self.size > 1 && waits.exceed_one_producer(request, partitions);
         let in_a_row = |periods: u32, holds| if holds { periods.saturating_add(1) } else { 0 };
         self.slow_periods = in_a_row(self.slow_periods, is_slow);
         self.crowded_periods = in_a_row(self.crowded_periods, is_crowded);
         let better = if self.slow_periods >= PERIODS_TO_GROW {
-            useful
-        } else if self.crowded_periods >= PERIODS_TO_SHRINK && may_replace {
-            1
+            (useful, slow)
+        } else if self.crowded_periods >= PERIODS_TO_SHRINK && may_replace(crowded) {
+            (1, crowded)
         } else {
             return None;
         };
         self.slow_periods = 0;
         self.crowded_periods = 0;
-        Some((better, waits.mean()))
+        Some(better)
     }
 }
 
@@ -199,14 +263,13 @@ mod tests {
         for &(records, shortest, usual) in periods {
             each(&mut size);
             for n in 0..records {
-                size.record_latency(Duration::from_micros(if n == 0 { shortest } else { usual }));
+                let waited = Duration::from_micros(if n == 0 { shortest } else { usual });
+                size.record_latency(waited, 100);
             }
             now += PERIOD;
-            if let Some((better, _)) = size.adjust(now, || partitions, || true) {
+            if let Some((better, _)) = size.adjust(now, || partitions, |_| true) {
+                size.on_proved(now, better);
                 size.set(better);
-                if better == 1 {
-                    size.pause(now);
-                }
             }
         }
         size.get()
@@ -252,6 +315,36 @@ mod tests {
             assert_eq!(size_then(alone, 1), 8);
         }
         assert_eq!(size_with(PoolSize::on_backlog, 16, &periods[..9]), 8);
+    }
+
+    #[test]
+    fn a_pool_stays_while_it_carries_more_than_one_connection_would() {
+        let size_after_long_waits = |records| {
+            let mut periods = vec![(50, 200_000, 400_000); 2];
+            periods.extend([(records, 4_000_000, 4_000_000); 9]);
+            size_after(6, &periods)
+        };
+        assert_eq!([500, 5_000].map(size_after_long_waits), [1, 6]);
+    }
+
+    #[test]
+    fn a_pool_returns_to_its_proved_size_unless_it_was_given_up() {
+        let now = Instant::now();
+        let restored_after = |event: fn(&mut PoolSize, Instant), time| {
+            let mut size = PoolSize::new(now, 8);
+            size.on_proved(now, 6);
+            size.set(6);
+            event(&mut size, now);
+            size.fall_back();
+            size.adjust(now + time, || 6, |_| true)
+                .map(|(size, _)| size)
+        };
+        let failed_growth = |size: &mut PoolSize, now| _ = size.on_failed_proof(now);
+        assert_eq!(restored_after(failed_growth, Duration::ZERO), Some(6));
+        let crowded = |size: &mut PoolSize, now| size.on_proved(now, 1);
+        assert_eq!(restored_after(crowded, LONGEST_PAUSE), None);
+        let shut_out = |size: &mut PoolSize, now| _ = size.on_shut_out(now);
+        assert_eq!(restored_after(shut_out, LONGEST_PAUSE), None);
     }
 
     #[test]

@@ -1,7 +1,7 @@
 //! Ends producers and orders the next ones: after a failure, for smaller batches, for a topic that
 //! was created again, or for a [`pool`] of another size. A producer's settings are fixed, so each
 //! such change needs a new one. After a failure it is a single producer, which needs the fewest
-//! connections.
+//! connections. A pool of the earlier size succeeds it as soon as that is proved.
 //!
 //! # Invariant
 //!
@@ -21,8 +21,9 @@ use super::{
     health::ClusterTrouble,
     mode::DeliveryMode,
     pool,
-    pool_size::PoolSize,
+    pool_size::{PoolSize, Reason},
     shut_out::ShutOut,
+    stalls::has_unavailable_partition,
     topic::Topic,
 };
 use crate::{
@@ -64,8 +65,8 @@ impl ProducerRenewal {
     /// Notes how long a record of a batch has waited for its acknowledgement, which decides
     /// on the size of the pool.
     #[inline]
-    pub fn record_latency(&mut self, waited: Duration) {
-        self.pool_size.record_latency(waited);
+    pub fn record_latency(&mut self, waited: Duration, bytes: u32) {
+        self.pool_size.record_latency(waited, bytes);
     }
 
     pub fn on_backlog(&mut self) {
@@ -248,7 +249,7 @@ impl ProducerRenewal {
 
     pub fn order<P: Enqueue>(&mut self, cluster: &mut ClusterView<P>, role: ProducerRole) {
         if role == ProducerRole::Main {
-            self.pool_size.set(1);
+            self.pool_size.fall_back();
         }
         cluster.commands.push(KafkaCommand::MakeProducer {
             source: role,
@@ -284,7 +285,7 @@ impl ProducerRenewal {
         let (pool, size) = (cluster.producers.main(), self.pool_size.get());
         let leader = self.shut_out.observe(now, pool, size, &cluster.topics);
         if let Some(leader) = leader.filter(|_| !fault!(KeepPool)) {
-            let minutes = self.pool_size.pause_longest(now).as_secs() / 60;
+            let minutes = self.pool_size.on_shut_out(now).as_secs() / 60;
             warn!(
                 target: LOG_TARGET,
                 "only some of {size} producers can connect to broker {leader}; returning to one producer for {minutes} minutes. \
@@ -297,9 +298,9 @@ impl ProducerRenewal {
     /// Orders the candidates for a pool of a better size.
     fn resize_pool<P: Enqueue>(&mut self, now: Instant, cluster: &mut ClusterView<P>) {
         let topics = &cluster.topics;
-        let is_free = || self.trial.is_none() && may_replace(now, cluster);
         let partitions = || pool::most_of_one_leader(topics.iter().flat_map(Topic::leaders));
-        let Some((pool_size, waited)) = self.pool_size.adjust(now, partitions, is_free) else {
+        let is_free = |reason| self.trial.is_none() && may_replace(now, cluster, reason);
+        let Some((pool_size, reason)) = self.pool_size.adjust(now, partitions, is_free) else {
             return;
         };
         let batch_size = self.batch_size.reduced();
@@ -308,7 +309,7 @@ impl ProducerRenewal {
             pool_size,
             batch_size,
             topics: partitions.iter().map(|(topic, _)| topic.clone()).collect(),
-            waited,
+            reason,
             is_outdated: false,
         });
         let order = CandidateOrder {
@@ -335,29 +336,35 @@ impl ProducerRenewal {
                 let asked = |topic: &&mut Topic| trial.topics.iter().any(|it| it == topic.name());
                 let asked = cluster.topics.iter_mut().filter(asked);
                 asked.for_each(|topic| topic.status_mut().doubt());
-                let pause_s = self.pool_size.pause(now).as_secs();
+                let pause_s = self.pool_size.on_failed_proof(now).as_secs();
                 return warn!(
                     target: LOG_TARGET,
                     producers,
                     pause_s,
-                    "new producers cannot reach every leader, so the present ones stay: {error:#}. \
-                     If a broker limits connections, raise that limit, or lower `kafka.max_producers`"
+                    "new producers cannot reach every leader, so the present ones stay: {error:#}"
                 );
             }
         };
         let fits = !trial.is_outdated && trial.batch_size == self.batch_size.reduced();
-        if !(fits && may_replace(now, cluster)) {
+        if !(fits && may_replace(now, cluster, trial.reason)) {
             return cluster
                 .commands
                 .push(KafkaCommand::EndProducer(ProducerRole::Main, pool));
         }
-        let change = if producers == 1 {
-            self.pool_size.pause(now);
-            "the brokers are busy; returning to one producer"
-        } else {
-            "records wait for the brokers; dividing the partitions among several producers"
+        let (change, waited) = match trial.reason {
+            Reason::Slow(waited) => (
+                "records wait for the brokers; dividing the partitions among several producers",
+                Some(waited),
+            ),
+            Reason::Crowded(waited) => (
+                "the brokers are busy; returning to one producer",
+                Some(waited),
+            ),
+            Reason::Restore => ("returning to the earlier number of producers", None),
         };
-        info!(target: LOG_TARGET, producers, mean_wait_ms = trial.waited.as_millis(), "{change}");
+        let mean_wait_ms = waited.map(|waited| waited.as_millis());
+        info!(target: LOG_TARGET, producers, mean_wait_ms, "{change}");
+        self.pool_size.on_proved(now, producers);
         cluster.producers.retire_for(pool, producers);
     }
 
@@ -375,11 +382,14 @@ impl ProducerRenewal {
 }
 
 /// All topics wait for a replacement, so none begins while a broker may not answer.
-fn may_replace<P: Enqueue>(now: Instant, cluster: &ClusterView<P>) -> bool {
+fn may_replace<P: Enqueue>(now: Instant, cluster: &ClusterView<P>, reason: Reason) -> bool {
+    let forbids = |topic: &Topic| match reason {
+        Reason::Slow(_) | Reason::Crowded(_) => topic.stalled_partition(now).is_some(),
+        // The partitions of an overloaded producer stall while they wait for its connection. So only a
+        // stall with a known cause counts.
+        Reason::Restore => has_unavailable_partition(now, topic),
+    };
     cluster.producers.main().is_some()
         && cluster.health.trouble().is_none()
-        && cluster
-            .topics
-            .iter()
-            .all(|topic| topic.stalled_partition(now).is_none())
+        && !cluster.topics.iter().any(forbids)
 }

@@ -24,10 +24,39 @@ impl Run {
             self.report(1, DeliveryOutcome::Delivered);
             self.pass(Duration::from_millis(500));
         }
+        self.ordered()
+    }
+
+    fn ordered(&mut self) -> Option<CandidateOrder> {
         self.poll().into_iter().find_map(|command| match command {
             KafkaCommand::MakeCandidates(order) => Some(order),
             _ => None,
         })
+    }
+
+    /// Returns the size of the candidates that are ordered after this time, without any record.
+    fn size_ordered_after(&mut self, seconds: u64) -> Option<usize> {
+        self.pass(Duration::from_secs(seconds));
+        self.ordered().map(|order| order.pool_size)
+    }
+
+    /// Proves the ordered candidates, and lets them fail once they have taken over.
+    fn promote_and_fail(&mut self) {
+        self.prove();
+        assert_eq!(self.changes(), ["end", "promote"]);
+        self.handle(KafkaEvent::Producer(
+            ProducerRole::Main,
+            Box::new(Ok(Willing)),
+        ));
+        self.replace_main();
+    }
+
+    /// A single producer has replaced a pool of four.
+    fn after_failed_pool() -> Self {
+        let mut run = Run::distant();
+        assert!(run.be_slow().is_some());
+        run.promote_and_fail();
+        run
     }
 
     fn prove(&mut self) {
@@ -80,8 +109,48 @@ fn a_larger_pool_begins_after_its_proof_and_the_last_report_and_counts_as_no_res
         Box::new(Ok(Willing)),
     ));
     assert_eq!(run.be_slow(), None, "it has that size");
-    run.replace_main();
-    assert!(run.be_slow().is_some(), "a failure leaves one producer");
+}
+
+#[test]
+fn a_failed_pool_returns_at_once_although_the_single_producer_stalls() {
+    let mut run = Run::after_failed_pool();
+    assert_eq!(run.size_ordered_after(0), Some(4));
+    assert_eq!(run.offer(2), Offer::Accepted);
+    assert_eq!(run.size_ordered_after(5), None, "one order at a time");
+    run.prove();
+    run.report(2, DeliveryOutcome::Delivered);
+    assert_eq!(run.changes(), ["end", "promote"]);
+}
+
+#[test]
+fn a_failed_pool_returns_only_when_each_stalled_partition_has_a_leader() {
+    let mut run = Run::after_failed_pool();
+    let tell_in_sync = |run: &mut Run, in_sync| {
+        let mut answer = TopicMetadata::new(TopicState::Open, 1);
+        answer.health = vec![health(in_sync)];
+        run.handle(KafkaEvent::Topics(vec![(A, Some(answer))]));
+    };
+    assert_eq!(run.size_ordered_after(0), Some(4));
+    assert_eq!(run.offer(2), Offer::Accepted);
+    tell_in_sync(&mut run, 0);
+    run.pass(partitions::STALLED_AFTER);
+    run.prove();
+    assert_eq!(run.changes(), ["end"]);
+    assert_eq!(run.size_ordered_after(5), None);
+    tell_in_sync(&mut run, 2);
+    assert_eq!(run.size_ordered_after(0), Some(4));
+}
+
+#[test]
+fn a_failed_return_is_tried_again_and_a_success_resets_the_pause() {
+    let mut run = Run::after_failed_pool();
+    for _ in 0..2 {
+        assert_eq!(run.size_ordered_after(0), Some(4));
+        run.handle(KafkaEvent::Candidates(Box::new(Err(anyhow!("full")))));
+        assert_eq!(run.size_ordered_after(59), None);
+        assert_eq!(run.size_ordered_after(1), Some(4));
+        run.promote_and_fail();
+    }
 }
 
 #[test]
