@@ -88,6 +88,8 @@ planted! {
 
     /// Several records go to a partition whose broker knows nothing of the producer.
     TrustBrokers = "trust-brokers",
+    /// They go to an idle partition whose broker has forgotten the producer for its old timestamps.
+    TrustOldTimestamps = "trust-old-timestamps",
     /// A success without an offset settles its row.
     TrustImplied = "trust-implied",
     /// A record is settled although an earlier one of its partition is sent again.

@@ -96,7 +96,7 @@ pub enum What {
     Recreate,
     /// A topic's partitions answer one batch each with a transient error.
     Transient,
-    /// A topic's partitions forget their producers.
+    /// Partitions forget their producers.
     Forget,
     /// A topic's size limit goes down or up.
     Limit,
@@ -260,6 +260,9 @@ pub struct Setup {
     /// The link to Kafka is slow, also after the faults have ended, and transactions have a short timeout.
     #[serde(default)]
     pub has_slow_link: bool,
+    /// One event in so many is two days old, and partitions forget producers only by such timestamps. None is if this is 0.
+    #[serde(default)]
+    pub backdates_one_in: usize,
 }
 
 impl Setup {
@@ -290,6 +293,7 @@ impl Setup {
             has_slow_streams: false,
             is_exactly_once: false,
             has_slow_link: false,
+            backdates_one_in: dice.pick(&[0, 0, 1, 2]),
         }
     }
 
@@ -444,6 +448,7 @@ impl World {
         kafka.told = traced.then(Vec::new);
         kafka.limits_connections = history.setup.limits_connections;
         kafka.is_full = history.setup.has_full_brokers;
+        kafka.backdates_one_in = history.setup.backdates_one_in;
         kafka.once.is_on = history.setup.is_exactly_once;
         kafka.coordinator.timeout = USUAL_TIMEOUT;
         if history.setup.has_slow_link {

@@ -3,6 +3,7 @@
 
 mod arrivals;
 mod contract;
+mod expiry;
 mod login;
 pub mod markers;
 pub mod receipts;
@@ -12,7 +13,7 @@ pub mod transactions;
 
 use std::{
     cell::RefCell,
-    collections::{BTreeSet, VecDeque},
+    collections::{BTreeMap, BTreeSet, VecDeque},
     rc::Rc,
     time::Duration,
 };
@@ -30,6 +31,7 @@ use walpost::core::{
 
 pub use self::arrivals::{Sent, number_in};
 use self::{
+    expiry::Expiry,
     login::Outage,
     markers::Log,
     receipts::Receipts,
@@ -136,6 +138,7 @@ struct Lane {
     has_gap: bool,
     /// The broker does not know the producer, and the core cannot know that: a batch may overtake one that is refused.
     was_forgotten: bool,
+    expiry: Expiry,
     /// That has happened, and records follow that batch until the core has the report of the refused one.
     overtakes: bool,
     /// The log may lack a record that is sent again, and have later ones.
@@ -187,6 +190,10 @@ pub struct Kafka {
     pub limits_connections: bool,
     /// The brokers admit no producer beside one that works.
     pub is_full: bool,
+    /// One event in so many has an old timestamp, or none if this is 0.
+    pub backdates_one_in: usize,
+    /// In such histories, when each publisher's sink was offered the records that no producer has yet.
+    offered_at: BTreeMap<(usize, Seq), Duration>,
     /// Set for a slow link: the time from which it carries the next request.
     pub link_is_free_at: Option<Duration>,
     pub coordinator: Coordinator,
@@ -339,6 +346,8 @@ impl Kafka {
             outage: Outage::default(),
             limits_connections: false,
             is_full: false,
+            backdates_one_in: 0,
+            offered_at: BTreeMap::new(),
             link_is_free_at: None,
             coordinator: Coordinator::default(),
             receipts: Receipts::default(),
@@ -389,7 +398,9 @@ impl Kafka {
         if self.topics[topic].has_moved_keys && !self.once.is_on {
             self.notice_move(process, event, partition);
         }
+        let offered_at = self.offered_at.remove(&(process, seq));
         let lane = self.producer(number).lane(topic, partition);
+        lane.expiry.on_enqueued(offered_at);
         lane.queue.push_back(sent);
         Ok(())
     }
@@ -579,6 +590,7 @@ impl Kafka {
         // A broker that knows nothing of the producer accepts any sequence number.
         let skips = std::mem::take(&mut lane.has_gap) || awaits_retry;
         lane.has_hole |= skips;
+        lane.was_forgotten |= lane.expiry.on_appended(&request.records);
         lane.overtakes |= std::mem::take(&mut lane.was_forgotten) && skips;
         lane.is_known = true;
         if lane.overtakes && epoch.is_none() {
@@ -706,11 +718,13 @@ impl Kafka {
     /// What was reported since the last call, and which producers have failed.
     pub fn reports(&mut self, process: usize, to: &mut Vec<DeliveryReport>) -> Vec<ProducerRole> {
         let mut failed = Vec::new();
+        let clock = self.clock;
         for number in self.of(process) {
             let producer = self.producer(number);
             if !producer.reports.is_empty() {
-                for lane in &mut producer.lanes {
-                    lane.overtakes &= !lane.is_idle();
+                for lane in producer.lanes.iter_mut().filter(|lane| lane.is_idle()) {
+                    lane.overtakes = false;
+                    lane.expiry.on_idle(clock);
                 }
             }
             while let Some(report) = producer.reports.pop_front() {
@@ -802,6 +816,7 @@ impl Producer {
                 is_known: false,
                 has_gap: false,
                 was_forgotten: false,
+                expiry: Expiry::default(),
                 overtakes: false,
                 has_hole: false,
                 is_draining: false,

@@ -36,7 +36,7 @@ use walpost::{
             self, ClientReport, DeliveryReport, KafkaSink, ProducerRole, TopicQuestion, TopicState,
             partitioner::Partitioner,
             pool::Pool,
-            topic_settings::{Limit, TopicSettings},
+            topic_settings::{Limit, TopicSettings, Window},
             transaction::leaders::PartitionLeaders,
         },
         wal::position::Lsn,
@@ -345,7 +345,11 @@ impl Process {
                     )
                 };
                 let (main, probe) = (make(ProducerRole::Main), make(ProducerRole::Probe));
-                AnySink::Kafka(Box::new(KafkaSink::new(now, kafka, main, probe, seed)))
+                AnySink::Kafka {
+                    sink: Box::new(KafkaSink::new(now, kafka, main, probe, seed)),
+                    broker: outside.kafka.clone(),
+                    process: self.number,
+                }
             }
         };
         let dead_letters = DeadLetters::new(now, dead_letters, !seed);
@@ -861,9 +865,14 @@ impl Process {
                     true => kafka.limit(&name),
                     false => Limit::Unknown,
                 };
+                // Old events keep their timestamps only in a topic with a known retention, here a week.
+                let setting = |name: &str| {
+                    (name == "retention.ms" && limit != Limit::Unknown).then_some("604800000")
+                };
                 (
                     lane,
                     TopicSettings {
+                        window: Window::of(setting),
                         is_compacted: limit != Limit::Unknown && kafka.is_compacted(&name),
                         limit,
                         ..TopicSettings::unknown()

@@ -9,8 +9,8 @@ use crate::{
     history::{
         Setup,
         What::{
-            self, Crash, Cut, Hurry, Kill, Leader, Once, Operate, PromoteLate, Sleep, Standby,
-            Topic, Wait,
+            self, Crash, Cut, Forget, Hurry, Kill, Leader, Once, Operate, PromoteLate, Sleep,
+            Standby, Topic, Transient, Wait,
         },
     },
     lasting_load::LastingLoad,
@@ -45,6 +45,20 @@ pub fn choose(setup: &mut Setup, dice: &mut Dice) -> Option<Vec<(What, u32)>> {
             setup.stops_at_poison = false;
             setup.max_held_rows = 1000;
             vec![(PromoteLate, 6), (Topic, dice.pick(&[0, 2])), (Operate, 20)]
+        }
+        // Partitions forget their producers in the pauses between old events, and then refuse a batch.
+        13 if !setup.is_exactly_once => {
+            setup.backdates_one_in = dice.pick(&[1, 2]);
+            setup.tells_limits = true;
+            setup.stops_at_poison = false;
+            vec![
+                (Forget, 60),
+                (Transient, 40),
+                (Hurry, 60),
+                (Wait, 30),
+                (Cut, 2),
+                (Operate, 20),
+            ]
         }
         _ if !setup.is_exactly_once => return None,
         // Streams restart far behind their receipts.

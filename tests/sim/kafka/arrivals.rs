@@ -9,6 +9,7 @@ pub struct Sent {
     pub event: usize,
     pub is_altered: bool,
     pub(super) size: usize,
+    pub(super) timestamp: i64,
     position: Option<Position>,
     /// Where the broker first appended it. Only transactions count offsets.
     pub(super) offset: Option<i64>,
@@ -54,6 +55,7 @@ impl Kafka {
             event,
             is_altered: record.key != key || record.topic != TOPICS[expected.topic],
             size: self.last_size,
+            timestamp: record.timestamp,
             position,
             offset: None,
             is_resent,

@@ -20,8 +20,12 @@ impl Kafka {
         self.topics[topic].transient.fill(Some(error));
     }
 
-    /// The partitions of a topic forget their producers, as they do after records with old timestamps.
+    /// Partitions forget producers by their timestamps. Without old events, those of one topic forget all, as
+    /// they do if `producer.id.expiration.ms` is shorter than a publisher assumes.
     pub fn forget_producers(&mut self, dice: &mut Dice) {
+        if self.backdates_one_in > 0 {
+            return self.expire_producers();
+        }
         let topic = dice.below(TOPICS.len());
         let producers = self.producers.iter_mut().flatten();
         let lanes = producers.flat_map(|producer| &mut producer.lanes);

@@ -12,10 +12,17 @@ use walpost::core::{
     },
 };
 
-use crate::{kafka::Handle, rabbitmq::RabbitMq};
+use crate::{
+    kafka::{Handle, Kafka},
+    rabbitmq::RabbitMq,
+};
 
 pub enum AnySink {
-    Kafka(Box<KafkaSink<Pool<Handle>>>),
+    Kafka {
+        sink: Box<KafkaSink<Pool<Handle>>>,
+        broker: Rc<RefCell<Kafka>>,
+        process: usize,
+    },
     RabbitMq {
         sink: Box<RabbitMqSink>,
         broker: Rc<RefCell<RabbitMq>>,
@@ -36,7 +43,7 @@ pub enum AnyCommand {
 macro_rules! either {
     ($self:ident.$method:ident($($argument:expr),*)) => {
         match $self {
-            AnySink::Kafka(sink) => sink.$method($($argument),*),
+            AnySink::Kafka { sink, .. } => sink.$method($($argument),*),
             AnySink::RabbitMq { sink, .. } => sink.$method($($argument),*),
         }
     };
@@ -45,7 +52,7 @@ macro_rules! either {
 impl AnySink {
     /// As `suspend` of the I/O half. That of RabbitMQ has no queue.
     pub fn suspend(&self) {
-        if let AnySink::Kafka(sink) = self {
+        if let AnySink::Kafka { sink, .. } = self {
             sink.producers().for_each(Pool::purge_queue);
         }
     }
@@ -82,6 +89,12 @@ impl Sink for AnySink {
     }
 
     fn offer(&mut self, now: Now, record: &mut Record<'_>, ticket: Ticket<'_>) -> Offer {
+        if let AnySink::Kafka {
+            broker, process, ..
+        } = self
+        {
+            broker.borrow_mut().on_offer(*process, record, ticket.seq);
+        }
         let offer = either!(self.offer(now, record, ticket));
         if let (
             AnySink::RabbitMq {
@@ -103,7 +116,7 @@ impl Sink for AnySink {
         reports: &mut Vec<Report>,
     ) {
         match (self, event) {
-            (AnySink::Kafka(sink), AnyEvent::Kafka(event)) => {
+            (AnySink::Kafka { sink, .. }, AnyEvent::Kafka(event)) => {
                 sink.handle(now, event, backlog, reports);
             }
             (AnySink::RabbitMq { sink, .. }, AnyEvent::RabbitMq(event)) => {
@@ -129,7 +142,7 @@ impl Sink for AnySink {
         commands: &mut Vec<AnyCommand>,
     ) {
         match self {
-            AnySink::Kafka(sink) => {
+            AnySink::Kafka { sink, .. } => {
                 let mut own = Vec::new();
                 sink.poll(now, backlog, reports, &mut own);
                 commands.extend(own.into_iter().map(AnyCommand::Kafka));

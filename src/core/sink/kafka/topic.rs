@@ -191,7 +191,9 @@ impl Topic {
     /// Makes a partition cold if its broker may have forgotten the main producer.
     #[inline]
     pub fn cool_if_forgotten(&mut self, now: Now, partition: usize) {
-        self.partitions.cool_if_forgotten(partition, now);
+        if !fault!(TrustOldTimestamps) {
+            self.partitions.cool_if_forgotten(partition, now);
+        }
     }
 
     /// Returns whether the partition is *warm*: it has acknowledged a record of the main producer.
