@@ -24,6 +24,8 @@ pub struct InboxFacts {
     /// By offset, the *longer name* under which a record is stored if an event of another scope has its
     /// id. For example, payment 7 is stored as `7@@payment` after order 7.
     pub names: HashMap<i64, String>,
+    /// The offsets of the records whose ids an event with another key has. They have longer names too.
+    pub with_reused_id: HashSet<i64>,
     /// The ids, or longer names, that have a dead letter, open or closed.
     pub with_letter: HashSet<String>,
     /// Keys with an open letter other than a gap letter, and the scopes of those letters. `None`: a letter without
@@ -66,6 +68,9 @@ pub enum WaitReason {
     Held,
     /// It waits for an operator, because the inbox no longer shows whether its event was applied.
     OlderThanInbox,
+    /// It waits for an operator, because an event with another key has its id. It is a new event after a restore,
+    /// but a repeat after a change of the publisher's `key`.
+    ReusedId,
     /// It waits for this version of its aggregate, as a gap letter.
     Version(i64),
     /// It waits for an operator, because this higher version was applied first. With
@@ -82,6 +87,11 @@ impl WaitReason {
                 "older_than_inbox",
                 "the event may be older than the oldest one in walpost.inbox, so whether it was applied is not known: \
                  replay it if it was not, else ignore it".into(),
+            ),
+            WaitReason::ReusedId => (
+                "reused_id",
+                "an earlier event has this id and another key: replay it if it is a new event, as after a restore that set a \
+                 sequence back; ignore it if it is a repeat, as after a change of the publisher's key".into(),
             ),
             WaitReason::Version(missing) => (
                 "version_gap",
@@ -159,6 +169,9 @@ impl InboxFacts {
                 return RecordAction::Repeated;
             }
             return RecordAction::Wait(WaitReason::OlderThanInbox);
+        }
+        if self.with_reused_id.contains(&record.offset) {
+            return RecordAction::Wait(WaitReason::ReusedId);
         }
         if record.fault.is_some() {
             return RecordAction::Reject;

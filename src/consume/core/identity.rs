@@ -6,6 +6,8 @@
 //! - Two records are of the same aggregate if key and scope are equal.
 //! - They are the same event if id and scope are equal. Two topics in one queue can have the same
 //!   aggregate type, so there a record with a scope must also have the same key.
+//! - Otherwise a record with a known id and another key has a *reused id*, as after a restore that set a sequence
+//!   back. It may also be a repeat after a change of `key`, so an operator decides. A uuid is never reused.
 //! - What is not known matches anything. So state that was stored without a scope stays valid.
 //!
 //! The tables have one row for each id. The first event with an id is stored under that id, and any
@@ -67,13 +69,24 @@ pub struct EventIdentity<'a> {
 impl EventIdentity<'_> {
     /// Returns the name under which it is stored if another event has its id. Without a scope it has none.
     pub fn longer_name(&self) -> Option<String> {
-        let scope = self.scope?;
+        Some(self.name_with(self.scope?, self.key_hash.filter(|_| self.is_from_queue)))
+    }
+
+    /// Returns the name under which it is stored if its id is reused. `None`: its id cannot count as reused.
+    pub fn name_if_reused(&self) -> Option<String> {
+        let has_key_in_longer_name = self.is_from_queue && self.scope.is_some();
+        let key_hash = self.key_hash?;
+        (!has_key_in_longer_name && !is_uuid(self.id))
+            .then(|| self.name_with(self.scope.unwrap_or_default(), Some(key_hash)))
+    }
+
+    fn name_with(&self, scope: &str, key_hash: Option<i32>) -> String {
         let end = scope.char_indices().nth(SCOPE_IN_NAME);
         let (id, scope) = (self.id, end.map_or(scope, |(end, _)| &scope[..end]));
-        Some(match self.key_hash.filter(|_| self.is_from_queue) {
+        match key_hash {
             Some(hash) => format!("{id}@@{scope}@@{hash:x}"),
             None => format!("{id}@@{scope}"),
-        })
+        }
     }
 
     /// Whether `stored`, which has this event's id, may be the same event.
@@ -109,7 +122,7 @@ impl StoredEvent {
 }
 
 /// Returns the event's longer name if it is, or has to be, stored under that one. `stored` must
-/// have what exists under both of its names. With `needs_suffix` the event gets the longer name even
+/// have what exists under all of its names. With `needs_suffix` the event gets the longer name even
 /// if its id is free, as handler `http` requires for all scopes but one.
 /// Returns `None` if its name is its id.
 pub fn longer_name_if_needed(
@@ -117,12 +130,18 @@ pub fn longer_name_if_needed(
     needs_suffix: bool,
     stored: &HashMap<String, StoredEvent>,
 ) -> Option<String> {
-    let longer = event.longer_name()?;
     let is_id_taken = stored
         .get(event.id)
         .map_or(needs_suffix, |first| !event.is(first));
-    // The inbox may have forgotten the first event, and still have this one.
-    (is_id_taken || stored.contains_key(&longer)).then_some(longer)
+    // The inbox may have forgotten the first event, and still have this one. That also applies to a reused id.
+    let longer = event.longer_name();
+    let longer = longer.filter(|name| is_id_taken || stored.contains_key(name));
+    let first = stored.get(longer.as_deref().unwrap_or(event.id));
+    let has_other_key = first.is_some_and(|first| !may_equal(event.key_hash, first.key_hash));
+    let reused = event.name_if_reused();
+    reused
+        .filter(|name| has_other_key || stored.contains_key(name))
+        .or(longer)
 }
 
 #[cfg(test)]
@@ -136,9 +155,11 @@ mod tests {
             ("7", order, order, 1, true, None),
             ("7", order, payment, 1, false, Some("7@@payment")),
             ("7", order, payment, 1, true, Some("7@@payment@@1")),
-            ("7", order, order, 2, false, None),
+            ("7", order, order, 2, false, Some("7@@order@@2")),
+            ("7", None, None, 2, false, Some("7@@@@2")),
+            ("7@@order@@1", order, order, 1, false, Some("7@@order@@1")),
             ("7", order, order, 2, true, Some("7@@order@@2")),
-            ("7", order, None, 2, true, None),
+            ("7", order, None, 2, true, Some("7@@@@2")),
             ("7", None, payment, 1, true, None),
             ("7", None, payment, 2, true, Some("7@@payment@@2")),
             ("7@@payment", payment, payment, 1, false, Some("7@@payment")),

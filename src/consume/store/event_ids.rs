@@ -84,7 +84,7 @@ impl ChangedIds {
     /// another dead letter, is a duplicate, and is resolved. Returns the number of those.
     ///
     /// An id is unique only within its *scope*, usually the aggregate type. So a stored event with the same id is
-    /// the same event unless both have a scope and the scopes differ.
+    /// the same event unless its scope or its key is known to differ.
     pub async fn store(
         &self,
         client: &PipelinedClient,
@@ -98,8 +98,6 @@ impl ChangedIds {
             key_hash,
         } in &self.changes
         {
-            // A RabbitMQ queue can carry two topics with the same scope. So there an event with a scope also
-            // differs from a stored one if both have a key and the hashes differ. With Kafka the key is ignored.
             let event = EventIdentity {
                 id: new_id,
                 scope: scope.as_deref(),
@@ -114,7 +112,7 @@ impl ChangedIds {
             // Given a scope, this also records the plain scope if there is none yet. It chooses this one, unless
             // the inbox shows that another has used bare ids.
             let needs_suffix = plain_scope.need_suffixes(client, &scopes).await?[0];
-            // This reads what the inbox and the dead letters have under the id and under the longer name.
+            // This reads what the inbox and the dead letters have under the id and under the longer names.
             let stored = inbox::find(client, &inbox::possible_names(&[event])).await?;
             let longer_name = longer_name_if_needed(&event, needs_suffix, &stored);
             let name = longer_name.as_ref().unwrap_or(new_id);

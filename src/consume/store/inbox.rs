@@ -6,6 +6,7 @@
 //! id: order 7 is `7`, and payment 7 then gets the longer name `7@@payment`. A *scope* is the
 //! kind of aggregate within which ids are unique. A missing scope matches any. A RabbitMQ queue can carry several
 //! topics, so there another key also makes another event, and the longer name includes the key's hash.
+//! Elsewhere such a record has a *reused id*: it gets that name too, but waits for an operator.
 //!
 //! With handler `http` the name is the `Idempotency-Key`, so it must not depend on which event came
 //! first. The first scope that a consumer meets is recorded as its *plain scope*, which `InboxBatch::new` may
@@ -85,8 +86,8 @@ impl<'a> InboxBatch<'a> {
     /// one round trip, and corrects the claim if one is not.
     pub async fn claim(&self, partition: i32) -> Result<InboxFacts, StoreError> {
         let client = self.client;
-        // An event has up to two names. `assumed` has, by offset, the longer names that are claimed.
-        // `unused_names` has each event's other name, under which it may have been stored before.
+        // An event has up to three names. `assumed` has, by offset, the longer names that are claimed.
+        // `unused_names` has each event's other names, under which it may have been stored before.
         let mut assumed = HashMap::new();
         let mut unused_names = Vec::new();
         for (at, event) in self.events.iter().enumerate() {
@@ -96,6 +97,7 @@ impl<'a> InboxBatch<'a> {
             } else {
                 unused_names.extend(event.longer_name());
             }
+            unused_names.extend(event.name_if_reused());
         }
         let names = self.names(&assumed);
         // The server runs them in this order, so the facts include a clean-up that preceded the claim.
@@ -116,7 +118,7 @@ impl<'a> InboxBatch<'a> {
             return Ok(facts);
         }
 
-        // Some id was stored before, for the same event or for one of another scope.
+        // Some id was stored before, for the same event or for one of another scope or key.
         let ours = (self.records.iter()).filter(|it| claimed.contains(&it.offset));
         let ours: HashSet<_> = ours.map(|record| name_of(&assumed, record)).collect();
         let mut before = find(client, &possible_names(&self.events)).await?;
@@ -195,14 +197,17 @@ impl<'a> InboxBatch<'a> {
         rows.iter().map(|row| Ok(row.try_get("offset")?)).collect()
     }
 
-    /// Fills in the records' names, and which of them are in the inbox or have a dead letter. Warns of
-    /// a duplicate with another key, which is probably another event.
+    /// Fills in the records' names, and which of them are in the inbox, have a dead letter or reuse an id.
+    /// Warns of a duplicate with another key, which only a uuid can be.
     fn assign_names(&self, mut stored: StoredEvents, facts: &mut InboxFacts) {
         let mut with_other_key = Vec::new();
         for (at, (record, event)) in self.records.iter().zip(&self.events).enumerate() {
             // An event gets its longer name if another event has its id, if it is already stored under that name,
             // or if its id is free and it `needs_suffix`.
             let longer = longer_name_if_needed(event, self.needs_suffix[at], &stored);
+            if longer.is_some() && longer == event.name_if_reused() {
+                facts.with_reused_id.insert(record.offset);
+            }
             facts.names.extend(longer.map(|name| (record.offset, name)));
             // A new name enters `stored`, so that later records of this batch find it taken. It is not in the
             // inbox yet, so a repeat within the batch is not marked as a duplicate here.
@@ -250,10 +255,12 @@ pub fn name_of<'a>(longer_names: &'a HashMap<i64, String>, record: &'a ConsumerR
     longer_names.get(&record.offset).unwrap_or(&record.event_id)
 }
 
-/// Returns each event's id, and the longer name of each event that has a scope.
+/// Returns each event's id, and the longer names that it can have.
 pub fn possible_names(events: &[EventIdentity<'_>]) -> Vec<String> {
     let ids = events.iter().map(|event| event.id.to_owned());
-    Vec::from_iter(ids.chain(events.iter().filter_map(EventIdentity::longer_name)))
+    let longer = events.iter().filter_map(EventIdentity::longer_name);
+    let reused = events.iter().filter_map(EventIdentity::name_if_reused);
+    Vec::from_iter(ids.chain(longer).chain(reused))
 }
 
 /// Removes names from the inbox that this transaction has claimed.

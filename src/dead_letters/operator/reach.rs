@@ -8,7 +8,7 @@
 /// of the statements and `walpost.consumer_replay` have the same codes.
 pub fn replay_risk(code: &str) -> Option<&'static str> {
     match code {
-        "older_than_inbox" => Some("may apply events twice"),
+        "older_than_inbox" | "reused_id" => Some("may apply events twice"),
         "version_gap" => Some("skips the missing versions"),
         "version_late" => Some("applies events out of order"),
         _ => None,

@@ -54,13 +54,52 @@ fn replayed_events_that_the_inbox_may_have_forgotten_are_kept_and_do_not_count_f
     }
     shop.wait_effects(&["first", "young"]);
     assert_eq!(shop.letters(), ["old dead", "undated dead"]);
-    assert!(!run.says("another key"), "{}", run.log());
+    run.stop(0);
+}
 
-    shop.send("first", "another", "{}");
+#[test]
+fn a_known_id_with_another_key_waits_for_an_operator_unless_it_is_a_uuid() {
+    const UUID: &str = "9dd4e461-268c-8034-f5c8-564e155c67a6";
+    let shop = Shop::new(1);
+    for (id, key) in [
+        ("2", "bert"),
+        (UUID, "bert"),
+        ("2", "carl"),
+        (UUID, "carl"),
+        ("2", "carl"),
+        ("3", "carl"),
+        ("4", "dora"),
+    ] {
+        shop.send(id, key, "{}");
+    }
+    let mut run = shop.consume();
+    shop.wait_effects(&["2", UUID, "4"]);
+    let letters = "SELECT concat_ws(' ', coalesce(shared_id, event_id), status, error_code) FROM walpost.consumer_dead_letter ORDER BY id";
+    assert_eq!(
+        shop.scene.sql.column(letters),
+        ["2 dead reused_id", "3 held"]
+    );
     run.wait_says(
-        "record 0/5 has the event id of record 0/0, but another key",
+        "record 0/3 has the event id of record 0/1, but another key",
         60,
     );
+
+    let replay = |selection: &[&str]| {
+        let command = ["dead-letters", "--consumer", &shop.scene.tag, "replay"];
+        shop.walpost.command(&[&command[..], selection].concat())
+    };
+    replay(&["--all"]);
+    assert_eq!(shop.scene.sql.column(letters)[0], "2 dead reused_id");
+    replay(&["--code", "reused_id"]).expect(0, &[]);
+    shop.wait_effects(&["2", UUID, "4", "2", "3"]);
+
+    // The event stays known after the inbox has forgotten the first one with its id.
+    let forget =
+        "DELETE FROM walpost.inbox WHERE event_id = '2'; DELETE FROM walpost.consumer_dead_letter";
+    shop.scene.sql.run(forget);
+    shop.send("2", "carl", "{}");
+    shop.send("5", "carl", "{}");
+    shop.wait_effects(&["2", UUID, "4", "2", "3", "5"]);
     run.stop(0);
 }
 

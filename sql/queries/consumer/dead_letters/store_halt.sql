@@ -8,7 +8,7 @@ WHERE id = (
     AND error_code IS NOT NULL AND error_code IS DISTINCT FROM 'version_gap' AND acted_at IS NULL
   ORDER BY $3 AND
     -- shared: needs decision
-    coalesce(error_code IN ('older_than_inbox', 'version_gap', 'version_late'), false)
+    coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
     -- end
     , id DESC
   LIMIT 1)

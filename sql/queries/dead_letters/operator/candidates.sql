@@ -8,7 +8,7 @@ SELECT l.id, l.event_id, l.status,
 FROM walpost.dead_letter l
 WHERE NOT ($13 AND status IN ('pending', 'dead') /* allows Replay */ AND
     -- shared: needs decision
-    coalesce(error_code IN ('older_than_inbox', 'version_gap', 'version_late'), false)
+    coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
     -- end
   ) AND
   -- shared: selection

@@ -20,7 +20,7 @@ FROM (
 ) l
 WHERE NOT ($13 AND status IN ('pending', 'dead') /* allows Replay */ AND
     -- shared: needs decision
-    coalesce(error_code IN ('older_than_inbox', 'version_gap', 'version_late'), false)
+    coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
     -- end
   ) AND
   -- shared: selection

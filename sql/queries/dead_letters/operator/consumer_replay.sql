@@ -4,7 +4,7 @@ SELECT wanted.id,
   -- PostgreSQL calls a volatile function of the select list after the sort.
   CASE WHEN status IN ('pending', 'dead') /* allows Replay */ AND NOT ($2 = 'failed' AND
       -- shared: needs decision
-      coalesce(error_code IN ('older_than_inbox', 'version_gap', 'version_late'), false)
+      coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
       -- end
     )
     -- Accepting a version a second time is no error.
@@ -14,7 +14,7 @@ SELECT wanted.id,
   pg_catalog.clock_timestamp() AS done_at,
   CASE WHEN $2 = 'failed' AND status IN ('pending', 'dead') /* allows Replay */ AND
     -- shared: needs decision
-    coalesce(error_code IN ('older_than_inbox', 'version_gap', 'version_late'), false)
+    coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
     -- end
   THEN error_code END AS needs_code,
   -- shared: never failed

@@ -37,7 +37,7 @@ SELECT (
     CASE WHEN $14 IS NULL THEN first_failed_at END DESC NULLS LAST,
     (status = ANY ($14) AND NOT ($13 AND
       -- shared: needs decision
-      coalesce(error_code IN ('older_than_inbox', 'version_gap', 'version_late'), false)
+      coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
       -- end
     )) IS TRUE DESC,
     CASE WHEN $15 THEN -id ELSE id END

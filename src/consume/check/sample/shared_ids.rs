@@ -1,4 +1,5 @@
-//! Different records that have one event id. The consumer applies the first, and skips the others as duplicates.
+//! Different records that have one event id. The consumer applies the first, and skips the others as duplicates
+//! or stores them as dead letters.
 
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
@@ -78,8 +79,8 @@ pub fn check(consumer: &Consumer, events: &[SampledEvent], findings: &mut Findin
     };
     let name = &consumer.name;
     let message = format!(
-        "consumer {name}: {} of {} sampled records would be skipped as duplicates, although their key, type or value differs: records {} \
-         and {} have the same id in {}",
+        "consumer {name}: {} of {} sampled records would be skipped as duplicates or become dead letters, although their key, type or value \
+         differs: records {} and {} have the same id in {}",
         skipped.len(),
         events.len(),
         first.position,

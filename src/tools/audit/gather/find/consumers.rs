@@ -94,17 +94,16 @@ async fn subscriptions(
     Ok(topics)
 }
 
-/// What tells the event from others with its id: its scope, and in a queue its key too.
+/// What tells the event from others with its id: its scope and its key.
 ///
 /// A consumer stores the first event under the id, such as `7`, and each other one under a longer name, such
-/// as `7@@payment`. So both names are looked up, and an entry under the id may be another event's.
+/// as `7@@payment`. So all its names are looked up, and an entry under the id may be another event's.
 struct Distinction {
     is_from_queue: bool,
     /// The aggregate type. A queue's message may lack that, and then has its topic as scope.
     possible_scopes: Vec<String>,
     is_scope_known: bool,
     key_hash: Option<i32>,
-    is_longer_name_unknown: bool,
 }
 
 impl Distinction {
@@ -115,14 +114,11 @@ impl Distinction {
         let aggregate_type = of_row.or_else(|| facts.record.as_ref()?.aggregate_type.clone());
         let topic = facts.names().topic.filter(|_| is_from_queue);
         // The row has the consumer's key, unless a schema encodes it or the consumer takes it from elsewhere.
-        let with_key = row
-            .filter(|row| is_from_queue && consumer.key.is_empty() && !row.expected.is_key_encoded);
+        let with_key = row.filter(|row| consumer.key.is_empty() && !row.expected.is_key_encoded);
         let key_hash = with_key.and_then(|row| row.expected.key.as_deref().map(key_hash));
         Distinction {
             is_from_queue,
             is_scope_known: aggregate_type.is_some() || (is_from_queue && row.is_some()),
-            is_longer_name_unknown: (row.is_none() && aggregate_type.is_none())
-                || (is_from_queue && key_hash.is_none()),
             possible_scopes: aggregate_type.into_iter().chain(topic).collect(),
             key_hash,
         }
@@ -130,21 +126,26 @@ impl Distinction {
 
     /// Returns the names under which the event may be stored, the longer ones first.
     fn names(&self, id: &str) -> Vec<String> {
-        let identities = self.possible_scopes.iter().map(|scope| EventIdentity {
+        let scopes = self
+            .possible_scopes
+            .iter()
+            .map(|scope| Some(scope.as_str()));
+        let identities = scopes.chain([None]).map(|scope| EventIdentity {
             id,
-            scope: Some(scope),
+            scope,
             key_hash: self.key_hash,
             is_from_queue: self.is_from_queue,
         });
-        let longer_names = identities.filter_map(|identity| identity.longer_name());
-        longer_names.chain([id.to_owned()]).collect()
+        let longer_names = identities.flat_map(|it| [it.name_if_reused(), it.longer_name()]);
+        longer_names.flatten().chain([id.to_owned()]).collect()
     }
 
-    /// An entry is taken for this event unless it is known to differ.
+    /// An entry is taken for this event unless it is known to differ. In a topic the key does not show that,
+    /// because it may have changed since the event was applied.
     fn fits(&self, entry: &InboxEntry) -> bool {
         entry.scope.as_ref().is_none_or(|scope| {
             (!self.is_scope_known || self.possible_scopes.contains(scope))
-                && may_equal(entry.key_hash, self.key_hash)
+                && (!self.is_from_queue || may_equal(entry.key_hash, self.key_hash))
         })
     }
 }
@@ -158,7 +159,7 @@ async fn read_entry(
     let names = Vec::from_iter(spellings.iter().flat_map(|id| event.names(id)));
     // Entries come in the order of the names. In doubt, unresolved dead letters with this id come before
     // them, so that an event is not called applied because another one was.
-    let with_any_dead_letter = event.is_longer_name_unknown;
+    let with_any_dead_letter = event.key_hash.is_none();
     let entries = inbox::entries(database.client, inbox, &names, with_any_dead_letter).await?;
     Ok(entries.into_iter().find(|entry| event.fits(entry)))
 }
