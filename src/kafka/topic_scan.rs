@@ -19,7 +19,7 @@ use tracing::debug;
 
 use crate::{
     config::Config,
-    core::sink::kafka::{TopicState, partitioner::Partitioner},
+    core::sink::kafka::{TopicMetadata, TopicState, partitioner::Partitioner},
     kafka::{
         configs::{Settings, SettingsUnknown, topic_configs},
         factory::Factory,
@@ -192,13 +192,23 @@ impl Scan {
         id.context("Kafka does not tell the id of its cluster")
     }
 
-    /// Returns the offsets that each partition has now. A topic that does not exist has no partition.
-    pub fn extents(&mut self, topic: &str) -> anyhow::Result<Ranges> {
-        let found = self.ask(|client, timeout| {
+    fn metadata(&mut self, topic: &str) -> anyhow::Result<TopicMetadata> {
+        self.ask(|client, timeout| {
             answer(&client.fetch_metadata(Some(topic), timeout)?, topic, |_| {
                 None
             })
-        })?;
+        })
+    }
+
+    /// Returns whether Kafka answers that the topic does not exist.
+    pub fn is_missing(&mut self, topic: &str) -> bool {
+        self.metadata(topic)
+            .is_ok_and(|found| found.state == TopicState::Missing)
+    }
+
+    /// Returns the offsets that each partition has now. A topic that does not exist has no partition.
+    pub fn extents(&mut self, topic: &str) -> anyhow::Result<Ranges> {
+        let found = self.metadata(topic)?;
         if found.state == TopicState::Denied {
             return Err(denied(&self.tools, topic));
         }

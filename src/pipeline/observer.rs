@@ -224,8 +224,8 @@ impl Observer {
             if !std::mem::replace(&mut self.has_logged_old_times, true) {
                 info!(
                     topic = %lanes[lane].name(),
-                    "events are so old that their topic would soon delete them (retention.ms); their records get the time of sending, and \
-                     header occurred_at has their own time"
+                    "old events get the time of sending, and header occurred_at has their own time. That applies after half of the topic's \
+                     retention.ms, or after 5 minutes if walpost cannot read that setting, for which it needs the right DescribeConfigs"
                 );
             }
         }

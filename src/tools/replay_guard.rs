@@ -5,6 +5,7 @@
 
 use std::{
     collections::{BTreeSet, HashMap},
+    fmt,
     sync::Arc,
     time::{Duration, Instant},
 };
@@ -59,11 +60,39 @@ const RESEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each takes about 50 bytes.
 const MOST_KEYS: usize = 10_000_000;
 
+/// A topic that is compacted, or whose settings walpost may not read.
+#[derive(Clone)]
+pub struct EndangeredTopic {
+    name: String,
+    is_known_compacted: bool,
+}
+
+impl EndangeredTopic {
+    /// Returns the sentence that ends a message about a topic whose settings were refused, or else nothing.
+    pub fn doubt(&self) -> &'static str {
+        if self.is_known_compacted {
+            ""
+        } else {
+            ". To see whether the topic is compacted, walpost needs the right DescribeConfigs on it"
+        }
+    }
+}
+
+impl fmt::Display for EndangeredTopic {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        if self.is_known_compacted {
+            write!(f, "compacted topic {}", self.name)
+        } else {
+            write!(f, "topic {}, if it is compacted,", self.name)
+        }
+    }
+}
+
 /// The keys whose last record is an old one after the repeat.
 pub struct SetBack {
     pub keys: usize,
     /// One of their topics.
-    pub topic: String,
+    pub topic: EndangeredTopic,
     /// The number of the first repeated row, and that of the first row that follows a repeated one of its key.
     pub first_repeated: Option<i64>,
     pub first_following: Option<i64>,
@@ -87,8 +116,8 @@ enum LastRow {
 }
 
 impl Repeat<'_> {
-    /// `is_left_out`: the row is not published, whether it is chosen or not. `None`: no key is set back, or Kafka does not say
-    /// whether its topic is compacted, which is logged.
+    /// `is_left_out`: the row is not published, whether it is chosen or not. `None`: no key is set back, or Kafka does not
+    /// answer, which is logged.
     pub async fn set_back(
         &self,
         chosen: &Chosen,
@@ -104,12 +133,12 @@ impl Repeat<'_> {
         self.compare(&reader, chosen, &topics, is_left_out).await
     }
 
-    /// Returns the compacted topics of the chosen rows, if any other row follows them.
+    /// Returns the topics of the chosen rows that may be compacted, if any other row follows them.
     async fn endangered_topics(
         &self,
         reader: &Reader,
         chosen: &Chosen,
-    ) -> anyhow::Result<Vec<String>> {
+    ) -> anyhow::Result<Vec<EndangeredTopic>> {
         if !chosen.has_others(reader, Side::After).await? {
             return Ok(Vec::new());
         }
@@ -137,7 +166,7 @@ impl Repeat<'_> {
         &self,
         reader: &Reader,
         chosen: &Chosen,
-        topics: &[String],
+        topics: &[EndangeredTopic],
         mut is_left_out: impl FnMut(&OutboxRow<'_>) -> bool,
     ) -> anyhow::Result<Option<SetBack>> {
         if topics.is_empty() {
@@ -154,7 +183,8 @@ impl Repeat<'_> {
             let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
             first_repeated = first_repeated.or_else(|| number(&row));
             let address = addresses.read(&row);
-            let topic = topics.binary_search_by(|topic| Some(topic.as_str()).cmp(&address.topic));
+            let topic =
+                topics.binary_search_by(|topic| Some(topic.name.as_str()).cmp(&address.topic));
             let Some((topic, key)) = topic.ok().zip(address.key).filter(|_| !is_left_out(&row))
             else {
                 return Ok(());
@@ -215,8 +245,11 @@ impl Repeat<'_> {
     }
 }
 
-/// Returns those of the topics that are compacted, sorted.
-async fn compacted(config: &Config, topics: BTreeSet<String>) -> anyhow::Result<Vec<String>> {
+/// Returns those of the topics that may be compacted, sorted.
+async fn compacted(
+    config: &Config,
+    topics: BTreeSet<String>,
+) -> anyhow::Result<Vec<EndangeredTopic>> {
     let mut scan = Scan::open(
         config,
         "walpost-repeat",
@@ -224,33 +257,40 @@ async fn compacted(config: &Config, topics: BTreeSet<String>) -> anyhow::Result<
         CancellationToken::new(),
     )?;
     let ask = move || {
-        let (began, mut compacted, mut unknown) = (Instant::now(), Vec::new(), None);
+        let (began, mut compacted) = (Instant::now(), Vec::new());
         let topics: Vec<_> = topics.iter().map(String::as_str).collect();
         for some in topics.chunks(TOPICS_AT_ONCE) {
-            let may_ask = began.elapsed() < TOPICS_WITHIN;
-            let Some(Ok(policies)) = may_ask.then(|| scan.cleanup_policies(some)) else {
-                unknown = unknown.or(Some((some[0].to_owned(), SettingsUnknown::NoAnswer)));
-                break;
+            let may_ask = || began.elapsed() < TOPICS_WITHIN;
+            let Some(Ok(policies)) = may_ask().then(|| scan.cleanup_policies(some)) else {
+                return (compacted, Some(some[0].to_owned()));
             };
             for &topic in some {
-                match policies.get(topic) {
-                    Some(policy) => compacted.extend(policy.is_compacted.then(|| topic.to_owned())),
-                    None => {
-                        unknown = unknown.or(Some((topic.to_owned(), SettingsUnknown::Refused)))
-                    }
-                }
+                let is_endangered = match policies.get(topic) {
+                    Some(policy) => policy.is_compacted,
+                    // A missing topic has no settings either, but also no newer record to remove.
+                    None => !(may_ask() && scan.is_missing(topic)),
+                };
+                compacted.extend(is_endangered.then(|| EndangeredTopic {
+                    name: topic.to_owned(),
+                    is_known_compacted: policies.contains_key(topic),
+                }));
             }
         }
-        (compacted, unknown)
+        (compacted, None)
     };
-    let (compacted, unknown) = spawn_blocking(ask).await?;
-    if let Some((topic, why)) = unknown {
+    let (compacted, unanswered) = spawn_blocking(ask).await?;
+    if let Some(topic) = unanswered {
+        let why = SettingsUnknown::NoAnswer;
         warn!("cannot tell whether topic {topic} is compacted: {why}. {IN_DOUBT}");
     }
     Ok(compacted)
 }
 
 const IN_DOUBT: &str = "A compacted topic keeps an old event that is published again, and removes the later ones of its key";
+
+/// The web UI and the HTTP API show the same refusal as the command.
+const TO_FORCE: &str = "To resend it anyway, use `dead-letters resend --force` on the command line; the web UI and the HTTP API \
+    cannot force a resend";
 
 pub const RESEND_GUARD: ResendGuard =
     |it, event_id, outbox| Box::pin(resend_refusal(it.config, it.info, event_id, outbox));
@@ -282,8 +322,7 @@ async fn resend_refusal(
                 Ok(None) => {}
                 Err(error) if reader.has_given_way() => {
                     return Ok(Some(format!(
-                        "event {event_id} was not resent, because its key may have a later event (`dead-letters resend --force` \
-                         resends without the check): {error:#}"
+                        "event {event_id} was not resent, because its key may have a later event: {error:#}. {TO_FORCE}"
                     )));
                 }
                 refusal => return refusal,
@@ -343,7 +382,7 @@ async fn refusal_by_table(
         None => "Resend the newest event of the key".into(),
     };
     Ok(Some(format!(
-        "event {event_id} was not resent: its key {has}, which compacted topic {topic} would then remove. {instead} instead, \
-         or give `dead-letters resend` the flag --force"
+        "event {event_id} was not resent: its key {has}, which {topic} would then remove. {instead} instead. {TO_FORCE}{}",
+        topic.doubt()
     )))
 }

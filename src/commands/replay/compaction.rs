@@ -30,11 +30,12 @@ pub async fn check_range(
     };
     Err(stop!(
         Exit::Usage,
-        "nothing was published: the range leaves out the newest event of {}, so compacted topic {} would keep an old one instead. \
-         Replay up to the newest row{}, or add --force",
+        "nothing was published: the range leaves out the newest event of {}, so {} would keep an old one instead. \
+         Replay up to the newest row{}, or add --force{}",
         quantity(found.keys as u64, "key"),
         found.topic,
-        advice(repeat, options, found.first_repeated)
+        advice(repeat, options, found.first_repeated),
+        found.topic.doubt()
     )
     .into())
 }
@@ -53,11 +54,12 @@ pub async fn check_afterwards(
     };
     Ok(Some(stop!(
         Exit::Error,
-        "{} got a new event during the replay, so compacted topic {} may keep an old one instead. Replay the new rows too{}. If \
-         that ends the same way, stop the publisher for it",
+        "{} got a new event during the replay, so {} may keep an old one instead. Replay the new rows too{}. If \
+         that ends the same way, stop the publisher for it{}",
         quantity(found.keys as u64, "key"),
         found.topic,
-        advice(repeat, options, found.first_following)
+        advice(repeat, options, found.first_following),
+        found.topic.doubt()
     )))
 }
 

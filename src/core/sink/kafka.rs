@@ -491,8 +491,6 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         if is_restamped {
             let count = self.restamped.map_or(0, |(count, _)| count);
             self.restamped = Some((count + 1, lane));
-        } else {
-            self.cluster.topics[lane.index()].warn_once_of_assumed_retention(now.time, record);
         }
         Offer::Accepted
     }

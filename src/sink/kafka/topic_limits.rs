@@ -23,7 +23,7 @@ use crate::{
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 const NEW_CLIENT_TIMEOUT: Duration = Duration::from_secs(15);
 
-/// After this many new clients, the topics count as having Kafka's defaults.
+/// After this many new clients, the topics' settings count as unknown.
 const NEW_CLIENTS: usize = 2;
 
 /// The least time between the starts of two attempts. One that fails at once may have met a broker that was starting.
@@ -115,7 +115,6 @@ fn read(configs: &Configs) -> TopicSettings {
     TopicSettings {
         limit: limit(configs).unwrap_or(Limit::Unknown),
         window: Window::of(value),
-        has_retention: value("retention.ms").is_some(),
         min_in_sync: value("min.insync.replicas").and_then(|text| text.parse().ok()),
         is_compacted: value("cleanup.policy").is_some_and(|policy| policy.contains("compact")),
     }

@@ -249,21 +249,6 @@ impl Topic {
         self.partitions.on_accepted(partition, now);
     }
 
-    /// Warns of the first old record that keeps its timestamp although the topic's retention is unknown.
-    #[inline]
-    pub fn warn_once_of_assumed_retention(&mut self, now: jiff::Timestamp, record: &Record<'_>) {
-        if self
-            .settings
-            .relies_on_assumed_retention(now, record.timestamp)
-        {
-            tracing::warn!(
-                topic = %self.name,
-                "old events keep their timestamps, because the topic's retention cannot be read and is assumed to be 7 days. If it is \
-                 shorter, Kafka can delete them before they are read: grant DescribeConfigs on the topic, as `walpost check` prints"
-            );
-        }
-    }
-
     // Reading its delivery report.
 
     /// Counts a delivery report, whatever its outcome. Returns the probe, if the record was one.

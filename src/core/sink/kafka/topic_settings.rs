@@ -19,8 +19,6 @@ pub struct TopicSettings {
     pub limit: Limit,
     /// The timestamps that records may keep.
     pub window: Window,
-    /// The window follows from a retention that was read, and not from Kafka's default.
-    pub has_retention: bool,
     /// `min.insync.replicas`.
     pub min_in_sync: Option<usize>,
     /// `cleanup.policy` is known, and has `compact`.
@@ -33,7 +31,6 @@ impl TopicSettings {
         TopicSettings {
             limit: Limit::Unknown,
             window: Window::default(),
-            has_retention: false,
             min_in_sync: None,
             is_compacted: false,
         }
@@ -95,11 +92,11 @@ pub struct Window {
 
 const HOUR: i64 = 3_600_000;
 
-/// Kafka's default of `retention.ms`.
-const RETENTION: i64 = 7 * 24 * HOUR;
+/// Stands for a `retention.ms` that cannot be read, and may be short. Fresh events still keep their times.
+const UNKNOWN_RETENTION: i64 = HOUR / 6;
 
 impl Default for Window {
-    /// Returns the window of a topic with Kafka's defaults.
+    /// Returns the window of a topic whose settings cannot be read.
     fn default() -> Self {
         Window::of(|_| None)
     }
@@ -116,7 +113,7 @@ impl Window {
         // A topic that is only compacted deletes no record for its age.
         let deletes = setting("cleanup.policy").is_none_or(|policy| policy.contains("delete"));
         let retention = if deletes {
-            number("retention.ms", RETENTION)
+            number("retention.ms", UNKNOWN_RETENTION)
         } else {
             i64::MAX
         };
@@ -155,7 +152,6 @@ pub(super) struct SettingsCache {
     answered_at: Option<Instant>,
     /// The topic's records wait for the next answer.
     is_awaited: bool,
-    has_warned_of_retention: bool,
 }
 
 impl Default for SettingsCache {
@@ -169,7 +165,6 @@ impl Default for SettingsCache {
             wanted_at: None,
             answered_at: None,
             is_awaited: true,
-            has_warned_of_retention: false,
         }
     }
 }
@@ -202,15 +197,6 @@ impl SettingsCache {
             mapper::stamp(record, now);
         }
         !fits
-    }
-
-    /// Returns true for the first record that keeps an old time only because the topic's retention
-    /// is assumed. `timestamp` is in milliseconds since 1970.
-    #[inline]
-    pub fn relies_on_assumed_retention(&mut self, now: jiff::Timestamp, timestamp: i64) -> bool {
-        !self.settings.has_retention
-            && now.as_millisecond().saturating_sub(timestamp) > HOUR
-            && !std::mem::replace(&mut self.has_warned_of_retention, true)
     }
 
     /// Restamps all later records, because the topic refused a time that its settings allow.
@@ -278,18 +264,6 @@ mod tests {
     use super::*;
 
     #[test]
-    fn old_records_rely_on_an_assumed_retention_once() {
-        for (has_retention, expected) in [(false, [false, true, false]), (true, [false; 3])] {
-            let mut cache = SettingsCache::default();
-            cache.settings.has_retention = has_retention;
-            let relies = [1, 50, 50].map(|hours| {
-                cache.relies_on_assumed_retention(jiff::Timestamp::UNIX_EPOCH, -hours * HOUR)
-            });
-            assert_eq!(relies, expected);
-        }
-    }
-
-    #[test]
     fn fetching_settings_again_takes_back_nothing_that_is_known() {
         let (mut cache, now) = (SettingsCache::default(), Instant::now());
         let window = Window { past: 1, future: 1 };
@@ -312,7 +286,7 @@ mod tests {
             Window::of(|name| Some(settings.iter().find(|(known, _)| *known == name)?.1))
         };
         for (settings, past, future) in [
-            (&[][..], RETENTION / 2, HOUR / 2),
+            (&[][..], 5 * 60_000, HOUR / 2),
             (&[("retention.ms", "3600000")], HOUR / 2, HOUR / 2),
             (&[("retention.ms", "-1")], i64::MAX / 2, HOUR / 2),
             (

@@ -58,7 +58,8 @@ impl Topic<'_> {
         let Ok(settings) = self.settings else {
             let message = format!(
                 "topic {name}: its settings cannot be read, so its retention, compaction and min.insync.replicas were not checked. \
-                 walpost assumes a retention of 7 days; with a shorter one, Kafka can delete old events before they are read"
+                 Without the right DescribeConfigs, events older than 5 minutes get the time of sending, and `replay` and `resend` of a \
+                 key's older event need --force"
             );
             let fix = self.tools.allow_topic_settings(name);
             return findings.warn("kafka.settings", name, message, fix);
@@ -208,9 +209,9 @@ impl Topic<'_> {
         };
         if !settings.contains_key("retention.ms") {
             let message = format!(
-                "topic {name}: the brokers do not report its retention.ms, so walpost assumes 7 days"
+                "topic {name}: the brokers do not report its retention.ms, so events older than 5 minutes get the time of sending"
             );
-            let fix = "keep the topic's records for at least that long";
+            let fix = "let consumers that need an event's own time read header occurred_at";
             return findings.warn("kafka.retention", name, message, fix);
         }
         let (now, window) = (

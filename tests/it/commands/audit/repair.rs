@@ -111,11 +111,42 @@ fn a_repeat_that_sets_a_key_back_needs_force_and_is_then_stale() {
     ));
     let (code, body) = walpost.post(&format!("/api/dead-letters/{letter}/resend"), &[], "");
     assert!(code == 409 && body.contains("compacted"), "{code} {body}");
+    assert!(body.contains("dead-letters resend --force"), "{body}");
 
     // The publisher still has to send the newest event.
     run.stop(0);
     scene.insert("b", 1);
     command("replay --to-seq 2 --dry-run").expect(0, &[]);
+}
+
+#[test]
+fn a_topic_whose_settings_are_refused_may_be_compacted_and_may_delete_old_records() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    walpost.log_in_as_alice();
+    scene.kafka.allow("alice", &scene.topic("order"));
+    let mut run = scene.started(&walpost);
+    let old = scene.insert_row(&[
+        ("aggregate_id", "'a'"),
+        ("occurred_at", "now() - interval '1 hour'"),
+    ]);
+    scene.insert("a", 1);
+    let records = scene.wait_records(2);
+    let has_moved_time = |at: usize| records[at].header("occurred_at").is_some();
+    assert!(has_moved_time(0) && !has_moved_time(1));
+    run.wait_says("DescribeConfigs", 60);
+
+    let words = ["if it is compacted", "--force", "DescribeConfigs"];
+    let replay = ["replay", "--to-seq", "1", "--dry-run"];
+    walpost.command(&replay).expect(2, &words);
+    let resend = ["dead-letters", "resend", "--event-id", &old];
+    walpost.command(&resend).expect(1, &words);
+
+    // A missing topic has no record that an old one could displace.
+    let missing = scene.topic("missing");
+    scene.kafka.allow("alice", &missing);
+    walpost.set("outbox.topic", missing);
+    walpost.command(&replay).expect(0, &[]);
 }
 
 #[test]
