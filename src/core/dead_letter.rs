@@ -97,9 +97,6 @@ use crate::{
     fault,
 };
 
-/// Operators filter the log by target, so `intake` uses this module's.
-const LOG_TARGET: &str = module_path!();
-
 /// The part of the configuration that concerns dead letters.
 #[derive(Clone, Debug)]
 pub struct Settings {

@@ -13,7 +13,7 @@
 use super::{
     Context, DeadLetters, Dispatched, Handled, Parts,
     copy::DeadLetterCopy,
-    intake::{Intake, REPORTED_KEYS},
+    intake::{Intake, REPORTED_BLOCKERS},
     messages::{
         DeadLetter, DeadLetterCounts, Poll, Polled, RequestError, Requester, StoreReply,
         StoreRequest, Take, Taken, Write, WriteResult, Written,
@@ -95,7 +95,7 @@ impl<'a> Exchange<'a> {
                 topics: closed.map(|(_, lane)| lane.name().to_owned()).collect(),
                 most: i64::try_from(self.parts.settings.max_held_rows).unwrap_or(i64::MAX),
                 acted_on,
-                blockers: usize::from(self.parts.writes.overflows()) * REPORTED_KEYS,
+                blockers: usize::from(self.parts.writes.overflows()) * REPORTED_BLOCKERS,
                 tables: self.parts.held.tables(0, self.parts.reread.table()),
             }));
         }

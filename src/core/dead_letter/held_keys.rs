@@ -186,20 +186,6 @@ impl HeldKeys {
         keys.any(|held| held.phase != Phase::Blocked && held.stored + held.in_flight > 0)
     }
 
-    /// Returns the keys with the most dead letters, each with that number.
-    pub fn largest(&self, count: usize) -> Vec<(HoldKey, usize)> {
-        let mut largest = Vec::with_capacity(self.len);
-        for (&(group, lane), keys) in &self.keys {
-            for (key, held) in keys {
-                let (key, letters) = (key.clone(), held.stored + held.unwritten.len());
-                largest.push((HoldKey { group, lane, key }, letters));
-            }
-        }
-        largest.sort_by(|a, b| b.1.cmp(&a.1).then_with(|| a.0.key.cmp(&b.0.key)));
-        largest.truncate(count);
-        largest
-    }
-
     // Holding.
 
     /// Holds the key. `cause` becomes its first open dead letter unless an earlier one is known.

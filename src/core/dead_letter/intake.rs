@@ -13,10 +13,8 @@
 
 use std::time::Duration;
 
-use tracing::error;
-
 use super::{
-    Context, LOG_TARGET, MAX_HELD_ROWS, Parts, Poison, Settings, Stopped,
+    Context, MAX_HELD_ROWS, Parts, Poison, Settings, Stopped,
     circuit_breaker::CircuitBreaker,
     messages::{RedeliveryFailure, Write},
     privacy,
@@ -38,8 +36,8 @@ const DEFERRAL_JITTER: Duration = Duration::from_secs(5);
 /// The shortest pause of a dead letter that lacks its schema. The schema's arrival makes it due too.
 const SCHEMA_PAUSE: Duration = Duration::from_secs(60);
 
-/// The number of keys and of dead letters that the stop at `max_held_rows` names.
-pub(super) const REPORTED_KEYS: usize = 3;
+/// The number of dead letters that the stop at `max_held_rows` names.
+pub(super) const REPORTED_BLOCKERS: usize = 3;
 
 pub(super) struct Intake {
     circuit_breaker: CircuitBreaker,
@@ -287,16 +285,7 @@ impl Intake {
     }
 
     fn stop_for_room(&mut self, parts: &Parts, cx: &Context, seq: Seq) -> Stopped {
-        let describe = |(held, rows): (HoldKey, usize)| {
-            let topic = cx.lanes[held.lane].name();
-            format!("{} in {topic} ({rows})", String::from_utf8_lossy(&held.key))
-        };
-        // Keys are private, and the reason for a stop is served without the token.
-        if self.poison.is_none() {
-            let keys = parts.held.largest(REPORTED_KEYS).into_iter().map(describe);
-            let keys = keys.collect::<Vec<_>>().join(", ");
-            error!(target: LOG_TARGET, "dead_letters.max_held_rows is reached; the keys with the most: {keys}");
-        }
+        // Keys are private, so the reason names dead letters instead.
         let blocker = |(id, rows): &(i64, i64)| format!(", {rows} behind dead letter {id}");
         let text = format!(
             "its key is held, and {} rows are held already (dead_letters.max_held_rows){}. Replay or ignore the \

@@ -269,7 +269,7 @@ fn a_changed_policy_leaves_held_keys_held_until_they_are_released() {
 }
 
 #[test]
-fn held_rows_beyond_the_bound_end_it_with_the_keys_that_have_the_most() {
+fn held_rows_beyond_the_bound_end_it_with_the_dead_letters_that_hold_the_most() {
     let scene = Scene::new();
     let mut walpost = small_topic(&scene);
     walpost.set("dead_letters.max_held_rows", 20);
@@ -283,19 +283,15 @@ fn held_rows_beyond_the_bound_end_it_with_the_keys_that_have_the_most() {
     scene.wait_confirmed(60);
     run.assert_alive();
     scene.insert("many", 10);
-    run.expect_end(5, &["max_held_rows", "many", "few"], 60);
-    // The reason of the stop is public, so it has ids instead.
-    let log = run.log();
-    let reason = log.lines().find(|line| line.contains("its key is held"));
-    let reason = reason.expect("the reason");
-    assert!(
-        reason.contains("2 behind dead letter 1") && !reason.contains("few"),
-        "{reason}"
-    );
+    run.expect_end(5, &["max_held_rows", "2 behind dead letter 1"], 60);
+    // Keys are private.
+    assert!(!run.says(r"\b(few|many)\b"), "{}", run.log());
     let before = letters(&scene).len();
     assert!((20..=22).contains(&before), "{before} letters");
     // It ends so again, until somebody acts.
-    walpost.run_to_end().expect(5, &["max_held_rows", "many"]);
+    walpost
+        .run_to_end()
+        .expect(5, &["max_held_rows", "behind dead letter 2"]);
     heal(&scene);
     scene
         .sql
