@@ -29,7 +29,10 @@ impl Tools {
             needs_login: protocol.is_some_and(|it| !it.eq_ignore_ascii_case("plaintext")),
             user: kafka.properties.get("sasl.username").cloned(),
             brokers,
-            new_topic: kafka.create_topics.clone(),
+            new_topic: kafka.create_topics.clone().map(|rules| {
+                let replicas = rules.replicas_on(brokers, None);
+                CreateTopics { replicas, ..rules }
+            }),
         }
     }
 

@@ -15,7 +15,7 @@ use crate::{
 pub struct CreateTopics {
     /// `None`: the broker's `num.partitions`.
     pub partitions: Option<i32>,
-    /// `None`: the broker's `default.replication.factor`.
+    /// `None`: see [`Self::replicas_on`].
     pub replicas: Option<i32>,
     /// Settings of the topic, such as `retention.ms`. Kafka validates them.
     #[serde(deserialize_with = "units::properties")]
@@ -29,14 +29,18 @@ impl CreateTopics {
     pub const MAX_PARTITIONS: i32 = 100_000;
     pub const MAX_REPLICAS: i32 = 10_000;
 
+    /// Returns the replicas to request of a cluster with this many brokers, including stopped ones. `None` leaves
+    /// it to the brokers' `default.replication.factor`. Kafka's own default is one, and so may be one that is not known.
+    pub fn replicas_on(&self, brokers: usize, default: Option<i32>) -> Option<i32> {
+        let may_get_one = default.is_none_or(|default| default <= 1);
+        self.replicas.or((brokers >= 3 && may_get_one).then_some(3))
+    }
+
     /// Returns the rules for the receipts' topic, given the number of brokers. Every event waits
     /// for that topic, so it does not get a default of one replica where three are possible.
     pub fn for_receipts(kafka: &Kafka, brokers: usize) -> Self {
-        let configured = kafka
-            .create_topics
-            .as_ref()
-            .and_then(|rules| rules.replicas);
-        let replicas = configured.or((brokers >= 3).then_some(3));
+        let configured = kafka.create_topics.clone().unwrap_or_default();
+        let replicas = configured.replicas_on(brokers, None);
         let config = [
             ("cleanup.policy", "delete"),
             // Kafka's own defaults, which a cluster may have lowered.
@@ -86,7 +90,7 @@ pub(super) fn check(kafka: &Kafka) -> Result<(), Problem> {
         ("replicas", rules.replicas, CreateTopics::MAX_REPLICAS),
     ] {
         if value.is_some_and(|value| !(1..=most).contains(&value)) {
-            let why = format!("must be 1 to {most}; leave it out for the broker's default");
+            let why = format!("must be 1 to {most}; leave it out for the default");
             return Err(Problem::new(format!("kafka.create_topics.{key}"), why));
         }
     }
@@ -102,4 +106,26 @@ pub(super) fn check(kafka: &Kafka) -> Result<(), Problem> {
         return Err(Problem::new("kafka.create_topics", why));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_topic_gets_three_replicas_where_it_may_otherwise_get_one() {
+        for (replicas, brokers, default, expected) in [
+            (None, 3, Some(1), Some(3)),
+            (None, 5, None, Some(3)),
+            (None, 5, Some(2), None),
+            (None, 2, Some(1), None),
+            (Some(1), 3, Some(1), Some(1)),
+        ] {
+            let rules = CreateTopics {
+                replicas,
+                ..CreateTopics::default()
+            };
+            assert_eq!(rules.replicas_on(brokers, default), expected, "{rules:?}");
+        }
+    }
 }

@@ -27,7 +27,10 @@ use crate::{
             creation::{Creation, Creations, Verdict, missing},
         },
     },
-    kafka::{Client, absent_brokers, code_name, from_advertised, settings::LONGEST_REQUEST},
+    kafka::{
+        Client, absent_brokers, broker_settings, code_name, from_advertised,
+        settings::LONGEST_REQUEST,
+    },
     os::shutdown::Vital,
 };
 
@@ -183,6 +186,10 @@ pub fn request(
     let sent = admin.and_then(|admin| {
         let first = topics.first().map(String::as_str);
         let broker = from_advertised(admin.inner(), first, mode.timeout())?.orig_broker_id();
+        let rules = &CreateTopics {
+            replicas: choose_replicas(&admin, rules, mode)?,
+            ..rules.clone()
+        };
         let mut codes = send(&admin, Some(broker), rules, &topics, mode)?;
         // Any broker of a KRaft cluster forwards the request. Under ZooKeeper only the controller takes it.
         if codes.values().all(|code| *code == Code::NotController) {
@@ -211,6 +218,26 @@ pub fn request(
     creations
 }
 
+/// Returns the replicas to request, or `None` for the brokers' default. Blocks.
+fn choose_replicas(admin: &Admin, rules: &CreateTopics, mode: Mode) -> anyhow::Result<Option<i32>> {
+    if rules.replicas.is_some() {
+        return Ok(rules.replicas);
+    }
+    let brokers = count_brokers(&from_advertised(admin.inner(), None, mode.timeout())?);
+    if rules.replicas_on(brokers, None).is_none() {
+        return Ok(None);
+    }
+    // Reading the default needs a right on the cluster, and hosted brokers may not answer.
+    let defaults = broker_settings(admin.inner(), REQUEST_TIMEOUT).unwrap_or_default();
+    let default = defaults.get("default.replication.factor");
+    Ok(rules.replicas_on(brokers, default.and_then(|text| text.parse().ok())))
+}
+
+/// Includes the stopped brokers that have replicas, so that a restart leaves no topic with one replica for good.
+fn count_brokers(all_topics: &Metadata) -> usize {
+    all_topics.brokers().len() + absent_brokers(all_topics).len()
+}
+
 /// Logs new topics as the metadata describes them, because the cluster decides what the rules omit. Blocks.
 fn log_created(admin: &Admin, mut topics: Vec<&str>) {
     let began = Instant::now();
@@ -231,7 +258,7 @@ fn log_described(metadata: &Metadata, topic: &str) -> Option<()> {
     let partitions = found.partitions().len();
     let replicas = found.partitions().first()?.replicas().len();
     info!(%topic, partitions, replicas, "topic created");
-    if replicas == 1 && metadata.brokers().len() + absent_brokers(metadata).len() > 1 {
+    if replicas == 1 && count_brokers(metadata) > 1 {
         warn!(
             %topic,
             "the new topic has one replica, so a confirmed record may be lost with its broker: \

@@ -41,15 +41,12 @@ pub(super) async fn check(config: &Config, findings: &mut Findings) {
     }
 }
 
-/// Returns the setting that lets one broker alone acknowledge a record.
+/// Returns the setting that lets one broker alone acknowledge a record. The cluster has three brokers, so only
+/// the rules can leave a topic with one replica.
 fn weakness(rules: &CreateTopics, defaults: &Settings) -> Option<&'static str> {
     let number = |settings: &Settings, name| settings.get(name)?.parse::<i32>().ok();
-    let replicas = rules
-        .replicas
-        .or(number(defaults, "default.replication.factor"));
     let min_in_sync = number(&rules.config, MIN_IN_SYNC).or(number(defaults, MIN_IN_SYNC));
-    match (replicas, min_in_sync) {
-        (None, _) => Some("the brokers' default of replicas, which cannot be read and may be 1"),
+    match (rules.replicas, min_in_sync) {
         (Some(1), _) => Some("one replica"),
         (_, Some(1)) => Some("min.insync.replicas 1"),
         // Redpanda has no such setting, so it is unknown only where no default could be read.
@@ -85,7 +82,8 @@ mod tests {
         };
         let advised = "replicas = 3\nconfig.\"min.insync.replicas\" = 2";
         for (rules, defaults, expected) in [
-            ("", defaults("1", "1"), "one replica"),
+            ("", defaults("1", "1"), MIN_IN_SYNC),
+            ("", defaults("1", "2"), "safe"),
             ("", defaults("3", "2"), "safe"),
             ("", Settings::new(), "cannot be read"),
             ("replicas = 1", defaults("3", "2"), "one replica"),
