@@ -16,7 +16,12 @@ mod review;
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
-use axum::{Extension, Router};
+use axum::{
+    Extension, Router,
+    extract::Request,
+    middleware::{self, Next},
+    response::IntoResponse as _,
+};
 use hyper::server::conn::http1;
 use hyper_util::{
     rt::{TokioIo, TokioTimer},
@@ -30,8 +35,8 @@ use tokio::{
 };
 use tokio_util::sync::CancellationToken;
 
-use self::connections::Connections;
 pub use self::guard::Guard;
+use self::{connections::Connections, dead_letters::Refused, probes::PROBE_PATHS};
 use crate::{
     base::error::{Exit, Stop},
     stop,
@@ -68,6 +73,30 @@ pub async fn bind(listen: &str) -> Result<Option<TcpListener>, Stop> {
             "cannot listen on {listen}: {error}; choose another address with `http.listen` or WALPOST_HTTP__LISTEN, or \"\" for none"
         )),
     }
+}
+
+/// Makes reads check `Host` if the server listens on loopback. Changes always check it, with their token.
+pub fn guard_reads(routes: Router, listener: &TcpListener, guard: Guard) -> Router {
+    if listener
+        .local_addr()
+        .is_ok_and(|address| !address.ip().to_canonical().is_loopback())
+    {
+        return routes;
+    }
+    let guard = Arc::new(guard);
+    routes.layer(middleware::from_fn(move |request: Request, next: Next| {
+        let is_guarded = request.method().is_safe() && !PROBE_PATHS.contains(&request.uri().path());
+        let refusal = guard
+            .allow_read(request.headers())
+            .err()
+            .filter(|_| is_guarded);
+        async move {
+            match refusal {
+                Some(forbidden) => Refused::from(forbidden).into_response(),
+                None => next.run(request).await,
+            }
+        }
+    }))
 }
 
 /// Serves requests until `shutdown`.

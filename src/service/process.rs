@@ -24,13 +24,14 @@ impl Process {
         let guard = Guard::new(config)?;
         let shutdown = Shutdown::on_signals()?;
         let server = listener.map(|listener| {
-            let mut routes = routes(guard);
+            let mut routes = routes(guard.clone());
             if config.page {
                 routes = routes.merge(http::page::routes());
                 if let Ok(address) = listener.local_addr() {
                     tracing::info!("the web UI is at http://{address}/");
                 }
             }
+            let routes = http::guard_reads(routes, &listener, guard);
             tokio::spawn(http::serve(listener, routes, shutdown.forced.clone()))
         });
         Ok(Process { shutdown, server })

@@ -2,12 +2,12 @@
 //! proves nothing: other users, sidecars, port forwards and proxies connect from loopback too.
 //! A page of another site must not reach it through the operator's browser: a browser names the
 //! page's site in `Origin`, and the name that it looked up in `Host`, which after a rebinding of that
-//! name is not ours.
+//! name is not ours. A server on loopback has no other protection from such a page, so there reads check `Host` too.
 
 use std::{
     net::{IpAddr, SocketAddr},
     path::PathBuf,
-    sync::{Mutex, PoisonError},
+    sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
@@ -28,12 +28,17 @@ use crate::{
 #[derive(Debug, PartialEq, Eq)]
 pub struct Forbidden(pub StatusCode, pub String);
 
+const FOREIGN_HOST: &str = "header Host is not an address or name of this process: use its IP address, the name of its machine, localhost, \
+    or a name of a private network, such as walpost.ns.svc. A proxy must send walpost's address as Host; with nginx, remove \
+    `proxy_set_header Host`";
+
 /// The shortest time between two warnings about refused requests.
 const LOG_EVERY: Duration = Duration::from_secs(60);
 
 /// Characters of a user's name that the audit log keeps.
 const LONGEST_USER: usize = 256;
 
+#[derive(Clone)]
 pub struct Guard {
     /// The host of `http.listen`, which may be a name.
     listen: String,
@@ -42,7 +47,7 @@ pub struct Guard {
     token_file: Option<PathBuf>,
     /// `http.user_header`.
     user_header: String,
-    logged_at: Mutex<Option<Instant>>,
+    logged_at: Arc<Mutex<Option<Instant>>>,
 }
 
 impl Guard {
@@ -53,7 +58,7 @@ impl Guard {
             machine: whoami::hostname().ok(),
             token_file: config.admin_token_file.clone(),
             user_header: config.user_header.clone(),
-            logged_at: Mutex::default(),
+            logged_at: Arc::default(),
         };
         guard.token().map_err(|why| stop!(Exit::Usage, "{why}"))?;
         Ok(guard)
@@ -114,6 +119,15 @@ impl Guard {
         ))
     }
 
+    /// Refuses a read under a name that an outsider can point at this machine. A client without `Host` is no browser.
+    pub fn allow_read(&self, headers: &HeaderMap) -> Result<(), Forbidden> {
+        let mut hosts = headers.get_all(HOST).iter();
+        if hosts.all(|host| host.to_str().is_ok_and(|host| self.is_ours(host))) {
+            return Ok(());
+        }
+        Err(Forbidden(StatusCode::FORBIDDEN, FOREIGN_HOST.into()))
+    }
+
     /// Returns what this request lacks for a change, as `/api/access` names it.
     pub fn needs(&self, headers: &HeaderMap) -> Option<&'static str> {
         if self.check_site(headers).is_err() {
@@ -145,10 +159,7 @@ impl Guard {
     fn check_site(&self, headers: &HeaderMap) -> Result<(), &'static str> {
         let named = one(headers, HOST.as_str());
         let Some(named) = named.filter(|named| self.is_ours(named)) else {
-            return Err(
-                "header Host is not an address or name of this process: use its IP address, the name of its machine, localhost, or a name \
-                 of a private network, such as walpost.ns.svc",
-            );
+            return Err(FOREIGN_HOST);
         };
         for origin in headers.get_all(ORIGIN) {
             let own = |scheme: &str| {

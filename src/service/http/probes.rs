@@ -62,11 +62,17 @@ pub trait Probed: Clone + Send + Sync + 'static {
     }
 }
 
+/// These answer under any `Host`, because Prometheus and load balancers choose the name.
+pub(super) const PROBE_PATHS: [&str; 3] = [LIVE, READY, METRICS];
+const LIVE: &str = "/live";
+const READY: &str = "/ready";
+const METRICS: &str = "/metrics";
+
 pub fn probes<P: Probed>() -> Router<P> {
     Router::new()
-        .route("/live", get(live::<P>))
-        .route("/ready", get(ready::<P>))
-        .route("/metrics", get(metrics::<P>))
+        .route(LIVE, get(live::<P>))
+        .route(READY, get(ready::<P>))
+        .route(METRICS, get(metrics::<P>))
 }
 
 async fn live<P: Probed>(State(process): State<P>) -> (StatusCode, &'static str) {
@@ -92,7 +98,8 @@ pub(super) async fn ready<P: Probed>(
     headers: HeaderMap,
 ) -> impl IntoResponse {
     let is_fine = wanted.standby.as_deref() == Some("ok") && process.is_healthy_standby();
-    let reason = process.not_ready(process.shows_errors(&headers, &client));
+    let is_own_host = process.guard().allow_read(&headers).is_ok();
+    let reason = process.not_ready(is_own_host && process.shows_errors(&headers, &client));
     let reason = reason.filter(|_| !is_fine);
     let code = match reason {
         None => StatusCode::OK,

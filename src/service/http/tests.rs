@@ -74,7 +74,12 @@ async fn server(fresh: Option<SlotFacts>) -> Server {
         closed: Arc::default(),
     };
     let stop = CancellationToken::new();
-    let serving = tokio::spawn(serve(listener, shared.clone().routes(), stop.clone()));
+    let routes = guard_reads(
+        shared.clone().routes(),
+        &listener,
+        Guard::clone(&shared.guard),
+    );
+    let serving = tokio::spawn(serve(listener, routes, stop.clone()));
     Server {
         address,
         asked,
@@ -176,7 +181,7 @@ async fn a_loop_that_stands_still_and_events_that_may_not_be_sent_are_told() {
 
 /// Probes and scrapers come by the name of a Service, or by a Pod's address.
 #[tokio::test]
-async fn what_only_looks_answers_to_any_host() {
+async fn on_loopback_only_the_probes_and_the_metrics_answer_to_any_host() {
     let Server {
         address, shared, ..
     } = server(None).await;
@@ -185,7 +190,12 @@ async fn what_only_looks_answers_to_any_host() {
         (state.role, state.trouble) = (Role::Publisher, None);
         state.stream = Some(Streaming::begin(Instant::now()));
     }
-    for host in ["walpost.ns.svc:9464", "10.1.2.3:9464", "evil.example", ""] {
+    for (host, is_ours) in [
+        ("walpost.ns.svc:9464", true),
+        ("localhost:9464", true),
+        ("evil.example", false),
+        ("", false),
+    ] {
         for path in ["/live", "/ready", "/metrics", "/api/status"] {
             let mut stream = TcpStream::connect(address).await.unwrap();
             let request = format!(
@@ -194,10 +204,14 @@ async fn what_only_looks_answers_to_any_host() {
             stream.write_all(request.as_bytes()).await.unwrap();
             let mut answer = String::new();
             stream.read_to_string(&mut answer).await.unwrap();
-            assert!(
-                answer.starts_with("HTTP/1.1 200"),
-                "{path} {host}: {answer}"
-            );
+            let is_refused = !is_ours && path == "/api/status";
+            let status = if is_refused {
+                "HTTP/1.1 403"
+            } else {
+                "HTTP/1.1 200"
+            };
+            assert!(answer.starts_with(status), "{path} {host}: {answer}");
+            assert_eq!(answer.contains("A proxy must send"), is_refused);
         }
     }
 }

@@ -717,6 +717,10 @@ fn requests_over_http_are_checked_and_a_refusal_has_the_status() {
             "{foreign:?}"
         );
     }
+    for path in ["/", "/api/dead-letters"] {
+        let answer = walpost.request("GET", path, &[("Host", "evil.example")], "");
+        assert_eq!(answer.expect("an answer").0, 403, "{path}");
+    }
     assert_eq!(deeds(&scene), [""; 0]);
 
     let (code, body) = post(&format!("{held}/replay"), "");

@@ -15,7 +15,7 @@ fn guard(token: Option<&str>) -> (Guard, Option<tempfile::NamedTempFile>) {
         machine: Some("db-1.example".into()),
         token_file: file.as_ref().map(|file| file.path().to_owned()),
         user_header: String::new(),
-        logged_at: std::sync::Mutex::default(),
+        logged_at: Arc::default(),
     };
     (guard, file)
 }
