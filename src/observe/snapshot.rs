@@ -1,6 +1,7 @@
 //! The state of a pipeline that `/ready`, `/metrics` and `/api/status` report. The publisher, the
 //! driver and the monitor connection write it, and the HTTP server reads it.
 
+mod backfill;
 mod behind;
 mod reason;
 
@@ -13,8 +14,8 @@ use bytesize::ByteSize;
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 
-use self::behind::Behind;
 pub use self::reason::{NOT_READY_REASONS, not_ready_reason};
+use self::{backfill::BackfillCount, behind::Behind};
 use super::{delayed::DelayedStatus, forecast::Forecast, lag_trend::LagTrend};
 use crate::{
     config::Guarantee,
@@ -118,6 +119,7 @@ pub struct Snapshot {
     pub idle_danger: Option<Instant>,
     /// Rows settled since the start of the process.
     pub settled_rows: u64,
+    pub backfill: BackfillCount,
     /// Empty unless this process publishes.
     pub delayed: Vec<DelayedStatus>,
     /// `None` until the publisher is set up.
@@ -227,6 +229,7 @@ impl Default for State {
             danger: None,
             idle_danger: None,
             settled_rows: 0,
+            backfill: BackfillCount::default(),
             delayed: Vec::new(),
             guarantee: None,
             receipt_doubts: Vec::new(),

@@ -21,7 +21,7 @@ use crate::{
         forecast::Forecast,
         snapshot::{NOT_READY_REASONS, Role, Snapshot, not_ready_reason},
     },
-    postgres::slot::facts::SlotFacts,
+    postgres::slot::facts::{Backfill, SlotFacts},
 };
 
 /// Values of `pg_replication_slots.wal_status`.
@@ -161,6 +161,7 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
     );
     if let Some((facts, _)) = &state.slot {
         all.slot(facts);
+        all.backfill(facts.to_publish(), state);
         all.wal(facts, &state.forecast);
     }
     delayed::register(&state.delayed, &mut all.0);
@@ -173,6 +174,21 @@ struct Gauges(Registry);
 type Labels = [(&'static str, &'static str); 1];
 
 impl Gauges {
+    fn backfill(&mut self, request: Option<&Backfill>, state: &Snapshot) {
+        let sent = request.map(|request| state.backfill.rows_sent(request, state.settled_rows));
+        self.number(
+            "backfill_rows_sent",
+            "Rows that the backfill has published; absent without a backfill",
+            sent,
+        );
+        let all = request.and_then(|request| Some(request.rows_sent + request.rows_left?));
+        self.number(
+            "backfill_rows_left",
+            "Estimated rows that the backfill has yet to publish",
+            all.zip(sent).map(|(all, sent)| all.saturating_sub(sent)),
+        );
+    }
+
     fn slot(&mut self, facts: &SlotFacts) {
         let slot = facts.slot.as_ref();
         self.number(
@@ -210,17 +226,6 @@ impl Gauges {
                 self.0.register(name, help, Described(no_samples));
             }
         }
-        let backfill = facts.to_publish();
-        self.number(
-            "backfill_rows_sent",
-            "Rows that the backfill has published; absent without a backfill",
-            backfill.map(|backfill| backfill.rows_sent),
-        );
-        self.number(
-            "backfill_rows_left",
-            "Estimated rows that the backfill has yet to publish",
-            backfill.and_then(|backfill| backfill.rows_left),
-        );
         if let Some(status) = slot.and_then(|s| s.wal_status.as_deref()) {
             self.labelled(
                 "slot_wal_status",

@@ -143,12 +143,21 @@ impl Backfills {
                 letters: std::mem::take(&mut work.letters),
             },
         };
+        if let Some(request) = facts.to_publish() {
+            // A second read of the table begins at its first row.
+            let saved_rows = work.reached.as_ref().map_or(0, |_| request.rows_sent);
+            let state = &mut *slot.state().lock();
+            state
+                .backfill
+                .begin(request, saved_rows, state.settled_rows);
+        }
         let mut rows =
             TableSource::new(selection.ranges(from), work, &mut locks, self.limit.clone());
         driver
             .run(&mut rows, start, slot.monitor(), shutdown)
             .await?;
         drop(rows);
+        slot.state().lock().backfill.end();
         self.limit.reset();
         // The next attempt needs the locks at once. A process that stops does not wait for this.
         shutdown.until_requested(locks.release()).await;
