@@ -23,7 +23,9 @@ class Walpost:
         self.postgres, self.slot, self.port, self.process = postgres, slot, free_port(), None
         self.binary = binary or os.environ["BENCH_WALPOST"]
         self.config, self.log = Path(work) / f"{slot}.toml", Path(work) / f"{slot}.log"
-        lines = "".join(f'"{name}" = "{value}"\n' for name, value in (properties or {}).items())
+        # Both sides of a pair need the same codec. The peers have lz4, and the default differs between releases.
+        properties = {"compression.type": "lz4"} | (properties or {})
+        lines = "".join(f'"{name}" = "{value}"\n' for name, value in properties.items())
         sink = sink or f'[kafka]\nbrokers = "{kafka.brokers}"\n\n[kafka.properties]\n{lines}'
         source = source or f'[[outbox]]\ntable = "public.{table}"'
         self.config.write_text(f"""

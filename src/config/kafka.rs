@@ -45,8 +45,8 @@ pub fn largest_record(kafka: &Kafka) -> u64 {
     limit.unwrap_or(DEFAULT_MESSAGE_MAX_BYTES)
 }
 
-/// The user's properties for a producer by their canonical names, with our default compression. The
-/// first call of a process warns of what is allowed but unwise.
+/// The user's properties for a producer by their canonical names. The first call of a process warns
+/// of what is allowed but unwise.
 pub fn producer_settings(kafka: &Kafka) -> Result<Vec<(String, String)>, Stop> {
     static WARNED: Once = Once::new();
     let settings = quiet_settings(kafka)?;
@@ -61,25 +61,7 @@ pub fn producer_settings(kafka: &Kafka) -> Result<Vec<(String, String)>, Stop> {
 /// The same without warnings, for `walpost check`, which reports them as findings.
 pub fn quiet_settings(kafka: &Kafka) -> Result<Vec<(String, String)>, Stop> {
     refuse(kafka).map_err(|problem| stop!(Exit::Usage, "{problem}"))?;
-    let all = Properties::of(kafka);
-    let mut settings = client_settings(kafka, &all)?;
-    if let Some(codec) = default_codec(kafka) {
-        settings.push(("compression.type".into(), codec.into()));
-    }
-    Ok(settings)
-}
-
-/// Returns the codec that walpost chooses, or `None` if the user has set one.
-pub fn default_codec(kafka: &Kafka) -> Option<&'static str> {
-    let mut names = kafka.properties.keys().chain(kafka.property_files.keys());
-    if names.any(|name| canonical(name) == "compression.type") {
-        None
-    } else if brokers::is_event_hubs(&kafka.brokers) {
-        // Event Hubs refuses lz4 in every tier.
-        Some("none")
-    } else {
-        Some("lz4")
-    }
+    client_settings(kafka, &Properties::of(kafka))
 }
 
 /// The same for a consumer.
@@ -455,13 +437,7 @@ mod tests {
             ("sasl.mechanisms", "PLAIN", "sasl.mechanism"),
         ] {
             let settings = producer_settings(&kafka(name, value)).unwrap();
-            assert_eq!(
-                settings,
-                [
-                    (canonical.into(), value.into()),
-                    ("compression.type".into(), "lz4".into())
-                ]
-            );
+            assert_eq!(settings, [(canonical.into(), value.into())]);
         }
     }
 
@@ -544,24 +520,6 @@ mod tests {
     }
 
     #[test]
-    fn event_hubs_get_no_compression() {
-        let mut hubs = Kafka {
-            brokers: "shop.servicebus.windows.net:9093".into(),
-            ..Kafka::default()
-        };
-        let none = ("compression.type".into(), "none".into());
-        assert_eq!(producer_settings(&hubs).unwrap(), [none]);
-        assert_eq!(consumer_settings(&hubs).unwrap(), []);
-        let own = [
-            ("compression.type", "gzip"),
-            ("connections.max.idle.ms", "9"),
-        ];
-        let own = own.map(|(name, value)| (name.to_owned(), value.to_owned()));
-        hubs.properties = own.clone().into();
-        assert_eq!(producer_settings(&hubs).unwrap(), own);
-    }
-
-    #[test]
     fn a_secret_loses_its_byte_order_mark_and_its_blank_is_named() {
         let file = tempfile::NamedTempFile::new().unwrap();
         let kafka = Kafka {
@@ -577,15 +535,15 @@ mod tests {
     }
 
     #[test]
-    fn lz4_is_only_the_default_compression() {
+    fn each_name_of_the_codec_sets_it() {
         for name in [
             "compression.type",
             "compression.codec",
             "topic.compression.type",
         ] {
             assert_eq!(
-                producer_settings(&kafka(name, "none")).unwrap(),
-                [("compression.type".into(), "none".into())]
+                producer_settings(&kafka(name, "lz4")).unwrap(),
+                [("compression.type".into(), "lz4".into())]
             );
         }
     }

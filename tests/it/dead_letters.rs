@@ -100,7 +100,6 @@ fn patient(scene: &Scene) -> Walpost {
     let mut walpost = scene.walpost();
     walpost
         .set("kafka.properties.linger.ms", 50)
-        .set("kafka.properties.compression.type", "none")
         .set("dead_letters.retry_after", Vec::<String>::new());
     walpost
 }

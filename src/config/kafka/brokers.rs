@@ -9,13 +9,6 @@ use serde::{
 
 const PROTOCOLS: [&str; 4] = ["plaintext", "ssl", "sasl_plaintext", "sasl_ssl"];
 
-/// Azure's public, Chinese and US government clouds.
-const EVENT_HUBS: [&str; 3] = [
-    ".servicebus.windows.net",
-    ".servicebus.chinacloudapi.cn",
-    ".servicebus.usgovcloudapi.net",
-];
-
 /// Reads a text or an array into the form that librdkafka and Kafka's tools take: commas alone.
 pub fn deserialize<'de, D: Deserializer<'de>>(deserializer: D) -> Result<String, D::Error> {
     struct List;
@@ -70,14 +63,6 @@ pub fn objection(brokers: &str, protocol: &str) -> Option<String> {
         protocol.to_ascii_uppercase(),
         prefix.to_ascii_uppercase()
     ))
-}
-
-pub fn is_event_hubs(brokers: &str) -> bool {
-    brokers.to_ascii_lowercase().split(',').any(|broker| {
-        let address = broker.split_once("://").map_or(broker, |(_, rest)| rest);
-        let host = address.split([':', '/']).next().unwrap_or_default();
-        EVENT_HUBS.iter().any(|suffix| host.ends_with(suffix))
-    })
 }
 
 #[cfg(test)]

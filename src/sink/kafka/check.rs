@@ -22,7 +22,7 @@ use crate::{
     },
     config::{
         Config,
-        kafka::{PARTITIONER, default_codec, quiet_settings, read_property_files, uses_oidc},
+        kafka::{PARTITIONER, quiet_settings, read_property_files, uses_oidc},
     },
     core::sink::kafka::{TopicState, partitioner::Partitioner},
     kafka::{
@@ -53,7 +53,6 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         topics.entry(letters.clone()).or_default();
     }
     mechanism(config, findings);
-    advise_codec(config, findings);
     let settings = match settings(config) {
         Ok(settings) => settings,
         Err(error) => {
@@ -243,16 +242,6 @@ fn precedes_init(findings: &Findings) -> bool {
         findings.then(),
         Then::Init | Then::TakeOver | Then::InitOrTakeOver
     )
-}
-
-/// Only a new setup gets this advice, because the events of an existing one may fit their topics only when compressed.
-fn advise_codec(config: &Config, findings: &mut Findings) {
-    if precedes_init(findings) && default_codec(&config.kafka) == Some("lz4") {
-        let message = "kafka.properties: without compression.type walpost writes lz4, which KafkaJS, NestJS, kafka-python and aiokafka \
-            cannot read without another package";
-        let fix = "set `\"compression.type\" = \"none\"` in `[kafka.properties]`, or \"lz4\" if all consumers read it; see `walpost docs clients`";
-        findings.warn("kafka.compression", "kafka.properties", message, fix);
-    }
 }
 
 /// Compares the newest records of the topics with what walpost would send.

@@ -273,7 +273,6 @@ fn a_table_of_its_own_shape_needs_only_what_check_prints() {
         ("slot.initialised", "warn"),
         ("table.rights", "warn"),
         ("table.columns", "fail"),
-        ("kafka.compression", "warn"),
         ("kafka.topics", "warn"),
     ]);
     assert_eq!(wrong(&found), expected);
@@ -284,7 +283,6 @@ fn a_table_of_its_own_shape_needs_only_what_check_prints() {
         .split_once('\n')
         .expect("a block");
     walpost.outbox(format!("{block}\n"));
-    walpost.set("kafka.properties.compression.type", "none");
     let found = check(&walpost, 3);
     let expected = told(&[
         ("slot.initialised", "warn"),

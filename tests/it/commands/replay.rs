@@ -221,8 +221,7 @@ fn rows_of_a_time_come_again_and_those_of_another_do_not() {
 fn a_row_that_fails_is_named_and_the_others_go_on() {
     let scene = Scene::new();
     scene.create_topic("order", 1, &[]);
-    let mut walpost = scene.walpost();
-    walpost.set("kafka.properties.compression.type", "none");
+    let walpost = scene.walpost();
     walpost.init();
     let mut run = scene.started(&walpost);
     scene.insert("a", 50);

@@ -212,7 +212,6 @@ fn neighbours_of_refused_records_arrive_once_and_so_does_a_dead_letter_whose_out
     walpost
         .set("outbox.on_poison", "hold-key")
         .set("kafka.properties.linger.ms", 50)
-        .set("kafka.properties.compression.type", "none")
         .init();
     let rows = [
         scene.rows("k", 5, 0),

@@ -9,8 +9,7 @@ fn a_transaction_of_300_000_rows_through_a_slow_broker_needs_one_connection_and_
     let cluster = Cluster::start("");
     let scene = Scene::on(cluster.server.clone(), way.kafka()).by(&way);
     scene.publisher_setting("wal_sender_timeout", "'5s'");
-    let mut walpost = scene.ready(3);
-    walpost.set("kafka.properties.compression.type", "none");
+    let walpost = scene.ready(3);
     let mut run = scene.started(&walpost);
     let walsender = scene.walsender();
     // About 70 MB of records: more than three times the server's patience.
@@ -42,9 +41,7 @@ fn big_rows_are_bounded_by_bytes() {
     let way = Breakable::take();
     let scene = Scene::behind(&way);
     let mut walpost = scene.ready(3);
-    walpost
-        .set("kafka.properties.compression.type", "none")
-        .set("delivery.in_flight_bytes", "8MiB");
+    walpost.set("delivery.in_flight_bytes", "8MiB");
     scene.sql.run(
         "INSERT INTO public.outbox (aggregate_type, aggregate_id, event_type, payload)
          SELECT 'order', 'k' || i % 10, 'T', jsonb_build_object('seq', i, 'pad', repeat('x', 100000)) FROM generate_series(1, 1000) i",

@@ -11,7 +11,6 @@ fn nothing_behind_it_arrives(rows_in_a_batch: u64) {
     walpost.set("outbox.on_poison", "stop");
     walpost
         .set("kafka.properties.linger.ms", 200)
-        .set("kafka.properties.compression.type", "none")
         .set("kafka.properties.batch.num.messages", rows_in_a_batch);
     walpost.init();
     scene.observe();
@@ -64,8 +63,7 @@ fn nothing_overtakes_a_too_large_record_that_is_a_producers_first() {
     walpost.set("outbox.on_poison", "stop");
     walpost
         .set("kafka.properties.linger.ms", 50)
-        .set("kafka.properties.batch.num.messages", 2)
-        .set("kafka.properties.compression.type", "none");
+        .set("kafka.properties.batch.num.messages", 2);
     walpost.init();
     let (bad, after) = (scene.rows("K", 1, 30_000), scene.rows("K", 200, 20));
     let ids = scene.sql.column(&format!("BEGIN; {bad}; {after}; COMMIT"));
@@ -82,8 +80,7 @@ fn nothing_overtakes_a_too_large_record_that_is_the_first_of_its_partition() {
     walpost.set("outbox.on_poison", "stop");
     walpost
         .set("kafka.properties.linger.ms", 50)
-        .set("kafka.properties.batch.num.messages", 2)
-        .set("kafka.properties.compression.type", "none");
+        .set("kafka.properties.batch.num.messages", 2);
     walpost.init();
     let mut run = scene.started(&walpost);
     scene.insert("other", 3);
@@ -100,9 +97,7 @@ fn all_in_one_transaction_the_rows_before_the_poison_arrive_once() {
     scene.create_topic("order", 1, &[("max.message.bytes", "20000")]);
     let mut walpost = scene.walpost();
     walpost.set("outbox.on_poison", "stop");
-    walpost
-        .set("kafka.properties.linger.ms", 200)
-        .set("kafka.properties.compression.type", "none");
+    walpost.set("kafka.properties.linger.ms", 200);
     walpost.init();
     let mut run = scene.started(&walpost);
     let (before, bad, after) = (
@@ -137,9 +132,7 @@ fn good_rows_whose_batch_is_over_the_topics_limit_all_arrive() {
     scene.create_topic("order", 2, &[("max.message.bytes", "20000")]);
     let mut walpost = scene.walpost();
     walpost.set("outbox.on_poison", "stop");
-    walpost
-        .set("kafka.properties.linger.ms", 100)
-        .set("kafka.properties.compression.type", "none");
+    walpost.set("kafka.properties.linger.ms", 100);
     walpost.init();
     let mut run = scene.started(&walpost);
     scene.sql.run(&scene.rows("a", 2_000, 270));
@@ -151,8 +144,7 @@ fn good_rows_whose_batch_is_over_the_topics_limit_all_arrive() {
 fn a_topic_that_takes_less_than_the_smallest_usual_batch_gets_smaller_ones() {
     let scene = Scene::new();
     scene.create_topic("order", 1, &[("max.message.bytes", "4000")]);
-    let mut walpost = scene.walpost();
-    walpost.set("kafka.properties.compression.type", "none");
+    let walpost = scene.walpost();
     walpost.init();
     let mut run = scene.started(&walpost);
     scene.sql.run(&scene.rows("a", 2_000, 1_000));
@@ -171,9 +163,11 @@ fn a_topic_that_takes_less_than_the_smallest_usual_batch_gets_smaller_ones() {
 fn ten_thousand_small_rows_in_a_topic_of_small_batches_all_arrive() {
     let scene = Scene::new();
     scene.create_topic("order", 3, &[("max.message.bytes", "20000")]);
-    let walpost = scene.walpost();
-    walpost.init();
-    // A backlog: the client packs batches as large as its defaults let it, lz4 and all.
+    let mut walpost = scene.walpost();
+    walpost
+        .set("kafka.properties.compression.type", "lz4")
+        .init();
+    // A backlog: the client packs batches as large as its defaults let it, and compresses them.
     for key in ["a", "b", "c", "d"] {
         scene.sql.run(&scene.rows(key, 2_500, 270));
     }
@@ -228,9 +222,7 @@ fn rows_of_other_topics_that_were_on_their_way_come_again_in_order_after_the_sto
     let scene = Scene::new();
     scene.create_topic("other", 1, &[]);
     let mut walpost = scene.walpost();
-    walpost
-        .set("outbox.on_poison", "stop")
-        .set("kafka.properties.compression.type", "none");
+    walpost.set("outbox.on_poison", "stop");
     walpost.init();
     scene.observe();
     let mut run = scene.started(&walpost);

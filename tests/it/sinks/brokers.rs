@@ -152,8 +152,7 @@ fn brokers_that_fell_silent_are_given_up_and_connected_again() {
 fn a_record_whose_acknowledgement_was_lost_is_not_appended_again() {
     let way = Breakable::take();
     let scene = Scene::behind(&way);
-    let mut walpost = scene.ready(1);
-    walpost.set("kafka.properties.compression.type", "none");
+    let walpost = scene.ready(1);
     let _run = scene.started(&walpost);
     scene.insert("a", 1);
     scene.wait_confirmed(60);

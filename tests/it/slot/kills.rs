@@ -91,9 +91,7 @@ impl<'a> Place<'a> {
         let mut walpost = scene.walpost();
         let url = scene.server.url_at("127.0.0.1", proxy.port, &scene.tag);
         // Event ids are to be seen on the wire.
-        walpost
-            .set("postgres.url", url)
-            .set("kafka.properties.compression.type", "none");
+        walpost.set("postgres.url", url);
         scene.create_topic("order", 1, &[]);
         Place {
             scene,

@@ -56,7 +56,6 @@ impl Weight {
             | "table.types"
             | "table.updates" => Weight::Events,
             "kafka.brokers"
-            | "kafka.compression"
             | "kafka.topic"
             | "kafka.topics"
             | "postgres.synchronous"

@@ -63,9 +63,7 @@ const IN_FILES: [(&str, &str, &str); 5] = [
 ];
 
 /// The defaults of Kafka Connect's producer that differ from walpost's, by librdkafka's names.
-const JAVA_DEFAULTS: [(&str, &str); 2] = [
-    // walpost's own is lz4, which the topic's consumers may be unable to read.
-    ("compression.type", "none"),
+const JAVA_DEFAULTS: [(&str, &str); 1] = [
     // librdkafka's own is 1,000,000, which would refuse the connector's largest records.
     ("message.max.bytes", "1048576"),
 ];

@@ -126,7 +126,6 @@ fn a_connector_becomes_a_file_that_names_its_sources() {
     event_type = false                              # the router never reads this column
 
     [kafka.properties]
-    "compression.type" = "none"                     # the default of Kafka Connect's producer
     "message.max.bytes" = "1048576"                 # the default of Kafka Connect's producer
     "allow.auto.create.topics" = "true"             # as in Kafka Connect: a row may name a new topic
     "#);

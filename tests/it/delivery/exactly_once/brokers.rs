@@ -90,7 +90,6 @@ fn two_shards_lose_nothing_in_five_restarts_of_a_partitions_only_broker() {
         let mut walpost = once(&scene);
         walpost
             .set("postgres.shard", shard)
-            .set("kafka.properties.compression.type", "none")
             .set("dead_letters.retry_after", Vec::<String>::new())
             .init();
         walpost

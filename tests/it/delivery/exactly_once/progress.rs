@@ -57,7 +57,6 @@ fn a_backlog_arrives_on_a_link_that_cannot_carry_it_within_one_timeout() {
     let mut walpost = once(&scene);
     walpost
         .set("kafka.properties.transaction.timeout.ms", 8000)
-        .set("kafka.properties.compression.type", "none")
         .init();
     let mut ids = scene.sql.column(&scene.rows("k", 30, 50_000));
     way.proxy().throttle(150_000);

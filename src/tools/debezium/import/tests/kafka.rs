@@ -6,13 +6,20 @@ use super::*;
 fn the_codec_is_the_connectors_or_the_workers_or_none() {
     let gzip = Some("bootstrap.servers=k:1\nproducer.compression.type=gzip");
     for (connector, worker, codec) in [
-        ("", None, "none"),
-        ("", gzip, "gzip"),
-        ("producer.override.compression.type=snappy", gzip, "snappy"),
-        ("producer.override.compression.type=${CODEC}", None, "none"),
+        ("", None, None),
+        ("", gzip, Some("gzip")),
+        (
+            "producer.override.compression.type=snappy",
+            gzip,
+            Some("snappy"),
+        ),
+        ("producer.override.compression.type=${CODEC}", None, None),
     ] {
         let config = import(&properties(connector), worker).toml();
-        assert_eq!(config["kafka"]["properties"]["compression.type"], codec);
+        assert_eq!(
+            config["kafka"]["properties"]["compression.type"].as_str(),
+            codec
+        );
     }
 }
 
@@ -33,7 +40,6 @@ fn the_producers_properties_become_librdkafkas() {
     let expected = json!({
         "brokers": "a:1,b:2",
         "properties": {
-            "compression.type": "none",
             "linger.ms": "20",
             "message.max.bytes": "2000000",
             "security.protocol": "SASL_SSL",
@@ -70,7 +76,7 @@ fn the_default_rules_for_new_topics_are_kept() {
     let expected = json!({"replicas": 3, "limit": 100, "config": {"cleanup.policy": "compact"}});
     assert_eq!(
         found.toml()["kafka"],
-        json!({"create_topics": expected, "properties": {"compression.type": "none", "message.max.bytes": "1048576"}})
+        json!({"create_topics": expected, "properties": {"message.max.bytes": "1048576"}})
     );
     found.assert_says("topic.creation.big.partitions", Level::Warn, "no groups");
     let worker = "bootstrap.servers=a:1\ntopic.creation.enable=false";
