@@ -61,7 +61,8 @@ CREATE TABLE walpost.slot (
   repeats_to pg_catalog.pg_lsn,
   once_epochs bigint,
   last_once_epoch bigint,
-  init_takes_messages boolean
+  init_takes_messages boolean,
+  publication_name text
 );
 COMMENT ON TABLE walpost.slot IS 'slots created by walpost init, with the position confirmed by walpost run';
 COMMENT ON COLUMN walpost.slot.quiet_key IS 'tells a message of walpost.quiet from one that another role wrote; a role that can read it can make its transactions quiet';
@@ -81,6 +82,7 @@ COMMENT ON COLUMN walpost.slot.repeats_to IS 'up to here the stream may bring ev
 COMMENT ON COLUMN walpost.slot.once_epochs IS 'take-overs with guarantee = "exactly-once"; any other rise of the epoch ends the trust in earlier receipts';
 COMMENT ON COLUMN walpost.slot.last_once_epoch IS 'the epoch that the last of those take-overs began';
 COMMENT ON COLUMN walpost.slot.init_takes_messages IS 'whether walpost init had messages = true for the new slot; counts until a publisher sets takes_messages';
+COMMENT ON COLUMN walpost.slot.publication_name IS 'the name that the publication had when it was last accepted; the slot is decoded by that name';
 
 CREATE TABLE walpost.timeline (
   slot text PRIMARY KEY,

@@ -85,3 +85,10 @@ EXCEPTION WHEN dependent_objects_still_exist THEN
   -- A user's view must not prevent the upgrade.
   NULL;
 END $$;
+-- Version 10 of schema walpost: the name of a slot's publication.
+
+ALTER TABLE walpost.slot ADD publication_name text;
+COMMENT ON COLUMN walpost.slot.publication_name IS 'the name that the publication had when it was last accepted; the slot is decoded by that name';
+-- A rename updates the publication's row, so a row that still has the recorded version has the name of that time.
+UPDATE walpost.slot s SET publication_name = p.pubname FROM pg_catalog.pg_publication p
+WHERE pg_catalog.jsonb_path_query_first(s.publication, '$[*].publication') = pg_catalog.jsonb_build_object('oid', p.oid::bigint, 'xmin', p.xmin::text);

@@ -10,11 +10,11 @@ WITH timeline AS (
 )
 INSERT INTO walpost.slot AS s (
   slot, state, group_name, system_identifier, database, database_oid, plugin,
-  consistent_point, reserved_lsn, publication, outboxes, init_takes_messages, life, epoch)
+  consistent_point, reserved_lsn, publication, publication_name, outboxes, init_takes_messages, life, epoch)
 VALUES (
   :'slot', 'ready', :'group', :'system_identifier', :'database',
   (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()), 'pgoutput',
-  :'start', :'start', :'fingerprint', :'outboxes', :'takes_messages',
+  :'start', :'start', :'fingerprint', :'publication_name', :'outboxes', :'takes_messages',
   -- shared: first generation and epoch
   -- Dead letters outlive their slot's row, and come before all that a new slot brings. That includes those of other slots, which
   -- an operator may hand over.
@@ -27,7 +27,7 @@ ON CONFLICT (slot) DO UPDATE SET
   state = 'ready', system_identifier = excluded.system_identifier, database = excluded.database,
   database_oid = excluded.database_oid, plugin = excluded.plugin,
   consistent_point = excluded.consistent_point, reserved_lsn = excluded.reserved_lsn,
-  publication = excluded.publication, outboxes = excluded.outboxes,
+  publication = excluded.publication, publication_name = excluded.publication_name, outboxes = excluded.outboxes,
   -- Only a new row lacks a start. A recovery must not make walpost.emit fail, whatever its configuration has.
   init_takes_messages = CASE WHEN s.consistent_point IS NULL THEN excluded.init_takes_messages ELSE s.init_takes_messages END,
   confirmed_lsn = NULL, committed_at = NULL, published_before = NULL, repeats_to = NULL, holder = NULL, updated_at = pg_catalog.now()

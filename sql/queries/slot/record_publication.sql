@@ -2,5 +2,5 @@
 WITH withdrawn AS (
   DELETE FROM walpost.backfill WHERE slot = :'slot' AND outbox <> ALL (:'tables'::text[])
 )
-UPDATE walpost.slot SET publication = :'fingerprint', outboxes = :'outboxes', updated_at = pg_catalog.now()
+UPDATE walpost.slot SET publication = :'fingerprint', publication_name = :'publication_name', outboxes = :'outboxes', updated_at = pg_catalog.now()
 WHERE slot = :'slot'

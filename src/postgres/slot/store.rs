@@ -12,9 +12,9 @@
 //! |---|---|---|---|
 //! | `begin_creation` | none | command | `state`, `life`, `epoch`, progress; all |
 //! | `abandon_creation` | `creating` | command | deletes both |
-//! | `finish_creation` | the slot exists | command | `state`, origin, positions, `publication`, `outboxes`, `init_takes_messages`; `open_below`, `reads_again` |
+//! | `finish_creation` | the slot exists | command | `state`, origin, positions, `publication*`, `outboxes`, `init_takes_messages`; `open_below`, `reads_again` |
 //! | `keep_slot` | the slot exists | command | those of both above, `repeats_to` |
-//! | `record_publication` | `ready` | command | `publication`, `outboxes`; deletes |
+//! | `record_publication` | `ready` | command | `publication*`, `outboxes`; deletes |
 //! | `request_backfills` | `ready` | command | none; all |
 //! | `record_init_options` | `ready` | command | `init_options` |
 //! | `skip_transaction` | no reader | command | `epoch`, `reserved_lsn` |
@@ -216,6 +216,7 @@ impl<'a> SlotStore<'a> {
             database = facts.database,
             start = start,
             fingerprint = facts.fingerprint(),
+            publication_name = names.publication,
             outboxes = outboxes::as_json(facts, names),
             takes_messages = names.messages,
             reads_again = reads_again,
@@ -275,6 +276,7 @@ impl<'a> SlotStore<'a> {
             slot = self.slot,
             tables = table_names(names)[..],
             fingerprint = facts.fingerprint(),
+            publication_name = names.publication,
             outboxes = outboxes::as_json(facts, names),
         );
         let coverage = self.coverage(facts, names, may_lack_rows);
