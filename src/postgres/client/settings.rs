@@ -8,7 +8,7 @@ use std::time::Duration;
 
 /// Start-up parameters of every connection, so that neither a role's nor a database's settings
 /// change how a value is written. The first five are what PostgreSQL's own subscriber sends.
-pub(super) const PINNED: [(&str, &str); 10] = [
+pub(super) const PINNED: [(&str, &str); 11] = [
     ("client_encoding", "UTF8"),
     ("DateStyle", "ISO"),
     ("IntervalStyle", "postgres"),
@@ -21,6 +21,8 @@ pub(super) const PINNED: [(&str, &str); 10] = [
     ("row_security", "off"),
     // The planner overestimates recursive queries of the catalogue, and would compile them for seconds.
     ("jit", "off"),
+    // From PostgreSQL 18 on, only a warning shows that rows were skipped because their publication was missing.
+    ("client_min_messages", "warning"),
 ];
 
 /// An option of each SQL session: a paused publisher must not hold row locks for ever.

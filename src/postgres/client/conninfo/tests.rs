@@ -431,7 +431,7 @@ fn the_users_options_come_before_ours() {
     let info = good("options='-c datestyle=German'", &[("PGUSER", "u")]);
     assert_eq!(
         info.startup_options(),
-        "-c datestyle=German -c client_encoding=UTF8 -c DateStyle=ISO -c IntervalStyle=postgres -c extra_float_digits=3 -c TimeZone=UTC -c bytea_output=hex -c search_path=pg_catalog -c standard_conforming_strings=on -c row_security=off -c jit=off"
+        "-c datestyle=German -c client_encoding=UTF8 -c DateStyle=ISO -c IntervalStyle=postgres -c extra_float_digits=3 -c TimeZone=UTC -c bytea_output=hex -c search_path=pg_catalog -c standard_conforming_strings=on -c row_security=off -c jit=off -c client_min_messages=warning"
     );
     let parameters = info.startup_parameters();
     assert_eq!(parameters[0], ("database".into(), "u".into()));
