@@ -48,12 +48,18 @@ pub struct SequenceGaps {
     pub denied_sequence: Option<String>,
 }
 
-/// The sequence of `order_by`, if it counts by one.
-async fn counter(reader: &Reader) -> anyhow::Result<Option<Sequence>> {
-    let sequence = column::facts(reader, &reader.order_by().name)
-        .await?
-        .sequence;
-    Ok(sequence.filter(|sequence| sequence.increment == 1))
+/// Returns the sequence of `order_by`, or why a number without a row says nothing of deleted rows.
+async fn counter(reader: &Reader) -> anyhow::Result<Result<Sequence, String>> {
+    let column = &reader.order_by().name;
+    if let Some(other) = other_type(reader).await? {
+        return Ok(Err(format!(
+            "column {column} has type {other}, not an integer type"
+        )));
+    }
+    let sequence = column::facts(reader, column).await?.sequence;
+    Ok(sequence
+        .filter(|sequence| sequence.increment == 1)
+        .ok_or_else(|| format!("column {column} has no sequence that counts by one")))
 }
 
 /// The highest number that clean-up has removed.
@@ -76,16 +82,13 @@ pub async fn since(
     horizon: Option<&Horizon>,
 ) -> anyhow::Result<Result<SequenceGaps, String>> {
     let column = &reader.order_by().name;
-    if let Some(other) = other_type(reader).await? {
-        return Ok(Err(format!(
-            "column {column} has type {other}, not an integer type"
-        )));
-    }
     // Before the rows: one that takes its number later is no gap.
-    let sequence = counter(reader).await?;
-    let last = sequence.as_ref().and_then(|sequence| sequence.last);
-    let at_horizon = horizon.zip(sequence.as_ref());
-    let at_horizon = at_horizon.and_then(|(at, sequence)| at.number(sequence.oid));
+    let sequence = match counter(reader).await? {
+        Ok(sequence) => sequence,
+        Err(why) => return Ok(Err(why)),
+    };
+    let last = sequence.last;
+    let at_horizon = horizon.and_then(|horizon| horizon.number(sequence.oid));
     // Numbers may have begun again since.
     let at_horizon = at_horizon.filter(|number| last.is_none_or(|last| last >= *number));
     let highest = highest_number(reader).await?;
@@ -128,7 +131,7 @@ pub async fn since(
     Ok(Ok(SequenceGaps {
         is_open_below: first.is_none() && removed_to.is_none(),
         is_open_above: last.is_none(),
-        denied_sequence: sequence.filter(|s| !s.is_readable).map(|s| s.name),
+        denied_sequence: (!sequence.is_readable).then_some(sequence.name),
         ..gaps(reader, low, high).await?
     }))
 }
@@ -141,13 +144,10 @@ pub async fn between(
     from: Option<i64>,
     to: Option<i64>,
 ) -> anyhow::Result<Result<SequenceGaps, String>> {
-    let column = &reader.order_by().name;
-    if let Some(other) = other_type(reader).await? {
-        return Ok(Err(format!(
-            "column {column} has type {other}, not an integer type"
-        )));
-    }
-    let last = counter(reader).await?.and_then(|sequence| sequence.last);
+    let last = match counter(reader).await? {
+        Ok(sequence) => sequence.last,
+        Err(why) => return Ok(Err(why)),
+    };
     let [lowest, highest] =
         [&found.lowest, &found.highest].map(|value| value.as_ref()?.parse::<i64>().ok());
     // A number that was not used yet is not a gap.

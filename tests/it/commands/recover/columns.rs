@@ -104,7 +104,7 @@ fn event_ids_that_can_repeat_in_a_topic_are_warned_of() {
 
 #[test]
 fn domains_count_as_their_base_types() {
-    let ddl = "CREATE DOMAIN counter AS bigint; CREATE DOMAIN small AS counter; CREATE DOMAIN moment AS timestamptz;
+    let ddl = "CREATE DOMAIN counter AS bigint; CREATE DOMAIN small AS counter; CREATE DOMAIN moment AS timestamptz; CREATE SEQUENCE events_seq;
         CREATE TABLE events (id small PRIMARY KEY, payload jsonb, at moment DEFAULT now()); INSERT INTO events VALUES (1), (2), (4)";
     let scene = Scene::new();
     let walpost = configure(&scene, ddl, &["events"]);
