@@ -2,6 +2,7 @@
 
 pub(crate) mod around;
 pub(crate) mod audited;
+pub(crate) mod backdated;
 pub(crate) mod cleanup;
 pub(crate) mod column;
 pub(crate) mod columns;
@@ -16,6 +17,7 @@ mod keyed;
 mod long_read;
 pub mod old_rows;
 pub(crate) mod order_by;
+pub(crate) mod partitions;
 pub(crate) mod presence;
 pub(crate) mod ranges;
 pub(crate) mod read;

@@ -5,6 +5,7 @@
 //! connection ends.
 
 use std::{
+    collections::{HashMap, HashSet},
     sync::mpsc::{self, RecvTimeoutError},
     thread,
     time::{Duration, Instant},
@@ -17,7 +18,10 @@ use tokio_postgres::{Client, error::SqlState};
 use tracing::warn;
 
 use crate::{
-    base::error::{Exit, Failure, Stop},
+    base::{
+        error::{Exit, Failure, Stop},
+        table_name::TableName,
+    },
     config::{Config, mappings},
     core::{
         decode::{Content, Decoded, Decoder, Event},
@@ -34,7 +38,7 @@ use crate::{
             slot_position,
         },
         client::{conninfo::ConnInfo, server_error::ServerError, tls::Stream as Socket},
-        outbox::{columns::known_tables, table::known_types},
+        outbox::{columns::known_tables, partitions::partition_roots, table::known_types},
         replication::{
             connect,
             connection::ReplicationConnection,
@@ -42,7 +46,7 @@ use crate::{
         },
         slot::{
             facts::{Names, SlotFacts},
-            publication::Missed,
+            publication::{Missed, WARNS_OF_MISSING},
         },
     },
     stop,
@@ -59,6 +63,8 @@ pub struct Row<'a> {
     pub tuple: Tuple<'a>,
     pub position: Position,
     pub committed_at: PgTime,
+    /// The server has sent the row under the name of its partition, so a publisher would pass it.
+    pub is_of_partition: bool,
 }
 
 /// The stream of a temporary copy.
@@ -69,6 +75,10 @@ pub struct SlotCopy<'a> {
     decoder: Decoder,
     /// Reading fails if the server makes no progress for this long.
     timeout: Duration,
+    /// The outbox table of each partition whose rows are included, by the partition's OID.
+    partition_roots: HashMap<u32, TableName>,
+    /// The partitions that the server has last described under their own names.
+    described_partitions: HashSet<u32>,
 }
 
 /// A temporary slot whose stream has not started. It retains its WAL, and needs no status updates.
@@ -158,7 +168,19 @@ impl<'a> SlotCopy<'a> {
             stream: connection.into_stream(config.longest_message()),
             decoder,
             timeout: config.postgres.receive_timeout,
+            partition_roots: HashMap::new(),
+            described_partitions: HashSet::new(),
         })
+    }
+
+    /// Lets later reads include the rows that come under the name of a partition, as without `publish_via_partition_root`.
+    pub async fn include_partitions(
+        &mut self,
+        names: &Names,
+        facts: &SlotFacts,
+    ) -> anyhow::Result<()> {
+        self.partition_roots = partition_roots(self.client, names, facts).await?;
+        Ok(())
     }
 
     /// Lets later reads include the events that `walpost.quiet()` leaves out.
@@ -275,8 +297,7 @@ impl<'a> SlotCopy<'a> {
             StreamMessage::Notice(notice) => {
                 match notice.routine.as_deref() {
                     _ if notice.severity != "WARNING" => {}
-                    // From PostgreSQL 18 on, a missing publication only causes this warning, and rows are skipped.
-                    Some("LoadPublications") => return Err(self.missed()),
+                    Some(WARNS_OF_MISSING) => return Err(self.missed()),
                     _ => warn!(%notice, "warning from the server"),
                 }
                 return Ok(false);
@@ -284,16 +305,26 @@ impl<'a> SlotCopy<'a> {
         };
         let lsn_before = self.decoder.server_lsn();
         match self.decoder.decode(&frame)?.decoded {
-            Decoded::Event(event) => pass_as_row(&event, on_row),
+            Decoded::Event(event) => pass_as_row(&event, &self.described_partitions, on_row),
             Decoded::Keepalive { wal_end, .. } => return Ok(wal_end > lsn_before),
-            // A column's type may have been created after the catalogue was read.
             Decoded::Relation {
-                relation,
-                is_catalogue_stale: true,
+                mut relation,
+                is_catalogue_stale,
                 ..
             } => {
-                let types = known_types(self.client).await?;
-                self.decoder.describe_again(relation, types);
+                let root = self.partition_roots.get(&relation.id);
+                let root = root.filter(|_| !self.decoder.relations().is_ours(&relation));
+                self.described_partitions.remove(&relation.id);
+                if let Some(root) = root {
+                    self.described_partitions.insert(relation.id);
+                    relation.namespace.clone_from(&root.schema);
+                    relation.name.clone_from(&root.name);
+                }
+                // A column's type may have been created after the catalogue was read.
+                if is_catalogue_stale || root.is_some() {
+                    let types = known_types(self.client).await?;
+                    self.decoder.describe_again(relation, types);
+                }
             }
             _ => {}
         }
@@ -314,7 +345,9 @@ impl<'a> SlotCopy<'a> {
 }
 
 /// Calls `on_row` with the event's row. A logical message is converted to one first.
-fn pass_as_row(event: &Event<'_>, on_row: impl FnOnce(Row<'_>)) {
+fn pass_as_row(event: &Event<'_>, partitions: &HashSet<u32>, on_row: impl FnOnce(Row<'_>)) {
+    let is_of_partition =
+        matches!(event.content, Content::Row { table_oid, .. } if partitions.contains(&table_oid));
     let converted;
     let (shape, tuple) = match event.content {
         Content::Row { shape, tuple, .. } => (shape, tuple),
@@ -333,6 +366,7 @@ fn pass_as_row(event: &Event<'_>, on_row: impl FnOnce(Row<'_>)) {
         tuple,
         position: event.position,
         committed_at: event.committed_at,
+        is_of_partition,
     });
 }
 

@@ -1,5 +1,4 @@
 -- Reads the end of the WAL, its time, and the oldest transaction that is open there: of the cluster, and of this database.
--- next_xid is read after the end of the WAL, so transactions from that ID on commit above it. age() counts up to the next ID, and assigns none.
 SELECT (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_catalog.pg_lsn)::bigint AS lsn, pg_catalog.now() AS at,
   pg_catalog.pg_snapshot_xmin(snapshot)::text::bigint AS xid,
   coalesce(
@@ -10,6 +9,5 @@ SELECT (pg_catalog.pg_current_wal_insert_lsn() - '0/0'::pg_catalog.pg_lsn)::bigi
        WHERE a.backend_xid IS NOT NULL AND a.datid <> (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database())
        UNION ALL
        SELECT transaction FROM pg_catalog.pg_prepared_xacts WHERE database <> pg_catalog.current_database())),
-    pg_catalog.pg_snapshot_xmax(snapshot)::text::bigint) AS own_xid,
-  pg_catalog.pg_snapshot_xmax(snapshot)::text::bigint + pg_catalog.age(pg_catalog.xid(pg_catalog.pg_snapshot_xmax(snapshot))) AS next_xid
+    pg_catalog.pg_snapshot_xmax(snapshot)::text::bigint) AS own_xid
 FROM pg_catalog.pg_current_snapshot() AS snapshot

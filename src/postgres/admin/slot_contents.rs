@@ -1,12 +1,20 @@
 //! Counts the events that wait in a slot, so that a command can say what giving up the slot, or one of
 //! its tables, would lose. It peeks by SQL, so the slot stays where it is.
 
-use std::{collections::BTreeMap, pin::pin, time::Duration};
+use std::{
+    collections::BTreeMap,
+    pin::pin,
+    sync::{
+        Arc,
+        atomic::{AtomicBool, Ordering::Relaxed},
+    },
+    time::Duration,
+};
 
 use futures_util::TryStreamExt as _;
 use tokio_postgres::{
     Client,
-    error::SqlState,
+    error::{DbError, SqlState},
     types::{ToSql, Type},
 };
 use tracing::debug;
@@ -21,10 +29,11 @@ use crate::{
         },
     },
     postgres::{
-        client::{error::explain, quote::ident},
+        client::{conninfo::ConnInfo, error::explain, quote::ident, sql},
         slot::{
             facts::{Names, SlotFacts},
             position::lost_position,
+            publication::WARNS_OF_MISSING,
         },
     },
 };
@@ -37,6 +46,30 @@ const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 const PEEK: &str = "SELECT data FROM pg_catalog.pg_logical_slot_peek_binary_changes($1, $3::text::pg_catalog.pg_lsn, $4,
     'proto_version', '1', 'publication_names', $2, 'messages', 'true')";
+
+/// An SQL session that can peek into a slot, because it notices if the server skips rows.
+pub struct PeekSession {
+    client: Client,
+    has_skipped_rows: Arc<AtomicBool>,
+}
+
+impl PeekSession {
+    pub async fn connect(info: &ConnInfo, application: &str) -> anyhow::Result<PeekSession> {
+        let has_skipped_rows = Arc::new(AtomicBool::new(false));
+        let flag = has_skipped_rows.clone();
+        let on_notice = move |notice: DbError| {
+            flag.fetch_or(notice.routine() == Some(WARNS_OF_MISSING), Relaxed);
+        };
+        Ok(PeekSession {
+            client: sql::connect_with_notices(info, application, on_notice).await?,
+            has_skipped_rows,
+        })
+    }
+
+    pub fn client(&self) -> &Client {
+        &self.client
+    }
+}
 
 /// The unpublished events that a slot holds.
 #[derive(Clone, Debug, Default)]
@@ -59,22 +92,23 @@ impl SlotContents {
 /// Counts the events that committed before `until`, or all of them, in a slot that no process reads.
 /// Returns `None` if the slot cannot be decoded.
 pub async fn count(
-    client: &Client,
+    session: &PeekSession,
     config: &Config,
     slot: (&Names, &SlotFacts),
     until: Option<Lsn>,
 ) -> anyhow::Result<Option<SlotContents>> {
-    read(client, config, slot, until, &mut |_, _| {}).await
+    read(session, config, slot, until, &mut |_, _| {}).await
 }
 
 /// Counts as [`count`] does, and passes each counted row to `visit`.
 pub async fn read(
-    client: &Client,
+    session: &PeekSession,
     config: &Config,
     (names, facts): (&Names, &SlotFacts),
     until: Option<Lsn>,
     visit: &mut (dyn FnMut(&Relation, Tuple<'_>) + Send),
 ) -> anyhow::Result<Option<SlotContents>> {
+    let client = session.client();
     let publication = ident(&names.publication);
     let until = until.map(|lsn| lsn.to_string());
     let values = [
@@ -104,6 +138,10 @@ pub async fn read(
     client.batch_execute(&begin).await.map_err(explain)?;
     let peeked = peek.await;
     client.batch_execute("ROLLBACK").await.map_err(explain)?;
+    if session.has_skipped_rows.swap(false, Relaxed) {
+        debug!("cannot count the events in the slot: it is older than the publication");
+        return Ok(None);
+    }
     let mut contents = counter.contents;
     contents.is_partial = match peeked {
         Ok(is_partial) => is_partial,
@@ -124,14 +162,15 @@ pub async fn read(
 
 /// Counts as [`read`] does. If a process is reading the slot, it counts in a temporary copy.
 pub async fn read_beside_reader(
-    client: &Client,
+    session: &PeekSession,
     config: &Config,
     (names, facts): (&Names, &SlotFacts),
     visit: &mut (dyn FnMut(&Relation, Tuple<'_>) + Send),
 ) -> anyhow::Result<Option<SlotContents>> {
     if facts.holder.is_none() {
-        return read(client, config, (names, facts), None, visit).await;
+        return read(session, config, (names, facts), None, visit).await;
     }
+    let client = session.client();
     let text = "SELECT slot_name::text
         FROM pg_catalog.pg_copy_logical_replication_slot($1, ('walpost_copy_' || pg_catalog.pg_backend_pid())::name, true)";
     let copy = match client
@@ -147,7 +186,7 @@ pub async fn read_beside_reader(
             return Ok(None);
         }
     };
-    let contents = read(client, config, (&copy, facts), None, visit).await?;
+    let contents = read(session, config, (&copy, facts), None, visit).await?;
     // After an error the server has dropped the copy itself.
     let text = "SELECT pg_catalog.pg_drop_replication_slot(slot_name) FROM pg_catalog.pg_replication_slots WHERE slot_name = $1";
     let dropped = client.query_typed(text, &[(&copy.slot, Type::NAME)]).await;

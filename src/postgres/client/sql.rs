@@ -6,6 +6,7 @@ use tokio::task::AbortHandle;
 use tokio_postgres::{
     AsyncMessage, Client, Notification,
     config::{SslMode, SslNegotiation},
+    error::DbError,
     types::{FromSql, Type},
 };
 use tracing::debug;
@@ -53,8 +54,36 @@ pub async fn connect_and_hear(
     settings: &str,
     hear: impl Fn(Notification) + Clone + Send + 'static,
 ) -> Result<Client, Failure> {
+    let on_message = move |message| {
+        if let AsyncMessage::Notification(notification) = message {
+            hear(notification);
+        }
+    };
+    connect_with_messages(info, application_name, settings, on_message).await
+}
+
+/// Like [`connect`], and calls `on_notice` with each notice before its statement returns.
+pub async fn connect_with_notices(
+    info: &ConnInfo,
+    application_name: &str,
+    on_notice: impl Fn(DbError) + Clone + Send + 'static,
+) -> Result<Client, Failure> {
+    let on_message = move |message| {
+        if let AsyncMessage::Notice(notice) = message {
+            on_notice(notice);
+        }
+    };
+    connect_with_messages(info, application_name, "", on_message).await
+}
+
+async fn connect_with_messages(
+    info: &ConnInfo,
+    application_name: &str,
+    settings: &str,
+    on_message: impl Fn(AsyncMessage) + Clone + Send + 'static,
+) -> Result<Client, Failure> {
     let connected = open(info, Reading::AtOnce, |opened| {
-        log_in(opened, application_name, settings, hear.clone())
+        log_in(opened, application_name, settings, on_message.clone())
     });
     connected.await.map(|(client, _)| client)
 }
@@ -75,7 +104,7 @@ async fn log_in(
     opened: Opened,
     application_name: &str,
     settings: &str,
-    hear: impl Fn(Notification) + Send + 'static,
+    on_message: impl Fn(AsyncMessage) + Send + 'static,
 ) -> Result<(Client, AbortHandle), Refused> {
     let Opened { stream, attempt } = opened;
     let info = &attempt.info;
@@ -112,8 +141,7 @@ async fn log_in(
     let task = tokio::spawn(async move {
         while let Some(message) = poll_fn(|cx| connection.poll_message(cx)).await {
             match message {
-                Ok(AsyncMessage::Notification(notification)) => hear(notification),
-                Ok(_) => {}
+                Ok(message) => on_message(message),
                 Err(error) => {
                     debug!(%host, application_name = name, "connection ended: {:#}", anyhow::Error::from(error));
                     return;

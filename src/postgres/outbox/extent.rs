@@ -282,10 +282,10 @@ pub(super) fn wanted_nulls(reader: &Reader, since: BackfillStart) -> anyhow::Res
     let without_time = since.time.map_or("false".into(), |time| {
         format!(
             "{} >= (SELECT coalesce(pg_catalog.max(m.xid::text::bigint), 0) FROM walpost.mark m
-               WHERE m.at <= {} AND m.xmin = m.written_by::pg_catalog.xid
-                 AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn))",
+               WHERE m.at <= {} AND {})",
             horizon::writer("xmin"),
-            time_literal(time)
+            time_literal(time),
+            horizon::IS_VALID
         )
     });
     let n = reader.order_by().quoted();

@@ -65,16 +65,22 @@ impl RowSet {
         self.rows
     }
 
-    fn insert(&mut self, row: RowDigest) {
+    pub fn insert(&mut self, row: RowDigest) {
         *self.counts.entry(row).or_default() += 1;
         self.rows += 1;
     }
 
-    pub fn extend(&mut self, other: RowSet) {
-        for (row, count) in other.counts.into_iter().filter(|(_, count)| *count > 0) {
-            *self.counts.entry(row).or_default() += count;
+    /// Removes the rows that both sets have, from both.
+    pub fn cancel_out(&mut self, other: &mut RowSet) {
+        for (row, count) in &mut self.counts {
+            if let Some(others) = other.counts.get_mut(row) {
+                let common = (*count).min(*others);
+                *count -= common;
+                *others -= common;
+                self.rows -= u64::from(common);
+                other.rows -= u64::from(common);
+            }
         }
-        self.rows += other.rows;
     }
 
     pub fn remove(&mut self, row: RowDigest) {
@@ -93,6 +99,7 @@ pub struct Presence {
 }
 
 /// Looks up rows of the stream in their table.
+#[derive(Clone)]
 pub struct RowLookup {
     table: TableName,
     oid: u32,

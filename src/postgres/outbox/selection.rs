@@ -168,10 +168,22 @@ impl Selection {
         from: Option<Timestamp>,
         to: Option<Timestamp>,
     ) -> Result<(), String> {
+        self.only_times_or(column, from, to, "false")
+    }
+
+    /// Like [`Selection::only_times`], and also keeps the rows before `from` that meet the SQL condition `also`.
+    pub fn only_times_or(
+        &mut self,
+        column: &str,
+        from: Option<Timestamp>,
+        to: Option<Timestamp>,
+        also: &str,
+    ) -> Result<(), String> {
         let table = self.reader.table();
         table.time(column)?;
         let name = ident(column);
-        let from = from.map(|from| format!("{name} >= {}", table.time_for(column, from)));
+        let from =
+            from.map(|from| format!("({name} >= {} OR {also})", table.time_for(column, from)));
         let to = to.map(|to| format!("{name} < {}", table.time_for(column, to)));
         self.indexable.get_or_insert(name);
         self.conditions.extend(from.into_iter().chain(to));

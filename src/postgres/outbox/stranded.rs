@@ -13,7 +13,7 @@ use super::{
 use crate::{
     core::record::{column_types::UUID, mapping::Role},
     postgres::{
-        client::{conninfo::ConnInfo, quote::literal},
+        client::conninfo::ConnInfo,
         slot::{backfill::BackfillStart, facts::Backfill},
     },
 };
@@ -43,8 +43,26 @@ pub fn of_backfill(former: &Reader, backfill: &Backfill) -> anyhow::Result<Strin
     ))
 }
 
+/// Returns the SQL condition for the first `due` event and all later rows. These follow it, so that each key ends with its newest row.
+pub fn rows_from_first(former: &Reader, due: &str) -> String {
+    let (table, order_by) = (former.table(), former.order_by());
+    let n = order_by.quoted();
+    let first = format!(
+        "SELECT {n} FROM {} WHERE {} ORDER BY 1 LIMIT 1",
+        table.source(),
+        table.events(due)
+    );
+    if order_by.is_nullable {
+        format!("{n} >= ({first}) OR {n} IS NULL")
+    } else {
+        format!("{n} >= ({first})")
+    }
+}
+
+/// One walk through the due rows of a replaced table. It begins with the newest, because those of a gap are there.
 pub struct Comparison<'a> {
     former: &'a Reader,
+    walk: Walk<'a>,
     info: &'a ConnInfo,
     /// Finds rows in the successor.
     lookup: RowLookup,
@@ -53,6 +71,7 @@ pub struct Comparison<'a> {
 impl<'a> Comparison<'a> {
     pub async fn new(
         former: &'a Reader,
+        due: &str,
         successor: u32,
         info: &'a ConnInfo,
     ) -> anyhow::Result<Self> {
@@ -65,8 +84,12 @@ impl<'a> Comparison<'a> {
         let lookup =
             RowLookup::find(former.client(), successor, Some(mapping), may_repeat_ids).await?;
         let lookup = lookup.context("the new table was dropped meanwhile")?;
+        let scope = Scope::all(former.table().events(due), false);
+        let mut walk = Walk::new(former, scope, Direction::Down);
+        walk.set_next_rows(FIRST_RANGE);
         Ok(Comparison {
             former,
+            walk,
             info,
             lookup,
         })
@@ -76,64 +99,18 @@ impl<'a> Comparison<'a> {
         &self.lookup
     }
 
-    /// Returns the events that meet `condition`, and that the successor lacks. It stops once it has `enough` of them. It begins
-    /// with the newest rows, because those of a gap are there.
-    pub async fn find_missing(&mut self, condition: &str, enough: u64) -> anyhow::Result<RowSet> {
-        let mut walk = Walk::new(self.former, self.scope(condition), Direction::Down);
-        walk.set_next_rows(FIRST_RANGE);
-        let mut missing = RowSet::default();
-        while !walk.is_done() && missing.rows() < enough {
-            let range = self
+    /// Reads on to the next range with due events that the successor lacks, and returns those. `None`: the table is read.
+    pub async fn next_missing(&mut self) -> anyhow::Result<Option<RowSet>> {
+        while !self.walk.is_done() {
+            let client = self.former.client();
+            let missing = self
                 .lookup
-                .find_missing_of(&mut walk, self.former.client(), self.info);
-            missing.extend(range.await?);
-        }
-        Ok(missing)
-    }
-
-    /// Returns a condition on `order_by` alone that selects the first event which meets `condition`, and all later rows.
-    pub async fn rows_from_first(&self, condition: &str) -> anyhow::Result<String> {
-        let order_by = self.former.order_by();
-        let n = order_by.quoted();
-        let mut either = Vec::from_iter(order_by.is_nullable.then(|| format!("{n} IS NULL")));
-        if let Some(first) = self.first_value(condition, Direction::Up).await? {
-            either.insert(0, format!("{n} >= {}", literal(&first)));
-        }
-        Ok(either.join(" OR "))
-    }
-
-    /// Returns a condition on `order_by` alone that selects the rows after the last event which meets `condition`, and those
-    /// without a value.
-    pub async fn rows_after_last(&self, condition: &str) -> anyhow::Result<String> {
-        let n = self.former.order_by().quoted();
-        let last = self.first_value(condition, Direction::Down).await?;
-        Ok(last.map_or("true".into(), |last| {
-            format!("({n} > {}) IS NOT FALSE", literal(&last))
-        }))
-    }
-
-    /// Returns the first value of `order_by` in this direction among the events that meet `condition`.
-    async fn first_value(
-        &self,
-        condition: &str,
-        direction: Direction,
-    ) -> anyhow::Result<Option<String>> {
-        let column = format!("{} AS n", self.former.order_by().quoted());
-        let select = format!(
-            "SELECT (SELECT n FROM wanted WHERE n IS NOT NULL ORDER BY 1 {} LIMIT 1)::text AS first",
-            direction.keyword()
-        );
-        let mut walk = Walk::new(self.former, self.scope(condition), direction);
-        walk.set_next_rows(FIRST_RANGE);
-        while let Some(range) = walk.aggregate(&column, &select).await? {
-            if let Some(first) = range.try_get("first")? {
-                return Ok(Some(first));
+                .find_missing_of(&mut self.walk, client, self.info);
+            let missing = missing.await?;
+            if missing.rows() > 0 {
+                return Ok(Some(missing));
             }
         }
         Ok(None)
-    }
-
-    fn scope(&self, condition: &str) -> Scope {
-        Scope::all(self.former.table().events(&format!("({condition})")), false)
     }
 }

@@ -322,6 +322,12 @@ pub struct Table {
     pub children: Vec<Child>,
 }
 
+impl Table {
+    pub fn is_partitioned(&self) -> bool {
+        self.kind == 'p'
+    }
+}
+
 #[derive(Clone, Debug, Deserialize)]
 pub struct Child {
     pub oid: u32,
@@ -501,6 +507,11 @@ impl SlotFacts {
         read.max()
             .max(kept)
             .filter(|to| Some(*to) > self.confirmed())
+    }
+
+    /// Returns whether the slot exists and still has its WAL, so that it may hold events.
+    pub fn slot_has_wal(&self) -> bool {
+        self.confirmed().is_some() && self.slot.as_ref().is_some_and(|it| !it.is_invalidated())
     }
 
     /// Where the slot stands.

@@ -77,6 +77,12 @@ impl Fingerprint {
         first.is_some_and(|(one, other)| one["publication"] == other["publication"])
     }
 
+    /// Returns whether both are of the same publication, whatever was changed in it.
+    pub fn has_same_publication_oid(&self, other: &Fingerprint) -> bool {
+        let oid = |it: &Fingerprint| it.tables().first()?["publication"]["oid"].as_u64();
+        oid(self).is_some() && oid(self) == oid(other)
+    }
+
     /// Pairs each of today's tables with the recorded one that has its OID.
     pub fn compare_tables<'a>(
         &'a self,

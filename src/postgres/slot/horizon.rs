@@ -28,6 +28,10 @@ const NUMBERS: &str = "WITH soon AS MATERIALIZED (SELECT pg_catalog.set_config('
     SELECT pg_catalog.jsonb_object_agg(seqrelid::text, coalesce(pg_catalog.pg_sequence_last_value(seqrelid), seqstart - seqincrement))::text
     FROM sequence WHERE pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE')";
 
+/// As SQL: horizon `m` was not restored from a dump, which writes all horizons in one new transaction.
+pub const IS_VALID: &str = "m.xmin = m.written_by::pg_catalog.xid
+    AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn)";
+
 /// Writes a horizon of this moment. Of use although nothing of the log was read up to it yet.
 ///
 /// The statement's snapshot is taken before the position is read, so each transaction that had
@@ -173,11 +177,26 @@ pub(super) async fn read(client: &Client, condition: &str) -> anyhow::Result<Opt
 }
 
 fn newest_where(condition: &str) -> String {
-    format!(
-        "FROM walpost.mark m WHERE {condition} AND m.xmin = m.written_by::pg_catalog.xid
-           AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn)
-         ORDER BY m.lsn DESC LIMIT 1"
-    )
+    format!("FROM walpost.mark m WHERE {condition} AND {IS_VALID} ORDER BY m.lsn DESC LIMIT 1")
+}
+
+/// Returns the newest horizon from this time or an earlier one.
+pub async fn at_time(client: &Client, time: Timestamp) -> anyhow::Result<Option<Horizon>> {
+    read(client, &format!("at <= '{time}'")).await
+}
+
+/// Returns a transaction that began to write after this time, as soon after it as the horizons show.
+pub async fn first_transaction_after(
+    client: &Client,
+    time: Timestamp,
+) -> anyhow::Result<Option<u64>> {
+    let text = format!(
+        "SELECT pg_catalog.min(m.written_by::text::bigint) AS xid FROM walpost.mark m WHERE m.at >= '{time}' AND {IS_VALID}"
+    );
+    let row = client.query_typed_one(&text, &[]).await.map_err(explain)?;
+    Ok(row
+        .try_get::<_, Option<i64>>("xid")?
+        .map(i64::cast_unsigned))
 }
 
 /// True of a row of the catalogue, by its `xmin`, that was written before a position was, as SQL.
@@ -187,40 +206,6 @@ pub fn was_before(xmin: &str, position: Lsn) -> String {
         "coalesce({} < (SELECT m.xid::text::bigint {newest}), false)",
         writer(xmin)
     )
-}
-
-/// Returns the SQL condition for a row that the slot has certainly not passed. Such a row is younger than the slot's record,
-/// and that has the slot's position, as after a clean stop.
-pub async fn is_after_record(
-    client: &Client,
-    facts: &SlotFacts,
-    slot: &str,
-) -> anyhow::Result<String> {
-    if facts.state.published_to() < facts.confirmed() {
-        return Ok("false".into());
-    }
-    let text = format!(
-        "SELECT {} AS xid FROM walpost.slot WHERE slot = $1",
-        writer("xmin")
-    );
-    let row = client.query_typed_one(&text, &[(&slot, Type::TEXT)]).await;
-    let xid: i64 = row.map_err(explain)?.try_get("xid")?;
-    Ok(is_recent(xid.cast_unsigned()))
-}
-
-/// Returns the SQL condition for a row whose transaction got its ID when the WAL had reached the slot's position.
-/// Returns `None` unless a horizon at or above that position has a `next_xid`.
-pub async fn is_above_slot(client: &Client, facts: &SlotFacts) -> anyhow::Result<Option<String>> {
-    let Some(position) = facts.confirmed() else {
-        return Ok(None);
-    };
-    let text = format!(
-        "SELECT pg_catalog.min((numbers ->> 'next_xid')::bigint) AS xid FROM walpost.mark
-         WHERE lsn >= '{position}' AND xmin = written_by::pg_catalog.xid"
-    );
-    let row = client.query_typed_one(&text, &[]).await;
-    let xid: Option<i64> = row.map_err(explain)?.try_get("xid")?;
-    Ok(xid.map(|xid| is_recent(xid.cast_unsigned())))
 }
 
 /// Returns a time before the oldest transaction that a slot, restored from a dump, may not have published.
@@ -240,8 +225,6 @@ pub struct PendingHorizon {
     xid: u64,
     /// As `xid`, among the transactions that can write into this database.
     own_xid: u64,
-    /// Transactions from this ID on commit above `lsn`.
-    next_xid: u64,
 }
 
 impl PendingHorizon {
@@ -255,24 +238,16 @@ impl PendingHorizon {
             at: row.try_get("at")?,
             xid: number("xid")?,
             own_xid: number("own_xid")?,
-            next_xid: number("next_xid")?,
         })
     }
 
     /// Writes it with the sequence values of the previous horizon, which can only overstate the
-    /// number of deleted rows. `next_xid` stands among them, under a key that is no sequence's OID.
+    /// number of deleted rows.
     pub async fn write(self, client: &Client) -> Result<(), tokio_postgres::Error> {
-        let PendingHorizon {
-            lsn,
-            at,
-            xid,
-            next_xid,
-            ..
-        } = self;
+        let PendingHorizon { lsn, at, xid, .. } = self;
         let text = format!(
             "INSERT INTO walpost.mark (lsn, xid, at, numbers) SELECT '{lsn}', '{xid}', $1,
-               coalesce((SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1), '{{}}')
-                 || pg_catalog.jsonb_build_object('next_xid', {next_xid})
+               (SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1)
              ON CONFLICT DO NOTHING"
         );
         let written = client.query_typed(&text, &[(&at, Type::TIMESTAMPTZ)]).await;
@@ -313,10 +288,5 @@ impl PendingHorizons {
     pub fn newest_passed(&self, confirmed: Lsn) -> Option<PendingHorizon> {
         let mut horizons = self.0.iter().copied();
         horizons.rfind(|horizon| horizon.lsn <= confirmed)
-    }
-
-    pub fn oldest_from(&self, confirmed: Lsn) -> Option<PendingHorizon> {
-        let mut horizons = self.0.iter().copied();
-        horizons.find(|horizon| horizon.lsn >= confirmed)
     }
 }

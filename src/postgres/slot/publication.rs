@@ -28,6 +28,9 @@ use crate::{
 
 const STORED_COLUMNS: &str = "publish_generated_columns = stored";
 
+/// The server's function that warns of a missing publication. From PostgreSQL 18 on that is no error, and rows are skipped.
+pub const WARNS_OF_MISSING: &str = "LoadPublications";
+
 /// Told by the stream alone: the publication did not exist at a position of it, whatever the
 /// catalogue says now.
 #[derive(Debug, thiserror::Error)]

@@ -38,6 +38,8 @@ pub struct SlotRecord {
     pub(super) database_oid: Option<String>,
     /// The publication's fingerprint when it was last accepted.
     pub(super) publication: Option<Fingerprint>,
+    /// The publication's name at that time. Releases before schema version 10 did not record it.
+    publication_name: Option<String>,
     /// The names of the slot's tables, by their OIDs.
     pub(super) outboxes: Option<BTreeMap<u32, String>>,
     /// Rises when the slot is created again and with each backfill, as positions may then repeat.
@@ -193,6 +195,11 @@ impl SlotState {
             record.publication = fingerprint;
             record.outboxes = None;
         }
+    }
+
+    /// Returns the name that the publication had when it was last accepted.
+    pub fn publication_name(&self) -> Option<&str> {
+        self.record()?.publication_name.as_deref()
     }
 
     pub fn fingerprint(&self) -> Option<&Fingerprint> {

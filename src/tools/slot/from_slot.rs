@@ -15,6 +15,7 @@ use super::{
 };
 use crate::{
     base::{
+        command_line::walpost,
         error::{Exit, Stop},
         fix::{Fix, FixId, RunAs},
     },
@@ -147,9 +148,10 @@ impl<'a> TakeOver<'a> {
         Err(stop!(
             Exit::Slot,
             "slot {name} was initialised before, at another position ({}) than that of slot {kept} ({}). To begin at the connector's \
-             position, run `walpost uninstall --force`, then `walpost init --from-slot {kept}`. Nothing was changed",
+             position, run `walpost uninstall --force`, then {}. Nothing was changed",
             shown(begins),
             shown(stands),
+            walpost("init").option("--from-slot", &kept).inline(),
         )
         .into())
     }

@@ -11,6 +11,7 @@ use super::{
 };
 use crate::{
     base::{
+        command_line::walpost,
         error::Stop,
         fix::{Fix, FixId, RunAs},
         problem::{Problem, warn_of},
@@ -32,13 +33,8 @@ use crate::{
             table::Order,
         },
         slot::{
-            backfill::BackfillStart,
-            bookkeeping,
-            facts::SlotFacts,
-            generated, group,
-            health::check_failover_possible,
-            outboxes::former_tables,
-            shards::{Peers, Slots},
+            backfill::BackfillStart, bookkeeping, facts::SlotFacts, generated, group,
+            health::check_failover_possible, outboxes::former_tables, shards::Slots,
             tables::check_tables,
         },
     },
@@ -172,15 +168,14 @@ impl Init<'_> {
         if readers.is_none() && facts.state.is_absent() && facts.slot.is_none() {
             self.check_order().await?;
         }
-        let survey = self.survey(facts, readers.as_deref()).await?;
-        let peers = match facts
-            .oids()
-            .next()
-            .filter(|_| facts.schema_version.is_some())
-        {
-            Some(table) => Some(Peers::query(setup.client(), names, table).await?),
-            None => None,
-        };
+        let mut survey = self.survey(facts, readers.as_deref()).await?;
+        let mut peers = None;
+        if facts.schema_version.is_some() && facts.state.is_absent() {
+            let slots = Slots::query(setup.client(), names).await?;
+            let of_tables = Vec::from_iter(facts.oids().map(|oid| slots.of_table(oid)));
+            survey.lost_twins = plan::init::lost_twins(&of_tables);
+            peers = of_tables.into_iter().next();
+        }
         let plan = plan::init::plan(facts, names, options, (&survey, peers.as_ref()))?;
         let is_created = setup.apply(facts, &plan, options.force).await?.is_some();
         let is_accepted = plan.steps.contains(&Step::AcceptPublication);
@@ -224,8 +219,8 @@ impl Init<'_> {
         };
         if self.options.accept_publication && plan::init::can_accept(facts, self.setup.names()) {
             survey.former_publication = surveyor.former_publication().await?;
-            if survey.former_publication.is_some() {
-                survey.inspection.decoded = try_decoding(self.setup, self.config, facts).await;
+            if plan::init::accepts_a_change(facts, self.setup.names()) {
+                survey.inspection = try_decoding(self.setup, self.config, facts).await;
             }
             let search = Search {
                 setup: self.setup,
@@ -394,7 +389,7 @@ impl Init<'_> {
                     .text("To publish them, run ")
                     .walpost("drain")
                     .text(" while the publisher runs, and then ")
-                    .walpost(&format!("recover --since {position}"))
+                    .command(walpost("recover").option("--since", position))
             } else {
                 Fix::steps(FixId::PublishExistingRows)
                     .walpost("init --include-existing")

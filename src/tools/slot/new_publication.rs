@@ -1,38 +1,63 @@
-//! Tries whether the slot can be decoded with another publication than the recorded one.
+//! Tries whether the slot can be decoded with the publication that is to be accepted.
 
 use anyhow::ensure;
 use tokio::time::timeout;
 use tracing::warn;
 
-use super::{plan::recover::Decoded, setup::Setup};
+use super::{
+    plan::recover::{Decoded, Inspection},
+    setup::Setup,
+};
 use crate::{
     config::Config,
-    postgres::{admin::activity::older_than_publication, client::sql, slot::facts::SlotFacts},
-    tools::slot_copy::{SlotCopy, is_before_publication},
+    postgres::{
+        admin::activity::older_than_publication,
+        client::sql,
+        slot::{facts::SlotFacts, position::lost_position},
+    },
+    tools::slot_copy::{Row, SlotCopy, is_before_publication},
 };
 
 const APPLICATION: &str = "walpost:init";
 
 /// Decodes a copy of the slot, for at most `--timeout`. Without an answer it logs why.
-pub(super) async fn try_decoding(setup: &Setup, config: &Config, facts: &SlotFacts) -> Decoded {
+pub(super) async fn try_decoding(setup: &Setup, config: &Config, facts: &SlotFacts) -> Inspection {
     let limit = setup.within().timeout;
-    match timeout(limit, decode(setup, config, facts)).await {
-        Ok(Ok(())) => return Decoded::Whole,
-        Ok(Err(error)) if is_before_publication(&error) => return Decoded::LacksPublication,
+    let mut found = Inspection::default();
+    match timeout(limit, decode(setup, config, facts, &mut found)).await {
+        Ok(Ok(())) => found.decoded = Decoded::Whole,
+        Ok(Err(error)) if is_before_publication(&error) => {
+            found.decoded = Decoded::LacksPublication
+        }
         Ok(Err(error)) => warn!("cannot decode the slot to its end: {error:#}"),
         Err(_) => warn!("the slot was not decoded to its end within {limit:?} (--timeout)"),
     }
-    Decoded::Unknown
+    found
 }
 
 /// Reads to the end, because a transaction that is older than the publication can commit after newer ones.
-async fn decode(setup: &Setup, config: &Config, facts: &SlotFacts) -> anyhow::Result<()> {
+async fn decode(
+    setup: &Setup,
+    config: &Config,
+    facts: &SlotFacts,
+    found: &mut Inspection,
+) -> anyhow::Result<()> {
     let (info, names) = (setup.conninfo(), setup.names());
     let client = sql::connect(info, APPLICATION).await?;
     let open = older_than_publication(&client, &names.publication).await?;
     let mut copy = SlotCopy::open(config, (info, &client), (names, facts), APPLICATION).await?;
+    copy.include_partitions(names, facts).await?;
     let end = copy.end_of_wal().await?;
-    copy.read_to(end, |_| true).await?;
+    let published_to = lost_position(facts);
+    let count = |row: Row<'_>| {
+        if !row.is_of_partition {
+            found.events += 1;
+        } else if row.position.commit >= published_to {
+            found.rows_of_partitions += 1;
+        }
+        true
+    };
+    copy.read_to(end, count).await?;
     ensure!(
         open.is_empty(),
         "transactions that are older than the publication are open: {}",

@@ -1,8 +1,15 @@
 //! Decides what a command does to a slot, without I/O.
 //!
-//! A [`Plan`] has steps, and the [`Cost`] of taking them. One rule holds for all commands: a cost
-//! that can be avoided names the way, and the plan is then refused unless it is forced. Any other
-//! cost is said before the first step.
+//! A [`Plan`] has steps, and the [`Cost`] of taking them. One rule holds for all commands, and
+//! [`Plan::admit`] applies it: a plan with an avoidable cost is refused unless it is forced.
+//!
+//! | cost | made by | the command |
+//! |---|---|---|
+//! | Its own step loses events or their order, and that can be avoided | [`Cost::instead`] | refuses, and names the way |
+//! | Its own step destroys or passes what may be an event's only copy, and it could not check | [`Cost::unchecked`] | refuses, and names the way |
+//! | The loss has happened, or the rows stay in their table | [`Cost::new`] | prints it, and goes on |
+//! | A loss may have happened, and no step of the command adds to it | [`Cost::unknown_past`] | prints it, and goes on |
+//! | The operator has asked for it, as with `--accept-gap` | [`Cost::waived`] | prints it, and goes on |
 
 pub mod drain;
 pub mod init;
@@ -18,6 +25,7 @@ use serde_json::Value;
 pub use self::risks::{RenamedTable, ReplacedTable, StrandedRows, Survey};
 use crate::{
     base::{
+        command_line::walpost,
         error::{Exit, Stop},
         fix::{Fix, Procedure},
         problem::Problem,
@@ -55,13 +63,29 @@ pub enum CostKind {
 
 impl Cost {
     pub fn new(kind: CostKind, what: String) -> Self {
-        let instead = None;
+        assert_ne!(kind, CostKind::Unchecked, "a failed check needs its way");
         Cost {
             kind,
+            ..Cost::unknown_past(what)
+        }
+    }
+
+    /// `way` lets the check succeed, or saves the events.
+    pub fn unchecked(what: String, way: String) -> Self {
+        Cost::unknown_past(what).instead(way)
+    }
+
+    pub fn unknown_past(what: String) -> Self {
+        Cost {
+            kind: CostKind::Unchecked,
             what,
-            instead,
+            instead: None,
             procedure: None,
         }
+    }
+
+    pub fn waived(self) -> Self {
+        self.instead(None)
     }
 
     pub fn of_problem(kind: CostKind, problem: &Problem) -> Self {
@@ -164,13 +188,14 @@ fn reader(facts: &SlotFacts) -> String {
     )
 }
 
-fn on_primary(facts: &SlotFacts, command: &str) -> Result<(), Stop> {
+fn on_primary(facts: &SlotFacts, command: &'static str) -> Result<(), Stop> {
     if !facts.server.in_recovery {
         return Ok(());
     }
     Err(stop!(
         Exit::Error,
-        "the server is a standby: run `walpost {command}` against the primary"
+        "the server is a standby: run {} against the primary",
+        walpost(command).inline()
     ))
 }
 

@@ -225,8 +225,8 @@ impl<'a> Recovery<'a, '_> {
         let Some(requests) = self.requests() else {
             return Err(start::without_mark(self.setup, readers).await?.into());
         };
-        let (slot, rows) = (&self.setup.names().slot, self.options.rows);
-        Starts::find(readers, slot, requests, rows, self.compares_rows()).await
+        let (rows, is_exact) = (self.options.rows, self.compares_rows());
+        Starts::find(self.setup, self.facts, readers, requests, rows, is_exact).await
     }
 
     /// Whether the slot may have every row of the gap, which only a comparison can show.
@@ -260,9 +260,9 @@ impl<'a> Recovery<'a, '_> {
         &self,
         readers: &[Reader],
         starts: Option<&Starts<'_>>,
-        deleted: Vec<Cost>,
+        deletions: &mut Deletions,
     ) -> anyhow::Result<Plan> {
-        let plan = self.plan(readers, starts, deleted.clone()).await?;
+        let plan = self.plan(readers, starts, deletions).await?;
         let is_sound = self.gap.is_some_and(|gap| gap.valid_from.is_some());
         let is_applied = !self.options.dry_run && plan.admit(self.options.force).is_ok();
         let is_choice = !matches!(self.options.rows, Rows::OfGap | Rows::All);
@@ -276,7 +276,8 @@ impl<'a> Recovery<'a, '_> {
             return Ok(plan);
         }
         // The slot may have got the only copy of an event meanwhile.
-        self.plan(readers, starts, deleted).await
+        *deletions = self.deletions(readers).await?;
+        self.plan(readers, starts, deletions).await
     }
 
     /// Only a gap can have lost rows.
@@ -289,12 +290,13 @@ impl<'a> Recovery<'a, '_> {
         &self,
         readers: &[Reader],
         starts: Option<&Starts<'_>>,
-        deleted: Vec<Cost>,
+        deletions: &Deletions,
     ) -> anyhow::Result<Plan> {
         let (setup, facts) = (self.setup, self.facts);
         let surveyor = setup.surveyor(self.config, facts);
         let mut survey = surveyor.with_contents().await?;
         survey.replaced.clone_from(&self.replaced);
+        survey.has_uncounted_rows = deletions.has_uncounted_rows();
         if let Some(gap) = self.gap.filter(|gap| gap.valid_from.is_some()) {
             let streamed = facts
                 .state
@@ -322,11 +324,14 @@ impl<'a> Recovery<'a, '_> {
                 first.filter(|_| planning::reaches_back(facts, self.options.rows, request))
             });
             survey.old_rows = surveyor.old_rows(readers, firsts).await?;
+            if self.marks.gap_start.is_some() {
+                survey.by_time_alone = starts.by_time_alone().to_vec();
+            }
         }
         let requests = starts.map_or_else(Vec::new, |starts| starts.requests().to_vec());
         let requested = (self.gap, &self.marks, requests);
         let (names, rows) = (self.setup.names(), self.options.rows);
-        let mut plan = planning::plan(facts, names, rows, requested, (&survey, deleted))?;
+        let mut plan = planning::plan(facts, names, rows, requested, (&survey, deletions.costs()))?;
         if self
             .gap
             .is_some_and(|gap| planning::may_repeat_ids(facts, &self.marks, gap))
@@ -368,9 +373,9 @@ impl<'a> Recovery<'a, '_> {
             starts.refuse_rewritten(setup, self.facts, mark).await?;
         }
         // Before the slot is made: if this command fails after that, the next one finds nothing to recover.
-        let before = self.deletions(&readers).await?;
+        let mut before = self.deletions(&readers).await?;
         let plan = self
-            .plan_and_wait(&readers, Some(&starts), before.costs())
+            .plan_and_wait(&readers, Some(&starts), &mut before)
             .await?;
         let mut done = self.report(Outcome::Requested);
         done.since = self.marks.gap_start;
@@ -406,7 +411,10 @@ impl<'a> Recovery<'a, '_> {
             );
             (0, which)
         } else {
-            (starts.count().await?, since(&self.marks, starts.requests()))
+            (
+                starts.count().await?,
+                since(&self.marks, self.gap.is_some(), starts.requests()),
+            )
         };
         self.say_rows(count, &which)?;
         (done.rows, done.numbers, done.gives_up) = (Some(count), deletions.numbers(), plan.costs);
@@ -451,7 +459,8 @@ impl<'a> Recovery<'a, '_> {
     /// Repairs the slot, and leaves the rows of the gap unpublished. It needs no right on the tables.
     async fn accept_gap(&self) -> anyhow::Result<Recovered<'a>> {
         let (setup, names) = (self.setup, self.setup.names());
-        let plan = self.plan_and_wait(&[], None, Vec::new()).await?;
+        let mut uncounted = self.deletions(&[]).await?;
+        let plan = self.plan_and_wait(&[], None, &mut uncounted).await?;
         let mut done = self.report(Outcome::GapAccepted);
         done.consistent_point = setup.apply(self.facts, &plan, self.options.force).await?;
         done.gives_up = plan.costs;

@@ -27,6 +27,7 @@ use crate::{
             install::{self, Place},
             schema_owner::SchemaOwner,
             server_settings::Session,
+            slot_contents::PeekSession,
         },
         client::{
             conninfo::ConnInfo,
@@ -58,7 +59,7 @@ pub struct Setup {
     names: Names,
     mappings: Vec<Arc<Mapping>>,
     conninfo: ConnInfo,
-    client: Client,
+    session: PeekSession,
     within: Within,
     say: Say,
 }
@@ -74,13 +75,14 @@ impl Setup {
         say: Say,
     ) -> anyhow::Result<Setup> {
         let application = command.replace(' ', ":");
-        let client = sql::connect(&conninfo, &application).await?;
-        sql::without_time_limits(&client).await.map_err(explain)?;
+        let session = PeekSession::connect(&conninfo, &application).await?;
+        let unlimited = sql::without_time_limits(session.client()).await;
+        unlimited.map_err(explain)?;
         Ok(Setup {
             names,
             mappings: mappings(config)?,
             conninfo,
-            client,
+            session,
             within: Within {
                 timeout,
                 deadline: Instant::now() + timeout,
@@ -99,7 +101,7 @@ impl Setup {
     }
 
     pub fn client(&self) -> &Client {
-        &self.client
+        self.session.client()
     }
 
     /// Returns `--timeout` and its deadline.
@@ -113,8 +115,8 @@ impl Setup {
 
     /// Waits for other commands. From here on `--timeout` also limits the wait for each of the server's locks.
     pub async fn lock(&self) -> anyhow::Result<()> {
-        sql::set_lock_timeout(&self.client, self.within.timeout).await?;
-        lock::take_for_setup(&self.client, self.within.deadline, "--timeout").await
+        sql::set_lock_timeout(self.client(), self.within.timeout).await?;
+        lock::take_for_setup(self.client(), self.within.deadline, "--timeout").await
     }
 
     pub async fn facts(&self) -> anyhow::Result<SlotFacts> {
@@ -126,7 +128,7 @@ impl Setup {
     }
 
     async fn facts_without_history(&self) -> anyhow::Result<SlotFacts> {
-        match query_facts(&self.client, &self.names, &self.conninfo.user).await {
+        match query_facts(self.client(), &self.names, &self.conninfo.user).await {
             Ok(facts) => Ok(facts),
             Err(error) => Err(self.advise_ownership(error).await),
         }
@@ -142,7 +144,7 @@ impl Setup {
         {
             return error;
         }
-        match SchemaOwner::query(&self.client).await {
+        match SchemaOwner::query(self.client()).await {
             Ok(Some(owner)) if !owner.is_us => {
                 let fix = owner.fix(self.within.command, &self.conninfo.user);
                 stop!(
@@ -160,11 +162,11 @@ impl Setup {
     /// Moves the records of renamed tables to their new names, before a plan reads them.
     pub async fn follow_renames(&self) -> anyhow::Result<()> {
         let facts = self.facts_without_history().await?;
-        renames::follow(&self.client, &renames::pending(&facts, &self.names)).await
+        renames::follow(self.client(), &renames::pending(&facts, &self.names)).await
     }
 
     pub async fn session(&self) -> anyhow::Result<Session> {
-        Session::query(&self.client).await
+        Session::query(self.client()).await
     }
 
     /// Opens a reader for each table, all on one connection. Refuses those that cannot be read in the
@@ -184,7 +186,7 @@ impl Setup {
 
     pub(super) fn surveyor<'a>(&'a self, config: &'a Config, facts: &'a SlotFacts) -> Surveyor<'a> {
         Surveyor {
-            client: &self.client,
+            session: &self.session,
             config,
             names: &self.names,
             facts,
@@ -196,7 +198,7 @@ impl Setup {
         facts: &SlotFacts,
         place: &Place<'_>,
     ) -> anyhow::Result<()> {
-        install::make_publication(&self.client, &self.names, facts, place).await?;
+        install::make_publication(self.client(), &self.names, facts, place).await?;
         self.say(&format!(
             "created publication {} for {}, inserts only",
             self.names.publication,
@@ -205,7 +207,7 @@ impl Setup {
     }
 
     pub fn store(&self) -> SlotStore<'_> {
-        SlotStore::new(&self.client, &self.names.slot)
+        SlotStore::new(self.client(), &self.names.slot)
     }
 
     /// Carries out [`Step::Prepare`], and returns the facts that the slot is made with.
@@ -221,18 +223,18 @@ impl Setup {
         self.check_coverage(&before)?;
         self.record_replaced(&before).await?;
         // While the slots of an earlier release still show which layout has the turn.
-        record_turn(&self.client, &self.names, &before).await?;
+        record_turn(self.client(), &self.names, &before).await?;
         Ok(before)
     }
 
     /// Keeps clean-up and dead letters from comparing the numbers of a replaced table with those of the new one.
     async fn record_replaced(&self, facts: &SlotFacts) -> anyhow::Result<()> {
-        let renumbered = bookkeeping::record_replaced(&self.client, facts, &self.names).await?;
+        let renumbered = bookkeeping::record_replaced(self.client(), facts, &self.names).await?;
         let application = self.within.command.replace(' ', ":");
         for mapping in &self.mappings {
             if renumbered.iter().any(|name| mapping.table.is(name)) {
                 let table = Reader::describe(&self.conninfo, mapping, &application).await?;
-                replaced_table::forget_order(&self.client, &self.names.slot, &table).await?;
+                replaced_table::forget_order(self.client(), &self.names.slot, &table).await?;
             }
         }
         Ok(())
@@ -251,7 +253,7 @@ impl Setup {
     /// Creates or migrates schema `walpost`. Returns whether that changed anything.
     pub async fn migrate(&self, facts: &SlotFacts, place: &Place<'_>) -> anyhow::Result<bool> {
         let made = install::make_schema(
-            &self.client,
+            self.client(),
             facts.schema_version,
             place,
             self.within.command,
@@ -259,7 +261,7 @@ impl Setup {
         .await?;
         match &made {
             Some(made) => self.say(made)?,
-            None => sequence::provide(&self.client, None).await?,
+            None => sequence::provide(self.client(), None).await?,
         }
         Ok(made.is_some())
     }
@@ -273,7 +275,7 @@ impl Setup {
         is_forced: bool,
     ) -> anyhow::Result<Option<Lsn>> {
         admit(plan, is_forced, self.say)?;
-        let (client, slot) = (&self.client, &self.names.slot);
+        let (client, slot) = (self.client(), &self.names.slot);
         record_forced(client, facts, slot, plan).await?;
         let session = self.session().await?;
         let place = Place {
@@ -363,7 +365,7 @@ impl Setup {
         let facts = self.finish_slot(before).await?;
         let finished = self.store().finish_creation(&facts, &self.names, at);
         finished.await.map_err(write_error)?;
-        record_turn(&self.client, &self.names, &facts).await
+        record_turn(self.client(), &self.names, &facts).await
     }
 
     /// Gives the slot what a publisher needs, and returns the facts to record.
@@ -379,7 +381,7 @@ impl Setup {
             .into());
         }
         self.enable_failover(&facts).await?;
-        sequence::provide(&self.client, Some(&self.names.slot)).await?;
+        sequence::provide(self.client(), Some(&self.names.slot)).await?;
         Ok(facts)
     }
 
@@ -397,7 +399,7 @@ impl Setup {
     async fn drop_old(&self) -> anyhow::Result<()> {
         let name = &self.names.slot;
         loop {
-            bookkeeping::drop_slot(&self.client, name).await?;
+            bookkeeping::drop_slot(self.client(), name).await?;
             let facts = self.facts().await?;
             if facts.slot.is_none() {
                 return self.say(&format!("dropped slot {name}, which could not be used"));
@@ -417,7 +419,7 @@ impl Setup {
                 Exit::Grace,
                 "slot {name}: the server is still creating it for an earlier command (pid {pid}){}. Wait for it, or end it with `SELECT \
                  pg_terminate_backend({pid})`; then run `{}` again",
-                blamed(&blockers(&self.client, pid).await?),
+                blamed(&blockers(self.client(), pid).await?),
                 self.within.command
             ),
             _ => held(name, facts),
@@ -451,7 +453,7 @@ impl Setup {
             return Ok(());
         };
         ours(slot, &facts.database, name)?;
-        let facts = query_facts_at_rest(&self.client, &self.names, &self.conninfo.user).await?;
+        let facts = query_facts_at_rest(self.client(), &self.names, &self.conninfo.user).await?;
         if facts.slot.as_ref().is_some_and(|slot| slot.active) {
             return Err(held(name, &facts).into());
         }
@@ -463,8 +465,8 @@ impl Setup {
         // A mark below the slot's first position lets `recover` leave out the rows from before it.
         let tables = facts.tables.iter().filter_map(|found| found.table.as_ref());
         let tables: Vec<_> = tables.map(|table| i64::from(table.oid)).collect();
-        horizon::write(&self.client, &tables).await?;
-        let made = create_slot(&self.conninfo, &self.client, &self.names, within).await?;
+        horizon::write(self.client(), &tables).await?;
+        let made = create_slot(&self.conninfo, self.client(), &self.names, within).await?;
         let (here, there) = (&facts.server.system_identifier, &made.system_identifier);
         anyhow::ensure!(
             here == there,
@@ -477,7 +479,7 @@ impl Setup {
     /// nevertheless is ours.
     async fn undo(&self, ended: bool, begun: bool) -> anyhow::Result<()> {
         if ended {
-            bookkeeping::drop_slot(&self.client, &self.names.slot).await?;
+            bookkeeping::drop_slot(self.client(), &self.names.slot).await?;
             let slot = self.facts().await?.slot;
             anyhow::ensure!(slot.is_none(), "the server is still creating it");
         }

@@ -19,14 +19,13 @@ use super::{
 use crate::{
     base::table_name::TableName,
     config::{self, Config},
-    os::terminal::quantity,
     postgres::{
         client::{
             error::explain,
             quote::{ident, table},
         },
         outbox::{
-            presence::RowSet,
+            presence::{RowLookup, RowSet},
             reader::Reader,
             stranded::{self, Comparison},
         },
@@ -69,6 +68,13 @@ struct Candidate<'a> {
     backfill: Option<&'a Backfill>,
 }
 
+#[derive(Default)]
+struct EventsInSlot {
+    /// The oldest [`MOST_ROWS`] of them. The rows of the former table are older than those of its successor.
+    rows: RowSet,
+    has_more: bool,
+}
+
 impl Search<'_> {
     /// Takes at most half of `--timeout`, so that time is left to create a slot.
     pub async fn run(&self) -> anyhow::Result<Vec<ReplacedTable>> {
@@ -104,7 +110,7 @@ impl Search<'_> {
                 && horizon::of_slot(self.setup.client(), self.facts, None)
                     .await?
                     .is_some();
-            return Ok(is_dropped.then(|| StrandedRows::Unchecked("it was dropped".into())));
+            return Ok(is_dropped.then_some(StrandedRows::Dropped));
         };
         if remains.is_attached || (backfill.is_none() && self.recovering.is_none()) {
             return Ok(None);
@@ -114,14 +120,12 @@ impl Search<'_> {
             name: &remains.name,
             backfill,
         };
-        // Rows that were found count even if the rest of the work fails.
-        let mut found = None;
-        let why = match timeout_at(deadline, self.compare(&replaced, &mut found)).await {
-            Ok(Ok(())) => return Ok(found),
+        let why = match timeout_at(deadline, self.compare(&replaced)).await {
+            Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => format!("{error:#}"),
             Err(_) => "it was not compared within half of `--timeout`".into(),
         };
-        Ok(found.or(Some(StrandedRows::Unchecked(why))))
+        Ok(Some(StrandedRows::Unchecked(why)))
     }
 
     /// Returns whether a publisher can read the slot from where it stands.
@@ -137,18 +141,14 @@ impl Search<'_> {
     }
 
     /// A time-out may leave a connection in a transaction, so this has one of its own.
-    async fn compare(
-        &self,
-        replaced: &Candidate<'_>,
-        found: &mut Option<StrandedRows>,
-    ) -> anyhow::Result<()> {
+    async fn compare(&self, replaced: &Candidate<'_>) -> anyhow::Result<Option<StrandedRows>> {
         let info = self.setup.conninfo();
         let client = Reader::connect(info, &self.application()).await?;
         let as_former = self.facts_of(&client, replaced).await?;
         let has_gap = self.has_slot_gap() || !as_former.has_kept_coverage_of_configured();
         let recovering = self.recovering.filter(|_| has_gap);
         if recovering.is_none() && replaced.backfill.is_none() {
-            return Ok(());
+            return Ok(None);
         }
         let former = self.open(client, replaced).await?;
         let of_backfill = replaced
@@ -165,54 +165,16 @@ impl Search<'_> {
         let due = format!("(({of_backfill}) OR ({of_gap}))");
         let successor = self.facts.tables[replaced.index].table.as_ref();
         let successor = successor.context("the new table was dropped meanwhile")?;
-        let mut comparison = Comparison::new(&former, successor.oid, info).await?;
+        let comparison = Comparison::new(&former, &due, successor.oid, info).await?;
         let rows = self
-            .count_stranded(&former, &mut comparison, replaced, &due)
+            .count_stranded(former.client(), comparison, replaced)
             .await?;
-        if rows == 0 {
-            return Ok(());
-        }
-        // A rotation may take the table out of the publication without a gap. The last published rows then seem to be missing.
-        if recovering.is_some() && !self.has_slot_gap() {
-            let is_unpublished = self.is_unpublished(&former, &comparison, &of_gap).await?;
-            let certain = format!("(({of_backfill}) OR ({of_gap}) AND {is_unpublished})");
-            ensure!(
-                self.count_stranded(&former, &mut comparison, replaced, &certain)
-                    .await?
-                    > 0,
-                "it has not stayed in the publication, and nothing shows whether its last {} reached the slot",
-                quantity(rows, "row")
-            );
-        }
-        let with_copy = |copy| StrandedRows::Found {
+        let condition = stranded::rows_from_first(&former, &due);
+        Ok((rows > 0).then(|| StrandedRows::Found {
             rows,
-            copy,
+            copy: self.copy_statement(replaced, &as_former, &condition),
             has_backfill: replaced.backfill.is_some(),
-        };
-        *found = Some(with_copy(None));
-        let condition = comparison.rows_from_first(&due).await?;
-        let copy = Some(self.copy_statement(replaced, &as_former, &condition));
-        *found = Some(with_copy(copy));
-        Ok(())
-    }
-
-    /// Returns the SQL condition for a row of the gap that is reason enough to refuse.
-    async fn is_unpublished(
-        &self,
-        former: &Reader,
-        comparison: &Comparison<'_>,
-        of_gap: &str,
-    ) -> anyhow::Result<String> {
-        let slot = &self.setup.names().slot;
-        // An updated row counts too. Its place among old rows proves nothing, because an insert can have a low `order_by`.
-        let is_after_stop = horizon::is_after_record(former.client(), self.facts, slot).await?;
-        let Some(is_above) = horizon::is_above_slot(former.client(), self.facts).await? else {
-            return Ok(is_after_stop);
-        };
-        // Beside a running publisher, an update of an old row must not stop a sound rotation.
-        let is_old = format!("NOT ({of_gap})");
-        let is_last = comparison.rows_after_last(&is_old).await?;
-        Ok(format!("({is_after_stop} OR {is_above} AND {is_last})"))
+        }))
     }
 
     fn application(&self) -> String {
@@ -255,60 +217,58 @@ impl Search<'_> {
         recovering: Recovering<'_>,
     ) -> anyhow::Result<Vec<BackfillStart>> {
         let passed = horizon::of_slot(client, self.facts, None).await?;
-        let passed = passed.context("no mark shows which of its rows were published")?;
+        let passed = passed.map(|mark| mark.xid);
         let chosen = recovering.marks.start.as_ref().map(|mark| mark.xid);
         let streamed = self
             .facts
             .state
             .streamed_xid()
             .filter(|_| !self.has_slot_gap());
-        let xid = passed.xid.max(chosen.max(streamed).unwrap_or(0));
-        let mut starts = vec![BackfillStart::transaction(xid)];
-        if let Rows::SinceTime(time) = recovering.rows {
+        let xid = passed.max(chosen).max(streamed);
+        let mut starts = vec![xid.map_or(BackfillStart::ALL, BackfillStart::transaction)];
+        if let Rows::SinceTime(time) = recovering.rows
+            && !recovering.marks.is_before_gap(time)
+        {
             starts.push(BackfillStart::time(time));
         }
         Ok(starts)
     }
 
-    /// Returns a lower bound of the `due` rows that neither the successor nor the slot has.
+    /// Counts the due rows that neither the successor nor the slot has, in the newest range that has any.
     async fn count_stranded(
         &self,
-        former: &Reader,
-        comparison: &mut Comparison<'_>,
+        client: &Client,
+        mut comparison: Comparison<'_>,
         replaced: &Candidate<'_>,
-        due: &str,
     ) -> anyhow::Result<u64> {
-        let Some(position) = self.facts.confirmed().filter(|_| self.is_slot_readable()) else {
-            return Ok(comparison.find_missing(due, 1).await?.rows());
-        };
-        // The slot cannot have older rows, so these need no decoding, which takes long behind a backfill.
-        let passed = horizon::newest(former.client(), position).await?;
-        let is_recent = passed.map_or("true".into(), |mark| mark.is_recent());
-        let older = format!("{due} AND NOT ({is_recent})");
-        if let rows @ 1.. = comparison.find_missing(&older, 1).await?.rows() {
-            return Ok(rows);
+        let mut in_slot: Option<EventsInSlot> = None;
+        while let Some(mut missing) = comparison.next_missing().await? {
+            let in_slot = match &mut in_slot {
+                Some(in_slot) => in_slot,
+                None => in_slot.insert(
+                    self.read_slot(client, comparison.lookup(), replaced)
+                        .await?,
+                ),
+            };
+            missing.cancel_out(&mut in_slot.rows);
+            if missing.rows() > 0 {
+                ensure!(!in_slot.has_more, "the slot has too many of its rows");
+                return Ok(missing.rows());
+            }
         }
-        let recent = format!("{due} AND {is_recent}");
-        let mut missing = comparison.find_missing(&recent, MOST_ROWS).await?;
-        let is_complete = missing.rows() < MOST_ROWS;
-        if missing.rows() > 0 {
-            self.remove_events_of_slot(former.client(), comparison, replaced, &mut missing)
-                .await?;
-        }
-        ensure!(
-            is_complete || missing.rows() > 0,
-            "it has too many rows that are due"
-        );
-        Ok(missing.rows())
+        Ok(0)
     }
 
-    async fn remove_events_of_slot(
+    /// Returns the events that a publisher will get from the slot under the outbox's name.
+    async fn read_slot(
         &self,
         client: &Client,
-        comparison: &Comparison<'_>,
+        lookup: &RowLookup,
         replaced: &Candidate<'_>,
-        missing: &mut RowSet,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<EventsInSlot> {
+        if !self.is_slot_readable() {
+            return Ok(EventsInSlot::default());
+        }
         let names = self.setup.names();
         let outbox = &names.tables[replaced.index].table;
         let server = (self.setup.conninfo(), client);
@@ -324,23 +284,25 @@ impl Search<'_> {
             copy.include_quiet_events();
         }
         let end = copy.end_of_wal().await?;
-        let mut left = missing.clone();
+        let mut rows = RowSet::default();
         let read = copy.read_to(end, |row| {
             let index = |name: &str| row.shape.columns.iter().position(|it| it == name);
             if row.shape.mapping.table == *outbox
-                && let Some(digest) = comparison.lookup().digest(row.tuple, index)
+                && let Some(digest) = lookup.digest(row.tuple, index)
             {
-                left.remove(digest);
+                rows.insert(digest);
             }
-            true
+            rows.rows() < MOST_ROWS
         });
         match read.await {
-            Ok(_) => *missing = left,
+            Ok(is_whole) => Ok(EventsInSlot {
+                rows,
+                has_more: !is_whole,
+            }),
             // `recover` replaces such a slot.
-            Err(error) if is_before_publication(&error) => {}
-            Err(error) => return Err(error),
+            Err(error) if is_before_publication(&error) => Ok(EventsInSlot::default()),
+            Err(error) => Err(error),
         }
-        Ok(())
     }
 
     /// The copies are quiet, because in the stream they would follow the newer events of their keys.

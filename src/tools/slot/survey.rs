@@ -2,15 +2,16 @@
 
 use std::collections::HashMap;
 
-use tokio_postgres::Client;
-
 use super::plan::{RenamedTable, Survey};
 use crate::{
     config::Config,
     core::wal::pgoutput::{Relation, Tuple},
     dead_letters::operator,
     postgres::{
-        admin::{slot_contents, uninstall::publishes_any},
+        admin::{
+            slot_contents::{self, PeekSession},
+            uninstall::publishes_any,
+        },
         client::error::explain,
         outbox::{
             old_rows::{self, OldRows},
@@ -27,7 +28,7 @@ use crate::{
 };
 
 pub(super) struct Surveyor<'a> {
-    pub client: &'a Client,
+    pub session: &'a PeekSession,
     pub config: &'a Config,
     pub names: &'a Names,
     pub facts: &'a SlotFacts,
@@ -40,28 +41,25 @@ impl Surveyor<'_> {
         if self.facts.schema_version.is_none() {
             return Ok(survey);
         }
-        let letters = operator::letter_order(self.client, &self.names.slot).await;
+        let letters = operator::letter_order(self.session.client(), &self.names.slot).await;
         survey.letters = letters.map_err(explain)?;
         let former = former_tables(self.facts, self.names);
         let former: Vec<_> = former.iter().map(|table| table.oid).collect();
         survey.has_former_table = !former.is_empty()
-            && publishes_any(self.client, &self.names.publication, &former).await?;
+            && publishes_any(self.session.client(), &self.names.publication, &former).await?;
         Ok(survey)
     }
 
     /// Whether the slot may be decoded now.
     pub fn is_readable(&self) -> bool {
-        let slot = self.facts.slot.as_ref();
-        slot.is_some_and(|slot| {
-            !slot.active && !slot.is_invalidated() && slot.confirmed_flush_lsn.is_some()
-        })
+        self.facts.slot_has_wal() && self.facts.slot.as_ref().is_some_and(|slot| !slot.active)
     }
 
     /// Also counts the slot's events, if it is about to give up a table.
     pub async fn with_contents(&self) -> anyhow::Result<Survey> {
         let (mut survey, slot) = (self.bookkeeping().await?, (self.names, self.facts));
         if self.is_readable() && left_out(&former_tables(self.facts, self.names)).is_some() {
-            survey.contents = slot_contents::count(self.client, self.config, slot, None).await?;
+            survey.contents = slot_contents::count(self.session, self.config, slot, None).await?;
         }
         Ok(survey)
     }
@@ -69,7 +67,7 @@ impl Surveyor<'_> {
     /// Returns the recorded tables that have left the names of missing ones, and what waits under their new names.
     pub async fn renamed_tables(&self) -> anyhow::Result<Vec<RenamedTable>> {
         let Surveyor {
-            client,
+            session,
             config,
             names,
             facts,
@@ -100,7 +98,7 @@ impl Surveyor<'_> {
             && facts.publication.is_some()
             && facts.state.missed_after().is_none();
         let contents = if is_sound {
-            slot_contents::read_beside_reader(client, config, (names, facts), &mut count).await?
+            slot_contents::read_beside_reader(session, config, (names, facts), &mut count).await?
         } else {
             None
         };
@@ -121,7 +119,7 @@ impl Surveyor<'_> {
 
     /// Returns the name of the recorded publication, if the configuration has another one. A foreign record has stale OIDs.
     pub async fn former_publication(&self) -> anyhow::Result<Option<String>> {
-        let former = fingerprint::former_name(self.client, self.names).await;
+        let former = fingerprint::former_name(self.session.client(), self.names).await;
         Ok(former
             .map_err(explain)?
             .filter(|_| self.facts.state.foreign().is_none()))

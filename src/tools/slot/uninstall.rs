@@ -28,6 +28,7 @@ use crate::{
     postgres::{
         admin::{
             leftovers::{self, Leftover},
+            slot_contents::PeekSession,
             uninstall::{
                 drop_publication, drop_schema, has_tables, other_users_of_schema,
                 publication_ownership, tables_of_others,
@@ -99,7 +100,7 @@ pub struct Uninstall {
 struct Session {
     names: Names,
     info: ConnInfo,
-    client: Client,
+    peek: PeekSession,
     facts: SlotFacts,
 }
 
@@ -114,10 +115,14 @@ enum Kept {
 }
 
 impl Session {
+    fn client(&self) -> &Client {
+        self.peek.client()
+    }
+
     /// One that publishes rows of a table has the slot's lock and does not read the slot.
     async fn no_publisher(&self) -> anyhow::Result<()> {
         let (slot, deadline) = (&self.names.slot, Instant::now() + LOCK_WITHIN);
-        let taken = lock::take(&self.client, &lock::of_slot(slot), deadline).await?;
+        let taken = lock::take(self.client(), &lock::of_slot(slot), deadline).await?;
         Ok(taken.map_err(|holder| {
             stop!(
                 Exit::Slot,
@@ -128,7 +133,7 @@ impl Session {
 
     /// No other slot's bookkeeping, and no table of the application, is in the schema.
     async fn alone(&self) -> anyhow::Result<()> {
-        if let Some(tables) = tables_of_others(&self.client).await? {
+        if let Some(tables) = tables_of_others(self.client()).await? {
             return Err(stop!(
                 Exit::Error,
                 "schema walpost has tables that walpost did not create ({tables}): move each with `ALTER TABLE … SET SCHEMA public`, drop it, or \
@@ -139,7 +144,7 @@ impl Session {
         if self.facts.schema_version.is_none() {
             return Ok(());
         }
-        match other_users_of_schema(&self.client, &self.names.slot).await? {
+        match other_users_of_schema(self.client(), &self.names.slot).await? {
             None => Ok(()),
             Some(others) => Err(stop!(
                 Exit::Error,
@@ -151,7 +156,7 @@ impl Session {
 
     /// An open letter may be the only copy of its event.
     async fn no_letters(&self) -> anyhow::Result<()> {
-        let open = operator::open(&self.client).await.map_err(explain)?;
+        let open = operator::open(self.client()).await.map_err(explain)?;
         let open: Vec<_> = open
             .into_iter()
             .flatten()
@@ -172,7 +177,7 @@ impl Session {
 
     /// Why the publication stays, if it does.
     async fn why_kept(&self) -> anyhow::Result<Option<Kept>> {
-        let found = publication_ownership(&self.client, &self.names.publication).await?;
+        let found = publication_ownership(self.client(), &self.names.publication).await?;
         let Some(publication) = found else {
             return Ok(None);
         };
@@ -186,7 +191,7 @@ impl Session {
             return Ok(None);
         }
         let (slot, oid) = (&self.names.slot, publication.oid);
-        let others = other_users_of_publication(&self.client, slot, oid).await;
+        let others = other_users_of_publication(self.client(), slot, oid).await;
         let others = others.map_err(explain)?;
         Ok(others.map(Kept::Shared))
     }
@@ -200,11 +205,11 @@ impl Uninstall {
         say: Say,
     ) -> anyhow::Result<Self> {
         let names = Names::of(config)?;
-        let client = sql::connect(&info, "walpost:uninstall").await?;
+        let peek = PeekSession::connect(&info, "walpost:uninstall").await?;
         // Or it could drop the publication or the row of a slot that `init` creates meanwhile.
         let limit = format!("{LOCK_WITHIN:?}");
-        lock::take_for_setup(&client, Instant::now() + LOCK_WITHIN, &limit).await?;
-        let mut facts = query_facts_at_rest(&client, &names, &info.user).await?;
+        lock::take_for_setup(peek.client(), Instant::now() + LOCK_WITHIN, &limit).await?;
+        let mut facts = query_facts_at_rest(peek.client(), &names, &info.user).await?;
         History::complete_or_warn(&info, &mut facts).await;
         if let Some(theirs) = old_database(&facts) {
             say(&format!(
@@ -218,26 +223,23 @@ impl Uninstall {
         let session = Session {
             names,
             info: info.clone(),
-            client,
+            peek,
             facts,
         };
         let Session {
-            names,
-            client,
-            facts,
-            ..
+            names, peek, facts, ..
         } = &session;
         if facts.to_publish().is_some() {
             session.no_publisher().await?;
         }
-        options.drop_schema = options.drop_schema && has_tables(client).await?;
+        options.drop_schema = options.drop_schema && has_tables(peek.client()).await?;
         if options.drop_schema {
             session.alone().await?;
             session.no_letters().await?;
         }
         let kept = session.why_kept().await?;
         let surveyor = Surveyor {
-            client,
+            session: peek,
             config,
             names,
             facts,
@@ -326,7 +328,7 @@ impl Uninstall {
                 continue;
             }
             if let Some(count) =
-                read_only::count(&self.session.client, &self.session.info, &outbox.table).await
+                read_only::count(self.session.client(), &self.session.info, &outbox.table).await
             {
                 total = Some(total.unwrap_or(0) + count);
                 let (outbox, more) = (table(&outbox.table), or_more(count));
@@ -337,7 +339,7 @@ impl Uninstall {
         }
         for delayed in &self.delayed {
             if let Some(count) =
-                read_only::count(&self.session.client, &self.session.info, delayed).await
+                read_only::count(self.session.client(), &self.session.info, delayed).await
             {
                 let (delayed, more) = (table(delayed), or_more(count));
                 self.print_line(&format!(
@@ -346,7 +348,7 @@ impl Uninstall {
             }
         }
         let open_dead_letters = match facts.schema_version {
-            Some(_) => operator::open_of(&self.session.client, slot)
+            Some(_) => operator::open_of(self.session.client(), slot)
                 .await
                 .map_err(explain)?,
             None => Some(0),
@@ -401,9 +403,10 @@ impl Uninstall {
         let Session {
             names,
             info,
-            client,
+            peek,
             facts,
         } = &self.session;
+        let client = peek.client();
         let Names {
             slot, publication, ..
         } = names;
@@ -444,8 +447,8 @@ impl Uninstall {
     /// An operator may have a dead letter locked.
     async fn remove_row(&self) -> anyhow::Result<()> {
         let slot = &self.session.names.slot;
-        sql::set_lock_timeout(&self.session.client, LOCK_WITHIN).await?;
-        let removed = SlotStore::new(&self.session.client, slot).remove().await;
+        sql::set_lock_timeout(self.session.client(), LOCK_WITHIN).await?;
+        let removed = SlotStore::new(self.session.client(), slot).remove().await;
         match removed.map_err(bookkeeping::write_error) {
             Err(error) if Exit::of(&error) == Exit::Grace => Err(stop!(
                 Exit::Grace,
@@ -468,7 +471,7 @@ impl Uninstall {
         if !has_schema
             || (self.session.alone().await.is_ok() && self.session.no_letters().await.is_ok())
         {
-            left.extend(leftovers::of_role(&self.session.client, &self.session.info.user).await?);
+            left.extend(leftovers::of_role(self.session.client(), &self.session.info.user).await?);
         }
         if !left.is_empty() {
             self.print_line("left to drop (the role only if nothing else uses it):")?;

@@ -324,3 +324,20 @@ fn without_a_free_slot_recent_rows_are_undecided() {
         "{answer}"
     );
 }
+
+#[test]
+fn a_window_of_time_has_the_rows_that_were_written_in_it_with_an_earlier_time() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    let backdated = [("occurred_at", "now() - interval '2 days'")];
+    scene.insert_row(&backdated);
+    lose(&scene, &backdated);
+    scene.insert("a", 1);
+    publish(&scene, &walpost);
+    for order_by in ["seq", "occurred_at"] {
+        walpost.set("outbox.order_by", order_by);
+        let counted = counts(&audit(&walpost, "--from 26h", 3));
+        assert_eq!(counted, json!({"rows": 3, "found": 2, "missing": 1}));
+        assert_eq!(audit(&walpost, "--from 26h --to 1h", 0)["rows"], 0);
+    }
+}

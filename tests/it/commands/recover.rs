@@ -6,6 +6,7 @@ mod equal_times;
 mod evidence;
 mod replaced;
 mod rewritten;
+mod unchecked;
 mod waiting;
 
 use std::thread;
@@ -399,6 +400,8 @@ fn a_large_table_is_counted_in_short_transactions_and_nothing_falls_between_them
         assert!(slices.count() <= 1, "{statements:#?}");
     }
 
+    // As after a restore, so that only their times select the rows.
+    scene.sql.run("DELETE FROM walpost.mark");
     walpost
         .command(&["recover", "--dry-run", "--since", "2001-06-01T00:00:00Z"])
         .expect(0, &["publish 11005 rows"]);
@@ -421,6 +424,8 @@ fn rows_without_a_value_of_order_by_come_behind_all_slices() {
          FROM generate_series(1, 21005) n",
     );
     walpost.set("outbox.order_by", "aggregate_version");
+    // As after a restore, so that only their times select the rows.
+    scene.sql.run("DELETE FROM walpost.mark");
     // Two of the three rows without a value are from before the later times.
     for (year, rows) in [(2000, 21005), (2001, 7), (2002, 1)] {
         let since = format!("{year}-06-01T00:00:00Z");
@@ -442,6 +447,36 @@ fn a_time_that_leaves_out_rows_of_the_gap_is_not_taken_in_silence() {
     since("now").expect(0, &["may never have been published", "at most 0 rows"]);
     let verbs = scene.sql.column("SELECT verb FROM walpost.audit_log");
     assert_eq!(verbs, ["recover-since"]);
+}
+
+#[test]
+fn a_time_before_the_gap_includes_its_backdated_rows() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.drop_slot();
+    let mut gap = vec![scene.insert_row(&[("occurred_at", "now() - interval '2 days'")])];
+    gap.extend(scene.insert("a", 1));
+    walpost
+        .command(&["recover", "--since", "1d"])
+        .expect(0, &["at most 2 rows", "and the rows of the gap"]);
+    let _run = scene.started(&walpost);
+    assert_eq!(ids(&scene.records()), gap);
+}
+
+#[test]
+fn numbers_that_do_not_count_by_one_show_no_deleted_rows() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.drop_slot();
+    scene.insert("a", 2);
+    scene
+        .sql
+        .run("ALTER TABLE outbox ALTER seq DROP IDENTITY; UPDATE outbox SET seq = seq << 22");
+    for line in ["recover --dry-run", "replay --dry-run --from 1h"] {
+        let said = walpost.command(&Vec::from_iter(line.split(' ')));
+        let said = said.expect(0, &["no sequence that counts by one"]);
+        assert!(!said.out.contains("at most"), "{}", said.out);
+    }
 }
 
 #[test]

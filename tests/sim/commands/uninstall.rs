@@ -35,6 +35,7 @@ impl Command for Uninstall {
                 possible(&facts, &NAMES, options)?;
                 let waiting = postgres.events_in_slot().map(|rows| WaitingRows {
                     rows,
+                    deleted: Some(0),
                     ..WaitingRows::default()
                 });
                 let backlog = Backlog {

@@ -131,7 +131,7 @@ impl Postgres {
             events: u64::from(has_events),
             redundant: u64::from(has_events && !has_only_copy),
             has_all_rows: !fails && since.is_some_and(has_rows_from),
-            is_cut_short: false,
+            ..Inspection::default()
         }
     }
 

@@ -5,7 +5,11 @@ use std::fmt;
 use tokio_postgres::{Client, Error, types::Type};
 
 use super::{Limits, updates};
-use crate::{base::table_name::TableName, config::Shard, postgres::client::quote::table};
+use crate::{
+    base::{command_line::walpost, table_name::TableName},
+    config::Shard,
+    postgres::client::quote::table,
+};
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Hold {
@@ -145,10 +149,10 @@ impl Hold {
                 "run its publisher, or uninstall it with its configuration".into()
             }
             Hold::OtherShard(shard) => {
-                format!("run `walpost check --shard {shard}`")
+                format!("run {}", walpost("check").option("--shard", shard).inline())
             }
             Hold::Updated => "if no UPDATE changes the columns of `where`, set `cleanup.where_is_constant = true`; otherwise see `walpost docs cleanup`".into(),
-            Hold::Letter(id) => format!("replay or ignore it; see `walpost dead-letters show {id}`"),
+            Hold::Letter(id) => format!("replay or ignore it; see {}", walpost("dead-letters show").value(id).inline()),
             Hold::Unordered(_) | Hold::Unrecorded(_) => {
                 "remove those rows with `walpost cleanup --before-slot`, or publish them with `walpost init --include-existing`".into()
             }

@@ -92,8 +92,6 @@ pub(super) struct MonitorConnection {
     /// The slot has the rows of all transactions below this ID. They had ended when a check on this
     /// connection found the publication unchanged. `release` records it for the clean-up of the outbox.
     streamed_xid: Option<u64>,
-    /// The last check found the slot or its publication broken.
-    is_broken: bool,
 }
 
 impl MonitorConnection {
@@ -112,7 +110,6 @@ impl MonitorConnection {
             last_warnings: Vec::new(),
             pending_horizons: PendingHorizons::default(),
             streamed_xid: None,
-            is_broken: false,
         }
     }
 
@@ -191,7 +188,6 @@ impl MonitorConnection {
         if is_healthy && !facts.is_changing {
             self.streamed_xid = self.pending_horizons.newest_xid();
         }
-        self.is_broken = !is_healthy;
         self.pending_horizons.prune(facts.confirmed());
     }
 
@@ -256,12 +252,6 @@ impl MonitorConnection {
                 return self.store().release_unverified(end).await;
             }
             if let Some(horizon) = self.pending_horizons.newest_passed(end.confirmed) {
-                horizon.write(self.client()).await?;
-            }
-            // The table may have left the publication before this stop. `recover` needs this horizon to tell the rows of
-            // that interval from published ones.
-            let following = self.pending_horizons.oldest_from(end.confirmed);
-            if let Some(horizon) = following.filter(|_| self.is_broken) {
                 horizon.write(self.client()).await?;
             }
             self.store().release(end, self.streamed_xid).await

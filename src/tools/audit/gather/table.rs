@@ -80,7 +80,7 @@ impl AuditedTable {
         let reader = reader.giving_up(true);
         reader.may_read(&info.user).await?;
         let mut selection = Selection::all(reader);
-        let window = window::restrict(&mut selection, window, config.outbox.len() > 1)?;
+        let window = window::restrict(&mut selection, window, config.outbox.len() > 1).await?;
         let column = window.column(&selection);
         // The window ends at the highest `order_by` of this moment, so that a busy table has an end.
         selection.only_present_or_null().await?;
@@ -149,7 +149,7 @@ impl AuditedTable {
         let passed = slot.health().of_passed_rows();
         let is_backfilling = slot.is_backfilling(&self.mapping.table);
         // A window of numbers begins at the earliest time of its rows, or at none if a row lacks one:
-        // `None` is the lowest `Option`.
+        // `None` is the lowest `Option`. A window of time is extended to its backdated rows.
         let is_by_number = matches!(self.window, Window::Numbers { .. });
         let mut start_ms = if is_by_number {
             Some(i64::MAX)
@@ -165,8 +165,9 @@ impl AuditedTable {
             let on_row = |tuple: Vec<u8>| {
                 read.rows += 1;
                 let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
-                if is_by_number {
-                    start_ms = start_ms.min(own_time(&row, now));
+                let time = own_time(&row, now);
+                if is_by_number || time.is_some() {
+                    start_ms = start_ms.min(time);
                 }
                 let address = addresses.read(&row);
                 let identity = address.identity(topics.add(address.topic)?);

@@ -4,10 +4,16 @@ use std::time::Duration;
 
 use jiff::Timestamp;
 use serde::Serialize;
+use tracing::warn;
 
 use crate::{
-    base::error::{Exit, Stop},
-    postgres::outbox::{audited::is_numbered, selection::Selection},
+    base::error::Exit,
+    postgres::outbox::{
+        audited::is_numbered,
+        backdated::{self, BackdatedRows},
+        reader::Reader,
+        selection::Selection,
+    },
     stop,
 };
 
@@ -65,12 +71,12 @@ impl Window {
 }
 
 /// Narrows the selection to the window that was `asked` for. The default is the last day, or all rows
-/// if they have no time.
-pub fn restrict(
+/// if they have no time. A window of time also has the rows that were written in it with an earlier time.
+pub async fn restrict(
     selection: &mut Selection,
     asked: Option<Window>,
     has_other_tables: bool,
-) -> Result<Window, Stop> {
+) -> anyhow::Result<Window> {
     let table = selection.reader().table();
     let name = table.quoted();
     let time_column = table.time_column.clone();
@@ -82,7 +88,7 @@ pub fn restrict(
         if has_other_tables {
             text += "; --table chooses one of the tables";
         }
-        Err(stop!(Exit::Usage, "{text}"))
+        Err(stop!(Exit::Usage, "{text}").into())
     };
     let window = asked.unwrap_or_else(|| Window::Times {
         from: Timestamp::from_second((Timestamp::now() - DEFAULT_LENGTH).as_second()).ok(),
@@ -98,8 +104,14 @@ pub fn restrict(
             has_times.then_some("use --from and --to"),
         ),
         Window::Times { from, to } => {
+            let backdated = match time_column.as_ref().zip(from).filter(|_| has_times) {
+                Some((column, from)) => {
+                    backdated_rows(selection.reader(), column, from, to).await?
+                }
+                None => "false".into(),
+            };
             let column = time_column.ok_or("no column has role occurred_at".to_owned());
-            match column.and_then(|column| selection.only_times(&column, from, to)) {
+            match column.and_then(|column| selection.only_times_or(&column, from, to, &backdated)) {
                 Ok(()) => Ok(window),
                 Err(_) if asked.is_none() => Ok(Window::ALL_ROWS),
                 Err(why) => refuse(
@@ -109,4 +121,23 @@ pub fn restrict(
             }
         }
     }
+}
+
+/// Returns the SQL condition for the rows that were written in the window with an earlier time, or warns that they are left out.
+async fn backdated_rows(
+    reader: &Reader,
+    column: &str,
+    from: Timestamp,
+    to: Option<Timestamp>,
+) -> anyhow::Result<String> {
+    match backdated::find(reader, column, from, to).await? {
+        BackdatedRows::Where(condition) => return Ok(condition),
+        BackdatedRows::None => {}
+        BackdatedRows::NotSearched => warn!(
+            "rows of {} that were written in this period with an earlier {column} are left out, because only an indexed `order_by` that \
+             is no time finds them. If the application backdates events, choose an earlier --from",
+            reader.table().quoted()
+        ),
+    }
+    Ok("false".into())
 }

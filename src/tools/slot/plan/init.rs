@@ -1,8 +1,13 @@
 //! Plans `walpost init`, once the schema is migrated and the tables exist.
 
+use std::collections::BTreeSet;
+
 use super::{Cost, CostKind, Plan, RenamedTable, Step, Survey, new_slot, recover::Decoded, risks};
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        command_line::walpost,
+        error::{Exit, Stop},
+    },
     core::record::row::Reread,
     os::terminal::quantity,
     postgres::slot::{
@@ -65,6 +70,9 @@ pub fn plan(
     if !facts.state.is_created() {
         let peers = peers.filter(|_| facts.state.is_absent());
         costs.extend(peers.and_then(|peers| late_shard(peers, options)));
+        if requests.is_none() {
+            costs.extend(survey.lost_twins.iter().map(|twin| lost_twin(twin, names)));
+        }
         let warnings = warn_of_all_tables(facts, names).map(|it| it.to_string());
         let steps = new_slot::steps(facts, names, requests)?;
         return Ok(Plan::new(costs, Vec::from_iter(warnings), steps));
@@ -75,11 +83,11 @@ pub fn plan(
         covers(facts, names)?;
         then = risks::accepted(facts);
     }
-    let given_up = risks::backfills_left_out(facts, names).filter(|_| options.accept_publication);
-    if then.state.fingerprint() != facts.state.fingerprint() || given_up.is_some() {
-        costs.extend(given_up);
+    if options.accept_publication && accepts_a_change(facts, names) {
+        costs.extend(risks::backfills_left_out(facts, names));
         costs.extend(risks::tables_left_out(facts, names, survey));
-        costs.extend(undecodable_slot(names, survey));
+        costs.extend(undecodable_slot(facts, names, survey));
+        costs.extend(rows_of_partitions(names, survey));
         costs.extend(risks::stranded_rows(survey));
         steps.push(Step::AcceptPublication);
     }
@@ -94,35 +102,94 @@ pub fn plan(
     Ok(Plan::new(costs, warnings, steps))
 }
 
+/// Returns whether `--accept-publication` has anything to record.
+pub fn accepts_a_change(facts: &SlotFacts, names: &Names) -> bool {
+    risks::accepted(facts).state.fingerprint() != facts.state.fingerprint()
+        || risks::backfills_left_out(facts, names).is_some()
+}
+
+/// Returns the lost slots that have the same shard as ours, or like ours have none. `of_tables`: the slots of each table.
+pub fn lost_twins(of_tables: &[Peers]) -> Vec<String> {
+    let twins = of_tables.iter().flat_map(|peers| {
+        let lost = peers.all().iter().filter(|peer| peer.is_lost);
+        lost.filter(|peer| peer.shard() == peers.own())
+    });
+    Vec::from_iter(BTreeSet::from_iter(twins.map(|twin| twin.slot.clone())))
+}
+
 /// Returns whether accepting the publication would leave a slot that can run. Otherwise [`plan`] fails, and needs no survey.
 pub fn can_accept(facts: &SlotFacts, names: &Names) -> bool {
     fit_to_run(&risks::accepted(facts), names).is_ok()
 }
 
-/// Accepting a publication that is younger than the slot's position stops the stream there, while the former one could go on.
-fn undecodable_slot(names: &Names, survey: &Survey) -> Option<Cost> {
-    let former = survey.former_publication.as_ref()?;
+/// A publisher stops at a change from a time when no publication had the configured name. Another name may still decode it.
+fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option<Cost> {
     let Names {
         slot, publication, ..
     } = names;
+    let former = risks::usable_former_publication(facts, survey);
+    let has_recorded_name = facts.state.publication_name() == Some(publication.as_str());
     match survey.inspection.decoded {
         Decoded::Whole => None,
+        // This name decodes the oldest events, so accepting is the way to publish them. The slot keeps the others.
+        Decoded::LacksPublication
+            if former.is_none() && (has_recorded_name || survey.inspection.events > 0) =>
+        {
+            let what = format!(
+                "slot {slot} has changes from a time when publication {publication} was missing. The publisher will stop there; then run \
+                 `walpost recover`"
+            );
+            Some(Cost::new(CostKind::Events, what))
+        }
         Decoded::LacksPublication => {
             let what = format!(
                 "slot {slot} has changes from before publication {publication} existed, so the publisher would stop there, and the events \
                  that only the slot has would be lost"
             );
-            let way = risks::drain_former_publication(former, "init --accept-publication");
+            let way = match former {
+                Some(former) => {
+                    risks::drain_former_publication(former, walpost("init --accept-publication"))
+                }
+                None => risks::accept_under_former_name(facts, names),
+            };
             Some(Cost::new(CostKind::Events, what).instead(way))
         }
         Decoded::Unknown => {
+            // A rename updates the row in `pg_publication`, so an unchanged row has kept its name.
+            let (recorded, today) = facts.state.fingerprint().zip(facts.fingerprint())?;
+            let is_same = recorded.has_same_pg_publication(&today)
+                || (has_recorded_name && recorded.has_same_publication_oid(&today));
             let what = format!(
-                "cannot check whether slot {slot} can be decoded with publication {publication}. If the publisher stops with `did not exist at \
-                 this position`, set `postgres.publication` back to {former} before you run `walpost recover`"
+                "cannot check whether slot {slot} can be decoded with publication {publication}, so the events that only the slot has \
+                 may be lost"
             );
-            Some(Cost::new(CostKind::Unchecked, what))
+            let way = "Remove the cause that the warning names, and repeat this command";
+            (!is_same).then(|| Cost::unchecked(what, way.into()))
         }
     }
+}
+
+/// A publisher passes the rows that were streamed under the name of a partition.
+fn rows_of_partitions(names: &Names, survey: &Survey) -> Option<Cost> {
+    let rows = survey.inspection.rows_of_partitions;
+    let what = format!(
+        "slot {} has {} under the name of a partition, which the publisher would pass",
+        names.slot,
+        quantity(rows, "event")
+    );
+    let way = "Run `walpost recover`, which publishes them from the table";
+    (rows > 0).then(|| Cost::new(CostKind::Events, what).instead(way.to_owned()))
+}
+
+/// A slot under a new name begins after the rows that the lost one has not published.
+fn lost_twin(twin: &str, names: &Names) -> Cost {
+    let what = format!(
+        "slot {twin}, which has published these tables, is lost, and slot {} would leave out the rows that it has not published",
+        names.slot
+    );
+    let way = "Set `postgres.slot` back and run `walpost recover`, or publish all rows with `walpost init --include-existing`. If \
+        those rows are not needed, first run `walpost uninstall` with the former name";
+    Cost::new(CostKind::Events, what).instead(way.to_owned())
 }
 
 /// Plans `--create-table`, which needs no step. The slot passes the events of a renamed table once another one has its name.
@@ -134,26 +201,26 @@ pub fn plan_tables(renamed: &[RenamedTable]) -> Plan {
         events,
     } in renamed
     {
-        let (kind, loss) = match events {
-            Some(0) => continue,
-            Some(events) => (
-                CostKind::Events,
-                format!("lose {} of it", quantity(*events, "waiting event")),
-            ),
-            None => (
-                CostKind::Unchecked,
-                "lose any unpublished events of it. They cannot be counted during a backfill, without a usable slot, or while a \
-                 publisher runs and the server has no free slot"
-                    .into(),
-            ),
+        let what = |loss: &str| {
+            format!(
+                "table {outbox} was renamed to {new_name}, and a new table under the former name would lose {loss}"
+            )
         };
-        let what = format!(
-            "table {outbox} was renamed to {new_name}, and a new table under the former name would {loss}"
-        );
         let way = format!(
             "Set `outbox.table` to {new_name}, or give that table an `[[outbox]]` of its own beside the new one"
         );
-        costs.push(Cost::new(kind, what).instead(way));
+        costs.push(match events {
+            Some(0) => continue,
+            Some(events) => {
+                let loss = format!("{} of it", quantity(*events, "waiting event"));
+                Cost::new(CostKind::Events, what(&loss)).instead(way)
+            }
+            None => {
+                let loss = "any unpublished events of it. They cannot be counted during a backfill, without a usable slot, or while a \
+                    publisher runs and the server has no free slot";
+                Cost::unchecked(what(loss), way)
+            }
+        });
     }
     Plan::new(costs, Vec::new(), Vec::new())
 }
@@ -168,14 +235,18 @@ fn late_shard(peers: &Peers, options: &Options) -> Option<Cost> {
         let what = format!(
             "the other shards begin at the position of slot {from}, and shard {shard} would lack its events since then"
         );
-        let way = format!("Run `walpost init {FROM_SLOT}{from}`");
+        let way = format!(
+            "Run {}",
+            walpost("init").option("--from-slot", from).inline()
+        );
         return Some(Cost::new(CostKind::Events, what).instead(way));
     }
     let since = peers.published_since();
     let since = since.filter(|_| !options.include_existing)?;
     let what = format!(
-        "the other shards have published since {since}, and the slot of shard {shard} will lack its rows of that time: `walpost recover \
-         --since {since}` then publishes them"
+        "the other shards have published since {since}, and the slot of shard {shard} will lack its rows of that time: {} then \
+         publishes them",
+        walpost("recover").option("--since", since).inline()
     );
     Some(Cost::new(CostKind::Events, what))
 }

@@ -7,6 +7,7 @@
 use super::{Step, held};
 use crate::{
     base::{
+        command_line::walpost,
         error::{Exit, Stop},
         fix::{Fix, FixId, RunAs},
     },
@@ -62,7 +63,7 @@ fn adopt(slot: &Slot, facts: &SlotFacts, names: &Names) -> Result<Lsn, Stop> {
                 ". ",
                 Fix::steps(FixId::TakeOver)
                     .text("If walpost replaces that program, take over at its position: ")
-                    .walpost(&format!("init --from-slot {name}")),
+                    .command(walpost("init").option("--from-slot", name)),
             )
         } else {
             refusal

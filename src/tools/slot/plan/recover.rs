@@ -8,11 +8,13 @@ use serde_json::json;
 use super::{Cost, CostKind, Plan, Step, Survey, held, new_slot, risks};
 use crate::{
     base::{
+        command_line::walpost,
         error::{Exit, Stop},
         time::in_utc,
     },
     core::{record::row::Reread, wal::position::Lsn},
     fault,
+    os::terminal::quantity,
     postgres::slot::{
         backfill::{BackfillRequest, BackfillStart},
         condition::has_new_filters,
@@ -24,6 +26,7 @@ use crate::{
             unfinished, unmoved,
         },
         horizon::Horizon,
+        outboxes::former_tables,
         position::lost_position,
         publication::{covers, warn_of_all_tables},
         state::SlotState,
@@ -37,6 +40,8 @@ const CLOCK_SKEW: SignedDuration = SignedDuration::from_mins(1);
 
 /// How to avoid a cost that only a time-out causes.
 const LONGER: &str = "The slot could not be compared with the tables in time: run `walpost recover` again with a longer `--timeout`";
+
+const REPAIR: &str = "Repair what the warning names, so that the slot can be read";
 
 /// Which rows are published again.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -82,6 +87,8 @@ pub struct Inspection {
     pub events: u64,
     /// Those of them that a backfill can read, or that are published.
     pub redundant: u64,
+    /// Further events, which came under the name of a partition and were not found in their table. A publisher passes them.
+    pub rows_of_partitions: u64,
     /// Each requested row that may be unpublished was found in the slot.
     pub has_all_rows: bool,
     /// The time was over before the comparison. That shows nothing about the slot.
@@ -157,6 +164,13 @@ pub struct Marks {
     pub continued: Vec<String>,
 }
 
+impl Marks {
+    /// Returns whether each transaction of the gap committed after this time.
+    pub fn is_before_gap(&self, time: Timestamp) -> bool {
+        self.gap_start.is_some_and(|start| time <= start.at)
+    }
+}
+
 /// Returns what `run` is to publish of each table, or what an accepted gap leaves out. `None`:
 /// nothing shows which rows were published, so the operator has to choose.
 pub fn requests(
@@ -182,12 +196,24 @@ pub fn requests(
             .foreign()
             .is_some_and(|it| !it.tables.is_empty() && !it.tables.contains(&outbox))
             || (found.table.as_ref()).is_some_and(|table| !record.has_table(table.oid));
-        let since = match (rows, left, &marks.start) {
+        let of_mark = marks.start.as_ref().map(|mark| {
+            if is_new && !marks.continued.contains(&outbox) {
+                BackfillStart::ALL
+            } else {
+                from(mark)
+            }
+        });
+        let since = match (rows, left, of_mark) {
             (Rows::All, ..) => BackfillStart::ALL,
+            // The application may give a row of the gap any time.
+            (Rows::SinceTime(time), None, Some(of_mark))
+                if gap.is_some() && marks.is_before_gap(time) =>
+            {
+                BackfillStart::time(time).and(of_mark)
+            }
             (Rows::SinceTime(time), ..) => BackfillStart::time(time),
             (Rows::OfGap | Rows::None, Some(left), _) => left,
-            (_, _, Some(_)) if is_new && !marks.continued.contains(&outbox) => BackfillStart::ALL,
-            (_, _, Some(mark)) => from(mark),
+            (_, _, Some(of_mark)) => of_mark,
             (Rows::None, _, None) => BackfillStart::ALL,
             (_, _, None) => return None,
         };
@@ -227,7 +253,20 @@ pub fn plan(
 ) -> Result<Plan, Stop> {
     let lost = gap.map(|gap| gap.position);
     let mut detail = json!({"slot": names.slot, "lost_lsn": lost.filter(|at| *at > Lsn::ZERO)});
-    let may_lack_rows = !deleted.is_empty() || rows == Rows::None;
+    let former = former_tables(facts, names);
+    let has_other_table = former
+        .iter()
+        .any(|it| !it.remains().is_some_and(|it| it.is_attached));
+    let may_lack_rows =
+        !deleted.is_empty() || survey.has_uncounted_rows || has_other_table || rows == Rows::None;
+    // Who accepts the gap has asked for such a cost.
+    let of_gap = |cost: Cost| {
+        if rows == Rows::None {
+            cost.waived()
+        } else {
+            cost
+        }
+    };
     let (mut costs, mut steps) = (deleted, Vec::new());
     match rows {
         Rows::All => steps.push(Step::Audit("recover-all", detail)),
@@ -249,17 +288,24 @@ pub fn plan(
     let begin_anew = begins_anew.then_some(Step::BeginAnew);
     costs.extend(gap.and_then(|_| risks::tables_left_out(facts, names, survey)));
     costs.extend(risks::backfills_left_out(facts, names));
-    for cost in risks::stranded_rows(survey) {
-        // Who accepts the gap has asked for this.
-        let way = cost.instead.clone().filter(|_| rows != Rows::None);
-        costs.push(cost.instead(way));
+    costs.extend(risks::stranded_rows(survey).map(of_gap));
+    if rows != Rows::None {
+        costs.extend(deleted_rows_of_partitions(names, survey));
     }
+    costs.extend(survey.by_time_alone.iter().map(|table| {
+        let what = format!(
+            "old rows of {table} look new, so --since goes by the rows' times alone, and can leave out a row of the gap whose time is \
+             earlier than its insert"
+        );
+        Cost::new(CostKind::Events, what)
+    }));
     let Inspection {
         decoded,
         events,
         redundant,
         has_all_rows,
         is_cut_short,
+        ..
     } = survey.inspection;
     let is_needed = redundant < events || names.messages;
     // The operator may have chosen fewer rows than the slot has.
@@ -312,23 +358,30 @@ pub fn plan(
             let way = (is_cut_short && may_be_spared && !gap.is_intact).then(|| LONGER.to_owned());
             costs.push(Cost::new(CostKind::Order, what).instead(way));
         }
+        if !is_whole && may_have_rows_of_partitions(facts) {
+            let what = format!(
+                "cannot check whether slot {} has deleted rows under the name of a partition, which the publisher would pass",
+                names.slot
+            );
+            let way = if is_cut_short { LONGER } else { REPAIR };
+            costs.push(of_gap(Cost::unchecked(what, way.into())));
+        }
         steps.extend([Step::Prepare, Step::Keep(at, requests, again)]);
     } else {
-        let is_unread = gap.valid_from.is_some() && decoded != Decoded::Whole;
+        let is_unread = facts.slot_has_wal() && decoded != Decoded::Whole;
         if is_cut_short {
             let what = format!(
                 "slot {} would be dropped, although it may have every event",
                 names.slot
             );
-            costs.push(Cost::new(CostKind::Unchecked, what).instead(LONGER.to_owned()));
+            costs.push(Cost::unchecked(what, LONGER.to_owned()));
         } else if is_unread && (is_needed || may_lack_rows || has_new_filters(facts)) {
             let what = format!(
                 "slot {} cannot be decoded to its end with publication {}, and a new slot loses events that only this one has",
                 names.slot, names.publication
             );
-            // Who accepts the gap has asked for this.
-            let way = save_slot(facts, names, survey).filter(|_| rows != Rows::None);
-            costs.push(Cost::new(CostKind::Events, what).instead(way));
+            let way = save_slot(facts, names, gap, survey);
+            costs.push(of_gap(Cost::new(CostKind::Events, what).instead(way)));
         }
         if decoded == Decoded::Whole && !requests.is_empty() && !survey.tables_with_ties.is_empty()
         {
@@ -383,26 +436,51 @@ fn late_time(
     }
     Ok(start.filter(|start| start.at < time).map(|start| {
         let what = format!(
-            "rows from {} to {} may never have been published, and --since leaves them out. `walpost recover --since {}` includes them",
+            "rows from {} to {} may never have been published, and --since leaves them out. {} includes them",
             in_utc(start.at),
             in_utc(time),
-            start.lsn
+            walpost("recover").option("--since", start.lsn).inline()
         );
         Cost::new(CostKind::Events, what)
     }))
 }
 
-/// Returns how to publish the events of a slot that cannot be decoded to its end, if there is a way.
-fn save_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option<String> {
+/// Returns how to save the events of a slot that cannot be decoded to its end.
+fn save_slot(facts: &SlotFacts, names: &Names, gap: Gap, survey: &Survey) -> String {
+    if gap.valid_from.is_none() {
+        return format!("To save them, {}", risks::RESCUE);
+    }
     if survey.inspection.decoded == Decoded::Unknown {
-        return Some("Repair what the warning names, so that the slot can be read".into());
+        return REPAIR.into();
     }
-    if let Some(former) = &survey.former_publication {
-        return Some(risks::drain_former_publication(former, "recover"));
+    if let Some(former) = risks::usable_former_publication(facts, survey) {
+        return risks::drain_former_publication(former, walpost("recover"));
     }
-    risks::is_readable_if_accepted(facts, names).then(|| {
-        "To publish them first, give the publication its former name if that has changed, run `walpost init --accept-publication`, and \
-         start the publisher. It stops where the publication was missing; then run `walpost recover` again"
-            .into()
-    })
+    if risks::is_readable_if_accepted(facts, names) {
+        return risks::accept_under_former_name(facts, names);
+    }
+    format!(
+        "If `postgres.publication` was changed, set it back, and repeat this command. Otherwise {}",
+        risks::RESCUE
+    )
+}
+
+/// No repair publishes a deleted row that was streamed under the name of its partition.
+fn deleted_rows_of_partitions(names: &Names, survey: &Survey) -> Option<Cost> {
+    let rows = survey.inspection.rows_of_partitions;
+    let what = format!(
+        "slot {} has the only copy of {} under the name of a partition, which no publisher reads",
+        names.slot,
+        quantity(rows, "event")
+    );
+    let way = format!("To save them, {}", risks::RESCUE);
+    (rows > 0).then(|| Cost::new(CostKind::Events, what).instead(way))
+}
+
+/// Returns whether `publish_via_partition_root` may have been off for a partitioned table.
+fn may_have_rows_of_partitions(facts: &SlotFacts) -> bool {
+    let mut tables = facts.tables.iter().flat_map(|found| &found.table);
+    let prints = facts.state.fingerprint().zip(facts.fingerprint());
+    tables.any(|table| table.is_partitioned())
+        && !prints.is_some_and(|(recorded, today)| recorded.has_same_pg_publication(&today))
 }

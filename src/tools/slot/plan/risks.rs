@@ -2,6 +2,7 @@
 
 use super::{Cost, CostKind, recover::Inspection};
 use crate::{
+    base::command_line::CommandLine,
     dead_letters::operator::LetterOrder,
     os::terminal::quantity,
     postgres::{
@@ -34,6 +35,12 @@ pub struct Survey {
     pub old_rows: Vec<OldRows>,
     /// Replaced tables that have, or may have, the only copy of due rows.
     pub replaced: Vec<ReplacedTable>,
+    /// The count of deleted rows has left out the oldest or the newest rows of a table.
+    pub has_uncounted_rows: bool,
+    /// The tables whose old rows look new, so that `--since TIME` may not cover the whole gap.
+    pub by_time_alone: Vec<String>,
+    /// The slots of our group that were lost while they published the rows that ours is to publish.
+    pub lost_twins: Vec<String>,
 }
 
 /// A recorded table whose name another one has taken.
@@ -52,13 +59,14 @@ pub enum StrandedRows {
     Found {
         /// At least this many.
         rows: u64,
-        /// The statement that copies them into the successor, if their start was found in time.
-        copy: Option<String>,
+        /// The statement that copies them into the successor.
+        copy: String,
         /// Without a backfill, only their `xmin` makes the rows due, and an UPDATE renews that.
         has_backfill: bool,
     },
-    /// Why they could not be looked for.
+    /// The table exists, and this is why it could not be compared.
     Unchecked(String),
+    Dropped,
 }
 
 /// A recorded table with a name that the configuration lacks, while its recorded name is free.
@@ -96,23 +104,18 @@ pub(super) fn tables_left_out(facts: &SlotFacts, names: &Names, survey: &Survey)
     let has_common_table = facts.oids().any(|oid| record.has_table(oid))
         || former.iter().any(|table| table.is_replaced);
     let is_in_use = facts.holder.is_some() || (survey.has_former_table && !has_common_table);
-    let mut what = format!("slot {} would no longer publish {tables}", names.slot);
+    let mut what = no_longer_published(names, &tables);
     if events > 0 {
         what += &format!(", and holds {events} unpublished events of it");
     }
+    let is_uncounted =
+        events == 0 && facts.slot_has_wal() && contents.is_none_or(|contents| contents.is_partial);
     let way = if are_left_out_gone(&former) {
-        if events == 0
-            && contents.is_none_or(|contents| contents.is_partial)
-            && facts.slot.is_some()
-        {
-            what += ", and may hold unpublished events of it";
-            let way = facts
-                .holder
-                .as_ref()
-                .map(|_| "First stop the publisher".to_owned());
-            return Some(Cost::new(CostKind::Unchecked, what).instead(way));
+        if is_uncounted && facts.holder.is_some() {
+            "First stop the publisher".to_owned()
+        } else {
+            RECREATE_TABLE.to_owned()
         }
-        (events > 0).then(|| RECREATE_TABLE.to_owned())
     } else {
         let is_listed = former
             .iter()
@@ -124,9 +127,20 @@ pub(super) fn tables_left_out(facts: &SlotFacts, names: &Names, survey: &Survey)
         } else {
             "stop its publisher, and remove the table from the publication"
         };
-        (events > 0 || is_in_use).then(|| format!("{OWN_SLOT}. Otherwise first drain the slot with a configuration that has {tables}, {then}"))
+        format!(
+            "{OWN_SLOT}. Otherwise first drain the slot with a configuration that has {tables}, {then}"
+        )
     };
-    Some(Cost::new(CostKind::Tables, what).instead(way))
+    let is_needed = events > 0 || (is_in_use && !are_left_out_gone(&former));
+    if is_uncounted && !is_needed {
+        what += ", and may hold unpublished events of it";
+        return Some(Cost::unchecked(what, way));
+    }
+    Some(Cost::new(CostKind::Tables, what).instead(is_needed.then_some(way)))
+}
+
+pub(super) fn no_longer_published(names: &Names, tables: &str) -> String {
+    format!("slot {} would no longer publish {tables}", names.slot)
 }
 
 /// The stream has the events of a dropped table under its name, so any table with that name and those columns will do.
@@ -146,35 +160,69 @@ pub(super) fn stranded_rows(survey: &Survey) -> impl Iterator<Item = Cost> {
                     "events may be lost: {former} has at least {} due for publishing that neither the slot nor the new table has",
                     quantity(*rows, "row")
                 );
-                let copy = copy.as_ref().map(|sql| format!(" with `{sql}`"));
                 let doubt = if *has_backfill {
                     ""
                 } else {
-                    "Rows that were updated or rewritten can look due, so none is missing if `walpost drain` ended with 0 after the last \
+                    "Published rows that were updated or rewritten can look due, as can the last ones. So none is missing if `walpost drain` ended with 0 after the last \
                      insert into that table. "
                 };
                 let way = format!(
                     "{doubt}To publish them first, make sure that {outbox} continues the former table's values of `order_by` (`walpost docs \
-                     recovery`), copy them into it{}, and repeat this command",
-                    copy.unwrap_or_default()
+                     recovery`), copy them into it with `{copy}`, and repeat this command"
                 );
                 Cost::new(CostKind::Events, what).instead(way)
             }
             StrandedRows::Unchecked(why) => {
                 let what = format!("cannot check whether {former} had the only copy of unpublished rows: {why}");
-                Cost::new(CostKind::Unchecked, what)
+                let way = format!(
+                    "Remove that cause, or copy its unpublished rows into {outbox} (`walpost docs recovery`), and repeat this command"
+                );
+                Cost::unchecked(what, way)
             }
+            StrandedRows::Dropped => Cost::unknown_past(format!(
+                "cannot check whether {former} had the only copy of unpublished rows: it was dropped"
+            )),
         }
     })
 }
 
 /// Returns how to publish the events that only the `former` publication can decode. `command` then changes to the new one.
-pub(super) fn drain_former_publication(former: &str, command: &str) -> String {
+pub(super) fn drain_former_publication(former: &str, command: CommandLine) -> String {
     format!(
         "To publish them first, set `postgres.publication` back to {former}, start the publisher, and run `walpost drain`. Then stop \
-         it, and run `walpost {command}` with the new name"
+         it, and run {} with the new name",
+        command.inline()
     )
 }
+
+/// Returns the former publication, if the slot can still be decoded with it. `pgoutput` looks for the name that it had then.
+pub(super) fn usable_former_publication<'a>(
+    facts: &SlotFacts,
+    survey: &'a Survey,
+) -> Option<&'a str> {
+    let recorded = facts.state.publication_name();
+    let former = survey.former_publication.as_deref();
+    former.filter(|former| recorded.is_none_or(|name| name == *former))
+}
+
+/// Returns how to publish the events from before the publication was renamed, dropped or replaced.
+pub(super) fn accept_under_former_name(facts: &SlotFacts, names: &Names) -> String {
+    let rename = match facts.state.publication_name() {
+        Some(name) if name == names.publication => String::new(),
+        Some(name) => {
+            format!("rename the publication to {name}, set `postgres.publication` back to that, ")
+        }
+        None => "give the publication its former name if that has changed, ".into(),
+    };
+    format!(
+        "To publish them first, {rename}run `walpost init --accept-publication`, and start the publisher. It stops where the \
+         publication was missing; then run `walpost recover`"
+    )
+}
+
+/// The last way to save events that no publisher can read from the slot.
+pub(super) const RESCUE: &str = "read the events from a copy of the slot and insert them again, as \"Events that no publisher can \
+    read\" in `walpost docs recovery` shows";
 
 /// The requests for tables that the configuration lacks are deleted.
 pub(super) fn backfills_left_out(facts: &SlotFacts, names: &Names) -> Option<Cost> {

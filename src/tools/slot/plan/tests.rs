@@ -137,6 +137,7 @@ fn recover_takes_no_time_out_for_an_answer() {
             redundant,
             has_all_rows: false,
             is_cut_short: true,
+            ..Inspection::default()
         };
         let survey = Survey {
             inspection,
@@ -229,7 +230,8 @@ fn a_table_is_left_out_only_if_it_is_drained_and_no_other_service_needs_it() {
     };
     let facts = recorded(5, "public.orders");
     let plan = |survey: &Survey| init::plan(&facts, &names(), &options, (survey, None)).unwrap();
-    let drained = plan(&Survey::default());
+    is_refused(&plan(&Survey::default()), "may hold unpublished events");
+    let drained = plan(&holding(5, 0));
     assert!(drained.admit(false).is_ok() && drained.costs[0].what.contains("public.orders"));
     is_refused(&plan(&holding(5, 4)), "4 unpublished events");
     let has_former_table = true;
@@ -260,7 +262,7 @@ fn uninstall_counts_only_what_no_other_layout_has() {
 }
 
 #[test]
-fn uninstall_refuses_only_for_a_last_copy_or_a_hole_in_a_hand_over() {
+fn uninstall_refuses_only_for_a_possible_last_copy_or_a_hole_in_a_hand_over() {
     let plan = |rows, deleted, has_successor| {
         let mut backlog = Backlog::default();
         (backlog.is_decoded, backlog.shared.has_successor) = (true, has_successor);
@@ -278,11 +280,18 @@ fn uninstall_refuses_only_for_a_last_copy_or_a_hole_in_a_hand_over() {
     };
     is_refused(&plan(16, Some(2), false), "last copy of 2 events");
     is_refused(&plan(16, Some(0), true), "other number of shards");
-    for plan in [
-        plan(16, Some(0), false),
-        plan(16, None, false),
-        plan(0, Some(0), true),
-    ] {
+    is_refused(&plan(16, None, false), "cannot be looked up");
+    for plan in [plan(16, Some(0), false), plan(0, Some(0), true)] {
         assert!(plan.admit(false).is_ok());
+    }
+    for (is_decoded, why) in [(true, "too much WAL"), (false, "cannot be decoded")] {
+        let backlog = Backlog {
+            is_decoded,
+            is_partial: is_decoded,
+            ..Backlog::default()
+        };
+        let known = (&Survey::default(), &backlog);
+        let plan = uninstall::plan(&healthy(), &names(), Default::default(), known);
+        is_refused(&plan, why);
     }
 }

@@ -1,7 +1,7 @@
 //! Plans `walpost uninstall`.
 //!
 //! Rows that stay in their table can be published later, so the plan only names them. It refuses to
-//! destroy the last copy of an event, and to leave a hole in a hand-over of shards.
+//! destroy what is or may be the last copy of an event, and to leave a hole in a hand-over of shards.
 
 use super::{Cost, CostKind, Plan, Survey, on_primary, reader, risks};
 use crate::{
@@ -204,9 +204,12 @@ pub fn plan(
         costs
             .push(Cost::new(CostKind::Order, what.into()).instead(risks::CLOSE_LETTERS.to_owned()));
     }
-    let said = risks::interrupted_repeat(facts, survey).into_iter();
-    let said = said.chain(risks::tables_left_out(facts, names, survey));
-    costs.extend(said.map(|cost| cost.instead(None)));
+    costs.extend(risks::interrupted_repeat(facts, survey).map(Cost::waived));
+    // The backlog has the events of these tables.
+    costs.extend(
+        left_out(&former_tables(facts, names))
+            .map(|tables| Cost::new(CostKind::Tables, risks::no_longer_published(names, &tables))),
+    );
     costs.extend(unserved(facts, names, shared));
     Plan::new(costs, Vec::new(), steps.map(|(_, step)| step).collect())
 }
@@ -255,8 +258,33 @@ fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Vec<Cost> {
     };
     said.extend(backlog.tables.iter().filter_map(rows_that_stay));
     let cost = |what| Cost::new(CostKind::Events, what);
-    let refusal = refusal.map(|what| cost(what).instead(way_to_drain(facts, names, shared)));
+    let way = way_to_drain(facts, names, shared);
+    let refusal = match (refusal, why_unchecked(facts, backlog)) {
+        (Some(what), _) => Some(cost(what).instead(way)),
+        (None, Some(why)) => {
+            let what =
+                format!("cannot check whether slot {slot} has the last copy of an event: {why}");
+            Some(Cost::unchecked(what, way))
+        }
+        (None, None) => None,
+    };
     said.into_iter().map(cost).chain(refusal).collect()
+}
+
+/// Returns why the slot may have a last copy that was not found.
+fn why_unchecked(facts: &SlotFacts, backlog: &Backlog) -> Option<String> {
+    if facts.slot_has_wal() && !backlog.is_decoded {
+        return Some("the slot cannot be decoded".into());
+    }
+    if backlog.is_partial {
+        return Some("the slot has too much WAL to search".into());
+    }
+    let mut tables = backlog.tables.iter();
+    let unknown = tables.find(|table| table.rows > 0 && table.deleted.is_none())?;
+    Some(format!(
+        "its waiting rows cannot be looked up in table {}",
+        unknown.table
+    ))
 }
 
 /// Says which rows stay unpublished in their table, and how to publish them.

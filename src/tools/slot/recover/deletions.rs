@@ -70,6 +70,12 @@ impl Deletions {
         self.0.iter().filter_map(OfTable::cost).collect()
     }
 
+    /// Returns whether the count has left out the oldest or the newest rows of a table.
+    pub fn has_uncounted_rows(&self) -> bool {
+        let mut counts = self.0.iter().flat_map(|table| &table.gaps);
+        counts.any(|gaps| gaps.is_open_below || gaps.is_open_above)
+    }
+
     /// Returns the costs that an earlier count did not have.
     pub fn news(&self, earlier: &Deletions) -> impl Iterator<Item = Cost> {
         let both = self.0.iter().zip(&earlier.0);
@@ -92,7 +98,10 @@ impl Deletions {
 
 impl OfTable {
     fn cost(&self) -> Option<Cost> {
-        Some(Cost::new(self.kind?, self.text.clone()))
+        Some(match self.kind? {
+            CostKind::Unchecked => Cost::unknown_past(self.text.clone()),
+            kind => Cost::new(kind, self.text.clone()),
+        })
     }
 
     fn missing(&self) -> Option<u64> {

@@ -122,18 +122,33 @@ impl Inspector<'_> {
     ) -> anyhow::Result<()> {
         let mut lookups = HashMap::new();
         for (reader, lookup) in self.lookups().await? {
-            lookups.insert(reader.table().name.clone(), (reader, lookup));
+            lookups.insert(
+                reader.table().name.clone(),
+                (reader, lookup.clone(), lookup),
+            );
         }
         let server = (self.setup.conninfo(), self.setup.client());
         let slot = (self.setup.names(), self.facts);
         let mut copy = SlotCopy::open(self.config, server, slot, APPLICATION).await?;
+        copy.include_partitions(self.setup.names(), self.facts)
+            .await?;
         let end = copy.end_of_wal().await?;
         while !copy.is_past(end) {
-            let batch_end = found.events + BATCH;
+            let mut batch = 0;
             let read = copy.read_to(end, |row| {
+                batch += 1;
                 let table = &row.shape.mapping.table;
-                if let Some((reader, lookup)) = lookups.get_mut(table) {
-                    let index = |name: &str| row.shape.columns.iter().position(|it| it == name);
+                let index = |name: &str| row.shape.columns.iter().position(|it| it == name);
+                if row.is_of_partition {
+                    if row.position.commit >= self.gap.position {
+                        found.rows_of_partitions += 1;
+                        if let Some((_, _, of_partitions)) = lookups.get_mut(table) {
+                            of_partitions.seek(row.tuple, index);
+                        }
+                    }
+                    return batch < BATCH;
+                }
+                if let Some((reader, lookup, _)) = lookups.get_mut(table) {
                     // A column list of the publication may have left out a part of the row.
                     let is_whole = (reader.shape().columns.iter()).all(|it| index(it).is_some());
                     if is_whole
@@ -150,10 +165,12 @@ impl Inspector<'_> {
                     }
                 }
                 found.events += 1;
-                found.events < batch_end
+                batch < BATCH
             });
             let read = read.await;
-            for (reader, lookup) in lookups.values_mut() {
+            for (reader, lookup, of_partitions) in lookups.values_mut() {
+                let present = of_partitions.look_up(reader.client(), self.setup.conninfo(), None);
+                found.rows_of_partitions -= present.await?.found;
                 let filter = reader.shape().mapping.condition.as_deref();
                 found.redundant += lookup
                     .look_up(reader.client(), self.setup.conninfo(), filter)

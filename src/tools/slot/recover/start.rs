@@ -6,6 +6,7 @@ use jiff::Timestamp;
 use super::inspection::WantedRows;
 use crate::{
     base::{
+        command_line::walpost,
         error::{Exit, Stop},
         fix::{Fix, FixId},
         time::in_utc,
@@ -41,28 +42,36 @@ pub(super) struct Starts<'a> {
     readers: &'a [Reader],
     requests: Vec<BackfillRequest>,
     firsts: Vec<Option<Start>>,
+    /// The tables in which a chosen time may leave out rows that are due.
+    by_time_alone: Vec<String>,
 }
 
 impl<'a> Starts<'a> {
     /// `must_be_exact`: an estimate from the ends of the index is not enough.
     pub async fn find(
+        setup: &Setup,
+        facts: &SlotFacts,
         readers: &'a [Reader],
-        slot: &str,
         mut requests: Vec<BackfillRequest>,
         rows: Rows,
         must_be_exact: bool,
     ) -> anyhow::Result<Self> {
         let mut firsts = Vec::new();
+        let mut by_time_alone = Vec::new();
         for (reader, request) in readers.iter().zip(&mut requests) {
             // After clean-up it harms to begin at an old row that the estimate has missed.
             let exact = must_be_exact || has_removed_rows(reader).await?;
             let mut start = find_start(reader, request.since, exact).await?;
             // A chosen time is widened to the rows that are still due, but not to old rows that only look so.
-            if let (Rows::SinceTime(_), Some(Start::At(first))) = (rows, &start)
-                && begins_at_rewritten(reader, slot, request.since, first).await?
+            if let (Rows::SinceTime(time), Some(Start::At(first))) = (rows, &start)
+                && begins_at_old_row(setup, facts, reader, request, first).await?
             {
-                request.since.transaction = None;
+                let time = request.since.time.unwrap_or(time);
+                request.since = BackfillStart::time(time);
                 start = find_start(reader, request.since, exact).await?;
+                if first_time_after(reader, &setup.names().slot).await? < Some(time) {
+                    by_time_alone.push(reader.table().quoted());
+                }
             }
             firsts.push(start);
         }
@@ -70,7 +79,12 @@ impl<'a> Starts<'a> {
             readers,
             requests,
             firsts,
+            by_time_alone,
         })
+    }
+
+    pub fn by_time_alone(&self) -> &[String] {
+        &self.by_time_alone
     }
 
     pub fn requests(&self) -> &[BackfillRequest] {
@@ -128,26 +142,15 @@ impl<'a> Starts<'a> {
         facts: &SlotFacts,
         mark: Option<&Horizon>,
     ) -> anyhow::Result<()> {
-        let former = former_tables(facts, setup.names());
-        let slot = &setup.names().slot;
         for ((reader, request), start) in self.each() {
             let Some(Start::At(first)) = start else {
                 continue;
             };
             let is_begun = facts.unfinished().any(|old| old.outbox == request.outbox);
-            let is_replaced = former.iter().any(|table| table.name == request.outbox);
             let is_chosen = request.reason != Reread::Recover;
-            let is_old = if request.since == BackfillStart::ALL {
-                // The operator has already decided on an unfinished request for all rows.
-                is_replaced
-                    && !is_begun
-                    && (is_before_slot(reader, slot, first).await?
-                        || is_rewritten(reader, slot, first, 0).await?)
-            } else {
-                request.since.may_begin_unasked(is_chosen)
-                    && begins_at_rewritten(reader, slot, request.since, first).await?
-            };
-            if !is_old {
+            let is_judged =
+                request.since == BackfillStart::ALL || request.since.may_begin_unasked(is_chosen);
+            if !is_judged || !begins_at_old_row(setup, facts, reader, request, first).await? {
                 continue;
             }
             let mapping = &reader.shape().mapping;
@@ -178,6 +181,28 @@ impl<'a> Starts<'a> {
     }
 }
 
+/// Returns whether the row with this value of `order_by` only looks unpublished, because it was written again or copied.
+async fn begins_at_old_row(
+    setup: &Setup,
+    facts: &SlotFacts,
+    reader: &Reader,
+    request: &BackfillRequest,
+    first: &str,
+) -> anyhow::Result<bool> {
+    let slot = &setup.names().slot;
+    if request.since != BackfillStart::ALL {
+        return begins_at_rewritten(reader, slot, request.since, first).await;
+    }
+    // The operator has already decided on an unfinished request for all rows.
+    let is_begun = facts.unfinished().any(|old| old.outbox == request.outbox);
+    let former = former_tables(facts, setup.names());
+    let is_replaced = former.iter().any(|table| table.name == request.outbox);
+    Ok(is_replaced
+        && !is_begun
+        && (is_before_slot(reader, slot, first).await?
+            || is_rewritten(reader, slot, first, 0).await?))
+}
+
 /// Asks the operator if a publisher would refuse to begin one of the requested backfills.
 pub(super) async fn judge_unstarted(setup: &Setup, facts: &SlotFacts) -> anyhow::Result<()> {
     let unstarted = Vec::from_iter(facts.unfinished().filter(|it| it.is_judged_at_start()));
@@ -203,14 +228,14 @@ pub(super) async fn judge_unstarted(setup: &Setup, facts: &SlotFacts) -> anyhow:
             });
         }
     }
-    let starts = Starts::find(&readers, &setup.names().slot, requests, Rows::OfGap, true).await?;
+    let starts = Starts::find(setup, facts, &readers, requests, Rows::OfGap, true).await?;
     starts.refuse_rewritten(setup, facts, None).await
 }
 
 /// Nothing tells which rows were published: the operator decides.
 pub(super) async fn without_mark(setup: &Setup, readers: &[Reader]) -> anyhow::Result<Stop> {
     let cause = format!(
-        "There is no mark for {} at or below the lost position, as after a restore from a dump",
+        "There is no horizon for {} at or below the lost position, as after a restore from a dump",
         setup.names().listed()
     );
     let last = horizon::published_before(setup.client(), &setup.names().slot).await?;
@@ -248,42 +273,48 @@ async fn question(
             ""
         };
         choices.push((
-            format!("--since {safe}"),
+            walpost("recover").option("--since", safe),
             format!("{rows} (all that may be unpublished{unless})"),
         ));
     }
     // For the same rows `--all` is better, because clean-up may then remove them.
-    choices.insert(usize::from(fewest < all), ("--all".to_owned(), of_all));
+    choices.insert(
+        usize::from(fewest < all),
+        (walpost("recover --all"), of_all),
+    );
     match time {
         Some(time) if has_times && Some(time) != safe => {
             let rows = quantity(count(readers, BackfillStart::time(time)).await?, "row");
             choices.push((
-                format!("--since {time}"),
+                walpost("recover").option("--since", time),
                 format!("{rows} (enough if no row's time is earlier than its insert)"),
             ));
         }
         None if has_times => {
-            choices.push(("--since TIME".into(), "the rows from that time on".into()));
+            choices.push((
+                walpost("recover --since TIME"),
+                "the rows from that time on".into(),
+            ));
         }
         _ => {}
     }
     if let Some(position) = position {
         choices.push((
-            format!("--since {position}"),
+            walpost("recover").option("--since", position),
             "the old rows from there on too".into(),
         ));
     }
     if !has_times {
-        choices.push(("--accept-gap".into(), "none".into()));
+        choices.push((walpost("recover --accept-gap"), "none".into()));
     }
     // The first choice leaves no row out, so it is the step.
-    let (options, rows) = choices.remove(0);
+    let (command, rows) = choices.remove(0);
     let mut fix = Fix::steps(FixId::ChooseRows)
         .text("Choose what to publish: ")
-        .walpost(&format!("recover {options}"))
+        .command(command)
         .text(&format!(" for {rows}"));
-    for (options, rows) in choices {
-        fix = fix.text(&format!(", or `walpost recover {options}` for {rows}"));
+    for (command, rows) in choices {
+        fix = fix.text(&format!(", or {} for {rows}", command.inline()));
     }
     Ok(stop!(
         Exit::Usage,
@@ -300,11 +331,14 @@ pub(super) fn tell_time(readers: &[Reader], time: Timestamp) -> Result<(), Stop>
 }
 
 /// For messages.
-pub(super) fn since(marks: &Marks, requests: &[BackfillRequest]) -> String {
+pub(super) fn since(marks: &Marks, has_gap: bool, requests: &[BackfillRequest]) -> String {
     let start_xid = marks.start.as_ref().map(|horizon| horizon.xid);
     let named = |since: &BackfillStart| match (since.time, since.transaction) {
         (None, None) => "from its first row".to_owned(),
         (Some(time), None) => format!("since {}", in_utc(time)),
+        (Some(time), Some(_)) if has_gap => {
+            format!("since {}, and the rows of the gap", in_utc(time))
+        }
         (Some(time), Some(_)) => {
             format!(
                 "since {}, and the rows that the slot still holds",

@@ -28,11 +28,12 @@ const MOST_LOOKUPS: u64 = 200_000;
 
 pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::Result<Backlog> {
     let Surveyor {
-        client,
+        session,
         config,
         names,
         facts,
     } = *surveyor;
+    let client = session.client();
     let former = former_tables(facts, names).into_iter();
     let oids: Vec<_> = facts.oids().chain(former.map(|table| table.oid)).collect();
     let mut peers = Vec::new();
@@ -73,7 +74,7 @@ pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::R
                 rows.add(relation, tuple);
             }
         };
-        let contents = slot_contents::read(client, config, (names, facts), until, &mut visit);
+        let contents = slot_contents::read(session, config, (names, facts), until, &mut visit);
         let Some(contents) = contents.await? else {
             return Ok(backlog);
         };

@@ -34,7 +34,7 @@ fn the_time_of_a_row_neither_hides_a_loss_nor_invents_one() {
     );
     assert_eq!(
         counts(&audit(&walpost, "", 3)),
-        json!({"rows": 3, "found": 1, "expired": 1, "missing": 1})
+        json!({"rows": 5, "found": 3, "expired": 1, "missing": 1})
     );
 
     // Without its row, a record of the same minutes may be of an earlier or a later event.
@@ -43,7 +43,7 @@ fn the_time_of_a_row_neither_hides_a_loss_nor_invents_one() {
         "DELETE FROM public.outbox WHERE event_id NOT IN ('{lost}', '{oldest}')"
     ));
     assert_eq!(state(&walpost, &lost), "unknown");
-    assert_eq!(counts(&audit(&walpost, "", 0))["undecided"], 1);
+    assert_eq!(counts(&audit(&walpost, "--from-seq 3", 0))["undecided"], 1);
 }
 
 #[test]

@@ -122,26 +122,33 @@ fn the_manual_saves_the_rows_if_the_new_table_counts_from_1_on_every_version() {
 }
 
 #[test]
-fn a_replaced_table_that_cannot_be_compared_is_an_unchecked_cost() {
-    for (statement, why) in [
-        ("DROP TABLE outbox_old", "it was dropped"),
-        (
-            "REVOKE SELECT ON outbox_old FROM CURRENT_USER",
-            "cannot read the rows",
-        ),
-    ] {
-        let (scene, walpost) = lost_slot();
-        as_owner(&scene, &[RENAME, CREATE, statement]);
-        assert_has(&gives_up(&walpost, "recover"), "unchecked", why);
-    }
+fn a_replaced_table_that_cannot_be_compared_needs_force_unless_it_was_dropped() {
+    let (scene, walpost) = lost_slot();
+    as_owner(&scene, &[RENAME, CREATE, "DROP TABLE outbox_old"]);
+    assert_has(
+        &gives_up(&walpost, "recover"),
+        "unchecked",
+        "it was dropped",
+    );
+
+    let (scene, walpost) = lost_slot();
+    let revoke = "REVOKE SELECT ON outbox_old FROM CURRENT_USER";
+    as_owner(&scene, &[RENAME, CREATE, revoke]);
+    let why = "cannot read the rows";
+    walpost
+        .command(&["recover"])
+        .expect(4, &["outbox_old", why, "--force"]);
+    assert_has(&gives_up(&walpost, "recover --force"), "unchecked", why);
+
     let (scene, walpost) = backfill();
     as_owner(&scene, &[RENAME, CREATE]);
     let _lock = lock_former_table(&scene);
-    assert_has(
-        &gives_up(&walpost, &format!("{ACCEPT} --timeout 4s")),
-        "unchecked",
-        "not compared within",
-    );
+    walpost
+        .command(&["init", "--accept-publication", "--timeout", "2s"])
+        .expect(
+            4,
+            &["outbox_old", "not compared within", "Nothing was changed"],
+        );
 }
 
 #[test]
@@ -192,7 +199,7 @@ fn a_table_that_left_the_publication_is_compared_with_the_slot() {
 }
 
 #[test]
-fn a_rotation_that_takes_the_table_out_of_the_publication_needs_no_flag_after_a_kill() {
+fn rows_that_a_table_got_outside_the_publication_are_saved_after_a_kill() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
     let mut run = scene.started(&walpost);
@@ -200,10 +207,12 @@ fn a_rotation_that_takes_the_table_out_of_the_publication_needs_no_flag_after_a_
     scene.wait_confirmed(60);
     run.kill();
     scene.wait_no_walsender();
+    let leave = format!("ALTER PUBLICATION {} DROP TABLE outbox", scene.tag);
+    as_owner(&scene, &[&leave]);
     scene.insert("a", 1);
-    let leave = format!("ALTER PUBLICATION {} DROP TABLE outbox_old", scene.tag);
-    as_owner(&scene, &[RENAME, CREATE, CONTINUE, &leave]);
+    as_owner(&scene, &[RENAME, CREATE, CONTINUE]);
     scene.insert("a", 1);
+    copy_as_advised(&scene, &walpost, "recover", "due for publishing");
     gives_up(&walpost, "recover");
     publish(&scene, &walpost);
     assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
@@ -245,8 +254,9 @@ fn rows_between_leaving_the_publication_and_the_stop_are_saved_on_every_version(
 }
 
 #[test]
-fn a_rotation_beside_a_publisher_needs_no_flag_if_no_row_was_missed() {
+fn the_copy_of_published_rows_that_look_due_only_repeats_events() {
     let (scene, walpost) = rotation_beside_a_publisher(0);
+    copy_as_advised(&scene, &walpost, "recover", "can look due");
     gives_up(&walpost, "recover");
     publish(&scene, &walpost);
     assert_eq!(first_arrivals(&scene), [1, 2, 3, 4]);
@@ -313,6 +323,17 @@ fn due_rows_that_the_new_table_has_need_no_flag() {
             assert_eq!(first_arrivals(&scene), [1, 2, 3]);
         }
     }
+}
+
+#[test]
+fn a_time_before_the_gap_does_not_give_up_backdated_rows_of_the_former_table() {
+    let (scene, walpost) = lost_slot();
+    let backdate = "UPDATE outbox SET occurred_at = '2001-01-01Z'";
+    as_owner(&scene, &[backdate, RENAME, CREATE, CONTINUE]);
+    copy_as_advised(&scene, &walpost, "recover --since 1d", "3 rows");
+    gives_up(&walpost, "recover --since 1d");
+    publish(&scene, &walpost);
+    assert_eq!(first_arrivals(&scene), [1, 2, 3]);
 }
 
 #[test]

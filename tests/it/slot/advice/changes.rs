@@ -116,7 +116,7 @@ fn the_former_publication_saves_the_events_after_a_forced_acceptance() {
 }
 
 #[test]
-fn a_publication_that_cannot_be_tried_is_accepted_unchecked() {
+fn a_publication_that_cannot_be_tried_is_not_accepted() {
     let mut site = Site::on(None);
     site.walpost.init();
     let older = Sql::new(site.scene.server.superuser(&site.scene.tag));
@@ -124,11 +124,13 @@ fn a_publication_that_cannot_be_tried_is_accepted_unchecked() {
     alter(&site, NARROW);
     site.drain();
     site.walpost.set("postgres.publication", "narrow");
-    let said = site
-        .walpost
-        .command(&["init", "--accept-publication", "--json"]);
-    let said = said.expect(0, &["application nightly"]).json();
-    assert_eq!(said["gives_up"][0]["kind"], "unchecked");
+    site.expect(
+        ACCEPT,
+        4,
+        &["application nightly", "cannot check", "--force"],
+    );
+    older.run("COMMIT");
+    site.expect(ACCEPT, 0, &["accepted"]);
 }
 
 /// Writes events that the stream lacks, so their rows have to stay.

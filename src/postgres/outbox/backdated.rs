@@ -1,0 +1,75 @@
+//! Finds the *backdated* rows of a period: they were written in it, but the application gave them an earlier time.
+//!
+//! Only a row's transaction shows when it was written, and the horizons relate transactions to times.
+
+use jiff::Timestamp;
+
+use super::{extent::extend_down, long_read::sequential_scans, reader::Reader, table::Order};
+use crate::postgres::{client::quote::ident, slot::horizon};
+
+/// A table of this size is read whole, whatever indexes it has.
+const SMALL_TABLE: u64 = 100_000;
+
+pub enum BackdatedRows {
+    /// No row was written in the period, or no horizon shows it.
+    None,
+    /// Selects them, as SQL.
+    Where(String),
+    /// Only a read of the whole table could find them, and the period alone needs no such read.
+    NotSearched,
+}
+
+/// `column` has the rows' times. The period includes `from`, and ends before `to`.
+pub async fn find(
+    reader: &Reader,
+    column: &str,
+    from: Timestamp,
+    to: Option<Timestamp>,
+) -> anyhow::Result<BackdatedRows> {
+    let (client, table) = (reader.client(), reader.table());
+    let is_before = |time| format!("{} < {}", ident(column), table.time_for(column, time));
+    let after_start = horizon::first_transaction_after(client, from).await?;
+    let before_start = horizon::at_time(client, from).await?;
+    let after_end = match to {
+        Some(to) => horizon::first_transaction_after(client, to).await?,
+        None => None,
+    };
+    let mut either = Vec::from_iter(after_start.map(horizon::is_recent));
+    match &before_start {
+        // A row between two horizons may have been written before the period. It is added only if it is backdated for certain.
+        Some(start) => {
+            let is_backdated = is_before(horizon::time_before(client, start).await?);
+            either.push(format!("{} AND {is_backdated}", start.is_recent()));
+        }
+        None if after_start == after_end => return Ok(BackdatedRows::None),
+        None => {}
+    }
+    let mut all = vec![is_before(from), format!("({})", either.join(" OR "))];
+    all.extend(after_end.map(|xid| format!("NOT {}", horizon::is_recent(xid))));
+
+    let order_by = reader.order_by();
+    if order_by.order == Order::Indexed && table.time(&order_by.name).is_err() {
+        // The rows that were written since then are the last ones, whatever their times.
+        let oldest = before_start.map(|it| it.xid).or(after_start).unwrap_or(0);
+        let Some(first) = extend_down(reader, None, &horizon::is_recent(oldest)).await? else {
+            return Ok(BackdatedRows::None);
+        };
+        let mut last_rows = first.condition(order_by);
+        if order_by.is_nullable {
+            last_rows = format!("({last_rows} OR {} IS NULL)", order_by.quoted());
+        }
+        all.push(last_rows);
+    } else if !is_read_whole(reader, &format!("NOT {}", is_before(from))).await {
+        return Ok(BackdatedRows::NotSearched);
+    }
+    Ok(BackdatedRows::Where(all.join(" AND ")))
+}
+
+/// Returns whether the table is small, or a search for `condition` reads most of it anyway.
+async fn is_read_whole(reader: &Reader, condition: &str) -> bool {
+    let mut sizes = sequential_scans(reader, "true").await;
+    let table_rows: u64 = sizes.values().sum();
+    let scanned = sequential_scans(reader, condition).await;
+    sizes.retain(|table, _| scanned.contains_key(table));
+    table_rows <= SMALL_TABLE || sizes.values().sum::<u64>() >= table_rows / 2
+}
