@@ -17,7 +17,7 @@ use tokio_postgres::{
     error::{DbError, SqlState},
     types::{ToSql, Type},
 };
-use tracing::debug;
+use tracing::{debug, warn};
 
 use crate::{
     config::{Config, mappings},
@@ -139,7 +139,7 @@ pub async fn read(
     let peeked = peek.await;
     client.batch_execute("ROLLBACK").await.map_err(explain)?;
     if session.has_skipped_rows.swap(false, Relaxed) {
-        debug!("cannot count the events in the slot: it is older than the publication");
+        warn!("cannot count the events in the slot: it is older than the publication");
         return Ok(None);
     }
     let mut contents = counter.contents;
@@ -151,7 +151,7 @@ pub async fn read(
                 Some(&SqlState::QUERY_CANCELED) => true,
                 Some(&SqlState::OBJECT_IN_USE) => return Err(explain(error)),
                 _ => {
-                    debug!("cannot count the events in the slot: {:#}", explain(error));
+                    warn!("cannot count the events in the slot: {:#}", explain(error));
                     return Ok(None);
                 }
             }

@@ -369,7 +369,7 @@ fn every_command_works_with_the_rights_that_are_named_for_it_on_every_version() 
     drain("1s").expect(6, &[]);
     looking
         .command(&["uninstall", "--yes"])
-        .expect(1, &["permission|must be", "42501"]);
+        .expect(4, &["permission|must be", "42501"]);
     assert!(scene.slot().is_some());
     walpost
         .command(&["uninstall", "--yes", "--drop-schema"])
