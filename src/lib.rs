@@ -20,6 +20,7 @@
 //! | `core/session/standbys.rs` | How long the slot waits for a standby that lacks dead letters |
 //! | `postgres/slot/store.rs` | Each change of `walpost.slot` and `walpost.backfill`, and its fence. `state.rs` beside it parses the row |
 //! | `postgres/slot/diagnosis.rs` | Whether the slot and its publication may be read |
+//! | `tools/recover/decide/repair.rs` | When a damaged slot is dropped. `tools/slot/plan.rs` says when a command refuses |
 //! | `core/dead_letter.rs` | Which rows are stored, held and sent again. `dead_letters/store.rs` writes them |
 //! | `core/decode.rs` | Which changes are events |
 //! | `core/sink/kafka.rs` | When a record counts as delivered |

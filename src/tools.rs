@@ -3,6 +3,8 @@
 pub mod audit;
 pub(crate) mod check;
 pub(crate) mod debezium;
+pub(crate) mod missing_numbers;
+pub mod recover;
 pub(crate) mod replay_guard;
 pub mod slot;
 pub(crate) mod slot_copy;

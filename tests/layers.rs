@@ -101,7 +101,14 @@ const LAYERS: [(&str, &[&str]); 4] = [
     ),
     (
         "tools",
-        &["debezium", "check", "slot", "replay_guard", "audit"],
+        &[
+            "debezium",
+            "check",
+            "recover",
+            "slot",
+            "replay_guard",
+            "audit",
+        ],
     ),
     (
         "postgres",
@@ -127,7 +134,12 @@ const LAYERS: [(&str, &[&str]); 4] = [
 ];
 
 /// These folders decide and do nothing else: they are given the time, and have no socket and no task.
-const CORES: [&str; 3] = ["core", "consume/core", "tools/audit/judge"];
+const CORES: [&str; 4] = [
+    "core",
+    "consume/core",
+    "tools/audit/judge",
+    "tools/recover/decide",
+];
 
 const NOT_IN_CORE: [&str; 9] = [
     ".elapsed()",
@@ -322,7 +334,18 @@ fn commands_run_no_sql_of_their_own() {
 
 #[test]
 fn the_path_of_a_row_links_to_at_most_15_functions_that_exist() {
-    let page = include_str!("../docs/internals/architecture.md");
+    assert_links_to_functions("The path of a row");
+}
+
+#[test]
+fn the_path_of_recover_links_to_at_most_15_functions_that_exist() {
+    assert_links_to_functions("The path of `recover`");
+}
+
+/// Checks the links in one section of the page. Each names a type or a module, and one of its functions.
+fn assert_links_to_functions(heading: &str) {
+    let mut sections = include_str!("../docs/internals/architecture.md").split("\n## ");
+    let page = sections.find(|it| it.starts_with(heading)).unwrap();
     let link = Regex::new(r"\[`(\w+)::(\w+)`\]\(\.\./\.\./src/([\w/]+)\.rs\)").unwrap();
     let links: Vec<_> = link.captures_iter(page).map(|it| it.extract().1).collect();
     assert_eq!(links.len(), page.matches("[`").count());
@@ -330,7 +353,9 @@ fn the_path_of_a_row_links_to_at_most_15_functions_that_exist() {
     let modules = modules();
     let missing = links.iter().filter(|[name, function, module]| {
         let method = format!(r"(?s)\nimpl[^{{]* {name}[ <\n][^{{]*\{{\n(?:\n|    [^\n]*\n)*?    [\w() ]*fn {function}[(<]");
-        !modules.get(*module).is_some_and(|code| Regex::new(&method).unwrap().is_match(code))
+        let is_module = module.ends_with(&format!("/{name}"));
+        let definition = if is_module { format!(r"\n[\w() ]*fn {function}[(<]") } else { method };
+        !modules.get(*module).is_some_and(|code| Regex::new(&definition).unwrap().is_match(code))
     });
     assert_none(
         missing.map(|[name, function, module]| format!("{module} has no {name}::{function}")),

@@ -7,9 +7,10 @@ use crate::{
     config::Config,
     os::env::Env,
     postgres::{client::conninfo::ConnInfo, slot::facts::Names},
-    tools::slot::{
-        self, Setup,
-        plan::recover::{Options, Rows},
+    tools::{
+        self,
+        recover::{Options, decide::Choice},
+        slot::Setup,
     },
 };
 
@@ -17,18 +18,18 @@ pub async fn recover(config: &Config, env: &Env, flags: &cli::Recover) -> anyhow
     let names = Names::of(config)?;
     let conninfo = ConnInfo::resolve(&config.postgres, env)?;
     let out = Out::new(flags.json);
-    let rows = match flags.since {
-        Some(LostSince::Position(position)) => Rows::SincePosition(position),
+    let choice = match flags.since {
+        Some(LostSince::Position(position)) => Choice::SincePosition(position),
         Some(LostSince::Time(time)) => {
             out.print_time_range(Some(time), None)?;
-            Rows::SinceTime(time)
+            Choice::SinceTime(time)
         }
-        None if flags.all => Rows::All,
-        None if flags.accept_gap => Rows::None,
-        None => Rows::OfGap,
+        None if flags.all => Choice::AllRows,
+        None if flags.accept_gap => Choice::AcceptGap,
+        None => Choice::Gap,
     };
     let options = Options {
-        rows,
+        choice,
         dry_run: flags.dry_run,
         force: flags.force,
     };
@@ -42,7 +43,7 @@ pub async fn recover(config: &Config, env: &Env, flags: &cli::Recover) -> anyhow
     )
     .await
     .inspect_err(|error| out.print_steps(error))?;
-    let done = slot::recover(&setup, config, options)
+    let done = tools::recover::recover(&setup, config, options)
         .await
         .inspect_err(|error| out.print_steps(error))?;
     out.object(&done)?;

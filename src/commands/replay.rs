@@ -26,11 +26,11 @@ use crate::{
         outbox::{
             around::Chosen,
             order_by,
-            ranges::Start,
+            ranges::ReadFrom,
             reader::Reader,
             search::LateRows,
             selection::Selection,
-            sequence_gaps::{self, SequenceGaps},
+            unpublished::missing_numbers::{self, MissingNumbers},
         },
         slot::{
             catch_up::{self, Lagging},
@@ -42,8 +42,8 @@ use crate::{
     sink::{SinkIo, with_sink},
     stop,
     tools::{
+        missing_numbers::{MissingNumbersReport, list_ranges},
         replay_guard::Repeat,
-        slot::{GapReport, named},
     },
 };
 
@@ -102,9 +102,9 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
             "no row is selected, because --from-seq {from} is above --to-seq {to}: swap the two numbers"
         );
     }
-    let gaps = match key {
+    let numbers = match key {
         Some(_) => Err("a gap in the numbers does not tell its key".to_owned()),
-        None => sequence_gaps::between(selection.reader(), &found, from_seq, to_seq).await?,
+        None => missing_numbers::between(selection.reader(), &found, from_seq, to_seq).await?,
     };
     if !options.dry_run {
         caught_up(&client, &names.slot).await?;
@@ -125,7 +125,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         out,
         outbox,
         key,
-        gaps,
+        numbers,
         nulls,
     };
     if options.dry_run {
@@ -133,7 +133,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     }
     let from = Replay {
         shape: selection.reader().shape().clone(),
-        rows: selection.begun().ranges(Start::First),
+        rows: selection.begun().ranges(ReadFrom::First),
         filter,
         pace: Pace::new(options.rate, std::time::Instant::now()),
     };
@@ -228,7 +228,7 @@ async fn restrict<'a>(
     let name = table(&outbox.table);
     if options.from.is_none() && options.bounds.to.is_none() {
         let has_range = options.bounds.from_seq.or(options.bounds.to_seq).is_some();
-        if has_range && let Some(other) = sequence_gaps::other_type(selection.reader()).await? {
+        if has_range && let Some(other) = missing_numbers::other_type(selection.reader()).await? {
             return Err(stop!(
                 Exit::Usage,
                 "column {} of {name} has type {other}, which is not a number: use --from and --to",
@@ -319,7 +319,7 @@ struct Replayed<'a> {
     /// The first ones.
     failures: Vec<Row<'a>>,
     /// Numbers that no row has; `null` where they cannot be counted.
-    numbers: Option<GapReport>,
+    numbers: Option<MissingNumbersReport>,
 }
 
 #[derive(Serialize)]
@@ -335,7 +335,7 @@ struct Printer<'a> {
     out: Out,
     outbox: &'a Outbox,
     key: Option<&'a str>,
-    gaps: Result<SequenceGaps, String>,
+    numbers: Result<MissingNumbers, String>,
     nulls: Nulls,
 }
 
@@ -349,7 +349,7 @@ impl Printer<'_> {
     ) -> anyhow::Result<Exit> {
         let mut progress = Progress::of(total, "rows", READING)?;
         let shape = selection.reader().shape().clone();
-        let mut rows = selection.ranges(Start::First);
+        let mut rows = selection.ranges(ReadFrom::First);
         while let Some(TableRow { tuple, .. }) = rows.next().await? {
             filter.apply(&shape, &tuple);
             let counts = filter.counts();
@@ -371,7 +371,7 @@ impl Printer<'_> {
         ))?;
         let topics = Topic::look_up(config, &summary.topics).await;
         self.print_topics(&summary, &topics)?;
-        self.print_gaps(&summary)?;
+        self.print_missing_numbers(&summary)?;
         self.out.print_line("nothing was published")?;
         let exit = self.unless_key_is_held(&summary);
         self.print("would_publish", &summary, None, topics)?;
@@ -388,7 +388,7 @@ impl Printer<'_> {
         ))?;
         let topics = Topic::list(&summary.topics);
         self.print_topics(&summary, &topics)?;
-        self.print_gaps(&summary)?;
+        self.print_missing_numbers(&summary)?;
         for Row {
             event_id,
             topic,
@@ -455,8 +455,8 @@ impl Printer<'_> {
         }
     }
 
-    fn print_gaps(&self, summary: &Summary) -> anyhow::Result<()> {
-        self.out.print_line(&match &self.gaps {
+    fn print_missing_numbers(&self, summary: &Summary) -> anyhow::Result<()> {
+        self.out.print_line(&match &self.numbers {
             _ if summary.filtered.rows == 0 && summary.filtered.other_topics > 0 => {
                 "no selected row goes to this topic; --dry-run without --topic lists theirs".into()
             }
@@ -465,13 +465,13 @@ impl Printer<'_> {
             }
             Err(_) if summary.filtered.rows == 0 => "no row is in this range; deleted rows cannot be counted".into(),
             Err(why) => format!("deleted rows cannot be counted: {why}"),
-            Ok(SequenceGaps { column, from, to, missing: 0, .. }) => format!(
+            Ok(MissingNumbers { column, from, to, missing: 0, .. }) => format!(
                 "deleted rows: none, every number of column {column} from {from} to {to} has a row"
             ),
-            Ok(SequenceGaps { column, from, to, missing, ranges, .. }) => format!(
+            Ok(MissingNumbers { column, from, to, missing, ranges, .. }) => format!(
                 "deleted rows: at most {missing}. These numbers of column {column} from {from} to {to} have no row: {}. Transactions that were \
                  rolled back leave the same gaps",
-                named(ranges, *missing)
+                list_ranges(ranges, *missing)
             ),
         })
     }
@@ -495,7 +495,10 @@ impl Printer<'_> {
             without_value: self.nulls.rows,
             failed: summary.failures.rows,
             failures: failures(summary).collect(),
-            numbers: self.gaps.ok().map(|gaps| GapReport::of(name, gaps)),
+            numbers: self
+                .numbers
+                .ok()
+                .map(|numbers| MissingNumbersReport::new(name, numbers)),
         })
     }
 }

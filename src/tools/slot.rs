@@ -1,25 +1,21 @@
-//! `init`, `recover`, `skip` and `uninstall`: plan, then apply.
+//! `init`, `skip` and `uninstall`, and what they share with [`recover`](super::recover): plan, then apply.
 //!
 //! Each reads facts, has a function of [`plan`] turn them into steps and what those would give up,
 //! says that, and only then changes anything. The simulator runs the same plans.
 
 mod from_slot;
-mod gap_report;
 mod init;
 mod new_publication;
 pub mod plan;
-mod recover;
 mod setup;
 mod skip;
-mod stranded;
-mod survey;
+pub(super) mod stranded;
+pub(super) mod survey;
 mod uninstall;
 
 pub use self::{
-    gap_report::{GapReport, named},
     init::{Report, init},
-    recover::recover,
-    setup::{Setup, can_create_slot},
+    setup::{Setup, can_create_slot, check_server, warn_all},
     skip::skip,
     uninstall::Uninstall,
 };

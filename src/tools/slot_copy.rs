@@ -67,6 +67,13 @@ pub struct Row<'a> {
     pub is_of_partition: bool,
 }
 
+impl Row<'_> {
+    /// Returns the place of a column in the tuple, if the publication has sent that column.
+    pub fn column_index(&self, name: &str) -> Option<usize> {
+        self.shape.columns.iter().position(|column| column == name)
+    }
+}
+
 /// The stream of a temporary copy.
 pub struct SlotCopy<'a> {
     client: &'a Client,

@@ -1,5 +1,5 @@
 //! Commands that take several statements. Publishers and other commands go on between two of them, and a command may be
-//! killed before each. Each runs the real plan of `src/tools/slot/plan`.
+//! killed before each. Each runs the real plan of `src/tools/slot/plan` or `src/tools/recover/decide`.
 
 mod drain;
 mod init;

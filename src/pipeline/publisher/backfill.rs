@@ -30,8 +30,12 @@ use crate::{
     },
     postgres::{
         outbox::{
-            columns::known_tables, extent::Pass, ranges, reader::Reader,
-            rewritten::begins_at_rewritten, selection::Selection, table::known_types,
+            columns::known_tables,
+            ranges,
+            reader::Reader,
+            selection::Selection,
+            table::known_types,
+            unpublished::{extent::Pass, rewritten::begins_at_rewritten},
         },
         slot::backfill::BackfillRun,
     },
@@ -169,7 +173,7 @@ impl Backfills {
         &self,
         slot: &SlotKeeper,
         table: &str,
-    ) -> anyhow::Result<(Selection, BackfillRun, ranges::Start)> {
+    ) -> anyhow::Result<(Selection, BackfillRun, ranges::ReadFrom)> {
         let mut mappings = self.mappings.iter();
         let Some(mapping) = mappings.find(|mapping| mapping.table.to_string() == table) else {
             return Err(stop!(
@@ -219,7 +223,7 @@ async fn find_start(
     slot: &SlotKeeper,
     table: &str,
     limit: &TimeLimit,
-) -> anyhow::Result<ranges::Start> {
+) -> anyhow::Result<ranges::ReadFrom> {
     if let Some(place) = &work.reached {
         selection.only_until(work.last.as_deref(), work.since)?;
         info!(
@@ -238,10 +242,10 @@ async fn find_start(
     let (start, rows) = match pass.extent() {
         Some(extent) => (extent.start, extent.rows),
         // No row qualifies. Reading an empty range completes the request.
-        None => (ranges::Start::Nulls, 0),
+        None => (ranges::ReadFrom::Nulls, 0),
     };
     let first = match &start {
-        ranges::Start::At(first) => Some(first.as_str()),
+        ranges::ReadFrom::At(first) => Some(first.as_str()),
         _ => None,
     };
     // `recover` has judged the first row too, but an UPDATE may have committed since.

@@ -9,7 +9,8 @@ use crate::{
     base::error::{Exit, Failure, Stop},
     core::wal::position::Lsn,
     postgres::{
-        client::server_error::ServerError, outbox::gap::at_stake, slot::publication::Missed,
+        client::server_error::ServerError, outbox::unpublished::at_stake::at_stake,
+        slot::publication::Missed,
     },
 };
 

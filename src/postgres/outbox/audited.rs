@@ -19,7 +19,7 @@ use crate::{
             error::{OUR_ROLE, explain, unless_denied},
             quote::{ident, literal},
         },
-        slot::{condition, horizon::writer},
+        slot::{condition, horizon::full_xid},
     },
 };
 
@@ -194,7 +194,7 @@ pub async fn columns_and_facts(
     );
     Ok(format!(
         "{columns}, {}, {}, {before_slot}",
-        writer("xmin"),
+        full_xid("xmin"),
         row_order(reader)
     ))
 }
@@ -232,7 +232,7 @@ pub(super) fn row_order(reader: &Reader) -> String {
     match time {
         _ if is_numbered(reader) => table.order_by.quoted(),
         Some(time) => format!("pg_catalog.floor(extract(epoch FROM {time}) * 1000)"),
-        None => writer("xmin"),
+        None => full_xid("xmin"),
     }
 }
 
@@ -256,7 +256,7 @@ async fn before_slot(reader: &Reader, slot: &str) -> anyhow::Result<String> {
     let Some(row) = rows.first() else {
         return Ok("false".into());
     };
-    let is_older = format!("{} < {}", writer("xmin"), row.try_get::<_, i64>(0)?);
+    let is_older = format!("{} < {}", full_xid("xmin"), row.try_get::<_, i64>(0)?);
     let (above, column): (Option<&str>, Option<&str>) = (row.try_get(1)?, row.try_get(2)?);
     let order_by = reader.order_by();
     Ok(match above {

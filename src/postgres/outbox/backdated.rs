@@ -4,7 +4,9 @@
 
 use jiff::Timestamp;
 
-use super::{extent::extend_down, long_read::sequential_scans, reader::Reader, table::Order};
+use super::{
+    long_read::sequential_scans, reader::Reader, table::Order, unpublished::extent::extend_down,
+};
 use crate::postgres::{client::quote::ident, slot::horizon};
 
 /// A table of this size is read whole, whatever indexes it has.
@@ -34,7 +36,7 @@ pub async fn find(
         Some(to) => horizon::first_transaction_after(client, to).await?,
         None => None,
     };
-    let mut either = Vec::from_iter(after_start.map(horizon::is_recent));
+    let mut either = Vec::from_iter(after_start.map(horizon::written_since));
     match &before_start {
         // A row between two horizons may have been written before the period. It is added only if it is backdated for certain.
         Some(start) => {
@@ -45,13 +47,13 @@ pub async fn find(
         None => {}
     }
     let mut all = vec![is_before(from), format!("({})", either.join(" OR "))];
-    all.extend(after_end.map(|xid| format!("NOT {}", horizon::is_recent(xid))));
+    all.extend(after_end.map(|xid| format!("NOT {}", horizon::written_since(xid))));
 
     let order_by = reader.order_by();
     if order_by.order == Order::Indexed && table.time(&order_by.name).is_err() {
         // The rows that were written since then are the last ones, whatever their times.
         let oldest = before_start.map(|it| it.xid).or(after_start).unwrap_or(0);
-        let Some(first) = extend_down(reader, None, &horizon::is_recent(oldest)).await? else {
+        let Some(first) = extend_down(reader, None, &horizon::written_since(oldest)).await? else {
             return Ok(BackdatedRows::None);
         };
         let mut last_rows = first.condition(order_by);

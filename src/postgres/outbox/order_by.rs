@@ -198,7 +198,7 @@ async fn sample_rows(reader: &Reader, n: &str, order: &str) -> anyhow::Result<Ve
            CASE WHEN n::text COLLATE \"C\" ~ '^[ -~]{{1,64}}$' THEN n::text END
          FROM (SELECT {n}, tableoid, ctid, {}, {} FROM {source} WHERE {events} AND {n} IS NOT NULL {order} LIMIT {SAMPLE_ROWS}) AS r (n, part, place, writer, at)
          ORDER BY r.part, r.place",
-        horizon::writer("xmin"),
+        horizon::full_xid("xmin"),
         time.as_deref().unwrap_or("0"),
     )
     };

@@ -73,7 +73,7 @@ impl Range {
 impl Ranges {
     /// Spawns the task that reads the rows. It ends when this is dropped. `nulls` selects the rows
     /// without a value, as SQL.
-    pub(super) fn spawn(reader: Reader, scope: Scope, nulls: String, start: Start) -> Ranges {
+    pub(super) fn spawn(reader: Reader, scope: Scope, nulls: String, start: ReadFrom) -> Ranges {
         let (sender, ranges) = mpsc::channel(1);
         tokio::spawn(async move {
             let opened = tokio::select! {
@@ -134,7 +134,7 @@ impl Ranges {
 
 /// The first row to read.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Start {
+pub enum ReadFrom {
     First,
     /// At this value of `order_by`.
     At(String),
@@ -145,7 +145,7 @@ pub enum Start {
     After(RowPlace),
 }
 
-impl Start {
+impl ReadFrom {
     /// Returns the SQL condition for the rows from here on. Rows with a NULL in `order_by` are read
     /// separately, because no comparison finds them.
     pub(super) fn condition(&self, order_by: &OrderColumn) -> String {
@@ -155,11 +155,11 @@ impl Start {
             format!("({columns}) > ({})", values.join(", "))
         };
         match self {
-            Start::First => format!("{n} IS NOT NULL"),
-            Start::At(value) => format!("{n} >= {}", literal(value)),
-            Start::Above(value) => format!("{n} > {}", literal(value)),
-            Start::Nulls => format!("{n} IS NULL"),
-            Start::After(RowPlace(values)) => match values.as_slice() {
+            ReadFrom::First => format!("{n} IS NOT NULL"),
+            ReadFrom::At(value) => format!("{n} >= {}", literal(value)),
+            ReadFrom::Above(value) => format!("{n} > {}", literal(value)),
+            ReadFrom::Nulls => format!("{n} IS NULL"),
+            ReadFrom::After(RowPlace(values)) => match values.as_slice() {
                 [None, ties @ ..] => {
                     let after = after(&order_by.tie_breakers.join(", "), ties);
                     format!("{n} IS NULL AND {after}")
@@ -172,9 +172,9 @@ impl Start {
     /// Returns its value of `order_by`.
     fn value(&self) -> Option<&str> {
         match self {
-            Start::First | Start::Nulls => None,
-            Start::At(value) | Start::Above(value) => Some(value),
-            Start::After(RowPlace(values)) => values.first()?.as_deref(),
+            ReadFrom::First | ReadFrom::Nulls => None,
+            ReadFrom::At(value) | ReadFrom::Above(value) => Some(value),
+            ReadFrom::After(RowPlace(values)) => values.first()?.as_deref(),
         }
     }
 }
@@ -218,7 +218,7 @@ impl Cursor {
         reader: Reader,
         scope: Scope,
         nulls: String,
-        start: Start,
+        start: ReadFrom,
     ) -> anyhow::Result<Cursor> {
         Ok(Cursor {
             position: ReadPosition::new(start, order_by::random_key(&reader).await?),

@@ -21,6 +21,7 @@
 //! the rows that it got, and begins again. After the third time it gives up, and prints the index.
 
 mod give_way;
+mod has_row;
 mod sample;
 mod size;
 mod transaction;
@@ -28,6 +29,7 @@ mod walk;
 
 pub use self::{
     give_way::Patience,
+    has_row::has_row,
     sample::{SAMPLE_ROWS, sample},
     size::RangeSize,
     transaction::{ReadError, TableAccess, TableReplaced, Transaction},

@@ -3,13 +3,13 @@
 use jiff::Timestamp;
 
 use super::{
-    extent::wanted_nulls,
     keyed,
-    ranges::{Ranges, Start},
+    ranges::{Ranges, ReadFrom},
     read::{Direction, Scope, Walk},
     reader::Reader,
     search::{FoundRows, LateRows, MOST_LISTED, Search},
     table::Order,
+    unpublished::extent::wanted_nulls,
 };
 use crate::postgres::{
     client::{
@@ -155,7 +155,7 @@ impl Selection {
         let rows = self.reader.client().query_typed(&text, &[]).await;
         if let Some(row) = rows.map_err(explain)?.first() {
             let init = row.try_get::<_, i64>("init")?.cast_unsigned();
-            self.conditions.push(horizon::is_recent(init.min(gap)));
+            self.conditions.push(horizon::written_since(init.min(gap)));
         }
         Ok(())
     }
@@ -220,7 +220,7 @@ impl Selection {
     }
 
     /// Starts to read the selected rows from `start` on, sorted by `order_by`.
-    pub fn ranges(self, start: Start) -> Ranges {
+    pub fn ranges(self, start: ReadFrom) -> Ranges {
         let scope = self.scope();
         let nulls = self.nulls.unwrap_or_else(|| "false".into());
         Ranges::spawn(self.reader, scope, nulls, start)

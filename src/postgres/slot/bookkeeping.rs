@@ -31,7 +31,7 @@ pub fn write_error(error: tokio_postgres::Error) -> anyhow::Error {
 
 /// Tells clean-up that only rows from now on count as published. An operator has chosen where a
 /// recovery begins, so older rows may never have been.
-pub async fn begin_anew(client: &Client, slot: &str) -> anyhow::Result<()> {
+pub async fn reset_coverage(client: &Client, slot: &str) -> anyhow::Result<()> {
     let text = "UPDATE walpost.covered SET since_xid = pg_catalog.pg_current_xact_id(), above = NULL WHERE slot = $1";
     query(client, text, &[(&slot, Type::TEXT)]).await.map(drop)
 }
@@ -46,7 +46,7 @@ pub async fn record_replaced(
     let mut former = outboxes::former_tables(facts, names);
     former.retain(|table| table.is_replaced);
     let mut renumbered = Vec::new();
-    if former.is_empty() || horizon::of_slot(client, facts, None).await?.is_none() {
+    if former.is_empty() || horizon::of_gap(client, facts).await?.is_none() {
         return Ok(renumbered);
     }
     let oids = Vec::from_iter(facts.oids());

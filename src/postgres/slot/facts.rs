@@ -514,6 +514,13 @@ impl SlotFacts {
         self.confirmed().is_some() && self.slot.as_ref().is_some_and(|it| !it.is_invalidated())
     }
 
+    /// Returns where a publisher would begin to read. `None`: the slot is missing, invalidated, unfinished or `two_phase`.
+    pub fn readable_from(&self) -> Option<Lsn> {
+        let slot = self.slot.as_ref()?;
+        self.start()
+            .filter(|_| !slot.is_invalidated() && !slot.two_phase)
+    }
+
     /// Where the slot stands.
     pub fn confirmed(&self) -> Option<Lsn> {
         self.slot.as_ref()?.confirmed_flush_lsn

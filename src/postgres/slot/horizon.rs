@@ -1,183 +1,114 @@
-//! Xid horizons: WAL positions, each with the oldest transaction that was open there. A row that an older
-//! transaction wrote was committed below the position. That separates published rows from the others when
-//! the slot is lost. Each is a row of `walpost.mark`; messages and the manual call it a "mark".
+//! A *horizon* is an LSN, recorded with the oldest transaction that was open there. Every older transaction had ended, so
+//! its rows committed below that LSN. This separates the published rows from the others when the slot cannot.
+//!
+//! Each horizon is a row of `walpost.mark`. `init` and `recover` write one before they create a slot, and a publisher
+//! writes one each minute. This file looks them up.
+//!
+//! # Example
+//!
+//! A horizon has LSN 480 and transaction 70. The slot confirms LSN 500, and is then lost. Each row whose `xmin` is below
+//! 70 was published. A row of transaction 70 or a later one may not have been.
 
-use std::{collections::VecDeque, time::SystemTime};
+mod write;
 
 use jiff::Timestamp;
 use tokio_postgres::{Client, types::Type};
-use tracing::debug;
 
+pub use self::write::{PendingHorizon, PendingHorizons, prune, write, write_sql};
 use super::{facts::SlotFacts, position::lost_position};
 use crate::{
     core::wal::position::Lsn,
-    postgres::client::{error::explain, quote::literal, script::sql_file},
+    postgres::client::{error::explain, script::sql_file},
 };
 
-/// The last numbers that the sequences of the outbox tables gave out, by the sequences' oids: after
-/// the loss of a slot they tell how many rows were written since, also of those that are deleted. A
-/// sequence that is locked is not waited for.
-const NUMBERS: &str = "WITH soon AS MATERIALIZED (SELECT pg_catalog.set_config('lock_timeout', '100ms', true)),
-      outbox AS (SELECT DISTINCT (o.oid #>> '{}')::pg_catalog.oid AS oid
-        FROM walpost.slot s, pg_catalog.jsonb_path_query(s.publication, '$.**.table') AS o (oid)
-        UNION SELECT oid::pg_catalog.oid FROM pg_catalog.unnest($1) AS o (oid)),
-      sequence AS MATERIALIZED (SELECT q.* FROM soon, outbox o
-        JOIN pg_catalog.pg_depend d ON d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.refobjid = o.oid
-          AND d.classid = d.refclassid AND d.deptype IN ('a', 'i')
-        JOIN pg_catalog.pg_sequence q ON q.seqrelid = d.objid)
-    SELECT pg_catalog.jsonb_object_agg(seqrelid::text, coalesce(pg_catalog.pg_sequence_last_value(seqrelid), seqstart - seqincrement))::text
-    FROM sequence WHERE pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE')";
-
-/// As SQL: horizon `m` was not restored from a dump, which writes all horizons in one new transaction.
+/// The SQL condition for a row `m` of `walpost.mark` whose transaction IDs are valid here.
+///
+/// `pg_upgrade` and a copy of the server's files keep the IDs. A restore from a dump does not. It writes all horizons in
+/// one new transaction, and that shows in their `xmin`.
 pub const IS_VALID: &str = "m.xmin = m.written_by::pg_catalog.xid
     AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn)";
 
-/// Writes a horizon of this moment. Of use although nothing of the log was read up to it yet.
-///
-/// The statement's snapshot is taken before the position is read, so each transaction that had
-/// ended in the snapshot has its commit record below the position. `tables`: oids of outbox tables
-/// that no row of `walpost.slot` has yet.
-pub async fn write_sql(client: &Client, tables: &[i64]) -> String {
-    let values = [(&tables as _, Type::INT8_ARRAY)];
-    let numbers = match client.query_typed(NUMBERS, &values).await {
-        Ok(rows) => rows[0].try_get::<_, Option<String>>(0).ok().flatten(),
-        Err(error) => {
-            debug!("mark without sequence values: {:#}", explain(error));
-            None
-        }
-    };
-    let numbers = numbers.map_or("NULL".into(), |numbers| literal(&numbers));
-    format!(
-        "INSERT INTO walpost.mark (lsn, xid, at, numbers)
-         SELECT pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()), pg_catalog.clock_timestamp(), {numbers}
-         ON CONFLICT DO NOTHING"
-    )
-}
-
-/// Keeps one horizon, and one place of each slot, a minute for a day, one an hour for a month, one a day for ten
-/// years. Never deletes the newest horizon that every slot of the database has passed, nor one above it.
-pub fn prune() -> String {
-    let is_old = "t.next IS NOT NULL AND CASE
-        WHEN t.at > pg_catalog.now() - interval '1 hour' THEN false
-        WHEN t.at > pg_catalog.now() - interval '1 day' THEN pg_catalog.date_trunc('minute', t.at) = pg_catalog.date_trunc('minute', t.next)
-        WHEN t.at > pg_catalog.now() - interval '30 days' THEN pg_catalog.date_trunc('hour', t.at) = pg_catalog.date_trunc('hour', t.next)
-        WHEN t.at > pg_catalog.now() - interval '3650 days' THEN pg_catalog.date_trunc('day', t.at) = pg_catalog.date_trunc('day', t.next)
-        ELSE true END";
-    format!(
-        "WITH t AS (SELECT lsn, at, pg_catalog.lead(at) OVER (ORDER BY lsn) AS next FROM walpost.mark
-           WHERE lsn <= (SELECT pg_catalog.min(coalesce(s.confirmed_lsn, s.consistent_point)) FROM walpost.slot s))
-         DELETE FROM walpost.mark m USING t WHERE m.lsn = t.lsn AND {is_old};
-         WITH t AS (SELECT slot, at, pg_catalog.lead(at) OVER (PARTITION BY slot ORDER BY at) AS next FROM walpost.passed)
-         DELETE FROM walpost.passed p USING t WHERE p.slot = t.slot AND p.at = t.at AND {is_old}"
-    )
-}
-
-pub async fn write(client: &Client, tables: &[i64]) -> anyhow::Result<()> {
-    let write = write_sql(client, tables).await;
-    client.batch_execute(&write).await.map_err(explain)?;
-    Ok(())
-}
-
-/// Rows that transactions before `xid` wrote were committed below `lsn`.
 #[derive(Clone, Debug)]
 pub struct Horizon {
     pub lsn: Lsn,
-    /// Of 64 bits, as decimal digits.
+    /// The oldest transaction that was open at `lsn`, as a 64-bit ID.
     pub xid: u64,
-    /// Unpublished rows can be older than this: see [`time_before`].
+    /// When it was taken. Unpublished rows can be older than this: see [`time_before`].
     pub at: Timestamp,
-    /// A JSON object: the last number of each sequence, by its oid; `None` of older horizons.
+    /// A JSON object with the last number of each outbox table's sequence, by the sequence's OID.
     pub numbers: Option<String>,
 }
 
 impl Horizon {
-    /// True of a row that may have been committed at or above the horizon, as SQL.
+    /// Returns the SQL condition for a row that may have committed at or above this horizon.
     pub fn is_recent(&self) -> String {
-        is_recent(self.xid)
+        written_since(self.xid)
     }
 
-    /// The last number that the sequence with this OID had given out.
+    /// Returns the last number that the sequence with this OID had given out.
     pub fn number(&self, sequence: u32) -> Option<i64> {
         let numbers: serde_json::Value = serde_json::from_str(self.numbers.as_deref()?).ok()?;
         numbers[sequence.to_string()].as_i64()
     }
 }
 
-/// The transaction in a row's `xmin` with all 64 bits, as SQL. A row has the last 32 bits of a
-/// number; none is newer than the server's next number. One that is 2^32 transactions old looks newer than
-/// it is, and is only sent once more.
-pub fn writer(xmin: &str) -> String {
+/// Returns an SQL expression that extends the 32 bits of the column `xmin` to a 64-bit transaction ID.
+///
+/// It takes the newest ID that has these low bits. A row that is 2^32 transactions old thus looks newer than it is, and is
+/// at worst published again.
+pub fn full_xid(xmin: &str) -> String {
     let next =
         "(SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint)";
     format!("{next} - (({next} - {xmin}::text::bigint) & 4294967295)")
 }
 
-/// True of a row that this transaction or a later one wrote, as SQL.
-pub fn is_recent(xid: u64) -> String {
-    format!("{} >= {xid}", writer("xmin"))
+/// Returns the SQL condition for a row that this transaction or a later one wrote.
+pub fn written_since(xid: u64) -> String {
+    format!("{} >= {xid}", full_xid("xmin"))
 }
 
-/// The newest horizon at or below a position of this cluster.
-///
-/// Horizons outlive an upgrade by `pg_upgrade` and a copy of the server's files, which keep the numbers of
-/// transactions. After a dump and restore the rows of the table were written by another transaction, all
-/// of them by the same one.
+/// Returns the SQL condition for a catalogue row that committed below `position` for certain. `xmin` is its column.
+pub fn was_before(xmin: &str, position: Lsn) -> String {
+    let newest = newest_where(&format!("lsn <= '{position}'"));
+    format!(
+        "coalesce({} < (SELECT m.xid::text::bigint {newest}), false)",
+        full_xid(xmin)
+    )
+}
+
+/// Returns the newest horizon at or below an LSN of this cluster.
 pub async fn newest(client: &Client, position: Lsn) -> anyhow::Result<Option<Horizon>> {
     read(client, &format!("lsn <= '{position}'")).await
 }
 
-/// Returns the newest horizon that the slot is known to have passed, or the one at a position of
-/// the slot that an operator has `chosen`.
-pub async fn of_slot(
-    client: &Client,
-    facts: &SlotFacts,
-    chosen: Option<Lsn>,
-) -> anyhow::Result<Option<Horizon>> {
-    if let Some(foreign) = facts.state.foreign() {
-        return foreign.horizon(client, &facts.server, chosen).await;
+/// Returns the newest horizon below which the slot is known to have published everything. Its gap, if any, comes after that.
+pub async fn of_gap(client: &Client, facts: &SlotFacts) -> anyhow::Result<Option<Horizon>> {
+    match facts.state.foreign() {
+        Some(foreign) => foreign.horizon(client, &facts.server, None).await,
+        None => newest(client, lost_position(facts)).await,
     }
-    newest(client, chosen.unwrap_or_else(|| lost_position(facts))).await
 }
 
-/// The newest horizon from which on the rows of this transaction count as recent.
+/// Returns the newest horizon at or below an LSN of the slot. After an upgrade, that is an LSN of the former cluster.
+pub async fn of_slot_position(
+    client: &Client,
+    facts: &SlotFacts,
+    position: Lsn,
+) -> anyhow::Result<Option<Horizon>> {
+    match facts.state.foreign() {
+        Some(foreign) => foreign.horizon(client, &facts.server, Some(position)).await,
+        None => newest(client, position).await,
+    }
+}
+
+/// Returns the newest horizon whose oldest open transaction is this one or an older one.
 pub async fn of_transaction(client: &Client, xid: u64) -> anyhow::Result<Option<Horizon>> {
     read(client, &format!("xid <= '{xid}'")).await
 }
 
-/// The newest horizon that was written before this transaction wrote anything.
+/// Returns the newest horizon that was written before this transaction wrote anything.
 pub async fn written_before(client: &Client, xid: u64) -> anyhow::Result<Option<Horizon>> {
     read(client, &format!("written_by < '{xid}'")).await
-}
-
-/// Returns a time before each transaction that committed after this horizon.
-///
-/// The horizon's own time will not do. A transaction that was open there can have older rows. And up to
-/// version 0.6.0, a stream's last horizon got the time of the stream's end, which can be a whole outage later.
-pub async fn time_before(client: &Client, horizon: &Horizon) -> anyhow::Result<Timestamp> {
-    let earlier = written_before(client, horizon.xid).await?;
-    Ok(earlier.map_or(horizon.at, |earlier| earlier.at))
-}
-
-pub(super) async fn read(client: &Client, condition: &str) -> anyhow::Result<Option<Horizon>> {
-    let text = format!(
-        "SELECT lsn::text, xid::text, extract(epoch FROM at)::float8, numbers::text {}",
-        newest_where(condition)
-    );
-    let rows = client.query_typed(&text, &[]).await.map_err(explain)?;
-    let Some(row) = rows.first() else {
-        return Ok(None);
-    };
-    let at: f64 = row.try_get(2)?;
-    Ok(Some(Horizon {
-        lsn: row.try_get::<_, &str>(0)?.parse()?,
-        xid: row.try_get::<_, &str>(1)?.parse()?,
-        at: Timestamp::from_millisecond((at * 1000.0) as i64)?,
-        numbers: row.try_get(3)?,
-    }))
-}
-
-fn newest_where(condition: &str) -> String {
-    format!("FROM walpost.mark m WHERE {condition} AND {IS_VALID} ORDER BY m.lsn DESC LIMIT 1")
 }
 
 /// Returns the newest horizon from this time or an earlier one.
@@ -199,13 +130,13 @@ pub async fn first_transaction_after(
         .map(i64::cast_unsigned))
 }
 
-/// True of a row of the catalogue, by its `xmin`, that was written before a position was, as SQL.
-pub fn was_before(xmin: &str, position: Lsn) -> String {
-    let newest = newest_where(&format!("lsn <= '{position}'"));
-    format!(
-        "coalesce({} < (SELECT m.xid::text::bigint {newest}), false)",
-        writer(xmin)
-    )
+/// Returns a time before each transaction that committed after this horizon.
+///
+/// The horizon's own time will not do. A transaction that was open there can have older rows. And up to
+/// version 0.6.0, a stream's last horizon got the time of the stream's end, which can be a whole outage later.
+pub async fn time_before(client: &Client, horizon: &Horizon) -> anyhow::Result<Timestamp> {
+    let earlier = written_before(client, horizon.xid).await?;
+    Ok(earlier.map_or(horizon.at, |earlier| earlier.at))
 }
 
 /// Returns a time before the oldest transaction that a slot, restored from a dump, may not have published.
@@ -216,77 +147,25 @@ pub async fn published_before(client: &Client, slot: &str) -> anyhow::Result<Opt
     Ok(time.as_deref().map(str::parse).transpose()?)
 }
 
-/// A horizon that is not written yet.
-#[derive(Clone, Copy, Debug)]
-pub struct PendingHorizon {
-    lsn: Lsn,
-    /// The server's time at `lsn`. The horizon may be written much later.
-    at: SystemTime,
-    xid: u64,
-    /// As `xid`, among the transactions that can write into this database.
-    own_xid: u64,
+/// Returns the newest valid horizon that meets an SQL condition.
+pub(super) async fn read(client: &Client, condition: &str) -> anyhow::Result<Option<Horizon>> {
+    let text = format!(
+        "SELECT lsn::text, xid::text, extract(epoch FROM at)::float8 AS seconds, numbers::text {}",
+        newest_where(condition)
+    );
+    let rows = client.query_typed(&text, &[]).await.map_err(explain)?;
+    let Some(row) = rows.first() else {
+        return Ok(None);
+    };
+    let seconds: f64 = row.try_get("seconds")?;
+    Ok(Some(Horizon {
+        lsn: row.try_get::<_, &str>("lsn")?.parse()?,
+        xid: row.try_get::<_, &str>("xid")?.parse()?,
+        at: Timestamp::from_millisecond((seconds * 1000.0) as i64)?,
+        numbers: row.try_get("numbers")?,
+    }))
 }
 
-impl PendingHorizon {
-    /// Queries the end of the WAL and the oldest transaction that is open there.
-    pub async fn current(client: &Client) -> Result<Self, tokio_postgres::Error> {
-        let text = sql_file!("slot/current_horizon");
-        let row = client.query_typed_one(text, &[]).await?;
-        let number = |name| row.try_get(name).map(i64::cast_unsigned);
-        Ok(PendingHorizon {
-            lsn: Lsn::new(number("lsn")?),
-            at: row.try_get("at")?,
-            xid: number("xid")?,
-            own_xid: number("own_xid")?,
-        })
-    }
-
-    /// Writes it with the sequence values of the previous horizon, which can only overstate the
-    /// number of deleted rows.
-    pub async fn write(self, client: &Client) -> Result<(), tokio_postgres::Error> {
-        let PendingHorizon { lsn, at, xid, .. } = self;
-        let text = format!(
-            "INSERT INTO walpost.mark (lsn, xid, at, numbers) SELECT '{lsn}', '{xid}', $1,
-               (SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1)
-             ON CONFLICT DO NOTHING"
-        );
-        let written = client.query_typed(&text, &[(&at, Type::TIMESTAMPTZ)]).await;
-        written.map(drop)
-    }
-}
-
-/// The horizons of recent checks, oldest first. A clean stop writes the newest one that the slot
-/// has passed, so that `recover` repeats a second of events and not a minute. A horizon taken at
-/// the stop would not do: on a busy server it lies beyond the last confirmed position.
-#[derive(Default)]
-pub struct PendingHorizons(VecDeque<PendingHorizon>);
-
-impl PendingHorizons {
-    const MOST: usize = 100;
-
-    pub fn push(&mut self, horizon: PendingHorizon) {
-        self.0.push_back(horizon);
-        // The slot stands still, and any of them will do.
-        if self.0.len() > Self::MOST {
-            self.0.remove(Self::MOST / 2);
-        }
-    }
-
-    /// Keeps only the newest of those that the slot has passed, and the later ones.
-    pub fn prune(&mut self, confirmed: Option<Lsn>) {
-        let is_passed = |horizon: &PendingHorizon| Some(horizon.lsn) <= confirmed;
-        while self.0.get(1).is_some_and(is_passed) {
-            self.0.pop_front();
-        }
-    }
-
-    /// Returns the oldest transaction of this database that was open at the last check.
-    pub fn newest_xid(&self) -> Option<u64> {
-        Some(self.0.back()?.own_xid)
-    }
-
-    pub fn newest_passed(&self, confirmed: Lsn) -> Option<PendingHorizon> {
-        let mut horizons = self.0.iter().copied();
-        horizons.rfind(|horizon| horizon.lsn <= confirmed)
-    }
+fn newest_where(condition: &str) -> String {
+    format!("FROM walpost.mark m WHERE {condition} AND {IS_VALID} ORDER BY m.lsn DESC LIMIT 1")
 }

@@ -64,7 +64,7 @@ impl Foreign {
             "lsn <= '{position}' AND ({} OR written_by::text::bigint < (SELECT {} FROM pg_catalog.pg_attribute a
                WHERE a.attrelid = 'walpost.mark'::pg_catalog.regclass AND a.attnum = -1))",
             self.system_identifier.as_ref() == Some(&server.system_identifier),
-            horizon::writer("a.xmin"),
+            horizon::full_xid("a.xmin"),
         );
         horizon::read(client, &condition).await
     }

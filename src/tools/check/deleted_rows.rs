@@ -11,7 +11,7 @@ use crate::{
     postgres::{
         admin::server_settings::TableChanges,
         client::{error::explain, quote::table},
-        outbox::deleted::removed_by_cleanup,
+        outbox::unpublished::records::removed_rows_by_table,
         slot::{facts::SlotFacts, schema_version},
     },
 };
@@ -32,7 +32,7 @@ pub async fn check(
     let removed = match facts.schema_version {
         None => Ok(BTreeMap::new()),
         Some(schema_version::VERSION) => {
-            within(async { removed_by_cleanup(client).await.map_err(explain) }).await
+            within(async { removed_rows_by_table(client).await.map_err(explain) }).await
         }
         // Another finding asks for the migration.
         Some(_) => return false,

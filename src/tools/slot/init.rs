@@ -6,8 +6,8 @@ use super::{
     from_slot::TakeOver,
     new_publication::try_decoding,
     plan::{self, Cost, Step, Survey, init::Options},
-    setup::{Setup, possible, warn_all},
-    stranded::Search,
+    setup::{Setup, check_server, warn_all},
+    stranded,
 };
 use crate::{
     base::{
@@ -27,10 +27,11 @@ use crate::{
         },
         outbox::{
             delayed::{self, layout::Layout},
-            extent, order_by,
+            order_by,
             read_only::{self, or_more},
             reader::Reader,
             table::Order,
+            unpublished::extent,
         },
         slot::{
             backfill::BackfillStart, bookkeeping, facts::SlotFacts, generated, group,
@@ -65,7 +66,7 @@ pub async fn init(setup: &Setup, config: &Config, options: &Options) -> anyhow::
         options,
     };
     let report = init.run().await?;
-    setup.note_before().await?;
+    setup.record_rows_before_slot().await?;
     Ok(report)
 }
 
@@ -80,7 +81,7 @@ impl Init<'_> {
         let (setup, options) = (self.setup, self.options);
         let mut facts = setup.facts().await?;
         let session = setup.session().await?;
-        possible(&facts, &session)?;
+        check_server(&facts, &session)?;
         check_failover_possible(&facts, setup.names())?;
         group::check(&facts, setup.names())?;
         let database = facts.database.clone();
@@ -220,23 +221,17 @@ impl Init<'_> {
         if self.options.accept_publication && plan::init::can_accept(facts, self.setup.names()) {
             survey.former_publication = surveyor.former_publication().await?;
             if plan::init::accepts_a_change(facts, self.setup.names()) {
-                survey.inspection = try_decoding(self.setup, self.config, facts).await;
+                survey.trial = try_decoding(self.setup, self.config, facts).await;
             }
-            let search = Search {
-                setup: self.setup,
-                config: self.config,
-                facts,
-                recovering: None,
-            };
-            survey.replaced = search.run().await?;
+            survey.replaced = stranded::search(self.setup, self.config, facts, None).await?;
         }
-        let (readers, mut starts) = (readers.unwrap_or_default(), Vec::new());
-        for reader in readers {
-            starts.push(extent::find_start(reader, BackfillStart::ALL, true).await?);
+        for (reader, outbox) in readers.unwrap_or_default().iter().zip(&self.config.outbox) {
+            let first_row = extent::find_first_row(reader, BackfillStart::ALL, true).await?;
+            let old_rows = surveyor
+                .old_rows(outbox, reader, first_row.as_ref())
+                .await?;
+            survey.old_rows.extend(old_rows);
         }
-        survey.old_rows = surveyor
-            .old_rows(readers, starts.iter().map(Option::as_ref))
-            .await?;
         Ok(survey)
     }
 
@@ -275,7 +270,10 @@ impl Init<'_> {
         let Some(readers) = readers else {
             return Ok(None);
         };
-        let rows = extent::count(&readers, BackfillStart::ALL).await?;
+        let mut rows = 0;
+        for reader in &readers {
+            rows += extent::count(reader, BackfillStart::ALL).await?;
+        }
         self.setup.say(&format!(
             "`walpost run` first publishes the {rows} rows that {} holds, also those that were published before",
             self.setup.names().listed()

@@ -5,7 +5,7 @@ use tokio::time::timeout;
 use tracing::warn;
 
 use super::{
-    plan::recover::{Decoded, Inspection},
+    plan::{Decoding, SlotTrial},
     setup::Setup,
 };
 use crate::{
@@ -21,13 +21,13 @@ use crate::{
 const APPLICATION: &str = "walpost:init";
 
 /// Decodes a copy of the slot, for at most `--timeout`. Without an answer it logs why.
-pub(super) async fn try_decoding(setup: &Setup, config: &Config, facts: &SlotFacts) -> Inspection {
+pub(super) async fn try_decoding(setup: &Setup, config: &Config, facts: &SlotFacts) -> SlotTrial {
     let limit = setup.within().timeout;
-    let mut found = Inspection::default();
+    let mut found = SlotTrial::default();
     match timeout(limit, decode(setup, config, facts, &mut found)).await {
-        Ok(Ok(())) => found.decoded = Decoded::Whole,
+        Ok(Ok(())) => found.decoding = Decoding::Complete,
         Ok(Err(error)) if is_before_publication(&error) => {
-            found.decoded = Decoded::LacksPublication
+            found.decoding = Decoding::LacksPublication
         }
         Ok(Err(error)) => warn!("cannot decode the slot to its end: {error:#}"),
         Err(_) => warn!("the slot was not decoded to its end within {limit:?} (--timeout)"),
@@ -40,7 +40,7 @@ async fn decode(
     setup: &Setup,
     config: &Config,
     facts: &SlotFacts,
-    found: &mut Inspection,
+    found: &mut SlotTrial,
 ) -> anyhow::Result<()> {
     let (info, names) = (setup.conninfo(), setup.names());
     let client = sql::connect(info, APPLICATION).await?;
@@ -53,7 +53,7 @@ async fn decode(
         if !row.is_of_partition {
             found.events += 1;
         } else if row.position.commit >= published_to {
-            found.rows_of_partitions += 1;
+            found.events_of_partitions += 1;
         }
         true
     };

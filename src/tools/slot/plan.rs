@@ -13,16 +13,16 @@
 
 pub mod drain;
 pub mod init;
-mod new_slot;
-pub mod recover;
-mod risks;
+pub(crate) mod new_slot;
+pub(crate) mod risks;
 pub mod skip;
+mod survey;
 pub mod uninstall;
 
 use serde::Serialize;
 use serde_json::Value;
 
-pub use self::risks::{RenamedTable, ReplacedTable, StrandedRows, Survey};
+pub use self::survey::{Decoding, RenamedTable, ReplacedTable, SlotTrial, StrandedRows, Survey};
 use crate::{
     base::{
         command_line::walpost,
@@ -39,15 +39,16 @@ use crate::{
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Cost {
     pub kind: CostKind,
+    /// The loss, in words for the operator.
     pub what: String,
-    /// How to avoid it; `None`: it has happened already, or is what the operator asked for.
+    /// How to avoid it. With such a way, the plan needs `--force`.
     pub instead: Option<String>,
     /// The steps of a fix that `what` names.
     #[serde(flatten)]
     pub procedure: Option<Procedure>,
 }
 
-/// In the order in which they are said.
+/// Costs are printed in this order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "snake_case")]
 pub enum CostKind {
@@ -111,7 +112,7 @@ pub struct Plan<S = Step> {
 }
 
 impl<S> Plan<S> {
-    fn new(mut costs: Vec<Cost>, warnings: Vec<String>, steps: Vec<S>) -> Self {
+    pub(crate) fn new(mut costs: Vec<Cost>, warnings: Vec<String>, steps: Vec<S>) -> Self {
         costs.sort_by_key(|cost| cost.kind);
         Plan {
             costs,
@@ -141,31 +142,39 @@ impl<S> Plan<S> {
     }
 }
 
-/// One change of `init` or `recover`. A command may be killed before each; the next one goes on.
+/// One change that `init` or `recover` makes. A command may be killed between two steps, and the next one then continues.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum Step {
-    /// Writes the verb and its detail to `walpost.audit_log`.
+    /// Writes a verb and its detail to `walpost.audit_log`.
     Audit(&'static str, Value),
     CreatePublication,
-    /// Creates the schema, and notes the publication as the slot is about to see it.
+    /// Creates or migrates schema `walpost`, and reads the publication's fingerprint for [`Step::RecordReady`].
     Prepare,
-    /// Requests a backfill beside a slot that stays ready.
+    /// Requests backfills, and leaves the slot as it is.
     Request(Vec<BackfillRequest>),
-    /// From here on no publisher reads the slot. `None` keeps the earlier requests.
+    /// Records the slot as unfinished, so that no publisher reads it, and requests backfills. `None` keeps the earlier requests.
     MarkCreating(Option<Vec<BackfillRequest>>),
-    DropOld,
+    DropSlot,
     CreateSlot,
     /// Records the slot as ready, unless the publication has changed since [`Step::Prepare`].
-    /// It begins at this position, or where it was created.
+    /// The slot begins at this LSN, or else where [`Step::CreateSlot`] has created it.
     RecordReady(Option<Lsn>),
-    /// [`Step::MarkCreating`] and [`Step::RecordReady`] in one transaction, for a slot that stays at this
-    /// position. The named tables are read once more after the slot.
-    Keep(Lsn, Vec<BackfillRequest>, Vec<String>),
-    /// Records the publication, and nothing is read from the tables: the slot has all these rows.
-    Resume(Lsn, Vec<BackfillRequest>),
-    /// Rows from before the requested ones count as never published.
-    BeginAnew,
+    /// Takes [`Step::MarkCreating`] and [`Step::RecordReady`] in one transaction, for a slot that stays at `at`.
+    Keep {
+        at: Lsn,
+        requests: Vec<BackfillRequest>,
+        /// Each backfill is repeated once the slot has delivered its waiting events.
+        backfills_twice: bool,
+    },
+    /// Accepts the publication. No backfill is requested, because the slot has all rows of these `requests`.
+    Resume {
+        at: Lsn,
+        requests: Vec<BackfillRequest>,
+    },
+    /// Tells clean-up that the rows written so far may be unpublished, so that it keeps them.
+    ResetCoverage,
     AcceptPublication,
+    /// Turns the slot into a failover slot.
     EnableFailover,
 }
 
@@ -200,4 +209,4 @@ fn on_primary(facts: &SlotFacts, command: &'static str) -> Result<(), Stop> {
 }
 
 #[cfg(test)]
-mod tests;
+pub(crate) mod tests;

@@ -1,4 +1,10 @@
-//! The session of `walpost init` and `walpost recover`, which applies the steps of their plans.
+//! The database session of `walpost init` and `walpost recover`. [`Setup::apply`] takes the steps of their plans.
+//!
+//! # Invariants
+//!
+//! - One such command runs at a time in a database: each first takes an advisory lock.
+//! - No step is taken before the plan is admitted, and `--force` is written to `walpost.audit_log` before the first one.
+//! - A slot is recorded as ready only if the publication is still the one that the plan was made for.
 
 use std::{sync::Arc, time::Duration};
 
@@ -36,6 +42,7 @@ use crate::{
         },
         outbox::{cleanup, order_by, reader::Reader},
         slot::{
+            backfill::BackfillRequest,
             bookkeeping::{self, write_error},
             facts::{Names, SlotFacts, can_decode},
             hand_over::record_turn,
@@ -51,10 +58,9 @@ use crate::{
     stop,
 };
 
-/// Between two attempts to drop a slot that the server still uses.
+/// The pause between two attempts to drop a slot that the server still uses.
 const POLL_EVERY: Duration = Duration::from_millis(200);
 
-/// The session of a command that creates the slot.
 pub struct Setup {
     names: Names,
     mappings: Vec<Arc<Mapping>>,
@@ -74,8 +80,7 @@ impl Setup {
         command: &'static str,
         say: Say,
     ) -> anyhow::Result<Setup> {
-        let application = command.replace(' ', ":");
-        let session = PeekSession::connect(&conninfo, &application).await?;
+        let session = PeekSession::connect(&conninfo, &application_name(command)).await?;
         let unlimited = sql::without_time_limits(session.client()).await;
         unlimited.map_err(explain)?;
         Ok(Setup {
@@ -104,11 +109,17 @@ impl Setup {
         self.session.client()
     }
 
+    /// Returns the `application_name` for further connections of this command.
+    pub fn application(&self) -> String {
+        application_name(self.within.command)
+    }
+
     /// Returns `--timeout` and its deadline.
     pub fn within(&self) -> Within {
         self.within
     }
 
+    /// Prints a line for the operator.
     pub fn say(&self, line: &str) -> anyhow::Result<()> {
         (self.say)(line)
     }
@@ -119,6 +130,7 @@ impl Setup {
         lock::take_for_setup(self.client(), self.within.deadline, "--timeout").await
     }
 
+    /// Reads the state of the slot, the publication, the tables and schema `walpost`.
     pub async fn facts(&self) -> anyhow::Result<SlotFacts> {
         let mut facts = self.facts_without_history().await?;
         History::default()
@@ -172,7 +184,7 @@ impl Setup {
     /// Opens a reader for each table, all on one connection. Refuses those that cannot be read in the
     /// order of their events.
     pub async fn readers(&self) -> anyhow::Result<Vec<Reader>> {
-        let application = self.within.command.replace(' ', ":");
+        let application = self.application();
         let mut readers = Vec::new();
         let client = Reader::connect(&self.conninfo, &application).await?;
         for mapping in &self.mappings {
@@ -184,7 +196,7 @@ impl Setup {
         Ok(readers)
     }
 
-    pub(super) fn surveyor<'a>(&'a self, config: &'a Config, facts: &'a SlotFacts) -> Surveyor<'a> {
+    pub(crate) fn surveyor<'a>(&'a self, config: &'a Config, facts: &'a SlotFacts) -> Surveyor<'a> {
         Surveyor {
             session: &self.session,
             config,
@@ -230,7 +242,7 @@ impl Setup {
     /// Keeps clean-up and dead letters from comparing the numbers of a replaced table with those of the new one.
     async fn record_replaced(&self, facts: &SlotFacts) -> anyhow::Result<()> {
         let renumbered = bookkeeping::record_replaced(self.client(), facts, &self.names).await?;
-        let application = self.within.command.replace(' ', ":");
+        let application = self.application();
         for mapping in &self.mappings {
             if renumbered.iter().any(|name| mapping.table.is(name)) {
                 let table = Reader::describe(&self.conninfo, mapping, &application).await?;
@@ -266,8 +278,8 @@ impl Setup {
         Ok(made.is_some())
     }
 
-    /// Says what the plan gives up, refuses it or takes its steps. Returns where the slot begins, if
-    /// that has changed.
+    /// Prints what the plan gives up, and then refuses it or takes its steps. Returns the LSN at which the slot begins, if
+    /// the plan has created or kept one.
     pub async fn apply(
         &self,
         facts: &SlotFacts,
@@ -275,20 +287,22 @@ impl Setup {
         is_forced: bool,
     ) -> anyhow::Result<Option<Lsn>> {
         admit(plan, is_forced, self.say)?;
-        let (client, slot) = (self.client(), &self.names.slot);
+        let client = self.client();
+        let slot = &self.names.slot;
         record_forced(client, facts, slot, plan).await?;
         let session = self.session().await?;
         let place = Place {
             role: &session.role,
             database: &facts.database,
         };
-        let (mut before, mut begins) = (facts.clone(), None);
+        let mut prepared_facts = facts.clone();
+        let mut begins = None;
         let mut within = self.within;
         for step in &plan.steps {
             match step {
                 Step::Audit(verb, detail) => bookkeeping::audit(client, verb, detail).await?,
                 Step::CreatePublication => self.create_publication(facts, &place).await?,
-                Step::Prepare => before = self.make_ready(facts, &place).await?,
+                Step::Prepare => prepared_facts = self.make_ready(facts, &place).await?,
                 Step::Request(requests) => {
                     let requested = self.store().request_backfills(requests);
                     requested.await.map_err(write_error)?;
@@ -299,9 +313,9 @@ impl Setup {
                         .begin_creation(&self.names.group, requests.as_deref());
                     begun.await.map_err(write_error)?;
                 }
-                Step::DropOld => {
-                    self.drop_old().await?;
-                    // Until the new slot exists, nothing keeps the events of rows that are deleted.
+                Step::DropSlot => {
+                    self.drop_slot().await?;
+                    // Until the new slot exists, nothing keeps the events of deleted rows. So its creation gets a whole `--timeout`.
                     within = within.at_least(within.timeout);
                 }
                 Step::CreateSlot => begins = Some(self.create_or_undo(facts, within).await?),
@@ -309,7 +323,7 @@ impl Setup {
                     let at = kept
                         .or(begins)
                         .expect("a plan creates the slot or keeps it");
-                    self.record_ready(&before, at).await?;
+                    self.record_ready(&prepared_facts, at).await?;
                     let verb = if kept.is_some() {
                         "took over"
                     } else {
@@ -320,36 +334,20 @@ impl Setup {
                     ))?;
                     begins = Some(at);
                 }
-                Step::Keep(at, requests, _) | Step::Resume(at, requests) => {
-                    // The slot was inspected with the publication of `facts`.
-                    let facts = self.finish_slot(facts).await?;
-                    let (store, names) = (self.store(), &self.names);
-                    let kept = match step {
-                        // A publisher that was still stopping has confirmed more. The next one would take that for another program's doing.
-                        Step::Keep(..) if facts.confirmed() > Some(*at) => {
-                            let command = &self.within.command;
-                            return Err(stop!(
-                                Exit::Slot,
-                                "slot {slot} has advanced meanwhile: run `{command}` again"
-                            )
-                            .into());
-                        }
-                        Step::Keep(.., again) => {
-                            store.keep_slot(&facts, names, *at, requests, again).await
-                        }
-                        _ => {
-                            store
-                                .record_publication(&facts, names, false, requests)
-                                .await
-                        }
-                    };
-                    kept.map_err(write_error)?;
-                    self.say(&format!(
-                        "kept slot {slot}: rows committed after {at} are published by `walpost run`"
-                    ))?;
+                Step::Keep {
+                    at,
+                    requests,
+                    backfills_twice,
+                } => {
+                    self.keep_slot(facts, *at, requests, *backfills_twice)
+                        .await?;
                     begins = Some(*at);
                 }
-                Step::BeginAnew => bookkeeping::begin_anew(client, slot).await?,
+                Step::Resume { at, requests } => {
+                    self.resume_slot(facts, *at, requests).await?;
+                    begins = Some(*at);
+                }
+                Step::ResetCoverage => bookkeeping::reset_coverage(client, slot).await?,
                 Step::AcceptPublication => {
                     self.record_replaced(facts).await?;
                     bookkeeping::accept(client, facts, &self.names).await?;
@@ -360,6 +358,57 @@ impl Setup {
         Ok(begins)
     }
 
+    /// Carries out [`Step::Keep`]. `planned`: the facts with which the slot was inspected.
+    async fn keep_slot(
+        &self,
+        planned: &SlotFacts,
+        at: Lsn,
+        requests: &[BackfillRequest],
+        backfills_twice: bool,
+    ) -> anyhow::Result<()> {
+        let facts = self.finish_slot(planned).await?;
+        // A publisher that was still stopping has confirmed more. The next one would take that for another program's doing.
+        if facts.confirmed() > Some(at) {
+            return Err(stop!(
+                Exit::Slot,
+                "slot {} has advanced meanwhile: run `{}` again",
+                self.names.slot,
+                self.within.command
+            )
+            .into());
+        }
+        let repeated = requests.iter().filter(|_| backfills_twice);
+        let repeated = Vec::from_iter(repeated.map(|request| request.outbox.clone()));
+        let kept = self
+            .store()
+            .keep_slot(&facts, &self.names, at, requests, &repeated);
+        kept.await.map_err(write_error)?;
+        self.say_kept(at)
+    }
+
+    /// Carries out [`Step::Resume`]. `planned`: the facts with which the slot was inspected.
+    async fn resume_slot(
+        &self,
+        planned: &SlotFacts,
+        at: Lsn,
+        requests: &[BackfillRequest],
+    ) -> anyhow::Result<()> {
+        let facts = self.finish_slot(planned).await?;
+        let may_lack_rows = false;
+        let recorded =
+            self.store()
+                .record_publication(&facts, &self.names, may_lack_rows, requests);
+        recorded.await.map_err(write_error)?;
+        self.say_kept(at)
+    }
+
+    fn say_kept(&self, at: Lsn) -> anyhow::Result<()> {
+        let slot = &self.names.slot;
+        self.say(&format!(
+            "kept slot {slot}: rows committed after {at} are published by `walpost run`"
+        ))
+    }
+
     /// Records the slot, which begins at `at`, as ready. `before`: the facts before it was made.
     pub async fn record_ready(&self, before: &SlotFacts, at: Lsn) -> anyhow::Result<()> {
         let facts = self.finish_slot(before).await?;
@@ -368,7 +417,8 @@ impl Setup {
         record_turn(self.client(), &self.names, &facts).await
     }
 
-    /// Gives the slot what a publisher needs, and returns the facts to record.
+    /// Fails if the publication has changed since `before`. Otherwise it gives the slot what a publisher needs, and returns the
+    /// facts to record.
     async fn finish_slot(&self, before: &SlotFacts) -> anyhow::Result<SlotFacts> {
         let facts = self.facts().await?;
         if facts.fingerprint() != before.fingerprint() {
@@ -386,8 +436,8 @@ impl Setup {
     }
 
     /// Records for clean-up which rows are older than the slot. If that fails, clean-up does it later.
-    pub async fn note_before(&self) -> anyhow::Result<()> {
-        let application = self.within.command.replace(' ', ":");
+    pub async fn record_rows_before_slot(&self) -> anyhow::Result<()> {
+        let application = self.application();
         let noted = cleanup::note_before(&self.conninfo, &self.mappings, &application).await;
         if let Err(error) = noted {
             tracing::debug!("rows from before the slot are not known yet: {error:#}");
@@ -396,7 +446,7 @@ impl Setup {
     }
 
     /// Drops our slot, and waits until the server has released it. It may still be creating it.
-    async fn drop_old(&self) -> anyhow::Result<()> {
+    async fn drop_slot(&self) -> anyhow::Result<()> {
         let name = &self.names.slot;
         loop {
             bookkeeping::drop_slot(self.client(), name).await?;
@@ -427,12 +477,13 @@ impl Setup {
     }
 
     async fn create_or_undo(&self, facts: &SlotFacts, within: Within) -> anyhow::Result<Lsn> {
-        let (name, begun) = (&self.names.slot, !facts.state.is_absent());
+        let name = &self.names.slot;
         match self.create(facts, within).await {
             Ok(made) => Ok(made),
             Err(error) => {
-                let ended = Exit::of(&error) == Exit::Grace;
-                if let Err(why) = self.undo(ended, begun).await {
+                let is_cancelled = Exit::of(&error) == Exit::Grace;
+                let had_record = !facts.state.is_absent();
+                if let Err(why) = self.undo(is_cancelled, had_record).await {
                     tracing::warn!(
                         "slot {name} stays marked as incomplete until the next `walpost init`: {why:#}"
                     );
@@ -462,12 +513,13 @@ impl Setup {
     }
 
     async fn create(&self, facts: &SlotFacts, within: Within) -> anyhow::Result<Lsn> {
-        // A mark below the slot's first position lets `recover` leave out the rows from before it.
+        // A horizon below the slot's first position lets `recover` leave out the rows from before it.
         let tables = facts.tables.iter().filter_map(|found| found.table.as_ref());
         let tables: Vec<_> = tables.map(|table| i64::from(table.oid)).collect();
         horizon::write(self.client(), &tables).await?;
         let made = create_slot(&self.conninfo, self.client(), &self.names, within).await?;
-        let (here, there) = (&facts.server.system_identifier, &made.system_identifier);
+        let here = &facts.server.system_identifier;
+        let there = &made.system_identifier;
         anyhow::ensure!(
             here == there,
             "two connections reached different clusters, with system identifiers {here} and {there}"
@@ -475,24 +527,28 @@ impl Setup {
         Ok(made.consistent_point)
     }
 
-    /// Cleans up after a failed creation. `ended`: we cancelled it, so a slot that exists
-    /// nevertheless is ours.
-    async fn undo(&self, ended: bool, begun: bool) -> anyhow::Result<()> {
-        if ended {
+    /// Cleans up after a failed creation. If we have cancelled it, a slot that exists nevertheless is ours.
+    async fn undo(&self, is_cancelled: bool, had_record: bool) -> anyhow::Result<()> {
+        if is_cancelled {
             bookkeeping::drop_slot(self.client(), &self.names.slot).await?;
             let slot = self.facts().await?.slot;
             anyhow::ensure!(slot.is_none(), "the server is still creating it");
         }
-        // A row of an earlier attempt stays, with its generation.
-        if begun {
+        // A record from before this command stays, with its requests.
+        if had_record {
             return Ok(());
         }
         self.store().abandon_creation().await.map_err(write_error)
     }
 }
 
+/// Turns `walpost recover` into `walpost:recover`.
+fn application_name(command: &str) -> String {
+    command.replace(' ', ":")
+}
+
 /// Checks that the server is a primary that can decode, and that we can migrate its schema.
-pub fn possible(facts: &SlotFacts, session: &Session) -> Result<(), Stop> {
+pub fn check_server(facts: &SlotFacts, session: &Session) -> Result<(), Stop> {
     can_create_slot(facts, session)?;
     match facts.schema_version {
         Some(found) if !schema_version::can_migrate(found) => {
@@ -529,7 +585,7 @@ pub fn can_create_slot(facts: &SlotFacts, session: &Session) -> Result<(), Stop>
     Ok(())
 }
 
-/// Says what a plan gives up, and refuses it if that can be avoided and it is not forced.
+/// Prints what a plan gives up, and applies [`Plan::admit`]. A refusal names the avoidable costs itself.
 pub fn admit<S>(plan: &Plan<S>, is_forced: bool, say: Say) -> anyhow::Result<()> {
     for cost in &plan.costs {
         if is_forced || cost.instead.is_none() {

@@ -1,19 +1,26 @@
-//! Finds the due rows that only a replaced table has, before `init` or `recover` records its successor.
+//! Finds the unpublished rows that only a replaced table has, before `init` or `recover` records its successor.
 //!
-//! Rows are due after a gap, and during an unfinished backfill. A sound slot delivers the waiting events of a replaced
-//! table itself. So no table is read if there is no backfill, and the publication has covered that table without a break.
+//! A table is *replaced* if another one, its *successor*, has taken its name. A backfill reads only the successor. So a
+//! row of the replaced table is *stranded* if it is due for publishing, and neither the successor nor the slot has it.
+//!
+//! | the replaced table | its due rows |
+//! |---|---|
+//! | Is now a partition of a configured table | None, because a backfill still reads it |
+//! | Has an unfinished backfill | Those that the backfill has not reached |
+//! | Left the publication, or its slot was lost or moved (`recover` only) | Those of the gap |
+//! | Otherwise | None, because the slot delivers its waiting events. The table is not read |
+//!
+//! A published row can look due, for example after an UPDATE. It then counts as due, because its copy only repeats an event.
 
 use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
+use jiff::Timestamp;
 use tokio::time::{Instant, timeout_at};
 use tokio_postgres::Client;
 
 use super::{
-    plan::{
-        ReplacedTable, StrandedRows,
-        recover::{Gap, Marks, Rows},
-    },
+    plan::{ReplacedTable, StrandedRows},
     setup::Setup,
 };
 use crate::{
@@ -27,10 +34,9 @@ use crate::{
         outbox::{
             presence::{RowLookup, RowSet},
             reader::Reader,
-            stranded::{self, Comparison},
+            unpublished::former_table::{self, Comparison},
         },
         slot::{
-            backfill::BackfillStart,
             facts::{Backfill, Names, SlotFacts},
             health::unmoved,
             horizon,
@@ -44,75 +50,89 @@ use crate::{
 /// The digests of this many rows take about 35 MiB.
 const MOST_ROWS: u64 = 1_000_000;
 
-/// The gap that `recover` closes, and the rows that the operator has asked for.
+/// The operator gives up the rows of a gap that are older than either of these.
 #[derive(Clone, Copy)]
-pub(super) struct Recovering<'a> {
-    pub gap: Gap,
-    pub marks: &'a Marks,
-    pub rows: Rows,
+pub struct GapBounds {
+    pub transaction: Option<u64>,
+    pub time: Option<Timestamp>,
 }
 
-pub(super) struct Search<'a> {
-    pub setup: &'a Setup,
-    pub config: &'a Config,
-    pub facts: &'a SlotFacts,
-    /// `None`: the operator accepts the publication, and so says that there is no gap.
-    pub recovering: Option<Recovering<'a>>,
+/// Returns the replaced tables that have stranded rows, or could not be checked. It takes at most half of `--timeout`, so that
+/// time is left to create a slot.
+///
+/// `gap` is `None` if the slot is healthy, or if the operator accepts the publication and so says that no row is missing.
+pub async fn search(
+    setup: &Setup,
+    config: &Config,
+    facts: &SlotFacts,
+    gap: Option<GapBounds>,
+) -> anyhow::Result<Vec<ReplacedTable>> {
+    let search = Search {
+        setup,
+        config,
+        facts,
+        gap,
+        deadline: Instant::now() + setup.within().timeout / 2,
+    };
+    let names = setup.names();
+    let mut replaced = Vec::new();
+    for former in former_tables(facts, names) {
+        if let Some(index) = names.tables.iter().position(|it| it.table.is(&former.name))
+            && let Some(stranded) = search.check_table(&former, index).await?
+        {
+            replaced.push(ReplacedTable {
+                outbox: table(&names.tables[index].table),
+                former: former.new_name().map(table),
+                stranded,
+            });
+        }
+    }
+    Ok(replaced)
+}
+
+struct Search<'a> {
+    setup: &'a Setup,
+    config: &'a Config,
+    facts: &'a SlotFacts,
+    gap: Option<GapBounds>,
+    deadline: Instant,
 }
 
 /// A replaced table that exists under another name.
 struct Candidate<'a> {
-    /// Of its `[[outbox]]`.
+    /// The index of its successor among the configured tables.
     index: usize,
+    /// Its present name.
     name: &'a TableName,
+    /// Its backfill, if that has not read the table to its end.
     backfill: Option<&'a Backfill>,
 }
 
 #[derive(Default)]
 struct EventsInSlot {
-    /// The oldest [`MOST_ROWS`] of them. The rows of the former table are older than those of its successor.
+    /// The oldest [`MOST_ROWS`] of them. The rows of the replaced table come before those of its successor.
     rows: RowSet,
     has_more: bool,
 }
 
 impl Search<'_> {
-    /// Takes at most half of `--timeout`, so that time is left to create a slot.
-    pub async fn run(&self) -> anyhow::Result<Vec<ReplacedTable>> {
-        let names = self.setup.names();
-        let deadline = Instant::now() + self.setup.within().timeout / 2;
-        let mut all = Vec::new();
-        for former in former_tables(self.facts, names) {
-            let Some(index) = names.tables.iter().position(|it| it.table.is(&former.name)) else {
-                continue;
-            };
-            if let Some(stranded) = self.judge(&former, index, deadline).await? {
-                all.push(ReplacedTable {
-                    outbox: table(&names.tables[index].table),
-                    former: former.new_name().map(table),
-                    stranded,
-                });
-            }
-        }
-        Ok(all)
-    }
-
-    async fn judge(
+    async fn check_table(
         &self,
         former: &FormerTable,
         index: usize,
-        deadline: Instant,
     ) -> anyhow::Result<Option<StrandedRows>> {
         let mut unfinished = self.facts.unfinished();
         let backfill = unfinished.find(|it| it.outbox == former.name && it.read_to.is_none());
         let Some(remains) = former.remains() else {
-            // A restore gives every table a new OID, and leaves no horizon.
-            let is_dropped = (backfill.is_some() || self.has_slot_gap())
-                && horizon::of_slot(self.setup.client(), self.facts, None)
+            let had_due_rows = backfill.is_some() || self.has_slot_lost_events();
+            // After a restore every table has a new OID and seems to be dropped. But a restore leaves no horizon either.
+            let is_dropped = had_due_rows
+                && horizon::of_gap(self.setup.client(), self.facts)
                     .await?
                     .is_some();
             return Ok(is_dropped.then_some(StrandedRows::Dropped));
         };
-        if remains.is_attached || (backfill.is_none() && self.recovering.is_none()) {
+        if remains.is_attached || (backfill.is_none() && self.gap.is_none()) {
             return Ok(None);
         }
         let replaced = Candidate {
@@ -120,7 +140,7 @@ impl Search<'_> {
             name: &remains.name,
             backfill,
         };
-        let why = match timeout_at(deadline, self.compare(&replaced)).await {
+        let why = match timeout_at(self.deadline, self.compare(&replaced)).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => format!("{error:#}"),
             Err(_) => "it was not compared within half of `--timeout`".into(),
@@ -130,55 +150,53 @@ impl Search<'_> {
 
     /// Returns whether a publisher can read the slot from where it stands.
     fn is_slot_readable(&self) -> bool {
-        let is_valid = self.recovering.is_none_or(|it| it.gap.valid_from.is_some());
-        is_valid && self.facts.state.missed_after().is_none()
+        self.facts.readable_from().is_some() && self.facts.state.missed_after().is_none()
     }
 
-    /// Returns whether the slot lacks events, whatever the publication has covered.
-    fn has_slot_gap(&self) -> bool {
-        self.recovering.is_some()
+    /// Returns whether the slot lacks events even of the tables that never left the publication.
+    fn has_slot_lost_events(&self) -> bool {
+        self.gap.is_some()
             && (!self.is_slot_readable() || unmoved(self.facts, self.setup.names()).is_err())
     }
 
-    /// A time-out may leave a connection in a transaction, so this has one of its own.
+    /// Compares the due rows with the successor and the slot. It opens a connection of its own, because a time-out may leave
+    /// that in a transaction.
     async fn compare(&self, replaced: &Candidate<'_>) -> anyhow::Result<Option<StrandedRows>> {
         let info = self.setup.conninfo();
-        let client = Reader::connect(info, &self.application()).await?;
-        let as_former = self.facts_of(&client, replaced).await?;
-        let has_gap = self.has_slot_gap() || !as_former.has_kept_coverage_of_configured();
-        let recovering = self.recovering.filter(|_| has_gap);
-        if recovering.is_none() && replaced.backfill.is_none() {
+        let client = Reader::connect(info, &self.setup.application()).await?;
+        let own_facts = self.facts_of(&client, replaced).await?;
+        let has_left_publication = !own_facts.has_kept_coverage_of_configured();
+        let gap = self
+            .gap
+            .filter(|_| has_left_publication || self.has_slot_lost_events());
+        if gap.is_none() && replaced.backfill.is_none() {
             return Ok(None);
         }
-        let former = self.open(client, replaced).await?;
-        let of_backfill = replaced
-            .backfill
-            .map(|it| stranded::of_backfill(&former, it));
-        let of_backfill = of_backfill.transpose()?.unwrap_or("false".into());
-        let of_gap = match recovering {
-            Some(recovering) => stranded::of_gap(
-                &former,
-                &self.gap_starts(former.client(), recovering).await?,
-            )?,
-            None => "false".into(),
-        };
-        let due = format!("(({of_backfill}) OR ({of_gap}))");
+        let reader = self.open(client, replaced).await?;
+        let mut reasons = Vec::new();
+        if let Some(backfill) = replaced.backfill {
+            reasons.push(former_table::rest_of_backfill(&reader, backfill)?);
+        }
+        if let Some(gap) = gap {
+            reasons.push(self.rows_of_gap(&reader, gap).await?);
+        }
+        let is_due = reasons.join(" OR ");
+
         let successor = self.facts.tables[replaced.index].table.as_ref();
         let successor = successor.context("the new table was dropped meanwhile")?;
-        let comparison = Comparison::new(&former, &due, successor.oid, info).await?;
+        let comparison = Comparison::new(&reader, &is_due, successor.oid, info).await?;
         let rows = self
-            .count_stranded(former.client(), comparison, replaced)
+            .count_stranded(reader.client(), comparison, replaced)
             .await?;
-        let condition = stranded::rows_from_first(&former, &due);
         Ok((rows > 0).then(|| StrandedRows::Found {
             rows,
-            copy: self.copy_statement(replaced, &as_former, &condition),
+            copy: self.copy_statement(
+                replaced,
+                &own_facts,
+                &former_table::rows_from_first(&reader, &is_due),
+            ),
             has_backfill: replaced.backfill.is_some(),
         }))
-    }
-
-    fn application(&self) -> String {
-        self.setup.within().command.replace(' ', ":")
     }
 
     /// Reads the facts as if only the replaced table were configured.
@@ -210,31 +228,26 @@ impl Search<'_> {
         Ok(reader)
     }
 
-    /// Returns the bounds of the gap's rows. An operator who chooses a later start gives up the rows before it.
-    async fn gap_starts(
-        &self,
-        client: &Client,
-        recovering: Recovering<'_>,
-    ) -> anyhow::Result<Vec<BackfillStart>> {
-        let passed = horizon::of_slot(client, self.facts, None).await?;
-        let passed = passed.map(|mark| mark.xid);
-        let chosen = recovering.marks.start.as_ref().map(|mark| mark.xid);
+    /// Returns the SQL condition for the rows of the gap that the operator has not given up. Without a horizon that is all rows.
+    async fn rows_of_gap(&self, reader: &Reader, gap: GapBounds) -> anyhow::Result<String> {
+        let of_horizon = horizon::of_gap(reader.client(), self.facts)
+            .await?
+            .map(|horizon| horizon.xid);
+        // The last publisher has recorded a transaction before which the publication has left out no row.
         let streamed = self
             .facts
             .state
             .streamed_xid()
-            .filter(|_| !self.has_slot_gap());
-        let xid = passed.max(chosen).max(streamed);
-        let mut starts = vec![xid.map_or(BackfillStart::ALL, BackfillStart::transaction)];
-        if let Rows::SinceTime(time) = recovering.rows
-            && !recovering.marks.is_before_gap(time)
-        {
-            starts.push(BackfillStart::time(time));
-        }
-        Ok(starts)
+            .filter(|_| !self.has_slot_lost_events());
+        let newest_bound = of_horizon.max(streamed).max(gap.transaction);
+        let by_transaction = newest_bound.map_or("true".into(), horizon::written_since);
+        Ok(match gap.time {
+            Some(time) => format!("{by_transaction} AND {}", reader.table().since_time(time)?),
+            None => by_transaction,
+        })
     }
 
-    /// Counts the due rows that neither the successor nor the slot has, in the newest range that has any.
+    /// Counts the stranded rows in the newest range that has any. The slot is decoded only if the successor lacks a row.
     async fn count_stranded(
         &self,
         client: &Client,
@@ -276,45 +289,45 @@ impl Search<'_> {
             self.config,
             server,
             (names, self.facts),
-            &self.application(),
+            &self.setup.application(),
         )
         .await?;
-        // The application has left out its quiet rows on purpose. Only a backfill makes them due.
+        // The application has left out the rows after `walpost.quiet()` on purpose. Only a backfill makes them due.
         if replaced.backfill.is_none() {
             copy.include_quiet_events();
         }
         let end = copy.end_of_wal().await?;
         let mut rows = RowSet::default();
         let read = copy.read_to(end, |row| {
-            let index = |name: &str| row.shape.columns.iter().position(|it| it == name);
             if row.shape.mapping.table == *outbox
-                && let Some(digest) = lookup.digest(row.tuple, index)
+                && let Some(digest) = lookup.digest(row.tuple, |name| row.column_index(name))
             {
                 rows.insert(digest);
             }
             rows.rows() < MOST_ROWS
         });
         match read.await {
-            Ok(is_whole) => Ok(EventsInSlot {
+            Ok(has_reached_end) => Ok(EventsInSlot {
                 rows,
-                has_more: !is_whole,
+                has_more: !has_reached_end,
             }),
-            // `recover` replaces such a slot.
+            // `recover` replaces such a slot, so it delivers nothing.
             Err(error) if is_before_publication(&error) => Ok(EventsInSlot::default()),
             Err(error) => Err(error),
         }
     }
 
-    /// The copies are quiet, because in the stream they would follow the newer events of their keys.
+    /// Returns the statement that copies the rows which meet `condition` into the successor. It keeps the copies out of the
+    /// stream, where they would follow newer events of their keys. The backfill publishes them in order.
     fn copy_statement(
         &self,
         replaced: &Candidate<'_>,
-        as_former: &SlotFacts,
+        own_facts: &SlotFacts,
         condition: &str,
     ) -> String {
-        let of_former = Vec::from_iter(written_columns(as_former, 0));
+        let own_columns = Vec::from_iter(written_columns(own_facts, 0));
         let common =
-            written_columns(self.facts, replaced.index).filter(|name| of_former.contains(name));
+            written_columns(self.facts, replaced.index).filter(|name| own_columns.contains(name));
         let columns = Vec::from_iter(common.map(ident)).join(", ");
         format!(
             "BEGIN; SELECT walpost.quiet(); INSERT INTO {} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM {} WHERE {condition} \

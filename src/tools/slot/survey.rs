@@ -1,10 +1,10 @@
-//! Reads the parts of a [`Survey`].
+//! Reads the parts of a [`Survey`], which also defines the kinds of former table.
 
 use std::collections::HashMap;
 
 use super::plan::{RenamedTable, Survey};
 use crate::{
-    config::Config,
+    config::{self, Config},
     core::wal::pgoutput::{Relation, Tuple},
     dead_letters::operator,
     postgres::{
@@ -14,9 +14,9 @@ use crate::{
         },
         client::error::explain,
         outbox::{
-            old_rows::{self, OldRows},
-            ranges::Start,
+            ranges::ReadFrom,
             reader::Reader,
+            unpublished::before_slot::{self, OldRows},
         },
         slot::{
             facts::{Names, Outbox, SlotFacts},
@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-pub(super) struct Surveyor<'a> {
+pub struct Surveyor<'a> {
     pub session: &'a PeekSession,
     pub config: &'a Config,
     pub names: &'a Names,
@@ -35,7 +35,7 @@ pub(super) struct Surveyor<'a> {
 }
 
 impl Surveyor<'_> {
-    /// Reads what takes no look into the slot or the tables.
+    /// Reads the parts that need only schema `walpost` and the catalogue.
     pub async fn bookkeeping(&self) -> anyhow::Result<Survey> {
         let mut survey = Survey::default();
         if self.facts.schema_version.is_none() {
@@ -50,21 +50,23 @@ impl Surveyor<'_> {
         Ok(survey)
     }
 
-    /// Whether the slot may be decoded now.
+    /// Returns whether the slot can be decoded in place: it has its WAL, and no process reads it.
     pub fn is_readable(&self) -> bool {
         self.facts.slot_has_wal() && self.facts.slot.as_ref().is_some_and(|slot| !slot.active)
     }
 
-    /// Also counts the slot's events, if it is about to give up a table.
+    /// Like [`Self::bookkeeping`], and also counts the slot's events if the configuration leaves a table out.
     pub async fn with_contents(&self) -> anyhow::Result<Survey> {
-        let (mut survey, slot) = (self.bookkeeping().await?, (self.names, self.facts));
+        let mut survey = self.bookkeeping().await?;
+        let slot = (self.names, self.facts);
         if self.is_readable() && left_out(&former_tables(self.facts, self.names)).is_some() {
             survey.contents = slot_contents::count(self.session, self.config, slot, None).await?;
         }
         Ok(survey)
     }
 
-    /// Returns the recorded tables that have left the names of missing ones, and what waits under their new names.
+    /// Finds the configured tables that are missing because they were renamed, for `init --create-table`. It counts the events
+    /// that wait under each new name, because a publisher passes them once another table has the old one.
     pub async fn renamed_tables(&self) -> anyhow::Result<Vec<RenamedTable>> {
         let Surveyor {
             session,
@@ -117,7 +119,8 @@ impl Surveyor<'_> {
         Ok(tables.collect())
     }
 
-    /// Returns the name of the recorded publication, if the configuration has another one. A foreign record has stale OIDs.
+    /// Returns the name of the recorded publication, if the configuration has another one. A record from
+    /// another database has stale OIDs, and shows nothing.
     pub async fn former_publication(&self) -> anyhow::Result<Option<String>> {
         let former = fingerprint::former_name(self.session.client(), self.names).await;
         Ok(former
@@ -125,26 +128,25 @@ impl Surveyor<'_> {
             .filter(|_| self.facts.state.foreign().is_none()))
     }
 
-    /// Finds the tables whose requested rows begin before the slot, after clean-up has removed newer
-    /// ones. `starts`: where each begins.
+    /// Checks whether a backfill would begin before the slot, after clean-up has removed newer rows.
     pub async fn old_rows(
         &self,
-        readers: &[Reader],
-        starts: impl IntoIterator<Item = Option<&Start>>,
-    ) -> anyhow::Result<Vec<OldRows>> {
-        let former = former_tables(self.facts, self.names);
-        let mut found = Vec::new();
-        for ((reader, start), outbox) in readers.iter().zip(starts).zip(&self.config.outbox) {
-            if let (Some(Start::At(first)), Some(_)) = (start, self.facts.schema_version) {
-                // A table that has taken another's name may count from 1 again, so its numbers alone show nothing.
-                let is_replaced = former.iter().any(|it| outbox.table.is(&it.name));
-                if is_replaced && old_rows::are_newer_than_removed(reader).await? {
-                    continue;
-                }
-                let keep = self.config.keep(outbox);
-                found.extend(old_rows::judge(reader, &self.names.slot, keep, first).await?);
-            }
+        outbox: &config::Outbox,
+        reader: &Reader,
+        first_row: Option<&ReadFrom>,
+    ) -> anyhow::Result<Option<OldRows>> {
+        let Some(ReadFrom::At(first)) = first_row else {
+            return Ok(None);
+        };
+        if self.facts.schema_version.is_none() {
+            return Ok(None);
         }
-        Ok(found)
+        // A table that has taken another's name may count from 1 again, so its numbers alone show nothing.
+        let former = former_tables(self.facts, self.names);
+        let has_replaced_table = former.iter().any(|it| outbox.table.is(&it.name));
+        if has_replaced_table && before_slot::are_all_newer_than_removed(reader).await? {
+            return Ok(None);
+        }
+        before_slot::find_old_rows(reader, &self.names.slot, self.config.keep(outbox), first).await
     }
 }

@@ -80,7 +80,7 @@ fn a_horizon_more_than_two_billion_transactions_back_hides_no_row() {
     let scene = Scene::new();
     let (horizon, next) = (3_000_000_000_u64, 6_000_000_000_u64);
     // No test can use up that many numbers, so the server's snapshot and the rows are made up.
-    let is_recent = walpost::postgres::slot::horizon::is_recent(horizon).replace(
+    let is_recent = walpost::postgres::slot::horizon::written_since(horizon).replace(
         "pg_catalog.pg_current_snapshot()",
         &format!("'{next}:{next}:'"),
     );

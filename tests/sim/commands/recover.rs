@@ -1,9 +1,16 @@
-//! `walpost recover`.
+//! `walpost recover`: the model gathers the evidence, and `src/tools/recover/decide` decides.
 
 use jiff::Timestamp;
 use walpost::{
     core::wal::position::Lsn,
-    tools::slot::plan::recover::{Marks, Rows, gap, plan, reaches_back, requests},
+    postgres::slot::position::lost_position,
+    tools::recover::decide::{
+        Case, Choice,
+        damage::{self, Damage},
+        evidence::Evidence,
+        range::{self, DatedHorizon, HorizonKey, Horizons},
+        repair,
+    },
 };
 
 use super::{
@@ -57,61 +64,75 @@ impl Command for Recover {
         };
         let postgres = &world.postgres;
         let facts = postgres.facts(world.clock);
-        let gap = gap(&facts, &NAMES)?;
+        let damage = damage::assess(&facts, &NAMES)?;
         let stands = facts.confirmed().unwrap_or(Lsn::ZERO);
-        let known = gap.map_or(stands, |gap| gap.position).bytes();
-        let rows = match flag {
-            Flag::None => Rows::OfGap,
-            Flag::All => Rows::All,
-            Flag::Since(back) => Rows::SincePosition(Lsn::new(known.saturating_sub(back))),
-            Flag::AcceptGap => Rows::None,
+        let known = if damage == Damage::Healthy {
+            stands
+        } else {
+            lost_position(&facts)
+        };
+        let choice = match flag {
+            Flag::None => Choice::Gap,
+            Flag::All => Choice::AllRows,
+            Flag::Since(back) => {
+                Choice::SincePosition(Lsn::new(known.bytes().saturating_sub(back)))
+            }
+            Flag::AcceptGap => Choice::AcceptGap,
             Flag::FirstChoice => {
-                Rows::SinceTime(Timestamp::constant(postgres.first_choice() as i64, 0))
+                Choice::SinceTime(Timestamp::constant(postgres.first_choice() as i64, 0))
             }
         };
-        if gap.is_none() && !rows.are_chosen() {
+        let case = Case {
+            facts: &facts,
+            names: &NAMES,
+            damage,
+            choice,
+        };
+        if !case.needs_repair() {
             return Ok(Then::Done);
         }
-        let marks = Marks {
-            start: match rows {
-                Rows::SincePosition(position) => postgres.mark(position),
-                _ => gap.and_then(|gap| postgres.mark(gap.position)),
-            },
-            gap_start: None,
-            passed: postgres.mark(stands),
-            continued: Vec::new(),
+        let horizon = range::horizon_to_find(case).and_then(|key| match key {
+            HorizonKey::Gap => postgres.horizon(known),
+            HorizonKey::Position(lsn) => postgres.horizon(lsn),
+            HorizonKey::Transaction(xid) => postgres.horizon_of_transaction(xid),
+        });
+        let horizons = Horizons {
+            of_backfill: horizon.map(|horizon| DatedHorizon {
+                time_before: horizon.at,
+                horizon,
+            }),
+            passed_by_slot: postgres.horizon(stands),
+            continued_tables: Vec::new(),
         };
-        let Some(requests) = requests(&facts, &NAMES, rows, (gap, &marks)) else {
-            if gap.is_none() || flag != Flag::None {
+        let Some(requests) = range::requests(case, &horizons) else {
+            if !case.has_gap() || flag != Flag::None {
                 return Ok(Then::Done);
             }
             let (flag, force) = (Flag::FirstChoice, world.dice.one_in(4));
             *self = Recover::Plan { flag, force };
             return Ok(Then::Next);
         };
-        let mut survey = postgres.survey(first_row(&requests[0]));
+        let first = first_row(&requests[0]);
+        let mut survey = postgres.survey(first);
         survey
             .old_rows
-            .retain(|_| reaches_back(&facts, rows, &requests[0]));
+            .retain(|_| range::may_reach_before_slot(case, &requests[0]));
+        let mut evidence = Evidence {
+            horizons,
+            requests,
+            survey,
+            ..Evidence::default()
+        };
         let mut without_row = None;
-        if let Some(gap) = gap
-            && let Some(at) = gap.valid_from
-        {
-            let has_only_copy = rows == Rows::None || world.dice.one_in(2);
-            let since = (rows != Rows::None && !gap.is_intact).then(|| first_row(&requests[0]));
-            survey.inspection = postgres.inspect(at, has_only_copy, since);
+        if let Damage::Moved { at } | Damage::Suspect { at } = damage {
+            let has_only_copy = choice == Choice::AcceptGap || world.dice.one_in(2);
+            let since = case.compares_slot_with_tables().then_some(first);
+            evidence.slot = postgres.inspect(at, has_only_copy, since);
             without_row = postgres.first_streamed(at).filter(|_| has_only_copy);
         }
-        let plan = plan(
-            &facts,
-            &NAMES,
-            rows,
-            (gap, &marks, requests),
-            (&survey, Vec::new()),
-        )?;
-        *self = Recover::Apply(
-            Steps::admit(world, plan, rows.are_chosen(), force)?.without_row(without_row),
-        );
+        let plan = repair::decide(case, &evidence)?.plan;
+        let steps = Steps::admit(world, plan, choice.names_a_start(), force)?;
+        *self = Recover::Apply(steps.without_row(without_row));
         Ok(Then::Next)
     }
 }

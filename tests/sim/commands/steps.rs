@@ -77,7 +77,7 @@ impl Steps {
         };
         let (clock, postgres) = (world.clock, &mut world.postgres);
         match step {
-            Step::Audit(..) | Step::BeginAnew => {}
+            Step::Audit(..) | Step::ResetCoverage => {}
             Step::AcceptPublication | Step::EnableFailover => unreachable!("{step:?}"),
             Step::CreatePublication if postgres.disk.installed.has_publication => {
                 return Err(stop!(Exit::Error, "the publication exists"));
@@ -93,7 +93,7 @@ impl Steps {
             Step::MarkCreating(requests) => {
                 self.mark_creating(world, requests.as_deref());
             }
-            Step::DropOld => {
+            Step::DropSlot => {
                 postgres.drop_slot();
                 if postgres.is_there() {
                     return Ok(Then::Wait);
@@ -109,7 +109,7 @@ impl Steps {
                 let gap = world.postgres.made(at, self.publication, clock);
                 world.excuse_gap(gap);
             }
-            Step::Resume(_, requests) => {
+            Step::Resume { requests, .. } => {
                 self.publication = self.planned;
                 self.check_publication(world)?;
                 let installed = &mut world.postgres.disk.installed;
@@ -118,7 +118,11 @@ impl Steps {
                     installed.covered = Some(0);
                 }
             }
-            Step::Keep(at, requests, again) => {
+            Step::Keep {
+                at,
+                requests,
+                backfills_twice,
+            } => {
                 self.publication = self.planned;
                 self.check_publication(world)?;
                 if world.postgres.facts(clock).confirmed() > Some(*at) {
@@ -127,7 +131,8 @@ impl Steps {
                 self.mark_creating(world, Some(requests));
                 let gap = world.postgres.made(*at, self.publication, clock);
                 world.excuse_gap(gap);
-                world.postgres.disk.again = again.first().map(|_| first_row(&requests[0]));
+                world.postgres.disk.again =
+                    requests.first().filter(|_| *backfills_twice).map(first_row);
                 if requests.is_empty() {
                     world.postgres.repeat_kept();
                 }
@@ -135,7 +140,7 @@ impl Steps {
                     crate::excuses::ONLY_COPY.count();
                     world.kafka.borrow_mut().overtaken.extend(self.without_row);
                 }
-                if requests.is_empty() || (self.gives_up_order && !again.is_empty()) {
+                if requests.is_empty() || (self.gives_up_order && *backfills_twice) {
                     world.excuse_missed(world.postgres.first_event(*at), requests.is_empty());
                 }
             }

@@ -6,16 +6,16 @@ use serde_json::json;
 use walpost::{
     base::table_name::TableName,
     postgres::{
-        outbox::old_rows::OldRows,
+        outbox::unpublished::before_slot::OldRows,
         slot::{
             facts::{Names, Outbox, SlotFacts},
             horizon::Horizon,
             origin,
         },
     },
-    tools::slot::plan::{
-        Survey,
-        recover::{Decoded, Inspection},
+    tools::{
+        recover::decide::evidence::SlotEvidence,
+        slot::plan::{Decoding, Survey},
     },
 };
 
@@ -113,7 +113,7 @@ impl Postgres {
     }
 
     /// What `recover` finds in a copy of the slot, which stands at this position. `since`: the first row that it compares.
-    pub fn inspect(&self, at: Lsn, has_only_copy: bool, since: Option<usize>) -> Inspection {
+    pub fn inspect(&self, at: Lsn, has_only_copy: bool, since: Option<usize>) -> SlotEvidence {
         let disk = &self.disk;
         let has_events = self.first_streamed(at).is_some();
         let first = self.first_event(at);
@@ -122,23 +122,31 @@ impl Postgres {
             rows.all(|row| row >= first && !disk.installed.missed.contains(&row))
         };
         let fails = disk.undecodable.last() >= Some(&at.bytes());
-        Inspection {
-            decoded: if fails {
-                Decoded::Unknown
+        SlotEvidence {
+            decoding: if fails {
+                Decoding::NoAnswer
             } else {
-                Decoded::Whole
+                Decoding::Complete
             },
             events: u64::from(has_events),
-            redundant: u64::from(has_events && !has_only_copy),
+            only_copies: u64::from(has_events && has_only_copy),
             has_all_rows: !fails && since.is_some_and(has_rows_from),
-            ..Inspection::default()
+            ..SlotEvidence::default()
         }
     }
 
     /// The newest horizon at or below a position. Its transaction is the number of its first event.
-    pub fn mark(&self, position: Lsn) -> Option<Horizon> {
+    pub fn horizon(&self, position: Lsn) -> Option<Horizon> {
+        self.newest_horizon(|lsn, _| lsn <= position)
+    }
+
+    pub fn horizon_of_transaction(&self, xid: u64) -> Option<Horizon> {
+        self.newest_horizon(|_, events| events as u64 <= xid)
+    }
+
+    fn newest_horizon(&self, fits: impl Fn(Lsn, usize) -> bool) -> Option<Horizon> {
         let mut horizons = self.disk.horizons.iter().rev();
-        let (lsn, events) = *horizons.find(|(lsn, _)| *lsn <= position)?;
+        let (lsn, events) = *horizons.find(|(lsn, events)| fits(*lsn, *events))?;
         Some(Horizon {
             lsn,
             xid: events as u64,
@@ -147,7 +155,7 @@ impl Postgres {
         })
     }
 
-    /// For a request of the rows from `since` on, as `src/postgres/outbox/old_rows.rs` judges it.
+    /// For a request of the rows from `since` on, as `src/postgres/outbox/unpublished/before_slot.rs` judges it.
     pub fn survey(&self, since: usize) -> Survey {
         let disk = &self.disk;
         let first = (since..disk.events).find(|row| !disk.removed.contains(row));

@@ -14,7 +14,7 @@
 //! The rows (time, key) lie in the order (1, c), (1, a), (2, d), (2, b). A range of three rows saves
 //! that time 1 is complete. The next one reads from time 2 on, without d. A restart repeats d.
 
-use super::Start;
+use super::ReadFrom;
 use crate::{
     core::session::table::RowPlace,
     postgres::{client::quote::literal, outbox::table::OrderColumn},
@@ -24,7 +24,7 @@ use crate::{
 const MOST_KEYS: usize = 10_000;
 
 pub(super) struct ReadPosition {
-    start: Start,
+    start: ReadFrom,
     /// The only tie-breaker as SQL, if its values are random.
     random_key: Option<String>,
     /// The keys of the rows with the value of `start` that were read in physical order.
@@ -32,7 +32,7 @@ pub(super) struct ReadPosition {
 }
 
 impl ReadPosition {
-    pub fn new(start: Start, random_key: Option<String>) -> Self {
+    pub fn new(start: ReadFrom, random_key: Option<String>) -> Self {
         ReadPosition {
             start,
             random_key,
@@ -40,17 +40,17 @@ impl ReadPosition {
         }
     }
 
-    pub fn start(&self) -> &Start {
+    pub fn start(&self) -> &ReadFrom {
         &self.start
     }
 
     pub fn is_at_nulls(&self) -> bool {
-        self.start.value().is_none() && self.start != Start::First
+        self.start.value().is_none() && self.start != ReadFrom::First
     }
 
     /// Moves past all rows up to this value.
     pub fn skip_to(&mut self, value: String) {
-        self.start = Start::Above(value);
+        self.start = ReadFrom::Above(value);
         self.read_keys.clear();
     }
 
@@ -77,7 +77,7 @@ impl ReadPosition {
         }
         // Unlike a comparison of both columns, this can use the primary key's index.
         let after = match &self.start {
-            Start::After(RowPlace(values)) => values.get(1).and_then(Option::as_deref),
+            ReadFrom::After(RowPlace(values)) => values.get(1).and_then(Option::as_deref),
             _ => None,
         };
         let after = after.map_or("true".into(), |last| format!("{key} > {}", literal(last)));
@@ -87,19 +87,19 @@ impl ReadPosition {
     /// Whether the next range has only the remaining rows of one value, sorted by their random key.
     pub fn reads_ties_by_key(&self) -> bool {
         self.random_key.is_some()
-            && (matches!(self.start, Start::After(_)) || self.read_keys.len() >= MOST_KEYS)
+            && (matches!(self.start, ReadFrom::After(_)) || self.read_keys.len() >= MOST_KEYS)
     }
 
     /// Moves past a full range with these sort keys. Returns the progress that can be saved, if any.
     pub fn advance(&mut self, mut places: Vec<RowPlace>) -> Option<RowPlace> {
         if self.random_key.is_none() || self.reads_ties_by_key() {
             let last = places.pop()?;
-            self.start = Start::After(last.clone());
+            self.start = ReadFrom::After(last.clone());
             return Some(last);
         }
         let value = places.last()?.0[0].clone();
         let ties = places.split_off(places.partition_point(|place| place.0[0] != value));
-        let start = value.map_or(Start::Nulls, Start::At);
+        let start = value.map_or(ReadFrom::Nulls, ReadFrom::At);
         let mut complete = places.pop();
         if start != self.start {
             let earlier_key = self.read_keys.drain(..).next_back();
@@ -123,9 +123,9 @@ impl ReadPosition {
     /// Moves past all rows that meet the current condition. Returns `false` at the end of the table.
     pub fn next_condition(&mut self, order_by: &OrderColumn) -> bool {
         self.start = match self.start.value() {
-            Some(value) if self.reads_ties_by_key() => Start::Above(value.to_owned()),
-            None if self.start != Start::First => return false,
-            _ if order_by.is_nullable => Start::Nulls,
+            Some(value) if self.reads_ties_by_key() => ReadFrom::Above(value.to_owned()),
+            None if self.start != ReadFrom::First => return false,
+            _ if order_by.is_nullable => ReadFrom::Nulls,
             _ => return false,
         };
         self.read_keys.clear();
@@ -140,19 +140,19 @@ fn with_all_ties(mut place: RowPlace) -> RowPlace {
 }
 
 /// Returns where reading continues after a saved place.
-pub fn resume(place: &RowPlace, order_by: &OrderColumn) -> Start {
+pub fn resume(place: &RowPlace, order_by: &OrderColumn) -> ReadFrom {
     match place.0.as_slice() {
-        [Some(value), _, None] => Start::Above(value.clone()),
+        [Some(value), _, None] => ReadFrom::Above(value.clone()),
         [value, ties @ ..] => {
             // Rows may have moved since, or the table may have another primary key.
             let may_have_ties = value.is_none() || !order_by.is_unique;
             let depends_on_location = may_have_ties && order_by.breaks_ties_by_location();
             if depends_on_location || ties.len() != order_by.tie_breakers.len() {
-                value.clone().map_or(Start::Nulls, Start::At)
+                value.clone().map_or(ReadFrom::Nulls, ReadFrom::At)
             } else {
-                Start::After(place.clone())
+                ReadFrom::After(place.clone())
             }
         }
-        [] => Start::First,
+        [] => ReadFrom::First,
     }
 }

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Cost, CostKind, Plan, RenamedTable, Step, Survey, new_slot, recover::Decoded, risks};
+use super::{Cost, CostKind, Decoding, Plan, RenamedTable, Step, Survey, new_slot, risks};
 use crate::{
     base::{
         command_line::walpost,
@@ -65,7 +65,7 @@ pub fn plan(
     let requests = options.include_existing.then(|| all_rows(names));
     let mut costs = Vec::new();
     if requests.is_some() {
-        costs.extend(risks::chosen_rows(names, survey));
+        costs.extend(risks::rows_of_any_age(names, survey));
     }
     if !facts.state.is_created() {
         let peers = peers.filter(|_| facts.state.is_absent());
@@ -129,11 +129,11 @@ fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option
     } = names;
     let former = risks::usable_former_publication(facts, survey);
     let has_recorded_name = facts.state.publication_name() == Some(publication.as_str());
-    match survey.inspection.decoded {
-        Decoded::Whole => None,
+    match survey.trial.decoding {
+        Decoding::Complete => None,
         // This name decodes the oldest events, so accepting is the way to publish them. The slot keeps the others.
-        Decoded::LacksPublication
-            if former.is_none() && (has_recorded_name || survey.inspection.events > 0) =>
+        Decoding::LacksPublication
+            if former.is_none() && (has_recorded_name || survey.trial.events > 0) =>
         {
             let what = format!(
                 "slot {slot} has changes from a time when publication {publication} was missing. The publisher will stop there; then run \
@@ -141,7 +141,7 @@ fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option
             );
             Some(Cost::new(CostKind::Events, what))
         }
-        Decoded::LacksPublication => {
+        Decoding::LacksPublication => {
             let what = format!(
                 "slot {slot} has changes from before publication {publication} existed, so the publisher would stop there, and the events \
                  that only the slot has would be lost"
@@ -154,7 +154,7 @@ fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option
             };
             Some(Cost::new(CostKind::Events, what).instead(way))
         }
-        Decoded::Unknown => {
+        Decoding::NoAnswer => {
             // A rename updates the row in `pg_publication`, so an unchanged row has kept its name.
             let (recorded, today) = facts.state.fingerprint().zip(facts.fingerprint())?;
             let is_same = recorded.has_same_pg_publication(&today)
@@ -171,7 +171,7 @@ fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option
 
 /// A publisher passes the rows that were streamed under the name of a partition.
 fn rows_of_partitions(names: &Names, survey: &Survey) -> Option<Cost> {
-    let rows = survey.inspection.rows_of_partitions;
+    let rows = survey.trial.events_of_partitions;
     let what = format!(
         "slot {} has {} under the name of a partition, which the publisher would pass",
         names.slot,

@@ -23,7 +23,7 @@ use crate::{
 
 /// Creates the slot, or takes over one that has no row yet. `requests`: what `run` publishes before
 /// it reads the slot; `None`: what was requested before.
-pub(super) fn steps(
+pub fn steps(
     facts: &SlotFacts,
     names: &Names,
     requests: Option<Vec<BackfillRequest>>,
@@ -46,7 +46,7 @@ pub(super) fn steps(
         steps.extend(requests.map(Step::Request));
     } else {
         steps.push(Step::MarkCreating(requests));
-        steps.extend(facts.slot.is_some().then_some(Step::DropOld));
+        steps.extend(facts.slot.is_some().then_some(Step::DropSlot));
         steps.push(Step::CreateSlot);
     }
     steps.push(Step::RecordReady(adopted));

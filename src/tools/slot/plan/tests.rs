@@ -1,29 +1,23 @@
 use serde_json::json;
 
-use super::{
-    recover::{Decoded, Inspection, Rows},
-    uninstall::Backlog,
-    *,
-};
+use super::{uninstall::Backlog, *};
 use crate::postgres::{
     admin::slot_contents::SlotContents,
-    outbox::old_rows::OldRows,
     slot::{
         facts::tests::{good, names},
         hand_over::tests::peer,
-        horizon::Horizon,
         shards::Peers,
     },
 };
 
-const OURS: u32 = 16387;
+pub const OURS: u32 = 16387;
 
 /// A slot that no process reads, and that was recorded for this table.
-fn recorded(oid: u32, name: &str) -> SlotFacts {
+pub fn recorded(oid: u32, name: &str) -> SlotFacts {
     serde_json::from_value(recorded_json(oid, name)).unwrap()
 }
 
-fn recorded_json(oid: u32, name: &str) -> Value {
+pub fn recorded_json(oid: u32, name: &str) -> Value {
     let mut facts = good();
     (facts["holder"], facts["slot"]["active"]) = (Value::Null, false.into());
     facts["slot"]["active_pid"] = Value::Null;
@@ -35,13 +29,13 @@ fn recorded_json(oid: u32, name: &str) -> Value {
     facts
 }
 
-fn healthy_with(column: &str, value: Value) -> SlotFacts {
+pub fn healthy_with(column: &str, value: Value) -> SlotFacts {
     let mut facts = recorded_json(OURS, "public.outbox");
     facts["record"][column] = value;
     serde_json::from_value(facts).unwrap()
 }
 
-fn healthy() -> SlotFacts {
+pub fn healthy() -> SlotFacts {
     recorded(OURS, "public.outbox")
 }
 
@@ -56,29 +50,8 @@ fn holding(oid: u32, rows: u64) -> Survey {
     }
 }
 
-fn recovery(facts: &SlotFacts, rows: Rows, survey: &Survey) -> Plan {
-    let mark = Horizon {
-        lsn: Lsn::ZERO,
-        xid: 7,
-        at: facts.now,
-        numbers: None,
-    };
-    let marks = recover::Marks {
-        gap_start: Some(recover::GapStart {
-            lsn: mark.lsn,
-            at: mark.at,
-        }),
-        start: Some(mark),
-        ..Default::default()
-    };
-    let gap = recover::gap(facts, &names()).unwrap();
-    let requests = recover::requests(facts, &names(), rows, (gap, &marks)).unwrap();
-    let requested = (gap, &marks, requests);
-    recover::plan(facts, &names(), rows, requested, (survey, Vec::new())).unwrap()
-}
-
 #[track_caller]
-fn is_refused<S>(plan: &Plan<S>, words: &str) {
+pub fn is_refused<S>(plan: &Plan<S>, words: &str) {
     let refusal = plan.admit(false).expect_err(words);
     assert!(
         refusal.exit == Exit::Slot && refusal.to_string().contains(words),
@@ -88,120 +61,10 @@ fn is_refused<S>(plan: &Plan<S>, words: &str) {
 }
 
 #[test]
-fn recover_drops_no_slot_that_has_the_only_copy_of_an_event() {
-    let changed = healthy_with("publication", json!({"reach": [1]}));
-    let plan = |facts, rows, decoded, has_only_copy| {
-        let inspection = Inspection {
-            decoded,
-            events: 3,
-            redundant: if has_only_copy { 2 } else { 3 },
-            ..Inspection::default()
-        };
-        recovery(
-            facts,
-            rows,
-            &Survey {
-                inspection,
-                ..Survey::default()
-            },
-        )
-    };
-    let replaced = recorded(5, "public.outbox");
-    for kept in [
-        plan(&changed, Rows::OfGap, Decoded::Whole, true),
-        plan(&changed, Rows::OfGap, Decoded::Unknown, false),
-        plan(&replaced, Rows::OfGap, Decoded::Whole, true),
-    ] {
-        assert!(matches!(&kept.steps[..], [_, Step::Keep(.., again)] if again.len() == 1));
-        kept.admit(false).unwrap();
-    }
-    let redundant = plan(&changed, Rows::OfGap, Decoded::Whole, false);
-    assert!(redundant.costs.is_empty() && redundant.steps.contains(&Step::DropOld));
-    let unreadable = |rows| plan(&changed, rows, Decoded::LacksPublication, true);
-    is_refused(&unreadable(Rows::OfGap), "--accept-publication");
-    let given_up = unreadable(Rows::None);
-    assert!(given_up.admit(false).is_ok() && given_up.costs.len() == 1);
-}
-
-#[test]
-fn recover_takes_no_time_out_for_an_answer() {
-    let changed = healthy_with("publication", json!({"reach": [1]}));
-    for (decoded, redundant) in [
-        (Decoded::Unknown, 0),
-        (Decoded::Whole, 2),
-        (Decoded::Whole, 3),
-    ] {
-        let inspection = Inspection {
-            decoded,
-            events: 3,
-            redundant,
-            has_all_rows: false,
-            is_cut_short: true,
-            ..Inspection::default()
-        };
-        let survey = Survey {
-            inspection,
-            ..Survey::default()
-        };
-        is_refused(
-            &recovery(&changed, Rows::OfGap, &survey),
-            "longer `--timeout`",
-        );
-    }
-}
-
-#[test]
-fn recover_says_that_a_column_with_ties_cannot_replace_the_commit_order() {
-    let changed = healthy_with("publication", json!({"reach": [1]}));
-    let mut survey = Survey::default();
-    survey.inspection.decoded = Decoded::Whole;
-    (survey.inspection.events, survey.inspection.redundant) = (3, 3);
-    survey.tables_with_ties.push("t".into());
-    let plan = recovery(&changed, Rows::OfGap, &survey);
-    assert!(plan.steps.contains(&Step::DropOld) && plan.admit(false).is_ok());
-    assert_eq!(plan.costs[0].kind, CostKind::Order);
-}
-
-#[test]
-fn without_a_mark_neither_a_new_oid_nor_a_restored_request_decides() {
-    let mut facts = recorded(5, "public.outbox");
-    let asks = |facts: &SlotFacts| {
-        let gap = recover::gap(facts, &names()).unwrap();
-        recover::requests(facts, &names(), Rows::OfGap, (gap, &Default::default())).is_none()
-    };
-    assert!(asks(&facts));
-    for xid in [Some("7"), None] {
-        let begun = json!([{"outbox": "public.outbox", "reason": "recover", "requested_at": facts.now, "rows_sent": 0, "since_xid": xid}]);
-        facts.backfill = serde_json::from_value(begun).unwrap();
-        assert_eq!(asks(&facts), xid.is_some());
-    }
-}
-
-#[test]
-fn recover_keeps_a_slot_that_was_only_moved() {
+fn skip_refuses_a_slot_that_was_moved() {
     let moved = healthy_with("noted_lsn", json!(Lsn::new(1)));
-    let steps = recovery(&moved, Rows::OfGap, &Survey::default()).steps;
-    assert!(
-        matches!(&steps[..], [_, Step::Keep(at, _, again)] if Some(*at) == moved.confirmed() && again.is_empty())
-    );
     let skipped = skip::plan(&moved, &names(), Lsn::new(u64::MAX), &Survey::default());
     assert!(skipped.unwrap_err().to_string().contains("was moved"));
-}
-
-#[test]
-fn only_chosen_rows_are_refused_for_their_order() {
-    let mut survey = Survey::default();
-    survey.old_rows.push(OldRows {
-        table: "t".into(),
-        condition: Some("n <= 3".into()),
-    });
-    is_refused(&recovery(&healthy(), Rows::All, &survey), "--before-slot");
-    survey.old_rows.clear();
-    survey.letters.has_unranked = true;
-    is_refused(&recovery(&healthy(), Rows::All, &survey), "dead-letters");
-    let mut lost = healthy();
-    lost.slot = None;
-    assert!(recovery(&lost, Rows::OfGap, &survey).costs.is_empty());
 }
 
 #[test]
@@ -216,7 +79,6 @@ fn a_repeat_is_not_interrupted_while_dead_letters_could_change_their_order() {
         &skip::plan(&facts, &names(), at, &survey).unwrap(),
         "overtake",
     );
-    is_refused(&recovery(&facts, Rows::All, &survey), "same value");
     let known = (&survey, &Backlog::default());
     let plan = uninstall::plan(&facts, &names(), Default::default(), known);
     assert!(plan.costs.iter().any(|it| it.what.contains("same value")));

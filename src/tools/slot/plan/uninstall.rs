@@ -204,7 +204,7 @@ pub fn plan(
         costs
             .push(Cost::new(CostKind::Order, what.into()).instead(risks::CLOSE_LETTERS.to_owned()));
     }
-    costs.extend(risks::interrupted_repeat(facts, survey).map(Cost::waived));
+    costs.extend(risks::interrupted_backfill(facts, survey).map(Cost::waived));
     // The backlog has the events of these tables.
     costs.extend(
         left_out(&former_tables(facts, names))

@@ -1,10 +1,11 @@
-//! From which position on something was not published, and how much that is.
+//! Estimates what is unpublished, for the last message of a publisher that stops at a damaged slot.
 
 use std::{fmt, sync::Arc, time::Duration};
 
 use tokio::time::timeout;
 use tracing::debug;
 
+use super::missing_numbers;
 use crate::{
     core::{record::mapping::Mapping, wal::position::Lsn},
     postgres::{
@@ -12,7 +13,6 @@ use crate::{
         outbox::{
             read_only::{self, COUNT_TO, is_owned_by_us, may_read},
             reader::Reader,
-            sequence_gaps,
         },
         slot::{
             facts::{Names, SlotFacts},
@@ -105,7 +105,7 @@ async fn count(
     mappings: &[Arc<Mapping>],
 ) -> anyhow::Result<Vec<Counted>> {
     let client = sql::connect(info, "walpost:run").await?;
-    let horizon = horizon::of_slot(&client, facts, None).await?;
+    let horizon = horizon::of_gap(&client, facts).await?;
     let limit = settings::statement_timeout(COUNT_WITHIN);
     client.batch_execute(&limit).await.map_err(explain)?;
     let mut counted = Vec::new();
@@ -139,9 +139,9 @@ async fn count(
 /// Counts deleted rows as `recover` does, if the table's sequence bounds the count at both ends.
 async fn count_deleted(info: &ConnInfo, mapping: &Arc<Mapping>, since: &Horizon) -> Option<u64> {
     let reader = Reader::open_within(info, mapping, "walpost:run", COUNT_WITHIN).await;
-    let gaps = sequence_gaps::since(&reader.ok()?, Some(since)).await;
-    let gaps = gaps.ok()?.ok()?;
-    (!gaps.is_open_below && !gaps.is_open_above).then_some(gaps.missing)
+    let numbers = missing_numbers::since(&reader.ok()?, Some(since)).await;
+    let numbers = numbers.ok()?.ok()?;
+    numbers.has_both_ends().then_some(numbers.missing)
 }
 
 #[cfg(test)]

@@ -1,8 +1,14 @@
-//! Where the requested rows of a table begin, and how many they are.
+//! Finds the row at which a backfill begins, and counts the rows from there on.
 //!
-//! No index finds rows by their transaction, so only a [`Pass`] over all rows is exact. The
-//! publisher makes that pass. `recover` only needs a count and reads the two ends of the index:
-//! in a table that is only appended to, the rows of recent transactions are the last ones.
+//! A row is *wanted* if it meets the backfill's [`BackfillStart`]. The backfill begins at the wanted row with the lowest
+//! `order_by`, and includes all rows after it. Rows whose `order_by` is NULL come last, and only if they are wanted.
+//!
+//! No index finds rows by their transaction, so there are two methods:
+//!
+//! | method | reads | result |
+//! |---|---|---|
+//! | A [`Pass`] | Every row | Exact. The publisher uses it |
+//! | Probes | Both ends of the index on `order_by` | Right if the table is only appended to. `recover` uses it for its count |
 
 use tokio_postgres::types::Type;
 
@@ -10,7 +16,7 @@ use crate::postgres::{
     client::{error::explain, quote::literal},
     outbox::{
         long_read::LongRead,
-        ranges::Start,
+        ranges::ReadFrom,
         read::{Direction, Scope, Walk},
         reader::Reader,
         table::{Order, time_literal},
@@ -21,25 +27,22 @@ use crate::postgres::{
 /// A probe of one end of the index looks at this many events.
 const PROBED_EVENTS: u64 = 1_000;
 
+/// The rows of a backfill.
 pub struct Extent {
-    pub start: Start,
-    /// From there on. Others may commit meanwhile.
+    pub start: ReadFrom,
+    /// The number of rows from the first one on. More may commit meanwhile.
     pub rows: u64,
 }
 
-/// Counts the requested rows of all these tables.
-pub async fn count(readers: &[Reader], since: BackfillStart) -> anyhow::Result<u64> {
-    let mut rows = 0;
-    for reader in readers {
-        rows += Pass::new(reader, since)?.count().await?;
-    }
-    Ok(rows)
+/// Counts the rows of a backfill exactly.
+pub async fn count(reader: &Reader, since: BackfillStart) -> anyhow::Result<u64> {
+    Pass::new(reader, since)?.count().await
 }
 
 /// Finds the first wanted row and counts the rows from there on. It reads each row once.
 pub struct Pass<'a> {
     reader: &'a Reader,
-    /// As SQL.
+    /// The SQL condition for a wanted row. Once the first one is found it is `true`, because all later rows count.
     wanted: String,
     /// Selects the requested rows whose `order_by` is NULL, as SQL, until they are counted.
     nulls: Option<String>,
@@ -53,16 +56,16 @@ pub struct Pass<'a> {
 
 impl<'a> Pass<'a> {
     pub fn new(reader: &'a Reader, since: BackfillStart) -> anyhow::Result<Self> {
-        Pass::beginning_at(reader, &Start::First, since)
+        Pass::beginning_at(reader, &ReadFrom::First, since)
     }
 
     fn beginning_at(
         reader: &'a Reader,
-        start: &Start,
+        start: &ReadFrom,
         since: BackfillStart,
     ) -> anyhow::Result<Self> {
         let values = match start {
-            Start::Nulls => "false".into(),
+            ReadFrom::Nulls => "false".into(),
             start => start.condition(reader.order_by()),
         };
         Ok(Pass {
@@ -70,7 +73,7 @@ impl<'a> Pass<'a> {
             wanted: wanted_rows(reader, since)?,
             nulls: Some(wanted_nulls(reader, since)?),
             walk: Walk::to_the_end(reader, Scope::events(reader, values)),
-            is_whole_table: *start == Start::First,
+            is_whole_table: *start == ReadFrom::First,
             extent: None,
             progress: None,
         })
@@ -115,7 +118,7 @@ impl<'a> Pass<'a> {
         Ok(self.extent.map_or(0, |extent| extent.rows))
     }
 
-    async fn start(mut self) -> anyhow::Result<Option<Start>> {
+    async fn start(mut self) -> anyhow::Result<Option<ReadFrom>> {
         while self.extent.is_none() && self.step().await? {}
         Ok(self.extent.map(|extent| extent.start))
     }
@@ -147,7 +150,7 @@ async fn scan(
     let rows = row.try_get::<_, i64>("rows")?.unsigned_abs();
     let first: Option<String> = row.try_get("first")?;
     Ok(Some(Scanned {
-        extent: first.map(Start::At).map(|start| Extent { start, rows }),
+        extent: first.map(ReadFrom::At).map(|start| Extent { start, rows }),
         events: row.try_get::<_, i64>("events")?.unsigned_abs(),
     }))
 }
@@ -163,7 +166,7 @@ async fn scan_nulls(reader: &Reader, wanted: &str) -> anyhow::Result<Option<Exte
     };
     let rows = Walk::to_the_end(reader, scope).count().await?;
     Ok((rows > 0).then_some(Extent {
-        start: Start::Nulls,
+        start: ReadFrom::Nulls,
         rows,
     }))
 }
@@ -173,7 +176,7 @@ async fn probe(
     reader: &Reader,
     walk: &mut Walk<'_>,
     wanted: &str,
-) -> anyhow::Result<Option<Start>> {
+) -> anyhow::Result<Option<ReadFrom>> {
     let mut events = 0;
     while events < PROBED_EVENTS
         && let Some(scanned) = scan(reader, walk, wanted).await?
@@ -186,28 +189,28 @@ async fn probe(
     Ok(None)
 }
 
-/// Finds where the rows begin, without a pass unless the ends of the index are not enough or the
-/// caller needs the `exact` row: statistics that a crash has reset hide a row that was updated.
-pub async fn find_start(
+/// Finds the first row of a backfill. `None`: no row is wanted.
+///
+/// It uses probes if the statistics show that the table is only appended to. A crash resets the statistics, so a caller
+/// that needs the `exact` row gets a pass.
+pub async fn find_first_row(
     reader: &Reader,
     since: BackfillStart,
     exact: bool,
-) -> anyhow::Result<Option<Start>> {
-    let xid = since.transaction.filter(|_| since.time.is_none() && !exact);
-    let needs_pass = match xid {
-        Some(xid) => reader.order() != Order::Indexed || may_have_changed_rows(reader, xid).await?,
-        // The application chooses a row's time, so any row may have a recent one.
-        None => true,
+) -> anyhow::Result<Option<ReadFrom>> {
+    // The application chooses a row's time, so any row may have a recent one.
+    let may_probe = !exact && since.time.is_none() && reader.order() == Order::Indexed;
+    let needs_pass = match since.transaction {
+        Some(xid) if may_probe => may_have_changed_rows(reader, xid).await?,
+        _ => true,
     };
     if needs_pass {
         return Pass::new(reader, since)?.start().await;
     }
-    // A rewrite of the table gives a recent transaction to its oldest rows too.
-    let (among, wanted) = (
-        Start::First.condition(reader.order_by()),
-        wanted_rows(reader, since)?,
-    );
-    let mut walk = Walk::new(reader, Scope::events(reader, among), Direction::Up);
+    // The lower end comes first, because a rewrite of the table gives a recent transaction to its oldest rows too.
+    let wanted = wanted_rows(reader, since)?;
+    let all_values = ReadFrom::First.condition(reader.order_by());
+    let mut walk = Walk::new(reader, Scope::events(reader, all_values), Direction::Up);
     walk.set_next_rows(PROBED_EVENTS);
     match probe(reader, &mut walk, &wanted).await? {
         None => extend_down(reader, None, &wanted).await,
@@ -215,11 +218,11 @@ pub async fn find_start(
     }
 }
 
-/// Counts the rows from an earlier result of [`find_start`] on, with those that have
+/// Counts the rows from an earlier result of [`find_first_row`] on, with those that have
 /// committed since.
 pub async fn count_from(
     reader: &Reader,
-    start: Option<Start>,
+    start: Option<ReadFrom>,
     since: BackfillStart,
 ) -> anyhow::Result<u64> {
     let Some(start) = extend_down(reader, start, &wanted_rows(reader, since)?).await? else {
@@ -234,14 +237,14 @@ pub async fn count_from(
 
 /// Lowers `start` for as long as the rows just below it include wanted ones. Without a start
 /// it begins at the end of the table.
-pub(super) async fn extend_down(
+pub async fn extend_down(
     reader: &Reader,
-    mut start: Option<Start>,
+    mut start: Option<ReadFrom>,
     wanted: &str,
-) -> anyhow::Result<Option<Start>> {
+) -> anyhow::Result<Option<ReadFrom>> {
     let below = match &start {
-        Some(Start::At(value)) => format!("{} < {}", reader.order_by().quoted(), literal(value)),
-        _ => Start::First.condition(reader.order_by()),
+        Some(ReadFrom::At(value)) => format!("{} < {}", reader.order_by().quoted(), literal(value)),
+        _ => ReadFrom::First.condition(reader.order_by()),
     };
     let mut walk = Walk::new(reader, Scope::events(reader, below), Direction::Down);
     for probes in 0_u64.. {
@@ -260,14 +263,14 @@ pub(super) async fn extend_down(
     Ok(start)
 }
 
-/// Whether rows in the middle of the table may be of this transaction or a later one: the
-/// server has counted updates, or a partition was changed since.
+/// Returns whether this transaction or a later one may have written rows in the middle of the table. That is so if the
+/// server has counted updates, or if a partition was changed since.
 async fn may_have_changed_rows(reader: &Reader, xid: u64) -> anyhow::Result<bool> {
     let text = format!(
         "SELECT EXISTS (SELECT FROM pg_catalog.pg_class
            WHERE oid IN (SELECT $1::pg_catalog.regclass UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass))
              AND (pg_catalog.pg_stat_get_tuples_updated(oid) > 0 OR relispartition AND {}))",
-        horizon::is_recent(xid)
+        horizon::written_since(xid)
     );
     let name = reader.table().quoted();
     let values = [(&name as _, Type::TEXT)];
@@ -275,15 +278,16 @@ async fn may_have_changed_rows(reader: &Reader, xid: u64) -> anyhow::Result<bool
     Ok(row.map_err(explain)?.try_get(0)?)
 }
 
-/// Returns the SQL condition for the requested rows whose `order_by` is NULL. They have no place
-/// in the order, so each must be wanted itself. One without a time is wanted unless a horizon
-/// shows that it was committed earlier.
-pub(super) fn wanted_nulls(reader: &Reader, since: BackfillStart) -> anyhow::Result<String> {
+/// Returns the SQL condition for the wanted rows whose `order_by` is NULL.
+///
+/// If the backfill starts at a time, a row may have no time to compare either. It is then wanted unless the last horizon
+/// before that time shows that it was committed earlier.
+pub fn wanted_nulls(reader: &Reader, since: BackfillStart) -> anyhow::Result<String> {
     let without_time = since.time.map_or("false".into(), |time| {
         format!(
             "{} >= (SELECT coalesce(pg_catalog.max(m.xid::text::bigint), 0) FROM walpost.mark m
                WHERE m.at <= {} AND {})",
-            horizon::writer("xmin"),
+            horizon::full_xid("xmin"),
             time_literal(time),
             horizon::IS_VALID
         )
@@ -295,13 +299,13 @@ pub(super) fn wanted_nulls(reader: &Reader, since: BackfillStart) -> anyhow::Res
     ))
 }
 
-/// Returns the SQL condition for a row at which the requested rows may begin.
-pub(super) fn wanted_rows(reader: &Reader, since: BackfillStart) -> anyhow::Result<String> {
+/// Returns the SQL condition for a wanted row.
+pub fn wanted_rows(reader: &Reader, since: BackfillStart) -> anyhow::Result<String> {
     let time = since
         .time
         .map(|at| reader.table().since_time(at))
         .transpose()?;
-    let either = since.transaction.map(horizon::is_recent).into_iter();
+    let either = since.transaction.map(horizon::written_since).into_iter();
     let either: Vec<_> = either.chain(time).collect();
     Ok(match either.as_slice() {
         [] => "true".into(),

@@ -1,36 +1,36 @@
-//! Compares a table that was replaced with its successor. A backfill reads only the successor, so a due row that was not
-//! copied is *stranded*.
+//! The reads that follow the replacement of an outbox table: another table, its *successor*, has taken its name.
+//!
+//! A backfill reads only the successor. [`Comparison`] finds the unpublished rows that were not copied into it.
+//! [`continued_tables`] recognises a successor that has the former table as a partition, and so has all its rows.
 
 use anyhow::Context as _;
+use tokio_postgres::{Client, types::Type};
 
-use super::{
-    extent::wanted_rows,
-    presence::{RowLookup, RowSet},
-    ranges,
-    read::{Direction, Scope, Walk},
-    reader::Reader,
-};
+use super::extent::wanted_rows;
 use crate::{
     core::record::{column_types::UUID, mapping::Role},
     postgres::{
-        client::conninfo::ConnInfo,
-        slot::{backfill::BackfillStart, facts::Backfill},
+        client::{conninfo::ConnInfo, error::explain},
+        outbox::{
+            presence::{RowLookup, RowSet},
+            ranges,
+            read::{Direction, Scope, Walk},
+            read_only,
+            reader::Reader,
+        },
+        slot::{
+            facts::{Backfill, Names, SlotFacts},
+            horizon::Horizon,
+            outboxes::former_tables,
+        },
     },
 };
 
 /// The first range is long enough to count the rows of a short gap.
 const FIRST_RANGE: u64 = 10_000;
 
-/// Returns the SQL condition for the rows of a gap, which meet each of its `starts`.
-pub fn of_gap(former: &Reader, starts: &[BackfillStart]) -> anyhow::Result<String> {
-    let each = starts
-        .iter()
-        .map(|start| Ok(format!("({})", wanted_rows(former, *start)?)));
-    Ok(each.collect::<anyhow::Result<Vec<_>>>()?.join(" AND "))
-}
-
 /// Returns the SQL condition for the rows that a backfill has yet to publish.
-pub fn of_backfill(former: &Reader, backfill: &Backfill) -> anyhow::Result<String> {
+pub fn rest_of_backfill(former: &Reader, backfill: &Backfill) -> anyhow::Result<String> {
     let wanted = wanted_rows(former, backfill.since())?;
     let Some(place) = backfill.reached() else {
         return Ok(wanted);
@@ -69,6 +69,7 @@ pub struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
+    /// `due` is the SQL condition for the rows to compare, and `successor` is the OID of the new table.
     pub async fn new(
         former: &'a Reader,
         due: &str,
@@ -113,4 +114,50 @@ impl<'a> Comparison<'a> {
         }
         Ok(None)
     }
+}
+
+/// Returns the configured tables that have a former table of the slot as a partition, and no row from before the horizon in
+/// any other partition. The horizon separates the published rows of such a table as it did before.
+pub async fn continued_tables(
+    client: &Client,
+    info: &ConnInfo,
+    facts: &SlotFacts,
+    names: &Names,
+    horizon: &Horizon,
+) -> anyhow::Result<Vec<String>> {
+    let former = Vec::from_iter(former_tables(facts, names).iter().map(|table| table.oid));
+    let mut tables = Vec::new();
+    if former.is_empty() {
+        return Ok(tables);
+    }
+    // No DDL updates the catalogue rows of system columns, so they show when a partition was created.
+    let text = format!(
+        "SELECT pg_catalog.bool_or(is_former) IS TRUE AS has_former,
+           pg_catalog.string_agg(t.relid::pg_catalog.oid::text, ', ') FILTER (WHERE NOT is_former AND is_old) AS other_old_partitions
+         FROM pg_catalog.pg_partition_tree($1) t, LATERAL (SELECT
+           EXISTS (SELECT FROM pg_catalog.pg_partition_ancestors(t.relid) a WHERE a.relid::pg_catalog.oid = ANY ($2)) AS is_former,
+           EXISTS (SELECT FROM pg_catalog.pg_attribute WHERE attrelid = t.relid AND attnum = -1 AND NOT {}) AS is_old) k
+         WHERE t.isleaf",
+        horizon.is_recent()
+    );
+    for (outbox, oid) in names.tables.iter().zip(facts.oids()) {
+        let values = [(&oid as _, Type::OID), (&former as _, Type::OID_ARRAY)];
+        let row = client
+            .query_typed_one(&text, &values)
+            .await
+            .map_err(explain)?;
+        let mut is_continued: bool = row.try_get("has_former")?;
+        if is_continued
+            && let Some(others) = row.try_get::<_, Option<&str>>("other_old_partitions")?
+        {
+            let is_old = format!(
+                "tableoid::bigint IN ({others}) AND NOT {}",
+                horizon.is_recent()
+            );
+            is_continued =
+                read_only::count_where(client, info, &outbox.table, &is_old).await == Some(0);
+        }
+        tables.extend(is_continued.then(|| outbox.table.to_string()));
+    }
+    Ok(tables)
 }

@@ -1,11 +1,12 @@
-//! Plans `walpost recover`, in three steps that each need the result of the one before: the
-//! [`gap`], the [`requests`] that cover it, and the [`plan`].
+//! The former planner of `walpost recover`. A test demands that the present one gives the same steps, costs and texts.
 
 use jiff::{SignedDuration, Timestamp};
 use serde::Serialize;
 use serde_json::json;
 
-use super::{Cost, CostKind, Plan, Step, Survey, held, new_slot, risks};
+use crate::tools::slot::plan::{
+    Cost, CostKind, Decoding, Plan, Step, Survey, held, new_slot, risks,
+};
 use crate::{
     base::{
         command_line::walpost,
@@ -62,13 +63,6 @@ impl Rows {
     }
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-pub struct Options {
-    pub rows: Rows,
-    pub dry_run: bool,
-    pub force: bool,
-}
-
 /// Events that the slot may not deliver.
 #[derive(Clone, Copy, Debug)]
 pub struct Gap {
@@ -81,9 +75,9 @@ pub struct Gap {
 }
 
 /// What a valid slot holds, as far as it was decoded.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Inspection {
-    pub decoded: Decoded,
+    pub decoded: Decoding,
     pub events: u64,
     /// Those of them that a backfill can read, or that are published.
     pub redundant: u64,
@@ -93,16 +87,9 @@ pub struct Inspection {
     pub has_all_rows: bool,
     /// The time was over before the comparison. That shows nothing about the slot.
     pub is_cut_short: bool,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Decoded {
-    /// The slot may hold anything.
-    #[default]
-    Unknown,
-    Whole,
-    /// It has a change from a time when the publication did not exist, which no publisher can pass.
-    LacksPublication,
+    pub has_uncounted_rows: bool,
+    pub by_time_alone: Vec<String>,
+    pub tables_with_ties: Vec<String>,
 }
 
 /// `None`: the slot is fine. A problem that a new slot would not fix is an error.
@@ -249,7 +236,7 @@ pub fn plan(
     names: &Names,
     rows: Rows,
     (gap, marks, requests): (Option<Gap>, &Marks, Vec<BackfillRequest>),
-    (survey, deleted): (&Survey, Vec<Cost>),
+    (survey, inspection, deleted): (&Survey, &Inspection, Vec<Cost>),
 ) -> Result<Plan, Stop> {
     let lost = gap.map(|gap| gap.position);
     let mut detail = json!({"slot": names.slot, "lost_lsn": lost.filter(|at| *at > Lsn::ZERO)});
@@ -257,8 +244,10 @@ pub fn plan(
     let has_other_table = former
         .iter()
         .any(|it| !it.remains().is_some_and(|it| it.is_attached));
-    let may_lack_rows =
-        !deleted.is_empty() || survey.has_uncounted_rows || has_other_table || rows == Rows::None;
+    let may_lack_rows = !deleted.is_empty()
+        || inspection.has_uncounted_rows
+        || has_other_table
+        || rows == Rows::None;
     // Who accepts the gap has asked for such a cost.
     let of_gap = |cost: Cost| {
         if rows == Rows::None {
@@ -281,18 +270,18 @@ pub fn plan(
         Rows::OfGap | Rows::SincePosition(_) => {}
     }
     if rows.are_chosen() || !survey.old_rows.is_empty() {
-        costs.extend(risks::chosen_rows(names, survey));
+        costs.extend(risks::rows_of_any_age(names, survey));
     }
     let warnings = Vec::from_iter(warn_of_all_tables(facts, names).map(|it| it.to_string()));
     let begins_anew = matches!(rows, Rows::SincePosition(_) | Rows::SinceTime(_));
-    let begin_anew = begins_anew.then_some(Step::BeginAnew);
+    let begin_anew = begins_anew.then_some(Step::ResetCoverage);
     costs.extend(gap.and_then(|_| risks::tables_left_out(facts, names, survey)));
     costs.extend(risks::backfills_left_out(facts, names));
     costs.extend(risks::stranded_rows(survey).map(of_gap));
     if rows != Rows::None {
-        costs.extend(deleted_rows_of_partitions(names, survey));
+        costs.extend(deleted_rows_of_partitions(names, inspection));
     }
-    costs.extend(survey.by_time_alone.iter().map(|table| {
+    costs.extend(inspection.by_time_alone.iter().map(|table| {
         let what = format!(
             "old rows of {table} look new, so --since goes by the rows' times alone, and can leave out a row of the gap whose time is \
              earlier than its insert"
@@ -306,7 +295,7 @@ pub fn plan(
         has_all_rows,
         is_cut_short,
         ..
-    } = survey.inspection;
+    } = *inspection;
     let is_needed = redundant < events || names.messages;
     // The operator may have chosen fewer rows than the slot has.
     let is_enough = (has_all_rows || fault!(TrustSlot)) && (rows == Rows::OfGap || is_needed);
@@ -314,11 +303,11 @@ pub fn plan(
         && is_enough
         && can_resume(facts, names, marks, survey)
     {
-        steps.extend([Step::Prepare, Step::Resume(at, requests)]);
+        steps.extend([Step::Prepare, Step::Resume { at, requests }]);
         steps.extend(begin_anew);
         return Ok(Plan::new(costs, warnings, steps));
     }
-    costs.extend(risks::interrupted_repeat(facts, survey));
+    costs.extend(risks::interrupted_backfill(facts, survey));
     if names.messages && rows != Rows::None {
         let what = "the order of a key may change: a row that is published again can pass an event that has no row, or follow a later one and stay the key's last record";
         costs.push(Cost::new(CostKind::Order, what.into()));
@@ -340,12 +329,12 @@ pub fn plan(
     let is_kept = match decoded {
         _ if gap.is_intact => true,
         // The tables have all its events, and its repeat would only jump over the rows that it lacks.
-        Decoded::Whole => is_needed || events == 0,
-        Decoded::Unknown => !has_missed,
-        Decoded::LacksPublication => false,
+        Decoding::Complete => is_needed || events == 0,
+        Decoding::NoAnswer => !has_missed,
+        Decoding::LacksPublication => false,
     };
     if let Some(at) = gap.valid_from.filter(|_| is_kept) {
-        let is_whole = decoded == Decoded::Whole;
+        let is_whole = decoded == Decoding::Complete;
         let ends_in_order = gap.is_intact || (is_whole && (events == 0 || has_all_rows));
         let again = requests.iter().filter(|_| !ends_in_order);
         let again = Vec::from_iter(again.map(|request| request.outbox.clone()));
@@ -366,9 +355,16 @@ pub fn plan(
             let way = if is_cut_short { LONGER } else { REPAIR };
             costs.push(of_gap(Cost::unchecked(what, way.into())));
         }
-        steps.extend([Step::Prepare, Step::Keep(at, requests, again)]);
+        steps.extend([
+            Step::Prepare,
+            Step::Keep {
+                at,
+                requests,
+                backfills_twice: !ends_in_order,
+            },
+        ]);
     } else {
-        let is_unread = facts.slot_has_wal() && decoded != Decoded::Whole;
+        let is_unread = facts.slot_has_wal() && decoded != Decoding::Complete;
         if is_cut_short {
             let what = format!(
                 "slot {} would be dropped, although it may have every event",
@@ -380,15 +376,17 @@ pub fn plan(
                 "slot {} cannot be decoded to its end with publication {}, and a new slot loses events that only this one has",
                 names.slot, names.publication
             );
-            let way = save_slot(facts, names, gap, survey);
+            let way = save_slot(facts, names, gap, survey, inspection);
             costs.push(of_gap(Cost::new(CostKind::Events, what).instead(way)));
         }
-        if decoded == Decoded::Whole && !requests.is_empty() && !survey.tables_with_ties.is_empty()
+        if decoded == Decoding::Complete
+            && !requests.is_empty()
+            && !inspection.tables_with_ties.is_empty()
         {
             let what = format!(
                 "the order of a key may change: the slot has its events in commit order, but a backfill sorts the rows of {} by a \
                  column that is not unique",
-                survey.tables_with_ties.join(", ")
+                inspection.tables_with_ties.join(", ")
             );
             costs.push(Cost::new(CostKind::Order, what));
         }
@@ -406,17 +404,6 @@ fn can_resume(facts: &SlotFacts, names: &Names, marks: &Marks, survey: &Survey) 
         && marks.start.is_some()
         && facts.unfinished().next().is_none()
         && risks::is_readable_if_accepted(facts, names)
-}
-
-/// Whether a sequence may give out event ids that were published. A slot that is only invalidated,
-/// or that stands where it was, shows that the database has not gone back.
-pub fn may_repeat_ids(facts: &SlotFacts, marks: &Marks, gap: Gap) -> bool {
-    let has_same_tables = facts
-        .state
-        .record()
-        .is_some_and(|record| facts.oids().all(|oid| record.has_table(oid)));
-    let has_same_past = marks.start.is_some() && facts.former_timeline().is_none();
-    !(has_same_tables && has_same_past && facts.slot.is_some() && !gap.is_intact)
 }
 
 /// Refuses a time in the future, which is a local time without its offset. Returns the cost of one
@@ -446,11 +433,17 @@ fn late_time(
 }
 
 /// Returns how to save the events of a slot that cannot be decoded to its end.
-fn save_slot(facts: &SlotFacts, names: &Names, gap: Gap, survey: &Survey) -> String {
+fn save_slot(
+    facts: &SlotFacts,
+    names: &Names,
+    gap: Gap,
+    survey: &Survey,
+    inspection: &Inspection,
+) -> String {
     if gap.valid_from.is_none() {
-        return format!("To save them, {}", risks::RESCUE);
+        return format!("To save them, {}", RESCUE);
     }
-    if survey.inspection.decoded == Decoded::Unknown {
+    if inspection.decoded == Decoding::NoAnswer {
         return REPAIR.into();
     }
     if let Some(former) = risks::usable_former_publication(facts, survey) {
@@ -461,19 +454,19 @@ fn save_slot(facts: &SlotFacts, names: &Names, gap: Gap, survey: &Survey) -> Str
     }
     format!(
         "If `postgres.publication` was changed, set it back, and repeat this command. Otherwise {}",
-        risks::RESCUE
+        RESCUE
     )
 }
 
 /// No repair publishes a deleted row that was streamed under the name of its partition.
-fn deleted_rows_of_partitions(names: &Names, survey: &Survey) -> Option<Cost> {
-    let rows = survey.inspection.rows_of_partitions;
+fn deleted_rows_of_partitions(names: &Names, inspection: &Inspection) -> Option<Cost> {
+    let rows = inspection.rows_of_partitions;
     let what = format!(
         "slot {} has the only copy of {} under the name of a partition, which no publisher reads",
         names.slot,
         quantity(rows, "event")
     );
-    let way = format!("To save them, {}", risks::RESCUE);
+    let way = format!("To save them, {}", RESCUE);
     (rows > 0).then(|| Cost::new(CostKind::Events, what).instead(way))
 }
 
@@ -483,4 +476,82 @@ fn may_have_rows_of_partitions(facts: &SlotFacts) -> bool {
     let prints = facts.state.fingerprint().zip(facts.fingerprint());
     tables.any(|table| table.is_partitioned())
         && !prints.is_some_and(|(recorded, today)| recorded.has_same_pg_publication(&today))
+}
+
+const RESCUE: &str = "read the events from a copy of the slot and insert them again, as \"Events that no publisher can read\" in \
+    `walpost docs recovery` shows";
+
+fn inputs(case: super::Case<'_>, horizons: &super::range::Horizons) -> (Rows, Option<Gap>, Marks) {
+    use super::Choice;
+    let rows = match case.choice {
+        Choice::Gap => Rows::OfGap,
+        Choice::SincePosition(lsn) => Rows::SincePosition(lsn),
+        Choice::SinceTime(time) => Rows::SinceTime(time),
+        Choice::AllRows => Rows::All,
+        Choice::AcceptGap => Rows::None,
+    };
+    let marks = Marks {
+        start: horizons.horizon().cloned(),
+        gap_start: horizons.of_backfill.as_ref().map(|it| GapStart {
+            lsn: it.horizon.lsn,
+            at: it.time_before,
+        }),
+        passed: horizons.passed_by_slot.clone(),
+        continued: horizons.continued_tables.clone(),
+    };
+    (rows, gap(case.facts, case.names).unwrap(), marks)
+}
+
+#[test]
+fn the_table_gives_the_requests_steps_costs_and_texts_of_the_former_planner() {
+    use super::{range, tests};
+    tests::for_each_case(|case, horizons| {
+        for continued_tables in [vec![], vec!["public.outbox".to_owned()]] {
+            let horizons = range::Horizons {
+                continued_tables,
+                ..horizons.clone()
+            };
+            let (rows, gap, marks) = inputs(case, &horizons);
+            let expected = requests(case.facts, case.names, rows, (gap, &marks));
+            assert_eq!(range::requests(case, &horizons), expected);
+            for request in expected.iter().flatten() {
+                assert_eq!(
+                    range::may_reach_before_slot(case, request),
+                    reaches_back(case.facts, rows, request)
+                );
+            }
+        }
+    });
+    let mut compared = 0;
+    tests::for_each_decision(|case, evidence, decision| {
+        let (rows, gap, marks) = inputs(case, &evidence.horizons);
+        let slot = evidence.slot;
+        let inspection = Inspection {
+            decoded: slot.decoding,
+            events: slot.events,
+            redundant: slot.events - slot.only_copies,
+            rows_of_partitions: slot.only_copies_of_partitions,
+            has_all_rows: slot.has_all_rows,
+            is_cut_short: slot.has_timed_out,
+            has_uncounted_rows: evidence.has_uncounted_rows,
+            by_time_alone: evidence.tables_by_time_alone.clone(),
+            tables_with_ties: evidence.tables_with_ties.clone(),
+        };
+        let requested = (gap, &marks, evidence.requests.clone());
+        let known = (&evidence.survey, &inspection, evidence.deleted_rows.clone());
+        let expected = plan(case.facts, case.names, rows, requested, known).unwrap();
+        let Plan {
+            costs,
+            warnings,
+            steps,
+        } = &decision.plan;
+        assert_eq!(
+            (steps, costs, warnings),
+            (&expected.steps, &expected.costs, &expected.warnings),
+            "{:?} {rows:?} {slot:?}",
+            case.damage
+        );
+        compared += 1;
+    });
+    println!("{compared} plans are equal");
 }

@@ -1,0 +1,22 @@
+//! Finds the rows of an outbox table that may be unpublished, when the slot cannot show them.
+//!
+//! A row's `xmin` says which transaction wrote it, and a [horizon](crate::postgres::slot::horizon) says which
+//! transactions had ended at an LSN. The modules here apply that, and cover the cases in which it misleads.
+//!
+//! | module | question |
+//! |---|---|
+//! | [`extent`] | At which row does a backfill begin, and how many rows follow? |
+//! | [`rewritten`] | Is that row an old one, to which an UPDATE or a rewrite has given a new `xmin`? |
+//! | [`before_slot`] | Is it from before the slot, while clean-up has removed newer rows? |
+//! | [`former_table`] | Which unpublished rows does a table have whose name another one has taken? |
+//! | [`missing_numbers`] | Were rows deleted before they were published? |
+//! | [`at_stake`] | How many rows should a publisher name when it stops at a damaged slot? |
+//! | [`records`] | What has schema `walpost` recorded about the table's old and removed rows? |
+
+pub(crate) mod at_stake;
+pub mod before_slot;
+pub(crate) mod extent;
+pub(crate) mod former_table;
+pub(crate) mod missing_numbers;
+pub(crate) mod records;
+pub(crate) mod rewritten;

@@ -1,0 +1,263 @@
+//! Looks for deleted rows by the numbers of `order_by` that no row has.
+//!
+//! That works only if a sequence fills the column, and counts by one. A transaction that was rolled back leaves a missing
+//! number too, so the count is an upper bound.
+//!
+//! # Example
+//!
+//! At the horizon the sequence stood at 10, and now it stands at 15. The table has rows 11, 12 and 15. So at most two rows
+//! were deleted since the horizon: 13 and 14.
+
+use tokio_postgres::types::Type;
+
+use super::{extent::extend_down, records};
+use crate::{
+    core::record::column_types::{INT2, INT4, INT8},
+    postgres::{
+        client::error::explain,
+        outbox::{
+            column::{self, Sequence},
+            ranges::ReadFrom,
+            read::{Scope, Walk},
+            reader::Reader,
+            search::FoundRows,
+        },
+        slot::horizon::Horizon,
+    },
+};
+
+/// At most this many ranges of missing numbers are listed.
+const LISTED_RANGES: usize = 20;
+
+/// The search for the oldest row since a horizon begins this far above the horizon's number. Its ranges grow on the way
+/// down, so after a long gap it also looks further below that number.
+const SEARCHED_ABOVE_HORIZON: i64 = 50_000;
+
+#[derive(Clone, Debug)]
+pub struct MissingNumbers {
+    pub column: String,
+    /// The lowest and the highest number that were checked.
+    pub from: i64,
+    pub to: i64,
+    /// How many of them have no row.
+    pub missing: u64,
+    /// The lowest ranges of missing numbers, each with its first and its last one.
+    pub ranges: Vec<(i64, i64)>,
+    /// Rows below `from` may have been deleted too: the horizon has no number, and no older row is left.
+    pub is_open_below: bool,
+    /// Rows above `to` may have been deleted too: the sequence's last number is unknown.
+    pub is_open_above: bool,
+    /// The sequence's name, if a missing right is the reason for that.
+    pub denied_sequence: Option<String>,
+}
+
+impl MissingNumbers {
+    pub fn has_both_ends(&self) -> bool {
+        !self.is_open_below && !self.is_open_above
+    }
+}
+
+/// Returns the sequence of `order_by`, or why a number without a row says nothing of deleted rows.
+async fn counter(reader: &Reader) -> anyhow::Result<Result<Sequence, String>> {
+    let column = &reader.order_by().name;
+    if let Some(other) = other_type(reader).await? {
+        return Ok(Err(format!(
+            "column {column} has type {other}, not an integer type"
+        )));
+    }
+    let sequence = column::facts(reader, column).await?.sequence;
+    Ok(sequence
+        .filter(|sequence| sequence.increment == 1)
+        .ok_or_else(|| format!("column {column} has no sequence that counts by one")))
+}
+
+/// Finds the missing numbers among those that were given out since a horizon, or among all without one. The inner error says
+/// why nothing can be counted.
+pub async fn since(
+    reader: &Reader,
+    horizon: Option<&Horizon>,
+) -> anyhow::Result<Result<MissingNumbers, String>> {
+    // The sequence is read before the rows, so that a number which is taken meanwhile does not count as missing.
+    let sequence = match counter(reader).await? {
+        Ok(sequence) => sequence,
+        Err(why) => return Ok(Err(why)),
+    };
+    // A recorded number above the sequence's last one is void, because the sequence has restarted.
+    let is_valid = |number: &i64| sequence.last.is_none_or(|last| last >= *number);
+    let at_horizon = horizon
+        .and_then(|it| it.number(sequence.oid))
+        .filter(is_valid);
+    let highest_row = highest_number(reader).await?;
+    let edge = find_edge(reader, horizon, at_horizon, highest_row).await?;
+    let removed_to = records::highest_removed_number(reader)
+        .await?
+        .filter(is_valid);
+
+    let known_start = at_horizon.map(|number| number + 1).or(edge.last_older);
+    // A transaction that was open at the horizon may have taken its number before it.
+    let from = [known_start, edge.first_recent].into_iter().flatten().min();
+    // The rows that clean-up has removed were published.
+    let from = from.max(removed_to.map(|number| number + 1));
+    let to = highest_row.max(sequence.last).max(at_horizon);
+    let Some((from, to)) = from.zip(to) else {
+        return Ok(Err("the table is empty".into()));
+    };
+    Ok(Ok(MissingNumbers {
+        is_open_below: known_start.is_none() && removed_to.is_none(),
+        is_open_above: sequence.last.is_none(),
+        denied_sequence: (!sequence.is_readable).then_some(sequence.name),
+        ..count(reader, from, to).await?
+    }))
+}
+
+/// The numbers on both sides of the place where the rows since a horizon begin.
+struct Edge {
+    last_older: Option<i64>,
+    first_recent: Option<i64>,
+}
+
+async fn find_edge(
+    reader: &Reader,
+    horizon: Option<&Horizon>,
+    at_horizon: Option<i64>,
+    highest_row: Option<i64>,
+) -> anyhow::Result<Edge> {
+    let search_from = at_horizon
+        .map(|number| number.saturating_add(SEARCHED_ABOVE_HORIZON))
+        .filter(|number| Some(*number) < highest_row)
+        .map(|number| ReadFrom::At(number.to_string()));
+    let first_recent = match horizon {
+        Some(horizon) => extend_down(reader, search_from, &horizon.is_recent()).await?,
+        None => Some(ReadFrom::First),
+    };
+    let is_recent = match first_recent {
+        Some(ReadFrom::Nulls) | None => "false".into(),
+        Some(first) => first.condition(reader.order_by()),
+    };
+    let n = reader.order_by().quoted();
+    let table = reader.table().quoted();
+    let text = format!(
+        "SELECT (SELECT max({n}) FROM {table} WHERE NOT ({is_recent}))::int8 AS last_older,
+           (SELECT min({n}) FROM {table} WHERE {is_recent})::int8 AS first_recent"
+    );
+    let row = reader.read_one(&text).await?;
+    Ok(Edge {
+        last_older: row.try_get("last_older")?,
+        first_recent: row.try_get("first_recent")?,
+    })
+}
+
+/// Finds the missing numbers between two bounds, for `replay`. The rows that were `found` supply a bound that is not given.
+/// The inner error says why nothing can be counted.
+pub async fn between(
+    reader: &Reader,
+    found: &FoundRows,
+    from: Option<i64>,
+    to: Option<i64>,
+) -> anyhow::Result<Result<MissingNumbers, String>> {
+    let last = match counter(reader).await? {
+        Ok(sequence) => sequence.last,
+        Err(why) => return Ok(Err(why)),
+    };
+    let [lowest, highest] =
+        [&found.lowest, &found.highest].map(|value| value.as_ref()?.parse::<i64>().ok());
+    // A number that was not used yet is not missing.
+    let newest = highest_number(reader).await?.max(last);
+    let high = to.map_or(highest, |to| newest.map(|newest| to.min(newest)));
+    let (Some(low), Some(high)) = (from.or(lowest), high) else {
+        return Ok(Err("the range is empty".into()));
+    };
+    Ok(Ok(count(reader, low, high).await?))
+}
+
+async fn highest_number(reader: &Reader) -> anyhow::Result<Option<i64>> {
+    let n = reader.order_by().quoted();
+    let text = format!("SELECT max({n})::int8 FROM {}", reader.table().quoted());
+    Ok(reader.read_one(&text).await?.try_get(0)?)
+}
+
+/// Counts the missing numbers between two bounds, which are included.
+async fn count(reader: &Reader, from: i64, to: i64) -> anyhow::Result<MissingNumbers> {
+    // The count needs the number after the last one.
+    let to = to.min(i64::MAX - 1);
+    let n = reader.order_by().quoted();
+    let scope = Scope {
+        filter: "true".into(),
+        ..Scope::events(reader, format!("{n} BETWEEN {from} AND {to}"))
+    };
+    // A table that inherits from this one takes its numbers from the same sequence.
+    let mut walk = Walk::to_the_end(reader, scope).with_children();
+    let column = format!("{n}::int8 AS n");
+    let mut missing = 0_i64;
+    let mut ranges = Vec::new();
+    // The number after that of the last row that was read.
+    let mut next = from;
+    while let Some(row) = walk.aggregate(&column, &missing_in_range(next)).await? {
+        missing = missing.saturating_add(row.try_get("missing")?);
+        let firsts: Vec<i64> = row.try_get("firsts")?;
+        ranges.extend(firsts.into_iter().zip(row.try_get::<_, Vec<i64>>("lasts")?));
+        ranges.truncate(LISTED_RANGES);
+        next = row.try_get::<_, Option<i64>>("next")?.unwrap_or(next);
+    }
+    if next <= to {
+        missing = missing.saturating_add((to + 1).saturating_sub(next));
+        ranges.push((next, to));
+        ranges.truncate(LISTED_RANGES);
+    }
+    Ok(MissingNumbers {
+        column: reader.order_by().name.clone(),
+        from,
+        to,
+        missing: missing.try_into()?,
+        ranges,
+        is_open_below: false,
+        is_open_above: false,
+        denied_sequence: None,
+    })
+}
+
+/// Returns the query for the missing numbers of one range of the walk, from the number `from` to its last row.
+fn missing_in_range(from: i64) -> String {
+    format!(
+        "WITH holes AS (SELECT first, last
+             FROM (SELECT lag(n + 1, 1, '{from}') OVER (ORDER BY n), n - 1 FROM wanted) AS g (first, last) WHERE first <= last)
+         SELECT coalesce(sum(last - first + 1), 0)::int8 AS missing, (SELECT max(n) + 1 FROM wanted) AS next,
+           array(SELECT first FROM holes ORDER BY 1 LIMIT {LISTED_RANGES}) AS firsts, array(SELECT last FROM holes ORDER BY 1 LIMIT {LISTED_RANGES}) AS lasts
+         FROM holes"
+    )
+}
+
+/// Returns the name of the type of `order_by`, unless that is an integer or a domain over one.
+pub async fn other_type(reader: &Reader) -> anyhow::Result<Option<String>> {
+    let text = "SELECT pg_catalog.format_type($1, NULL) WHERE $1 <> ALL ($2)";
+    let integers: &[u32] = &[INT2, INT4, INT8];
+    let values = [
+        (&reader.order_by().type_oid as _, Type::OID),
+        (&integers as _, Type::OID_ARRAY),
+    ];
+    let rows = reader.client().query_typed(text, &values).await;
+    let rows = rows.map_err(explain)?;
+    Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
+}
+
+/// Returns whether the application seems to delete rows: the statistics count more deletes than clean-up has made. A crash or
+/// a failover resets them, so an empty table counts too.
+pub async fn has_signs_of_deletes(reader: &Reader) -> anyhow::Result<bool> {
+    let table = reader.table();
+    let text = "SELECT pg_catalog.sum(pg_catalog.pg_stat_get_tuples_deleted(oid))::bigint AS deleted
+        FROM (SELECT $1::pg_catalog.regclass AS oid UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass)) t";
+    let name = table.quoted();
+    let row = reader
+        .client()
+        .query_typed_one(text, &[(&name, Type::TEXT)])
+        .await;
+    let deleted: i64 = row.map_err(explain)?.try_get("deleted")?;
+    if deleted.unsigned_abs() > records::removed_rows(reader).await? {
+        return Ok(true);
+    }
+    let text = format!(
+        "SELECT NOT EXISTS (SELECT FROM {}) AS is_empty",
+        table.source()
+    );
+    Ok(reader.read_one(&text).await?.try_get("is_empty")?)
+}

@@ -1,0 +1,292 @@
+//! `walpost recover`: makes a damaged slot usable, and requests a backfill of the rows that it may not deliver.
+//!
+//! The command publishes nothing itself. It records a *request* for each table in `walpost.backfill`. The next
+//! publisher reads those rows from the table before it reads the slot.
+//!
+//! | term | meaning |
+//! |---|---|
+//! | gap | The events that a damaged slot may not deliver: all that committed after the last LSN known to be published |
+//! | horizon | A recorded LSN with the oldest transaction that was open there. Rows of older transactions committed below it |
+//! | start | Where a backfill begins: at a transaction, at a time, or at the table's first row |
+//! | only copy | An event that the slot has and no backfill can read, such as one whose row was deleted |
+//!
+//! This file has the steps in order. `gather/` reads the evidence, `decide/` turns it into a plan without I/O, and
+//! [`Setup::apply`] refuses the plan or takes its steps.
+//!
+//! # Invariants
+//!
+//! - The repair changes nothing until its plan is admitted.
+//! - A slot that has or may have an only copy is dropped only with `--force` or `--accept-gap`.
+//! - The requests are recorded before the slot is dropped. If the command is killed, the next one continues with them.
+//! - A backfill covers the gap and what earlier requests have left, unless the operator chooses a later start.
+//!
+//! # Example
+//!
+//! The slot has confirmed LSN 500. A migration takes the table out of the publication, and adds it again.
+//!
+//! | step | result |
+//! |---|---|
+//! | Assess the damage | The slot is *suspect*: it can be read, but may lack rows |
+//! | Find the horizon | The newest one at or below 500 has transaction 70 |
+//! | Find the first row | Row 41 is the first that transaction 70 or a later one wrote. The table ends at row 45 |
+//! | Decode a copy of the slot | It has rows 41, 42 and 45, and the table still has each of them |
+//! | Choose the repair | The slot lacks rows and has no only copy, so it is replaced |
+//! | Apply the plan | The backfill is requested, the slot is dropped, and a new one is created |
+
+pub mod decide;
+mod gather;
+mod question;
+mod report;
+
+use std::time::{Duration, Instant};
+
+pub use self::report::Report;
+use self::{
+    decide::{
+        Case, Choice, damage, range,
+        repair::{self, Decision, Repair},
+    },
+    gather::{
+        Gatherer, Writers,
+        deleted_rows::DeletedRows,
+        first_rows::{self, RequestedTable},
+    },
+    report::{Outcome, Printer},
+};
+use crate::{
+    base::error::Exit,
+    config::Config,
+    postgres::{
+        admin::activity::{Databases, await_writers, blamed},
+        outbox::reader::Reader,
+        slot::backfill::BackfillRequest,
+    },
+    stop,
+    tools::slot::{Setup, check_server},
+};
+
+/// The application's own transactions end within this time. Each wait lasts this long even after `--timeout`, and
+/// such a short wait does not outdate a plan.
+const SHORT_WAIT: Duration = Duration::from_secs(1);
+
+#[derive(Clone, Copy, Debug)]
+pub struct Options {
+    pub choice: Choice,
+    pub dry_run: bool,
+    pub force: bool,
+}
+
+pub async fn recover(setup: &Setup, config: &Config, options: Options) -> anyhow::Result<Report> {
+    setup.lock().await?;
+    if !options.dry_run {
+        setup.follow_renames().await?;
+    }
+    let facts = setup.facts().await?;
+    check_server(&facts, &setup.session().await?)?;
+    let case = Case {
+        facts: &facts,
+        names: setup.names(),
+        damage: damage::assess(&facts, setup.names())?,
+        choice: options.choice,
+    };
+    let printer = Printer {
+        setup,
+        config,
+        case,
+    };
+    let report = if case.needs_repair() {
+        let recovery = Recovery {
+            setup,
+            options,
+            case,
+            gatherer: Gatherer::begin(setup, config, case).await?,
+            printer,
+        };
+        if options.choice == Choice::AcceptGap {
+            recovery.accept_gap().await?
+        } else {
+            recovery.request_backfill().await?
+        }
+    } else {
+        question::ask_about_unstarted_backfills(setup, case).await?;
+        printer.nothing_to_recover()?;
+        Report::new(case, Outcome::NothingToRecover)
+    };
+    printer.closing_notes()?;
+    setup.record_rows_before_slot().await?;
+    Ok(report)
+}
+
+/// One run of the command that has something to do.
+struct Recovery<'a> {
+    setup: &'a Setup,
+    options: Options,
+    case: Case<'a>,
+    gatherer: Gatherer<'a>,
+    printer: Printer<'a>,
+}
+
+impl Recovery<'_> {
+    /// Requests the backfill, and repairs the slot if it is damaged.
+    async fn request_backfill(&self) -> anyhow::Result<Report> {
+        let (setup, case) = (self.setup, self.case);
+        let horizons = self.gatherer.horizons();
+        let readers = setup.readers().await?;
+        let requests = self.requests(&readers).await?;
+        let writers = self.wait_before_comparing().await?;
+        let tables = first_rows::find(case, &readers, requests).await?;
+        if case.choice == Choice::Gap {
+            question::ask_if_old_rows_look_new(setup, case, &tables, horizons.horizon()).await?;
+        }
+        let (decision, mut deleted) = self.decide_and_wait(&tables, writers).await?;
+
+        let mut report;
+        if self.options.dry_run {
+            report = Report::new(case, Outcome::WouldPublish);
+            self.printer.dry_run(&decision.plan, self.options.force)?;
+        } else {
+            report = Report::new(case, Outcome::Requested);
+            let applied = setup.apply(case.facts, &decision.plan, self.options.force);
+            report.consistent_point = applied.await?;
+            // The application may have written and deleted more rows while the server created the slot.
+            let before = deleted;
+            deleted = self.gatherer.count_deleted_rows(&tables).await?;
+            self.printer.costs(&deleted.costs_since(&before))?;
+        }
+        self.printer.complete_tables(&deleted)?;
+        self.printer.last_position(&report)?;
+
+        let (rows, source) = if matches!(decision.repair, Repair::Resume { .. }) {
+            (
+                0,
+                report::describe_resumed_slot(self.gatherer.replaced_tables()),
+            )
+        } else {
+            let rows = first_rows::count(&tables).await?;
+            (rows, report::describe_starts(case, horizons, &tables))
+        };
+        self.printer.backfill(rows, &source, self.options.dry_run)?;
+        report.since = horizons.of_backfill.as_ref().map(Into::into);
+        report.rows = Some(rows);
+        report.numbers = deleted.into_reports();
+        report.gives_up = decision.plan.costs;
+        Ok(report)
+    }
+
+    /// Repairs the slot, and leaves the rows of the gap unpublished. The repair needs no right on the tables.
+    async fn accept_gap(&self) -> anyhow::Result<Report> {
+        let (decision, _) = self.decide_and_wait(&[], Writers::Ended).await?;
+        let mut report = Report::new(self.case, Outcome::GapAccepted);
+        let applied = self
+            .setup
+            .apply(self.case.facts, &decision.plan, self.options.force);
+        report.consistent_point = applied.await?;
+        report.gives_up = decision.plan.costs;
+        if let Err(error) = self.count_accepted_gap(&mut report).await {
+            tracing::warn!("cannot count the rows that are not published: {error:#}");
+        }
+        self.printer.accepted_gap(&report)?;
+        Ok(report)
+    }
+
+    /// Adds to the report how many rows stay unpublished, and how many were deleted.
+    async fn count_accepted_gap(&self, report: &mut Report) -> anyhow::Result<()> {
+        let readers = self.setup.readers().await?;
+        let horizons = self.gatherer.horizons();
+        let deleted = DeletedRows::count(self.setup, &readers, horizons).await?;
+        self.printer.costs(&deleted.costs())?;
+        self.printer.complete_tables(&deleted)?;
+        report.gives_up.extend(deleted.costs());
+        report.numbers = deleted.into_reports();
+        let requests = self.requests(&readers).await?;
+        let tables = first_rows::find(self.case, &readers, requests).await?;
+        report.rows = Some(first_rows::count(&tables).await?);
+        Ok(())
+    }
+
+    /// Returns the request for each table. If no horizon shows where the gap begins, it fails with the operator's choices.
+    async fn requests(&self, readers: &[Reader]) -> anyhow::Result<Vec<BackfillRequest>> {
+        if let Choice::SinceTime(time) = self.case.choice {
+            // A publisher could not carry out this request for a table without times.
+            for reader in readers {
+                reader.table().since_time(time)?;
+            }
+        }
+        match range::requests(self.case, self.gatherer.horizons()) {
+            Some(requests) => Ok(requests),
+            None => Err(question::without_horizon(self.setup, readers).await?.into()),
+        }
+    }
+
+    /// Waits for the open transactions before a suspect slot is compared with the tables. The publication may have
+    /// left out their rows, which are not visible yet.
+    async fn wait_before_comparing(&self) -> anyhow::Result<Writers> {
+        if !self.case.compares_slot_with_tables() {
+            return Ok(Writers::Ended);
+        }
+        let why = "it may lack the rows of older transactions, which are still open";
+        match self.wait_for_writers(Databases::This, why).await {
+            Ok(()) => Ok(Writers::Ended),
+            Err(error) if self.options.force && Exit::of(&error) == Exit::Grace => {
+                Ok(Writers::StillOpen)
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Decides on the repair. Before a replacement, it also waits for the transactions that would delay the new slot.
+    ///
+    /// Without that wait, a time-out in `CREATE_REPLICATION_SLOT` would leave a readable slot dropped, or the
+    /// operator's choice in force for the next `recover`.
+    async fn decide_and_wait(
+        &self,
+        tables: &[RequestedTable<'_>],
+        writers: Writers,
+    ) -> anyhow::Result<(Decision, DeletedRows)> {
+        let (decision, deleted) = self.decide(tables, writers).await?;
+        let will_apply = !self.options.dry_run && decision.plan.admit(self.options.force).is_ok();
+        let may_leave_rows_out = !matches!(self.case.choice, Choice::Gap | Choice::AllRows);
+        let is_timeout_harmful = self.case.damage.is_readable() || may_leave_rows_out;
+        if will_apply && decision.repair == Repair::Replace && is_timeout_harmful {
+            let began = Instant::now();
+            let why = "a new slot waits for the older transactions of all databases";
+            self.wait_for_writers(Databases::All, why).await?;
+            if began.elapsed() >= SHORT_WAIT {
+                // The slot may have got an only copy meanwhile.
+                return self.decide(tables, writers).await;
+            }
+        }
+        Ok((decision, deleted))
+    }
+
+    /// Gathers the evidence, and decides. Deleted rows are counted before the repair, because a command that fails
+    /// after it would leave the next one nothing to report.
+    async fn decide(
+        &self,
+        tables: &[RequestedTable<'_>],
+        writers: Writers,
+    ) -> anyhow::Result<(Decision, DeletedRows)> {
+        let deleted = self.gatherer.count_deleted_rows(tables).await?;
+        let evidence = self.gatherer.evidence(tables, &deleted, writers).await?;
+        Ok((repair::decide(self.case, &evidence)?, deleted))
+    }
+
+    /// Waits for the transactions that have written by now. After `--timeout` it fails, and says `why` they matter.
+    async fn wait_for_writers(&self, databases: Databases, why: &str) -> anyhow::Result<()> {
+        let within = self.setup.within().at_least(SHORT_WAIT);
+        let open = await_writers(self.setup.client(), databases, within.deadline).await?;
+        if open.is_empty() {
+            return Ok(());
+        }
+        Err(stop!(
+            Exit::Grace,
+            "slot {} was not recovered within {:?}: {why}{}. Nothing was changed; end them or wait, then run `{}` again, with a \
+             longer `--timeout` if needed",
+            self.case.names.slot,
+            within.timeout,
+            blamed(&open),
+            within.command
+        )
+        .into())
+    }
+}

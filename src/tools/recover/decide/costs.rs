@@ -1,0 +1,257 @@
+//! Derives what a repair gives up. A cost that names a way to avoid it makes the plan need `--force`.
+//!
+//! | repair | the plan is refused if |
+//! |---|---|
+//! | Any | A former table has, or may have, unpublished rows or events that the repair would pass |
+//! | Any | The slot has an only copy under the name of a partition |
+//! | Any | The requested rows would put old events after newer ones, as [`risks`] judges for all commands |
+//! | Keep | The slot was not decoded, and may have rows under the name of a partition |
+//! | Keep, Replace | The comparison timed out, and its result could have spared the order or the slot |
+//! | Replace | The slot was not decoded to its end, and the tables do not prove that it has no only copy |
+//!
+//! `--accept-gap` waives the refusals for a replaced table, a partition and an undecoded slot. The operator has asked
+//! for those losses.
+
+use jiff::Timestamp;
+
+use super::{Case, Choice, damage::Damage, evidence::Evidence, range::Horizons, repair::Repair};
+use crate::{
+    base::{command_line::walpost, time::in_utc},
+    os::terminal::quantity,
+    postgres::slot::{condition::has_new_filters, facts::SlotFacts, outboxes::former_tables},
+    tools::slot::plan::{Cost, CostKind, Decoding, risks},
+};
+
+const RAISE_TIMEOUT: &str = "The slot could not be compared with the tables in time: run `walpost recover` again with a longer `--timeout`";
+
+const REPAIR_DECODING: &str = "Repair what the warning names, so that the slot can be read";
+
+/// The last way to save events that no publisher can read from the slot.
+const RESCUE: &str = "read the events from a copy of the slot and insert them again, as \"Events that no publisher can read\" in \
+    `walpost docs recovery` shows";
+
+pub(super) fn of_repair(case: Case<'_>, evidence: &Evidence, repair: Repair) -> Vec<Cost> {
+    let mut costs = of_any_repair(case, evidence);
+    match repair {
+        Repair::Resume { .. } => {}
+        Repair::Backfill => costs.extend(of_backfill(case, evidence)),
+        Repair::Keep {
+            backfills_twice, ..
+        } => {
+            costs.extend(of_backfill(case, evidence));
+            costs.extend(late_events_of_kept_slot(case, evidence, backfills_twice));
+            costs.extend(unchecked_partitions(case, evidence));
+        }
+        Repair::Replace => {
+            costs.extend(of_backfill(case, evidence));
+            costs.extend(unchecked_drop(case, evidence));
+            costs.extend(ties_instead_of_commit_order(case, evidence));
+        }
+    }
+    costs
+}
+
+fn of_any_repair(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
+    let Case { facts, names, .. } = case;
+    let survey = &evidence.survey;
+    let reused_ids = evidence.reused_event_ids.iter();
+    let mut costs = Vec::from_iter(reused_ids.map(|it| Cost::of_problem(CostKind::Events, it)));
+    costs.extend_from_slice(&evidence.deleted_rows);
+    if let Choice::SinceTime(time) = case.choice {
+        costs.extend(late_time(time, &evidence.horizons));
+    }
+    if case.choice.names_a_start() || !survey.old_rows.is_empty() {
+        costs.extend(risks::rows_of_any_age(names, survey));
+    }
+    if case.has_gap() {
+        costs.extend(risks::tables_left_out(facts, names, survey));
+    }
+    costs.extend(risks::backfills_left_out(facts, names));
+    costs.extend(risks::stranded_rows(survey).map(|cost| waive_if_accepted(case, cost)));
+    costs.extend(only_copies_of_partitions(case, evidence));
+    costs.extend(
+        evidence
+            .tables_by_time_alone
+            .iter()
+            .map(|table| backdated_rows(table)),
+    );
+    costs
+}
+
+fn waive_if_accepted(case: Case<'_>, cost: Cost) -> Cost {
+    if case.choice == Choice::AcceptGap {
+        cost.waived()
+    } else {
+        cost
+    }
+}
+
+/// Returns the cost of a `--since` time that may leave out rows of the gap.
+pub(super) fn late_time(time: Timestamp, horizons: &Horizons) -> Option<Cost> {
+    let gap = horizons.of_backfill.as_ref()?;
+    let what = format!(
+        "rows from {} to {} may never have been published, and --since leaves them out. {} includes them",
+        in_utc(gap.time_before),
+        in_utc(time),
+        walpost("recover")
+            .option("--since", gap.horizon.lsn)
+            .inline()
+    );
+    (!horizons.is_before_gap(time)).then(|| Cost::new(CostKind::Events, what))
+}
+
+fn backdated_rows(table: &str) -> Cost {
+    let what = format!(
+        "old rows of {table} look new, so --since goes by the rows' times alone, and can leave out a row of the gap whose time is \
+         earlier than its insert"
+    );
+    Cost::new(CostKind::Events, what)
+}
+
+/// No repair publishes a deleted row that the slot has under the name of its partition. With `--accept-gap` no table is
+/// read, so the count does not show which of these rows are deleted.
+fn only_copies_of_partitions(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
+    let events = evidence.slot.only_copies_of_partitions;
+    if events == 0 || case.choice == Choice::AcceptGap {
+        return None;
+    }
+    let what = format!(
+        "slot {} has the only copy of {} under the name of a partition, which no publisher reads",
+        case.names.slot,
+        quantity(events, "event")
+    );
+    Some(Cost::new(CostKind::Events, what).instead(format!("To save them, {RESCUE}")))
+}
+
+/// Returns the costs of all repairs that replace the slot's requests. A backfill cannot read logical messages.
+fn of_backfill(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
+    let mut costs = Vec::from_iter(risks::interrupted_backfill(case.facts, &evidence.survey));
+    if case.names.messages && case.choice != Choice::AcceptGap {
+        let what = "the order of a key may change: a row that is published again can pass an event that has no row, or follow a later one and stay the key's last record";
+        costs.push(Cost::new(CostKind::Order, what.into()));
+    }
+    if case.names.messages && case.has_gap() {
+        let what = "events of walpost.emit or message_prefixes that the slot cannot deliver are lost, because they have no row. The application must emit them again";
+        costs.push(Cost::new(CostKind::Events, what.into()));
+    }
+    costs
+}
+
+/// The only copies of a kept slot arrive after the backfill, which may have newer events of their keys.
+fn late_events_of_kept_slot(
+    case: Case<'_>,
+    evidence: &Evidence,
+    backfills_twice: bool,
+) -> Option<Cost> {
+    let slot = evidence.slot;
+    let is_decoded = slot.decoding == Decoding::Complete;
+    let keeps_order = is_decoded && slot.only_copies == 0 && !backfills_twice;
+    if keeps_order || case.choice == Choice::AcceptGap {
+        return None;
+    }
+    let mut what = "the order of a key may change: events that only the slot has arrive after the rows of the gap".to_owned();
+    if backfills_twice {
+        what += ". Those rows then follow once more, which does not help a consumer that drops duplicates";
+    }
+    // A finished comparison could have led to `Resume` or `Replace`, which keep the order.
+    let has_better_repair = matches!(case.damage, Damage::Suspect { .. })
+        && (!is_decoded || evidence.allows_resuming(case));
+    let way = (slot.has_timed_out && has_better_repair).then(|| RAISE_TIMEOUT.to_owned());
+    Some(Cost::new(CostKind::Order, what).instead(way))
+}
+
+/// A kept slot that was not decoded may have deleted rows under the name of a partition.
+fn unchecked_partitions(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
+    if evidence.slot.decoding == Decoding::Complete || !may_have_streamed_partitions(case.facts) {
+        return None;
+    }
+    let what = format!(
+        "cannot check whether slot {} has deleted rows under the name of a partition, which the publisher would pass",
+        case.names.slot
+    );
+    let way = if evidence.slot.has_timed_out {
+        RAISE_TIMEOUT
+    } else {
+        REPAIR_DECODING
+    };
+    Some(waive_if_accepted(case, Cost::unchecked(what, way.into())))
+}
+
+/// Returns whether `publish_via_partition_root` may have been off for a partitioned table.
+fn may_have_streamed_partitions(facts: &SlotFacts) -> bool {
+    let mut tables = facts.tables.iter().flat_map(|found| &found.table);
+    let fingerprints = facts.state.fingerprint().zip(facts.fingerprint());
+    let has_same_options =
+        fingerprints.is_some_and(|(recorded, today)| recorded.has_same_pg_publication(&today));
+    tables.any(|table| table.is_partitioned()) && !has_same_options
+}
+
+/// Returns the cost of dropping a slot that was not compared with the tables to its end.
+fn unchecked_drop(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
+    let names = case.names;
+    if evidence.slot.has_timed_out {
+        let what = format!(
+            "slot {} would be dropped, although it may have every event",
+            names.slot
+        );
+        return Some(Cost::unchecked(what, RAISE_TIMEOUT.into()));
+    }
+    let has_unread_wal = case.facts.slot_has_wal() && evidence.slot.decoding != Decoding::Complete;
+    if !has_unread_wal || tables_have_every_event(case, evidence) {
+        return None;
+    }
+    let what = format!(
+        "slot {} cannot be decoded to its end with publication {}, and a new slot loses events that only this one has",
+        names.slot, names.publication
+    );
+    let cost = Cost::new(CostKind::Events, what).instead(way_to_save_events(case, evidence));
+    Some(waive_if_accepted(case, cost))
+}
+
+/// Returns whether a backfill can read every event of the gap, even those in a part of the slot that was not decoded.
+fn tables_have_every_event(case: Case<'_>, evidence: &Evidence) -> bool {
+    let is_counted = case.choice != Choice::AcceptGap && !evidence.has_uncounted_rows;
+    let is_no_row_deleted = is_counted && evidence.deleted_rows.is_empty();
+    let former = former_tables(case.facts, case.names);
+    // A backfill reads a former table only if that has become a partition of a configured one.
+    let are_all_tables_read = former
+        .iter()
+        .all(|table| table.remains().is_some_and(|it| it.is_attached));
+    is_no_row_deleted
+        && are_all_tables_read
+        && !has_new_filters(case.facts)
+        && !evidence.may_have_only_copy(case)
+}
+
+/// Returns how to save the events of a slot that cannot be decoded to its end.
+fn way_to_save_events(case: Case<'_>, evidence: &Evidence) -> String {
+    let Case { facts, names, .. } = case;
+    if case.damage == Damage::Unusable {
+        format!("To save them, {RESCUE}")
+    } else if evidence.slot.decoding == Decoding::NoAnswer {
+        REPAIR_DECODING.into()
+    } else if let Some(former) = risks::usable_former_publication(facts, &evidence.survey) {
+        risks::drain_former_publication(former, walpost("recover"))
+    } else if risks::is_readable_if_accepted(facts, names) {
+        risks::accept_under_former_name(facts, names)
+    } else {
+        format!(
+            "If `postgres.publication` was changed, set it back, and repeat this command. Otherwise {RESCUE}"
+        )
+    }
+}
+
+/// A dropped slot had its events in commit order. The backfill can restore that only by a unique `order_by`.
+fn ties_instead_of_commit_order(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
+    let replaces_known_order =
+        evidence.slot.decoding == Decoding::Complete && case.choice != Choice::AcceptGap;
+    if !replaces_known_order || evidence.tables_with_ties.is_empty() {
+        return None;
+    }
+    let what = format!(
+        "the order of a key may change: the slot has its events in commit order, but a backfill sorts the rows of {} by a \
+         column that is not unique",
+        evidence.tables_with_ties.join(", ")
+    );
+    Some(Cost::new(CostKind::Order, what))
+}

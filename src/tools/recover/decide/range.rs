@@ -1,0 +1,182 @@
+//! Decides where the backfill of each table starts.
+//!
+//! [`horizon_to_find`] names a horizon, the caller looks it up, and [`requests`] applies this table. The first row
+//! that fits decides:
+//!
+//! | the operator's choice | condition | the backfill starts |
+//! |---|---|---|
+//! | `--all` | | At the table's first row |
+//! | `--since TIME` | The time is before the gap | At that time, or where it would without the flag if that is earlier |
+//! | `--since TIME` | | At that time |
+//! | None | The table has an unfinished backfill | Where that one started |
+//! | None, or `--since LSN` | There is no horizon | Nowhere: the operator is asked |
+//! | None, or `--since LSN` | The slot never published the table | At the table's first row |
+//! | None, or `--since LSN` | | At the horizon's transaction |
+//!
+//! The start is then lowered so that it includes an unfinished backfill, and the rows that wait in a healthy slot.
+//! Otherwise those older rows would arrive after the backfill's newer ones.
+//!
+//! With `--accept-gap` no backfill is requested. The result then only serves to count the rows that are left out.
+
+use jiff::Timestamp;
+
+use super::{Case, Choice};
+use crate::{
+    core::{record::row::Reread, wal::position::Lsn},
+    postgres::slot::{
+        backfill::{BackfillRequest, BackfillStart},
+        facts::TableFacts,
+        horizon::Horizon,
+        state::SlotState,
+    },
+};
+
+/// Identifies a horizon. Each variant means the newest one at or below its value.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum HorizonKey {
+    /// The last LSN that is known to be published.
+    Gap,
+    Position(Lsn),
+    Transaction(u64),
+}
+
+/// The horizons that the caller has looked up.
+#[derive(Clone, Debug, Default)]
+pub struct Horizons {
+    /// The one that [`horizon_to_find`] has named. `None`: there is none, as after a restore from a dump.
+    pub of_backfill: Option<DatedHorizon>,
+    /// The newest one at or below the slot's confirmed LSN.
+    pub passed_by_slot: Option<Horizon>,
+    /// New partitioned tables whose older rows are all in a partition that the slot published before it was attached.
+    /// The horizon applies to them as to a table that the slot has always published.
+    pub continued_tables: Vec<String>,
+}
+
+#[derive(Clone, Debug)]
+pub struct DatedHorizon {
+    pub horizon: Horizon,
+    /// Each transaction that committed after the horizon began to write after this time.
+    pub time_before: Timestamp,
+}
+
+impl Horizons {
+    pub fn horizon(&self) -> Option<&Horizon> {
+        Some(&self.of_backfill.as_ref()?.horizon)
+    }
+
+    /// Returns whether every row of the gap was written after this time.
+    pub fn is_before_gap(&self, time: Timestamp) -> bool {
+        let dated = self.of_backfill.as_ref();
+        dated.is_some_and(|dated| time <= dated.time_before)
+    }
+}
+
+/// Returns the horizon after which rows are to be published. `None`: no row is unpublished outside the slot.
+pub fn horizon_to_find(case: Case<'_>) -> Option<HorizonKey> {
+    if let Choice::SincePosition(lsn) = case.choice {
+        return Some(HorizonKey::Position(lsn));
+    }
+    if case.has_gap() {
+        return Some(HorizonKey::Gap);
+    }
+    // An earlier `recover` has repaired the slot, and the backfill of its gap is not finished.
+    let backfills = case.facts.unfinished();
+    let oldest = backfills
+        .filter_map(|backfill| backfill.since().transaction)
+        .min();
+    oldest.map(HorizonKey::Transaction)
+}
+
+/// Returns one request for each configured table. `None`: nothing shows which rows were published.
+pub fn requests(case: Case<'_>, horizons: &Horizons) -> Option<Vec<BackfillRequest>> {
+    let mut requests = Vec::new();
+    for (configured, table) in case.names.tables.iter().zip(&case.facts.tables) {
+        let outbox = configured.table.to_string();
+        let unfinished = case.unfinished_backfill(&outbox);
+        let is_chosen = case.choice.names_a_start() || unfinished.is_some_and(|it| it.is_chosen);
+        requests.push(BackfillRequest {
+            since: start(case, horizons, &outbox, table)?,
+            reason: if is_chosen {
+                Reread::RecoverChosen
+            } else {
+                Reread::Recover
+            },
+            outbox,
+        });
+    }
+    Some(requests)
+}
+
+/// Applies the table at the top of this file.
+fn start(
+    case: Case<'_>,
+    horizons: &Horizons,
+    outbox: &str,
+    table: &TableFacts,
+) -> Option<BackfillStart> {
+    let recorded = case
+        .unfinished_backfill(outbox)
+        .map(|backfill| backfill.since());
+    let of_unfinished =
+        recorded.filter(|it| it.transaction.is_none() || has_same_xids(case, horizons));
+    let of_horizon = horizons.horizon().map(|horizon| {
+        let is_continued = horizons.continued_tables.iter().any(|name| name == outbox);
+        if is_new_to_slot(case, outbox, table) && !is_continued {
+            BackfillStart::ALL
+        } else {
+            BackfillStart::transaction(horizon.xid)
+        }
+    });
+    let mut start = match (case.choice, of_unfinished, of_horizon) {
+        (Choice::AllRows, ..) => BackfillStart::ALL,
+        // The time alone would miss a row of the gap that the application has backdated.
+        (Choice::SinceTime(time), None, Some(of_horizon))
+            if case.has_gap() && horizons.is_before_gap(time) =>
+        {
+            BackfillStart::time(time).and(of_horizon)
+        }
+        (Choice::SinceTime(time), ..) => BackfillStart::time(time),
+        (Choice::Gap | Choice::AcceptGap, Some(of_unfinished), _) => of_unfinished,
+        (_, _, Some(of_horizon)) => of_horizon,
+        (Choice::AcceptGap, _, None) => BackfillStart::ALL,
+        (Choice::Gap | Choice::SincePosition(_), _, None) => return None,
+    };
+
+    // A restore voids the transaction of an unfinished backfill, but not its time.
+    let recorded_time = recorded.and_then(|it| it.time).map(BackfillStart::time);
+    if let Some(earlier) = of_unfinished.or(recorded_time) {
+        start = start.and(earlier);
+    }
+    if !case.has_gap() {
+        let passed = horizons.passed_by_slot.as_ref();
+        let of_waiting_rows =
+            passed.map_or(BackfillStart::ALL, |it| BackfillStart::transaction(it.xid));
+        start = start.and(of_waiting_rows);
+    }
+    Some(start)
+}
+
+/// Returns whether the rows still have the transaction IDs that earlier commands saw. A restore from a dump gives
+/// them new ones, and leaves no horizon. An interrupted `recover` may have no horizon either, but has kept the IDs.
+fn has_same_xids(case: Case<'_>, horizons: &Horizons) -> bool {
+    let was_interrupted = matches!(case.facts.state, SlotState::Creating(..));
+    !case.has_gap() || horizons.of_backfill.is_some() || was_interrupted
+}
+
+/// Returns whether the slot's record lacks this table, so that none of its rows is known to be published.
+fn is_new_to_slot(case: Case<'_>, outbox: &str, table: &TableFacts) -> bool {
+    let state = &case.facts.state;
+    // A record from another cluster or database has no valid OIDs. It has names, unless an old release wrote it.
+    let lacks_name = state.foreign().is_some_and(|foreign| {
+        !foreign.tables.is_empty() && !foreign.tables.iter().any(|name| name == outbox)
+    });
+    let both = state.record().zip(table.table.as_ref());
+    lacks_name || both.is_some_and(|(record, table)| !record.has_table(table.oid))
+}
+
+/// Returns whether a request may include rows from before the slot, which no earlier command has approved.
+pub fn may_reach_before_slot(case: Case<'_>, request: &BackfillRequest) -> bool {
+    let is_new_request = case.unfinished_backfill(&request.outbox).is_none();
+    case.choice.names_a_start()
+        || (case.choice == Choice::Gap && request.since == BackfillStart::ALL && is_new_request)
+}

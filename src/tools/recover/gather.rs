@@ -1,0 +1,207 @@
+//! Reads the [`Evidence`] on which `recover` decides. Nothing here changes the database.
+//!
+//! The application goes on writing, so the order of the reads matters:
+//!
+//! 1. [`Gatherer::begin`] finds the horizons, and compares each replaced table with its successor.
+//! 2. The caller waits for the open transactions, whose rows the slot may lack.
+//! 3. [`first_rows`] finds the row at which each table's backfill begins.
+//! 4. [`deleted_rows`] looks for rows that no backfill can read any more.
+//! 5. [`slot_contents`] reads the requested rows, and then decodes the slot up to a later LSN.
+//!
+//! Steps 4 and 5 are repeated after a long wait.
+
+pub(super) mod deleted_rows;
+pub(super) mod first_rows;
+mod slot_contents;
+
+use self::{deleted_rows::DeletedRows, first_rows::RequestedTable, slot_contents::SlotInspector};
+use super::decide::{
+    Case, Choice,
+    damage::Damage,
+    evidence::{Evidence, SlotEvidence},
+    range::{self, DatedHorizon, HorizonKey, Horizons},
+};
+use crate::{
+    config::{Config, mappings},
+    core::wal::position::Lsn,
+    postgres::{
+        outbox::{event_ids, unpublished::former_table},
+        slot::horizon,
+    },
+    tools::slot::{
+        Setup,
+        plan::{ReplacedTable, Survey},
+        stranded::{self, GapBounds},
+    },
+};
+
+/// What has become of the transactions that were open when `recover` began.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Writers {
+    Ended,
+    /// They have outlasted `--timeout`, and `--force` goes on. Their rows are unknown, so no comparison is complete.
+    StillOpen,
+}
+
+pub(super) struct Gatherer<'a> {
+    setup: &'a Setup,
+    config: &'a Config,
+    case: Case<'a>,
+    horizons: Horizons,
+    replaced_tables: Vec<ReplacedTable>,
+}
+
+impl<'a> Gatherer<'a> {
+    /// Reads what stays valid for the whole command.
+    pub async fn begin(
+        setup: &'a Setup,
+        config: &'a Config,
+        case: Case<'a>,
+    ) -> anyhow::Result<Self> {
+        let horizons = find_horizons(setup, case).await?;
+        let gap = case.has_gap().then(|| GapBounds {
+            transaction: horizons.horizon().map(|horizon| horizon.xid),
+            time: match case.choice {
+                Choice::SinceTime(time) if !horizons.is_before_gap(time) => Some(time),
+                _ => None,
+            },
+        });
+        Ok(Gatherer {
+            setup,
+            config,
+            case,
+            horizons,
+            replaced_tables: stranded::search(setup, config, case.facts, gap).await?,
+        })
+    }
+
+    pub fn horizons(&self) -> &Horizons {
+        &self.horizons
+    }
+
+    /// Returns the replaced tables that have, or may have, unpublished rows of their own.
+    pub fn replaced_tables(&self) -> &[ReplacedTable] {
+        &self.replaced_tables
+    }
+
+    /// Counts the deleted rows of the gap. A healthy slot still has its deleted rows, so nothing is counted then.
+    pub async fn count_deleted_rows(
+        &self,
+        tables: &[RequestedTable<'_>],
+    ) -> anyhow::Result<DeletedRows> {
+        let tables = if self.case.has_gap() { tables } else { &[] };
+        let readers = Vec::from_iter(tables.iter().map(|table| table.reader));
+        DeletedRows::count(self.setup, readers, &self.horizons).await
+    }
+
+    pub async fn evidence(
+        &self,
+        tables: &[RequestedTable<'_>],
+        deleted: &DeletedRows,
+        writers: Writers,
+    ) -> anyhow::Result<Evidence> {
+        let names_where = |condition: fn(&RequestedTable<'_>) -> bool| {
+            let chosen = tables.iter().filter(|table| condition(table));
+            Vec::from_iter(chosen.map(|table| table.reader.table().quoted()))
+        };
+        let mut evidence = Evidence {
+            horizons: self.horizons.clone(),
+            requests: Vec::from_iter(tables.iter().map(|table| table.request.clone())),
+            deleted_rows: deleted.costs(),
+            has_uncounted_rows: deleted.has_uncounted_rows(),
+            tables_with_ties: names_where(|table| !table.reader.order_by().is_unique),
+            survey: self.survey(tables).await?,
+            ..Evidence::default()
+        };
+        // Without a horizon there is no transaction that could have selected more rows than the time does.
+        if self.horizons.of_backfill.is_some() {
+            evidence.tables_by_time_alone = names_where(|table| table.may_miss_backdated_rows);
+        }
+        if self.may_reuse_event_ids() {
+            let mappings = mappings(self.config)?;
+            evidence.reused_event_ids =
+                event_ids::reuse_warnings(self.setup.conninfo(), &mappings).await?;
+        }
+        // This comes last, so that the slot gets as few events as possible between its decoding and its repair.
+        if self.case.damage.is_readable() {
+            evidence.slot = self.inspect_slot(tables, writers).await?;
+        }
+        Ok(evidence)
+    }
+
+    async fn survey(&self, tables: &[RequestedTable<'_>]) -> anyhow::Result<Survey> {
+        let surveyor = self.setup.surveyor(self.config, self.case.facts);
+        let mut survey = surveyor.with_contents().await?;
+        survey.replaced.clone_from(&self.replaced_tables);
+        if self.case.damage.is_readable() {
+            survey.former_publication = surveyor.former_publication().await?;
+        }
+        for (table, outbox) in tables.iter().zip(&self.config.outbox) {
+            if range::may_reach_before_slot(self.case, &table.request) {
+                let old_rows = surveyor.old_rows(outbox, table.reader, table.first_row.as_ref());
+                survey.old_rows.extend(old_rows.await?);
+            }
+        }
+        Ok(survey)
+    }
+
+    async fn inspect_slot(
+        &self,
+        tables: &[RequestedTable<'_>],
+        writers: Writers,
+    ) -> anyhow::Result<SlotEvidence> {
+        let inspector = SlotInspector {
+            setup: self.setup,
+            config: self.config,
+            case: self.case,
+            tables,
+        };
+        let seeks_rows = self.case.compares_slot_with_tables() && writers == Writers::Ended;
+        let mut slot = inspector.inspect(seeks_rows).await?;
+        slot.has_timed_out |= writers == Writers::StillOpen;
+        Ok(slot)
+    }
+
+    /// Returns whether a sequence may have gone back, as after a restore, a failover, or the replacement of a table.
+    fn may_reuse_event_ids(&self) -> bool {
+        let facts = self.case.facts;
+        let record = facts.state.record();
+        let has_same_tables =
+            record.is_some_and(|record| facts.oids().all(|oid| record.has_table(oid)));
+        let has_same_history =
+            self.horizons.of_backfill.is_some() && facts.former_timeline().is_none();
+        match self.case.damage {
+            Damage::Healthy => false,
+            // The slot may have been created again on a restored server.
+            Damage::Moved { .. } => true,
+            // A backup has no slots. So a slot that still exists, even invalidated, shows that the server was not restored.
+            Damage::Suspect { .. } | Damage::Unusable => {
+                !(facts.slot.is_some() && has_same_tables && has_same_history)
+            }
+        }
+    }
+}
+
+async fn find_horizons(setup: &Setup, case: Case<'_>) -> anyhow::Result<Horizons> {
+    let (client, facts) = (setup.client(), case.facts);
+    let found = match range::horizon_to_find(case) {
+        Some(HorizonKey::Gap) => horizon::of_gap(client, facts).await?,
+        Some(HorizonKey::Position(lsn)) => horizon::of_slot_position(client, facts, lsn).await?,
+        Some(HorizonKey::Transaction(xid)) => horizon::of_transaction(client, xid).await?,
+        None => None,
+    };
+    let mut horizons = Horizons {
+        passed_by_slot: horizon::newest(client, facts.confirmed().unwrap_or(Lsn::ZERO)).await?,
+        ..Horizons::default()
+    };
+    if let Some(horizon) = found {
+        let continued =
+            former_table::continued_tables(client, setup.conninfo(), facts, case.names, &horizon);
+        horizons.continued_tables = continued.await?;
+        horizons.of_backfill = Some(DatedHorizon {
+            time_before: horizon::time_before(client, &horizon).await?,
+            horizon,
+        });
+    }
+    Ok(horizons)
+}

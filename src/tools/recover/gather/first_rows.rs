@@ -1,0 +1,114 @@
+//! Finds the row at which each table's backfill begins.
+//!
+//! A request names a transaction or a time. The backfill begins at the lowest value of `order_by` among the rows of
+//! that transaction or time and later ones, and includes all rows after it. One old row that only looks new would
+//! therefore make it repeat most of the table.
+
+use crate::{
+    postgres::{
+        outbox::{
+            ranges::ReadFrom,
+            reader::Reader,
+            unpublished::{before_slot, extent, records, rewritten},
+        },
+        slot::{
+            backfill::{BackfillRequest, BackfillStart},
+            outboxes::former_tables,
+        },
+    },
+    tools::recover::decide::{Case, Choice},
+};
+
+/// A table, and the rows of it that the backfill is to publish.
+pub struct RequestedTable<'a> {
+    pub reader: &'a Reader,
+    pub request: BackfillRequest,
+    /// `None`: the table has no requested row.
+    pub first_row: Option<ReadFrom>,
+    /// The request had to be reduced to its time, and unpublished rows may have earlier times.
+    pub may_miss_backdated_rows: bool,
+}
+
+impl<'a> RequestedTable<'a> {
+    /// Finds the first row of a request. Unless it `must_be_exact`, the ends of the index may stand for the whole table.
+    pub async fn find(
+        reader: &'a Reader,
+        request: BackfillRequest,
+        must_be_exact: bool,
+    ) -> anyhow::Result<Self> {
+        // After clean-up, an old row that an estimate has missed could stay the last event of its key.
+        let must_be_exact = must_be_exact || records::removed_rows(reader).await? > 0;
+        Ok(RequestedTable {
+            reader,
+            first_row: extent::find_first_row(reader, request.since, must_be_exact).await?,
+            request,
+            may_miss_backdated_rows: false,
+        })
+    }
+
+    /// Returns the first row's value of `order_by`, if it has one.
+    pub fn first_value(&self) -> Option<&str> {
+        match &self.first_row {
+            Some(ReadFrom::At(value)) => Some(value),
+            _ => None,
+        }
+    }
+
+    /// Returns whether the first row is an old one that looks new, because it was updated, rewritten or copied.
+    pub async fn begins_at_old_row(&self, case: Case<'_>) -> anyhow::Result<bool> {
+        let (reader, slot) = (self.reader, &case.names.slot);
+        let Some(first) = self.first_value() else {
+            return Ok(false);
+        };
+        if self.request.since != BackfillStart::ALL {
+            return rewritten::begins_at_rewritten(reader, slot, self.request.since, first).await;
+        }
+        // All rows of a table are new, unless it has replaced another one and was filled from that.
+        let former = former_tables(case.facts, case.names);
+        let has_replaced_table = former.iter().any(|table| table.name == self.request.outbox);
+        let was_requested_before = case.unfinished_backfill(&self.request.outbox).is_some();
+        if !has_replaced_table || was_requested_before {
+            return Ok(false);
+        }
+        Ok(
+            before_slot::was_written_before_slot(reader, slot, first).await?
+                || rewritten::is_rewritten(reader, slot, first, 0).await?,
+        )
+    }
+}
+
+/// Finds the first row of each table. `requests` has the order of `readers`.
+pub async fn find<'a>(
+    case: Case<'_>,
+    readers: &'a [Reader],
+    requests: Vec<BackfillRequest>,
+) -> anyhow::Result<Vec<RequestedTable<'a>>> {
+    let must_be_exact = case.compares_slot_with_tables();
+    let mut tables = Vec::new();
+    for (reader, request) in readers.iter().zip(requests) {
+        let mut table = RequestedTable::find(reader, request, must_be_exact).await?;
+        // `--since TIME` is the operator's way to start after old rows that look new, so only the time counts then.
+        if let Choice::SinceTime(chosen) = case.choice
+            && table.begins_at_old_row(case).await?
+        {
+            let mut request = table.request;
+            let time = request.since.time.unwrap_or(chosen);
+            request.since = BackfillStart::time(time);
+            table = RequestedTable::find(reader, request, must_be_exact).await?;
+            let safe_time = before_slot::time_of_first_later_row(reader, &case.names.slot).await?;
+            table.may_miss_backdated_rows = safe_time.is_none_or(|safe_time| safe_time < time);
+        }
+        tables.push(table);
+    }
+    Ok(tables)
+}
+
+/// Counts the requested rows, including those that have committed since [`find`].
+pub async fn count(tables: &[RequestedTable<'_>]) -> anyhow::Result<u64> {
+    let mut rows = 0;
+    for table in tables {
+        rows +=
+            extent::count_from(table.reader, table.first_row.clone(), table.request.since).await?;
+    }
+    Ok(rows)
+}
