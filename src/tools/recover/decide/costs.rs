@@ -9,6 +9,8 @@
 //! | Keep, Replace | The comparison timed out, and its result could have spared the order or the slot |
 //! | Replace | The slot was not decoded to its end, and the tables do not prove that it has no only copy |
 //!
+//! The last row does not apply after a restore from a dump, once a publisher has taken the events that it could.
+//!
 //! `--accept-gap` waives the refusals for a replaced table, a partition and an undecoded slot. The operator has asked
 //! for those losses.
 
@@ -18,7 +20,11 @@ use super::{Case, Choice, damage::Damage, evidence::Evidence, range::Horizons, r
 use crate::{
     base::{command_line::walpost, time::in_utc},
     os::terminal::quantity,
-    postgres::slot::{condition::has_new_filters, facts::SlotFacts, outboxes::former_tables},
+    postgres::slot::{
+        condition::has_new_filters,
+        facts::SlotFacts,
+        outboxes::{FormerTable, former_tables},
+    },
     tools::slot::plan::{Cost, CostKind, Decoding, risks},
 };
 
@@ -204,21 +210,34 @@ fn unchecked_drop(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
         "slot {} cannot be decoded to its end with publication {}, and a new slot loses events that only this one has",
         names.slot, names.publication
     );
+    // A restore in place has replaced the publication and the tables. Once a publisher has read the slot up to there, the rest
+    // of it is as good as gone.
+    if is_restored(evidence) && case.facts.state.missed_after().is_some() {
+        return Some(Cost::new(CostKind::Events, what));
+    }
     let cost = Cost::new(CostKind::Events, what).instead(way_to_save_events(case, evidence));
     Some(waive_if_accepted(case, cost))
 }
 
+/// Returns whether the database was restored from a dump, which leaves no horizon.
+fn is_restored(evidence: &Evidence) -> bool {
+    evidence.horizons.of_backfill.is_none()
+}
+
 /// Returns whether a backfill can read every event of the gap, even those in a part of the slot that was not decoded.
 fn tables_have_every_event(case: Case<'_>, evidence: &Evidence) -> bool {
-    let is_counted = case.choice != Choice::AcceptGap && !evidence.has_uncounted_rows;
-    let is_no_row_deleted = is_counted && evidence.deleted_rows.is_empty();
-    let former = former_tables(case.facts, case.names);
+    // After a restore no horizon gives the count a lower end.
+    let is_count_complete = !evidence.has_uncounted_rows || is_restored(evidence);
+    let is_counted = case.choice != Choice::AcceptGap && is_count_complete;
     // A backfill reads a former table only if that has become a partition of a configured one.
-    let are_all_tables_read = former
+    let former = former_tables(case.facts, case.names);
+    let has_unread_table = former
         .iter()
-        .all(|table| table.remains().is_some_and(|it| it.is_attached));
-    is_no_row_deleted
-        && are_all_tables_read
+        .filter_map(FormerTable::remains)
+        .any(|table| !table.is_attached);
+    is_counted
+        && evidence.deleted_rows.is_empty()
+        && !has_unread_table
         && !has_new_filters(case.facts)
         && !evidence.may_have_only_copy(case)
 }

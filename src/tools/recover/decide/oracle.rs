@@ -243,9 +243,9 @@ pub fn plan(
     let former = former_tables(facts, names);
     let has_other_table = former
         .iter()
-        .any(|it| !it.remains().is_some_and(|it| it.is_attached));
+        .any(|it| it.remains().is_some_and(|it| !it.is_attached));
     let may_lack_rows = !deleted.is_empty()
-        || inspection.has_uncounted_rows
+        || (inspection.has_uncounted_rows && marks.start.is_some())
         || has_other_table
         || rows == Rows::None;
     // Who accepts the gap has asked for such a cost.
@@ -377,6 +377,7 @@ pub fn plan(
                 names.slot, names.publication
             );
             let way = save_slot(facts, names, gap, survey, inspection);
+            let way = Some(way).filter(|_| marks.start.is_some() || !has_missed);
             costs.push(of_gap(Cost::new(CostKind::Events, what).instead(way)));
         }
         if decoded == Decoding::Complete

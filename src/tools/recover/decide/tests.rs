@@ -13,6 +13,7 @@ use super::{
     repair::{self, Decision, Repair},
 };
 use crate::{
+    base::table_name::TableName,
     core::wal::position::Lsn,
     postgres::{
         outbox::unpublished::before_slot::OldRows,
@@ -20,6 +21,7 @@ use crate::{
             backfill::BackfillStart,
             facts::{Names, SlotFacts, tests::names},
             horizon::Horizon,
+            outboxes::fate::{Fate, Remains},
         },
     },
     tools::slot::plan::{
@@ -69,6 +71,13 @@ fn all_facts() -> Vec<SlotFacts> {
     );
     partitioned.tables[0].table.as_mut().unwrap().kind = 'p';
     partitioned.publication.as_mut().unwrap().via_root = true;
+    let mut rotated = recorded(5, "public.outbox");
+    let former = Remains {
+        name: TableName::parse("public.former").unwrap(),
+        is_listed: true,
+        is_attached: false,
+    };
+    rotated.fates.insert(5, Fate::Exists(former));
     vec![
         healthy(),
         with_backfill(healthy(), json!({"since_xid": "5"})),
@@ -78,6 +87,7 @@ fn all_facts() -> Vec<SlotFacts> {
         with_backfill(changed_publication(), json!({"is_chosen": true})),
         partitioned,
         recorded(5, "public.outbox"),
+        rotated,
         healthy_with("publication", json!({"missed_after": "0/5"})),
         healthy_with("is_foreign", json!(true)),
         with_backfill(
@@ -270,11 +280,13 @@ fn no_plan_destroys_or_passes_what_may_be_an_only_copy_unless_the_operator_insis
 
         let has_only_copy = slot.only_copies > 0 || case.names.messages;
         let is_checked_in_slot = slot.decoding == Decoding::Complete;
-        let has_same_table = case.facts.state.record().unwrap().has_table(OURS);
+        let is_restored = evidence.horizons.of_backfill.is_none();
         let is_checked_in_table = case.choice != Choice::AcceptGap
-            && has_same_table
+            && case.facts.fates.is_empty()
             && evidence.deleted_rows.is_empty()
-            && !evidence.has_uncounted_rows;
+            && (!evidence.has_uncounted_rows || is_restored);
+        let is_gone = !case.facts.slot_has_wal()
+            || (is_restored && case.facts.state.missed_after().is_some());
         let may_have_only_copy = has_only_copy || !(is_checked_in_slot || is_checked_in_table);
         assert!(
             !(is_dropped && has_only_copy && is_checked_in_slot),
@@ -290,7 +302,7 @@ fn no_plan_destroys_or_passes_what_may_be_an_only_copy_unless_the_operator_insis
             .is_partitioned();
         let may_pass_partitions = slot.only_copies_of_partitions > 0
             || (is_partitioned && !is_dropped && !is_checked_in_slot);
-        let is_endangered = (is_dropped && case.facts.slot_has_wal() && may_have_only_copy)
+        let is_endangered = (is_dropped && !is_gone && may_have_only_copy)
             || replaced.any(|table| !matches!(table.stranded, StrandedRows::Dropped))
             || may_pass_partitions;
         if case.choice != Choice::AcceptGap && is_endangered {

@@ -187,7 +187,9 @@ pub fn drain_then_recover(site: &mut Site) {
     site.run_printed("walpost recover", 4);
     site.run_printed("walpost init", 0);
     site.walpost.twin().run_to_end().expect(4, &[]);
-    site.run_printed("walpost recover", 0);
+    // Nothing shows that no row was written and deleted while the publication was missing.
+    site.run_printed("walpost recover", 4);
+    site.expect("recover --force", 0, &["dropped slot"]);
 }
 
 /// The waiting event of key z is one that a backfill would leave out.
