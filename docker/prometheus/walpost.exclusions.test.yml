@@ -395,7 +395,7 @@ tests:
     promql_expr_test:
       - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="WalpostTopicWaiting",instance="a"}', value: 26}]
+        exp_samples: [{labels: '{alertname="WalpostTopicWaiting"}', value: 26}]
   - name: PostgreSQL crashes every five minutes
     interval: 1m
     input_series:

@@ -319,7 +319,7 @@ tests:
       - alertname: WalpostTopicWaiting
         eval_time: 6m
         exp_alerts:
-          - exp_labels: {job: walpost, instance: "a:9464", topic: orders, severity: warning}
+          - exp_labels: {job: walpost, topic: orders, severity: warning}
             exp_annotations:
               summary: "7 events wait for topic orders"
               description: "The topic is missing or may not be written to. Its events become dead letters, which are published once it accepts records. The command prints what creates it or grants the right."
@@ -338,7 +338,7 @@ tests:
       - alertname: WalpostDeadLetters
         eval_time: 0m
         exp_alerts:
-          - exp_labels: {job: walpost, instance: "a:9464", status: dead, severity: warning}
+          - exp_labels: {job: walpost, status: dead, severity: warning}
             exp_annotations:
               summary: "2 events of walpost failed at their last retry"
               description: "They are not published until an operator replays or ignores them, and later events of their keys wait behind them."
@@ -396,7 +396,7 @@ tests:
       - alertname: WalpostKeysHeld
         eval_time: 70m
         exp_alerts:
-          - exp_labels: {job: walpost, instance: "a:9464", severity: warning}
+          - exp_labels: {job: walpost, severity: warning}
             exp_annotations:
               summary: "Events of 3 keys of walpost wait behind a dead letter"
               description: "They follow in order once it is published or ignored."

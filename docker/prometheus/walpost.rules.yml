@@ -5,6 +5,11 @@
 #
 # One trouble fires one alert. A rule that reports an effect yields to the alert that names the cause, by reading ALERTS: so it
 # is silent only while that alert fires. Prometheus evaluates a group from the top, so a cause comes before its effects.
+#
+# An alert outlasts an unrelated outage. A process reports no figure that it does not know, so without PostgreSQL or during its own
+# restart many are absent. A rule whose alert fires then reads the last value instead, with `last_over_time`. If a figure is also
+# absent while all is well, `unless` names a metric whose presence tells the two cases apart. `keep_firing_for` is for the figures
+# that are present again before they are right. It needs Prometheus 2.42.
 groups:
   - name: walpost
     rules:
@@ -43,7 +48,12 @@ groups:
 
       - alert: WalpostSlotLost
         # Meaning: PostgreSQL is about to drop the slot's WAL, or has dropped it.
-        expr: max by (job, namespace, status) (walpost_slot_wal_status{status=~"unreserved|lost"}) == 1
+        expr: |
+          max by (job, namespace, status) (
+            walpost_slot_wal_status{status=~"unreserved|lost"}
+            or last_over_time(walpost_slot_wal_status{status=~"unreserved|lost"}[1h]) and on (job, namespace, status) ALERTS{alertstate="firing",alertname="WalpostSlotLost"}
+            unless on (job, namespace) walpost_slot_info
+          ) == 1
         labels: {severity: critical}
         annotations:
           summary: "The slot of {{ $labels.job }} is {{ $labels.status }}"
@@ -57,7 +67,10 @@ groups:
         # Meaning: Processes are running, but none is publishing. It ends when one is ready, or when `WalpostNotReady` takes over. The summary has the reason.
         expr: |
           (
-            sum by (job, namespace) (walpost_role{role="publisher"}) == 0
+            sum by (job, namespace) (
+              walpost_role{role="publisher"}
+              or on (job, namespace) last_over_time(walpost_role{role="publisher"}[5m]) and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostNoPublisher"}
+            ) == 0
             or max by (job, namespace) (min_over_time(walpost_role{role="publisher"}[7m30s])) == 0
             and max by (job, namespace) (walpost_ready) == 0
             and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostNoPublisher"}
@@ -84,7 +97,12 @@ groups:
 
       - alert: WalpostBackfill
         # Meaning: New events have waited for a backfill for five minutes. Silence `WalpostSlotUnwatched` before a planned backfill.
-        expr: max by (job, namespace) (walpost_backfill_rows_sent)
+        expr: |
+          max by (job, namespace) (
+            walpost_backfill_rows_sent
+            or last_over_time(walpost_backfill_rows_sent[1h]) and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostBackfill"}
+            unless on (job, namespace) walpost_slot_info
+          )
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -97,7 +115,10 @@ groups:
       - alert: WalpostNotReady
         # Meaning: No process is ready, so events wait. The summary has the reason, such as Kafka or a backfill that stands still.
         expr: |
-          max by (job, namespace) (walpost_ready) == 0
+          max by (job, namespace) (
+            walpost_ready
+            or on (job, namespace) last_over_time(walpost_ready[5m]) and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostNotReady"}
+          ) == 0
           unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
           unless on (job, namespace) (
             ALERTS{alertstate="firing",alertname="WalpostNoPublisher"}
@@ -135,8 +156,14 @@ groups:
 
       - alert: WalpostSlotNearLimit
         # Meaning: The slot will be lost within an hour, by its WAL or its idle time.
-        expr: min by (job, namespace) (walpost_slot_limit_seconds) < 3600
+        expr: |
+          min by (job, namespace) (
+            walpost_slot_limit_seconds
+            or last_over_time(walpost_slot_limit_seconds[1h]) and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotNearLimit"}
+            unless on (job, namespace) walpost_slot_info
+          ) < 3600
         for: 2m
+        keep_firing_for: 3m
         labels: {severity: critical}
         annotations:
           summary: "The slot of {{ $labels.job }} is lost in {{ $value | humanizeDuration }}"
@@ -147,9 +174,14 @@ groups:
       - alert: WalpostSlotFilling
         # Meaning: The slot will be lost within four hours.
         expr: |
-          min by (job, namespace) (walpost_slot_limit_seconds) < 14400
+          min by (job, namespace) (
+            walpost_slot_limit_seconds
+            or last_over_time(walpost_slot_limit_seconds[1h]) and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotFilling"}
+            unless on (job, namespace) walpost_slot_info
+          ) < 14400
           unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotNearLimit"}
         for: 5m
+        keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
           summary: "The slot of {{ $labels.job }} is lost in {{ $value | humanizeDuration }}"
@@ -159,7 +191,12 @@ groups:
 
       - alert: WalpostSlotUnlimited
         # Meaning: More than 10 GB of WAL is kept for the slot, and no limit protects the disk.
-        expr: max by (job, namespace) (walpost_slot_retained_wal_bytes unless on (job, namespace, instance) walpost_slot_limit_bytes) > 10e9
+        expr: |
+          max by (job, namespace) (
+            walpost_slot_retained_wal_bytes unless on (job, namespace, instance) walpost_slot_limit_bytes
+            or last_over_time(walpost_slot_retained_wal_bytes[1h]) and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotUnlimited"}
+            unless on (job, namespace) walpost_slot_info
+          ) > 10e9
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -180,6 +217,7 @@ groups:
           unless on (job, namespace) ALERTS{alertstate="firing",alertname=~"WalpostNoPublisher|WalpostNotReady"}
           unless on (job, namespace) ALERTS{alertname="WalpostBackfill"}
         for: 2m
+        keep_firing_for: 3m
         labels: {severity: critical}
         annotations:
           summary: "An event of {{ $labels.job }} has waited for {{ $value | humanizeDuration }}"
@@ -196,6 +234,7 @@ groups:
           unless on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostSlotLost",status="lost"}
           unless on (job, namespace) ALERTS{alertstate="firing",alertname=~"WalpostNoPublisher|WalpostNotReady|WalpostStalled"}
         for: 5m
+        keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
           summary: "The slot of {{ $labels.job }} does not advance although the WAL does"
@@ -205,8 +244,14 @@ groups:
 
       - alert: WalpostTopicWaiting
         # Meaning: A topic is missing, or may not be written to.
-        expr: walpost_waiting_rows > 0
+        expr: |
+          max by (job, namespace, topic) (
+            walpost_waiting_rows
+            or last_over_time(walpost_waiting_rows[1h]) and on (job, namespace, topic) ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"}
+            unless on (job, namespace) walpost_dead_letters
+          ) > 0
         for: 5m
+        keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} events wait for topic {{ $labels.topic }}"
@@ -216,7 +261,11 @@ groups:
 
       - alert: WalpostDeadLetters
         # Meaning: An event failed at its last retry. With `retry_after = []`, rely on `WalpostDeadLetterOld`.
-        expr: walpost_dead_letters{status="dead"} > 0
+        expr: |
+          max by (job, namespace, status) (
+            walpost_dead_letters{status="dead"}
+            or on (job, namespace) last_over_time(walpost_dead_letters{status="dead"}[1h]) and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostDeadLetters"}
+          ) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} events of {{ $labels.job }} failed at their last retry"
@@ -228,7 +277,10 @@ groups:
         # Meaning: Many events fail.
         expr: |
           delta(walpost_dead_letters{status="pending"}[15m]) > 10
-          unless on (job, namespace) (ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"} and on (job, namespace) walpost_refused_dead_letters == 0)
+          unless on (job, namespace) (
+            ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"}
+            and on (job, namespace) max by (job, namespace) (walpost_refused_dead_letters or on (job, namespace) last_over_time(walpost_refused_dead_letters[15m])) == 0
+          )
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -240,7 +292,10 @@ groups:
       - alert: WalpostDeadLetterOld
         # Meaning: A dead letter has been open for ten minutes, whatever its status.
         expr: |
-          max by (job, namespace) (walpost_oldest_dead_letter_seconds) > 300
+          max by (job, namespace) (
+            walpost_oldest_dead_letter_seconds
+            or on (job, namespace) last_over_time(walpost_oldest_dead_letter_seconds[1h]) and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostDeadLetterOld"}
+          ) > 300
           unless on (job, namespace) (ALERTS{alertstate="firing",alertname="WalpostTopicWaiting"} and on (job, namespace) walpost_refused_dead_letters == 0)
         for: 5m
         labels: {severity: warning}
@@ -252,8 +307,13 @@ groups:
 
       - alert: WalpostKeysHeld
         # Meaning: Events have waited behind a dead letter for an hour.
-        expr: walpost_held_keys > 0
+        expr: |
+          max by (job, namespace) (
+            walpost_held_keys
+            or on (job, namespace) last_over_time(walpost_held_keys[1h]) and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostKeysHeld"}
+          ) > 0
         for: 1h
+        keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
           summary: "Events of {{ $value }} keys of {{ $labels.job }} wait behind a dead letter"
@@ -314,8 +374,16 @@ groups:
 
       - alert: WalpostDelayedStuck
         # Meaning: Delayed events are overdue, or the outbox refuses some.
-        expr: max by (job, namespace, outbox) (walpost_delayed_overdue_seconds) > 60 or max by (job, namespace, outbox) (walpost_delayed_failed_rows) > 0
+        expr: |
+          max by (job, namespace, outbox) (
+            walpost_delayed_overdue_seconds
+            or on (job, namespace, outbox) last_over_time(walpost_delayed_overdue_seconds[1h]) and on (job, namespace, outbox) ALERTS{alertstate="firing",alertname="WalpostDelayedStuck"}
+          ) > 60 or max by (job, namespace, outbox) (
+            walpost_delayed_failed_rows
+            or on (job, namespace, outbox) last_over_time(walpost_delayed_failed_rows[1h]) and on (job, namespace, outbox) ALERTS{alertstate="firing",alertname="WalpostDelayedStuck"}
+          ) > 0
         for: 5m
+        keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
           summary: "Delayed events of {{ $labels.outbox }} are due, and do not reach the outbox"
@@ -325,7 +393,12 @@ groups:
 
       - alert: WalpostCatalogXminOld
         # Meaning: The slot holds back vacuum of the system catalogues.
-        expr: max by (job, namespace) (walpost_slot_catalog_xmin_age) > 500e6
+        expr: |
+          max by (job, namespace) (
+            walpost_slot_catalog_xmin_age
+            or last_over_time(walpost_slot_catalog_xmin_age[1h]) and on (job, namespace) ALERTS{alertstate="firing",alertname="WalpostCatalogXminOld"}
+            unless on (job, namespace) walpost_slot_info
+          ) > 500e6
         for: 10m
         labels: {severity: warning}
         annotations:
@@ -370,7 +443,11 @@ groups:
 
       - alert: WalpostConsumerDeadLetters
         # Meaning: An event has no retry left.
-        expr: max by (job, namespace, consumer) (walpost_consumer_dead_letters{status="dead"}) > 0
+        expr: |
+          max by (job, namespace, consumer) (
+            walpost_consumer_dead_letters{status="dead"}
+            or on (job, namespace, consumer) last_over_time(walpost_consumer_dead_letters{status="dead"}[1h]) and on (job, namespace, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerDeadLetters"}
+          ) > 0
         labels: {severity: warning}
         annotations:
           summary: "{{ $value }} events of consumer {{ $labels.consumer }} wait for an operator"
@@ -391,7 +468,11 @@ groups:
 
       - alert: WalpostConsumerDeadLetterOld
         # Meaning: A consumer's dead letter has been open for ten minutes.
-        expr: max by (job, namespace, consumer) (walpost_consumer_oldest_dead_letter_seconds) > 300
+        expr: |
+          max by (job, namespace, consumer) (
+            walpost_consumer_oldest_dead_letter_seconds
+            or on (job, namespace, consumer) last_over_time(walpost_consumer_oldest_dead_letter_seconds[1h]) and on (job, namespace, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerDeadLetterOld"}
+          ) > 300
         for: 5m
         labels: {severity: warning}
         annotations:
@@ -402,7 +483,11 @@ groups:
 
       - alert: WalpostConsumerKeysHeld
         # Meaning: A consumer's events were held for an hour.
-        expr: max by (job, namespace, consumer) (walpost_consumer_dead_letters{status="held"}) > 0
+        expr: |
+          max by (job, namespace, consumer) (
+            walpost_consumer_dead_letters{status="held"}
+            or on (job, namespace, consumer) last_over_time(walpost_consumer_dead_letters{status="held"}[1h]) and on (job, namespace, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerKeysHeld"}
+          ) > 0
         for: 1h
         labels: {severity: warning}
         annotations:
@@ -420,6 +505,7 @@ groups:
         # Meaning: Nothing reads the slot on any server of its cluster, or the slot is about to be lost. This alert uses the metrics of postgres_exporter. If one scrape job covers several clusters, give their targets a label `cluster`.
         expr: max by (job, cluster, slot_name) (pg_replication_slots_slot_is_active{slot_name=~"walpost.*"}) == 0 or max by (job, cluster, slot_name) (pg_replication_slots_wal_status{slot_name=~"walpost.*",wal_status=~"unreserved|lost"}) == 1
         for: 5m
+        keep_firing_for: 3m
         labels: {severity: critical}
         annotations:
           summary: "Nothing reads slot {{ $labels.slot_name }}, or it is about to be lost"

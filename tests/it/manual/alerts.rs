@@ -294,6 +294,7 @@ fn promtool_finds_each_alert_fired_by_what_it_is_for_and_by_nothing_else() {
         ["check", "rules", "walpost.rules.yml"],
         ["test", "rules", "walpost.rules.test.yml"],
         ["test", "rules", "walpost.exclusions.test.yml"],
+        ["test", "rules", "walpost.outages.test.yml"],
     ] {
         let output = Command::new("promtool")
             .args(arguments)

@@ -463,22 +463,22 @@ fn shipped_rule(name: &str) -> &'static str {
 /// The shipped rules have further lines, which silence an alert while that of its cause fires.
 #[test]
 fn its_alerts_have_the_conditions_and_delays_of_the_shipped_rules() {
-    let pattern = Regex::new(r"- alert: (\w+).*\n +expr: (.*)\n +(for: .*\n)").expect("a pattern");
+    let pattern =
+        r"- alert: (\w+).*\n +(expr: \|\n(?: {10}.*\n)+)( +for: .*\n(?: +keep_firing_for: .*\n)?)";
+    let pattern = Regex::new(pattern).expect("a pattern");
     let alerts: Vec<_> = pattern.captures_iter(Page::Guide.text()).collect();
     assert_eq!(alerts.len(), 3);
     for alert in alerts {
         let (_, [name, expression, delay]) = alert.extract();
         let rule = shipped_rule(name);
-        let condition = match expression.split_once(" or ") {
-            // The rules file has an alert of its own for a process that is down.
-            Some((condition, is_down)) => {
-                assert!(shipped_rule("WalpostDown").contains(is_down), "{is_down}");
-                condition
-            }
-            None => expression,
-        };
-        let first_line = format!("expr: |\n          {condition}\n");
-        assert!(rule.contains(&first_line), "{name}: {condition}");
-        assert!(rule.contains(delay), "{name}: {delay}");
+        // The rules file has an alert of its own for a process that is down.
+        let is_down = r#"up{job=~"walpost.*"} == 0"#;
+        assert!(shipped_rule("WalpostDown").contains(is_down));
+        let condition = expression.replace(&format!(" or {is_down}"), "");
+        assert!(rule.contains(&condition), "{name}: {condition}");
+        assert!(
+            rule.contains(&format!("{delay}        labels:")),
+            "{name}: {delay}"
+        );
     }
 }
