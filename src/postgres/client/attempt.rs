@@ -71,7 +71,7 @@ impl Attempt {
             (Some(password), true) => {
                 format!("{message} ({})", password.describe())
             }
-            (None, true) => format!("{message} (no password was found)"),
+            (None, true) => format!("{message} (no password was found{})", self.passfile_error()),
             _ => message.to_string(),
         };
         Refused {
@@ -81,12 +81,21 @@ impl Attempt {
         }
     }
 
+    /// Returns the words that follow "no password was found" if the password file has a fault.
+    fn passfile_error(&self) -> String {
+        let error = self.info.passfile_error(&self.host);
+        error.map_or_else(String::new, |error| format!(": {error:#}"))
+    }
+
     /// The two sides cannot agree on a login, or the server's proof is wrong: like a refusal.
     pub fn disagreed(&self, why: &str) -> Refused {
         let password = if self.password.is_none() {
-            "; no password was found in postgres.url, postgres.password_file, PGPASSWORD or a password file"
+            format!(
+                "; no password was found in postgres.url, postgres.password_file, PGPASSWORD or a password file{}",
+                self.passfile_error()
+            )
         } else {
-            ""
+            String::new()
         };
         let who = self.who();
         let failure = match self.info.is_first() {

@@ -221,6 +221,12 @@ impl ConnInfo {
         }))
     }
 
+    /// Returns why the password file gave no password for this host, if it has a fault.
+    pub fn passfile_error(&self, host: &Host) -> Option<anyhow::Error> {
+        self.passwords
+            .passfile_error(host, &self.database, &self.user)
+    }
+
     /// The stored password for this host, read again each time. Runs no command.
     fn password(&self, host: &Host) -> anyhow::Result<Option<Password>> {
         self.passwords.find(host, &self.database, &self.user)

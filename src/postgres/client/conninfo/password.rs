@@ -2,12 +2,12 @@
 //! <https://www.postgresql.org/docs/current/libpq-pgpass.html>
 
 use std::{
-    fs,
+    fs, io,
     os::unix::fs::PermissionsExt,
     path::{Path, PathBuf},
 };
 
-use anyhow::bail;
+use anyhow::{bail, ensure};
 use tracing::warn;
 
 use super::host::{Address, Host, SOCKETS};
@@ -81,6 +81,21 @@ impl Passwords {
         if let Some(text) = &self.variable {
             return found(text, "PGPASSWORD");
         }
+        // As in libpq, a login that needs no password works even if the file cannot be read.
+        Ok(self.in_passfile(host, database, user).ok().flatten())
+    }
+
+    /// Returns why the password file gives no password, unless it is missing or has none for this login.
+    pub fn passfile_error(&self, host: &Host, database: &str, user: &str) -> Option<anyhow::Error> {
+        self.in_passfile(host, database, user).err()
+    }
+
+    fn in_passfile(
+        &self,
+        host: &Host,
+        database: &str,
+        user: &str,
+    ) -> anyhow::Result<Option<Password>> {
         let Some(file) = &self.passfile else {
             return Ok(None);
         };
@@ -90,13 +105,11 @@ impl Passwords {
             Address::Unix(folder) if folder == Path::new(SOCKETS) => "localhost",
             Address::Unix(folder) => &folder.display().to_string(),
         };
-        match in_file(file, name, host.port, database, user) {
-            Some(text) => found(
-                &Secret::new(text),
-                &format!("password file {}", file.display()),
-            ),
-            None => Ok(None),
-        }
+        let source = format!("password file {}", file.display());
+        let text = in_file(file, [name, &host.port.to_string(), database, user]);
+        let text = text.map_err(|error| error.context(format!("cannot use {source}")))?;
+        let text = text.map(Secret::new);
+        Ok(text.map(|text| Password { text, source }))
     }
 
     /// Tells once about what is not read.
@@ -135,27 +148,67 @@ impl Passwords {
     }
 }
 
-/// The password of the first line that fits. A missing file has none, as in libpq.
-fn in_file(file: &Path, host: &str, port: u16, database: &str, user: &str) -> Option<String> {
-    if others_can_read(file) {
+/// Returns the password of the first line that fits host, port, database and user. A missing file has none.
+fn in_file(file: &Path, login: [&str; 4]) -> anyhow::Result<Option<String>> {
+    match fs::metadata(file) {
+        Err(error)
+            if matches!(
+                error.kind(),
+                io::ErrorKind::NotFound | io::ErrorKind::NotADirectory
+            ) =>
+        {
+            return Ok(None);
+        }
+        // Reading a pipe could wait for ever.
+        metadata => ensure!(metadata?.is_file(), "it is not a plain file"),
+    }
+    ensure!(!others_can_read(file), "group or others can read it");
+    let mut bytes = fs::read(file)?;
+    // libpq compares bytes, so the other lines may have any encoding.
+    if let Ok(text) = text_file::decode(&bytes) {
+        bytes = text.into_bytes();
+    }
+    let mut lines = bytes.split(|byte| *byte == b'\n');
+    let Some(password) = lines.find_map(|line| password_in(line, login)) else {
+        return Ok(None);
+    };
+    let Ok(password) = String::from_utf8(password) else {
+        bail!("the password is not UTF-8; save the file in that encoding");
+    };
+    Ok(Some(password).filter(|password| !password.is_empty()))
+}
+
+/// Returns the fifth field of a line whose first four fit the login.
+fn password_in(mut line: &[u8], login: [&str; 4]) -> Option<Vec<u8>> {
+    if line.starts_with(b"#") {
         return None;
     }
-    let text = text_file::read(file).ok()?;
-    let port = port.to_string();
-    text.lines()
-        .filter(|line| !line.starts_with('#'))
-        .find_map(|line| {
-            let fields = fields(line);
-            let [host_is, port_is, database_is, user_is, password] = &fields[..] else {
-                return None;
-            };
-            let fits = |field: &Field, value: &str| field.any || field.text == value;
-            let all = fits(host_is, host)
-                && fits(port_is, &port)
-                && fits(database_is, database)
-                && fits(user_is, user);
-            (all && !password.text.is_empty()).then(|| password.text.clone())
-        })
+    while let Some(shorter) = line.strip_suffix(b"\r") {
+        line = shorter;
+    }
+    for wanted in login {
+        let (field, rest) = split_field(line);
+        if !line.starts_with(b"*:") && field != wanted.as_bytes() {
+            return None;
+        }
+        line = rest?;
+    }
+    Some(split_field(line).0)
+}
+
+/// Returns the first field, and what follows its colon if it has one. A backslash escapes the next byte.
+fn split_field(mut line: &[u8]) -> (Vec<u8>, Option<&[u8]>) {
+    let mut field = Vec::new();
+    loop {
+        match line {
+            [] => return (field, None),
+            [b':', rest @ ..] => return (field, Some(rest)),
+            [b'\\', byte, rest @ ..] | [byte, rest @ ..] => {
+                field.push(*byte);
+                line = rest;
+            }
+        }
+    }
 }
 
 /// libpq ignores a password file that group or others can read, and so do we.
@@ -163,45 +216,11 @@ fn others_can_read(file: &Path) -> bool {
     fs::metadata(file).is_ok_and(|facts| facts.permissions().mode() & 0o077 != 0)
 }
 
-struct Field {
-    text: String,
-    /// A bare `*`.
-    any: bool,
-}
-
-/// Five fields between colons; `\` escapes a colon or itself. The password is the rest of the line.
-fn fields(line: &str) -> Vec<Field> {
-    let mut fields = vec![Field {
-        text: String::new(),
-        any: false,
-    }];
-    let mut chars = line.trim_end_matches('\r').chars();
-    while let Some(c) = chars.next() {
-        let last = fields.len() - 1;
-        match c {
-            ':' if last < 4 => {
-                fields[last].any &= fields[last].text == "*";
-                fields.push(Field {
-                    text: String::new(),
-                    any: false,
-                });
-            }
-            '\\' => fields[last].text.extend(chars.next()),
-            '*' if fields[last].text.is_empty() => {
-                fields[last].text.push('*');
-                fields[last].any = true;
-            }
-            c => fields[last].text.push(c),
-        }
-    }
-    fields
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
 
-    fn file(text: &str, mode: u32) -> tempfile::NamedTempFile {
+    fn file(text: impl AsRef<[u8]>, mode: u32) -> tempfile::NamedTempFile {
         let file = tempfile::NamedTempFile::new().unwrap();
         fs::write(&file, text).unwrap();
         fs::set_permissions(&file, fs::Permissions::from_mode(mode)).unwrap();
@@ -220,11 +239,12 @@ mod tests {
             localhost:*:*:*:*\n\
             db:*:*:*:too late";
         let file = file(text, 0o600);
-        let password =
-            |host, port, database, user| in_file(file.path(), host, port, database, user);
+        let password = |host: &str, port: u16, database: &str, user: &str| {
+            in_file(file.path(), [host, &port.to_string(), database, user]).unwrap()
+        };
         assert_eq!(
             password("db", 5432, "app", "walpost").as_deref(),
-            Some("with:colon\\and:more")
+            Some("with:colon\\and")
         );
         assert_eq!(
             password("db", 5433, "x", "y").as_deref(),
@@ -239,15 +259,29 @@ mod tests {
         assert_eq!(password("elsewhere", 1, "x", "y"), None);
     }
 
+    const LOGIN: [&str; 4] = ["h", "1", "d", "u"];
+
     #[test]
-    fn a_password_file_that_others_can_read_is_ignored() {
-        let open = file("*:*:*:*:secret", 0o640);
-        assert_eq!(in_file(open.path(), "h", 1, "d", "u"), None);
-        assert!(others_can_read(open.path()));
-        assert_eq!(
-            in_file(Path::new("/nowhere/pgpass"), "h", 1, "d", "u"),
-            None
-        );
+    fn lines_are_read_as_libpq_reads_them() {
+        for (text, password) in [
+            (&b"# f\xfcr\nm\xfc:*:*:*:\xfc\n*:*:*:*:a"[..], Some("a")),
+            (b"*:*:*:*:a\\", Some("a\\")),
+            (b"*:*:*:*:a \r\r\n", Some("a ")),
+            (b"*:*:*:*:\n*:*:*:*:a", None),
+            (b"*:*:*:u\n*:*:*:*:a", Some("a")),
+        ] {
+            let found = in_file(file(text, 0o600).path(), LOGIN).unwrap();
+            assert_eq!(found.as_deref(), password, "{}", text.escape_ascii());
+        }
+    }
+
+    #[test]
+    fn only_a_missing_file_has_no_password_without_a_cause() {
+        let error = |file: &Path| in_file(file, LOGIN).unwrap_err().to_string();
+        assert!(error(file("*:*:*:*:secret", 0o640).path()).contains("others can read"));
+        assert!(error(file(b"*:*:*:*:\xfc", 0o600).path()).contains("not UTF-8"));
+        assert!(error(Path::new("/")).contains("not a plain file"));
+        assert_eq!(in_file(Path::new("/nowhere/pgpass"), LOGIN).unwrap(), None);
         assert!(!others_can_read(Path::new("/nowhere/pgpass")));
     }
 }
