@@ -35,7 +35,10 @@ use crate::{
         status::{RoleName, StatusObject, WaitingTopic, object},
         wal::duration,
     },
-    os::{env::Env, terminal::shown},
+    os::{
+        env::Env,
+        terminal::{one_line, shown},
+    },
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::ident, sql},
         outbox::delayed,
@@ -55,6 +58,8 @@ const WATCH_EVERY: Duration = Duration::from_secs(2);
 
 /// A server that has not answered all by then is as good as away.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
+
+const NOT_DELIVERED: &str = "a record was not delivered";
 
 pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow::Result<Exit> {
     if options.live {
@@ -336,10 +341,27 @@ fn headline(o: &StatusObject) -> String {
                 [WaitingTopic { fix: Some(fix), .. }, ..] => format!("\nfix        {fix}"),
                 _ => "; `walpost check` prints the command that helps".into(),
             };
-            format!("NOT READY  {reason}{next}")
+            let rate = o
+                .events_per_second
+                .filter(|rate| *rate > 0.0 && only_topics_wait(o));
+            let others = rate.map(|rate| format!("; other topics flow, at {rate:.0} events/s"));
+            format!(
+                "NOT READY  {}{}{next}",
+                one_line(reason),
+                others.unwrap_or_default()
+            )
         }
         None => format!("unknown    {reason}"),
     }
+}
+
+/// Returns whether the publisher would be ready but for some topics. Its reason names any outage before them.
+fn only_topics_wait(o: &StatusObject) -> bool {
+    let first = o.waiting_topics.iter().flatten().next();
+    let is_named = |(topic, reason): (&WaitingTopic, &String)| {
+        reason.starts_with(&format!("topic {}: ", topic.topic))
+    };
+    first.zip(o.reason.as_ref()).is_some_and(is_named)
 }
 
 fn table(seen: &Seen) -> Table {
@@ -413,7 +435,7 @@ fn table(seen: &Seen) -> Table {
         row("confirmed", format!("{confirmed}, {lag} behind{outlook}"));
     }
     if let Some(cause) = lag_cause(o) {
-        row("  because of", cause.into());
+        row(cause_label(o.confirmed_lsn.is_some()), cause.into());
     }
     for ignored in o.lag.iter().flat_map(Lag::ignored) {
         row("  standby", ignored);
@@ -435,7 +457,7 @@ fn table(seen: &Seen) -> Table {
         row("retained WAL", format!("{}{safe}", ByteSize(retained)));
     }
     if let Some(cause) = &o.wal.cause {
-        row("  because of", cause.clone());
+        row(cause_label(o.retained_bytes.is_some()), cause.clone());
     }
     if let Some(left) = o.wal.seconds_until_idle_timeout.map(duration) {
         let text = format!("the slot is lost in about {left}, unless a publisher reads it");
@@ -531,7 +553,9 @@ fn table(seen: &Seen) -> Table {
             .last_error_at
             .map_or(String::new(), |at| format!("{at:.0}: "));
         // Its text may ask for a repair that was done.
-        let name = if o.ready == Some(true) {
+        // A record that was not delivered may be one of the topics that wait.
+        let is_of_outage = !error.starts_with(NOT_DELIVERED);
+        let name = if o.ready == Some(true) || (only_topics_wait(o) && is_of_outage) {
             "last error (over)"
         } else {
             "last error"
@@ -542,6 +566,15 @@ fn table(seen: &Seen) -> Table {
         names.set_padding((0, 2));
     }
     table
+}
+
+/// Without PostgreSQL the figure that a cause explains is unknown, and has no row above it.
+fn cause_label(follows_figure: bool) -> &'static str {
+    if follows_figure {
+        "  because of"
+    } else {
+        "slot held back by"
+    }
 }
 
 /// Returns what holds the slot back, unless the headline or the retained WAL has the same cause.
@@ -587,132 +620,4 @@ fn size(bytes: Option<u64>) -> String {
 }
 
 #[cfg(test)]
-mod tests {
-    use super::*;
-    use crate::observe::{lag::Direction, status::WaitingTopic};
-    use crate::{
-        dead_letters::operator::Counted,
-        postgres::slot::facts::tests::{facts, names},
-    };
-
-    #[test]
-    fn the_first_line_says_whether_events_are_published() {
-        let mut object = object(&names(), Some(&facts()), None, None);
-        assert!(headline(&object).starts_with("unknown    slot walpost is read"));
-        (object.ready, object.events_per_second) = (Some(true), Some(50.2));
-        object.oldest_unpublished_seconds = Some(0.004);
-        assert_eq!(headline(&object), "ready      50 events/s, 4 ms behind");
-        object.stall = Some("it has no leader".into());
-        assert!(headline(&object).ends_with("4 ms behind; it has no leader"));
-        (object.oldest_unpublished_seconds, object.stall) = (Some(0.0), None);
-        assert_eq!(
-            headline(&object),
-            "ready      50 events/s, nothing is waiting"
-        );
-        object.dead_letters = Some(DeadLetterCounts {
-            pending: 2,
-            held: 1,
-            ignored: 7,
-            ..DeadLetterCounts::default()
-        });
-        assert_eq!(
-            headline(&object),
-            "ready      50 events/s, but 3 events are not published: `walpost dead-letters list`"
-        );
-        (object.ready, object.reason) = (Some(false), Some("topic a does not exist".into()));
-        assert_eq!(headline(&object), "NOT READY  topic a does not exist");
-        object.waiting_topics = Some(vec![WaitingTopic {
-            topic: "a".into(),
-            reason: "the topic does not exist".into(),
-            rows: 2,
-            since: jiff::Timestamp::UNIX_EPOCH,
-            fix: Some("kafka-topics.sh --create".into()),
-        }]);
-        assert!(headline(&object).ends_with("does not exist\nfix        kafka-topics.sh --create"));
-    }
-
-    #[test]
-    fn a_publisher_that_stands_still_is_shown_with_the_cause_once() {
-        let mut lost = facts();
-        lost.slot = None;
-        let stop = check_health(&lost, &names()).expect_err("the slot is missing");
-        let mut seen = Seen {
-            object: object(&names(), Some(&lost), None, None),
-            facts: Some(lost),
-            problems: Vec::new(),
-            sizes: None,
-            is_healthy_standby: false,
-        };
-        seen.object.started_at = Some(jiff::Timestamp::UNIX_EPOCH);
-        seen.object.last_error = Some(format!("{stop}. At stake: 2 rows"));
-        seen.show_stop(&stop, false);
-        let text = format!("{}\n{}", headline(&seen.object), table(&seen).trim_fmt());
-        assert_eq!(text.matches("is missing").count(), 1, "{text}");
-        assert!(text.contains("runs, but does not read the slot"), "{text}");
-        assert!(!text.contains("walpost recover"), "{text}");
-    }
-
-    #[test]
-    fn the_trend_and_the_standbys_are_shown() {
-        let mut seen = Seen {
-            object: object(&names(), Some(&facts()), None, None),
-            facts: Some(facts()),
-            problems: Vec::new(),
-            sizes: None,
-            is_healthy_standby: false,
-        };
-        seen.object.ready = Some(true);
-        seen.object.lag = Some(Lag {
-            trend: Some(Direction::Grows),
-            seconds_left: None,
-            cause: Some("waits for pg2".into()),
-            awaited_standby: Some("pg2".into()),
-            ignored_standbys: vec!["pg3".into()],
-        });
-        assert!(seen.headline().ends_with("slot pg2; the lag grows"));
-        let text = table(&seen).trim_fmt();
-        for words in ["behind; the lag grows", "waits for pg2", "pg3 is ignored"] {
-            assert!(text.contains(words), "{words} is not in\n{text}");
-        }
-    }
-
-    #[test]
-    fn the_table_names_what_is_known() {
-        let counted = Counted {
-            letters: DeadLetterCounts {
-                dead: 1,
-                held: 41,
-                ..DeadLetterCounts::default()
-            },
-            held_keys: 1,
-        };
-        let seen = |facts: SlotFacts| Seen {
-            object: object(&names(), Some(&facts), Some(counted), None),
-            facts: Some(facts),
-            problems: Vec::new(),
-            is_healthy_standby: false,
-            sizes: Some(Sizes {
-                letters: 4096,
-                audit_log: 100,
-            }),
-        };
-        let text = table(&seen(facts())).trim_fmt();
-        for words in [
-            "walpost:walpost at 127.0.0.1",
-            "0/1000100, 256 B behind",
-            "no answer",
-            "41 held, 1 dead",
-            "1; a dead letter holds its key",
-            "4.0 KiB, audit log 100 B",
-        ] {
-            assert!(text.contains(words), "{words} is not in\n{text}");
-        }
-        let mut lost = facts();
-        lost.slot = None;
-        let text = table(&seen(lost)).trim_fmt();
-        assert!(
-            text.contains("missing") && !text.contains("behind"),
-            "{text}"
-        );
-    }
-}
+mod tests;
