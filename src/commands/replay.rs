@@ -19,7 +19,11 @@ use crate::{
     config::{Config, Outbox, mappings},
     core::{record::mapping::OnPoison, session::table::TableRow},
     dead_letters::store::{self},
-    os::{env::Env, shutdown::Shutdown, terminal::quantity},
+    os::{
+        env::Env,
+        shutdown::Shutdown,
+        terminal::{one_line, quantity},
+    },
     pipeline::replay::{self, Failures, Filter, Pace, Replay, Summary},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
@@ -398,9 +402,9 @@ impl Printer<'_> {
         } in failures(&summary)
         {
             let event = event_id.unwrap_or("without an id");
-            self.out.print_line(&format!(
+            self.out.print_line(&one_line(&format!(
                 "event {event} for topic {topic:?} was not published: {error_text} ({error_code})"
-            ))?;
+            )))?;
         }
         let exit = self.unless_key_is_held(&summary);
         self.print("published", &summary, Some(summary.published), topics)?;

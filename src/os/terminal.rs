@@ -20,6 +20,11 @@ pub fn shown(text: &str) -> Cow<'_, str> {
     shown.into()
 }
 
+/// Escapes line breaks, so that an event's text cannot begin a line that looks like one of walpost.
+pub fn one_line(text: &str) -> String {
+    text.replace('\n', r"\n")
+}
+
 /// Formats a number with its noun, which takes a plain `s`: `1 row`, `2 rows`.
 pub fn quantity(number: u64, noun: &str) -> String {
     format!("{number} {noun}{}", if number == 1 { "" } else { "s" })

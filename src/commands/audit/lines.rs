@@ -8,7 +8,7 @@ use crate::{
     base::{command_line::walpost, time::in_utc},
     cli,
     commands::output,
-    os::terminal::quantity,
+    os::terminal::{one_line, quantity},
     tools::audit::{
         Fault, Window,
         report::{
@@ -84,7 +84,8 @@ fn lines(outbox: &TableReport, flags: &cli::Audit) -> Vec<String> {
     let faults: u64 = outbox.faults.values().sum();
     let missing = count_of(Fault::Lost);
     lines.extend(outbox.examples.iter().map(example));
-    match (faults - outbox.examples.len() as u64, &flags.out) {
+    let unlisted = faults - outbox.examples.len() as u64;
+    match (unlisted, &flags.out) {
         _ if faults == 0 => lines.push(without_fault(outbox).into()),
         (0, _) => {}
         (more, Some(path)) => lines.push(format!("{more} more in {}", path.display())),
@@ -98,7 +99,8 @@ fn lines(outbox: &TableReport, flags: &cli::Audit) -> Vec<String> {
         lines.push(RESEND_IS_LATE.into());
         lines.push("rows that were inserted after walpost.quiet(), or published under another configuration, also look missing".into());
     }
-    if let Some(replay) = outbox.replay.as_ref().filter(|_| faults > 1) {
+    // The commands of the examples repeat less, but they repair only those.
+    if let Some(replay) = outbox.replay.as_ref().filter(|_| unlisted > 0) {
         lines.push(format!(
             "to publish all rows from the first of these to the newest again: {replay}"
         ));
@@ -148,7 +150,7 @@ fn example(example: &Example) -> String {
     let place = example.partition.zip(example.offset);
     let place =
         place.map(|(partition, offset)| format!(", partition {partition}, offset {offset}"));
-    format!(
+    let line = format!(
         "{}: event {}{}, topic {}{}: {}",
         example.fault.replace('_', " "),
         example.event_id.as_deref().unwrap_or("without a row"),
@@ -156,5 +158,6 @@ fn example(example: &Example) -> String {
         example.topic,
         place.unwrap_or_default(),
         example.text
-    )
+    );
+    one_line(&line)
 }

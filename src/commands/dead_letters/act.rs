@@ -17,7 +17,7 @@ use crate::{
         Action, Candidate, DeadLetter, DeadLetterOwner, Done, Operator, Outcome, Refusal, Report,
         Request, describe_failure, held_behind, is_read, perform, plan,
     },
-    os::terminal::quantity,
+    os::terminal::{one_line, quantity},
     stop,
 };
 
@@ -79,7 +79,9 @@ pub(super) async fn act(
             };
             let text = describe(owner, &done, letter, behind.get(&id), is_read);
             let event = done.event_id.as_deref().unwrap_or("without an id");
-            print(&format!("{subject}: {text} ({owner}, event {event})"))?;
+            print(&one_line(&format!(
+                "{subject}: {text} ({owner}, event {event})"
+            )))?;
         }
         report.done.push(done);
     }
@@ -150,9 +152,10 @@ fn describe(
 fn finish(report: &Report, released: u64, out: Out) -> anyhow::Result<Exit> {
     let owner = &report.owner;
     for refusal in &report.refused {
+        let error = one_line(&refusal.error);
         match &refusal.event_id {
-            Some(event) => tracing::error!("{owner}, event {event}: {}", refusal.error),
-            None => tracing::error!("{}", refusal.error),
+            Some(event) => tracing::error!("{owner}, event {}: {error}", one_line(event)),
+            None => tracing::error!("{error}"),
         }
     }
     let mut counts = BTreeMap::<&str, usize>::new();

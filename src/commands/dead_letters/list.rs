@@ -15,7 +15,7 @@ use crate::{
     commands::output::{TO_STDOUT, print},
     core::dead_letter::state::{Change, Status},
     dead_letters::operator::{DeadLetter, Operator, Outcome, Pages, Selection},
-    os::terminal::shown,
+    os::terminal::{one_line, shown},
     stop,
 };
 
@@ -112,8 +112,8 @@ fn row(letter: &DeadLetter) -> [String; 9] {
     [
         letter.id.to_string(),
         letter.status.name().into(),
-        text(&letter.event_id),
-        letter.topic.clone(),
+        one_line(&text(&letter.event_id)),
+        one_line(&letter.topic),
         position(letter).unwrap_or_else(|| no_position.into()),
         text(&letter.error_code.clone().or(class)),
         text(&letter.retries()),

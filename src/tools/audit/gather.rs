@@ -9,6 +9,7 @@ pub mod fault_rows;
 pub mod find;
 pub mod pass_rows;
 pub mod records;
+pub mod replay_scope;
 pub mod slot;
 pub mod table;
 pub mod topics;

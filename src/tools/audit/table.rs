@@ -13,6 +13,7 @@ use super::{
         fault_rows::read_fault_rows,
         pass_rows::PassRows,
         records::{RecordReader, RecordSettings},
+        replay_scope::ReplayScope,
         slot::{SlotSnapshot, WaitingEvent},
         table::{APPLICATION, AuditedTable, RowsRead},
         topics::Topics,
@@ -21,7 +22,7 @@ use super::{
     },
     judge::{
         comparison::{BYTES_PER_ROW, Comparison},
-        findings::{Finding, Findings},
+        findings::{Detail, Finding, Findings},
         verdict::{InSlot, Source},
     },
     report::{
@@ -123,6 +124,7 @@ impl<'a> Audit<'a> {
         let is_numbered = is_numbered(self.table.selection.reader());
         let repair = Repair::of(self.config, &self.table.mapping);
         let mut examples = Examples::new(self.options.examples);
+        let mut to_replay: Option<ReplayScope> = None;
         let mut next_pass = Some(0);
         while let Some(first_hash) = next_pass {
             let pass = self.run_pass(first_hash).await?;
@@ -148,6 +150,10 @@ impl<'a> Audit<'a> {
                 &pass.findings,
                 on_progress,
                 |finding, row| {
+                    if let (Detail::Repair { .. }, Some(row)) = (&finding.detail, &row) {
+                        let scope = to_replay.get_or_insert_with(|| row.scope.clone());
+                        scope.include(&row.scope);
+                    }
                     let example = describe(finding, row, topics.all(), &repair, is_numbered);
                     on_fault(&example)?;
                     examples.add(finding.fault, example);
@@ -162,7 +168,7 @@ impl<'a> Audit<'a> {
             &self.topics,
             self.totals,
             examples,
-            &repair,
+            |number| Some(repair.replay_within(to_replay.as_ref()?, number)),
         );
         Ok(())
     }

@@ -1,5 +1,6 @@
 //! `walpost audit`: each fault is found by its name, and what is no fault raises no alarm.
 
+mod advice;
 mod agreement;
 mod evidence;
 mod repair;

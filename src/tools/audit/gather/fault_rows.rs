@@ -2,6 +2,7 @@
 
 use super::{
     address::{AddressReader, printable},
+    replay_scope::ReplayScope,
     table::AuditedTable,
     topics::Topics,
 };
@@ -18,6 +19,7 @@ pub struct FaultRow {
     pub id_in_record: Option<String>,
     pub id_in_table: String,
     pub key: Option<String>,
+    pub scope: ReplayScope,
 }
 
 /// Calls `on_fault` once for each of the `findings`, which are sorted by event. Its row is `None` if it was removed.
@@ -52,6 +54,7 @@ pub async fn read_fault_rows(
                         id_in_record: address.id.map(printable),
                         id_in_table: String::from_utf8_lossy(id).into_owned(),
                         key: address.key.map(printable),
+                        scope: ReplayScope::of(&row, &address),
                     };
                     buffered.push((&findings[index], row));
                 }

@@ -8,6 +8,7 @@ use serde::Serialize;
 use crate::{
     base::time::in_utc,
     core::dead_letter::state::Status,
+    os::terminal::one_line,
     tools::audit::{
         gather::find::{consumers::Inbox, row::ShownColumns},
         judge::verdict::Proof,
@@ -112,7 +113,9 @@ impl Answer {
 
 impl fmt::Display for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}\n  event     {}", self.summary, self.event_id)?;
+        f.write_str(&one_line(&self.summary))?;
+        let mut line = |name: &str, value: &str| write!(f, "\n  {name:9} {}", one_line(value));
+        line("event", &self.event_id)?;
         if let Some((row, table)) = self.row.as_ref().zip(self.outbox.as_ref()) {
             let parts = [
                 Some(table.clone()),
@@ -121,7 +124,7 @@ impl fmt::Display for Answer {
                 row.occurred_at.map(in_utc),
             ];
             let parts: Vec<_> = parts.into_iter().flatten().collect();
-            write!(f, "\n  row       {}", parts.join(", "))?;
+            line("row", &parts.join(", "))?;
         }
         let lines = [
             ("topic", &self.topic),
@@ -130,17 +133,17 @@ impl fmt::Display for Answer {
         ];
         for (name, value) in lines {
             if let Some(value) = value {
-                write!(f, "\n  {name:9} {value}")?;
+                line(name, value)?;
             }
         }
         for consumer in &self.consumers {
-            write!(f, "\n  consumer  {consumer}")?;
+            line("consumer", &consumer.to_string())?;
         }
         for note in &self.notes {
-            write!(f, "\n  note      {note}")?;
+            line("note", note)?;
         }
         match &self.command {
-            Some(command) => write!(f, "\n  next      {command}"),
+            Some(command) => line("next", command),
             None => Ok(()),
         }
     }

@@ -8,10 +8,9 @@ use serde::{Serialize, Serializer};
 use super::{
     TOO_YOUNG, UNEXPLAINED,
     examples::{Example, Examples, FAULTS, name_in_json},
-    repair::Repair,
 };
 use crate::{
-    base::error::Exit,
+    base::{command_line::CommandLine, error::Exit},
     core::wal::position::Lsn,
     postgres::outbox::audited::is_numbered,
     tools::audit::{
@@ -69,7 +68,8 @@ pub struct TableReport {
     pub notes: Vec<String>,
     /// Clean-up may have removed rows of the window.
     pub cleaned_up: bool,
-    /// The command that publishes all rows from the first missing or stale one on.
+    /// The command that publishes all rows from the first missing or stale one on. If those share a key or a
+    /// topic, it keeps to that.
     pub replay: Option<String>,
     /// The slot or the publication must be repaired first, and a note says how.
     #[serde(skip)]
@@ -105,13 +105,14 @@ fn with_all_kinds<S: Serializer>(counts: &BTreeMap<Fault, u64>, to: S) -> Result
     to.collect_map(FAULTS.map(|fault| (name_in_json(fault), counts.get(&fault).unwrap_or(&0))))
 }
 
+/// `replay_command` returns the command that repairs all faults, given the number of the first.
 pub fn add_table(
     report: &mut Report,
     table: &AuditedTable,
     topics: &Topics<'_>,
     totals: Totals,
     examples: Examples,
-    repair: &Repair,
+    replay_command: impl FnOnce(i64) -> Option<CommandLine>,
 ) {
     let mut not_in_table = 0;
     for topic in topics.all() {
@@ -154,7 +155,9 @@ pub fn add_table(
         passes: totals.passes,
         notes: notes(table, &totals, topics.first_failure()),
         cleaned_up: table.may_be_cleaned_up,
-        replay: replay_from.map(|number| repair.replay_from(number).to_string()),
+        replay: replay_from
+            .and_then(replay_command)
+            .map(|it| it.to_string()),
         needs_recovery: need_of_recovery(&totals.slot_health).is_some(),
         incomplete: incomplete(&totals, topics.first_failure()),
         faults: totals.faults,

@@ -84,9 +84,12 @@ pub fn describe(
                 "the last record of its key repeats an older event, and compaction keeps only that"
             };
             let number = row_order.get().filter(|_| has_numbers);
-            let command = |row: &FaultRow| repair.event(&row.id_in_table, is_newest_of_key, number);
             match &row {
-                Some(row) => format!("{what}: {}", command(row)),
+                Some(row) => {
+                    let is_last = is_newest_of_key || row.key.is_none();
+                    let command = repair.event(&row.id_in_table, &row.scope, is_last, number);
+                    format!("{what}: {command}")
+                }
                 None => format!("{what}; the row was removed during the audit"),
             }
         }

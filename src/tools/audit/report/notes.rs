@@ -113,5 +113,10 @@ pub fn slot_failure(facts: &EventFacts) -> Option<String> {
 pub fn repair_command(config: &Config, facts: &EventFacts) -> Option<CommandLine> {
     let row = facts.tables.row.as_ref()?;
     let repair = Repair::of(config, &row.shape.mapping);
-    Some(repair.event(&row.id_in_table, !facts.may_have_later_rows, row.number))
+    Some(repair.event(
+        &row.id_in_table,
+        &row.scope,
+        !facts.may_have_later_rows,
+        row.number,
+    ))
 }

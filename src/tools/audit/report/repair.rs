@@ -4,10 +4,11 @@ use crate::{
     base::command_line::{CommandLine, walpost},
     config::{Config, Shard},
     core::record::mapping::Mapping,
+    tools::audit::gather::replay_scope::ReplayScope,
 };
 
 /// What to know before an event is published again.
-pub const RESEND_IS_LATE: &str = "`replay` also repeats all later rows; `dead-letters resend` publishes one event, which arrives behind the later events of its key";
+pub const RESEND_IS_LATE: &str = "`replay` also repeats the later rows that it selects; `dead-letters resend` publishes one event, which arrives behind the later events of its key";
 
 /// Makes a command apply to the shard of this configuration, which need not be the process's own.
 pub fn for_shard(config: &Config, command: CommandLine) -> CommandLine {
@@ -38,16 +39,24 @@ impl Repair {
             .option_if("--shard", self.shard)
     }
 
+    /// Returns the same for the rows of this scope alone.
+    pub fn replay_within(&self, scope: &ReplayScope, number: i64) -> CommandLine {
+        self.replay_from(number)
+            .option_if("--key", scope.key.as_ref())
+            .option_if("--topic", scope.topic.as_ref())
+    }
+
     /// Returns the command that publishes an event. The later rows of its key must follow it, which needs
     /// its `number` in `order_by`. Without one, `resend` itself refuses to harm a compacted topic.
     pub fn event(
         &self,
         event_id: &str,
+        scope: &ReplayScope,
         is_newest_of_key: bool,
         number: Option<i64>,
     ) -> CommandLine {
         if let Some(number) = number.filter(|_| !is_newest_of_key) {
-            return self.replay_from(number);
+            return self.replay_within(scope, number);
         }
         walpost("dead-letters resend")
             .option("--event-id", event_id)

@@ -25,6 +25,7 @@ use crate::{
         gather::{
             Database,
             address::{AddressReader, CLOCK_SKEW_MS, printable, skew_ms},
+            replay_scope::ReplayScope,
         },
         judge::event::digest,
     },
@@ -66,6 +67,7 @@ pub struct EventRow {
     pub aggregate_type: Option<String>,
     /// The value of `order_by`, if that holds whole numbers.
     pub number: Option<i64>,
+    pub scope: ReplayScope,
     pub shown: ShownColumns,
     pub facts: RowFacts,
     pub expected: ExpectedRecord,
@@ -159,6 +161,7 @@ async fn read_row(
         shares_id,
         aggregate_type: row.role(Role::AggregateType).ok().flatten().map(printable),
         number: facts.row_order.filter(|_| audited::is_numbered(reader)),
+        scope: ReplayScope::of(&row, &address),
         shown: ShownColumns {
             order_by: row.order_by().map(printable),
             occurred_at: time_ms.and_then(|time| Timestamp::from_millisecond(time).ok()),
