@@ -18,6 +18,7 @@ use crate::{
     dead_letters::operator::{
         AuditEntry, DeadLetterContent, DeadLetterOwner, Listed, Operator, Outcome, audit_log, one,
     },
+    os::terminal::one_line,
     stop,
 };
 
@@ -64,6 +65,16 @@ fn human(owner: &DeadLetterOwner, shown: &Shown, is_short: bool) -> String {
             let _ = writeln!(text, "{name:<14} {value}");
         }
     };
+    let key = content.as_ref().and_then(|content| content.key.as_deref());
+    let key = key.map(|key| one_line(&text_of(function::key(key).as_bytes())));
+    row("key", key);
+    let words = [&letter.error_class, &letter.error_code];
+    let words: Vec<&str> = words.iter().filter_map(|word| word.as_deref()).collect();
+    row("error", Some(words.join(" ")));
+    row(
+        "",
+        letter.error_text.as_ref().map(|it| text_of(it.as_bytes())),
+    );
     row("dead letter", Some(letter.id.to_string()));
     row("owner", Some(owner.to_string()));
     row("status", Some(letter.status.name().into()));
@@ -76,19 +87,15 @@ fn human(owner: &DeadLetterOwner, shown: &Shown, is_short: bool) -> String {
             .map(|id| id.to_string()),
     );
     row("next retry", seconds(letter.next_retry_at));
-    row("event", letter.event_id.clone());
+    row("event", letter.event_id.as_deref().map(one_line));
     row("outbox", Some(letter.outbox.clone()));
     row("position", position(letter));
     row("committed", seconds(letter.committed_at));
-    row("topic", Some(letter.topic.clone()));
+    row("topic", Some(one_line(&letter.topic)));
     row(
         "partition",
         letter.partition.map(|partition| partition.to_string()),
     );
-    let words = [&letter.error_class, &letter.error_code];
-    let words: Vec<&str> = words.iter().filter_map(|word| word.as_deref()).collect();
-    row("error", Some(words.join(" ")));
-    row("", letter.error_text.clone());
     row("retries", letter.retries());
     row("first failed", seconds(letter.first_failed_at));
     row("last failed", seconds(letter.last_failed_at));
@@ -121,16 +128,14 @@ fn human(owner: &DeadLetterOwner, shown: &Shown, is_short: bool) -> String {
         );
     }
     if let Some(DeadLetterContent {
-        key,
         headers,
         payload,
         raw,
+        ..
     }) = content
     {
-        let key = key.as_deref().map(function::key);
-        row("key", key.map(|key| text_of(key.as_bytes())));
         for header in headers.as_array().into_iter().flatten() {
-            row("header", Some(header.to_string()));
+            row("header", Some(text_of(header.to_string().as_bytes())));
         }
         row("payload", payload.as_deref().map(text_of));
         for (column, value) in raw.as_object().into_iter().flatten() {
