@@ -627,7 +627,7 @@ tests:
   - name: WalpostConsumerKeysHeld
     interval: 1m
     input_series:
-      - series: 'walpost_consumer_dead_letters{job="walpost-consumers",instance="a:9464",consumer="inventory",status="held"}'
+      - series: 'walpost_consumer_dead_letters{job="walpost-consumers",instance="a:9464",consumer="order mails",status="held"}'
         values: 7x70
       - series: 'walpost_consumer_dead_letters{job="walpost-consumers",instance="a:9464",consumer="fine",status="held"}'
         values: 7x30 0x40
@@ -635,11 +635,11 @@ tests:
       - alertname: WalpostConsumerKeysHeld
         eval_time: 61m
         exp_alerts:
-          - exp_labels: {job: walpost-consumers, consumer: inventory, severity: warning}
+          - exp_labels: {job: walpost-consumers, consumer: order mails, severity: warning}
             exp_annotations:
-              summary: "7 events of consumer inventory wait behind dead letters of their keys"
+              summary: "7 events of consumer order mails wait behind dead letters of their keys"
               description: "They follow in order once those are applied or ignored, or a missing version arrives. More than dead_letters.max_held_rows stop the consumer."
-              command: walpost dead-letters --consumer inventory list
+              command: 'walpost dead-letters --consumer order\ mails list'
               runbook: docs/consume/consume.md#when-an-event-fails
   - name: WalpostSlotUnwatched
     interval: 1m

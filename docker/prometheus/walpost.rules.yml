@@ -407,7 +407,7 @@ groups:
           command: walpost status
           runbook: docs/operate/incidents.md#the-slot-fills-up
 
-  # Of `walpost consume`. WalpostDown and WalpostAbsent watch its processes too.
+  # Of `walpost consume`. WalpostDown and WalpostAbsent watch its processes too. Commands escape a consumer's name for the shell.
   - name: walpost-consumers
     rules:
       # The five minutes are in the expression, because `for` would add up the processes of a rolling restart. Once the alert
@@ -452,7 +452,7 @@ groups:
         annotations:
           summary: "{{ $value }} events of consumer {{ $labels.consumer }} wait for an operator"
           description: "They are not applied until they are replayed, and later events of their keys wait behind them."
-          command: walpost dead-letters --consumer {{ $labels.consumer }} list --status dead
+          command: walpost dead-letters --consumer {{ $labels.consumer | reReplaceAll `[^\w.-]` `\$0` }} list --status dead
           runbook: docs/consume/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerDeadLettersGrow
@@ -463,7 +463,7 @@ groups:
         annotations:
           summary: "{{ $value | humanize }} events of consumer {{ $labels.consumer }} failed within 15 minutes"
           description: "So many have a common cause: a change of the handler, or of the events."
-          command: walpost dead-letters --consumer {{ $labels.consumer }} list --since 15m
+          command: walpost dead-letters --consumer {{ $labels.consumer | reReplaceAll `[^\w.-]` `\$0` }} list --since 15m
           runbook: docs/consume/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerDeadLetterOld
@@ -478,7 +478,7 @@ groups:
         annotations:
           summary: "A dead letter of consumer {{ $labels.consumer }} has been open for {{ $value | humanizeDuration }}"
           description: "Its event is not applied. Its next retry may be hours away, or it may have none."
-          command: walpost dead-letters --consumer {{ $labels.consumer }} list
+          command: walpost dead-letters --consumer {{ $labels.consumer | reReplaceAll `[^\w.-]` `\$0` }} list
           runbook: docs/consume/consume.md#when-an-event-fails
 
       - alert: WalpostConsumerKeysHeld
@@ -493,7 +493,7 @@ groups:
         annotations:
           summary: "{{ $value }} events of consumer {{ $labels.consumer }} wait behind dead letters of their keys"
           description: "They follow in order once those are applied or ignored, or a missing version arrives. More than dead_letters.max_held_rows stop the consumer."
-          command: walpost dead-letters --consumer {{ $labels.consumer }} list
+          command: walpost dead-letters --consumer {{ $labels.consumer | reReplaceAll `[^\w.-]` `\$0` }} list
           runbook: docs/consume/consume.md#when-an-event-fails
 
   # From outside, for the day on which no walpost runs. Needs postgres_exporter 0.20 or newer, which renamed these metrics, and slots whose

@@ -89,7 +89,10 @@ fn the_manual_lists_every_alert() {
             "| `{name}` | {} | {} | `{}` | {} |",
             field("labels: {severity: ").trim_end_matches('}'),
             field("# Meaning: ").trim_end_matches('.'),
-            field("command: ").replace("{{ $labels.consumer }}", "NAME"),
+            field("command: ").replace(
+                r"{{ $labels.consumer | reReplaceAll `[^\w.-]` `\$0` }}",
+                "NAME"
+            ),
             runbook_link(field("runbook: ")),
         );
     }

@@ -80,7 +80,10 @@ fn each_alert_has_a_command_that_exists() {
     let (alerts, commands) = (of_rules("alert"), of_rules("command"));
     assert_eq!(alerts.len(), commands.len());
     for (alert, command) in alerts.iter().zip(commands) {
-        let command = command.replace("{{ $labels.consumer }}", "NAME");
+        let command = command.replace(
+            r"{{ $labels.consumer | reReplaceAll `[^\w.-]` `\$0` }}",
+            "NAME",
+        );
         let known = Cli::try_parse_from(command.split(' ')).map(|_| ());
         assert!(known.is_ok(), "{alert}: {known:?}");
     }
