@@ -53,11 +53,6 @@ pub fn dead_letters_of(consumer: Option<&str>) -> CommandLine {
     walpost("dead-letters").option_if("--consumer", consumer)
 }
 
-/// Returns the whole command for the dead letters of this consumer, or else of the publisher.
-pub fn dead_letters(consumer: Option<&str>, arguments: &str) -> String {
-    dead_letters_of(consumer).push(arguments).to_string()
-}
-
 /// Returns the command after which only its owner can read a file.
 pub fn protect_file(file: impl fmt::Display) -> CommandLine {
     CommandLine::new("chmod 600").value(file)
@@ -80,6 +75,10 @@ impl CommandLine {
     /// Appends one value, in quotes if it needs them.
     pub fn value(self, value: impl fmt::Display) -> Self {
         self.push(&shell_word(&value.to_string()))
+    }
+
+    pub fn values(self, values: impl IntoIterator<Item = impl fmt::Display>) -> Self {
+        values.into_iter().fold(self, Self::value)
     }
 
     /// Appends one value in quotes, which stay if the operator adapts it.

@@ -232,7 +232,7 @@ pub fn describe_failure(operator: Operator<'_>, letter: &DeadLetter) -> String {
         );
     }
     let [replay, resend, ignore] =
-        ["replay", "resend", "ignore"].map(|verb| owner.command(&format!("{verb} {id}")));
+        ["replay", "resend", "ignore"].map(|verb| owner.command(verb).value(id));
     let mut text = if letter.is_resend() {
         format!(
             "the event was not resent: {error}. The request is now dead letter {id}: after a repair run `{replay}`, or \

@@ -48,7 +48,9 @@ pub async fn warn_of_other_owners(
         let open = quantity(count.cast_unsigned(), "open dead letter");
         let shared: Option<&str> = row.try_get("ids")?;
         let which = shared.map_or("", |_| " with the same number");
-        let list = other.command(format!("list {}", shared.unwrap_or_default()).trim_end());
+        let list = other
+            .command("list")
+            .values(shared.unwrap_or_default().split_whitespace());
         warnings.push(format!(
             "this command is for {owner}, but {other} has {open}{which}: see `{list}`"
         ));

@@ -5,7 +5,7 @@ use std::fmt;
 
 use serde::Serialize;
 
-use crate::base::command_line::dead_letters;
+use crate::base::command_line::{CommandLine, dead_letters_of};
 
 /// Returns the statement for the owner's table from `sql/queries/dead_letters/operator/`: `NAME.sql` for
 /// a slot, and `consumer_NAME.sql` for a consumer. Both have the same parameters and columns.
@@ -61,9 +61,9 @@ impl DeadLetterOwner {
         }
     }
 
-    /// Returns the whole command for these arguments of `walpost dead-letters`.
-    pub fn command(&self, arguments: &str) -> String {
-        dead_letters(self.consumer(), arguments)
+    /// Begins the command with this verb of `walpost dead-letters`.
+    pub fn command(&self, verb: &'static str) -> CommandLine {
+        dead_letters_of(self.consumer()).words(verb)
     }
 
     /// Returns the verb that delivers an ignored event after all.

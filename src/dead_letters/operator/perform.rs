@@ -132,7 +132,7 @@ fn warn_of_cancelled_retries(operator: Operator<'_>, selected: &[Candidate], rep
         report.warnings.push(format!(
             "the replay or retry of {} is given up too. To deliver them after all: `{}`",
             quantity(ids.len() as u64, "ignored event"),
-            owner.command(&format!("{} {}", owner.undo(), ids.join(" ")))
+            owner.command(owner.undo()).values(&ids)
         ));
     }
 }
@@ -183,7 +183,7 @@ async fn warn_after_ignore(
         report.warnings.push(format!(
             "{} never failed in delivery, but waited for another. To deliver them after all: `{}`",
             quantity(never_failed.len() as u64, "ignored event"),
-            owner.command(&format!("{} {}", owner.undo(), never_failed.join(" ")))
+            owner.command(owner.undo()).values(&never_failed)
         ));
     }
     for resend in resends
@@ -195,13 +195,13 @@ async fn warn_after_ignore(
                 "the failed resend of dead letter {} is still open, so its replay can publish the event behind later ones. \
                  To give it up, also run `{}`",
                 resend.original,
-                owner.command(&format!("ignore {} --reason withdrawn", resend.request))
+                owner.command("ignore").value(resend.request).words("--reason withdrawn")
             ));
         } else if resend.request_status.is_open() {
             report.warnings.push(format!(
                 "the resend of dead letter {} is not published yet, so later events of its key can pass it: see `{}`",
                 resend.original,
-                owner.command(&format!("show {}", resend.request))
+                owner.command("show").value(resend.request)
             ));
         }
     }

@@ -95,7 +95,7 @@ pub async fn plan(operator: Operator<'_>, request: &Request) -> Result<Plan, Err
             "left out {} with code {code}, because their replay {}. To accept that, replay by id or code what `{}` shows",
             quantity(*count, "dead letter"),
             replay_risk(code).unwrap_or_default(),
-            operator.owner.command(&format!("list --code {code} --status pending,dead")),
+            operator.owner.command("list").option("--code", code).words("--status pending,dead"),
         ));
     }
     let candidates = match request.scope {

@@ -149,7 +149,7 @@ async fn find_events(
             let why = format!(
                 "dead letter {id} was not resent: with this configuration it is that of {consumer}, and the publisher's \
                  dead letter {id} is another event. Run `{}`, or use the publisher's configuration",
-                consumer.command(&format!("replay {id}"))
+                consumer.command("replay").value(id)
             );
             report.refused.push(Refusal::new(letter, Some(event), why));
             continue;

@@ -116,7 +116,7 @@ export function openLetter() {
 }
 
 /** @param {{id: number, consumer: string}} letter */
-const printCommand = ({ id, consumer }) => `walpost dead-letters ${consumer ? `--consumer ${consumer} ` : ""}show ${id} --json`;
+const printCommand = ({ id, consumer }) => `walpost dead-letters ${consumer ? `--consumer ${consumer.replace(/[^\w.-]/gu, "\\$&")} ` : ""}show ${id} --json`;
 
 /** The payload is shown as stored: parsing JSON would round its large numbers. @param {Record<string, any>} stored */
 function payloadText({ id, consumer, payload: text, payload_base64: encoded, raw }) {
