@@ -124,7 +124,7 @@ impl<'a> Audit<'a> {
         let is_numbered = is_numbered(self.table.selection.reader());
         let repair = Repair::of(self.config, &self.table.mapping);
         let mut examples = Examples::new(self.options.examples);
-        let mut to_replay: Option<ReplayScope> = None;
+        let mut scope_of_one: Option<ReplayScope> = None;
         let mut next_pass = Some(0);
         while let Some(first_hash) = next_pass {
             let pass = self.run_pass(first_hash).await?;
@@ -151,8 +151,7 @@ impl<'a> Audit<'a> {
                 on_progress,
                 |finding, row| {
                     if let (Detail::Repair { .. }, Some(row)) = (&finding.detail, &row) {
-                        let scope = to_replay.get_or_insert_with(|| row.scope.clone());
-                        scope.include(&row.scope);
+                        scope_of_one.get_or_insert_with(|| row.scope.clone());
                     }
                     let example = describe(finding, row, topics.all(), &repair, is_numbered);
                     on_fault(&example)?;
@@ -168,7 +167,8 @@ impl<'a> Audit<'a> {
             &self.topics,
             self.totals,
             examples,
-            |number| Some(repair.replay_within(to_replay.as_ref()?, number)),
+            &repair,
+            scope_of_one.unwrap_or_default(),
         );
         Ok(())
     }

@@ -85,7 +85,7 @@ fn a_topic_separates_aggregates_that_share_a_key() {
     // The range ends before the newest payment, which matters only for that topic.
     walpost
         .command(&["replay", "--topic", &payment, "--to-seq", "2"])
-        .expect(2, &[&format!("--topic={payment}`")]);
+        .expect(2, &[&format!("--topic={payment} --config ")]);
     walpost
         .command(&["replay", "--topic", &order, "--to-seq", "2"])
         .expect(0, &["published 1 of 1", &format!("topic {order}: 1 row")]);

@@ -3,13 +3,16 @@
 use serde_json::{Value, json};
 
 use super::address::Address;
-use crate::core::record::{mapping::Encoding, row::OutboxRow};
+use crate::{
+    core::record::{mapping::Encoding, row::OutboxRow},
+    tools::audit::judge::findings::SharedAddress,
+};
 
 /// A longer key is unfit for a command line.
 const LONGEST_KEY: usize = 1024;
 
 /// A part is `None` if it does not restrict the replay.
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default)]
 pub struct ReplayScope {
     pub key: Option<String>,
     pub topic: Option<String>,
@@ -24,11 +27,12 @@ impl ReplayScope {
         }
     }
 
-    /// Widens the scope until it has the rows of `other` too.
-    pub fn include(&mut self, other: &ReplayScope) {
-        self.key.take_if(|key| Some(&*key) != other.key.as_ref());
-        self.topic
-            .take_if(|topic| Some(&*topic) != other.topic.as_ref());
+    /// Widens the scope of one event to a set of events that includes it.
+    pub fn widened_to(self, shared: SharedAddress) -> ReplayScope {
+        ReplayScope {
+            key: self.key.filter(|_| shared.key.is_some()),
+            topic: self.topic.filter(|_| shared.topic.is_some()),
+        }
     }
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use super::{
     content::Part,
-    event::{Event, Identity, PackedOption},
+    event::{Digest, Event, Identity, PackedOption, TopicIndex},
     fault::Fault,
     record::Location,
 };
@@ -23,6 +23,15 @@ pub struct RowCounts {
     pub duplicate_records: u64,
     /// The lowest `row_order` among the events that must be published again.
     pub repair_from: Option<PackedOption>,
+    /// What all those events share, including the ones that `Findings` does not keep.
+    pub repairs_share: Option<SharedAddress>,
+}
+
+/// A part is `None` unless all events of a set have the same.
+#[derive(Clone, Copy, Debug)]
+pub struct SharedAddress {
+    pub topic: Option<TopicIndex>,
+    pub key: Option<Digest>,
 }
 
 /// The undecided rows, each by the first of these causes that applies.

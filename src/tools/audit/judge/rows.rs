@@ -3,7 +3,7 @@
 use super::{
     event::Event,
     fault::Fault,
-    findings::{Detail, Findings, RowCounts},
+    findings::{Detail, Findings, RowCounts, SharedAddress},
     record::{Location, TopicFacts},
     removal::Removals,
     verdict::{Absence, Doubt, Proof, Verdict, verdict},
@@ -41,6 +41,12 @@ pub fn judge_each(
             findings.add(fault, event, record, repair);
             let lowest = counts.repair_from.get_or_insert(event.row_order);
             *lowest = event.row_order.min(*lowest);
+            let shared = counts.repairs_share.get_or_insert(SharedAddress {
+                topic: Some(event.topic),
+                key: event.key,
+            });
+            shared.topic.take_if(|topic| *topic != event.topic);
+            shared.key.take_if(|key| Some(*key) != event.key);
         };
         if verdict == Verdict::Missing {
             rows.iter().for_each(|_| report(Fault::Lost, None));

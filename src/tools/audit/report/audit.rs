@@ -8,13 +8,17 @@ use serde::{Serialize, Serializer};
 use super::{
     TOO_YOUNG, UNEXPLAINED,
     examples::{Example, Examples, FAULTS, name_in_json},
+    repair::Repair,
 };
 use crate::{
-    base::{command_line::CommandLine, error::Exit},
+    base::error::Exit,
     core::wal::position::Lsn,
     postgres::outbox::audited::is_numbered,
     tools::audit::{
-        gather::{slot::SlotHealth, table::AuditedTable, topics::Topics, window::Window},
+        gather::{
+            replay_scope::ReplayScope, slot::SlotHealth, table::AuditedTable, topics::Topics,
+            window::Window,
+        },
         judge::{fault::Fault, findings::RowCounts},
     },
 };
@@ -105,14 +109,15 @@ fn with_all_kinds<S: Serializer>(counts: &BTreeMap<Fault, u64>, to: S) -> Result
     to.collect_map(FAULTS.map(|fault| (name_in_json(fault), counts.get(&fault).unwrap_or(&0))))
 }
 
-/// `replay_command` returns the command that repairs all faults, given the number of the first.
+/// `scope` is that of any event that must be published again, or unrestricted if no such row was read.
 pub fn add_table(
     report: &mut Report,
     table: &AuditedTable,
     topics: &Topics<'_>,
     totals: Totals,
     examples: Examples,
-    replay_command: impl FnOnce(i64) -> Option<CommandLine>,
+    repair: &Repair,
+    scope: ReplayScope,
 ) {
     let mut not_in_table = 0;
     for topic in topics.all() {
@@ -131,6 +136,12 @@ pub fn add_table(
     let counts = totals.counts;
     let replay_from = counts.repair_from.and_then(|row_order| row_order.get());
     let replay_from = replay_from.filter(|it| *it >= 0 && is_numbered(table.selection.reader()));
+    let replay = replay_from.zip(counts.repairs_share);
+    let replay = replay.map(|(number, shared)| {
+        repair
+            .replay_within(&scope.widened_to(shared), number)
+            .to_string()
+    });
     report.confirmed_lsn = report.confirmed_lsn.or(totals.slot_position);
     report.outboxes.push(TableReport {
         outbox: table.mapping.table.to_string(),
@@ -155,9 +166,7 @@ pub fn add_table(
         passes: totals.passes,
         notes: notes(table, &totals, topics.first_failure()),
         cleaned_up: table.may_be_cleaned_up,
-        replay: replay_from
-            .and_then(replay_command)
-            .map(|it| it.to_string()),
+        replay: replay,
         needs_recovery: need_of_recovery(&totals.slot_health).is_some(),
         incomplete: incomplete(&totals, topics.first_failure()),
         faults: totals.faults,

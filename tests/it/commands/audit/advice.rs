@@ -76,6 +76,8 @@ fn the_replay_of_all_faults_keeps_to_their_topic() {
     walpost
         .command(&["audit", "--examples", "1"])
         .expect(3, &[replay]);
+    let unlisted = audit(&walpost, "--examples 0", 3);
+    assert!(unlisted["replay"].is_string(), "{unlisted}");
     paste(&walpost, replay);
     assert_eq!(replayed(&scene), lost);
     assert_eq!(scene.kafka.count(&scene.topic("payment")), Some(1));
