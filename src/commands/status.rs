@@ -31,7 +31,7 @@ use crate::{
         delayed::DelayedStatus,
         lag::Lag,
         remote::{ASK_TIMEOUT, ask, is_healthy_standby, publisher},
-        snapshot::ReceiptDoubt,
+        snapshot::{NOT_DELIVERED, ReceiptDoubt},
         status::{RoleName, StatusObject, WaitingTopic, object},
         wal::duration,
     },
@@ -58,8 +58,6 @@ const WATCH_EVERY: Duration = Duration::from_secs(2);
 
 /// A server that has not answered all by then is as good as away.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(30);
-
-const NOT_DELIVERED: &str = "a record was not delivered";
 
 pub async fn status(config: &Config, env: &Env, options: &cli::Status) -> anyhow::Result<Exit> {
     if options.live {

@@ -28,6 +28,9 @@ use crate::{
     postgres::slot::facts::{Backfill, SlotFacts},
 };
 
+/// Begins the last error if that is the failure of one record.
+pub const NOT_DELIVERED: &str = "a record was not delivered";
+
 /// The slot is checked every 10 s at least, and a check may take as long.
 const CHECK_LIMIT: Duration = Duration::from_secs(30);
 
@@ -440,19 +443,17 @@ impl Snapshot {
             return Some(trouble.clone());
         }
         if stream.waiting_topics.iter().any(is_relevant) {
-            let waiting: Vec<_> = stream
-                .waiting_topics
-                .iter()
-                .map(|t| {
-                    format!(
-                        "topic {}: {} ({} waiting)",
-                        t.topic,
-                        t.reason,
-                        row_count(t.rows)
-                    )
-                })
-                .collect();
-            return Some(waiting.join("; "));
+            let topics = stream.waiting_topics.iter().map(|t| {
+                format!(
+                    "topic {}: {} ({} waiting)",
+                    t.topic,
+                    t.reason,
+                    row_count(t.rows)
+                )
+            });
+            // An outage comes first, because it stops the other topics too.
+            let obstacles: Vec<_> = self.broker_outage().into_iter().chain(topics).collect();
+            return Some(obstacles.join("; "));
         }
         self.broker_outage()
     }

@@ -31,7 +31,7 @@ use crate::{
     },
     observe::{
         metrics::{Metrics, TopicCounter},
-        snapshot::{State, Streaming, WaitingTopic},
+        snapshot::{NOT_DELIVERED, State, Streaming, WaitingTopic},
     },
     postgres::client::server_error::ServerError,
     sink::Fixes,
@@ -186,7 +186,7 @@ impl Observer {
         self.metrics
             .add_possible_duplicates(attempt.may_have_arrived.into());
         self.state
-            .set_last_error(format!("a record was not delivered: {code}"));
+            .set_last_error(format!("{NOT_DELIVERED}: {code}"));
     }
 
     pub fn on_notice(&mut self, notice: &ServerError, now: Now) {
