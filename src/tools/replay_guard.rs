@@ -22,6 +22,7 @@ use super::audit::{
         address::AddressReader,
         dead_letters::TableDeadLetters,
         find::row::are_different_events,
+        replay_scope::ReplayScope,
         slot::{SlotSnapshot, WaitingEvent},
         why_unreadable,
     },
@@ -338,6 +339,18 @@ async fn resend_refusal(
     })
 }
 
+/// Returns the key and the topic that the rows of one event share.
+async fn scope_of_event(reader: &Reader, event: &Chosen) -> anyhow::Result<ReplayScope> {
+    let (mut scope, mut addresses) = (ReplayScope::default(), AddressReader::default());
+    let on_row = |tuple: Vec<u8>| {
+        let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
+        scope = ReplayScope::of(&row, &addresses.read(&row));
+        Ok(())
+    };
+    event.read(reader, on_row).await?;
+    Ok(scope)
+}
+
 /// Returns why the rows of one table forbid the resend.
 async fn refusal_by_table(
     repeat: &Repeat<'_>,
@@ -378,7 +391,13 @@ async fn refusal_by_table(
         Err(error) => (format!("may have a later event ({error:#})"), None),
     };
     let instead = match from {
-        Some(from) => format!("Run `{}`", Repair::of(config, mapping).replay_from(from)),
+        Some(from) => {
+            let scope = scope_of_event(reader, &chosen).await?;
+            format!(
+                "Run `{}`",
+                Repair::of(config, mapping).replay_within(&scope, from)
+            )
+        }
         None => "Resend the newest event of the key".into(),
     };
     Ok(Some(format!(
