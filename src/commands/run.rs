@@ -1,6 +1,13 @@
 //! `walpost run`: publishes until a signal or a fatal error.
 
-use crate::{base::error::Exit, cli, config::Config, os::env::Env, pipeline::OnFatal, service};
+use crate::{
+    base::error::Exit,
+    cli,
+    config::{Config, kafka},
+    os::env::Env,
+    pipeline::OnFatal,
+    service,
+};
 
 pub async fn run(config: Config, env: &Env, options: &cli::Run) -> anyhow::Result<Exit> {
     // At a fatal error that an operator can repair, the publisher *halts* by default: it stays alive,
@@ -10,6 +17,9 @@ pub async fn run(config: Config, env: &Env, options: &cli::Run) -> anyhow::Resul
     } else {
         OnFatal::Halt
     };
+    if let Some(partitioner) = kafka::other_partitioner(&config.kafka) {
+        tracing::warn!("{partitioner}");
+    }
     service::publish(config, env, on_fatal).await?;
     Ok(Exit::Done)
 }

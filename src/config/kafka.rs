@@ -183,13 +183,22 @@ fn spelled(name: &str, value: &str) -> (String, String) {
     (name.to_owned(), value)
 }
 
+/// Describes a partitioner other than Java's, for the publisher's log. It is no fault: `check` compares it with the
+/// records of the topics, and may have advised it.
+pub fn other_partitioner(kafka: &Kafka) -> Option<String> {
+    let mut properties = kafka.properties.iter();
+    let (_, value) = properties.find(|(name, _)| canonical(name) == "partitioner")?;
+    (!value.trim().eq_ignore_ascii_case(PARTITIONER)).then(|| {
+        format!(
+            "kafka.properties: partitioner = {value}: keys go to other partitions than with the Java client, which is right \
+             if the topics were written with this partitioner"
+        )
+    })
+}
+
 /// Properties that are allowed, and what speaks against them.
 pub fn unwise(kafka: &Kafka) -> Vec<(&str, String)> {
     let warning = |(name, value): (&'_ String, &String)| match canonical(name) {
-        "partitioner" if !value.trim().eq_ignore_ascii_case(PARTITIONER) => Some(format!(
-            "kafka.properties: partitioner = {value}: keys go to other partitions than with the Java client, which is right \
-             if the topics were written with this partitioner"
-        )),
         "allow.auto.create.topics" if !is_false(value) => Some(format!(
             "kafka.properties: allow.auto.create.topics = {value}: a misspelt topic is created instead of reported"
         )),

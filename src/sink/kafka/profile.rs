@@ -31,13 +31,7 @@ pub const PROFILE: Profile = Profile {
 fn check_settings(config: &Config, findings: &mut Findings) {
     for (name, warning) in kafka::unwise(&config.kafka) {
         let key = format!("kafka.properties.{name}");
-        let fix = if name.ends_with("partitioner") {
-            format!(
-                "keep `{name}` if it has placed the topics' records, because a change moves their keys; otherwise remove it"
-            )
-        } else {
-            format!("remove `{name}`")
-        };
+        let fix = format!("remove `{name}`");
         findings.warn("config.kafka", &key, warning, &fix);
     }
     check_tls(config, findings);

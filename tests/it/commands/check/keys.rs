@@ -47,7 +47,12 @@ fn keys_that_would_change_their_partitions_are_reported_with_the_cure() {
         other.expect("a partitioner"),
     );
     let found = check(&walpost, 0);
-    assert!(super::fix(&found, "config.kafka").starts_with("keep `partitioner` if"));
+    // Only the records tell whether a partitioner is wrong.
+    assert!(
+        found
+            .iter()
+            .all(|one| one["subject"] != "kafka.properties.partitioner" || one["level"] == "pass")
+    );
     assert!(super::fix(&found, "kafka.keys").contains("partitioner = \"murmur2_random\""));
     assert!(
         found
