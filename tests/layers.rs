@@ -332,6 +332,18 @@ fn commands_run_no_sql_of_their_own() {
     assert_none(found);
 }
 
+/// `base::command_line` quotes each value for the shell, and `format!` does not.
+#[test]
+fn no_message_formats_a_value_into_a_command() {
+    let formatted = Regex::new(r#"`walpost [^`"]*\{"#).unwrap();
+    let mut found = BTreeSet::new();
+    for (module, code) in modules() {
+        let commands = formatted.find_iter(&code);
+        found.extend(commands.map(|command| format!("{module} formats {}", command.as_str())));
+    }
+    assert_none(found);
+}
+
 #[test]
 fn the_path_of_a_row_links_to_at_most_15_functions_that_exist() {
     assert_links_to_functions("The path of a row");

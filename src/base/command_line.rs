@@ -43,11 +43,6 @@ pub fn walpost(words: &'static str) -> CommandLine {
     CommandLine::new("walpost").words(words)
 }
 
-/// Returns a command of walpost whose arguments need no quotes.
-pub(super) fn unquoted(arguments: &str) -> CommandLine {
-    CommandLine::new("walpost").push(arguments)
-}
-
 /// Begins a command for the dead letters of this consumer, or else of the publisher.
 pub fn dead_letters_of(consumer: Option<&str>) -> CommandLine {
     walpost("dead-letters").option_if("--consumer", consumer)

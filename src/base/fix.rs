@@ -100,8 +100,8 @@ impl Fix {
     }
 
     /// Appends a command of walpost that has no values.
-    pub fn walpost(self, words: &str) -> Fix {
-        self.command(command_line::unquoted(words))
+    pub fn walpost(self, words: &'static str) -> Fix {
+        self.command(command_line::walpost(words))
     }
 
     /// Appends a command. The step of one of walpost has this process's `--config` and shard.
