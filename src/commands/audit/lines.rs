@@ -99,8 +99,12 @@ fn lines(outbox: &TableReport, flags: &cli::Audit) -> Vec<String> {
         lines.push(RESEND_IS_LATE.into());
         lines.push("rows that were inserted after walpost.quiet(), or published under another configuration, also look missing".into());
     }
-    // The commands of the examples repeat less, but they repair only those.
-    if let Some(replay) = outbox.replay.as_ref().filter(|_| unlisted > 0) {
+    // The commands of the examples repeat less, unless they overlap in one key. But they repair only those.
+    let mut keys = outbox.examples.iter().map(|it| (&it.topic, &it.key));
+    let first = keys.next().filter(|(_, key)| key.is_some());
+    let share_a_key = faults > 1 && first.is_some() && keys.all(|key| Some(key) == first);
+    let needs_replay_of_all = unlisted > 0 || share_a_key;
+    if let Some(replay) = outbox.replay.as_ref().filter(|_| needs_replay_of_all) {
         lines.push(format!(
             "to publish all rows from the first of these to the newest again: {replay}"
         ));

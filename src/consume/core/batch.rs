@@ -30,8 +30,8 @@ pub struct BatchSummary {
     pub gaps: SkippedEvents,
     /// The id and the error of each other event that became a dead letter.
     pub failed: Vec<(String, Fault)>,
-    /// The ids in `failed` that the publisher replayed and that are older than the inbox. That is
-    /// expected, so `dead_letters.guard` does not count them.
+    /// The ids in `failed` that the publisher replayed and that are older than the inbox, or have another
+    /// key by now. That is expected, so `dead_letters.guard` does not count them.
     pub old_replays: HashSet<String>,
 }
 
@@ -180,7 +180,9 @@ impl<'a> SettledBatch<'a> {
                     Some(fault) => self.summary.failed.push((record.event_id.clone(), fault)),
                     None => self.summary.held += 1,
                 }
-                if wait == WaitReason::OlderThanInbox && record.is_replay {
+                let may_be_repeat =
+                    matches!(wait, WaitReason::OlderThanInbox | WaitReason::ReusedId);
+                if may_be_repeat && record.is_replay {
                     self.summary.old_replays.insert(record.event_id.clone());
                 }
                 facts.hold(record);

@@ -491,6 +491,8 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
         if is_restamped {
             let count = self.restamped.map_or(0, |(count, _)| count);
             self.restamped = Some((count + 1, lane));
+            let settings = self.cluster.topics[lane.index()].settings_mut();
+            settings.want_if_unknown(now.instant);
         }
         Offer::Accepted
     }

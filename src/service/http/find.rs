@@ -17,7 +17,7 @@ use super::{
     probes::Probed,
 };
 use crate::{
-    base::error::Exit,
+    base::{command_line::walpost, error::Exit},
     config::Config,
     postgres::client::conninfo::ConnInfo,
     tools::audit::{Answer, Limits, find},
@@ -77,6 +77,10 @@ async fn search<P: Probed>(
     let mut answer = found.map_err(|error| refusal(&error, shows_errors))?;
     if !is_operator {
         answer.key = None;
+        // A replay of one key names it, and without the key it would repeat the whole table.
+        if let Some(command) = answer.command.as_mut().filter(|it| it.contains(" --key")) {
+            *command = walpost("find").value(&answer.event_id).to_string();
+        }
         if let Some(row) = &mut answer.row {
             row.event_type = None;
         }

@@ -190,7 +190,7 @@ impl Guard {
 }
 
 /// A name that public DNS never assigns: of one label, as Docker's and a namespace's own, of a
-/// Kubernetes Service, or of a top-level domain that is set aside (RFC 6762, and ICANN's `.internal`).
+/// Kubernetes Service, or of a top-level domain that is set aside (RFC 6761 and 6762, and ICANN's `.internal`).
 fn is_private(name: &str) -> bool {
     let name = name.strip_suffix('.').unwrap_or(name);
     let legal = |b: u8| b.is_ascii_alphanumeric() || b == b'-' || b == b'_';
@@ -200,7 +200,7 @@ fn is_private(name: &str) -> bool {
     };
     let parent = name.rsplit_once('.').map(|(_, last)| last);
     let is_aside = |last: &str| {
-        let aside = ["svc", "internal", "local"];
+        let aside = ["svc", "internal", "local", "localhost"];
         aside.iter().any(|one| last.eq_ignore_ascii_case(one))
     };
     is_name(name) && parent.is_none_or(is_aside)

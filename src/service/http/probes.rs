@@ -63,16 +63,13 @@ pub trait Probed: Clone + Send + Sync + 'static {
 }
 
 /// These answer under any `Host`, because Prometheus and load balancers choose the name.
-pub(super) const PROBE_PATHS: [&str; 3] = [LIVE, READY, METRICS];
-const LIVE: &str = "/live";
-const READY: &str = "/ready";
-const METRICS: &str = "/metrics";
+pub(super) const PROBE_PATHS: [&str; 3] = ["/live", "/ready", "/metrics"];
 
 pub fn probes<P: Probed>() -> Router<P> {
     Router::new()
-        .route(LIVE, get(live::<P>))
-        .route(READY, get(ready::<P>))
-        .route(METRICS, get(metrics::<P>))
+        .route("/live", get(live::<P>))
+        .route("/ready", get(ready::<P>))
+        .route("/metrics", get(metrics::<P>))
 }
 
 async fn live<P: Probed>(State(process): State<P>) -> (StatusCode, &'static str) {

@@ -58,6 +58,24 @@ fn replayed_events_that_the_inbox_may_have_forgotten_are_kept_and_do_not_count_f
 }
 
 #[test]
+fn a_replay_after_a_change_of_the_key_does_not_count_for_the_guard() {
+    let guard = "[dead_letters.guard]\ncount = 1\nwithin = \"1h\"";
+    let shop = Shop::with(1, &format!("{FUNCTION}\n{guard}"));
+    for id in ["1", "2", "3"] {
+        shop.send(id, "old", "{}");
+        let headers = [("event_id", id), ("walpost_replay", "replay")];
+        shop.send_raw(format!("new-{id}").as_bytes(), &headers);
+    }
+    let mut run = shop.consume();
+    shop.wait_effects(&["1", "2", "3"]);
+    shop.send("4", "old", "{}");
+    shop.wait_effects(&["1", "2", "3", "4"]);
+    let reused = "SELECT count(*) FROM walpost.consumer_dead_letter WHERE error_code = 'reused_id'";
+    assert_eq!(shop.scene.sql.number(reused), 3);
+    run.stop(0);
+}
+
+#[test]
 fn a_known_id_with_another_key_waits_for_an_operator_unless_it_is_a_uuid() {
     const UUID: &str = "9dd4e461-268c-8034-f5c8-564e155c67a6";
     let shop = Shop::new(1);

@@ -220,6 +220,13 @@ impl SettingsCache {
         }
     }
 
+    /// The same if the settings could not be read. An answer may let later records keep their times.
+    pub fn want_if_unknown(&mut self, now: Instant) {
+        if self.settings.limit == Limit::Unknown {
+            self.want_if_old(now);
+        }
+    }
+
     /// Makes the topic's records wait for new settings, unless the known ones are fresh. Returns whether
     /// they wait. The sink calls this before it refuses a record, because an operator may just have
     /// changed the settings.
@@ -262,6 +269,23 @@ impl SettingsCache {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn only_unknown_settings_are_fetched_again_for_old_records_and_once_a_minute() {
+        let now = Instant::now();
+        for (settings, expected) in [
+            (TopicSettings::unknown(), [true, false, true]),
+            (TopicSettings::with_limit(1), [false; 3]),
+        ] {
+            let mut cache = SettingsCache::default();
+            let asks = [0, 59, 60].map(|second| {
+                cache.on_answer(now, settings.clone());
+                cache.want_if_unknown(now + Duration::from_secs(second));
+                cache.begin_request()
+            });
+            assert_eq!(asks, expected);
+        }
+    }
 
     #[test]
     fn fetching_settings_again_takes_back_nothing_that_is_known() {

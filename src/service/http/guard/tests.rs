@@ -59,6 +59,7 @@ fn a_page_of_another_site_is_kept_out() {
         "walpost.ns.svc.cluster.local:9464",
         "walpost.ns.svc.cluster.local.:9464",
         "walpost.shop.internal",
+        "walpost.localhost:9464",
     ] {
         assert_eq!(ask(&guard, &[("host", host), bearer]), Ok(()), "{host}");
         assert_eq!(ask(&guard, &[("host", host)]), Err(401), "{host}");

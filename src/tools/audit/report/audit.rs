@@ -166,7 +166,7 @@ pub fn add_table(
         passes: totals.passes,
         notes: notes(table, &totals, topics.first_failure()),
         cleaned_up: table.may_be_cleaned_up,
-        replay: replay,
+        replay,
         needs_recovery: need_of_recovery(&totals.slot_health).is_some(),
         incomplete: incomplete(&totals, topics.first_failure()),
         faults: totals.faults,

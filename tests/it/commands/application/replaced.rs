@@ -82,7 +82,7 @@ fn a_replay_fails_and_prints_the_command_that_repeats_it() {
     let log = replay.log();
     let command = log.rsplit('`').nth(1).expect(&log);
     assert!(
-        command.contains("--key a --from 20") && command.ends_with('Z'),
+        command.contains("--key a --from 20") && command.contains("Z --config "),
         "{command}"
     );
     scene.wait_no_walsender();

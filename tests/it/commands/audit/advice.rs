@@ -52,11 +52,32 @@ fn the_repair_of_one_event_repeats_only_its_key_whatever_that_holds() {
             next[0].contains(&format!(" --topic {} ", scene.topic("order"))),
             "{found}"
         );
+        let route = format!("/api/find?event_id={lost}");
+        let (_, without_token) = walpost.get(&route).expect("an answer");
+        let is_private = without_token.contains("walpost find") && !without_token.contains("--key");
+        assert!(is_private, "{without_token}");
         let audited = walpost.command(&["audit"]).expect(3, &[next[0]]).out;
         assert_eq!(audited.matches("walpost replay").count(), 1, "{audited}");
         paste(&walpost, next[0]);
         assert_eq!(replayed(&scene), [lost, later]);
     }
+}
+
+#[test]
+fn several_faults_of_one_key_get_one_replay_for_all() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let _run = scene.started(&walpost);
+    let lost = [(); 3].map(|()| lose(&scene, &[("aggregate_id", "'a'")]));
+    scene.insert_row(&[("aggregate_id", "'b'")]);
+    scene.wait_confirmed(60);
+
+    let report = audit(&walpost, "", 3);
+    let replay = report["replay"].as_str().expect("a command");
+    let for_all = format!("to the newest again: {replay}");
+    walpost.command(&["audit"]).expect(3, &[&for_all]);
+    paste(&walpost, replay);
+    assert_eq!(replayed(&scene), lost);
 }
 
 #[test]

@@ -44,6 +44,9 @@ fn the_time_of_a_row_neither_hides_a_loss_nor_invents_one() {
     ));
     assert_eq!(state(&walpost, &lost), "unknown");
     assert_eq!(counts(&audit(&walpost, "--from-seq 3", 0))["undecided"], 1);
+    let with_backdated = counts(&audit(&walpost, "", 0));
+    assert_eq!(with_backdated["rows"], 2, "{with_backdated}");
+    assert!(with_backdated["missing"].is_null(), "{with_backdated}");
 }
 
 #[test]
