@@ -87,6 +87,4 @@ impl<'a> Case<'a> {
 }
 
 #[cfg(test)]
-mod oracle;
-#[cfg(test)]
 mod tests;

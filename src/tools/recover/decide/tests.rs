@@ -214,7 +214,7 @@ fn add_replaced(evidence: &mut Evidence, stranded: StrandedRows) {
 }
 
 /// Calls `check` for each case and each set of horizons.
-pub(super) fn for_each_case(mut check: impl FnMut(Case<'_>, &Horizons)) {
+fn for_each_case(mut check: impl FnMut(Case<'_>, &Horizons)) {
     for facts in &all_facts() {
         for messages in [false, true] {
             let names = &Names {
@@ -239,7 +239,7 @@ pub(super) fn for_each_case(mut check: impl FnMut(Case<'_>, &Horizons)) {
 }
 
 /// Calls `check` for each input of the decision, with its result.
-pub(super) fn for_each_decision(mut check: impl FnMut(Case<'_>, &Evidence, &Decision)) {
+fn for_each_decision(mut check: impl FnMut(Case<'_>, &Evidence, &Decision)) {
     for_each_case(|case, horizons| {
         let Some(requests) = range::requests(case, horizons) else {
             return;
