@@ -16,7 +16,9 @@
 //! # Invariants
 //!
 //! - The repair changes nothing until its plan is admitted.
-//! - A slot that has or may have an only copy is dropped only with `--force` or `--accept-gap`.
+//! - A slot that has or may have an only copy is dropped only with `--force` or `--accept-gap`. The exception is a
+//!   restore from a dump: once a publisher has stopped where the publication is missing, no publisher can read the rest
+//!   of the slot. The command then prints the possible loss, and drops the slot.
 //! - The requests are recorded before the slot is dropped. If the command is killed, the next one continues with them.
 //! - A backfill covers the gap and what earlier requests have left, unless the operator chooses a later start.
 //!

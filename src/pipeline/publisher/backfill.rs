@@ -250,7 +250,9 @@ async fn find_start(
     };
     // `recover` has judged the first row too, but an UPDATE may have committed since.
     if let Some(first) = first
-        && work.since.may_begin_unasked(work.reason != Reread::Recover)
+        && work
+            .since
+            .may_select_old_rows_unasked(work.reason != Reread::Recover)
         && limit
             .bound(begins_at_rewritten(
                 selection.reader(),

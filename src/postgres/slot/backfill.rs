@@ -48,14 +48,21 @@ impl BackfillStart {
         }
     }
 
-    /// Returns whether an old row that was updated, and so looks new, would be published unasked. An
-    /// operator who chose a position has asked for such rows too.
-    pub fn may_begin_unasked(self, is_chosen: bool) -> bool {
-        self.transaction.is_some() && (!is_chosen || self.time.is_some())
+    /// Returns whether this start may select old rows that the operator has not asked for. An UPDATE gives an old row
+    /// a new transaction, so only a start with a transaction can select one.
+    ///
+    /// | `is_chosen`: the operator named the start | origin of the transaction | old rows are asked for |
+    /// |---|---|---|
+    /// | No | The gap | No |
+    /// | Yes, with `--since TIME` | walpost has added it to the time | No |
+    /// | Yes, with `--since LSN`, so there is no time | That LSN | Yes, all that were written after it |
+    pub fn may_select_old_rows_unasked(self, is_chosen: bool) -> bool {
+        let is_chosen_by_lsn = is_chosen && self.time.is_none();
+        self.transaction.is_some() && !is_chosen_by_lsn
     }
 
     /// Returns the start that includes the rows of both.
-    pub fn and(self, other: BackfillStart) -> BackfillStart {
+    pub fn union(self, other: BackfillStart) -> BackfillStart {
         fn earlier<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
             a.into_iter().chain(b).min()
         }
@@ -69,6 +76,7 @@ impl BackfillStart {
     }
 }
 
+/// What a command records in `walpost.backfill` for one table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackfillRequest {
     /// The table, with its schema.
@@ -81,6 +89,7 @@ pub struct BackfillRequest {
 pub struct BackfillRun {
     client: Client,
     slot: String,
+    /// Each write names this, and has no effect after a take-over of the slot or a newer request.
     fence: BackfillFence,
     /// Transactions below this id were open at the request, and may have rows that are not visible yet.
     open_below: String,
@@ -88,7 +97,8 @@ pub struct BackfillRun {
     pub since: BackfillStart,
     /// The last row that an earlier attempt has settled.
     pub reached: Option<RowPlace>,
-    /// Each attempt has its own, so that no dead letter of an earlier one has the position of another row.
+    /// Part of what identifies an event. Each attempt gets a new one, so that no dead letter of an earlier attempt is
+    /// mistaken for that of another row.
     pub generation: i32,
     /// The ids of the table's open dead letters and their values of `order_by`, in that order.
     pub letters: Vec<(i64, Box<str>)>,
@@ -167,7 +177,7 @@ impl BackfillRun {
         rows: u64,
     ) -> anyhow::Result<()> {
         let store = SlotStore::new(&self.client, &self.slot);
-        self.require(
+        self.ensure_recorded(
             store
                 .record_backfill_range(&self.fence, first, last, rows)
                 .await,
@@ -178,17 +188,21 @@ impl BackfillRun {
     pub async fn record_progress(&self, reached: &Reached) -> anyhow::Result<()> {
         let store = SlotStore::new(&self.client, &self.slot);
         let Reached::Row(place, rows) = reached else {
-            return self.require(store.finish_backfill(&self.fence).await);
+            return self.ensure_recorded(store.finish_backfill(&self.fence).await);
         };
         let place = serde_json::to_string(place)?;
-        self.require(
+        self.ensure_recorded(
             store
                 .record_backfill_progress(&self.fence, &place, *rows)
                 .await,
         )
     }
 
-    fn require(&self, is_recorded: Result<bool, tokio_postgres::Error>) -> anyhow::Result<()> {
+    /// Fails if a write was refused because the `fence` is out of date.
+    fn ensure_recorded(
+        &self,
+        is_recorded: Result<bool, tokio_postgres::Error>,
+    ) -> anyhow::Result<()> {
         ensure!(
             is_recorded.map_err(explain)?,
             "another publisher took slot {} over, or rows of {} were requested again",

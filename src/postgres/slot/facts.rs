@@ -419,11 +419,11 @@ impl Backfill {
         )
     }
 
-    /// Whether a publisher has yet to choose its first row, and would refuse one that was written again.
-    pub fn is_judged_at_start(&self) -> bool {
+    /// Returns whether a publisher has yet to choose its first row, and would refuse an old one that looks new.
+    pub fn awaits_check_for_old_rows(&self) -> bool {
         self.read_to.is_none()
             && self.rows_sent == 0
-            && self.since().may_begin_unasked(self.is_chosen)
+            && self.since().may_select_old_rows_unasked(self.is_chosen)
     }
 
     /// Returns the last row that is settled.

@@ -1,15 +1,15 @@
 //! Asks the operator where the backfill is to start. The command does that by failing with exit code 2, and listing
 //! the commands to choose from. It asks in two cases:
 //!
-//! - No horizon shows which rows were published, as after a restore from a dump.
-//! - The backfill would begin at an old row that only looks new. That row may never have been published, and could
-//!   become the last record of its key.
+//! - No *horizon* (a recorded pair of LSN and transaction) shows which rows were published, as after a restore from a dump.
+//! - The backfill would begin at an old row that only looks new, as after an UPDATE. That row may never have been
+//!   published, and could become the last record of its key.
 //!
 //! | choice | offered if |
 //! |---|---|
 //! | `--since` a time that includes all rows that may be unpublished | The rows have times |
 //! | `--all` | Always |
-//! | `--since` the time of the gap, which misses backdated rows | The rows have times, and that one is later |
+//! | `--since` the time of the gap, which misses backdated rows | The rows have times, and this time is later than the one above |
 //! | `--since` the LSN of the horizon, which includes the old rows | There is a horizon |
 //! | `--accept-gap` | The rows have no times |
 
@@ -77,11 +77,7 @@ pub(super) async fn ask_if_old_rows_look_new(
     horizon: Option<&Horizon>,
 ) -> anyhow::Result<()> {
     for requested in tables {
-        let start = requested.request.since;
-        let was_chosen = requested.request.reason != Reread::Recover;
-        // An operator who chose an LSN for an unfinished backfill has already asked for the old rows.
-        let needs_check = start == BackfillStart::ALL || start.may_begin_unasked(was_chosen);
-        if needs_check
+        if may_include_old_rows_unasked(&requested.request)
             && let Some(first) = requested.first_value()
             && requested.begins_at_old_row(case).await?
         {
@@ -101,13 +97,23 @@ pub(super) async fn ask_if_old_rows_look_new(
     Ok(())
 }
 
-/// Repeats that check for the backfills that no publisher has begun. If a table was rewritten after the request, the
+/// Returns whether a request may include old rows that the operator has not asked for. One who chose `--since LSN` for
+/// a backfill that is still unfinished has asked for them.
+fn may_include_old_rows_unasked(request: &BackfillRequest) -> bool {
+    let start = request.since;
+    let has_operator_named_start = request.reason == Reread::RecoverChosen;
+    // A table that is published in full may have been filled with the old rows of one that it has replaced.
+    start == BackfillStart::ALL || start.may_select_old_rows_unasked(has_operator_named_start)
+}
+
+/// Runs [`ask_if_old_rows_look_new`] for the backfills that no publisher has begun. If a table was rewritten after the request, the
 /// publisher pauses and advises `recover`, although the slot is healthy.
 pub(super) async fn ask_about_unstarted_backfills(
     setup: &Setup,
     case: Case<'_>,
 ) -> anyhow::Result<()> {
-    let unstarted = Vec::from_iter(case.facts.unfinished().filter(|it| it.is_judged_at_start()));
+    let backfills = case.facts.unfinished();
+    let unstarted = Vec::from_iter(backfills.filter(|it| it.awaits_check_for_old_rows()));
     if unstarted.is_empty() {
         return Ok(());
     }
@@ -126,7 +132,8 @@ pub(super) async fn ask_about_unstarted_backfills(
                 reason: Reread::Recover,
                 since: backfill.since(),
             };
-            tables.push(RequestedTable::find(reader, request, true).await?);
+            let must_be_exact = true;
+            tables.push(RequestedTable::find(reader, request, must_be_exact).await?);
         }
     }
     ask_if_old_rows_look_new(setup, case, &tables, None).await
@@ -165,6 +172,7 @@ async fn find_clues(
     })
 }
 
+/// Builds the error that states the `cause`, and lists the offers.
 async fn question(
     slot: &str,
     cause: &str,
@@ -221,7 +229,8 @@ async fn list_offers(slot: &str, readers: &[&Reader], clues: Clues) -> anyhow::R
                 quantity(rows, "row")
             ),
         };
-        // For the same rows `--all` is better, because clean-up may then remove them.
+        // Clean-up removes only rows that are known to be published. `--all` proves that for the whole table, and
+        // `--since` does not. So `--all` stays the first offer if both publish the same rows.
         let place = if rows < all_rows { 0 } else { 1 };
         offers.insert(place, offer);
     }
@@ -270,7 +279,7 @@ async fn find_safe_time(
 ) -> anyhow::Result<Option<Timestamp>> {
     let mut safe_time = clues.time;
     for reader in readers {
-        let of_table = before_slot::time_of_first_later_row(reader, slot).await?;
+        let of_table = before_slot::latest_safe_start_time(reader, slot).await?;
         safe_time = safe_time.zip(of_table).map(|(one, other)| one.min(other));
     }
     Ok(safe_time)

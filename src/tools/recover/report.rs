@@ -1,4 +1,7 @@
 //! What `recover` prints: lines for the operator, and one object for `--json`.
+//!
+//! The *gap* is the events that a damaged slot may not deliver. A *horizon* is a recorded LSN with the oldest
+//! transaction that was open there.
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -41,6 +44,7 @@ pub struct Report {
     pub(super) numbers: Vec<MissingNumbersReport>,
     /// The LSN at which the repaired slot begins.
     pub(super) consistent_point: Option<Lsn>,
+    /// What the repair loses, or may lose: events, their order, or a table.
     pub(super) gives_up: Vec<Cost>,
 }
 
@@ -105,7 +109,8 @@ pub(super) struct Printer<'a> {
 impl Printer<'_> {
     pub fn nothing_to_recover(self) -> anyhow::Result<()> {
         let mut line = format!("slot {} is ready; nothing to recover", self.case.names.slot);
-        if let Some(backfill) = self.case.facts.to_publish() {
+        let due_backfill = self.case.facts.to_publish();
+        if let Some(backfill) = due_backfill {
             line += &format!("; {}", backfill.progress());
         }
         self.setup.say(&line)
@@ -198,6 +203,8 @@ impl Printer<'_> {
         Ok(())
     }
 
+    /// Returns a note if the transactional id changes.
+    ///
     /// The default transactional id depends on the cluster and the database, and Kafka's ACLs may name the former one.
     fn describe_new_transactional_id(self) -> Option<String> {
         let (config, facts) = (self.config, self.case.facts);
@@ -242,6 +249,7 @@ pub(super) fn describe_starts(
     Vec::from_iter(tables.iter().map(describe)).join(", ")
 }
 
+/// A start with both a time and a transaction is the `--since TIME` of the operator, lowered to include unpublished rows.
 fn describe_start(case: Case<'_>, horizons: &Horizons, start: BackfillStart) -> String {
     match (start.time, start.transaction) {
         (None, None) => "from its first row".into(),

@@ -2,6 +2,7 @@
 //!
 //! A table is *replaced* if another one, its *successor*, has taken its name. A backfill reads only the successor. So a
 //! row of the replaced table is *stranded* if it is due for publishing, and neither the successor nor the slot has it.
+//! The *gap* is the events that a damaged slot may not deliver.
 //!
 //! | the replaced table | its due rows |
 //! |---|---|
@@ -38,9 +39,9 @@ use crate::{
         },
         slot::{
             facts::{Backfill, Names, SlotFacts},
-            health::unmoved,
+            health::unmoved as check_not_moved,
             horizon,
-            outboxes::{FormerTable, former_tables},
+            outboxes::{FormerTable, fate::Fate, former_tables},
             query,
         },
     },
@@ -50,10 +51,13 @@ use crate::{
 /// The digests of this many rows take about 35 MiB.
 const MOST_ROWS: u64 = 1_000_000;
 
-/// The operator gives up the rows of a gap that are older than either of these.
+/// Where the backfill of `recover` starts. A row of the gap is due only if it meets both bounds, because an operator
+/// who chooses a later start gives up the older rows.
 #[derive(Clone, Copy)]
 pub struct GapBounds {
+    /// The row was written by this transaction or a later one. `None`: no limit.
     pub transaction: Option<u64>,
+    /// The row has this time, from `--since TIME`, or a later one. `None`: no limit.
     pub time: Option<Timestamp>,
 }
 
@@ -108,6 +112,7 @@ struct Candidate<'a> {
     backfill: Option<&'a Backfill>,
 }
 
+/// The events that the slot will deliver under the name that both tables have had.
 #[derive(Default)]
 struct EventsInSlot {
     /// The oldest [`MOST_ROWS`] of them. The rows of the replaced table come before those of its successor.
@@ -116,28 +121,30 @@ struct EventsInSlot {
 }
 
 impl Search<'_> {
+    /// Applies the table at the top of this file to one replaced table. `None`: it has no stranded row.
     async fn check_table(
         &self,
         former: &FormerTable,
         index: usize,
     ) -> anyhow::Result<Option<StrandedRows>> {
-        let mut unfinished = self.facts.unfinished();
-        let backfill = unfinished.find(|it| it.outbox == former.name && it.read_to.is_none());
-        let Some(remains) = former.remains() else {
+        let backfill = self.backfill_with_unread_rows(&former.name);
+        let Fate::Exists(renamed) = &former.fate else {
             let had_due_rows = backfill.is_some() || self.has_slot_lost_events();
-            // After a restore every table has a new OID and seems to be dropped. But a restore leaves no horizon either.
+            // After a restore every table has a new OID and seems to be dropped. But a restore also voids the
+            // horizons (the recorded pairs of LSN and transaction), so a valid one shows that the table was dropped.
             let is_dropped = had_due_rows
                 && horizon::of_gap(self.setup.client(), self.facts)
                     .await?
                     .is_some();
             return Ok(is_dropped.then_some(StrandedRows::Dropped));
         };
-        if remains.is_attached || (backfill.is_none() && self.gap.is_none()) {
+        let is_partition_of_configured_table = renamed.is_attached;
+        if is_partition_of_configured_table || (backfill.is_none() && self.gap.is_none()) {
             return Ok(None);
         }
         let replaced = Candidate {
             index,
-            name: &remains.name,
+            name: &renamed.name,
             backfill,
         };
         let why = match timeout_at(self.deadline, self.compare(&replaced)).await {
@@ -148,15 +155,26 @@ impl Search<'_> {
         Ok(Some(StrandedRows::Unchecked(why)))
     }
 
+    /// Returns the backfill of this table, unless it has read the table to its end.
+    fn backfill_with_unread_rows(&self, outbox: &str) -> Option<&Backfill> {
+        let mut backfills = self.facts.unfinished();
+        backfills.find(|backfill| {
+            let has_read_to_end = backfill.read_to.is_some();
+            backfill.outbox == outbox && !has_read_to_end
+        })
+    }
+
     /// Returns whether a publisher can read the slot from where it stands.
     fn is_slot_readable(&self) -> bool {
-        self.facts.readable_from().is_some() && self.facts.state.missed_after().is_none()
+        let is_publication_missing_in_wal = self.facts.state.missed_after().is_some();
+        self.facts.readable_from().is_some() && !is_publication_missing_in_wal
     }
 
     /// Returns whether the slot lacks events even of the tables that never left the publication.
     fn has_slot_lost_events(&self) -> bool {
         self.gap.is_some()
-            && (!self.is_slot_readable() || unmoved(self.facts, self.setup.names()).is_err())
+            && (!self.is_slot_readable()
+                || check_not_moved(self.facts, self.setup.names()).is_err())
     }
 
     /// Compares the due rows with the successor and the slot. It opens a connection of its own, because a time-out may leave
@@ -165,22 +183,22 @@ impl Search<'_> {
         let info = self.setup.conninfo();
         let client = Reader::connect(info, &self.setup.application()).await?;
         let own_facts = self.facts_of(&client, replaced).await?;
-        let has_left_publication = !own_facts.has_kept_coverage_of_configured();
+        let may_have_left = may_have_left_publication(&own_facts);
         let gap = self
             .gap
-            .filter(|_| has_left_publication || self.has_slot_lost_events());
+            .filter(|_| may_have_left || self.has_slot_lost_events());
         if gap.is_none() && replaced.backfill.is_none() {
             return Ok(None);
         }
         let reader = self.open(client, replaced).await?;
-        let mut reasons = Vec::new();
+        let mut due_conditions = Vec::new();
         if let Some(backfill) = replaced.backfill {
-            reasons.push(former_table::rest_of_backfill(&reader, backfill)?);
+            due_conditions.push(former_table::rest_of_backfill(&reader, backfill)?);
         }
         if let Some(gap) = gap {
-            reasons.push(self.rows_of_gap(&reader, gap).await?);
+            due_conditions.push(self.rows_of_gap(&reader, gap).await?);
         }
-        let is_due = reasons.join(" OR ");
+        let is_due = due_conditions.join(" OR ");
 
         let successor = self.facts.tables[replaced.index].table.as_ref();
         let successor = successor.context("the new table was dropped meanwhile")?;
@@ -247,7 +265,7 @@ impl Search<'_> {
         })
     }
 
-    /// Counts the stranded rows in the newest range that has any. The slot is decoded only if the successor lacks a row.
+    /// Counts the stranded rows in the newest range of `order_by` that has any. The slot is decoded only if the successor lacks a row.
     async fn count_stranded(
         &self,
         client: &Client,
@@ -336,6 +354,12 @@ impl Search<'_> {
             table(replaced.name)
         )
     }
+}
+
+/// Returns whether the publication may have failed to cover the replaced table at some time since it was recorded.
+/// `own_facts` were read as if only that table were configured.
+fn may_have_left_publication(own_facts: &SlotFacts) -> bool {
+    !own_facts.has_kept_coverage_of_configured()
 }
 
 /// Returns the columns of a configured table that are not generated.

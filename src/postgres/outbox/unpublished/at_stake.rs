@@ -23,11 +23,10 @@ use crate::{
     },
 };
 
-/// Counting takes no longer; somebody waits for the last words.
+/// The limit for counting, which delays the publisher's last message and its exit.
 const COUNT_WITHIN: Duration = Duration::from_secs(3);
 
-/// What may be unpublished, for the last words of a publisher: a stretch of the log, and rows where
-/// they can be counted. `None` when nothing is known.
+/// Describes what may be unpublished: a range of WAL, and the rows that can be counted. `None`: nothing is known.
 pub async fn at_stake(
     info: &ConnInfo,
     names: &Names,
@@ -51,7 +50,7 @@ pub async fn at_stake(
         Err(_) => Vec::new(),
     };
     let rows = rows.iter().map(Counted::to_string);
-    // They are in the log alone.
+    // Logical messages are only in the WAL, so they cannot be counted.
     let messages = names
         .messages
         .then(|| "events of walpost.emit or message_prefixes, which have no row".to_owned());
@@ -59,12 +58,12 @@ pub async fn at_stake(
     (!parts.is_empty()).then(|| format!("At stake: {}", parts.join(", ")))
 }
 
-/// Rows of a table since a horizon.
+/// The rows of one table that may be unpublished.
 struct Counted {
     outbox: String,
-    /// Counted to [`COUNT_TO`].
+    /// The count stops at [`COUNT_TO`].
     rows: i64,
-    /// Numbers that the table's sequence gave out since and no row has; `None` where that is not known.
+    /// How many rows may have been deleted: the sequence's numbers since the horizon that no row has. `None`: unknown.
     without_row: Option<u64>,
 }
 
@@ -94,9 +93,10 @@ impl fmt::Display for Counted {
     }
 }
 
-/// Each table's rows since the newest horizon below the position, of those that may be looked at. No
-/// operator asks for it, so a table whose owner could have a function run with our rights is left
-/// out: `walpost recover --dry-run` counts its rows.
+/// Counts the rows of each readable table since the newest horizon below the last published LSN.
+///
+/// No operator has asked for this read, so it skips a table whose owner could make it run a function with our rights.
+/// `walpost recover --dry-run` counts the rows of such a table.
 async fn count(
     info: &ConnInfo,
     facts: &SlotFacts,
@@ -112,7 +112,7 @@ async fn count(
     for ((outbox, found), mapping) in names.tables.iter().zip(&facts.tables).zip(mappings) {
         let (condition, outbox) = (outbox.condition(), &outbox.table);
         let oid = found.table.as_ref().map(|table| table.oid);
-        // Of a table that the slot never published, all rows are.
+        // If the slot never published the table, no horizon applies, and all its rows count.
         let horizon = horizon
             .as_ref()
             .filter(|_| oid.is_none_or(|oid| record.has_table(oid)));

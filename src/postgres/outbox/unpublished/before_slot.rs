@@ -22,7 +22,7 @@ use crate::postgres::{
     slot::horizon,
 };
 
-/// A table whose backfill may begin with such a row.
+/// A table whose backfill may begin with a row from before the slot, after clean-up has removed newer ones.
 #[derive(Clone, Debug)]
 pub struct OldRows {
     pub table: String,
@@ -97,11 +97,13 @@ pub async fn was_written_before_slot(
     Ok(reader.read_one(&text).await?.try_get("is_older")?)
 }
 
-/// Returns the time of the first row that sorts after the rows from before the slot, and after the removed ones. A backfill
+/// Returns the latest time from which a backfill includes every row that may be unpublished, even a backdated one.
+///
+/// That is the time of the first row that sorts after the rows from before the slot, and after the removed ones. A backfill
 /// from that time begins at or before that row, so it includes all later rows, whatever their times.
 ///
 /// Without such a row any time will do, so this returns the latest possible one. `None`: the row has no time.
-pub async fn time_of_first_later_row(
+pub async fn latest_safe_start_time(
     reader: &Reader,
     slot: &str,
 ) -> anyhow::Result<Option<Timestamp>> {

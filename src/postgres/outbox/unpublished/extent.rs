@@ -39,7 +39,8 @@ pub async fn count(reader: &Reader, since: BackfillStart) -> anyhow::Result<u64>
     Pass::new(reader, since)?.count().await
 }
 
-/// Finds the first wanted row and counts the rows from there on. It reads each row once.
+/// Finds the first wanted row and counts the rows from there on. It reads each row once, in *ranges* of `order_by`
+/// that each take one statement.
 pub struct Pass<'a> {
     reader: &'a Reader,
     /// The SQL condition for a wanted row. Once the first one is found it is `true`, because all later rows count.

@@ -58,7 +58,7 @@ impl MissingNumbers {
 }
 
 /// Returns the sequence of `order_by`, or why a number without a row says nothing of deleted rows.
-async fn counter(reader: &Reader) -> anyhow::Result<Result<Sequence, String>> {
+async fn counting_sequence(reader: &Reader) -> anyhow::Result<Result<Sequence, String>> {
     let column = &reader.order_by().name;
     if let Some(other) = other_type(reader).await? {
         return Ok(Err(format!(
@@ -78,7 +78,7 @@ pub async fn since(
     horizon: Option<&Horizon>,
 ) -> anyhow::Result<Result<MissingNumbers, String>> {
     // The sequence is read before the rows, so that a number which is taken meanwhile does not count as missing.
-    let sequence = match counter(reader).await? {
+    let sequence = match counting_sequence(reader).await? {
         Ok(sequence) => sequence,
         Err(why) => return Ok(Err(why)),
     };
@@ -112,7 +112,9 @@ pub async fn since(
 
 /// The numbers on both sides of the place where the rows since a horizon begin.
 struct Edge {
+    /// The highest number below `first_recent` that has a row.
     last_older: Option<i64>,
+    /// The lowest number of a row that was written since the horizon.
     first_recent: Option<i64>,
 }
 
@@ -155,7 +157,7 @@ pub async fn between(
     from: Option<i64>,
     to: Option<i64>,
 ) -> anyhow::Result<Result<MissingNumbers, String>> {
-    let last = match counter(reader).await? {
+    let last = match counting_sequence(reader).await? {
         Ok(sequence) => sequence.last,
         Err(why) => return Ok(Err(why)),
     };

@@ -28,7 +28,7 @@ use crate::{
 
 /// Column `above`: the rows that a table had before the slot, or a partition before it was attached.
 pub enum EarlierRows {
-    /// There were none. The column is empty.
+    /// There were none. The column holds the empty string.
     None,
     /// Their highest value of `order_by`.
     UpTo(String),

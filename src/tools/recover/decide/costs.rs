@@ -1,4 +1,12 @@
-//! Derives what a repair gives up. A cost that names a way to avoid it makes the plan need `--force`.
+//! Derives what a repair gives up. Each loss is a [`Cost`], and the way it is built decides whether the command goes on:
+//!
+//! | built with | the command |
+//! |---|---|
+//! | `Cost::new(..)` alone, or `.waived()` | Prints the loss, and goes on |
+//! | `.instead(way)`, or `Cost::unchecked(.., way)` | **Refuses** without `--force`, and prints that way to avoid the loss |
+//!
+//! An *only copy* is an event that the slot has and no backfill can read. A *former table* is one that the slot was
+//! recorded to publish, and that the configuration no longer has.
 //!
 //! | repair | the plan is refused if |
 //! |---|---|
@@ -23,7 +31,7 @@ use crate::{
     postgres::slot::{
         condition::has_new_filters,
         facts::SlotFacts,
-        outboxes::{FormerTable, former_tables},
+        outboxes::{fate::Fate, former_tables},
     },
     tools::slot::plan::{Cost, CostKind, Decoding, risks},
 };
@@ -67,7 +75,7 @@ fn of_any_repair(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
         costs.extend(late_time(time, &evidence.horizons));
     }
     if case.choice.names_a_start() || !survey.old_rows.is_empty() {
-        costs.extend(risks::rows_of_any_age(names, survey));
+        costs.extend(risks::old_rows_after_newer_events(names, survey));
     }
     if case.has_gap() {
         costs.extend(risks::tables_left_out(facts, names, survey));
@@ -129,7 +137,8 @@ fn only_copies_of_partitions(case: Case<'_>, evidence: &Evidence) -> Option<Cost
     Some(Cost::new(CostKind::Events, what).instead(format!("To save them, {RESCUE}")))
 }
 
-/// Returns the costs of all repairs that replace the slot's requests. A backfill cannot read logical messages.
+/// Returns the costs of requesting a backfill, as each repair but `Resume` does. The request ends any earlier backfill.
+/// A backfill cannot read logical messages, which have no row.
 fn of_backfill(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
     let mut costs = Vec::from_iter(risks::interrupted_backfill(case.facts, &evidence.survey));
     if case.names.messages && case.choice != Choice::AcceptGap {
@@ -210,9 +219,10 @@ fn unchecked_drop(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
         "slot {} cannot be decoded to its end with publication {}, and a new slot loses events that only this one has",
         names.slot, names.publication
     );
-    // A restore in place has replaced the publication and the tables. Once a publisher has read the slot up to there, the rest
-    // of it is as good as gone.
-    if is_restored(evidence) && case.facts.state.missed_after().is_some() {
+    // A restore in place has replaced the publication and the tables. A publisher reads the slot up to the LSN at which the
+    // publication is missing, and stops. No publisher can read the rest, so the command does not refuse to drop it.
+    let has_publisher_stopped_at_missing_publication = case.facts.state.missed_after().is_some();
+    if is_restored(evidence) && has_publisher_stopped_at_missing_publication {
         return Some(Cost::new(CostKind::Events, what));
     }
     let cost = Cost::new(CostKind::Events, what).instead(way_to_save_events(case, evidence));
@@ -226,15 +236,17 @@ fn is_restored(evidence: &Evidence) -> bool {
 
 /// Returns whether a backfill can read every event of the gap, even those in a part of the slot that was not decoded.
 fn tables_have_every_event(case: Case<'_>, evidence: &Evidence) -> bool {
-    // After a restore no horizon gives the count a lower end.
-    let is_count_complete = !evidence.has_uncounted_rows || is_restored(evidence);
-    let is_counted = case.choice != Choice::AcceptGap && is_count_complete;
+    // Deleted rows are counted by the sequence's numbers that have no row, from the gap's first number on. After a restore
+    // that number is unknown, so the count begins at the table's lowest row, and cannot show deletions below it. Such a
+    // count is accepted, as no better one can be had.
+    let is_count_sufficient = !evidence.has_uncounted_rows || is_restored(evidence);
+    // With `--accept-gap` nothing is counted before the repair.
+    let is_counted = case.choice != Choice::AcceptGap && is_count_sufficient;
     // A backfill reads a former table only if that has become a partition of a configured one.
     let former = former_tables(case.facts, case.names);
     let has_unread_table = former
         .iter()
-        .filter_map(FormerTable::remains)
-        .any(|table| !table.is_attached);
+        .any(|table| matches!(&table.fate, Fate::Exists(today) if !today.is_attached));
     is_counted
         && evidence.deleted_rows.is_empty()
         && !has_unread_table

@@ -13,17 +13,18 @@ use crate::{
     base::error::{Exit, Stop},
     core::wal::position::Lsn,
     postgres::slot::{
-        diagnosis::health,
+        diagnosis::health as check_health,
         facts::{Names, SlotFacts},
         group,
         health::{
-            check_publication_exists, check_schema_version, initialised, not_in_old_database, ours,
-            unfinished, unmoved,
+            check_publication_exists, check_schema_version, initialised as check_initialised,
+            not_in_old_database as check_not_in_old_database, ours as check_slot_is_ours,
+            unfinished as check_creation_finished, unmoved as check_not_moved,
         },
-        publication::covers,
+        publication::covers as check_publication_covers_tables,
         tables::check_tables_exist,
     },
-    tools::slot::plan::held,
+    tools::slot::plan::held as slot_in_use_error,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,18 +49,20 @@ impl Damage {
     }
 }
 
+/// Applies the table at the top of this file.
 pub fn assess(facts: &SlotFacts, names: &Names) -> Result<Damage, Stop> {
     check_was_initialised(facts, names)?;
     let passes_checks = facts.state.is_created() && passes_publisher_checks(facts, names)?;
-    if passes_checks && unmoved(facts, names).is_ok() {
+    if passes_checks && check_not_moved(facts, names).is_ok() {
         return Ok(Damage::Healthy);
     }
     check_repair_is_possible(facts, names)?;
     let Some(at) = facts.readable_from() else {
         return Ok(Damage::Unusable);
     };
-    // An earlier `recover` has kept this slot although it may lack rows, and its second backfill is still due.
-    let was_suspect = facts.unfinished().any(|backfill| backfill.reads_again);
+    // If `recover` keeps a slot that may lack rows, it has the backfill run twice. The slot is suspect until then.
+    let mut unfinished_backfills = facts.unfinished();
+    let was_suspect = unfinished_backfills.any(|backfill| backfill.reads_again);
     Ok(if passes_checks && !was_suspect {
         Damage::Moved { at }
     } else {
@@ -72,11 +75,12 @@ fn check_was_initialised(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     check_schema_version(facts, names)?;
     group::check(facts, names)?;
     if facts.state.is_absent() {
-        return initialised(facts, names);
+        return check_initialised(facts, names);
     }
-    // An interrupted `recover` leaves an unfinished slot too, but with the request for its backfill.
-    if facts.to_publish().is_none() {
-        unfinished(facts, &names.slot)?;
+    // An interrupted `recover` leaves a half-created slot too. It has requested a backfill, and this run continues it.
+    let has_due_backfill = facts.to_publish().is_some();
+    if !has_due_backfill {
+        check_creation_finished(facts, &names.slot)?;
     }
     Ok(())
 }
@@ -84,7 +88,7 @@ fn check_was_initialised(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
 /// Runs the checks that a publisher repeats while it streams. They do not notice a moved slot.
 /// A failure that does not concern the slot, such as a missing column, is an error.
 fn passes_publisher_checks(facts: &SlotFacts, names: &Names) -> Result<bool, Stop> {
-    match health(facts, names) {
+    match check_health(facts, names) {
         Ok(_warnings) => Ok(true),
         Err(failure) if failure.exit == Exit::Slot => Ok(false),
         Err(failure) => Err(failure),
@@ -93,17 +97,17 @@ fn passes_publisher_checks(facts: &SlotFacts, names: &Names) -> Result<bool, Sto
 
 /// Fails unless the publication covers all tables, and the slot is ours and not in use.
 fn check_repair_is_possible(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
-    not_in_old_database(facts, names)?;
+    check_not_in_old_database(facts, names)?;
     check_tables_exist(facts, names)?;
     check_publication_exists(facts, names)?;
-    covers(facts, names)?;
+    check_publication_covers_tables(facts, names)?;
     let Some(slot) = &facts.slot else {
         return Ok(());
     };
-    ours(slot, &facts.database, &names.slot)?;
-    // An active slot without a position is still being created for a command that has ended. The repair waits for it.
+    check_slot_is_ours(slot, &facts.database, &names.slot)?;
+    // An active slot without a confirmed LSN is still being created for a command that has ended. The repair waits for it.
     if slot.active && slot.confirmed_flush_lsn.is_some() {
-        return Err(held(&names.slot, facts));
+        return Err(slot_in_use_error(&names.slot, facts));
     }
     Ok(())
 }

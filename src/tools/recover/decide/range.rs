@@ -1,17 +1,19 @@
 //! Decides where the backfill of each table starts.
 //!
-//! [`horizon_to_find`] names a horizon, the caller looks it up, and [`requests`] applies this table. The first row
-//! that fits decides:
+//! The *gap* is the events that a damaged slot may not deliver. A *horizon* is a recorded LSN with the oldest
+//! transaction that was open there. [`horizon_to_find`] names a horizon, the caller looks it up, and [`requests`]
+//! applies this table. The first row that fits decides:
 //!
-//! | the operator's choice | condition | the backfill starts |
+//! | the operator's flag | condition | the backfill starts |
 //! |---|---|---|
 //! | `--all` | | At the table's first row |
 //! | `--since TIME` | The time is before the gap | At that time, or where it would without the flag if that is earlier |
 //! | `--since TIME` | | At that time |
-//! | None | The table has an unfinished backfill | Where that one started |
+//! | None, or `--accept-gap` | The table has an unfinished backfill | Where that one started |
+//! | None, `--since LSN` or `--accept-gap` | There is a horizon, but the slot never published the table | At the table's first row |
+//! | None, `--since LSN` or `--accept-gap` | There is a horizon | At the horizon's transaction |
+//! | `--accept-gap` | There is no horizon | At the table's first row |
 //! | None, or `--since LSN` | There is no horizon | Nowhere: the operator is asked |
-//! | None, or `--since LSN` | The slot never published the table | At the table's first row |
-//! | None, or `--since LSN` | | At the horizon's transaction |
 //!
 //! The start is then lowered so that it includes an unfinished backfill, and the rows that wait in a healthy slot.
 //! Otherwise those older rows would arrive after the backfill's newer ones.
@@ -107,18 +109,43 @@ pub fn requests(case: Case<'_>, horizons: &Horizons) -> Option<Vec<BackfillReque
     Some(requests)
 }
 
-/// Applies the table at the top of this file.
+/// Returns the start of one table, lowered so that no older row arrives after the backfill.
 fn start(
     case: Case<'_>,
     horizons: &Horizons,
     outbox: &str,
     table: &TableFacts,
 ) -> Option<BackfillStart> {
-    let recorded = case
+    let mut start = start_by_choice(case, horizons, outbox, table)?;
+    if let Some(backfill) = case.unfinished_backfill(outbox) {
+        let of_unfinished = backfill.since();
+        if is_still_valid(case, horizons, of_unfinished) {
+            start = start.union(of_unfinished);
+        } else if let Some(time) = of_unfinished.time {
+            // A restore has voided its transaction, but not its time.
+            start = start.union(BackfillStart::time(time));
+        }
+    }
+    if !case.has_gap() {
+        let passed = horizons.passed_by_slot.as_ref();
+        let of_waiting_rows =
+            passed.map_or(BackfillStart::ALL, |it| BackfillStart::transaction(it.xid));
+        start = start.union(of_waiting_rows);
+    }
+    Some(start)
+}
+
+/// Applies the table at the top of this file.
+fn start_by_choice(
+    case: Case<'_>,
+    horizons: &Horizons,
+    outbox: &str,
+    table: &TableFacts,
+) -> Option<BackfillStart> {
+    let of_unfinished = case
         .unfinished_backfill(outbox)
-        .map(|backfill| backfill.since());
-    let of_unfinished =
-        recorded.filter(|it| it.transaction.is_none() || has_same_xids(case, horizons));
+        .map(|backfill| backfill.since())
+        .filter(|start| is_still_valid(case, horizons, *start));
     let of_horizon = horizons.horizon().map(|horizon| {
         let is_continued = horizons.continued_tables.iter().any(|name| name == outbox);
         if is_new_to_slot(case, outbox, table) && !is_continued {
@@ -127,33 +154,25 @@ fn start(
             BackfillStart::transaction(horizon.xid)
         }
     });
-    let mut start = match (case.choice, of_unfinished, of_horizon) {
-        (Choice::AllRows, ..) => BackfillStart::ALL,
+    match (case.choice, of_unfinished, of_horizon) {
+        (Choice::AllRows, ..) => Some(BackfillStart::ALL),
         // The time alone would miss a row of the gap that the application has backdated.
         (Choice::SinceTime(time), None, Some(of_horizon))
             if case.has_gap() && horizons.is_before_gap(time) =>
         {
-            BackfillStart::time(time).and(of_horizon)
+            Some(BackfillStart::time(time).union(of_horizon))
         }
-        (Choice::SinceTime(time), ..) => BackfillStart::time(time),
-        (Choice::Gap | Choice::AcceptGap, Some(of_unfinished), _) => of_unfinished,
-        (_, _, Some(of_horizon)) => of_horizon,
-        (Choice::AcceptGap, _, None) => BackfillStart::ALL,
-        (Choice::Gap | Choice::SincePosition(_), _, None) => return None,
-    };
+        (Choice::SinceTime(time), ..) => Some(BackfillStart::time(time)),
+        (Choice::Gap | Choice::AcceptGap, Some(of_unfinished), _) => Some(of_unfinished),
+        (_, _, Some(of_horizon)) => Some(of_horizon),
+        (Choice::AcceptGap, _, None) => Some(BackfillStart::ALL),
+        (Choice::Gap | Choice::SincePosition(_), _, None) => None,
+    }
+}
 
-    // A restore voids the transaction of an unfinished backfill, but not its time.
-    let recorded_time = recorded.and_then(|it| it.time).map(BackfillStart::time);
-    if let Some(earlier) = of_unfinished.or(recorded_time) {
-        start = start.and(earlier);
-    }
-    if !case.has_gap() {
-        let passed = horizons.passed_by_slot.as_ref();
-        let of_waiting_rows =
-            passed.map_or(BackfillStart::ALL, |it| BackfillStart::transaction(it.xid));
-        start = start.and(of_waiting_rows);
-    }
-    Some(start)
+/// Returns whether a start that an earlier command has recorded still selects the same rows.
+fn is_still_valid(case: Case<'_>, horizons: &Horizons, start: BackfillStart) -> bool {
+    start.transaction.is_none() || has_same_xids(case, horizons)
 }
 
 /// Returns whether the rows still have the transaction IDs that earlier commands saw. A restore from a dump gives

@@ -358,7 +358,7 @@ fn a_time_before_the_gap_requests_at_least_the_rows_of_the_gap() {
                 choice: Choice::Gap,
                 ..case
             });
-            assert_eq!(start(case), of_gap.and(BackfillStart::time(time)));
+            assert_eq!(start(case), of_gap.union(BackfillStart::time(time)));
         }
     });
 }

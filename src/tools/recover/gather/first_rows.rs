@@ -2,7 +2,8 @@
 //!
 //! A request names a transaction or a time. The backfill begins at the lowest value of `order_by` among the rows of
 //! that transaction or time and later ones, and includes all rows after it. One old row that only looks new would
-//! therefore make it repeat most of the table.
+//! therefore make it repeat most of the table. A row *looks new* if an UPDATE, a rewrite of the table or a copy has
+//! given it a recent transaction.
 
 use crate::{
     postgres::{
@@ -19,24 +20,32 @@ use crate::{
     tools::recover::decide::{Case, Choice},
 };
 
+/// As the oldest transaction to consider, this excludes no row.
+const ANY_TRANSACTION: u64 = 0;
+
 /// A table, and the rows of it that the backfill is to publish.
 pub struct RequestedTable<'a> {
     pub reader: &'a Reader,
     pub request: BackfillRequest,
     /// `None`: the table has no requested row.
     pub first_row: Option<ReadFrom>,
-    /// The request had to be reduced to its time, and unpublished rows may have earlier times.
+    /// Old rows look new, so only the time of `--since TIME` selects the rows. An unpublished row may have an earlier time.
     pub may_miss_backdated_rows: bool,
 }
 
 impl<'a> RequestedTable<'a> {
-    /// Finds the first row of a request. Unless it `must_be_exact`, the ends of the index may stand for the whole table.
+    /// Finds the first row of a request.
+    ///
+    /// The exact answer may take a read of the whole table. Unless it `must_be_exact`, the first row may be estimated
+    /// from the lowest and the highest values of `order_by`. That misses a row between them that was written recently.
+    /// The publisher searches again, exactly, so the backfill itself misses no row.
     pub async fn find(
         reader: &'a Reader,
         request: BackfillRequest,
         must_be_exact: bool,
     ) -> anyhow::Result<Self> {
-        // After clean-up, an old row that an estimate has missed could stay the last event of its key.
+        // If clean-up has removed rows, an old row in the backfill could stay the last event of its key. The command
+        // must see that row to refuse it.
         let must_be_exact = must_be_exact || records::removed_rows(reader).await? > 0;
         Ok(RequestedTable {
             reader,
@@ -72,7 +81,7 @@ impl<'a> RequestedTable<'a> {
         }
         Ok(
             before_slot::was_written_before_slot(reader, slot, first).await?
-                || rewritten::is_rewritten(reader, slot, first, 0).await?,
+                || rewritten::is_rewritten(reader, slot, first, ANY_TRANSACTION).await?,
         )
     }
 }
@@ -83,6 +92,7 @@ pub async fn find<'a>(
     readers: &'a [Reader],
     requests: Vec<BackfillRequest>,
 ) -> anyhow::Result<Vec<RequestedTable<'a>>> {
+    // The slot must not seem complete only because an estimate has missed a row that it lacks.
     let must_be_exact = case.compares_slot_with_tables();
     let mut tables = Vec::new();
     for (reader, request) in readers.iter().zip(requests) {
@@ -95,7 +105,8 @@ pub async fn find<'a>(
             let time = request.since.time.unwrap_or(chosen);
             request.since = BackfillStart::time(time);
             table = RequestedTable::find(reader, request, must_be_exact).await?;
-            let safe_time = before_slot::time_of_first_later_row(reader, &case.names.slot).await?;
+            // A backfill from this time or an earlier one includes every row that may be unpublished.
+            let safe_time = before_slot::latest_safe_start_time(reader, &case.names.slot).await?;
             table.may_miss_backdated_rows = safe_time.is_none_or(|safe_time| safe_time < time);
         }
         tables.push(table);

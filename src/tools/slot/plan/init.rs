@@ -65,7 +65,7 @@ pub fn plan(
     let requests = options.include_existing.then(|| all_rows(names));
     let mut costs = Vec::new();
     if requests.is_some() {
-        costs.extend(risks::rows_of_any_age(names, survey));
+        costs.extend(risks::old_rows_after_newer_events(names, survey));
     }
     if !facts.state.is_created() {
         let peers = peers.filter(|_| facts.state.is_absent());

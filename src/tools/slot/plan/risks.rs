@@ -1,4 +1,10 @@
-//! The costs that several commands share, and the ways to avoid them. [`survey`](super::survey) defines the kinds of former table.
+//! The costs that several commands share, and the ways to avoid them.
+//!
+//! A [`Cost`] is something that a command gives up. One that has a way to avoid it, from `.instead(way)` or
+//! `Cost::unchecked`, makes the command **refuse** without `--force`. Any other is only printed.
+//!
+//! A *former table* is one that the slot was recorded to publish, and that the configuration no longer has. It is
+//! *replaced* if a configured table has taken its name. Otherwise it is *left out*: the publisher would pass its events.
 
 use super::{Cost, CostKind, ReplacedTable, StrandedRows, Survey};
 use crate::{
@@ -7,9 +13,9 @@ use crate::{
     postgres::{
         outbox::unpublished::before_slot::OldRows,
         slot::{
-            diagnosis::health,
+            diagnosis::health as check_health,
             facts::{Names, SlotFacts},
-            health::{OWN_SLOT, unmoved},
+            health::{OWN_SLOT, unmoved as check_not_moved},
             outboxes::{FormerTable, are_left_out_gone, former_tables, left_out},
         },
     },
@@ -33,7 +39,7 @@ pub(super) fn accepted(facts: &SlotFacts) -> SlotFacts {
 /// Returns whether a publisher could read the slot once the publication is accepted.
 pub fn is_readable_if_accepted(facts: &SlotFacts, names: &Names) -> bool {
     let facts = accepted(facts);
-    health(&facts, names).is_ok() && unmoved(&facts, names).is_ok()
+    check_health(&facts, names).is_ok() && check_not_moved(&facts, names).is_ok()
 }
 
 /// Returns the cost of no longer publishing the tables that are left out. The first row that fits decides:
@@ -201,8 +207,9 @@ pub fn backfills_left_out(facts: &SlotFacts, names: &Names) -> Option<Cost> {
     (!tables.is_empty()).then(|| Cost::new(CostKind::Events, what))
 }
 
-/// Returns the costs of a backfill that may reach back to any row. Its old rows could follow newer events of their keys.
-pub fn rows_of_any_age(names: &Names, survey: &Survey) -> Vec<Cost> {
+/// Returns the costs of a backfill that may reach back beyond the unpublished rows, as with `--all` or `--since`. It could
+/// publish an old row after a newer event of the same key.
+pub fn old_rows_after_newer_events(names: &Names, survey: &Survey) -> Vec<Cost> {
     let mut costs = Vec::from_iter(survey.old_rows.iter().map(rows_from_before_slot));
     // The dead letter of a logical message has no value of `order_by` either, and nothing tells the two apart.
     if survey.letters.has_unranked && !names.messages {
@@ -212,7 +219,7 @@ pub fn rows_of_any_age(names: &Names, survey: &Survey) -> Vec<Cost> {
     costs
 }
 
-/// The command refuses only if it can name the rows to remove.
+/// Returns the cost of publishing rows that are older than the slot. The command refuses only if it can name the rows to remove.
 fn rows_from_before_slot(old_rows: &OldRows) -> Cost {
     let table = &old_rows.table;
     let effect = "If such a row is published, an old event can become the last record of its key";
@@ -231,10 +238,15 @@ fn rows_from_before_slot(old_rows: &OldRows) -> Cost {
     ))
 }
 
-/// Returns the cost of ending a backfill early, or the slot's repeat of its rows. Only their values of `order_by` then keep
-/// the open dead letters in order.
+/// Returns the cost of interrupting a backfill that is under way. Only their values of `order_by` then keep the open dead
+/// letters in order.
+///
+/// Rows that commit while a backfill runs are in the slot too, so the slot delivers them a second time afterwards. The
+/// backfill counts as under way until the slot has passed them.
 pub fn interrupted_backfill(facts: &SlotFacts, survey: &Survey) -> Option<Cost> {
-    let is_under_way = facts.to_publish().is_some() || facts.repeats_to().is_some();
+    let has_due_backfill = facts.to_publish().is_some();
+    let will_slot_repeat_backfilled_rows = facts.repeats_to().is_some();
+    let is_under_way = has_due_backfill || will_slot_repeat_backfilled_rows;
     let what = "open dead letters of one key have the same value of `order_by`, and can change their order if the backfill is interrupted";
     let cost = Cost::new(CostKind::Order, what.into()).instead(CLOSE_LETTERS.to_owned());
     (is_under_way && survey.letters.has_ties).then_some(cost)
