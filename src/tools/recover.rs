@@ -115,7 +115,9 @@ pub async fn recover(setup: &Setup, config: &Config, options: Options) -> anyhow
         Report::new(case, Outcome::NothingToRecover)
     };
     printer.closing_notes()?;
-    setup.record_rows_before_slot().await?;
+    if !options.dry_run {
+        setup.record_rows_before_slot().await?;
+    }
     Ok(report)
 }
 
