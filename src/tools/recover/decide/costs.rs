@@ -30,19 +30,17 @@ use crate::{
     os::terminal::quantity,
     postgres::slot::{
         condition::has_new_filters,
-        facts::SlotFacts,
         outboxes::{fate::Fate, former_tables},
     },
-    tools::slot::plan::{Cost, CostKind, Decoding, risks},
+    tools::slot::plan::{
+        Cost, CostKind, Decoding,
+        risks::{self, RESCUE, may_have_streamed_partitions},
+    },
 };
 
 const RAISE_TIMEOUT: &str = "The slot could not be compared with the tables in time: run `walpost recover` again with a longer `--timeout`";
 
 const REPAIR_DECODING: &str = "Repair what the warning names, so that the slot can be read";
-
-/// The last way to save events that no publisher can read from the slot.
-const RESCUE: &str = "read the events from a copy of the slot and insert them again, as \"Events that no publisher can read\" in \
-    `walpost docs recovery` shows";
 
 pub(super) fn of_repair(case: Case<'_>, evidence: &Evidence, repair: Repair) -> Vec<Cost> {
     let mut costs = of_any_repair(case, evidence);
@@ -192,15 +190,6 @@ fn unchecked_partitions(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
     Some(waive_if_accepted(case, Cost::unchecked(what, way.into())))
 }
 
-/// Returns whether `publish_via_partition_root` may have been off for a partitioned table.
-fn may_have_streamed_partitions(facts: &SlotFacts) -> bool {
-    let mut tables = facts.tables.iter().flat_map(|found| &found.table);
-    let fingerprints = facts.state.fingerprint().zip(facts.fingerprint());
-    let has_same_options =
-        fingerprints.is_some_and(|(recorded, today)| recorded.has_same_pg_publication(&today));
-    tables.any(|table| table.is_partitioned()) && !has_same_options
-}
-
 /// Returns the cost of dropping a slot that was not compared with the tables to its end.
 fn unchecked_drop(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
     let names = case.names;
@@ -266,9 +255,7 @@ fn way_to_save_events(case: Case<'_>, evidence: &Evidence) -> String {
     } else if risks::is_readable_if_accepted(facts, names) {
         risks::accept_under_former_name(facts, names)
     } else {
-        format!(
-            "If `postgres.publication` was changed, set it back, and repeat this command. Otherwise {RESCUE}"
-        )
+        format!("Set `postgres.publication` back if it was changed, or else {RESCUE}")
     }
 }
 

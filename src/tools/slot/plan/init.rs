@@ -122,6 +122,8 @@ pub fn can_accept(facts: &SlotFacts, names: &Names) -> bool {
     fit_to_run(&risks::accepted(facts), names).is_ok()
 }
 
+const REMOVE_CAUSE: &str = "Remove the cause that the warning names, and repeat this command";
+
 /// A publisher stops at a change from a time when no publication had the configured name. Another name may still decode it.
 fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option<Cost> {
     let Names {
@@ -154,6 +156,14 @@ fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option
             };
             Some(Cost::new(CostKind::Events, what).instead(way))
         }
+        Decoding::NoAnswer
+            if facts.slot_has_wal() && risks::may_have_streamed_partitions(facts) =>
+        {
+            let what = format!(
+                "cannot check whether slot {slot} has rows under the name of a partition, which the publisher would pass"
+            );
+            Some(Cost::unchecked(what, REMOVE_CAUSE.into()))
+        }
         Decoding::NoAnswer => {
             // A rename updates the row in `pg_publication`, so an unchanged row has kept its name.
             let (recorded, today) = facts.state.fingerprint().zip(facts.fingerprint())?;
@@ -163,8 +173,7 @@ fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option
                 "cannot check whether slot {slot} can be decoded with publication {publication}, so the events that only the slot has \
                  may be lost"
             );
-            let way = "Remove the cause that the warning names, and repeat this command";
-            (!is_same).then(|| Cost::unchecked(what, way.into()))
+            (!is_same).then(|| Cost::unchecked(what, REMOVE_CAUSE.into()))
         }
     }
 }

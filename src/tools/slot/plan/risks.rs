@@ -28,6 +28,19 @@ pub(super) const CLOSE_LETTERS: &str =
 const RECREATE_TABLE: &str = "To publish them first, create the table again, add it to the publication and to the configuration, run \
     `walpost recover`, start the publisher, and run `walpost drain`. Then remove its `[[outbox]]`, and follow `walpost status`";
 
+/// The last way to save events that no publisher can read from the slot.
+pub const RESCUE: &str = "read the events from a copy of the slot and insert them again, as \"Events that no publisher can read\" in \
+    `walpost docs recovery` shows";
+
+/// Returns whether `publish_via_partition_root` may have been off for a partitioned table.
+pub fn may_have_streamed_partitions(facts: &SlotFacts) -> bool {
+    let mut tables = facts.tables.iter().flat_map(|found| &found.table);
+    let fingerprints = facts.state.fingerprint().zip(facts.fingerprint());
+    let has_same_options =
+        fingerprints.is_some_and(|(recorded, today)| recorded.has_same_pg_publication(&today));
+    tables.any(|table| table.is_partitioned()) && !has_same_options
+}
+
 /// Returns the facts as they are once the publication is accepted.
 pub(super) fn accepted(facts: &SlotFacts) -> SlotFacts {
     let mut facts = facts.clone();
@@ -160,7 +173,8 @@ fn stranded_rows_of(table: &ReplacedTable) -> Cost {
         }
         StrandedRows::Unchecked(why) => {
             let way = format!(
-                "Remove that cause, or copy its unpublished rows into {outbox} (`walpost docs recovery`), and repeat this command"
+                "Remove that cause and repeat this command, or copy its unpublished rows into {outbox} (`walpost docs recovery`) and add \
+                 --force"
             );
             Cost::unchecked(cannot_check(why), way)
         }

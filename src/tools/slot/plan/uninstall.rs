@@ -279,6 +279,9 @@ fn why_unchecked(facts: &SlotFacts, backlog: &Backlog) -> Option<String> {
     if backlog.is_partial {
         return Some("the slot has too much WAL to search".into());
     }
+    if facts.slot_has_wal() && risks::may_have_streamed_partitions(facts) {
+        return Some("it may have rows under the name of a partition".into());
+    }
     let mut tables = backlog.tables.iter();
     let unknown = tables.find(|table| table.rows > 0 && table.deleted.is_none())?;
     Some(format!(
@@ -301,6 +304,13 @@ fn rows_that_stay(waiting: &WaitingRows) -> Option<String> {
 }
 
 fn way_to_drain(facts: &SlotFacts, names: &Names, shared: &Shared) -> String {
+    if facts.publication.is_none() {
+        return format!(
+            "No publisher can run without the publication, so --force is safe if `walpost drain` ended with 0 after the last event, or \
+             else {}",
+            risks::RESCUE
+        );
+    }
     let mut way = DRAIN.to_owned();
     if needs_recovery(facts, names) {
         way.insert_str(0, "Run `walpost recover`. ");

@@ -92,6 +92,19 @@ fn a_slot_that_no_publisher_can_read_on_is_dropped_only_by_force() {
 }
 
 #[test]
+fn uninstall_says_when_force_is_safe_without_the_publication() {
+    let (scene, walpost) = deleted_backlog();
+    scene.sql.run(&format!("DROP PUBLICATION {}", scene.tag));
+    scene.insert("b", 1);
+    walpost
+        .command(&["uninstall", "--yes"])
+        .expect(4, &["--force is safe if", "no publisher can read"]);
+    walpost
+        .command(&["uninstall", "--yes", "--force"])
+        .expect(0, &["dropped slot"]);
+}
+
+#[test]
 fn the_recorded_publication_is_accepted_without_a_copy_of_the_slot() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
@@ -128,6 +141,14 @@ fn rows_under_the_name_of_a_partition_are_not_passed_if_only_the_slot_has_them_o
         4,
         &["the only copy of 1 event under the name of a partition"],
     );
+    for unchecked in [
+        &["uninstall", "--yes"][..],
+        &["init", "--accept-publication", "--timeout", "1ms"],
+    ] {
+        walpost
+            .command(unchecked)
+            .expect(4, &["under the name of a partition"]);
+    }
     scene
         .sql
         .run("INSERT INTO outbox OVERRIDING SYSTEM VALUE SELECT * FROM saved WHERE seq = 1");
