@@ -451,7 +451,7 @@ tests:
     promql_expr_test:
       - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="WalpostConsumerNotReady"}', value: 5}]
+        exp_samples: [{labels: '{alertname="WalpostConsumerNotReady"}', value: 8}]
   - name: The alert has no gap when a consumer's process is replaced while its handler is down
     interval: 1m
     input_series:
@@ -461,4 +461,4 @@ tests:
     promql_expr_test:
       - expr: sum by (alertname, instance) (count_over_time(ALERTS{alertstate="firing"}[1h]))
         eval_time: 30m
-        exp_samples: [{labels: '{alertname="WalpostConsumerNotReady"}', value: 15}]
+        exp_samples: [{labels: '{alertname="WalpostConsumerNotReady"}', value: 18}]

@@ -183,3 +183,36 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 80m
         exp_samples: []
+  - name: One consumer is behind, another is not ready, and walpost is restarted
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x19 0 1x14}
+      - {series: 'walpost_consumer_oldest_unapplied_seconds{job="walpost",instance="a",consumer="stock"}', values: 900x19 stale 900x9 0x4}
+      - {series: 'walpost_consumer_ready{job="walpost",instance="a",consumer="mail"}', values: 0x19 stale 0x9 1x4}
+    promql_expr_test:
+      - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[14m30s]) == 15)
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="WalpostConsumerBehind"}', value: 1}, {labels: '{alertname="WalpostConsumerNotReady"}', value: 1}]
+      - expr: count by (alertname) (ALERTS{alertstate="firing"})
+        eval_time: 35m
+        exp_samples: []
+  - name: Clean-up fails, and walpost is restarted
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x69 0 1x9}
+      - {series: 'walpost_cleanup_last_success_timestamp_seconds{job="walpost",instance="a",outbox="outbox"}', values: -100000x69 stale -100000x9}
+    promql_expr_test:
+      - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[14m30s]) == 15)
+        eval_time: 80m
+        exp_samples: [{labels: '{alertname="WalpostCleanupStale"}', value: 1}]
+  - name: Events are slow, and the first ones after a restart of walpost take some minutes
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x19 0 1x14}
+      - {series: 'walpost_publish_latency_seconds_bucket{job="walpost",instance="a",le="5"}', values: 0x19 stale 0x14}
+      - {series: 'walpost_publish_latency_seconds_bucket{job="walpost",instance="a",le="15"}', values: 0+60x19 stale 0x3 60+60x10}
+      - {series: 'walpost_publish_latency_seconds_bucket{job="walpost",instance="a",le="+Inf"}', values: 0+60x19 stale 0x3 60+60x10}
+    promql_expr_test:
+      - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[14m30s]) == 15)
+        eval_time: 30m
+        exp_samples: [{labels: '{alertname="WalpostSlow"}', value: 1}]

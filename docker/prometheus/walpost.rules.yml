@@ -9,7 +9,7 @@
 # An alert outlasts an unrelated outage. A process reports no figure that it does not know, so without PostgreSQL or during its own
 # restart many are absent. A rule whose alert fires then reads the last value instead, with `last_over_time`. If a figure is also
 # absent while all is well, `unless` names a metric whose presence tells the two cases apart. `keep_firing_for` is for the figures
-# that are present again before they are right. It needs Prometheus 2.42.
+# that are present again before they are right, and for those that only a restart of walpost hides. It needs Prometheus 2.42.
 groups:
   - name: walpost
     rules:
@@ -354,6 +354,7 @@ groups:
           histogram_quantile(0.99, sum by (job, namespace, le) (rate(walpost_publish_latency_seconds_bucket[5m]))) > 5
           unless on (job, namespace) ALERTS{alertstate="firing",alertname=~"WalpostNotReady|WalpostBackfill|WalpostStalled"}
         for: 10m
+        keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
           summary: "One event of a hundred of {{ $labels.job }} takes longer than {{ $value | humanizeDuration }}"
@@ -365,6 +366,7 @@ groups:
         # Meaning: Published rows are not removed from the table.
         expr: time() - walpost_cleanup_last_success_timestamp_seconds > 86400
         for: 1h
+        keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
           summary: "Table {{ $labels.outbox }} was last cleaned up {{ $value | humanizeDuration }} ago"
@@ -413,7 +415,7 @@ groups:
       # The five minutes are in the expression, because `for` would add up the processes of a rolling restart. Once the alert
       # fires, any process that is not ready keeps it firing, so that replacing the processes does not page a second time.
       - alert: WalpostConsumerNotReady
-        # Meaning: A process of a consumer has not been ready for five minutes, so the events of some or all partitions wait. It ends when all processes of the consumer are ready.
+        # Meaning: A process of a consumer has not been ready for five minutes, so the events of some or all partitions wait. It ends three minutes after all processes of the consumer are ready.
         expr: |
           count by (job, namespace, consumer) (walpost_consumer_ready == 0)
           and on (job, namespace, consumer) (
@@ -421,6 +423,7 @@ groups:
             unless max_over_time(walpost_consumer_ready[5m]) == 1
             or ALERTS{alertstate="firing",alertname="WalpostConsumerNotReady"}
           )
+        keep_firing_for: 3m
         labels: {severity: critical}
         annotations:
           summary: "Consumer {{ $labels.consumer }} is not ready in {{ $value }} of its processes"
@@ -434,6 +437,7 @@ groups:
           max by (job, namespace, consumer) (walpost_consumer_oldest_unapplied_seconds) > 300
           unless on (job, namespace, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerNotReady"}
         for: 10m
+        keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
           summary: "Consumer {{ $labels.consumer }} is {{ $value | humanizeDuration }} behind"
