@@ -323,6 +323,35 @@ test("if a listed dead letter has changed, nothing is done, and the reason stays
   await tab.close(CONFLICT);
 });
 
+test("a refused reason is offered again only for the same dead letter", async () => {
+  const [one, other] = await store("refused", 2);
+  const tab = await Tab.open(browser, `${publisher.url}?topic=refused`, { token });
+  await tab.page.route(/\/ignore/, (route) => route.fulfill({ status: 409, json: { error: "it has changed" } }));
+  const reasonOf = async (/** @type {string} */ id) => {
+    await tab.button(`Open dead letter ${id}`).press("i");
+    await tab.shows("#confirm-title", `Ignore dead letter ${id}?`);
+    return tab.page.locator("#confirm-reason").inputValue();
+  };
+  await reasonOf(one);
+  await tab.page.keyboard.type("obsolete\n");
+  await tab.shows("#confirm-error", "Nothing was done");
+  await tab.button("Cancel").click();
+  assert.equal(await reasonOf(one), "obsolete");
+  await tab.button("Cancel").click();
+  assert.equal(await reasonOf(other), "");
+  await tab.close(CONFLICT);
+  await scene.sql("DELETE FROM walpost.dead_letter WHERE topic = 'refused'");
+});
+
+test("a command has its values quoted, and is shown whole or not at all", async () => {
+  const tab = await Tab.open(browser, publisher.url);
+  const call = (/** @type {string} */ file, /** @type {string} */ code) => tab.page.evaluate(`import("./page/${file}.js").then((it) => void (window.result = it.${code})).then(() => result)`);
+  assert.equal(await call("format", `commandLine("show", 7, "o'b $x", "")`), "walpost show 7 'o'\\''b $x' ''");
+  await call("actions", 'reportDone("Done.", ["undo: `walpost resend" + " 1234".repeat(300) + "`", "see `walpost status`"])');
+  await tab.shows("#result", "Done. Undo: (the command is too long to show). See walpost status.");
+  await tab.close();
+});
+
 test("form, address and list agree after Back, after typing, and after Lock", async () => {
   const [[one], [other]] = [await store("one", 1), await store("other", 1)];
   const tab = await Tab.open(browser, `${publisher.url}?topic=other`, { token });
@@ -388,13 +417,15 @@ test("ticks last through pages, a long list is ignored whole, and the audit log 
   await tab.page.getByLabel("Select all on this page").check();
   await tab.button("Older").click();
   await tab.shows("#matches", "50 selected, 50 of them not on this page");
+  await store("many", 2);
   await tab.button("Select all that match (1,100)").click();
   await tab.button("Ignore…").click();
+  await tab.shows("#confirm-subject", "2 more than the 1,100 that it showed");
   await tab.page.keyboard.type("the last of many");
   await store("many", 1);
   await tab.press("Enter");
-  await tab.shows("#result", /^1,100 dead letters ignored\.Dismiss/);
-  assert.equal(await countsOf("many"), "1 dead, 1100 ignored");
+  await tab.shows("#result", /^1,102 dead letters ignored\.Dismiss/);
+  assert.equal(await countsOf("many"), "1 dead, 1102 ignored");
 
   await tab.shows("#audit-table", "the last of many");
   await tab.button("Older entries").click();
@@ -507,8 +538,21 @@ test("a consumer says that it is behind, and which server fails", async (context
   context.after(() => consumer.stop());
   const tab = await Tab.open(browser, consumer.url);
   await tab.shows("h1", /^Consuming$/);
-  await scene.sql(`INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, occurred_at) VALUES ('slow', 'late', 'Changed', '{}', now() - interval '4 min')`);
+
+  // A backdated event that is being applied is no backlog.
+  const backdated = { oldest_unapplied_seconds: 3600, backlog: null, partitions: [{ partition: 0, lag: 0 }] };
+  await tab.page.route(/api\/(status|overview)/, async (route) => {
+    const real = await (await route.fetch()).json();
+    await route.fulfill({ json: { ...real, ...backdated, consumers: real.consumers?.map((/** @type {object} */ one) => ({ ...one, ...backdated })) } });
+  });
+  await tab.shows("#figures", /Oldest unapplied60\smin/);
+  await tab.shows("[data-tone=good] h1", /^Consuming$/);
+  await tab.page.unrouteAll({ behavior: "wait" });
+
+  await scene.sql(`INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, occurred_at)
+    SELECT 'slow', 'late', 'Changed', '{}', now() - interval '4 min' FROM generate_series(1, 20)`);
   await tab.shows("[data-tone=warn] h1", /^Consuming, \d min behind$/);
+  await tab.shows("#summary", "The backlog");
   await photograph(tab, "behind");
   await scene.sql("DELETE FROM public.brake");
   await tab.shows("[data-tone=good] h1", /^Consuming$/);

@@ -6,7 +6,7 @@ import { mayChange } from "./access.js";
 import { Refused, messageOf, readAuditLog, readLetter, request } from "./api.js";
 import { whoOf } from "./audit.js";
 import { button, byId, facts, make, onSubmit, prose, setText, showText } from "./dom.js";
-import { capital, clock, cut, joined, plural } from "./format.js";
+import { capital, clock, cut, cutMessage, joined, plural } from "./format.js";
 
 /** @import { Letter, Offer } from "./api.js" */
 
@@ -25,7 +25,9 @@ export const actionEvents = new EventTarget();
 /** What the open dialog does when it is confirmed. @type {((closed: AbortSignal) => Promise<void>) | null} */
 let confirmed = null;
 let closing = new AbortController();
-/** The last action failed, so its reason is offered again. */
+/** The consumer and the ids that the last dialog named. */
+let asked = "";
+/** Its action failed, so its reason is offered again for the same dead letters. */
 let hasFailed = false;
 
 /** @param {Offer} offer */
@@ -59,11 +61,14 @@ export function report(tone, text) {
 
 /** @param {string} text @param {string[]} warnings @param {"good" | "warn" | "bad"} [tone] */
 export function reportDone(text, warnings, tone = warnings.length ? "warn" : "good") {
-  report(tone, cut([text, ...warnings.map((warning) => `${capital(warning)}.`)].join(" "), 1500));
+  report(tone, cutMessage([text, ...warnings.map((warning) => `${capital(warning)}.`)].join(" "), 1500));
 }
 
-/** @param {Offer} offer @param {string} what @param {Node} subject @param {(closed: AbortSignal) => Promise<void>} send */
-export function ask(offer, what, subject, send) {
+/**
+ * @param {Offer} offer @param {{consumer: string, ids: number[]}} letters @param {string} what @param {Node} subject
+ * @param {(closed: AbortSignal) => Promise<void>} send
+ */
+export function ask(offer, { consumer, ids }, what, subject, send) {
   const { verb } = offer;
   setText(byId("confirm-title"), `${capital(verb)} ${what}?`);
   byId("confirm-subject").replaceChildren(subject);
@@ -71,6 +76,9 @@ export function ask(offer, what, subject, send) {
   showText(byId("confirm-error"), "");
   byId("confirm-why").hidden = reason.disabled = verb !== "ignore";
   showProgress("");
+  const named = JSON.stringify([consumer, ids.toSorted((a, b) => a - b)]);
+  hasFailed &&= named === asked;
+  asked = named;
   if (!hasFailed) reason.value = "";
   setText(submit, labelOf(offer));
   submit.className = verb === "ignore" ? "danger" : "primary";
@@ -133,7 +141,7 @@ export function askOne(offer, letter) {
   const holds = letter.held ? `${plural(letter.held, "event")} held behind it` : "";
   const subject = facts([["Owner", ownerOf(letter)], ["Key", describeKey(letter)], ["Topic", cut(letter.topic, 300)], ["Event id", event], ["Holds", holds]]);
   const whose = `(${joined(ownerOf(letter), event && `event ${event}`)})`;
-  ask(offer, `dead letter ${id}`, subject, async () => {
+  ask(offer, { consumer, ids: [id] }, `dead letter ${id}`, subject, async () => {
     const body = verb === "ignore" ? { reason: reason.value } : { from_table };
     try {
       const answer = await request(`dead-letters/${id}/${verb}`, { query: { consumer }, body });
@@ -168,7 +176,7 @@ async function follow(id, consumer, name, whose) {
     if (!toast.isConnected) return;
     if (!letter || letter.outcome === "queued") continue;
     if (letter.outcome === "delivered") report("good", `${name} is ${consumer ? "applied" : "published"} ${whose}.`);
-    else if (letter.outcome === "failed") report("bad", `${name} failed again ${whose}: ${cut(letter.error_text ?? "", 400)}`);
+    else if (letter.outcome === "failed") report("bad", `${name} failed again ${whose}: ${cutMessage(letter.error_text ?? "", 400)}`);
     else report("warn", `${name} is ${letter.status} ${whose}. ${letter.meaning}`);
     return void outcomeKnown();
   }

@@ -14,6 +14,7 @@ import { count, plural } from "./format.js";
  * @property {number} held those that have this status
  * @property {string | undefined} code the filter, with which a replay accepts that code's risk
  * @property {[string, string][]} filters those of the list, by their labels
+ * @property {string} reread how the list changed when it was read again to select it, or ""
  */
 
 /** The most ids that the server takes in one request. */
@@ -26,7 +27,7 @@ const IDS_IN_ADDRESS = 400;
 const NAMED_IDS = 50;
 
 /** @param {Offer} offer @param {Group} group @param {Letter} letter one of their list */
-export function askMany(offer, { ids, others, held, code, filters }, letter) {
+export function askMany(offer, { ids, others, held, code, filters, reread }, letter) {
   const { verb, statuses } = offer;
   const { consumer = "" } = letter;
   const past = verb === "replay" ? "queued for replay" : "ignored";
@@ -69,12 +70,13 @@ export function askMany(offer, { ids, others, held, code, filters }, letter) {
   const subject = facts([
     ["Owner", ownerOf(letter)],
     ...filters,
+    ["List", reread],
     ["Selected", ids.length <= NAMED_IDS ? ids.toSorted((a, b) => a - b).join(", ") : ""],
     ["Held", held ? `${count(held)} of them, which never failed` : ""],
     ["Left out", others ? `${count(others)} with another status or code` : ""],
     ["Batches", isAllOrNone ? "" : `${count(BATCH)} at a time. One that no longer allows this when its turn comes is left out`],
   ]);
-  ask(offer, plural(ids.length, "dead letter"), subject, async (closed) => {
+  ask(offer, { consumer, ids }, plural(ids.length, "dead letter"), subject, async (closed) => {
     try {
       while (rest.length && !closed.aborted) {
         if (ids.length > BATCH) showProgress(`${count(done.length)} of ${count(ids.length)} are ${past}. Cancel stops after this batch.`);

@@ -5,7 +5,7 @@ import { askOne, describeKey, labelOf, ownerOf } from "./actions.js";
 import { Refused, messageOf, readAuditLog, readLetter, request } from "./api.js";
 import { detailsOf, whoOf } from "./audit.js";
 import { button, byId, facts, make, rebuild, setParameters, setText, showText } from "./dom.js";
-import { bytes, capital, count, cut, joined, moment, plural } from "./format.js";
+import { bytes, capital, commandLine, count, cut, joined, moment, plural } from "./format.js";
 
 /** @import { AuditEntry, Letter } from "./api.js" */
 
@@ -115,8 +115,8 @@ export function openLetter() {
   return shown?.letter;
 }
 
-/** @param {{id: number, consumer: string}} letter */
-const printCommand = ({ id, consumer }) => `walpost dead-letters ${consumer ? `--consumer ${consumer.replace(/[^\w.-]/gu, "\\$&")} ` : ""}show ${id} --json`;
+/** Without `=`, a name with a leading dash would begin a flag. @param {{id: number, consumer: string}} letter */
+const printCommand = ({ id, consumer }) => commandLine("dead-letters", ...(consumer ? [`--consumer=${consumer}`] : []), "show", id, "--json");
 
 /** The payload is shown as stored: parsing JSON would round its large numbers. @param {Record<string, any>} stored */
 function payloadText({ id, consumer, payload: text, payload_base64: encoded, raw }) {

@@ -67,6 +67,19 @@ export function cut(text, length) {
   return text.length > length ? `${text.slice(0, length)}…` : text;
 }
 
+/** Cuts a message. A command that does not fit is left out, because its start may name another id. @param {string} text @param {number} length */
+export function cutMessage(text, length) {
+  const parts = text.split(/(`walpost [^`]+`)/);
+  const fitting = parts.reduce((before, part, index) => before + (index % 2 && before.length + part.length > length ? "(the command is too long to show)" : part));
+  return cut(fitting, length);
+}
+
+/** A command of walpost, with each word quoted for the shell if it needs that. @param {...(string | number)} words */
+export function commandLine(...words) {
+  const quoted = words.map(String).map((word) => (/^[\w.=-]+$/.test(word) ? word : `'${word.replaceAll("'", "'\\''")}'`));
+  return ["walpost", ...quoted].join(" ");
+}
+
 /** Joins the parts that are not empty. @param {...(string | false | null | undefined | 0)} parts */
 export function joined(...parts) {
   return parts.filter(Boolean).join(" · ");

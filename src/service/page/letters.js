@@ -51,6 +51,8 @@ const selection = new Map();
 let wholeOf = null;
 /** The next list is read with all its ids, and selected. */
 let wantsWhole = false;
+/** How many the list showed before that read, and how many the read selected. @type {{shown: number, read: number} | null} */
+let reread = null;
 /** Where a selection with Shift begins. @type {Row | null} */
 let anchor = null;
 let consumer = "";
@@ -140,7 +142,16 @@ export function clearSelection() {
   selection.clear();
   wholeOf = null;
   wantsWhole = false;
+  reread = null;
   showToolbar();
+}
+
+/** Says how a selection differs from the list that the operator saw. Equal counts do not prove equal dead letters. */
+function describeReread() {
+  if (!reread) return "";
+  const { shown, read } = reread;
+  const difference = read === shown ? "as many as" : `${count(Math.abs(read - shown))} ${read > shown ? "more" : "fewer"} than`;
+  return `Read again to select it: ${difference} the ${count(shown)} that it showed. It may have others in place of some`;
 }
 
 /** Selects the dead letters of all pages, as the answer has them that the rows are from. */
@@ -245,7 +256,11 @@ export async function refreshLetters(isAsked = false) {
     rows.forEach((row) => showRow(row, letters.find((letter) => letter.id === row.letter.id) ?? row.letter));
     showText(byId("newer"), waits ? (added ? `${count(added)}${added === PAGE ? "+" : ""} new` : "Update list") : "");
     showText(byId("letters-error"), "");
-    if (wantsWhole) selectWhole();
+    if (wantsWhole) {
+      const before = reread;
+      selectWhole();
+      reread = wholeOf && before && { ...before, read: selection.size };
+    }
   } catch (error) {
     if (mine !== newestRequest) return;
     showText(byId("letters-error"), joined("The list is not up to date", messageOf(error)));
@@ -253,6 +268,7 @@ export async function refreshLetters(isAsked = false) {
     if (tbody.dataset.outdated) {
       list = null;
       wantsWhole = false;
+      reread = null;
       replaceRows([]);
     }
     byId("letters-empty").hidden = true;
@@ -350,6 +366,7 @@ export function actOnList(verb) {
     held: chosen.filter(([, member]) => member.status === "held").length,
     code: query.code,
     filters: describeFilters(query, found),
+    reread: describeReread(),
   };
   askMany(offer, group, rows[0].letter);
 }
@@ -388,6 +405,7 @@ byId("select-matching").addEventListener("click", async () => {
   selectWhole();
   if (!wholeOf) {
     wantsWhole = true;
+    reread = { shown: totalOf(list?.found), read: 0 };
     await refreshLetters(true);
   }
   byId("select-none").focus();

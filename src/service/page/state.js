@@ -11,7 +11,7 @@ import { capital, clock, count, duration, joined, moment, plural, relative } fro
  * @typedef {{tone: Tone, name: string, text: string}} Stop one part of the path
  */
 
-/** A process whose oldest event has waited for this many seconds is behind. */
+/** A publisher whose oldest event has waited for this many seconds is behind. */
 const BEHIND = 30;
 
 /** So is a consumer with a lasting backlog, after this many. The server judges a slot's lag by the same time. */
@@ -152,10 +152,11 @@ export function oldestOf(one) {
   return one.oldest_unapplied_seconds ?? (one.ready && one.partitions.every((partition) => partition.lag === 0) ? 0 : null);
 }
 
-/** @param {Consumer} one */
+/** The age is the event's own time, which may be backdated. So it counts alone only while the lag is unknown. @param {Consumer} one */
 export function isBehind(one) {
   const oldest = oldestOf(one);
-  return oldest === null ? one.backlog !== null : oldest >= (one.backlog ? BEHIND_WITH_BACKLOG : BEHIND);
+  if (one.backlog) return oldest === null || oldest >= BEHIND_WITH_BACKLOG;
+  return lagOf(one.partitions) === null && (oldest ?? 0) >= BEHIND;
 }
 
 /** @param {Consumer["backlog"] & {}} backlog */
@@ -284,7 +285,7 @@ export function showState(process, answeredAt) {
   setText(
     byId("footer"),
     joined(
-      `walpost ${process.version}`,
+      ["walpost", process.version].join(" "),
       `started ${moment(process.started_at)}`,
       lastError && `last error ${relative(process.last_error_at)}: ${lastError}`,
     ),
