@@ -9,13 +9,17 @@
 //! | horizon | A recorded LSN with the oldest transaction that was open there. Rows of older transactions committed below it |
 //! | start | Where a backfill begins: at a transaction, at a time, or at the table's first row |
 //! | only copy | An event that the slot has and no backfill can read, such as one whose row was deleted |
+//! | suspect slot | One that can be read but may lack rows, as after a change of the publication |
+//! | writer | An open transaction that has written. Its rows are not visible yet |
+//! | plan | The steps of a repair, and its *costs*: what it gives up. A plan is *admitted* if it is not refused for a cost |
 //!
 //! This file has the steps in order. `gather/` reads the evidence, `decide/` turns it into a plan without I/O, and
 //! [`Setup::apply`] refuses the plan or takes its steps.
 //!
 //! # Invariants
 //!
-//! - The repair changes nothing until its plan is admitted.
+//! - The slot and the requests do not change until the plan is admitted. The only earlier write, `follow_renames`, moves
+//!   walpost's records of renamed tables to their new names.
 //! - A slot that has or may have an only copy is dropped only with `--force` or `--accept-gap`. The exception is a
 //!   restore from a dump: once a publisher has stopped where the publication is missing, no publisher can read the rest
 //!   of the slot. The command then prints the possible loss, and drops the slot.
@@ -28,7 +32,7 @@
 //!
 //! | step | result |
 //! |---|---|
-//! | Assess the damage | The slot is *suspect*: it can be read, but may lack rows |
+//! | Assess the damage | The slot is suspect |
 //! | Find the horizon | The newest one at or below 500 has transaction 70 |
 //! | Find the first row | Row 41 is the first that transaction 70 or a later one wrote. The table ends at row 45 |
 //! | Decode a copy of the slot | It has rows 41, 42 and 45, and the table still has each of them |
@@ -67,8 +71,8 @@ use crate::{
     tools::slot::{Setup, check_server},
 };
 
-/// The application's own transactions end within this time. Each wait lasts this long even after `--timeout`, and
-/// such a short wait does not outdate a plan.
+/// An ordinary transaction ends within this time. So a wait for writers may take this long even after `--timeout` has
+/// passed, and only a longer wait makes the command decide again.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug)]
@@ -78,6 +82,7 @@ pub struct Options {
     pub force: bool,
 }
 
+/// Assesses the slot, repairs it if needed, and prints the result.
 pub async fn recover(setup: &Setup, config: &Config, options: Options) -> anyhow::Result<Report> {
     setup.lock().await?;
     if !options.dry_run {
@@ -110,12 +115,14 @@ pub async fn recover(setup: &Setup, config: &Config, options: Options) -> anyhow
             recovery.request_backfill().await?
         }
     } else {
+        // Even with a healthy slot, an earlier request may need the operator to choose its start.
         question::ask_about_unstarted_backfills(setup, case).await?;
         printer.nothing_to_recover()?;
         Report::new(case, Outcome::NothingToRecover)
     };
     printer.closing_notes()?;
     if !options.dry_run {
+        // Clean-up needs this record, because the slot has not published the rows that are older than it.
         setup.record_rows_before_slot().await?;
     }
     Ok(report)
@@ -139,7 +146,9 @@ impl Recovery<'_> {
         let requests = self.requests(&readers).await?;
         let writers = self.wait_before_comparing().await?;
         let tables = first_rows::find(case, &readers, requests).await?;
-        if case.choice == Choice::Gap {
+        let has_operator_left_start_open = case.choice == Choice::Gap;
+        if has_operator_left_start_open {
+            // This fails with a list of choices if an UPDATE or a rewrite makes older rows seem to belong to the gap.
             question::ask_if_old_rows_look_new(setup, case, &tables, horizons.horizon()).await?;
         }
         let (decision, mut deleted) = self.decide_and_wait(&tables, writers).await?;
@@ -160,6 +169,7 @@ impl Recovery<'_> {
         self.printer.complete_tables(&deleted)?;
         self.printer.last_position(&report)?;
 
+        // A resumed slot has all rows of the gap, so no row is backfilled.
         let (rows, source) = if matches!(decision.repair, Repair::Resume { .. }) {
             (
                 0,
@@ -179,7 +189,9 @@ impl Recovery<'_> {
 
     /// Repairs the slot, and leaves the rows of the gap unpublished. The repair needs no right on the tables.
     async fn accept_gap(&self) -> anyhow::Result<Report> {
-        let (decision, _) = self.decide_and_wait(&[], Writers::Ended).await?;
+        // No table is compared with the slot, so no writer has to end first.
+        let no_tables = &[];
+        let (decision, _) = self.decide_and_wait(no_tables, Writers::Ended).await?;
         let mut report = Report::new(self.case, Outcome::GapAccepted);
         let applied = self
             .setup
@@ -211,7 +223,7 @@ impl Recovery<'_> {
     /// Returns the request for each table. If no horizon shows where the gap begins, it fails with the operator's choices.
     async fn requests(&self, readers: &[Reader]) -> anyhow::Result<Vec<BackfillRequest>> {
         if let Choice::SinceTime(time) = self.case.choice {
-            // A publisher could not carry out this request for a table without times.
+            // `since_time` fails for a table whose rows have no time. No publisher could carry out its request.
             for reader in readers {
                 reader.table().since_time(time)?;
             }
@@ -231,17 +243,19 @@ impl Recovery<'_> {
         let why = "it may lack the rows of older transactions, which are still open";
         match self.wait_for_writers(Databases::This, why).await {
             Ok(()) => Ok(Writers::Ended),
-            Err(error) if self.options.force && Exit::of(&error) == Exit::Grace => {
-                Ok(Writers::StillOpen)
-            }
+            Err(error) if self.options.force && is_timeout(&error) => Ok(Writers::StillOpen),
             Err(error) => Err(error),
         }
     }
 
     /// Decides on the repair. Before a replacement, it also waits for the transactions that would delay the new slot.
     ///
-    /// Without that wait, a time-out in `CREATE_REPLICATION_SLOT` would leave a readable slot dropped, or the
-    /// operator's choice in force for the next `recover`.
+    /// A timeout in this wait changes nothing. One in `CREATE_REPLICATION_SLOT` comes after the requests are recorded and
+    /// the old slot is dropped, which does harm in two cases:
+    ///
+    /// - The old slot was readable. Its events are gone, and there is no new slot.
+    /// - `--since` or `--accept-gap` leaves rows out. The next `recover` continues with what this one has recorded, so it
+    ///   would leave those rows out even without the flag.
     async fn decide_and_wait(
         &self,
         tables: &[RequestedTable<'_>],
@@ -293,4 +307,9 @@ impl Recovery<'_> {
         )
         .into())
     }
+}
+
+/// Returns whether a wait has outlasted `--timeout`. [`Exit::Grace`] is the exit code for that.
+fn is_timeout(error: &anyhow::Error) -> bool {
+    Exit::of(error) == Exit::Grace
 }

@@ -1,5 +1,9 @@
 //! Reads the [`Evidence`] on which `recover` decides. Nothing here changes the database.
 //!
+//! The *gap* is the events that a damaged slot may not deliver. A *horizon* is a recorded LSN with the oldest transaction
+//! that was open there, so it shows which rows belong to the gap. A table is *replaced* if another one, its *successor*,
+//! has taken its name.
+//!
 //! The application goes on writing, so the order of the reads matters:
 //!
 //! 1. [`Gatherer::begin`] finds the horizons, and compares each replaced table with its successor.
@@ -39,7 +43,7 @@ use crate::{
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(super) enum Writers {
     Ended,
-    /// They have outlasted `--timeout`, and `--force` goes on. Their rows are unknown, so no comparison is complete.
+    /// They have outlasted `--timeout`, and `--force` makes the command go on. Their rows are unknown, so no comparison is complete.
     StillOpen,
 }
 
@@ -62,6 +66,8 @@ impl<'a> Gatherer<'a> {
         let gap = case.has_gap().then(|| GapBounds {
             transaction: horizons.horizon().map(|horizon| horizon.xid),
             time: match case.choice {
+                // A time before the gap gives up no row, because the backfill then includes the whole gap, even its
+                // backdated rows. Only a later time is a bound.
                 Choice::SinceTime(time) if !horizons.is_before_gap(time) => Some(time),
                 _ => None,
             },
@@ -94,6 +100,7 @@ impl<'a> Gatherer<'a> {
         DeletedRows::count(self.setup, readers, &self.horizons).await
     }
 
+    /// Reads the rest of the evidence, and combines it with what the earlier steps have found.
     pub async fn evidence(
         &self,
         tables: &[RequestedTable<'_>],
@@ -113,7 +120,8 @@ impl<'a> Gatherer<'a> {
             survey: self.survey(tables).await?,
             ..Evidence::default()
         };
-        // Without a horizon there is no transaction that could have selected more rows than the time does.
+        // These tables get a warning that `--since TIME` selects their rows by time alone, and not also by the horizon's
+        // transaction. Without a horizon that holds for every table, so none is singled out.
         if self.horizons.of_backfill.is_some() {
             evidence.tables_by_time_alone = names_where(|table| table.may_miss_backdated_rows);
         }
@@ -129,6 +137,8 @@ impl<'a> Gatherer<'a> {
         Ok(evidence)
     }
 
+    /// Reads the evidence that other commands use too: the slot's waiting rows, the dead letters, the tables and the
+    /// publication that are no longer configured, and the rows from before the slot.
     async fn survey(&self, tables: &[RequestedTable<'_>]) -> anyhow::Result<Survey> {
         let surveyor = self.setup.surveyor(self.config, self.case.facts);
         let mut survey = surveyor.with_contents().await?;
@@ -138,13 +148,16 @@ impl<'a> Gatherer<'a> {
         }
         for (table, outbox) in tables.iter().zip(&self.config.outbox) {
             if range::may_reach_before_slot(self.case, &table.request) {
-                let old_rows = surveyor.old_rows(outbox, table.reader, table.first_row.as_ref());
-                survey.old_rows.extend(old_rows.await?);
+                // Such a row may be published after a newer event of its key, whose row clean-up has removed.
+                let rows_before_slot =
+                    surveyor.old_rows(outbox, table.reader, table.first_row.as_ref());
+                survey.old_rows.extend(rows_before_slot.await?);
             }
         }
         Ok(survey)
     }
 
+    /// Decodes a copy of the slot, and compares its events with the tables.
     async fn inspect_slot(
         &self,
         tables: &[RequestedTable<'_>],
@@ -156,6 +169,7 @@ impl<'a> Gatherer<'a> {
             case: self.case,
             tables,
         };
+        // The rows of open transactions are not visible, so nothing could show that the slot has all requested rows.
         let seeks_rows = self.case.compares_slot_with_tables() && writers == Writers::Ended;
         let mut slot = inspector.inspect(seeks_rows).await?;
         slot.has_timed_out |= writers == Writers::StillOpen;
@@ -168,6 +182,7 @@ impl<'a> Gatherer<'a> {
         let record = facts.state.record();
         let has_same_tables =
             record.is_some_and(|record| facts.oids().all(|oid| record.has_table(oid)));
+        // A restore from a dump leaves no horizon, and a failover begins a new timeline.
         let has_same_history =
             self.horizons.of_backfill.is_some() && facts.former_timeline().is_none();
         match self.case.damage {
@@ -182,6 +197,7 @@ impl<'a> Gatherer<'a> {
     }
 }
 
+/// Looks up the horizon at which the backfill starts, and the newest one that the slot has passed.
 async fn find_horizons(setup: &Setup, case: Case<'_>) -> anyhow::Result<Horizons> {
     let (client, facts) = (setup.client(), case.facts);
     let found = match range::horizon_to_find(case) {

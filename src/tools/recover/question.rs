@@ -2,8 +2,11 @@
 //! the commands to choose from. It asks in two cases:
 //!
 //! - No *horizon* (a recorded pair of LSN and transaction) shows which rows were published, as after a restore from a dump.
-//! - The backfill would begin at an old row that only looks new, as after an UPDATE. That row may never have been
-//!   published, and could become the last record of its key.
+//! - The backfill would begin at an *old row*: one that was inserted before the gap, but *looks new* because an UPDATE, a
+//!   rewrite or a copy has given it a recent `xmin`. If it is published now, it could become the last record of its key.
+//!
+//! The *gap* is the events that a damaged slot may not deliver. A row's *time* is the value of its time column. The row is
+//! *backdated* if that is earlier than its insert.
 //!
 //! | choice | offered if |
 //! |---|---|
@@ -69,7 +72,7 @@ pub(super) async fn without_horizon(setup: &Setup, readers: &[Reader]) -> anyhow
     question(&names.slot, &cause, &Vec::from_iter(readers), clues).await
 }
 
-/// Fails with the question if the backfill of a table would begin at an old row. `horizon`: that of the gap.
+/// Fails with the question if the backfill of a table would begin at an old row. `horizon` is the last one before the gap.
 pub(super) async fn ask_if_old_rows_look_new(
     setup: &Setup,
     case: Case<'_>,
@@ -77,7 +80,7 @@ pub(super) async fn ask_if_old_rows_look_new(
     horizon: Option<&Horizon>,
 ) -> anyhow::Result<()> {
     for requested in tables {
-        if may_include_old_rows_unasked(&requested.request)
+        if needs_check_for_old_rows(&requested.request)
             && let Some(first) = requested.first_value()
             && requested.begins_at_old_row(case).await?
         {
@@ -97,12 +100,17 @@ pub(super) async fn ask_if_old_rows_look_new(
     Ok(())
 }
 
-/// Returns whether a request may include old rows that the operator has not asked for. One who chose `--since LSN` for
-/// a backfill that is still unfinished has asked for them.
-fn may_include_old_rows_unasked(request: &BackfillRequest) -> bool {
+/// Returns whether a request may include old rows that the operator has not asked for.
+///
+/// | the request starts at | result | reason |
+/// |---|---|---|
+/// | The table's first row | Yes | The table may have been filled with the old rows of one that it has replaced |
+/// | A transaction that walpost has chosen | Yes | It selects rows by `xmin`, which is recent in an old row |
+/// | The transaction of an earlier `--since LSN` | No | The operator has asked for all that was written after that LSN |
+/// | A time alone | No | It does not select rows by `xmin` |
+fn needs_check_for_old_rows(request: &BackfillRequest) -> bool {
     let start = request.since;
     let has_operator_named_start = request.reason == Reread::RecoverChosen;
-    // A table that is published in full may have been filled with the old rows of one that it has replaced.
     start == BackfillStart::ALL || start.may_select_old_rows_unasked(has_operator_named_start)
 }
 
@@ -117,7 +125,7 @@ pub(super) async fn ask_about_unstarted_backfills(
     if unstarted.is_empty() {
         return Ok(());
     }
-    // The publisher reports a table that cannot be read.
+    // A table that cannot be read is no reason to fail here, because the publisher reports it.
     let Ok(readers) = setup.readers().await else {
         return Ok(());
     };
@@ -132,6 +140,7 @@ pub(super) async fn ask_about_unstarted_backfills(
                 reason: Reread::Recover,
                 since: backfill.since(),
             };
+            // An estimate of the first row could miss the old row at which the publisher pauses.
             let must_be_exact = true;
             tables.push(RequestedTable::find(reader, request, must_be_exact).await?);
         }
@@ -148,6 +157,7 @@ async fn find_clues(
 ) -> anyhow::Result<Clues> {
     let client = setup.client();
     let was_requested_before = case.unfinished_backfill(&request.outbox).is_some();
+    // An unfinished backfill keeps its start, which may lie before the present gap.
     let horizon = match request.since.transaction {
         Some(xid) if was_requested_before => horizon::of_transaction(client, xid).await?,
         _ => of_gap.cloned(),
@@ -158,14 +168,16 @@ async fn find_clues(
             lsn: None,
         });
     };
-    // No transaction from before the slot's creation belongs to the gap, so the horizon of that moment has the right time.
-    let is_from_creation =
-        !was_requested_before && Some(horizon.lsn) <= case.facts.state.begins_at();
-    let time = if is_from_creation {
+    // A transaction that was open at the horizon may have written rows before the horizon's own time, so an earlier time
+    // is looked up. That is needless if the gap begins at the slot's creation, which waits for all open transactions.
+    let slot_created_at = case.facts.state.begins_at();
+    let is_horizon_of_slot_creation = slot_created_at.is_some_and(|lsn| horizon.lsn <= lsn);
+    let time = if is_horizon_of_slot_creation && !was_requested_before {
         horizon.at
     } else {
         horizon::time_before(client, &horizon).await?
     };
+    // If the request also has a time, its rows begin at the earlier of the two.
     Ok(Clues {
         time: Some(request.since.time.map_or(time, |chosen| chosen.min(time))),
         lsn: Some(horizon.lsn),
@@ -180,7 +192,7 @@ async fn question(
     clues: Clues,
 ) -> anyhow::Result<Stop> {
     let mut offers = list_offers(slot, readers, clues).await?;
-    // The first offer leaves no row out, so it is the step that a program may run.
+    // The first offer leaves no row out, so only that one is marked as a command that a script may run.
     let first = offers.remove(0);
     let mut fix = Fix::steps(FixId::ChooseRows)
         .text("Choose what to publish: ")
@@ -214,7 +226,7 @@ async fn list_offers(slot: &str, readers: &[&Reader], clues: Clues) -> anyhow::R
     let safe_time = find_safe_time(slot, readers, clues).await?;
     if let Some(time) = safe_time {
         let rows = count(readers, BackfillStart::time(time)).await?;
-        // If `order_by` is a time, a backdated row sorts among the old ones.
+        // If `order_by` is a time, a backdated row sorts among the published ones, and even the safe time can miss it.
         let is_ordered_by_time =
             |reader: &&Reader| reader.table().time(&reader.order_by().name).is_ok();
         let unless = if readers.iter().any(is_ordered_by_time) {
@@ -235,6 +247,7 @@ async fn list_offers(slot: &str, readers: &[&Reader], clues: Clues) -> anyhow::R
         offers.insert(place, offer);
     }
 
+    // `since_time` fails for a table without a time column, whichever time it is given.
     let have_times = readers
         .iter()
         .all(|reader| reader.table().since_time(Timestamp::UNIX_EPOCH).is_ok());
@@ -285,6 +298,7 @@ async fn find_safe_time(
     Ok(safe_time)
 }
 
+/// Counts the rows of all tables that a backfill from `start` would publish.
 async fn count(readers: &[&Reader], start: BackfillStart) -> anyhow::Result<u64> {
     let mut rows = 0;
     for reader in readers {

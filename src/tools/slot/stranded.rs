@@ -2,7 +2,8 @@
 //!
 //! A table is *replaced* if another one, its *successor*, has taken its name. A backfill reads only the successor. So a
 //! row of the replaced table is *stranded* if it is due for publishing, and neither the successor nor the slot has it.
-//! The *gap* is the events that a damaged slot may not deliver.
+//! The *gap* is the events that a damaged slot may not deliver. A *horizon* is a recorded LSN with the oldest transaction
+//! that was open there. Rows of older transactions committed below that LSN.
 //!
 //! | the replaced table | its due rows |
 //! |---|---|
@@ -11,7 +12,9 @@
 //! | Left the publication, or its slot was lost or moved (`recover` only) | Those of the gap |
 //! | Otherwise | None, because the slot delivers its waiting events. The table is not read |
 //!
-//! A published row can look due, for example after an UPDATE. It then counts as due, because its copy only repeats an event.
+//! A replaced table that was dropped cannot be read. It is reported if it may have had due rows.
+//!
+//! A published row can look due, for example after an UPDATE. It then counts as due, because publishing it again only repeats an event.
 
 use std::sync::Arc;
 
@@ -129,14 +132,13 @@ impl Search<'_> {
     ) -> anyhow::Result<Option<StrandedRows>> {
         let backfill = self.backfill_with_unread_rows(&former.name);
         let Fate::Exists(renamed) = &former.fate else {
-            let had_due_rows = backfill.is_some() || self.has_slot_lost_events();
-            // After a restore every table has a new OID and seems to be dropped. But a restore also voids the
-            // horizons (the recorded pairs of LSN and transaction), so a valid one shows that the table was dropped.
-            let is_dropped = had_due_rows
-                && horizon::of_gap(self.setup.client(), self.facts)
-                    .await?
-                    .is_some();
-            return Ok(is_dropped.then_some(StrandedRows::Dropped));
+            // No table has the recorded OID any more.
+            let may_have_had_due_rows = backfill.is_some() || self.has_slot_lost_events();
+            // After a restore every table has a new OID, and only seems to be dropped.
+            if !may_have_had_due_rows || self.may_be_restored().await? {
+                return Ok(None);
+            }
+            return Ok(Some(StrandedRows::Dropped));
         };
         let is_partition_of_configured_table = renamed.is_attached;
         if is_partition_of_configured_table || (backfill.is_none() && self.gap.is_none()) {
@@ -153,6 +155,13 @@ impl Search<'_> {
             Err(_) => "it was not compared within half of `--timeout`".into(),
         };
         Ok(Some(StrandedRows::Unchecked(why)))
+    }
+
+    /// Returns whether the database may have been restored from a dump. A restore voids all horizons, so a valid one
+    /// rules it out.
+    async fn may_be_restored(&self) -> anyhow::Result<bool> {
+        let valid_horizon = horizon::of_gap(self.setup.client(), self.facts).await?;
+        Ok(valid_horizon.is_none())
     }
 
     /// Returns the backfill of this table, unless it has read the table to its end.
@@ -177,13 +186,14 @@ impl Search<'_> {
                 || check_not_moved(self.facts, self.setup.names()).is_err())
     }
 
-    /// Compares the due rows with the successor and the slot. It opens a connection of its own, because a time-out may leave
-    /// that in a transaction.
+    /// Compares the due rows with the successor and the slot. It opens a connection of its own, because a timeout may leave
+    /// the connection in a transaction.
     async fn compare(&self, replaced: &Candidate<'_>) -> anyhow::Result<Option<StrandedRows>> {
         let info = self.setup.conninfo();
         let client = Reader::connect(info, &self.setup.application()).await?;
-        let own_facts = self.facts_of(&client, replaced).await?;
-        let may_have_left = may_have_left_publication(&own_facts);
+        let replaced_facts = self.facts_of(&client, replaced).await?;
+        let may_have_left = may_have_left_publication(&replaced_facts);
+        // If the table stayed in the publication of an intact slot, that slot delivers its rows of the gap.
         let gap = self
             .gap
             .filter(|_| may_have_left || self.has_slot_lost_events());
@@ -210,7 +220,7 @@ impl Search<'_> {
             rows,
             copy: self.copy_statement(
                 replaced,
-                &own_facts,
+                &replaced_facts,
                 &former_table::rows_from_first(&reader, &is_due),
             ),
             has_backfill: replaced.backfill.is_some(),
@@ -246,18 +256,27 @@ impl Search<'_> {
         Ok(reader)
     }
 
-    /// Returns the SQL condition for the rows of the gap that the operator has not given up. Without a horizon that is all rows.
+    /// Returns the SQL condition for the rows of the gap that the operator has not given up.
+    ///
+    /// Up to three transactions are known before which no row is due, so the newest of them is the bound. If none is known,
+    /// the rows of all transactions are due.
     async fn rows_of_gap(&self, reader: &Reader, gap: GapBounds) -> anyhow::Result<String> {
-        let of_horizon = horizon::of_gap(reader.client(), self.facts)
+        // The rows of older transactions committed before the gap.
+        let gap_begins_at = horizon::of_gap(reader.client(), self.facts)
             .await?
             .map(|horizon| horizon.xid);
-        // The last publisher has recorded a transaction before which the publication has left out no row.
-        let streamed = self
+        // The last publisher has recorded that the publication left out no row of an older transaction. The slot has
+        // those rows, unless it has lost events.
+        let slot_is_complete_before = self
             .facts
             .state
             .streamed_xid()
             .filter(|_| !self.has_slot_lost_events());
-        let newest_bound = of_horizon.max(streamed).max(gap.transaction);
+        // This is later than the gap's beginning if the operator has given up older rows with `--since LSN`.
+        let backfill_starts_at = gap.transaction;
+        let newest_bound = gap_begins_at
+            .max(slot_is_complete_before)
+            .max(backfill_starts_at);
         let by_transaction = newest_bound.map_or("true".into(), horizon::written_since);
         Ok(match gap.time {
             Some(time) => format!("{by_transaction} AND {}", reader.table().since_time(time)?),
@@ -265,7 +284,8 @@ impl Search<'_> {
         })
     }
 
-    /// Counts the stranded rows in the newest range of `order_by` that has any. The slot is decoded only if the successor lacks a row.
+    /// Returns a lower bound of the number of stranded rows. The comparison goes through ranges of `order_by`, newest first,
+    /// and stops at the first range that has any. The slot is decoded only if the successor lacks a row.
     async fn count_stranded(
         &self,
         client: &Client,
@@ -283,6 +303,7 @@ impl Search<'_> {
             };
             missing.cancel_out(&mut in_slot.rows);
             if missing.rows() > 0 {
+                // The part of the slot that was not read may have these rows, so they cannot be called stranded.
                 ensure!(!in_slot.has_more, "the slot has too many of its rows");
                 return Ok(missing.rows());
             }
@@ -310,7 +331,8 @@ impl Search<'_> {
             &self.setup.application(),
         )
         .await?;
-        // The application has left out the rows after `walpost.quiet()` on purpose. Only a backfill makes them due.
+        // A publisher skips the rows that follow `walpost.quiet()`, as the application intends. They count as delivered
+        // here, so that they are not stranded, unless a backfill was to publish them.
         if replaced.backfill.is_none() {
             copy.include_quiet_events();
         }
@@ -329,21 +351,22 @@ impl Search<'_> {
                 rows,
                 has_more: !has_reached_end,
             }),
-            // `recover` replaces such a slot, so it delivers nothing.
+            // The slot has a change from a time when the publication did not exist. `recover` replaces such a slot, so
+            // it delivers nothing.
             Err(error) if is_before_publication(&error) => Ok(EventsInSlot::default()),
             Err(error) => Err(error),
         }
     }
 
-    /// Returns the statement that copies the rows which meet `condition` into the successor. It keeps the copies out of the
-    /// stream, where they would follow newer events of their keys. The backfill publishes them in order.
+    /// Returns the statement that copies the rows which meet `condition` into the successor. `walpost.quiet()` keeps the
+    /// copies out of the stream, where they would follow newer events of their keys. The backfill publishes them in order.
     fn copy_statement(
         &self,
         replaced: &Candidate<'_>,
-        own_facts: &SlotFacts,
+        replaced_facts: &SlotFacts,
         condition: &str,
     ) -> String {
-        let own_columns = Vec::from_iter(written_columns(own_facts, 0));
+        let own_columns = Vec::from_iter(written_columns(replaced_facts, 0));
         let common =
             written_columns(self.facts, replaced.index).filter(|name| own_columns.contains(name));
         let columns = Vec::from_iter(common.map(ident)).join(", ");
@@ -357,9 +380,9 @@ impl Search<'_> {
 }
 
 /// Returns whether the publication may have failed to cover the replaced table at some time since it was recorded.
-/// `own_facts` were read as if only that table were configured.
-fn may_have_left_publication(own_facts: &SlotFacts) -> bool {
-    !own_facts.has_kept_coverage_of_configured()
+/// `replaced_facts` were read as if only that table were configured.
+fn may_have_left_publication(replaced_facts: &SlotFacts) -> bool {
+    !replaced_facts.has_kept_coverage_of_configured()
 }
 
 /// Returns the columns of a configured table that are not generated.

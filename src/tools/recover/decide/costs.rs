@@ -6,7 +6,11 @@
 //! | `.instead(way)`, or `Cost::unchecked(.., way)` | **Refuses** without `--force`, and prints that way to avoid the loss |
 //!
 //! An *only copy* is an event that the slot has and no backfill can read. A *former table* is one that the slot was
-//! recorded to publish, and that the configuration no longer has.
+//! recorded to publish, and that the configuration no longer has. The *gap* is the events that a damaged slot may not
+//! deliver. A *horizon* is a recorded LSN with a transaction, which shows where the gap begins.
+//!
+//! The repair `Resume` keeps the slot and requests no backfill. The others request one: `Backfill` for a healthy slot,
+//! `Keep` for a damaged slot that stays, and `Replace` for one that is dropped and created again.
 //!
 //! | repair | the plan is refused if |
 //! |---|---|
@@ -20,7 +24,7 @@
 //! The last row does not apply after a restore from a dump, once a publisher has taken the events that it could.
 //!
 //! `--accept-gap` waives the refusals for a replaced table, a partition and an undecoded slot. The operator has asked
-//! for those losses.
+//! for those losses. It never waives the refusal to replace a slot after a timeout, because that slot may have every event.
 
 use jiff::Timestamp;
 
@@ -42,6 +46,7 @@ const RAISE_TIMEOUT: &str = "The slot could not be compared with the tables in t
 
 const REPAIR_DECODING: &str = "Repair what the warning names, so that the slot can be read";
 
+/// Returns all that this repair gives up.
 pub(super) fn of_repair(case: Case<'_>, evidence: &Evidence, repair: Repair) -> Vec<Cost> {
     let mut costs = of_any_repair(case, evidence);
     match repair {
@@ -63,6 +68,7 @@ pub(super) fn of_repair(case: Case<'_>, evidence: &Evidence, repair: Repair) -> 
     costs
 }
 
+/// Returns the costs that do not depend on what becomes of the slot.
 fn of_any_repair(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
     let Case { facts, names, .. } = case;
     let survey = &evidence.survey;
@@ -72,7 +78,8 @@ fn of_any_repair(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
     if let Choice::SinceTime(time) = case.choice {
         costs.extend(late_time(time, &evidence.horizons));
     }
-    if case.choice.names_a_start() || !survey.old_rows.is_empty() {
+    let has_rows_from_before_slot = !survey.old_rows.is_empty();
+    if case.choice.names_a_start() || has_rows_from_before_slot {
         costs.extend(risks::old_rows_after_newer_events(names, survey));
     }
     if case.has_gap() {
@@ -90,6 +97,7 @@ fn of_any_repair(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
     costs
 }
 
+/// With `--accept-gap`, turns a refusal into a loss that is only printed.
 fn waive_if_accepted(case: Case<'_>, cost: Cost) -> Cost {
     if case.choice == Choice::AcceptGap {
         cost.waived()
@@ -112,6 +120,8 @@ pub(super) fn late_time(time: Timestamp, horizons: &Horizons) -> Option<Cost> {
     (!horizons.is_before_gap(time)).then(|| Cost::new(CostKind::Events, what))
 }
 
+/// Returns the cost of selecting a table's rows by their times alone. An UPDATE or a rewrite has given earlier rows a recent
+/// transaction, so the horizon cannot select them.
 fn backdated_rows(table: &str) -> Cost {
     let what = format!(
         "old rows of {table} look new, so --since goes by the rows' times alone, and can leave out a row of the gap whose time is \
@@ -150,7 +160,8 @@ fn of_backfill(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
     costs
 }
 
-/// The only copies of a kept slot arrive after the backfill, which may have newer events of their keys.
+/// Returns the cost of keeping a slot whose only copies arrive after the backfill, which may have newer events of their
+/// keys. With `backfills_twice`, the backfill is repeated after those events.
 fn late_events_of_kept_slot(
     case: Case<'_>,
     evidence: &Evidence,
@@ -169,11 +180,15 @@ fn late_events_of_kept_slot(
     // A finished comparison could have led to `Resume` or `Replace`, which keep the order.
     let has_better_repair = matches!(case.damage, Damage::Suspect { .. })
         && (!is_decoded || evidence.allows_resuming(case));
-    let way = (slot.has_timed_out && has_better_repair).then(|| RAISE_TIMEOUT.to_owned());
-    Some(Cost::new(CostKind::Order, what).instead(way))
+    let cost = Cost::new(CostKind::Order, what);
+    if slot.has_timed_out && has_better_repair {
+        return Some(cost.instead(RAISE_TIMEOUT.to_owned()));
+    }
+    // Nothing avoids this loss, so it is only printed.
+    Some(cost)
 }
 
-/// A kept slot that was not decoded may have deleted rows under the name of a partition.
+/// Returns the cost of keeping a slot that was not decoded, and so may have deleted rows under the name of a partition.
 fn unchecked_partitions(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
     if evidence.slot.decoding == Decoding::Complete || !may_have_streamed_partitions(case.facts) {
         return None;
@@ -211,15 +226,15 @@ fn unchecked_drop(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
     // A restore in place has replaced the publication and the tables. A publisher reads the slot up to the LSN at which the
     // publication is missing, and stops. No publisher can read the rest, so the command does not refuse to drop it.
     let has_publisher_stopped_at_missing_publication = case.facts.state.missed_after().is_some();
-    if is_restored(evidence) && has_publisher_stopped_at_missing_publication {
+    if may_be_restored(evidence) && has_publisher_stopped_at_missing_publication {
         return Some(Cost::new(CostKind::Events, what));
     }
     let cost = Cost::new(CostKind::Events, what).instead(way_to_save_events(case, evidence));
     Some(waive_if_accepted(case, cost))
 }
 
-/// Returns whether the database was restored from a dump, which leaves no horizon.
-fn is_restored(evidence: &Evidence) -> bool {
+/// Returns whether the backfill has no horizon. That is taken as the sign of a restore from a dump, which voids all horizons.
+fn may_be_restored(evidence: &Evidence) -> bool {
     evidence.horizons.of_backfill.is_none()
 }
 
@@ -228,7 +243,7 @@ fn tables_have_every_event(case: Case<'_>, evidence: &Evidence) -> bool {
     // Deleted rows are counted by the sequence's numbers that have no row, from the gap's first number on. After a restore
     // that number is unknown, so the count begins at the table's lowest row, and cannot show deletions below it. Such a
     // count is accepted, as no better one can be had.
-    let is_count_sufficient = !evidence.has_uncounted_rows || is_restored(evidence);
+    let is_count_sufficient = !evidence.has_uncounted_rows || may_be_restored(evidence);
     // With `--accept-gap` nothing is counted before the repair.
     let is_counted = case.choice != Choice::AcceptGap && is_count_sufficient;
     // A backfill reads a former table only if that has become a partition of a configured one.
@@ -236,10 +251,12 @@ fn tables_have_every_event(case: Case<'_>, evidence: &Evidence) -> bool {
     let has_unread_table = former
         .iter()
         .any(|table| matches!(&table.fate, Fate::Exists(today) if !today.is_attached));
+    // A changed row filter may keep the backfill from reading rows whose events the slot has.
+    let has_changed_row_filter = has_new_filters(case.facts);
     is_counted
         && evidence.deleted_rows.is_empty()
         && !has_unread_table
-        && !has_new_filters(case.facts)
+        && !has_changed_row_filter
         && !evidence.may_have_only_copy(case)
 }
 
@@ -259,7 +276,8 @@ fn way_to_save_events(case: Case<'_>, evidence: &Evidence) -> String {
     }
 }
 
-/// A dropped slot had its events in commit order. The backfill can restore that only by a unique `order_by`.
+/// Returns the cost of dropping a slot that has its events in commit order. The backfill can restore that order only by a
+/// unique `order_by`.
 fn ties_instead_of_commit_order(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
     let replaces_known_order =
         evidence.slot.decoding == Decoding::Complete && case.choice != Choice::AcceptGap;

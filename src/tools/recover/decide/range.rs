@@ -7,13 +7,15 @@
 //! | the operator's flag | condition | the backfill starts |
 //! |---|---|---|
 //! | `--all` | | At the table's first row |
-//! | `--since TIME` | The time is before the gap | At that time, or where it would without the flag if that is earlier |
-//! | `--since TIME` | | At that time |
+//! | `--since TIME` | The time is before the gap, and the table has no unfinished backfill | At that time, or where it would without the flag if that is earlier |
+//! | `--since TIME` | The time is later, there is no gap or horizon, or the table has an unfinished backfill | At that time |
 //! | None, or `--accept-gap` | The table has an unfinished backfill | Where that one started |
 //! | None, `--since LSN` or `--accept-gap` | There is a horizon, but the slot never published the table | At the table's first row |
 //! | None, `--since LSN` or `--accept-gap` | There is a horizon | At the horizon's transaction |
 //! | `--accept-gap` | There is no horizon | At the table's first row |
 //! | None, or `--since LSN` | There is no horizon | Nowhere: the operator is asked |
+//!
+//! In this table, an unfinished backfill does not count if a restore from a dump has voided the transaction of its start.
 //!
 //! The start is then lowered so that it includes an unfinished backfill, and the rows that wait in a healthy slot.
 //! Otherwise those older rows would arrive after the backfill's newer ones.
@@ -95,6 +97,7 @@ pub fn requests(case: Case<'_>, horizons: &Horizons) -> Option<Vec<BackfillReque
     for (configured, table) in case.names.tables.iter().zip(&case.facts.tables) {
         let outbox = configured.table.to_string();
         let unfinished = case.unfinished_backfill(&outbox);
+        // A request that continues one whose start the operator chose counts as chosen too.
         let is_chosen = case.choice.names_a_start() || unfinished.is_some_and(|it| it.is_chosen);
         requests.push(BackfillRequest {
             since: start(case, horizons, &outbox, table)?,
@@ -127,6 +130,7 @@ fn start(
         }
     }
     if !case.has_gap() {
+        // The rows that wait in the healthy slot come after the last horizon that it has passed. Without one, any row may wait.
         let passed = horizons.passed_by_slot.as_ref();
         let of_waiting_rows =
             passed.map_or(BackfillStart::ALL, |it| BackfillStart::transaction(it.xid));
@@ -147,6 +151,7 @@ fn start_by_choice(
         .map(|backfill| backfill.since())
         .filter(|start| is_still_valid(case, horizons, *start));
     let of_horizon = horizons.horizon().map(|horizon| {
+        // A new partitioned table is no new source of rows if the slot has published its older rows from a partition.
         let is_continued = horizons.continued_tables.iter().any(|name| name == outbox);
         if is_new_to_slot(case, outbox, table) && !is_continued {
             BackfillStart::ALL
@@ -189,11 +194,13 @@ fn is_new_to_slot(case: Case<'_>, outbox: &str, table: &TableFacts) -> bool {
     let lacks_name = state.foreign().is_some_and(|foreign| {
         !foreign.tables.is_empty() && !foreign.tables.iter().any(|name| name == outbox)
     });
-    let both = state.record().zip(table.table.as_ref());
-    lacks_name || both.is_some_and(|(record, table)| !record.has_table(table.oid))
+    let record_and_table = state.record().zip(table.table.as_ref());
+    let lacks_oid = record_and_table.is_some_and(|(record, table)| !record.has_table(table.oid));
+    lacks_name || lacks_oid
 }
 
-/// Returns whether a request may include rows from before the slot, which no earlier command has approved.
+/// Returns whether a request may include rows from before the slot, which no earlier command has approved. That holds for a
+/// start that the operator names, and for a table that is requested in full for the first time.
 pub fn may_reach_before_slot(case: Case<'_>, request: &BackfillRequest) -> bool {
     let is_new_request = case.unfinished_backfill(&request.outbox).is_none();
     case.choice.names_a_start()

@@ -3,7 +3,10 @@
 //! | question | method |
 //! |---|---|
 //! | Does the slot have all requested rows? | Read their digests first, and then strike out each that the slot delivers |
-//! | Do the tables have all events of the slot? | Look up each batch of events in its table. One that is not found is an only copy |
+//! | Do the tables have all events of the slot? | Look up each batch of events in its table. One that is not found is an *only copy*: no backfill can read it |
+//!
+//! The *requested rows* are those that the backfill would publish. A *digest* is a hash of a row's values. An event *of a
+//! partition* has come under the name of a partition instead of the configured table's, so no publisher reads it.
 //!
 //! The slot is decoded after the rows were read, and up to the end of the WAL. So each of those rows has committed
 //! within the decoded part.
@@ -62,12 +65,14 @@ struct TableLookup {
 }
 
 impl SlotInspector<'_> {
-    /// Takes the rest of `--timeout`, and at least half of it. Unless it `seeks_rows`, it answers only the second question.
+    /// Takes the rest of `--timeout`, and at least half of it. It always counts the only copies. If `seeks_rows` is set, it also
+    /// finds out whether the slot has all requested rows.
+    ///
     /// If a read fails, it logs the cause and returns what it has found until then.
     pub async fn inspect(&self, seeks_rows: bool) -> Result<SlotEvidence, Stop> {
         let within = self.setup.within();
         let deadline = within.at_least(within.timeout / 2).deadline;
-        let mut found = SlotEvidence::default();
+        let mut evidence = SlotEvidence::default();
         let mut unseen = UnseenRows::new();
         if seeks_rows {
             let conditions = self.tables.iter().map(|table| self.rows_to_seek(table));
@@ -77,22 +82,25 @@ impl SlotInspector<'_> {
                 Ok(Err(error)) => {
                     warn!("cannot tell whether the slot has all rows of the gap: {error:#}")
                 }
-                Err(_) => found.has_timed_out = true,
+                Err(_) => evidence.has_timed_out = true,
             }
         }
-        match timeout_at(deadline, self.decode(&mut unseen, &mut found)).await {
+        match timeout_at(deadline, self.decode(&mut unseen, &mut evidence)).await {
             Ok(Ok(())) => {
+                // A successful `read_rows` leaves an entry for each table, even one without rows, and `decode` removes
+                // no entry. So the map is empty only if that read was skipped or has failed.
                 let were_rows_read = !unseen.is_empty();
-                found.decoding = Decoding::Complete;
-                found.has_all_rows = were_rows_read && unseen.values().all(|rows| rows.rows() == 0);
+                evidence.decoding = Decoding::Complete;
+                evidence.has_all_rows =
+                    were_rows_read && unseen.values().all(|rows| rows.rows() == 0);
             }
             Ok(Err(error)) if is_before_publication(&error) => {
-                found.decoding = Decoding::LacksPublication
+                evidence.decoding = Decoding::LacksPublication
             }
             Ok(Err(error)) => warn!("cannot compare the slot with the tables: {error:#}"),
-            Err(_) => found.has_timed_out = true,
+            Err(_) => evidence.has_timed_out = true,
         }
-        Ok(found)
+        Ok(evidence)
     }
 
     /// Returns the SQL condition for the requested rows that may be unpublished.
@@ -104,7 +112,8 @@ impl SlotInspector<'_> {
         if start == BackfillStart::ALL {
             return Ok("true".into());
         }
-        // The last publisher has recorded a transaction before which the publication has left out no row.
+        // The last publisher has recorded a transaction before which the publication has left out no row. Older rows need
+        // not be sought, unless the operator has asked for them with a flag.
         let streamed_xid = self
             .case
             .facts
@@ -116,6 +125,7 @@ impl SlotInspector<'_> {
             .map(|xid| xid.max(streamed_xid.unwrap_or(0)));
         let mut alternatives = Vec::from_iter(xid.map(horizon::written_since));
         if let Some(time) = start.time {
+            // The backfill also reads the rows without a value of `order_by`, and all that sort after its first row.
             let order_by = table.reader.order_by().quoted();
             alternatives.push(table.reader.table().since_time(time)?);
             alternatives.push(format!("{order_by} IS NULL"));
@@ -144,11 +154,14 @@ impl SlotInspector<'_> {
         Ok(unseen)
     }
 
-    /// Decodes the slot to the end of the WAL. Each unpublished event counts as an only copy until its row is found.
+    /// Decodes the slot to the end of the WAL. It strikes the delivered rows out of `unseen`, and counts the only copies.
+    ///
+    /// Each batch is counted in two steps. `presume_only_copy` adds each event, and `subtract_found_rows` takes back those
+    /// whose rows the table has. So an event whose look-up fails or times out stays counted.
     async fn decode(
         &self,
         unseen: &mut UnseenRows,
-        found: &mut SlotEvidence,
+        evidence: &mut SlotEvidence,
     ) -> anyhow::Result<()> {
         let Case { facts, names, .. } = self.case;
         let info = self.setup.conninfo();
@@ -172,31 +185,42 @@ impl SlotInspector<'_> {
                 let table = &row.shape.mapping.table;
                 let lookup = lookups.get_mut(table);
                 if !row.is_of_partition {
-                    found.events += 1;
+                    evidence.events += 1;
                     if let Some((lookup, rows)) = lookup.as_deref().zip(unseen.get_mut(table)) {
                         lookup.strike_out(&row, rows);
                     }
                 }
                 // A restart of the server can set the slot back to events that are published.
                 let is_published = row.position.commit < published_lsn;
-                count_and_seek(&row, is_published, lookup, found);
+                presume_only_copy(&row, is_published, lookup, evidence);
                 batch += 1;
                 batch < BATCH
             });
             let read = read.await;
-            // The events before a failure count too.
+            // A failed read is reported only after the events before the failure are looked up.
             for lookup in lookups.values_mut() {
-                let client = lookup.reader.client();
-                let filter = lookup.reader.shape().mapping.condition.as_deref();
-                found.only_copies -= lookup.events.look_up(client, info, filter).await?.found;
-                found.only_copies_of_partitions -= lookup
-                    .events_of_partitions
-                    .look_up(client, info, None)
-                    .await?
-                    .found;
+                self.subtract_found_rows(lookup, evidence).await?;
             }
             read?;
         }
+        Ok(())
+    }
+
+    /// Looks up the events that [`presume_only_copy`] has counted and queued. One whose row is found is no only copy.
+    async fn subtract_found_rows(
+        &self,
+        lookup: &mut TableLookup,
+        evidence: &mut SlotEvidence,
+    ) -> anyhow::Result<()> {
+        let info = self.setup.conninfo();
+        let client = lookup.reader.client();
+        let filter = lookup.reader.shape().mapping.condition.as_deref();
+        evidence.only_copies -= lookup.events.look_up(client, info, filter).await?.found;
+        evidence.only_copies_of_partitions -= lookup
+            .events_of_partitions
+            .look_up(client, info, None)
+            .await?
+            .found;
         Ok(())
     }
 
@@ -235,24 +259,27 @@ impl TableLookup {
     }
 }
 
-/// Counts an event as an only copy, and queues its row for the next look-up. `lookup` is `None` if its table is not read.
-fn count_and_seek(
+/// Counts an event as an only copy, and queues its row for the next look-up. `lookup` is `None` if its table is not read,
+/// as with `--accept-gap`.
+fn presume_only_copy(
     event: &Row<'_>,
     is_published: bool,
     lookup: Option<&mut TableLookup>,
-    found: &mut SlotEvidence,
+    evidence: &mut SlotEvidence,
 ) {
-    // Without its table, even a published event keeps the slot from being dropped.
-    if is_published && (lookup.is_some() || event.is_of_partition) {
+    // A published event is no loss, and is not counted. The exception is an event that a publisher would read, if its table
+    // is not read: nothing is compared then, so each such event keeps the slot from being dropped.
+    let counts_even_if_published = lookup.is_none() && !event.is_of_partition;
+    if is_published && !counts_even_if_published {
         return;
     }
     let (count, queue) = if event.is_of_partition {
         (
-            &mut found.only_copies_of_partitions,
+            &mut evidence.only_copies_of_partitions,
             lookup.map(|it| &mut it.events_of_partitions),
         )
     } else {
-        (&mut found.only_copies, lookup.map(|it| &mut it.events))
+        (&mut evidence.only_copies, lookup.map(|it| &mut it.events))
     };
     *count += 1;
     if let Some(queue) = queue {

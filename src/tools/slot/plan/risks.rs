@@ -5,6 +5,8 @@
 //!
 //! A *former table* is one that the slot was recorded to publish, and that the configuration no longer has. It is
 //! *replaced* if a configured table has taken its name. Otherwise it is *left out*: the publisher would pass its events.
+//!
+//! To *accept* a changed publication is to record it as the expected one, as `init --accept-publication` does.
 
 use super::{Cost, CostKind, ReplacedTable, StrandedRows, Survey};
 use crate::{
@@ -21,10 +23,12 @@ use crate::{
     },
 };
 
+/// The way to keep open dead letters from changing the order of their keys.
 pub(super) const CLOSE_LETTERS: &str =
     "First have those published or ignored that `walpost dead-letters list` shows";
 
-/// The stream has the events of a dropped table under its name, so any table with that name and those columns will do.
+/// The way to publish the events of a dropped table. The stream has the events of a dropped table under its name, so any table
+/// with that name and those columns will do.
 const RECREATE_TABLE: &str = "To publish them first, create the table again, add it to the publication and to the configuration, run \
     `walpost recover`, start the publisher, and run `walpost drain`. Then remove its `[[outbox]]`, and follow `walpost status`";
 
@@ -32,7 +36,8 @@ const RECREATE_TABLE: &str = "To publish them first, create the table again, add
 pub const RESCUE: &str = "read the events from a copy of the slot and insert them again, as \"Events that no publisher can read\" in \
     `walpost docs recovery` shows";
 
-/// Returns whether `publish_via_partition_root` may have been off for a partitioned table.
+/// Returns whether `publish_via_partition_root` may have been off for a partitioned table. The slot then has events under
+/// the names of partitions, which no publisher reads. Only a publication whose options are unchanged rules that out.
 pub fn may_have_streamed_partitions(facts: &SlotFacts) -> bool {
     let mut tables = facts.tables.iter().flat_map(|found| &found.table);
     let fingerprints = facts.state.fingerprint().zip(facts.fingerprint());
@@ -75,18 +80,23 @@ pub fn tables_left_out(facts: &SlotFacts, names: &Names, survey: &Survey) -> Opt
         .contents
         .as_ref()
         .map_or(0, |contents| contents.rows_of(oids));
+    // A slot without WAL has no events to count.
     let is_counted =
         !facts.slot_has_wal() || survey.contents.as_ref().is_some_and(|it| !it.is_partial);
 
     let record = facts.state.record()?;
-    let has_common_table = facts.oids().any(|oid| record.has_table(oid))
+    // The configuration still has a table that the slot published, or one that has taken the name of such a table.
+    let continues_recorded_table = facts.oids().any(|oid| record.has_table(oid))
         || former.iter().any(|table| table.is_replaced);
     let are_dropped = are_left_out_gone(&former);
     let is_slot_read = facts.holder.is_some();
-    let is_of_other_service =
-        !are_dropped && (is_slot_read || (survey.has_former_table && !has_common_table));
+    // Two services may have been given the same slot name by mistake. One sign is a process that reads the slot now. The
+    // other is a configuration that shares no table with the slot, while the slot's tables are still in the publication.
+    let is_former_table_in_publication = survey.has_former_table;
+    let has_unrelated_configuration = is_former_table_in_publication && !continues_recorded_table;
+    let is_of_other_service = !are_dropped && (is_slot_read || has_unrelated_configuration);
     let way = if !are_dropped {
-        drain_tables(&tables, &former, survey, has_common_table)
+        drain_tables(&tables, &former, survey, continues_recorded_table)
     } else if is_slot_read {
         "First stop the publisher".to_owned()
     } else {
@@ -112,20 +122,25 @@ pub(super) fn no_longer_published(names: &Names, tables: &str) -> String {
 }
 
 /// Returns how to stop publishing tables that still exist.
+///
+/// The advice must end each sign by which [`tables_left_out`] takes the slot for another service's, or the command would
+/// refuse again. With `continues_recorded_table`, it is enough to stop the publisher. Otherwise the table must also leave the
+/// publication, and if the publication cannot leave it out, only dropping the table achieves that.
 fn drain_tables(
     tables: &str,
     former: &[FormerTable],
     survey: &Survey,
-    has_common_table: bool,
+    continues_recorded_table: bool,
 ) -> String {
-    let is_listed = former
+    let is_named_in_publication = former
         .iter()
         .any(|table| table.is_listed() && !table.is_replaced);
-    // A publication of a schema or of all tables cannot leave one out.
-    let stays_published = survey.has_former_table && !is_listed;
-    let then = if !stays_published {
+    // A publication that covers a table without naming it is one of a schema or of all tables, and cannot leave it out.
+    let is_in_publication = survey.has_former_table;
+    let can_leave_publication = is_named_in_publication || !is_in_publication;
+    let then = if can_leave_publication {
         "stop its publisher, and remove the table from the publication"
-    } else if has_common_table {
+    } else if continues_recorded_table {
         "and stop its publisher"
     } else {
         "stop its publisher, and drop the table, because the publication cannot leave it out"
@@ -140,6 +155,8 @@ pub fn stranded_rows(survey: &Survey) -> impl Iterator<Item = Cost> {
     survey.replaced.iter().map(stranded_rows_of)
 }
 
+/// Returns the cost of a replaced table's *stranded* rows: those that are due for publishing, and that neither the slot nor
+/// the table with its name has.
 fn stranded_rows_of(table: &ReplacedTable) -> Cost {
     let outbox = &table.outbox;
     let former = match &table.former {
@@ -159,6 +176,7 @@ fn stranded_rows_of(table: &ReplacedTable) -> Cost {
                 "events may be lost: {former} has at least {} due for publishing that neither the slot nor the new table has",
                 quantity(*rows, "row")
             );
+            // Without a backfill, only their `xmin` makes the rows due, and that can mislead.
             let doubt = if *has_backfill {
                 ""
             } else {
@@ -182,7 +200,8 @@ fn stranded_rows_of(table: &ReplacedTable) -> Cost {
     }
 }
 
-/// Returns the former publication, unless it was renamed. `pgoutput` looks for the name that it had at each change.
+/// Returns the publication that the slot was read with before the configuration named another one. `None` if it was renamed
+/// since: `pgoutput` looks a publication up by the name that it had at each change, so the new name cannot decode them.
 pub fn usable_former_publication<'a>(facts: &SlotFacts, survey: &'a Survey) -> Option<&'a str> {
     let recorded = facts.state.publication_name();
     let former = survey.former_publication.as_deref();
@@ -225,8 +244,10 @@ pub fn backfills_left_out(facts: &SlotFacts, names: &Names) -> Option<Cost> {
 /// publish an old row after a newer event of the same key.
 pub fn old_rows_after_newer_events(names: &Names, survey: &Survey) -> Vec<Cost> {
     let mut costs = Vec::from_iter(survey.old_rows.iter().map(rows_from_before_slot));
-    // The dead letter of a logical message has no value of `order_by` either, and nothing tells the two apart.
-    if survey.letters.has_unranked && !names.messages {
+    // The dead letter of a logical message never has a value of `order_by`, and looks like that of a row without one. So
+    // the command refuses only if no messages are published.
+    let has_dead_letter_without_order = survey.letters.has_unranked;
+    if has_dead_letter_without_order && !names.messages {
         let what = "open dead letters have no value of `order_by`, so older rows of their keys would be published after them";
         costs.push(Cost::new(CostKind::Order, what.into()).instead(CLOSE_LETTERS.to_owned()));
     }
