@@ -276,6 +276,8 @@ impl Keeper<'_> {
 /// The WAL position that `recover` offers when it asks about rewritten rows.
 fn advised_position(said: &str) -> Option<&str> {
     let commands = said.split('`');
-    let mut values = commands.filter_map(|text| text.strip_prefix("walpost recover --since "));
+    let options = commands.filter_map(|text| text.strip_prefix("walpost recover --since "));
+    // The path after `--config` has slashes too.
+    let mut values = options.filter_map(|text| text.split(' ').next());
     values.find(|value| value.contains('/'))
 }
