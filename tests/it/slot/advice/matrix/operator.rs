@@ -190,6 +190,10 @@ impl Publisher {
             self.job.take_if(|_| meets_job && output.code != Some(2));
             let (said, is_done) = (output.out + &output.err, output.code == Some(0));
             self.record(step, &said, is_done);
+            // No command saves a deleted row that was streamed under a partition's name. This operator gives it up.
+            if !is_done && said.contains("under the name of a partition, which no publisher") {
+                return self.take(scene, &format!("`{line} --force`"));
+            }
             if !is_done {
                 return self.follow(scene, &said);
             }
