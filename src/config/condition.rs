@@ -5,11 +5,16 @@ use std::{iter::Peekable, str::Chars};
 
 /// Returns the condition on one line, without comments. The error says why the text is not one expression.
 pub fn one_line(text: &str) -> Result<String, String> {
-    let refuse = |why: &str| {
-        Err(format!(
+    normalised(text).map_err(|why| {
+        format!(
             "`where` {why}: write one SQL condition, such as `where = \"listener_id = 'kafka'\"`"
-        ))
-    };
+        )
+    })
+}
+
+/// Like [`one_line`], for the SQL of any key. The error is the rest of a sentence that begins with the key.
+pub fn normalised(text: &str) -> Result<String, String> {
+    let refuse = |why: &str| Err(why.to_owned());
     let (mut line, mut depth) = (String::new(), 0_usize);
     let mut chars = text.chars().peekable();
     while let Some(c) = chars.next() {

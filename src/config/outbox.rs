@@ -33,6 +33,12 @@ pub struct Outbox {
     /// Key `where`: a SQL condition that the rows which are events meet.
     #[serde(default, rename = "where")]
     pub condition: String,
+    /// A SQL condition for the rows that are not marked as sent. Empty: walpost marks no rows.
+    #[serde(default)]
+    pub unsent: String,
+    /// The SQL assignments that mark a row as sent. It is set if and only if `unsent` is.
+    #[serde(default)]
+    pub mark_sent: String,
     /// Key `postgres.shard`.
     #[serde(skip)]
     pub shard: Option<Shard>,
@@ -168,6 +174,7 @@ impl Outbox {
             Preset::Walpost => "seq".into(),
             Preset::Debezium => String::new(),
         });
+        self.complete_marking()?;
         let fields = if self.expands_for_connect() {
             Fields::Drop
         } else {
@@ -176,6 +183,30 @@ impl Outbox {
         self.json_nulls.get_or_insert(fields);
         self.json_empty_arrays.get_or_insert(fields);
         Ok(self)
+    }
+
+    /// Puts `unsent` and `mark_sent` on one line each, and refuses them where they cannot work.
+    fn complete_marking(&mut self) -> Result<(), String> {
+        self.unsent = super::condition::normalised(&self.unsent).map_err(|why| {
+            format!(
+                "`unsent` {why}: write one SQL condition, such as `unsent = \"sent_at IS NULL\"`"
+            )
+        })?;
+        self.mark_sent = super::condition::normalised(&self.mark_sent).map_err(|why| {
+            format!("`mark_sent` {why}: write what follows SET in an UPDATE, such as `mark_sent = \"sent_at = now()\"`")
+        })?;
+        if self.unsent.is_empty() != self.mark_sent.is_empty() {
+            return Err("`unsent` and `mark_sent` belong together: set both or neither".into());
+        }
+        if self.marks_rows() && self.order_by.is_empty() {
+            return Err("`unsent` needs `order_by`, because the unsent rows are published in that order: set it to a column that rises".into());
+        }
+        Ok(())
+    }
+
+    /// The publisher marks published rows as sent.
+    pub fn marks_rows(&self) -> bool {
+        !self.unsent.is_empty()
     }
 
     /// Returns the SQL condition for the rows that this publisher has: those of its shard that meet
