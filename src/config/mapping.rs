@@ -15,7 +15,7 @@ use crate::{
         cloudevents::RESERVED,
         mapping::{
             Additional, Encoding, Format, Mapping, OCCURRED_AT, PAYLOAD_BASE64, Placement, Preset,
-            RESERVED_HEADERS, Role, SINCE_LAYOUTS, TRACE_ID,
+            RESERVED_HEADERS, Role, TRACE_ID,
         },
         own_messages::is_reserved,
         path::Path,
@@ -72,7 +72,7 @@ pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
         ..one.clone()
     };
     let mut mapping = Mapping {
-        fingerprint: fingerprint(outbox) ^ SINCE_LAYOUTS,
+        fingerprint: fingerprint(outbox),
         content_fingerprint: 0,
         table: outbox.table.clone(),
         preset: outbox.preset,
@@ -122,9 +122,7 @@ pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
 /// hash, which only has it make the same records again.
 fn fingerprint(outbox: &Outbox) -> i64 {
     let mut hasher = DefaultHasher::new();
-    // Dead letters of version 0.2.0 are recognised by the hash that it had, without this key.
-    let text = format!("{outbox:?}").replace(", constant_headers: {}", "");
-    hasher.write(text.as_bytes());
+    hasher.write(format!("{outbox:?}").as_bytes());
     hasher.finish().cast_signed()
 }
 

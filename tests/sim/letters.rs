@@ -341,7 +341,7 @@ impl Letters {
         for (id, stored) in open.rev().take(3) {
             let (before, mut after) = (self.letter(*id), self.letter(*id));
             let mut source = SourceRow::clone(&stored.source);
-            let remapped = remap(relations, &mut after, &mut source, None);
+            let remapped = remap(relations, &mut after, &mut source);
             assert!(remapped.follows && !remapped.is_rewritten, "{source:?}");
             assert_eq!(
                 (after.topic, after.key, after.body),

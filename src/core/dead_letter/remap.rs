@@ -10,7 +10,8 @@
 //! Every start tries again.
 //!
 //! A record of version 0.1 has neither its row nor its settings. It is sent unchanged unless its
-//! topic [shows a change](is_misrouted).
+//! topic [shows a change](is_misrouted). So is a giant record of version 0.2.0, which has only a part
+//! of its row.
 
 use bytes::Bytes;
 
@@ -19,7 +20,7 @@ use crate::core::{
     record::{
         GIANT, REWORKED,
         mapper::Mapper,
-        mapping::{ColumnText, Mapping, SINCE_LAYOUTS},
+        mapping::{ColumnText, Mapping},
         relations::Relations,
         row::{Origin, OutboxRow, Reread},
         shape::Shape,
@@ -79,14 +80,9 @@ impl Address {
 }
 
 /// Gives a dead letter the topic, key and body of the present mapping, or gives its `source` an
-/// obstacle. `mapped_by`: the fingerprint that is stored with it.
-pub fn remap(
-    relations: &Relations,
-    letter: &mut DeadLetter,
-    source: &mut SourceRow,
-    mapped_by: Option<i64>,
-) -> Remapped {
-    let result = follow(relations, letter, source, mapped_by);
+/// obstacle.
+pub fn remap(relations: &Relations, letter: &mut DeadLetter, source: &mut SourceRow) -> Remapped {
+    let result = follow(relations, letter, source);
     source.set_obstacle(result.as_ref().err().cloned());
     result.unwrap_or_default()
 }
@@ -95,7 +91,6 @@ fn follow(
     relations: &Relations,
     letter: &mut DeadLetter,
     source: &mut SourceRow,
-    mapped_by: Option<i64>,
 ) -> Result<Remapped, String> {
     let Some(mapping) = relations.mapping_of(&letter.outbox) else {
         return Ok(Remapped::default());
@@ -146,9 +141,13 @@ fn follow(
     let mut row = source.row_of_record(value, reread.is_some())?;
     let shape = shape_of(&row);
     source.list_unmapped(&shape, &row);
-    if is_unchanged_since_0_2(mapping, &row, source, mapped_by) {
-        source.set_made_by(mapping);
-        return keep_body(true);
+    let is_giant_of_0_2 = source.is_partial() && source.made_by().is_none();
+    // An obstacle proves that an earlier start has found a change.
+    if is_giant_of_0_2
+        && source.obstacle().is_none()
+        && !is_misrouted(mapping, &record.topic, &record.headers)
+    {
+        return keep_body(false);
     }
     let follows = Address::of(&shape, &row).is_some_and(|it| it.assign(letter));
     if follows && source.made_by() == Some(mapping.content_fingerprint) {
@@ -179,21 +178,6 @@ fn require_columns(shape: &Shape) -> Result<(), String> {
         .error
         .as_ref()
         .map_or(Ok(()), |fault| Err(fault.text.clone()))
-}
-
-/// Returns whether version 0.2.0 has made the record with the present settings. It also gave their
-/// fingerprint to records whose rows lack a mapped column.
-fn is_unchanged_since_0_2(
-    mapping: &Mapping,
-    row: &KeptRow,
-    source: &SourceRow,
-    mapped_by: Option<i64>,
-) -> bool {
-    let has = |name: &str| row.names.iter().any(|stored| stored == name);
-    mapped_by == Some(mapping.fingerprint ^ SINCE_LAYOUTS)
-        && source.made_by().is_none()
-        && source.obstacle().is_none()
-        && (source.is_partial() || mapping.lacking(has).next().is_none())
 }
 
 /// Uses the row that a stranded dead letter's event has in its table now.

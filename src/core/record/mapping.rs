@@ -209,10 +209,6 @@ pub enum OnPoison {
     Stop,
 }
 
-/// The bit in which [`Mapping::fingerprint`] differs from that of version 0.2.0, so that a start reads
-/// the dead letters of that version once.
-pub const SINCE_LAYOUTS: i64 = 2;
-
 /// One configured table.
 #[derive(Debug)]
 pub struct Mapping {

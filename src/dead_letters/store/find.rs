@@ -293,7 +293,7 @@ fn follow_mapping(
     {
         return;
     }
-    remap(relations, letter, &mut source, mapped_by);
+    remap(relations, letter, &mut source);
     if source.obstacle().is_some() && matches!(letter.body, DeadLetterBody::StoredRecord(_)) {
         letter.body = DeadLetterBody::Stranded(format!(
             "its dead letter cannot follow the present mapping, and its row is not in table {}: use the earlier mapping for it",

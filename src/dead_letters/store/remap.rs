@@ -143,9 +143,8 @@ impl Remapping {
         let mut page = Vec::new();
         let mut bytes = 0;
         for stored in self.read_page(client, owner, moved).await? {
-            let mapped_by = stored.mapped_by;
             let (mut letter, mut source) = stored.into_parts(&*client, moved).await?;
-            let mut remapped = remap(relations, &mut letter, &mut source, mapped_by);
+            let mut remapped = remap(relations, &mut letter, &mut source);
             if source.obstacle().is_some()
                 && let Some(row) = self.look_up(client, tables, &letter, moved).await?
             {

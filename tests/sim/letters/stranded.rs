@@ -44,12 +44,7 @@ impl Letters {
         let mut letter = self.letter(id);
         let stored = self.rows.get_mut(&id).expect("a letter");
         let relations = Relations::new(vec![mapping.clone()]);
-        let remapped = remap(
-            &relations,
-            &mut letter,
-            Rc::make_mut(&mut stored.source),
-            None,
-        );
+        let remapped = remap(&relations, &mut letter, Rc::make_mut(&mut stored.source));
         assert_eq!(letter.body, self.letter(id).body);
         remapped.follows
     }

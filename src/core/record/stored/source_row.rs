@@ -69,7 +69,7 @@ impl SourceRow {
         record: &StoredRecord,
     ) {
         self.columns.clear();
-        self.set_made_by(&shape.mapping);
+        self.made_by = Some(shape.mapping.content_fingerprint);
         let values = names.iter().zip(Tuple::from_bytes(tuple).values());
         for (index, (name, cell)) in values.enumerate() {
             let field = shape
@@ -149,10 +149,6 @@ impl SourceRow {
 
     pub fn made_by(&self) -> Option<i64> {
         self.made_by
-    }
-
-    pub fn set_made_by(&mut self, mapping: &Mapping) {
-        self.made_by = Some(mapping.content_fingerprint);
     }
 
     pub fn obstacle(&self) -> Option<&str> {

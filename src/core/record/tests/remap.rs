@@ -124,7 +124,7 @@ fn sent(
     origin: Origin,
 ) -> Result<StoredRecord, String> {
     *source = serde_json::from_value(source.to_json(true)).unwrap();
-    let remapped = remap(relations, letter, source, None);
+    let remapped = remap(relations, letter, source);
     if let Some(obstacle) = source.obstacle() {
         assert!(
             obstacle.contains("resend") && !remapped.follows && !remapped.is_rewritten,
@@ -253,47 +253,46 @@ fn a_message_follows_a_role_to_another_column() {
     );
 }
 
-/// Dead letters store both hashes, which come from the `Debug` text of the mapping's types. Another
+/// Dead letters store this hash, which comes from the `Debug` text of the mapping's types. Another
 /// value strands the giant ones at an upgrade.
 #[test]
-fn the_fingerprints_of_a_mapping_never_change() {
-    for (config, low_halves) in [
-        ("format = 'raw'", "9fc4950b b4d11b43"),
-        ("format = 'envelope'", "eaa3e78c 07ee35d7"),
-        ("format = 'cloudevents-structured'", "242a501e 5390282a"),
+fn the_content_fingerprint_of_a_mapping_never_changes() {
+    for (config, low_half) in [
+        ("format = 'raw'", "b4d11b43"),
+        ("format = 'envelope'", "07ee35d7"),
+        ("format = 'cloudevents-structured'", "5390282a"),
         #[cfg(feature = "schemas")]
-        ("format = 'avro'", "a0856b27 e404c1b8"),
+        ("format = 'avro'", "e404c1b8"),
         #[cfg(feature = "schemas")]
-        ("format = 'protobuf'", "f67d5182 405f6a0b"),
+        ("format = 'protobuf'", "405f6a0b"),
         #[cfg(feature = "schemas")]
-        ("format = 'json-schema'", "fe4f6dfc 41f799dd"),
-        ("key_encoding = 'json'", "e86e82c7 b4d11b43"),
-        ("value_encoding = 'json-with-schema'", "7c76c728 00aea76d"),
-        ("preset = 'debezium'", "aeaca8a2 03254bb9"),
-        ("column_text = 'connect'", "c074f17f 177beff2"),
-        ("constant_headers = { a = 'b' }", "db2ede6f be099ec5"),
+        ("format = 'json-schema'", "41f799dd"),
+        ("key_encoding = 'json'", "b4d11b43"),
+        ("value_encoding = 'json-with-schema'", "00aea76d"),
+        ("preset = 'debezium'", "03254bb9"),
+        ("column_text = 'connect'", "177beff2"),
+        ("constant_headers = { a = 'b' }", "be099ec5"),
         (
             "format = 'debezium-envelope'\nvalue_encoding = 'json'",
-            "ed7c7f6d 4d830ad5",
+            "4d830ad5",
         ),
         (
             "format = 'envelope'\nadditional = [{ column = 'a', placement = 'envelope' }, { column = 'b', placement = 'partition' }]",
-            "78be9fd2 611cbf12",
+            "611cbf12",
         ),
         (
             "format = 'cloudevents'\ncloudevents_source = '/s'\nadditional = [{ column = 'note', placement = 'header', missing = 'ignore' }]",
-            "277fd816 e58f0b3c",
+            "e58f0b3c",
         ),
     ] {
-        let mapping = outbox(config);
-        let [all, content] = [mapping.fingerprint, mapping.content_fingerprint].map(|it| it as u32);
-        assert_eq!(format!("{all:08x} {content:08x}"), low_halves, "{config}");
+        let content = outbox(config).content_fingerprint as u32;
+        assert_eq!(format!("{content:08x}"), low_half, "{config}");
     }
 }
 
-/// The values are those of release 0.7.0. They cover the types that only a setting brings into the text.
+/// The value is that of release 0.7.0. It covers the types that only a setting brings into the text.
 #[test]
-fn the_fingerprints_of_a_full_mapping_never_change() {
+fn the_content_fingerprint_of_a_full_mapping_never_changes() {
     let mapping = outbox(
         r#"
         where = "tenant = 'a'"
@@ -324,8 +323,8 @@ fn the_fingerprints_of_a_full_mapping_never_change() {
         columns = { payload = "body", headers = false }
         "#,
     );
-    let hashes = [mapping.fingerprint, mapping.content_fingerprint].map(|it| format!("{it:016x}"));
-    assert_eq!(hashes, ["64b661830aec0c2e", "96a464752dd78564"]);
+    let hash = format!("{:016x}", mapping.content_fingerprint);
+    assert_eq!(hash, "96a464752dd78564");
 }
 
 #[test]
