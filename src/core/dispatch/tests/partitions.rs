@@ -11,6 +11,11 @@ impl Run {
         let mut run = Run::new();
         run.shape = shape_of("hold-key").0;
         run.open(0, 0, false);
+        run.pump();
+        run.answer_topics();
+        run.pump();
+        // Unknown settings would be fetched again for the rows' old times, and hide the requests that the tests expect.
+        run.answer_limit(FIRST, TopicSettings::with_limit(1_000_000));
         run.turns();
         run.main_batch(1, false);
         run
