@@ -14,15 +14,14 @@
 //! | plan | The steps of a repair, and its *costs*: what it gives up. A plan is *admitted* if it is not refused for a cost |
 //!
 //! This file has the steps in order. `gather/` reads the evidence, `decide/` turns it into a plan without I/O, and
-//! [`Setup::apply`] refuses the plan or takes its steps.
+//! [`apply`] refuses the plan or takes its steps.
 //!
 //! # Invariants
 //!
 //! - The slot and the requests do not change until the plan is admitted. The only earlier write, `follow_renames`, moves
 //!   walpost's records of renamed tables to their new names.
-//! - A slot that has or may have an only copy is dropped only with `--force` or `--accept-gap`. The exception is a
-//!   restore from a dump: once a publisher has stopped where the publication is missing, no publisher can read the rest
-//!   of the slot. The command then prints the possible loss, and drops the slot.
+//! - A slot that has or may have an only copy is dropped only with `--force` or `--accept-gap`. `decide/drop_guard.rs` has
+//!   that rule, and its exception for logical messages after a restore.
 //! - The requests are recorded before the slot is dropped. If the command is killed, the next one continues with them.
 //! - A backfill covers the gap and what earlier requests have left, unless the operator chooses a later start.
 //!
@@ -68,7 +67,7 @@ use crate::{
         slot::backfill::BackfillRequest,
     },
     stop,
-    tools::slot::{Setup, check_server},
+    tools::slot::{Setup, apply::apply, check_server},
 };
 
 /// An ordinary transaction ends within this time. So a wait for writers may take this long even after `--timeout` has
@@ -159,7 +158,7 @@ impl Recovery<'_> {
             self.printer.dry_run(&decision.plan, self.options.force)?;
         } else {
             report = Report::new(case, Outcome::Requested);
-            let applied = setup.apply(case.facts, &decision.plan, self.options.force);
+            let applied = apply(setup, case.facts, &decision.plan, self.options.force);
             report.consistent_point = applied.await?;
             // The application may have written and deleted more rows while the server created the slot.
             let before = deleted;
@@ -193,9 +192,12 @@ impl Recovery<'_> {
         let no_tables = &[];
         let (decision, _) = self.decide_and_wait(no_tables, Writers::Ended).await?;
         let mut report = Report::new(self.case, Outcome::GapAccepted);
-        let applied = self
-            .setup
-            .apply(self.case.facts, &decision.plan, self.options.force);
+        let applied = apply(
+            self.setup,
+            self.case.facts,
+            &decision.plan,
+            self.options.force,
+        );
         report.consistent_point = applied.await?;
         report.gives_up = decision.plan.costs;
         if let Err(error) = self.count_accepted_gap(&mut report).await {

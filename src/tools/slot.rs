@@ -3,6 +3,7 @@
 //! Each reads facts, has a function of [`plan`] turn them into steps and what those would give up,
 //! says that, and only then changes anything. The simulator runs the same plans.
 
+pub(super) mod apply;
 mod from_slot;
 mod init;
 mod new_publication;

@@ -5,7 +5,7 @@
 use jiff::Timestamp;
 
 use super::{
-    long_read::sequential_scans, reader::Reader, table::Order, unpublished::extent::extend_down,
+    long_read::sequential_scans, reader::Reader, table::Order, unpublished::first_row::extend_down,
 };
 use crate::postgres::{client::quote::ident, slot::horizon};
 

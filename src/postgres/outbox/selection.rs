@@ -9,7 +9,7 @@ use super::{
     reader::Reader,
     search::{FoundRows, LateRows, MOST_LISTED, Search},
     table::Order,
-    unpublished::extent::wanted_nulls,
+    unpublished::wanted::wanted_nulls,
 };
 use crate::postgres::{
     client::{

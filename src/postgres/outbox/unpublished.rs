@@ -5,18 +5,23 @@
 //!
 //! | module | question |
 //! |---|---|
+//! | [`wanted`] | Which rows does a backfill's start select? |
 //! | [`extent`] | At which row does a backfill begin, and how many rows follow? |
+//! | [`first_row`] | Can that row be found without reading the whole table? |
 //! | [`rewritten`] | Is that row an old one, to which an UPDATE or a rewrite has given a new `xmin`? |
 //! | [`before_slot`] | Is it from before the slot, while clean-up has removed newer rows? |
 //! | [`former_table`] | Which unpublished rows does a table have whose name another one has taken? |
-//! | [`missing_numbers`] | Were rows deleted before they were published? |
+//! | [`missing_numbers`], [`statistics`] | Were rows deleted before they were published? |
 //! | [`at_stake`] | How many rows should a publisher name when it stops at a damaged slot? |
 //! | [`records`] | What has schema `walpost` recorded about the table's old and removed rows? |
 
 pub(crate) mod at_stake;
 pub mod before_slot;
 pub(crate) mod extent;
+pub(crate) mod first_row;
 pub(crate) mod former_table;
 pub(crate) mod missing_numbers;
 pub(crate) mod records;
 pub(crate) mod rewritten;
+pub(crate) mod statistics;
+pub(crate) mod wanted;

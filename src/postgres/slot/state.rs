@@ -171,8 +171,8 @@ impl SlotState {
         self.positions().noted_lsn
     }
 
-    /// Returns a transaction before which the publication has left out no row.
-    pub fn streamed_xid(&self) -> Option<u64> {
+    /// Returns a transaction before which the publication has left out no row, as the last publisher has recorded it.
+    pub fn oldest_xid_that_publication_may_miss(&self) -> Option<u64> {
         let positions = self.positions();
         positions
             .streamed_xid

@@ -6,11 +6,13 @@
 //! | [`range`] | Where does the backfill of each table start? |
 //! | [`repair`] | Is the slot resumed, kept or replaced, and by which steps? |
 //! | `costs` | What does that repair give up, and does it need `--force`? |
+//! | `drop_guard` | Could dropping the slot lose an event? |
 //!
-//! [`evidence`] has what the caller must read for the last two.
+//! [`evidence`] has what the caller must read for the last three.
 
 mod costs;
 pub mod damage;
+mod drop_guard;
 pub mod evidence;
 pub mod range;
 pub mod repair;
@@ -24,6 +26,7 @@ use crate::{
         facts::{Backfill, Names, SlotFacts},
         position::lost_position,
     },
+    tools::slot::plan::Cost,
 };
 
 /// Which rows the operator wants to have published.
@@ -45,6 +48,15 @@ impl Choice {
     /// Returns whether the operator has said where the backfill starts.
     pub fn names_a_start(self) -> bool {
         !matches!(self, Choice::Gap | Choice::AcceptGap)
+    }
+
+    /// With `--accept-gap`, turns a refusal into a loss that is only printed.
+    fn waive_if_accepted(self, cost: Cost) -> Cost {
+        if self == Choice::AcceptGap {
+            cost.waived()
+        } else {
+            cost
+        }
     }
 }
 

@@ -29,13 +29,16 @@ use crate::{
     config::{Config, mappings},
     core::wal::position::Lsn,
     postgres::{
-        outbox::{event_ids, unpublished::former_table},
+        outbox::{
+            event_ids,
+            unpublished::{former_table, statistics},
+        },
         slot::horizon,
     },
     tools::slot::{
         Setup,
         plan::{ReplacedTable, Survey},
-        stranded::{self, GapBounds},
+        stranded::{self, BackfillBounds},
     },
 };
 
@@ -63,7 +66,7 @@ impl<'a> Gatherer<'a> {
         case: Case<'a>,
     ) -> anyhow::Result<Self> {
         let horizons = find_horizons(setup, case).await?;
-        let gap = case.has_gap().then(|| GapBounds {
+        let gap = case.has_gap().then(|| BackfillBounds {
             transaction: horizons.horizon().map(|horizon| horizon.xid),
             time: match case.choice {
                 // A time before the gap gives up no row, because the backfill then includes the whole gap, even its
@@ -120,8 +123,7 @@ impl<'a> Gatherer<'a> {
             survey: self.survey(tables).await?,
             ..Evidence::default()
         };
-        // These tables get a warning that `--since TIME` selects their rows by time alone, and not also by the horizon's
-        // transaction. Without a horizon that holds for every table, so none is singled out.
+        // Without a horizon `--since TIME` goes by the time in every table, so none gets a warning of its own.
         if self.horizons.of_backfill.is_some() {
             evidence.tables_by_time_alone = names_where(|table| table.may_miss_backdated_rows);
         }
@@ -133,6 +135,9 @@ impl<'a> Gatherer<'a> {
         // This comes last, so that the slot gets as few events as possible between its decoding and its repair.
         if self.case.damage.is_readable() {
             evidence.slot = self.inspect_slot(tables, writers).await?;
+        }
+        if self.case.facts.slot_has_wal() && !evidence.slot.is_decoded() {
+            evidence.is_intact_since_restore = self.is_intact_since_restore(tables).await?;
         }
         Ok(evidence)
     }
@@ -174,6 +179,20 @@ impl<'a> Gatherer<'a> {
         let mut slot = inspector.inspect(seeks_rows).await?;
         slot.has_timed_out |= writers == Writers::StillOpen;
         Ok(slot)
+    }
+
+    /// Returns whether the database was restored from a dump, and no row has left the tables since.
+    async fn is_intact_since_restore(&self, tables: &[RequestedTable<'_>]) -> anyhow::Result<bool> {
+        // A restore leaves no horizon. With `--accept-gap` no table is read.
+        if self.horizons.of_backfill.is_some() || tables.is_empty() {
+            return Ok(false);
+        }
+        for table in tables {
+            if !statistics::has_every_inserted_row(table.reader).await? {
+                return Ok(false);
+            }
+        }
+        Ok(true)
     }
 
     /// Returns whether a sequence may have gone back, as after a restore, a failover, or the replacement of a table.

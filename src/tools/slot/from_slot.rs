@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 use tracing::{info, warn};
 
 use super::{
+    apply::records,
     plan::held,
     setup::{Setup, warn_all},
 };
@@ -103,7 +104,7 @@ impl<'a> TakeOver<'a> {
             }
             None => self.setup.create_publication(facts, place).await?,
         }
-        let before = self.setup.make_ready(facts, place).await?;
+        let before = records::prepare(self.setup, facts, place).await?;
 
         let (mut at, plugin) = self.wait_for(config, source).await?;
         if source != kept {
@@ -114,7 +115,7 @@ impl<'a> TakeOver<'a> {
         }
         let at = self.copy(&kept, at, name, PGOUTPUT).await?;
         take_over::record(self.setup.client(), name, from, at).await?;
-        self.setup.record_ready(&before, at).await?;
+        records::record_ready(self.setup, &before, at).await?;
         self.setup.say(&format!(
             "took over the position of slot {from}: rows committed after {at} are published by `walpost run`"
         ))?;

@@ -3,6 +3,7 @@
 use serde::Serialize;
 
 use super::{
+    apply::apply,
     from_slot::TakeOver,
     new_publication::try_decoding,
     plan::{self, Cost, Step, Survey, init::Options},
@@ -31,7 +32,7 @@ use crate::{
             read_only::{self, or_more},
             reader::Reader,
             table::Order,
-            unpublished::extent,
+            unpublished::{extent, first_row},
         },
         slot::{
             backfill::BackfillStart, bookkeeping, facts::SlotFacts, generated, group,
@@ -132,7 +133,7 @@ impl Init<'_> {
             .renamed_tables()
             .await?;
         let plan = plan::init::plan_tables(&renamed);
-        self.setup.apply(facts, &plan, self.options.force).await?;
+        apply(self.setup, facts, &plan, self.options.force).await?;
         Ok(plan.costs)
     }
 
@@ -178,7 +179,7 @@ impl Init<'_> {
             peers = of_tables.into_iter().next();
         }
         let plan = plan::init::plan(facts, names, options, (&survey, peers.as_ref()))?;
-        let is_created = setup.apply(facts, &plan, options.force).await?.is_some();
+        let is_created = apply(setup, facts, &plan, options.force).await?.is_some();
         let is_accepted = plan.steps.contains(&Step::AcceptPublication);
         let mut report = Report {
             changed: changed || !plan.steps.is_empty(),
@@ -226,7 +227,7 @@ impl Init<'_> {
             survey.replaced = stranded::search(self.setup, self.config, facts, None).await?;
         }
         for (reader, outbox) in readers.unwrap_or_default().iter().zip(&self.config.outbox) {
-            let first_row = extent::find_first_row(reader, BackfillStart::ALL, true).await?;
+            let first_row = first_row::find(reader, BackfillStart::ALL, true).await?;
             let old_rows = surveyor
                 .old_rows(outbox, reader, first_row.as_ref())
                 .await?;

@@ -11,10 +11,12 @@
 //! | A loss may have happened, and no step of the command adds to it | [`Cost::unknown_past`] | prints it, and goes on |
 //! | The operator has asked for it, as with `--accept-gap` | [`Cost::waived`] | prints it, and goes on |
 
+pub(crate) mod changed_publication;
 pub mod drain;
+pub(crate) mod former_tables;
 pub mod init;
+pub(crate) mod key_order;
 pub(crate) mod new_slot;
-pub(crate) mod risks;
 pub mod skip;
 mod survey;
 pub mod uninstall;

@@ -1,22 +1,13 @@
-//! The database session of `walpost init` and `walpost recover`. [`Setup::apply`] takes the steps of their plans.
+//! The database session of `walpost init` and `walpost recover`. [`apply`](super::apply) takes the steps of their plans on it.
 //!
-//! # Invariants
-//!
-//! - One such command runs at a time in a database: each first takes an advisory lock.
-//! - No step is taken before the plan is admitted, and `--force` is written to `walpost.audit_log` before the first one.
-//! - A slot is recorded as ready only if the publication is still the one that the plan was made for.
+//! One such command runs at a time in a database, because each first takes an advisory lock.
 
 use std::{sync::Arc, time::Duration};
 
-use serde_json::json;
-use tokio::time::{Instant, sleep};
+use tokio::time::Instant;
 use tokio_postgres::Client;
 
-use super::{
-    Say,
-    plan::{Plan, Step, held},
-    survey::Surveyor,
-};
+use super::{Say, survey::Surveyor};
 use crate::{
     base::{
         error::{Exit, Stop},
@@ -24,12 +15,10 @@ use crate::{
         problem::Problem,
     },
     config::{Config, mappings},
-    core::{record::mapping::Mapping, wal::position::Lsn},
-    dead_letters::replaced_table,
+    core::record::mapping::Mapping,
     postgres::{
         admin::{
-            activity::{blamed, blockers},
-            create_slot::{Within, create_slot, make_failover},
+            create_slot::Within,
             install::{self, Place},
             schema_owner::SchemaOwner,
             server_settings::Session,
@@ -42,14 +31,9 @@ use crate::{
         },
         outbox::{cleanup, order_by, reader::Reader},
         slot::{
-            backfill::BackfillRequest,
-            bookkeeping::{self, write_error},
             facts::{Names, SlotFacts, can_decode},
-            hand_over::record_turn,
-            health::{lacks_failover, ours},
-            horizon, lock,
-            publication::covers,
-            query::{query_facts, query_facts_at_rest},
+            lock,
+            query::query_facts,
             renames, schema_version, sequence,
             store::SlotStore,
             timeline::History,
@@ -57,9 +41,6 @@ use crate::{
     },
     stop,
 };
-
-/// The pause between two attempts to drop a slot that the server still uses.
-const POLL_EVERY: Duration = Duration::from_millis(200);
 
 pub struct Setup {
     names: Names,
@@ -103,6 +84,10 @@ impl Setup {
 
     pub fn conninfo(&self) -> &ConnInfo {
         &self.conninfo
+    }
+
+    pub(super) fn mappings(&self) -> &[Arc<Mapping>] {
+        &self.mappings
     }
 
     pub fn client(&self) -> &Client {
@@ -222,46 +207,6 @@ impl Setup {
         SlotStore::new(self.client(), &self.names.slot)
     }
 
-    /// Carries out [`Step::Prepare`], and returns the facts that the slot is made with.
-    pub async fn make_ready(
-        &self,
-        facts: &SlotFacts,
-        place: &Place<'_>,
-    ) -> anyhow::Result<SlotFacts> {
-        self.migrate(facts, place).await?;
-        let forgotten = self.store().forget_foreign_history().await;
-        forgotten.map_err(explain)?;
-        let before = self.facts().await?;
-        self.check_coverage(&before)?;
-        self.record_replaced(&before).await?;
-        // While the slots of an earlier release still show which layout has the turn.
-        record_turn(self.client(), &self.names, &before).await?;
-        Ok(before)
-    }
-
-    /// Keeps clean-up and dead letters from comparing the numbers of a replaced table with those of the new one.
-    async fn record_replaced(&self, facts: &SlotFacts) -> anyhow::Result<()> {
-        let renumbered = bookkeeping::record_replaced(self.client(), facts, &self.names).await?;
-        let application = self.application();
-        for mapping in &self.mappings {
-            if renumbered.iter().any(|name| mapping.table.is(name)) {
-                let table = Reader::describe(&self.conninfo, mapping, &application).await?;
-                replaced_table::forget_order(self.client(), &self.names.slot, &table).await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Checks that the publication exists and covers the tables.
-    fn check_coverage(&self, facts: &SlotFacts) -> anyhow::Result<()> {
-        if facts.publication.is_none() || facts.tables.iter().any(|found| found.table.is_none()) {
-            anyhow::bail!(
-                "a table or the publication was dropped meanwhile: run `walpost init` again"
-            );
-        }
-        Ok(covers(facts, &self.names)?)
-    }
-
     /// Creates or migrates schema `walpost`. Returns whether that changed anything.
     pub async fn migrate(&self, facts: &SlotFacts, place: &Place<'_>) -> anyhow::Result<bool> {
         let made = install::make_schema(
@@ -278,163 +223,6 @@ impl Setup {
         Ok(made.is_some())
     }
 
-    /// Prints what the plan gives up, and then refuses it or takes its steps. Returns the LSN at which the slot begins, if
-    /// the plan has created or kept one.
-    pub async fn apply(
-        &self,
-        facts: &SlotFacts,
-        plan: &Plan,
-        is_forced: bool,
-    ) -> anyhow::Result<Option<Lsn>> {
-        admit(plan, is_forced, self.say)?;
-        let client = self.client();
-        let slot = &self.names.slot;
-        record_forced(client, facts, slot, plan).await?;
-        let session = self.session().await?;
-        let place = Place {
-            role: &session.role,
-            database: &facts.database,
-        };
-        let mut prepared_facts = facts.clone();
-        let mut begins = None;
-        let mut within = self.within;
-        for step in &plan.steps {
-            match step {
-                Step::Audit(verb, detail) => bookkeeping::audit(client, verb, detail).await?,
-                Step::CreatePublication => self.create_publication(facts, &place).await?,
-                Step::Prepare => prepared_facts = self.make_ready(facts, &place).await?,
-                Step::Request(requests) => {
-                    let requested = self.store().request_backfills(requests);
-                    requested.await.map_err(write_error)?;
-                }
-                Step::MarkCreating(requests) => {
-                    let begun = self
-                        .store()
-                        .begin_creation(&self.names.group, requests.as_deref());
-                    begun.await.map_err(write_error)?;
-                }
-                Step::DropSlot => {
-                    self.drop_slot().await?;
-                    // Until the new slot exists, nothing keeps the events of deleted rows. So its creation gets a whole `--timeout`.
-                    within = within.at_least(within.timeout);
-                }
-                Step::CreateSlot => begins = Some(self.create_or_undo(facts, within).await?),
-                Step::RecordReady(kept) => {
-                    let at = kept
-                        .or(begins)
-                        .expect("a plan creates the slot or keeps it");
-                    self.record_ready(&prepared_facts, at).await?;
-                    let verb = if kept.is_some() {
-                        "took over"
-                    } else {
-                        "created"
-                    };
-                    self.say(&format!(
-                        "{verb} slot {slot}: rows committed after {at} are published by `walpost run`"
-                    ))?;
-                    begins = Some(at);
-                }
-                Step::Keep {
-                    at,
-                    requests,
-                    backfills_twice,
-                } => {
-                    self.keep_slot(facts, *at, requests, *backfills_twice)
-                        .await?;
-                    begins = Some(*at);
-                }
-                Step::Resume { at, requests } => {
-                    self.resume_slot(facts, *at, requests).await?;
-                    begins = Some(*at);
-                }
-                Step::ResetCoverage => bookkeeping::reset_coverage(client, slot).await?,
-                Step::AcceptPublication => {
-                    self.record_replaced(facts).await?;
-                    bookkeeping::accept(client, facts, &self.names).await?;
-                }
-                Step::EnableFailover => self.enable_failover(facts).await?,
-            }
-        }
-        Ok(begins)
-    }
-
-    /// Carries out [`Step::Keep`]. `planned`: the facts with which the slot was inspected.
-    async fn keep_slot(
-        &self,
-        planned: &SlotFacts,
-        at: Lsn,
-        requests: &[BackfillRequest],
-        backfills_twice: bool,
-    ) -> anyhow::Result<()> {
-        let facts = self.finish_slot(planned).await?;
-        // A publisher that was still stopping has confirmed more. The next one would take that for another program's doing.
-        if facts.confirmed() > Some(at) {
-            return Err(stop!(
-                Exit::Slot,
-                "slot {} has advanced meanwhile: run `{}` again",
-                self.names.slot,
-                self.within.command
-            )
-            .into());
-        }
-        let repeated = requests.iter().filter(|_| backfills_twice);
-        let repeated = Vec::from_iter(repeated.map(|request| request.outbox.clone()));
-        let kept = self
-            .store()
-            .keep_slot(&facts, &self.names, at, requests, &repeated);
-        kept.await.map_err(write_error)?;
-        self.say_kept(at)
-    }
-
-    /// Carries out [`Step::Resume`]. `planned`: the facts with which the slot was inspected.
-    async fn resume_slot(
-        &self,
-        planned: &SlotFacts,
-        at: Lsn,
-        requests: &[BackfillRequest],
-    ) -> anyhow::Result<()> {
-        let facts = self.finish_slot(planned).await?;
-        let may_lack_rows = false;
-        let recorded =
-            self.store()
-                .record_publication(&facts, &self.names, may_lack_rows, requests);
-        recorded.await.map_err(write_error)?;
-        self.say_kept(at)
-    }
-
-    fn say_kept(&self, at: Lsn) -> anyhow::Result<()> {
-        let slot = &self.names.slot;
-        self.say(&format!(
-            "kept slot {slot}: rows committed after {at} are published by `walpost run`"
-        ))
-    }
-
-    /// Records the slot, which begins at `at`, as ready. `before`: the facts before it was made.
-    pub async fn record_ready(&self, before: &SlotFacts, at: Lsn) -> anyhow::Result<()> {
-        let facts = self.finish_slot(before).await?;
-        let finished = self.store().finish_creation(&facts, &self.names, at);
-        finished.await.map_err(write_error)?;
-        record_turn(self.client(), &self.names, &facts).await
-    }
-
-    /// Fails if the publication has changed since `before`. Otherwise it gives the slot what a publisher needs, and returns the
-    /// facts to record.
-    async fn finish_slot(&self, before: &SlotFacts) -> anyhow::Result<SlotFacts> {
-        let facts = self.facts().await?;
-        if facts.fingerprint() != before.fingerprint() {
-            return Err(stop!(
-                Exit::Slot,
-                "publication {} was changed while the slot was created: run `{}` again",
-                self.names.publication,
-                self.within.command
-            )
-            .into());
-        }
-        self.enable_failover(&facts).await?;
-        sequence::provide(self.client(), Some(&self.names.slot)).await?;
-        Ok(facts)
-    }
-
     /// Records for clean-up which rows are older than the slot. If that fails, clean-up does it later.
     pub async fn record_rows_before_slot(&self) -> anyhow::Result<()> {
         let application = self.application();
@@ -443,102 +231,6 @@ impl Setup {
             tracing::debug!("rows from before the slot are not known yet: {error:#}");
         }
         Ok(())
-    }
-
-    /// Drops our slot, and waits until the server has released it. It may still be creating it.
-    async fn drop_slot(&self) -> anyhow::Result<()> {
-        let name = &self.names.slot;
-        loop {
-            bookkeeping::drop_slot(self.client(), name).await?;
-            let facts = self.facts().await?;
-            if facts.slot.is_none() {
-                return self.say(&format!("dropped slot {name}, which could not be used"));
-            }
-            if Instant::now() >= self.within.deadline {
-                return Err(self.explain_remaining_slot(&facts).await?.into());
-            }
-            sleep(POLL_EVERY).await;
-        }
-    }
-
-    async fn explain_remaining_slot(&self, facts: &SlotFacts) -> anyhow::Result<Stop> {
-        let name = &self.names.slot;
-        let slot = facts.slot.as_ref();
-        Ok(match slot.and_then(|s| s.active_pid) {
-            Some(pid) if slot.is_some_and(|s| s.confirmed_flush_lsn.is_none()) => stop!(
-                Exit::Grace,
-                "slot {name}: the server is still creating it for an earlier command (pid {pid}){}. Wait for it, or end it with `SELECT \
-                 pg_terminate_backend({pid})`; then run `{}` again",
-                blamed(&blockers(self.client(), pid).await?),
-                self.within.command
-            ),
-            _ => held(name, facts),
-        })
-    }
-
-    async fn create_or_undo(&self, facts: &SlotFacts, within: Within) -> anyhow::Result<Lsn> {
-        let name = &self.names.slot;
-        match self.create(facts, within).await {
-            Ok(made) => Ok(made),
-            Err(error) => {
-                let is_cancelled = Exit::of(&error) == Exit::Grace;
-                let had_record = !facts.state.is_absent();
-                if let Err(why) = self.undo(is_cancelled, had_record).await {
-                    tracing::warn!(
-                        "slot {name} stays marked as incomplete until the next `walpost init`: {why:#}"
-                    );
-                }
-                Err(error)
-            }
-        }
-    }
-
-    /// Turns the slot into a failover slot, if that is configured.
-    async fn enable_failover(&self, facts: &SlotFacts) -> anyhow::Result<()> {
-        let name = &self.names.slot;
-        let Some(slot) = facts
-            .slot
-            .as_ref()
-            .filter(|_| lacks_failover(facts, &self.names))
-        else {
-            return Ok(());
-        };
-        ours(slot, &facts.database, name)?;
-        let facts = query_facts_at_rest(self.client(), &self.names, &self.conninfo.user).await?;
-        if facts.slot.as_ref().is_some_and(|slot| slot.active) {
-            return Err(held(name, &facts).into());
-        }
-        make_failover(&self.conninfo, name).await?;
-        self.say(&format!("slot {name} is now a failover slot"))
-    }
-
-    async fn create(&self, facts: &SlotFacts, within: Within) -> anyhow::Result<Lsn> {
-        // A horizon below the slot's first position lets `recover` leave out the rows from before it.
-        let tables = facts.tables.iter().filter_map(|found| found.table.as_ref());
-        let tables: Vec<_> = tables.map(|table| i64::from(table.oid)).collect();
-        horizon::write(self.client(), &tables).await?;
-        let made = create_slot(&self.conninfo, self.client(), &self.names, within).await?;
-        let here = &facts.server.system_identifier;
-        let there = &made.system_identifier;
-        anyhow::ensure!(
-            here == there,
-            "two connections reached different clusters, with system identifiers {here} and {there}"
-        );
-        Ok(made.consistent_point)
-    }
-
-    /// Cleans up after a failed creation. If we have cancelled it, a slot that exists nevertheless is ours.
-    async fn undo(&self, is_cancelled: bool, had_record: bool) -> anyhow::Result<()> {
-        if is_cancelled {
-            bookkeeping::drop_slot(self.client(), &self.names.slot).await?;
-            let slot = self.facts().await?.slot;
-            anyhow::ensure!(slot.is_none(), "the server is still creating it");
-        }
-        // A record from before this command stays, with its requests.
-        if had_record {
-            return Ok(());
-        }
-        self.store().abandon_creation().await.map_err(write_error)
     }
 }
 
@@ -583,31 +275,6 @@ pub fn can_create_slot(facts: &SlotFacts, session: &Session) -> Result<(), Stop>
         ));
     }
     Ok(())
-}
-
-/// Prints what a plan gives up, and applies [`Plan::admit`]. A refusal names the avoidable costs itself.
-pub fn admit<S>(plan: &Plan<S>, is_forced: bool, say: Say) -> anyhow::Result<()> {
-    for cost in &plan.costs {
-        if is_forced || cost.instead.is_none() {
-            say(&cost.what)?;
-        }
-    }
-    warn_all(plan.warnings.clone());
-    Ok(plan.admit(is_forced)?)
-}
-
-/// Writes what an admitted plan gives up by force to `walpost.audit_log`.
-pub async fn record_forced<S>(
-    client: &Client,
-    facts: &SlotFacts,
-    slot: &str,
-    plan: &Plan<S>,
-) -> anyhow::Result<()> {
-    let forced: Vec<_> = plan.avoidable().map(|cost| &cost.what).collect();
-    if forced.is_empty() || facts.schema_version.is_none() {
-        return Ok(());
-    }
-    bookkeeping::audit(client, "force", &json!({"slot": slot, "gives_up": forced})).await
 }
 
 pub fn warn_all(warnings: impl IntoIterator<Item = impl std::fmt::Display>) {

@@ -11,11 +11,11 @@ use tokio_postgres::{Client, error::SqlState};
 
 use super::{
     Say,
+    apply::{admit, record_forced},
     plan::{
         Cost, Survey,
         skip::{Step, held, plan, refuse},
     },
-    setup::{admit, record_forced},
 };
 use crate::{
     base::error::{Failure, Stop},

@@ -45,7 +45,7 @@ impl Surveyor<'_> {
         survey.letters = letters.map_err(explain)?;
         let former = former_tables(self.facts, self.names);
         let former: Vec<_> = former.iter().map(|table| table.oid).collect();
-        survey.has_former_table = !former.is_empty()
+        survey.publication_has_former_table = !former.is_empty()
             && publishes_any(self.session.client(), &self.names.publication, &former).await?;
         Ok(survey)
     }

@@ -10,11 +10,11 @@ use tokio_postgres::Client;
 
 use super::{
     Say,
+    apply::record_forced,
     plan::{
         Cost, CostKind, Plan, uninstall as planning,
         uninstall::{Backlog, Options, Step, held},
     },
-    setup::record_forced,
     survey::Surveyor,
 };
 use crate::{

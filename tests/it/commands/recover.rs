@@ -464,6 +464,26 @@ fn a_time_before_the_gap_includes_its_backdated_rows() {
 }
 
 #[test]
+fn a_time_before_the_gap_includes_its_backdated_rows_although_old_rows_look_new() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.create_topic("order", 1, &[]);
+    scene.insert_row(&[("occurred_at", "now() - interval '3 days'")]);
+    let walpost = scene.walpost();
+    walpost.init();
+    scene.drop_slot();
+    let mut gap = vec![scene.insert_row(&[("occurred_at", "now() - interval '2 days'")])];
+    gap.extend(scene.insert("a", 1));
+    scene.sql.run("UPDATE outbox SET payload = payload");
+    walpost.command(&["recover"]).expect(2, &["Old rows of"]);
+    walpost
+        .command(&["recover", "--since", "1d"])
+        .expect(0, &["at most 2 rows"]);
+    let _run = scene.started(&walpost);
+    assert_eq!(ids(&scene.records()), gap);
+}
+
+#[test]
 fn numbers_that_do_not_count_by_one_show_no_deleted_rows() {
     let scene = Scene::new();
     let walpost = scene.ready(1);

@@ -1,4 +1,4 @@
-//! Applies the steps of a real plan of `init` or `recover` to the model, as `src/tools/slot/setup.rs` does to a server.
+//! Applies the steps of a real plan of `init` or `recover` to the model, as `src/tools/slot/apply.rs` does to a server.
 
 use std::collections::VecDeque;
 

@@ -43,7 +43,7 @@ impl Postgres {
         Lsn::new((cluster << 48) + commit.bytes())
     }
 
-    /// The row at which the first choice of `recover` begins, as in `src/tools/recover/question.rs`.
+    /// The row at which the first choice of `recover` begins, as in `src/tools/recover/question/offers.rs`.
     pub fn first_choice(&self) -> usize {
         let disk = &self.disk;
         let after_removed = disk.removed.last().map(|last| last + 1);

@@ -16,6 +16,7 @@ use super::records::{self, EarlierRows};
 use crate::postgres::{
     client::quote::literal,
     outbox::{
+        column,
         read::{self, Direction},
         reader::Reader,
     },
@@ -107,14 +108,46 @@ pub async fn latest_safe_start_time(
     reader: &Reader,
     slot: &str,
 ) -> anyhow::Result<Option<Timestamp>> {
+    time_of_first_row_after(reader, &records::bounds_of_old_rows(reader, slot).await?).await
+}
+
+/// Returns the latest time from which a backfill includes every row that took its number after transaction `xid` began to write,
+/// even a backdated one. `None`: `order_by` has no ascending sequence, its number from then is unknown, or that row has no time.
+pub async fn latest_start_time_by_number(
+    reader: &Reader,
+    slot: &str,
+    xid: u64,
+) -> anyhow::Result<Option<Timestamp>> {
+    let sequence = column::facts(reader, &reader.order_by().name)
+        .await?
+        .sequence;
+    let Some(sequence) = sequence.filter(|sequence| sequence.increment > 0) else {
+        return Ok(None);
+    };
+    let mut bounds = records::bounds_of_old_rows(reader, slot).await?;
+    // Without a horizon from before that transaction, any row of the slot's time may be one of its rows.
+    if let Some(earlier) = horizon::written_before(reader.client(), xid).await? {
+        let Some(number) = earlier.number(sequence.oid) else {
+            return Ok(None);
+        };
+        bounds.push(number.to_string());
+    }
+    time_of_first_row_after(reader, &bounds).await
+}
+
+/// Returns the time of the first row whose `order_by` is above all `bounds`, or the latest possible time if there is no such row.
+async fn time_of_first_row_after(
+    reader: &Reader,
+    bounds: &[String],
+) -> anyhow::Result<Option<Timestamp>> {
     let table = reader.table();
     let order_by = reader.order_by().quoted();
     let Some(Ok(time)) = table.time_column.as_ref().map(|name| table.time(name)) else {
         return Ok(None);
     };
     let mut is_later = "true".to_owned();
-    for bound in records::bounds_of_old_rows(reader, slot).await? {
-        is_later += &format!(" AND {order_by} > {}", literal(&bound));
+    for bound in bounds {
+        is_later += &format!(" AND {order_by} > {}", literal(bound));
     }
     let statement = |events: &str| {
         format!(

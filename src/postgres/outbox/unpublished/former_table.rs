@@ -6,7 +6,7 @@
 use anyhow::Context as _;
 use tokio_postgres::{Client, types::Type};
 
-use super::extent::wanted_rows;
+use super::wanted::wanted_rows;
 use crate::{
     core::record::{column_types::UUID, mapping::Role},
     postgres::{

@@ -10,7 +10,7 @@
 
 use tokio_postgres::types::Type;
 
-use super::{extent::extend_down, records};
+use super::{first_row::extend_down, records};
 use crate::{
     core::record::column_types::{INT2, INT4, INT8},
     postgres::{
@@ -240,26 +240,4 @@ pub async fn other_type(reader: &Reader) -> anyhow::Result<Option<String>> {
     let rows = reader.client().query_typed(text, &values).await;
     let rows = rows.map_err(explain)?;
     Ok(rows.first().map(|row| row.try_get(0)).transpose()?)
-}
-
-/// Returns whether the application seems to delete rows: the statistics count more deletes than clean-up has made. A crash or
-/// a failover resets them, so an empty table counts too.
-pub async fn has_signs_of_deletes(reader: &Reader) -> anyhow::Result<bool> {
-    let table = reader.table();
-    let text = "SELECT pg_catalog.sum(pg_catalog.pg_stat_get_tuples_deleted(oid))::bigint AS deleted
-        FROM (SELECT $1::pg_catalog.regclass AS oid UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass)) t";
-    let name = table.quoted();
-    let row = reader
-        .client()
-        .query_typed_one(text, &[(&name, Type::TEXT)])
-        .await;
-    let deleted: i64 = row.map_err(explain)?.try_get("deleted")?;
-    if deleted.unsigned_abs() > records::removed_rows(reader).await? {
-        return Ok(true);
-    }
-    let text = format!(
-        "SELECT NOT EXISTS (SELECT FROM {}) AS is_empty",
-        table.source()
-    );
-    Ok(reader.read_one(&text).await?.try_get("is_empty")?)
 }

@@ -5,46 +5,42 @@
 //! | `Cost::new(..)` alone, or `.waived()` | Prints the loss, and goes on |
 //! | `.instead(way)`, or `Cost::unchecked(.., way)` | **Refuses** without `--force`, and prints that way to avoid the loss |
 //!
-//! An *only copy* is an event that the slot has and no backfill can read. A *former table* is one that the slot was
-//! recorded to publish, and that the configuration no longer has. The *gap* is the events that a damaged slot may not
-//! deliver. A *horizon* is a recorded LSN with a transaction, which shows where the gap begins.
+//! The *gap* is the events that a damaged slot may not deliver. An *only copy* is an event that the slot has and no backfill
+//! can read. A *former table* is one that the slot was recorded to publish, and that the configuration no longer has.
 //!
-//! The repair `Resume` keeps the slot and requests no backfill. The others request one: `Backfill` for a healthy slot,
-//! `Keep` for a damaged slot that stays, and `Replace` for one that is dropped and created again.
+//! | repair | what it does | the plan is refused if |
+//! |---|---|---|
+//! | Any | | A former table has, or may have, unpublished rows or events that the repair would pass |
+//! | Any | | The slot has an only copy under the name of a partition, which no publisher reads |
+//! | Any | | The requested rows would put old events after newer ones |
+//! | Keep | Keeps a damaged slot, and requests a backfill | The slot was not decoded, and may have rows under the name of a partition |
+//! | Keep | | The comparison of slot and tables timed out, and its result could have kept the order |
+//! | Replace | Drops the slot, and requests a backfill | [`drop_guard`] cannot rule out an only copy |
 //!
-//! | repair | the plan is refused if |
-//! |---|---|
-//! | Any | A former table has, or may have, unpublished rows or events that the repair would pass |
-//! | Any | The slot has an only copy under the name of a partition |
-//! | Any | The requested rows would put old events after newer ones, as [`risks`] judges for all commands |
-//! | Keep | The slot was not decoded, and may have rows under the name of a partition |
-//! | Keep, Replace | The comparison timed out, and its result could have spared the order or the slot |
-//! | Replace | The slot was not decoded to its end, and the tables do not prove that it has no only copy |
-//!
-//! The last row does not apply after a restore from a dump, once a publisher has taken the events that it could.
+//! `Backfill` leaves a healthy slot alone, and `Resume` keeps a damaged one without a backfill.
 //!
 //! `--accept-gap` waives the refusals for a replaced table, a partition and an undecoded slot. The operator has asked
-//! for those losses. It never waives the refusal to replace a slot after a timeout, because that slot may have every event.
+//! for those losses.
 
 use jiff::Timestamp;
 
-use super::{Case, Choice, damage::Damage, evidence::Evidence, range::Horizons, repair::Repair};
+use super::{
+    Case, Choice,
+    damage::Damage,
+    drop_guard::{self, RAISE_TIMEOUT, REPAIR_DECODING},
+    evidence::Evidence,
+    range::Horizons,
+    repair::Repair,
+};
 use crate::{
     base::{command_line::walpost, time::in_utc},
     os::terminal::quantity,
-    postgres::slot::{
-        condition::has_new_filters,
-        outboxes::{fate::Fate, former_tables},
-    },
     tools::slot::plan::{
-        Cost, CostKind, Decoding,
-        risks::{self, RESCUE, may_have_streamed_partitions},
+        Cost, CostKind,
+        changed_publication::{RESCUE, may_have_streamed_partitions},
+        former_tables, key_order,
     },
 };
-
-const RAISE_TIMEOUT: &str = "The slot could not be compared with the tables in time: run `walpost recover` again with a longer `--timeout`";
-
-const REPAIR_DECODING: &str = "Repair what the warning names, so that the slot can be read";
 
 /// Returns all that this repair gives up.
 pub(super) fn of_repair(case: Case<'_>, evidence: &Evidence, repair: Repair) -> Vec<Cost> {
@@ -61,7 +57,7 @@ pub(super) fn of_repair(case: Case<'_>, evidence: &Evidence, repair: Repair) -> 
         }
         Repair::Replace => {
             costs.extend(of_backfill(case, evidence));
-            costs.extend(unchecked_drop(case, evidence));
+            costs.extend(drop_guard::cost_of_dropping(case, evidence));
             costs.extend(ties_instead_of_commit_order(case, evidence));
         }
     }
@@ -80,30 +76,19 @@ fn of_any_repair(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
     }
     let has_rows_from_before_slot = !survey.old_rows.is_empty();
     if case.choice.names_a_start() || has_rows_from_before_slot {
-        costs.extend(risks::old_rows_after_newer_events(names, survey));
+        costs.extend(key_order::old_rows_after_newer_events(names, survey));
     }
     if case.has_gap() {
-        costs.extend(risks::tables_left_out(facts, names, survey));
+        costs.extend(former_tables::tables_left_out(facts, names, survey));
     }
-    costs.extend(risks::backfills_left_out(facts, names));
-    costs.extend(risks::stranded_rows(survey).map(|cost| waive_if_accepted(case, cost)));
-    costs.extend(only_copies_of_partitions(case, evidence));
+    costs.extend(former_tables::backfills_left_out(facts, names));
     costs.extend(
-        evidence
-            .tables_by_time_alone
-            .iter()
-            .map(|table| backdated_rows(table)),
+        former_tables::stranded_rows(survey).map(|cost| case.choice.waive_if_accepted(cost)),
     );
+    costs.extend(only_copies_of_partitions(case, evidence));
+    let tables = evidence.tables_by_time_alone.iter();
+    costs.extend(tables.map(|table| backdated_rows(table)));
     costs
-}
-
-/// With `--accept-gap`, turns a refusal into a loss that is only printed.
-fn waive_if_accepted(case: Case<'_>, cost: Cost) -> Cost {
-    if case.choice == Choice::AcceptGap {
-        cost.waived()
-    } else {
-        cost
-    }
 }
 
 /// Returns the cost of a `--since` time that may leave out rows of the gap.
@@ -120,12 +105,12 @@ pub(super) fn late_time(time: Timestamp, horizons: &Horizons) -> Option<Cost> {
     (!horizons.is_before_gap(time)).then(|| Cost::new(CostKind::Events, what))
 }
 
-/// Returns the cost of selecting a table's rows by their times alone. An UPDATE or a rewrite has given earlier rows a recent
-/// transaction, so the horizon cannot select them.
+/// Returns the cost of a backfill that cannot select a table's rows by their transactions, because an UPDATE or a rewrite has given
+/// old rows recent ones. A row that it misses stays in the table, so the command goes on.
 fn backdated_rows(table: &str) -> Cost {
     let what = format!(
-        "old rows of {table} look new, so --since goes by the rows' times alone, and can leave out a row of the gap whose time is \
-         earlier than its insert"
+        "old rows of {table} look new, so --since can leave out a row of the gap that has an earlier time and sorts among the \
+         published rows"
     );
     Cost::new(CostKind::Events, what)
 }
@@ -148,7 +133,10 @@ fn only_copies_of_partitions(case: Case<'_>, evidence: &Evidence) -> Option<Cost
 /// Returns the costs of requesting a backfill, as each repair but `Resume` does. The request ends any earlier backfill.
 /// A backfill cannot read logical messages, which have no row.
 fn of_backfill(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
-    let mut costs = Vec::from_iter(risks::interrupted_backfill(case.facts, &evidence.survey));
+    let mut costs = Vec::from_iter(key_order::interrupted_backfill(
+        case.facts,
+        &evidence.survey,
+    ));
     if case.names.messages && case.choice != Choice::AcceptGap {
         let what = "the order of a key may change: a row that is published again can pass an event that has no row, or follow a later one and stay the key's last record";
         costs.push(Cost::new(CostKind::Order, what.into()));
@@ -168,8 +156,7 @@ fn late_events_of_kept_slot(
     backfills_twice: bool,
 ) -> Option<Cost> {
     let slot = evidence.slot;
-    let is_decoded = slot.decoding == Decoding::Complete;
-    let keeps_order = is_decoded && slot.only_copies == 0 && !backfills_twice;
+    let keeps_order = slot.is_decoded() && slot.only_copies == 0 && !backfills_twice;
     if keeps_order || case.choice == Choice::AcceptGap {
         return None;
     }
@@ -177,20 +164,24 @@ fn late_events_of_kept_slot(
     if backfills_twice {
         what += ". Those rows then follow once more, which does not help a consumer that drops duplicates";
     }
-    // A finished comparison could have led to `Resume` or `Replace`, which keep the order.
-    let has_better_repair = matches!(case.damage, Damage::Suspect { .. })
-        && (!is_decoded || evidence.allows_resuming(case));
-    let cost = Cost::new(CostKind::Order, what);
-    if slot.has_timed_out && has_better_repair {
-        return Some(cost.instead(RAISE_TIMEOUT.to_owned()));
-    }
-    // Nothing avoids this loss, so it is only printed.
-    Some(cost)
+    let way = could_more_time_keep_order(case, evidence).then(|| RAISE_TIMEOUT.to_owned());
+    Some(Cost::new(CostKind::Order, what).instead(way))
+}
+
+/// Returns whether a comparison without a timeout could have led to one of the two repairs that keep the order.
+fn could_more_time_keep_order(case: Case<'_>, evidence: &Evidence) -> bool {
+    // A moved slot is kept whatever the comparison shows.
+    let is_suspect = matches!(case.damage, Damage::Suspect { .. });
+    // The slot is replaced if decoding it to its end finds no only copy.
+    let could_be_replaced = !evidence.slot.is_decoded();
+    // It is resumed if it turns out to have all requested rows.
+    let could_be_resumed = evidence.allows_resuming(case);
+    evidence.slot.has_timed_out && is_suspect && (could_be_replaced || could_be_resumed)
 }
 
 /// Returns the cost of keeping a slot that was not decoded, and so may have deleted rows under the name of a partition.
 fn unchecked_partitions(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
-    if evidence.slot.decoding == Decoding::Complete || !may_have_streamed_partitions(case.facts) {
+    if evidence.slot.is_decoded() || !may_have_streamed_partitions(case.facts) {
         return None;
     }
     let what = format!(
@@ -202,85 +193,16 @@ fn unchecked_partitions(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
     } else {
         REPAIR_DECODING
     };
-    Some(waive_if_accepted(case, Cost::unchecked(what, way.into())))
-}
-
-/// Returns the cost of dropping a slot that was not compared with the tables to its end.
-fn unchecked_drop(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
-    let names = case.names;
-    if evidence.slot.has_timed_out {
-        let what = format!(
-            "slot {} would be dropped, although it may have every event",
-            names.slot
-        );
-        return Some(Cost::unchecked(what, RAISE_TIMEOUT.into()));
-    }
-    let has_unread_wal = case.facts.slot_has_wal() && evidence.slot.decoding != Decoding::Complete;
-    if !has_unread_wal || tables_have_every_event(case, evidence) {
-        return None;
-    }
-    let what = format!(
-        "slot {} cannot be decoded to its end with publication {}, and a new slot loses events that only this one has",
-        names.slot, names.publication
-    );
-    // A restore in place has replaced the publication and the tables. A publisher reads the slot up to the LSN at which the
-    // publication is missing, and stops. No publisher can read the rest, so the command does not refuse to drop it.
-    let has_publisher_stopped_at_missing_publication = case.facts.state.missed_after().is_some();
-    if may_be_restored(evidence) && has_publisher_stopped_at_missing_publication {
-        return Some(Cost::new(CostKind::Events, what));
-    }
-    let cost = Cost::new(CostKind::Events, what).instead(way_to_save_events(case, evidence));
-    Some(waive_if_accepted(case, cost))
-}
-
-/// Returns whether the backfill has no horizon. That is taken as the sign of a restore from a dump, which voids all horizons.
-fn may_be_restored(evidence: &Evidence) -> bool {
-    evidence.horizons.of_backfill.is_none()
-}
-
-/// Returns whether a backfill can read every event of the gap, even those in a part of the slot that was not decoded.
-fn tables_have_every_event(case: Case<'_>, evidence: &Evidence) -> bool {
-    // Deleted rows are counted by the sequence's numbers that have no row, from the gap's first number on. After a restore
-    // that number is unknown, so the count begins at the table's lowest row, and cannot show deletions below it. Such a
-    // count is accepted, as no better one can be had.
-    let is_count_sufficient = !evidence.has_uncounted_rows || may_be_restored(evidence);
-    // With `--accept-gap` nothing is counted before the repair.
-    let is_counted = case.choice != Choice::AcceptGap && is_count_sufficient;
-    // A backfill reads a former table only if that has become a partition of a configured one.
-    let former = former_tables(case.facts, case.names);
-    let has_unread_table = former
-        .iter()
-        .any(|table| matches!(&table.fate, Fate::Exists(today) if !today.is_attached));
-    // A changed row filter may keep the backfill from reading rows whose events the slot has.
-    let has_changed_row_filter = has_new_filters(case.facts);
-    is_counted
-        && evidence.deleted_rows.is_empty()
-        && !has_unread_table
-        && !has_changed_row_filter
-        && !evidence.may_have_only_copy(case)
-}
-
-/// Returns how to save the events of a slot that cannot be decoded to its end.
-fn way_to_save_events(case: Case<'_>, evidence: &Evidence) -> String {
-    let Case { facts, names, .. } = case;
-    if case.damage == Damage::Unusable {
-        format!("To save them, {RESCUE}")
-    } else if evidence.slot.decoding == Decoding::NoAnswer {
-        REPAIR_DECODING.into()
-    } else if let Some(former) = risks::usable_former_publication(facts, &evidence.survey) {
-        risks::drain_former_publication(former, walpost("recover"))
-    } else if risks::is_readable_if_accepted(facts, names) {
-        risks::accept_under_former_name(facts, names)
-    } else {
-        format!("Set `postgres.publication` back if it was changed, or else {RESCUE}")
-    }
+    Some(
+        case.choice
+            .waive_if_accepted(Cost::unchecked(what, way.into())),
+    )
 }
 
 /// Returns the cost of dropping a slot that has its events in commit order. The backfill can restore that order only by a
 /// unique `order_by`.
 fn ties_instead_of_commit_order(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
-    let replaces_known_order =
-        evidence.slot.decoding == Decoding::Complete && case.choice != Choice::AcceptGap;
+    let replaces_known_order = evidence.slot.is_decoded() && case.choice != Choice::AcceptGap;
     if !replaces_known_order || evidence.tables_with_ties.is_empty() {
         return None;
     }

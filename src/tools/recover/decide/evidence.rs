@@ -4,7 +4,7 @@ use super::{Case, range::Horizons};
 use crate::{
     base::problem::Problem,
     postgres::slot::backfill::BackfillRequest,
-    tools::slot::plan::{Cost, Decoding, Survey, risks},
+    tools::slot::plan::{Cost, Decoding, Survey, changed_publication},
 };
 
 #[derive(Clone, Debug, Default)]
@@ -18,9 +18,13 @@ pub struct Evidence {
     pub deleted_rows: Vec<Cost>,
     /// The check for deleted rows could not cover the oldest or the newest rows of a table.
     pub has_uncounted_rows: bool,
+    /// The database was restored from a dump, and the server's statistics prove that the tables still have each row that was
+    /// inserted since. Only read if the slot was not decoded to its end.
+    pub is_intact_since_restore: bool,
     /// The tables whose rows may share a value of `order_by`.
     pub tables_with_ties: Vec<String>,
-    /// The tables in which only their times select the rows for `--since TIME`, because old rows look new.
+    /// The tables in which `--since TIME` cannot select rows by their transactions, because an UPDATE or a rewrite has given
+    /// old rows recent ones.
     pub tables_by_time_alone: Vec<String>,
     /// One warning for each sequence that may give out event ids again.
     pub reused_event_ids: Vec<Problem>,
@@ -44,6 +48,13 @@ pub struct SlotEvidence {
     pub has_timed_out: bool,
 }
 
+impl SlotEvidence {
+    /// Returns whether the slot was decoded to the end of the WAL.
+    pub fn is_decoded(self) -> bool {
+        self.decoding == Decoding::Complete
+    }
+}
+
 impl Evidence {
     /// Returns whether the slot has an only copy, or can get one at any moment. Logical messages have no row.
     pub(super) fn may_have_only_copy(&self, case: Case<'_>) -> bool {
@@ -58,6 +69,6 @@ impl Evidence {
         are_dead_letters_safe
             && self.horizons.of_backfill.is_some()
             && case.facts.unfinished().next().is_none()
-            && risks::is_readable_if_accepted(case.facts, case.names)
+            && changed_publication::is_readable_if_accepted(case.facts, case.names)
     }
 }

@@ -1,24 +1,25 @@
 //! Decides where the backfill of each table starts.
 //!
-//! The *gap* is the events that a damaged slot may not deliver. A *horizon* is a recorded LSN with the oldest
-//! transaction that was open there. [`horizon_to_find`] names a horizon, the caller looks it up, and [`requests`]
-//! applies this table. The first row that fits decides:
+//! The *gap* is the events that a damaged slot may not deliver. A *horizon* is a recorded LSN with the oldest transaction that
+//! was open there. [`horizon_to_find`] names a horizon, the caller looks it up, and [`requests`] takes two steps.
+//!
+//! First it takes the start that the operator asks for. The first row that fits decides:
 //!
 //! | the operator's flag | condition | the backfill starts |
 //! |---|---|---|
 //! | `--all` | | At the table's first row |
-//! | `--since TIME` | The time is before the gap, and the table has no unfinished backfill | At that time, or where it would without the flag if that is earlier |
-//! | `--since TIME` | The time is later, there is no gap or horizon, or the table has an unfinished backfill | At that time |
+//! | `--since TIME` | The time is before the gap, and the table has no unfinished backfill | At that time, or at the horizon if that is earlier |
+//! | `--since TIME` | Any other | At that time |
+//! | `--since LSN` | | At the horizon of that LSN |
 //! | None, or `--accept-gap` | The table has an unfinished backfill | Where that one started |
-//! | None, `--since LSN` or `--accept-gap` | There is a horizon, but the slot never published the table | At the table's first row |
-//! | None, `--since LSN` or `--accept-gap` | There is a horizon | At the horizon's transaction |
+//! | None, or `--accept-gap` | There is a horizon | At the horizon |
 //! | `--accept-gap` | There is no horizon | At the table's first row |
-//! | None, or `--since LSN` | There is no horizon | Nowhere: the operator is asked |
 //!
-//! In this table, an unfinished backfill does not count if a restore from a dump has voided the transaction of its start.
+//! If the row needs a horizon and there is none, the operator is asked. For a table that the slot has never published, the horizon
+//! stands for its first row.
 //!
-//! The start is then lowered so that it includes an unfinished backfill, and the rows that wait in a healthy slot.
-//! Otherwise those older rows would arrive after the backfill's newer ones.
+//! Then it lowers that start to include an unfinished backfill, and the rows that wait in a healthy slot. Otherwise those older
+//! rows would arrive after the backfill's newer ones.
 //!
 //! With `--accept-gap` no backfill is requested. The result then only serves to count the rows that are left out.
 
@@ -29,7 +30,7 @@ use crate::{
     core::{record::row::Reread, wal::position::Lsn},
     postgres::slot::{
         backfill::{BackfillRequest, BackfillStart},
-        facts::TableFacts,
+        facts::{Backfill, TableFacts},
         horizon::Horizon,
         state::SlotState,
     },
@@ -94,109 +95,122 @@ pub fn horizon_to_find(case: Case<'_>) -> Option<HorizonKey> {
 /// Returns one request for each configured table. `None`: nothing shows which rows were published.
 pub fn requests(case: Case<'_>, horizons: &Horizons) -> Option<Vec<BackfillRequest>> {
     let mut requests = Vec::new();
-    for (configured, table) in case.names.tables.iter().zip(&case.facts.tables) {
-        let outbox = configured.table.to_string();
-        let unfinished = case.unfinished_backfill(&outbox);
-        // A request that continues one whose start the operator chose counts as chosen too.
-        let is_chosen = case.choice.names_a_start() || unfinished.is_some_and(|it| it.is_chosen);
+    for (configured, facts) in case.names.tables.iter().zip(&case.facts.tables) {
+        let table = Table {
+            case,
+            horizons,
+            name: configured.table.to_string(),
+            facts,
+        };
         requests.push(BackfillRequest {
-            since: start(case, horizons, &outbox, table)?,
-            reason: if is_chosen {
-                Reread::RecoverChosen
-            } else {
-                Reread::Recover
-            },
-            outbox,
+            since: table.include_older_rows(table.asked_start()?),
+            reason: table.reason(),
+            outbox: table.name,
         });
     }
     Some(requests)
 }
 
-/// Returns the start of one table, lowered so that no older row arrives after the backfill.
-fn start(
-    case: Case<'_>,
-    horizons: &Horizons,
-    outbox: &str,
-    table: &TableFacts,
-) -> Option<BackfillStart> {
-    let mut start = start_by_choice(case, horizons, outbox, table)?;
-    if let Some(backfill) = case.unfinished_backfill(outbox) {
-        let of_unfinished = backfill.since();
-        if is_still_valid(case, horizons, of_unfinished) {
-            start = start.union(of_unfinished);
-        } else if let Some(time) = of_unfinished.time {
-            // A restore has voided its transaction, but not its time.
-            start = start.union(BackfillStart::time(time));
-        }
-    }
-    if !case.has_gap() {
-        // The rows that wait in the healthy slot come after the last horizon that it has passed. Without one, any row may wait.
-        let passed = horizons.passed_by_slot.as_ref();
-        let of_waiting_rows =
-            passed.map_or(BackfillStart::ALL, |it| BackfillStart::transaction(it.xid));
-        start = start.union(of_waiting_rows);
-    }
-    Some(start)
+/// One configured table.
+struct Table<'a> {
+    case: Case<'a>,
+    horizons: &'a Horizons,
+    name: String,
+    facts: &'a TableFacts,
 }
 
-/// Applies the table at the top of this file.
-fn start_by_choice(
-    case: Case<'_>,
-    horizons: &Horizons,
-    outbox: &str,
-    table: &TableFacts,
-) -> Option<BackfillStart> {
-    let of_unfinished = case
-        .unfinished_backfill(outbox)
-        .map(|backfill| backfill.since())
-        .filter(|start| is_still_valid(case, horizons, *start));
-    let of_horizon = horizons.horizon().map(|horizon| {
-        // A new partitioned table is no new source of rows if the slot has published its older rows from a partition.
-        let is_continued = horizons.continued_tables.iter().any(|name| name == outbox);
-        if is_new_to_slot(case, outbox, table) && !is_continued {
+impl Table<'_> {
+    /// The first step: applies the table at the top of this file.
+    fn asked_start(&self) -> Option<BackfillStart> {
+        let (unfinished, at_horizon) = (self.start_of_unfinished(), self.start_at_horizon());
+        match self.case.choice {
+            Choice::AllRows => Some(BackfillStart::ALL),
+            Choice::SinceTime(time) => {
+                let at_time = BackfillStart::time(time);
+                let is_before_gap = self.case.has_gap() && self.horizons.is_before_gap(time);
+                if is_before_gap && unfinished.is_none() {
+                    // The time alone would miss a row of the gap that the application has backdated.
+                    Some(at_time.earlier_of(at_horizon?))
+                } else {
+                    Some(at_time)
+                }
+            }
+            Choice::SincePosition(_) => at_horizon,
+            Choice::Gap => unfinished.or(at_horizon),
+            Choice::AcceptGap => unfinished.or(at_horizon).or(Some(BackfillStart::ALL)),
+        }
+    }
+
+    /// The second step: lowers the start so that no older row arrives after the backfill.
+    fn include_older_rows(&self, mut start: BackfillStart) -> BackfillStart {
+        if let Some(unfinished) = self.start_of_unfinished() {
+            start = start.earlier_of(unfinished);
+        } else if let Some(time) = self.unfinished().and_then(|it| it.since().time) {
+            // A restore has voided the transaction of that start, but not its time.
+            start = start.earlier_of(BackfillStart::time(time));
+        }
+        if !self.case.has_gap() {
+            // The rows that wait in the healthy slot come after the last horizon that it has passed. Without one, any row may wait.
+            start = start.earlier_of(match &self.horizons.passed_by_slot {
+                Some(passed) => BackfillStart::transaction(passed.xid),
+                None => BackfillStart::ALL,
+            });
+        }
+        start
+    }
+
+    /// A request that continues one whose start the operator has chosen counts as chosen too.
+    fn reason(&self) -> Reread {
+        if self.case.choice.names_a_start() || self.unfinished().is_some_and(|it| it.is_chosen) {
+            Reread::RecoverChosen
+        } else {
+            Reread::Recover
+        }
+    }
+
+    fn unfinished(&self) -> Option<&Backfill> {
+        self.case.unfinished_backfill(&self.name)
+    }
+
+    /// Returns where the table's unfinished backfill started. `None` also if that was at a transaction, and a restore from a dump
+    /// has given all rows new transaction IDs since.
+    fn start_of_unfinished(&self) -> Option<BackfillStart> {
+        let start = self.unfinished()?.since();
+        let is_void = start.transaction.is_some() && self.may_be_restored();
+        (!is_void).then_some(start)
+    }
+
+    /// A restore from a dump leaves a gap without a horizon. The only other cause of that is a `recover` that was interrupted
+    /// while it created the slot.
+    fn may_be_restored(&self) -> bool {
+        let was_interrupted = matches!(self.case.facts.state, SlotState::Creating(..));
+        self.case.has_gap() && self.horizons.of_backfill.is_none() && !was_interrupted
+    }
+
+    fn start_at_horizon(&self) -> Option<BackfillStart> {
+        let horizon = self.horizons.horizon()?;
+        Some(if self.was_never_published() {
             BackfillStart::ALL
         } else {
             BackfillStart::transaction(horizon.xid)
-        }
-    });
-    match (case.choice, of_unfinished, of_horizon) {
-        (Choice::AllRows, ..) => Some(BackfillStart::ALL),
-        // The time alone would miss a row of the gap that the application has backdated.
-        (Choice::SinceTime(time), None, Some(of_horizon))
-            if case.has_gap() && horizons.is_before_gap(time) =>
-        {
-            Some(BackfillStart::time(time).union(of_horizon))
-        }
-        (Choice::SinceTime(time), ..) => Some(BackfillStart::time(time)),
-        (Choice::Gap | Choice::AcceptGap, Some(of_unfinished), _) => Some(of_unfinished),
-        (_, _, Some(of_horizon)) => Some(of_horizon),
-        (Choice::AcceptGap, _, None) => Some(BackfillStart::ALL),
-        (Choice::Gap | Choice::SincePosition(_), _, None) => None,
+        })
     }
-}
 
-/// Returns whether a start that an earlier command has recorded still selects the same rows.
-fn is_still_valid(case: Case<'_>, horizons: &Horizons, start: BackfillStart) -> bool {
-    start.transaction.is_none() || has_same_xids(case, horizons)
-}
-
-/// Returns whether the rows still have the transaction IDs that earlier commands saw. A restore from a dump gives
-/// them new ones, and leaves no horizon. An interrupted `recover` may have no horizon either, but has kept the IDs.
-fn has_same_xids(case: Case<'_>, horizons: &Horizons) -> bool {
-    let was_interrupted = matches!(case.facts.state, SlotState::Creating(..));
-    !case.has_gap() || horizons.of_backfill.is_some() || was_interrupted
-}
-
-/// Returns whether the slot's record lacks this table, so that none of its rows is known to be published.
-fn is_new_to_slot(case: Case<'_>, outbox: &str, table: &TableFacts) -> bool {
-    let state = &case.facts.state;
-    // A record from another cluster or database has no valid OIDs. It has names, unless an old release wrote it.
-    let lacks_name = state.foreign().is_some_and(|foreign| {
-        !foreign.tables.is_empty() && !foreign.tables.iter().any(|name| name == outbox)
-    });
-    let record_and_table = state.record().zip(table.table.as_ref());
-    let lacks_oid = record_and_table.is_some_and(|(record, table)| !record.has_table(table.oid));
-    lacks_name || lacks_oid
+    /// Returns whether the slot's record lacks this table, so that none of its rows is known to be published.
+    fn was_never_published(&self) -> bool {
+        if self.horizons.continued_tables.contains(&self.name) {
+            return false;
+        }
+        let state = &self.case.facts.state;
+        // A record from another cluster or database has no valid OIDs. It has names, unless an old release wrote it.
+        let names_in_foreign_record = state.foreign().map(|record| &record.tables);
+        let lacks_name = names_in_foreign_record
+            .is_some_and(|names| !names.is_empty() && !names.contains(&self.name));
+        let record_and_table = state.record().zip(self.facts.table.as_ref());
+        let lacks_oid =
+            record_and_table.is_some_and(|(record, table)| !record.has_table(table.oid));
+        lacks_name || lacks_oid
+    }
 }
 
 /// Returns whether a request may include rows from before the slot, which no earlier command has approved. That holds for a

@@ -254,6 +254,10 @@ fn for_each_decision(mut check: impl FnMut(Case<'_>, &Evidence, &Decision)) {
                 };
                 add_finding(&mut evidence);
                 check(case, &evidence, &repair::decide(case, &evidence).unwrap());
+                if horizons.of_backfill.is_none() && !slot.is_decoded() {
+                    evidence.is_intact_since_restore = true;
+                    check(case, &evidence, &repair::decide(case, &evidence).unwrap());
+                }
             }
         }
     });
@@ -280,7 +284,7 @@ fn no_plan_destroys_or_passes_what_may_be_an_only_copy_unless_the_operator_insis
 
         let has_only_copy = slot.only_copies > 0 || case.names.messages;
         let is_checked_in_slot = slot.decoding == Decoding::Complete;
-        let is_restored = evidence.horizons.of_backfill.is_none();
+        let is_restored = evidence.is_intact_since_restore;
         let is_checked_in_table = case.choice != Choice::AcceptGap
             && case.facts.fates.is_empty()
             && evidence.deleted_rows.is_empty()
@@ -358,7 +362,7 @@ fn a_time_before_the_gap_requests_at_least_the_rows_of_the_gap() {
                 choice: Choice::Gap,
                 ..case
             });
-            assert_eq!(start(case), of_gap.union(BackfillStart::time(time)));
+            assert_eq!(start(case), of_gap.earlier_of(BackfillStart::time(time)));
         }
     });
 }

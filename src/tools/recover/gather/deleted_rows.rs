@@ -14,7 +14,10 @@ use crate::{
         client::quote::{ident, table},
         outbox::{
             reader::Reader,
-            unpublished::missing_numbers::{self, MissingNumbers},
+            unpublished::{
+                missing_numbers::{self, MissingNumbers},
+                statistics,
+            },
         },
     },
     tools::{
@@ -110,7 +113,7 @@ impl CheckedTable {
         let numbers = numbers.ok();
         let is_conclusive = finding == Finding::MayBeLost
             || numbers.as_ref().is_some_and(MissingNumbers::has_both_ends);
-        if !is_conclusive && missing_numbers::has_signs_of_deletes(reader).await? {
+        if !is_conclusive && statistics::has_signs_of_deletes(reader).await? {
             let gap = horizons.of_backfill.as_ref();
             let since = gap.map(|gap| format!(" since {}", in_utc(gap.time_before)));
             finding = Finding::MayBeLost;

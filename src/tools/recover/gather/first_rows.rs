@@ -5,12 +5,14 @@
 //! therefore make it repeat most of the table. A row *looks new* if an UPDATE, a rewrite of the table or a copy has
 //! given it a recent transaction.
 
+use jiff::Timestamp;
+
 use crate::{
     postgres::{
         outbox::{
             ranges::ReadFrom,
             reader::Reader,
-            unpublished::{before_slot, extent, records, rewritten},
+            unpublished::{before_slot, first_row, records, rewritten},
         },
         slot::{
             backfill::{BackfillRequest, BackfillStart},
@@ -29,7 +31,7 @@ pub struct RequestedTable<'a> {
     pub request: BackfillRequest,
     /// `None`: the table has no requested row.
     pub first_row: Option<ReadFrom>,
-    /// Old rows look new, so only the time of `--since TIME` selects the rows. An unpublished row may have an earlier time.
+    /// Old rows look new, so only a time selects the rows. An unpublished row may have an earlier time, and sort before them.
     pub may_miss_backdated_rows: bool,
 }
 
@@ -49,7 +51,7 @@ impl<'a> RequestedTable<'a> {
         let must_be_exact = must_be_exact || records::removed_rows(reader).await? > 0;
         Ok(RequestedTable {
             reader,
-            first_row: extent::find_first_row(reader, request.since, must_be_exact).await?,
+            first_row: first_row::find(reader, request.since, must_be_exact).await?,
             request,
             may_miss_backdated_rows: false,
         })
@@ -97,29 +99,46 @@ pub async fn find<'a>(
     let mut tables = Vec::new();
     for (reader, request) in readers.iter().zip(requests) {
         let mut table = RequestedTable::find(reader, request, must_be_exact).await?;
-        // `--since TIME` is the operator's way to start after old rows that look new, so only the time counts then.
         if let Choice::SinceTime(chosen) = case.choice
             && table.begins_at_old_row(case).await?
         {
-            let mut request = table.request;
-            let time = request.since.time.unwrap_or(chosen);
-            request.since = BackfillStart::time(time);
-            table = RequestedTable::find(reader, request, must_be_exact).await?;
-            // A backfill from this time or an earlier one includes every row that may be unpublished.
-            let safe_time = before_slot::latest_safe_start_time(reader, &case.names.slot).await?;
-            table.may_miss_backdated_rows = safe_time.is_none_or(|safe_time| safe_time < time);
+            table = find_by_time_alone(case, table, chosen).await?;
         }
         tables.push(table);
     }
     Ok(tables)
 }
 
+/// `--since TIME` is the operator's way to start after old rows that look new. So this drops the transaction from the request.
+///
+/// That transaction was there to include rows whose time is earlier than their insert. To keep them, the time is lowered to that
+/// of the first row that may be new by its number.
+async fn find_by_time_alone<'a>(
+    case: Case<'_>,
+    table: RequestedTable<'a>,
+    chosen: Timestamp,
+) -> anyhow::Result<RequestedTable<'a>> {
+    let (reader, mut request, slot) = (table.reader, table.request, &case.names.slot);
+    let mut time = request.since.time.unwrap_or(chosen);
+    if let Some(xid) = request.since.transaction
+        && let Some(by_number) = before_slot::latest_start_time_by_number(reader, slot, xid).await?
+    {
+        time = time.min(by_number);
+    }
+    request.since = BackfillStart::time(time);
+    let mut table = RequestedTable::find(reader, request, case.compares_slot_with_tables()).await?;
+    // A backfill from this time or an earlier one includes every row since the slot's creation.
+    let safe_time = before_slot::latest_safe_start_time(reader, slot).await?;
+    table.may_miss_backdated_rows = safe_time.is_none_or(|safe_time| safe_time < time);
+    Ok(table)
+}
+
 /// Counts the requested rows, including those that have committed since [`find`].
 pub async fn count(tables: &[RequestedTable<'_>]) -> anyhow::Result<u64> {
     let mut rows = 0;
     for table in tables {
-        rows +=
-            extent::count_from(table.reader, table.first_row.clone(), table.request.since).await?;
+        rows += first_row::count_from(table.reader, table.first_row.clone(), table.request.since)
+            .await?;
     }
     Ok(rows)
 }

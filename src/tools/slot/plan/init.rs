@@ -2,7 +2,10 @@
 
 use std::collections::BTreeSet;
 
-use super::{Cost, CostKind, Decoding, Plan, RenamedTable, Step, Survey, new_slot, risks};
+use super::{
+    Cost, CostKind, Decoding, Plan, RenamedTable, Step, Survey, changed_publication, former_tables,
+    key_order, new_slot,
+};
 use crate::{
     base::{
         command_line::walpost,
@@ -65,7 +68,7 @@ pub fn plan(
     let requests = options.include_existing.then(|| all_rows(names));
     let mut costs = Vec::new();
     if requests.is_some() {
-        costs.extend(risks::old_rows_after_newer_events(names, survey));
+        costs.extend(key_order::old_rows_after_newer_events(names, survey));
     }
     if !facts.state.is_created() {
         let peers = peers.filter(|_| facts.state.is_absent());
@@ -81,14 +84,14 @@ pub fn plan(
     let mut then = facts.clone();
     if options.accept_publication {
         covers(facts, names)?;
-        then = risks::accepted(facts);
+        then = changed_publication::accepted(facts);
     }
     if options.accept_publication && accepts_a_change(facts, names) {
-        costs.extend(risks::backfills_left_out(facts, names));
-        costs.extend(risks::tables_left_out(facts, names, survey));
+        costs.extend(former_tables::backfills_left_out(facts, names));
+        costs.extend(former_tables::tables_left_out(facts, names, survey));
         costs.extend(undecodable_slot(facts, names, survey));
         costs.extend(rows_of_partitions(names, survey));
-        costs.extend(risks::stranded_rows(survey));
+        costs.extend(former_tables::stranded_rows(survey));
         steps.push(Step::AcceptPublication);
     }
     let warnings = fit_to_run(&then, names)?;
@@ -104,8 +107,8 @@ pub fn plan(
 
 /// Returns whether `--accept-publication` has anything to record.
 pub fn accepts_a_change(facts: &SlotFacts, names: &Names) -> bool {
-    risks::accepted(facts).state.fingerprint() != facts.state.fingerprint()
-        || risks::backfills_left_out(facts, names).is_some()
+    changed_publication::accepted(facts).state.fingerprint() != facts.state.fingerprint()
+        || former_tables::backfills_left_out(facts, names).is_some()
 }
 
 /// Returns the lost slots that have the same shard as ours, or like ours have none. `of_tables`: the slots of each table.
@@ -119,7 +122,7 @@ pub fn lost_twins(of_tables: &[Peers]) -> Vec<String> {
 
 /// Returns whether accepting the publication would leave a slot that can run. Otherwise [`plan`] fails, and needs no survey.
 pub fn can_accept(facts: &SlotFacts, names: &Names) -> bool {
-    fit_to_run(&risks::accepted(facts), names).is_ok()
+    fit_to_run(&changed_publication::accepted(facts), names).is_ok()
 }
 
 const REMOVE_CAUSE: &str = "Remove the cause that the warning names, and repeat this command";
@@ -129,7 +132,7 @@ fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option
     let Names {
         slot, publication, ..
     } = names;
-    let former = risks::usable_former_publication(facts, survey);
+    let former = changed_publication::usable_former_publication(facts, survey);
     let has_recorded_name = facts.state.publication_name() == Some(publication.as_str());
     match survey.trial.decoding {
         Decoding::Complete => None,
@@ -149,15 +152,16 @@ fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option
                  that only the slot has would be lost"
             );
             let way = match former {
-                Some(former) => {
-                    risks::drain_former_publication(former, walpost("init --accept-publication"))
-                }
-                None => risks::accept_under_former_name(facts, names),
+                Some(former) => changed_publication::drain_former_publication(
+                    former,
+                    walpost("init --accept-publication"),
+                ),
+                None => changed_publication::accept_under_former_name(facts, names),
             };
             Some(Cost::new(CostKind::Events, what).instead(way))
         }
         Decoding::NoAnswer
-            if facts.slot_has_wal() && risks::may_have_streamed_partitions(facts) =>
+            if facts.slot_has_wal() && changed_publication::may_have_streamed_partitions(facts) =>
         {
             let what = format!(
                 "cannot check whether slot {slot} has rows under the name of a partition, which the publisher would pass"

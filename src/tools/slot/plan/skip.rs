@@ -1,6 +1,6 @@
 //! Plans `walpost skip`.
 
-use super::{Cost, CostKind, Plan, Survey, on_primary, risks::CLOSE_LETTERS};
+use super::{Cost, CostKind, Plan, Survey, key_order::CLOSE_LETTERS, on_primary};
 use crate::{
     base::error::{Exit, Stop},
     core::wal::position::Lsn,

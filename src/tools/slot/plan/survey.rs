@@ -15,8 +15,7 @@ pub struct Survey {
     pub contents: Option<SlotContents>,
     /// The present name of the recorded publication, if the configuration names another one.
     pub former_publication: Option<String>,
-    /// The publication still covers a former table.
-    pub has_former_table: bool,
+    pub publication_has_former_table: bool,
     /// Whether the open dead letters have values of `order_by` that give their order.
     pub letters: LetterOrder,
     /// The tables whose backfill may begin before the slot, after clean-up has removed newer rows.

@@ -96,10 +96,10 @@ fn a_table_is_left_out_only_if_it_is_drained_and_no_other_service_needs_it() {
     let drained = plan(&holding(5, 0));
     assert!(drained.admit(false).is_ok() && drained.costs[0].what.contains("public.orders"));
     is_refused(&plan(&holding(5, 4)), "4 unpublished events");
-    let has_former_table = true;
+    let publication_has_former_table = true;
     is_refused(
         &plan(&Survey {
-            has_former_table,
+            publication_has_former_table,
             ..Survey::default()
         }),
         "postgres.slot",

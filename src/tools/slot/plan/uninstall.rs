@@ -3,7 +3,9 @@
 //! Rows that stay in their table can be published later, so the plan only names them. It refuses to
 //! destroy what is or may be the last copy of an event, and to leave a hole in a hand-over of shards.
 
-use super::{Cost, CostKind, Plan, Survey, on_primary, reader, risks};
+use super::{
+    Cost, CostKind, Plan, Survey, changed_publication, former_tables, key_order, on_primary, reader,
+};
 use crate::{
     base::error::{Exit, Stop},
     core::wal::position::Lsn,
@@ -201,15 +203,18 @@ pub fn plan(
     }
     if shared.has_successor && survey.letters.open > 0 {
         let what = "the slot has open dead letters, which the other number of shards would overtake and never publish";
-        costs
-            .push(Cost::new(CostKind::Order, what.into()).instead(risks::CLOSE_LETTERS.to_owned()));
+        costs.push(
+            Cost::new(CostKind::Order, what.into()).instead(key_order::CLOSE_LETTERS.to_owned()),
+        );
     }
-    costs.extend(risks::interrupted_backfill(facts, survey).map(Cost::waived));
+    costs.extend(key_order::interrupted_backfill(facts, survey).map(Cost::waived));
     // The backlog has the events of these tables.
-    costs.extend(
-        left_out(&former_tables(facts, names))
-            .map(|tables| Cost::new(CostKind::Tables, risks::no_longer_published(names, &tables))),
-    );
+    costs.extend(left_out(&former_tables(facts, names)).map(|tables| {
+        Cost::new(
+            CostKind::Tables,
+            former_tables::no_longer_published(names, &tables),
+        )
+    }));
     costs.extend(unserved(facts, names, shared));
     Plan::new(costs, Vec::new(), steps.map(|(_, step)| step).collect())
 }
@@ -279,7 +284,7 @@ fn why_unchecked(facts: &SlotFacts, backlog: &Backlog) -> Option<String> {
     if backlog.is_partial {
         return Some("the slot has too much WAL to search".into());
     }
-    if facts.slot_has_wal() && risks::may_have_streamed_partitions(facts) {
+    if facts.slot_has_wal() && changed_publication::may_have_streamed_partitions(facts) {
         return Some("it may have rows under the name of a partition".into());
     }
     let mut tables = backlog.tables.iter();
@@ -308,7 +313,7 @@ fn way_to_drain(facts: &SlotFacts, names: &Names, shared: &Shared) -> String {
         return format!(
             "No publisher can run without the publication, so --force is safe if `walpost drain` ended with 0 after the last event, or \
              else {}",
-            risks::RESCUE
+            changed_publication::RESCUE
         );
     }
     let mut way = DRAIN.to_owned();

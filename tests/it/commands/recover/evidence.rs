@@ -187,6 +187,33 @@ fn each_restored_slot_asks_and_its_first_choice_has_a_backdated_row() {
 }
 
 #[test]
+fn after_a_restore_in_place_the_slot_is_dropped_only_if_no_row_has_left_the_table() {
+    for (since_restore, code, said) in [
+        ("SELECT", 0, "dropped slot"),
+        ("DELETE FROM outbox WHERE seq = 1", 4, "only this one has"),
+        ("TRUNCATE outbox", 4, "only this one has"),
+    ] {
+        let scene = Scene::new();
+        let walpost = scene.ready(1);
+        scene.insert("a", 2);
+        publish(&scene, &walpost);
+        let dump = scene.server.dump(&scene.tag, &["--clean"]).unwrap();
+        // A session reports its statistics when it ends.
+        let script = format!("{dump}\nSET search_path = public; {since_restore};");
+        scene.server.load(&scene.tag, &script);
+        until("the statistics of the restore", 60, || {
+            let inserted = "SELECT pg_stat_get_tuples_inserted('walpost.meta'::regclass)";
+            (scene.sql.number(inserted) > 0).then_some(())
+        });
+        // As a publisher records it when it meets the missing publication.
+        scene.sql.run(
+            "UPDATE walpost.slot SET publication = publication || jsonb_build_object('missed_after', confirmed_lsn)",
+        );
+        walpost.command(&["recover", "--all"]).expect(code, &[said]);
+    }
+}
+
+#[test]
 fn a_copied_table_is_neither_published_unasked_nor_cleaned_up() {
     let scene = Scene::new();
     scene.create_table("jsonb");
