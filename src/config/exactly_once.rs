@@ -73,7 +73,8 @@ fn check_topic(config: &Config) -> Result<(), Problem> {
         return refuse("is also dead_letters.topic; give the receipts a topic of their own");
     }
     for (index, outbox) in config.outbox.iter().enumerate() {
-        if mapping(outbox, index)?.route.only().as_ref() == Some(&topic) {
+        let is_listed = outbox.topics.values().any(|listed| *listed == topic);
+        if is_listed || mapping(outbox, index)?.route.only().as_ref() == Some(&topic) {
             return refuse(&format!(
                 "is also the topic of table {}; give the receipts a topic of their own",
                 outbox.table

@@ -20,7 +20,7 @@ use crate::{
         own_messages::is_reserved,
         path::Path,
         routing::{Rewrite, Route},
-        topic_template::{Part, Template},
+        topic_template::{Part, TOPIC_NAMES, Template, is_valid_topic},
     },
     stop,
 };
@@ -430,7 +430,34 @@ fn route(outbox: &Outbox, path: &str) -> Result<Route, Problem> {
             Some(rewrite.map_err(|(key, why)| Problem::new(format!("{path}.{key}"), why))?)
         }
     };
-    Ok(Route { template, rewrite })
+    let route = Route {
+        template,
+        listed: outbox.topics.clone(),
+        rewrite,
+    };
+    check_listed(&route, outbox).map_err(|why| Problem::new(format!("{path}.topics"), why))?;
+    Ok(route)
+}
+
+/// Refuses an entry of `topics` that names no topic, or that no row can reach.
+fn check_listed(route: &Route, outbox: &Outbox) -> Result<(), String> {
+    for (name, topic) in &route.listed {
+        if !is_valid_topic(topic) {
+            return Err(format!(
+                "the topic of {name:?}, {topic:?}, is not a valid topic name: use {TOPIC_NAMES}"
+            ));
+        }
+        if !route.may_fill_to(name) {
+            let column = route.template.columns().next();
+            return Err(format!(
+                "{name:?} would never apply, because entries are compared with the whole result of `topic`, which is {:?}: write such a \
+                 result, or set `topic = \"{{{}}}\"` to list that column's values",
+                outbox.topic,
+                column.unwrap_or("COLUMN")
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// `path` is that of the `[[outbox]]`, for messages.

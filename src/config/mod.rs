@@ -154,12 +154,14 @@ impl Config {
             .outbox
             .iter()
             .map(|it| {
-                [
+                let keys = [
                     &it.topic,
                     &it.topic_column,
                     &it.topic_regex,
                     &it.topic_replacement,
-                ]
+                ];
+                let listed = it.topics.iter().flat_map(|(name, topic)| [name, topic]);
+                Vec::from_iter(keys.into_iter().chain(listed))
             })
             .collect();
         rules.into_iter().flatten().cloned().collect()

@@ -48,6 +48,9 @@ pub struct Outbox {
     /// The column whose text is the topic's name, instead of the template.
     #[serde(default)]
     pub topic_column: String,
+    /// The topic for each of these results of the template or column. `topic_regex` gets the others.
+    #[serde(default, deserialize_with = "topic_names")]
+    pub topics: BTreeMap<String, String>,
     /// Matched against the whole of what template or column give; no match leaves it as it is.
     #[serde(default)]
     pub topic_regex: String,
@@ -286,6 +289,22 @@ impl Columns {
             },
         }
     }
+}
+
+/// TOML reads an unquoted name with dots as nested tables, which Serde's own message would not explain.
+fn topic_names<'de, D: Deserializer<'de>>(from: D) -> Result<BTreeMap<String, String>, D::Error> {
+    #[derive(Deserialize)]
+    #[serde(
+        untagged,
+        expecting = "write one topic's name in quotes, and also quote a name with dots before the `=`"
+    )]
+    enum Topic {
+        Named(String),
+    }
+    let topics = BTreeMap::<String, Topic>::deserialize(from)?.into_iter();
+    Ok(topics
+        .map(|(name, Topic::Named(topic))| (name, topic))
+        .collect())
 }
 
 fn table_or_empty<'de, D: Deserializer<'de>>(from: D) -> Result<Option<TableName>, D::Error> {

@@ -105,6 +105,8 @@ impl Tools {
     /// Returns the commands that let the login write to every topic that the configuration can name.
     pub fn allow_all(&self, config: &Config) -> String {
         let mut resources: BTreeSet<_> = config.outbox.iter().map(Topics::of).collect();
+        let listed = config.outbox.iter().flat_map(|it| it.topics.values());
+        resources.extend(listed.map(|topic| Topics::named(topic)));
         let copies = &config.dead_letters.topic;
         resources.extend((!copies.is_empty()).then(|| Topics::named(copies)));
         let allow = |topics: &Topics<'_>| {
@@ -217,7 +219,7 @@ mod tests {
     #[test]
     fn a_login_without_rights_is_allowed_all_configured_topics() {
         let text = "[[outbox]]\ntable = 'a'\n[[outbox]]\ntable = 'b'\ntopic = 'bills'\n\
-                    [[outbox]]\ntable = 'c'\ntopic_column = 'to'\n[dead_letters]\ntopic = 'dlq'";
+                    [[outbox]]\ntable = 'c'\ntopic_column = 'to'\ntopics.A = 'a'\n[dead_letters]\ntopic = 'dlq'";
         let config: Config = toml::from_str(text).unwrap();
         let commands = Tools::new(&config.kafka, 3).allow_all(&config);
         let topics = commands.split("; ").map(|command| {
@@ -227,7 +229,7 @@ mod tests {
         let prefixed = "outbox.event. --resource-pattern-type prefixed";
         assert_eq!(
             topics.collect::<Vec<_>>(),
-            ["TOPIC", "bills", "dlq", prefixed]
+            ["TOPIC", "a", "bills", "dlq", prefixed]
         );
     }
 

@@ -138,9 +138,12 @@ impl Sample {
         }
     }
 
-    /// Nothing is known of this table's topics.
+    /// No row shows this table's topics.
     pub fn add_unknown(&mut self, table: &str, mapping: &Mapping) {
         const EXAMPLE: &str = "order";
+        if !mapping.route.listed.is_empty() {
+            return;
+        }
         let columns = mapping.route.template.columns();
         let rows: Vec<_> = columns
             .map(|name| format!("{name} = '{EXAMPLE}'"))
@@ -166,9 +169,12 @@ impl Sample {
         }
     }
 
-    /// The topics of a table by the values that its columns have most often. Of several columns not
-    /// every combination exists, so only one of them may vary.
+    /// Adds a table's listed topics, and those of the values that its columns have most often. Of
+    /// several columns not every combination exists, so only one of them may vary.
     pub fn guess(&mut self, mapping: &Mapping, values: &BTreeMap<String, Vec<String>>) {
+        for topic in mapping.route.listed.values() {
+            self.add_guessed(topic, mapping);
+        }
         let varies = |column: &&str| values.get(*column).is_some_and(|values| values.len() > 1);
         let mut varying = mapping.route.template.columns().filter(varies);
         let (column, None) = (varying.next(), varying.next()) else {
@@ -184,13 +190,18 @@ impl Sample {
                 .route
                 .of(value)
                 .filter(|topic| is_valid_topic(topic));
-            if let Some(topic) = topic
-                && !self.topics.contains_key(&topic)
-                && let Some(seen) = self.topic(&topic)
-            {
-                seen.is_guessed = true;
-                self.expected_mut(&topic, mapping);
+            if let Some(topic) = topic {
+                self.add_guessed(&topic, mapping);
             }
+        }
+    }
+
+    fn add_guessed(&mut self, topic: &str, mapping: &Mapping) {
+        if !self.topics.contains_key(topic)
+            && let Some(seen) = self.topic(topic)
+        {
+            seen.is_guessed = true;
+            self.expected_mut(topic, mapping);
         }
     }
 
@@ -234,7 +245,7 @@ pub struct Use {
     pub oldest: Option<i64>,
     /// An event without key.
     pub keyless: Option<String>,
-    /// By the table's statistics or a proposed mapping alone, so perhaps no later row goes there.
+    /// By the table's statistics, `topics` or a proposed mapping alone, so perhaps no later row goes there.
     pub is_guessed: bool,
     /// This many rows wait for it in the publisher that is running.
     pub waiting: usize,

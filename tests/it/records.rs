@@ -9,5 +9,6 @@ pub mod random_rows;
 #[cfg(feature = "schemas")]
 mod schemas;
 pub mod table_changes;
+mod topics;
 pub mod types;
 pub mod values;

@@ -1,7 +1,7 @@
-//! Where a row goes: the topic's name from a template or a column, and what a regular expression
-//! makes of it.
+//! Where a row goes: the topic's name from a template or a column, and what a table of names or a
+//! regular expression makes of it.
 
-use std::sync::Mutex;
+use std::{collections::BTreeMap, sync::Mutex};
 
 use regex::{CaptureLocations, Regex};
 
@@ -13,18 +13,50 @@ use crate::core::record::topic_template::{
 #[derive(Debug)]
 pub struct Route {
     pub template: Template,
+    /// Key `topics`: the topics of some results of the template. `rewrite` applies to the others.
+    pub listed: BTreeMap<String, String>,
     pub rewrite: Option<Rewrite>,
 }
 
 impl Route {
+    /// Returns whether a topic's name can differ from the template's result.
+    pub fn renames(&self) -> bool {
+        self.rewrite.is_some() || !self.listed.is_empty()
+    }
+
+    /// Turns the template's result into the topic's name, and returns whether that is a listed one.
+    /// It allocates nothing once `name` and `spare` have grown.
+    #[inline]
+    pub fn rename(&self, name: &mut String, spare: &mut String) -> bool {
+        if let Some(topic) = self.listed.get(name.as_str()) {
+            name.clone_from(topic);
+            return true;
+        }
+        if let Some(rewrite) = &self.rewrite {
+            std::mem::swap(name, spare);
+            name.clear();
+            rewrite.append(spare, name);
+        }
+        false
+    }
+
+    /// Returns whether some values of its columns let the template give this text.
+    pub fn may_fill_to(&self, text: &str) -> bool {
+        let parts = self.template.parts().iter().map(|part| match part {
+            Part::Literal(text) => Some(text.as_str()),
+            Part::Column(_) => None,
+        });
+        has_form(text, parts)
+    }
+
     /// Why no row can have a topic's name, whatever its columns hold.
     pub fn flaw(&self) -> Option<String> {
         if let Some(topic) = self.only() {
             let text = format!("{topic:?} is not a valid topic name: use {TOPIC_NAMES}");
             return (!is_valid_topic(&topic)).then_some(text);
         }
-        // What an expression makes of it depends on the row.
-        let own = self.rewrite.is_none().then(|| self.template.parts());
+        // What the template's text is renamed to depends on the row.
+        let own = (!self.renames()).then(|| self.template.parts());
         own.into_iter().flatten().find_map(|part| match part {
             Part::Literal(text) if !text.bytes().all(is_of_topic) => Some(format!(
                 "{text:?} in its template cannot be part of a topic name: use {TOPIC_NAMES}"
@@ -43,40 +75,38 @@ impl Route {
         if let Some(only) = self.only() {
             return only == topic;
         }
-        let template = self.template.parts().iter().map(|part| match part {
-            Part::Literal(text) => Some(text.as_str()),
-            Part::Column(_) => None,
-        });
+        if self.listed.values().any(|listed| listed == topic) {
+            return true;
+        }
+        if !is_valid_topic(topic) {
+            return false;
+        }
+        let is_unlisted_result = self.may_fill_to(topic) && !self.listed.contains_key(topic);
         let Some(rewrite) = &self.rewrite else {
-            return has_form(topic, template);
+            return is_unlisted_result;
         };
         let replacement = rewrite.replacement.iter().map(|piece| match piece {
             Piece::Literal(text) => Some(text.as_str()),
             Piece::Group(_) => None,
         });
-        has_form(topic, replacement)
-            || (has_form(topic, template) && !rewrite.regex.is_match(topic))
+        has_form(topic, replacement) || (is_unlisted_result && !rewrite.regex.is_match(topic))
     }
 
     /// The topic of rows whose columns have these values; `None` if one of them has none.
     pub fn of<'a>(&self, value: impl Fn(&str) -> Option<&'a str>) -> Option<String> {
-        let mut routed = String::new();
+        let mut name = String::new();
         for part in self.template.parts() {
             match part {
-                Part::Literal(text) => routed.push_str(text),
-                Part::Column(name) => routed.push_str(value(name)?),
+                Part::Literal(text) => name.push_str(text),
+                Part::Column(column) => name.push_str(value(column)?),
             }
         }
-        let mut topic = String::new();
-        match &self.rewrite {
-            Some(rewrite) => rewrite.append(&routed, &mut topic),
-            None => topic = routed,
-        }
-        Some(topic)
+        self.rename(&mut name, &mut String::new());
+        Some(name)
     }
 }
 
-/// Returns whether a valid topic consists of these parts. `None` stands for any text.
+/// Returns whether a name consists of these parts. `None` stands for any text.
 fn has_form<'a>(topic: &str, parts: impl Iterator<Item = Option<&'a str>>) -> bool {
     let (mut rest, mut may_skip) = (topic, false);
     let mut parts = parts.peekable();
@@ -90,7 +120,7 @@ fn has_form<'a>(topic: &str, parts: impl Iterator<Item = Option<&'a str>>) -> bo
         let Some(after) = after else { return false };
         (rest, may_skip) = (after, part.is_none());
     }
-    (may_skip || rest.is_empty()) && is_valid_topic(topic)
+    may_skip || rest.is_empty()
 }
 
 /// A regular expression that the whole text must match, and what it becomes then.
@@ -247,6 +277,7 @@ mod tests {
             ("topic = \"no topic\"", true),
             ("topic = \"{{x}}.{a}\"", true),
             ("topic_column = \"a\"", false),
+            ("topic = '{a}/{b}'\ntopics = { 'a/b' = 'c' }", false),
             (
                 "topic = \"{{x}}.{a}\"\ntopic_regex = \".x.(.*)\"\ntopic_replacement = \"x$1\"",
                 false,

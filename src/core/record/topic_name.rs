@@ -1,7 +1,7 @@
 //! Makes the name of a row's topic.
 //!
 //! The configuration of the row's table has a template, such as `outbox.{aggregate_type}`, which is
-//! filled with the row's values. It may also have a regular expression that *rewrites* the result.
+//! filled with the row's values. A table of names or a regular expression may then rename the result.
 //! The final name must be one that Kafka accepts.
 
 use super::{
@@ -15,7 +15,7 @@ use super::{
 #[derive(Default)]
 pub(super) struct TopicRenderer {
     name: String,
-    /// The filled template, if it still has to be rewritten.
+    /// Holds the filled template while a regular expression rewrites it.
     before_rewrite: String,
     /// The topics that got an empty column into their names. Each is valid, but is worth a warning.
     empty_parts: EmptyParts,
@@ -31,15 +31,12 @@ impl TopicRenderer {
             return Err(error.clone());
         }
         self.name.clear();
-        let empty_column = match &shape.mapping.route.rewrite {
-            None => fill_template(row, &mut self.name)?,
-            Some(rewrite) => {
-                self.before_rewrite.clear();
-                let empty_column = fill_template(row, &mut self.before_rewrite)?;
-                rewrite.append(&self.before_rewrite, &mut self.name);
-                empty_column
-            }
-        };
+        let empty_column = fill_template(row, &mut self.name)?;
+        let route = &shape.mapping.route;
+        // The operator has chosen a listed name, and the configuration has checked it.
+        if route.rename(&mut self.name, &mut self.before_rewrite) {
+            return Ok(&self.name);
+        }
         if !is_valid_topic(&self.name) {
             return Err(invalid_name_error(&self.name));
         }

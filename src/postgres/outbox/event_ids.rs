@@ -54,7 +54,7 @@ pub async fn uniqueness(reader: &Reader, may_read: bool) -> anyhow::Result<Optio
     };
     // Rows that differ in one of these columns go to different topics.
     let route = &mapping.route;
-    let of_topic = route.template.columns().filter(|_| route.rewrite.is_none());
+    let of_topic = route.template.columns().filter(|_| !route.renames());
     let of_topic: Vec<_> = of_topic.collect();
     let (is_repeated, looks_global) = if may_read {
         sample_ids(reader, column, &of_topic).await?

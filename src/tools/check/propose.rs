@@ -328,10 +328,13 @@ fn kept(outbox: &Outbox, table: &Table) -> String {
         "" => outbox.topic.clone(),
         column => format!("{{{column}}}"),
     };
+    let mut listed = Vec::new();
     if Template::parse(&topic).is_ok_and(|topic| topic.columns().all(|name| table.has(name))) {
         values.push(("topic", &topic));
         values.push(("topic_regex", &outbox.topic_regex));
         values.push(("topic_replacement", &outbox.topic_replacement));
+        let entry = |(name, topic): (&String, &String)| format!("{} = {}", text(name), text(topic));
+        listed.extend(outbox.topics.iter().map(entry));
     }
     if outbox.columns.aggregate_id.as_ref() != Some(&outbox.key) && table.has(&outbox.key) {
         values.push(("key", &outbox.key));
@@ -341,7 +344,11 @@ fn kept(outbox: &Outbox, table: &Table) -> String {
     values.push(("delayed", delayed.as_deref().unwrap_or_default()));
     values.retain(|(_, value)| !value.is_empty());
     let line = |(key, value): (&str, &str)| format!("{key} = {}\n", text(value));
-    values.into_iter().map(line).collect()
+    let mut lines: String = values.into_iter().map(line).collect();
+    if !listed.is_empty() {
+        lines += &format!("topics = {{ {} }}\n", listed.join(", "));
+    }
+    lines
 }
 
 /// Removes the differences between `MessageId`, `message_id` and `message-id`.

@@ -48,6 +48,23 @@ fn topics_from_a_template_a_column_or_an_expression() {
             "topic = \"a.{tenant}\"\ntopic_regex = 'a\\.(.*)'\ntopic_replacement = \"b.$1\"",
             "b.acme",
         ),
+        ("topics = { 'outbox.event.order' = 'o' }", "o"),
+        (
+            "topics = { 'outbox.event.Order' = 'o' }",
+            "outbox.event.order",
+        ),
+        (
+            "topic = '{tenant}/{target}'\ntopics.'acme/orders_v3' = 'o'",
+            "o",
+        ),
+        (
+            "topics.order = 'o'\ntopic_regex = '(.*)'\ntopic_replacement = 'to.$1'",
+            "o",
+        ),
+        (
+            "topics.bill = 'b'\ntopic_regex = '(.*)'\ntopic_replacement = 'to.$1'",
+            "to.order",
+        ),
         (
             "columns = { aggregate_type = \"tenant\" }",
             "outbox.event.acme",

@@ -336,6 +336,8 @@ fn a_route_may_choose_only_topics_of_its_form() {
         ("topic = '{a}.{b}.v1'", "a.b.v1.v1", "a.v1"),
         (rewrite, "test.rder", "order"),
         (rewrite, "invoice", ""),
+        ("topic = 'x.{a}'\ntopics.'x.A' = 'b'", "b", "x.A"),
+        ("topic = 'x.{a}'\ntopics.'x.A' = 'b'", "x.B", "c"),
     ] {
         let route = &outbox(config).route;
         assert!(

@@ -84,6 +84,11 @@ mod tests {
         let table = table_of("aggregate_type text, topic text, body text", &[]);
         let line = "topic = \"outbox.event.{aggregate_type}\"";
         assert_eq!(line_of("topic", &format!("{OUTBOX}\n{line}"), &table), line);
+        let listed = format!("{OUTBOX}\ntopic = '{{topic}}'\ntopics = {{ 'a.B' = 'b' }}");
+        assert_eq!(
+            line_of("topics", &listed, &table),
+            r#"topics = { "a.B" = "b" }"#
+        );
         let routed = format!("{OUTBOX}\ntopic_regex = '(.*)'\ntopic_replacement = 'a.$1'");
         assert_eq!(
             line_of("topic", &routed, &table),

@@ -91,7 +91,7 @@ fn fixed_ends(route: &Route) -> (String, String) {
         return (topic.clone(), topic);
     }
     let fixed = |part: Option<&Part>| match part {
-        Some(Part::Literal(text)) if route.rewrite.is_none() => text.clone(),
+        Some(Part::Literal(text)) if !route.renames() => text.clone(),
         _ => String::new(),
     };
     let parts = route.template.parts();

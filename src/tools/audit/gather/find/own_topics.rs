@@ -24,6 +24,7 @@ pub async fn own_topics(
     let mut patterns = Vec::new();
     let mut addresses = AddressReader::default();
     for outbox in &config.outbox {
+        names.extend(outbox.topics.values().cloned());
         let fixed_part = outbox.topic.split('{').next().unwrap_or_default();
         if fixed_part.is_empty() || !outbox.topic_regex.is_empty() {
             for table in tables.iter().filter(|it| it.table().name == outbox.table) {
