@@ -1,5 +1,6 @@
-//! The part of `walpost check` that reads the last records of a consumer's topic. It shows whether they may
-//! be read, whether they have an id where `consumer.event_id` says, and whether they need decoding.
+//! The part of `walpost check` that reads the last records of a consumer's topic, and the oldest ones if the
+//! consumer will begin with them. It shows whether they may be read, whether they have an id where
+//! `consumer.event_id` says, and whether they need decoding.
 
 mod shared_ids;
 mod wrapping;
@@ -13,7 +14,8 @@ use std::{
 use rdkafka::{Offset, TopicPartitionList, consumer::BaseConsumer, error::KafkaResult};
 use tokio::runtime::Handle;
 
-use self::{shared_ids::SampledEvent, wrapping::Wrapping};
+use self::shared_ids::SampledEvent;
+pub use self::wrapping::Wrapping;
 use super::clients::GroupClient;
 use crate::{
     base::{
@@ -23,7 +25,7 @@ use crate::{
     config::{Config, consumer::From},
     consume::{
         consumer::Consumer,
-        core::start::{PartitionRange, TopicFacts},
+        core::start::{PartitionRange, StoredPositions, TopicFacts},
     },
     core::{codec::schema_id, receipt::is_receipt},
     kafka::{
@@ -32,7 +34,7 @@ use crate::{
     },
 };
 
-/// The sample: so many records of each of so many partitions, as far as they come in time.
+/// The sample: so many records at each end of so many partitions, as far as they come in time.
 const RECORDS: i64 = 20;
 const PARTITIONS: usize = 5;
 const READ_WITHIN: Duration = Duration::from_secs(5);
@@ -47,8 +49,10 @@ type IdCandidates = BTreeSet<String>;
 /// What the checks need of the sampled records. Their values are not kept.
 #[derive(Default)]
 struct Sample {
-    /// One for each record.
+    /// One for each record. The last records come first.
     candidates: Vec<IdCandidates>,
+    /// The number of the last records. The others are the oldest ones.
+    newest: usize,
     /// The number of records in Confluent's wire format.
     encoded: usize,
     /// One for each record whose JSON is wrapped.
@@ -56,28 +60,36 @@ struct Sample {
     events: Vec<SampledEvent>,
 }
 
+/// `positions` are those that the consumer has stored.
 pub async fn check(
     config: &Config,
     kafka: &GroupClient,
     consumer: &Consumer,
     topic: &TopicFacts,
+    positions: &StoredPositions,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
     let mut partitions = topic.partitions.clone();
     partitions.sort_by_key(|range| Reverse(range.end - range.beginning));
     partitions.truncate(PARTITIONS);
+    let is_unread = |range: &&PartitionRange| {
+        let stored = positions.get(&range.partition);
+        consumer.from == From::Earliest && stored.is_none_or(|it| it.position <= range.beginning)
+    };
+    let unread = Vec::from_iter(partitions.iter().filter(is_unread).copied());
     let Consumer { name, topic, .. } = consumer;
     let copy = consumer.clone();
-    let read = move |kafka: &_| read(kafka, &copy, &partitions);
+    let read = move |kafka: &_| read(kafka, &copy, &partitions, &unread);
     let sample = kafka.ask(read).await?;
     match sample? {
         Some(Sample {
             candidates,
+            newest,
             encoded,
             wrappings,
             events,
         }) => {
-            check_ids(consumer, &candidates, findings);
+            check_ids(consumer, &candidates, newest, findings);
             shared_ids::check(consumer, &events, findings);
             // A function gets the value as `jsonb`. An HTTP service gets the bytes, and may decode them itself.
             let needs_json = consumer.function.is_some();
@@ -109,11 +121,12 @@ pub async fn check(
     Ok(())
 }
 
-/// Reads the last records of these partitions. Blocks. `None`: reading is denied.
+/// Reads the last records of `partitions`, and the oldest ones of `unread`. Blocks. `None`: reading is denied.
 fn read(
     client: &BaseConsumer<LastFailure>,
     consumer: &Consumer,
     partitions: &[PartitionRange],
+    unread: &[PartitionRange],
 ) -> KafkaResult<Option<Sample>> {
     let Consumer { topic, parser, .. } = consumer;
     let event_id = &parser.event_id;
@@ -125,7 +138,7 @@ fn read(
     }
     let mut sample = Sample::default();
     let (deadline, most) = (Instant::now() + READ_WITHIN, RECORDS as usize * PARTITIONS);
-    let may_read = read_sample(client, &list, most, deadline, |record| {
+    let mut add = |sample: &mut Sample, record: Record<'_>| {
         // A topic that a pattern has found may hold a publisher's receipts. They have no event id, and the consumer
         // skips them.
         if consumer.skips_copies && record.value().is_some_and(is_receipt) {
@@ -153,8 +166,27 @@ fn read(
             .events
             .extend(SampledEvent::new(parser, &record, value));
         sample.encoded += usize::from(record.value().and_then(schema_id).is_some());
-    })?;
-    Ok(may_read.then_some(sample))
+    };
+    if !read_sample(client, &list, most, deadline, |it| add(&mut sample, it))? {
+        return Ok(None);
+    }
+    sample.newest = sample.candidates.len();
+    let deadline = Instant::now() + READ_WITHIN;
+    // One read of all partitions could take all its records from the first one.
+    for range in unread {
+        let sampled_from = range.end - RECORDS;
+        let Ok(most @ 1..) = usize::try_from(RECORDS.min(sampled_from - range.beginning)) else {
+            continue;
+        };
+        let mut list = TopicPartitionList::new();
+        list.add_partition_offset(topic, range.partition, Offset::Beginning)?;
+        read_sample(client, &list, most, deadline, |record| {
+            if record.offset() < sampled_from {
+                add(&mut sample, record);
+            }
+        })?;
+    }
+    Ok(Some(sample))
 }
 
 fn headers(record: &Record<'_>) -> IdCandidates {
@@ -166,7 +198,8 @@ fn headers(record: &Record<'_>) -> IdCandidates {
     texts.collect()
 }
 
-fn check_ids(consumer: &Consumer, sample: &[IdCandidates], findings: &mut Findings) {
+/// The records of `sample` after the `newest` are the oldest ones.
+fn check_ids(consumer: &Consumer, sample: &[IdCandidates], newest: usize, findings: &mut Findings) {
     let (id, name, attribute) = (
         "consumer.event_id",
         &consumer.name,
@@ -189,17 +222,23 @@ fn check_ids(consumer: &Consumer, sample: &[IdCandidates], findings: &mut Findin
     } else {
         format!("the headers {}", names.join(", "))
     };
+    let oldest = &sample[newest..];
+    let begins_without_ids =
+        !oldest.is_empty() && oldest.iter().all(|one| !one.contains(attribute.name()));
     let message = format!(
         "consumer {name}: {count} of {all} sampled records have no id in {attribute}, and such records become dead letters; they have {has}"
     );
     // Another header is proposed only if all records have it. A running consumer has stored the ids of the configured one.
-    let fix = match likely_id(&Vec::from_iter(sample)) {
+    let mut fix = match likely_id(&Vec::from_iter(sample)) {
         Some(other) if count < all => format!("all of them have header {other}: set `event_id = {other:?}` in this [[consumer]], if it has the same ids or the consumer is new"),
         Some(other) => format!("set `event_id = {other:?}` in this [[consumer]]"),
         None => "let the producers send a unique id as text in one header, and name it by `event_id` in this [[consumer]]; for an id in the JSON value, write a path such as `event_id = \"payload->id\"`".to_owned(),
     };
+    if begins_without_ids && count < all {
+        fix += "; the topic begins with such records, so `from = \"latest\"` would leave them out, with all others up to now";
+    }
     // With `from = "latest"` the sampled records may never be read, so that is only a warning.
-    if count == all && consumer.from == From::Earliest {
+    if begins_without_ids || count == all && consumer.from == From::Earliest {
         findings.fail(id, name, message, &fix);
     } else {
         findings.warn(id, name, message, &fix);

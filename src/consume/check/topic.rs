@@ -12,8 +12,9 @@ use crate::{
     config::Config,
     consume::{
         consumer::Consumer,
-        core::start::TopicFacts,
+        core::start::{StoredPositions, TopicFacts},
         source::kafka::{client_settings, startup},
+        store::positions,
     },
     kafka::{Settings, SettingsUnknown, Tools},
 };
@@ -62,10 +63,15 @@ pub async fn check(
             findings.warn("consumer.settings", name, message, fix);
         }
     }
+    // The check for gaps below reports a failure to read the positions.
+    let stored = match client {
+        Some(client) => positions::read(client, consumer).await.unwrap_or_default(),
+        None => StoredPositions::new(),
+    };
     let of_group = GroupClient::new(config, consumer)?;
     let checked = async {
         group::check(config, &of_group, consumer, &found, client, findings).await?;
-        sample::check(config, &of_group, consumer, &found, findings).await
+        sample::check(config, &of_group, consumer, &found, &stored, findings).await
     };
     let checked = checked.await;
     of_group.close().await;

@@ -266,3 +266,26 @@ fn a_consumer_that_is_renamed_as_the_manual_says_keeps_its_state() {
     shop.walpost.environment("WALPOST_CONSUMER__0__NAME", &name);
     apply(&shop, "payment", &["7", "7@@payment"]);
 }
+
+#[test]
+fn check_samples_the_oldest_records_until_the_consumer_has_passed_them() {
+    let shop = Shop::new(1);
+    for _ in 0..3 {
+        shop.send_raw(b"a", &[("eventId", "of the relay")]);
+    }
+    for id in 0..20 {
+        shop.send(&id.to_string(), "b", "{}");
+    }
+    let lacking = [
+        "3 of 23 sampled records have no id",
+        "the topic begins with",
+    ];
+    shop.walpost.command(&["check"]).expect(3, &lacking);
+    let mut run = shop.consume();
+    let passed = "SELECT 1 FROM walpost.consumer_position WHERE next_offset = 23";
+    until("all records are read", 60, || shop.scene.sql.value(passed));
+    run.stop(0);
+    shop.walpost
+        .command(&["check", "--all"])
+        .expect(0, &["all 20 sampled records have"]);
+}
