@@ -132,6 +132,8 @@ pub struct Listing {
     /// There are partitions, and none lists a replica. Such a service keeps its copies in a way of its
     /// own, so the number of its brokers says nothing about them.
     pub hides_replicas: bool,
+    /// The names of the topics that the login may see.
+    pub topics: Vec<String>,
 }
 
 impl Listing {
@@ -139,6 +141,7 @@ impl Listing {
         let topics = metadata.topics().iter();
         let mut partitions = topics.flat_map(|topic| topic.partitions()).peekable();
         Listing {
+            topics: Vec::from_iter(metadata.topics().iter().map(|it| it.name().to_owned())),
             up: Broker::all(metadata),
             down: super::absent_brokers(metadata),
             hides_replicas: partitions.peek().is_some()

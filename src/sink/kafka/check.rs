@@ -184,6 +184,7 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         let fix = format!("`{}`; repeat this for each value", tools.create(topic));
         findings.warn("kafka.topics", table, message, &fix);
     }
+    warn_of_letter_case(sample, &queried, findings);
     let judged = new_topics::check(config, sample, &queried, &tools, findings).await;
     for (name, seen) in topics.iter().filter(|(name, _)| !judged.contains(*name)) {
         match queried.topics.get(name) {
@@ -211,6 +212,31 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
     }
     receipts::check(config, sample, factory, findings).await;
     compare_records(config, sample, &queried, &tools, findings).await;
+}
+
+/// Warns of each missing topic whose name an existing one has in another letter case. Creating it would succeed,
+/// but the consumers probably read the other one.
+fn warn_of_letter_case(sample: &Sample, queried: &Queried, findings: &mut Findings) {
+    let Ok(listing) = &queried.brokers else {
+        return;
+    };
+    for name in sample.topics().keys() {
+        if !listing.topics.contains(name)
+            && let Some(other) = listing
+                .topics
+                .iter()
+                .find(|it| it.eq_ignore_ascii_case(name))
+        {
+            let message = format!(
+                "topic {name} does not exist, but {other} does, which differs only in letter case"
+            );
+            let fix = format!(
+                "if that one is meant, create no topic: correct `topic` in the `[[outbox]]`, or name {other} in its `topics` \
+                 (`walpost docs any-table`)"
+            );
+            findings.warn("kafka.topic_case", name, message, &fix);
+        }
+    }
 }
 
 /// Judges whether the cluster, and the topics that walpost creates, survive the loss of a broker.
@@ -455,6 +481,7 @@ mod tests {
                 }],
                 down: [].into(),
                 hides_replicas,
+                topics: Vec::new(),
             };
             let (config, mut findings) = (Config::default(), Findings::default());
             let tools = Tools::new(&config.kafka, listing.brokers_for_replicas());
