@@ -112,7 +112,7 @@ pub(super) async fn pass(
             changes.push(format!("low = {}", literal(&low)));
         }
     }
-    let hold = cleaner.hold(slot).await?;
+    let hold = cleaner.hold(slot).await?.or(batches.pass.hold.take());
     if hold.is_none() && !batches.pass.more {
         changes.push("succeeded_at = pg_catalog.now()".to_owned());
     }
@@ -337,6 +337,13 @@ impl Batches<'_> {
                 debug!(rows = removed, seconds, "batch removed");
                 self.given_up = 0;
                 self.pass.removed += removed;
+                // Another session may also have deleted the rows, so they are counted again.
+                if removed < part.removable
+                    && self.which == Which::Published
+                    && self.query(within, None).await?.removable > 0
+                {
+                    self.pass.hold = Some(Hold::Skipped);
+                }
                 return Ok(removed);
             }
             Err(error) => error,

@@ -28,6 +28,8 @@ pub enum Hold {
     Unrecorded(String),
     /// The table has `where`, and rows of it were updated.
     Updated,
+    /// A DELETE has left rows that it named, without an error. Only a pass finds this.
+    Skipped,
 }
 
 /// Why a slot has no position that clean-up can use.
@@ -130,6 +132,7 @@ impl Hold {
                  to finish"
             ),
             Hold::Updated => "all rows stay, because rows were updated: one that meets `where` only since an UPDATE was never published".into(),
+            Hold::Skipped => "published rows stay, because a trigger or a row security policy skips their DELETE".into(),
             Hold::Letter(id) => format!(
                 "dead letter {id} holds all rows back: it has no event id and no `order_by` that would identify its row"
             ),
@@ -152,6 +155,7 @@ impl Hold {
                 format!("run {}", walpost("check").option("--shard", shard).inline())
             }
             Hold::Updated => "if no UPDATE changes the columns of `where`, set `cleanup.where_is_constant = true`; otherwise see `walpost docs cleanup`".into(),
+            Hold::Skipped => "let the table's BEFORE DELETE triggers return OLD, and its policies allow the DELETE".into(),
             Hold::Letter(id) => format!("replay or ignore it; see {}", walpost("dead-letters show").value(id).inline()),
             Hold::Unordered(_) | Hold::Unrecorded(_) => {
                 "remove those rows with `walpost cleanup --before-slot`, or publish them with `walpost init --include-existing`".into()
