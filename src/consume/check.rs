@@ -13,6 +13,8 @@ mod queue;
 mod sample;
 mod topic;
 
+pub use self::sample::Wrapping;
+
 use tokio_postgres::Client;
 
 use self::clients::SharedClients;

@@ -32,6 +32,7 @@ pub struct Described {
     pub is_pooled: bool,
     /// It is a primary key or has a unique index, alone.
     pub is_unique: bool,
+    pub is_nullable: bool,
     pub has_default: bool,
     /// Its default gives uuids of version 7.
     pub has_version_7_default: bool,
@@ -45,7 +46,8 @@ pub async fn columns(client: &Client, table: &TableName) -> anyhow::Result<Vec<D
           a.atthasdef,
           EXISTS (SELECT FROM pg_catalog.pg_sequence q WHERE q.seqrelid = {SEQUENCE} AND (q.seqcache > 1 OR q.seqincrement <> 1)),
           coalesce((SELECT pg_catalog.pg_get_expr(d.adbin, d.adrelid) FROM pg_catalog.pg_attrdef d
-            WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum), '') AS default_sql
+            WHERE d.adrelid = a.attrelid AND d.adnum = a.attnum), '') AS default_sql,
+          NOT a.attnotnull AS is_nullable
         FROM pg_catalog.pg_attribute a
           JOIN pg_catalog.pg_class c ON c.oid = a.attrelid JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
         WHERE n.nspname = $1 AND c.relname = $2 AND a.attnum > 0 AND NOT a.attisdropped AND a.attgenerated = ''
@@ -65,6 +67,7 @@ pub async fn columns(client: &Client, table: &TableName) -> anyhow::Result<Vec<D
             rises: row.try_get(2)?,
             is_pooled: row.try_get(5)?,
             is_unique: row.try_get(3)?,
+            is_nullable: row.try_get("is_nullable")?,
             has_default: row.try_get(4)?,
             has_version_7_default: is_version_7_default(row.try_get("default_sql")?),
         });
@@ -116,6 +119,13 @@ pub async fn count_large_objects(client: &Client, numbers: &[u32]) -> anyhow::Re
         .query_typed_one(text, &[(&numbers, Type::OID_ARRAY)])
         .await?;
     Ok(usize::try_from(row.try_get::<_, i64>("objects")?)?)
+}
+
+/// Returns a trigger that keeps the rows of this table from being deleted. `table` is its name in SQL.
+pub async fn refusing_trigger(client: &Client, table: &str) -> anyhow::Result<Option<String>> {
+    let text = include_str!("../../../sql/queries/outbox/refusing_trigger.sql");
+    let rows = client.query_typed(text, &[(&table, Type::TEXT)]).await?;
+    Ok(rows.first().map(|row| row.try_get("name")).transpose()?)
 }
 
 /// By column, the JSON objects that it holds in a few rows. Other columns have no entry.

@@ -21,6 +21,9 @@ const VERSION_7: &str = "^[0-9a-f]{8}-[0-9a-f]{4}-7[0-9a-f]{3}-[89ab][0-9a-f]{3}
 /// The name of a Kafka topic, as a regular expression.
 const TOPIC_NAME: &str = "^[A-Za-z0-9._-]{1,249}$";
 
+/// The start of the year 2000, in milliseconds since 1970. No time in seconds is as large.
+const EARLIEST_MILLIS: i64 = 946_684_800_000;
+
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Contents {
     /// The number of different values, without NULL. Only texts, bytes and integers are compared; other columns have 0 or 1.
@@ -33,6 +36,8 @@ pub struct Contents {
     pub has_repeats: bool,
     /// Every row has a uuid of version 7.
     pub is_version_7: bool,
+    /// Every value is an integer that can be a time up to now, in milliseconds since 1970.
+    pub is_past_millis: bool,
     /// How many seconds the latest time lies in the future, or 0. A time without a zone counts as UTC.
     pub seconds_ahead: f64,
 }
@@ -53,6 +58,7 @@ pub async fn sample<'c>(
         let gaps: Vec<bool> = row.try_get("gaps")?;
         let filled: Vec<i64> = row.try_get("filled")?;
         let version_7: Vec<bool> = row.try_get("version_7")?;
+        let past_millis: Vec<bool> = row.try_get("past_millis")?;
         let ahead: Vec<f64> = row.try_get("ahead")?;
         for (index, (name, _)) in columns.iter().enumerate() {
             let column = Contents {
@@ -61,6 +67,7 @@ pub async fn sample<'c>(
                 has_gaps: gaps[index],
                 has_repeats: filled[index] > values[index],
                 is_version_7: version_7[index],
+                is_past_millis: past_millis[index],
                 seconds_ahead: ahead[index],
             };
             contents.insert((*name).to_owned(), column);
@@ -148,7 +155,7 @@ pub async fn read(reader: &Reader, query: &str) -> anyhow::Result<Vec<Row>> {
 }
 
 /// Returns a query for these expressions in the sampled events.
-fn sample_of(reader: &Reader, expressions: &str) -> String {
+pub(super) fn sample_of(reader: &Reader, expressions: &str) -> String {
     let order = match reader.order() {
         Order::Indexed => format!("ORDER BY {} DESC", reader.order_by().quoted()),
         Order::None | Order::There => String::new(),
@@ -167,6 +174,7 @@ fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
     let mut gaps = Vec::new();
     let mut filled = Vec::new();
     let mut version_7 = Vec::new();
+    let mut past_millis = Vec::new();
     for (name, form) in columns {
         let column = ident(name);
         let compared = match form {
@@ -189,6 +197,13 @@ fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
         version_7.push(format!(
             "pg_catalog.bool_and(({compared} ~ '{VERSION_7}') IS TRUE)"
         ));
+        // The application's clock may be a little ahead.
+        past_millis.push(match form {
+            Form::Integer => format!(
+                "pg_catalog.bool_and({column}::int8 BETWEEN {EARLIEST_MILLIS} AND (extract(epoch FROM pg_catalog.now()) + 300) * 1000) IS TRUE"
+            ),
+            _ => "false".into(),
+        });
         ahead.push(match form {
             Form::Time | Form::LocalTime => format!(
                 "greatest(0, extract(epoch FROM pg_catalog.max({column}) FILTER (WHERE pg_catalog.isfinite({column})))
@@ -200,13 +215,14 @@ fn query(reader: &Reader, columns: &[(&str, Form)]) -> String {
     let names: Vec<_> = columns.iter().map(|(name, _)| ident(name)).collect();
     format!(
         "SELECT ARRAY[{}] AS values, ARRAY[{}] AS blanks, ARRAY[{}] AS gaps, ARRAY[{}] AS filled,
-           ARRAY[{}] AS version_7, ARRAY[{}]::float8[] AS ahead
+           ARRAY[{}] AS version_7, ARRAY[{}] AS past_millis, ARRAY[{}]::float8[] AS ahead
          FROM ({}) AS sample HAVING pg_catalog.count(*) > 0",
         values.join(", "),
         blanks.join(", "),
         gaps.join(", "),
         filled.join(", "),
         version_7.join(", "),
+        past_millis.join(", "),
         ahead.join(", "),
         sample_of(reader, &names.join(", ")),
     )

@@ -10,7 +10,10 @@ use crate::{
     },
     config::{Config, Outbox},
     postgres::{
-        admin::privileges::{may_delete, unreadable_sequence},
+        admin::{
+            catalogue::refusing_trigger,
+            privileges::{may_delete, unreadable_sequence},
+        },
         client::quote::ident,
         outbox::{
             cleanup::{
@@ -42,6 +45,7 @@ impl Cleaned<'_> {
             Ok(Some(why)) => findings.error("cleanup.foreign_key", name, &why),
             Err(error) => self.unread("cleanup.foreign_key", "foreign keys", &error, findings),
         }
+        self.check_triggers(client, findings).await;
         if self.table.order_by.order != Order::Indexed {
             let column = ident(&self.outbox.order_by);
             let (message, fix) = match self.table.order_by.order {
@@ -100,6 +104,23 @@ impl Cleaned<'_> {
                 findings.fail(id, name, message, fix);
             }
             Err(error) => findings.error(id, name, &error),
+        }
+    }
+
+    async fn check_triggers(&self, client: &Client, findings: &mut Findings) {
+        let (name, id) = (self.name, "cleanup.trigger");
+        match within(refusing_trigger(client, name)).await {
+            Ok(None) => {}
+            Ok(Some(trigger)) => {
+                let message = format!(
+                    "table {name}: trigger {} refuses or skips a DELETE, so clean-up cannot remove rows",
+                    ident(&trigger)
+                );
+                let fix =
+                    "let its function return OLD for a DELETE, or set `cleanup.mode = \"none\"`";
+                findings.warn(id, name, message, fix);
+            }
+            Err(error) => self.unread(id, "triggers", &error, findings),
         }
     }
 

@@ -11,7 +11,7 @@ use crate::{
     config::{Delayed, Outbox},
     core::record::column_types::Form,
     postgres::{
-        admin::catalogue,
+        admin::catalogue::Described,
         client::quote::{ident, table},
         outbox::{
             contents,
@@ -104,10 +104,8 @@ async fn check_rows(client: &Client, delayed: &Delayed, condition: &str, finding
 }
 
 /// Warns of each column with a time in the future, for which a polling relay may have waited.
-pub async fn check_future_times(reader: &Reader, findings: &mut Findings) {
+pub async fn check_future_times(reader: &Reader, columns: &[Described], findings: &mut Findings) {
     let outbox = reader.table();
-    let columns = within(catalogue::columns(reader.client(), &outbox.name)).await;
-    let columns = columns.unwrap_or_default();
     let columns = columns.iter().map(|column| (&*column.name, column.form));
     let times = columns.filter(|(_, form)| matches!(form, Form::Time | Form::LocalTime));
     // Only a hint, so a failure to read the rows is not reported.

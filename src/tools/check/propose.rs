@@ -352,12 +352,12 @@ fn kept(outbox: &Outbox, table: &Table) -> String {
 }
 
 /// Removes the differences between `MessageId`, `message_id` and `message-id`.
-fn plain(name: &str) -> String {
+pub(super) fn plain(name: &str) -> String {
     name.to_lowercase().replace(['_', '-'], "")
 }
 
 /// Writes a TOML string, which has the syntax of a JSON string.
-fn text(value: &str) -> String {
+pub(super) fn text(value: &str) -> String {
     Value::from(value).to_string()
 }
 
@@ -399,6 +399,7 @@ mod tests {
                 rises: words.contains(&"serial"),
                 is_pooled: words.contains(&"pooled"),
                 is_unique: words.contains(&"unique"),
+                is_nullable: true,
                 has_default: words.contains(&"default") || words.contains(&"serial"),
                 has_version_7_default: words.contains(&"v7"),
             }

@@ -6,7 +6,7 @@ use super::{
     keys::Keys,
     paths::Paths,
     routes::Routes,
-    table::{large_objects::SampledNumbers, traces::BadContexts},
+    table::{large_objects::SampledNumbers, quoted_json::QuotedJson, traces::BadContexts},
 };
 use crate::core::{
     record::{
@@ -43,6 +43,7 @@ pub struct Outcome {
     pub keys: Keys,
     pub contexts: BadContexts,
     pub numbers: SampledNumbers,
+    pub quoted_json: QuotedJson,
     /// About rows that are published with their schemas all the same.
     pub warnings: Vec<Warning>,
     pub empty_parts: Vec<EmptyPart>,
@@ -88,6 +89,7 @@ impl Trial {
         }
         self.outcome.rows += 1;
         self.outcome.numbers.add(tuple);
+        self.outcome.quoted_json.add(tuple);
         if let Ok(row) = &row {
             self.outcome.paths.add(row);
             self.outcome.contexts.add(row);

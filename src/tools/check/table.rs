@@ -2,13 +2,17 @@
 //! become.
 
 mod event_ids;
+mod insert_order;
 pub(super) mod large_objects;
+pub(super) mod quoted_json;
+mod relay_columns;
 pub(super) mod traces;
 
 use std::{sync::Arc, time::Duration};
 
 use tokio_postgres::Client;
 
+use self::relay_columns::RelayColumns;
 use super::{
     APPLICATION, cleanup, delayed,
     propose::{meant, propose, propose_route, propose_topic, without_defaults},
@@ -34,7 +38,10 @@ use crate::{
     },
     os::env::Setting,
     postgres::{
-        admin::{catalogue, server_settings::default_time_zone},
+        admin::{
+            catalogue::{self, Described},
+            server_settings::default_time_zone,
+        },
         client::{conninfo::ConnInfo, quote::table},
         outbox::{
             event_ids::{Uniqueness, uniqueness},
@@ -89,6 +96,7 @@ pub async fn check(
             info,
             client,
             is_new: !facts.state.is_created() || is_unrecorded(facts, outbox, found),
+            precedes_first_run: sample.precedes_first_run(),
         };
         for result in results.iter().filter(|it| it.table == Some(index)) {
             match (result.trouble, &result.result) {
@@ -132,6 +140,8 @@ struct One<'a> {
     client: &'a Client,
     /// The slot has never published the table.
     is_new: bool,
+    /// No publisher has used the slot yet.
+    precedes_first_run: bool,
 }
 
 impl One<'_> {
@@ -243,8 +253,13 @@ impl One<'_> {
             };
             cleaned.check(self.client, self.config, findings).await;
         }
+        let columns = self.all_columns().await;
+        let unsent = self
+            .unsent(&reader, self.mapping, &columns, may_read, findings)
+            .await;
         if may_read {
-            delayed::check_future_times(&reader, findings).await;
+            delayed::check_future_times(&reader, &columns, findings).await;
+            insert_order::check(&reader, &columns, unsent.as_deref(), findings).await;
         }
         let rows = match may_read {
             true => self.rows(&reader, sample, findings).await,
@@ -252,6 +267,32 @@ impl One<'_> {
         };
         self.topics(self.mapping, may_read, rows, sample).await;
         uniqueness
+    }
+
+    /// Returns the table's columns, mapped or not. They serve only hints, so a failure is not reported.
+    async fn all_columns(&self) -> Vec<Described> {
+        let columns = within(catalogue::columns(self.client, &self.mapping.table)).await;
+        columns.unwrap_or_default()
+    }
+
+    /// Returns the SQL condition for the rows that are not marked as sent, if walpost or a relay marks them.
+    /// Until the table is published, it proposes to mark them in the relay's place.
+    async fn unsent(
+        &self,
+        reader: &Reader,
+        mapping: &Mapping,
+        columns: &[Described],
+        may_read: bool,
+        findings: &mut Findings,
+    ) -> Option<String> {
+        if self.outbox.marks_rows() {
+            return Some(self.outbox.unsent.clone());
+        }
+        let relay = RelayColumns::find(reader, mapping, columns, may_read).await?;
+        if self.is_new || self.precedes_first_run {
+            relay.warn(reader, may_read, findings).await;
+        }
+        relay.unsent().map(str::to_owned)
     }
 
     /// Warns if the default topic applies although the table seems to have a column for the topic.
@@ -333,11 +374,10 @@ impl One<'_> {
         findings: &mut Findings,
     ) {
         let (id, name) = ("table.columns", &self.name);
+        let columns = self.all_columns().await;
         if self.mapping.schemas.is_some() {
-            let columns = within(catalogue::columns(self.client, &self.mapping.table)).await;
-            let columns = columns.unwrap_or_default().into_iter();
-            let columns: Vec<String> = columns.map(|column| column.name).collect();
-            if let Some(fix) = schemas::misspelt(self.mapping, &columns) {
+            let names = Vec::from_iter(columns.iter().map(|column| column.name.clone()));
+            if let Some(fix) = schemas::misspelt(self.mapping, &names) {
                 return findings.fail(id, name, error.problem().cause, &fix);
             }
         }
@@ -354,6 +394,8 @@ impl One<'_> {
                 if proposal.changes_route {
                     sample.set_route_proposed();
                 }
+                self.unsent(reader, &proposal.mapping, &columns, may_read, findings)
+                    .await;
                 let rows = proposal.has_rows.into();
                 self.topics(&proposal.mapping, may_read, rows, sample).await;
             }
@@ -524,6 +566,7 @@ impl One<'_> {
         tried.contexts.judge(name, self.mapping, findings);
         tried.keys.judge(name, self.mapping, findings);
         tried.numbers.judge(reader, findings).await;
+        tried.quoted_json.judge(reader, rows, findings);
         for warning in &tried.warnings {
             schemas::warn_once(name, warning, findings);
         }

@@ -4,6 +4,7 @@
 mod contents;
 mod keys;
 mod libraries;
+mod moving;
 
 use serde_json::Value;
 

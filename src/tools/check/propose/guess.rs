@@ -157,7 +157,7 @@ fn suits(role: Role, column: &Described) -> bool {
         Role::SchemaVersion => column.form == Form::Integer,
         Role::Payload => text || matches!(column.form, Form::Json | Form::Bytea),
         Role::Headers => column.form == Form::Json,
-        Role::OccurredAt => matches!(column.form, Form::Time | Form::LocalTime),
+        Role::OccurredAt => matches!(column.form, Form::Time | Form::LocalTime | Form::Integer),
     }
 }
 
@@ -166,7 +166,7 @@ fn suits(role: Role, column: &Described) -> bool {
 fn is_suggested(role: Role, column: &Described) -> bool {
     let name = spelling(column);
     let ends = |ends: &[&str]| ends.iter().any(|end| name.ends_with(end));
-    let is_headers = ends(&["metadata", "headers"]);
+    let is_headers = ends(&["metadata", "headers", "metadatajson", "headersjson"]);
     match role {
         Role::Payload => {
             !is_headers && ends(&["payload", "body", "data", "content", "json", "base64"])
@@ -233,7 +233,13 @@ fn evidence(role: Role, column: &Described, table: &Table) -> Evidence {
     if table.is_refuted(&Refuted::Role(role, column.name.clone())) {
         return Evidence::Against;
     }
-    let Some(contents) = table.contents.get(&column.name) else {
+    let contents = table.contents.get(&column.name);
+    // Only its values tell `created_at` in milliseconds from one in seconds, or from `created_by`.
+    let is_number_as_time = role == Role::OccurredAt && column.form == Form::Integer;
+    if is_number_as_time && !contents.is_some_and(|it| it.is_past_millis) {
+        return Evidence::Against;
+    }
+    let Some(contents) = contents else {
         return Evidence::Fits;
     };
     let ahead = match column.form {

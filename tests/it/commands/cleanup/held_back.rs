@@ -137,3 +137,31 @@ fn a_row_that_meets_where_only_after_an_update_is_not_removed() {
     walpost.set("cleanup.where_is_constant", true);
     assert_eq!(clean(&walpost)["removed_rows"], 1);
 }
+
+#[test]
+fn a_trigger_that_keeps_rows_is_named() {
+    let scene = Scene::new();
+    let walpost = cleaning(&scene);
+    scene.insert("a", 2);
+    publish(&scene, &walpost);
+    let is_named = |body: &str| {
+        scene.sql.run(&format!(
+            "CREATE OR REPLACE FUNCTION keep() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN {body}; END $$;
+             CREATE OR REPLACE TRIGGER keep BEFORE DELETE ON outbox FOR EACH ROW EXECUTE FUNCTION keep()"
+        ));
+        let checked = walpost.command(&["check"]).expect(0, &[]);
+        checked.out.contains("trigger keep refuses or skips")
+    };
+    assert!(is_named("RAISE 'append only'; RETURN OLD"));
+    assert!(is_named("RETURN NULL"));
+    let pass = || {
+        let cause = ["removed 0 rows", "skips their DELETE"];
+        walpost.command(&["cleanup"]).expect(0, &cause);
+        scene.sql.value("SELECT succeeded_at FROM walpost.cleanup")
+    };
+    let succeeded_at = pass();
+    assert_eq!(pass(), succeeded_at);
+    assert!(!is_named("RAISE NOTICE 'gone'; RETURN OLD"));
+    assert!(clean(&walpost)["held_back"].is_null());
+    assert_eq!(rows(&scene), 0);
+}

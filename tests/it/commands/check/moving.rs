@@ -1,0 +1,210 @@
+//! What a move from a polling relay would change.
+
+use serde_json::Value;
+
+use super::{check, finds, fix, message, told, wrong};
+use crate::harness::Scene;
+
+fn of<'a>(found: &'a [Value], id: &str, table: &str) -> Option<&'a Value> {
+    let subject = format!("public.{table}");
+    found
+        .iter()
+        .find(|one| one["id"] == id && one["subject"] == subject.as_str())
+}
+
+/// A relay's columns, their values in some rows, and the words of the finding. A table without words has no finding.
+const RELAYS: [(&str, &str, &[&str]); 9] = [
+    (
+        "status text NOT NULL, sent_at timestamptz, last_error text",
+        "('SENT', now(), 'once'), ('DEAD', now(), 'x'), ('DEAD', NULL, 'x'), ('READY', NULL, NULL)",
+        &[
+            "3 unsent rows (2 with DEAD, 1 with READY)",
+            "\nunsent = \"status <> 'SENT'\"",
+            "\nmark_sent = \"status = 'SENT', sent_at = now()\"",
+        ],
+    ),
+    (
+        "\"State\" progress",
+        "('Published'::progress), (NULL)",
+        &[
+            "1 unsent row (1 with NULL)",
+            r#"unsent = "\"State\" IS DISTINCT FROM 'Published'""#,
+        ],
+    ),
+    (
+        "is_sent bool NOT NULL",
+        "(true), (false)",
+        &[
+            "1 unsent row.",
+            "unsent = \"NOT is_sent\"",
+            "\"is_sent = true\"",
+        ],
+    ),
+    (
+        "published smallint",
+        "(1), (0), (NULL)",
+        &["2 unsent rows.", "\"published = 1\""],
+    ),
+    (
+        "processed_on_utc timestamp, error text",
+        "(now(), NULL), (now(), 'given up'), (NULL, NULL)",
+        &[
+            "2 unsent rows.",
+            "\"processed_on_utc = now(), error = NULL\"",
+        ],
+    ),
+    (
+        "status int NOT NULL, sent_at timestamptz",
+        "(2, now()), (2, now()), (3, now())",
+        &["3 rows (2 with 2, 1 with 3)", "\"status <> SENT_VALUE\""],
+    ),
+    (
+        "status text",
+        "('DISPATCHED'), ('DONE')",
+        &["Replace SENT_VALUE"],
+    ),
+    ("status text", "('PLACED'), ('SHIPPED'), ('DELIVERED')", &[]),
+    ("published_at timestamptz DEFAULT now()", "(now())", &[]),
+];
+
+#[test]
+fn a_relays_column_gets_the_two_keys_and_a_count_of_its_unsent_rows() {
+    let scene = Scene::new();
+    scene.create_table("jsonb");
+    scene.create_topic("order", 1, &[]);
+    scene.sql.run("CREATE TYPE progress AS ENUM ('Published')");
+    let (role, topic) = (scene.server.publisher_name(), scene.topic("order"));
+    let mut tables = Vec::new();
+    for (n, (columns, rows, _)) in RELAYS.iter().enumerate() {
+        scene.sql.run(&format!(
+            "SET ROLE {role}; CREATE TABLE t{n} (aggregate_id text, {columns}, seq serial PRIMARY KEY, payload jsonb, event_id uuid);
+             INSERT INTO t{n} SELECT 'k', * FROM (VALUES {rows}) v; RESET ROLE"
+        ));
+        tables.push(format!(
+            "[[outbox]]\ntable = 't{n}'\ntopic = '{topic}'\ncolumns = {{ aggregate_type = false, aggregate_version = false, \
+             event_type = false, schema_version = false, headers = false, occurred_at = false }}\n"
+        ));
+    }
+    let mut walpost = scene.walpost();
+    let found = check(walpost.outbox(tables.concat()), 0);
+    for (n, (columns, _, words)) in RELAYS.iter().enumerate() {
+        let one = of(&found, "table.relay", &format!("t{n}"));
+        assert_eq!(one.is_none(), words.is_empty(), "{columns}: {one:?}");
+        let parts = one.iter().flat_map(|one| [&one["message"], &one["fix"]]);
+        let text: String = parts.filter_map(Value::as_str).collect();
+        assert!(words.iter().all(|word| text.contains(word)), "{text}");
+        // The keys work as printed.
+        if let Some((_, keys)) = text
+            .split_once('\n')
+            .filter(|_| !text.contains("SENT_VALUE"))
+        {
+            tables[n] += &format!("{keys}\n");
+        }
+    }
+    let found = check(walpost.outbox(tables[..5].concat()), 0);
+    assert!(found.iter().all(|one| {
+        one["fix"]
+            .as_str()
+            .is_none_or(|fix| !fix.contains("# guessed"))
+    }));
+
+    let found = check(walpost.outbox("[[outbox]]\ntable = 't2'\n"), 3);
+    assert!(fix(&found, "table.relay").contains("NOT is_sent"));
+}
+
+#[test]
+fn inserts_that_contradict_the_order_of_their_rows_are_named() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.sql.run(
+        "ALTER TABLE outbox ALTER seq DROP IDENTITY; ALTER TABLE outbox ADD sent_at timestamptz",
+    );
+    let transaction = |rows: &[(&str, &str, &str)]| {
+        let insert = |(key, seq, version): &(&str, &str, &str)| {
+            scene.row(&[
+                ("aggregate_id", key),
+                ("seq", seq),
+                ("aggregate_version", version),
+            ])
+        };
+        scene
+            .sql
+            .run(&Vec::from_iter(rows.iter().map(insert)).join("; "));
+    };
+    let late = || {
+        let found = check(&walpost, 0);
+        of(&found, "table.insert_order", "outbox").map(|one| one["message"].to_string())
+    };
+    // Other keys, other transactions, equal versions and the order of a relay's updates prove nothing.
+    transaction(&[("'a'", "3", "2"), ("'b'", "2", "1"), ("'a'", "4", "2")]);
+    transaction(&[("'a'", "1", "1")]);
+    transaction(&[("'c'", "5", "1"), ("'c'", "6", "2")]);
+    scene.sql.run("UPDATE outbox SET sent_at = now() WHERE seq = 6; UPDATE outbox SET sent_at = now() WHERE seq = 5");
+    assert_eq!(late(), None);
+    transaction(&[
+        ("'d'", "7", "NULL"),
+        ("'d'", "9", "NULL"),
+        ("'d'", "8", "NULL"),
+    ]);
+    assert!(late().is_some_and(|it| it.contains("1 sampled row,") && it.contains("higher seq")));
+    transaction(&[("'e'", "10", "2"), ("'e'", "11", "1")]);
+    assert!(late().is_some_and(|it| it.contains("higher aggregate_version")));
+}
+
+#[test]
+fn json_that_is_encoded_twice_is_named() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    for text in ["'42'", "'{not JSON'"] {
+        scene.insert_row(&[("payload", &format!("to_jsonb({text}::text)"))]);
+    }
+    assert_eq!(wrong(&check(&walpost, 0)), told(&[]));
+    scene.insert_row(&[("payload", r#"to_jsonb('{"cents": 5}'::text)"#)]);
+    let words = "column payload is encoded twice in 1 of 3";
+    finds(
+        &walpost,
+        "table.quoted_json",
+        "warn",
+        words,
+        "::text::jsonb",
+    );
+}
+
+#[test]
+fn a_missing_topic_names_the_one_in_another_letter_case() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.insert_row(&[("aggregate_type", "'Order'")]);
+    let found = check(&walpost, 3);
+    let message = message(&found, "kafka.topic_case", &scene.topic("Order"));
+    assert!(message.contains(&scene.topic("order")), "{message}");
+}
+
+#[test]
+fn headers_in_json_and_a_time_in_milliseconds_are_proposed() {
+    let scene = Scene::new();
+    let role = scene.server.publisher_name();
+    scene.sql.run(&format!(
+        r#"SET ROLE {role};
+           CREATE TABLE millis (id serial PRIMARY KEY, headers_json text, payload_json text, created_by bigint, created_at bigint);
+           CREATE TABLE seconds (LIKE millis);
+           INSERT INTO millis VALUES (1, '{{"a": "b"}}', '{{}}', 7, 1700000000000);
+           INSERT INTO seconds VALUES (1, '{{"a": "b"}}', '{{}}', 7, 1700000000);
+           RESET ROLE"#
+    ));
+    let mut walpost = scene.walpost();
+    for (table, time) in [("millis", "\"created_at\""), ("seconds", "false")] {
+        let found = check(
+            walpost.outbox(format!("[[outbox]]\ntable = '{table}'\n")),
+            3,
+        );
+        let block = fix(&found, "table.columns");
+        let time = format!("occurred_at = {time}");
+        let lines = [
+            "headers = \"headers_json\"",
+            "payload = \"payload_json\"",
+            &time,
+        ];
+        assert!(lines.iter().all(|line| block.contains(line)), "{block}");
+    }
+}
