@@ -50,6 +50,25 @@ fn rows_messages_dead_letters_and_commands_use_the_listed_topic() {
     walpost.command(&replay).expect(0, &["2 rows"]);
 }
 
+#[cfg(feature = "rabbitmq")]
+#[test]
+fn a_delayed_event_reaches_its_listed_queue() {
+    let scene = Scene::rabbitmq();
+    scene.create_topic("order", 1, &[]);
+    let mut walpost = scene.walpost();
+    walpost.outbox(format!(
+        "[[outbox]]\ntable = 'outbox'\ndelayed = 'later'\ntopic = '{{aggregate_type}}'\ntopics.Order = '{}'\n",
+        scene.topic("order")
+    ));
+    walpost.command(&["init", "--create-table"]).expect(0, &[]);
+    let mut run = scene.started(&walpost);
+    scene.sql.run(
+        "INSERT INTO later (aggregate_type, aggregate_id, event_type, payload, due_at) VALUES ('Order', 'k', 'T', '{}', now())",
+    );
+    scene.wait_records(1);
+    run.stop(0);
+}
+
 #[test]
 fn an_entry_that_cannot_work_is_refused() {
     let scene = Scene::new();
