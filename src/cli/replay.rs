@@ -6,10 +6,13 @@ use clap::{ArgGroup, Args};
 use jiff::Timestamp;
 
 use super::audit::Bounds;
-use crate::base::{table_name::TableName, time::parse_time};
+use crate::{
+    base::{table_name::TableName, time::parse_time},
+    config,
+};
 
 #[derive(Clone, Debug, Args)]
-#[command(group = ArgGroup::new("range").args(["key", "topic", "from", "to", "from_seq", "to_seq"]).required(true).multiple(true))]
+#[command(group = ArgGroup::new("range").args(["key", "topic", "condition", "from", "to", "from_seq", "to_seq"]).required(true).multiple(true))]
 pub struct Replay {
     /// The outbox table, as in the configuration [default: the only one]
     #[arg(long, value_name = "TABLE", value_parser = TableName::parse)]
@@ -22,6 +25,10 @@ pub struct Replay {
     /// Only the rows that go to this topic; use it with --key if topics share keys, as order 42 and payment 42 do
     #[arg(long, value_name = "NAME")]
     pub topic: Option<String>,
+
+    /// Only the rows that meet this SQL condition on the table's columns, such as "aggregate_id IN ('4711', '4712')"; other tables need their schema
+    #[arg(long = "where", value_name = "SQL", value_parser = condition)]
+    pub condition: Option<String>,
 
     /// Rows of this time or later, by the column mapped as occurred_at: "2026-01-02 03:04" (UTC unless it has an offset), a day, or an age such as 2h
     #[arg(long, visible_alias = "since", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
@@ -53,8 +60,17 @@ pub struct Replay {
 
 fn dead_letter(_: &str) -> Result<String, &'static str> {
     Err(
-        "`walpost replay` selects rows by --from, --from-seq or --key. To retry a dead letter, run `walpost dead-letters replay ID`",
+        "`walpost replay` selects rows by --from, --from-seq, --key or --where. To retry a dead letter, run `walpost dead-letters replay ID`",
     )
+}
+
+fn condition(text: &str) -> Result<String, String> {
+    let fix = "write one SQL condition, such as \"aggregate_id = '4711'\"";
+    match config::condition::normalised(text) {
+        Ok(line) if line.is_empty() => Err(format!("it is empty: {fix}")),
+        Ok(line) => Ok(line),
+        Err(why) => Err(format!("it {why}: {fix}")),
+    }
 }
 
 fn rate(text: &str) -> Result<NonZeroU32, String> {
@@ -98,6 +114,7 @@ mod tests {
             "--since 2h --until 1h",
             "--key -7",
             "--topic t",
+            "--where a=1 --key k --from-seq 5",
             "--key k --from 2h",
             "--table s.t --to 2026-01-02 --json",
             "--table s.t --from-seq -5",
@@ -109,6 +126,8 @@ mod tests {
             "",
             "--table s.t",
             "4 --from-seq 5",
+            "--where a)OR(b",
+            "--where=--comment",
             "--table s.t --from 2h --to-seq 5",
             "--table s.t --from-seq 5 --to 2h",
             "--table s.t --from-seq x",

@@ -1,5 +1,5 @@
-//! `walpost replay`: rows of an outbox table once more, by time, number, key or topic, while the publisher goes
-//! on. Takes no lock of the slot's and writes nothing to the database.
+//! `walpost replay`: rows of an outbox table once more, by time, number, key, topic or condition, while the
+//! publisher goes on. Takes no lock of the slot's and writes nothing to the database.
 
 mod compaction;
 mod incomplete;
@@ -31,6 +31,7 @@ use crate::{
             around::Chosen,
             order_by,
             ranges::ReadFrom,
+            read::ReadError,
             reader::Reader,
             search::LateRows,
             selection::Selection,
@@ -38,6 +39,7 @@ use crate::{
         },
         slot::{
             catch_up::{self, Lagging},
+            condition::is_refusal,
             facts::Names,
             health::initialised,
             query::query_facts,
@@ -88,6 +90,18 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     if let Some(key) = key {
         restrict_to_key(&mut selection, key)?;
     }
+    if let Some(condition) = &options.condition {
+        restrict_to_condition(&mut selection, condition).await?;
+    }
+    if let Some(shard) = config
+        .postgres
+        .shard
+        .filter(|_| options.condition.is_some() && key.is_none())
+    {
+        warn!(
+            "only the rows of shard {shard} are selected: repeat the command with each other --shard"
+        );
+    }
     let columns = restrict(&mut selection, outbox, options).await?;
     selection.only_present().await?;
     let found = selection.search(&columns, LateRows::Included).await?;
@@ -108,6 +122,9 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
     }
     let numbers = match key {
         Some(_) => Err("a gap in the numbers does not tell its key".to_owned()),
+        None if options.condition.is_some() => {
+            Err("a gap in the numbers does not tell whether its row met the condition".to_owned())
+        }
         None => missing_numbers::between(selection.reader(), &found, from_seq, to_seq).await?,
     };
     if !options.dry_run {
@@ -129,6 +146,7 @@ pub async fn replay(config: &Config, env: &Env, options: &cli::Replay) -> anyhow
         out,
         outbox,
         key,
+        has_condition: options.condition.is_some(),
         numbers,
         nulls,
     };
@@ -206,6 +224,21 @@ fn restrict_to_key(selection: &mut Selection, key: &str) -> anyhow::Result<()> {
         return Err(stop!(Exit::Usage, "the records of {name} have no key: {fix}").into());
     }
     Ok(())
+}
+
+/// Refuses a condition that the server does not accept.
+async fn restrict_to_condition(selection: &mut Selection, condition: &str) -> anyhow::Result<()> {
+    let name = selection.reader().table().quoted();
+    match selection.only_where(condition).await {
+        Err(ReadError::Sql(error)) if is_refusal(&error) => Err(stop!(
+            Exit::Usage,
+            "PostgreSQL refuses the condition ({condition}) on table {name}: {}. Write a condition on its columns, and name \
+             other tables and your own functions with their schema",
+            format!("{:#}", explain(error)).trim_end_matches('.')
+        )
+        .into()),
+        tried => Ok(tried?),
+    }
 }
 
 /// Refuses a key of another shard: to publish nothing would look like success.
@@ -339,6 +372,7 @@ struct Printer<'a> {
     out: Out,
     outbox: &'a Outbox,
     key: Option<&'a str>,
+    has_condition: bool,
     numbers: Result<MissingNumbers, String>,
     nulls: Nulls,
 }
@@ -463,6 +497,9 @@ impl Printer<'_> {
         self.out.print_line(&match &self.numbers {
             _ if summary.filtered.rows == 0 && summary.filtered.other_topics > 0 => {
                 "no selected row goes to this topic; --dry-run without --topic lists theirs".into()
+            }
+            Err(_) if summary.filtered.rows == 0 && self.has_condition => {
+                "no selected row meets the condition; deleted rows cannot be counted".into()
             }
             Err(_) if summary.filtered.rows == 0 && self.key.is_some() => {
                 "no selected row has this key; deleted rows cannot be counted".into()

@@ -28,13 +28,20 @@ pub async fn check_range(
     let Some(found) = found else {
         return Ok(());
     };
+    // Without the condition, a replay up to the newest row would repeat all other keys too.
+    let (selection, repair) = if options.condition.is_some() {
+        let repair = "Select all later rows of these keys too, as a condition on only the key does";
+        ("selection", repair.to_owned())
+    } else {
+        let command = advice(repeat, options, found.first_repeated);
+        ("range", format!("Replay up to the newest row{command}"))
+    };
     Err(stop!(
         Exit::Usage,
-        "nothing was published: the range leaves out the newest event of {}, so {} would keep an old one instead. \
-         Replay up to the newest row{}, or add --force{}",
+        "nothing was published: the {selection} leaves out the newest event of {}, so {} would keep an old one instead. \
+         {repair}, or add --force{}",
         quantity(found.keys as u64, "key"),
         found.topic,
-        advice(repeat, options, found.first_repeated),
         found.topic.doubt()
     )
     .into())

@@ -40,6 +40,7 @@ fn command(outbox: &Outbox, options: &cli::Replay) -> CommandLine {
         .option("--table", table(&outbox.table))
         .option_if("--key", options.key.as_ref())
         .option_if("--topic", options.topic.as_ref())
+        .option_if("--where", options.condition.as_ref())
         .option_if("--from", options.from)
         .option_if("--to", bounds.to)
         .option_if("--from-seq", bounds.from_seq)

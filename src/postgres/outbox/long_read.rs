@@ -13,6 +13,9 @@ use tracing::info;
 use super::reader::Reader;
 use crate::postgres::client::quote::ident;
 
+/// A smaller table is read again sooner than its writers end.
+const SMALL_TABLE: u64 = 10_000;
+
 const MANY_ROWS: u64 = 1_000_000;
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
@@ -35,6 +38,34 @@ pub async fn sequential_scans(reader: &Reader, condition: &str) -> BTreeMap<Stri
         }
     }
     scans
+}
+
+/// How many rows the server expects to read for an SQL condition.
+pub struct ScanEstimate {
+    pub table_rows: u64,
+    /// The rows of the table or of its partitions that no index spares.
+    pub scanned_rows: u64,
+}
+
+impl ScanEstimate {
+    pub async fn of(reader: &Reader, condition: &str) -> ScanEstimate {
+        let mut sizes = sequential_scans(reader, "true").await;
+        let table_rows = sizes.values().sum();
+        let scanned = sequential_scans(reader, condition).await;
+        sizes.retain(|table, _| scanned.contains_key(table));
+        ScanEstimate {
+            table_rows,
+            scanned_rows: sizes.values().sum(),
+        }
+    }
+
+    pub fn is_table_large(&self) -> bool {
+        self.table_rows > SMALL_TABLE
+    }
+
+    pub fn spares_most_rows(&self) -> bool {
+        self.scanned_rows < self.table_rows / 2
+    }
 }
 
 /// The progress of a pass over a table. Both numbers are estimates.

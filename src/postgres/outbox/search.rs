@@ -9,16 +9,13 @@ use tracing::info;
 
 use super::{
     audited::is_numbered,
-    long_read::{LongRead, sequential_scans},
+    long_read::{LongRead, ScanEstimate},
     order_by::fixes,
     read::{Scope, Walk},
     reader::Reader,
     table::Order,
 };
 use crate::postgres::client::{quote::literal, script::sql_file};
-
-/// A smaller table is read again sooner than its writers end.
-const SMALL_TABLE: u64 = 10_000;
 
 /// Up to so many rows are remembered one by one, because those of a key can lie all over the table.
 pub(super) const MOST_LISTED: u64 = 5_000;
@@ -44,6 +41,8 @@ pub struct Search<'a> {
     pub has_null: String,
     /// An index on this expression would find the rows.
     pub indexable: Option<&'a str>,
+    /// An operator has written a part of `condition`, which any index may serve.
+    pub has_own_condition: bool,
     pub late_rows: LateRows,
 }
 
@@ -72,18 +71,16 @@ struct Total {
 impl Search<'_> {
     pub async fn run(&self) -> anyhow::Result<FoundRows> {
         let reader = self.reader;
-        let mut sizes = sequential_scans(reader, "true").await;
-        let table_rows: u64 = sizes.values().sum();
-        let is_large = table_rows > SMALL_TABLE;
+        let estimate = ScanEstimate::of(reader, &self.either()).await;
+        let is_large = estimate.is_table_large();
         let is_indexed = reader.order() == Order::Indexed;
         // Without the right to see them, there may be writers.
         let finds_all = is_indexed
             && (self.late_rows == LateRows::LeftOut
                 || is_large && self.wait_for_writers().await.unwrap_or(false));
-        let scanned = sequential_scans(reader, &self.either()).await;
-        sizes.retain(|table, _| scanned.contains_key(table));
-        let scanned_rows = sizes.values().sum();
-        let is_quick = !is_large || self.indexable.is_some() && scanned_rows < table_rows / 2;
+        let scanned_rows = estimate.scanned_rows;
+        let may_use_other_index = self.indexable.is_some() || self.has_own_condition;
+        let is_quick = !is_large || may_use_other_index && estimate.spares_most_rows();
 
         let mut progress = LongRead::begin(reader, scanned_rows);
         let scope = Scope {

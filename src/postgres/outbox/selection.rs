@@ -5,7 +5,7 @@ use jiff::Timestamp;
 use super::{
     keyed,
     ranges::{Ranges, ReadFrom},
-    read::{Direction, Scope, Walk},
+    read::{Direction, ReadError, Scope, Walk},
     reader::Reader,
     search::{FoundRows, LateRows, MOST_LISTED, Search},
     table::Order,
@@ -26,6 +26,8 @@ pub struct Selection {
     conditions: Vec<String>,
     /// The one among them that selects a record key, or `true`.
     has_key: String,
+    /// The one among them that an operator has written, or `true`.
+    own_condition: String,
     /// An index on this expression would find the rows.
     indexable: Option<String>,
     /// The SQL conditions on `order_by` that were asked for.
@@ -49,6 +51,7 @@ impl Selection {
             reader,
             conditions,
             has_key: "true".into(),
+            own_condition: "true".into(),
             indexable: None,
             numbers: Vec::new(),
             bounds: Vec::new(),
@@ -79,6 +82,18 @@ impl Selection {
         self.has_key = condition;
         self.indexable = keyed::indexable(&self.reader);
         true
+    }
+
+    /// Keeps the rows that meet an operator's SQL condition, which must end where its parentheses do.
+    /// Fails with the server's reason if it is no condition on this table.
+    pub async fn only_where(&mut self, condition: &str) -> Result<(), ReadError> {
+        let condition = format!("({condition})");
+        let source = self.reader.table().source();
+        let trial = format!("SELECT FROM {source} WHERE {condition} LIMIT 0");
+        self.reader.query("", &trial).await?;
+        self.conditions.push(condition.clone());
+        self.own_condition = condition;
+        Ok(())
     }
 
     /// Returns whether the table has rows of the key, but none of them is an event.
@@ -190,8 +205,8 @@ impl Selection {
         Ok(())
     }
 
-    /// Counts the selected rows, and remembers where they are. It also counts the events of the table or
-    /// the key with a NULL in one of `columns`, which no bounds on those columns select.
+    /// Counts the selected rows, and remembers where they are. It also counts the events of the table,
+    /// the key or the operator's condition with a NULL in one of `columns`, which no bounds on those columns select.
     pub async fn search(
         &mut self,
         columns: &[&str],
@@ -202,19 +217,26 @@ impl Selection {
             .iter()
             .filter(|it| **it != table.order_by.name || table.order_by.is_nullable);
         let nulls = Vec::from_iter(nullable.map(|it| format!("{} IS NULL OR ", ident(it))));
+        let has_own_condition = self.own_condition != "true";
         let search = Search {
             reader: &self.reader,
             values: self.scope().values,
             late_rows,
             condition: self.asked(),
-            has_null: table.events(&format!("({}false) AND {}", nulls.concat(), self.has_key)),
+            has_null: table.events(&format!(
+                "({}false) AND {} AND {}",
+                nulls.concat(),
+                self.has_key,
+                self.own_condition
+            )),
+            has_own_condition,
             indexable: self.indexable.as_deref(),
         };
         let mut found = search.run().await?;
-        // The rows of a key lie all over the table, so its index finds them better than any bounds.
-        let is_by_key = self.has_key != "true";
+        // The rows of a key or a condition lie all over the table, so its index finds them better than any bounds.
+        let is_scattered = self.has_key != "true" || has_own_condition;
         self.is_quick =
-            found.is_quick && (is_by_key || found.bounds.is_none() && found.rows <= MOST_LISTED);
+            found.is_quick && (is_scattered || found.bounds.is_none() && found.rows <= MOST_LISTED);
         self.bounds.extend(found.bounds.take());
         Ok(found)
     }

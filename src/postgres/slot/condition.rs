@@ -160,7 +160,7 @@ async fn plan(client: &Client, record: &str, expression: &str) -> Result<Vec<Str
 }
 
 /// The statement's text is at fault: its syntax, a name, a constant, or something that is not supported.
-fn is_refusal(error: &Error) -> bool {
+pub fn is_refusal(error: &Error) -> bool {
     let class = error.code().and_then(|code| code.code().get(..2));
     matches!(class, Some("42" | "22" | "0A" | "3F"))
 }

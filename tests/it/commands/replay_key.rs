@@ -1,4 +1,4 @@
-//! `walpost replay --key`: the rows of one aggregate.
+//! `walpost replay --key` and `--where`: the rows of some aggregates.
 
 use serde_json::{Value, json};
 
@@ -104,4 +104,41 @@ fn a_topic_separates_aggregates_that_share_a_key() {
         [order, payment].map(|topic| scene.kafka.read(&topic).len()),
         [3, 2]
     );
+}
+
+#[test]
+fn a_condition_selects_rows_and_cannot_write_or_set_a_compacted_key_back() {
+    let scene = Scene::new();
+    scene.create_topic("order", 1, &[("cleanup.policy", "compact")]);
+    let walpost = scene.walpost();
+    walpost.init();
+    let _run = scene.started(&walpost);
+    let [a, b, _] = ["a", "b", "c"].map(|key| scene.insert(key, 2));
+    scene.sql.run(
+        "CREATE TABLE public.orders AS VALUES ('a'), ('b'); CREATE SEQUENCE public.n;
+         GRANT SELECT ON public.orders TO PUBLIC; GRANT ALL ON public.n TO PUBLIC",
+    );
+    scene.wait_confirmed(60);
+    for (condition, code, says) in [
+        ("seq = 1", 2, "Select all later rows of these keys"),
+        ("true) OR (true", 2, "a ) without its ("),
+        ("nonsense = 1", 2, "column \"nonsense\" does not exist"),
+        ("aggregate_id IN (TABLE orders)", 2, "with their schema"),
+        ("seq", 2, "must be type boolean"),
+        ("nextval('public.n') > 0", 1, "read-only"),
+        ("false", 0, "no selected row meets the condition"),
+    ] {
+        walpost
+            .command(&["replay", "--where", condition])
+            .expect(code, &[says]);
+    }
+    let either = "aggregate_id = 'a' OR aggregate_id = 'b' -- a ticket";
+    let dry = replay(&walpost, 0, &["--where", either, "--key", "b", "--dry-run"]);
+    assert_eq!(dry["rows"], 2);
+    let of_orders = "outbox.aggregate_id IN (TABLE public.orders)";
+    replay(&walpost, 0, &["--where", of_orders, "--from-seq", "2"]);
+    replay(&walpost, 0, &["--where", "seq = 1", "--force"]);
+    let records = scene.records();
+    let again: Vec<_> = records[6..].iter().map(|it| it.event_id()).collect();
+    assert_eq!(again, [&a[1], &b[0], &b[1], &a[0]]);
 }
