@@ -13,6 +13,6 @@ WITH attached AS (
           OR NOT EXISTS (SELECT FROM pg_catalog.pg_class WHERE oid = r.partition AND relispartition)))
 )
 -- end
-SELECT above AS bound FROM walpost.covered WHERE outbox = $1 AND order_by = $2 AND slot = $3 AND above <> ''
+SELECT above AS bound FROM walpost.covered WHERE outbox = $1 AND order_by = $2 AND slot = $3 AND since_xid <> '0' AND above <> ''
 UNION SELECT removed_to::text FROM walpost.cleanup WHERE outbox = $1 AND order_by = $2 AND removed_to IS NOT NULL
 UNION SELECT above FROM attached

@@ -16,7 +16,7 @@ WITH attached AS (
 SELECT partition, order_by, above
 FROM (
     SELECT NULL::pg_catalog.oid AS partition, coalesce(order_by, $2) AS order_by, above, xmin AS recorded_by FROM walpost.covered
-    WHERE outbox = $1 AND slot = $3 AND above <> ''
+    WHERE outbox = $1 AND slot = $3 AND since_xid <> '0' AND above <> ''
     UNION ALL SELECT partition, $2, above, recorded_by FROM attached) AS recorded,
   (SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint AS xid) AS next
 -- The next transaction ID completes the 32 bits of xmin.

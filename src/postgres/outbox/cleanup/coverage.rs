@@ -11,11 +11,12 @@ use tokio_postgres::types::Type;
 
 use super::{Cleaner, Limits};
 use crate::{
-    core::record::mapping::Mapping,
+    core::record::{column_types::UUID, mapping::Mapping},
     postgres::{
         client::{
             conninfo::ConnInfo,
             quote::{ident, literal},
+            script::sql_file,
         },
         outbox::{read_only, reader::Reader},
         slot::renames,
@@ -70,6 +71,9 @@ pub async fn note_before(
         };
         let cleaner = Cleaner::new(reader, None, limits).await?;
         cleaner.record_coverage(may_read).await?;
+        if may_read {
+            Coverage::of(&cleaner).record_rows_of_relay().await?;
+        }
     }
     Ok(())
 }
@@ -125,6 +129,40 @@ impl<'a> Coverage<'a> {
                 ))
                 .await?;
             }
+        }
+        Ok(())
+    }
+
+    /// Records the bound where clean-up has no use for it, but an audit does: a former relay may still update the rows
+    /// that it has sent. That is so for uuids of version 7, and with a backfill of only the unsent rows.
+    /// Only a new slot gets this record, because a late one would keep an audit from reporting its losses.
+    async fn record_rows_of_relay(&self) -> anyhow::Result<()> {
+        let reader = &self.cleaner.reader;
+        let order_type = reader.order_by().type_oid;
+        if !rises(order_type) && order_type != UUID {
+            return Ok(());
+        }
+        let text = sql_file!("outbox/new_slots_without_bound");
+        let name = reader.table().name.to_string();
+        let slots = self
+            .cleaner
+            .client()
+            .query_typed(text, &[(&name, Type::TEXT)])
+            .await;
+        for row in slots.map_err(|error| self.cleaner.explain(error))? {
+            let above = reader.last().await?.unwrap_or_default();
+            // Later rows would sort below the highest one of random uuids.
+            if order_type == UUID && !above.is_empty() && !is_uuid_of_version_7(&above) {
+                return Ok(());
+            }
+            self.cleaner.query(&format!(
+                "UPDATE walpost.covered SET above = {}, order_by = {} WHERE slot = {} AND outbox = {} AND above IS NULL",
+                literal(&above),
+                self.cleaner.order_by(),
+                literal(row.try_get("slot")?),
+                self.cleaner.outbox(),
+            ))
+            .await?;
         }
         Ok(())
     }
@@ -347,13 +385,13 @@ impl<'a> Coverage<'a> {
 
     /// Records that an operator has given up the rows from before the slot. `published` is
     /// `published_xid` at the start of the pass that removed them: it missed rows of later
-    /// transactions.
+    /// transactions. The bound stays for audits, because the pass has left the rows that were updated lately.
     pub async fn give_up_earlier_rows(&self, published: i64) -> anyhow::Result<()> {
         let (outbox, oid) = (self.cleaner.outbox(), self.cleaner.oid);
         let text = format!(
             "WITH partitions AS (INSERT INTO walpost.covered_partition
                SELECT partition, attached, '0', '', NULL FROM walpost.partition_coverage({oid}) WHERE attached <= '{published}' {REPLACE})
-             UPDATE walpost.covered SET since_xid = '0', above = NULL WHERE outbox = {outbox} AND since_xid <= '{published}'"
+             UPDATE walpost.covered SET since_xid = '0' WHERE outbox = {outbox} AND since_xid <= '{published}'"
         );
         self.cleaner.query(&text).await.map(drop)
     }
@@ -363,10 +401,16 @@ fn rises(order_type: u32) -> bool {
     NUMBERS.contains(&order_type) || TIMES.contains(&order_type)
 }
 
-/// Whether a recorded value, which is a number or a time, is of the same kind as a column's type.
+fn is_uuid_of_version_7(value: &str) -> bool {
+    matches!(value.split('-').collect::<Vec<_>>()[..], [_, _, version, _, _] if version.starts_with('7'))
+}
+
+/// Whether a recorded value, which is a number, a time or a uuid, is of the same kind as a column's type.
 fn is_value_of(value: &str, order_type: u32) -> bool {
     if value.contains(':') {
         TIMES.contains(&order_type)
+    } else if is_uuid_of_version_7(value) {
+        order_type == UUID
     } else {
         NUMBERS.contains(&order_type)
     }

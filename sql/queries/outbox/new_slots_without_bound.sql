@@ -1,0 +1,11 @@
+-- Reads the slots that have confirmed nothing yet, and for which the highest order_by of the table's older rows is not recorded.
+-- A slot that publishes all rows has no older ones.
+-- $1: the table, with its schema
+SELECT c.slot
+FROM walpost.covered c JOIN walpost.slot s USING (slot)
+  JOIN pg_catalog.pg_replication_slots r ON r.slot_name = c.slot AND r.confirmed_flush_lsn <= s.consistent_point
+  LEFT JOIN walpost.backfill b
+  -- shared: backfill of unsent rows
+  ON (b.slot, b.outbox) = (c.slot, c.outbox) AND c.since_xid = '0' AND b.reason = 'backfill' AND NOT (pg_catalog.to_jsonb(b) ->> 'is_chosen')::boolean
+  -- end
+WHERE c.outbox = $1 AND c.above IS NULL AND (c.since_xid <> '0' OR b.slot IS NOT NULL)
