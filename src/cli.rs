@@ -183,7 +183,9 @@ pub enum Command {
     ///
     /// Looks at its row, the dead letters, the slot, its topic, and the consumers of the configuration. Changes nothing.
     ///
-    /// Exits with 3 if the event is missing or unknown.
+    /// With --key, shows the same for the 20 newest rows of that key in each outbox table.
+    ///
+    /// Exits with 3 if an event is missing or unknown, if the key has no row, or if the search for its rows was cut short.
     Find(Find),
     /// Compare the rows of the outbox tables with the topics, and name each missing event
     ///
@@ -196,7 +198,7 @@ pub enum Command {
     Drain(Drain),
     /// List, show, replay, ignore or resend events that could not be published
     DeadLetters(Box<dead_letters::DeadLetters>),
-    /// Publish rows of an outbox table again, selected by time, number, key or topic
+    /// Publish rows of an outbox table again, selected by time, number, key, topic or condition
     ///
     /// Reads the rows in the order of the column that order_by names. Each record gets the header walpost_replay with
     /// the value replay.

@@ -3,17 +3,27 @@
 use std::{path::PathBuf, time::Duration};
 
 use bytesize::ByteSize;
-use clap::Args;
+use clap::{ArgGroup, Args};
 use jiff::Timestamp;
 
 use super::timeout;
 use crate::base::{table_name::TableName, time::parse_time};
 
 #[derive(Clone, Debug, Args)]
+#[command(group = ArgGroup::new("wanted").args(["event_id", "key"]).required(true))]
 pub struct Find {
     /// The event id
     #[arg(value_name = "EVENT_ID", allow_negative_numbers = true)]
-    pub event_id: String,
+    pub event_id: Option<String>,
+
+    /// List the newest events with this record key, such as an order's number
+    #[arg(
+        long,
+        value_name = "KEY",
+        allow_negative_numbers = true,
+        conflicts_with = "all"
+    )]
+    pub key: Option<String>,
 
     /// If the event has no row in the outbox table, search all records of the topics instead of only the newest 500,000
     #[arg(long)]

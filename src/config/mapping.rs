@@ -78,6 +78,7 @@ pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
         preset: outbox.preset,
         condition: outbox.row_filter(),
         table_condition: some(&outbox.condition),
+        unsent: some(&outbox.unsent),
         roles: [
             columns.event_id,
             columns.aggregate_type,
@@ -136,6 +137,7 @@ fn content_fingerprint(mapping: &Mapping) -> i64 {
         table: _,
         condition: _,
         table_condition: _,
+        unsent: _,
         route: _,
         key: _,
         key_encoding: _,

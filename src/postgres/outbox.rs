@@ -11,7 +11,7 @@ pub(crate) mod copy;
 pub(crate) mod delayed;
 pub(crate) mod event_ids;
 pub(crate) mod insert_order;
-mod keyed;
+pub(crate) mod keyed;
 mod long_read;
 pub(crate) mod order_by;
 pub(crate) mod partitions;

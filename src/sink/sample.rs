@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
 use crate::core::record::{
     mapper::Record,
-    mapping::{Encoding, Mapping, Placement, Role},
+    mapping::{Encoding, Mapping},
     topic_template::is_valid_topic,
 };
 
@@ -274,13 +274,10 @@ pub struct Row {
 
 impl Expected {
     fn new(mapping: &Mapping) -> Expected {
-        let id_headers = mapping.additional.iter().filter(|one| {
-            one.placement == Placement::Header && mapping.column(Role::EventId) == Some(&one.column)
-        });
         Expected {
             encoding: mapping.key.as_ref().map(|_| mapping.key_encoding),
             chooses_partition: mapping.chooses_partition(),
-            id_headers: id_headers.map(|one| one.name().to_owned()).collect(),
+            id_headers: mapping.additional_id_headers().map(str::to_owned).collect(),
             rows: HashMap::new(),
             headers: BTreeMap::new(),
         }

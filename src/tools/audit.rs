@@ -18,10 +18,10 @@ pub(crate) mod report;
 mod table;
 
 pub(crate) use self::{
-    find::find,
+    find::{find, find_key},
     gather::{find::Limits, window::Window},
     judge::content::CONNECTOR_HEADERS,
-    report::{answer::Answer, repair::Repair},
+    report::{answer::Answer, key::KeyAnswer, repair::Repair},
     table::{Audit, Options, ShowsProgress, check_possible},
 };
 pub use self::{

@@ -7,6 +7,7 @@ pub mod cleanup;
 pub mod cli;
 mod exactly_once;
 pub mod find;
+mod find_key;
 mod follow;
 pub mod from_slot;
 pub mod generated;

@@ -97,7 +97,7 @@ test("the page and its files have the promised headers", async () => {
   }
   assert.match(await (await fetch(publisher.url + script)).text(), /"\.\/api\.js\?v=\w+"/);
   for (const path of ["page/x", "no-such"]) assert.equal((await fetch(publisher.url + path)).status, 404);
-  for (const path of ["history?range=2h", "audit-log?limit=1001", "audit-log?lmit=1", "dead-letters/browse?offset=-1", "find", "find?event_id="]) {
+  for (const path of ["history?range=2h", "audit-log?limit=1001", "audit-log?lmit=1", "dead-letters/browse?offset=-1", "find", "find?event_id=", "find?event_id=1&key=1"]) {
     assert.equal((await fetch(`${publisher.url}api/${path}`)).status, 400, path);
   }
 });
@@ -138,7 +138,7 @@ test("an operator goes from the alert to a replayed dead letter", async () => {
   await tab.shows("#result", `Dead letter ${id} failed again`);
 
   await setMaxBytes(`${scene.name}.order`, 1_000_000);
-  await tab.page.getByLabel("Event id to find").fill(event);
+  await tab.page.getByLabel("Event id or key to find").fill(event);
   await tab.press("Enter");
   await tab.page.locator("#found").getByRole("button", { name: `Open dead letter ${id}` }).click();
   await tab.button("Replay…").click();
@@ -152,6 +152,28 @@ test("an operator goes from the alert to a replayed dead letter", async () => {
   await tab.close();
   const found = await publisher.get(`api/find?event_id=${event}`);
   assert.deepEqual([found.state, found.key], ["published", null]);
+});
+
+test("the events of a key are listed, and only with the token", async () => {
+  const events = [await scene.insert("invoice", "ticket-4711"), await scene.insert("invoice", "ticket-4711")];
+  assert.equal((await fetch(`${publisher.url}api/find?key=ticket-4711`)).status, 401);
+  const tab = await Tab.open(browser, publisher.url);
+  await tab.page.getByLabel("Event id or key to find").fill("ticket-4711");
+  await tab.button("Find key").click();
+  await tab.shows("#token", "admin_token_file");
+  await tab.press("Escape");
+  await tab.unlock(token);
+  await tab.button("Find").click();
+  await tab.button("Find it as a key").click();
+  await tab.shows("#found", "Key ticket-4711: 2 events, newest first");
+  await tab.page.locator("#found summary").first().click();
+  await tab.shows("#found details[open]", events[1]);
+  await tab.isAccessible();
+  await tab.page.screenshot({ path: `${PICTURES}/key.png` });
+  await tab.press("Escape");
+  await tab.button("Lock").click();
+  assert.equal(await tab.page.locator("#found-body").textContent(), "");
+  await tab.close();
 });
 
 test("a corrected row is published from the table, and stays corrected", async () => {

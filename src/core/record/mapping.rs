@@ -222,6 +222,8 @@ pub struct Mapping {
     pub condition: Option<String>,
     /// The same for the events of all shards.
     pub table_condition: Option<String>,
+    /// A SQL condition for the rows that are not marked as sent; `None`: walpost marks no rows.
+    pub unsent: Option<String>,
     /// The column of each role, by `Role as usize`.
     pub roles: [Option<String>; Role::ALL.len()],
     pub route: Route,
@@ -355,6 +357,14 @@ impl Mapping {
             Preset::Walpost => &WALPOST_HEADERS,
             Preset::Debezium => &DEBEZIUM_HEADERS,
         }
+    }
+
+    /// Returns the names of the additional headers that have the event id too.
+    pub fn additional_id_headers(&self) -> impl Iterator<Item = &str> {
+        let has_id = |one: &&Additional| {
+            one.placement == Placement::Header && self.column(Role::EventId) == Some(&one.column)
+        };
+        self.additional.iter().filter(has_id).map(Additional::name)
     }
 
     /// Records tell where in the log they come from. Those of the router have its headers and no more.

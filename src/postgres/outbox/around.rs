@@ -12,7 +12,7 @@ use crate::{
         record::mapping::Role,
         wal::pgoutput::{Tuple, Value},
     },
-    postgres::client::quote::literal,
+    postgres::{client::quote::literal, slot::condition},
 };
 
 /// Some rows of a table.
@@ -63,15 +63,31 @@ impl Chosen {
 
     /// Chooses the row of an event. `None`: the table has no such row.
     pub async fn event(reader: &Reader, id: &str) -> anyhow::Result<Option<Chosen>> {
-        let (table, mapping) = (reader.table(), &reader.shape().mapping);
+        let mapping = &reader.shape().mapping;
         let row = by_id(reader, "1", mapping.condition.as_deref(), &[id.into()]).await?;
         Ok(row.and(mapping.column(Role::EventId)).map(|column| {
-            let condition = table.events(&format!("{} = {}", table.value("", column), literal(id)));
-            Chosen {
-                scope: Scope::all(condition.clone(), true),
-                condition,
-            }
+            let table = reader.table();
+            Chosen::by_index(table.events(&format!(
+                "{} = {}",
+                table.value("", column),
+                literal(id)
+            )))
         }))
+    }
+
+    /// Chooses the events of any shard that have one of these ids in `column`. The ids must come from its rows.
+    pub fn events(reader: &Reader, column: &str, ids: &[&str]) -> Chosen {
+        let ids = Vec::from_iter(ids.iter().map(|id| literal(id))).join(", ");
+        let has_id = format!("{} IN ({ids})", reader.table().value("", column));
+        let is_event = reader.shape().mapping.table_condition.as_deref();
+        Chosen::by_index(condition::and(&has_id, is_event))
+    }
+
+    fn by_index(condition: String) -> Chosen {
+        Chosen {
+            scope: Scope::all(condition.clone(), true),
+            condition,
+        }
     }
 
     /// Passes on the chosen rows in any order, some perhaps twice.

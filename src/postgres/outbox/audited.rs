@@ -18,6 +18,7 @@ use crate::{
         client::{
             error::{OUR_ROLE, explain, unless_denied},
             quote::{ident, literal},
+            script::sql_file,
         },
         slot::{condition, horizon::full_xid},
     },
@@ -28,7 +29,8 @@ use crate::{
 pub struct RowFacts {
     /// The transaction that wrote the row.
     pub xid: u64,
-    /// Rises roughly with the order of the commits: the row's number, else its time, else its transaction.
+    /// Rises roughly with the order of the commits: the row's number, else its time, else its transaction,
+    /// unless walpost marks the rows.
     pub row_order: Option<i64>,
     /// The row may have been there before the slot, which then never had it.
     pub is_before_slot: bool,
@@ -120,11 +122,7 @@ pub async fn first_met(
     conditions: &[String],
 ) -> anyhow::Result<Option<usize>> {
     let table = reader.table();
-    let cases = conditions
-        .iter()
-        .enumerate()
-        .map(|(index, condition)| format!("WHEN {condition} THEN {index}"));
-    let select = format!("CASE {} END", cases.collect::<Vec<_>>().join(" "));
+    let select = index_of_first_met(conditions.iter());
     let tuple = by_id(
         reader,
         &select,
@@ -132,11 +130,7 @@ pub async fn first_met(
         spellings,
     )
     .await?;
-    Ok(tuple.and_then(|tuple| {
-        text(Tuple::from_bytes(&tuple).values().next()?)?
-            .parse()
-            .ok()
-    }))
+    Ok(tuple.and_then(|tuple| slot_index(&tuple)))
 }
 
 pub(super) async fn by_id(
@@ -188,15 +182,50 @@ pub async fn columns_and_facts(
     slot: &str,
     has_payload: bool,
 ) -> anyhow::Result<String> {
-    let (columns, before_slot) = (
-        columns(reader, has_payload),
-        before_slot(reader, slot).await?,
-    );
-    Ok(format!(
+    let before_slot = before_slot(reader, slot).await?;
+    Ok(with_facts(reader, has_payload, &before_slot))
+}
+
+/// Like [`columns_and_facts`] without the payload, for the rows of several slots. Each of those comes with the SQL
+/// condition for its rows. [`slot_index`] tells which one a row meets.
+pub async fn columns_facts_and_slot(
+    reader: &Reader,
+    slots: &[(String, String)],
+) -> anyhow::Result<String> {
+    let mut before_its_slot = String::new();
+    for (condition, slot) in slots {
+        before_its_slot += &format!(
+            "WHEN {condition} THEN {} ",
+            before_slot(reader, slot).await?
+        );
+    }
+    let facts = with_facts(reader, false, &format!("CASE {before_its_slot}END"));
+    let conditions = slots.iter().map(|(condition, _)| condition);
+    Ok(format!("{facts}, {}", index_of_first_met(conditions)))
+}
+
+/// Returns the index in the last column of a tuple, such as one of [`columns_facts_and_slot`].
+pub fn slot_index(tuple: &[u8]) -> Option<usize> {
+    text(Tuple::from_bytes(tuple).values().last()?)?
+        .parse()
+        .ok()
+}
+
+/// Returns the index of the first of these SQL conditions that a row meets, as SQL.
+fn index_of_first_met<'a>(conditions: impl Iterator<Item = &'a String>) -> String {
+    let cases = conditions
+        .enumerate()
+        .map(|(index, condition)| format!("WHEN {condition} THEN {index}"));
+    format!("CASE {} END", cases.collect::<Vec<_>>().join(" "))
+}
+
+fn with_facts(reader: &Reader, has_payload: bool, before_slot: &str) -> String {
+    let columns = columns(reader, has_payload);
+    format!(
         "{columns}, {}, {}, {before_slot}",
         full_xid("xmin"),
         row_order(reader)
-    ))
+    )
 }
 
 /// Returns the mapped columns, as SQL.
@@ -232,16 +261,23 @@ pub(super) fn row_order(reader: &Reader) -> String {
     match time {
         _ if is_numbered(reader) => table.order_by.quoted(),
         Some(time) => format!("pg_catalog.floor(extract(epoch FROM {time}) * 1000)"),
+        // Marking gives a row a later transaction, in no order.
+        None if table.shape.mapping.unsent.is_some() => "NULL::bigint".into(),
         None => full_xid("xmin"),
     }
 }
 
-/// As SQL. An UPDATE gives such a row a later transaction, but not another number.
+/// Returns [`RowFacts::is_before_slot`], as SQL. An UPDATE gives such a row a later transaction, but no other `order_by`.
 async fn before_slot(reader: &Reader, slot: &str) -> anyhow::Result<String> {
-    let text = "SELECT since_xid::text::bigint, above, pg_catalog.to_jsonb(c) ->> 'order_by' FROM walpost.covered c
-        WHERE slot = $1 AND outbox = $2 AND since_xid <> '0' AND above IS DISTINCT FROM ''";
+    let text = sql_file!("outbox/rows_before_slot");
     let outbox = reader.table().name.to_string();
-    let values = [(&slot as _, Type::TEXT), (&outbox as _, Type::TEXT)];
+    let unsent = reader.shape().mapping.unsent.as_ref();
+    let marks_rows = unsent.is_some();
+    let values = [
+        (&slot as _, Type::TEXT),
+        (&outbox as _, Type::TEXT),
+        (&marks_rows as _, Type::BOOL),
+    ];
     let rows = reader
         .client()
         .query_typed(text, &values)
@@ -256,16 +292,22 @@ async fn before_slot(reader: &Reader, slot: &str) -> anyhow::Result<String> {
     let Some(row) = rows.first() else {
         return Ok("false".into());
     };
-    let is_older = format!("{} < {}", full_xid("xmin"), row.try_get::<_, i64>(0)?);
-    let (above, column): (Option<&str>, Option<&str>) = (row.try_get(1)?, row.try_get(2)?);
+    let mut is_older = match row.try_get::<_, i64>("since_xid")? {
+        0 => "false".into(),
+        since_xid => format!("{} < {since_xid}", full_xid("xmin")),
+    };
     let order_by = reader.order_by();
-    Ok(match above {
-        Some(above) if order_by.order != Order::None && column == Some(order_by.name.as_str()) => {
-            format!(
-                "({is_older} OR {} <= {})",
-                order_by.quoted(),
-                literal(above)
-            )
+    let column: Option<&str> = row.try_get("order_by")?;
+    if let Some(above) = row.try_get::<_, Option<&str>>("above")?
+        && order_by.order != Order::None
+        && column == Some(order_by.name.as_str())
+    {
+        is_older += &format!(" OR {} <= {}", order_by.quoted(), literal(above));
+    }
+    Ok(match unsent {
+        // No relay has sent such a row, so it was up to walpost.
+        Some(unsent) if row.try_get("has_unsent_rows")? => {
+            format!("(({is_older}) AND ({unsent}) IS NOT TRUE)")
         }
         _ => format!("({is_older})"),
     })

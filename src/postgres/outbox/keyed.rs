@@ -1,14 +1,24 @@
-//! The SQL condition for the rows of one record key.
+//! The rows of one record key.
+
+use std::time::{Duration, Instant};
 
 use serde_json::Value;
+use tokio_postgres::error::SqlState;
 
-use super::reader::Reader;
+use super::{
+    around::Side,
+    long_read::ScanEstimate,
+    order_by::fixes,
+    read::{Direction, RangeEnd, ReadError, Scope, Walk},
+    reader::Reader,
+};
 use crate::{
+    base::fix::Fix,
     core::record::{
         column_types::{BYTEA, INT2, INT4, INT8, TEXT, UUID},
         mapping::Encoding,
     },
-    postgres::client::quote::literal,
+    postgres::{client::quote::literal, slot},
 };
 
 const VARCHAR: u32 = 1043;
@@ -35,6 +45,60 @@ pub fn indexable(reader: &Reader) -> Option<String> {
         Some(UUID | INT2 | INT4 | INT8 | BYTEA | TEXT | VARCHAR) => Some(value),
         Some(_) => None,
     }
+}
+
+#[derive(Default)]
+pub struct NewestRows {
+    /// Newest first.
+    pub tuples: Vec<Vec<u8>>,
+    /// The time ran out, so older rows may be lacking.
+    pub is_cut_short: bool,
+    /// Creates the index that would find the rows, if the search lacked one.
+    pub index: Option<Fix>,
+}
+
+/// Returns these `columns` of a key's newest events, of any shard. Without an index on the key it reads the table from
+/// its end, until it has `most` rows. The server cancels its statement at `deadline`.
+pub async fn newest_rows(
+    reader: &Reader,
+    key: &str,
+    columns: &str,
+    most: usize,
+    deadline: Instant,
+) -> anyhow::Result<NewestRows> {
+    let mut found = NewestRows::default();
+    let Some(has_key) = condition(reader, key) else {
+        return Ok(found);
+    };
+    let filter = slot::condition::and(&has_key, reader.shape().mapping.table_condition.as_deref());
+    let estimate = ScanEstimate::of(reader, &filter).await;
+    let is_quick = !estimate.is_table_large() || estimate.spares_most_rows();
+    let expression = indexable(reader).filter(|_| !is_quick);
+    found.index = expression.map(|it| fixes::create_index(reader.table(), &it));
+    let mut walk = Walk::new(reader, Scope::all(filter, is_quick), Direction::Down);
+    let order = Side::Before.nearest_first(reader);
+    while found.tuples.len() < most && !walk.is_done() && !found.is_cut_short {
+        let complete = found.tuples.len();
+        // Zero would mean no limit.
+        let time_left = deadline.saturating_duration_since(Instant::now());
+        walk = walk.with_timeout(time_left.max(Duration::from_millis(1)));
+        let clauses = format!("{order} LIMIT {}", most - complete);
+        let keep = |tuple| {
+            found.tuples.push(tuple);
+            Ok(())
+        };
+        match walk.copy(columns, &clauses, keep).await {
+            Ok(Some(RangeEnd::GaveWay)) => found.tuples.truncate(complete),
+            Ok(_) => found.is_cut_short = !walk.is_done() && Instant::now() >= deadline,
+            Err(ReadError::Sql(error)) if error.code() == Some(&SqlState::QUERY_CANCELED) => {
+                found.is_cut_short = true
+            }
+            // The short limit of the last range can also end the statement that begins its transaction.
+            Err(_) if Instant::now() >= deadline => found.is_cut_short = true,
+            Err(error) => return Err(error.into()),
+        }
+    }
+    Ok(found)
 }
 
 /// Returns the value inside a key that Kafka Connect's `JsonConverter` would write.

@@ -6,6 +6,7 @@ use axum::{
     Extension, Json, Router,
     extract::{Query, State, rejection::QueryRejection},
     http::{HeaderMap, StatusCode},
+    response::{IntoResponse as _, Response},
     routing::get,
 };
 use serde::Deserialize;
@@ -20,7 +21,7 @@ use crate::{
     base::{command_line::walpost, error::Exit},
     config::Config,
     postgres::client::conninfo::ConnInfo,
-    tools::audit::{Answer, Limits, find},
+    tools::audit::{Answer, KeyAnswer, Limits, find, find_key},
 };
 
 #[derive(Clone)]
@@ -46,7 +47,13 @@ pub fn routes<P: Probed>(process: P, config: Arc<Config>, info: ConnInfo) -> Rou
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Wanted {
-    event_id: String,
+    event_id: Option<String>,
+    key: Option<String>,
+}
+
+enum Found {
+    Event(Box<Answer>),
+    Key(KeyAnswer),
 }
 
 async fn search<P: Probed>(
@@ -59,9 +66,17 @@ async fn search<P: Probed>(
     Extension(client): Extension<Client>,
     headers: HeaderMap,
     wanted: Result<Query<Wanted>, QueryRejection>,
-) -> Result<Json<Answer>, Refused> {
-    let why = "name the event, and nothing else: /api/find?event_id=ID";
+) -> Result<Response, Refused> {
+    let why =
+        "name an event or a key, and nothing else: /api/find?event_id=ID or /api/find?key=KEY";
     let Query(wanted) = wanted.map_err(|_| refused(StatusCode::BAD_REQUEST, why))?;
+    if wanted.event_id.is_some() == wanted.key.is_some() {
+        return Err(refused(StatusCode::BAD_REQUEST, why));
+    }
+    // Even an empty answer would tell something about a key, and the search may read a whole table.
+    if wanted.key.is_some() {
+        process.allow(&headers, &client)?;
+    }
     let Ok(permit) = permit.try_acquire_owned() else {
         let why = "another search is running: try again in a few seconds, or use `walpost find`";
         return Err(refused(StatusCode::TOO_MANY_REQUESTS, why));
@@ -69,12 +84,22 @@ async fn search<P: Probed>(
     // The task keeps the permit: a client that hangs up cannot end the broker's calls at once.
     let search = tokio::spawn(async move {
         let _permit = permit;
-        find(&config, &info, &wanted.event_id, Limits::DEFAULT).await
+        if let Some(key) = wanted.key {
+            return find_key(&config, &info, &key, Limits::DEFAULT)
+                .await
+                .map(Found::Key);
+        }
+        let event_id = wanted.event_id.unwrap_or_default();
+        let answer = find(&config, &info, &event_id, Limits::DEFAULT).await?;
+        Ok(Found::Event(answer.into()))
     });
     let found = search.await.unwrap_or_else(|error| Err(error.into()));
     let is_operator = process.is_operator(&headers, &client);
     let shows_errors = is_operator || client.is_here;
-    let mut answer = found.map_err(|error| refusal(&error, shows_errors))?;
+    let mut answer = match found.map_err(|error| refusal(&error, shows_errors))? {
+        Found::Event(answer) => answer,
+        Found::Key(answer) => return Ok(Json(answer).into_response()),
+    };
     if !is_operator {
         answer.key = None;
         // A replay of one key names it, and without the key it would repeat the whole table.
@@ -83,12 +108,16 @@ async fn search<P: Probed>(
         }
         if let Some(row) = &mut answer.row {
             row.event_type = None;
+            // A note may quote that replay too.
+            for note in answer.notes.iter_mut().filter(|it| it.contains(" --key")) {
+                *note = "a note of this search needs the token".into();
+            }
         }
     }
     if !shows_errors && !answer.notes.is_empty() {
         answer.notes = vec!["the notes of this search need the token".into()];
     }
-    Ok(Json(answer))
+    Ok(Json(answer).into_response())
 }
 
 fn refusal(error: &anyhow::Error, shows_errors: bool) -> Refused {

@@ -125,11 +125,11 @@ export function command(text) {
   return make("span", "command", code, copy);
 }
 
-/** @param {HTMLFormElement} form @param {() => unknown} handle */
+/** @param {HTMLFormElement} form @param {(event: SubmitEvent) => unknown} handle */
 export function onSubmit(form, handle) {
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    handle();
+    handle(event);
   });
 }
 

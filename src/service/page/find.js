@@ -1,5 +1,6 @@
-// The search for an event id: what `walpost find` answers.
+// The search for an event id or a key: what `walpost find` answers.
 
+import { accessEvents, askForToken, mayChange } from "./access.js";
 import { messageOf, request } from "./api.js";
 import { button, byId, command, facts, make, onSubmit, prose, showText } from "./dom.js";
 import { capital, joined, moment } from "./format.js";
@@ -26,12 +27,14 @@ import { capital, joined, moment } from "./format.js";
  * @property {string[]} notes
  *
  * @typedef {Place & Rest} Answer
+ * @typedef {{key: string, summary: string, events: Answer[], is_complete: boolean, notes: string[]}} KeyAnswer
  * @typedef {(id: number, consumer?: string) => (() => void) | null} Opener null for a dead letter of another process
  */
 
 const dialog = byId("found", HTMLDialogElement);
 const input = byId("find-id", HTMLInputElement);
 const badge = byId("found-state");
+const body = byId("found-body");
 
 /** @param {Answer} answer @param {Opener} opener */
 function describe(answer, opener) {
@@ -67,25 +70,52 @@ function describe(answer, opener) {
   ];
 }
 
+/** @param {KeyAnswer} answer @param {Opener} opener */
+function describeKey(answer, opener) {
+  const events = answer.events.map((event) => {
+    const state = make("span", "badge", event.state.replace("_", " "));
+    state.dataset.status = event.state;
+    const name = joined(event.row?.event_type, moment(event.row?.occurred_at)) || event.event_id;
+    return make("details", "", make("summary", "", state, ` ${name}`), make("div", "", ...describe(event, opener)));
+  });
+  return [
+    make("p", "lead", `Key ${answer.key}: ${answer.summary}`),
+    ...answer.notes.map((note) => make("p", answer.is_complete ? "muted" : "notice", ...prose(capital(note)))),
+    ...events,
+  ];
+}
+
 /** @param {Opener} opener */
 export function startFind(opener) {
   let newestRequest = 0;
-  onSubmit(byId("find", HTMLFormElement), async () => {
+  /** @param {"event_id" | "key"} by */
+  const search = async (by) => {
+    if (by === "key" && !mayChange()) return askForToken();
     const mine = ++newestRequest;
-    const body = byId("found-body");
+    showText(byId("found-title"), by === "key" ? "Events of a key" : "Event");
     showText(badge, "");
     body.replaceChildren(make("p", "muted", "Searching the tables and the broker…"));
-    dialog.showModal();
+    if (!dialog.open) dialog.showModal();
     try {
-      /** @type {Answer} */
-      const answer = await request("find", { query: { event_id: input.value }, timeout: 40_000 });
+      /** @type {Answer | KeyAnswer} */
+      const answer = await request("find", { query: { [by]: input.value }, timeout: 40_000 });
       if (mine !== newestRequest) return;
+      if ("events" in answer) return body.replaceChildren(...describeKey(answer, opener));
       showText(badge, answer.state.replace("_", " "));
       badge.dataset.status = answer.state;
       body.replaceChildren(...describe(answer, opener));
+      if (answer.state === "unknown" && !answer.outbox) body.lastElementChild?.append(button("Find it as a key", () => search("key")));
     } catch (error) {
       if (mine === newestRequest) body.replaceChildren(make("p", "notice", `The search failed: ${messageOf(error)}`));
     }
+  };
+  onSubmit(byId("find", HTMLFormElement), (event) => search(event.submitter === byId("find-key") ? "key" : "event_id"));
+  // A locked tab keeps no keys.
+  accessEvents.addEventListener("change", () => {
+    if (mayChange()) return;
+    newestRequest++;
+    dialog.close();
+    body.replaceChildren();
   });
 }
 

@@ -7,6 +7,7 @@ pub mod dead_letters;
 mod events;
 pub mod fault_rows;
 pub mod find;
+pub mod id_headers;
 pub mod pass_rows;
 pub mod records;
 pub mod replay_scope;

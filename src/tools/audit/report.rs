@@ -4,6 +4,7 @@ pub mod answer;
 pub mod audit;
 pub mod examples;
 pub mod find;
+pub mod key;
 mod notes;
 pub mod repair;
 

@@ -8,9 +8,9 @@ use std::sync::Arc;
 use super::{
     gather::{
         Database,
-        address::id_header,
         dead_letters::TableDeadLetters,
         fault_rows::read_fault_rows,
+        id_headers::IdHeaders,
         pass_rows::PassRows,
         records::{RecordReader, RecordSettings},
         replay_scope::ReplayScope,
@@ -250,7 +250,7 @@ impl<'a> Audit<'a> {
     ) -> anyhow::Result<Comparison> {
         let options = self.options;
         let mut records = RecordReader::new(RecordSettings {
-            id_header: id_header(&self.table.mapping),
+            id_headers: IdHeaders::of(&self.table.mapping),
             from_ms: read.records_from_ms,
             before_ms: self.table.window.end_ms(),
             compared_format: options.compares_values.then_some(self.table.mapping.format),

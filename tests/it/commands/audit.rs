@@ -3,6 +3,7 @@
 mod advice;
 mod agreement;
 mod evidence;
+mod relay;
 mod repair;
 
 use std::{fs, time::Duration};

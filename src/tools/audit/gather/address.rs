@@ -5,7 +5,7 @@ use crate::{
         column_types::Form,
         connect,
         mapper::{self, Mapper},
-        mapping::{ColumnText, Mapping, Role},
+        mapping::{ColumnText, Role},
         row::OutboxRow,
         shape::Shape,
     },
@@ -68,13 +68,6 @@ impl AddressReader {
             partition: mapper::partition(row).ok().flatten(),
         }
     }
-}
-
-/// Returns the name of the header that has the event id.
-pub fn id_header(mapping: &Mapping) -> &'static str {
-    let mut headers = mapping.headers().iter();
-    let found = headers.find(|(role, _)| *role == Role::EventId);
-    found.map_or(Role::EventId.name(), |(_, name)| name)
 }
 
 /// Removes the quotes that Kafka Connect's JSON converter adds to a header.

@@ -1,8 +1,9 @@
-//! The readers for one event. [`sources`] calls them, and keeps their results in [`facts`].
+//! The readers for one event, or for the newest ones of a key. [`sources`] calls them, and keeps their results in [`facts`].
 
 mod broker;
 pub mod consumers;
 pub mod facts;
+pub mod key;
 mod neighbours;
 mod own_topics;
 pub mod row;

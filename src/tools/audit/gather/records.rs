@@ -8,10 +8,10 @@ use std::{collections::BTreeMap, ops::Range};
 use jiff::Timestamp;
 use tracing::debug;
 
-use super::{address::unquoted, content::content_digests};
+use super::{content::content_digests, id_headers::IdHeaders};
 use crate::{
     core::{
-        record::mapping::{Format, WAL_POSITION, WALPOST_REPLAY},
+        record::mapping::Format,
         wal::position::{Lsn, Position},
     },
     kafka::{Ranges, Scan, reader::Record},
@@ -28,7 +28,7 @@ use crate::{
 
 #[derive(Default)]
 pub struct RecordSettings {
-    pub id_header: &'static str,
+    pub id_headers: IdHeaders,
     /// The records of the compared rows have timestamps from the first of these, and before the second.
     pub from_ms: Option<i64>,
     pub before_ms: Option<i64>,
@@ -69,8 +69,8 @@ impl RecordReader {
         let digests = |format| content_digests(format, raw.value(), raw.headers());
         let has_row = into.add_record(record, || settings.compared_format.map(digests));
         let keep = || {
-            let id = raw.header(settings.id_header).filter(|_| !has_row);
-            let id = id.and_then(|id| std::str::from_utf8(unquoted(id)).ok());
+            let id = settings.id_headers.read(raw).id.filter(|_| !has_row);
+            let id = id.and_then(|id| std::str::from_utf8(id).ok());
             KeptRecord {
                 record,
                 id_to_look_up: id.filter(|id| !id.contains('\0')).map(str::to_owned),
@@ -116,21 +116,13 @@ impl RecordReader {
 }
 
 fn parse(settings: &RecordSettings, topic: TopicIndex, raw: &Record<'_>) -> TopicRecord {
-    let mut id = None;
-    let mut position: Option<Position> = None;
-    let mut is_replay = false;
-    for (name, value) in raw.headers() {
-        if name == settings.id_header.as_bytes() {
-            id = id.or(value);
-        } else if name == WAL_POSITION.as_bytes() {
-            position = value.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
-        } else if name == WALPOST_REPLAY.as_bytes() {
-            is_replay = true;
-        }
-    }
+    let provenance = settings.id_headers.read(raw);
+    let position: Option<Position> = provenance
+        .position
+        .and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
     let positions = position.zip(settings.generation_positions.as_ref());
     TopicRecord {
-        id: id.map(|id| digest(unquoted(id))),
+        id: provenance.id.map(digest),
         key: raw.key().map(digest),
         location: Location {
             topic,
@@ -138,7 +130,8 @@ fn parse(settings: &RecordSettings, topic: TopicIndex, raw: &Record<'_>) -> Topi
             offset: raw.offset(),
             position,
         },
-        is_replay,
+        is_replay: provenance.is_replay,
+        is_of_other_producer: provenance.is_of_other_producer,
         is_of_former_slot: positions.is_some_and(|(it, own)| !own.contains(&it.commit)),
         by_timestamp: match raw.timestamp() {
             time if settings.from_ms.is_some_and(|from| time < from) => Relation::Earlier,

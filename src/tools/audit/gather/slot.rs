@@ -39,7 +39,7 @@ pub enum SkipCause {
     PublicationChanged,
 }
 
-#[derive(Default)]
+#[derive(Clone, Default)]
 pub struct SlotHealth {
     /// The slot is missing, invalidated or not ours.
     pub is_lost: bool,

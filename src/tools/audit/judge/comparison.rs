@@ -70,7 +70,12 @@ impl Comparison {
             topic: location.topic,
             key: record.key,
         });
-        let Some(index) = identity.and_then(|it| self.index_of(it)) else {
+        let has_fitting_key = |index: &usize| {
+            let required = self.events[*index].required_key();
+            !record.is_of_other_producer || required.is_none() || required == record.key
+        };
+        let index = identity.and_then(|it| self.index_of(it));
+        let Some(index) = index.filter(has_fitting_key) else {
             self.edges.add(&record, None);
             self.strays.extend(self.as_stray(&record));
             return false;
@@ -83,7 +88,10 @@ impl Comparison {
         if event.partitioning == Partitioning::ByEncodedKey {
             record.key = event.key;
         }
-        if !has_several_rows && let Some(content) = content() {
+        if !has_several_rows
+            && !record.is_of_other_producer
+            && let Some(content) = content()
+        {
             let whole = |key, ContentDigests { value, headers }| Content {
                 key,
                 value,
@@ -95,7 +103,8 @@ impl Comparison {
                     .add(Fault::Altered, event, Some(location), Detail::Differs(part));
             }
         }
-        let is_from_this_slot = !record.is_replay && !record.is_of_former_slot;
+        let is_from_this_slot =
+            !record.is_replay && !record.is_of_former_slot && !record.is_of_other_producer;
         if is_from_this_slot && !has_several_rows && record.key == event.key {
             self.ordered
                 .push(OrderedRecord::new(index as u32, key_group(event), location));
@@ -178,9 +187,10 @@ impl Comparison {
         event.is_some_and(|event| std::mem::take(&mut event.is_deleted))
     }
 
-    /// Explains why one event has no record, for `find`.
-    pub fn absence(self, event: &Event, topics: &[TopicFacts]) -> Absence {
-        Removals::new(&self.edges, topics, &self.events, self.ordered).absence(event)
+    /// Explains for each of these events why it has no record, for `find`.
+    pub fn absences(self, events: &[Event], topics: &[TopicFacts]) -> Vec<Absence> {
+        let removals = Removals::new(&self.edges, topics, &self.events, self.ordered);
+        events.iter().map(|event| removals.absence(event)).collect()
     }
 
     /// Judges each key's order and each row, for `audit`. `slot_position` is from before the topics were read.

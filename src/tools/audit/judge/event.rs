@@ -16,6 +16,13 @@ pub fn digest(value: impl Hash) -> Digest {
     Digest::new(hasher.finish()).unwrap_or(Digest::MIN)
 }
 
+/// Returns the key that another producer's record must have to count as that of a row. Its ids may be of another
+/// sequence, so a record with another key must not hide a loss. A row from before the slot cannot be lost by walpost,
+/// and its producer may have chosen other keys.
+pub fn required_key(key: Option<Digest>, is_encoded: bool, is_before_slot: bool) -> Option<Digest> {
+    key.filter(|_| !is_encoded && !is_before_slot)
+}
+
 /// A topic's index in the list of the compared topics.
 pub type TopicIndex = u16;
 
@@ -101,6 +108,12 @@ impl Event {
 
     pub fn is_same(&self, other: &Event) -> bool {
         self.identity() == other.identity()
+    }
+
+    /// Returns the key that another producer's record must have to count as this event's.
+    pub fn required_key(&self) -> Option<Digest> {
+        let is_encoded = self.partitioning == Partitioning::ByEncodedKey;
+        required_key(self.key, is_encoded, self.is_before_slot)
     }
 
     /// Returns whether the slot has passed the row, whoever moved it there.

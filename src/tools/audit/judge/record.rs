@@ -64,6 +64,8 @@ pub struct TopicRecord {
     pub location: Location,
     /// The record has header `walpost_replay`: it came from a dead letter or the table, in any order.
     pub is_replay: bool,
+    /// Another producer has sent the record, such as a former relay. Its content and its order are not walpost's.
+    pub is_of_other_producer: bool,
     /// The record is of an earlier generation of the slot, whose positions cannot be compared.
     pub is_of_former_slot: bool,
     /// How its timestamp relates to the times of all compared rows.

@@ -18,8 +18,8 @@ pub struct Evidence {
     pub dead_letter_of_other_shard: Option<InDeadLetters>,
 }
 
-/// Evidence that a verdict can ask for.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+/// Evidence that a verdict can ask for. That on an event with a row asks in this order.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Source {
     DeadLetters,
     /// The records around the event's time, which are cheap to read.

@@ -109,12 +109,34 @@ impl Answer {
     pub fn is_fault(&self) -> bool {
         matches!(self.state, State::Missing | State::Unknown)
     }
+
+    /// Writes the lines of the consumers, these notes and the next command.
+    pub fn write_details<'n>(
+        &self,
+        f: &mut fmt::Formatter<'_>,
+        notes: impl Iterator<Item = &'n String>,
+    ) -> fmt::Result {
+        for consumer in &self.consumers {
+            write_line(f, "consumer", &consumer.to_string())?;
+        }
+        for note in notes {
+            write_line(f, "note", note)?;
+        }
+        match &self.command {
+            Some(command) => write_line(f, "next", command),
+            None => Ok(()),
+        }
+    }
+}
+
+fn write_line(f: &mut fmt::Formatter<'_>, name: &str, value: &str) -> fmt::Result {
+    write!(f, "\n  {name:9} {}", one_line(value))
 }
 
 impl fmt::Display for Answer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&one_line(&self.summary))?;
-        let mut line = |name: &str, value: &str| write!(f, "\n  {name:9} {}", one_line(value));
+        let mut line = |name: &str, value: &str| write_line(f, name, value);
         line("event", &self.event_id)?;
         if let Some((row, table)) = self.row.as_ref().zip(self.outbox.as_ref()) {
             let parts = [
@@ -136,16 +158,7 @@ impl fmt::Display for Answer {
                 line(name, value)?;
             }
         }
-        for consumer in &self.consumers {
-            line("consumer", &consumer.to_string())?;
-        }
-        for note in &self.notes {
-            line("note", note)?;
-        }
-        match &self.command {
-            Some(command) => line("next", command),
-            None => Ok(()),
-        }
+        self.write_details(f, self.notes.iter())
     }
 }
 

@@ -41,8 +41,16 @@ pub fn notes(config: &Config, facts: &EventFacts, verdict: Verdict) -> Vec<Strin
         }
         if let Some(failure) = facts.broker_failure.iter().find(|it| it.during == source) {
             let error = &failure.error;
-            notes.push(format!("its record was not looked for: {error:#}"));
+            notes.push(format!("its record was not looked for: {error}"));
         }
+    }
+    if facts
+        .record
+        .as_ref()
+        .is_some_and(|record| record.is_of_other_producer)
+        && tables.row.is_some()
+    {
+        notes.push("this record lacks walpost's headers, so another producer has sent it".into());
     }
     if let Some(other) = &facts.other_shard {
         notes.push(format!("its dead letter belongs to slot {}", other.slot));
@@ -92,6 +100,11 @@ fn add_verdict_notes(config: &Config, facts: &EventFacts, verdict: Verdict, to: 
             to.extend(repair.map(|repair| format!("if it was never published, run `{repair}`")));
         }
         Verdict::NotFound => {
+            let typed = &facts.spellings[0];
+            if config.outbox.iter().any(|it| !it.key.is_empty()) {
+                let by_key = walpost("find").option("--key", typed);
+                to.push(format!("if this is a key, `{by_key}` lists its events"));
+            }
             if config.outbox.iter().any(|it| it.delayed.is_some()) {
                 to.push("a delayed event that was cancelled leaves no trace".into());
             }
@@ -107,7 +120,7 @@ pub fn slot_failure(facts: &EventFacts) -> Option<String> {
     let SlotSearch::Failed(error) = &facts.slot.event else {
         return None;
     };
-    Some(format!("the slot cannot tell whether it waits: {error:#}"))
+    Some(format!("the slot cannot tell whether it waits: {error}"))
 }
 
 pub fn repair_command(config: &Config, facts: &EventFacts) -> Option<CommandLine> {

@@ -160,6 +160,7 @@ fn audit(
                     position: record.position,
                 },
                 is_replay: false,
+                is_of_other_producer: false,
                 is_of_former_slot: false,
                 by_timestamp: Relation::Unknown,
             };

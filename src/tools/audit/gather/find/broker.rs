@@ -1,6 +1,10 @@
-//! The three searches of `find` in Kafka: the likely records, a row's whole topic, and all topics.
+//! The three searches of `find` in Kafka: the likely records, a row's whole topic, and all topics. The first two
+//! look for several events at once, which must be of one table, topic and key.
 
-use std::time::{Duration, Instant};
+use std::{
+    collections::BTreeSet,
+    time::{Duration, Instant},
+};
 
 use anyhow::bail;
 use tokio::time::timeout;
@@ -13,18 +17,18 @@ use super::{
     neighbours::{Neighbours, ONLY_TOPIC},
     open_table,
     row::EventRow,
-    search::{ExpectedRecord, FoundRecord, Search, WantedId},
+    search::{ExpectedRecord, FoundRecord, Search, Wanted, WantedEvent},
     spelling,
 };
 use crate::{
-    config::mappings,
+    config::{Config, mappings},
     consume::event::attribute::Attribute,
     core::sink::kafka::partitioner::Partitioner,
     kafka::Scan,
     tools::audit::{
         gather::{
             Database,
-            address::id_header,
+            id_headers::IdHeaders,
             records::{RecordReader, RecordSettings, describe_topic, start_offsets},
             why_unreadable,
         },
@@ -41,9 +45,9 @@ const ROW_TIMEOUT: Duration = Duration::from_secs(2);
 const NEWEST_RECORDS: i64 = 500_000;
 
 pub struct LikelyRecords {
-    /// The partition that was searched. `None`: all were.
-    pub partition: Option<i32>,
-    pub record: anyhow::Result<Option<FoundRecord>>,
+    /// The partition that each record would get today, if that can be known.
+    pub partitions: Vec<Option<i32>>,
+    pub records: anyhow::Result<Vec<Option<FoundRecord>>>,
 }
 
 pub enum InTopic {
@@ -55,13 +59,11 @@ pub struct Broker<'a> {
     database: Database<'a>,
     limits: Limits,
     scan: Scan,
-    wanted: WantedId,
 }
 
 impl<'a> Broker<'a> {
     pub fn open(
         database: Database<'a>,
-        facts: &EventFacts,
         limits: Limits,
         stop: CancellationToken,
     ) -> anyhow::Result<Broker<'a>> {
@@ -69,25 +71,11 @@ impl<'a> Broker<'a> {
         if let Some(why) = why_unreadable(config) {
             bail!("{why}");
         }
-        // Without a row, the id may be wherever a table writes it or a consumer reads it.
-        let mut attributes: Vec<&str> = Vec::new();
-        if let Some(row) = &facts.tables.row {
-            attributes.push(id_header(&row.shape.mapping));
-        } else {
-            attributes.extend(mappings(config)?.iter().map(|it| -> &str { id_header(it) }));
-            attributes.extend(config.consumer.iter().map(|it| it.event_id.as_str()));
-        }
-        attributes.sort_unstable();
-        attributes.dedup();
         let request_timeout = REQUEST_TIMEOUT.min(limits.within / 2);
         Ok(Broker {
             database,
             limits,
             scan: Scan::open(config, "walpost-find", request_timeout, stop)?,
-            wanted: WantedId {
-                spellings: facts.spellings.clone(),
-                attributes: attributes.into_iter().map(Attribute::new).collect(),
-            },
         })
     }
 
@@ -99,32 +87,46 @@ impl<'a> Broker<'a> {
         self.scan.topics()
     }
 
-    /// Reads the record's partition from about its time on.
+    /// Returns whether the last request got an answer.
+    pub fn answers(&self) -> bool {
+        self.scan.answers()
+    }
+
+    /// Reads the records' partitions from about their times on.
     pub fn search_likely(
         &mut self,
         topic: &str,
-        expected: &ExpectedRecord,
+        wanted: &Wanted,
+        expected: &[ExpectedRecord],
         deadline: Instant,
     ) -> LikelyRecords {
-        let mut partition = None;
-        let record = self.scan.extents(topic).and_then(|mut offsets| {
-            partition = expected.partition(&self.scan, offsets.len());
-            offsets.retain(|number, _| partition.is_none_or(|it| it == *number));
-            let search = Search::new(&mut self.scan, &self.wanted, deadline, |_| {});
-            Ok(search.near_time(topic, offsets, expected)?.record)
+        let mut partitions = vec![None; expected.len()];
+        let records = self.scan.extents(topic).and_then(|mut offsets| {
+            let today = |it: &ExpectedRecord| it.partition(&self.scan, offsets.len());
+            partitions = expected.iter().map(today).collect();
+            offsets.retain(|number, _| {
+                partitions.contains(&None) || partitions.contains(&Some(*number))
+            });
+            let search = Search::new(&mut self.scan, wanted, deadline, |_| {});
+            Ok(search.near_times(topic, offsets, expected)?.records)
         });
-        LikelyRecords { partition, record }
+        LikelyRecords {
+            partitions,
+            records,
+        }
     }
 
-    /// Reads the row's whole topic. The other records are compared with its `neighbours`, to explain an absence.
+    /// Reads the whole topic of the wanted events, of which `row` is the oldest. The records are compared with its
+    /// `neighbours`, to explain each absence.
     pub async fn search_topic(
         &mut self,
         topic: &str,
+        wanted: &Wanted,
         row: &EventRow,
         time_ms: Option<i64>,
         neighbours: Neighbours,
         deadline: Instant,
-    ) -> anyhow::Result<InTopic> {
+    ) -> anyhow::Result<Vec<InTopic>> {
         let offsets = self.scan.extents(topic)?;
         let mut facts = describe_topic(&mut self.scan, topic, &offsets);
         let mut comparison = Comparison::new(
@@ -133,17 +135,22 @@ impl<'a> Broker<'a> {
             Findings::only_counted(),
         );
         let mut records = RecordReader::new(RecordSettings {
-            id_header: id_header(&row.shape.mapping),
+            id_headers: IdHeaders::of(&row.shape.mapping),
             from_ms: neighbours.earliest_ms.map(|ms| ms - row.expected.skew_ms),
-            watched_key: neighbours.own.key,
+            watched_key: neighbours.wanted.first().and_then(|event| event.key),
             ..RecordSettings::default()
         });
-        let search = Search::new(&mut self.scan, &self.wanted, deadline, |other| {
-            records.add(ONLY_TOPIC, other, &mut comparison);
+        let search = Search::new(&mut self.scan, wanted, deadline, |record| {
+            records.add(ONLY_TOPIC, record, &mut comparison);
         });
         let outcome = search.whole_topic(topic, time_ms)?;
-        if let Some(record) = outcome.record {
-            return Ok(InTopic::Found(record));
+        if outcome.records.iter().all(Option::is_some) {
+            return Ok(outcome
+                .records
+                .into_iter()
+                .flatten()
+                .map(InTopic::Found)
+                .collect());
         }
         // These facts are known only now. Kafka may also have removed records during the search.
         facts.start_offsets = start_offsets(&self.scan.extents(topic)?);
@@ -160,28 +167,68 @@ impl<'a> Broker<'a> {
         if let Ok(Err(error)) = timeout(ROW_TIMEOUT, look_up).await {
             debug!("cannot look up the rows of records: {error:#}");
         }
-        let absence = comparison.absence(&neighbours.own, &[facts]);
-        // Even an unfinished search has read the oldest records, and they alone prove an expiry.
-        let is_proven = !outcome.is_unfinished || absence == Absence::Expired;
-        Ok(InTopic::Absent(if is_proven {
-            absence
-        } else {
-            Absence::SearchUnfinished
-        }))
+        let absences = comparison.absences(&neighbours.wanted, &[facts]);
+        let in_topic = |(record, absence)| match record {
+            Some(record) => InTopic::Found(record),
+            // Even an unfinished search has read the oldest records, and they alone prove an expiry.
+            None if !outcome.is_unfinished || absence == Absence::Expired => {
+                InTopic::Absent(absence)
+            }
+            None => InTopic::Absent(Absence::SearchUnfinished),
+        };
+        Ok(outcome
+            .records
+            .into_iter()
+            .zip(absences)
+            .map(in_topic)
+            .collect())
     }
 
-    /// Searches for an event without a row.
-    pub fn search_all(&mut self, topics: &[String], deadline: Instant) -> anyhow::Result<InTopic> {
+    /// Searches for events without a row.
+    pub fn search_all(
+        &mut self,
+        topics: &[String],
+        wanted: &Wanted,
+        deadline: Instant,
+    ) -> anyhow::Result<Vec<InTopic>> {
         // An id with a time may have been made a moment after its transaction began.
-        let mut ids = self.wanted.spellings.iter();
+        let mut ids = wanted.events.iter().flat_map(|event| &event.spellings);
         let time_ms = ids.find_map(|id| spelling::time_in(id)).map(|ms| ms - 1000);
         let most_records = (!self.limits.searches_all_records).then_some(NEWEST_RECORDS);
-        let search = Search::new(&mut self.scan, &self.wanted, deadline, |_| {});
+        let search = Search::new(&mut self.scan, wanted, deadline, |_| {});
         let outcome = search.many_topics(topics, time_ms, most_records)?;
-        Ok(match outcome.record {
+        let in_topic = |record| match record {
             Some(record) => InTopic::Found(record),
             None if outcome.is_unfinished => InTopic::Absent(Absence::SearchUnfinished),
             None => InTopic::Absent(Absence::Unexplained),
-        })
+        };
+        Ok(outcome.records.into_iter().map(in_topic).collect())
     }
+}
+
+/// Returns how the records of these events of one table are recognised.
+pub fn wanted(config: &Config, events: &[&mut EventFacts]) -> anyhow::Result<Wanted> {
+    let wanted_event = |facts: &&mut EventFacts| WantedEvent {
+        spellings: facts.spellings.clone(),
+        required_key: facts.tables.row.as_ref().and_then(EventRow::required_key),
+    };
+    let mut wanted = Wanted {
+        events: events.iter().map(wanted_event).collect(),
+        id_headers: Vec::new(),
+        attributes: Vec::new(),
+    };
+    if let Some(row) = events.iter().find_map(|facts| facts.tables.row.as_ref()) {
+        wanted.id_headers.push(IdHeaders::of(&row.shape.mapping));
+        return Ok(wanted);
+    }
+    // Without a row, the id may be wherever a table writes it or a consumer reads it.
+    for mapping in mappings(config)? {
+        let headers = IdHeaders::of(&mapping);
+        if !wanted.id_headers.contains(&headers) {
+            wanted.id_headers.push(headers);
+        }
+    }
+    let attributes = BTreeSet::from_iter(config.consumer.iter().map(|it| it.event_id.as_str()));
+    wanted.attributes = attributes.into_iter().map(Attribute::new).collect();
+    Ok(wanted)
 }

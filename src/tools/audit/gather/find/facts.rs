@@ -44,7 +44,7 @@ pub struct OtherShard {
 
 pub struct BrokerFailure {
     pub during: Source,
-    pub error: anyhow::Error,
+    pub error: String,
 }
 
 #[derive(Clone, Default)]
@@ -73,6 +73,18 @@ pub struct PartitionOffset {
 }
 
 impl EventFacts {
+    pub fn new(typed_spellings: Vec<String>, tables: InTables) -> EventFacts {
+        let spellings = match &tables.row {
+            Some(row) => vec![row.id_in_table.clone(), row.names.event_id.clone()],
+            None => typed_spellings,
+        };
+        EventFacts {
+            spellings,
+            tables,
+            ..EventFacts::default()
+        }
+    }
+
     pub fn evidence(&self) -> Evidence {
         let has_read = |source| self.sources_read.contains(&source);
         let status = |dead_letter: Option<&DeadLetterOfEvent>| match dead_letter {

@@ -42,8 +42,9 @@ const MOST_LATER_ROWS: usize = 1_000_000;
 const CONFIRMED: RowState = RowState::Slot(InSlot::Confirmed);
 
 pub struct Neighbours {
-    pub own: Event,
-    /// The rows of its topic, including its own.
+    /// The events whose records are looked for, which have one key.
+    pub wanted: Vec<Event>,
+    /// The rows of their topic, including their own.
     pub events: Vec<Event>,
     /// The earliest time of these rows; `None` if one of them has no time.
     pub earliest_ms: Option<i64>,
@@ -51,36 +52,41 @@ pub struct Neighbours {
 }
 
 impl Neighbours {
-    pub fn may_have_later_row_of_key(&self) -> bool {
-        let is_later = |it: &Event| it.key == self.own.key && it.row_order > self.own.row_order;
-        self.own.key.is_some() && (!self.reach_end_of_table || self.events.iter().any(is_later))
+    pub fn may_have_later_row_of_key(&self, own: &Event) -> bool {
+        let is_later = |it: &Event| it.key == own.key && it.row_order > own.row_order;
+        own.key.is_some() && (!self.reach_end_of_table || self.events.iter().any(is_later))
     }
 }
 
-/// Reads until `deadline`. Fewer rows only make the verdict less certain, so a failed read is no error.
+/// Reads around `oldest`, which is one of the `rows`, until `deadline`. Fewer rows only make the verdict less certain,
+/// so a failed read is no error.
 pub async fn read_neighbours(
     database: Database<'_>,
-    row: &EventRow,
+    rows: &[&EventRow],
+    oldest: &EventRow,
     partitioner: Partitioner,
     deadline: Instant,
 ) -> anyhow::Result<Neighbours> {
-    let mut builder = EventBuilder::new(&row.shape.mapping, partitioner, COMPARES_VALUES);
+    let mut builder = EventBuilder::new(&oldest.shape.mapping, partitioner, COMPARES_VALUES);
     let mut addresses = AddressReader::default();
-    let columns = OutboxRow::new(&row.shape, Tuple::from_bytes(&row.tuple))?;
-    let address = addresses.read(&columns);
-    let identity = Identity {
-        id: digest(address.id.unwrap_or_default()),
-        topic: ONLY_TOPIC,
-        key: address.key.map(digest),
-    };
-    let own = builder.build(&columns, &address, identity, row.facts, CONFIRMED);
+    let mut wanted = Vec::new();
+    for row in rows {
+        let columns = OutboxRow::new(&row.shape, Tuple::from_bytes(&row.tuple))?;
+        let address = addresses.read(&columns);
+        let identity = Identity {
+            id: digest(address.id.unwrap_or_default()),
+            topic: ONLY_TOPIC,
+            key: address.key.map(digest),
+        };
+        wanted.push(builder.build(&columns, &address, identity, row.facts, CONFIRMED));
+    }
     let mut found = Neighbours {
-        own,
-        events: vec![own],
-        earliest_ms: row.expected.time_ms,
+        events: wanted.clone(),
+        wanted,
+        earliest_ms: rows.iter().map(|row| row.expected.time_ms).min().flatten(),
         reach_end_of_table: false,
     };
-    let read = read_both_sides(database, row, builder, deadline, &mut found);
+    let read = read_both_sides(database, oldest, builder, deadline, &mut found);
     if let Ok(Err(error)) = timeout_at(deadline.into(), read).await {
         debug!("cannot read the rows around the event: {error:#}");
     }
@@ -101,7 +107,7 @@ async fn read_both_sides(
     };
     let columns =
         audited::columns_and_facts(table, &database.config.postgres.slot, COMPARES_VALUES).await?;
-    let own = found.own;
+    let own_key = own_row.expected.key.as_deref().map(digest);
     let now = PgTime::from(Timestamp::now());
     let mut addresses = AddressReader::default();
     for (side, most) in [
@@ -120,8 +126,8 @@ async fn read_both_sides(
                 let address = addresses.read(&row);
                 if address.topic == own_row.names.topic.as_deref()
                     && let Some(identity) = address.identity(ONLY_TOPIC)
-                    && identity.id != own.id
-                    && (rows <= ROWS_ON_EACH_SIDE || (own.key.is_some() && identity.key == own.key))
+                    && found.wanted.iter().all(|own| own.id != identity.id)
+                    && (rows <= ROWS_ON_EACH_SIDE || (own_key.is_some() && identity.key == own_key))
                 {
                     let facts = RowFacts::of(table, &tuple)?;
                     let event = builder.build(&row, &address, identity, facts, CONFIRMED);

@@ -1,6 +1,10 @@
 //! Searches the outbox tables, and their tables of delayed events, for an event's row.
 
-use std::{sync::Arc, time::Duration};
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+    time::Duration,
+};
 
 use jiff::Timestamp;
 use serde::Serialize;
@@ -27,7 +31,7 @@ use crate::{
             address::{AddressReader, CLOCK_SKEW_MS, printable, skew_ms},
             replay_scope::ReplayScope,
         },
-        judge::event::digest,
+        judge::event::{Digest, digest, required_key},
     },
 };
 
@@ -142,56 +146,81 @@ async fn read_row(
     let Some(tuple) = audited::row_of(reader, slot, spellings).await? else {
         return Ok(None);
     };
-    let shape = reader.shape();
-    let row = OutboxRow::new(shape, Tuple::from_bytes(&tuple))?;
-    let facts = RowFacts::of(reader, &tuple)?;
-    let mut addresses = AddressReader::default();
-    let address = addresses.read(&row);
-    // A time in the future is not the record's.
-    let now = PgTime::from(Timestamp::now());
-    let time_ms = own_time(&row, now).filter(|time| *time < now.unix_millis());
-    let id_in_table = String::from_utf8_lossy(row.event_id().unwrap_or_default()).into_owned();
-    let shares_id = match Chosen::event(reader, &id_in_table).await? {
-        Some(rows) => are_different_events(reader, &rows).await?,
-        None => false,
-    };
-    Ok(Some(EventRow {
-        names: EventNames::of(&shape.mapping.table, &address),
-        id_in_table,
-        shares_id,
-        aggregate_type: row.role(Role::AggregateType).ok().flatten().map(printable),
-        number: facts.row_order.filter(|_| audited::is_numbered(reader)),
-        scope: ReplayScope::of(&row, &address),
-        shown: ShownColumns {
-            order_by: row.order_by().map(printable),
-            occurred_at: time_ms.and_then(|time| Timestamp::from_millisecond(time).ok()),
-            event_type: row.role(Role::EventType).ok().flatten().map(printable),
-        },
-        facts,
-        expected: ExpectedRecord {
-            key: address.key.map(<[u8]>::to_vec),
-            is_key_encoded: address.key.is_some() && shape.mapping.encodes_key(),
-            partition: address.partition,
-            time_ms,
-            skew_ms: time_ms.map_or(CLOCK_SKEW_MS, |_| skew_ms(shape)),
-        },
-        shape: shape.clone(),
-        tuple,
-    }))
+    let mut row = EventRow::parse(reader, tuple)?;
+    if let Some(rows) = Chosen::event(reader, &row.id_in_table).await? {
+        row.shares_id = are_different_events(reader, &rows).await?;
+    }
+    Ok(Some(row))
 }
 
-/// Returns whether the rows of one event id differ in topic or key. Rows that do not are one event:
-/// some libraries write a row for each handler.
+impl EventRow {
+    /// Takes a tuple of [`audited::columns_and_facts`]. It leaves `shares_id` false.
+    pub fn parse(reader: &Reader, tuple: Vec<u8>) -> anyhow::Result<EventRow> {
+        let shape = reader.shape();
+        let row = OutboxRow::new(shape, Tuple::from_bytes(&tuple))?;
+        let facts = RowFacts::of(reader, &tuple)?;
+        let mut addresses = AddressReader::default();
+        let address = addresses.read(&row);
+        // A time in the future is not the record's.
+        let now = PgTime::from(Timestamp::now());
+        let time_ms = own_time(&row, now).filter(|time| *time < now.unix_millis());
+        Ok(EventRow {
+            names: EventNames::of(&shape.mapping.table, &address),
+            id_in_table: id_in_table(&row),
+            shares_id: false,
+            aggregate_type: row.role(Role::AggregateType).ok().flatten().map(printable),
+            number: facts.row_order.filter(|_| audited::is_numbered(reader)),
+            scope: ReplayScope::of(&row, &address),
+            shown: ShownColumns {
+                order_by: row.order_by().map(printable),
+                occurred_at: time_ms.and_then(|time| Timestamp::from_millisecond(time).ok()),
+                event_type: row.role(Role::EventType).ok().flatten().map(printable),
+            },
+            facts,
+            expected: ExpectedRecord {
+                key: address.key.map(<[u8]>::to_vec),
+                is_key_encoded: address.key.is_some() && shape.mapping.encodes_key(),
+                partition: address.partition,
+                time_ms,
+                skew_ms: time_ms.map_or(CLOCK_SKEW_MS, |_| skew_ms(shape)),
+            },
+            shape: shape.clone(),
+            tuple,
+        })
+    }
+
+    /// Returns the key that another producer's record must have to count as this row's.
+    pub fn required_key(&self) -> Option<Digest> {
+        let key = self.expected.key.as_deref().map(digest);
+        required_key(key, self.expected.is_key_encoded, self.facts.is_before_slot)
+    }
+}
+
+fn id_in_table(row: &OutboxRow<'_>) -> String {
+    String::from_utf8_lossy(row.event_id().unwrap_or_default()).into_owned()
+}
+
+/// Returns whether the rows of one event id are several events.
 pub async fn are_different_events(reader: &Reader, rows: &Chosen) -> anyhow::Result<bool> {
+    Ok(!shared_ids(reader, rows).await?.is_empty())
+}
+
+/// Returns the ids whose rows differ in topic or key. Rows that do not are one event: some libraries write a row
+/// for each handler.
+pub async fn shared_ids(reader: &Reader, rows: &Chosen) -> anyhow::Result<HashSet<String>> {
     let mut addresses = AddressReader::default();
-    let mut first = None;
-    let mut differ = false;
+    let mut first_of_id = HashMap::new();
+    let mut shared = HashSet::new();
     let on_row = |tuple: Vec<u8>| {
-        let address = addresses.read(&OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?);
+        let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
+        let address = addresses.read(&row);
         let topic_and_key = digest((address.topic, address.key));
-        differ |= *first.get_or_insert(topic_and_key) != topic_and_key;
+        let first = first_of_id.entry(digest(row.event_id()));
+        if *first.or_insert(topic_and_key) != topic_and_key {
+            shared.insert(id_in_table(&row));
+        }
         Ok(())
     };
     rows.read(reader, on_row).await?;
-    Ok(differ)
+    Ok(shared)
 }

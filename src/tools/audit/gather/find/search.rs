@@ -1,4 +1,4 @@
-//! Searches topics for the record of one event, first where it is most likely. Its calls block.
+//! Searches topics for the records of a few events, first where they are most likely. Its calls block.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -9,9 +9,13 @@ use crate::{
     consume::{core::identity::scope_headers, event::attribute::Attribute},
     core::record::mapping::WAL_POSITION,
     kafka::{Next, Ranges, Scan, reader::Record},
-    tools::audit::gather::{
-        address::{CLOCK_SKEW_MS, printable, unquoted},
-        records::ending_before,
+    tools::audit::{
+        gather::{
+            address::{CLOCK_SKEW_MS, printable, unquoted},
+            id_headers::IdHeaders,
+            records::ending_before,
+        },
+        judge::event::{Digest, digest},
     },
 };
 
@@ -51,80 +55,126 @@ pub struct FoundRecord {
     pub key: Option<String>,
     pub position: Option<String>,
     pub aggregate_type: Option<String>,
+    pub is_of_other_producer: bool,
 }
 
 #[derive(Default)]
 pub struct Outcome {
-    pub record: Option<FoundRecord>,
+    /// One entry for each wanted event.
+    pub records: Vec<Option<FoundRecord>>,
     /// A limit ended the search before all records were read.
     pub is_unfinished: bool,
     /// Some offsets had no record.
     pub has_gaps: bool,
 }
 
-pub struct WantedId {
+pub struct WantedEvent {
     pub spellings: Vec<String>,
-    /// The headers or fields of the value that may have the id.
+    /// Another producer's record counts only with this key.
+    pub required_key: Option<Digest>,
+}
+
+pub struct Wanted {
+    pub events: Vec<WantedEvent>,
+    /// Where the tables write the id.
+    pub id_headers: Vec<IdHeaders>,
+    /// The headers or fields of the value in which consumers expect it.
     pub attributes: Vec<Attribute>,
 }
 
-impl WantedId {
-    fn spelling_in(&self, record: &Record<'_>) -> Option<&String> {
-        let spelling = |id: &[u8]| self.spellings.iter().find(|it| it.as_bytes() == id);
-        let mut attributes = self.attributes.iter();
-        attributes.find_map(|attribute| match record.header(attribute.name()) {
-            Some(id) => spelling(unquoted(id)),
-            None => spelling(attribute.in_payload(record.value()?)?.as_bytes()),
-        })
+struct Match<'a> {
+    event_index: usize,
+    spelling: &'a str,
+    is_of_other_producer: bool,
+}
+
+impl Wanted {
+    fn recognise(&self, record: &Record<'_>) -> Option<Match<'_>> {
+        let with_id = |id: &[u8], is_of_other_producer: bool| {
+            let mut events = self.events.iter().enumerate();
+            events.find_map(|(event_index, event)| {
+                let spelling = event.spellings.iter().find(|it| it.as_bytes() == id)?;
+                let required = event.required_key.filter(|_| is_of_other_producer);
+                (required.is_none() || required == record.key().map(digest)).then_some(Match {
+                    event_index,
+                    spelling,
+                    is_of_other_producer,
+                })
+            })
+        };
+        let by_table = |headers: &IdHeaders| {
+            let provenance = headers.read(record);
+            with_id(provenance.id?, provenance.is_of_other_producer)
+        };
+        let by_consumer = |attribute: &Attribute| match record.header(attribute.name()) {
+            Some(id) => with_id(unquoted(id), false),
+            None => with_id(attribute.in_payload(record.value()?)?.as_bytes(), false),
+        };
+        let found = self.id_headers.iter().find_map(by_table);
+        found.or_else(|| self.attributes.iter().find_map(by_consumer))
     }
 }
 
-/// One search. `on_other` gets each record that is not the wanted one.
+/// One search. `on_record` gets each record that it reads.
 pub struct Search<'a, F> {
     scan: &'a mut Scan,
-    wanted: &'a WantedId,
+    wanted: &'a Wanted,
+    /// A read ends at the record of the event with this index. `None`: it ends when all are found.
+    awaited: Option<usize>,
     deadline: Instant,
-    on_other: F,
+    on_record: F,
     outcome: Outcome,
 }
 
 impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
-    pub fn new(scan: &'a mut Scan, wanted: &'a WantedId, deadline: Instant, on_other: F) -> Self {
+    pub fn new(scan: &'a mut Scan, wanted: &'a Wanted, deadline: Instant, on_record: F) -> Self {
         Search {
             scan,
             wanted,
+            awaited: None,
             deadline,
-            on_other,
-            outcome: Outcome::default(),
+            on_record,
+            outcome: Outcome {
+                records: wanted.events.iter().map(|_| None).collect(),
+                ..Outcome::default()
+            },
         }
     }
 
-    /// Reads these `offsets` around the expected time, and after it.
-    pub fn near_time(
+    /// Reads these `offsets` around the expected time of each wanted event, and then once after those times.
+    pub fn near_times(
         mut self,
         topic: &str,
         offsets: Ranges,
-        expected: &ExpectedRecord,
+        expected: &[ExpectedRecord],
     ) -> anyhow::Result<Outcome> {
-        let Some(time) = expected.time_ms else {
+        let times: Option<Vec<i64>> = expected.iter().map(|it| it.time_ms).collect();
+        let Some(times) = times else {
             return self.newest_first([(topic, offsets)].into(), None);
         };
         // Milliseconds from that time, the likeliest first. A record is earlier if the application's clock
         // is ahead, and lies behind later ones if its transaction was long.
-        let since = |scan: &mut Scan, ms| scan.since(topic, &offsets, time.saturating_add(ms));
-        for ms in [
-            0..1000,
-            -1000..0,
-            1000..CLOCK_SKEW_MS,
-            -expected.skew_ms..-1000,
-        ] {
-            let part = ending_before(since(self.scan, ms.start)?, &since(self.scan, ms.end)?);
-            if self.finds(topic, &part, Some(self.deadline))? {
-                return Ok(self.outcome);
+        let skew_ms = expected.iter().map(|it| it.skew_ms).max();
+        let skew_ms = skew_ms.unwrap_or(CLOCK_SKEW_MS);
+        let since =
+            |scan: &mut Scan, time: i64, ms| scan.since(topic, &offsets, time.saturating_add(ms));
+        for ms in [0..1000, -1000..0, 1000..CLOCK_SKEW_MS, -skew_ms..-1000] {
+            for (index, &time) in times.iter().enumerate() {
+                if self.outcome.records[index].is_none() && Instant::now() < self.deadline {
+                    let start = since(self.scan, time, ms.start)?;
+                    let part = ending_before(start, &since(self.scan, time, ms.end)?);
+                    self.awaited = Some(index);
+                    self.finds(topic, &part, Some(self.deadline))?;
+                }
             }
         }
-        let rest = since(self.scan, CLOCK_SKEW_MS)?;
-        self.finds(topic, &rest, Some(self.deadline))?;
+        self.awaited = None;
+        let lacking = times.iter().zip(&self.outcome.records);
+        let lacking = lacking.filter(|(_, record)| record.is_none());
+        if let Some(earliest) = lacking.map(|(time, _)| *time).min() {
+            let rest = since(self.scan, earliest, CLOCK_SKEW_MS)?;
+            self.finds(topic, &rest, Some(self.deadline))?;
+        }
         Ok(self.outcome)
     }
 
@@ -220,7 +270,7 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
         }
     }
 
-    /// Reads these offsets into the outcome, and returns whether the record is found.
+    /// Reads these offsets into the outcome, and returns whether the awaited records are found.
     fn finds(
         &mut self,
         topic: &str,
@@ -228,13 +278,15 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
         deadline: Option<Instant>,
     ) -> anyhow::Result<bool> {
         let aggregate_type_header = scope_headers(false)[0];
+        let mut is_found = false;
         let read = self.scan.read(topic, offsets, deadline, |record| {
-            let Some(event_id) = self.wanted.spelling_in(record) else {
-                (self.on_other)(record);
+            (self.on_record)(record);
+            let Some(found) = self.wanted.recognise(record) else {
                 return Next::Record;
             };
-            self.outcome.record = Some(FoundRecord {
-                event_id: event_id.clone(),
+            let records = &mut self.outcome.records;
+            records[found.event_index].get_or_insert_with(|| FoundRecord {
+                event_id: found.spelling.to_owned(),
                 topic: topic.to_owned(),
                 location: PartitionOffset {
                     partition: record.partition(),
@@ -243,12 +295,19 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
                 key: record.key().map(printable),
                 position: record.header(WAL_POSITION).map(printable),
                 aggregate_type: record.header(aggregate_type_header).map(printable),
+                is_of_other_producer: found.is_of_other_producer,
             });
-            Next::Nothing
+            is_found =
+                self.awaited == Some(found.event_index) || records.iter().all(Option::is_some);
+            if is_found {
+                Next::Nothing
+            } else {
+                Next::Record
+            }
         })?;
         self.outcome.has_gaps |= read.has_gaps;
         self.outcome.is_unfinished |= !read.is_complete;
-        Ok(self.outcome.record.is_some())
+        Ok(is_found)
     }
 }
 

@@ -28,7 +28,7 @@ pub async fn shard_of_event(
         }
     }
     for shard in own.all() {
-        let slot = config_of_shard(config, shard).postgres.slot;
+        let slot = slot_of_shard(config, shard);
         let dead_letter = of_event(database.client, &slot, None, spellings).await?;
         if dead_letter.is_some() {
             return Ok(Some(shard));
@@ -37,17 +37,25 @@ pub async fn shard_of_event(
     Ok(None)
 }
 
-/// Returns the configuration as it would be with `--shard`: the names of slot and publication end with it.
+/// Returns the configuration as it would be with `--shard`.
 pub fn config_of_shard(config: &Config, shard: Shard) -> Config {
-    let mut config = config.clone();
-    let postgres = &mut config.postgres;
-    let own_suffix = postgres.shard.replace(shard).unwrap_or(shard).suffix();
-    for name in [&mut postgres.slot, &mut postgres.publication] {
-        let stem = name.strip_suffix(&own_suffix).unwrap_or(name);
-        *name = format!("{stem}{}", shard.suffix());
-    }
-    for outbox in &mut config.outbox {
+    let mut changed = config.clone();
+    changed.postgres.shard = Some(shard);
+    changed.postgres.slot = slot_of_shard(config, shard);
+    changed.postgres.publication = name_of_shard(config, &config.postgres.publication, shard);
+    for outbox in &mut changed.outbox {
         outbox.shard = Some(shard);
     }
-    config
+    changed
+}
+
+pub fn slot_of_shard(config: &Config, shard: Shard) -> String {
+    name_of_shard(config, &config.postgres.slot, shard)
+}
+
+/// The names of slot and publication end with the shard.
+fn name_of_shard(config: &Config, own_name: &str, shard: Shard) -> String {
+    let own_suffix = config.postgres.shard.unwrap_or(shard).suffix();
+    let stem = own_name.strip_suffix(&own_suffix).unwrap_or(own_name);
+    format!("{stem}{}", shard.suffix())
 }

@@ -1,4 +1,5 @@
-//! Reads the source that a verdict asks for, and keeps the result. Each read gets a part of the time left.
+//! Reads the sources that the verdicts on some events ask for, and keeps the results in their facts. The slot and
+//! each topic are read once for all events that need them. Each read gets a part of the time left.
 
 use std::time::Instant;
 
@@ -6,12 +7,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     Limits,
-    broker::{Broker, InTopic},
+    broker::{Broker, InTopic, wanted},
     consumers::read_inboxes,
     facts::{BrokerFailure, EventFacts, OtherShard},
     neighbours::read_neighbours,
     own_topics::own_topics,
-    row::{EventRow, InTables},
+    row::EventRow,
     search::ExpectedRecord,
     slot::read_slot,
 };
@@ -20,7 +21,7 @@ use crate::{
     postgres::slot::horizon,
     tools::audit::{
         gather::{Database, address::CLOCK_SKEW_MS, why_unreadable},
-        judge::verdict::{Absence, Source},
+        judge::verdict::{Absence, Source, Verdict, verdict},
     },
 };
 
@@ -29,158 +30,216 @@ pub struct Sources<'a> {
     limits: Limits,
     deadline: Instant,
     stop: CancellationToken,
-    /// Opened by the first search, and kept for the second.
-    broker: Option<Broker<'a>>,
-    facts: EventFacts,
+    /// Opened by the first search, and kept for the others. The error says why no further search is tried.
+    broker: Option<Result<Broker<'a>, String>>,
 }
 
 impl<'a> Sources<'a> {
     pub fn new(
         database: Database<'a>,
-        typed_spellings: Vec<String>,
-        tables: InTables,
         limits: Limits,
         deadline: Instant,
         stop: CancellationToken,
     ) -> Sources<'a> {
-        let spellings = match &tables.row {
-            Some(row) => vec![row.id_in_table.clone(), row.names.event_id.clone()],
-            None => typed_spellings,
-        };
         Sources {
             database,
             limits,
             deadline,
             stop,
             broker: None,
-            facts: EventFacts {
-                spellings,
-                tables,
-                ..EventFacts::default()
-            },
         }
     }
 
-    pub fn facts(&self) -> &EventFacts {
-        &self.facts
-    }
-
-    pub fn into_facts(self) -> EventFacts {
-        self.facts
+    /// Reads until each event has its verdict, which asks for each source at most once. Several events must have one
+    /// key and a row each, and those of a table must be sorted newest first.
+    pub async fn judge(&mut self, events: &mut [EventFacts]) -> anyhow::Result<Vec<Verdict>> {
+        loop {
+            let verdicts = Vec::from_iter(events.iter().map(|facts| verdict(&facts.evidence())));
+            let Some(source) = verdicts.iter().filter_map(|it| it.err()).min() else {
+                return Ok(verdicts.into_iter().flatten().collect());
+            };
+            let asking = events.iter_mut().zip(verdicts);
+            let asking = asking.filter(|(_, verdict)| *verdict == Err(source));
+            let mut asking = Vec::from_iter(asking.map(|(facts, _)| facts));
+            self.read(source, &mut asking).await?;
+            for facts in asking {
+                facts.sources_read.push(source);
+            }
+        }
     }
 
     /// A failure of the database is an error. One of the broker is a fact, after which it is not asked again.
-    pub async fn read(&mut self, source: Source) -> anyhow::Result<()> {
+    async fn read(&mut self, source: Source, events: &mut [&mut EventFacts]) -> anyhow::Result<()> {
         let database = self.database;
         let own_slot = &database.config.postgres.slot;
-        let spellings = &self.facts.spellings;
         let has_only_consumers = database.config.outbox.is_empty();
         match source {
             // Without a slot, no event waits or has a dead letter, which is what the default facts say.
             Source::DeadLetters | Source::Slot | Source::OtherShards if has_only_consumers => {}
-            Source::DeadLetters => self.facts.dead_letter = self.dead_letter(own_slot).await?,
-            Source::LikelyRecords => self.read_likely_records().await?,
-            Source::Slot => {
-                let row = self.facts.tables.row.as_ref();
-                self.facts.slot =
-                    read_slot(database, spellings, row, self.deadline_after(0.5)).await?;
-                // Only a read after the slot's copy has the dead letters of all rows that it has passed.
-                self.facts.dead_letter = self.dead_letter(own_slot).await?;
-            }
-            Source::WholeTopic => match self.read_whole_topic().await? {
-                Some(InTopic::Found(record)) => self.facts.record = Some(record),
-                Some(InTopic::Absent(absence)) => self.facts.absence = Some(absence),
-                None if why_unreadable(database.config).is_some() => {
-                    self.facts.absence = Some(Absence::QueueNotSearchable)
+            Source::DeadLetters => self.read_dead_letters(events).await?,
+            Source::LikelyRecords => {
+                for of_topic in by_topic(events) {
+                    self.read_likely_records(of_topic).await?;
                 }
-                None => self.facts.absence = Some(Absence::TopicUnreadable),
-            },
+            }
+            Source::Slot => {
+                read_slot(database, events, self.deadline_after(0.5)).await?;
+                // Only a read after the slot's copy has the dead letters of all rows that it has passed.
+                self.read_dead_letters(events).await?;
+            }
+            Source::WholeTopic => {
+                let mut topics = by_topic(events);
+                while let Some(of_topic) = topics.pop() {
+                    let deadline = self.deadline_after(1.0 / (topics.len() + 1) as f64);
+                    self.read_whole_topic(of_topic, deadline).await?;
+                }
+            }
             Source::Consumers => {
-                let inboxes = read_inboxes(database, &self.facts, spellings).await?;
-                self.facts.consumer = inboxes.into_iter().find(|inbox| inbox.stored.is_some());
+                for facts in events {
+                    let inboxes = read_inboxes(database, facts, &facts.spellings).await?;
+                    facts.consumer = inboxes.into_iter().find(|inbox| inbox.stored.is_some());
+                }
             }
             Source::OtherShards => {
-                if let Some(slot) = other_shard(database.client, own_slot, spellings).await?
-                    && let Some(dead_letter) = self.dead_letter(&slot).await?
-                {
-                    self.facts.other_shard = Some(OtherShard { slot, dead_letter });
+                for facts in events {
+                    if let Some(slot) =
+                        other_shard(database.client, own_slot, &facts.spellings).await?
+                        && let Some(dead_letter) = self.dead_letter(&slot, facts).await?
+                    {
+                        facts.other_shard = Some(OtherShard { slot, dead_letter });
+                    }
                 }
             }
         }
-        self.facts.sources_read.push(source);
         Ok(())
     }
 
-    async fn dead_letter(&self, slot: &str) -> anyhow::Result<Option<DeadLetterOfEvent>> {
-        let outbox = self.facts.names().outbox;
-        let spellings = &self.facts.spellings;
-        of_event(self.database.client, slot, outbox.as_deref(), spellings).await
-    }
-
-    async fn read_likely_records(&mut self) -> anyhow::Result<()> {
-        let row = self.facts.tables.row.as_ref();
-        let has_row = row.is_some();
-        let expected = match (row, &self.facts.dead_letter) {
-            (Some(row), _) => ExpectedRecord {
-                time_ms: self.time_ms(row).await?,
-                ..row.expected.clone()
-            },
-            (None, Some(it)) => ExpectedRecord {
-                key: it.key.clone(),
-                is_key_encoded: false,
-                partition: it.partition,
-                time_ms: it.record_ms,
-                skew_ms: CLOCK_SKEW_MS,
-            },
-            (None, None) => return Ok(()),
-        };
-        if let Some(topic) = self.facts.names().topic
-            && let Some(mut broker) = self.take_broker(Source::LikelyRecords)
-        {
-            // Without a row, no other search follows.
-            let deadline = self.deadline_after(if has_row { 0.5 } else { 1.0 });
-            let likely = broker.search_likely(&topic, &expected, deadline);
-            self.facts.expected_partition = likely.partition.filter(|_| has_row);
-            self.facts.record = self
-                .unless_failed(Source::LikelyRecords, likely.record)
-                .flatten();
-            self.broker = Some(broker);
+    async fn read_dead_letters(&self, events: &mut [&mut EventFacts]) -> anyhow::Result<()> {
+        let own_slot = &self.database.config.postgres.slot;
+        for facts in events {
+            facts.dead_letter = self.dead_letter(own_slot, facts).await?;
         }
         Ok(())
     }
 
-    /// Searches the row's topic, or all topics if there is no row. `None`: the broker cannot be read.
-    async fn read_whole_topic(&mut self) -> anyhow::Result<Option<InTopic>> {
-        let topic = self.facts.names().topic;
+    async fn dead_letter(
+        &self,
+        slot: &str,
+        facts: &EventFacts,
+    ) -> anyhow::Result<Option<DeadLetterOfEvent>> {
+        let outbox = facts.names().outbox;
+        of_event(
+            self.database.client,
+            slot,
+            outbox.as_deref(),
+            &facts.spellings,
+        )
+        .await
+    }
+
+    async fn read_likely_records(&mut self, events: &mut [&mut EventFacts]) -> anyhow::Result<()> {
+        let mut expected = Vec::new();
+        for facts in events.iter() {
+            expected.push(match (&facts.tables.row, &facts.dead_letter) {
+                (Some(row), _) => ExpectedRecord {
+                    time_ms: self.time_ms(row).await?,
+                    ..row.expected.clone()
+                },
+                (None, Some(it)) => ExpectedRecord {
+                    key: it.key.clone(),
+                    is_key_encoded: false,
+                    partition: it.partition,
+                    time_ms: it.record_ms,
+                    skew_ms: CLOCK_SKEW_MS,
+                },
+                (None, None) => return Ok(()),
+            });
+        }
+        let Some(topic) = events[0].names().topic else {
+            return Ok(());
+        };
+        let Some(mut broker) = self.take_broker(Source::LikelyRecords, events) else {
+            return Ok(());
+        };
+        // Without a row, no other search follows.
+        let has_rows = events[0].tables.row.is_some();
+        let deadline = self.deadline_after(if has_rows { 0.5 } else { 1.0 });
+        let wanted = wanted(self.database.config, events)?;
+        let likely = broker.search_likely(&topic, &wanted, &expected, deadline);
+        for (facts, partition) in events.iter_mut().zip(likely.partitions) {
+            facts.expected_partition = partition.filter(|_| has_rows);
+        }
+        let records = self.end_search(broker, Source::LikelyRecords, events, likely.records);
+        for (facts, record) in events.iter_mut().zip(records) {
+            facts.record = record;
+        }
+        Ok(())
+    }
+
+    /// Searches the topic of the rows, or all topics if there is no row.
+    async fn read_whole_topic(
+        &mut self,
+        events: &mut [&mut EventFacts],
+        deadline: Instant,
+    ) -> anyhow::Result<()> {
+        let topic = events[0].names().topic;
         // A row that gives no valid topic cannot have a record.
-        if self.facts.tables.row.is_some() && topic.is_none() {
-            return Ok(Some(InTopic::Absent(Absence::NeverArrived)));
-        }
-        let Some(mut broker) = self.take_broker(Source::WholeTopic) else {
-            return Ok(None);
+        let has_invalid_topic = events[0].tables.row.is_some() && topic.is_none();
+        let without_search = if has_invalid_topic {
+            Absence::NeverArrived
+        } else if why_unreadable(self.database.config).is_some() {
+            Absence::QueueNotSearchable
+        } else {
+            Absence::TopicUnreadable
         };
-        let result = if let Some((row, topic)) = self.facts.tables.row.as_ref().zip(topic) {
-            let time_ms = self.time_ms(row).await?;
-            let neighbours = read_neighbours(
-                self.database,
-                row,
-                broker.partitioner(),
-                self.deadline_after(0.25),
-            )
-            .await?;
-            self.facts.may_have_later_rows = neighbours.may_have_later_row_of_key();
+        for facts in events.iter_mut() {
+            facts.absence = Some(without_search);
+        }
+        if has_invalid_topic {
+            return Ok(());
+        }
+        let Some(mut broker) = self.take_broker(Source::WholeTopic, events) else {
+            return Ok(());
+        };
+        let wanted = wanted(self.database.config, events)?;
+        let rows = Vec::from_iter(events.iter().filter_map(|facts| facts.tables.row.as_ref()));
+        let mut have_later_rows = Vec::new();
+        let searched = if let Some((oldest, topic)) = rows.last().zip(topic) {
+            let time_ms = self.time_ms(oldest).await?;
+            let until = part_of(deadline, 0.25);
+            let around =
+                read_neighbours(self.database, &rows, oldest, broker.partitioner(), until).await?;
+            have_later_rows.extend(
+                around
+                    .wanted
+                    .iter()
+                    .map(|it| around.may_have_later_row_of_key(it)),
+            );
             broker
-                .search_topic(&topic, row, time_ms, neighbours, self.deadline)
+                .search_topic(&topic, &wanted, oldest, time_ms, around, deadline)
                 .await
         } else {
-            let Some(all) = self.unless_failed(Source::WholeTopic, broker.topics()) else {
-                return Ok(None);
-            };
-            let own =
-                own_topics(self.database.config, &self.facts.tables.lacking_event, all).await?;
-            broker.search_all(&own, self.deadline)
+            match broker.topics() {
+                Ok(all) => {
+                    let own =
+                        own_topics(self.database.config, &events[0].tables.lacking_event, all)
+                            .await?;
+                    broker.search_all(&own, &wanted, deadline)
+                }
+                Err(error) => Err(error),
+            }
         };
-        Ok(self.unless_failed(Source::WholeTopic, result))
+        for (facts, may_have_later_rows) in events.iter_mut().zip(have_later_rows) {
+            facts.may_have_later_rows = may_have_later_rows;
+        }
+        let results = self.end_search(broker, Source::WholeTopic, events, searched);
+        for (facts, in_topic) in events.iter_mut().zip(results) {
+            (facts.record, facts.absence) = match in_topic {
+                InTopic::Found(record) => (Some(record), None),
+                InTopic::Absent(absence) => (None, Some(absence)),
+            };
+        }
+        Ok(())
     }
 
     /// Returns the row's time. Without one, its record has that of its commit, which follows a horizon.
@@ -192,24 +251,76 @@ impl<'a> Sources<'a> {
         Ok(horizon.map(|horizon| horizon.at.as_millisecond()))
     }
 
-    fn take_broker(&mut self, during: Source) -> Option<Broker<'a>> {
-        if self.facts.broker_failure.is_some() {
+    /// Returns the broker for a search of these events, or else notes in their facts why there is none.
+    fn take_broker(
+        &mut self,
+        during: Source,
+        events: &mut [&mut EventFacts],
+    ) -> Option<Broker<'a>> {
+        if events.iter().any(|facts| facts.broker_failure.is_some()) {
             return None;
         }
-        self.broker.take().or_else(|| {
-            let opened = Broker::open(self.database, &self.facts, self.limits, self.stop.clone());
-            self.unless_failed(during, opened)
+        let open = || Broker::open(self.database, self.limits, self.stop.clone());
+        match self
+            .broker
+            .take()
+            .unwrap_or_else(|| open().map_err(|error| format!("{error:#}")))
+        {
+            Ok(broker) => Some(broker),
+            Err(error) => {
+                note_failure(during, events, &error);
+                self.broker = Some(Err(error));
+                None
+            }
+        }
+    }
+
+    /// Returns the search's result for each event, or none after a failure. A broker that does not answer is not
+    /// asked about other topics, because each would take as long.
+    fn end_search<T>(
+        &mut self,
+        broker: Broker<'a>,
+        during: Source,
+        events: &mut [&mut EventFacts],
+        searched: anyhow::Result<Vec<T>>,
+    ) -> Vec<T> {
+        let answers = broker.answers();
+        self.broker = Some(Ok(broker));
+        searched.unwrap_or_else(|error| {
+            let error = format!("{error:#}");
+            note_failure(during, events, &error);
+            if !answers {
+                self.broker = Some(Err(error));
+            }
+            Vec::new()
         })
     }
 
-    fn unless_failed<T>(&mut self, during: Source, of_broker: anyhow::Result<T>) -> Option<T> {
-        let keep = |error| self.facts.broker_failure = Some(BrokerFailure { during, error });
-        of_broker.map_err(keep).ok()
-    }
-
-    /// Returns when this part of the remaining time is over.
     fn deadline_after(&self, part: f64) -> Instant {
-        let now = Instant::now();
-        now + self.deadline.saturating_duration_since(now).mul_f64(part)
+        part_of(self.deadline, part)
+    }
+}
+
+/// Returns when this part of the time until `deadline` is over.
+pub fn part_of(deadline: Instant, part: f64) -> Instant {
+    let now = Instant::now();
+    now + deadline.saturating_duration_since(now).mul_f64(part)
+}
+
+/// Groups the events by table and topic, and keeps their order within each group.
+fn by_topic<'s, 'e>(events: &'s mut [&'e mut EventFacts]) -> Vec<&'s mut [&'e mut EventFacts]> {
+    let table_and_topic = |facts: &EventFacts| {
+        let names = facts.names();
+        (names.outbox, names.topic)
+    };
+    events.sort_by_cached_key(|facts| table_and_topic(facts));
+    let groups = events.chunk_by_mut(|a, b| table_and_topic(a) == table_and_topic(b));
+    groups.collect()
+}
+
+fn note_failure(during: Source, events: &mut [&mut EventFacts], error: &str) {
+    for facts in events {
+        let error = error.to_owned();
+        facts.broker_failure = Some(BrokerFailure { during, error });
     }
 }

@@ -41,6 +41,7 @@ fn record(id: u64, partition: i32) -> TopicRecord {
             position: None,
         },
         is_replay: false,
+        is_of_other_producer: false,
         is_of_former_slot: false,
         by_timestamp: Relation::Unknown,
     }

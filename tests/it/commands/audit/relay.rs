@@ -1,0 +1,142 @@
+//! `walpost audit` and `find` after the move from a polling relay.
+
+use std::time::Duration;
+
+use rdkafka::{
+    message::{Header, OwnedHeaders},
+    producer::FutureRecord,
+};
+use serde_json::json;
+
+use super::{audit, counts, lose};
+use crate::{
+    commands::find::publish,
+    consume::producer,
+    harness::{Scene, Walpost, block_on, until},
+};
+
+fn send(scene: &Scene, key: &str, headers: &[(&str, &str)]) {
+    let add = |all: OwnedHeaders, (key, value): &(&str, &str)| {
+        all.insert(Header {
+            key,
+            value: Some(*value),
+        })
+    };
+    let topic = scene.topic("order");
+    let record = FutureRecord::to(&topic)
+        .key(key)
+        .payload("as the relay wrote it");
+    let record = record.headers(headers.iter().fold(OwnedHeaders::new(), add));
+    block_on(producer(scene).send(record, Duration::from_secs(60))).expect("an acknowledgement");
+}
+
+#[test]
+fn the_records_of_a_relay_count_and_hide_no_loss() {
+    let scene = Scene::new();
+    scene.create_topic("order", 1, &[]);
+    scene.create_table("jsonb");
+    let mut walpost = scene.walpost();
+    walpost.outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox'\ntopic = '{}'\nadditional = [{{ column = 'event_id', placement = 'header', as = 'eventId' }}]\n",
+        scene.topic("order")
+    ));
+    let old = scene.insert("a", 2);
+    send(&scene, "a", &[("eventId", &old[1])]);
+    send(&scene, "former key", &[("event_id", &old[0])]);
+    walpost.init();
+    let repeated = scene.insert("a", 2).remove(0);
+    let lost = lose(&scene, &[("aggregate_id", "'b'")]);
+    publish(&scene, &walpost);
+    send(&scene, "a", &[("eventId", &repeated)]);
+    send(
+        &scene,
+        "b",
+        &[("event_id", "its effect"), ("eventId", &lost)],
+    );
+    send(&scene, "another key", &[("eventId", &lost)]);
+
+    assert_eq!(
+        counts(&audit(&walpost, "--values", 3)),
+        json!({"rows": 5, "found": 4, "missing": 1, "not_in_table": 2, "events": 1, "records": 1})
+    );
+    for id in &old {
+        walpost
+            .command(&["find", id])
+            .expect(0, &["published: topic", "another producer"]);
+    }
+    walpost.command(&["find", &lost]).expect(3, &["missing:"]);
+}
+
+/// Returns walpost with a table whose two rows a relay has sent without an id.
+fn with_rows_of_relay(scene: &Scene) -> Walpost {
+    scene.create_topic("order", 1, &[]);
+    scene.create_table("jsonb");
+    scene.sql.run(
+        "CREATE SEQUENCE public.n; ALTER TABLE public.outbox ADD sent_at timestamptz,
+           ADD v7 uuid UNIQUE NOT NULL DEFAULT ('01900000-0000-7000-8000-' || lpad(nextval('public.n')::text, 12, '0'))::uuid",
+    );
+    for _ in 0..2 {
+        scene.insert_row(&[("sent_at", "now()")]);
+    }
+    scene.walpost()
+}
+
+const RELAY_MARKS_LATE: &str = "UPDATE public.outbox SET sent_at = now() WHERE seq = 2";
+
+#[test]
+fn a_row_that_the_relay_marks_late_is_not_missing_after_the_clean_up_of_old_rows() {
+    let scene = Scene::new();
+    let mut walpost = with_rows_of_relay(&scene);
+    walpost.set("cleanup.mode", "delete").init();
+    scene.sql.run(RELAY_MARKS_LATE);
+    lose(&scene, &[]);
+    until("the old rows are given up", 60, || {
+        publish(&scene, &walpost);
+        walpost.command(&["cleanup", "--before-slot", "--yes"]);
+        (scene
+            .sql
+            .number("SELECT count(*) FROM walpost.covered WHERE since_xid = '0'")
+            == 1)
+            .then_some(())
+    });
+    assert_eq!(
+        counts(&audit(&walpost, "", 3)),
+        json!({"rows": 2, "undecided": 1, "missing": 1})
+    );
+}
+
+#[test]
+fn nor_is_it_missing_if_uuids_order_the_rows() {
+    let scene = Scene::new();
+    let mut walpost = with_rows_of_relay(&scene);
+    walpost.set("outbox.order_by", "v7").init();
+    scene.sql.run(RELAY_MARKS_LATE);
+    lose(&scene, &[]);
+    publish(&scene, &walpost);
+    walpost.init();
+    assert_eq!(
+        counts(&audit(&walpost, "", 3)),
+        json!({"rows": 3, "undecided": 2, "missing": 1})
+    );
+}
+
+#[test]
+fn nor_is_it_missing_if_walpost_marks_rows() {
+    let scene = Scene::new();
+    let mut walpost = with_rows_of_relay(&scene);
+    let role = scene.server.publisher_name();
+    scene.sql.run(&format!(
+        "GRANT UPDATE (sent_at) ON public.outbox TO {role}"
+    ));
+    walpost
+        .set("outbox.unsent", "sent_at IS NULL")
+        .set("outbox.mark_sent", "sent_at = now()")
+        .init();
+    scene.sql.run(RELAY_MARKS_LATE);
+    lose(&scene, &[("sent_at", "now()")]);
+    publish(&scene, &walpost);
+    assert_eq!(
+        counts(&audit(&walpost, "", 3)),
+        json!({"rows": 3, "undecided": 2, "missing": 1})
+    );
+}
