@@ -21,7 +21,8 @@
 //! - The slot and the requests do not change until the plan is admitted. The only earlier write, `follow_renames`, moves
 //!   walpost's records of renamed tables to their new names.
 //! - A slot that has or may have an only copy is dropped only with `--force` or `--accept-gap`. `decide/drop_guard.rs` has
-//!   that rule, and its exception for logical messages after a restore.
+//!   that rule, and its exception for logical messages after a restore. A row that is inserted and deleted between the
+//!   decoding and the drop is reported afterwards.
 //! - The requests are recorded before the slot is dropped. If the command is killed, the next one continues with them.
 //! - A backfill covers the gap and what earlier requests have left, unless the operator chooses a later start.
 //!

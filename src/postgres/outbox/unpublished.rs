@@ -10,6 +10,7 @@
 //! | [`first_row`] | Can that row be found without reading the whole table? |
 //! | [`rewritten`] | Is that row an old one, to which an UPDATE or a rewrite has given a new `xmin`? |
 //! | [`before_slot`] | Is it from before the slot, while clean-up has removed newer rows? |
+//! | [`start_time`] | From which time on does a backfill include the backdated rows too? |
 //! | [`former_table`] | Which unpublished rows does a table have whose name another one has taken? |
 //! | [`missing_numbers`], [`statistics`] | Were rows deleted before they were published? |
 //! | [`at_stake`] | How many rows should a publisher name when it stops at a damaged slot? |
@@ -23,5 +24,6 @@ pub(crate) mod former_table;
 pub(crate) mod missing_numbers;
 pub(crate) mod records;
 pub(crate) mod rewritten;
+pub(crate) mod start_time;
 pub(crate) mod statistics;
 pub(crate) mod wanted;

@@ -62,7 +62,7 @@ impl BackfillStart {
     }
 
     /// Returns the start that includes the rows of both.
-    pub fn earlier_of(self, other: BackfillStart) -> BackfillStart {
+    pub fn with_rows_of(self, other: BackfillStart) -> BackfillStart {
         fn earlier<T: Ord>(a: Option<T>, b: Option<T>) -> Option<T> {
             a.into_iter().chain(b).min()
         }

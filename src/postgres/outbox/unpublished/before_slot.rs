@@ -10,16 +10,10 @@
 
 use std::time::Duration;
 
-use jiff::Timestamp;
-
 use super::records::{self, EarlierRows};
 use crate::postgres::{
     client::quote::literal,
-    outbox::{
-        column,
-        read::{self, Direction},
-        reader::Reader,
-    },
+    outbox::{read, reader::Reader},
     slot::horizon,
 };
 
@@ -40,25 +34,30 @@ pub async fn find_old_rows(
     first: &str,
 ) -> anyhow::Result<Option<OldRows>> {
     let order_by = reader.order_by().quoted();
+    let up_to = |highest: &String| format!("{order_by} <= {}", literal(highest));
     for removal in records::removals(reader, slot, keep).await? {
-        let mut bounds = match &removal.earlier_rows {
+        let is_before_slot = match &removal.earlier_rows {
             EarlierRows::None => continue,
-            EarlierRows::UpTo(highest) => vec![highest],
-            EarlierRows::Unknown => Vec::new(),
+            EarlierRows::UpTo(highest) => Some(up_to(highest)),
+            EarlierRows::Unknown => None,
         };
-        bounds.extend(&removal.removed_to);
-        let conditions = Vec::from_iter(
-            bounds
-                .iter()
-                .map(|bound| format!("{order_by} <= {}", literal(bound))),
-        );
-        let is_old = conditions.join(" AND ");
+        let is_below_removed_row = removal.removed_to.as_ref().map(up_to);
+        let table = reader.table().name.to_string();
+        let is_old = match (is_before_slot, is_below_removed_row) {
+            (Some(one), Some(other)) => format!("{one} AND {other}"),
+            (Some(only), None) | (None, Some(only)) => only,
+            (None, None) => {
+                return Ok(Some(OldRows {
+                    table,
+                    condition: None,
+                }));
+            }
+        };
         let is_first_old = format!("{order_by} = {} AND {is_old}", literal(first));
-        if bounds.is_empty() || read::has_row(reader, &is_first_old).await? {
-            return Ok(Some(OldRows {
-                table: reader.table().name.to_string(),
-                condition: removal.removed_to.is_some().then_some(is_old),
-            }));
+        if read::has_row(reader, &is_first_old).await? {
+            // Without the highest removed value, the condition may select rows that do no harm.
+            let condition = removal.removed_to.is_some().then_some(is_old);
+            return Ok(Some(OldRows { table, condition }));
         }
     }
     Ok(None)
@@ -96,71 +95,4 @@ pub async fn was_written_before_slot(
         horizon::written_since(xid)
     );
     Ok(reader.read_one(&text).await?.try_get("is_older")?)
-}
-
-/// Returns the latest time from which a backfill includes every row that may be unpublished, even a backdated one.
-///
-/// That is the time of the first row that sorts after the rows from before the slot, and after the removed ones. A backfill
-/// from that time begins at or before that row, so it includes all later rows, whatever their times.
-///
-/// Without such a row any time will do, so this returns the latest possible one. `None`: the row has no time.
-pub async fn latest_safe_start_time(
-    reader: &Reader,
-    slot: &str,
-) -> anyhow::Result<Option<Timestamp>> {
-    time_of_first_row_after(reader, &records::bounds_of_old_rows(reader, slot).await?).await
-}
-
-/// Returns the latest time from which a backfill includes every row that took its number after transaction `xid` began to write,
-/// even a backdated one. `None`: `order_by` has no ascending sequence, its number from then is unknown, or that row has no time.
-pub async fn latest_start_time_by_number(
-    reader: &Reader,
-    slot: &str,
-    xid: u64,
-) -> anyhow::Result<Option<Timestamp>> {
-    let sequence = column::facts(reader, &reader.order_by().name)
-        .await?
-        .sequence;
-    let Some(sequence) = sequence.filter(|sequence| sequence.increment > 0) else {
-        return Ok(None);
-    };
-    let mut bounds = records::bounds_of_old_rows(reader, slot).await?;
-    // Without a horizon from before that transaction, any row of the slot's time may be one of its rows.
-    if let Some(earlier) = horizon::written_before(reader.client(), xid).await? {
-        let Some(number) = earlier.number(sequence.oid) else {
-            return Ok(None);
-        };
-        bounds.push(number.to_string());
-    }
-    time_of_first_row_after(reader, &bounds).await
-}
-
-/// Returns the time of the first row whose `order_by` is above all `bounds`, or the latest possible time if there is no such row.
-async fn time_of_first_row_after(
-    reader: &Reader,
-    bounds: &[String],
-) -> anyhow::Result<Option<Timestamp>> {
-    let table = reader.table();
-    let order_by = reader.order_by().quoted();
-    let Some(Ok(time)) = table.time_column.as_ref().map(|name| table.time(name)) else {
-        return Ok(None);
-    };
-    let mut is_later = "true".to_owned();
-    for bound in bounds {
-        is_later += &format!(" AND {order_by} > {}", literal(bound));
-    }
-    let statement = |events: &str| {
-        format!(
-            "SELECT pg_catalog.count(*) = 0 AS is_empty, pg_catalog.to_json(pg_catalog.min(t)) #>> '{{}}' AS time
-             FROM (SELECT {order_by}, {time} FROM {} WHERE {events} ORDER BY 1 LIMIT 1) r (n, t)",
-            table.source(),
-        )
-    };
-    let row = &read::sample(reader, &is_later, Direction::Up, statement).await?[0];
-    if row.try_get("is_empty")? {
-        return Ok(Some(Timestamp::MAX));
-    }
-    let time: Option<&str> = row.try_get("time")?;
-    // PostgreSQL also has the times `infinity` and `-infinity`.
-    Ok(time.and_then(|time| time.parse().ok()))
 }

@@ -29,8 +29,9 @@ use crate::{
 /// At most this many ranges of missing numbers are listed.
 const LISTED_RANGES: usize = 20;
 
-/// The search for the oldest row since a horizon begins this far above the horizon's number. Its ranges grow on the way
-/// down, so after a long gap it also looks further below that number.
+/// A transaction that was open at a horizon can have a row below the horizon's number. The search for the lowest such row walks down
+/// until it meets a range without recent rows. It begins this far above that number, so that it need not walk through a long gap,
+/// and its ranges have grown large by the time they reach that number.
 const SEARCHED_ABOVE_HORIZON: i64 = 50_000;
 
 #[derive(Clone, Debug)]
@@ -93,12 +94,14 @@ pub async fn since(
         .await?
         .filter(is_valid);
 
+    // The count begins after the horizon's number. Without that, it begins at the last row from before the horizon. That row exists,
+    // so it adds nothing to the count.
     let known_start = at_horizon.map(|number| number + 1).or(edge.last_older);
     // A transaction that was open at the horizon may have taken its number before it.
-    let from = [known_start, edge.first_recent].into_iter().flatten().min();
-    // The rows that clean-up has removed were published.
-    let from = from.max(removed_to.map(|number| number + 1));
-    let to = highest_row.max(sequence.last).max(at_horizon);
+    let from = lowest([known_start, edge.first_recent]);
+    // The rows that clean-up has removed were published, so the count begins after them.
+    let from = highest([from, removed_to.map(|number| number + 1)]);
+    let to = highest([highest_row, sequence.last, at_horizon]);
     let Some((from, to)) = from.zip(to) else {
         return Ok(Err("the table is empty".into()));
     };
@@ -108,6 +111,16 @@ pub async fn since(
         denied_sequence: (!sequence.is_readable).then_some(sequence.name),
         ..count(reader, from, to).await?
     }))
+}
+
+/// Returns the lowest of the numbers that are known.
+fn lowest<const N: usize>(numbers: [Option<i64>; N]) -> Option<i64> {
+    numbers.into_iter().flatten().min()
+}
+
+/// Returns the highest of the numbers that are known.
+fn highest<const N: usize>(numbers: [Option<i64>; N]) -> Option<i64> {
+    numbers.into_iter().flatten().max()
 }
 
 /// The numbers on both sides of the place where the rows since a horizon begin.
@@ -161,12 +174,12 @@ pub async fn between(
         Ok(sequence) => sequence.last,
         Err(why) => return Ok(Err(why)),
     };
-    let [lowest, highest] =
+    let [lowest_found, highest_found] =
         [&found.lowest, &found.highest].map(|value| value.as_ref()?.parse::<i64>().ok());
     // A number that was not used yet is not missing.
-    let newest = highest_number(reader).await?.max(last);
-    let high = to.map_or(highest, |to| newest.map(|newest| to.min(newest)));
-    let (Some(low), Some(high)) = (from.or(lowest), high) else {
+    let newest = highest([highest_number(reader).await?, last]);
+    let high = to.map_or(highest_found, |to| newest.map(|newest| to.min(newest)));
+    let (Some(low), Some(high)) = (from.or(lowest_found), high) else {
         return Ok(Err("the range is empty".into()));
     };
     Ok(Ok(count(reader, low, high).await?))

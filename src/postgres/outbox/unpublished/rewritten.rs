@@ -4,11 +4,11 @@
 //! But the row keeps its value of `order_by` and its time. It counts as *rewritten* if those are much older than the
 //! transaction in its `xmin`:
 //!
-//! | `order_by` | the row is rewritten if |
+//! | known from before that transaction | the row is rewritten if |
 //! |---|---|
-//! | Any | Its value is among those of the rows from before the slot, as recorded before that transaction |
-//! | From a sequence | Its number is far below where the sequence stood before that transaction, or among the removed ones |
-//! | Any other | It and the next rows all have times from over a day before that transaction |
+//! | The highest `order_by` of the rows that are older than the slot, from `walpost.covered` | Its value is not above that |
+//! | Otherwise the last number of the sequence of `order_by`, from `walpost.mark` | Its number is far below that, or not above the removed ones |
+//! | Otherwise only a time, from `walpost.mark` | It and the next rows all have times from over a day before that |
 //!
 //! This is only evidence, because an application may insert a low number late. So the caller asks the operator, and skips no row.
 
@@ -28,9 +28,11 @@ use crate::postgres::{
     },
 };
 
-/// An application may take a number well before it inserts the row, and may backdate an event.
-/// Repeating up to this many published rows is cheaper than a question.
-const TOLERATED_ROWS: i64 = read::SAMPLE_ROWS as i64;
+/// An application may take a number well before it inserts the row. Repeating up to this many published rows is cheaper than a question.
+const TOLERATED_NUMBERS: i64 = 1_000;
+
+/// An application may also backdate events, so only a run of this many old times counts.
+const RUN_OF_OLD_TIMES: usize = read::SAMPLE_ROWS;
 
 /// A column without a time zone may be off by its offset, which is less than this.
 const TOLERATED_AGE: SignedDuration = SignedDuration::from_hours(24);
@@ -73,7 +75,7 @@ pub async fn is_rewritten(
     let sequence = column::facts(reader, &reader.order_by().name)
         .await?
         .sequence;
-    if is_within_recorded_bound(reader, slot, value, xid, sequence.as_ref()).await? {
+    if is_older_than_slot(reader, slot, value, xid, sequence.as_ref()).await? {
         return Ok(true);
     }
     let Some(horizon) = horizon::written_before(reader.client(), xid).await? else {
@@ -110,10 +112,11 @@ async fn last_writer(reader: &Reader, value: &str, since_xid: u64) -> anyhow::Re
     Ok(xid.map(i64::cast_unsigned))
 }
 
-/// Returns whether the row was among those from before the slot, by a record that is older than transaction `xid`.
+/// Returns whether the row's value is among those of the rows that are older than the slot. A *bound* is the highest such value of
+/// a table or partition. Only one that was recorded before transaction `xid` counts.
 ///
-/// The record may be for a former `order_by`, because filling a new one is a usual cause of rewritten rows.
-async fn is_within_recorded_bound(
+/// A bound may be for a former `order_by`, because filling a new one is a usual cause of rewritten rows.
+async fn is_older_than_slot(
     reader: &Reader,
     slot: &str,
     value: &str,
@@ -149,7 +152,7 @@ async fn is_within_recorded_bound(
     Ok(false)
 }
 
-/// Returns whether the [`TOLERATED_ROWS`] rows from this value on all have a time long before the horizon.
+/// Returns whether the [`RUN_OF_OLD_TIMES`] rows from this value on all have a time long before the horizon.
 async fn begins_run_of_old_times(
     reader: &Reader,
     value: &str,
@@ -162,8 +165,8 @@ async fn begins_run_of_old_times(
     let source = reader.table().source();
     let statement = |events: &str| {
         format!(
-            "SELECT pg_catalog.count(*) FILTER (WHERE NOT is_new) = {TOLERATED_ROWS} AS are_all_old
-             FROM (SELECT {order_by}, {is_new} FROM {source} WHERE {events} ORDER BY 1 LIMIT {TOLERATED_ROWS}) AS r (n, is_new)"
+            "SELECT pg_catalog.count(*) FILTER (WHERE NOT is_new) = {RUN_OF_OLD_TIMES} AS are_all_old
+             FROM (SELECT {order_by}, {is_new} FROM {source} WHERE {events} ORDER BY 1 LIMIT {RUN_OF_OLD_TIMES}) AS r (n, is_new)"
         )
     };
     let from_value = format!("{order_by} >= {}", literal(value));
@@ -185,7 +188,7 @@ fn is_old_number(number: i64, sequence: &Sequence, taken: i64, removed_to: Optio
     }
     // Each session reserves this many numbers at once.
     let reserved = sequence.increment.saturating_mul(sequence.cache);
-    let far_below = taken.saturating_sub(reserved.saturating_mul(TOLERATED_ROWS));
+    let far_below = taken.saturating_sub(reserved.saturating_mul(TOLERATED_NUMBERS));
     number <= far_below || removed_to.is_some_and(|removed| number <= removed.min(taken))
 }
 

@@ -19,7 +19,7 @@
 //!
 //! `Backfill` leaves a healthy slot alone, and `Resume` keeps a damaged one without a backfill.
 //!
-//! `--accept-gap` waives the refusals for a replaced table, a partition and an undecoded slot. The operator has asked
+//! With `--accept-gap` the plan is not refused for a replaced table, a partition or an undecoded slot. The operator has asked
 //! for those losses.
 
 use jiff::Timestamp;
@@ -34,6 +34,7 @@ use super::{
 };
 use crate::{
     base::{command_line::walpost, time::in_utc},
+    core::wal::position::Lsn,
     os::terminal::quantity,
     tools::slot::plan::{
         Cost, CostKind,
@@ -71,8 +72,10 @@ fn of_any_repair(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
     let reused_ids = evidence.reused_event_ids.iter();
     let mut costs = Vec::from_iter(reused_ids.map(|it| Cost::of_problem(CostKind::Events, it)));
     costs.extend_from_slice(&evidence.deleted_rows);
-    if let Choice::SinceTime(time) = case.choice {
-        costs.extend(late_time(time, &evidence.horizons));
+    match case.choice {
+        Choice::SinceTime(time) => costs.extend(late_time(time, &evidence.horizons)),
+        Choice::SincePosition(lsn) => costs.extend(late_position(case, lsn)),
+        Choice::Gap | Choice::AllRows | Choice::AcceptGap => {}
     }
     let has_rows_from_before_slot = !survey.old_rows.is_empty();
     if case.choice.names_a_start() || has_rows_from_before_slot {
@@ -103,6 +106,15 @@ pub(super) fn late_time(time: Timestamp, horizons: &Horizons) -> Option<Cost> {
             .inline()
     );
     (!horizons.is_before_gap(time)).then(|| Cost::new(CostKind::Events, what))
+}
+
+/// Returns the cost of a `--since` LSN that may leave out rows of the gap.
+pub(super) fn late_position(case: Case<'_>, lsn: Lsn) -> Option<Cost> {
+    let published = case.published_lsn().filter(|published| *published < lsn)?;
+    let what = format!(
+        "rows from {published} to {lsn} may never have been published, and --since can leave them out"
+    );
+    Some(Cost::new(CostKind::Events, what))
 }
 
 /// Returns the cost of a backfill that cannot select a table's rows by their transactions, because an UPDATE or a rewrite has given

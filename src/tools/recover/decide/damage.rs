@@ -60,10 +60,11 @@ pub fn assess(facts: &SlotFacts, names: &Names) -> Result<Damage, Stop> {
     let Some(at) = facts.readable_from() else {
         return Ok(Damage::Unusable);
     };
-    // If `recover` keeps a slot that may lack rows, it has the backfill run twice. The slot is suspect until then.
+    // A slot that passes the checks here has moved. That is not its only fault if an earlier `recover` has kept it although it
+    // may lack rows, and the second backfill that makes up for those is still to come.
     let mut unfinished_backfills = facts.unfinished();
-    let was_suspect = unfinished_backfills.any(|backfill| backfill.reads_again);
-    Ok(if passes_checks && !was_suspect {
+    let awaits_second_backfill = unfinished_backfills.any(|backfill| backfill.reads_again);
+    Ok(if passes_checks && !awaits_second_backfill {
         Damage::Moved { at }
     } else {
         Damage::Suspect { at }
@@ -78,8 +79,8 @@ fn check_was_initialised(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
         return check_initialised(facts, names);
     }
     // An interrupted `recover` leaves a half-created slot too. It has requested a backfill, and this run continues it.
-    let has_due_backfill = facts.to_publish().is_some();
-    if !has_due_backfill {
+    let has_backfill_to_publish = facts.to_publish().is_some();
+    if !has_backfill_to_publish {
         check_creation_finished(facts, &names.slot)?;
     }
     Ok(())

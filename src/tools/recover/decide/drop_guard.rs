@@ -10,8 +10,11 @@
 //! | Any other | Refuses, unless `--accept-gap` is given |
 //!
 //! A *restore in place*, such as `pg_restore --clean`, drops the publication and the tables, and creates them again. No publisher
-//! can pass the WAL that was written without the publication. That WAL has the restored rows. A logical message after it cannot
-//! be checked for, so the manual has the application stopped until `recover` has ended.
+//! can pass the WAL that was written in between, so nothing can decode the rest of the slot. The restore must not need `--force`.
+//! So the server's statistics replace all other proof there: they show that the tables still have each row.
+//!
+//! **This takes a risk: a logical message that was emitted after the restore is lost.** The warning says so, and the manual tells
+//! the operator to keep the application stopped.
 //!
 //! An *only copy* is an event that the slot has and no backfill can read. A *former table* is one that the slot was recorded to
 //! publish, and that the configuration no longer has.
@@ -74,7 +77,8 @@ fn is_no_row_deleted(case: Case<'_>, evidence: &Evidence) -> bool {
     if case.choice == Choice::AcceptGap || !evidence.deleted_rows.is_empty() {
         return false;
     }
-    // After a restore the count cannot reach below the table's lowest row. The server's statistics then cover the rest.
+    // After a restore nothing says at which number the count should begin, so the numbers below the table's lowest row are
+    // uncounted. The server's statistics then show that none of those was deleted.
     !evidence.has_uncounted_rows || evidence.is_intact_since_restore
 }
 

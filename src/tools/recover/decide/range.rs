@@ -8,17 +8,17 @@
 //! | the operator's flag | condition | the backfill starts |
 //! |---|---|---|
 //! | `--all` | | At the table's first row |
-//! | `--since TIME` | The time is before the gap, and the table has no unfinished backfill | At that time, or at the horizon if that is earlier |
+//! | `--since TIME` | The time is before the gap, and the table has no unfinished backfill | With the rows from that time on, and also those from the horizon on |
 //! | `--since TIME` | Any other | At that time |
 //! | `--since LSN` | | At the horizon of that LSN |
 //! | None, or `--accept-gap` | The table has an unfinished backfill | Where that one started |
 //! | None, or `--accept-gap` | There is a horizon | At the horizon |
 //! | `--accept-gap` | There is no horizon | At the table's first row |
 //!
-//! If the row needs a horizon and there is none, the operator is asked. For a table that the slot has never published, the horizon
-//! stands for its first row.
+//! If that needs a horizon and there is none, the operator is asked. A table that the slot has never published starts at its
+//! first row instead of the horizon.
 //!
-//! Then it lowers that start to include an unfinished backfill, and the rows that wait in a healthy slot. Otherwise those older
+//! Then it widens that start to include the rows of an unfinished backfill, and the rows that wait in a healthy slot. Otherwise those older
 //! rows would arrive after the backfill's newer ones.
 //!
 //! With `--accept-gap` no backfill is requested. The result then only serves to count the rows that are left out.
@@ -48,7 +48,8 @@ pub enum HorizonKey {
 /// The horizons that the caller has looked up.
 #[derive(Clone, Debug, Default)]
 pub struct Horizons {
-    /// The one that [`horizon_to_find`] has named. `None`: there is none, as after a restore from a dump.
+    /// The horizon at which the gap begins. With `--since LSN` the operator says where that is. A healthy slot has the gap of
+    /// its unfinished backfill, if any. `None`: there is no gap, or a restore from a dump has voided all horizons.
     pub of_backfill: Option<DatedHorizon>,
     /// The newest one at or below the slot's confirmed LSN.
     pub passed_by_slot: Option<Horizon>,
@@ -130,7 +131,7 @@ impl Table<'_> {
                 let is_before_gap = self.case.has_gap() && self.horizons.is_before_gap(time);
                 if is_before_gap && unfinished.is_none() {
                     // The time alone would miss a row of the gap that the application has backdated.
-                    Some(at_time.earlier_of(at_horizon?))
+                    Some(at_time.with_rows_of(at_horizon?))
                 } else {
                     Some(at_time)
                 }
@@ -141,17 +142,17 @@ impl Table<'_> {
         }
     }
 
-    /// The second step: lowers the start so that no older row arrives after the backfill.
+    /// The second step: widens the start so that no older row arrives after the backfill.
     fn include_older_rows(&self, mut start: BackfillStart) -> BackfillStart {
         if let Some(unfinished) = self.start_of_unfinished() {
-            start = start.earlier_of(unfinished);
+            start = start.with_rows_of(unfinished);
         } else if let Some(time) = self.unfinished().and_then(|it| it.since().time) {
             // A restore has voided the transaction of that start, but not its time.
-            start = start.earlier_of(BackfillStart::time(time));
+            start = start.with_rows_of(BackfillStart::time(time));
         }
         if !self.case.has_gap() {
             // The rows that wait in the healthy slot come after the last horizon that it has passed. Without one, any row may wait.
-            start = start.earlier_of(match &self.horizons.passed_by_slot {
+            start = start.with_rows_of(match &self.horizons.passed_by_slot {
                 Some(passed) => BackfillStart::transaction(passed.xid),
                 None => BackfillStart::ALL,
             });

@@ -131,8 +131,14 @@ fn steps(case: Case<'_>, evidence: &Evidence, repair: Repair) -> Result<Vec<Step
         }
         Repair::Replace => steps.extend(new_slot::steps(case.facts, case.names, Some(backfills))?),
     }
-    // `--since` may leave out rows of the gap, which clean-up must not delete as published.
+    // `--since` may leave out rows of the gap, which clean-up must not delete as published. It is told so before the repair, in
+    // case the command is killed after that, and again for the rows that were written during the repair.
     if case.has_gap() && matches!(case.choice, Choice::SincePosition(_) | Choice::SinceTime(_)) {
+        let prepare = steps.iter().position(|step| *step == Step::Prepare);
+        steps.insert(
+            prepare.expect("a damaged slot is prepared") + 1,
+            Step::ResetCoverage,
+        );
         steps.push(Step::ResetCoverage);
     }
     Ok(steps)
@@ -146,6 +152,10 @@ fn audit_entry(case: Case<'_>, evidence: &Evidence) -> Option<Step> {
         Choice::AcceptGap => "accept-gap",
         Choice::SinceTime(time) if costs::late_time(time, &evidence.horizons).is_some() => {
             detail["since"] = json!(time);
+            "recover-since"
+        }
+        Choice::SincePosition(lsn) if costs::late_position(case, lsn).is_some() => {
+            detail["since"] = json!(lsn);
             "recover-since"
         }
         Choice::Gap | Choice::SincePosition(_) | Choice::SinceTime(_) => return None,

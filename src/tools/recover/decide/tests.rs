@@ -362,9 +362,26 @@ fn a_time_before_the_gap_requests_at_least_the_rows_of_the_gap() {
                 choice: Choice::Gap,
                 ..case
             });
-            assert_eq!(start(case), of_gap.earlier_of(BackfillStart::time(time)));
+            assert_eq!(start(case), of_gap.with_rows_of(BackfillStart::time(time)));
         }
     });
+}
+
+#[test]
+fn a_late_position_is_told_and_clean_up_knows_before_the_slot_is_repaired() {
+    let late = Choice::SincePosition(Lsn::new(u64::MAX));
+    let plan = plan(&moved(), late, Evidence::default());
+    assert!(plan.costs[0].what.contains("may never have been published"));
+    assert!(matches!(
+        &plan.steps[..],
+        [
+            Step::Audit("recover-since", _),
+            Step::Prepare,
+            Step::ResetCoverage,
+            Step::Keep { .. },
+            Step::ResetCoverage
+        ]
+    ));
 }
 
 #[test]

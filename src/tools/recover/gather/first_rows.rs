@@ -12,7 +12,7 @@ use crate::{
         outbox::{
             ranges::ReadFrom,
             reader::Reader,
-            unpublished::{before_slot, first_row, records, rewritten},
+            unpublished::{before_slot, first_row, records, rewritten, start_time},
         },
         slot::{
             backfill::{BackfillRequest, BackfillStart},
@@ -109,27 +109,29 @@ pub async fn find<'a>(
     Ok(tables)
 }
 
-/// `--since TIME` is the operator's way to start after old rows that look new. So this drops the transaction from the request.
+/// Finds the first row again, by a time alone. `--since TIME` is the operator's way to start after old rows that look new, and the
+/// request's transaction would select those.
 ///
-/// That transaction was there to include rows whose time is earlier than their insert. To keep them, the time is lowered to that
-/// of the first row that may be new by its number.
+/// That transaction was there to include the backdated rows, whose time is earlier than their insert. For example, the operator
+/// chooses 10:00, and the first unpublished row has the time 08:00. The start then becomes 08:00.
 async fn find_by_time_alone<'a>(
     case: Case<'_>,
     table: RequestedTable<'a>,
     chosen: Timestamp,
 ) -> anyhow::Result<RequestedTable<'a>> {
     let (reader, mut request, slot) = (table.reader, table.request, &case.names.slot);
-    let mut time = request.since.time.unwrap_or(chosen);
+    // An unfinished backfill may have made the request's time earlier than the chosen one.
+    let mut start = request.since.time.unwrap_or(chosen);
     if let Some(xid) = request.since.transaction
-        && let Some(by_number) = before_slot::latest_start_time_by_number(reader, slot, xid).await?
+        && let Some(time) = start_time::for_rows_since_transaction(reader, slot, xid).await?
     {
-        time = time.min(by_number);
+        start = start.min(time);
     }
-    request.since = BackfillStart::time(time);
+    request.since = BackfillStart::time(start);
     let mut table = RequestedTable::find(reader, request, case.compares_slot_with_tables()).await?;
-    // A backfill from this time or an earlier one includes every row since the slot's creation.
-    let safe_time = before_slot::latest_safe_start_time(reader, slot).await?;
-    table.may_miss_backdated_rows = safe_time.is_none_or(|safe_time| safe_time < time);
+    // A row may have taken its number long before its insert. Only a start before all rows of the slot rules that out.
+    let before_all_rows = start_time::for_all_rows_of_slot(reader, slot).await?;
+    table.may_miss_backdated_rows = before_all_rows.is_none_or(|time| time < start);
     Ok(table)
 }
 

@@ -23,7 +23,7 @@ use crate::{
     postgres::{
         outbox::{
             reader::Reader,
-            unpublished::{before_slot, extent},
+            unpublished::{extent, start_time},
         },
         slot::backfill::BackfillStart,
     },
@@ -169,7 +169,7 @@ async fn find_safe_time(
 ) -> anyhow::Result<Option<Timestamp>> {
     let mut safe_time = clues.time;
     for reader in readers {
-        let of_table = before_slot::latest_safe_start_time(reader, slot).await?;
+        let of_table = start_time::for_all_rows_of_slot(reader, slot).await?;
         safe_time = safe_time.zip(of_table).map(|(one, other)| one.min(other));
     }
     Ok(safe_time)
