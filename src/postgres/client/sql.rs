@@ -17,7 +17,9 @@ use super::{
     conninfo::ConnInfo,
     copy_chunks::Pieces,
     error::{Refused, explain},
-    settings::{DURABLE, IDLE_IN_TRANSACTION, NO_TIME_LIMITS, NO_VIEWS, WRITABLE},
+    settings::{
+        DURABLE, IDLE_IN_TRANSACTION, NO_TIME_LIMITS, NO_VIEWS, WRITABLE, statement_timeout,
+    },
     socket::Reading,
     tls::Done,
 };
@@ -32,6 +34,14 @@ const HAS_OPTIONS: &str = "SELECT FROM pg_catalog.pg_settings \
 /// because of a limit of its role.
 pub async fn without_time_limits(client: &Client) -> Result<(), tokio_postgres::Error> {
     client.simple_query(NO_TIME_LIMITS).await.map(drop)
+}
+
+/// Lets the server end each later statement of the session after `limit`.
+pub async fn limit_statements(
+    client: &Client,
+    limit: Duration,
+) -> Result<(), tokio_postgres::Error> {
+    client.batch_execute(&statement_timeout(limit)).await
 }
 
 /// Limits how long each statement of this session waits for a lock.

@@ -5,7 +5,7 @@
 use jiff::Timestamp;
 
 use super::{
-    long_read::sequential_scans, reader::Reader, table::Order, unpublished::first_row::extend_down,
+    long_read::ScanEstimate, reader::Reader, table::Order, unpublished::first_row::extend_down,
 };
 use crate::postgres::{client::quote::ident, slot::horizon};
 
@@ -69,9 +69,6 @@ pub async fn find(
 
 /// Returns whether the table is small, or a search for `condition` reads most of it anyway.
 async fn is_read_whole(reader: &Reader, condition: &str) -> bool {
-    let mut sizes = sequential_scans(reader, "true").await;
-    let table_rows: u64 = sizes.values().sum();
-    let scanned = sequential_scans(reader, condition).await;
-    sizes.retain(|table, _| scanned.contains_key(table));
-    table_rows <= SMALL_TABLE || sizes.values().sum::<u64>() >= table_rows / 2
+    let estimate = ScanEstimate::of(reader, condition).await;
+    estimate.table_rows <= SMALL_TABLE || !estimate.spares_most_rows()
 }

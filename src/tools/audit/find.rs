@@ -30,7 +30,7 @@ use super::{
 use crate::{
     base::error::Exit,
     config::{Config, Shard},
-    postgres::client::{conninfo::ConnInfo, error::explain, settings},
+    postgres::client::{conninfo::ConnInfo, error::explain, sql},
     stop,
 };
 
@@ -157,8 +157,9 @@ impl Finder {
             return Err(error);
         }
         let time_left = self.deadline.saturating_duration_since(Instant::now());
-        let limit = settings::statement_timeout(time_left + GRACE);
-        client.batch_execute(&limit).await.map_err(explain)?;
+        sql::limit_statements(&client, time_left + GRACE)
+            .await
+            .map_err(explain)?;
 
         // A key has one shard, unless its columns differ in type between the tables.
         let mut answers = Vec::new();

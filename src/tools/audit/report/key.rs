@@ -102,12 +102,7 @@ impl fmt::Display for KeyAnswer {
                 row.and_then(|row| row.event_type.clone()),
                 event.outbox.clone().filter(|_| has_several_tables),
             ];
-            let parts = Vec::from_iter(
-                parts
-                    .into_iter()
-                    .flatten()
-                    .map(|part| one_line(&part).to_string()),
-            );
+            let parts = Vec::from_iter(parts.into_iter().flatten().map(|part| one_line(&part)));
             write!(f, "\n{}\n  {}", parts.join("  "), one_line(&event.summary))?;
             // A note on the slot or the topic would otherwise stand under each event.
             let notes = event

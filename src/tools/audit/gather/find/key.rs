@@ -17,7 +17,7 @@ use crate::{
     config::{Config, Outbox, Shard, mappings},
     core::record::mapping::{Mapping, Role},
     postgres::{
-        client::{conninfo::ConnInfo, error::explain, settings},
+        client::{conninfo::ConnInfo, error::explain, sql},
         outbox::{around::Chosen, audited, keyed},
     },
     stop,
@@ -122,8 +122,9 @@ impl TableSearch<'_> {
         let table = &self.mapping.table;
         let deadline = Instant::now() + self.within;
         // This ends the statements that wait for a lock, and the one that looks for shared ids.
-        let limit = settings::statement_timeout(self.within / 2);
-        client.batch_execute(&limit).await.map_err(explain)?;
+        sql::limit_statements(client, self.within / 2)
+            .await
+            .map_err(explain)?;
         let reader = open_table_on(client.clone(), info, self.mapping).await?;
 
         let shards = Vec::from_iter(self.config.postgres.shard.into_iter().flat_map(Shard::all));
