@@ -7,7 +7,7 @@
 //! - `source` has what the driver reads rows from: the stream, or a table during a backfill.
 //! - `observer` turns the engine's state into status, metrics and log lines.
 //! - [`replay`] runs the driver over rows that an operator selected, without the slot.
-//! - `cleanup`, `delayed` and `smart_shutdown` are background tasks.
+//! - `cleanup`, `delayed`, `sent` and `smart_shutdown` are background tasks.
 
 pub mod cleanup;
 mod delayed;
@@ -15,6 +15,7 @@ mod driver;
 mod observer;
 mod publisher;
 pub mod replay;
+mod sent;
 mod smart_shutdown;
 mod source;
 
@@ -28,6 +29,7 @@ use self::{
     cleanup::Cleanup,
     driver::Driver,
     publisher::{Publisher, SlotKeeper},
+    sent::Marking,
 };
 use crate::{
     config::{Config, Delayed, mappings},
@@ -168,6 +170,16 @@ impl Pipeline {
         let delayed: Vec<_> = self.config.outbox.iter().filter_map(Delayed::of).collect();
         if !delayed.is_empty() {
             tasks.spawn(delayed::work(delayed, self.info.clone(), state.clone()));
+        }
+        let marked = self.mappings.iter().filter(|it| it.unsent.is_some());
+        let marking = Marking {
+            config: self.config.clone(),
+            info: self.info.clone(),
+            mappings: marked.cloned().collect(),
+            state: state.clone(),
+        };
+        if !marking.mappings.is_empty() {
+            tasks.spawn(marking.work());
         }
         let cleanup = Cleanup {
             config: self.config.clone(),

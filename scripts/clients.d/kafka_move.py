@@ -1,4 +1,4 @@
-"""walpost replaces a relay by the steps of docs/how-to/move.md. Codec, partitioner and further headers come only from `check`."""
+"""walpost replaces a relay with the checklist of docs/how-to/relay.md. Codec, partitioner and further headers come only from `check`."""
 
 import os
 import re

@@ -54,6 +54,7 @@ pages! {
         Produce "produce",
         AnyTable "any-table",
         Libraries "libraries",
+        Relay "relay",
         Move "move",
         Testing "testing",
         Development "development",

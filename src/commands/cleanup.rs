@@ -88,6 +88,9 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
         )
         .await?;
         cleaner.check().await?;
+        if options.before_slot {
+            cleaner.check_none_is_unsent().await?;
+        }
         cleaners.push((outbox, cleaner));
     }
     let shutdown = Shutdown::on_signals()?;

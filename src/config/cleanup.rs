@@ -68,6 +68,12 @@ impl Cleanup {
                 return Err(Problem::new(path, "must be at most 3600d"));
             }
         }
+        let is_unsafe = |one: &Outbox| one.marks_rows() && self.minds_updates(one);
+        if let Some(n) = outboxes.iter().position(is_unsafe) {
+            let message = "cannot be used with `where`, because a row that meets it only since an UPDATE would be marked unpublished: \
+                if no UPDATE changes the columns of `where`, set `cleanup.where_is_constant = true`";
+            return Err(Problem::new(format!("outbox.{n}.unsent"), message));
+        }
         if self
             .every
             .is_some_and(|every| every < Duration::from_millis(100))

@@ -79,6 +79,7 @@ pub fn mapping(outbox: &Outbox, index: usize) -> Result<Mapping, Problem> {
         condition: outbox.row_filter(),
         table_condition: some(&outbox.condition),
         unsent: some(&outbox.unsent),
+        mark_sent: some(&outbox.mark_sent),
         roles: [
             columns.event_id,
             columns.aggregate_type,
@@ -138,6 +139,7 @@ fn content_fingerprint(mapping: &Mapping) -> i64 {
         condition: _,
         table_condition: _,
         unsent: _,
+        mark_sent: _,
         route: _,
         key: _,
         key_encoding: _,

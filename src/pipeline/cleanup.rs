@@ -79,12 +79,12 @@ impl Cleanup {
                     Ok(None) => None,
                     Err(error) => Some(format!("{error:#}")),
                 };
-                log_if_new(trouble, logged);
+                log_if_new("cleanup", trouble, logged);
             }
             let failure = self.delete_expired_keys().await.err();
             let trouble =
                 failure.map(|error| format!("cannot delete expired idempotency keys: {error:#}"));
-            log_if_new(trouble, &mut logged_of_keys);
+            log_if_new("cleanup", trouble, &mut logged_of_keys);
         }
     }
 
@@ -118,9 +118,9 @@ impl Cleanup {
             self.pass(&cleaner, &name).await?
         } else {
             // Jobs of the operator need the coverage too. Reading a table can run code of its
-            // owner, which the operator accepts by letting the publisher clean up.
+            // owner, which the operator accepts by letting the publisher clean up or mark rows.
             let cleans = is_on && self.config.cleanup.every.is_some();
-            let may_read = cleans || cleaner.is_owned_by_us().await;
+            let may_read = cleans || outbox.marks_rows() || cleaner.is_owned_by_us().await;
             if let Err(error) = cleaner.record_coverage(may_read).await {
                 debug!("the coverage of {name} is not recorded yet: {error:#}");
             }
@@ -140,7 +140,9 @@ impl Cleanup {
             debug!("{name} is being cleaned up by another walpost");
             return Ok(None);
         }
-        let (slot, go) = (&self.config.postgres.slot, || self.may_go());
+        let (slot, go) = (&self.config.postgres.slot, || {
+            may_go(&self.state, &self.config)
+        });
         let pass = cleaner.pass(Which::Published, slot, &go).await?;
         self.metrics.tables().cleaned(name, pass.removed);
         if pass.removed > 0 {
@@ -154,23 +156,24 @@ impl Cleanup {
         self.metrics.tables().set_cleanup_success(name, at);
         Ok(pass.hold)
     }
+}
 
-    fn may_go(&self) -> Go {
-        let state = self.state.lock();
-        match state.role {
-            Role::Publisher if state.danger.is_some() => Go::Never,
-            Role::Publisher if is_behind(&state, &self.config) => Go::Slowly,
-            Role::Publisher => Go::Now,
-            _ => Go::Never,
-        }
+/// Returns whether a task may write to an outbox table now.
+pub(super) fn may_go(state: &State, config: &Config) -> Go {
+    let state = state.lock();
+    match state.role {
+        Role::Publisher if state.danger.is_some() => Go::Never,
+        Role::Publisher if is_behind(&state, config) => Go::Slowly,
+        Role::Publisher => Go::Now,
+        _ => Go::Never,
     }
 }
 
 /// Warns of a trouble once, however many rounds it lasts.
-fn log_if_new(trouble: Option<String>, logged: &mut Option<String>) {
+pub(super) fn log_if_new(task: &str, trouble: Option<String>, logged: &mut Option<String>) {
     match &trouble {
-        Some(text) if trouble == *logged => debug!("cleanup: {text}"),
-        Some(text) => warn!("cleanup: {text}"),
+        Some(text) if trouble == *logged => debug!("{task}: {text}"),
+        Some(text) => warn!("{task}: {text}"),
         None => {}
     }
     *logged = trouble;

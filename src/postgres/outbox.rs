@@ -23,6 +23,7 @@ pub(crate) mod reader;
 pub(crate) mod relay_values;
 pub(crate) mod search;
 pub(crate) mod selection;
+pub(crate) mod sent;
 pub(crate) mod stream_schema;
 pub(crate) mod table;
 pub mod unpublished;

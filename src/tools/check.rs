@@ -7,6 +7,7 @@ mod delayed;
 mod deleted_rows;
 mod exposure;
 mod keys;
+mod marking;
 mod misfits;
 mod origins;
 mod paths;

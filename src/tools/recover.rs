@@ -62,6 +62,7 @@ use self::{
 use crate::{
     base::error::Exit,
     config::Config,
+    core::record::row::Reread,
     postgres::{
         admin::activity::{Databases, await_writers, blamed},
         outbox::reader::Reader,
@@ -231,10 +232,40 @@ impl Recovery<'_> {
                 reader.table().since_time(time)?;
             }
         }
+        self.refuse_since_before_unsent_rows()?;
         match range::requests(self.case, self.gatherer.horizons()) {
             Some(requests) => Ok(requests),
             None => Err(question::without_horizon(self.setup, readers).await?.into()),
         }
+    }
+
+    /// One request cannot hold both the unsent rows and those since a start. Only all rows would include both.
+    fn refuse_since_before_unsent_rows(&self) -> anyhow::Result<()> {
+        if !matches!(
+            self.case.choice,
+            Choice::SinceTime(_) | Choice::SincePosition(_)
+        ) {
+            return Ok(());
+        }
+        for outbox in self
+            .printer
+            .config
+            .outbox
+            .iter()
+            .filter(|it| it.marks_rows())
+        {
+            let unfinished = self.case.unfinished_backfill(&outbox.table.to_string());
+            if unfinished.is_some_and(|it| it.wanted().reason == Reread::Unsent) {
+                return Err(stop!(
+                    Exit::Usage,
+                    "the unsent rows of {} are still to be published, and they include all that the slot lacks. Run `walpost recover` \
+                     without `--since`, and let `walpost run` publish them first. Nothing was changed",
+                    outbox.table
+                )
+                .into());
+            }
+        }
+        Ok(())
     }
 
     /// Waits for the open transactions before a suspect slot is compared with the tables. The publication may have

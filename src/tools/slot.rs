@@ -13,6 +13,7 @@ mod skip;
 pub(super) mod stranded;
 pub(super) mod survey;
 mod uninstall;
+mod unsent;
 
 pub use self::{
     init::{Report, init},

@@ -5,6 +5,7 @@ pub mod faults;
 mod idempotent_requests;
 pub mod limits;
 pub mod main_path;
+mod marking;
 mod new_topics;
 pub mod poison;
 pub mod restart;

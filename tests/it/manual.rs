@@ -7,6 +7,7 @@ pub mod examples;
 mod guide;
 mod idle_timeout;
 pub mod incidents;
+mod relay;
 pub mod resources;
 pub mod scheduled_audit;
 mod tenants;

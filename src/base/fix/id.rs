@@ -60,6 +60,8 @@ pub enum FixId {
     GrantRead,
     GrantCleanup,
     GrantCleanupSequence,
+    GrantMarking,
+    IndexUnsent,
     TuneAutovacuum,
     IndexDelayed,
     GrantDelayedSequence,

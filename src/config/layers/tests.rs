@@ -514,7 +514,7 @@ fn errors_of_a_variable_name_it_and_the_nearest() {
         (
             "WALPOST_OUTBOX__0__TABEL",
             "x",
-            "outbox.0.tabel: unknown field `tabel`, expected one of `table`, `preset`, `where`, `topic`, `topic_column`, `topics`, `topic_regex`, `topic_replacement`, `key`, `format`, `subject`, `subject_version`, `unknown_fields`, `time_precision`, `encryption_rules`, `protobuf_message`, `key_format`, `key_subject`, `key_subject_version`, `schemas`, `key_encoding`, `value_encoding`, `value_schema_name`, `column_text`, `decode_base64`, `on_poison`, `order_by`, `keep`, `delayed`, `messages`, `message_prefixes`, `timestamp_column`, `tracing_column`, `tombstone_on_empty`, `expand_json`, `json_nulls`, `json_empty_arrays`, `cloudevents_source`, `additional`, `constant_headers`, `columns`; did you mean `WALPOST_OUTBOX__0__TABLE`?",
+            "outbox.0.tabel: unknown field `tabel`, expected one of `table`, `preset`, `where`, `unsent`, `mark_sent`, `topic`, `topic_column`, `topics`, `topic_regex`, `topic_replacement`, `key`, `format`, `subject`, `subject_version`, `unknown_fields`, `time_precision`, `encryption_rules`, `protobuf_message`, `key_format`, `key_subject`, `key_subject_version`, `schemas`, `key_encoding`, `value_encoding`, `value_schema_name`, `column_text`, `decode_base64`, `on_poison`, `order_by`, `keep`, `delayed`, `messages`, `message_prefixes`, `timestamp_column`, `tracing_column`, `tombstone_on_empty`, `expand_json`, `json_nulls`, `json_empty_arrays`, `cloudevents_source`, `additional`, `constant_headers`, `columns`; did you mean `WALPOST_OUTBOX__0__TABLE`?",
         ),
         (
             "WALPOST_OUTBOX__2__TABLE",

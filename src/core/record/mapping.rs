@@ -224,6 +224,8 @@ pub struct Mapping {
     pub table_condition: Option<String>,
     /// A SQL condition for the rows that are not marked as sent; `None`: walpost marks no rows.
     pub unsent: Option<String>,
+    /// The SQL assignments that mark a row as sent.
+    pub mark_sent: Option<String>,
     /// The column of each role, by `Role as usize`.
     pub roles: [Option<String>; Role::ALL.len()],
     pub route: Route,

@@ -273,6 +273,8 @@ impl Origin {
 pub enum Reread {
     /// The row is older than the replication slot.
     Backfill,
+    /// The row is older than the replication slot, and only the rows that are not marked as sent are selected.
+    Unsent,
     /// The slot has lost the WAL that may have held the row.
     Recover,
     /// An operator has started a recovery, and has chosen how far back it goes.
@@ -284,10 +286,15 @@ pub enum Reread {
 }
 
 impl Reread {
+    /// Returns whether an operator has chosen the rows. It then makes no difference if they are marked as sent.
+    pub fn is_chosen(self) -> bool {
+        !matches!(self, Reread::Recover | Reread::Unsent)
+    }
+
     /// Returns the value of header `walpost_replay`.
     pub fn name(self) -> &'static str {
         match self {
-            Reread::Backfill => "backfill",
+            Reread::Backfill | Reread::Unsent => "backfill",
             Reread::Recover | Reread::RecoverChosen => "recover",
             Reread::Replay => "replay",
             Reread::Resend => "resend",

@@ -196,6 +196,9 @@ impl Backfills {
                 .bound(selection.only_since_init(&slot.names().slot, gap))
                 .await?;
         }
+        if work.reason == Reread::Unsent {
+            selection.only_unsent();
+        }
         let start = find_start(&mut selection, &work, slot, table, limit).await?;
         Ok((selection, work, start))
     }
@@ -225,7 +228,7 @@ async fn find_start(
     limit: &TimeLimit,
 ) -> anyhow::Result<ranges::ReadFrom> {
     if let Some(place) = &work.reached {
-        selection.only_until(work.last.as_deref(), work.since)?;
+        selection.only_until(work.last.as_deref(), work.wanted())?;
         info!(
             table,
             "publishing rows of the table, from where the last attempt ended"
@@ -233,8 +236,8 @@ async fn find_start(
         return Ok(ranges::resume(place, selection.reader().order_by()));
     }
     let last = limit.bound(selection.reader().last()).await?;
-    selection.only_until(last.as_deref(), work.since)?;
-    let mut pass = Pass::new(selection.reader(), work.since)?;
+    selection.only_until(last.as_deref(), work.wanted())?;
+    let mut pass = Pass::new(selection.reader(), work.wanted())?;
     while limit.bound(pass.step()).await? {
         slot.state().lock().search = pass.progress();
     }

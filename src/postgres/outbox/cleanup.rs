@@ -14,8 +14,9 @@ use std::time::{Duration, Instant};
 use jiff::Timestamp;
 use tokio_postgres::{Client, Row, error::SqlState, types::Type};
 
+pub(super) use self::batches::use_role_path;
 pub use self::{
-    batches::{Go, Pass, ROLE_PATH},
+    batches::{Go, Pass, ROLE_PATH, slow_pause},
     coverage::note_before,
 };
 use self::{coverage::Coverage, hold::Hold};
@@ -24,12 +25,14 @@ use super::{
     read::{ReadError, Scope, TableReplaced, Walk},
     read_only,
     reader::Reader,
+    sent::{BEFORE_SLOT_FIX, Marker},
     table::Order,
 };
 use crate::{
     base::{error::Exit, problem::Problem},
     config::{Config, Outbox},
     core::wal::position::Lsn,
+    os::terminal::quantity,
     postgres::{
         client::{
             error::{OUR_ROLE, explain, row_security_fix},
@@ -42,7 +45,7 @@ use crate::{
 };
 
 /// What takes longer is given up; a batch is then tried in smaller parts.
-const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
+pub const STATEMENT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// True of a row `o` that every slot has passed, as SQL. A row from before the slot may still be
 /// due: by a backfill, or because the publication was accepted under a backlog.
@@ -283,6 +286,26 @@ impl Cleaner {
         }
     }
 
+    /// Refuses to give up the rows from before the slot while one of them is unsent. Keeping only those would not do: once
+    /// the others are gone, all rows count as published.
+    pub async fn check_none_is_unsent(&self) -> anyhow::Result<()> {
+        let Some(marker) = Marker::of(&self.reader) else {
+            return Ok(());
+        };
+        self.record_coverage(true).await?;
+        match marker.count_before_slot().await? {
+            0 => Ok(()),
+            rows => Err(stop!(
+                Exit::Error,
+                "{} has {} from before the slot, so nothing was removed",
+                self.name(),
+                quantity(rows, "unsent row")
+            )
+            .with_fix(": ", BEFORE_SLOT_FIX)
+            .into()),
+        }
+    }
+
     /// What would go, and what stays. Reads the whole table; `None`: that took longer than `within`.
     pub async fn count(&self, within: Option<Duration>) -> anyhow::Result<Option<Kept>> {
         self.record_coverage(true).await?;
@@ -448,7 +471,7 @@ pub async fn referring(client: &Client, name: &str) -> anyhow::Result<Option<Pro
 
 /// Returns a row's `order_by` and event id in SQL, by which its dead letter is found. `row` qualifies
 /// the columns, as `"o."` does.
-fn identifying_texts(reader: &Reader, row: &str, event_id: Option<&str>) -> [String; 2] {
+pub(super) fn identifying_texts(reader: &Reader, row: &str, event_id: Option<&str>) -> [String; 2] {
     // As the stream has them, which for some types is not what a cast to text gives.
     let as_text = |column: Option<&str>| match column.map(|name| reader.table().value(row, name)) {
         Some(value) => format!("nullif(pg_catalog.format('%s', {value}), '')"),

@@ -16,7 +16,7 @@ use crate::postgres::{
         error::explain,
         quote::{ident, literal},
     },
-    slot::{backfill::BackfillStart, horizon},
+    slot::{backfill::Wanted, horizon},
 };
 
 /// A reader with the conditions that its rows must meet. Each `only_` method adds one.
@@ -96,6 +96,14 @@ impl Selection {
         Ok(())
     }
 
+    /// Keeps the rows that are not marked as sent. They are few, and should have an index.
+    pub fn only_unsent(&mut self) {
+        if let Some(unsent) = &self.reader.shape().mapping.unsent {
+            self.conditions.push(format!("({unsent})"));
+            self.is_quick = true;
+        }
+    }
+
     /// Returns whether the table has rows of the key, but none of them is an event.
     pub async fn is_key_excluded(&self) -> anyhow::Result<bool> {
         let column = format!(
@@ -150,9 +158,9 @@ impl Selection {
     }
 
     /// Keeps the rows up to this value of `order_by`, and the requested ones where it is NULL.
-    pub fn only_until(&mut self, last: Option<&str>, since: BackfillStart) -> anyhow::Result<()> {
+    pub fn only_until(&mut self, last: Option<&str>, wanted: Wanted) -> anyhow::Result<()> {
         self.bounds.push(self.reader.up_to(last));
-        self.nulls = Some(wanted_nulls(&self.reader, since)?);
+        self.nulls = Some(wanted_nulls(&self.reader, wanted)?);
         Ok(())
     }
 

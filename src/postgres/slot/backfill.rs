@@ -76,6 +76,27 @@ impl BackfillStart {
     }
 }
 
+/// All that selects the rows of a backfill. The reason decides what becomes of rows that are marked as sent:
+///
+/// | reason | the first row | the rows after it |
+/// |---|---|---|
+/// | `Unsent` | Is unsent | Only the unsent ones |
+/// | `Recover` | Is unsent | All, so that each key ends with its newest event |
+/// | Any other: an operator has chosen the start | May be marked | All |
+#[derive(Clone, Copy, Debug)]
+pub struct Wanted {
+    pub since: BackfillStart,
+    pub reason: Reread,
+}
+
+impl Wanted {
+    /// Selects all rows from this start on, marked or not.
+    pub fn chosen(since: BackfillStart) -> Wanted {
+        let reason = Reread::RecoverChosen;
+        Wanted { since, reason }
+    }
+}
+
 /// What a command records in `walpost.backfill` for one table.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct BackfillRequest {
@@ -83,6 +104,28 @@ pub struct BackfillRequest {
     pub outbox: String,
     pub reason: Reread,
     pub since: BackfillStart,
+}
+
+impl BackfillRequest {
+    pub fn wanted(&self) -> Wanted {
+        Wanted {
+            since: self.since,
+            reason: self.reason,
+        }
+    }
+}
+
+/// Returns the reason of a request by its columns `reason` and `is_chosen`.
+///
+/// A request for all rows from before version 5 of the schema looks like one for the unsent rows. Without key `unsent` the
+/// two select the same rows.
+pub fn recorded_reason(name: &str, is_chosen: bool) -> Reread {
+    match (name, is_chosen) {
+        ("recover", false) => Reread::Recover,
+        ("recover", true) => Reread::RecoverChosen,
+        (_, false) => Reread::Unsent,
+        (_, true) => Reread::Backfill,
+    }
 }
 
 /// One attempt of a publisher to carry out a request, on a connection of its own.
@@ -142,11 +185,7 @@ impl BackfillRun {
                 requested_at: request.try_get("requested_at")?,
             },
             open_below: request.try_get("open_below")?,
-            reason: match (request.try_get("reason")?, request.try_get("is_chosen")?) {
-                ("recover", false) => Reread::Recover,
-                ("recover", true) => Reread::RecoverChosen,
-                _ => Reread::Backfill,
-            },
+            reason: recorded_reason(request.try_get("reason")?, request.try_get("is_chosen")?),
             since: BackfillStart {
                 transaction: xid.map(str::parse).transpose()?,
                 time: time.transpose()?,
@@ -157,6 +196,13 @@ impl BackfillRun {
             last: request.try_get("last")?,
             client,
         })
+    }
+
+    pub fn wanted(&self) -> Wanted {
+        Wanted {
+            since: self.since,
+            reason: self.reason,
+        }
     }
 
     /// Names the oldest transaction that was open at the request and still is. Without one, all rows

@@ -8,7 +8,7 @@ use jiff::Timestamp;
 use serde::Deserialize;
 
 use super::{
-    backfill::BackfillStart,
+    backfill::{BackfillStart, Wanted, recorded_reason},
     condition::{Compared, Condition},
     fingerprint::{Fingerprint, TableComparison},
     outboxes::fate::Fate,
@@ -429,6 +429,13 @@ impl Backfill {
     /// Returns the last row that is settled.
     pub fn reached(&self) -> Option<RowPlace> {
         RowPlace::deserialize(self.reached.as_ref()?).ok()
+    }
+
+    pub fn wanted(&self) -> Wanted {
+        Wanted {
+            since: self.since(),
+            reason: recorded_reason(&self.reason, self.is_chosen),
+        }
     }
 
     /// Where its rows begin.

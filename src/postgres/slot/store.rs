@@ -49,7 +49,7 @@ use super::{
     outboxes, position,
 };
 use crate::{
-    core::{Note, dead_letter::reread::RANK, record::row::Reread, wal::position::Lsn},
+    core::{Note, dead_letter::reread::RANK, wal::position::Lsn},
     postgres::client::{
         error::explain,
         script::{Script, script},
@@ -173,7 +173,7 @@ impl<'a> SlotStore<'a> {
                 "reason": request.reason.name(),
                 "since_xid": request.since.transaction.map(|xid| xid.to_string()),
                 "since_time": request.since.time,
-                "is_chosen": request.reason != Reread::Recover,
+                "is_chosen": request.reason.is_chosen(),
             })
         };
         let requests = Value::from_iter(requests.iter().map(as_json));

@@ -70,7 +70,7 @@ pub async fn check(
     server::check_plugin(client, findings).await;
     if let Some(server_settings) = &server_settings {
         exposure::messages(server_settings, info, findings);
-        warn_of_updates(server_settings, names, findings);
+        warn_of_updates(server_settings, config, names, findings);
     }
     if facts.server.in_recovery {
         report_synchronous(&facts, names, findings);
@@ -256,8 +256,14 @@ fn before_init(stop: &Stop, facts: &SlotFacts, names: &Names, findings: &mut Fin
 }
 
 /// Warns of updated rows. Some object mappers insert a row first and fill it afterwards.
-fn warn_of_updates(server_settings: &ServerSettings, names: &Names, findings: &mut Findings) {
+fn warn_of_updates(
+    server_settings: &ServerSettings,
+    config: &Config,
+    names: &Names,
+    findings: &mut Findings,
+) {
     let changes = server_settings.changes.iter();
+    let changes = changes.filter(|changes| !config.outbox[changes.table].marks_rows());
     for changes in changes.filter(|changes| changes.updated_rows > 0) {
         let name = &table(&names.tables[changes.table].table);
         let message = format!(

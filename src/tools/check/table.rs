@@ -14,7 +14,7 @@ use tokio_postgres::Client;
 
 use self::relay_columns::RelayColumns;
 use super::{
-    APPLICATION, cleanup, delayed,
+    APPLICATION, cleanup, delayed, marking,
     propose::{meant, propose, propose_route, propose_topic, without_defaults},
     routes::Routes,
     rows::{Outcome, Trial, is_of_route},
@@ -257,6 +257,7 @@ impl One<'_> {
         let unsent = self
             .unsent(&reader, self.mapping, &columns, may_read, findings)
             .await;
+        marking::check(&reader, &self.info.user, self.is_new, findings).await;
         if may_read {
             delayed::check_future_times(&reader, &columns, findings).await;
             insert_order::check(&reader, &columns, unsent.as_deref(), findings).await;

@@ -96,7 +96,7 @@ pub(super) async fn ask_about_unstarted_backfills(
         {
             let request = BackfillRequest {
                 outbox: backfill.outbox.clone(),
-                reason: Reread::Recover,
+                reason: backfill.wanted().reason,
                 since: backfill.since(),
             };
             // An estimate of the first row could miss the old row at which the publisher pauses.

@@ -243,7 +243,10 @@ pub(super) fn describe_starts(
     tables: &[RequestedTable<'_>],
 ) -> String {
     let describe = |table: &RequestedTable<'_>| {
-        let start = describe_start(case, horizons, table.request.since);
+        let mut start = describe_start(case, horizons, table.request.since);
+        if table.reader.shape().mapping.unsent.is_some() && !table.request.reason.is_chosen() {
+            start += ", beginning at an unsent row";
+        }
         format!("{} {start}", table.request.outbox)
     };
     Vec::from_iter(tables.iter().map(describe)).join(", ")

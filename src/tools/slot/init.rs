@@ -8,7 +8,7 @@ use super::{
     new_publication::try_decoding,
     plan::{self, Cost, Step, Survey, init::Options},
     setup::{Setup, check_server, warn_all},
-    stranded,
+    stranded, unsent,
 };
 use crate::{
     base::{
@@ -19,6 +19,7 @@ use crate::{
     },
     config::{Config, Delayed, mappings},
     dead_letters::operator,
+    os::terminal::quantity,
     postgres::{
         admin::install::{self, Place},
         client::{
@@ -31,12 +32,18 @@ use crate::{
             order_by,
             read_only::{self, or_more},
             reader::Reader,
+            sent::backlog::Backlog,
             table::Order,
             unpublished::{extent, first_row},
         },
         slot::{
-            backfill::BackfillStart, bookkeeping, facts::SlotFacts, generated, group,
-            health::check_failover_possible, outboxes::former_tables, shards::Slots,
+            backfill::{BackfillStart, Wanted},
+            bookkeeping,
+            facts::SlotFacts,
+            generated, group,
+            health::check_failover_possible,
+            outboxes::former_tables,
+            shards::Slots,
             tables::check_tables,
         },
     },
@@ -171,6 +178,10 @@ impl Init<'_> {
             self.check_order().await?;
         }
         let mut survey = self.survey(facts, readers.as_deref()).await?;
+        // An unfinished slot has its requests already.
+        if readers.is_none() && facts.state.is_absent() {
+            survey.unsent = unsent::survey(setup, self.config, facts).await?;
+        }
         let mut peers = None;
         if facts.schema_version.is_some() && facts.state.is_absent() {
             let slots = Slots::query(setup.client(), names).await?;
@@ -187,9 +198,7 @@ impl Init<'_> {
         };
         if is_created {
             report.problems = self.after_creation().await?;
-            if setup.facts().await?.to_publish().is_none() {
-                report.left_out_rows = self.count_left_out(&mut report.problems).await?;
-            }
+            report.left_out_rows = self.count_left_out(&mut report.problems).await?;
         } else if is_accepted && options.accept_publication {
             report.problems = self.report_accepted(facts).await?;
         } else if is_accepted || plan.steps.is_empty() {
@@ -201,6 +210,13 @@ impl Init<'_> {
             setup.say(&format!("slot {} is ready; {also} was changed", names.slot))?;
         }
         report.requested_rows = self.count_requested(readers).await?;
+        for Backlog { outbox, unsent, .. } in &survey.unsent {
+            let rows = quantity(*unsent, "unsent row");
+            setup.say(&format!(
+                "`walpost run` first publishes the {rows} of {outbox}"
+            ))?;
+            *report.requested_rows.get_or_insert(0) += unsent;
+        }
         report.gives_up = plan.costs;
         Ok(report)
     }
@@ -227,7 +243,8 @@ impl Init<'_> {
             survey.replaced = stranded::search(self.setup, self.config, facts, None).await?;
         }
         for (reader, outbox) in readers.unwrap_or_default().iter().zip(&self.config.outbox) {
-            let first_row = first_row::find(reader, BackfillStart::ALL, true).await?;
+            let first_row =
+                first_row::find(reader, Wanted::chosen(BackfillStart::ALL), true).await?;
             let old_rows = surveyor
                 .old_rows(outbox, reader, first_row.as_ref())
                 .await?;
@@ -273,7 +290,7 @@ impl Init<'_> {
         };
         let mut rows = 0;
         for reader in &readers {
-            rows += extent::count(reader, BackfillStart::ALL).await?;
+            rows += extent::count(reader, Wanted::chosen(BackfillStart::ALL)).await?;
         }
         self.setup.say(&format!(
             "`walpost run` first publishes the {rows} rows that {} holds, also those that were published before",
@@ -290,6 +307,9 @@ impl Init<'_> {
         let facts = self.setup.facts().await?;
         let slots = Slots::query(client, names).await.ok();
         for (outbox, found) in names.tables.iter().zip(&facts.tables) {
+            if facts.unfinished().any(|it| outbox.table.is(&it.outbox)) {
+                continue;
+            }
             let rows = read_only::count_events(client, self.setup.conninfo(), outbox).await;
             // In a change of the number of shards, the old slots publish these rows.
             let peers = slots.as_ref().zip(found.table.as_ref());

@@ -29,10 +29,13 @@ const LIBRARIES: &str = include_str!("../../../docs/how-to/libraries.md");
 /// Its own test runs its configuration, with the files and grants that it needs.
 const GUIDE: &str = include_str!("../../../docs/guide.md");
 
+/// Its own test runs its configuration beside a relay.
+const RELAY: &str = include_str!("../../../docs/how-to/relay.md");
+
 /// README and the other pages, one behind the other.
 static MANUAL: LazyLock<String> = LazyLock::new(|| {
     let pages = Page::value_variants().iter().map(|page| page.text());
-    let pages = pages.filter(|text| ![PLATFORMS, LIBRARIES, GUIDE].contains(text));
+    let pages = pages.filter(|text| ![PLATFORMS, LIBRARIES, GUIDE, RELAY].contains(text));
     let all = [include_str!("../../../README.md")]
         .into_iter()
         .chain(pages);

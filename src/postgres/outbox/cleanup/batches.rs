@@ -8,7 +8,7 @@ use tracing::debug;
 
 use super::{Cleaner, Which, coverage::Coverage, hold::Hold, updates};
 use crate::{
-    base::error::Exit,
+    base::{error::Exit, table_name::TableName},
     postgres::{
         client::{
             error::explain,
@@ -51,6 +51,15 @@ pub const ROLE_PATH: &str = "coalesce((SELECT pg_catalog.substr(c, pg_catalog.le
         AND s.setdatabase IN (0, (SELECT oid FROM pg_catalog.pg_database WHERE datname = pg_catalog.current_database()))
       ORDER BY s.setrole DESC, s.setdatabase DESC LIMIT 1), '\"$user\", public')";
 
+/// Returns an SQL condition that is always true, and sets the `search_path` for the triggers of a table, which may name
+/// others without a schema. The path is set while the statement runs, so the statement's own names are resolved without it.
+pub fn use_role_path(table: &TableName) -> String {
+    let first_schemas = literal(&format!("pg_catalog, {}, ", ident(&table.schema)));
+    format!(
+        "(SELECT pg_catalog.set_config('search_path', {first_schemas} || {ROLE_PATH}, true)) IS NOT NULL"
+    )
+}
+
 /// Whether the next batch may begin.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Go {
@@ -59,6 +68,11 @@ pub enum Go {
     Slowly,
     /// The pass ends.
     Never,
+}
+
+/// Returns how much longer a batch waits with [`Go::Slowly`].
+pub fn slow_pause(usual: Duration) -> Duration {
+    (usual * SLOW_FACTOR).min(SLOW_LIMIT)
 }
 
 /// What a pass did.
@@ -184,8 +198,7 @@ impl Batches<'_> {
     }
 
     async fn is_free(&mut self, go: &(dyn Fn() -> Go + Send + Sync)) -> anyhow::Result<bool> {
-        let wait = std::mem::take(&mut self.last_pause) * SLOW_FACTOR;
-        let until = Instant::now() + wait.min(SLOW_LIMIT);
+        let until = Instant::now() + slow_pause(std::mem::take(&mut self.last_pause));
         loop {
             match go() {
                 Go::Slowly if Instant::now() < until => sleep(LATER).await,
@@ -311,12 +324,9 @@ impl Batches<'_> {
             true => format!("o.{}::int8", reader.order_by().quoted()),
             false => "NULL::int8".into(),
         };
-        // Triggers may name tables without a schema. The path is set while the statement runs, so
-        // the statement's own names are resolved without it.
         let text = format!(
             "WITH gone AS (DELETE FROM {source} AS o USING {proof}
-               WHERE {is_same_table} AND {within} AND p.partition = o.tableoid AND {may_remove}
-                 AND (SELECT pg_catalog.set_config('search_path', {first_schemas} || {ROLE_PATH}, true)) IS NOT NULL
+               WHERE {is_same_table} AND {within} AND p.partition = o.tableoid AND {may_remove} AND {use_role_path}
                RETURNING {highest} AS n),
                noted AS (UPDATE walpost.cleanup SET last_at = pg_catalog.now(), removed_rows = removed_rows + (SELECT count(*) FROM gone),
                  removed_to = greatest(removed_to, (SELECT max(n) FROM gone)) WHERE outbox = {outbox} AND EXISTS (SELECT FROM gone))
@@ -325,7 +335,7 @@ impl Batches<'_> {
             source = reader.table().source(),
             proof = self.cleaner.proof(),
             may_remove = self.cleaner.may_remove(self.which),
-            first_schemas = literal(&format!("pg_catalog, {}, ", ident(&reader.table().name.schema))),
+            use_role_path = use_role_path(&reader.table().name),
             outbox = self.cleaner.outbox(),
         );
         let began = Instant::now();

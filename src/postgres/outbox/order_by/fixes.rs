@@ -23,14 +23,28 @@ pub fn add_index(table: &OutboxTable) -> Fix {
 }
 
 pub fn create_index(table: &OutboxTable, expression: &str) -> Fix {
+    create_index_where(FixId::IndexOrderColumn, table, expression, None)
+}
+
+/// `rows`: the SQL condition of a partial index.
+pub fn create_index_where(
+    id: FixId,
+    table: &OutboxTable,
+    expression: &str,
+    rows: Option<&str>,
+) -> Fix {
     // PostgreSQL cannot build the index of a partitioned table concurrently.
     let (how, locks) = if table.is_partitioned() {
         ("", ", which blocks inserts until it ends")
     } else {
         (" CONCURRENTLY", ", which blocks neither reads nor inserts")
     };
-    let create = format!("CREATE INDEX{how} ON {} ({expression})", table.quoted());
-    Fix::steps(FixId::IndexOrderColumn)
+    let rows = rows.map_or(String::new(), |rows| format!(" WHERE {rows}"));
+    let create = format!(
+        "CREATE INDEX{how} ON {} ({expression}){rows}",
+        table.quoted()
+    );
+    Fix::steps(id)
         .text("let its owner run ")
         .sql(RunAs::TableOwner, create)
         .text(locks)

@@ -1,6 +1,6 @@
 //! Finds the row at which a backfill begins, and counts the rows from there on.
 //!
-//! A row is *wanted* if it meets the backfill's [`BackfillStart`]. The backfill begins at the wanted row with the lowest
+//! [`Wanted`] says which rows are *wanted*. The backfill begins at the wanted row with the lowest
 //! `order_by`, and includes all rows after it, wanted or not. Rows whose `order_by` is NULL come last, and only if they are wanted.
 //!
 //! No index finds rows by their transaction, so a [`Pass`] reads every row. A [`Walk`] divides that read into *ranges* of
@@ -11,15 +11,18 @@
 //! The table has rows 1 to 9, of which 6 and 8 are wanted. The range 1 to 5 has no wanted row. In the range 6 to 9 the first one
 //! is 6. So the backfill begins at 6, and has four rows.
 
-use super::wanted::{wanted_nulls, wanted_rows};
-use crate::postgres::{
-    outbox::{
-        long_read::LongRead,
-        ranges::ReadFrom,
-        read::{Scope, Walk},
-        reader::Reader,
+use super::wanted::{unless_marked, wanted_nulls, wanted_rows};
+use crate::{
+    core::record::row::Reread,
+    postgres::{
+        outbox::{
+            long_read::LongRead,
+            ranges::ReadFrom,
+            read::{Scope, Walk},
+            reader::Reader,
+        },
+        slot::backfill::Wanted,
     },
-    slot::backfill::BackfillStart,
 };
 
 /// As the condition for the first row, this accepts any row.
@@ -33,17 +36,13 @@ pub struct Extent {
 }
 
 /// Counts the rows of a backfill exactly.
-pub async fn count(reader: &Reader, since: BackfillStart) -> anyhow::Result<u64> {
-    Pass::new(reader, since)?.count().await
+pub async fn count(reader: &Reader, wanted: Wanted) -> anyhow::Result<u64> {
+    Pass::new(reader, wanted)?.count().await
 }
 
 /// Counts the rows of a backfill whose first row is known.
-pub async fn count_from(
-    reader: &Reader,
-    first: &ReadFrom,
-    since: BackfillStart,
-) -> anyhow::Result<u64> {
-    let mut pass = Pass::beginning_at(reader, first, since)?;
+pub async fn count_from(reader: &Reader, first: &ReadFrom, wanted: Wanted) -> anyhow::Result<u64> {
+    let mut pass = Pass::beginning_at(reader, first, wanted)?;
     pass.counts_from = ANY_ROW.into();
     pass.count().await
 }
@@ -64,25 +63,27 @@ pub struct Pass<'a> {
 }
 
 impl<'a> Pass<'a> {
-    pub fn new(reader: &'a Reader, since: BackfillStart) -> anyhow::Result<Self> {
-        Pass::beginning_at(reader, &ReadFrom::First, since)
+    pub fn new(reader: &'a Reader, wanted: Wanted) -> anyhow::Result<Self> {
+        Pass::beginning_at(reader, &ReadFrom::First, wanted)
     }
 
-    fn beginning_at(
-        reader: &'a Reader,
-        start: &ReadFrom,
-        since: BackfillStart,
-    ) -> anyhow::Result<Self> {
+    fn beginning_at(reader: &'a Reader, start: &ReadFrom, wanted: Wanted) -> anyhow::Result<Self> {
         let values = match start {
             ReadFrom::Nulls => "false".into(),
             start => start.condition(reader.order_by()),
         };
+        let mut scope = Scope::events(reader, values);
+        if wanted.reason == Reread::Unsent {
+            // This backfill leaves out the marked rows after its first row too. The others should have an index.
+            scope.filter = unless_marked(reader, wanted.reason, &scope.filter);
+            scope.is_quick = reader.shape().mapping.unsent.is_some();
+        }
         Ok(Pass {
             reader,
-            counts_from: wanted_rows(reader, since)?,
-            nulls: Some(wanted_nulls(reader, since)?),
-            walk: Walk::to_the_end(reader, Scope::events(reader, values)),
-            is_whole_table: *start == ReadFrom::First,
+            is_whole_table: *start == ReadFrom::First && !scope.is_quick,
+            counts_from: wanted_rows(reader, wanted)?,
+            nulls: Some(wanted_nulls(reader, wanted)?),
+            walk: Walk::to_the_end(reader, scope),
             extent: None,
             progress: None,
         })

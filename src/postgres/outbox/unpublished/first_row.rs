@@ -1,6 +1,6 @@
 //! Finds the first row of a backfill for `recover`, if possible without reading the whole table.
 //!
-//! A row is *wanted* if it meets the backfill's [`BackfillStart`]. The first row is the wanted one with the lowest `order_by`.
+//! [`Wanted`] says which rows are *wanted*. The first row is the wanted one with the lowest `order_by`.
 //!
 //! In a table that is only appended to, the wanted rows are the highest ones. *Probes* then find them: each reads the next
 //! [`PROBED_EVENTS`] rows by the index, and the search ends at a probe without a wanted row. That is an estimate, because it
@@ -20,7 +20,10 @@ use crate::postgres::{
         reader::Reader,
         table::Order,
     },
-    slot::{backfill::BackfillStart, horizon},
+    slot::{
+        backfill::{BackfillStart, Wanted},
+        horizon,
+    },
 };
 
 const PROBED_EVENTS: u64 = 1_000;
@@ -31,14 +34,14 @@ const SMALL_PROBES: u64 = 5;
 /// Finds the first row of a backfill. `None`: no row is wanted.
 pub async fn find(
     reader: &Reader,
-    since: BackfillStart,
+    wanted: Wanted,
     must_be_exact: bool,
 ) -> anyhow::Result<Option<ReadFrom>> {
-    if must_be_exact || !can_probe(reader, since).await? {
-        return Pass::new(reader, since)?.first_row().await;
+    if must_be_exact || !can_probe(reader, wanted.since).await? {
+        return Pass::new(reader, wanted)?.first_row().await;
     }
     // The lower end comes first, because a rewrite of the table gives a recent transaction to its oldest rows too.
-    let wanted = wanted_rows(reader, since)?;
+    let wanted = wanted_rows(reader, wanted)?;
     let all_values = ReadFrom::First.condition(reader.order_by());
     let mut walk = Walk::new(reader, Scope::events(reader, all_values), Direction::Up);
     walk.set_next_rows(PROBED_EVENTS);
@@ -52,10 +55,10 @@ pub async fn find(
 pub async fn count_from(
     reader: &Reader,
     first: Option<ReadFrom>,
-    since: BackfillStart,
+    wanted: Wanted,
 ) -> anyhow::Result<u64> {
-    match extend_down(reader, first, &wanted_rows(reader, since)?).await? {
-        Some(first) => extent::count_from(reader, &first, since).await,
+    match extend_down(reader, first, &wanted_rows(reader, wanted)?).await? {
+        Some(first) => extent::count_from(reader, &first, wanted).await,
         None => Ok(0),
     }
 }

@@ -31,7 +31,7 @@ const FIRST_RANGE: u64 = 10_000;
 
 /// Returns the SQL condition for the rows that a backfill has yet to publish.
 pub fn rest_of_backfill(former: &Reader, backfill: &Backfill) -> anyhow::Result<String> {
-    let wanted = wanted_rows(former, backfill.since())?;
+    let wanted = wanted_rows(former, backfill.wanted())?;
     let Some(place) = backfill.reached() else {
         return Ok(wanted);
     };

@@ -36,6 +36,7 @@ impl Weight {
             | "kafka.retention"
             | "kafka.settings"
             | "kafka.topic_case"
+            | "marking.rows"
             | "postgres.standby_slots"
             | "rabbitmq.binding"
             | "shard.key_types"

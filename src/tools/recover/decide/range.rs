@@ -160,12 +160,14 @@ impl Table<'_> {
         start
     }
 
-    /// A request that continues one whose start the operator has chosen counts as chosen too.
+    /// A request that continues one whose start the operator has chosen counts as chosen too. One for the unsent rows stays that,
+    /// because no row is marked until it is done, so it includes the gap.
     fn reason(&self) -> Reread {
-        if self.case.choice.names_a_start() || self.unfinished().is_some_and(|it| it.is_chosen) {
-            Reread::RecoverChosen
-        } else {
-            Reread::Recover
+        match self.unfinished().map(|it| it.wanted().reason) {
+            _ if self.case.choice.names_a_start() => Reread::RecoverChosen,
+            Some(Reread::Unsent) => Reread::Unsent,
+            Some(reason) if reason.is_chosen() => Reread::RecoverChosen,
+            _ => Reread::Recover,
         }
     }
 

@@ -51,7 +51,7 @@ impl<'a> RequestedTable<'a> {
         let must_be_exact = must_be_exact || records::removed_rows(reader).await? > 0;
         Ok(RequestedTable {
             reader,
-            first_row: first_row::find(reader, request.since, must_be_exact).await?,
+            first_row: first_row::find(reader, request.wanted(), must_be_exact).await?,
             request,
             may_miss_backdated_rows: false,
         })
@@ -139,8 +139,12 @@ async fn find_by_time_alone<'a>(
 pub async fn count(tables: &[RequestedTable<'_>]) -> anyhow::Result<u64> {
     let mut rows = 0;
     for table in tables {
-        rows += first_row::count_from(table.reader, table.first_row.clone(), table.request.since)
-            .await?;
+        rows += first_row::count_from(
+            table.reader,
+            table.first_row.clone(),
+            table.request.wanted(),
+        )
+        .await?;
     }
     Ok(rows)
 }

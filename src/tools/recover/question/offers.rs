@@ -25,7 +25,7 @@ use crate::{
             reader::Reader,
             unpublished::{extent, start_time},
         },
-        slot::backfill::BackfillStart,
+        slot::backfill::{BackfillStart, Wanted},
     },
     stop,
 };
@@ -179,7 +179,7 @@ async fn find_safe_time(
 async fn count(readers: &[&Reader], start: BackfillStart) -> anyhow::Result<u64> {
     let mut rows = 0;
     for reader in readers {
-        rows += extent::count(reader, start).await?;
+        rows += extent::count(reader, Wanted::chosen(start)).await?;
     }
     Ok(rows)
 }

@@ -13,13 +13,16 @@ use crate::{
     },
     core::record::row::Reread,
     os::terminal::quantity,
-    postgres::slot::{
-        backfill::{BackfillRequest, BackfillStart},
-        diagnosis::fit_to_run,
-        facts::{Names, SlotFacts},
-        health::{forgotten_shard, lacks_failover},
-        publication::{covers, warn_of_all_tables},
-        shards::Peers,
+    postgres::{
+        outbox::sent::backlog::Backlog,
+        slot::{
+            backfill::{BackfillRequest, BackfillStart},
+            diagnosis::fit_to_run,
+            facts::{Names, SlotFacts},
+            health::{forgotten_shard, lacks_failover},
+            publication::{covers, warn_of_all_tables},
+            shards::Peers,
+        },
     },
     stop,
 };
@@ -72,10 +75,14 @@ pub fn plan(
     }
     if !facts.state.is_created() {
         let peers = peers.filter(|_| facts.state.is_absent());
-        costs.extend(peers.and_then(|peers| late_shard(peers, options)));
+        // No row is marked while a shard is missing, so the unsent rows include all that a late shard lacks.
+        let has_backfills = options.include_existing || survey.unsent.len() == names.tables.len();
+        costs.extend(peers.and_then(|peers| late_shard(peers, has_backfills)));
         if requests.is_none() {
             costs.extend(survey.lost_twins.iter().map(|twin| lost_twin(twin, names)));
         }
+        costs.extend(survey.unsent.iter().flat_map(costs_of_unsent));
+        let requests = requests.or_else(|| unsent_rows(&survey.unsent));
         let warnings = warn_of_all_tables(facts, names).map(|it| it.to_string());
         let steps = new_slot::steps(facts, names, requests)?;
         return Ok(Plan::new(costs, Vec::from_iter(warnings), steps));
@@ -239,7 +246,7 @@ pub fn plan_tables(renamed: &[RenamedTable]) -> Plan {
 }
 
 /// A shard that begins later than the others of its layout lacks the rows in between.
-fn late_shard(peers: &Peers, options: &Options) -> Option<Cost> {
+fn late_shard(peers: &Peers, has_backfills: bool) -> Option<Cost> {
     let shard = peers.own()?;
     if peers.predecessor().is_some() || peers.siblings().any(|peer| peer.shard() == Some(shard)) {
         return None;
@@ -255,13 +262,37 @@ fn late_shard(peers: &Peers, options: &Options) -> Option<Cost> {
         return Some(Cost::new(CostKind::Events, what).instead(way));
     }
     let since = peers.published_since();
-    let since = since.filter(|_| !options.include_existing)?;
+    let since = since.filter(|_| !has_backfills)?;
     let what = format!(
         "the other shards have published since {since}, and the slot of shard {shard} will lack its rows of that time: {} then \
          publishes them",
         walpost("recover").option("--since", since).inline()
     );
     Some(Cost::new(CostKind::Events, what))
+}
+
+/// Requests the unsent rows of these tables. `None`: there is no such table.
+fn unsent_rows(backlogs: &[Backlog]) -> Option<Vec<BackfillRequest>> {
+    let requests = backlogs.iter().map(|backlog| BackfillRequest {
+        outbox: backlog.outbox.clone(),
+        reason: Reread::Unsent,
+        since: BackfillStart::ALL,
+    });
+    (!backlogs.is_empty()).then(|| requests.collect())
+}
+
+/// A backfill of the unsent rows leaves out those for which `unsent` is NULL, and publishes the overtaken ones late.
+fn costs_of_unsent(backlog: &Backlog) -> impl Iterator<Item = Cost> {
+    let undecided = backlog.describe_undecided().map(|what| {
+        let way =
+            "Write `unsent` so that it is true or false, as with IS DISTINCT FROM or IS NOT TRUE";
+        Cost::new(CostKind::Events, what).instead(way.to_owned())
+    });
+    let overtaken = backlog.describe_overtaken().map(|what| {
+        let way = "Move such rows to another table";
+        Cost::new(CostKind::Order, what).instead(way.to_owned())
+    });
+    undecided.into_iter().chain(overtaken)
 }
 
 pub fn all_rows(names: &Names) -> Vec<BackfillRequest> {

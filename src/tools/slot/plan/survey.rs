@@ -6,7 +6,10 @@
 
 use crate::{
     dead_letters::operator::LetterOrder,
-    postgres::{admin::slot_contents::SlotContents, outbox::unpublished::before_slot::OldRows},
+    postgres::{
+        admin::slot_contents::SlotContents,
+        outbox::{sent::backlog::Backlog, unpublished::before_slot::OldRows},
+    },
 };
 
 #[derive(Clone, Debug, Default)]
@@ -26,6 +29,8 @@ pub struct Survey {
     pub trial: SlotTrial,
     /// For a new slot: the lost slots of its group that have published the same rows.
     pub lost_twins: Vec<String>,
+    /// For a new slot: the tables whose unsent rows are requested.
+    pub unsent: Vec<Backlog>,
 }
 
 /// How far a temporary copy of the slot could be decoded with the configured publication.

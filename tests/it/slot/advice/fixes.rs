@@ -146,6 +146,7 @@ fixes! {
         AddOrderColumn: "check" tables::only_a_time_to_order_by;
         IndexOrderColumn: "check" tables::order_without_index;
         TuneAutovacuum: "check" tables::vacuumed_late;
+        IndexUnsent: "check" tables::unsent_without_index;
         IndexDelayed: "check" tables::delayed_without_index;
         DropDelayedColumn: "check" tables::delayed_with_a_computed_column;
 
@@ -165,6 +166,7 @@ fixes! {
         GrantRead: "recover" privileges::may_not_read;
         GrantCleanup: "check" privileges::may_not_delete;
         GrantCleanupSequence: "check" privileges::may_not_read_the_sequence;
+        GrantMarking: "check" privileges::may_not_mark;
         GrantDelayed: "check" privileges::may_not_move;
         GrantDelayedSequence: "check" privileges::may_not_number_moved_rows;
         GrantDump: "init" privileges::owner_may_not_dump;

@@ -8,7 +8,10 @@ use crate::{
     base::{error::Stop, table_name::TableName},
     postgres::{
         client::quote::literal,
-        outbox::presence::{RowLookup, RowSet},
+        outbox::{
+            presence::{RowLookup, RowSet},
+            unpublished::wanted::unless_marked,
+        },
         slot::{backfill::BackfillStart, horizon},
     },
     tools::{
@@ -84,7 +87,11 @@ impl UnseenRows {
 /// It can also select the last published rows, as after a publisher was killed. The slot then seems to lack rows, which only costs
 /// a backfill.
 pub fn conditions(case: Case<'_>, tables: &[RequestedTable<'_>]) -> Result<Vec<String>, Stop> {
-    tables.iter().map(|table| condition(case, table)).collect()
+    let of_table = |table: &RequestedTable<'_>| {
+        let since = condition(case, table)?;
+        Ok(unless_marked(table.reader, table.request.reason, &since))
+    };
+    tables.iter().map(of_table).collect()
 }
 
 fn condition(case: Case<'_>, table: &RequestedTable<'_>) -> Result<String, Stop> {

@@ -160,6 +160,12 @@ pub fn may_not_read_the_sequence(site: &mut Site) {
     run(site, &["GRANT ALL ON outbox TO OURS"]);
 }
 
+pub fn may_not_mark(site: &mut Site) {
+    super::tables::unsent_without_index(site);
+    let grant = "GRANT USAGE ON SCHEMA public TO OURS; GRANT SELECT ON outbox TO OURS";
+    run(site, &[GIVE_TABLE, grant]);
+}
+
 pub fn may_not_move(site: &mut Site) {
     with_delayed_table(site);
     run(site, &["ALTER TABLE later OWNER TO pg_monitor"]);

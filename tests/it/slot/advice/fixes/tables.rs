@@ -126,6 +126,14 @@ pub fn only_a_time_to_order_by(site: &mut Site) {
     running(site);
 }
 
+pub fn unsent_without_index(site: &mut Site) {
+    alter(site, "ALTER TABLE outbox ADD sent_at timestamptz");
+    site.walpost
+        .set("outbox.unsent", "sent_at IS NULL")
+        .set("outbox.mark_sent", "sent_at = now()");
+    running(site);
+}
+
 pub fn order_without_index(site: &mut Site) {
     site.walpost.set("cleanup.mode", "delete");
     alter(site, "ALTER TABLE outbox DROP CONSTRAINT outbox_pkey");
