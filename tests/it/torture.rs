@@ -20,6 +20,7 @@ mod kinds;
 mod lasting;
 mod layout;
 mod letters;
+mod marking;
 mod members;
 mod mix;
 mod observer;
@@ -430,6 +431,9 @@ fn settle(keepers: &mut [Keeper], observed: &mut [Observed]) -> (f64, i64) {
     if kinds.poison {
         letters = letters::close(scene, &mut keepers[0], history);
         drain(keepers, observed);
+    }
+    if kinds.mix.has(Feature::Marking) {
+        marking::finish(&mut keepers[0]);
     }
     for keeper in keepers {
         keeper.wait_roles();

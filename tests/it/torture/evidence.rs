@@ -50,6 +50,8 @@ pub struct Evidence {
     pub(super) ignored: HashSet<String>,
     /// Event id → the moment at which clean-up removed its row.
     removed: HashMap<String, Moment>,
+    /// Event id → the moment at which its row was marked as sent.
+    marked: HashMap<String, Moment>,
     /// Event id → the moment from which on the table lacked a later row of its key.
     followed_by_hole: HashMap<String, Moment>,
 }
@@ -145,6 +147,7 @@ impl Evidence {
             letters: letters(scene, &of_group),
             ignored: ignored(scene, &of_group),
             removed: removed(scene),
+            marked: marked(scene),
             followed_by_hole: followed_by_hole(scene),
         }
     }
@@ -209,6 +212,7 @@ impl Evidence {
         self.tell(&judged.verdict, history);
         self.judge_asked_for(history);
         self.judge_removed(&owed, history);
+        self.judge_marked(history);
         if let Some(text) = &judged.unfenced {
             history.found("not fenced", None, text.clone());
         }
@@ -289,6 +293,20 @@ impl Evidence {
                 let around = self.around(Some(id), history);
                 let text = format!("event {id} was not in Kafka when its row was removed{around}");
                 return history.found("removed early", Some(*at), text);
+            }
+        }
+    }
+
+    /// A row is marked only when the broker has its event. That holds in an accepted gap too.
+    fn judge_marked(&self, history: &History) {
+        let events = self.committed.iter().map(|event| &event.id);
+        for id in events.filter(|id| !self.ignored.contains(*id)) {
+            if let Some(at) = self.marked.get(id)
+                && self.first.get(id).is_none_or(|first| first > at)
+            {
+                let around = self.around(Some(id), history);
+                let text = format!("the broker lacked event {id} when its row was marked{around}");
+                return history.found("marked early", Some(*at), text);
             }
         }
     }
@@ -396,6 +414,19 @@ fn letters(scene: &Scene, of_group: &str) -> HashMap<String, Moment> {
 
 fn removed(scene: &Scene) -> HashMap<String, Moment> {
     let query = "SELECT event_id, floor(extract(epoch FROM at) * 1000)::bigint FROM public.removed";
+    moments(scene, query)
+}
+
+/// Only a run with marking has the table.
+fn marked(scene: &Scene) -> HashMap<String, Moment> {
+    if scene
+        .sql
+        .value("SELECT to_regclass('public.marked')::text")
+        .is_none()
+    {
+        return HashMap::new();
+    }
+    let query = "SELECT event_id, floor(extract(epoch FROM min(at)) * 1000)::bigint FROM public.marked GROUP BY event_id";
     moments(scene, query)
 }
 

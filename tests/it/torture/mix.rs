@@ -35,6 +35,8 @@ pub enum Feature {
     VersionGuard,
     /// The version guard with `version_gaps = "hold"`.
     HeldGaps,
+    /// The publishers mark rows as sent.
+    Marking,
 }
 
 const FORMATS: &[Feature] = &[
@@ -103,12 +105,13 @@ pub const CONSUMED_ROUTE_FAULTS: &str = "faults of the consumed route";
 const SERIES: u64 = 30;
 const CANDIDATES: usize = 300;
 
+/// The value of each axis, and then [`Marking`] or `Off`. That has no axis, so that it changes no seed's other features.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub struct Mix([Feature; AXES.len()]);
+pub struct Mix([Feature; AXES.len()], Feature);
 
 impl Mix {
     /// A run without `--mix`.
-    pub const NONE: Mix = Mix([Off; AXES.len()]);
+    pub const NONE: Mix = Mix([Off; AXES.len()], Off);
 
     pub fn of(seed: u64) -> Mix {
         let first = seed - (seed - 1) % SERIES;
@@ -137,7 +140,8 @@ impl Mix {
         let mut features = AXES.map(|axis| *dice.pick(axis));
         // scripts/torture starts RabbitMQ by the same rule.
         features[0] = if seed % 5 > 2 { RabbitMq } else { Kafka };
-        Mix(features)
+        let marks = seed.is_multiple_of(2) || seed.is_multiple_of(5);
+        Mix(features, if marks { Marking } else { Off })
     }
 
     fn is_allowed(&self) -> bool {
@@ -164,7 +168,7 @@ impl Mix {
     }
 
     pub fn has(self, feature: Feature) -> bool {
-        self.0.contains(&feature)
+        self.0.contains(&feature) || self.1 == feature
     }
 
     pub fn format(self) -> Feature {
@@ -190,7 +194,12 @@ impl Mix {
 
 impl fmt::Display for Mix {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let features: Vec<_> = self.0.iter().filter(|feature| **feature != Off).collect();
+        let features: Vec<_> = self
+            .0
+            .iter()
+            .chain([&self.1])
+            .filter(|feature| **feature != Off)
+            .collect();
         write!(f, "{features:?} without {:?}", self.left_out())
     }
 }
@@ -212,6 +221,10 @@ fn the_first_thirty_seeds_have_each_pair_of_features_that_can_meet() {
             assert_eq!(first.is_none(), is_excluded, "{a:?} and {b:?}");
             firsts.extend(first);
         }
+    }
+    for feature in AXES.concat() {
+        let meets = |mix: &Mix| mix.has(feature) && mix.has(Marking);
+        assert!(mixes.iter().any(meets), "{feature:?} and Marking");
     }
     let early = firsts.iter().filter(|first| **first < 10).count();
     println!("the first ten have {early} of {} pairs", firsts.len());

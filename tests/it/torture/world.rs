@@ -7,6 +7,7 @@ use super::{
     brokers::{self, Brokers, Sizes, Started},
     delayed, formats,
     kinds::Kinds,
+    marking,
     mix::{Feature, Mix},
     shards::{self, Share},
 };
@@ -205,6 +206,9 @@ impl World {
         note_transactions(&scene);
         if kinds.mix.is_on() {
             vary_rows(kinds.mix, &scene);
+        }
+        if kinds.mix.has(Feature::Marking) {
+            marking::configure(&scene, &mut walposts);
         }
         for share in shares {
             let slot = share.slot(&scene);

@@ -1,0 +1,45 @@
+//! Marking in a mixed run. No row is marked as sent before the broker has its event, unless an operator has ignored it.
+
+use std::{
+    thread::sleep,
+    time::{Duration, Instant},
+};
+
+use super::keeper::Keeper;
+use crate::harness::{Scene, Walpost};
+
+/// After a start, marking waits for the slot's first recorded position.
+const MARKS_WITHIN: Duration = Duration::from_secs(90);
+
+/// Adds the column and the two keys. Table `public.marked` notes when each row was marked, and outlasts clean-up.
+pub fn configure(scene: &Scene, walposts: &mut [Walpost]) {
+    scene.sql.run(
+        "ALTER TABLE public.outbox ADD COLUMN sent_at timestamptz;
+         CREATE INDEX ON public.outbox (seq) WHERE sent_at IS NULL;
+         CREATE TABLE public.marked (event_id uuid, at timestamptz);
+         CREATE FUNCTION public.note_mark() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN
+           INSERT INTO marked VALUES (NEW.event_id, NEW.sent_at); RETURN NULL; END $$;
+         CREATE TRIGGER note_mark AFTER UPDATE OF sent_at ON public.outbox FOR EACH ROW EXECUTE FUNCTION public.note_mark()",
+    );
+    for walpost in walposts {
+        walpost
+            .set("outbox.unsent", "sent_at IS NULL")
+            .set("outbox.mark_sent", "sent_at = clock_timestamp()")
+            .set("cleanup.where_is_constant", true);
+    }
+}
+
+/// Waits until some rows are marked, because the verdict would prove nothing otherwise.
+pub fn finish(keeper: &mut Keeper) {
+    let count = "SELECT count(*) FROM public.marked HAVING count(*) > 0";
+    let began = Instant::now();
+    while began.elapsed() < MARKS_WITHIN {
+        if let Some(rows) = keeper.ask(count) {
+            return println!("  {rows} rows were marked as sent");
+        }
+        keeper.look();
+        sleep(Duration::from_millis(200));
+    }
+    let text = format!("no row was marked as sent; {}", keeper.tell());
+    keeper.history.found("not marked", None, text);
+}
