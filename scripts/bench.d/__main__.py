@@ -21,6 +21,7 @@ import growth
 import headline
 import held_key
 import latency
+import marking
 import memory
 import pairs
 import rabbitmq
@@ -102,6 +103,7 @@ def main():
         "headline": (headline.run, headline.table),
         "held-key": (held_key.run, held_key.table),
         "latency": (latency.run, pairs.table),
+        "marking": (marking.run, marking.table),
         "memory": (memory.run, memory.table),
         "rabbitmq": (rabbitmq.run, rabbitmq.table),
         "resources": (resources.run, resources.table),

@@ -7,7 +7,7 @@ from typing import Any
 # The cases that compare builds, and those that can have distant servers.
 PAIRED = ["backfill", "catch-up", "consume", "dead-letters", "drain", "latency", "rabbitmq"]
 DISTANT = [*PAIRED, "memory", "steady"]
-CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "growth", "headline", "held-key", "resources", "scale", "service", "settings",
+CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "growth", "headline", "held-key", "marking", "resources", "scale", "service", "settings",
                 "unrelated"])
 PARTS = {
     "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
@@ -22,6 +22,7 @@ CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "exactly-once": {"rows": 200_000, "rate": 300, "seconds": 30, "warm-up": 15_000, "idle-wait": 2},
     "headline": {"rows": 200_000, "seconds": 15, "warm-up": 45_000, "idle-wait": 3},
     "held-key": {"postgres-round-trip": 10, "partitions": 1, "seconds": 120, "idle-wait": 3},
+    "marking": {"old": 5_000_000, "seconds": 30},
     "memory": {"seconds": 40},
     "service": {"seconds": 120, "runs": 1},
 }
@@ -86,7 +87,7 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "payload": (without(CASES, "audit", "catch-up", "consume", "held-key", "service"), 320, {"type": above_zero}),
     "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
-    "runs": (without(CASES, "cleanup", "growth", "held-key"), 3, {"type": above_zero}),
+    "runs": (without(CASES, "cleanup", "growth", "held-key", "marking"), 3, {"type": above_zero}),
     "peer": (list(PEERS), "none", {}),
     "against": ([*PAIRED, "audit", "exactly-once", "memory", "service"], None, {"type": program}),
     "property": (without(CASES, "growth", "rabbitmq"), [], {"type": pair, "action": "append"}),
@@ -95,8 +96,8 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "partitions": (without(CASES, "growth", "headline", "held-key", "rabbitmq", "service"), 8, {"type": above_zero}),
     "brokers": (without(PAIRED, "rabbitmq"), 1, {"type": int, "choices": [1, 3]}),
     "tls": (without(DISTANT, "rabbitmq"), False, {"action": "store_true"}),
-    "rate": (["cleanup", "exactly-once", "latency"], 1000, {"type": above_zero}),
-    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "memory", "service", "steady"], 15, {"type": above_zero}),
+    "rate": (["cleanup", "exactly-once", "latency", "marking"], 1000, {"type": above_zero}),
+    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "marking", "memory", "service", "steady"], 15, {"type": above_zero}),
     "warm-up": (["exactly-once", "headline", "latency"], 60_000, {"type": above_zero}),
     "no-consumer": (["latency"], False, {"action": "store_true"}),
     "batch": (["consume"], 10_000, {"type": above_zero}),
@@ -109,9 +110,9 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "stall": (["memory"], 60, {"type": above_zero}),
     "transactions": (["unrelated"], 200_000, {"type": above_zero}),
     "batch-job": (["unrelated"], 3_000_000, {"type": above_zero}),
-    "old": (["backfill", "cleanup"], 2_000_000, {"type": above_zero}),
+    "old": (["backfill", "cleanup", "marking"], 2_000_000, {"type": above_zero}),
     "audited": (["audit"], 5_000_000, {"type": above_zero}),
-    "idle-wait": (without(CASES, "audit", "cleanup", "growth", "memory", "backfill", "service"), 20, {"type": whole}),
+    "idle-wait": (without(CASES, "audit", "cleanup", "growth", "marking", "memory", "backfill", "service"), 20, {"type": whole}),
     "json": (CASES, None, {}),
     "plot": (["drain", "steady"], None, {}),
 }
