@@ -177,7 +177,7 @@ impl Outbox {
             Preset::Walpost => "seq".into(),
             Preset::Debezium => String::new(),
         });
-        self.complete_marking()?;
+        self = self.with_marking_checked()?;
         let fields = if self.expands_for_connect() {
             Fields::Drop
         } else {
@@ -189,7 +189,7 @@ impl Outbox {
     }
 
     /// Puts `unsent` and `mark_sent` on one line each, and refuses them where they cannot work.
-    fn complete_marking(&mut self) -> Result<(), String> {
+    fn with_marking_checked(mut self) -> Result<Outbox, String> {
         self.unsent = super::condition::normalised(&self.unsent).map_err(|why| {
             format!(
                 "`unsent` {why}: write one SQL condition, such as `unsent = \"sent_at IS NULL\"`"
@@ -204,7 +204,7 @@ impl Outbox {
         if self.marks_rows() && self.order_by.is_empty() {
             return Err("`unsent` needs `order_by`, because the unsent rows are published in that order: set it to a column that rises".into());
         }
-        Ok(())
+        Ok(self)
     }
 
     /// The publisher marks published rows as sent.
