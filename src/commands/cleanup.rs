@@ -24,6 +24,7 @@ use crate::{
                 vacuum::{self, Advice},
             },
             reader::Reader,
+            sent::refuse_unsent_before_slot,
         },
         slot::{
             bookkeeping, diagnosis::health, facts::Names, health::unmoved, query::query_facts,
@@ -89,7 +90,7 @@ pub async fn cleanup(config: &Config, env: &Env, options: &cli::Cleanup) -> anyh
         .await?;
         cleaner.check().await?;
         if options.before_slot {
-            cleaner.check_none_is_unsent().await?;
+            refuse_unsent_before_slot(&cleaner).await?;
         }
         cleaners.push((outbox, cleaner));
     }

@@ -25,14 +25,12 @@ use super::{
     read::{ReadError, Scope, TableReplaced, Walk},
     read_only,
     reader::Reader,
-    sent::{BEFORE_SLOT_FIX, Marker},
     table::Order,
 };
 use crate::{
     base::{error::Exit, problem::Problem},
     config::{Config, Outbox},
     core::wal::position::Lsn,
-    os::terminal::quantity,
     postgres::{
         client::{
             error::{OUR_ROLE, explain, row_security_fix},
@@ -154,6 +152,10 @@ impl Cleaner {
             verdict,
             event_id: event_id.map(str::to_owned),
         })
+    }
+
+    pub(super) fn reader(&self) -> &Reader {
+        &self.reader
     }
 
     fn client(&self) -> &Client {
@@ -283,26 +285,6 @@ impl Cleaner {
         match referring(self.client(), &self.name()).await? {
             Some(why) => Err(stop!(Exit::Usage, "{why}").into()),
             None => Ok(()),
-        }
-    }
-
-    /// Refuses to give up the rows from before the slot while one of them is unsent. Keeping only those would not do: once
-    /// the others are gone, all rows count as published.
-    pub async fn check_none_is_unsent(&self) -> anyhow::Result<()> {
-        let Some(marker) = Marker::of(&self.reader) else {
-            return Ok(());
-        };
-        self.record_coverage(true).await?;
-        match marker.count_before_slot().await? {
-            0 => Ok(()),
-            rows => Err(stop!(
-                Exit::Error,
-                "{} has {} from before the slot, so nothing was removed",
-                self.name(),
-                quantity(rows, "unsent row")
-            )
-            .with_fix(": ", BEFORE_SLOT_FIX)
-            .into()),
         }
     }
 

@@ -27,7 +27,7 @@ use anyhow::anyhow;
 use tokio_postgres::{Row, error::SqlState};
 
 use super::{
-    cleanup::{identifying_texts, use_role_path},
+    cleanup::{Cleaner, identifying_texts, use_role_path},
     read::ReadError,
     reader::Reader,
 };
@@ -37,6 +37,7 @@ use crate::{
         fix::{Fix, FixId, RunAs},
     },
     core::{record::mapping::Role, wal::position::Lsn},
+    os::terminal::quantity,
     postgres::{
         client::{
             error::{explain, without_data},
@@ -330,6 +331,26 @@ impl<'a> Marker<'a> {
         let name = self.reader.table().quoted();
         format!("cannot mark rows of {name} as sent")
     }
+}
+
+/// Refuses `cleanup --before-slot` while a row from before the slot is unsent. Keeping only those rows would not do: once the
+/// others are gone, all rows count as published.
+pub async fn refuse_unsent_before_slot(cleaner: &Cleaner) -> anyhow::Result<()> {
+    let Some(marker) = Marker::of(cleaner.reader()) else {
+        return Ok(());
+    };
+    cleaner.record_coverage(true).await?;
+    let rows = marker.count_before_slot().await?;
+    if rows == 0 {
+        return Ok(());
+    }
+    let stop = stop!(
+        Exit::Error,
+        "{} has {} from before the slot, so nothing was removed",
+        cleaner.reader().table().quoted(),
+        quantity(rows, "unsent row")
+    );
+    Err(stop.with_fix(": ", BEFORE_SLOT_FIX).into())
 }
 
 fn is_denied(error: &tokio_postgres::Error) -> bool {
