@@ -38,7 +38,7 @@ use crate::{
     tools::slot::{
         Setup,
         plan::{ReplacedTable, Survey},
-        stranded::{self, BackfillBounds},
+        stranded::{self, GivenUp},
     },
 };
 
@@ -66,21 +66,21 @@ impl<'a> Gatherer<'a> {
         case: Case<'a>,
     ) -> anyhow::Result<Self> {
         let horizons = find_horizons(setup, case).await?;
-        let gap = case.has_gap().then(|| BackfillBounds {
-            transaction: horizons.horizon().map(|horizon| horizon.xid),
-            time: match case.choice {
-                // A time before the gap gives up no row, because the backfill then includes the whole gap, even its
-                // backdated rows. Only a later time is a bound.
+        let given_up = GivenUp {
+            before_transaction: horizons.horizon().map(|horizon| horizon.xid),
+            before_time: match case.choice {
+                // A time before the gap gives up no row, because the backfill then includes the whole gap, even its backdated rows.
                 Choice::SinceTime(time) if !horizons.is_before_gap(time) => Some(time),
                 _ => None,
             },
-        });
+        };
         Ok(Gatherer {
             setup,
             config,
             case,
             horizons,
-            replaced_tables: stranded::search(setup, config, case.facts, gap).await?,
+            replaced_tables: stranded::search(setup, config, case.facts, case.has_gap(), given_up)
+                .await?,
         })
     }
 

@@ -240,7 +240,8 @@ impl Init<'_> {
             if plan::init::accepts_a_change(facts, self.setup.names()) {
                 survey.trial = try_decoding(self.setup, self.config, facts).await;
             }
-            survey.replaced = stranded::search(self.setup, self.config, facts, None).await?;
+            survey.replaced =
+                stranded::search(self.setup, self.config, facts, false, Default::default()).await?;
         }
         for (reader, outbox) in readers.unwrap_or_default().iter().zip(&self.config.outbox) {
             let first_row =

@@ -16,6 +16,11 @@
 //! A replaced table that was dropped cannot be read. It is reported if it may have had due rows.
 //!
 //! A published row can look due, for example after an UPDATE. It then counts as due, because publishing it again only repeats an event.
+//!
+//! # Example
+//!
+//! `outbox` leaves the publication, and gets row 7. A migration renames it to `outbox_old`, and creates an empty `outbox`. Row 7 is
+//! due, because it is of the gap. The slot never had it, and a backfill of the new `outbox` cannot read it. So it is stranded.
 
 mod comparison;
 
@@ -43,35 +48,37 @@ use crate::{
     },
 };
 
-/// Where the backfill of `recover` starts. A row of the gap is due only if it meets both bounds, because an operator
-/// who chooses a later start gives up the older rows.
-#[derive(Clone, Copy)]
-pub struct BackfillBounds {
-    /// The row was written by this transaction or a later one. `None`: no limit.
-    pub transaction: Option<u64>,
-    /// The row has this time, from `--since TIME`, or a later one. `None`: no limit.
-    pub time: Option<Timestamp>,
+/// The rows of the gap that the operator gives up by choosing a later start. They are not due.
+#[derive(Clone, Copy, Default)]
+pub struct GivenUp {
+    /// Those of the transactions before this one.
+    pub before_transaction: Option<u64>,
+    /// Those whose time is before this one.
+    pub before_time: Option<Timestamp>,
 }
 
 /// Returns the replaced tables that have stranded rows, or could not be checked. It takes at most half of `--timeout`, so that
 /// time is left to create a slot.
 ///
-/// `gap` is `None` if the slot is healthy, or if the operator accepts the publication and so says that no row is missing.
+/// `has_gap` is false if the slot is healthy, or if the operator accepts the publication and so says that no row is missing.
 pub async fn search(
     setup: &Setup,
     config: &Config,
     facts: &SlotFacts,
-    gap: Option<BackfillBounds>,
+    has_gap: bool,
+    given_up: GivenUp,
 ) -> anyhow::Result<Vec<ReplacedTable>> {
     let search = Search {
         setup,
         config,
         facts,
-        gap,
+        has_gap,
+        given_up,
         deadline: Instant::now() + setup.within().timeout / 2,
     };
     let names = setup.names();
     let mut replaced = Vec::new();
+    // A former table is one that the slot was recorded to publish. It is replaced if a configured table has its name now.
     for former in former_tables(facts, names) {
         if let Some(successor) = names.tables.iter().position(|it| it.table.is(&former.name))
             && let Some(stranded) = search.check_table(&former, successor).await?
@@ -90,7 +97,8 @@ struct Search<'a> {
     setup: &'a Setup,
     config: &'a Config,
     facts: &'a SlotFacts,
-    gap: Option<BackfillBounds>,
+    has_gap: bool,
+    given_up: GivenUp,
     deadline: Instant,
 }
 
@@ -102,14 +110,14 @@ impl Search<'_> {
         successor: usize,
     ) -> anyhow::Result<Option<StrandedRows>> {
         let backfill = self.backfill_with_unread_rows(&former.name);
-        let Some(today) = former.remains() else {
+        let Some(renamed) = former.remains() else {
             return self.check_dropped_table(backfill).await;
         };
-        let is_partition_of_configured_table = today.is_attached;
-        if is_partition_of_configured_table || (backfill.is_none() && self.gap.is_none()) {
+        let is_partition_of_configured_table = renamed.is_attached;
+        if is_partition_of_configured_table || (backfill.is_none() && !self.has_gap) {
             return Ok(None);
         }
-        let compared = self.compare_due_rows(&today.name, successor, backfill);
+        let compared = self.compare_due_rows(&renamed.name, successor, backfill);
         let why = match timeout_at(self.deadline, compared).await {
             Ok(Ok(found)) => return Ok(found),
             Ok(Err(error)) => format!("{error:#}"),
@@ -123,7 +131,8 @@ impl Search<'_> {
         &self,
         backfill: Option<&Backfill>,
     ) -> anyhow::Result<Option<StrandedRows>> {
-        if backfill.is_none() && !self.is_slot_lost_or_moved() {
+        let were_rows_of_gap_due = self.has_gap && self.is_slot_lost_or_moved();
+        if !were_rows_of_gap_due && backfill.is_none() {
             return Ok(None);
         }
         // After a restore from a dump every table has a new OID, and only seems to be dropped. A restore also voids the
@@ -142,8 +151,8 @@ impl Search<'_> {
         let replaced =
             OpenedTable::open(self.setup, self.config, self.facts, name, successor).await?;
         // If the table stayed in the publication of an intact slot, that slot delivers its rows of the gap.
-        let are_rows_of_gap_due = self.gap.is_some()
-            && (replaced.may_have_left_publication() || self.is_slot_lost_or_moved());
+        let are_rows_of_gap_due =
+            self.has_gap && (replaced.may_have_left_publication() || self.is_slot_lost_or_moved());
         if !are_rows_of_gap_due && backfill.is_none() {
             return Ok(None);
         }
@@ -152,8 +161,8 @@ impl Search<'_> {
         if let Some(backfill) = backfill {
             due.push(former_table::rest_of_backfill(&reader, backfill)?);
         }
-        if are_rows_of_gap_due && let Some(bounds) = self.gap {
-            due.push(self.rows_of_gap(&reader, bounds).await?);
+        if are_rows_of_gap_due {
+            due.push(self.rows_of_gap(&reader).await?);
         }
         replaced
             .find_stranded(&reader, &due.join(" OR "), backfill.is_some())
@@ -164,18 +173,18 @@ impl Search<'_> {
     ///
     /// Up to three transactions are known before which no row is due, so the newest of them is the bound. If none is known,
     /// the rows of all transactions are due.
-    async fn rows_of_gap(&self, reader: &Reader, bounds: BackfillBounds) -> anyhow::Result<String> {
+    async fn rows_of_gap(&self, reader: &Reader) -> anyhow::Result<String> {
         // The rows of older transactions are published.
         let mut first_due_xid = self.first_xid_of_gap(reader.client()).await?;
         // The operator may have given up older rows with `--since LSN`.
-        first_due_xid = first_due_xid.max(bounds.transaction);
+        first_due_xid = first_due_xid.max(self.given_up.before_transaction);
         // An intact slot has all rows from before the table left the publication.
         if !self.is_slot_lost_or_moved() {
             first_due_xid =
                 first_due_xid.max(self.facts.state.oldest_xid_that_publication_may_miss());
         }
         let by_transaction = first_due_xid.map_or("true".into(), horizon::written_since);
-        Ok(match bounds.time {
+        Ok(match self.given_up.before_time {
             Some(time) => format!("{by_transaction} AND {}", reader.table().since_time(time)?),
             None => by_transaction,
         })
@@ -199,6 +208,6 @@ impl Search<'_> {
     /// Returns whether the slot lacks events even of the tables that never left the publication.
     fn is_slot_lost_or_moved(&self) -> bool {
         let is_moved = check_not_moved(self.facts, self.setup.names()).is_err();
-        self.gap.is_some() && (!is_slot_readable(self.facts) || is_moved)
+        !is_slot_readable(self.facts) || is_moved
     }
 }

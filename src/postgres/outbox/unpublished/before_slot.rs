@@ -21,12 +21,15 @@ use crate::postgres::{
 #[derive(Clone, Debug)]
 pub struct OldRows {
     pub table: String,
-    /// The SQL condition for these rows. `None`: the values of `order_by` cannot show whether there are any.
+    /// The SQL condition for these rows, by which the operator can remove them. `None`: the highest removed value of `order_by` is
+    /// not known, so there may be no such row.
     pub condition: Option<String>,
 }
 
-/// Checks whether the row with the value `first` of `order_by` is older than both the slot and a removed row. An unknown
-/// bound counts as met. `keep`: how long clean-up leaves a row.
+/// Checks whether the row with the value `first` of `order_by` is older than both the slot and a removed row. What is not known
+/// counts as true.
+///
+/// `keep` is how long clean-up leaves a row. If `order_by` is a time, the highest removed value follows from it.
 pub async fn find_old_rows(
     reader: &Reader,
     slot: &str,
@@ -35,6 +38,8 @@ pub async fn find_old_rows(
 ) -> anyhow::Result<Option<OldRows>> {
     let order_by = reader.order_by().quoted();
     let up_to = |highest: &String| format!("{order_by} <= {}", literal(highest));
+    // There is one of these for the table, and one for each partition that was attached with rows. Each has the highest value of
+    // the rows that were there before, and the highest value that clean-up has removed.
     for removal in records::removals(reader, slot, keep).await? {
         let is_before_slot = match &removal.earlier_rows {
             EarlierRows::None => continue,
@@ -55,7 +60,6 @@ pub async fn find_old_rows(
         };
         let is_first_old = format!("{order_by} = {} AND {is_old}", literal(first));
         if read::has_row(reader, &is_first_old).await? {
-            // Without the highest removed value, the condition may select rows that do no harm.
             let condition = removal.removed_to.is_some().then_some(is_old);
             return Ok(Some(OldRows { table, condition }));
         }

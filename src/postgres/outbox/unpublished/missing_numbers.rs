@@ -7,6 +7,9 @@
 //!
 //! At the horizon the sequence stood at 10, and now it stands at 15. The table has rows 11, 12 and 15. So at most two rows
 //! were deleted since the horizon: 13 and 14.
+//!
+//! A transaction that was open at the horizon may have taken its number before it. If row 8 is of such a transaction, the count
+//! begins at 8 instead of 11. If that row was deleted, nothing leads to it, so [`has_holes_before`] looks at those numbers too.
 
 use tokio_postgres::types::Type;
 
@@ -22,16 +25,15 @@ use crate::{
             reader::Reader,
             search::FoundRows,
         },
-        slot::horizon::Horizon,
+        slot::horizon::{self, Horizon},
     },
 };
 
 /// At most this many ranges of missing numbers are listed.
 const LISTED_RANGES: usize = 20;
 
-/// A transaction that was open at a horizon can have a row below the horizon's number. The search for the lowest such row walks down
-/// until it meets a range without recent rows. It begins this far above that number, so that it need not walk through a long gap,
-/// and its ranges have grown large by the time they reach that number.
+/// The search for the lowest recent row walks down the table. It begins at most this far above the horizon's number, because the
+/// rows further up are all recent.
 const SEARCHED_ABOVE_HORIZON: i64 = 50_000;
 
 #[derive(Clone, Debug)]
@@ -89,18 +91,17 @@ pub async fn since(
         .and_then(|it| it.number(sequence.oid))
         .filter(is_valid);
     let highest_row = highest_number(reader).await?;
-    let edge = find_edge(reader, horizon, at_horizon, highest_row).await?;
     let removed_to = records::highest_removed_number(reader)
         .await?
         .filter(is_valid);
+    let first_recent = find_first_recent_row(reader, horizon, at_horizon, highest_row).await?;
+    let edge = read_edge(reader, first_recent).await?;
 
-    // The count begins after the horizon's number. Without that, it begins at the last row from before the horizon. That row exists,
-    // so it adds nothing to the count.
+    // Without the horizon's number, the last older row shows where the new numbers begin. It exists, so it adds nothing to the count.
     let known_start = at_horizon.map(|number| number + 1).or(edge.last_older);
-    // A transaction that was open at the horizon may have taken its number before it.
-    let from = lowest([known_start, edge.first_recent]);
+    let first_unpublished = lowest([known_start, edge.first_recent]);
     // The rows that clean-up has removed were published, so the count begins after them.
-    let from = highest([from, removed_to.map(|number| number + 1)]);
+    let from = highest([first_unpublished, removed_to.map(|number| number + 1)]);
     let to = highest([highest_row, sequence.last, at_horizon]);
     let Some((from, to)) = from.zip(to) else {
         return Ok(Err("the table is empty".into()));
@@ -123,37 +124,61 @@ fn highest<const N: usize>(numbers: [Option<i64>; N]) -> Option<i64> {
     numbers.into_iter().flatten().max()
 }
 
-/// The numbers on both sides of the place where the rows since a horizon begin.
-struct Edge {
-    /// The highest number below `first_recent` that has a row.
-    last_older: Option<i64>,
-    /// The lowest number of a row that was written since the horizon.
-    first_recent: Option<i64>,
+/// Returns whether a number below those that were `counted` has no row, although a transaction that was open at the horizon may
+/// have taken it. Such a number is usually of a published row or a rollback, so it is no reason to report a loss.
+pub async fn has_holes_before(
+    reader: &Reader,
+    horizon: &Horizon,
+    counted: &MissingNumbers,
+) -> anyhow::Result<bool> {
+    // This horizon is older than each transaction that was open at the given one.
+    let earlier = horizon::written_before(reader.client(), horizon.xid).await?;
+    let (Some(earlier), Ok(sequence)) = (earlier, counting_sequence(reader).await?) else {
+        return Ok(false);
+    };
+    let removed_to = records::highest_removed_number(reader).await?;
+    let Some(last_older) = highest([earlier.number(sequence.oid), removed_to]) else {
+        return Ok(false);
+    };
+    Ok(count(reader, last_older + 1, counted.from - 1)
+        .await?
+        .missing
+        > 0)
 }
 
-async fn find_edge(
+/// Returns the lowest row that is *recent*: by its `xmin`, it may have committed after the horizon. Without a horizon, all rows are.
+async fn find_first_recent_row(
     reader: &Reader,
     horizon: Option<&Horizon>,
     at_horizon: Option<i64>,
     highest_row: Option<i64>,
-) -> anyhow::Result<Edge> {
+) -> anyhow::Result<Option<ReadFrom>> {
+    let Some(horizon) = horizon else {
+        return Ok(Some(ReadFrom::First));
+    };
     let search_from = at_horizon
         .map(|number| number.saturating_add(SEARCHED_ABOVE_HORIZON))
         .filter(|number| Some(*number) < highest_row)
         .map(|number| ReadFrom::At(number.to_string()));
-    let first_recent = match horizon {
-        Some(horizon) => extend_down(reader, search_from, &horizon.is_recent()).await?,
-        None => Some(ReadFrom::First),
-    };
-    let is_recent = match first_recent {
+    extend_down(reader, search_from, &horizon.is_recent()).await
+}
+
+/// The numbers on both sides of the place where the recent rows begin.
+struct Edge {
+    last_older: Option<i64>,
+    first_recent: Option<i64>,
+}
+
+async fn read_edge(reader: &Reader, first_recent_row: Option<ReadFrom>) -> anyhow::Result<Edge> {
+    let is_from_there_on = match first_recent_row {
         Some(ReadFrom::Nulls) | None => "false".into(),
         Some(first) => first.condition(reader.order_by()),
     };
     let n = reader.order_by().quoted();
     let table = reader.table().quoted();
     let text = format!(
-        "SELECT (SELECT max({n}) FROM {table} WHERE NOT ({is_recent}))::int8 AS last_older,
-           (SELECT min({n}) FROM {table} WHERE {is_recent})::int8 AS first_recent"
+        "SELECT (SELECT max({n}) FROM {table} WHERE NOT ({is_from_there_on}))::int8 AS last_older,
+           (SELECT min({n}) FROM {table} WHERE {is_from_there_on})::int8 AS first_recent"
     );
     let row = reader.read_one(&text).await?;
     Ok(Edge {

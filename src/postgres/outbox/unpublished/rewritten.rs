@@ -2,13 +2,14 @@
 //!
 //! An UPDATE, `ALTER COLUMN … TYPE` or pg_repack gives a row a new `xmin`, so it looks unpublished beside any horizon.
 //! But the row keeps its value of `order_by` and its time. It counts as *rewritten* if those are much older than the
-//! transaction in its `xmin`:
+//! transaction in its `xmin`. There are two tests, and each uses only what was recorded before that transaction:
 //!
-//! | known from before that transaction | the row is rewritten if |
-//! |---|---|
-//! | The highest `order_by` of the rows that are older than the slot, from `walpost.covered` | Its value is not above that |
-//! | Otherwise the last number of the sequence of `order_by`, from `walpost.mark` | Its number is far below that, or not above the removed ones |
-//! | Otherwise only a time, from `walpost.mark` | It and the next rows all have times from over a day before that |
+//! 1. Its value is among those of the rows that are older than the slot. `walpost.covered` has the highest of them.
+//! 2. If `order_by` has a sequence: its number is far below the sequence's last one, which `walpost.mark` has, or among the numbers
+//!    of the rows that clean-up has removed. Without a sequence: it and the next rows have times from over a day earlier.
+//!
+//! For example, the sequence stood at 50,000 before transaction 70, and row 12 has that transaction in its `xmin`. An insert would
+//! have got a number above 50,000, so transaction 70 has only updated the row.
 //!
 //! This is only evidence, because an application may insert a low number late. So the caller asks the operator, and skips no row.
 
@@ -124,15 +125,11 @@ async fn is_older_than_slot(
     sequence: Option<&Sequence>,
 ) -> anyhow::Result<bool> {
     for bound in records::bounds_recorded_before(reader, slot, xid).await? {
-        // After a restart of the sequence, new rows get the old numbers.
-        let number = bound
-            .highest
-            .parse()
-            .ok()
-            .filter(|_| bound.column == reader.order_by().name);
-        if sequence
-            .zip(number)
-            .is_some_and(|(sequence, number)| has_restarted(sequence, number))
+        // After a restart of the sequence, new rows get the old numbers, so the bound says nothing.
+        if let Some(sequence) = sequence
+            && bound.column == reader.order_by().name
+            && let Ok(number) = bound.highest.parse()
+            && has_restarted(sequence, number)
         {
             continue;
         }

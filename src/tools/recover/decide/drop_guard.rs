@@ -10,8 +10,9 @@
 //! | Any other | Refuses, unless `--accept-gap` is given |
 //!
 //! A *restore in place*, such as `pg_restore --clean`, drops the publication and the tables, and creates them again. No publisher
-//! can pass the WAL that was written in between, so nothing can decode the rest of the slot. The restore must not need `--force`.
-//! So the server's statistics replace all other proof there: they show that the tables still have each row.
+//! can pass the WAL that was written in between, so nothing can decode the rest of the slot. The restore must not need `--force`,
+//! although it has replaced the tables, and their numbers may have holes. So there the server's statistics are the only proof. They
+//! show that the tables still have each row.
 //!
 //! **This takes a risk: a logical message that was emitted after the restore is lost.** The warning says so, and the manual tells
 //! the operator to keep the application stopped.
@@ -53,12 +54,20 @@ pub(super) fn cost_of_dropping(case: Case<'_>, evidence: &Evidence) -> Option<Co
         names.slot, names.publication
     );
     let warning = Cost::new(CostKind::Events, what);
-    let has_publisher_stopped_at_missing_publication = facts.state.missed_after().is_some();
-    if evidence.is_intact_since_restore && has_publisher_stopped_at_missing_publication {
+    if is_drained_after_restore_in_place(case, evidence) {
         return Some(warning);
     }
     let refusal = warning.instead(way_to_save_events(case, evidence));
     Some(case.choice.waive_if_accepted(refusal))
+}
+
+/// Returns whether a publisher has taken all events from before a restore in place, and the tables have all rows from after it.
+fn is_drained_after_restore_in_place(case: Case<'_>, evidence: &Evidence) -> bool {
+    // A publisher records this LSN when it stops at a change that was written while the publication did not exist.
+    let where_publisher_has_stopped = case.facts.state.missed_after();
+    where_publisher_has_stopped.is_some()
+        && evidence.slot.only_copies == 0
+        && evidence.is_intact_since_restore
 }
 
 /// Returns whether a backfill can read every unpublished event, even those in a part of the slot that was not decoded.
@@ -77,16 +86,15 @@ fn is_no_row_deleted(case: Case<'_>, evidence: &Evidence) -> bool {
     if case.choice == Choice::AcceptGap || !evidence.deleted_rows.is_empty() {
         return false;
     }
-    // After a restore nothing says at which number the count should begin, so the numbers below the table's lowest row are
-    // uncounted. The server's statistics then show that none of those was deleted.
+    // The count can leave out some numbers, and always does after a restore. The server's statistics can then stand in for it.
     !evidence.has_uncounted_rows || evidence.is_intact_since_restore
 }
 
-/// A backfill reads a former table only if that has become a partition of a configured one.
+/// A backfill reads a former table only if that has been attached to a configured one as a partition.
 fn has_former_table_outside_backfill(case: Case<'_>) -> bool {
     let former = former_tables(case.facts, case.names);
-    let mut existing = former.iter().filter_map(|table| table.remains());
-    existing.any(|table| !table.is_attached)
+    let mut not_dropped = former.iter().filter_map(|table| table.remains());
+    not_dropped.any(|table| !table.is_attached)
 }
 
 /// Returns how to save the events of a slot that cannot be decoded to its end.

@@ -16,7 +16,7 @@ pub struct Evidence {
     pub slot: SlotEvidence,
     /// One cost for each table that may have lost rows of the gap by a DELETE, or that cannot be checked for it.
     pub deleted_rows: Vec<Cost>,
-    /// The check for deleted rows could not cover the oldest or the newest rows of a table.
+    /// The check for deleted rows could not cover all rows of a table that may be unpublished.
     pub has_uncounted_rows: bool,
     /// The database was restored from a dump, and the server's statistics prove that the tables still have each row that was
     /// inserted since. Only read if the slot was not decoded to its end.

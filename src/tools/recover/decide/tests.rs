@@ -290,7 +290,7 @@ fn no_plan_destroys_or_passes_what_may_be_an_only_copy_unless_the_operator_insis
             && evidence.deleted_rows.is_empty()
             && (!evidence.has_uncounted_rows || is_restored);
         let is_gone = !case.facts.slot_has_wal()
-            || (is_restored && case.facts.state.missed_after().is_some());
+            || (is_restored && case.facts.state.missed_after().is_some() && slot.only_copies == 0);
         let may_have_only_copy = has_only_copy || !(is_checked_in_slot || is_checked_in_table);
         assert!(
             !(is_dropped && has_only_copy && is_checked_in_slot),

@@ -36,6 +36,8 @@ struct CheckedTable {
     name: String,
     /// `None`: its numbers show nothing.
     numbers: Option<MissingNumbers>,
+    /// A transaction that was open at the gap's beginning may have taken a lower number, which has no row.
+    has_holes_before_numbers: bool,
     finding: Finding,
     /// The finding in words.
     text: String,
@@ -75,8 +77,10 @@ impl DeletedRows {
 
     /// Returns whether the numbers of a table do not cover the whole gap.
     pub fn has_uncounted_rows(&self) -> bool {
-        let mut counts = self.0.iter().flat_map(|table| &table.numbers);
-        counts.any(|numbers| !numbers.has_both_ends())
+        self.0.iter().any(|table| {
+            let lacks_an_end = table.numbers.as_ref().is_some_and(|it| !it.has_both_ends());
+            lacks_an_end || table.has_holes_before_numbers
+        })
     }
 
     /// Returns a line for each table in which no deleted row was found.
@@ -123,9 +127,16 @@ impl CheckedTable {
                 since.unwrap_or_default()
             );
         }
+        let has_holes_before_numbers = match (horizons.horizon(), &numbers) {
+            (Some(horizon), Some(numbers)) => {
+                missing_numbers::has_holes_before(reader, horizon, numbers).await?
+            }
+            _ => false,
+        };
         Ok(CheckedTable {
             name,
             numbers,
+            has_holes_before_numbers,
             finding,
             text,
         })

@@ -18,7 +18,7 @@ use crate::{
             backfill::BackfillRequest,
             bookkeeping::{self, write_error},
             facts::SlotFacts,
-            hand_over::record_turn as record_active_shards,
+            hand_over,
             publication::covers as check_publication_covers_tables,
             sequence,
         },
@@ -45,10 +45,15 @@ pub async fn prepare(
     }
     check_publication_covers_tables(&prepared, setup.names())?;
     record_replaced_tables(setup, &prepared).await?;
-    // While the number of shards changes, a table has two sets of slots, and only one of them may publish. An earlier
-    // release did not record which, so it is inferred from the slots now, before this command changes one.
-    record_active_shards(setup.client(), setup.names(), &prepared).await?;
+    // This must come before the command changes a slot, because it goes by the slots as they are.
+    record_active_shards(setup, &prepared).await?;
     Ok(prepared)
+}
+
+/// Several slots, called *shards*, can share the rows of one table. While their number is being changed, the old and the new shards
+/// both exist, and only one set may publish. This records which one does. A table with one slot is the simplest such set.
+async fn record_active_shards(setup: &Setup, facts: &SlotFacts) -> anyhow::Result<()> {
+    hand_over::record_turn(setup.client(), setup.names(), facts).await
 }
 
 /// Records each table that has taken the name of another one. Clean-up and dead letters then no longer compare the former
@@ -71,7 +76,7 @@ pub async fn record_ready(setup: &Setup, planned: &SlotFacts, at: Lsn) -> anyhow
     let store = setup.store();
     let finished = store.finish_creation(&facts, setup.names(), at);
     finished.await.map_err(write_error)?;
-    record_active_shards(setup.client(), setup.names(), &facts).await
+    record_active_shards(setup, &facts).await
 }
 
 /// Records a slot that stays at `at` as ready, and requests the backfills. `planned`: the facts with which it was inspected.
@@ -100,16 +105,18 @@ pub async fn keep_slot(
     kept.await.map_err(write_error)
 }
 
-/// Records today's publication for a slot that has all rows of these `requests`. `planned`: the facts with which it was inspected.
+/// Records today's publication for a slot that needs no backfill. `planned`: the facts with which it was inspected.
+///
+/// The slot was found to have all rows of the `fulfilled` requests. Clean-up is told so, and may then remove those rows in time.
 pub async fn resume_slot(
     setup: &Setup,
     planned: &SlotFacts,
-    requests: &[BackfillRequest],
+    fulfilled: &[BackfillRequest],
 ) -> anyhow::Result<()> {
     let facts = check_and_complete_slot(setup, planned).await?;
     let may_lack_rows = false;
     let store = setup.store();
-    let recorded = store.record_publication(&facts, setup.names(), may_lack_rows, requests);
+    let recorded = store.record_publication(&facts, setup.names(), may_lack_rows, fulfilled);
     recorded.await.map_err(write_error)
 }
 

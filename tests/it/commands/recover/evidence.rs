@@ -214,6 +214,33 @@ fn after_a_restore_in_place_the_slot_is_dropped_only_if_no_row_has_left_the_tabl
 }
 
 #[test]
+fn a_deleted_row_whose_number_is_older_than_the_horizon_keeps_an_undecoded_slot() {
+    // A transaction in any database would hold the horizon back.
+    let cluster = Cluster::start("autovacuum = off");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let walpost = scene.ready(1);
+    scene.insert("a", 1);
+    leave_horizon(&scene, &walpost);
+    let open = Sql::new(scene.server.superuser(&scene.tag));
+    open.run("BEGIN; SELECT pg_current_xact_id(), nextval('outbox_seq_seq')");
+    leave_horizon(&scene, &walpost);
+    scene.sql.run(&format!("DROP PUBLICATION {}", scene.tag));
+    scene.insert("b", 1);
+    scene.sql.run(&format!(
+        "CREATE PUBLICATION {} FOR TABLE outbox WITH (publish = 'insert')",
+        scene.tag
+    ));
+    open.run(
+        "INSERT INTO outbox (seq, aggregate_type, aggregate_id, event_type, payload) OVERRIDING SYSTEM VALUE
+           VALUES (2, 'order', 'a', 'x', '{}');
+         DELETE FROM outbox WHERE seq = 2; COMMIT",
+    );
+    walpost
+        .command(&["recover"])
+        .expect(4, &["only this one has"]);
+}
+
+#[test]
 fn a_copied_table_is_neither_published_unasked_nor_cleaned_up() {
     let scene = Scene::new();
     scene.create_table("jsonb");
