@@ -157,7 +157,7 @@ impl Chosen {
     async fn first(&self, reader: &Reader) -> anyhow::Result<Option<String>> {
         let column = format!("{} AS n", order(reader));
         // OFFSET keeps the planner from trying the whole index of `order_by` for an early hit.
-        let select = "SELECT (SELECT n FROM (SELECT n FROM wanted OFFSET 0) AS r ORDER BY 1 LIMIT 1)::text AS first";
+        let select = "SELECT (SELECT n FROM (SELECT n FROM range_rows OFFSET 0) AS r ORDER BY 1 LIMIT 1)::text AS first";
         let mut walk = Walk::new(reader, self.scope.clone(), Direction::Up);
         while let Some(row) = walk.aggregate(&column, select).await? {
             if let Some(first) = row.try_get("first")? {

@@ -326,7 +326,7 @@ impl Cleaner {
                count(*) FILTER (WHERE verdict = 'before_slot' AND walpost.writer(written_by) < published_xid::text::pg_catalog.xid8) AS passed,
                count(*) FILTER (WHERE verdict = 'no_event') AS no_event
              FROM (SELECT CASE WHEN o.is_event THEN {verdict} ELSE 'no_event' END AS verdict, o.written_by, p.published_xid
-               FROM wanted AS o LEFT JOIN {proof} ON p.partition = o.part OFFSET 0) AS r",
+               FROM range_rows AS o LEFT JOIN {proof} ON p.partition = o.part OFFSET 0) AS r",
             verdict = verdict_sql(reader, self.oid, &self.limits, "o.written_by, o.order_text, o.id_text"),
             proof = self.proof(),
         );

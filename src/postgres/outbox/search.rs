@@ -183,7 +183,7 @@ impl Total {
             "SELECT count(*) FILTER (WHERE is_selected) AS rows, count(*) FILTER (WHERE has_null) AS nulls,
                count(*) FILTER (WHERE has_value) AS with_value, array_agg(n::text) FILTER (WHERE has_value AND has_room) AS listed,
                ({lowest})::text AS lowest, ({highest})::text AS highest
-             FROM (SELECT *, is_selected AND n IS NOT NULL AS has_value, {has_room} AS has_room FROM wanted) AS r"
+             FROM (SELECT *, is_selected AND n IS NOT NULL AS has_value, {has_room} AS has_room FROM range_rows) AS r"
         )
     }
 

@@ -110,7 +110,7 @@ impl Selection {
             "({}) IS TRUE AS is_event",
             self.reader.table().events("true")
         );
-        let select = "SELECT bool_or(is_event) AS has_event FROM wanted";
+        let select = "SELECT bool_or(is_event) AS has_event FROM range_rows";
         let mut walk = Walk::to_the_end(
             &self.reader,
             Scope::all(self.has_key.clone(), self.is_quick),

@@ -129,6 +129,7 @@ async fn find_clues(
     };
     // A transaction that was open at the horizon may have written rows before the horizon's own time, so an earlier time
     // is looked up. That is needless if the horizon is that of the slot's creation, which waits for all open transactions.
+    // An unfinished backfill may be older than the present slot, so that shortcut does not hold for it.
     let slot_created_at = case.facts.state.begins_at();
     let is_horizon_of_slot_creation = slot_created_at.is_some_and(|lsn| horizon.lsn <= lsn);
     let time = if is_horizon_of_slot_creation && !was_requested_before {

@@ -44,7 +44,7 @@ async fn first_values(
     let n = reader.order_by().quoted();
     let column = format!("{n} AS n");
     let select = format!(
-        "SELECT array(SELECT n::text FROM wanted ORDER BY wanted.n {} LIMIT {SAMPLE_ROWS}) AS found",
+        "SELECT array(SELECT n::text FROM range_rows ORDER BY range_rows.n {} LIMIT {SAMPLE_ROWS}) AS found",
         direction.keyword()
     );
     let mut walk = Walk::new(reader, scope, direction);

@@ -160,7 +160,7 @@ impl<'a> Walk<'a> {
 
     /// Returns whether any row is wanted.
     pub async fn any(mut self) -> Result<bool, ReadError> {
-        let select = "SELECT EXISTS (SELECT FROM wanted) AS has_rows";
+        let select = "SELECT EXISTS (SELECT FROM range_rows) AS has_rows";
         while let Some(row) = self.aggregate("1", select).await? {
             if row.try_get("has_rows")? {
                 return Ok(true);
@@ -172,7 +172,7 @@ impl<'a> Walk<'a> {
     pub async fn count(mut self) -> Result<u64, ReadError> {
         let mut rows = 0;
         while let Some(row) = self
-            .aggregate("1", "SELECT count(*) AS rows FROM wanted")
+            .aggregate("1", "SELECT count(*) AS rows FROM range_rows")
             .await?
         {
             rows += row.try_get::<_, i64>("rows")?.unsigned_abs();
@@ -181,7 +181,7 @@ impl<'a> Walk<'a> {
     }
 
     /// Runs `select` for the next range; `None` after the last one. `select` returns one row. It reads
-    /// relation `wanted`, which has the range's wanted rows with these `columns`.
+    /// relation `range_rows`, which has the range's wanted rows with these `columns`.
     pub async fn aggregate(
         &mut self,
         columns: &str,
@@ -211,13 +211,13 @@ impl<'a> Walk<'a> {
         let filter = &self.scope.filter;
         match part {
             Part::Undivided(among) => format!(
-                "WITH wanted AS NOT MATERIALIZED (SELECT {columns} FROM {source} WHERE {among} AND ({filter}))
+                "WITH range_rows AS NOT MATERIALIZED (SELECT {columns} FROM {source} WHERE {among} AND ({filter}))
                  SELECT *, NULL::text AS edge FROM ({select}) AS answer"
             ),
             Part::Divisible(among) => format!(
                 "WITH scanned (sort_value, is_wanted) AS MATERIALIZED (SELECT {n}, ({filter}), {columns} FROM {source}
                      WHERE {among} ORDER BY 1 {direction} FETCH FIRST {rows} ROWS WITH TIES),
-                   wanted AS NOT MATERIALIZED (SELECT * FROM scanned WHERE is_wanted)
+                   range_rows AS NOT MATERIALIZED (SELECT * FROM scanned WHERE is_wanted)
                  SELECT *, (SELECT sort_value FROM scanned ORDER BY 1 {direction} OFFSET {rows} - 1 LIMIT 1)::text AS edge
                  FROM ({select}) AS answer",
                 n = self.reader.order_by().quoted(),

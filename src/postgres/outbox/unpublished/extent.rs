@@ -25,8 +25,13 @@ use crate::{
     },
 };
 
-/// As the condition for the first row, this accepts any row.
-const ANY_ROW: &str = "true";
+/// Which rows of a range a [`Pass`] counts.
+enum Phase {
+    /// The first row is still sought, by this SQL condition. Only the rows from there on count.
+    Seeking(String),
+    /// The first row is known, so all further rows count.
+    Counting,
+}
 
 /// The rows of a backfill.
 pub struct Extent {
@@ -43,15 +48,14 @@ pub async fn count(reader: &Reader, wanted: Wanted) -> anyhow::Result<u64> {
 /// Counts the rows of a backfill whose first row is known.
 pub async fn count_from(reader: &Reader, first: &ReadFrom, wanted: Wanted) -> anyhow::Result<u64> {
     let mut pass = Pass::beginning_at(reader, first, wanted)?;
-    pass.counts_from = ANY_ROW.into();
+    pass.phase = Phase::Counting;
     pass.count().await
 }
 
 /// Finds the first wanted row and counts the rows from there on. It reads each row once.
 pub struct Pass<'a> {
     reader: &'a Reader,
-    /// The SQL condition for the row from which on a range is counted: a wanted row, and once that is found, [`ANY_ROW`].
-    counts_from: String,
+    phase: Phase,
     /// The SQL condition for the wanted rows whose `order_by` is NULL. `None` once they are counted.
     nulls: Option<String>,
     /// Reads the rows that have a value of `order_by`.
@@ -74,14 +78,15 @@ impl<'a> Pass<'a> {
         };
         let mut scope = Scope::events(reader, values);
         if wanted.reason == Reread::Unsent {
-            // This backfill leaves out the marked rows after its first row too. The others should have an index.
+            // `init` has asked for the rows that a polling relay has left unsent. This backfill alone skips the sent rows after its
+            // first one. The manual has the operator create an index of the unsent rows, so one statement should be quick.
             scope.filter = unless_marked(reader, wanted.reason, &scope.filter);
             scope.is_quick = reader.shape().mapping.unsent.is_some();
         }
         Ok(Pass {
             reader,
             is_whole_table: *start == ReadFrom::First && !scope.is_quick,
-            counts_from: wanted_rows(reader, wanted)?,
+            phase: Phase::Seeking(wanted_rows(reader, wanted)?),
             nulls: Some(wanted_nulls(reader, wanted)?),
             walk: Walk::to_the_end(reader, scope),
             extent: None,
@@ -92,8 +97,12 @@ impl<'a> Pass<'a> {
     /// Reads one range, so that the caller can limit the time of each. `false`: none was left.
     pub async fn step(&mut self) -> anyhow::Result<bool> {
         let reader = self.reader;
-        let range_rows = self.walk.next_rows();
-        let found = if let Some(scanned) = scan(reader, &mut self.walk, &self.counts_from).await? {
+        let rows_in_range = self.walk.next_rows();
+        let may_be_first = match &self.phase {
+            Phase::Seeking(is_wanted) => is_wanted,
+            Phase::Counting => "true",
+        };
+        let found = if let Some(scanned) = scan(reader, &mut self.walk, may_be_first).await? {
             scanned.extent
         } else if let Some(nulls) = self.nulls.take() {
             scan_nulls(reader, &nulls).await?
@@ -102,13 +111,13 @@ impl<'a> Pass<'a> {
         };
         if let Some(Extent { start, rows }) = found {
             self.extent.get_or_insert(Extent { start, rows: 0 }).rows += rows;
-            self.counts_from = ANY_ROW.into();
+            self.phase = Phase::Counting;
         }
         if self.is_whole_table && self.progress.is_none() && !self.walk.is_done() {
             self.progress = Some(LongRead::of_whole_table(reader).await);
         }
         if let Some(progress) = &mut self.progress {
-            progress.add(range_rows);
+            progress.add(rows_in_range);
         }
         Ok(true)
     }
@@ -137,25 +146,25 @@ impl<'a> Pass<'a> {
 
 /// What one range holds.
 pub(super) struct Scanned {
-    /// Its lowest wanted event, and the number of its events from there on.
+    /// Its first event that meets the condition, and the number of its events from there on.
     pub extent: Option<Extent>,
     pub events: u64,
 }
 
-/// Reads the next range of a walk; `None` after the last one.
+/// Reads the next range of a walk; `None` after the last one. `may_be_first` is the SQL condition for the row at which counting begins.
 pub(super) async fn scan(
     reader: &Reader,
     walk: &mut Walk<'_>,
-    wanted: &str,
+    may_be_first: &str,
 ) -> anyhow::Result<Option<Scanned>> {
     let columns = format!(
-        "{} AS n, ({wanted}) AS may_be_first",
+        "{} AS n, ({may_be_first}) AS may_be_first",
         reader.order_by().quoted()
     );
-    // The walk supplies relation `wanted`, which has all events of the range with those columns.
-    let select = "WITH first AS (SELECT n FROM wanted WHERE may_be_first ORDER BY 1 LIMIT 1)
+    // The walk supplies relation `range_rows`, which has all events of the range with those columns.
+    let select = "WITH first AS (SELECT n FROM range_rows WHERE may_be_first ORDER BY 1 LIMIT 1)
         SELECT (SELECT n::text FROM first) AS first, count(*) FILTER (WHERE n >= (SELECT n FROM first)) AS rows, count(*) AS events
-        FROM wanted";
+        FROM range_rows";
     let Some(row) = walk.aggregate(&columns, select).await? else {
         return Ok(None);
     };

@@ -260,8 +260,8 @@ async fn count(reader: &Reader, from: i64, to: i64) -> anyhow::Result<MissingNum
 fn missing_in_range(from: i64) -> String {
     format!(
         "WITH holes AS (SELECT first, last
-             FROM (SELECT lag(n + 1, 1, '{from}') OVER (ORDER BY n), n - 1 FROM wanted) AS g (first, last) WHERE first <= last)
-         SELECT coalesce(sum(last - first + 1), 0)::int8 AS missing, (SELECT max(n) + 1 FROM wanted) AS next,
+             FROM (SELECT lag(n + 1, 1, '{from}') OVER (ORDER BY n), n - 1 FROM range_rows) AS g (first, last) WHERE first <= last)
+         SELECT coalesce(sum(last - first + 1), 0)::int8 AS missing, (SELECT max(n) + 1 FROM range_rows) AS next,
            array(SELECT first FROM holes ORDER BY 1 LIMIT {LISTED_RANGES}) AS firsts, array(SELECT last FROM holes ORDER BY 1 LIMIT {LISTED_RANGES}) AS lasts
          FROM holes"
     )

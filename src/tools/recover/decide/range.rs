@@ -21,6 +21,11 @@
 //! Then it widens that start to include the rows of an unfinished backfill, and the rows that wait in a healthy slot. Otherwise those older
 //! rows would arrive after the backfill's newer ones.
 //!
+//! For example, an unfinished backfill started at transaction 60, and the operator asks for `--since 10:00`. The new start has the
+//! rows from 10:00 on, and those from transaction 60 on.
+//!
+//! `gather/first_rows.rs` may later drop the transaction from the start of `--since TIME`, if that would select old rows.
+//!
 //! With `--accept-gap` no backfill is requested. The result then only serves to count the rows that are left out.
 
 use jiff::Timestamp;
@@ -48,8 +53,8 @@ pub enum HorizonKey {
 /// The horizons that the caller has looked up.
 #[derive(Clone, Debug, Default)]
 pub struct Horizons {
-    /// The horizon at which the gap begins. With `--since LSN` the operator says where that is. A healthy slot has the gap of
-    /// its unfinished backfill, if any. `None`: there is no gap, or a restore from a dump has voided all horizons.
+    /// The horizon after which rows are to be published, as [`horizon_to_find`] has named it. `None`: it has named none, or no such
+    /// horizon is recorded.
     pub of_backfill: Option<DatedHorizon>,
     /// The newest one at or below the slot's confirmed LSN.
     pub passed_by_slot: Option<Horizon>,
@@ -70,7 +75,7 @@ impl Horizons {
         Some(&self.of_backfill.as_ref()?.horizon)
     }
 
-    /// Returns whether every row of the gap was written after this time.
+    /// Returns whether every row after that horizon was written after this time.
     pub fn is_before_gap(&self, time: Timestamp) -> bool {
         let dated = self.of_backfill.as_ref();
         dated.is_some_and(|dated| time <= dated.time_before)
@@ -160,11 +165,11 @@ impl Table<'_> {
         start
     }
 
-    /// A request that continues one whose start the operator has chosen counts as chosen too. One for the unsent rows stays that,
-    /// because no row is marked until it is done, so it includes the gap.
+    /// Returns the reason that the request records. It inherits that of an unfinished backfill.
     fn reason(&self) -> Reread {
         match self.unfinished().map(|it| it.wanted().reason) {
             _ if self.case.choice.names_a_start() => Reread::RecoverChosen,
+            // `init` has requested all rows that are not marked as sent. None is marked until that is done, so they include the gap.
             Some(Reread::Unsent) => Reread::Unsent,
             Some(reason) if reason.is_chosen() => Reread::RecoverChosen,
             _ => Reread::Recover,
@@ -183,8 +188,8 @@ impl Table<'_> {
         (!is_void).then_some(start)
     }
 
-    /// A restore from a dump leaves a gap without a horizon. The only other cause of that is a `recover` that was interrupted
-    /// while it created the slot.
+    /// A restore from a dump voids all horizons, so a gap without one is its sign. But the sign says nothing while a slot is being
+    /// created: an interrupted `recover` has then recorded its request after the restore, with today's transaction IDs.
     fn may_be_restored(&self) -> bool {
         let was_interrupted = matches!(self.case.facts.state, SlotState::Creating(..));
         self.case.has_gap() && self.horizons.of_backfill.is_none() && !was_interrupted

@@ -112,8 +112,9 @@ pub async fn find<'a>(
 /// Finds the first row again, by a time alone. `--since TIME` is the operator's way to start after old rows that look new, and the
 /// request's transaction would select those.
 ///
-/// That transaction was there to include the backdated rows, whose time is earlier than their insert. For example, the operator
-/// chooses 10:00, and the first unpublished row has the time 08:00. The start then becomes 08:00.
+/// Without the transaction, the request would miss the backdated rows, whose time is earlier than their insert. So the time is
+/// lowered to include them. For example, the operator chooses 10:00, and the first unpublished row has the time 08:00.
+/// The start then becomes 08:00.
 async fn find_by_time_alone<'a>(
     case: Case<'_>,
     table: RequestedTable<'a>,
@@ -129,9 +130,11 @@ async fn find_by_time_alone<'a>(
     }
     request.since = BackfillStart::time(start);
     let mut table = RequestedTable::find(reader, request, case.compares_slot_with_tables()).await?;
-    // A row may have taken its number long before its insert. Only a start before all rows of the slot rules that out.
-    let before_all_rows = start_time::for_all_rows_of_slot(reader, slot).await?;
-    table.may_miss_backdated_rows = before_all_rows.is_none_or(|time| time < start);
+    // The table may have no sequence, or a row may have taken its number long before its insert. So only a start that includes all
+    // rows since the slot's creation is sure to miss none.
+    let latest_sure_start = start_time::for_all_rows_of_slot(reader, slot).await?;
+    let is_sure = latest_sure_start.is_some_and(|latest| start <= latest);
+    table.may_miss_backdated_rows = !is_sure;
     Ok(table)
 }
 

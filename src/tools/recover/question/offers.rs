@@ -56,7 +56,7 @@ pub(super) async fn question(
     let safe_time = find_safe_time(slot, readers, clues).await?;
     let mut offers = safe_offers(readers, safe_time).await?;
     offers.extend(other_offers(readers, clues, safe_time).await?);
-    // The first offer leaves no row out, so only that one is marked as a command that a script may run.
+    // The first offer is the safest, so only that one is marked as a command that a script may run.
     let first = offers.remove(0);
     let mut fix = Fix::steps(FixId::ChooseRows)
         .text("Choose what to publish: ")
