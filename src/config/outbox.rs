@@ -164,6 +164,15 @@ impl Outbox {
             // An expression is for what routes, not for a name that was made of it.
             if self.topic_regex.is_empty() {
                 self.topic = format!("outbox.event.{{{routed_by}}}");
+            } else if let Some(name) = self
+                .topics
+                .keys()
+                .find(|it| it.starts_with("outbox.event."))
+            {
+                return Err(format!(
+                    "{name:?} of `topics` would never apply: with `topic_regex`, entries are compared with column {routed_by} alone. \
+                     Leave out \"outbox.event.\""
+                ));
             } else {
                 self.topic_column = routed_by;
             }

@@ -1,5 +1,5 @@
 -- Reads the slots that have confirmed nothing yet, and for which the highest order_by of the table's older rows is not recorded.
--- A slot that publishes all rows has no older ones.
+-- A slot that publishes all rows has no older ones. One that recover has created is not new: a horizon is younger than its record.
 -- $1: the table, with its schema
 SELECT c.slot
 FROM walpost.covered c JOIN walpost.slot s USING (slot)
@@ -8,4 +8,6 @@ FROM walpost.covered c JOIN walpost.slot s USING (slot)
   -- shared: backfill of unsent rows
   ON (b.slot, b.outbox) = (c.slot, c.outbox) AND c.since_xid = '0' AND b.reason = 'backfill' AND NOT (pg_catalog.to_jsonb(b) ->> 'is_chosen')::boolean
   -- end
-WHERE c.outbox = $1 AND c.above IS NULL AND (c.since_xid <> '0' OR b.slot IS NOT NULL)
+WHERE c.outbox = $1 AND c.above IS NULL
+  AND CASE WHEN c.since_xid = '0' THEN b.slot IS NOT NULL AND b.read_to IS NULL
+    ELSE NOT EXISTS (SELECT FROM walpost.mark m WHERE m.written_by > c.since_xid) END

@@ -1,4 +1,4 @@
--- Names a DELETE trigger of a table or its partitions whose PL/pgSQL function lets no row go. A function that decides
+-- Names a DELETE trigger of a table or its partitions whose PL/pgSQL function lets no row go. A trigger that decides
 -- for each row is not found, because only running it would tell.
 -- $1 the table
 SELECT t.tgname::text AS name
@@ -6,7 +6,7 @@ FROM pg_catalog.pg_trigger t
   JOIN pg_catalog.pg_proc p ON p.oid = t.tgfoid
   JOIN pg_catalog.pg_language l ON l.oid = p.prolang
 WHERE t.tgrelid IN (SELECT $1::pg_catalog.regclass UNION SELECT relid FROM pg_catalog.pg_partition_tree($1::pg_catalog.regclass))
-  AND t.tgtype & 8 /* DELETE */ <> 0 AND t.tgenabled IN ('O', 'A') AND l.lanname = 'plpgsql'
+  AND t.tgtype & 8 /* DELETE */ <> 0 AND t.tgenabled IN ('O', 'A') AND t.tgqual IS NULL AND l.lanname = 'plpgsql'
   AND (p.prosrc ~* '^[[:space:]]*BEGIN[[:space:]]+RAISE[[:space:]]+(?![[:space:]]|DEBUG|LOG|INFO|NOTICE|WARNING)'
     -- Without RETURN it can only end in an error.
     OR p.prosrc !~* '[[:<:]]RETURN[[:>:]]'

@@ -126,7 +126,10 @@ pub(super) async fn pass(
             changes.push(format!("low = {}", literal(&low)));
         }
     }
-    let hold = cleaner.hold(slot).await?.or(batches.pass.hold.take());
+    // A trigger may keep some rows on purpose, so a pass that has removed others is a success.
+    let has_removed_nothing = batches.pass.removed == 0;
+    let skipped = batches.pass.hold.take().filter(|_| has_removed_nothing);
+    let hold = cleaner.hold(slot).await?.or(skipped);
     if hold.is_none() && !batches.pass.more {
         changes.push("succeeded_at = pg_catalog.now()".to_owned());
     }

@@ -7,6 +7,7 @@
 
 use std::{sync::Arc, time::Duration};
 
+use jiff::Timestamp;
 use tokio_postgres::types::Type;
 
 use super::{Cleaner, Limits};
@@ -26,6 +27,9 @@ use crate::{
 /// The types of `order_by` that `walpost.proof` compares. Others may hold random values.
 const NUMBERS: [u32; 4] = [20, 21, 23, 1700];
 const TIMES: [u32; 2] = [1114, 1184];
+
+/// How far the clock that makes uuids may be ahead of ours.
+const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
 /// Rows that were written into a new table before it was attached begin in these pages.
 const FIRST_PAGES: &str = "ctid < '(32,0)'";
@@ -150,9 +154,12 @@ impl<'a> Coverage<'a> {
             .query_typed(text, &[(&name, Type::TEXT)])
             .await;
         for row in slots.map_err(|error| self.cleaner.explain(error))? {
-            let above = reader.last().await?.unwrap_or_default();
+            // The table may have rows without a value, so this does not show that it is empty.
+            let Some(above) = reader.last().await? else {
+                return Ok(());
+            };
             // Later rows would sort below the highest one of random uuids.
-            if order_type == UUID && !above.is_empty() && !is_uuid_of_version_7(&above) {
+            if order_type == UUID && !is_uuid_of_version_7(&above) {
                 return Ok(());
             }
             self.cleaner.query(&format!(
@@ -393,7 +400,35 @@ impl<'a> Coverage<'a> {
                SELECT partition, attached, '0', '', NULL FROM walpost.partition_coverage({oid}) WHERE attached <= '{published}' {REPLACE})
              UPDATE walpost.covered SET since_xid = '0' WHERE outbox = {outbox} AND since_xid <= '{published}'"
         );
-        self.cleaner.query(&text).await.map(drop)
+        self.cleaner.query(&text).await?;
+        self.lower_bounds_to_remaining_rows().await
+    }
+
+    /// An audit calls no row up to the bound missing. So a bound that no row needs any more must not stay, as it would hide the
+    /// losses of later rows with an earlier time or a repeated number.
+    async fn lower_bounds_to_remaining_rows(&self) -> anyhow::Result<()> {
+        let reader = &self.cleaner.reader;
+        let given_up = format!(
+            "outbox = {} AND order_by = {} AND since_xid = '0'",
+            self.cleaner.outbox(),
+            self.cleaner.order_by()
+        );
+        let bounds =
+            format!("SELECT DISTINCT above FROM walpost.covered WHERE {given_up} AND above <> ''");
+        for row in self.cleaner.query(&bounds).await? {
+            let above = literal(row.try_get("above")?);
+            let (n, source) = (reader.order_by().quoted(), reader.table().source());
+            let text = format!(
+                "SELECT (SELECT {n} FROM {source} WHERE {n} <= {above} ORDER BY 1 DESC LIMIT 1)::text"
+            );
+            let highest: Option<String> = self.read(&text).await?[0].try_get(0)?;
+            let highest = highest.map_or("NULL".into(), |value| literal(&value));
+            let text = format!(
+                "UPDATE walpost.covered SET above = {highest} WHERE {given_up} AND above = {above}"
+            );
+            self.cleaner.query(&text).await?;
+        }
+        Ok(())
     }
 }
 
@@ -401,8 +436,14 @@ fn rises(order_type: u32) -> bool {
     NUMBERS.contains(&order_type) || TIMES.contains(&order_type)
 }
 
+/// Random bits can have that version too, but then hardly begin with a time that has passed.
 fn is_uuid_of_version_7(value: &str) -> bool {
-    matches!(value.split('-').collect::<Vec<_>>()[..], [_, _, version, _, _] if version.starts_with('7'))
+    let [high, low, version, _, _] = value.split('-').collect::<Vec<_>>()[..] else {
+        return false;
+    };
+    let latest = Timestamp::now() + CLOCK_SKEW;
+    let millisecond = i64::from_str_radix(&format!("{high}{low}"), 16);
+    version.starts_with('7') && millisecond.is_ok_and(|it| it <= latest.as_millisecond())
 }
 
 /// Whether a recorded value, which is a number, a time or a uuid, is of the same kind as a column's type.

@@ -62,7 +62,7 @@ pub async fn begins_at_rewritten(
     is_rewritten(reader, slot, first, xid).await
 }
 
-/// Applies the table at the top of this file to the row with this `value` of `order_by`. Rows that are older than
+/// Applies the tests at the top of this file to the row with this `value` of `order_by`. Rows that are older than
 /// transaction `since_xid` are ignored.
 pub async fn is_rewritten(
     reader: &Reader,

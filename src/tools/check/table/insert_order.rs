@@ -56,7 +56,7 @@ fn warn(table: &str, column: &str, late: u64, findings: &mut Findings) {
     );
     let fix = format!(
         "insert the events of a key in their order: with an ORM, flush after each event (`walpost docs produce`); if {column} does not \
-         give their order, nothing is wrong"
+         give their order, or a relay has updated these rows, nothing is wrong"
     );
     findings.warn("table.insert_order", table, message, &fix);
 }

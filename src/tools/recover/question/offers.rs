@@ -7,6 +7,7 @@
 //! | `--since` a *safe time*, which includes all rows that may be unpublished | The rows have times |
 //! | `--all` | Always |
 //! | `--since` the time at which the unpublished rows begin, which can miss backdated ones | The rows have times, and this time is later than the safe one |
+//! | `--since TIME`, for the operator to fill in | The rows have times, but that time is unknown |
 //! | `--since` the LSN at which they begin, which includes old rows that were updated since | That LSN is known |
 //! | `--accept-gap` | The rows have no times |
 

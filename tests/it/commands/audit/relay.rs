@@ -121,6 +121,53 @@ fn nor_is_it_missing_if_uuids_order_the_rows() {
 }
 
 #[test]
+fn recover_takes_no_lost_row_for_one_of_the_relay() {
+    let scene = Scene::new();
+    let mut walpost = with_rows_of_relay(&scene);
+    walpost.set("outbox.order_by", "v7").init();
+    // As after the `init` of a release that recorded no bound for uuids.
+    scene.sql.run("UPDATE walpost.covered SET above = NULL");
+    scene.drop_slot();
+    walpost.command(&["recover"]).expect(0, &["created slot"]);
+    assert_eq!(
+        scene.sql.number("SELECT count(above) FROM walpost.covered"),
+        0
+    );
+}
+
+#[test]
+fn no_bound_is_recorded_for_uuids_that_are_null_or_random() {
+    for value in ["NULL", "'ffe0a1b2-1111-7abc-8000-000000000000'"] {
+        let scene = Scene::new();
+        let mut walpost = with_rows_of_relay(&scene);
+        scene.sql.run(&format!(
+            "ALTER TABLE outbox ALTER v7 DROP NOT NULL; DELETE FROM outbox WHERE seq = 1; UPDATE outbox SET v7 = {value}"
+        ));
+        walpost.set("outbox.order_by", "v7").init();
+        let bounds = scene.sql.number("SELECT count(above) FROM walpost.covered");
+        assert_eq!(bounds, 0, "{value}");
+    }
+}
+
+#[test]
+fn the_clean_up_of_all_old_rows_leaves_no_bound() {
+    let scene = Scene::new();
+    let mut walpost = with_rows_of_relay(&scene);
+    walpost.set("cleanup.mode", "delete").init();
+    until("the old rows are given up", 60, || {
+        publish(&scene, &walpost);
+        walpost.command(&["cleanup", "--before-slot", "--yes"]);
+        let given_up = "SELECT count(*) FROM walpost.covered WHERE since_xid = '0'";
+        (scene.sql.number(given_up) == 1).then_some(())
+    });
+    assert_eq!(scene.sql.number("SELECT count(*) FROM outbox"), 0);
+    assert_eq!(
+        scene.sql.number("SELECT count(above) FROM walpost.covered"),
+        0
+    );
+}
+
+#[test]
 fn nor_is_it_missing_if_walpost_marks_rows() {
     let scene = Scene::new();
     let mut walpost = with_rows_of_relay(&scene);
