@@ -24,7 +24,7 @@ use crate::{
                 vacuum::{self, Advice},
             },
             reader::Reader,
-            sent::refuse_unsent_before_slot,
+            sent::left_out::refuse_unsent_before_slot,
         },
         slot::{
             bookkeeping, diagnosis::health, facts::Names, health::unmoved, query::query_facts,

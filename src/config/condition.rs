@@ -45,6 +45,20 @@ pub fn normalised(text: &str) -> Result<String, String> {
     Ok(line.trim().to_owned())
 }
 
+/// PostgreSQL's own functions and special values that give the current time.
+const CLOCKS: &str = "now today tomorrow yesterday current_date current_time current_timestamp localtime localtimestamp \
+    clock_timestamp statement_timestamp transaction_timestamp timeofday";
+
+/// Returns whether a condition names the current time. It cannot see into a function of the user.
+pub(super) fn reads_clock(condition: &str) -> bool {
+    let text = condition.to_ascii_lowercase().replace(" (", "(");
+    let is_separator = |c: char| !c.is_alphanumeric() && c != '_';
+    text.split_inclusive(is_separator).any(|part| {
+        let word = part.trim_end_matches(is_separator);
+        part == "age(" || CLOCKS.split(' ').any(|clock| clock == word)
+    })
+}
+
 fn push_blank(line: &mut String) {
     if !line.ends_with(' ') {
         line.push(' ');

@@ -207,6 +207,9 @@ impl Outbox {
         self.mark_sent = super::condition::normalised(&self.mark_sent).map_err(|why| {
             format!("`mark_sent` {why}: write what follows SET in an UPDATE, such as `mark_sent = \"sent_at = now()\"`")
         })?;
+        if super::condition::reads_clock(&self.unsent) {
+            return Err("`unsent` depends on the time, so it is false of rows that the broker still lacks: test only the column that `mark_sent` sets".into());
+        }
         if self.unsent.is_empty() != self.mark_sent.is_empty() {
             return Err("`unsent` and `mark_sent` belong together: set both or neither".into());
         }

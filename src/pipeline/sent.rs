@@ -3,9 +3,9 @@
 //!
 //! The tables share one connection, and take one step at a time. So a table that waits for a slot delays no other one.
 
-use std::{sync::Arc, time::Duration, vec};
+use std::{collections::VecDeque, sync::Arc, time::Duration};
 
-use anyhow::Context as _;
+use anyhow::{Context as _, bail};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_postgres::Client;
 use tracing::debug;
@@ -19,9 +19,9 @@ use crate::{
     postgres::{
         client::{conninfo::ConnInfo, error::explain, settings},
         outbox::{
-            cleanup::{Go, STATEMENT_TIMEOUT, slow_pause},
+            cleanup::{Cleaner, Go, Limits, STATEMENT_TIMEOUT, slow_pause},
             reader::Reader,
-            sent::{Batch, Marker},
+            sent::{Batch, Marker, Outcome, left_out::ORDER_FIX},
         },
         slot::tables::no_table,
     },
@@ -38,6 +38,9 @@ const REST_FACTOR: u32 = 20;
 /// The most rows of a round, and of the rounds of all tables. A row takes about 25 bytes.
 const ROUND_ROWS: usize = 100_000;
 const ALL_ROWS: usize = 1_000_000;
+
+/// A round halves at most so many batches that were refused. It takes about ten to single out one row.
+const SPLITS: u32 = 200;
 
 /// The time between two looks at the publisher's role, and at first between two looks at the slots.
 const POLL: Duration = Duration::from_millis(250);
@@ -128,10 +131,32 @@ enum Step {
         batches: Vec<Batch>,
         since: Instant,
     },
-    Mark {
-        lsn: Lsn,
-        batches: vec::IntoIter<Batch>,
-    },
+    Mark(Updates),
+}
+
+/// The updates of a round. A batch that is refused is tried again in halves, so that one row does not keep the others unsent.
+struct Updates {
+    lsn: Lsn,
+    /// Halves join at the end, so the largest batches are marked before the splits are used up.
+    batches: VecDeque<Batch>,
+    splits_left: u32,
+    /// The first batch that was given up, and why.
+    refused: Option<(Batch, anyhow::Error)>,
+}
+
+impl Updates {
+    fn refuse(&mut self, batch: Batch, why: anyhow::Error) {
+        if let Some(halves) = batch.halves().filter(|_| self.splits_left > 0) {
+            self.splits_left -= 1;
+            self.batches.extend(halves);
+        } else if self
+            .refused
+            .as_ref()
+            .is_none_or(|(first, _)| batch.rank() < first.rank())
+        {
+            self.refused = Some((batch, why));
+        }
+    }
 }
 
 struct Table<'a> {
@@ -182,7 +207,7 @@ impl<'a> Table<'a> {
         let marker = Marker::of(&reader).ok_or_else(|| no_table(&self.mapping.table))?;
         self.next_step = Instant::now();
         self.step = match step {
-            Step::Read => self.read(task, marker).await?,
+            Step::Read => self.read(task, client, marker).await?,
             Step::Wait {
                 lsn,
                 batches,
@@ -190,8 +215,12 @@ impl<'a> Table<'a> {
             } => {
                 let behind = marker.slots_behind(lsn).await?;
                 if behind.is_empty() {
-                    let batches = batches.into_iter();
-                    Step::Mark { lsn, batches }
+                    Step::Mark(Updates {
+                        lsn,
+                        batches: batches.into(),
+                        splits_left: SPLITS,
+                        refused: None,
+                    })
                 } else {
                     self.wait(task, &behind, since.elapsed());
                     Step::Wait {
@@ -201,22 +230,29 @@ impl<'a> Table<'a> {
                     }
                 }
             }
-            Step::Mark { lsn, mut batches } => match batches.next() {
-                Some(batch) => {
-                    let rows = marker.mark(lsn, &batch).await?;
-                    debug!(rows, "marked rows of {} as sent", self.mapping.table);
-                    Step::Mark { lsn, batches }
-                }
-                None => self.end_round(),
-            },
+            Step::Mark(updates) => self.mark(marker, updates).await?,
         };
         self.reader = Some(reader);
         Ok(())
     }
 
-    async fn read(&mut self, task: &Marking, marker: Marker<'_>) -> anyhow::Result<Step> {
+    async fn read(
+        &mut self,
+        task: &Marking,
+        client: &Arc<Client>,
+        marker: Marker<'_>,
+    ) -> anyhow::Result<Step> {
         let most_rows = ROUND_ROWS.min(ALL_ROWS.div_ceil(task.mappings.len()));
         let began = Instant::now();
+        if marker.lacks_coverage().await?
+            && let Err(error) = self.record_coverage(task, client).await
+        {
+            // The rows of the other partitions can be marked without it.
+            debug!(
+                "the coverage of {} is not recorded yet: {error:#}",
+                self.mapping.table
+            );
+        }
         let round = marker.read(most_rows, task.config.cleanup.batch_rows);
         let round = round.await?;
         let rested = Instant::now() + began.elapsed() * REST_FACTOR;
@@ -227,8 +263,49 @@ impl<'a> Table<'a> {
                 batches: round.batches,
                 since: began,
             },
-            None => self.end_round(),
+            None => match marker.obstacle().await? {
+                Some(obstacle) => bail!("{obstacle}; {ORDER_FIX}"),
+                None => self.end_round(),
+            },
         })
+    }
+
+    async fn record_coverage(&self, task: &Marking, client: &Arc<Client>) -> anyhow::Result<()> {
+        let reader = Reader::describe_on(client.clone(), &task.info, self.mapping).await?;
+        let limits = Limits {
+            keep: Duration::ZERO,
+            batch_rows: 1,
+            lock_timeout: task.config.cleanup.lock_timeout,
+            minds_updates: false,
+        };
+        let cleaner = Cleaner::new(reader.giving_up(true), None, limits).await?;
+        cleaner.record_coverage(true).await
+    }
+
+    /// Updates the next batch, or ends the round.
+    async fn mark(&mut self, marker: Marker<'_>, mut updates: Updates) -> anyhow::Result<Step> {
+        if let Some(batch) = updates.batches.pop_front() {
+            match marker.mark(updates.lsn, &batch).await? {
+                Outcome::Marked(rows) => {
+                    debug!(rows, "marked rows of {} as sent", self.mapping.table)
+                }
+                Outcome::Refused(why) => updates.refuse(batch, why),
+            }
+            return Ok(Step::Mark(updates));
+        }
+        let Some((batch, why)) = updates.refused else {
+            return Ok(self.end_round());
+        };
+        if let Some(rows) = marker.name(&batch).await? {
+            let trouble = format!("{rows} stays unsent: {why:#}");
+            log_if_new("marking", Some(trouble), &mut self.logged);
+        }
+        self.next_step = self.next_round;
+        // Each refusal is also an error in the server's log.
+        if updates.splits_left == 0 {
+            self.next_step = self.next_round.max(Instant::now() + self.retry.longest());
+        }
+        Ok(Step::Read)
     }
 
     /// Schedules the next look at the slots. They are looked at less often the longer they stay `behind`.

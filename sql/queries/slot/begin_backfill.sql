@@ -11,7 +11,8 @@ WITH slot AS (
   RETURNING life
 ), second_read AS (
   UPDATE walpost.backfill SET
-    reads_again = false, open_below = pg_catalog.pg_current_xact_id(), read_to = NULL, reached = NULL, rows_sent = 0, rows_left = NULL
+    reads_again = false, open_below = pg_catalog.pg_current_xact_id(), read_to = NULL, rows_sent = 0, rows_left = NULL,
+    reached = CASE WHEN pg_catalog.jsonb_typeof(reached) = 'object' THEN '{}'::jsonb END
   FROM slot s
   WHERE slot = :'slot' AND outbox = :'outbox' AND reads_again AND read_to IS NOT NULL
 ), ranked AS (

@@ -265,6 +265,12 @@ pub struct Mapping {
 }
 
 impl Mapping {
+    /// Returns the SQL condition for the rows that the broker may lack, if the table has key `unsent`. That includes the rows
+    /// for which the key is NULL, so an index of the unsent rows does not find them.
+    pub fn maybe_unsent(&self) -> Option<String> {
+        Some(format!("({}) IS NOT FALSE", self.unsent.as_ref()?))
+    }
+
     /// Records' keys are encoded with a schema. Dead letters and held keys have the plain key, which
     /// needs no registry and does not change with the schema's version.
     pub fn encodes_key(&self) -> bool {

@@ -187,7 +187,19 @@ impl Backfills {
         let reader = Reader::open_within(info, mapping, &application, limit.for_server());
         let mut selection = Selection::all(limit.bound(reader).await?);
         let work = BackfillRun::begin(info, &slot.names().slot, slot.epoch(), table);
-        let work = limit.bound(work).await?;
+        let mut work = limit.bound(work).await?;
+        if work.reason == Reread::Unsent {
+            let Some(unsent) = &mapping.unsent else {
+                return Err(stop!(
+                    Exit::Slot,
+                    "the unsent rows of {table} are to be published, but the configuration no longer says which they are: set `unsent` and \
+                     `mark_sent` again until that is done"
+                )
+                .into());
+            };
+            limit.bound(work.select_unsent(unsent)).await?;
+            selection.only_unsent();
+        }
         wait_for_open_transactions(&work, limit).await?;
         if let (Reread::Recover, Some(gap), None) =
             (work.reason, work.since.transaction, work.since.time)
@@ -195,9 +207,6 @@ impl Backfills {
             limit
                 .bound(selection.only_since_init(&slot.names().slot, gap))
                 .await?;
-        }
-        if work.reason == Reread::Unsent {
-            selection.only_unsent();
         }
         let start = find_start(&mut selection, &work, slot, table, limit).await?;
         Ok((selection, work, start))

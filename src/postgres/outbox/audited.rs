@@ -307,7 +307,7 @@ async fn before_slot(reader: &Reader, slot: &str) -> anyhow::Result<String> {
     Ok(match unsent {
         // No relay has sent such a row, so it was up to walpost.
         Some(unsent) if row.try_get("has_unsent_rows")? => {
-            format!("(({is_older}) AND ({unsent}) IS NOT TRUE)")
+            format!("(({is_older}) AND ({unsent}) IS FALSE)")
         }
         _ => format!("({is_older})"),
     })

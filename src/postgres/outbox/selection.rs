@@ -96,12 +96,10 @@ impl Selection {
         Ok(())
     }
 
-    /// Keeps the rows that are not marked as sent. They are few, and should have an index.
+    /// Keeps the rows that are not marked as sent.
     pub fn only_unsent(&mut self) {
-        if let Some(unsent) = &self.reader.shape().mapping.unsent {
-            self.conditions.push(format!("({unsent})"));
-            self.is_quick = true;
-        }
+        let mapping = &self.reader.shape().mapping;
+        self.conditions.extend(mapping.maybe_unsent());
     }
 
     /// Returns whether the table has rows of the key, but none of them is an event.

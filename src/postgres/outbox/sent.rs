@@ -14,7 +14,7 @@
 //! A marked row has its event at the broker of every slot, unless an operator has given the event up. A slot also passes
 //! rows that it has not published: those with a dead letter, those from before the slot, and those of an accepted gap.
 //! Clean-up's `walpost.verdict` recognises them, and they stay unsent. Step 2 replaces only its test of a row's age, which
-//! one open transaction would fail for all later rows.
+//! one open transaction would fail for all later rows. [`left_out`] has the rows that it does not recognise.
 //!
 //! # Example
 //!
@@ -22,12 +22,18 @@
 //! confirms 520. Step 3 marks rows 7 and 9. Once the dead letter is replayed, a later round marks row 8.
 
 pub mod backlog;
+pub mod left_out;
+
+use std::{ops::Range, sync::Arc};
 
 use anyhow::anyhow;
-use tokio_postgres::{Row, error::SqlState};
+use tokio_postgres::{
+    Row,
+    error::{DbError, ErrorPosition, SqlState},
+};
 
 use super::{
-    cleanup::{Cleaner, identifying_texts, use_role_path},
+    cleanup::{identifying_texts, use_role_path},
     read::ReadError,
     reader::Reader,
 };
@@ -37,13 +43,9 @@ use crate::{
         fix::{Fix, FixId, RunAs},
     },
     core::{record::mapping::Role, wal::position::Lsn},
-    os::terminal::quantity,
-    postgres::{
-        client::{
-            error::{explain, without_data},
-            quote::{ident, literal},
-        },
-        slot::condition,
+    postgres::client::{
+        error::{explain, without_data},
+        quote::{ident, literal},
     },
     stop,
 };
@@ -54,9 +56,8 @@ const ANY_AGE: &str = r#"'{"published_xid": 9223372036854775807, "old_xid": 9223
 /// Until the next vacuum, an index keeps an entry for each marked row. Only a plain index scan learns to skip those.
 const READ_SETTINGS: &str = "SET LOCAL enable_bitmapscan = off";
 
-/// What to do about the rows that [`Marker::count_before_slot`] counts.
-pub const BEFORE_SLOT_FIX: &str = "publish the ones that the broker lacks, or move them to another table, and mark the rest yourself; \
-    see `walpost docs relay`";
+/// The verdict on a row `o` with proof `p`.
+const VERDICT: &str = "walpost.verdict(p, o.written_by, o.order_text, o.id_text)";
 
 /// The result of step 1.
 pub struct Round {
@@ -67,12 +68,53 @@ pub struct Round {
 }
 
 /// Rows of one table or partition.
+#[derive(Clone)]
 pub struct Batch {
     partition: u32,
-    /// Their values of `ctid`, as the text of an array. These only find the rows.
-    places: String,
-    /// Their values of `xmin`, likewise. Another row can take a place, but each row of these transactions has committed.
-    writers: String,
+    /// The values of `ctid`, as the text of an array. These only find the rows.
+    places: Arc<str>,
+    /// The values of `xmin`, likewise. Another row can take a place, but each row of these transactions has committed.
+    writers: Arc<str>,
+    /// Where the arrays begin in the round.
+    offset: i64,
+    /// The elements that belong to this batch: all, unless it is part of another one.
+    rows: Range<i64>,
+}
+
+impl Batch {
+    /// `None`: it has only one row.
+    pub fn halves(&self) -> Option<[Batch; 2]> {
+        let Range { start, end } = self.rows;
+        let middle = start + (end - start) / 2;
+        let part = |rows| Batch {
+            rows,
+            ..self.clone()
+        };
+        (middle > start).then(|| [part(start..middle), part(middle..end)])
+    }
+
+    /// Returns where its first row is in the round.
+    pub fn rank(&self) -> i64 {
+        self.offset + self.rows.start
+    }
+
+    /// Returns the SQL condition for the rows at its places.
+    fn is_at_place(&self) -> String {
+        let (places, Range { start, end }) = (literal(&self.places), &self.rows);
+        format!(
+            "tableoid = {} AND ctid = ANY (({places}::tid[])[{}:{end}])",
+            self.partition,
+            start + 1
+        )
+    }
+}
+
+/// The result of step 3.
+pub enum Outcome {
+    /// So many rows were marked.
+    Marked(u64),
+    /// The update was rolled back for a reason that may concern only some of the rows.
+    Refused(anyhow::Error),
 }
 
 /// The statements that mark the rows of one table.
@@ -98,14 +140,15 @@ impl<'a> Marker<'a> {
 
     /// Step 1: finds at most `most_rows` unsent events of our shard that can be marked. `None`: there is none.
     pub async fn read(&self, most_rows: usize, batch_rows: u32) -> anyhow::Result<Option<Round>> {
+        let is_covered = format!("NOT {}", self.left_out().await?);
         // The server takes the snapshot first, and the LSN after it.
         let text = format!(
-            "SELECT part, array_agg(place)::text AS places, array_agg(written_by)::text AS writers,
+            "SELECT part, array_agg(place)::text AS places, array_agg(written_by)::text AS writers, min(rank) AS rank, count(*) AS rows,
                pg_catalog.pg_current_wal_insert_lsn()::text AS lsn
-             FROM (SELECT o.part, o.place, o.written_by, (row_number() OVER () - 1) / {batch_rows} AS batch
+             FROM (SELECT o.part, o.place, o.written_by, row_number() OVER () - 1 AS rank
                FROM {rows} LIMIT {most_rows}) AS r
-             GROUP BY batch, part ORDER BY batch, part",
-            rows = self.markable("true", &format!("ORDER BY {}", self.order_by())),
+             GROUP BY r.rank / {batch_rows}, part ORDER BY min(r.rank)",
+            rows = self.markable(&is_covered, &format!("ORDER BY {}", self.order_by())),
         );
         let rows = self.reader.query(READ_SETTINGS, &text).await;
         let rows = rows.map_err(|error| self.explain_read(error))?;
@@ -115,8 +158,10 @@ impl<'a> Marker<'a> {
         let batch = |row: &Row| {
             anyhow::Ok(Batch {
                 partition: row.try_get("part")?,
-                places: row.try_get("places")?,
-                writers: row.try_get("writers")?,
+                places: row.try_get::<_, &str>("places")?.into(),
+                writers: row.try_get::<_, &str>("writers")?.into(),
+                offset: row.try_get("rank")?,
+                rows: 0..row.try_get("rows")?,
             })
         };
         Ok(Some(Round {
@@ -155,28 +200,58 @@ impl<'a> Marker<'a> {
         )
     }
 
-    /// Step 3: marks the rows of a batch, and returns their number. It leaves locked ones to a later round.
+    /// Step 3: marks the rows of a batch. It leaves locked ones to a later round.
     ///
     /// Step 2 must have succeeded before, so that the statement's snapshot has the dead letters of these rows.
-    pub async fn mark(&self, lsn: Lsn, batch: &Batch) -> anyhow::Result<u64> {
+    pub async fn mark(&self, lsn: Lsn, batch: &Batch) -> anyhow::Result<Outcome> {
+        // A backfill may have ended since step 1.
+        let left_out = self.left_out().await?;
         let client = self.reader.client();
         let begin = client.batch_execute("BEGIN ISOLATION LEVEL READ COMMITTED");
         begin.await.map_err(explain)?;
-        let marked = self.update(lsn, batch).await;
-        let end = if marked.is_ok() { "COMMIT" } else { "ROLLBACK" };
+        let outcome = self.update(lsn, batch, &left_out).await;
+        let end = match outcome {
+            Ok(Outcome::Marked(_)) => "COMMIT",
+            _ => "ROLLBACK",
+        };
         let ended = client.batch_execute(end).await;
-        let marked = marked?;
-        ended.map_err(|error| self.explain(error))?;
-        Ok(marked)
+        let outcome = outcome?;
+        ended.map_or_else(|error| self.outcome_of(error), |()| Ok(outcome))
     }
 
-    /// Repeats the tests of both earlier steps, and fails if the transaction must not commit.
-    async fn update(&self, lsn: Lsn, batch: &Batch) -> anyhow::Result<u64> {
+    fn outcome_of(&self, error: tokio_postgres::Error) -> anyhow::Result<Outcome> {
+        if error.as_db_error().is_some_and(may_concern_rows) {
+            return Ok(Outcome::Refused(self.explain(error)));
+        }
+        Err(self.explain(error))
+    }
+
+    /// Names the rows of a batch by `order_by`. `None`: they are gone.
+    pub async fn name(&self, batch: &Batch) -> anyhow::Result<Option<String>> {
+        let (table, n) = (self.reader.table(), self.order_by());
+        let text = format!(
+            "SELECT coalesce({n}::text, 'NULL') FROM {} WHERE {} ORDER BY {n} LIMIT 1",
+            table.source(),
+            batch.is_at_place()
+        );
+        let rows = self.reader.query("", &text).await;
+        let rows = rows.map_err(|error| self.explain_read(error))?;
+        let column = table.order_by.quoted();
+        Ok(rows.first().map(|row| {
+            let first: &str = row.get(0);
+            match batch.rows.end - batch.rows.start {
+                1 => format!("the row with {column} {first}"),
+                rows => format!("one of {rows} rows from {column} {first} on"),
+            }
+        }))
+    }
+
+    /// Repeats the tests of both earlier steps. The transaction may commit only if the rows were marked.
+    async fn update(&self, lsn: Lsn, batch: &Batch, left_out: &str) -> anyhow::Result<Outcome> {
         let (table, unsent, partition) = (self.reader.table(), self.unsent, batch.partition);
-        let places = literal(&batch.places);
-        let is_at_place = format!("tableoid = {partition} AND ctid = ANY ({places}::tid[])");
-        let writers = literal(&batch.writers);
-        let is_of_batch = format!("{is_at_place} AND xmin = ANY ({writers}::xid[])");
+        let (is_at_place, writers) = (batch.is_at_place(), literal(&batch.writers));
+        let is_of_batch =
+            format!("{is_at_place} AND xmin = ANY ({writers}::xid[]) AND NOT {left_out}");
         // IS TRUE makes the server hash the places. As a join, a low estimate would compare each row with all of them.
         let text = format!(
             "WITH due AS MATERIALIZED (SELECT o.place FROM {rows} AND NOT EXISTS ({slots_behind})),
@@ -193,8 +268,10 @@ impl<'a> Marker<'a> {
             use_role_path = use_role_path(&table.name),
             is_event = table.events("true"),
         );
-        let row = self.reader.client().query_typed_one(&text, &[]).await;
-        let row = row.map_err(|error| self.explain(error))?;
+        let row = match self.reader.client().query_typed_one(&text, &[]).await {
+            Ok(row) => row,
+            Err(error) => return self.outcome_of(error),
+        };
         let harm = if row.try_get("has_moved")? {
             "moves rows to another partition, which would publish them again: let it set a column that is no partition key"
         } else if row.try_get("is_no_event")? {
@@ -202,50 +279,46 @@ impl<'a> Marker<'a> {
         } else if row.try_get("stays_unsent")? {
             "does not make `unsent` false: correct one of the two keys, or the trigger that prevents the update"
         } else {
-            return Ok(row.try_get::<_, i64>("rows")?.unsigned_abs());
+            return Ok(Outcome::Marked(
+                row.try_get::<_, i64>("rows")?.unsigned_abs(),
+            ));
         };
-        Err(self.refusal(&format!("`mark_sent` {harm}")))
-    }
-
-    /// Counts the unsent events of all shards that are older than the slot, or of an accepted gap. No round marks them.
-    pub async fn count_before_slot(&self) -> anyhow::Result<u64> {
-        let of_all_shards = self.reader.shape().mapping.table_condition.as_deref();
-        let filter = condition::and(self.unsent, of_all_shards);
-        let rows = self.with_verdict(&filter, "", "before_slot");
-        let text = format!("SELECT count(*) AS rows FROM {rows}");
-        let rows = self.reader.query("", &text).await;
-        let rows = rows.map_err(|error| self.explain_read(error))?;
-        Ok(rows[0].try_get::<_, i64>("rows")?.unsigned_abs())
+        Ok(Outcome::Refused(
+            self.refusal(&format!("`mark_sent` {harm}")),
+        ))
     }
 
     /// Returns what follows `FROM` for the unsent events `o` of our shard that meet `filter`, and that are published
     /// once the slots have passed them.
     fn markable(&self, filter: &str, clauses: &str) -> String {
         let filter = format!("{filter} AND ({})", self.unsent);
-        let rows = self.with_verdict(&self.reader.table().events(&filter), clauses, "removable");
+        let rows = self.with_proof("", &self.reader.table().events(&filter), clauses);
         format!(
-            "{rows} AND (SELECT walpost.nameless_letter({})) IS NULL",
+            "{rows} WHERE {VERDICT} = 'removable' AND (SELECT walpost.nameless_letter({})) IS NULL",
             self.oid
         )
     }
 
-    /// Returns what follows `FROM` for the rows `o` that meet `filter` and have this verdict. It ends with a `WHERE` clause.
+    /// Returns what follows `FROM` for the rows `o` that meet `filter`, each with its proof `p`.
     ///
-    /// `filter` and `clauses` stand in a query of the table alone, where no name can be taken for a column of the proof.
-    fn with_verdict(&self, filter: &str, clauses: &str, verdict: &str) -> String {
+    /// The further `columns`, `filter` and `clauses` stand in a query of the table alone, where no name can be taken for a column of the proof.
+    fn with_proof(&self, columns: &str, filter: &str, clauses: &str) -> String {
         let reader = self.reader;
         let event_id = reader.shape().mapping.column(Role::EventId);
         let [order_text, id_text] = identifying_texts(reader, "", event_id);
         format!(
-            "(SELECT tableoid AS part, ctid AS place, xmin AS written_by, {order_text} AS order_text, {id_text} AS id_text
+            "(SELECT tableoid AS part, ctid AS place, xmin AS written_by, {order_text} AS order_text, {id_text} AS id_text{columns}
                FROM {source} WHERE {filter} {clauses}) AS o
              LEFT JOIN pg_catalog.unnest(ARRAY(SELECT pg_catalog.jsonb_populate_record(b, {ANY_AGE})
-               FROM walpost.proof({oid}, interval '0', {order_by}) AS b)) AS p ON p.partition = o.part
-             WHERE walpost.verdict(p, o.written_by, o.order_text, o.id_text) = '{verdict}'",
+               FROM {proof} AS b)) AS p ON p.partition = o.part",
             source = reader.table().source(),
-            oid = self.oid,
-            order_by = literal(&reader.order_by().name),
+            proof = self.proof(),
         )
+    }
+
+    fn proof(&self) -> String {
+        let order_by = literal(&self.reader.order_by().name);
+        format!("walpost.proof({}, interval '0', {order_by})", self.oid)
     }
 
     /// Returns column `order_by` with its table. Alone, its name could mean a column of the result.
@@ -261,7 +334,8 @@ impl<'a> Marker<'a> {
         self.reader.may_read(role).await?;
         let select = format!("EXPLAIN SELECT ctid FROM {source} WHERE ({unsent})");
         // The server would read a small table whole even if it has the index.
-        let plan = self.reader.query("SET LOCAL enable_seqscan = off", &select);
+        let settings = format!("{READ_SETTINGS}; SET LOCAL enable_seqscan = off");
+        let plan = self.reader.query(&settings, &select);
         let plan = plan.await.map_err(|error| self.explain_read(error))?;
         let mark_sent = self.mark_sent;
         let update = format!("EXPLAIN UPDATE {source} SET {mark_sent} WHERE ({unsent})");
@@ -299,10 +373,10 @@ impl<'a> Marker<'a> {
         let Some(db) = error.as_db_error() else {
             return anyhow!(error).context(self.failure());
         };
-        let cause = match db.position() {
-            // The statement itself is wrong.
-            Some(_) => db.message().to_owned(),
-            None => without_data(db),
+        let cause = if is_in_statement(db) {
+            db.message().to_owned()
+        } else {
+            without_data(db)
         };
         let fix = match *db.code() {
             SqlState::INSUFFICIENT_PRIVILEGE => "run `walpost check`, which prints the grant",
@@ -333,24 +407,15 @@ impl<'a> Marker<'a> {
     }
 }
 
-/// Refuses `cleanup --before-slot` while a row from before the slot is unsent. Keeping only those rows would not do: once the
-/// others are gone, all rows count as published.
-pub async fn refuse_unsent_before_slot(cleaner: &Cleaner) -> anyhow::Result<()> {
-    let Some(marker) = Marker::of(cleaner.reader()) else {
-        return Ok(());
-    };
-    cleaner.record_coverage(true).await?;
-    let rows = marker.count_before_slot().await?;
-    if rows == 0 {
-        return Ok(());
-    }
-    let stop = stop!(
-        Exit::Error,
-        "{} has {} from before the slot, so nothing was removed",
-        cleaner.reader().table().quoted(),
-        quantity(rows, "unsent row")
-    );
-    Err(stop.with_fix(": ", BEFORE_SLOT_FIX).into())
+/// Returns whether the error may concern only some rows of the statement. The other classes concern the server.
+fn may_concern_rows(error: &DbError) -> bool {
+    let class = &error.code().code()[..2];
+    !is_in_statement(error) && !["08", "25", "40", "53", "55", "57", "58"].contains(&class)
+}
+
+/// Returns whether our own statement is wrong. A position in another one, such as a trigger's, may come with a row's values.
+fn is_in_statement(error: &DbError) -> bool {
+    matches!(error.position(), Some(ErrorPosition::Original(_)))
 }
 
 fn is_denied(error: &tokio_postgres::Error) -> bool {

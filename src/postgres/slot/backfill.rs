@@ -117,14 +117,14 @@ impl BackfillRequest {
 
 /// Returns the reason of a request by its columns `reason` and `is_chosen`.
 ///
-/// A request for all rows from before version 5 of the schema looks like one for the unsent rows. Without key `unsent` the
-/// two select the same rows.
-pub fn recorded_reason(name: &str, is_chosen: bool) -> Reread {
+/// A request for all rows from before version 5 of the schema is not chosen either. So one for the unsent rows is recognised by
+/// an object in column `reached`: `is_of_unsent`.
+pub fn recorded_reason(name: &str, is_chosen: bool, is_of_unsent: bool) -> Reread {
     match (name, is_chosen) {
         ("recover", false) => Reread::Recover,
         ("recover", true) => Reread::RecoverChosen,
-        (_, false) => Reread::Unsent,
-        (_, true) => Reread::Backfill,
+        _ if is_of_unsent => Reread::Unsent,
+        _ => Reread::Backfill,
     }
 }
 
@@ -136,6 +136,8 @@ pub struct BackfillRun {
     fence: BackfillFence,
     /// Transactions below this id were open at the request, and may have rows that are not visible yet.
     open_below: String,
+    /// Key `unsent` as an earlier attempt had it.
+    unsent: Option<String>,
     pub reason: Reread,
     pub since: BackfillStart,
     /// The last row that an earlier attempt has settled.
@@ -185,7 +187,12 @@ impl BackfillRun {
                 requested_at: request.try_get("requested_at")?,
             },
             open_below: request.try_get("open_below")?,
-            reason: recorded_reason(request.try_get("reason")?, request.try_get("is_chosen")?),
+            reason: recorded_reason(
+                request.try_get("reason")?,
+                request.try_get("is_chosen")?,
+                request.try_get("is_of_unsent")?,
+            ),
+            unsent: request.try_get("unsent")?,
             since: BackfillStart {
                 transaction: xid.map(str::parse).transpose()?,
                 time: time.transpose()?,
@@ -203,6 +210,21 @@ impl BackfillRun {
             since: self.since,
             reason: self.reason,
         }
+    }
+
+    /// Records which rows a backfill of the unsent rows publishes, so that no other row from before the slot is marked.
+    /// It starts again if an earlier attempt had another condition. This must precede [`Self::waits_for`].
+    pub async fn select_unsent(&mut self, unsent: &str) -> anyhow::Result<()> {
+        if self.reached.is_some() && self.unsent.as_deref() == Some(unsent) {
+            return Ok(());
+        }
+        let text = "SELECT pg_catalog.pg_current_xact_id()::text";
+        let row = self.client.query_typed_one(text, &[]).await;
+        self.open_below = row.map_err(explain)?.try_get(0)?;
+        self.reached = None;
+        let store = SlotStore::new(&self.client, &self.slot);
+        let begun = store.begin_unsent_backfill(&self.fence, unsent, &self.open_below);
+        self.ensure_recorded(begun.await)
     }
 
     /// Names the oldest transaction that was open at the request and still is. Without one, all rows

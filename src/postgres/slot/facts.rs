@@ -428,13 +428,20 @@ impl Backfill {
 
     /// Returns the last row that is settled.
     pub fn reached(&self) -> Option<RowPlace> {
-        RowPlace::deserialize(self.reached.as_ref()?).ok()
+        let reached = self.reached.as_ref()?;
+        RowPlace::deserialize(reached.get("row").unwrap_or(reached)).ok()
     }
 
     pub fn wanted(&self) -> Wanted {
         Wanted {
             since: self.since(),
-            reason: recorded_reason(&self.reason, self.is_chosen),
+            reason: recorded_reason(
+                &self.reason,
+                self.is_chosen,
+                self.reached
+                    .as_ref()
+                    .is_some_and(serde_json::Value::is_object),
+            ),
         }
     }
 

@@ -221,16 +221,23 @@ impl<'a> SlotStore<'a> {
             takes_messages = names.messages,
             reads_again = reads_again,
         );
-        ready.then(self.coverage(facts, names, true))
+        ready.then(self.coverage(facts, names, true, &[]))
     }
 
-    fn coverage(self, facts: &SlotFacts, names: &Names, may_lack_rows: bool) -> Script {
+    fn coverage(
+        self,
+        facts: &SlotFacts,
+        names: &Names,
+        may_lack_rows: bool,
+        unchanged: &[String],
+    ) -> Script {
         script!(
             "slot/cover_tables",
             slot = self.slot,
             tables = table_names(names)[..],
             may_lack_rows = may_lack_rows,
             has_new_filters = has_new_filters(facts),
+            unchanged = unchanged,
         )
     }
 
@@ -279,7 +286,7 @@ impl<'a> SlotStore<'a> {
             publication_name = names.publication,
             outboxes = outboxes::as_json(facts, names),
         );
-        let coverage = self.coverage(facts, names, may_lack_rows);
+        let coverage = self.coverage(facts, names, may_lack_rows, &unchanged_tables(facts, names));
         self.run(
             publication
                 .then(coverage)
@@ -575,6 +582,24 @@ impl<'a> SlotStore<'a> {
         self.applies(script).await
     }
 
+    pub async fn begin_unsent_backfill(
+        self,
+        fence: &BackfillFence,
+        unsent: &str,
+        below: &str,
+    ) -> Result<bool, Error> {
+        let script = script!(
+            "slot/begin_unsent_backfill",
+            slot = self.slot,
+            epoch = fence.epoch,
+            outbox = fence.outbox,
+            requested_at = fence.requested_at,
+            unsent = unsent,
+            below = below,
+        );
+        self.applies(script).await
+    }
+
     /// `reached`: the place of the last settled row, as JSON.
     pub async fn record_backfill_progress(
         self,
@@ -604,6 +629,15 @@ impl<'a> SlotStore<'a> {
         );
         self.applies(script).await
     }
+}
+
+/// Returns the tables that the publication has covered without a break, whatever became of the others.
+fn unchanged_tables(facts: &SlotFacts, names: &Names) -> Vec<String> {
+    let tables = names.tables.iter().zip(&facts.tables);
+    let published = tables.filter(|(_, found)| found.published.is_some());
+    let compared = published.zip(facts.compare_tables().into_iter().flatten());
+    let unchanged = compared.filter(|(_, it)| it.is_same() && it.attached().is_none());
+    Vec::from_iter(unchanged.map(|((outbox, _), _)| outbox.table.to_string()))
 }
 
 fn table_names(names: &Names) -> Vec<String> {

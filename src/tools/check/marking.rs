@@ -9,7 +9,11 @@ use crate::{
     postgres::outbox::{
         order_by::fixes::create_index_where,
         reader::Reader,
-        sent::{BEFORE_SLOT_FIX, Marker, backlog::Backlog},
+        sent::{
+            Marker,
+            backlog::{Backlog, describe_undecided},
+            left_out::{BEFORE_SLOT_FIX, ORDER_FIX},
+        },
         table::Order,
     },
 };
@@ -17,8 +21,17 @@ use crate::{
 /// The server cancels the count of a relay's rows after this, which is before `check` stops waiting for it.
 const COUNT_WITHIN: Duration = Duration::from_secs(9);
 
-/// Does nothing without the two keys. `is_new`: the slot has never published the table.
-pub async fn check(reader: &Reader, role: &str, is_new: bool, findings: &mut Findings) {
+const UNDECIDED_FIX: &str =
+    "write `unsent` so that it is true or false, as with IS DISTINCT FROM or IS NOT TRUE";
+
+/// Does nothing without the two keys. `is_new`: the slot has never published the table. `has_slot`: the slot exists.
+pub async fn check(
+    reader: &Reader,
+    role: &str,
+    is_new: bool,
+    has_slot: bool,
+    findings: &mut Findings,
+) {
     let table = reader.table();
     let (Some(marker), Some(unsent)) = (Marker::of(reader), &reader.shape().mapping.unsent) else {
         return;
@@ -45,7 +58,7 @@ pub async fn check(reader: &Reader, role: &str, is_new: bool, findings: &mut Fin
         findings.warn("marking.index", name, message, fix);
     }
     let counted = if is_new {
-        check_backlog(marker, name, findings).await
+        check_backlog(marker, name, has_slot, findings).await
     } else {
         check_rows_before_slot(marker, name, findings).await
     };
@@ -55,10 +68,11 @@ pub async fn check(reader: &Reader, role: &str, is_new: bool, findings: &mut Fin
     }
 }
 
-/// Warns of the rows for which `init` would refuse.
+/// Warns of the rows for which `init` would refuse. Only for a new slot does it request the unsent rows.
 async fn check_backlog(
     marker: Marker<'_>,
     name: &str,
+    has_slot: bool,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
     let backlog = within(Backlog::count(marker, COUNT_WITHIN)).await?;
@@ -68,11 +82,15 @@ async fn check_backlog(
     );
     findings.pass("marking.unsent", name, message);
     if let Some(message) = backlog.describe_undecided() {
-        let fix =
-            "write `unsent` so that it is true or false, as with IS DISTINCT FROM or IS NOT TRUE";
-        findings.warn("marking.rows", name, message, fix);
+        findings.warn("marking.rows", name, message, UNDECIDED_FIX);
     }
-    if let Some(message) = backlog.describe_overtaken() {
+    if has_slot && backlog.unsent > 0 {
+        let message =
+            format!("table {name} is new to the slot, so `init` does not request its unsent rows");
+        let fix = "once the publication has the table, run `walpost recover`, which publishes all rows from the first unsent one on, \
+            including sent ones";
+        findings.warn("marking.rows", name, message, fix);
+    } else if let Some(message) = backlog.describe_overtaken() {
         let fix =
             "move such rows to another table, or accept their order with `walpost init --force`";
         findings.warn("marking.rows", name, message, fix);
@@ -85,7 +103,15 @@ async fn check_rows_before_slot(
     name: &str,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
-    let rows = within(marker.count_before_slot()).await?;
+    if let Some(message) = within(marker.obstacle()).await? {
+        findings.warn("marking.rows", name, message, ORDER_FIX);
+        return Ok(());
+    }
+    let unmarkable = within(marker.count_unmarkable(COUNT_WITHIN)).await?;
+    if let Some(message) = describe_undecided(unmarkable.undecided, name) {
+        findings.warn("marking.rows", name, message, UNDECIDED_FIX);
+    }
+    let rows = unmarkable.before_slot;
     if rows > 0 {
         let message = format!(
             "table {name} has {} from before the slot or from a gap, and walpost never marks such a row",

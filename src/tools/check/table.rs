@@ -96,6 +96,7 @@ pub async fn check(
             info,
             client,
             is_new: !facts.state.is_created() || is_unrecorded(facts, outbox, found),
+            has_slot: facts.state.is_created(),
             precedes_first_run: sample.precedes_first_run(),
         };
         for result in results.iter().filter(|it| it.table == Some(index)) {
@@ -140,6 +141,7 @@ struct One<'a> {
     client: &'a Client,
     /// The slot has never published the table.
     is_new: bool,
+    has_slot: bool,
     /// No publisher has used the slot yet.
     precedes_first_run: bool,
 }
@@ -257,7 +259,14 @@ impl One<'_> {
         let unsent = self
             .unsent(&reader, self.mapping, &columns, may_read, findings)
             .await;
-        marking::check(&reader, &self.info.user, self.is_new, findings).await;
+        marking::check(
+            &reader,
+            &self.info.user,
+            self.is_new,
+            self.has_slot,
+            findings,
+        )
+        .await;
         if may_read {
             delayed::check_future_times(&reader, &columns, findings).await;
             insert_order::check(&reader, &columns, unsent.as_deref(), findings).await;

@@ -284,9 +284,175 @@ fn keys_that_could_mark_an_unpublished_row_are_refused() {
         ("outbox.mark_sent", "", "both or neither"),
         ("outbox.order_by", "", "`unsent` needs `order_by`"),
         ("outbox.where", "event_type = 'T'", "where_is_constant"),
+        (
+            "outbox.unsent",
+            "status = 'READY' AND due <= NOW ()",
+            "depends on the time",
+        ),
         ("outbox.unsent", "a) OR (b", "`unsent` has a ) without"),
     ] {
         let refused = walpost.twin().set(key, value).command(&["init"]);
         refused.expect(2, &[why]);
     }
+}
+
+#[test]
+fn a_row_for_which_unsent_is_null_counts_as_unsent() {
+    let scene = Scene::new();
+    let mut walpost = relayed(&scene);
+    walpost.set("outbox.unsent", "nullif(status, 'NEW') <> 'SENT'");
+    let old = insert(&scene, "order", "a", "NEW");
+    let forced = walpost.command(&["init", "--force"]);
+    forced.expect(0, &["first publishes the 1 unsent row"]);
+    let mut run = scene.started(&walpost);
+    scene.wait_records(1);
+    scene.wait_confirmed(60);
+    run.stop(0);
+    let checked = walpost.command(&["check"]);
+    checked.expect(0, &["`unsent` is NULL for 1 row"]);
+
+    scene.drop_slot();
+    let gap = insert(&scene, "order", "a", "NEW");
+    walpost.command(&["recover", "--detach"]).expect(0, &[]);
+    let _run = scene.started(&walpost);
+    until("the gap is published", 60, || {
+        published(&scene).contains(&gap).then_some(())
+    });
+    assert_eq!(published(&scene)[0], old);
+}
+
+#[test]
+fn a_row_that_the_backfill_has_left_out_stays_unsent() {
+    let scene = Scene::new();
+    let mut walpost = relayed(&scene);
+    walpost.set("outbox.unsent", "status = 'READY'");
+    let left_out = ["a", "b"].map(|key| insert(&scene, "order", key, "DEAD"));
+    insert(&scene, "order", "c", "READY");
+    walpost.init();
+    let mut run = scene.started(&walpost);
+    scene.wait_records(1);
+    let retry = "UPDATE outbox SET status = 'READY' WHERE aggregate_id = 'a'";
+    scene.sql.run(retry);
+    scene.insert("d", 1);
+    wait_unsent(&scene, &left_out);
+    run.stop(0);
+
+    walpost.set("outbox.unsent", "status <> 'SENT'");
+    scene.insert("e", 1);
+    let _run = scene.started(&walpost);
+    wait_unsent(&scene, &left_out);
+    assert_marked_are_published(&scene);
+    walpost.set("cleanup.mode", "delete");
+    let refused = walpost.command(&["cleanup", "--before-slot", "--yes"]);
+    refused.expect(1, &["2 unsent rows from before the slot"]);
+}
+
+#[test]
+fn a_row_that_a_trigger_refuses_is_named_and_keeps_no_other_one_unsent() {
+    let scene = Scene::new();
+    let walpost = relayed(&scene);
+    // The error has a position, and quotes the row.
+    scene.sql.run(
+        "CREATE FUNCTION guard() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN EXECUTE 'SELECT ' || old.aggregate_id; RETURN new; END $$;
+         CREATE TRIGGER guard BEFORE UPDATE ON outbox FOR EACH ROW WHEN (old.status = 'DEAD') EXECUTE FUNCTION guard()",
+    );
+    scene.insert("a", 2);
+    let refused = insert(&scene, "order", "hush_hush", "DEAD");
+    scene.insert("b", 8);
+    walpost.init();
+    let mut run = scene.started(&walpost);
+    run.wait_says("the row with seq 3 stays unsent", 60);
+    assert_eq!(unsent(&scene), [refused]);
+    assert!(!run.says("hush_hush"));
+}
+
+#[test]
+fn a_request_for_the_unsent_rows_needs_the_keys_unless_an_old_release_has_stored_it() {
+    let scene = Scene::new();
+    let mut walpost = relayed(&scene);
+    let ids = ["SENT", "READY"].map(|status| insert(&scene, "order", "a", status));
+    walpost.init();
+    walpost.set("outbox.unsent", "").set("outbox.mark_sent", "");
+    let refused = walpost.command(&["run"]);
+    refused.expect(4, &["set `unsent` and `mark_sent` again"]);
+    // Before version 5 of the schema, a request for all rows looked like this.
+    scene.sql.run("UPDATE walpost.backfill SET reached = NULL");
+    let _run = scene.started(&walpost);
+    scene.wait_records(2);
+    assert_eq!(published(&scene), ids);
+}
+
+#[test]
+fn an_order_that_cannot_tell_new_rows_from_a_gap_is_reported() {
+    let scene = Scene::new();
+    let mut walpost = relayed(&scene);
+    walpost.set("outbox.order_by", "event_id").init();
+    scene.drop_slot();
+    let gap = insert(&scene, "order", "gap", "READY");
+    walpost.command(&["recover", "--accept-gap"]).expect(0, &[]);
+    let why = "column event_id cannot tell new rows";
+    walpost.command(&["check"]).expect(3, &[why]);
+    let mut run = scene.started(&walpost);
+    run.wait_says(why, 60);
+    run.stop(0);
+
+    walpost.set("outbox.order_by", "seq");
+    let _run = scene.started(&walpost);
+    until("the bound is recorded", 60, || {
+        let bounds = "SELECT count(*) FROM walpost.covered WHERE above = '1'";
+        (scene.sql.number(bounds) == 1).then_some(())
+    });
+    scene.insert("a", 1);
+    wait_unsent(&scene, &[gap]);
+}
+
+#[test]
+fn another_table_in_the_publication_leaves_the_coverage_of_the_first() {
+    let scene = Scene::new();
+    let mut walpost = relayed(&scene);
+    walpost.init();
+    scene.insert("a", 2);
+    scene.sql.run(&format!(
+        "CREATE TABLE second (LIKE outbox INCLUDING ALL); GRANT SELECT, UPDATE ON second TO PUBLIC;
+         ALTER PUBLICATION {} ADD TABLE second",
+        scene.tag
+    ));
+    walpost.tables(&["public.outbox", "public.second"]);
+    let accepted = walpost.command(&["init", "--accept-publication"]);
+    accepted.expect(0, &[]);
+    let whole = "SELECT outbox FROM walpost.covered WHERE since_xid = '0'";
+    assert_eq!(scene.sql.column(whole), ["public.outbox"]);
+}
+
+#[test]
+fn rows_of_a_partition_that_is_attached_empty_are_marked() {
+    let scene = Scene::new();
+    // On version 14 the publisher stops at an attached partition.
+    if scene.sql.number("SHOW server_version_num") < 150_000 {
+        return;
+    }
+    let walpost = relayed(&scene);
+    let as_owner = |sql: &str| {
+        let role = scene.server.publisher_name();
+        scene
+            .sql
+            .run(&format!("SET ROLE {role}; {sql}; RESET ROLE"));
+    };
+    as_owner(
+        "ALTER TABLE outbox RENAME TO pattern;
+         CREATE TABLE outbox (LIKE pattern INCLUDING DEFAULTS INCLUDING IDENTITY) PARTITION BY RANGE (seq);
+         CREATE TABLE first PARTITION OF outbox FOR VALUES FROM (1) TO (2); CREATE TABLE second (LIKE pattern)",
+    );
+    scene.insert("a", 1);
+    walpost.init();
+    let _run = scene.started(&walpost);
+    wait_unsent(&scene, &[]);
+    as_owner("ALTER TABLE outbox ATTACH PARTITION second FOR VALUES FROM (2) TO (9)");
+    until("the partition's coverage is recorded", 60, || {
+        let records =
+            "SELECT count(*) FROM walpost.covered_partition WHERE partition = 'second'::regclass";
+        (scene.sql.number(records) == 1).then_some(())
+    });
+    scene.insert("a", 1);
+    wait_unsent(&scene, &[]);
 }

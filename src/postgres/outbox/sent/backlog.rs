@@ -19,7 +19,7 @@ pub struct Backlog {
     pub overtaken: u64,
     /// The first overtaken rows, by their values of `order_by`.
     examples: String,
-    /// The rows for which key `unsent` is NULL. They count as sent, which is rarely meant.
+    /// The rows for which key `unsent` is NULL. They count as unsent, but no round finds them.
     pub undecided: u64,
 }
 
@@ -34,19 +34,18 @@ impl Backlog {
         let key =
             format!("CASE WHEN {key} IS NOT NULL THEN pg_catalog.concat({key}) END COLLATE \"C\"");
         let text = format!(
-            "WITH unsent AS MATERIALIZED (SELECT {n} AS n, {key} AS key FROM {source} WHERE {is_unsent}),
+            "WITH unsent AS MATERIALIZED (SELECT {n} AS n, {key} AS key, ({unsent}) IS NULL AS is_undecided FROM {source} WHERE {is_unsent}),
                sent AS (SELECT * FROM (SELECT {n} AS n, {key} AS key FROM {source} WHERE {is_sent}) AS s
                  WHERE s.n > (SELECT u.n FROM unsent u ORDER BY 1 LIMIT 1) AND s.key IN (SELECT u.key FROM unsent u)),
                overtaken AS (SELECT n FROM (
                    SELECT n, is_sent, bool_or(is_sent) OVER (PARTITION BY key ORDER BY n DESC GROUPS BETWEEN UNBOUNDED PRECEDING AND 1 PRECEDING) AS has_later
-                   FROM (SELECT *, false AS is_sent FROM unsent UNION ALL SELECT *, true FROM sent) AS of_keys) AS r
+                   FROM (SELECT n, key, false AS is_sent FROM unsent UNION ALL SELECT *, true FROM sent) AS of_keys) AS r
                  WHERE has_later AND NOT is_sent)
              SELECT (SELECT count(*) FROM unsent) AS unsent, (SELECT count(*) FROM overtaken) AS overtaken,
                array_to_string(ARRAY(SELECT n FROM overtaken ORDER BY 1 LIMIT {EXAMPLES}), ', ') AS examples,
-               (SELECT count(*) FROM {source} WHERE {is_undecided}) AS undecided",
-            is_unsent = table.events(&format!("({unsent})")),
+               (SELECT count(*) FROM unsent WHERE is_undecided) AS undecided",
+            is_unsent = table.events(&format!("({unsent}) IS NOT FALSE")),
             is_sent = table.events(&format!("NOT ({unsent})")),
-            is_undecided = table.events(&format!("({unsent}) IS NULL")),
         );
         // The statistics usually show no unsent row, and a nested loop would then compare each one with the whole table.
         let settings = format!(
@@ -84,12 +83,16 @@ impl Backlog {
 
     /// Describes the rows for which `unsent` is NULL, if there are any.
     pub fn describe_undecided(&self) -> Option<String> {
-        (self.undecided > 0).then(|| {
-            format!(
-                "`unsent` is NULL for {} of table {}, and such a row is neither published nor marked",
-                quantity(self.undecided, "row"),
-                self.outbox
-            )
-        })
+        describe_undecided(self.undecided, &self.outbox)
     }
+}
+
+/// Describes so many rows for which `unsent` is NULL, unless there are none.
+pub fn describe_undecided(rows: u64, table: &str) -> Option<String> {
+    (rows > 0).then(|| {
+        format!(
+            "`unsent` is NULL for {} of table {table}, and such a row counts as unsent but is never marked",
+            quantity(rows, "row")
+        )
+    })
 }

@@ -79,13 +79,12 @@ impl<'a> Pass<'a> {
         let mut scope = Scope::events(reader, values);
         if wanted.reason == Reread::Unsent {
             // `init` has asked for the rows that a polling relay has left unsent. This backfill alone skips the sent rows after its
-            // first one. The manual has the operator create an index of the unsent rows, so one statement should be quick.
+            // first one.
             scope.filter = unless_marked(reader, wanted.reason, &scope.filter);
-            scope.is_quick = reader.shape().mapping.unsent.is_some();
         }
         Ok(Pass {
             reader,
-            is_whole_table: *start == ReadFrom::First && !scope.is_quick,
+            is_whole_table: *start == ReadFrom::First,
             phase: Phase::Seeking(wanted_rows(reader, wanted)?),
             nulls: Some(wanted_nulls(reader, wanted)?),
             walk: Walk::to_the_end(reader, scope),

@@ -23,8 +23,8 @@ pub fn wanted_rows(reader: &Reader, wanted: Wanted) -> anyhow::Result<String> {
 
 /// Narrows an SQL condition to the unsent rows, if the table has key `unsent` and no operator has chosen the rows.
 pub fn unless_marked(reader: &Reader, reason: Reread, rows: &str) -> String {
-    let unsent = reader.shape().mapping.unsent.as_deref();
-    condition::and(rows, unsent.filter(|_| !reason.is_chosen()))
+    let unsent = reader.shape().mapping.maybe_unsent();
+    condition::and(rows, unsent.as_deref().filter(|_| !reason.is_chosen()))
 }
 
 fn rows_since(reader: &Reader, since: BackfillStart) -> anyhow::Result<String> {

@@ -281,12 +281,12 @@ fn unsent_rows(backlogs: &[Backlog]) -> Option<Vec<BackfillRequest>> {
     (!backlogs.is_empty()).then(|| requests.collect())
 }
 
-/// A backfill of the unsent rows leaves out those for which `unsent` is NULL, and publishes the overtaken ones late.
+/// A backfill of the unsent rows publishes the overtaken ones late, and those for which `unsent` is NULL may be long sent.
 fn costs_of_unsent(backlog: &Backlog) -> impl Iterator<Item = Cost> {
     let undecided = backlog.describe_undecided().map(|what| {
         let way =
             "Write `unsent` so that it is true or false, as with IS DISTINCT FROM or IS NOT TRUE";
-        Cost::new(CostKind::Events, what).instead(way.to_owned())
+        Cost::new(CostKind::Order, what).instead(way.to_owned())
     });
     let overtaken = backlog.describe_overtaken().map(|what| {
         let way = "Move such rows to another table";
