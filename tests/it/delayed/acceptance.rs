@@ -175,3 +175,34 @@ fn a_million_waiting_rows_are_not_read() {
         assert!(scans > 0 && rows < 50 + 2 * scans);
     }
 }
+
+#[test]
+fn a_batch_is_not_compared_with_all_due_rows_that_the_statistics_lack() {
+    let scene = Scene::new();
+    let (walpost, sql) = (ready(&scene), &scene.sql);
+    // The trigger reveals the statement of a move.
+    sql.run(
+        "CREATE TABLE public.seen (statement text);
+         CREATE FUNCTION public.note() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS
+           $$ BEGIN INSERT INTO public.seen VALUES (current_query()); RETURN NULL; END $$;
+         CREATE TRIGGER note AFTER DELETE ON public.outbox_delayed EXECUTE FUNCTION public.note()",
+    );
+    schedule(&scene, 10, "now()");
+    let mut run = scene.started(&walpost);
+    let statement = until("a batch has moved", 60, || {
+        sql.value("SELECT statement FROM public.seen WHERE statement LIKE 'WITH%'")
+    });
+    run.stop(0);
+    let tomorrow = "now() + interval '1 day' + i * interval '1 s'";
+    sql.run(&format!(
+        "ALTER TABLE public.outbox_delayed SET (autovacuum_enabled = off); {}; ANALYZE public.outbox_delayed; {}",
+        scheduling(20_000, "i", tomorrow),
+        scheduling(2000, "i", "now()")
+    ));
+    let explain = format!("SET enable_sort = off; EXPLAIN (ANALYZE, TIMING OFF) {statement}");
+    let plan = sql.column(&explain).join("\n");
+    assert!(
+        plan.contains("Delete on") && !plan.contains("Join Filter"),
+        "{plan}"
+    );
+}

@@ -216,7 +216,7 @@ impl Mover {
         let constants: Vec<_> = numbers.iter().map(|no| literal(no)).collect();
         let statement = format!(
             "UPDATE {} SET failed_at = pg_catalog.now(), error = pg_catalog.left($2[pg_catalog.array_position($1, no::text)], 1000)
-             WHERE no IN ({}) AND {IS_DUE} AND {}",
+             WHERE no IN ({}) AND {}",
             table(&delayed.table),
             constants.join(", "),
             prepare_triggers(delayed)
@@ -272,11 +272,13 @@ fn select_sql(delayed: &Delayed, rows: &str, limit: u32) -> String {
     )
 }
 
+/// The DELETE must not test `due_at` again. If the statistics lack the due rows, the planner would then compare each of them
+/// with the whole batch.
 fn move_sql(delayed: &Delayed, layout: &Layout, rows: &str, limit: u32) -> String {
     let (columns, values): (Vec<_>, Vec<_>) = layout.filled.iter().cloned().unzip();
     format!(
         "WITH due AS MATERIALIZED ({select}),
-           gone AS (DELETE FROM {name} WHERE (no, due_at) IN (SELECT * FROM due) AND {IS_DUE} AND {prepare} RETURNING *),
+           gone AS (DELETE FROM {name} WHERE (no, due_at) IN (SELECT * FROM due) AND {prepare} RETURNING *),
            moved AS (INSERT INTO {outbox} ({columns}) SELECT {values} FROM gone ORDER BY gone.due_at, gone.no)
          SELECT count(*)::int4 FROM gone",
         select = select_sql(delayed, rows, limit),
