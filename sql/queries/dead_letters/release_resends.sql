@@ -14,9 +14,11 @@ WITH resend AS MATERIALIZED (
     ) o ON true
   WHERE r.slot = $1 AND r.life IS NULL AND r.status IN ('pending', 'replaying', 'held', 'dead') /* open */
 ), orphan AS (
-  SELECT r.id, t.original_status FROM resend t JOIN walpost.dead_letter r ON r.id = t.id
-  WHERE r.status = 'held' AND NOT t.has_open_original
-  FOR UPDATE OF r SKIP LOCKED
+  -- Each row is looked up by its id, as no index matches the test of the status. If the statistics lack the held dead letters, a
+  -- join would compare each of them with each resend.
+  SELECT r.id, t.original_status
+  FROM resend t, LATERAL (SELECT id FROM walpost.dead_letter WHERE id = t.id AND (status = 'held') IS TRUE FOR UPDATE SKIP LOCKED) r
+  WHERE NOT t.has_open_original
 ), needless AS (
   -- The event is published. Version 0.3.0 does that, and leaves its resend held.
   UPDATE walpost.dead_letter
@@ -49,16 +51,19 @@ WITH resend AS MATERIALIZED (
 ), changed AS (
   -- A resend that goes on waiting names the failure that holds it.
   SELECT r.id, failed.id AS behind
-  FROM turn t JOIN walpost.dead_letter r ON r.id = t.id
+  FROM turn t
     LEFT JOIN LATERAL (
       -- No partial index matches the test of the status, so the primary key is used.
       SELECT id FROM walpost.dead_letter
       WHERE t.key IS NOT NULL AND id IN (t.head, t.first_head, t.earlier) AND (status IN ('pending', 'dead') /* allows Replay */) IS TRUE
       ORDER BY id LIMIT 1
     ) failed ON true
-  WHERE r.status = 'held'
-    AND (t.key IS NULL OR t.head = t.id AND t.first_head = t.id AND t.earlier IS NULL OR failed.id <> coalesce(r.held_behind, 0))
-  FOR UPDATE OF r SKIP LOCKED
+    CROSS JOIN LATERAL (
+      SELECT id FROM walpost.dead_letter
+      WHERE id = t.id AND (status = 'held') IS TRUE
+        AND (t.key IS NULL OR t.head = t.id AND t.first_head = t.id AND t.earlier IS NULL OR failed.id <> coalesce(held_behind, 0))
+      FOR UPDATE SKIP LOCKED
+    ) r
 )
 UPDATE walpost.dead_letter d
 SET status = CASE WHEN c.behind IS NULL THEN 'replaying' ELSE 'held' END, held_behind = c.behind,

@@ -186,3 +186,36 @@ fn many_keys_are_released_in_order_with_half_a_round_trip_each() {
     assert_eq!(seqs, [0, 1, 2].repeat(KEYS as usize));
     run.stop(0);
 }
+
+#[test]
+fn resends_are_not_compared_with_all_held_letters_that_the_statistics_lack() {
+    let scene = Scene::new();
+    scene.walpost().init();
+    let sql = &scene.sql;
+    sql.run("ALTER TABLE walpost.dead_letter SET (autovacuum_enabled = off)");
+    write(
+        &scene,
+        5000,
+        "order",
+        "resolved",
+        "setup",
+        "i::text::bytea",
+        1,
+    );
+    sql.run(
+        "UPDATE walpost.dead_letter SET life = 0, event_id = NULL; ANALYZE walpost.dead_letter",
+    );
+    write(&scene, 1000, "order", "held", "setup", "i::text::bytea", 1);
+    sql.run(
+        "INSERT INTO walpost.dead_letter (slot, outbox, event_id, status, error_class)
+         SELECT slot, outbox, event_id, 'held', 'resend' FROM walpost.dead_letter WHERE status = 'held' LIMIT 200",
+    );
+    let release = include_str!("../../../sql/queries/dead_letters/release_resends.sql");
+    let release = release.replace("$1", &format!("'{}'", scene.tag));
+    let plan = sql.column(&format!("EXPLAIN (ANALYZE, TIMING OFF) {release}"));
+    for line in &plan {
+        let removed = line.split_once("Removed by Join Filter: ");
+        let removed = removed.map_or(0, |(_, count)| count.parse().expect("a number"));
+        assert!(removed < 50_000_u64, "{}", plan.join("\n"));
+    }
+}
