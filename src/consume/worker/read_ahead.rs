@@ -22,12 +22,13 @@ use super::{
     runtime::ConsumerRuntime,
 };
 use crate::{
-    base::error::Stop,
+    base::error::{Exit, Stop},
     consume::{
         core::{Applier, ConsumerRecord, Ownership, ReadWindow},
         status::Component,
     },
     os::shutdown::until,
+    stop,
 };
 
 pub struct ReadAhead<'a, R> {
@@ -214,6 +215,14 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
                 self.charge_budget();
             }
             Err(ReadError::Transient) => {}
+            Err(ReadError::Unreadable { place, cause }) => {
+                let offset = self.next_offset;
+                let stop = stop!(
+                    Exit::Error,
+                    "cannot read {place} from offset {offset} on: {cause}"
+                );
+                self.error = Some(ReadError::Fatal(stop));
+            }
             Err(error) => self.error = Some(error),
         }
     }

@@ -11,6 +11,8 @@ pub enum ReadError {
     Transient,
     /// The broker no longer has the next offset, so events are missing.
     OutOfRange,
+    /// The next batch cannot be decoded, and reading on would skip it. The worker adds the offset to `place`.
+    Unreadable { place: String, cause: String },
     /// Reading on could skip events.
     Fatal(Stop),
 }

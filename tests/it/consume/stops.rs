@@ -263,3 +263,29 @@ fn too_many_held_events_stop_it_unless_they_are_being_replayed() {
     shop.wait_effects(&["1", "2", "3"]);
     run.stop(0);
 }
+
+#[cfg(feature = "zstd")]
+#[test]
+fn a_batch_that_inflates_beyond_the_limit_is_named_and_read_with_a_higher_one() {
+    let mut shop = Shop::new(1);
+    shop.send("small", "k", "{}");
+    let mut settings = rdkafka::ClientConfig::new();
+    settings
+        .set("bootstrap.servers", &shop.scene.brokers)
+        .set("compression.type", "zstd")
+        .set("message.max.bytes", "10000000");
+    shop.producer = settings.create().expect("a producer");
+    shop.send("large", "k", &format!("{:?}", "x".repeat(3_000_000)));
+    let limit = "kafka.properties.receive.message.max.bytes";
+    shop.walpost
+        .set("kafka.properties.fetch.max.bytes", "1000000")
+        .set("kafka.properties.message.max.bytes", "1000000")
+        .set(limit, "2000000");
+    let topic = shop.scene.topic("order");
+    let place = format!("partition 0 of topic {topic} from offset 1 on");
+    shop.consume()
+        .expect_end(1, &[&place, "`receive.message.max.bytes`"], 60);
+    shop.walpost.set(limit, "8000000");
+    let _run = shop.consume();
+    shop.wait_effects(&["small", "large"]);
+}

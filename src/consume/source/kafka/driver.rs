@@ -155,10 +155,11 @@ impl KafkaDriver<'_> {
                         "the Kafka client returned a record of partition {} out of its turn: start again",
                         message.partition()
                     )),
-                    Err(error) => match classify_kafka_error(&error) {
+                    Err(error) => match classify_kafka_error(&error, || format!("topic {}", self.runtime.consumer.topic)) {
                         ReadError::Transient => self.reporter.report(&error),
                         ReadError::OutOfRange => self.start_monitor(MonitorMode::ExplainGap),
                         ReadError::Fatal(stop) => return Err(stop),
+                        ReadError::Unreadable { place, cause } => return Err(stop!(Exit::Error, "cannot read {place}: {cause}")),
                     },
                 },
             }

@@ -30,11 +30,21 @@ use crate::{
 /// A join of the group that takes longer is reported.
 const LONG_JOIN: Duration = Duration::from_secs(10);
 
-pub fn classify_kafka_error(error: &KafkaError) -> ReadError {
+/// The library reports its limit for zstd as it reports damage.
+const ZSTD_LIMIT: &str = "The batch is damaged, or it has zstd and inflates to more than `receive.message.max.bytes`, which is 100 MB by \
+    default. In that case, raise this property in [kafka.properties]";
+
+/// `place` names what was being read.
+pub fn classify_kafka_error(error: &KafkaError, place: impl FnOnce() -> String) -> ReadError {
+    let unreadable = |cause| ReadError::Unreadable {
+        place: place(),
+        cause,
+    };
     match (error, error.rdkafka_error_code()) {
         // With these codes the client skips a damaged batch, so reading on would lose its events.
-        (_, Some(Code::BadMessage | Code::NotImplemented | Code::BadCompression))
-        | (KafkaError::MessageConsumptionFatal(_), _) => ReadError::Fatal(fatal(error.clone())),
+        (_, Some(Code::BadMessage | Code::NotImplemented)) => unreadable(error.to_string()),
+        (_, Some(Code::BadCompression)) => unreadable(format!("{error}. {ZSTD_LIMIT}")),
+        (KafkaError::MessageConsumptionFatal(_), _) => ReadError::Fatal(fatal(error.clone())),
         (_, Some(Code::AutoOffsetReset | Code::OffsetOutOfRange)) => ReadError::OutOfRange,
         _ => ReadError::Transient,
     }

@@ -86,7 +86,13 @@ impl PartitionReader for KafkaReader {
 
     async fn next(&self) -> ReadResult {
         let message = self.queue.recv().await.map_err(|error| {
-            let class = classify_kafka_error(&error);
+            let place = || {
+                format!(
+                    "partition {} of topic {}",
+                    self.partition, self.consumer.topic
+                )
+            };
+            let class = classify_kafka_error(&error, place);
             if let ReadError::Transient = class {
                 let _ = self.errors.send(error);
             }
