@@ -1,6 +1,6 @@
 //! Text for a terminal.
 
-use std::{borrow::Cow, fmt::Write as _};
+use std::{borrow::Cow, fmt::Write as _, io};
 
 /// Output without control characters, except line ends and tabs. Applications write what events
 /// hold, and a terminal would obey it. The notation `\u001b` is JSON's, so JSON keeps its meaning.
@@ -20,6 +20,18 @@ pub fn shown(text: &str) -> Cow<'_, str> {
     shown.into()
 }
 
+/// Writes what [`shown`] returns. It goes piece by piece, so that a giant text is not copied.
+pub fn write_shown(out: &mut (impl io::Write + ?Sized), mut text: &str) -> io::Result<()> {
+    const PIECE: usize = 64 << 10;
+    while !text.is_empty() {
+        let end = (PIECE..text.len()).find(|at| text.is_char_boundary(*at));
+        let (piece, rest) = text.split_at(end.unwrap_or(text.len()));
+        out.write_all(shown(piece).as_bytes())?;
+        text = rest;
+    }
+    Ok(())
+}
+
 /// Escapes line breaks, so that an event's text cannot begin a line that looks like one of walpost.
 pub fn one_line(text: &str) -> String {
     text.replace('\n', r"\n")
@@ -33,6 +45,13 @@ pub fn quantity(number: u64, noun: &str) -> String {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_long_text_is_written_as_it_is_shown() {
+        let (text, mut out) = ("é\x1b".repeat(100_000), Vec::new());
+        write_shown(&mut out, &text).unwrap();
+        assert!(out == shown(&text).as_bytes());
+    }
 
     #[test]
     fn a_terminal_gets_no_orders_and_json_keeps_its_meaning() {

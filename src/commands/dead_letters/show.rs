@@ -1,24 +1,25 @@
 //! `walpost dead-letters show`.
 
 use std::{
-    fmt::Write as _,
-    io::{self, IsTerminal as _},
+    borrow::Cow,
+    io::{self, BufWriter, IsTerminal as _, Write},
 };
 
+use anyhow::Context as _;
 use bytesize::ByteSize;
 use serde::Serialize;
-use serde_json::Value;
+use serde_json::{Serializer, Value, ser::Formatter};
 
 use super::list::{position, seconds};
 use crate::{
     base::error::Exit,
     cli::dead_letters::Show,
-    commands::output::print,
+    commands::output::TO_STDOUT,
     consume::handler::function,
     dead_letters::operator::{
         AuditEntry, DeadLetterContent, DeadLetterOwner, Listed, Operator, Outcome, audit_log, one,
     },
-    os::terminal::one_line,
+    os::terminal::{one_line, write_shown},
     stop,
 };
 
@@ -40,40 +41,76 @@ pub(super) async fn show(operator: Operator<'_>, options: &Show) -> anyhow::Resu
     let mut audit_log = audit_log(operator, Some(options.id), i64::MAX).await?;
     audit_log.reverse();
     let found = Shown { letter, audit_log };
-    if options.json {
-        print(&serde_json::to_string(&found)?)?;
+    // A payload can have a gigabyte, so it goes to the output without a copy.
+    let mut out = BufWriter::new(io::stdout().lock());
+    let written = if options.json {
+        let mut json = Serializer::with_formatter(&mut out, TerminalJson);
+        found.serialize(&mut json).map_err(io::Error::from)
     } else {
-        print(&human(owner, &found, io::stdout().is_terminal()))?;
-    }
+        write_rows(&mut out, &rows(owner, &found, io::stdout().is_terminal()))
+    };
+    let written = written.and_then(|()| writeln!(out));
+    written.and_then(|()| out.flush()).context(TO_STDOUT)?;
     Ok(Exit::Done)
 }
 
+/// Also escapes the control characters that JSON allows, which a terminal would obey.
+struct TerminalJson;
+
+impl Formatter for TerminalJson {
+    fn write_string_fragment<W: Write + ?Sized>(
+        &mut self,
+        out: &mut W,
+        text: &str,
+    ) -> io::Result<()> {
+        write_shown(out, text)
+    }
+}
+
+/// A name and its value.
+type Row<'a> = (&'static str, Cow<'a, str>);
+
+/// Writes no line break after the last row.
+fn write_rows(out: &mut impl Write, rows: &[Row<'_>]) -> io::Result<()> {
+    for (index, (name, value)) in rows.iter().enumerate() {
+        let is_last = index + 1 == rows.len();
+        let value = if is_last { value.trim_end() } else { value };
+        write!(out, "{name:<14} ")?;
+        for (number, line) in value.split('\n').enumerate() {
+            // A value's next lines stay in its column: none of them looks like another row.
+            if number > 0 {
+                write!(out, "\n{:15}", "")?;
+            }
+            write_shown(out, line)?;
+        }
+        if !is_last {
+            writeln!(out)?;
+        }
+    }
+    Ok(())
+}
+
 /// `is_short`: only the start of long values, which would fill the terminal.
-fn human(owner: &DeadLetterOwner, shown: &Shown, is_short: bool) -> String {
-    let text_of = |bytes: &[u8]| text_of(bytes, is_short);
+fn rows<'a>(owner: &DeadLetterOwner, shown: &'a Shown, is_short: bool) -> Vec<Row<'a>> {
+    let copy_of = |bytes: &[u8]| text_of(bytes, is_short).into_owned();
     let Listed {
         letter,
         content,
         explanation,
     } = &shown.letter;
-    let mut text = String::new();
-    let mut row = |name: &str, value: Option<String>| {
-        if let Some(value) = value.filter(|value| !value.is_empty()) {
-            // A value's next lines stay in its column: none of them looks like another row.
-            let value = value.replace('\n', "\n               ");
-            // Writing to a String does not fail.
-            let _ = writeln!(text, "{name:<14} {value}");
-        }
+    let mut rows: Vec<Row<'a>> = Vec::new();
+    let mut row = |name: &'static str, value: Option<String>| {
+        rows.extend(value.map(|value| (name, value.into())));
     };
     let key = content.as_ref().and_then(|content| content.key.as_deref());
-    let key = key.map(|key| one_line(&text_of(function::key(key).as_bytes())));
+    let key = key.map(|key| one_line(&copy_of(function::key(key).as_bytes())));
     row("key", key);
     let words = [&letter.error_class, &letter.error_code];
     let words: Vec<&str> = words.iter().filter_map(|word| word.as_deref()).collect();
     row("error", Some(words.join(" ")));
     row(
         "",
-        letter.error_text.as_ref().map(|it| text_of(it.as_bytes())),
+        letter.error_text.as_ref().map(|it| copy_of(it.as_bytes())),
     );
     row("dead letter", Some(letter.id.to_string()));
     row("owner", Some(owner.to_string()));
@@ -135,25 +172,28 @@ fn human(owner: &DeadLetterOwner, shown: &Shown, is_short: bool) -> String {
     }) = content
     {
         for header in headers.as_array().into_iter().flatten() {
-            row("header", Some(text_of(header.to_string().as_bytes())));
+            row("header", Some(copy_of(header.to_string().as_bytes())));
         }
-        row("payload", payload.as_deref().map(text_of));
+        let payload = payload.as_deref();
+        rows.extend(payload.map(|bytes| ("payload", text_of(bytes, is_short))));
         for (column, value) in raw.as_object().into_iter().flatten() {
-            let value = text_of(value.to_string().as_bytes());
-            row("column", Some(format!("{column} = {value}")));
+            let value = copy_of(value.to_string().as_bytes());
+            rows.push(("column", format!("{column} = {value}").into()));
         }
     }
-    text.truncate(text.trim_end().len());
-    text
+    rows.retain(|(_, value)| !value.is_empty());
+    rows
 }
 
 /// Bytes that aren't text by their number.
-fn text_of(bytes: &[u8], is_short: bool) -> String {
+fn text_of(bytes: &[u8], is_short: bool) -> Cow<'_, str> {
     let size = ByteSize(bytes.len() as u64);
     match std::str::from_utf8(bytes) {
-        Err(_) => format!("{size} that are not UTF-8; --json shows all"),
+        Err(_) => format!("{size} that are not UTF-8; --json shows all").into(),
         Ok(text) => match text.char_indices().nth(LONGEST) {
-            Some((end, _)) if is_short => format!("{} … ({size}; --json shows all)", &text[..end]),
+            Some((end, _)) if is_short => {
+                format!("{} … ({size}; --json shows all)", &text[..end]).into()
+            }
             _ => text.into(),
         },
     }

@@ -1,7 +1,7 @@
 //! One dead letter as operators see it, and its form in JSON. Key, headers and payload are the
 //! application's data, so they are read and shown only on request.
 
-use base64::{Engine as _, engine::general_purpose::STANDARD};
+use base64::{display::Base64Display, engine::general_purpose::STANDARD};
 use jiff::Timestamp;
 use serde::{Deserialize, Serialize, Serializer, ser::SerializeMap};
 use serde_json::Value;
@@ -215,7 +215,8 @@ fn bytes<M: SerializeMap>(map: &mut M, name: &str, bytes: Option<&[u8]>) -> Resu
         None => map.serialize_entry(name, &None::<&str>),
         Some((Ok(text), _)) => map.serialize_entry(name, text),
         Some((Err(_), bytes)) => {
-            map.serialize_entry(&format!("{name}_base64"), &STANDARD.encode(bytes))
+            let encoded = Base64Display::new(bytes, &STANDARD);
+            map.serialize_entry(&format!("{name}_base64"), &format_args!("{encoded}"))
         }
     }
 }
