@@ -23,12 +23,15 @@ mod tools;
 mod topic_client;
 mod topic_id;
 mod topic_scan;
+mod topics;
 
 pub(crate) use self::{
     bootstrap::{Bootstrap, LastAddresses},
     caller::Caller,
     cluster::{Broker, Cluster, Found, Listing},
-    configs::{Configs, Settings, SettingsUnknown, broker_settings, topic_configs},
+    configs::{
+        Configs, SETTINGS_AT_ONCE, Settings, SettingsUnknown, broker_settings, topic_configs,
+    },
     credential_files::Files,
     errors::{code_name, no_producer},
     factory::{Client, Factory},
@@ -38,6 +41,7 @@ pub(crate) use self::{
     sole_address::warn_of_sole_address,
     tools::Tools,
     topic_id::{Description, describe, rights, topic_id},
-    topic_scan::{Next, Ranges, Scan},
+    topic_scan::{Next, Polled, Scan},
+    topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents},
 };
 pub use self::{errors::check_properties, topic_client::TopicClient};

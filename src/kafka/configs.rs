@@ -28,6 +28,9 @@ use super::{
     metadata::from_advertised,
 };
 
+/// The settings of a topic have a few kilobytes, and an answer about this many arrives within ten seconds on a slow link.
+pub const SETTINGS_AT_ONCE: usize = 25;
+
 /// Settings in force, by name.
 pub type Settings = BTreeMap<String, String>;
 

@@ -64,6 +64,16 @@ pub(super) fn known_brokers(client: &Client<impl ClientContext>) -> Vec<i32> {
     }
 }
 
+/// One partition in a broker's answer.
+#[derive(Clone, Debug)]
+pub(super) struct Partition {
+    pub id: i32,
+    /// The id and the address of its leader, if that is up.
+    pub leader: Option<(i32, String)>,
+    pub replicas: Vec<i32>,
+    pub in_sync: Vec<i32>,
+}
+
 /// What the brokers say of a topic that they were asked for. An error is no answer. `failure`: why the broker with this
 /// number could not be reached.
 pub fn answer(
@@ -75,39 +85,56 @@ pub fn answer(
     let Some(found) = found else {
         return Ok(TopicMetadata::new(TopicState::Missing, 0));
     };
-    let partitions = found.partitions().len();
-    let state = match found.error().map(Native::from) {
-        None if partitions == 0 => TopicState::Missing,
+    let partition = |partition: &MetadataPartition| {
+        let mut brokers = metadata.brokers().iter();
+        let leader = brokers.find(|broker| broker.id() == partition.leader());
+        Partition {
+            id: partition.id(),
+            leader: leader.map(|it| (it.id(), format!("{}:{}", it.host(), it.port()))),
+            replicas: partition.replicas().to_vec(),
+            in_sync: partition.isr().to_vec(),
+        }
+    };
+    let partitions: Vec<_> = found.partitions().iter().map(partition).collect();
+    interpret(found.error().map(Native::from), &partitions, failure)
+}
+
+/// Returns what a topic's error and partitions mean, whichever request has fetched them.
+pub(super) fn interpret(
+    error: Option<Native>,
+    partitions: &[Partition],
+    failure: impl Fn(i32) -> Option<String>,
+) -> KafkaResult<TopicMetadata> {
+    let state = match error {
+        None if partitions.is_empty() => TopicState::Missing,
         None => TopicState::Open,
         Some(Native::TopicAuthorizationFailed) => TopicState::Denied,
         Some(Native::UnknownTopicOrPartition | Native::UnknownTopic | Native::InvalidTopic) => {
             TopicState::Missing
         }
         // A new topic has no leaders for a moment; the producer waits for them by itself.
-        Some(Native::LeaderNotAvailable) if partitions > 0 => TopicState::Open,
+        Some(Native::LeaderNotAvailable) if !partitions.is_empty() => TopicState::Open,
         Some(code) => return Err(KafkaError::MetadataFetch(code)),
     };
-    let health = |partition: &MetadataPartition| {
-        let mut brokers = metadata.brokers().iter();
-        let leader = brokers.find(|broker| broker.id() == partition.leader());
-        let replicas = partition.replicas().iter().copied();
+    let health = |partition: &Partition| {
+        let replicas = partition.replicas.iter().copied();
         Health {
-            leader: leader.map(|broker| Leader {
-                address: format!("{}:{}", broker.host(), broker.port()),
-                failure: failure(broker.id()),
+            leader: partition.leader.as_ref().map(|(id, address)| Leader {
+                address: address.clone(),
+                failure: failure(*id),
             }),
-            replicas: partition.replicas().len(),
-            in_sync: partition.isr().len(),
+            replicas: partition.replicas.len(),
+            in_sync: partition.in_sync.len(),
             out_of_sync: replicas
-                .filter(|id| !partition.isr().contains(id))
+                .filter(|id| !partition.in_sync.contains(id))
                 .collect(),
         }
     };
-    let mut sorted: Vec<_> = found.partitions().iter().collect();
-    sorted.sort_by_key(|partition| partition.id());
+    let mut sorted: Vec<_> = partitions.iter().collect();
+    sorted.sort_by_key(|partition| partition.id);
     Ok(TopicMetadata {
         health: sorted.into_iter().map(health).collect(),
-        ..TopicMetadata::new(state, partitions)
+        ..TopicMetadata::new(state, partitions.len())
     })
 }
 

@@ -10,7 +10,7 @@ use std::{
 use rdkafka::{
     ClientContext, Message as _, Offset, TopicPartitionList,
     config::RDKafkaLogLevel,
-    consumer::{BaseConsumer, Consumer as _, ConsumerContext},
+    consumer::{BaseConsumer, Consumer, ConsumerContext},
     error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code},
     message::{BorrowedMessage, Headers as _},
 };
@@ -68,8 +68,8 @@ pub fn configure_member(kafka: &Kafka, group: &str) -> anyhow::Result<Factory> {
 }
 
 /// Returns the first offsets at or after `at`, which is an end or a timestamp. A partition without such a record has no entry.
-pub fn offsets<'a>(
-    client: &Reader,
+pub fn offsets<'a, C: ConsumerContext>(
+    client: &impl Consumer<C>,
     partitions: impl Iterator<Item = (&'a str, i32)>,
     at: Offset,
     timeout: Duration,

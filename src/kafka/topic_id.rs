@@ -1,6 +1,7 @@
-//! Kafka's DescribeTopics: a topic's id, and the login's rights on it. All calls block.
+//! Kafka's DescribeTopics: the ids and partitions of topics, and the login's rights on them. It creates no topic. All calls block.
 
 use std::{
+    collections::{BTreeMap, BTreeSet},
     ffi::{CStr, CString},
     time::Duration,
 };
@@ -10,12 +11,16 @@ use rdkafka::{
     bindings::{
         rd_kafka_AclOperation_t as Operation,
         rd_kafka_AdminOptions_set_include_authorized_operations, rd_kafka_DescribeTopics,
-        rd_kafka_DescribeTopics_result_topics, rd_kafka_TopicCollection_destroy,
+        rd_kafka_DescribeTopics_result_topics, rd_kafka_Node_host, rd_kafka_Node_id,
+        rd_kafka_Node_port, rd_kafka_Node_t, rd_kafka_TopicCollection_destroy,
         rd_kafka_TopicCollection_of_topic_names, rd_kafka_TopicDescription_authorized_operations,
-        rd_kafka_TopicDescription_error, rd_kafka_TopicDescription_t,
-        rd_kafka_TopicDescription_topic_id, rd_kafka_Uuid_base64str,
+        rd_kafka_TopicDescription_error, rd_kafka_TopicDescription_partitions,
+        rd_kafka_TopicDescription_t, rd_kafka_TopicDescription_topic_id,
+        rd_kafka_TopicPartitionInfo_isr, rd_kafka_TopicPartitionInfo_leader,
+        rd_kafka_TopicPartitionInfo_partition, rd_kafka_TopicPartitionInfo_replicas,
+        rd_kafka_Uuid_base64str,
         rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_DESCRIBETOPICS as DESCRIBE_TOPICS,
-        rd_kafka_error_destroy, rd_kafka_event_DescribeTopics_result,
+        rd_kafka_error_code, rd_kafka_error_destroy, rd_kafka_event_DescribeTopics_result,
     },
     client::Client,
     error::{KafkaError, KafkaResult},
@@ -24,19 +29,41 @@ use rdkafka::{
 
 use super::{
     admin::{list, request},
-    metadata::from_advertised,
+    metadata::{Partition, from_advertised, interpret},
 };
+use crate::core::sink::kafka::TopicMetadata;
 
 /// The id of every topic before Kafka 2.8.
 const NONE: &str = "AAAAAAAAAAAAAAAAAAAAAA";
 
-/// A field is `None` if the broker has answered without it.
+/// An id or a right is `None` if the broker has answered without it.
 #[derive(Clone, Debug, Default)]
 pub struct Description {
     /// A topic that is deleted and created again has another one.
     pub id: Option<String>,
     pub may_write: Option<bool>,
     pub may_read: Option<bool>,
+    /// The ids of the brokers that have replicas and are down.
+    pub absent_brokers: BTreeSet<i32>,
+    error: Option<Code>,
+    partitions: Vec<Partition>,
+}
+
+impl Description {
+    fn failed(code: Code) -> Description {
+        Description {
+            error: Some(code),
+            ..Description::default()
+        }
+    }
+
+    /// An error is no answer. `failure`: why the broker with this number could not be reached.
+    pub fn metadata(&self, failure: impl Fn(i32) -> Option<String>) -> KafkaResult<TopicMetadata> {
+        Ok(TopicMetadata {
+            id: self.id.clone(),
+            ..interpret(self.error, &self.partitions, failure)?
+        })
+    }
 }
 
 /// Returns the id of a topic, or `None` if `broker` has described it without one. That broker must just have answered.
@@ -46,12 +73,14 @@ pub fn topic_id(
     topic: &str,
     timeout: Duration,
 ) -> KafkaResult<Option<String>> {
-    let described = describe(client, broker, &[topic], false, timeout)?.pop();
-    let unknown = KafkaError::AdminOp(Code::UnknownTopicOrPartition);
-    Ok(described.flatten().ok_or(unknown)?.id)
+    let described = describe(client, broker, &[topic], false, timeout)?.remove(0);
+    match described.error {
+        Some(code) => Err(KafkaError::AdminOp(code)),
+        None => Ok(described.id),
+    }
 }
 
-/// Returns the description of a topic with the login's rights. It is empty if the broker does not describe the topic.
+/// Returns the description of a topic with the login's rights. It has none if the topic is missing or denied.
 pub fn rights(
     client: &Client<impl ClientContext>,
     topic: &str,
@@ -59,19 +88,21 @@ pub fn rights(
 ) -> KafkaResult<Description> {
     let broker = from_advertised(client, Some(topic), timeout)?.orig_broker_id();
     let described = describe(client, broker, &[topic], true, timeout)?.pop();
-    Ok(described.flatten().unwrap_or_default())
+    Ok(described.unwrap_or_default())
 }
 
-/// Returns the descriptions in the order of `topics`, with `None` for one that is missing or denied. `broker` must just have
-/// answered. The list must not be empty, or name a topic twice.
+/// Returns a description for each of `topics`, in their order. `broker` must just have answered.
 pub fn describe(
     client: &Client<impl ClientContext>,
     broker: i32,
     topics: &[&str],
     with_rights: bool,
     timeout: Duration,
-) -> KafkaResult<Vec<Option<Description>>> {
-    let names = topics.iter().map(|name| CString::new(*name));
+) -> KafkaResult<Vec<Description>> {
+    // The library refuses the whole request for an empty or a repeated name.
+    let is_name = |name: &&str| !name.is_empty() && !name.contains('\0');
+    let asked: BTreeSet<&str> = topics.iter().copied().filter(is_name).collect();
+    let names = asked.iter().map(|name| CString::new(*name));
     let names = names.collect::<Result<Vec<_>, _>>()?;
     let mut pointers: Vec<_> = names.iter().map(|name| name.as_ptr()).collect();
     // SAFETY: the library copies the names and the collection, and destroying a null error does nothing.
@@ -86,21 +117,51 @@ pub fn describe(
     };
     let reply = request(client, DESCRIBE_TOPICS, Some(broker), timeout, send)?;
     // SAFETY: all that is read belongs to the reply.
-    unsafe {
+    let found: BTreeMap<&str, Description> = unsafe {
         let result = rd_kafka_event_DescribeTopics_result(reply.event);
         let found = list(|count| rd_kafka_DescribeTopics_result_topics(result, count));
-        Ok(found.iter().map(|topic| read(*topic)).collect())
-    }
+        let found = asked.into_iter().zip(found).filter(|(_, it)| !it.is_null());
+        found.map(|(name, topic)| (name, read(*topic))).collect()
+    };
+    let description = |name: &&str| match found.get(name) {
+        Some(description) => description.clone(),
+        None if is_name(name) => Description::failed(Code::Partial),
+        None => Description::failed(Code::InvalidTopic),
+    };
+    Ok(topics.iter().map(description).collect())
 }
 
 /// # Safety
 ///
-/// `topic` is null, or belongs to a reply that is alive.
-unsafe fn read(topic: *const rd_kafka_TopicDescription_t) -> Option<Description> {
-    // SAFETY: all that is read belongs to the topic.
+/// `topic` belongs to a reply that is alive.
+unsafe fn read(topic: *const rd_kafka_TopicDescription_t) -> Description {
+    // SAFETY: all that is read belongs to the topic. A broker that is down has no host.
     unsafe {
-        if topic.is_null() || !rd_kafka_TopicDescription_error(topic).is_null() {
-            return None;
+        let error = rd_kafka_TopicDescription_error(topic);
+        if !error.is_null() {
+            return Description::failed(rd_kafka_error_code(error).into());
+        }
+        let is_up =
+            |node: *const rd_kafka_Node_t| !node.is_null() && !rd_kafka_Node_host(node).is_null();
+        let ids = |nodes: &[*const rd_kafka_Node_t]| {
+            Vec::from_iter(nodes.iter().map(|node| rd_kafka_Node_id(*node)))
+        };
+        let (mut partitions, mut absent_brokers) = (Vec::new(), BTreeSet::new());
+        for &info in list(|count| rd_kafka_TopicDescription_partitions(topic, count)) {
+            let leader = rd_kafka_TopicPartitionInfo_leader(info);
+            let replicas = list(|count| rd_kafka_TopicPartitionInfo_replicas(info, count));
+            let absent = replicas.iter().filter(|node| !is_up(**node));
+            absent_brokers.extend(absent.map(|node| rd_kafka_Node_id(*node)));
+            partitions.push(Partition {
+                id: rd_kafka_TopicPartitionInfo_partition(info),
+                leader: is_up(leader).then(|| {
+                    let host = CStr::from_ptr(rd_kafka_Node_host(leader)).to_string_lossy();
+                    let port = rd_kafka_Node_port(leader);
+                    (rd_kafka_Node_id(leader), format!("{host}:{port}"))
+                }),
+                replicas: ids(replicas),
+                in_sync: ids(list(|count| rd_kafka_TopicPartitionInfo_isr(info, count))),
+            });
         }
         let id = rd_kafka_TopicDescription_topic_id(topic);
         let id = (!id.is_null()).then(|| CStr::from_ptr(rd_kafka_Uuid_base64str(id)));
@@ -108,11 +169,14 @@ unsafe fn read(topic: *const rd_kafka_TopicDescription_t) -> Option<Description>
         let rights = list(|count| rd_kafka_TopicDescription_authorized_operations(topic, count));
         // A login that gets a description has at least the right Describe: an empty list says nothing.
         let may = |operation| (!rights.is_empty()).then(|| rights.contains(&operation));
-        Some(Description {
+        Description {
             id: id.filter(|id| id != NONE),
             may_write: may(Operation::RD_KAFKA_ACL_OPERATION_WRITE),
             may_read: may(Operation::RD_KAFKA_ACL_OPERATION_READ),
-        })
+            absent_brokers,
+            error: None,
+            partitions,
+        }
     }
 }
 

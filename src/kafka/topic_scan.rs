@@ -1,5 +1,8 @@
-//! Reads ranges of a topic's partitions for `find`, `audit` and receipts, without copying a record. It joins no group, commits no
-//! offset and creates no topic. Its calls block.
+//! Reads ranges of the partitions of topics for `find`, `audit`, `shadow` and receipts, without copying a record. It joins no group,
+//! commits no offset and creates no topic. Its calls block.
+
+mod reader;
+mod reading;
 
 use std::{
     collections::BTreeMap,
@@ -8,15 +11,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, anyhow, bail, ensure};
-use rdkafka::{
-    Offset, TopicPartitionList,
-    consumer::Consumer as _,
-    error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code},
-};
+use anyhow::{Context as _, anyhow, ensure};
+use rdkafka::{Offset, consumer::Consumer as _, error::KafkaResult};
 use tokio_util::sync::CancellationToken;
-use tracing::debug;
 
+pub use self::reader::Polled;
+use self::{reader::TopicReader, reading::Reading};
 use crate::{
     config::Config,
     core::sink::kafka::{TopicMetadata, TopicState, partitioner::Partitioner},
@@ -24,22 +24,19 @@ use crate::{
         configs::{Settings, SettingsUnknown, topic_configs},
         factory::Factory,
         metadata::answer,
-        reader::{LastFailure, Reader, Record, configure, offsets, offsets_in},
+        reader::{LastFailure, Reader, Record, configure, offsets},
         tools::Tools,
+        topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents},
     },
 };
 
-/// Brokers that send none of the records that they have for so long are given up.
-const PATIENCE: Duration = Duration::from_secs(60);
-
-/// A partition ends early behind another producer's open transaction, which is waited for this long.
-const OPEN_TRANSACTION: Duration = Duration::from_secs(5);
+const UNREACHABLE: &str = "cannot reach Kafka (`walpost check` tells more)";
 
 /// A partition that is new, or whose leader changes, refuses requests for a moment.
 const ATTEMPTS: u32 = 5;
 
-/// Offsets by partition.
-pub type Ranges = BTreeMap<i32, Range<i64>>;
+/// The pause after the first attempt. Each further one is longer by as much.
+const PAUSE: Duration = Duration::from_millis(100);
 
 /// What is read after a record.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -103,9 +100,8 @@ impl<T: Send + 'static> Drop for Detached<T> {
 pub struct Scan {
     /// Of clients without a group, which close at once even if no broker answers.
     factory: Factory,
-    reader_factory: Factory,
     asker: Detached<Reader>,
-    reader: Detached<Reader>,
+    reader: TopicReader,
     partitioner: Partitioner,
     tools: Tools,
     /// For one request.
@@ -130,17 +126,28 @@ impl Scan {
             ("fetch.queue.backoff.ms", "1"),
             ("fetch.wait.max.ms", "10"),
         ];
-        let (reader_factory, partitioner) = configure(config, client_id, &tuning)?;
-        let mut settings = reader_factory.settings.clone();
+        let mut scan = Scan::with_tuning(config, client_id, &tuning, timeout, stop)?;
         // The ends of the partitions must include records that lie behind an open transaction.
-        settings
-            .remove("group.id")
-            .set("isolation.level", "read_uncommitted");
+        let settings = &mut scan.factory.settings;
+        settings.set("isolation.level", "read_uncommitted");
+        Ok(scan)
+    }
+
+    /// Like [`Scan::open`], with other properties for fetching. Its partitions end where an open transaction begins.
+    pub fn with_tuning(
+        config: &Config,
+        client_id: &str,
+        tuning: &[(&str, &str)],
+        timeout: Duration,
+        stop: CancellationToken,
+    ) -> anyhow::Result<Scan> {
+        let (reader_factory, partitioner) = configure(config, client_id, tuning)?;
+        let mut settings = reader_factory.settings.clone();
+        settings.remove("group.id");
         Ok(Scan {
             factory: Factory::new(settings, &config.kafka),
-            reader_factory,
             asker: Detached(None),
-            reader: Detached(None),
+            reader: TopicReader::new(reader_factory),
             partitioner,
             tools: Tools::new(&config.kafka, 0),
             timeout,
@@ -151,9 +158,22 @@ impl Scan {
 
     /// Lets later reads include the records of open and aborted transactions.
     pub fn include_uncommitted(&mut self) {
-        let settings = &mut self.reader_factory.settings;
-        settings.set("isolation.level", "read_uncommitted");
-        self.reader = Detached(None);
+        self.reader.include_uncommitted();
+    }
+
+    /// Returns the client that fetches, for a caller that follows partitions beyond their present ends.
+    pub fn reader(&mut self) -> &mut TopicReader {
+        &mut self.reader
+    }
+
+    /// Returns the error for a topic that may not be read.
+    pub fn denial(&self, topics: &[&str]) -> anyhow::Error {
+        let (named, granted) = match topics {
+            [only] => ((*only).to_owned(), *only),
+            _ => (topics.join(" or "), "TOPIC"),
+        };
+        let allow = self.tools.allow_reading(granted);
+        anyhow!("this login may not read topic {named}: allow it with `{allow}`")
     }
 
     pub fn partitioner(&self) -> Partitioner {
@@ -208,32 +228,87 @@ impl Scan {
 
     /// Returns the offsets that each partition has now. A topic that does not exist has no partition.
     pub fn extents(&mut self, topic: &str) -> anyhow::Result<Ranges> {
-        let found = self.metadata(topic)?;
-        if found.state == TopicState::Denied {
-            return Err(denied(&self.tools, topic));
+        self.extents_of_all(&[topic])?.remove(0)
+    }
+
+    /// Returns the extents of the topics in their order. The outer error means that no broker answers.
+    pub fn extents_of_all(
+        &mut self,
+        topics: &[&str],
+    ) -> anyhow::Result<Vec<anyhow::Result<Ranges>>> {
+        let mut all = Vec::with_capacity(topics.len());
+        for some in topics.chunks(TOPICS_AT_ONCE) {
+            let (began, mut found) = (Instant::now(), self.try_extents(some)?);
+            for pause in (1..ATTEMPTS).map(|attempt| PAUSE * attempt) {
+                let failed = Vec::from_iter((0..some.len()).filter(|it| found[*it].is_err()));
+                if failed.is_empty() || began.elapsed() + pause >= self.timeout {
+                    break;
+                }
+                thread::sleep(pause);
+                let names = Vec::from_iter(failed.iter().map(|index| some[*index]));
+                for (index, again) in failed.into_iter().zip(self.try_extents(&names)?) {
+                    found[index] = again;
+                }
+            }
+            self.answers = found.iter().any(Result::is_ok);
+            for (topic, found) in some.iter().zip(found) {
+                let found = found.context(UNREACHABLE);
+                all.push(found.and_then(|it| it.ok_or_else(|| self.denial(&[topic]))));
+            }
         }
-        let partitions: Vec<i32> = (0..).take(found.partitions).collect();
-        let lows = self.offsets(topic, &partitions, Offset::Beginning)?;
-        let ends = self.offsets(topic, &partitions, Offset::End)?;
-        let extent = |partition: &i32| {
-            let both = lows.get(partition).zip(ends.get(partition));
-            let (low, end) = both.with_context(|| {
-                format!("Kafka does not tell the offsets of partition {partition} of topic {topic}")
-            })?;
-            anyhow::Ok((*partition, *low..*end))
-        };
-        partitions.iter().map(extent).collect()
+        Ok(all)
+    }
+
+    /// `None` stands for a topic that is denied.
+    fn try_extents(
+        &mut self,
+        topics: &[&str],
+    ) -> anyhow::Result<Vec<anyhow::Result<Option<Ranges>>>> {
+        // On a slow link, the logins at the configured and at the advertised address each need a whole timeout.
+        if !self.answers {
+            self.ask(|client, timeout| client.fetch_metadata(Some(topics[0]), timeout))?;
+        }
+        let described =
+            self.ask(|client, timeout| describe_topics(client.client(), topics, timeout))?;
+        let found = self.ask(|client, timeout| Ok(extents(client, topics, &described, timeout)))?;
+        let results = found.into_iter().zip(&described).map(|(ranges, topic)| {
+            let is_denied = matches!(topic, Ok(it) if it.state == TopicState::Denied);
+            ranges.map(|ranges| (!is_denied).then_some(ranges))
+        });
+        Ok(results.collect())
     }
 
     /// Cuts off the beginnings of the extents, up to the first record with this timestamp or a later one.
     pub fn since(&mut self, topic: &str, extents: &Ranges, millis: i64) -> anyhow::Result<Ranges> {
-        let partitions: Vec<i32> = extents.keys().copied().collect();
-        let starts = self.offsets(topic, &partitions, Offset::Offset(millis.max(0)))?;
-        let cut = |(partition, extent): (&i32, &Range<i64>)| {
-            let start = starts.get(partition).copied().unwrap_or(extent.end);
-            (*partition, start.min(extent.end)..extent.end)
-        };
-        Ok(extents.iter().map(cut).collect())
+        let mut cut = self.since_in_all(&[(topic, extents.clone())], millis)?;
+        Ok(cut.remove(0).1)
+    }
+
+    /// Like [`Scan::since`], for many topics.
+    pub fn since_in_all<'a>(
+        &mut self,
+        topics: &[(&'a str, Ranges)],
+        millis: i64,
+    ) -> anyhow::Result<Vec<(&'a str, Ranges)>> {
+        let (mut all, at) = (Vec::new(), Offset::Offset(millis.max(0)));
+        for some in topics.chunks(TOPICS_AT_ONCE) {
+            let places = || {
+                let some = some.iter();
+                some.flat_map(|(topic, extents)| extents.keys().map(|it| (*topic, *it)))
+            };
+            let starts = self.ask(|client, timeout| offsets(&**client, places(), at, timeout))?;
+            for (topic, extents) in some {
+                let cut = |(partition, extent): (&i32, &Range<i64>)| {
+                    let start = starts.get(&((*topic).to_owned(), *partition));
+                    (
+                        *partition,
+                        extent.end.min(*start.unwrap_or(&extent.end))..extent.end,
+                    )
+                };
+                all.push((*topic, extents.iter().map(cut).collect()));
+            }
+        }
+        Ok(all)
     }
 
     /// Returns the timestamp of the first record of each range that has one.
@@ -274,50 +349,21 @@ impl Scan {
         topic: &str,
         ranges: &Ranges,
         deadline: Option<Instant>,
-        on_record: impl FnMut(&Record<'_>) -> Next,
+        mut on_record: impl FnMut(&Record<'_>) -> Next,
     ) -> anyhow::Result<Read> {
-        let mut left = ranges.clone();
-        left.retain(|_, range| !range.is_empty());
-        if left.is_empty() {
-            let (is_complete, has_gaps) = (true, false);
-            return Ok(Read {
-                is_complete,
-                has_gaps,
-            });
-        }
-        let mut list = TopicPartitionList::new();
-        for (partition, range) in &left {
-            list.add_partition_offset(topic, *partition, Offset::Offset(range.start))?;
-        }
-        let make = || self.reader_factory.create(LastFailure::default());
-        let client = self.reader.get(make)?;
-        client.assign(&list).context("read the topic")?;
-        let reading = Reading {
-            client,
-            topic,
-            left,
-            tools: &self.tools,
-            stop: &self.stop,
-        };
-        let read = reading.go(deadline, on_record);
-        // A pause outlasts the assignment.
-        client.resume(&list)?;
-        client.unassign()?;
-        read
+        let topics = [(topic, ranges.clone())];
+        let mut read = self.read_all(&topics, deadline, |_, record| on_record(record))?;
+        read.remove(0)
     }
 
-    fn offsets(
+    /// Like [`Scan::read`], for different topics side by side. `on_record` also gets the index of the record's topic.
+    pub fn read_all(
         &mut self,
-        topic: &str,
-        partitions: &[i32],
-        at: Offset,
-    ) -> anyhow::Result<BTreeMap<i32, i64>> {
-        if partitions.is_empty() {
-            return Ok(BTreeMap::new());
-        }
-        let places = || partitions.iter().map(|partition| (topic, *partition));
-        let found = self.ask(|client, timeout| offsets(client, places(), at, timeout))?;
-        Ok(found.into_iter().map(|(place, at)| (place.1, at)).collect())
+        topics: &[(&str, Ranges)],
+        deadline: Option<Instant>,
+        on_record: impl FnMut(usize, &Record<'_>) -> Next,
+    ) -> anyhow::Result<Vec<anyhow::Result<Read>>> {
+        Reading::new(self, topics, deadline, on_record).run()
     }
 
     /// All attempts together take no longer than the timeout.
@@ -341,111 +387,12 @@ impl Scan {
                 }
                 Err(error) => error,
             };
-            let pause = Duration::from_millis(100) * attempts;
+            let pause = PAUSE * attempts;
             if attempts == ATTEMPTS || began.elapsed() + pause >= self.timeout {
                 let error = LastFailure::explain(client, error);
-                return Err(error.context("cannot reach Kafka (`walpost check` tells more)"));
+                return Err(error.context(UNREACHABLE));
             }
             thread::sleep(pause);
         }
     }
-}
-
-/// One call of [`Scan::read`].
-struct Reading<'a> {
-    client: &'a Reader,
-    topic: &'a str,
-    /// What is not read yet.
-    left: Ranges,
-    tools: &'a Tools,
-    stop: &'a CancellationToken,
-}
-
-impl Reading<'_> {
-    fn go(
-        mut self,
-        deadline: Option<Instant>,
-        mut on_record: impl FnMut(&Record<'_>) -> Next,
-    ) -> anyhow::Result<Read> {
-        let (client, mut read) = (self.client, Read::default());
-        let (mut moved, mut ended) = (Instant::now(), Vec::new());
-        while !self.left.is_empty() {
-            let now = Instant::now();
-            ensure!(!self.stop.is_cancelled(), "interrupted");
-            ensure!(
-                now - moved < PATIENCE,
-                "Kafka sent no records of topic {} for {} s: `walpost check` tells whether the brokers can be used",
-                self.topic,
-                PATIENCE.as_secs()
-            );
-            let is_blocked =
-                now - moved >= OPEN_TRANSACTION && self.left.keys().all(|one| ended.contains(one));
-            if is_blocked || deadline.is_some_and(|deadline| now >= deadline) {
-                return Ok(read);
-            }
-            let record = match client.poll(Duration::from_millis(50)) {
-                Some(Ok(message)) => Record(message),
-                Some(Err(KafkaError::MessageConsumption(Code::TopicAuthorizationFailed))) => {
-                    bail!(denied(self.tools, self.topic))
-                }
-                Some(Err(KafkaError::PartitionEOF(partition))) => {
-                    if !ended.contains(&partition) {
-                        ended.push(partition);
-                    }
-                    self.pass_markers()?;
-                    continue;
-                }
-                // The client library tries again.
-                Some(Err(error)) => {
-                    debug!(%error, "cannot read a topic");
-                    continue;
-                }
-                None => continue,
-            };
-            let (partition, offset) = (record.partition(), record.offset());
-            let Some(range) = self.left.get_mut(&partition) else {
-                continue;
-            };
-            moved = now;
-            read.has_gaps |= offset > range.start;
-            let next = match range.contains(&offset) {
-                true => on_record(&record),
-                false => Next::Record,
-            };
-            range.start = range.start.max(offset + 1);
-            match next {
-                Next::Nothing => return Ok(read),
-                Next::Record if !range.is_empty() => {}
-                Next::Record | Next::OtherPartitions => self.end(partition)?,
-            }
-        }
-        read.is_complete = true;
-        Ok(read)
-    }
-
-    /// Only the client's own position passes the markers of Kafka's transactions.
-    fn pass_markers(&mut self) -> KafkaResult<()> {
-        for ((_, partition), position) in offsets_in(&self.client.position()?) {
-            if self
-                .left
-                .get(&partition)
-                .is_some_and(|range| position >= range.end)
-            {
-                self.end(partition)?;
-            }
-        }
-        Ok(())
-    }
-
-    fn end(&mut self, partition: i32) -> KafkaResult<()> {
-        self.left.remove(&partition);
-        let mut list = TopicPartitionList::new();
-        list.add_partition(self.topic, partition);
-        self.client.pause(&list)
-    }
-}
-
-fn denied(tools: &Tools, topic: &str) -> anyhow::Error {
-    let allow = tools.allow_reading(topic);
-    anyhow!("this login may not read topic {topic}: allow it with `{allow}`")
 }

@@ -104,7 +104,7 @@ impl Inquiry {
             let described = describe(self.producer.client(), origin, &names, false, timeout);
             let described = described.inspect_err(|error| debug!(%error, "no topic ids received"));
             for (answer, described) in existing.into_iter().zip(described.unwrap_or_default()) {
-                answer.topic.id = described.and_then(|it| it.id);
+                answer.topic.id = described.id;
             }
         }
         answers
@@ -124,7 +124,7 @@ impl Inquiry {
         let client = self.producer.client();
         let broker = from_advertised(client, Some(first), timeout)?.orig_broker_id();
         let described = describe(client, broker, topics, true, timeout)?;
-        Ok(described.into_iter().map(|it| it?.may_write).collect())
+        Ok(described.into_iter().map(|it| it.may_write).collect())
     }
 
     pub fn settings(
