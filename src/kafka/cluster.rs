@@ -23,11 +23,12 @@ use super::{
     errors::no_producer,
     factory::{Client, Factory},
     log_line::{LogLine, failure, with_origin},
-    metadata::{NO_BROKERS, answer, from_advertised},
+    metadata::{NO_BROKERS, from_advertised},
     settings::STATISTICS,
     topic_id::rights,
+    topics::describe_topics,
 };
-use crate::core::sink::kafka::{TopicState, partition_health::Health};
+use crate::core::sink::kafka::{TopicMetadata, TopicState, partition_health::Health};
 
 /// Keeps what the client library complains of.
 #[derive(Default)]
@@ -236,14 +237,22 @@ impl Cluster {
     }
 
     pub fn topic(&self, name: &str, timeout: Duration) -> KafkaResult<Found> {
-        let client = self.producer.client();
-        let metadata = client.fetch_metadata(Some(name), timeout)?;
-        let answer = answer(&metadata, name, |_| None)?;
-        Ok(Found {
-            state: answer.state,
-            partitions: answer.partitions,
-            health: answer.health,
-        })
+        self.topics(&[name], timeout)?.remove(0)
+    }
+
+    /// Returns what there is of each topic, in their order.
+    pub fn topics(
+        &self,
+        names: &[&str],
+        timeout: Duration,
+    ) -> KafkaResult<Vec<KafkaResult<Found>>> {
+        let found = |topic: TopicMetadata| Found {
+            state: topic.state,
+            partitions: topic.partitions,
+            health: topic.health,
+        };
+        let described = describe_topics(self.producer.client(), names, timeout)?;
+        Ok(described.into_iter().map(|it| it.map(found)).collect())
     }
 
     /// Returns the settings of topics. One that may not be asked for is left out.

@@ -424,16 +424,12 @@ fn query(settings: &Factory, names: &[String]) -> anyhow::Result<Queried> {
         settings: None,
     };
     if is_reached {
-        for name in names {
-            let found = cluster.topic(name, TOPIC_PATIENCE);
-            let silent = found.is_err();
-            queried
-                .topics
-                .insert(name.clone(), found.map_err(|error| error.to_string()));
-            if silent {
-                break;
-            }
-        }
+        let asked: Vec<_> = names.iter().map(String::as_str).collect();
+        // Without any answer, only the first topic reports that.
+        let found = cluster.topics(&asked, TOPIC_PATIENCE);
+        let found = found.unwrap_or_else(|error| vec![Err(error)]).into_iter();
+        let found = found.map(|topic| topic.map_err(|error| error.to_string()));
+        queried.topics = names.iter().cloned().zip(found).collect();
         let open = queried.topics.iter().filter(|(_, found)| {
             found
                 .as_ref()
