@@ -35,7 +35,7 @@ pub(crate) use self::{
     credential_files::Files,
     errors::{code_name, no_producer},
     factory::{Client, Factory},
-    group_rights::may_join,
+    group_rights::{committed_offsets, may_join},
     list_offsets::{Isolation, end_offsets},
     metadata::{absent_brokers, answer, from_advertised},
     sole_address::warn_of_sole_address,

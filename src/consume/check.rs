@@ -36,8 +36,10 @@ pub async fn check(
     if let Some(client) = client.filter(|_| !config.consumer.is_empty()) {
         connections::check(config, client, &info.user, findings).await;
     }
-    let mut kafka = SharedClients::new(config);
-    for (consumer, handler) in consumers(config, kafka.topics(), findings).await? {
+    let topics = TopicClient::new(&config.kafka, "check");
+    let all = consumers(config, &topics, findings).await?;
+    let mut kafka = SharedClients::new(topics, all.iter().map(|(consumer, _)| consumer)).await;
+    for (consumer, handler) in all {
         let name = &consumer.name;
         let mut is_database_ready = false;
         // If a required privilege is missing, the other checks of the database would only fail for that reason.
@@ -72,6 +74,7 @@ pub async fn check(
             topic::check(config, &mut kafka, &consumer, client, findings).await?;
         }
     }
+    kafka.close_reader().await;
     if let Some(client) = client {
         abandoned::check(config, client, findings).await;
     }

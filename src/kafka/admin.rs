@@ -21,6 +21,9 @@ use rdkafka::{
 /// After its timeout librdkafka still reports what has been answered. That takes less than this.
 const REPORT_WITHIN_MS: i32 = 1000;
 
+/// The longest timeout that librdkafka accepts.
+const LONGEST_TIMEOUT_MS: i32 = 3_600_000;
+
 /// The answer to a request. All that is read from its event lives as long as it does.
 pub(super) struct Reply<'client> {
     pub event: *mut RDKafkaEvent,
@@ -45,18 +48,27 @@ pub(super) fn request<'client>(
     send: impl FnOnce(*mut RDKafka, *mut RDKafkaAdminOptions, *mut RDKafkaQueue),
 ) -> KafkaResult<Reply<'client>> {
     let millis = i32::try_from(timeout.as_millis()).unwrap_or(i32::MAX);
+    // librdkafka uses freed memory if a request times out while it waits for a coordinator, and that one appears later. So
+    // such a request is abandoned instead.
+    let (limit, wait) = match kind {
+        rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_DESCRIBECONSUMERGROUPS
+        | rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_LISTCONSUMERGROUPOFFSETS => {
+            (LONGEST_TIMEOUT_MS, millis)
+        }
+        _ => (millis, millis.saturating_add(REPORT_WITHIN_MS)),
+    };
     let client = client.native_ptr();
     // SAFETY: the client outlives the call. The library copies the options, and a request in flight holds its own
     // reference to the queue.
     unsafe {
         let queue = rd_kafka_queue_new(client);
         let options = rd_kafka_AdminOptions_new(client, kind);
-        rd_kafka_AdminOptions_set_request_timeout(options, millis, null_mut(), 0);
+        rd_kafka_AdminOptions_set_request_timeout(options, limit, null_mut(), 0);
         if let Some(broker) = broker {
             rd_kafka_AdminOptions_set_broker(options, broker, null_mut(), 0);
         }
         send(client, options, queue);
-        let event = rd_kafka_queue_poll(queue, millis.saturating_add(REPORT_WITHIN_MS));
+        let event = rd_kafka_queue_poll(queue, wait);
         rd_kafka_AdminOptions_destroy(options);
         rd_kafka_queue_destroy(queue);
         if event.is_null() {

@@ -1,19 +1,87 @@
-//! Whether a login may join a group, without joining it.
+//! Asks about any group, without joining it: whether the login may join it, and which offsets it has committed. Calls block.
 
-use std::{ffi::CString, time::Duration};
+use std::{
+    collections::BTreeMap,
+    ffi::CString,
+    thread,
+    time::{Duration, Instant},
+};
 
 use rdkafka::{
+    TopicPartitionList,
     bindings::{
         rd_kafka_AclOperation_t, rd_kafka_AdminOptions_set_include_authorized_operations,
         rd_kafka_ConsumerGroupDescription_authorized_operations, rd_kafka_DescribeConsumerGroups,
-        rd_kafka_DescribeConsumerGroups_result_groups,
+        rd_kafka_DescribeConsumerGroups_result_groups, rd_kafka_ListConsumerGroupOffsets,
+        rd_kafka_ListConsumerGroupOffsets_destroy, rd_kafka_ListConsumerGroupOffsets_new,
+        rd_kafka_ListConsumerGroupOffsets_result_groups,
         rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_DESCRIBECONSUMERGROUPS as DESCRIBE_GROUPS,
+        rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_LISTCONSUMERGROUPOFFSETS as LIST_GROUP_OFFSETS,
         rd_kafka_error_destroy, rd_kafka_event_DescribeConsumerGroups_result,
+        rd_kafka_event_ListConsumerGroupOffsets_result, rd_kafka_group_result_partitions,
     },
     consumer::{BaseConsumer, Consumer as _, ConsumerContext},
+    error::{KafkaError, KafkaResult},
+    types::RDKafkaErrorCode as Code,
 };
 
 use super::admin::{list, request};
+
+/// The library does not go on asking for a coordinator, and a new cluster has none at first. So a request is repeated after this time.
+const FIRST_ATTEMPT: Duration = Duration::from_secs(1);
+
+/// Returns a group's offsets in these partitions of a topic, and omits those in which it has committed none.
+///
+/// The client needs a `group.id`, of any group. Without one, librdkafka crashes if a broker answers that it is not the coordinator.
+pub fn committed_offsets<C: ConsumerContext>(
+    client: &BaseConsumer<C>,
+    group: &str,
+    topic: &str,
+    partitions: &[i32],
+    timeout: Duration,
+) -> KafkaResult<BTreeMap<i32, i64>> {
+    let (group, mut asked) = (CString::new(group)?, TopicPartitionList::new());
+    for partition in partitions {
+        asked.add_partition(topic, *partition);
+    }
+    // SAFETY: the library copies the name, the list and the request.
+    let send = |client, options: *mut _, queue| unsafe {
+        let mut wanted = rd_kafka_ListConsumerGroupOffsets_new(group.as_ptr(), asked.ptr());
+        rd_kafka_ListConsumerGroupOffsets(client, &raw mut wanted, 1, options, queue);
+        rd_kafka_ListConsumerGroupOffsets_destroy(wanted);
+    };
+    let (deadline, mut limit) = (Instant::now() + timeout, FIRST_ATTEMPT);
+    let reply = loop {
+        let end = deadline.min(Instant::now() + limit);
+        let left = || end.saturating_duration_since(Instant::now());
+        match request(client.client(), LIST_GROUP_OFFSETS, None, left(), send) {
+            Err(KafkaError::AdminOp(code))
+                if code != Code::GroupAuthorizationFailed && end < deadline =>
+            {
+                thread::sleep(left())
+            }
+            // The wrapper hides the code of an administrative error from callers.
+            Err(KafkaError::AdminOp(code)) => return Err(KafkaError::MetadataFetch(code)),
+            reply => break reply?,
+        }
+        limit *= 2;
+    };
+    // SAFETY: all that is read belongs to the reply.
+    unsafe {
+        let result = rd_kafka_event_ListConsumerGroupOffsets_result(reply.event);
+        let groups = list(|count| rd_kafka_ListConsumerGroupOffsets_result_groups(result, count));
+        let found = groups
+            .first()
+            .and_then(|it| rd_kafka_group_result_partitions(*it).as_ref());
+        let found = found.ok_or(KafkaError::AdminOp(Code::Partial))?;
+        let found = list(|count| {
+            *count = usize::try_from(found.cnt).unwrap_or_default();
+            found.elems
+        });
+        let committed = found.iter().filter(|one| one.offset >= 0);
+        Ok(committed.map(|one| (one.partition, one.offset)).collect())
+    }
+}
 
 /// `None`: Kafka doesn't say. Blocks.
 pub fn may_join<C: ConsumerContext>(

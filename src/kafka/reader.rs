@@ -129,6 +129,8 @@ pub fn read_sample(
             Some(Err(_)) | None => {}
         }
     }
+    // Further requests of this client would wait behind its idle fetches.
+    client.unassign()?;
     Ok(denied == 0)
 }
 

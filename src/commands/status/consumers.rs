@@ -6,6 +6,7 @@ use bytesize::ByteSize;
 use comfy_table::{Table, presets};
 use serde::{Deserialize as _, Serialize};
 use tokio::time::{sleep, timeout};
+use tokio_postgres::Client;
 
 use super::{QUERY_TIMEOUT, WATCH_EVERY};
 use crate::{
@@ -97,17 +98,29 @@ pub async fn query(
     info: &ConnInfo,
     kafka: &TopicClient,
 ) -> anyhow::Result<Vec<Seen>> {
-    let mut all = Vec::new();
-    let mut kafka = TopicRound::new(kafka.clone());
+    let mut stored = Vec::new();
     for one in &config.consumer {
         let subscription = TopicSet::new(config, one)?;
+        let template = subscription.template();
+        let client = in_time(async { Ok(connect(info, template).await?) }).await?;
         let mut consumers = subscription.listed();
         if subscription.has_pattern() {
-            consumers.extend(in_time(started(info, &subscription)).await?);
+            // These are the pattern's topics that have positions, even if Kafka does not answer.
+            let prefix = template.name_with("");
+            let started = in_time(async { Ok(topics(&client, &prefix).await?) }).await?;
+            consumers.extend(subscription.matching(&started));
         }
-        for consumer in &consumers {
-            all.push(in_time(query_one(config, info, &mut kafka, consumer)).await?);
+        for consumer in consumers {
+            stored.push(in_time(Stored::read(&client, consumer)).await?);
         }
+    }
+    // The client's own timeout comes first, because its error names the cause.
+    let limit = KAFKA_TIMEOUT + Duration::from_secs(2);
+    // The ends are read after the positions, so that no lag looks smaller than it is.
+    let round = TopicRound::ask(kafka, stored.iter().map(|it| &it.consumer), limit).await;
+    let mut all = Vec::new();
+    for stored in stored {
+        all.push(complete(config, &round, stored).await);
     }
     Ok(all)
 }
@@ -118,29 +131,42 @@ async fn in_time<T>(query: impl Future<Output = anyhow::Result<T>>) -> anyhow::R
     answer.unwrap_or_else(|_| Err(anyhow::anyhow!("no answer within {seconds} s")))
 }
 
-/// Returns the consumers of a pattern's topics that have positions, even if Kafka does not answer.
-async fn started(info: &ConnInfo, subscription: &TopicSet) -> anyhow::Result<Vec<Consumer>> {
-    let template = subscription.template();
-    let client = connect(info, template).await?;
-    Ok(subscription.matching(&topics(&client, &template.name_with("")).await?))
+/// What the database has of one consumer.
+struct Stored {
+    consumer: Consumer,
+    positions: Vec<(i32, i64)>,
+    dead_letters: DeadLetterCounts,
+    gap: Option<String>,
+    inbox_bytes: Option<u64>,
 }
 
-async fn query_one(
-    config: &Config,
-    info: &ConnInfo,
-    kafka: &mut TopicRound,
-    consumer: &Consumer,
-) -> anyhow::Result<Seen> {
-    let client = connect(info, consumer).await?;
-    let positions = positions(&client, &consumer.name).await?;
-    let dead_letters = count_dead_letters(&client, &consumer.name).await?;
-    let gap = match consumer.queue {
-        Some(_) => queue_gap::describe(&client, consumer).await?,
-        None => None,
-    };
+impl Stored {
+    async fn read(client: &Client, consumer: Consumer) -> anyhow::Result<Stored> {
+        Ok(Stored {
+            positions: positions(client, &consumer.name).await?,
+            dead_letters: count_dead_letters(client, &consumer.name).await?,
+            gap: match consumer.queue {
+                Some(_) => queue_gap::describe(client, &consumer).await?,
+                None => None,
+            },
+            inbox_bytes: inbox_bytes(client).await,
+            consumer,
+        })
+    }
+}
+
+/// Adds what the broker and a running process say.
+async fn complete(config: &Config, round: &TopicRound, stored: Stored) -> Seen {
+    let Stored {
+        consumer,
+        positions,
+        dead_letters,
+        gap,
+        inbox_bytes,
+    } = stored;
     let ends = match &consumer.queue {
         Some(queue) => end_of_queue(queue, &positions).await,
-        None => ends_of(kafka, consumer).await,
+        None => ends_of(round, &consumer),
     };
     let broker = config.broker_title();
     let ends = ends.inspect_err(|error| tracing::warn!("{broker} doesn't answer: {error:#}"));
@@ -163,14 +189,14 @@ async fn query_one(
         });
     }
     let answer = ask_process(config, &consumer.name).await;
-    Ok(Seen {
+    Seen {
         consumer: consumer.name.clone(),
         topic: consumer.topic.clone(),
         queue: consumer.queue.as_ref().map(|queue| queue.name.clone()),
         gap,
         partitions,
         dead_letters,
-        inbox_bytes: inbox_bytes(&client).await,
+        inbox_bytes,
         backlog: answer
             .as_ref()
             .and_then(|answer| Backlog::deserialize(&answer["backlog"]).ok()),
@@ -179,18 +205,11 @@ async fn query_one(
             .and_then(|answer| answer["request_window"].as_u64()),
         ready: answer.as_ref().and_then(|answer| answer["ready"].as_bool()),
         reason: answer.and_then(|answer| Some(answer["reason"].as_str()?.to_owned())),
-    })
+    }
 }
 
-async fn ends_of(
-    kafka: &mut TopicRound,
-    consumer: &Consumer,
-) -> anyhow::Result<BTreeMap<i32, i64>> {
-    // The client's own timeout comes first, because its error names the cause.
-    let limit = KAFKA_TIMEOUT + Duration::from_secs(2);
-    let ends = timeout(limit, kafka.describe(&consumer.topic))
-        .await??
-        .partitions;
+fn ends_of(round: &TopicRound, consumer: &Consumer) -> anyhow::Result<BTreeMap<i32, i64>> {
+    let ends = round.facts(&consumer.topic)?.partitions;
     Ok(ends.iter().map(|ends| (ends.partition, ends.end)).collect())
 }
 

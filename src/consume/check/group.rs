@@ -1,7 +1,6 @@
 //! The part of `walpost check` for a consumer's Kafka group: whether the login may join it, and whether
 //! another program uses it. That shows as committed offsets beyond the positions in this database.
 
-use rdkafka::error::KafkaResult;
 use tokio_postgres::Client;
 
 use super::clients::GroupClient;
@@ -20,10 +19,10 @@ use crate::{
             positions::{self, PartitionOffsets},
         },
     },
-    kafka::{Tools, may_join},
+    kafka::{Tools, committed_offsets, may_join},
 };
 
-/// `client` is connected to the consumer's database, if that is ready.
+/// `client` is connected to the consumer's database, if that is ready. Returns whether the group is known to have no offsets.
 pub async fn check(
     config: &Config,
     kafka: &GroupClient,
@@ -31,16 +30,15 @@ pub async fn check(
     topic: &TopicFacts,
     client: Option<&Client>,
     findings: &mut Findings,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<bool> {
     let (id, name) = ("consumer.group", &consumer.name);
     let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
     // The consumer's name is also that of its group.
     let group = name.clone();
     let topic_name = consumer.topic.clone();
     // `None`: access is denied. Otherwise the offsets, and whether the brokers confirmed the right to join.
-    let asked = kafka.ask(move |kafka| -> KafkaResult<_> {
-        // This reads the group's committed offsets without joining it.
-        match group_offsets::from_outside(kafka, &topic_name, &partitions) {
+    let asked = kafka.ask(move |kafka| {
+        match committed_offsets(kafka, &group, &topic_name, &partitions, KAFKA_TIMEOUT) {
             Err(error) if group_offsets::is_denied(&error) => Ok(None),
             Err(error) => Err(error),
             // Reading the offsets needs only the right Describe, so the right to join is tested separately.
@@ -51,9 +49,11 @@ pub async fn check(
             }),
         }
     });
+    let asked = asked.await?;
+    let is_new = matches!(&asked, Ok(Some((offsets, _))) if offsets.is_empty());
     // `Tools` writes commands for Kafka's own tools. Only those that create a topic use this count.
     let broker_count = 0;
-    match asked.await? {
+    match asked {
         Ok(Some((offsets, is_answered))) => {
             if is_answered {
                 findings.pass(id, name, format!("consumer {name}: it may join its group"));
@@ -85,7 +85,7 @@ pub async fn check(
             findings.warn(id, name, message, fix);
         }
     }
-    Ok(())
+    Ok(is_new)
 }
 
 /// Warns if the group's offsets are beyond the stored positions. walpost commits an offset only after it has stored

@@ -3,10 +3,7 @@
 
 use tokio_postgres::Client;
 
-use super::{
-    clients::{GroupClient, SharedClients},
-    group, sample,
-};
+use super::{clients::SharedClients, group, sample};
 use crate::{
     base::finding::Findings,
     config::Config,
@@ -28,7 +25,7 @@ pub async fn check(
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
     let name = &consumer.name;
-    let found = kafka.describe_topic(&consumer.topic).await;
+    let found = kafka.facts(&consumer.topic);
     let topic = &consumer.topic;
     let passed = |facts: &TopicFacts| {
         let count = facts.partitions.len();
@@ -40,8 +37,8 @@ pub async fn check(
         return Ok(());
     };
     kafka.judge_address(config, topic, findings).await;
-    match kafka.topic_settings(topic).await {
-        Ok(settings) => check_settings(name, topic, &settings, findings),
+    match kafka.topic_settings(topic) {
+        Ok(settings) => check_settings(name, topic, settings, findings),
         Err(SettingsUnknown::NoAnswer) => {
             let message = format!(
                 "consumer {name}: no answer about the settings of topic {topic}, so they were not checked"
@@ -68,22 +65,23 @@ pub async fn check(
         Some(client) => positions::read(client, consumer).await.unwrap_or_default(),
         None => StoredPositions::new(),
     };
-    let of_group = GroupClient::new(config, consumer)?;
-    let checked = async {
-        group::check(config, &of_group, consumer, &found, client, findings).await?;
-        sample::check(config, &of_group, consumer, &found, &stored, findings).await
-    };
-    let checked = checked.await;
-    of_group.close().await;
-    checked?;
+    let reader = kafka.reader(config, consumer).await?;
+    let is_group_new = group::check(config, reader, consumer, &found, client, findings).await?;
+    sample::check(config, reader, consumer, &found, &stored, findings).await?;
     if let Some(client) = client {
         // This compares the stored positions with the topic as a start does, but it writes nothing.
         let settings = client_settings(config, consumer)?;
-        let facts = startup::read_facts(client, kafka.topics(), &settings, consumer).await;
-        let gaps = facts.and_then(|facts| match facts.missing() {
-            Some(missing) => Err(startup::refusal(consumer, &missing)),
-            None => Ok(()),
-        });
+        let gaps = async {
+            if startup::fits_earlier_facts(client, consumer, found, is_group_new).await? {
+                return Ok(());
+            }
+            let facts = startup::read_facts(client, kafka.topics(), &settings, consumer).await?;
+            match facts.missing() {
+                Some(missing) => Err(startup::refusal(consumer, &missing)),
+                None => Ok(()),
+            }
+        };
+        let gaps = gaps.await;
         let passed = |(): &()| format!("consumer {name}: the topic has all events that it needs");
         findings.judge("consumer.gap", name, gaps, passed);
     }

@@ -54,11 +54,15 @@ fn an_idle_consumer_keeps_its_connections_and_repeats_no_commit() {
     run.stop(0);
 
     // A client connects to the configured address, to the advertised one, and to its group's coordinator.
-    for (command, most) in [("status", 4), ("check", 4 * TOPICS + 10)] {
+    for (command, most) in [("status", 4), ("check", 10)] {
         proxy.count_kafka_requests();
         shop.walpost.command(&[command]).expect(0, &[]);
-        let opened = proxy.kafka_requests().connections;
-        assert!((1..=most).contains(&opened), "{command}: {opened}");
+        let seen = proxy.kafka_requests();
+        assert!(
+            (1..=most).contains(&seen.connections),
+            "{command}: {seen:?}"
+        );
+        assert!(seen.offset_lookups < TOPICS, "{command}: {seen:?}");
     }
 }
 

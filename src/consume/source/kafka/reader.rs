@@ -32,7 +32,7 @@ use crate::{
         worker::reader::{PartitionReader, ReadError, ReadResult},
     },
     core::receipt::is_receipt,
-    kafka::reader::headers_of,
+    kafka::reader::{headers_of, offsets},
 };
 
 /// Names the record's topic. It is appended last, so it overrides a header of the same name.
@@ -122,13 +122,19 @@ impl PartitionReader for KafkaReader {
     /// Asks Kafka for the end offsets of the partitions with lower numbers than this one.
     async fn ends_of_lower(&self) -> anyhow::Result<PartitionOffsets> {
         let (member, topic) = (self.member.clone(), self.consumer.topic.clone());
-        let ends = (0..self.partition).map(move |partition| {
-            let watermarks = member.fetch_watermarks(&topic, partition, KAFKA_TIMEOUT);
-            let what = || format!("ask Kafka where partition {partition} ends");
-            let (_beginning, end) = watermarks.with_context(what)?;
-            Ok((partition, end))
-        });
-        spawn_blocking(move || ends.collect()).await?
+        let lower = 0..self.partition;
+        let ask = move || {
+            let places = lower.clone().map(|partition| (topic.as_str(), partition));
+            let ends = offsets(&**member, places, Offset::End, KAFKA_TIMEOUT);
+            let ends = ends.context("ask Kafka where the lower partitions end")?;
+            let end_of = |partition| {
+                let end = ends.get(&(topic.clone(), partition));
+                let what = || format!("Kafka does not say where partition {partition} ends");
+                Ok((partition, *end.with_context(what)?))
+            };
+            lower.map(end_of).collect()
+        };
+        spawn_blocking(ask).await?
     }
 }
 

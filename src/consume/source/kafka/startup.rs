@@ -125,6 +125,24 @@ pub async fn read_facts(
     })
 }
 
+/// Returns whether no event is missing by facts that Kafka gave earlier. Positions may have passed those ends since, so only
+/// [`read_facts`] can prove a gap. `is_group_new`: the group is known to have no offsets.
+pub async fn fits_earlier_facts(
+    client: &Client,
+    consumer: &Consumer,
+    topic: TopicFacts,
+    is_group_new: bool,
+) -> anyhow::Result<bool> {
+    let stored = positions::read(client, consumer).await?;
+    let facts = StartFacts {
+        has_group_offsets: stored.is_empty() && consumer.from == From::Latest && !is_group_new,
+        before: stored.clone(),
+        topic,
+        after: stored,
+    };
+    Ok(facts.missing().is_none())
+}
+
 async fn create_positions(
     client: &Client,
     kafka: &TopicClient,

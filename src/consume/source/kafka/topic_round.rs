@@ -1,34 +1,76 @@
-//! A command's questions about one topic after another. It waits for an outage only once, and not for each topic.
+//! A command's questions about all its topics at once. It waits for an outage only once, and not for each topic.
 
-use anyhow::bail;
-use tokio::task::spawn_blocking;
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
 
-use super::topics::{NoMetadata, query_topic};
-use crate::{consume::core::start::TopicFacts, kafka::TopicClient};
+use anyhow::anyhow;
+use tokio::{task::spawn_blocking, time::timeout};
 
+use super::topics::{NoMetadata, query_topics};
+use crate::{
+    consume::{consumer::Consumer, core::start::TopicFacts},
+    kafka::{TOPICS_AT_ONCE, TopicClient},
+};
+
+#[derive(Default)]
 pub struct TopicRound {
-    client: TopicClient,
-    outage: Option<String>,
+    answers: BTreeMap<String, Result<TopicFacts, String>>,
 }
 
 impl TopicRound {
-    pub fn new(client: TopicClient) -> Self {
-        let outage = None;
-        TopicRound { client, outage }
-    }
-
-    pub fn client(&self) -> &TopicClient {
-        &self.client
-    }
-
-    pub async fn describe(&mut self, topic: &str) -> anyhow::Result<TopicFacts> {
-        if let Some(outage) = &self.outage {
-            bail!("{outage}");
+    /// Asks about the topics of those consumers that read Kafka. `limit` is for each batch of topics.
+    pub async fn ask<'a>(
+        client: &TopicClient,
+        consumers: impl Iterator<Item = &'a Consumer>,
+        limit: Duration,
+    ) -> TopicRound {
+        let of_kafka = consumers.filter(|consumer| consumer.queue.is_none());
+        let topics = BTreeSet::from_iter(of_kafka.map(|consumer| consumer.topic.clone()));
+        let (mut round, mut outage) = (TopicRound::default(), None::<String>);
+        for some in Vec::from_iter(topics).chunks(TOPICS_AT_ONCE) {
+            let answers = match &outage {
+                Some(outage) => Err(anyhow!("{outage}")),
+                None => query(client.clone(), some.to_vec(), limit).await,
+            };
+            let answers = answers.unwrap_or_else(|error| {
+                let text = format!("{error:#}");
+                if error.is::<NoMetadata>() {
+                    outage = Some(text.clone());
+                }
+                vec![Err(text); some.len()]
+            });
+            round.answers.extend(some.iter().cloned().zip(answers));
         }
-        let (client, topic) = (self.client.clone(), topic.to_owned());
-        let facts = spawn_blocking(move || query_topic(&client, &topic)).await?;
-        let outage = facts.as_ref().err().filter(|it| it.is::<NoMetadata>());
-        self.outage = outage.map(|error| format!("{error:#}"));
-        facts
+        round
     }
+
+    pub fn facts(&self, topic: &str) -> anyhow::Result<TopicFacts> {
+        match self.answers.get(topic) {
+            Some(answer) => answer.clone().map_err(|text| anyhow!(text)),
+            None => Err(anyhow!("internal error: topic {topic} was not asked about")),
+        }
+    }
+
+    /// Returns the topics that have facts.
+    pub fn described(&self) -> Vec<String> {
+        let described = self.answers.iter().filter(|(_, answer)| answer.is_ok());
+        described.map(|(topic, _)| topic.clone()).collect()
+    }
+}
+
+async fn query(
+    client: TopicClient,
+    topics: Vec<String>,
+    limit: Duration,
+) -> anyhow::Result<Vec<Result<TopicFacts, String>>> {
+    let asked = spawn_blocking(move || {
+        let topics: Vec<_> = topics.iter().map(String::as_str).collect();
+        query_topics(&client, &topics)
+    });
+    let answers = timeout(limit, asked).await???.into_iter();
+    Ok(answers
+        .map(|answer| answer.map_err(|error| format!("{error:#}")))
+        .collect())
 }

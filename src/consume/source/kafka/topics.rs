@@ -3,19 +3,17 @@
 
 use anyhow::Context as _;
 use rdkafka::{
-    Offset, TopicPartitionList,
+    Offset,
     consumer::{BaseConsumer, Consumer as _},
-    metadata::Metadata,
-    types::RDKafkaRespErr,
 };
 
 use super::{KAFKA_TIMEOUT, group_offsets};
 use crate::{
     consume::core::start::{PartitionRange, TopicFacts},
+    core::sink::kafka::TopicState,
     kafka::{
-        self, Factory, TopicClient, from_advertised,
-        reader::{LastFailure, Reader},
-        topic_id,
+        self, Factory, TopicClient, describe_topics, extents, from_advertised,
+        reader::{LastFailure, Reader, offsets},
     },
 };
 
@@ -40,17 +38,14 @@ pub fn is_topic_missing(error: &anyhow::Error) -> bool {
         .is_some_and(|it| it.is_missing)
 }
 
-/// The answer never comes from the client's cache, and renews that.
-fn fetch_metadata(client: &Reader, topic: Option<&str>) -> anyhow::Result<Metadata> {
-    let metadata = from_advertised(client.client(), topic, KAFKA_TIMEOUT);
-    metadata.map_err(|error| LastFailure::explain(client, error))
-}
-
 /// Asks Kafka for the topics that the login may describe, and sorts them. Blocks.
 pub fn list_topics(kafka: &TopicClient) -> anyhow::Result<Vec<String>> {
     let all_topics = None;
-    let metadata = kafka
-        .ask(|client| fetch_metadata(client, all_topics).context("ask Kafka for its topics"))?;
+    let metadata = kafka.ask(|client| {
+        let metadata = from_advertised(client.client(), all_topics, KAFKA_TIMEOUT);
+        let metadata = metadata.map_err(|error| LastFailure::explain(client, error));
+        metadata.context("ask Kafka for its topics")
+    })?;
     let mut names = Vec::from_iter(metadata.topics().iter().map(|it| it.name().to_owned()));
     names.sort_unstable();
     Ok(names)
@@ -58,45 +53,53 @@ pub fn list_topics(kafka: &TopicClient) -> anyhow::Result<Vec<String>> {
 
 /// Returns the topic's id if the brokers report one, and where each partition begins and ends.
 pub fn query_topic(kafka: &TopicClient, topic: &str) -> anyhow::Result<TopicFacts> {
-    Ok(kafka.ask(|client| describe(client, topic))??)
+    query_topics(kafka, &[topic])?.remove(0)
 }
 
-/// The inner error is an answer, and so no reason to replace the client.
-fn describe(client: &Reader, topic: &str) -> anyhow::Result<Result<TopicFacts, NoPartitions>> {
-    let metadata = fetch_metadata(client, Some(topic));
-    let metadata = metadata.context(NoMetadata)?;
-    let found = metadata.topics().iter().find(|found| found.name() == topic);
-    let partitions = found.map_or(&[][..], |found| found.partitions());
-    if partitions.is_empty() {
-        let unknown = RDKafkaRespErr::RD_KAFKA_RESP_ERR_UNKNOWN_TOPIC_OR_PART;
-        let is_missing = found.and_then(|found| found.error()) == Some(unknown);
-        let topic = topic.to_owned();
-        return Ok(Err(NoPartitions { topic, is_missing }));
-    }
-    // The id is read before the offsets. If the topic is recreated in between, the old id reveals that
+/// Like [`query_topic`], for many topics at once. The outer error is that of all.
+pub(super) fn query_topics(
+    kafka: &TopicClient,
+    topics: &[&str],
+) -> anyhow::Result<Vec<anyhow::Result<TopicFacts>>> {
+    kafka.ask(|client| {
+        let mut all = describe(client, topics)?;
+        // A topic without partitions is an answer, and so no reason to replace the client.
+        let is_unanswered = |it: &anyhow::Result<TopicFacts>| {
+            it.as_ref().is_err_and(|error| !error.is::<NoPartitions>())
+        };
+        if all.iter().all(is_unanswered) {
+            all.drain(..).try_for_each(|it| it.map(drop))?;
+        }
+        Ok(all)
+    })
+}
+
+fn describe(client: &Reader, topics: &[&str]) -> anyhow::Result<Vec<anyhow::Result<TopicFacts>>> {
+    // The ids are read before the offsets. If a topic is recreated in between, the old id reveals that
     // later.
-    let id = topic_id(
-        client.client(),
-        metadata.orig_broker_id(),
-        topic,
-        KAFKA_TIMEOUT,
-    );
-    let id = id.context("ask Kafka for the topic's id")?;
-    let ranges = partitions.iter().map(|partition| {
-        let partition = partition.id();
-        let (beginning, end) = client
-            .fetch_watermarks(topic, partition, KAFKA_TIMEOUT)
-            .with_context(|| format!("ask Kafka where partition {partition} begins and ends"))?;
-        Ok(PartitionRange {
+    let described = describe_topics(client.client(), topics, KAFKA_TIMEOUT);
+    let described = described.map_err(|error| LastFailure::explain(client, error));
+    let described = described.context(NoMetadata)?;
+    let ranges = extents(client, topics, &described, KAFKA_TIMEOUT);
+    let all = topics.iter().zip(described).zip(ranges);
+    let facts = all.map(|((name, topic), ranges)| {
+        let (ranges, topic) = (ranges?, topic?);
+        if ranges.is_empty() {
+            let is_missing = topic.state == TopicState::Missing;
+            let topic = (*name).to_owned();
+            return Err(NoPartitions { topic, is_missing }.into());
+        }
+        let partitions = ranges.into_iter().map(|(partition, range)| PartitionRange {
             partition,
-            beginning,
-            end,
+            beginning: range.start,
+            end: range.end,
+        });
+        Ok(TopicFacts {
+            partitions: partitions.collect(),
+            id: topic.id,
         })
     });
-    Ok(Ok(TopicFacts {
-        partitions: ranges.collect::<anyhow::Result<_>>()?,
-        id,
-    }))
+    Ok(facts.collect())
 }
 
 /// Whether the consumer's group has committed an offset in the topic `name`, and so has read it before. Blocks.
@@ -127,21 +130,13 @@ pub fn offsets_since(
     partitions: &[PartitionRange],
     time: i64,
 ) -> anyhow::Result<Vec<i64>> {
-    let mut times = TopicPartitionList::new();
-    for range in partitions {
-        // `offsets_for_times` takes the time in the place of the offset.
-        times.add_partition_offset(topic, range.partition, Offset::Offset(time))?;
-    }
-    let what = "ask Kafka where the topic ended at the first start";
-    let found = kafka.ask(|client| Ok(client.offsets_for_times(times.clone(), KAFKA_TIMEOUT)?));
-    let found = found.context(what)?;
+    let places = || partitions.iter().map(|range| (topic, range.partition));
+    let at = Offset::Offset(time);
+    let found = kafka.ask(|client| Ok(offsets(&**client, places(), at, KAFKA_TIMEOUT)?));
+    let found = found.context("ask Kafka where the topic ended at the first start")?;
     let offset = |range: &PartitionRange| {
-        let one = found.find_partition(topic, range.partition).context(what)?;
-        one.error().context(what)?;
-        Ok(match one.offset() {
-            Offset::Offset(offset) => offset.min(range.end),
-            _ => range.end,
-        })
+        let first = found.get(&(topic.to_owned(), range.partition));
+        first.map_or(range.end, |offset| range.end.min(*offset))
     };
-    partitions.iter().map(offset).collect()
+    Ok(partitions.iter().map(offset).collect())
 }
