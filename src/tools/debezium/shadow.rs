@@ -11,7 +11,6 @@ mod topics;
 mod waiting;
 
 use std::{
-    collections::BTreeSet,
     path::PathBuf,
     time::{Duration, Instant},
 };
@@ -61,9 +60,6 @@ const CLOCKS_DIFFER: Duration = Duration::from_secs(60);
 
 /// How often to ask whether a topic has been created.
 const ASK_EVERY: Duration = Duration::from_secs(2);
-
-/// How often the other topics of the cluster are searched at most.
-const SEARCHES: u32 = 10;
 
 pub struct ShadowOptions {
     /// The connector's slot, if it is not the configured one.
@@ -130,14 +126,11 @@ pub async fn shadow(
             topics: &mut topics,
             asked_at: Instant::now(),
             checkpoint: None,
-            searched: BTreeSet::new(),
-            searches: 0,
             report: &mut report,
         };
         shadow.go().await
     };
     let outcome = shutdown.until_requested(work).await;
-    topics.close().await;
     match outcome {
         Some(Ok(())) => report.end(false),
         Some(Err(error)) if is_before_publication(&error) => Err(stop!(
@@ -199,9 +192,6 @@ struct Shadow<'a> {
     asked_at: Instant,
     /// Events that were read before this moment are missing once the topics are read to the checkpoint.
     checkpoint: Option<(Instant, Checkpoint)>,
-    /// Topics whose missing records were searched for in the others.
-    searched: BTreeSet<String>,
-    searches: u32,
     report: &'a mut Report,
 }
 
@@ -332,9 +322,6 @@ impl Shadow<'_> {
             return Ok(());
         }
         self.checkpoint = None;
-        if self.search(before)? {
-            return Ok(());
-        }
         while let Some(event) = self.waiting.take_overdue(before) {
             let topic = &event.record.topic;
             let difference = Difference {
@@ -350,28 +337,6 @@ impl Shadow<'_> {
                 .add(event.position, id, None, vec![difference])?;
         }
         Ok(())
-    }
-
-    /// The connector may write to other topics than the configuration names. `true`: it does, and they are read now.
-    fn search(&mut self, before: Instant) -> anyhow::Result<bool> {
-        let overdue = self.waiting.overdue(before);
-        let mut topics: BTreeSet<_> = overdue.map(|event| event.record.topic.clone()).collect();
-        topics.retain(|topic| !self.searched.contains(topic));
-        let Some(like) = topics.first().filter(|_| self.searches < SEARCHES) else {
-            return Ok(false);
-        };
-        info!("topic {like} lacks records: searching the other topics for them");
-        let is_wanted = |record: &Record| self.waiting.find(record).is_some();
-        let found = self.topics.search(like, self.since(), is_wanted);
-        self.searches += 1;
-        self.searched.extend(topics);
-        let found = found.unwrap_or_else(|error| {
-            warn!("cannot search the other topics: {error:#}");
-            Vec::new()
-        });
-        let is_found = !found.is_empty();
-        self.watch(found)?;
-        Ok(is_found)
     }
 }
 

@@ -1,31 +1,23 @@
 //! Reads a connector's records for `walpost shadow`. It joins no group, commits no offset and creates no topic. Its calls block.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeMap,
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, anyhow, ensure};
-use rdkafka::{
-    Message, Offset, TopicPartitionList,
-    consumer::Consumer as _,
-    error::{KafkaError, KafkaResult, RDKafkaErrorCode},
-    message::BorrowedMessage,
-    metadata::MetadataTopic,
-};
-use tracing::debug;
+use anyhow::ensure;
+use tokio_util::sync::CancellationToken;
 
 use crate::{
     config::Config,
-    core::sink::kafka::partitioner::Partitioner,
     kafka::{
-        Factory, Tools,
-        reader::{LastFailure, Offsets, Reader, configure, headers_of, offsets, offsets_in},
+        Polled, Scan,
+        reader::{self, Offsets},
     },
 };
 
-/// For one request; one that is not answered is sent a second time.
-const TIMEOUT: Duration = Duration::from_secs(10);
+/// For all attempts of a request. A broker that restarts must not end an hour of comparing.
+const TIMEOUT: Duration = Duration::from_secs(20);
 
 /// A batch ends after this time, or at this size. The WAL is not read meanwhile, and pauses of 200 ms would look
 /// like a stalled sender to its socket.
@@ -34,10 +26,6 @@ const BATCH_BYTES: usize = 8 << 20;
 
 /// Brokers that send none of the records that they have for so long are given up.
 const PATIENCE: Duration = Duration::from_secs(60);
-
-/// A search reads at most so many partitions, for at most so long.
-const SEARCH_PARTITIONS: usize = 2000;
-const SEARCH_TIME: Duration = Duration::from_secs(10);
 
 /// Headers with the event id, the router's first.
 const ID_HEADERS: [&[u8]; 3] = [b"id", b"event_id", b"ce_id"];
@@ -100,11 +88,7 @@ pub struct Checkpoint {
 }
 
 pub struct Topics {
-    factory: Factory,
-    client: Reader,
-    partitioner: Partitioner,
-    /// The command that lets the login read a topic.
-    allow: String,
+    scan: Scan,
     cursors: BTreeMap<String, BTreeMap<i32, Cursor>>,
 }
 
@@ -121,36 +105,17 @@ impl Topics {
             // Other requests to a broker wait behind a fetch.
             ("fetch.wait.max.ms", "100"),
         ];
-        let (factory, partitioner) = configure(config, "walpost-shadow", &tuning)?;
-        let allow = Tools::new(&config.kafka, 0).allow_reading("TOPIC");
-        Topics::new(factory, partitioner, allow.to_string())
-    }
-
-    fn new(factory: Factory, partitioner: Partitioner, allow: String) -> anyhow::Result<Topics> {
-        let client = factory.create(LastFailure::default());
+        // A signal ends the comparison with a report, so it must not fail a request.
+        let stop = CancellationToken::new();
         Ok(Topics {
-            client: client.context("make a Kafka client")?,
-            factory,
-            partitioner,
-            allow,
+            scan: Scan::with_tuning(config, "walpost-shadow", &tuning, TIMEOUT, stop)?,
             cursors: BTreeMap::new(),
         })
     }
 
-    /// Closing a client can wait for its group's coordinator without a limit.
-    pub async fn close(self) {
-        let closed = tokio::task::spawn_blocking(move || drop(self));
-        let _ = tokio::time::timeout(Duration::from_secs(2), closed).await;
-    }
-
     /// Fails at once where the brokers cannot be used, and not at the first event.
-    pub fn reach(&self) -> anyhow::Result<()> {
-        self.factory.wait_for_token()?;
-        let metadata = self.client.fetch_metadata(None, TIMEOUT);
-        let metadata = metadata.map_err(|error| LastFailure::explain(&self.client, error));
-        metadata
-            .map(drop)
-            .context("cannot reach Kafka (`walpost check` tells more)")
+    pub fn reach(&mut self) -> anyhow::Result<()> {
+        self.scan.topics().map(drop)
     }
 
     pub fn has(&self, topic: &str) -> bool {
@@ -160,62 +125,45 @@ impl Topics {
     /// Where the publisher would send a record that has no partition of its own; `None`: anywhere.
     pub fn partition_of(&self, record: &Record) -> Option<i32> {
         let count = self.cursors.get(&record.topic)?.len();
-        let partition = self.partitioner.partition(record.key.as_deref(), count)?;
+        let partition = self
+            .scan
+            .partitioner()
+            .partition(record.key.as_deref(), count)?;
         i32::try_from(partition).ok()
     }
 
     /// Also reads those of these topics that exist, from this timestamp on.
     pub fn watch(&mut self, topics: &[String], since: i64) -> anyhow::Result<()> {
-        let mut partitions = Vec::new();
-        for topic in topics.iter().filter(|topic| !self.has(topic)) {
-            let metadata = twice(|| self.client.fetch_metadata(Some(topic), TIMEOUT));
-            let metadata = metadata.with_context(|| format!("ask Kafka for topic {topic}"))?;
-            for found in metadata.topics() {
-                let error = found.error().map(RDKafkaErrorCode::from);
-                if error == Some(RDKafkaErrorCode::TopicAuthorizationFailed) {
-                    return Err(self.denied(topic));
-                }
-                partitions.extend(partitions_of(found));
-            }
+        let new = topics.iter().filter(|topic| !self.has(topic));
+        let new: Vec<_> = new.map(String::as_str).collect();
+        // The ends first: a record that arrives between the two requests is then read in either case.
+        let mut existing = Vec::new();
+        for (topic, extents) in new.iter().zip(self.scan.extents_of_all(&new)?) {
+            existing.extend(Some((*topic, extents?)).filter(|(_, it)| !it.is_empty()));
         }
-        self.add(partitions, since)
-    }
-
-    fn add(&mut self, partitions: Vec<(String, i32)>, since: i64) -> anyhow::Result<()> {
-        if partitions.is_empty() {
+        if existing.is_empty() {
             return Ok(());
         }
-        // The ends first: a record that arrives between the two requests is then read in either case.
-        let ends = self.offsets(&partitions, Offset::End)?;
-        let starts = self.offsets(&partitions, Offset::Offset(since))?;
-        for (place, end) in ends {
-            let next = starts.get(&place).map_or(end, |start| end.min(*start));
-            let cursor = Cursor {
-                next,
-                passed: next,
-                covered: end,
-            };
-            let (topic, partition) = place;
-            let of_topic = self.cursors.entry(topic).or_default();
-            of_topic.insert(partition, cursor);
+        for (topic, ranges) in self.scan.since_in_all(&existing, since)? {
+            let cursors = ranges.into_iter().map(|(partition, range)| {
+                let cursor = Cursor {
+                    next: range.start,
+                    passed: range.start,
+                    covered: range.end,
+                };
+                (partition, cursor)
+            });
+            self.cursors.insert(topic.to_owned(), cursors.collect());
         }
         self.assign()
     }
 
-    fn offsets(&self, partitions: &[(String, i32)], at: Offset) -> anyhow::Result<Offsets> {
-        let places = || partitions.iter().map(|place| (place.0.as_str(), place.1));
-        let found = twice(|| offsets(&self.client, places(), at, TIMEOUT));
-        found.context("ask Kafka for the offsets of the topics")
-    }
-
-    fn assign(&self) -> anyhow::Result<()> {
-        let mut list = TopicPartitionList::new();
-        for (topic, cursors) in &self.cursors {
-            for (partition, cursor) in cursors {
-                list.add_partition_offset(topic, *partition, Offset::Offset(cursor.next))?;
-            }
-        }
-        self.client.assign(&list).context("read the topics")
+    fn assign(&mut self) -> anyhow::Result<()> {
+        let starts = self.cursors.iter().flat_map(|(topic, cursors)| {
+            let cursors = cursors.iter();
+            cursors.map(|(partition, cursor)| (topic.as_str(), *partition, cursor.next))
+        });
+        self.scan.reader().assign(starts, TIMEOUT)
     }
 
     /// Goes back to the first record that may belong to an event which was not read yet.
@@ -249,65 +197,51 @@ impl Topics {
 
     /// The next records.
     pub fn poll(&mut self) -> anyhow::Result<Vec<Found>> {
-        let (batch, is_denied) = self.batch();
-        if is_denied {
-            let topics: Vec<_> = self.cursors.keys().map(String::as_str).collect();
-            return Err(self.denied(&topics.join(" or ")));
-        }
-        Ok(batch)
-    }
-
-    /// `true`: a topic may not be read.
-    fn batch(&mut self) -> (Vec<Found>, bool) {
         let (mut batch, mut bytes, mut is_denied) = (Vec::new(), 0, false);
         let started = Instant::now();
         while bytes < BATCH_BYTES
             && let Some(left) = BATCH_TIME.checked_sub(started.elapsed())
         {
-            let polled = self.client.poll(left);
-            match polled.map(|result| result.map(|message| found(&message))) {
-                Some(Ok(found)) => {
+            match self.scan.reader().poll(left) {
+                Polled::Record(record) => {
+                    let found = found(&record);
                     bytes += found.record.bytes();
                     batch.push(found);
                 }
-                Some(Err(KafkaError::MessageConsumption(
-                    RDKafkaErrorCode::TopicAuthorizationFailed,
-                ))) => is_denied = true,
-                // The client library tries again; `has_reached` notices if that does not help.
-                Some(Err(error)) => debug!(%error, "cannot read a topic"),
-                None => {}
+                Polled::Denied => is_denied = true,
+                // `has_reached` notices if records stay away.
+                Polled::End(_) | Polled::Nothing => {}
             }
+        }
+        if is_denied {
+            let topics: Vec<_> = self.cursors.keys().map(String::as_str).collect();
+            return Err(self.scan.denial(&topics));
         }
         for found in &batch {
             if let Some(cursor) = self.cursor(&found.record) {
                 cursor.next = found.offset + 1;
             }
         }
-        (batch, is_denied)
+        Ok(batch)
     }
 
-    fn denied(&self, topic: &str) -> anyhow::Error {
-        anyhow!(
-            "this login may not read topic {topic}: allow it with `{}`",
-            self.allow
-        )
-    }
-
-    pub fn checkpoint(&self) -> anyhow::Result<Checkpoint> {
-        let mut partitions = Vec::new();
-        for (topic, cursors) in &self.cursors {
-            partitions.extend(cursors.keys().map(|partition| (topic.clone(), *partition)));
+    pub fn checkpoint(&mut self) -> anyhow::Result<Checkpoint> {
+        let topics: Vec<_> = self.cursors.keys().map(String::as_str).collect();
+        let mut ends = Offsets::new();
+        for (topic, extents) in topics.iter().zip(self.scan.extents_of_all(&topics)?) {
+            for (partition, extent) in extents? {
+                ends.insert(((*topic).to_owned(), partition), extent.end);
+            }
         }
         Ok(Checkpoint {
-            ends: self.offsets(&partitions, Offset::End)?,
+            ends,
             left: (i64::MAX, Instant::now()),
         })
     }
 
     /// All records before the checkpoint have been returned.
-    pub fn has_reached(&self, checkpoint: &mut Checkpoint) -> anyhow::Result<bool> {
-        // Only the client's own position passes the markers of Kafka's transactions.
-        let positions = offsets_in(&self.client.position()?);
+    pub fn has_reached(&mut self, checkpoint: &mut Checkpoint) -> anyhow::Result<bool> {
+        let positions = self.scan.reader().positions()?;
         let mut left = 0;
         for (place, end) in &checkpoint.ends {
             let cursor = self.cursors.get(&place.0).and_then(|all| all.get(&place.1));
@@ -325,72 +259,20 @@ impl Topics {
         );
         Ok(left == 0)
     }
-
-    /// The other topics of the cluster that have a wanted record from this timestamp on. Of a large cluster, those are read
-    /// whose names are most like `like`.
-    pub fn search(
-        &self,
-        like: &str,
-        since: i64,
-        is_wanted: impl Fn(&Record) -> bool,
-    ) -> anyhow::Result<Vec<String>> {
-        let metadata = self.client.fetch_metadata(None, TIMEOUT)?;
-        let mut others: Vec<_> = metadata.topics().iter().collect();
-        others.retain(|topic| {
-            let has_leaders = topic.partitions().iter().all(|one| one.leader() >= 0);
-            has_leaders && !topic.name().starts_with("__") && !self.has(topic.name())
-        });
-        others.sort_by_cached_key(|topic| strsim::levenshtein(like, topic.name()));
-        let partitions = others.into_iter().flat_map(partitions_of);
-        let mut reader = Topics::new(self.factory.clone(), self.partitioner, String::new())?;
-        let partitions = partitions.take(SEARCH_PARTITIONS).collect();
-        let found = reader.read_once(partitions, since, is_wanted);
-        tokio::spawn(reader.close());
-        found
-    }
-
-    fn read_once(
-        &mut self,
-        partitions: Vec<(String, i32)>,
-        since: i64,
-        is_wanted: impl Fn(&Record) -> bool,
-    ) -> anyhow::Result<Vec<String>> {
-        self.add(partitions, since)?;
-        let (mut checkpoint, started) = (self.checkpoint()?, Instant::now());
-        let mut topics = BTreeSet::new();
-        while started.elapsed() < SEARCH_TIME && !self.has_reached(&mut checkpoint)? {
-            let records = self.batch().0.into_iter().map(|found| found.record);
-            topics.extend(records.filter(&is_wanted).map(|record| record.topic));
-        }
-        Ok(topics.into_iter().collect())
-    }
 }
 
-/// A broker that restarts must not end an hour of comparing.
-fn twice<T>(request: impl Fn() -> KafkaResult<T>) -> KafkaResult<T> {
-    request().or_else(|error| {
-        debug!(%error, "asking Kafka again");
-        std::thread::sleep(Duration::from_secs(1));
-        request()
-    })
-}
-
-fn partitions_of(topic: &MetadataTopic) -> impl Iterator<Item = (String, i32)> {
-    let partitions = topic.partitions().iter();
-    partitions.map(|partition| (topic.name().to_owned(), partition.id()))
-}
-
-fn found(message: &BorrowedMessage<'_>) -> Found {
-    let headers = headers_of(message).map(|(name, value)| (name.into(), value.map(Vec::from)));
+fn found(record: &reader::Record<'_>) -> Found {
+    let headers = record.headers();
+    let headers = headers.map(|(name, value)| (name.into(), value.map(Vec::from)));
     Found {
-        offset: message.offset(),
+        offset: record.offset(),
         record: Record {
-            topic: message.topic().to_owned(),
-            partition: Some(message.partition()),
-            key: message.key().map(<[u8]>::to_vec),
-            value: message.payload().map(<[u8]>::to_vec),
+            topic: record.topic().to_owned(),
+            partition: Some(record.partition()),
+            key: record.key().map(<[u8]>::to_vec),
+            value: record.value().map(<[u8]>::to_vec),
             headers: headers.collect(),
-            timestamp: message.timestamp().to_millis(),
+            timestamp: Some(record.timestamp()),
         },
     }
 }

@@ -109,7 +109,7 @@ impl Waiting {
     }
 
     /// The number of the record's event: by the event id, or by key and value where a side has no id.
-    pub fn find(&self, record: &Record) -> Option<u64> {
+    fn find(&self, record: &Record) -> Option<u64> {
         let id = record.id();
         // Two tables can have the same ids, so an id alone does not count in another topic.
         let likeness = |ours: &Record| {
