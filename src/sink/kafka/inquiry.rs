@@ -17,7 +17,7 @@ use tracing::debug;
 
 use super::context::Context;
 use crate::{
-    core::sink::kafka::TopicMetadata,
+    core::sink::kafka::{TopicMetadata, TopicState},
     kafka::{
         self, Configs, Description, Factory, LastAddresses, absent_brokers, answer, describe,
         from_advertised, log_line::with_origin, rights, topic_configs,
@@ -31,6 +31,8 @@ pub struct Answer {
     pub brokers: usize,
     /// The id of the broker that answered.
     pub origin: i32,
+    /// How many brokers are up.
+    up: usize,
 }
 
 /// Asks with a producer's client, whose own metadata is renewed by each answer.
@@ -44,6 +46,8 @@ pub struct Inquiry {
     brokers: Arc<str>,
     last_addresses: LastAddresses,
     is_reserved: Arc<AtomicBool>,
+    /// The brokers are asked to create a missing topic.
+    creates_topics: bool,
 }
 
 impl Inquiry {
@@ -56,6 +60,7 @@ impl Inquiry {
             brokers: factory.configured().into(),
             last_addresses: factory.last_addresses.clone(),
             is_reserved: Arc::default(),
+            creates_topics: factory.settings.get("allow.auto.create.topics") != Some("false"),
         }
     }
 
@@ -72,42 +77,76 @@ impl Inquiry {
     pub fn ask(&self, topic: &str, timeout: Duration) -> KafkaResult<Answer> {
         let metadata = from_advertised(self.producer.client(), Some(topic), timeout)?;
         self.last_addresses.update(&metadata);
-        let failure = |broker| {
-            let text = self.producer.context().errors().failure_of(broker)?;
-            Some(with_origin(text, &self.brokers))
-        };
+        let up = metadata.brokers().len();
         Ok(Answer {
-            topic: answer(&metadata, topic, failure)?,
-            brokers: metadata.brokers().len() + absent_brokers(&metadata).len(),
+            topic: answer(&metadata, topic, |broker| self.failure_of(broker))?,
+            brokers: up + absent_brokers(&metadata).len(),
             origin: metadata.orig_broker_id(),
+            up,
         })
     }
 
-    /// Asks about one topic after another, until one has no answer. One more request then fetches the ids of all.
+    fn failure_of(&self, broker: i32) -> Option<String> {
+        let text = self.producer.context().errors().failure_of(broker)?;
+        Some(with_origin(text, &self.brokers))
+    }
+
+    /// Returns the answers about the topics with their ids, up to the first topic that has no answer.
+    ///
+    /// A request about the first topic finds a broker that answers at its advertised address. That broker then describes all
+    /// topics at once. A topic gets a request of its own only if that has failed for it, or if the brokers are to create it.
     pub fn ask_with_ids(&self, topics: &[&str], timeout: Duration) -> Vec<Answer> {
-        let ask = |topic: &&str| {
+        let ask = |topic: &str| {
             let answer = self.ask(topic, timeout);
             answer
                 .inspect_err(|error| debug!(%error, "no topic metadata received"))
                 .ok()
         };
-        let mut answers: Vec<_> = topics.iter().map_while(ask).collect();
-        // After a failure, the last broker that answered may be gone.
-        let origin = answers.last().map(|last| last.origin);
-        let origin = origin.filter(|_| answers.len() == topics.len());
-        let (names, existing): (Vec<&str>, Vec<_>) = topics
-            .iter()
-            .zip(&mut answers)
-            .filter(|(_, answer)| answer.topic.partitions > 0)
-            .unzip();
-        if let Some(origin) = origin.filter(|_| !names.is_empty()) {
-            let described = describe(self.producer.client(), origin, &names, false, timeout);
-            let described = described.inspect_err(|error| debug!(%error, "no topic ids received"));
-            for (answer, described) in existing.into_iter().zip(described.unwrap_or_default()) {
-                answer.topic.id = described.id;
-            }
+        let Some(first) = topics.first().and_then(|topic| ask(topic)) else {
+            return Vec::new();
+        };
+        // A closed topic has no id, and each question about a denied one leaves a line in the broker's log.
+        if topics.len() == 1 && first.topic.partitions == 0 {
+            return vec![first];
         }
-        answers
+        let described = self.describe(&first, topics, timeout);
+        let has_described = described.is_some();
+        let (mut described, mut first) = (described.into_iter().flatten(), Some(first));
+        let answer = |topic: &&str| {
+            let asked = first.take();
+            if let Some(answer) = described.next().flatten() {
+                return Some(answer);
+            }
+            let alone = asked.or_else(|| ask(topic))?;
+            // The topic has just been created, and only a description has its id.
+            if has_described && alone.topic.partitions > 0 {
+                let again = self.describe(&alone, &[topic], timeout);
+                return again.and_then(|mut it| it.pop()?).or(Some(alone));
+            }
+            Some(alone)
+        };
+        topics.iter().map_while(answer).collect()
+    }
+
+    /// Asks the broker that gave the `last` answer. The result has `None` for each topic that needs a request of its own.
+    fn describe(
+        &self,
+        last: &Answer,
+        topics: &[&str],
+        timeout: Duration,
+    ) -> Option<Vec<Option<Answer>>> {
+        let described = describe(self.producer.client(), last.origin, topics, false, timeout);
+        let described = described.inspect_err(|error| debug!(%error, "no topic ids received"));
+        let answer = |description: Description| {
+            let topic = description.metadata(|it| self.failure_of(it)).ok()?;
+            let is_to_create = self.creates_topics && topic.state == TopicState::Missing;
+            (!is_to_create).then_some(Answer {
+                topic,
+                brokers: last.up + description.absent_brokers.len(),
+                ..*last
+            })
+        };
+        Some(described.ok()?.into_iter().map(answer).collect())
     }
 
     /// Returns the login's rights on the topic, as far as the brokers say.

@@ -161,22 +161,27 @@ fn confirm(
     ask: &(impl Fn(&Inquiry, &[&str]) -> Vec<TopicMetadata> + Sync),
     limit: Duration,
 ) -> Answers {
-    let (mut answers, mut confirmed) = (answers.into_iter(), Answers::new());
-    // After one time-out the other topics that need the same stay as they are, and delay no question.
-    let mut do_all_answer = true;
-    // The topics behind the first one without an answer were not asked about.
-    for topic in topics.iter().take(answers.len() + 1) {
-        let mut answer = answers.next();
-        // Each client remembers that a topic was missing or denied, and how many partitions it had, until it asks again.
-        let is_news =
-            |a: &TopicMetadata| a.state == TopicState::Open && a.partitions != topic.partitions;
-        if topic.again && answer.as_ref().is_some_and(is_news) {
-            answer = do_all_answer
-                .then(|| least(clients, |client| ask(client, &[&topic.name]).pop()))
-                .flatten();
-            do_all_answer = answer.is_some();
-        }
-        confirmed.push((topic.lane, answer));
+    // The topics behind the first one without an answer stay as they are.
+    let answers = answers.into_iter().map(Some).chain([None]);
+    let lanes = topics.iter().map(|topic| topic.lane);
+    let mut confirmed: Answers = lanes.zip(answers).collect();
+    // Each client remembers that a topic was missing or denied, and how many partitions it had, until it asks again.
+    let (names, changed): (Vec<&str>, Vec<_>) = topics
+        .iter()
+        .zip(&mut confirmed)
+        .filter(|(topic, (_, answer))| {
+            let is_news = |it: &TopicMetadata| {
+                it.state == TopicState::Open && it.partitions != topic.partitions
+            };
+            topic.again && answer.as_ref().is_some_and(is_news)
+        })
+        .map(|(topic, (_, answer))| (&*topic.name, answer))
+        .unzip();
+    if !names.is_empty() {
+        let mut agreed = least(clients, |client| ask(client, &names)).into_iter();
+        changed
+            .into_iter()
+            .for_each(|answer| *answer = agreed.next());
     }
     let probe = clients.last().expect("there is a probe producer");
     apply_rights(probe, topics, &mut confirmed, limit);
@@ -211,16 +216,18 @@ fn apply_rights(probe: &Inquiry, topics: &[TopicQuestion], answers: &mut Answers
     }
 }
 
-/// Asks all clients at once, and returns the answer that promises least: a record may go to any of
-/// them. `None` if one has no answer.
+/// Asks all clients at once, and returns for each topic the answer that promises least: a record may go to any of
+/// them. The list ends before the first topic for which a client has no answer.
 fn least(
     clients: &[Inquiry],
-    ask: impl Fn(&Inquiry) -> Option<TopicMetadata> + Sync,
-) -> Option<TopicMetadata> {
+    ask: impl Fn(&Inquiry) -> Vec<TopicMetadata> + Sync,
+) -> Vec<TopicMetadata> {
+    let lesser = |(a, b)| std::cmp::min_by_key(a, b, |it: &TopicMetadata| it.partitions);
     thread::scope(|scope| {
         let asking: Vec<_> = clients.iter().map(|one| scope.spawn(|| ask(one))).collect();
-        let answers = asking.into_iter().map(|one| one.join().ok().flatten());
-        answers.min_by_key(|answer| answer.as_ref().map(|answer| answer.partitions))?
+        let answers = asking.into_iter().map(|one| one.join().unwrap_or_default());
+        let least = answers.reduce(|a, b| a.into_iter().zip(b).map(lesser).collect());
+        least.unwrap_or_default()
     })
 }
 

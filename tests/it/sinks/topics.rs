@@ -392,3 +392,23 @@ fn waits(walpost: &Walpost, topic: &str, rows: u64) -> String {
     );
     waiting["reason"].as_str().expect("a reason").to_owned()
 }
+
+#[test]
+fn a_new_publisher_asks_about_its_topics_together() {
+    const TOPICS: u64 = 50;
+    let way = Breakable::take();
+    let scene = Scene::behind(&way);
+    let walpost = scene.ready(1);
+    scene.create_topics((1..=TOPICS).map(|number| format!("t{number}")));
+    // The missing topic comes first, and holds up no other.
+    scene.sql.run(&format!(
+        "INSERT INTO public.outbox (aggregate_type, aggregate_id, event_type, payload)
+         SELECT 't' || i, i, 'T', '1' FROM generate_series(0, {TOPICS}) i"
+    ));
+    way.proxy().count_kafka_requests();
+    let _run = scene.started(&walpost);
+    scene.kafka.wait(&scene.topic(&format!("t{TOPICS}")), 1, 60);
+    let seen = way.proxy().kafka_requests();
+    println!("{seen:?}");
+    assert!(seen.for_metadata < 2 * TOPICS, "{seen:?}");
+}

@@ -9,6 +9,7 @@ const LIST_OFFSETS: i16 = 2;
 #[derive(Clone, Copy, Debug, Default)]
 pub struct KafkaRequests {
     pub connections: u64,
+    pub for_metadata: u64,
     pub for_all_topics: u64,
     pub offset_commits: u64,
     pub offset_lookups: u64,
@@ -31,6 +32,7 @@ impl KafkaRequests {
             OFFSET_COMMIT => self.offset_commits += 1,
             LIST_OFFSETS => self.offset_lookups += 1,
             METADATA => {
+                self.for_metadata += 1;
                 assert!(request.get_i16() >= 9, "a version with compact arrays");
                 let _correlation_id = request.get_i32();
                 let client_id = request.get_i16().max(0) as usize;
