@@ -41,7 +41,7 @@ pub(crate) use self::{
     sole_address::warn_of_sole_address,
     tools::Tools,
     topic_id::{Description, describe, rights, topic_id},
-    topic_scan::{Next, Polled, Scan},
+    topic_scan::{CleanupPolicy, Next, Polled, Read, Scan},
     topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents},
 };
 pub use self::{errors::check_properties, topic_client::TopicClient};

@@ -311,21 +311,6 @@ impl Scan {
         Ok(all)
     }
 
-    /// Returns the timestamp of the first record of each range that has one.
-    pub fn oldest(
-        &mut self,
-        topic: &str,
-        ranges: &Ranges,
-        deadline: Option<Instant>,
-    ) -> anyhow::Result<BTreeMap<i32, i64>> {
-        let mut oldest = BTreeMap::new();
-        self.read(topic, ranges, deadline, |record| {
-            oldest.insert(record.partition(), record.timestamp());
-            Next::OtherPartitions
-        })?;
-        Ok(oldest)
-    }
-
     pub fn cleanup_policy(&mut self, topic: &str) -> Result<CleanupPolicy, SettingsUnknown> {
         let found = self.cleanup_policies(&[topic])?.remove(topic);
         found.ok_or(SettingsUnknown::Refused)

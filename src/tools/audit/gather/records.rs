@@ -14,7 +14,7 @@ use crate::{
         record::mapping::Format,
         wal::position::{Lsn, Position},
     },
-    kafka::{Ranges, Scan, reader::Record},
+    kafka::{CleanupPolicy, Ranges, Scan, reader::Record},
     postgres::outbox::{
         audited::{RowOfRecord, row_of_record},
         reader::Reader,
@@ -143,13 +143,19 @@ fn parse(settings: &RecordSettings, topic: TopicIndex, raw: &Record<'_>) -> Topi
 
 /// Returns what is known of a topic with these offsets before it is read. A missing topic has none.
 pub fn describe_topic(scan: &mut Scan, name: &str, offsets: &Ranges) -> TopicFacts {
+    let policy = (!offsets.is_empty()).then(|| scan.cleanup_policy(name).ok());
+    topic_facts(offsets, policy.flatten().as_ref())
+}
+
+/// Like [`describe_topic`], with the policy that Kafka has given, if any.
+pub fn topic_facts(offsets: &Ranges, policy: Option<&CleanupPolicy>) -> TopicFacts {
     let mut facts = TopicFacts {
         start_offsets: start_offsets(offsets),
         ..TopicFacts::default()
     };
     if offsets.is_empty() {
         facts.is_compacted = Some(false);
-    } else if let Ok(policy) = scan.cleanup_policy(name) {
+    } else if let Some(policy) = policy {
         facts.is_compacted = Some(policy.is_compacted);
         // The other half allows for clocks that differ, and for the time that the topic takes to read.
         let now_ms = Timestamp::now().as_millisecond();
