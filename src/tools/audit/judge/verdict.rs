@@ -74,6 +74,8 @@ pub enum Absence {
     /// The topic does not show whether Kafka has removed the record.
     Unexplained,
     SearchUnfinished,
+    /// A search of all topics has read only their newest records, as it was meant to.
+    NotAmongNewest,
     TopicUnreadable,
     QueueNotSearchable,
 }

@@ -174,7 +174,9 @@ fn doubt_in_words(facts: &EventFacts, doubt: Doubt) -> Option<String> {
                 "{no_record} the publication has changed, so the slot may never have had the row"
             ),
         },
-        Doubt::Topic(Absence::SearchUnfinished) => format!("{passed} no record was found in time"),
+        Doubt::Topic(Absence::SearchUnfinished | Absence::NotAmongNewest) => {
+            format!("{passed} no record was found in time")
+        }
         Doubt::Topic(Absence::TopicUnreadable) => format!("{passed} its topic cannot be read"),
         Doubt::Topic(Absence::TooYoungToExpire) => format!("{passed} {TOO_YOUNG}"),
         Doubt::Topic(_) => format!("{passed} {UNEXPLAINED}"),

@@ -78,6 +78,10 @@ fn absence_note(config: &Config, facts: &EventFacts) -> Option<String> {
             for_shard(config, walpost("audit"))
         ),
         Absence::SearchUnfinished => format!(
+            "the time ran out before the topics were searched to their ends: `{}` searches for longer",
+            for_shard(config, walpost("find --all --timeout 10m"))
+        ),
+        Absence::NotAmongNewest => format!(
             "only the newest records of the topics were searched: `{}` searches all",
             for_shard(config, walpost("find --all --timeout 10m"))
         ),

@@ -199,6 +199,7 @@ impl<'a> Broker<'a> {
         let outcome = search.many_topics(topics, time_ms, most_records)?;
         let in_topic = |record| match record {
             Some(record) => InTopic::Found(record),
+            None if outcome.has_read_newest => InTopic::Absent(Absence::NotAmongNewest),
             None if outcome.is_unfinished => InTopic::Absent(Absence::SearchUnfinished),
             None => InTopic::Absent(Absence::Unexplained),
         };

@@ -1,6 +1,6 @@
 //! Searches topics for the records of a few events, first where they are most likely. Its calls block.
 
-use std::{collections::BTreeMap, time::Instant};
+use std::time::Instant;
 
 use anyhow::ensure;
 
@@ -8,7 +8,7 @@ use super::facts::PartitionOffset;
 use crate::{
     consume::{core::identity::scope_headers, event::attribute::Attribute},
     core::record::mapping::WAL_POSITION,
-    kafka::{Next, Ranges, Scan, reader::Record},
+    kafka::{Next, Ranges, Scan, TOPICS_AT_ONCE, reader::Record},
     tools::audit::{
         gather::{
             address::{CLOCK_SKEW_MS, printable, unquoted},
@@ -64,6 +64,8 @@ pub struct Outcome {
     pub records: Vec<Option<FoundRecord>>,
     /// A limit ended the search before all records were read.
     pub is_unfinished: bool,
+    /// The limit was the number of records, and not the time.
+    pub has_read_newest: bool,
     /// Some offsets had no record.
     pub has_gaps: bool,
 }
@@ -124,6 +126,8 @@ pub struct Search<'a, F> {
     deadline: Instant,
     on_record: F,
     outcome: Outcome,
+    /// Why the first topic that was left out could not be read.
+    failure: Option<anyhow::Error>,
 }
 
 impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
@@ -138,6 +142,7 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
                 records: wanted.events.iter().map(|_| None).collect(),
                 ..Outcome::default()
             },
+            failure: None,
         }
     }
 
@@ -202,20 +207,29 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
         time_ms: Option<i64>,
         most_records: Option<i64>,
     ) -> anyhow::Result<Outcome> {
-        let mut unread = BTreeMap::new();
-        for topic in topics {
+        let mut unread = Vec::new();
+        for some in topics.chunks(TOPICS_AT_ONCE) {
             if Instant::now() >= self.deadline {
                 self.outcome.is_unfinished = true;
-                return Ok(self.outcome);
+                return self.end();
             }
-            let offsets = self.scan.extents(topic)?;
+            let names = Vec::from_iter(some.iter().map(String::as_str));
+            let mut extents = Vec::new();
+            for (name, offsets) in names.iter().zip(self.scan.extents_of_all(&names)?) {
+                match offsets {
+                    Ok(offsets) => extents.push((*name, offsets)),
+                    Err(error) => self.leave_out(error),
+                }
+            }
             if let Some(time_ms) = time_ms {
-                let likely = first_of_each(self.scan.since(topic, &offsets, time_ms)?, FIRST_STEP);
-                if self.finds(topic, &likely, Some(self.deadline))? {
+                let later = self.scan.since_in_all(&extents, time_ms)?.into_iter();
+                let likely =
+                    Vec::from_iter(later.map(|(name, it)| (name, first_of_each(it, FIRST_STEP))));
+                if self.finds_in_all(&likely, &mut extents)? {
                     return Ok(self.outcome);
                 }
             }
-            unread.insert(topic.as_str(), offsets);
+            unread.append(&mut extents);
         }
         self.newest_first(unread, most_records)
     }
@@ -241,33 +255,49 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
     /// Reads all partitions backwards, side by side, in growing steps.
     fn newest_first(
         mut self,
-        mut unread: BTreeMap<&str, Ranges>,
+        mut unread: Vec<(&str, Ranges)>,
         most_records: Option<i64>,
     ) -> anyhow::Result<Outcome> {
         let was_unfinished = std::mem::take(&mut self.outcome.is_unfinished);
         let mut records_left = most_records.unwrap_or(i64::MAX);
         let mut step = FIRST_STEP;
         loop {
-            let ranges = unread.values().flat_map(Ranges::values);
+            let ranges = unread.iter().flat_map(|(_, ranges)| ranges.values());
             let partitions = ranges.filter(|range| !range.is_empty()).count() as i64;
             if partitions == 0 || records_left < partitions {
                 self.outcome.is_unfinished = was_unfinished || partitions > 0;
-                return Ok(self.outcome);
+                self.outcome.has_read_newest = partitions > 0;
+                return self.end();
             }
             let length = step.min(records_left / partitions);
-            for (topic, unread) in &mut unread {
-                let mut part = unread.clone();
+            let mut parts = unread.clone();
+            for ((_, part), (_, unread)) in parts.iter_mut().zip(&mut unread) {
                 for (range, unread) in part.values_mut().zip(unread.values_mut()) {
                     range.start = range.start.max(range.end - length);
                     unread.end = range.start;
                     records_left -= (range.end - range.start).max(0);
                 }
-                if self.finds(topic, &part, Some(self.deadline))? || self.outcome.is_unfinished {
-                    return Ok(self.outcome);
-                }
+            }
+            if self.finds_in_all(&parts, &mut unread)? || self.outcome.is_unfinished {
+                return self.end();
             }
             step = step.saturating_mul(4);
         }
+    }
+
+    fn leave_out(&mut self, error: anyhow::Error) {
+        self.failure.get_or_insert(error);
+    }
+
+    /// A topic that was left out may have the records that were not found.
+    fn end(mut self) -> anyhow::Result<Outcome> {
+        let mut records = self.outcome.records.iter();
+        match self.failure {
+            Some(error) if records.all(Option::is_none) => return Err(error),
+            Some(_) => self.outcome.is_unfinished = true,
+            None => {}
+        }
+        Ok(self.outcome)
     }
 
     /// Reads these offsets into the outcome, and returns whether the awaited records are found.
@@ -277,9 +307,35 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
         offsets: &Ranges,
         deadline: Option<Instant>,
     ) -> anyhow::Result<bool> {
+        let (is_found, mut results) = self.read(&[(topic, offsets.clone())], deadline)?;
+        results.remove(0).map(|()| is_found)
+    }
+
+    /// Like [`Search::finds`], for a part of each of the `unread` topics. One that cannot be read leaves that list.
+    fn finds_in_all(
+        &mut self,
+        parts: &[(&str, Ranges)],
+        unread: &mut Vec<(&str, Ranges)>,
+    ) -> anyhow::Result<bool> {
+        let (is_found, results) = self.read(parts, Some(self.deadline))?;
+        for ((name, _), result) in parts.iter().zip(results) {
+            if let Err(error) = result {
+                unread.retain(|(other, _)| other != name);
+                self.leave_out(error);
+            }
+        }
+        Ok(is_found)
+    }
+
+    /// Returns whether the awaited records are found, and for each topic whether it could be read.
+    fn read(
+        &mut self,
+        parts: &[(&str, Ranges)],
+        deadline: Option<Instant>,
+    ) -> anyhow::Result<(bool, Vec<anyhow::Result<()>>)> {
         let aggregate_type_header = scope_headers(false)[0];
         let mut is_found = false;
-        let read = self.scan.read(topic, offsets, deadline, |record| {
+        let reads = self.scan.read_all(parts, deadline, |_, record| {
             (self.on_record)(record);
             let Some(found) = self.wanted.recognise(record) else {
                 return Next::Record;
@@ -287,7 +343,7 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
             let records = &mut self.outcome.records;
             records[found.event_index].get_or_insert_with(|| FoundRecord {
                 event_id: found.spelling.to_owned(),
-                topic: topic.to_owned(),
+                topic: record.topic().to_owned(),
                 location: PartitionOffset {
                     partition: record.partition(),
                     offset: record.offset(),
@@ -305,9 +361,11 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
                 Next::Record
             }
         })?;
-        self.outcome.has_gaps |= read.has_gaps;
-        self.outcome.is_unfinished |= !read.is_complete;
-        Ok(is_found)
+        for read in reads.iter().flatten() {
+            self.outcome.has_gaps |= read.has_gaps;
+            self.outcome.is_unfinished |= !read.is_complete;
+        }
+        Ok((is_found, reads.into_iter().map(|it| it.map(drop)).collect()))
     }
 }
 
