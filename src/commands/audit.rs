@@ -24,7 +24,7 @@ use crate::{
     postgres::{client::conninfo::ConnInfo, slot::facts::Names},
     stop,
     tools::audit::{
-        Audit, Options, ShowsProgress, Window, check_possible,
+        Audit, Connections, Options, ShowsProgress, Window, check_possible,
         report::{audit::Report, examples::Example},
     },
 };
@@ -43,12 +43,13 @@ pub async fn audit(config: &Config, env: &Env, flags: &cli::Audit) -> anyhow::Re
     let mut faults = FaultFile::create(flags.out.clone())?;
     let mut progress = None;
     let shutdown = Shutdown::on_signals()?;
-    let mut scan = Scan::open(
+    let scan = Scan::open(
         config,
         "walpost-audit",
         KAFKA_TIMEOUT,
         shutdown.requested.clone(),
     )?;
+    let mut connections = Connections::new(&info, scan);
     let mut report = Report {
         slot: names.slot.clone(),
         ..Report::default()
@@ -61,7 +62,7 @@ pub async fn audit(config: &Config, env: &Env, flags: &cli::Audit) -> anyhow::Re
                 &config.outbox[index],
                 &mappings[index],
                 options,
-                &mut scan,
+                &mut connections,
                 &mut progress,
             )
             .await?;

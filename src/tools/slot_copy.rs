@@ -96,15 +96,13 @@ pub struct Unread {
     pub position: Lsn,
 }
 
-impl Unread {
-    /// Copies the slot in `names`, whatever its plugin is. `application` names the connection, as in
-    /// `walpost:preview`.
-    pub async fn copy(
-        info: &ConnInfo,
-        (names, facts): (&Names, &SlotFacts),
-        application: &str,
-    ) -> anyhow::Result<Unread> {
-        let mut copy = Unread::connect(info, facts, application).await?;
+/// A connection for a temporary slot, without that slot.
+pub struct Spare(Unread);
+
+impl Spare {
+    /// Copies the slot in `names`.
+    pub async fn copy(self, names: &Names) -> anyhow::Result<Unread> {
+        let Spare(mut copy) = self;
         let copied = slot_position::copy(
             &mut copy.connection,
             &names.slot,
@@ -114,6 +112,26 @@ impl Unread {
         );
         copy.position = copied.await?;
         Ok(copy)
+    }
+}
+
+impl Unread {
+    /// Copies the slot in `names`, whatever its plugin is. `application` names the connection, as in
+    /// `walpost:preview`.
+    pub async fn copy(
+        info: &ConnInfo,
+        (names, facts): (&Names, &SlotFacts),
+        application: &str,
+    ) -> anyhow::Result<Unread> {
+        let unused = Unread::connect(info, facts, application).await?;
+        Spare(unused).copy(names).await
+    }
+
+    /// Drops the temporary slot, and keeps its connection for another copy.
+    pub async fn release(self) -> anyhow::Result<Spare> {
+        let mut copy = self;
+        slot_position::drop_copy(&mut copy.connection, &copy.name).await?;
+        Ok(Spare(copy))
     }
 
     /// Opens the connection and chooses the name. The slot exists only after [`Unread::create`].

@@ -65,6 +65,19 @@ pub async fn advance(client: &Client, slot: &str, to: Lsn, within: Duration) -> 
     }
 }
 
+/// Drops a temporary copy on the connection that has made it.
+pub async fn drop_copy(
+    connection: &mut ReplicationConnection<Socket>,
+    name: &str,
+) -> anyhow::Result<()> {
+    let text = format!(
+        "SELECT pg_catalog.pg_drop_replication_slot({})",
+        literal(name)
+    );
+    connection.simple_query(&text).await?;
+    Ok(())
+}
+
 /// Copies a slot and returns the copy's position. A temporary copy ends with its connection.
 pub async fn copy(
     connection: &mut ReplicationConnection<Socket>,

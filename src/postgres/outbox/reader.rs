@@ -12,6 +12,7 @@ use std::{
 };
 
 use anyhow::Context as _;
+use tokio::{sync::Mutex, time::timeout};
 use tokio_postgres::{Client, Row, error::SqlState};
 
 use super::{
@@ -39,6 +40,39 @@ use crate::{
 
 /// A sample of rows ends after this many bytes.
 pub const SAMPLE_BYTES: usize = 64 << 20;
+
+/// A shared session that needs longer for an empty statement is still busy with an abandoned one.
+const IDLE_WITHIN: Duration = Duration::from_secs(3);
+
+/// One session for the readers of a command that take turns, so that its logins do not grow with its tables.
+pub struct SharedSession {
+    info: ConnInfo,
+    application: &'static str,
+    client: Mutex<Option<Arc<Client>>>,
+}
+
+impl SharedSession {
+    /// Does not connect.
+    pub fn new(info: &ConnInfo, application: &'static str) -> SharedSession {
+        SharedSession {
+            info: info.clone(),
+            application,
+            client: Mutex::default(),
+        }
+    }
+
+    /// Returns the session, for [`Reader::describe_on`]. One that has ended or is busy is replaced.
+    pub async fn get(&self) -> anyhow::Result<Arc<Client>> {
+        let mut kept = self.client.lock().await;
+        if let Some(client) = kept.take()
+            && let Ok(Ok(())) = timeout(IDLE_WITHIN, client.batch_execute("SELECT")).await
+        {
+            return Ok(kept.insert(client).clone());
+        }
+        let client = Reader::connect(&self.info, self.application).await?;
+        Ok(kept.insert(client).clone())
+    }
+}
 
 pub struct Reader {
     /// Readers that take turns may share it, so that many tables need only one connection.

@@ -37,10 +37,11 @@ use crate::{
     core::record::mapping::{Mapping, Role},
     kafka::Scan,
     postgres::{
-        client::{conninfo::ConnInfo, sql},
-        outbox::audited::is_numbered,
+        client::conninfo::ConnInfo,
+        outbox::{audited::is_numbered, reader::SharedSession},
     },
     stop,
+    tools::slot_copy::Spare,
 };
 
 /// Receives each fault in words.
@@ -85,6 +86,24 @@ pub fn check_possible(config: &Config, mapping: &Mapping, options: &Options) -> 
     Err(stop!(Exit::Usage, "{refusal}"))
 }
 
+/// The connections that the audits of all tables share.
+pub struct Connections {
+    scan: Scan,
+    session: SharedSession,
+    /// A connection whose copy of the slot was read cannot make another one.
+    replication: Option<Spare>,
+}
+
+impl Connections {
+    pub fn new(info: &ConnInfo, scan: Scan) -> Connections {
+        Connections {
+            scan,
+            session: SharedSession::new(info, APPLICATION),
+            replication: None,
+        }
+    }
+}
+
 pub struct Audit<'a> {
     config: &'a Config,
     info: &'a ConnInfo,
@@ -93,6 +112,8 @@ pub struct Audit<'a> {
     progress: &'a mut dyn ShowsProgress,
     table: AuditedTable,
     topics: Topics<'a>,
+    session: &'a SharedSession,
+    replication: &'a mut Option<Spare>,
     totals: Totals,
 }
 
@@ -103,10 +124,16 @@ impl<'a> Audit<'a> {
         outbox: &'a Outbox,
         mapping: &Arc<Mapping>,
         options: Options,
-        scan: &'a mut Scan,
+        connections: &'a mut Connections,
         progress: &'a mut dyn ShowsProgress,
     ) -> anyhow::Result<Audit<'a>> {
-        let table = AuditedTable::open(config, info, mapping, options.window).await?;
+        let Connections {
+            scan,
+            session,
+            replication,
+        } = connections;
+        let client = session.get().await?;
+        let table = AuditedTable::open(config, info, client, mapping, options.window).await?;
         Ok(Audit {
             config,
             info,
@@ -115,6 +142,8 @@ impl<'a> Audit<'a> {
             progress,
             topics: Topics::new(scan, table.window),
             table,
+            session,
+            replication,
             totals: Totals::default(),
         })
     }
@@ -181,17 +210,13 @@ impl<'a> Audit<'a> {
             options,
             ..
         } = *self;
-        let client = &sql::connect(info, APPLICATION).await?;
-        sql::without_time_limits(client).await?;
-        let slot = SlotSnapshot::take(
-            Database {
-                config,
-                info,
-                client,
-            },
-            APPLICATION,
-        )
-        .await?;
+        let client = &*self.session.get().await?;
+        let database = Database {
+            config,
+            info,
+            client,
+        };
+        let slot = SlotSnapshot::take_with(database, APPLICATION, self.replication.take()).await?;
         let slot_position = slot.position;
         self.totals.slot_position = self.totals.slot_position.or(slot_position);
         self.totals.slot_health = slot.health();
@@ -305,6 +330,7 @@ impl<'a> Audit<'a> {
     ) -> anyhow::Result<()> {
         let needed = comparison.needing(Source::Slot).count() as u64;
         if needed == 0 {
+            *self.replication = slot.release().await;
             return Ok(());
         }
         let doing = "looking in the slot for the rows without a record";

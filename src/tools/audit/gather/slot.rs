@@ -27,7 +27,7 @@ use crate::{
     stop,
     tools::{
         audit::judge::verdict::InSlot,
-        slot_copy::{Row, SlotCopy, Unread},
+        slot_copy::{Row, SlotCopy, Spare, Unread},
     },
 };
 
@@ -81,6 +81,15 @@ pub struct SlotSnapshot<'a> {
 impl<'a> SlotSnapshot<'a> {
     /// Must come before dead letters and topics are read: a later copy has passed rows that they lacked.
     pub async fn take(database: Database<'a>, application: &str) -> anyhow::Result<Self> {
+        SlotSnapshot::take_with(database, application, None).await
+    }
+
+    /// Like [`SlotSnapshot::take`], on the connection of an earlier snapshot if that still works.
+    pub async fn take_with(
+        database: Database<'a>,
+        application: &str,
+        spare: Option<Spare>,
+    ) -> anyhow::Result<Self> {
         let names = Names::of(database.config)?;
         let mut facts = query_facts(database.client, &names, &database.info.user).await?;
         if facts.server.in_recovery {
@@ -94,7 +103,13 @@ impl<'a> SlotSnapshot<'a> {
         let is_lost = intact_slot.is_err();
         let (copy, position) = match intact_slot {
             Ok(()) => {
-                let copy = Unread::copy(database.info, (&names, &facts), application).await;
+                let copy = if let Some(spare) = spare
+                    && let Ok(copy) = spare.copy(&names).await
+                {
+                    Ok(copy)
+                } else {
+                    Unread::copy(database.info, (&names, &facts), application).await
+                };
                 let position = copy.as_ref().ok().map(|copy| copy.position);
                 (copy, position.or(facts.confirmed()))
             }
@@ -113,6 +128,11 @@ impl<'a> SlotSnapshot<'a> {
             position,
             horizon_xid: horizon.map(|horizon| horizon.xid),
         })
+    }
+
+    /// Drops the unread copy, and returns its connection.
+    pub async fn release(self) -> Option<Spare> {
+        self.copy.ok()?.release().await.ok()
     }
 
     pub fn health(&self) -> SlotHealth {

@@ -4,6 +4,8 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 
+use tokio_postgres::Client;
+
 use super::{
     address::{AddressReader, skew_ms},
     dead_letters::TableDeadLetters,
@@ -65,11 +67,12 @@ impl AuditedTable {
     pub async fn open(
         config: &Config,
         info: &ConnInfo,
+        client: Arc<Client>,
         mapping: &Arc<Mapping>,
         window: Option<Window>,
     ) -> anyhow::Result<AuditedTable> {
         let names = Names::of(config)?;
-        let reader = Reader::describe(info, mapping, APPLICATION).await?;
+        let reader = Reader::describe_on(client, info, mapping).await?;
         let facts = query_facts(reader.client(), &names, &info.user).await?;
         check_tables_exist(&facts, &names)?;
         health::initialised(&facts, &names)?;
