@@ -46,7 +46,7 @@ use crate::{
         outbox::{
             event_ids::{Uniqueness, uniqueness},
             order_by,
-            reader::{Reader, SAMPLE_BYTES},
+            reader::{Reader, SAMPLE_BYTES, SharedSession},
             table::{COLLATE, Order},
         },
         slot::{
@@ -86,6 +86,7 @@ pub async fn check(
     let tables = config.outbox.iter().zip(&mappings).zip(tables);
     let results = Vec::from_iter(diagnose(facts, names));
     let mut ids = Vec::new();
+    let session = SharedSession::new(info, APPLICATION);
     for (index, ((outbox, mapping), (names_of, found))) in tables.enumerate() {
         let one = One {
             name: table(&outbox.table),
@@ -95,6 +96,7 @@ pub async fn check(
             mapping,
             info,
             client,
+            session: &session,
             is_new: !facts.state.is_created() || is_unrecorded(facts, outbox, found),
             has_slot: facts.state.is_created(),
             precedes_first_run: sample.precedes_first_run(),
@@ -139,6 +141,8 @@ struct One<'a> {
     mapping: &'a Arc<Mapping>,
     info: &'a ConnInfo,
     client: &'a Client,
+    /// Reads the rows.
+    session: &'a SharedSession,
     /// The slot has never published the table.
     is_new: bool,
     has_slot: bool,
@@ -206,7 +210,8 @@ impl One<'_> {
         findings: &mut Findings,
     ) -> Option<Uniqueness> {
         let name = &self.name;
-        let query = Reader::describe(self.info, self.mapping, APPLICATION);
+        let query =
+            async { Reader::describe_on(self.session.get().await?, self.info, self.mapping).await };
         let reader = match within(query).await {
             Ok(reader) => reader.giving_up(true),
             Err(error) => {
