@@ -40,7 +40,7 @@ pub use perform::perform;
 pub use reach::{ReplayReach, replay_risk};
 pub use report::{Done, Refusal, Report};
 pub use request::{Action, MOST_COUNTED, Request, Scope, plan};
-pub use resend::{ResendGuard, ResendOptions};
+pub use resend::{ResendGuard, ResendOptions, ResentEvent};
 pub use review::{AuditEntry, Summary, audit_log, audit_log_before, summaries};
 pub use select::{Candidate, Extent, ListOrder, Pages, Selection, content_bytes, one, window};
 

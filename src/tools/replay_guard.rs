@@ -4,7 +4,7 @@
 //! or a later one still waits in the slot. The table decides, so the topic is not read.
 
 use std::{
-    collections::{BTreeSet, HashMap},
+    collections::{BTreeMap, BTreeSet, HashMap},
     fmt,
     sync::Arc,
     time::{Duration, Instant},
@@ -34,14 +34,14 @@ use crate::{
         record::{mapping::Mapping, row::OutboxRow},
         wal::pgoutput::Tuple,
     },
-    dead_letters::operator::ResendGuard,
+    dead_letters::operator::{ResendGuard, ResentEvent},
     kafka::{Scan, SettingsUnknown},
     postgres::{
         client::conninfo::ConnInfo,
         outbox::{
             around::{Chosen, Side},
             audited::is_numbered,
-            reader::Reader,
+            reader::{Reader, SharedSession},
         },
     },
 };
@@ -130,7 +130,9 @@ impl Repeat<'_> {
         let reader = Reader::describe(self.info, self.mapping, APPLICATION)
             .await?
             .giving_up(!self.has_begun);
-        let topics = self.endangered_topics(&reader, chosen).await?;
+        let topics = self
+            .endangered_topics(&reader, chosen, &mut KnownTopics::default())
+            .await?;
         self.compare(&reader, chosen, &topics, is_left_out).await
     }
 
@@ -139,6 +141,7 @@ impl Repeat<'_> {
         &self,
         reader: &Reader,
         chosen: &Chosen,
+        known: &mut KnownTopics,
     ) -> anyhow::Result<Vec<EndangeredTopic>> {
         if !chosen.has_others(reader, Side::After).await? {
             return Ok(Vec::new());
@@ -160,7 +163,7 @@ impl Repeat<'_> {
             Ok(())
         };
         chosen.read(reader, on_row).await?;
-        compacted(self.config, topics).await
+        known.endangered(self.config, topics).await
     }
 
     async fn compare(
@@ -246,45 +249,64 @@ impl Repeat<'_> {
     }
 }
 
-/// Returns those of the topics that may be compacted, sorted.
-async fn compacted(
-    config: &Config,
-    topics: BTreeSet<String>,
-) -> anyhow::Result<Vec<EndangeredTopic>> {
-    let mut scan = Scan::open(
-        config,
-        "walpost-repeat",
-        KAFKA_TIMEOUT,
-        CancellationToken::new(),
-    )?;
-    let ask = move || {
-        let (began, mut compacted) = (Instant::now(), Vec::new());
-        let topics: Vec<_> = topics.iter().map(String::as_str).collect();
-        for some in topics.chunks(TOPICS_AT_ONCE) {
-            let may_ask = || began.elapsed() < TOPICS_WITHIN;
-            let Some(Ok(policies)) = may_ask().then(|| scan.cleanup_policies(some)) else {
-                return (compacted, Some(some[0].to_owned()));
-            };
-            for &topic in some {
-                let is_endangered = match policies.get(topic) {
-                    Some(policy) => policy.is_compacted,
-                    // A missing topic has no settings either, but also no newer record to remove.
-                    None => !(may_ask() && scan.is_missing(topic)),
-                };
-                compacted.extend(is_endangered.then(|| EndangeredTopic {
-                    name: topic.to_owned(),
-                    is_known_compacted: policies.contains_key(topic),
-                }));
-            }
+/// What Kafka has said of topics. One command has one client, and asks about each topic once.
+#[derive(Default)]
+struct KnownTopics {
+    scan: Option<Scan>,
+    /// `None`: the topic is not compacted, or Kafka has not answered, which is logged.
+    answers: BTreeMap<String, Option<EndangeredTopic>>,
+}
+
+impl KnownTopics {
+    /// Returns those of the topics that may be compacted, sorted.
+    async fn endangered(
+        &mut self,
+        config: &Config,
+        topics: BTreeSet<String>,
+    ) -> anyhow::Result<Vec<EndangeredTopic>> {
+        let new = topics.iter().filter(|it| !self.answers.contains_key(*it));
+        let new = Vec::from_iter(new.cloned());
+        if !new.is_empty() {
+            let stop = CancellationToken::new();
+            let open = || Scan::open(config, "walpost-repeat", KAFKA_TIMEOUT, stop);
+            let mut scan = self.scan.take().map_or_else(open, Ok)?;
+            let asked = new.clone();
+            let (compacted, scan) =
+                spawn_blocking(move || (compacted(&mut scan, &asked), scan)).await?;
+            self.scan = Some(scan);
+            self.answers.extend(new.into_iter().map(|it| (it, None)));
+            self.answers
+                .extend(compacted.into_iter().map(|it| (it.name.clone(), Some(it))));
         }
-        (compacted, None)
-    };
-    let (compacted, unanswered) = spawn_blocking(ask).await?;
-    if let Some(topic) = unanswered {
-        let why = SettingsUnknown::NoAnswer;
-        warn!("cannot tell whether topic {topic} is compacted: {why}. {IN_DOUBT}");
+        let answers = topics.iter().filter_map(|it| self.answers[it].clone());
+        Ok(answers.collect())
     }
-    Ok(compacted)
+}
+
+/// Returns those of the topics that may be compacted. Blocks.
+fn compacted(scan: &mut Scan, topics: &[String]) -> Vec<EndangeredTopic> {
+    let (began, mut compacted) = (Instant::now(), Vec::new());
+    let topics: Vec<_> = topics.iter().map(String::as_str).collect();
+    for some in topics.chunks(TOPICS_AT_ONCE) {
+        let may_ask = || began.elapsed() < TOPICS_WITHIN;
+        let Some(Ok(policies)) = may_ask().then(|| scan.cleanup_policies(some)) else {
+            let (topic, why) = (some[0], SettingsUnknown::NoAnswer);
+            warn!("cannot tell whether topic {topic} is compacted: {why}. {IN_DOUBT}");
+            break;
+        };
+        for &topic in some {
+            let is_endangered = match policies.get(topic) {
+                Some(policy) => policy.is_compacted,
+                // A missing topic has no settings either, but also no newer record to remove.
+                None => !(may_ask() && scan.is_missing(topic)),
+            };
+            compacted.extend(is_endangered.then(|| EndangeredTopic {
+                name: topic.to_owned(),
+                is_known_compacted: policies.contains_key(topic),
+            }));
+        }
+    }
+    compacted
 }
 
 const IN_DOUBT: &str = "A compacted topic keeps an old event that is published again, and removes the later ones of its key";
@@ -294,49 +316,129 @@ const TO_FORCE: &str = "To resend it anyway, use `dead-letters resend --force` o
     cannot force a resend";
 
 pub const RESEND_GUARD: ResendGuard =
-    |it, event_id, outbox| Box::pin(resend_refusal(it.config, it.info, event_id, outbox));
+    |it, events| Box::pin(resend_refusals(it.config, it.info, events));
 
-/// Returns why an event must not be resent. `outbox`: its table with the schema, or empty. An operator needs no right on the
-/// table, so a check that fails is only logged, unless it gave way.
-async fn resend_refusal(
+/// Returns for each event why it must not be resent. An operator needs no right on the table, so a check that fails is only
+/// logged, unless it gave way.
+async fn resend_refusals(
     config: &Config,
     info: &ConnInfo,
-    event_id: &str,
-    outbox: &str,
-) -> Option<String> {
-    let check = async {
-        for (section, mapping) in config.outbox.iter().zip(&mappings(config)?) {
-            if !(outbox.is_empty() || mapping.table.is(outbox)) {
-                continue;
-            }
-            let reader = Reader::describe(info, mapping, APPLICATION)
-                .await?
-                .giving_up(true);
-            reader.limit_time(RESEND_TIMEOUT).await?;
-            let repeat = Repeat {
-                config,
-                info,
-                mapping,
-                has_begun: false,
-            };
-            match refusal_by_table(&repeat, &reader, section, event_id).await {
-                Ok(None) => {}
-                Err(error) if reader.has_given_way() => {
-                    return Ok(Some(format!(
-                        "event {event_id} was not resent, because its key may have a later event: {error:#}. {TO_FORCE}"
-                    )));
-                }
-                refusal => return refusal,
+    events: &[ResentEvent],
+) -> Vec<Option<String>> {
+    let in_doubt = |event: &ResentEvent, error: &anyhow::Error| {
+        warn!(
+            "cannot tell whether event {} is the newest of its key: {error:#}. {IN_DOUBT}",
+            event.id
+        );
+    };
+    let mut refusals = vec![None; events.len()];
+    let mappings = mappings(config).map_err(anyhow::Error::from);
+    let mappings = mappings.inspect_err(|error| events.iter().for_each(|it| in_doubt(it, error)));
+    let mut guard = Guard {
+        session: SharedSession::new(info, APPLICATION),
+        topics: KnownTopics::default(),
+    };
+    for (section, mapping) in config.outbox.iter().zip(&mappings.unwrap_or_default()) {
+        let repeat = Repeat {
+            config,
+            info,
+            mapping,
+            has_begun: false,
+        };
+        let mut of_table = Vec::new();
+        for (event, refusal) in events.iter().zip(&mut refusals) {
+            if refusal.is_none() && (event.outbox.is_empty() || mapping.table.is(&event.outbox)) {
+                of_table.push((event, refusal));
             }
         }
-        anyhow::Ok(None)
-    };
-    check.await.unwrap_or_else(|error| {
-        warn!(
-            "cannot tell whether event {event_id} is the newest of its key: {error:#}. {IN_DOUBT}"
-        );
-        None
-    })
+        if of_table.len() > 1 {
+            let ids = Vec::from_iter(of_table.iter().map(|(event, _)| event.id.as_str()));
+            match guard.suspects(&repeat, &ids).await {
+                Ok(suspects) => of_table.retain(|(event, _)| suspects.contains(&event.id)),
+                Err(error) => debug!("the events are checked one by one: {error:#}"),
+            }
+        }
+        for (event, refusal) in of_table {
+            match guard.refusal(&repeat, section, &event.id).await {
+                Ok(why) => *refusal = why,
+                Err(error) => in_doubt(event, &error),
+            }
+        }
+    }
+    refusals
+}
+
+/// The connections that the checks of all resent events share.
+struct Guard {
+    session: SharedSession,
+    topics: KnownTopics,
+}
+
+impl Guard {
+    async fn reader(&self, repeat: &Repeat<'_>) -> anyhow::Result<Reader> {
+        let client = self.session.get().await?;
+        let reader = Reader::describe_on(client, repeat.info, repeat.mapping).await?;
+        reader.limit_time(RESEND_TIMEOUT).await?;
+        Ok(reader.giving_up(true))
+    }
+
+    /// Reads the rows of all these events at once, and returns the ids that [`Guard::refusal`] could refuse. Those are
+    /// shared by different events, or have a topic that may be compacted.
+    async fn suspects(
+        &mut self,
+        repeat: &Repeat<'_>,
+        ids: &[&str],
+    ) -> anyhow::Result<BTreeSet<String>> {
+        let reader = self.reader(repeat).await?;
+        let Some(chosen) = Chosen::with_ids(&reader, ids) else {
+            return Ok(BTreeSet::new());
+        };
+        let mut seen = BTreeMap::from_iter(ids.iter().map(|id| (id.as_bytes(), None)));
+        let (mut suspects, mut by_topic) =
+            (BTreeSet::new(), BTreeMap::<String, Vec<String>>::new());
+        let mut addresses = AddressReader::default();
+        let on_row = |tuple: Vec<u8>| {
+            let row = OutboxRow::new(reader.shape(), Tuple::from_bytes(&tuple))?;
+            let id = row.event_id().unwrap_or_default();
+            let first = seen
+                .get_mut(id)
+                .context("a row has its id in another spelling")?;
+            let (id, address) = (
+                String::from_utf8_lossy(id).into_owned(),
+                addresses.read(&row),
+            );
+            let topic_and_key = digest((address.topic, address.key));
+            if *first.get_or_insert(topic_and_key) != topic_and_key {
+                suspects.insert(id);
+            } else if let Some(topic) = address.topic.filter(|_| address.key.is_some()) {
+                by_topic.entry(topic.to_owned()).or_default().push(id);
+            }
+            Ok(())
+        };
+        chosen.read(&reader, on_row).await?;
+        if why_unreadable(repeat.config).is_none() {
+            let topics = by_topic.keys().cloned().collect();
+            for topic in self.topics.endangered(repeat.config, topics).await? {
+                suspects.extend(by_topic.remove(&topic.name).unwrap_or_default());
+            }
+        }
+        Ok(suspects)
+    }
+
+    async fn refusal(
+        &mut self,
+        repeat: &Repeat<'_>,
+        section: &Outbox,
+        event_id: &str,
+    ) -> anyhow::Result<Option<String>> {
+        let reader = self.reader(repeat).await?;
+        match refusal_by_table(repeat, &reader, section, event_id, &mut self.topics).await {
+            Err(error) if reader.has_given_way() => Ok(Some(format!(
+                "event {event_id} was not resent, because its key may have a later event: {error:#}. {TO_FORCE}"
+            ))),
+            refusal => refusal,
+        }
+    }
 }
 
 /// Returns the key and the topic that the rows of one event share.
@@ -357,6 +459,7 @@ async fn refusal_by_table(
     reader: &Reader,
     section: &Outbox,
     event_id: &str,
+    known: &mut KnownTopics,
 ) -> anyhow::Result<Option<String>> {
     let Repeat {
         config, mapping, ..
@@ -374,7 +477,7 @@ async fn refusal_by_table(
     if why_unreadable(config).is_some() {
         return Ok(None);
     }
-    let topics = repeat.endangered_topics(reader, &chosen).await?;
+    let topics = repeat.endangered_topics(reader, &chosen, known).await?;
     let Some(topic) = topics.first() else {
         return Ok(None);
     };

@@ -1,6 +1,8 @@
 //! Requests resends. Each is stored as a new dead letter, which the publisher then sends.
 
-use futures_util::future::BoxFuture;
+use std::collections::HashMap;
+
+use futures_util::future::{BoxFuture, join};
 use tokio_postgres::{Client, Error, types::Type};
 
 use super::{
@@ -10,14 +12,15 @@ use super::{
     owner::DeadLetterOwner,
     report::{Done, Refusal, Report},
     request::Request,
-    select::one,
+    select::{Pages, Selection},
 };
 use crate::{
     base::table_name::TableName, dead_letters::store::Values, postgres::client::script::sql_file,
 };
 
-/// Returns why an event id of a table must not be resent. It asks Kafka, so a higher layer supplies it.
-pub type ResendGuard = for<'a> fn(Operator<'a>, &'a str, &'a str) -> BoxFuture<'a, Option<String>>;
+/// Returns for each event why it must not be resent. It asks Kafka, so a higher layer supplies it.
+pub type ResendGuard =
+    for<'a> fn(Operator<'a>, &'a [ResentEvent]) -> BoxFuture<'a, Vec<Option<String>>>;
 
 #[derive(Default)]
 pub struct ResendOptions {
@@ -30,10 +33,10 @@ pub struct ResendOptions {
     pub guard: Option<ResendGuard>,
 }
 
-struct Event {
-    id: String,
+pub struct ResentEvent {
+    pub id: String,
     /// Empty if the publisher must find the table.
-    outbox: String,
+    pub outbox: String,
     /// The dead letter by which the operator has named it.
     letter: Option<i64>,
 }
@@ -54,7 +57,7 @@ pub(super) async fn resend(
         let id: String = stored.try_get("event_id")?;
         let typed_table = options.table.as_deref().unwrap_or_default();
         if let Some(outbox) = stored_table_name(operator, typed_table, &id).await? {
-            named.push(Event {
+            named.push(ResentEvent {
                 id,
                 outbox,
                 letter: None,
@@ -69,10 +72,12 @@ pub(super) async fn resend(
         }
     }
     let mut events = Vec::new();
+    let mut refusals = match options.guard {
+        Some(guard) => guard(operator, &named).await.into_iter(),
+        None => Vec::new().into_iter(),
+    };
     for event in named {
-        if let Some(guard) = options.guard
-            && let Some(why) = guard(operator, &event.id, &event.outbox).await
-        {
+        if let Some(why) = refusals.next().flatten() {
             let refusal = Refusal::new(event.letter, Some(event.id), why);
             report.refused.push(refusal);
         } else {
@@ -128,13 +133,18 @@ async fn find_events(
     operator: Operator<'_>,
     ids: &[i64],
     report: &mut Report,
-) -> Result<Vec<Event>, Error> {
+) -> Result<Vec<ResentEvent>, Error> {
     let text = sql_file!("dead_letters/operator/in_event_order");
     let values: Values = &[(&ids, Type::INT8_ARRAY)];
+    let mut letters = HashMap::new();
+    let mut pages = Pages::new(Selection::of(ids), false);
+    while let Some(page) = pages.next(operator).await? {
+        letters.extend(page.into_iter().map(|found| (found.letter.id, found)));
+    }
     let mut events = Vec::new();
     for row in operator.client.query_typed(text, values).await? {
-        let id = row.try_get("id")?;
-        let Some(found) = one(operator, id, false).await? else {
+        let id: i64 = row.try_get("id")?;
+        let Some(found) = letters.remove(&id) else {
             report.refused.push(Refusal::missing(operator.owner, id));
             continue;
         };
@@ -154,7 +164,7 @@ async fn find_events(
             report.refused.push(Refusal::new(letter, Some(event), why));
             continue;
         }
-        events.push(Event {
+        events.push(ResentEvent {
             id: event,
             outbox: found.letter.outbox,
             letter,
@@ -166,7 +176,7 @@ async fn find_events(
 /// Calls `walpost.resend`, and adds the result to the report. Returns whether the resend was accepted.
 async fn call(
     client: &Client,
-    event: &Event,
+    event: &ResentEvent,
     options: &ResendOptions,
     report: &mut Report,
 ) -> Result<bool, Error> {
@@ -179,7 +189,14 @@ async fn call(
     let event_id = Some(event.id.clone());
     let values: Values = &[(&event.id, Type::TEXT)];
     let text = "SELECT walpost.resend($1) AS status";
-    let status = match client.query_typed_one(text, values).await {
+    let newest = sql_file!("dead_letters/operator/newest_resend");
+    // The two statements share a round trip. The second one's result counts only after a success.
+    let (called, created) = join(
+        client.query_typed_one(text, values),
+        client.query_typed_one(newest, values),
+    )
+    .await;
+    let status = match called {
         Ok(row) => row.try_get("status")?,
         Err(error) => {
             let mut refusal = Refusal::raised(event.letter, error)?;
@@ -198,8 +215,7 @@ async fn call(
             return Ok(false);
         }
     };
-    let text = sql_file!("dead_letters/operator/newest_resend");
-    let created = client.query_typed_one(text, values).await?;
+    let created = created?;
     // The function chooses the slot if the configured one does not exist.
     report.owner = DeadLetterOwner::Slot(created.try_get("slot")?);
     report.done.push(Done {

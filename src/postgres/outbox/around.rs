@@ -90,6 +90,16 @@ impl Chosen {
         }
     }
 
+    /// Chooses the rows of these events. A read fails if one id does not fit the column's type. `None`: the events have no ids.
+    pub fn with_ids(reader: &Reader, ids: &[&str]) -> Option<Chosen> {
+        let table = reader.table();
+        let column = table.value("", reader.shape().mapping.column(Role::EventId)?);
+        let ids = Vec::from_iter(ids.iter().map(|id| literal(id))).join(", ");
+        Some(Chosen::by_index(
+            table.events(&format!("{column} IN ({ids})")),
+        ))
+    }
+
     /// Passes on the chosen rows in any order, some perhaps twice.
     pub async fn read(
         &self,
