@@ -12,6 +12,7 @@ mod follow;
 pub mod from_slot;
 pub mod generated;
 pub mod init;
+mod many;
 mod migrations;
 pub mod preview;
 pub mod recover;
