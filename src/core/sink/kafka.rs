@@ -407,6 +407,13 @@ impl<P: Enqueue> KafkaSink<P> {
             .map(Topic::name)
     }
 
+    /// Returns the topics that are open, or may open soon.
+    pub fn usable_topics(&self) -> impl Iterator<Item = &str> {
+        let topics = self.cluster.topics.iter();
+        let usable = topics.filter(|topic| !topic.status().is_closed());
+        usable.map(Topic::name)
+    }
+
     /// Gives up the transactional producer of a stream that has ended.
     pub fn take_transactional(&mut self) -> Option<P> {
         let is_exactly_once = self.mode.is_exactly_once();

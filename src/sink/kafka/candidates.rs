@@ -9,6 +9,7 @@ use anyhow::{anyhow, bail};
 use rdkafka::{error::KafkaError, producer::Producer as _, types::RDKafkaErrorCode as Code};
 
 use super::{client_errors::ErrorListener, producer::Producer};
+use crate::kafka::{describe, from_advertised};
 
 const PROOF_WITHIN: Duration = Duration::from_secs(10);
 
@@ -39,6 +40,24 @@ pub fn prove(members: &[Producer], partitions: &[(String, i32)]) -> anyhow::Resu
         Some((_, reason)) => bail!(reason),
         None => Ok(()),
     }
+}
+
+/// Lets each member fetch the leaders of all `topics` in one request, after one about the topic that it has `proved`. A member
+/// that fails asks by itself later, once for each topic's first record.
+pub fn look_up_leaders(members: &[Producer], proved: &str, topics: &[String]) {
+    let names: &[&str] = &Vec::from_iter(topics.iter().map(String::as_str));
+    thread::scope(|scope| {
+        for producer in members.iter().map(Producer::client) {
+            let look_up = move || {
+                let client = producer.client();
+                if let Ok(answer) = from_advertised(client, Some(proved), PROOF_WITHIN) {
+                    let _ = describe(client, answer.orig_broker_id(), names, false, PROOF_WITHIN);
+                }
+            };
+            let thread = thread::Builder::new().name("kafka-proof".into());
+            let _ = thread.spawn_scoped(scope, look_up);
+        }
+    });
 }
 
 /// Returns the cause of a failed request, with advice if a limit on connections can be that cause.

@@ -82,12 +82,12 @@ impl Clients {
         });
     }
 
-    /// Makes a pool in the background, and proves it.
-    pub fn start_candidates(&mut self, order: CandidateOrder) {
+    /// Makes a pool in the background, and proves it. It will send to `topics`.
+    pub fn start_candidates(&mut self, order: CandidateOrder, topics: Vec<String>) {
         let recipe = self.recipe.clone();
         self.making.spawn_blocking(move || {
             let _vital = Vital;
-            KafkaEvent::Candidates(Box::new(recipe.make_candidates(&order)))
+            KafkaEvent::Candidates(Box::new(recipe.make_candidates(&order, &topics)))
         });
     }
 
@@ -242,7 +242,11 @@ impl Recipe {
         Ok(Pool::new(vec![producer]))
     }
 
-    fn make_candidates(&self, order: &CandidateOrder) -> anyhow::Result<Pool<Producer>> {
+    fn make_candidates(
+        &self,
+        order: &CandidateOrder,
+        topics: &[String],
+    ) -> anyhow::Result<Pool<Producer>> {
         let factory = self.factory(self.settings(ProducerRole::Main, order.batch_size)?);
         let make =
             |_| Producer::with_context(&factory, Context::of_candidate(self.deliveries.clone()));
@@ -251,6 +255,9 @@ impl Recipe {
             .collect::<Result<Vec<_>, _>>();
         let members = members.map_err(no_producer)?;
         candidates::prove(&members, &order.partitions)?;
+        if let Some((proved, _)) = order.partitions.first().filter(|_| topics.len() > 1) {
+            candidates::look_up_leaders(&members, proved, topics);
+        }
         Ok(Pool::new(members))
     }
 }

@@ -277,7 +277,10 @@ impl SinkIo for KafkaIo {
                 }
                 _ => self.clients.start(source, after, batch_size),
             },
-            KafkaCommand::MakeCandidates(order) => self.clients.start_candidates(order),
+            KafkaCommand::MakeCandidates(order) => {
+                let topics = sink.usable_topics().map(str::to_owned).collect();
+                self.clients.start_candidates(order, topics);
+            }
             KafkaCommand::Promote(pool) => self.clients.promote(pool),
             KafkaCommand::Transaction(step) => {
                 let transactions = self.transactions.as_mut().expect("receipts were read");
