@@ -46,7 +46,12 @@ pub async fn check(
     };
     let mut is_found = false;
     for changes in changes {
-        let name = &config.outbox[changes.table].table;
+        let outbox = &config.outbox[changes.table];
+        // Where rows are marked as sent, a job of the application deletes the marked ones.
+        if outbox.marks_rows() {
+            continue;
+        }
+        let name = &outbox.table;
         let by_cleanup = removed.get(&name.to_string()).copied().unwrap_or(0);
         // The statistics also count a batch of clean-up that was rolled back.
         let rolled_back = by_cleanup.min(config.cleanup.batch_rows.into());

@@ -147,7 +147,8 @@ fn a_team_moves_from_its_relay_and_back_under_load() {
     let before = copies(&marked);
     beside_relay(&scene, || {
         let uninstall = [next("uninstall"), vec!["--yes"]].concat();
-        walpost.command(&uninstall).expect(0, &[]);
+        let said = walpost.command(&uninstall).expect(0, &[]);
+        assert!(!said.out.contains("--include-existing"), "{}", said.out);
         load.stop();
         until("the relay has sent the rest", 60, || {
             ids("status <> 'SENT'").is_empty().then_some(())

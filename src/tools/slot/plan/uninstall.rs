@@ -82,6 +82,8 @@ pub struct WaitingRows {
     pub deleted: Option<u64>,
     /// Their lowest value of `order_by`, if that is a number.
     pub from_seq: Option<i64>,
+    /// The table has key `unsent`, so a relay may have sent some of these rows.
+    pub has_sent_marks: bool,
 }
 
 impl Backlog {
@@ -304,6 +306,15 @@ fn rows_that_stay(waiting: &WaitingRows) -> Option<String> {
         None => ", unless they were deleted, which cannot be checked",
     };
     let first = (waiting.from_seq).map_or(String::new(), |seq| format!(" from number {seq} on"));
+    if waiting.has_sent_marks {
+        let kept = quantity(rows, "row");
+        return (rows > 0).then(|| {
+            format!(
+                "table {table} keeps {kept}{first} that walpost has neither published nor marked{doubt}. A relay sends them like any \
+                 others, and a later `walpost init` publishes those that are still unsent"
+            )
+        });
+    }
     let kept = quantity(rows, "unpublished row");
     (rows > 0).then(|| format!("table {table} keeps {kept}{first}{doubt}. {ALL_ROWS}"))
 }

@@ -105,7 +105,10 @@ impl RowsInSlot {
         Ok(RowsInSlot {
             lookup: RowLookup::find(client, oid, mapping.map(Arc::as_ref), false).await?,
             order_by: mapping.map(|mapping| mapping.order_by.clone()),
-            waiting: WaitingRows::default(),
+            waiting: WaitingRows {
+                has_sent_marks: mapping.is_some_and(|mapping| mapping.unsent.is_some()),
+                ..WaitingRows::default()
+            },
         })
     }
 
