@@ -136,12 +136,22 @@ impl Cleaner {
             &limits,
             &format!("o.xmin, {order_text}, {id_text}"),
         );
+        // In a query of its own, where a name cannot be taken for a column of the proof.
+        let meets = |condition: &str| {
+            let name = ident(&reader.table().name.name);
+            format!("EXISTS (SELECT FROM (SELECT o.*) AS {name} WHERE ({condition}))")
+        };
+        let mapping = &reader.shape().mapping;
+        // The backfill of the unsent rows may have left out a row that is unsent now, so only its mark proves a row published.
+        let verdict = match mapping.maybe_unsent() {
+            Some(unsent) => not_removable_if(&meets(&unsent), &verdict),
+            None => verdict,
+        };
         // The proof covers all shards, so whichever of them has the lock cleans the whole table.
-        let verdict = match &reader.shape().mapping.table_condition {
-            // In a query of its own, where a name cannot be taken for a column of the proof.
+        let verdict = match &mapping.table_condition {
             Some(condition) => format!(
-                "CASE WHEN EXISTS (SELECT FROM (SELECT o.*) AS {} WHERE ({condition})) THEN {verdict} ELSE 'no_event' END",
-                ident(&reader.table().name.name)
+                "CASE WHEN {} THEN {verdict} ELSE 'no_event' END",
+                meets(condition)
             ),
             None => verdict,
         };
@@ -315,9 +325,20 @@ impl Cleaner {
             .table_condition
             .as_deref()
             .unwrap_or("true");
+        let is_unsent = reader
+            .shape()
+            .mapping
+            .maybe_unsent()
+            .unwrap_or("false".into());
         let columns = format!(
-            "tableoid AS part, xmin AS written_by, ({is_event}) AS is_event, {order_text} AS order_text,
+            "tableoid AS part, xmin AS written_by, ({is_event}) AS is_event, {is_unsent} AS is_unsent, {order_text} AS order_text,
              CASE WHEN ({is_event}) THEN {id_text} END AS id_text"
+        );
+        let verdict = verdict_sql(
+            reader,
+            self.oid,
+            &self.limits,
+            "o.written_by, o.order_text, o.id_text",
         );
         // OFFSET has the verdict computed once for a row.
         let select = format!(
@@ -327,7 +348,7 @@ impl Cleaner {
                count(*) FILTER (WHERE verdict = 'no_event') AS no_event
              FROM (SELECT CASE WHEN o.is_event THEN {verdict} ELSE 'no_event' END AS verdict, o.written_by, p.published_xid
                FROM range_rows AS o LEFT JOIN {proof} ON p.partition = o.part OFFSET 0) AS r",
-            verdict = verdict_sql(reader, self.oid, &self.limits, "o.written_by, o.order_text, o.id_text"),
+            verdict = not_removable_if("o.is_unsent", &verdict),
             proof = self.proof(),
         );
         let mut walk = Walk::to_the_end(reader, Scope::all("true".into(), false));
@@ -475,8 +496,12 @@ fn verdict_sql(reader: &Reader, oid: u32, limits: &Limits, row: &str) -> String 
     if !limits.minds_updates {
         return verdict;
     }
-    let were_seen = updates::were_seen(oid, &reader.table().name);
+    not_removable_if(&updates::were_seen(oid, &reader.table().name), &verdict)
+}
+
+/// Returns a verdict, as SQL, that keeps the rows which meet `condition`.
+fn not_removable_if(condition: &str, verdict: &str) -> String {
     format!(
-        "CASE WHEN {were_seen} THEN replace({verdict}, 'removable', 'not_old_enough') ELSE {verdict} END"
+        "CASE WHEN {condition} THEN replace({verdict}, 'removable', 'not_old_enough') ELSE {verdict} END"
     )
 }

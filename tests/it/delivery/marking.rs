@@ -339,12 +339,18 @@ fn a_row_that_the_backfill_has_left_out_stays_unsent() {
 
     walpost.set("outbox.unsent", "status <> 'SENT'");
     scene.insert("e", 1);
-    let _run = scene.started(&walpost);
+    let mut run = scene.started(&walpost);
     wait_unsent(&scene, &left_out);
     assert_marked_are_published(&scene);
+    run.stop(0);
     walpost.set("cleanup.mode", "delete");
     let refused = walpost.command(&["cleanup", "--before-slot", "--yes"]);
     refused.expect(1, &["2 unsent rows from before the slot"]);
+
+    walpost.set("cleanup.keep", "0s").set("cleanup.every", "");
+    crate::commands::cleanup::publish(&scene, &walpost);
+    walpost.command(&["cleanup"]).expect(0, &["removed 3 rows"]);
+    assert_eq!(unsent(&scene), left_out);
 }
 
 #[test]
