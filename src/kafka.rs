@@ -42,6 +42,6 @@ pub(crate) use self::{
     tools::Tools,
     topic_id::{Description, describe, rights, topic_id},
     topic_scan::{CleanupPolicy, Next, Polled, Read, Scan},
-    topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents},
+    topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents, pause_after},
 };
 pub use self::{errors::check_properties, topic_client::TopicClient};

@@ -26,17 +26,14 @@ use crate::{
         metadata::answer,
         reader::{LastFailure, Reader, Record, configure, offsets},
         tools::Tools,
-        topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents},
+        topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents, pause_after},
     },
 };
 
 const UNREACHABLE: &str = "cannot reach Kafka (`walpost check` tells more)";
 
-/// A partition that is new, or whose leader changes, refuses requests for a moment.
+/// A cluster that has never answered is asked this often. One that has may be restarting, and gets the whole timeout.
 const ATTEMPTS: u32 = 5;
-
-/// The pause after the first attempt. Each further one is longer by as much.
-const PAUSE: Duration = Duration::from_millis(100);
 
 /// What is read after a record.
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -239,7 +236,7 @@ impl Scan {
         let mut all = Vec::with_capacity(topics.len());
         for some in topics.chunks(TOPICS_AT_ONCE) {
             let (began, mut found) = (Instant::now(), self.try_extents(some)?);
-            for pause in (1..ATTEMPTS).map(|attempt| PAUSE * attempt) {
+            for pause in (1..).map(pause_after) {
                 let failed = Vec::from_iter((0..some.len()).filter(|it| found[*it].is_err()));
                 if failed.is_empty() || began.elapsed() + pause >= self.timeout {
                     break;
@@ -372,8 +369,8 @@ impl Scan {
                 }
                 Err(error) => error,
             };
-            let pause = PAUSE * attempts;
-            if attempts == ATTEMPTS || began.elapsed() + pause >= self.timeout {
+            let pause = pause_after(attempts);
+            if (attempts == ATTEMPTS && !self.answers) || began.elapsed() + pause >= self.timeout {
                 let error = LastFailure::explain(client, error);
                 return Err(error.context(UNREACHABLE));
             }

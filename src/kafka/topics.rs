@@ -104,6 +104,11 @@ pub fn extents(
     topics.iter().zip(described).map(of_topic).collect()
 }
 
+/// Returns the pause before the next attempt. A partition that is new, or whose leader changes, refuses requests for a while.
+pub fn pause_after(attempts: u32) -> Duration {
+    Duration::from_millis(100) * attempts.min(5)
+}
+
 /// Returns each partition with its leader's address.
 fn leaders(topic: &TopicMetadata) -> impl Iterator<Item = (i32, Option<&str>)> {
     let leaders = topic.health.iter().map(|health| health.leader.as_ref());

@@ -253,6 +253,8 @@ impl Repeat<'_> {
 #[derive(Default)]
 struct KnownTopics {
     scan: Option<Scan>,
+    /// One slow answer must not let many events pass unchecked.
+    asks_twice: bool,
     /// `None`: the topic is not compacted, or Kafka has not answered, which is logged.
     answers: BTreeMap<String, Option<EndangeredTopic>>,
 }
@@ -270,9 +272,9 @@ impl KnownTopics {
             let stop = CancellationToken::new();
             let open = || Scan::open(config, "walpost-repeat", KAFKA_TIMEOUT, stop);
             let mut scan = self.scan.take().map_or_else(open, Ok)?;
-            let asked = new.clone();
+            let (asked, asks_twice) = (new.clone(), self.asks_twice);
             let (compacted, scan) =
-                spawn_blocking(move || (compacted(&mut scan, &asked), scan)).await?;
+                spawn_blocking(move || (compacted(&mut scan, &asked, asks_twice), scan)).await?;
             self.scan = Some(scan);
             self.answers.extend(new.into_iter().map(|it| (it, None)));
             self.answers
@@ -284,12 +286,17 @@ impl KnownTopics {
 }
 
 /// Returns those of the topics that may be compacted. Blocks.
-fn compacted(scan: &mut Scan, topics: &[String]) -> Vec<EndangeredTopic> {
+fn compacted(scan: &mut Scan, topics: &[String], asks_twice: bool) -> Vec<EndangeredTopic> {
     let (began, mut compacted) = (Instant::now(), Vec::new());
     let topics: Vec<_> = topics.iter().map(String::as_str).collect();
     for some in topics.chunks(TOPICS_AT_ONCE) {
         let may_ask = || began.elapsed() < TOPICS_WITHIN;
-        let Some(Ok(policies)) = may_ask().then(|| scan.cleanup_policies(some)) else {
+        let mut ask = || {
+            may_ask()
+                .then(|| scan.cleanup_policies(some).ok())
+                .flatten()
+        };
+        let Some(policies) = ask().or_else(|| asks_twice.then(ask).flatten()) else {
             let (topic, why) = (some[0], SettingsUnknown::NoAnswer);
             warn!("cannot tell whether topic {topic} is compacted: {why}. {IN_DOUBT}");
             break;
@@ -336,7 +343,10 @@ async fn resend_refusals(
     let mappings = mappings.inspect_err(|error| events.iter().for_each(|it| in_doubt(it, error)));
     let mut guard = Guard {
         session: SharedSession::new(info, APPLICATION),
-        topics: KnownTopics::default(),
+        topics: KnownTopics {
+            asks_twice: events.len() > 1,
+            ..KnownTopics::default()
+        },
     };
     for (section, mapping) in config.outbox.iter().zip(&mappings.unwrap_or_default()) {
         let repeat = Repeat {

@@ -1,6 +1,8 @@
 //! Asks Kafka about topics without joining the consumer's group: their names, ids and offsets. Each function that
 //! asks blocks, so callers use `spawn_blocking`.
 
+use std::{thread, time::Instant};
+
 use anyhow::Context as _;
 use rdkafka::{
     Offset,
@@ -12,7 +14,7 @@ use crate::{
     consume::core::start::{PartitionRange, TopicFacts},
     core::sink::kafka::TopicState,
     kafka::{
-        self, Factory, TopicClient, describe_topics, extents, from_advertised,
+        self, Factory, TopicClient, describe_topics, extents, from_advertised, pause_after,
         reader::{LastFailure, Reader, offsets},
     },
 };
@@ -62,11 +64,18 @@ pub(super) fn query_topics(
     topics: &[&str],
 ) -> anyhow::Result<Vec<anyhow::Result<TopicFacts>>> {
     kafka.ask(|client| {
-        let mut all = describe(client, topics)?;
+        let (began, mut all) = (Instant::now(), describe(client, topics)?);
         // A topic without partitions is an answer, and so no reason to replace the client.
         let is_unanswered = |it: &anyhow::Result<TopicFacts>| {
             it.as_ref().is_err_and(|error| !error.is::<NoPartitions>())
         };
+        for pause in (1..).map(pause_after) {
+            if !all.iter().any(is_unanswered) || began.elapsed() + pause >= KAFKA_TIMEOUT {
+                break;
+            }
+            thread::sleep(pause);
+            all = describe(client, topics)?;
+        }
         if all.iter().all(is_unanswered) {
             all.drain(..).try_for_each(|it| it.map(drop))?;
         }

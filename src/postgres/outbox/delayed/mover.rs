@@ -216,7 +216,7 @@ impl Mover {
         let constants: Vec<_> = numbers.iter().map(|no| literal(no)).collect();
         let statement = format!(
             "UPDATE {} SET failed_at = pg_catalog.now(), error = pg_catalog.left($2[pg_catalog.array_position($1, no::text)], 1000)
-             WHERE no IN ({}) AND {}",
+             WHERE no IN ({}) AND {IS_DUE} AND {}",
             table(&delayed.table),
             constants.join(", "),
             prepare_triggers(delayed)

@@ -294,7 +294,10 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
         let mut records = self.outcome.records.iter();
         match self.failure {
             Some(error) if records.all(Option::is_none) => return Err(error),
-            Some(_) => self.outcome.is_unfinished = true,
+            Some(error) => {
+                tracing::warn!("a topic was not searched: {error:#}");
+                self.outcome.is_unfinished = true;
+            }
             None => {}
         }
         Ok(self.outcome)
