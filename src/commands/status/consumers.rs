@@ -107,7 +107,7 @@ pub async fn query(
         if subscription.has_pattern() {
             // These are the pattern's topics that have positions, even if Kafka does not answer.
             let prefix = template.name_with("");
-            let started = in_time(async { Ok(topics(&client, &prefix).await?) }).await?;
+            let started = in_time(topics(&client, &prefix)).await?;
             consumers.extend(subscription.matching(&started));
         }
         for consumer in consumers {
