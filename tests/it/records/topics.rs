@@ -32,6 +32,10 @@ fn rows_messages_dead_letters_and_commands_use_the_listed_topic() {
     run.stop(0);
 
     list(&scene, &mut walpost, "listed");
+    // Its next attempt could be a minute away.
+    scene
+        .sql
+        .run("UPDATE walpost.dead_letter SET next_retry_at = now()");
     let mut run = scene.started(&walpost);
     let second = order();
     let emit = "SELECT walpost.emit('Order', 'k', 'T', '{}')";
