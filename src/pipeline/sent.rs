@@ -21,7 +21,10 @@ use crate::{
         outbox::{
             cleanup::{Cleaner, Go, Limits, STATEMENT_TIMEOUT, slow_pause},
             reader::Reader,
-            sent::{Batch, Marker, Outcome, left_out::ORDER_FIX},
+            sent::{
+                Batch, Marker, Outcome,
+                left_out::{ORDER_FIX, lacks_coverage, obstacle},
+            },
         },
         slot::tables::no_table,
     },
@@ -244,7 +247,7 @@ impl<'a> Table<'a> {
     ) -> anyhow::Result<Step> {
         let most_rows = ROUND_ROWS.min(ALL_ROWS.div_ceil(task.mappings.len()));
         let began = Instant::now();
-        if marker.lacks_coverage().await?
+        if lacks_coverage(&marker).await?
             && let Err(error) = self.record_coverage(task, client).await
         {
             // The rows of the other partitions can be marked without it.
@@ -263,7 +266,7 @@ impl<'a> Table<'a> {
                 batches: round.batches,
                 since: began,
             },
-            None => match marker.obstacle().await? {
+            None => match obstacle(&marker).await? {
                 Some(obstacle) => bail!("{obstacle}; {ORDER_FIX}"),
                 None => self.end_round(),
             },

@@ -197,7 +197,7 @@ impl Backfills {
                 )
                 .into());
             };
-            limit.bound(work.select_unsent(unsent)).await?;
+            work = limit.bound(work.select_unsent(unsent)).await?;
             selection.only_unsent();
         }
         wait_for_open_transactions(&work, limit).await?;

@@ -140,7 +140,7 @@ impl<'a> Marker<'a> {
 
     /// Step 1: finds at most `most_rows` unsent events of our shard that can be marked. `None`: there is none.
     pub async fn read(&self, most_rows: usize, batch_rows: u32) -> anyhow::Result<Option<Round>> {
-        let is_covered = format!("NOT {}", self.left_out().await?);
+        let is_covered = format!("NOT {}", left_out::left_out(self).await?);
         // The server takes the snapshot first, and the LSN after it.
         let text = format!(
             "SELECT part, array_agg(place)::text AS places, array_agg(written_by)::text AS writers, min(rank) AS rank, count(*) AS rows,
@@ -205,7 +205,7 @@ impl<'a> Marker<'a> {
     /// Step 2 must have succeeded before, so that the statement's snapshot has the dead letters of these rows.
     pub async fn mark(&self, lsn: Lsn, batch: &Batch) -> anyhow::Result<Outcome> {
         // A backfill may have ended since step 1.
-        let left_out = self.left_out().await?;
+        let left_out = left_out::left_out(self).await?;
         let client = self.reader.client();
         let begin = client.batch_execute("BEGIN ISOLATION LEVEL READ COMMITTED");
         begin.await.map_err(explain)?;

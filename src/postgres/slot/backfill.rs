@@ -214,9 +214,9 @@ impl BackfillRun {
 
     /// Records which rows a backfill of the unsent rows publishes, so that no other row from before the slot is marked.
     /// It starts again if an earlier attempt had another condition. This must precede [`Self::waits_for`].
-    pub async fn select_unsent(&mut self, unsent: &str) -> anyhow::Result<()> {
+    pub async fn select_unsent(mut self, unsent: &str) -> anyhow::Result<Self> {
         if self.reached.is_some() && self.unsent.as_deref() == Some(unsent) {
-            return Ok(());
+            return Ok(self);
         }
         let text = "SELECT pg_catalog.pg_current_xact_id()::text";
         let row = self.client.query_typed_one(text, &[]).await;
@@ -224,7 +224,8 @@ impl BackfillRun {
         self.reached = None;
         let store = SlotStore::new(&self.client, &self.slot);
         let begun = store.begin_unsent_backfill(&self.fence, unsent, &self.open_below);
-        self.ensure_recorded(begun.await)
+        self.ensure_recorded(begun.await)?;
+        Ok(self)
     }
 
     /// Names the oldest transaction that was open at the request and still is. Without one, all rows

@@ -12,7 +12,7 @@ use crate::{
         sent::{
             Marker,
             backlog::{Backlog, describe_undecided},
-            left_out::{BEFORE_SLOT_FIX, ORDER_FIX},
+            left_out::{BEFORE_SLOT_FIX, ORDER_FIX, count_unmarkable, obstacle},
         },
         table::Order,
     },
@@ -103,11 +103,11 @@ async fn check_rows_before_slot(
     name: &str,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
-    if let Some(message) = within(marker.obstacle()).await? {
+    if let Some(message) = within(obstacle(&marker)).await? {
         findings.warn("marking.rows", name, message, ORDER_FIX);
         return Ok(());
     }
-    let unmarkable = within(marker.count_unmarkable(COUNT_WITHIN)).await?;
+    let unmarkable = within(count_unmarkable(&marker, COUNT_WITHIN)).await?;
     if let Some(message) = describe_undecided(unmarkable.undecided, name) {
         findings.warn("marking.rows", name, message, UNDECIDED_FIX);
     }
