@@ -42,7 +42,7 @@ const REST_FACTOR: u32 = 20;
 const ROUND_ROWS: usize = 100_000;
 const ALL_ROWS: usize = 1_000_000;
 
-/// A round halves at most so many batches that were refused. It takes about ten to single out one row.
+/// A round halves at most this many refused batches. It takes about ten to single out one row.
 const SPLITS: u32 = 200;
 
 /// The time between two looks at the publisher's role, and at first between two looks at the slots.

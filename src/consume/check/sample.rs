@@ -34,7 +34,7 @@ use crate::{
     },
 };
 
-/// The sample: so many records at each end of so many partitions, as far as they come in time.
+/// The sample has this many records from each end of up to [`PARTITIONS`] partitions, as far as they come in time.
 const RECORDS: i64 = 20;
 const PARTITIONS: usize = 5;
 const READ_WITHIN: Duration = Duration::from_secs(5);

@@ -111,7 +111,7 @@ impl Batch {
 
 /// The result of step 3.
 pub enum Outcome {
-    /// So many rows were marked.
+    /// The number of rows that were marked.
     Marked(u64),
     /// The update was rolled back for a reason that may concern only some of the rows.
     Refused(anyhow::Error),

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::Marker;
 use crate::os::terminal::quantity;
 
-/// So many overtaken rows are named.
+/// A message names at most this many overtaken rows.
 const EXAMPLES: usize = 5;
 
 #[derive(Clone, Debug)]
@@ -87,7 +87,7 @@ impl Backlog {
     }
 }
 
-/// Describes so many rows for which `unsent` is NULL, unless there are none.
+/// Describes the rows for which `unsent` is NULL, unless there are none.
 pub fn describe_undecided(rows: u64, table: &str) -> Option<String> {
     (rows > 0).then(|| {
         format!(

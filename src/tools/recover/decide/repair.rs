@@ -131,7 +131,7 @@ fn steps(case: Case<'_>, evidence: &Evidence, repair: Repair) -> Result<Vec<Step
         }
         Repair::Replace => steps.extend(new_slot::steps(case.facts, case.names, Some(backfills))?),
     }
-    // `--since` may leave out rows of the gap, which clean-up must not delete as published. It is told so before the repair, in
+    // `--since` may leave out rows of the gap, which clean-up must not delete as published. That is recorded before the repair, in
     // case the command is killed after that, and again for the rows that were written during the repair.
     if case.has_gap() && matches!(case.choice, Choice::SincePosition(_) | Choice::SinceTime(_)) {
         let prepare = steps.iter().position(|step| *step == Step::Prepare);

@@ -107,7 +107,7 @@ pub async fn keep_slot(
 
 /// Records today's publication for a slot that needs no backfill. `planned`: the facts with which it was inspected.
 ///
-/// The slot was found to have all rows of the `fulfilled` requests. Clean-up is told so, and may then remove those rows in time.
+/// The slot was found to have all rows of the `fulfilled` requests. This records them as covered, so that clean-up can remove them.
 pub async fn resume_slot(
     setup: &Setup,
     planned: &SlotFacts,

@@ -26,7 +26,7 @@ use crate::{
 /// Each event takes a few statements and requests.
 pub const MOST_OF_TABLE: usize = 20;
 
-/// No further table is searched after so many events.
+/// No further table is searched after this many events.
 const ENOUGH_EVENTS: usize = 100;
 
 /// With many tables, an equal share of the time would be too short for any of them.
