@@ -12,6 +12,9 @@
 //! other for as long as they find it full, and then comes a pause that is long enough for it to be
 //! full for most of the time. Measured with transactions of one row: half of the walsender's CPU,
 //! whatever the congestion control.
+//!
+//! Another host does that work itself. There the buffer stays large: a small one allows 16 KiB for
+//! each round trip, which at one millisecond is a third of what the walsender can send.
 
 use std::{
     io,
@@ -25,7 +28,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use socket2::SockRef;
+use socket2::{Domain, SockRef, Type};
 use tokio::{
     io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd},
     net::{TcpSocket, TcpStream, UnixStream},
@@ -55,6 +58,12 @@ const LOCAL_BUFFER: u32 = 16 << 10;
 /// window's worth waited for the sender's timer, 200 ms.
 const LOCAL_SEGMENT: u32 = 4 << 10;
 
+/// A handshake within one machine takes less. At this round trip the small buffer does no harm yet.
+const LOCAL_HANDSHAKE: Duration = Duration::from_micros(250);
+
+/// On a busy machine, the server that a handshake wakes can suspend this thread.
+const HANDSHAKE_ATTEMPTS: u32 = 3;
+
 /// In bytes: a read that finds so much found the local buffer about full, and the next will, too.
 const MUCH: usize = 8 << 10;
 
@@ -79,20 +88,50 @@ pub enum Reading {
     Gathered,
 }
 
-/// Connects to a server.
+/// Connects to a server. Reads that gather get the small buffer if the server is on this machine.
 pub async fn connect(address: SocketAddr, reading: Reading) -> io::Result<TcpStream> {
-    let socket = match address {
-        SocketAddr::V4(_) => TcpSocket::new_v4()?,
-        SocketAddr::V6(_) => TcpSocket::new_v6()?,
-    };
-    // Without the bound the small buffer is worse than a large one.
-    if reading == Reading::Gathered
-        && address.ip().is_loopback()
-        && SockRef::from(&socket).set_tcp_mss(LOCAL_SEGMENT).is_ok()
-    {
-        socket.set_recv_buffer_size(LOCAL_BUFFER)?;
+    if reading == Reading::Gathered {
+        if address.ip().is_loopback() {
+            let socket = TcpSocket::from_std_stream(with_small_buffer(address)?.into());
+            return socket.connect(address).await;
+        }
+        if let Some(socket) = connect_within_machine(address)? {
+            return TcpStream::from_std(socket.into());
+        }
     }
-    socket.connect(address).await
+    TcpStream::connect(address).await
+}
+
+/// Makes a socket for `address` that is not yet connected, and does not block.
+fn with_small_buffer(address: SocketAddr) -> io::Result<socket2::Socket> {
+    let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+    socket.set_nonblocking(true)?;
+    // Without the bound the small buffer is worse than a large one.
+    if socket.set_tcp_mss(LOCAL_SEGMENT).is_ok() {
+        socket.set_recv_buffer_size(LOCAL_BUFFER as usize)?;
+    }
+    Ok(socket)
+}
+
+/// Connects with the small buffer if the server shares our kernel, as another container does.
+///
+/// Its address does not show that. But only then is the handshake complete when the call returns.
+/// Any other handshake is abandoned, before the server's process has seen a connection.
+fn connect_within_machine(address: SocketAddr) -> io::Result<Option<socket2::Socket>> {
+    for _ in 0..HANDSHAKE_ATTEMPTS {
+        let socket = with_small_buffer(address)?;
+        let began = Instant::now();
+        // The ordinary connection that follows a failure reports its cause.
+        let _in_progress = socket.connect(&address.into());
+        if socket.peer_addr().is_err() {
+            break;
+        }
+        // If this thread was suspended meanwhile, a distant server has had time to answer.
+        if began.elapsed() < LOCAL_HANDSHAKE {
+            return Ok(Some(socket));
+        }
+    }
+    Ok(None)
 }
 
 /// A connected stream socket.
@@ -122,7 +161,7 @@ pub struct Socket {
 impl Socket {
     /// `stream` is one of [`connect`], with the same `reading`.
     pub fn tcp(stream: TcpStream, reading: Reading) -> io::Result<Self> {
-        let is_local = stream.peer_addr()?.ip().is_loopback();
+        let is_local = SockRef::from(&stream).recv_buffer_size()? <= 2 * LOCAL_BUFFER as usize;
         Socket::new(stream.into_std()?.into(), reading, is_local)
     }
 
@@ -296,6 +335,34 @@ mod tests {
         assert!(socket.inner.recv_buffer_size().unwrap() <= 2 * LOCAL_BUFFER as usize);
         let segment = SockRef::from(&server).tcp_mss().unwrap();
         assert!(segment <= LOCAL_SEGMENT, "{segment}");
+    }
+
+    #[tokio::test]
+    async fn a_server_on_this_machine_is_recognised_without_a_loopback_address() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        // Linux takes this address for its own.
+        let address = SocketAddr::from(([0; 4], listener.local_addr().unwrap().port()));
+        tokio::spawn(async move { while listener.accept().await.is_ok() {} });
+        // A handshake that a busy machine has delayed counts as distant.
+        for _ in 0..1000 {
+            let stream = connect(address, Reading::Gathered).await.unwrap();
+            if Socket::tcp(stream, Reading::Gathered).unwrap().is_local {
+                return;
+            }
+        }
+        panic!("no connection got the small buffer");
+    }
+
+    #[test]
+    fn a_server_that_does_not_answer_at_once_gets_no_small_buffer() {
+        let listener = socket2::Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
+        let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
+        listener.bind(&any_port.into()).unwrap();
+        listener.listen(0).unwrap();
+        let address = listener.local_addr().unwrap().as_socket().unwrap();
+        // It fills the listener's queue, so the next handshake gets no answer.
+        let _waiting = std::net::TcpStream::connect(address).unwrap();
+        assert!(connect_within_machine(address).unwrap().is_none());
     }
 
     /// A server whose TCP lets a window out per timer is not read like that for long.
