@@ -26,7 +26,7 @@ CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "memory": {"seconds": 40},
     "service": {"seconds": 120, "runs": 1},
 }
-# Rows in each transaction of the backlogs of headline and exactly-once.
+# Rows in each transaction of the backlogs of exactly-once.
 BACKLOG_PER_TX = 100
 DEBEZIUMS = ["debezium", "debezium-tuned"]
 PEERS = {"drain": ["pg_recvlogical", "floor", *DEBEZIUMS], "latency": DEBEZIUMS, "steady": DEBEZIUMS, "consume": ["debezium"]}
@@ -146,7 +146,7 @@ def parse() -> argparse.Namespace:
         parser.error("--plot does not show the pairs of --against")
     if given.what == "drain" and any(size != "all" and int(size) > given.rows for size in given.per_tx):
         parser.error("--per-tx must not exceed --rows")
-    if given.what in ("exactly-once", "headline") and given.rows % BACKLOG_PER_TX:
+    if given.what == "exactly-once" and given.rows % BACKLOG_PER_TX:
         parser.error(f"--rows of {given.what} must be a multiple of {BACKLOG_PER_TX}, the rows in a transaction")
     if given.what in PARTS:
         given.parts = given.parts or PARTS[given.what]

@@ -16,7 +16,6 @@ import pairs
 import processes
 import report
 import warming
-from arguments import BACKLOG_PER_TX
 from confluent_kafka import Consumer, TopicPartition
 from publishing import Running, publishing
 
@@ -169,7 +168,7 @@ def summary_column(result: dict[str, Any], who: str) -> dict[str, str]:
     near = medians(result, NEAR, who)
     return {
         "median from INSERT to the broker's log, with a round trip of 2 ms and 6 partitions": f"{near['p50 ms']:.1f} ms",
-        f"events a second in a backlog with {BACKLOG_PER_TX} rows in each transaction": backlog_rate(near),
+        "events a second in a backlog whose transactions each update one row and write one event": backlog_rate(near),
         "peak memory, backlog included; Debezium's heap has 1 GiB": f"{near['peak MiB']:,.0f} MiB",
     }
 

@@ -6,7 +6,6 @@ from functools import cache
 from typing import Any
 
 import pairs
-from arguments import BACKLOG_PER_TX
 from publisher import Walpost
 from resident import Resident
 
@@ -39,7 +38,7 @@ def debezium(bench: Any, peer: str) -> Resident:
 
 def load(bench: Any, backlog: int) -> None:
     if backlog:
-        bench.postgres.load(backlog, BACKLOG_PER_TX, bench.options.payload)
+        bench.postgres.load_orders(backlog, bench.options.payload)
 
 
 @contextmanager

@@ -29,13 +29,10 @@ class Postgres:
         self.url = make_conninfo(self.admin_url, dbname=name)
         self.parts = conninfo_to_dict(self.url)
         self.parts["port"] = str(proxy.route(int(self.parts["port"]), round_trip))
-        # walpost reads a server at a loopback address with a small buffer and longer pauses. With 127.0.0.1 written as an
-        # IPv6 address, it reads as it does from another machine.
-        self.host = "[::ffff:127.0.0.1]" if round_trip else self.parts["host"]
 
     def uri(self):
         p = self.parts
-        return f"postgres://{p['user']}:{p['password']}@{self.host}:{p['port']}/{p['dbname']}"
+        return f"postgres://{p['user']}:{p['password']}@{p['host']}:{p['port']}/{p['dbname']}"
 
     def connect(self):
         return psycopg.connect(self.url, autocommit=True)
@@ -90,8 +87,11 @@ class Postgres:
     def wal_since(self, lsn):
         return int(self.one("SELECT pg_current_wal_insert_lsn() - %s::pg_lsn", lsn))
 
-    def load(self, rows, per_tx, payload, table="outbox", column="jsonb"):
-        """Rows in transactions of `per_tx`, each with a payload of about `payload` bytes that compresses as JSON does, in a column of that type."""
+    def load(self, rows, per_tx, payload, table="outbox", column="jsonb", change=""):
+        """Rows in transactions of `per_tx`, each with a payload of about `payload` bytes that compresses as JSON does, in a column of that type.
+
+        Each of several transactions begins with the statement `change`, in which `n` is its number.
+        """
         pieces = max(1, (payload - 60) // 33)
         insert = f"""
             INSERT INTO {table} (aggregate_type, aggregate_id, event_type, payload)
@@ -106,9 +106,15 @@ class Postgres:
                 connection.execute(f"{insert}(1, {rows}) i")
             else:
                 connection.execute(f"""DO $$ BEGIN FOR n IN 0..{rows // per_tx - 1} LOOP
-                    {insert}(n * {per_tx} + 1, (n + 1) * {per_tx}) i; COMMIT; END LOOP; END $$""")
+                    {change} {insert}(n * {per_tx} + 1, (n + 1) * {per_tx}) i; COMMIT; END LOOP; END $$""")
         # On the disk before anything is measured.
         self.sql("CHECKPOINT")
+
+    def load_orders(self, rows: int, payload: int) -> None:
+        """An application's backlog: each transaction updates one order, and writes one event."""
+        self.sql("CREATE TABLE IF NOT EXISTS orders (id integer PRIMARY KEY, version integer, note text)")
+        self.sql("INSERT INTO orders SELECT i, 0, repeat('x', 100) FROM generate_series(0, 9999) i ON CONFLICT DO NOTHING")
+        self.load(rows, 1, payload, change="UPDATE orders SET version = version + 1 WHERE id = n % 10000;")
 
 
 class Kafka:
