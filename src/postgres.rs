@@ -2,6 +2,10 @@
 
 pub(crate) mod admin;
 pub mod client;
+pub mod dead_letter_status;
+pub(crate) mod idempotency;
+pub(crate) mod lock;
 pub mod outbox;
 pub mod replication;
+pub mod schema_version;
 pub mod slot;

@@ -112,7 +112,15 @@ const LAYERS: [(&str, &[&str]); 4] = [
     ),
     (
         "postgres",
-        &["admin", "outbox", "slot", "replication", "client"],
+        &[
+            "admin",
+            "outbox",
+            "slot",
+            "idempotency",
+            "lock",
+            "replication",
+            "client",
+        ],
     ),
     (
         "core",

@@ -3,7 +3,7 @@
 
 use std::ffi::{CStr, c_char};
 
-use crate::postgres::slot::schema_version::VERSION;
+use crate::postgres::schema_version::VERSION;
 
 const FEATURES: [(&str, bool); 10] = [
     ("faults", cfg!(feature = "faults")),

@@ -12,7 +12,8 @@ use tracing::{info, warn};
 
 use crate::postgres::{
     admin::activity::has_publisher,
-    slot::{diagnosis::fit_to_run, facts::Names, lock, query::query_facts},
+    lock,
+    slot::{diagnosis::fit_to_run, facts::Names, query::query_facts},
 };
 
 /// Between two lines about the progress, where there is no terminal.

@@ -42,11 +42,11 @@ use crate::{
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::ident, sql},
         outbox::delayed,
+        schema_version,
         slot::{
             diagnosis::fit_to_run,
             facts::{Names, SlotFacts},
             query::query_facts,
-            schema_version,
             timeline::History,
         },
     },

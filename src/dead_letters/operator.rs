@@ -54,7 +54,7 @@ use crate::{
             quote::ident,
             settings,
         },
-        slot::schema_version,
+        schema_version,
     },
     stop,
 };

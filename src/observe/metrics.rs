@@ -19,7 +19,7 @@ use prometheus_client::{
 use self::{described::Described, tables::Tables};
 use crate::{
     observe::snapshot::State,
-    postgres::{outbox::cleanup::Size, slot::schema_version},
+    postgres::{outbox::cleanup::Size, schema_version},
 };
 
 /// What `/metrics` answers with.

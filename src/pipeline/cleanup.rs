@@ -15,11 +15,11 @@ use crate::{
     },
     postgres::{
         client::{conninfo::ConnInfo, sql},
+        idempotency,
         outbox::{
             cleanup::{Cleaner, Go, Which, hold::Hold, limits},
             reader::Reader,
         },
-        slot::idempotency,
     },
 };
 

@@ -17,7 +17,7 @@ use crate::{
             script,
         },
         client::{conninfo::ConnInfo, sql},
-        slot::lock,
+        lock,
     },
     stop,
 };

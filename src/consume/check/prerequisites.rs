@@ -16,7 +16,7 @@ use crate::{
     },
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table},
-        slot::schema_version,
+        schema_version,
     },
     stop,
 };

@@ -14,7 +14,7 @@ use super::{
 use crate::{
     consume::{consumer::Consumer, core::identity::scope_headers},
     core::dead_letter::{messages::DeadLetterCounts, state::Status},
-    postgres::slot::idempotency::delete_expired_keys,
+    postgres::idempotency::delete_expired_keys,
 };
 
 /// The most rows that one transaction removes. Removing events locks the partition's row, so its worker

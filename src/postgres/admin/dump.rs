@@ -8,7 +8,7 @@ use crate::{
         problem::Problem,
     },
     config::{Config, Delayed},
-    postgres::{client::error::explain, slot::schema_version::OLDER_6},
+    postgres::{client::error::explain, schema_version::OLDER_6},
 };
 
 /// Returns a warning with the missing grants if the database's owner cannot dump walpost's objects.

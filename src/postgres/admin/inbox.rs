@@ -5,7 +5,7 @@ use tokio_postgres::{Client, Row, types::Type};
 
 use crate::{
     core::dead_letter::state::Status,
-    postgres::{client::error::explain, slot::letter_status::quoted},
+    postgres::{client::error::explain, dead_letter_status::quoted},
 };
 
 /// An event that a consumer has read.

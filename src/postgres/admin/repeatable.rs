@@ -3,11 +3,11 @@
 
 use crate::postgres::{
     client::quote::literal,
+    schema_version::{MIGRATIONS, UPGRADE, VERSION},
     slot::{
         condition::with_filter,
         facts::{Names, SlotFacts},
         publication::create_publication,
-        schema_version::{MIGRATIONS, UPGRADE, VERSION},
     },
 };
 

@@ -17,10 +17,11 @@ use crate::{
             sql,
         },
         outbox::delayed,
+        schema_version,
         slot::{
             condition,
             facts::{Names, SlotFacts, can_decode},
-            generated, query, schema_version,
+            generated, query,
         },
     },
 };

@@ -5,7 +5,7 @@ use tokio_postgres::{Client, types::Type};
 use super::install::MADE_BY_US;
 use crate::postgres::{
     client::{error::explain, quote::ident},
-    slot::schema_version::MIGRATIONS,
+    schema_version::MIGRATIONS,
 };
 
 /// The owner and the origin of a publication.

@@ -22,14 +22,15 @@ use tracing::info;
 use super::{
     bookkeeping::write_error,
     facts::{Names, SlotFacts},
-    letter_status::OPEN,
     shards::{self, Peer, Peers, Slots},
     store::SlotStore,
 };
 use crate::{
     base::{command_line::walpost, error::Failure},
     core::wal::position::Lsn,
-    postgres::{client::quote::literal, replication::session::ReplicationSession},
+    postgres::{
+        client::quote::literal, dead_letter_status::OPEN, replication::session::ReplicationSession,
+    },
 };
 
 /// What a hand-over records.

@@ -12,13 +12,13 @@ use crate::{
     config::Shard,
     postgres::{
         client::quote::literal,
+        schema_version,
         slot::{
             changes::{accept_if_nothing_is_missing, after_repair},
             facts::{Names, Slot, SlotFacts},
             group,
             outboxes::{are_left_out_gone, former_tables, left_out, table_change},
             publication::create_publication,
-            schema_version,
         },
     },
     stop,

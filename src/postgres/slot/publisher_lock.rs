@@ -3,9 +3,11 @@
 //!
 //! They are taken on the replication connection, so they end exactly when its stream does.
 
-use super::{group, lock};
+use super::group;
 use crate::{
-    base::error::Failure, config::Shard, postgres::replication::session::ReplicationSession,
+    base::error::Failure,
+    config::Shard,
+    postgres::{lock, replication::session::ReplicationSession},
 };
 
 pub struct PublisherLock {

@@ -16,16 +16,19 @@ use super::{
     facts::{Names, SlotFacts, can_decode},
     fingerprint, origin,
     outboxes::{fate, former_tables},
-    position, publication, schema_version,
+    position, publication,
     timeline::TIMELINE,
 };
 use crate::{
     base::fix::{Fix, FixId, RunAs},
-    postgres::client::{
-        error::{explain, unless_denied},
-        quote::ident,
-        script::sql_file,
-        sql::FromJson,
+    postgres::{
+        client::{
+            error::{explain, unless_denied},
+            quote::ident,
+            script::sql_file,
+            sql::FromJson,
+        },
+        schema_version,
     },
 };
 

@@ -6,7 +6,7 @@ use super::within;
 use crate::{
     base::finding::Findings,
     dead_letters::operator::{count, ignored_events},
-    postgres::slot::{facts::SlotFacts, schema_version},
+    postgres::{schema_version, slot::facts::SlotFacts},
     sink::sample::Sample,
 };
 

@@ -12,7 +12,8 @@ use crate::{
         admin::server_settings::TableChanges,
         client::{error::explain, quote::table},
         outbox::unpublished::records::removed_rows_by_table,
-        slot::{facts::SlotFacts, schema_version},
+        schema_version,
+        slot::facts::SlotFacts,
     },
 };
 

@@ -30,6 +30,7 @@ use crate::{
     postgres::{
         admin::slot_position,
         client::{conninfo::ConnInfo, error::explain, server_error::ServerError, sql, tls},
+        lock,
         outbox::columns::known_tables,
         replication::{
             connect,
@@ -38,7 +39,6 @@ use crate::{
         slot::{
             facts::{Names, SlotFacts},
             health::give_up_wal,
-            lock,
             query::{query_facts, query_facts_at_rest},
             store::{SkippedTransaction, SlotStore},
             timeline::History,

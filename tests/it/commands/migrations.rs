@@ -1,6 +1,6 @@
 //! The printed SQL as an application's migration.
 
-use walpost::postgres::slot::schema_version::{MIGRATIONS, VERSION, migration};
+use walpost::postgres::schema_version::{MIGRATIONS, VERSION, migration};
 
 use crate::harness::{Scene, Walpost, sql::Sql};
 

@@ -5,7 +5,7 @@ use walpost::{
         rule,
         state::{Change, Status},
     },
-    postgres::slot::letter_status::{OPEN, SCHEDULED, allows},
+    postgres::dead_letter_status::{OPEN, SCHEDULED, allows},
 };
 
 use crate::harness::{Scene, sql::Sql};

@@ -4,7 +4,7 @@ use std::process::{Child, Command};
 
 use walpost::{
     core::wal::position::Lsn,
-    postgres::slot::schema_version::{MIGRATIONS, VERSION, migration},
+    postgres::schema_version::{MIGRATIONS, VERSION, migration},
 };
 
 use crate::harness::{

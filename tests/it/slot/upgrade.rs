@@ -2,9 +2,9 @@
 //! with two events behind it, key `other` an ignored one, and key `broken` one of a row that could not be mapped.
 
 use serde_json::Value;
-use walpost::postgres::slot::{
-    position,
+use walpost::postgres::{
     schema_version::{MIGRATIONS, VERSION, migration},
+    slot::position,
 };
 
 use crate::harness::{Scene, Walpost, sql::Sql, until};

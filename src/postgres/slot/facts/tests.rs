@@ -3,7 +3,7 @@
 use serde_json::json;
 
 use super::*;
-use crate::{config::Config, postgres::slot::schema_version};
+use crate::{config::Config, postgres::schema_version};
 
 /// A slot where all is well, 256 bytes behind.
 pub fn good() -> serde_json::Value {

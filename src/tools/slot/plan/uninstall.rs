@@ -12,6 +12,7 @@ use crate::{
     os::terminal::quantity,
     postgres::{
         client::quote::table,
+        schema_version,
         slot::{
             diagnosis::fit_to_run,
             facts::{Names, SlotFacts},
@@ -19,7 +20,6 @@ use crate::{
             health::{forgotten_shard, ours},
             outboxes::{former_tables, left_out},
             position::lost_position,
-            schema_version,
             shards::{Peer, Peers},
         },
     },

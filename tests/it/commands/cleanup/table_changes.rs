@@ -110,7 +110,7 @@ fn the_manuals_rights_suffice_and_its_delete_calls_no_function_for_each_row() {
 fn a_role_that_could_clean_up_still_can_after_the_migration() {
     let scene = Scene::new();
     let role = format!("{}_cleaner", scene.tag);
-    let [first, second, ..] = walpost::postgres::slot::schema_version::MIGRATIONS else {
+    let [first, second, ..] = walpost::postgres::schema_version::MIGRATIONS else {
         panic!("there is no second version");
     };
     scene.sql.run(&format!(

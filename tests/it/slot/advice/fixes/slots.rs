@@ -1,8 +1,8 @@
 //! Slots, and their records in schema `walpost`.
 
-use walpost::postgres::slot::{
-    position,
+use walpost::postgres::{
     schema_version::{MIGRATIONS, migration},
+    slot::position,
 };
 
 use super::publications::running;

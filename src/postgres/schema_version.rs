@@ -11,23 +11,23 @@ use crate::{
 /// One entry a version: `MIGRATIONS[0]` makes version 1 out of nothing. An entry that was released
 /// never changes.
 pub const MIGRATIONS: &[&str] = &[
-    include_str!("../../../sql/migrations/01-schema.sql"),
-    include_str!("../../../sql/migrations/02-cleanup-and-consumers.sql"),
-    include_str!("../../../sql/migrations/03-idempotency.sql"),
-    include_str!("../../../sql/migrations/04-shards.sql"),
-    include_str!("../../../sql/migrations/05-groups.sql"),
-    include_str!("../../../sql/migrations/06-origins.sql"),
-    include_str!("../../../sql/migrations/07-recovery.sql"),
-    include_str!("../../../sql/migrations/08-resend.sql"),
-    include_str!("../../../sql/migrations/09-event-ids.sql"),
-    include_str!("../../../sql/migrations/10-safe-defaults.sql"),
+    include_str!("../../sql/migrations/01-schema.sql"),
+    include_str!("../../sql/migrations/02-cleanup-and-consumers.sql"),
+    include_str!("../../sql/migrations/03-idempotency.sql"),
+    include_str!("../../sql/migrations/04-shards.sql"),
+    include_str!("../../sql/migrations/05-groups.sql"),
+    include_str!("../../sql/migrations/06-origins.sql"),
+    include_str!("../../sql/migrations/07-recovery.sql"),
+    include_str!("../../sql/migrations/08-resend.sql"),
+    include_str!("../../sql/migrations/09-event-ids.sql"),
+    include_str!("../../sql/migrations/10-safe-defaults.sql"),
 ];
 
 /// Upgrades a schema of [`OLDER_6`]. The first migration takes the place of `{version_1}`.
-const FROM_OLDER_6: &str = include_str!("../../../sql/migrations/01-from-old-6.sql");
+const FROM_OLDER_6: &str = include_str!("../../sql/migrations/01-from-old-6.sql");
 
 /// Surrounds the `{statements}` that bring an existing schema to `{version}`.
-pub const UPGRADE: &str = include_str!("../../../sql/templates/migration.sql");
+pub const UPGRADE: &str = include_str!("../../sql/templates/migration.sql");
 
 /// What this binary works with.
 pub const VERSION: i32 = MIGRATIONS.len() as i32;
