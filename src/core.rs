@@ -6,7 +6,8 @@
 //! | module | contains |
 //! |---|---|
 //! | [`engine`] | the entry points, which route events to the parts below |
-//! | [`session`] | the lease on the slot, checks, status updates, stops, and the readers of rows |
+//! | [`session`] | the lease on the slot, checks, status updates, stops, and the reader of a backfill's rows |
+//! | [`stream_reader`] | the frames of the replication stream, which it enters into the ledger |
 //! | [`dispatch`] | the pass that offers open rows to the sink, and applies its reports |
 //! | [`dead_letter`] | rows that cannot be delivered, held keys, and redelivery |
 //! | [`rows`] | the open rows as the two modules above see them, and their records |
@@ -35,6 +36,7 @@ pub(crate) mod rows;
 pub mod session;
 pub(crate) mod settings;
 pub mod sink;
+pub(crate) mod stream_reader;
 #[cfg(test)]
 mod tests;
 pub mod wal;

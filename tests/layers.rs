@@ -127,6 +127,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
         &[
             "engine",
             "session",
+            "stream_reader",
             "dispatch",
             "dead_letter",
             "rows",

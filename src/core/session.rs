@@ -38,7 +38,6 @@ pub mod standbys;
 pub(crate) mod start;
 pub(crate) mod state;
 pub(crate) mod stopping;
-pub(crate) mod stream;
 pub mod table;
 
 use std::time::{Duration, Instant};
