@@ -6,18 +6,18 @@
 //! - `driver` is the event loop of one stream: it connects the engine to PostgreSQL and the sink.
 //! - `source` has what the driver reads rows from: the stream, or a table during a backfill.
 //! - `observer` turns the engine's state into status, metrics and log lines.
-//! - [`replay`] runs the driver over rows that an operator selected, without the slot.
 //! - `cleanup`, `delayed`, `sent` and `smart_shutdown` are background tasks.
+//!
+//! `tools::replay` runs the driver too, over rows that an operator selected and without the slot.
 
 pub mod cleanup;
 mod delayed;
-mod driver;
+pub mod driver;
 mod observer;
 mod publisher;
-pub mod replay;
 mod sent;
 mod smart_shutdown;
-mod source;
+pub mod source;
 
 use std::sync::Arc;
 

@@ -5,6 +5,7 @@ pub(crate) mod check;
 pub(crate) mod debezium;
 pub(crate) mod missing_numbers;
 pub mod recover;
+pub(crate) mod replay;
 pub(crate) mod replay_guard;
 pub mod slot;
 pub(crate) mod slot_copy;

@@ -18,13 +18,12 @@ use crate::{
     commands::{output::Out, progress::Progress},
     config::{Config, Outbox, mappings},
     core::{record::mapping::OnPoison, session::table::TableRow},
-    dead_letters::store::{self},
+    dead_letters::store,
     os::{
         env::Env,
         shutdown::Shutdown,
         terminal::{one_line, quantity},
     },
-    pipeline::replay::{self, Failures, Filter, Pace, Replay, Summary},
     postgres::{
         client::{conninfo::ConnInfo, error::explain, quote::table, sql},
         outbox::{
@@ -49,6 +48,7 @@ use crate::{
     stop,
     tools::{
         missing_numbers::{MissingNumbersReport, list_ranges},
+        replay::{self, Failures, Filter, Pace, Replay, Summary},
         replay_guard::Repeat,
     },
 };

@@ -505,4 +505,4 @@ async fn monitor_event(monitor: &mut Option<&mut Monitor>) -> Event {
 }
 
 #[cfg(test)]
-pub(super) mod tests;
+pub(crate) mod tests;

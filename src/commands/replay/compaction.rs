@@ -6,11 +6,11 @@ use crate::{
     base::error::{Exit, Stop},
     cli,
     os::terminal::quantity,
-    pipeline::replay::{Filter, Filtered},
     postgres::outbox::around::Chosen,
     stop,
     tools::{
         audit::Repair,
+        replay::{Filter, Filtered},
         replay_guard::{Repeat, SetBack},
     },
 };

@@ -17,10 +17,6 @@ pub use self::{
     filter::{Counts, Filter, Filtered},
     pace::Pace,
 };
-use super::{
-    driver::Driver,
-    source::{Input, RowSource},
-};
 use crate::{
     base::error::{Exit, Failure},
     config::Config,
@@ -31,6 +27,10 @@ use crate::{
     },
     observe::snapshot::State,
     os::shutdown::Shutdown,
+    pipeline::{
+        driver::Driver,
+        source::{Input, RowSource},
+    },
     postgres::outbox::ranges::Ranges,
     sink::{SinkIo, with_sink},
     stop,
