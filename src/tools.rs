@@ -4,6 +4,7 @@ pub mod audit;
 pub(crate) mod check;
 pub(crate) mod debezium;
 pub(crate) mod missing_numbers;
+pub(crate) mod progress;
 pub mod recover;
 pub(crate) mod replay;
 pub(crate) mod replay_guard;

@@ -23,9 +23,12 @@ use crate::{
     os::{env::Env, shutdown::Shutdown},
     postgres::{client::conninfo::ConnInfo, slot::facts::Names},
     stop,
-    tools::audit::{
-        Audit, Connections, Options, ShowsProgress, Window, check_possible,
-        report::{audit::Report, examples::Example},
+    tools::{
+        audit::{
+            Audit, Connections, Options, Window, check_possible,
+            report::{audit::Report, examples::Example},
+        },
+        progress::ShowsProgress,
     },
 };
 
@@ -41,7 +44,7 @@ pub async fn audit(config: &Config, env: &Env, flags: &cli::Audit) -> anyhow::Re
     }
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let mut faults = FaultFile::create(flags.out.clone())?;
-    let mut progress = None;
+    let mut progress: Option<Progress> = None;
     let shutdown = Shutdown::on_signals()?;
     let scan = Scan::open(
         config,
@@ -71,7 +74,7 @@ pub async fn audit(config: &Config, env: &Env, flags: &cli::Audit) -> anyhow::Re
         anyhow::Ok(())
     };
     let outcome = shutdown.until_requested(work).await;
-    progress.into_iter().for_each(Progress::end);
+    progress.end();
     faults.end()?;
     outcome.ok_or_else(|| stop!(Exit::Grace, "interrupted: the audit has no result"))??;
     report
@@ -177,19 +180,5 @@ impl FaultFile {
         };
         let line = serde_json::to_string(example)?;
         writeln!(file, "{line}").with_context(|| format!("write {}", path.display()))
-    }
-}
-
-impl ShowsProgress for Option<Progress> {
-    fn begin(&mut self, total: u64, unit: &'static str, doing: &'static str) -> anyhow::Result<()> {
-        self.take().into_iter().for_each(Progress::end);
-        *self = Some(Progress::of(total, unit, doing)?);
-        Ok(())
-    }
-
-    fn set_done(&mut self, done: u64) {
-        if let Some(progress) = self {
-            progress.report(done);
-        }
     }
 }

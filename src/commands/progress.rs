@@ -10,10 +10,13 @@ use indicatif::{ProgressBar, ProgressStyle};
 use tokio_postgres::Client;
 use tracing::{info, warn};
 
-use crate::postgres::{
-    admin::activity::has_publisher,
-    lock,
-    slot::{diagnosis::fit_to_run, facts::Names, query::query_facts},
+use crate::{
+    postgres::{
+        admin::activity::has_publisher,
+        lock,
+        slot::{diagnosis::fit_to_run, facts::Names, query::query_facts},
+    },
+    tools::progress::ShowsProgress,
 };
 
 /// Between two lines about the progress, where there is no terminal.
@@ -69,6 +72,24 @@ impl Progress {
         if let Some(bar) = self.bar {
             bar.finish_and_clear();
         }
+    }
+}
+
+impl ShowsProgress for Option<Progress> {
+    fn begin(&mut self, total: u64, unit: &'static str, doing: &'static str) -> anyhow::Result<()> {
+        self.end();
+        *self = Some(Progress::of(total, unit, doing)?);
+        Ok(())
+    }
+
+    fn set_done(&mut self, done: u64) {
+        if let Some(progress) = self {
+            progress.report(done);
+        }
+    }
+
+    fn end(&mut self) {
+        self.take().into_iter().for_each(Progress::end);
     }
 }
 

@@ -22,7 +22,7 @@ pub(crate) use self::{
     gather::{find::Limits, window::Window},
     judge::content::CONNECTOR_HEADERS,
     report::{answer::Answer, key::KeyAnswer, repair::Repair},
-    table::{Audit, Connections, Options, ShowsProgress, check_possible},
+    table::{Audit, Connections, Options, check_possible},
 };
 pub use self::{
     gather::pass_rows::PassRows,

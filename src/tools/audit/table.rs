@@ -41,6 +41,7 @@ use crate::{
         outbox::{audited::is_numbered, reader::SharedSession},
     },
     stop,
+    tools::progress::ShowsProgress,
     tools::slot_copy::Spare,
 };
 
@@ -57,12 +58,6 @@ pub struct Options {
     pub lists_all_faults: bool,
     /// For the rows of one pass.
     pub memory_bytes: u64,
-}
-
-pub trait ShowsProgress {
-    /// Begins a step that has about `total` rows or records.
-    fn begin(&mut self, total: u64, unit: &'static str, doing: &'static str) -> anyhow::Result<()>;
-    fn set_done(&mut self, done: u64);
 }
 
 /// Refuses what cannot be audited, without asking a server.
