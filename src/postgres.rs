@@ -1,4 +1,7 @@
-//! PostgreSQL: connections, the replication stream, slot and publication. Knows nothing of Kafka.
+//! Everything that speaks to PostgreSQL. It does not depend on any broker.
+//!
+//! The folders have the connections, the replication stream, the slot, the outbox tables and the
+//! administration. The single files serve both the publisher and the consumer.
 
 pub(crate) mod admin;
 pub mod client;

@@ -1,5 +1,5 @@
-//! The states of a dead letter as SQL, for the tables of publisher and consumer. States are literals in the text: with a
-//! parameter the planner could not always use the partial indexes.
+//! The status of a dead letter as SQL, for the tables of the publisher and the consumer. A status is a literal in the
+//! statement, because with a parameter the planner could not always use the partial indexes.
 
 use std::{error::Error, fmt};
 
@@ -13,15 +13,16 @@ pub struct Condition<F = fn(Status) -> bool>(F);
 
 pub const OPEN: Condition = Condition(Status::is_open);
 
-/// Runs now, or at its time.
+/// Matches a dead letter whose next attempt is due now or at a set time.
 pub const SCHEDULED: Condition =
     Condition(|status| status == Status::Replaying || status.allows(Change::Due));
 
-/// The condition of a statement that makes this change.
+/// Returns the condition that matches each status from which this change is allowed.
 pub fn allows(change: Change) -> impl fmt::Display {
     Condition(move |status: Status| status.allows(change))
 }
 
+/// Returns the status as an SQL literal.
 pub fn quoted(status: Status) -> String {
     format!("'{}'", status.name())
 }
@@ -38,8 +39,8 @@ impl<F: Fn(Status) -> bool> fmt::Display for Condition<F> {
 
 impl FromSql<'_> for Status {
     fn from_sql(_: &Type, raw: &[u8]) -> Result<Self, Box<dyn Error + Sync + Send>> {
-        let is_it = |status: &Status| status.name().as_bytes() == raw;
-        let found = Status::ALL.into_iter().find(is_it);
+        let is_named = |status: &Status| status.name().as_bytes() == raw;
+        let found = Status::ALL.into_iter().find(is_named);
         found.ok_or_else(|| "unknown status of a dead letter".into())
     }
 

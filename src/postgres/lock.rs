@@ -1,4 +1,4 @@
-//! The advisory locks of walpost, and who has one. Such locks have no rights: any role of the database may take them.
+//! Takes walpost's advisory locks, and finds their holders. Any role of the database may take such a lock.
 
 use std::time::Duration;
 
@@ -22,8 +22,8 @@ const OF_SETUP: &str = "pg_catalog.hashtext('walpost.init'), 0";
 
 const TRY_EVERY: Duration = Duration::from_millis(200);
 
-/// Takes the lock with these two keys until the connection ends, or tells who still has it at the deadline. Waiting for it by
-/// trying keeps no snapshot open.
+/// Takes the lock with these two keys until the connection ends, or returns its holder at the deadline. It polls,
+/// because a statement that waits would keep a snapshot open.
 pub async fn take(
     client: &Client,
     keys: &str,
@@ -68,7 +68,8 @@ pub async fn queue_for(client: &Client, keys: &str, limit: Duration) -> anyhow::
     }
 }
 
-/// One command at a time creates or drops things in a database. `limit` names the deadline for people.
+/// Takes the lock that admits one command at a time to create or drop objects in a database. `limit` names the
+/// deadline in the error.
 pub async fn take_for_setup(client: &Client, deadline: Instant, limit: &str) -> anyhow::Result<()> {
     let Err(holder) = take(client, OF_SETUP, deadline).await? else {
         return Ok(());
@@ -81,19 +82,20 @@ pub async fn take_for_setup(client: &Client, deadline: Instant, limit: &str) -> 
     .into())
 }
 
-/// The command has changed all that it changes, and stays to watch.
+/// Releases the lock of [`take_for_setup`], for a command that has made its changes and only shows progress.
 pub async fn release_for_setup(client: &Client) -> anyhow::Result<()> {
     let text = format!("SELECT pg_catalog.pg_advisory_unlock({OF_SETUP})");
     client.batch_execute(&text).await.map_err(explain)
 }
 
-/// The two keys of the lock that a slot's reader holds, as SQL.
+/// Returns the two keys of the lock that a slot's reader holds, as SQL.
 pub fn of_slot(slot: &str) -> String {
     let slot = literal(slot);
     format!("pg_catalog.hashtext('walpost.slot'), pg_catalog.hashtext({slot})")
 }
 
-/// Gives one row, or none while no session has the lock with these two keys: the session, and whether its role is ours.
+/// Returns a query for the session that holds the lock with these two keys, and for whether its role is ours. The
+/// query has no row while the lock is free.
 pub fn holder(keys: &str) -> String {
     format!(
         "SELECT pg_catalog.format('pid %s (%s, role %s)', a.pid, a.application_name, a.usename) || CASE WHEN a.usename <> current_user THEN
@@ -105,7 +107,7 @@ pub fn holder(keys: &str) -> String {
     )
 }
 
-/// Who has the lock, and whether its role is ours.
+/// Returns a description of the lock's holder, and whether its role is ours.
 pub async fn read_holder<S: AsyncRead + AsyncWrite + Unpin>(
     connection: &mut ReplicationConnection<S>,
     keys: &str,

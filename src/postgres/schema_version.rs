@@ -8,7 +8,7 @@ use crate::{
     stop,
 };
 
-/// One entry a version: `MIGRATIONS[0]` makes version 1 out of nothing. An entry that was released
+/// Each version has one entry, and `MIGRATIONS[0]` creates version 1. An entry that was released
 /// never changes.
 pub const MIGRATIONS: &[&str] = &[
     include_str!("../../sql/migrations/01-schema.sql"),
@@ -29,7 +29,7 @@ const FROM_OLDER_6: &str = include_str!("../../sql/migrations/01-from-old-6.sql"
 /// Surrounds the `{statements}` that bring an existing schema to `{version}`.
 pub const UPGRADE: &str = include_str!("../../sql/templates/migration.sql");
 
-/// What this binary works with.
+/// The version that this binary works with.
 pub const VERSION: i32 = MIGRATIONS.len() as i32;
 
 /// The one released version of the older numbering, which had no column `readable_from`. [`version`]
@@ -55,7 +55,7 @@ pub fn name(version: i32) -> String {
     }
 }
 
-/// Whether [`migration`] leads from this version to ours, or it is ours.
+/// Returns whether [`migration`] leads from this version to ours, or it is ours.
 pub fn can_migrate(found: i32) -> bool {
     found == OLDER_6 || (0..=VERSION).contains(&found)
 }
