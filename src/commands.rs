@@ -1,4 +1,6 @@
-//! One module for each command: its flags, one call, and the printing.
+//! One module for each command: its flags, the call that does the work, and the printing.
+//!
+//! Most commands call the module of the same name in `tools/`. `docs/internals/architecture.md` lists them all.
 
 mod audit;
 mod check;
@@ -82,10 +84,7 @@ async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         Command::Audit(options) => audit::audit(&config, &env, &options).await,
         Command::Drain(options) => drain::drain(&config, &env, &options).await,
         Command::DeadLetters(options) => {
-            if shard.is_none() && options.consumer.is_none() {
-                shards::refuse_forgotten(&config, &env).await?;
-            }
-            dead_letters::dead_letters(&config, &env, &options).await
+            dead_letters::dead_letters(&config, &env, &options, shard.is_some()).await
         }
         Command::Replay(options) => replay::replay(&config, &env, &options).await,
         Command::Cleanup(options) => cleanup::cleanup(&config, &env, &options).await,

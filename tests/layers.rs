@@ -103,6 +103,13 @@ const LAYERS: [(&str, &[&str]); 4] = [
     (
         "tools",
         &[
+            "status",
+            "preview",
+            "cleanup",
+            "drain",
+            "resume",
+            "init",
+            "dead_letters",
             "debezium",
             "check",
             "recover",

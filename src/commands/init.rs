@@ -1,29 +1,23 @@
-//! `walpost init`.
+//! `walpost init`: turns the flags into options for [`crate::tools::init`], and prints its report or the SQL.
 
-mod consumers;
-mod report;
-
-use self::report::Initialised;
+use super::{
+    output::{Out, print},
+    progress::Progress,
+};
 use crate::{
-    base::{error::Exit, problem::warn_of},
+    base::error::Exit,
     cli,
-    commands::{
-        output::{Out, print},
-        progress::follow,
-    },
     config::Config,
     os::env::Env,
     postgres::{
-        admin::{
-            dump,
-            script::{self, Runner},
-        },
+        admin::script::{self, Runner},
         client::conninfo::ConnInfo,
         slot::facts::Names,
     },
+    stop,
     tools::{
-        check::{missing_shards, warn_of_shards},
-        slot::{self, Setup, plan::init::Options},
+        init,
+        slot::{Setup, follow_backfill, plan::init::Options},
     },
 };
 
@@ -35,7 +29,7 @@ pub async fn init(
     names_shard: bool,
 ) -> anyhow::Result<Exit> {
     if config.outbox.is_empty() {
-        return consumers::init(config, env, flags).await;
+        return init_for_consumers(config, env, flags).await;
     }
     let mut names = Names::of(config)?;
     names.failover |= flags.failover;
@@ -64,21 +58,40 @@ pub async fn init(
     )
     .await
     .inspect_err(|error| out.print_steps(error))?;
-    let mut report = slot::init(&setup, config, &options)
+    let report = init::init(&setup, config, &options)
         .await
         .inspect_err(|error| out.print_steps(error))?;
-    let facts = setup.facts().await?;
-    warn_of_shards(setup.client(), setup.names(), &facts).await;
-    report
-        .problems
-        .extend(missing_shards(setup.client(), setup.names(), &facts).await);
-    if let Some(warning) = dump::owner_warning(setup.client(), config).await? {
-        report.problems.push(warn_of(warning));
-    }
-    out.object(&Initialised::of(setup.names(), &facts, report))?;
+    out.object(&report)?;
     if flags.include_existing && !flags.detach {
-        follow(setup.client(), setup.names(), &setup.conninfo().user).await?;
+        follow_backfill(&setup, &mut None::<Progress>).await?;
     }
+    Ok(Exit::Done)
+}
+
+async fn init_for_consumers(config: &Config, env: &Env, flags: &cli::Init) -> anyhow::Result<Exit> {
+    let publisher_flags = [
+        ("--create-table", flags.create_table),
+        ("--accept-publication", flags.accept_publication),
+        ("--include-existing", flags.include_existing),
+        ("--force", flags.force),
+        ("--failover", flags.failover),
+        ("--from-slot", flags.from_slot.is_some()),
+    ];
+    if let Some((flag, _)) = publisher_flags.iter().find(|(_, is_set)| *is_set) {
+        return Err(stop!(
+            Exit::Usage,
+            "{flag} is for a table that is published, and the configuration has no `[[outbox]]`"
+        )
+        .into());
+    }
+    let info = ConnInfo::resolve(&config.postgres, env)?;
+    let out = Out::new(flags.json);
+    if flags.print_sql {
+        print(&script::for_consumers(&info, script_options(flags).runner))?;
+        return Ok(Exit::Done);
+    }
+    let report = init::consumers::init(config, &info, flags.timeout, out.say()).await?;
+    out.object(&report)?;
     Ok(Exit::Done)
 }
 

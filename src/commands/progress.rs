@@ -7,22 +7,12 @@ use std::{
 
 use anyhow::Context as _;
 use indicatif::{ProgressBar, ProgressStyle};
-use tokio_postgres::Client;
-use tracing::{info, warn};
+use tracing::info;
 
-use crate::{
-    postgres::{
-        admin::activity::has_publisher,
-        lock,
-        slot::{diagnosis::fit_to_run, facts::Names, query::query_facts},
-    },
-    tools::progress::ShowsProgress,
-};
+use crate::tools::progress::ShowsProgress;
 
 /// Between two lines about the progress, where there is no terminal.
 const REPORT_EVERY: Duration = Duration::from_secs(5);
-
-const POLL_EVERY: Duration = Duration::from_secs(1);
 
 /// Both on stderr.
 pub struct Progress {
@@ -34,11 +24,7 @@ pub struct Progress {
 }
 
 impl Progress {
-    pub fn new(total: u64) -> anyhow::Result<Progress> {
-        Progress::of(total, "rows", "publishing rows of the table")
-    }
-
-    pub fn of(total: u64, unit: &'static str, doing: &'static str) -> anyhow::Result<Progress> {
+    fn of(total: u64, unit: &'static str, doing: &'static str) -> anyhow::Result<Progress> {
         let style =
             format!("{{bar:40}} {{human_pos}}/{{human_len}} {unit}, {{per_sec}}, {{eta}} left");
         let style = ProgressStyle::with_template(&style).context("progress bar")?;
@@ -54,7 +40,7 @@ impl Progress {
         })
     }
 
-    pub fn report(&mut self, rows: u64) {
+    fn report(&mut self, rows: u64) {
         match &self.bar {
             Some(bar) => bar.set_position(rows),
             None if self.reported_at.elapsed() >= REPORT_EVERY => {
@@ -68,7 +54,7 @@ impl Progress {
         }
     }
 
-    pub fn end(self) {
+    fn end(self) {
         if let Some(bar) = self.bar {
             bar.finish_and_clear();
         }
@@ -91,49 +77,8 @@ impl ShowsProgress for Option<Progress> {
     fn end(&mut self) {
         self.take().into_iter().for_each(Progress::end);
     }
-}
 
-/// On a terminal, and while a publisher runs: shows how far it is with the rows that were just requested.
-/// May be interrupted; the publisher goes on.
-pub async fn follow(client: &Client, names: &Names, role: &str) -> anyhow::Result<()> {
-    if !io::stderr().is_terminal() {
-        return Ok(());
+    fn is_watched(&self) -> bool {
+        io::stderr().is_terminal()
     }
-    lock::release_for_setup(client).await?;
-    let mut progress: Option<Progress> = None;
-    let stop = loop {
-        let facts = query_facts(client, names, role).await?;
-        let Some(backfill) = facts.to_publish().filter(|_| !facts.state.is_absent()) else {
-            break None;
-        };
-        if !has_publisher(client, &names.slot).await? {
-            break None;
-        }
-        if let Err(stop) = fit_to_run(&facts, names) {
-            break Some(stop.to_string());
-        }
-        if let Some(halt) = facts.state.halt() {
-            break Some(halt.reason.clone());
-        }
-        // The publisher counts the rows of each table when it begins that table.
-        if let Some(left) = backfill.rows_left {
-            let total = backfill.rows_sent + left;
-            if let Some(outdated) = progress.take_if(|progress| progress.total != total) {
-                outdated.end();
-            }
-            let progress = match &mut progress {
-                Some(progress) => progress,
-                none => none.insert(Progress::new(total)?),
-            };
-            progress.report(backfill.rows_sent);
-        }
-        tokio::time::sleep(POLL_EVERY).await;
-    };
-    if let Some(progress) = progress {
-        progress.end();
-    }
-    if let Some(why) = stop {
-        warn!("the request is written, but the publisher has stopped: {why}");
-    }
-    Ok(())
 }

@@ -3,14 +3,14 @@
 use crate::{
     base::error::Exit,
     cli::{self, LostSince},
-    commands::{output::Out, progress::follow},
+    commands::{output::Out, progress::Progress},
     config::Config,
     os::env::Env,
     postgres::{client::conninfo::ConnInfo, slot::facts::Names},
     tools::{
         self,
         recover::{Options, decide::Choice},
-        slot::Setup,
+        slot::{Setup, follow_backfill},
     },
 };
 
@@ -48,7 +48,7 @@ pub async fn recover(config: &Config, env: &Env, flags: &cli::Recover) -> anyhow
         .inspect_err(|error| out.print_steps(error))?;
     out.object(&done)?;
     if done.is_requested() && !flags.detach {
-        follow(setup.client(), setup.names(), &setup.conninfo().user).await?;
+        follow_backfill(&setup, &mut None::<Progress>).await?;
     }
     Ok(Exit::Done)
 }

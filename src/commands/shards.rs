@@ -1,14 +1,10 @@
-//! Says that a command applies to one shard, or that it needs one.
+//! Says that a command applies to one shard, or that it needs all of them.
 
 use crate::{
     base::error::{Exit, Stop},
     cli::Command,
     config::Config,
-    os::env::{Env, Setting},
-    postgres::{
-        client::{conninfo::ConnInfo, sql},
-        slot::{facts::Names, health::only_as_shards, shards::slots_of_shards},
-    },
+    os::env::Setting,
     stop,
 };
 
@@ -45,19 +41,4 @@ pub fn announce(config: &Config, command: &Command) -> Result<(), Stop> {
         _ => {}
     }
     Ok(())
-}
-
-/// Refuses a command without a shard if its slot exists only as shards. It needs no right in schema
-/// `walpost`.
-pub async fn refuse_forgotten(config: &Config, env: &Env) -> anyhow::Result<()> {
-    let Ok(names) = Names::of(config) else {
-        return Ok(());
-    };
-    let info = ConnInfo::resolve(&config.postgres, env)?;
-    let client = sql::connect(&info, "walpost:shards").await?;
-    let shards = slots_of_shards(&client, &names.slot).await?;
-    match only_as_shards(&names.slot, shards.iter().map(String::as_str)) {
-        Some((what, fix)) => Err(stop!(Exit::Slot, "{what}: {fix}").into()),
-        None => Ok(()),
-    }
 }

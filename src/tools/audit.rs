@@ -15,6 +15,7 @@ pub(super) mod gather;
 // Public for the test that compares its verdicts with those of `tests/checker`.
 pub mod judge;
 pub(crate) mod report;
+mod run;
 mod table;
 
 pub(crate) use self::{
@@ -22,7 +23,8 @@ pub(crate) use self::{
     gather::{find::Limits, window::Window},
     judge::content::CONNECTOR_HEADERS,
     report::{answer::Answer, key::KeyAnswer, repair::Repair},
-    table::{Audit, Connections, Options, check_possible},
+    run::AuditRun,
+    table::Options,
 };
 pub use self::{
     gather::pass_rows::PassRows,

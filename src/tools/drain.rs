@@ -1,4 +1,6 @@
 //! `walpost drain`: waits until everything that was committed before is confirmed.
+//!
+//! The rules are in [`super::slot::plan::drain`], where the simulator runs them too.
 
 use std::time::Duration;
 
@@ -6,10 +8,9 @@ use serde::Serialize;
 use tokio::time::{Instant, sleep, timeout_at};
 use tokio_postgres::Client;
 
-use super::output::Out;
+use super::slot::plan::drain::{is_drained, may_wait};
 use crate::{
     base::error::Exit,
-    cli,
     config::Config,
     core::wal::position::Lsn,
     dead_letters::operator,
@@ -30,182 +31,153 @@ use crate::{
         },
     },
     stop,
-    tools::slot::plan::drain::{is_drained, may_wait},
 };
 
-const POLL_EVERY: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-/// What `--json` prints, when it is done and when the time is over.
+/// The state of the slot when it was drained, or when the time ran out. Its JSON is that of the command.
 #[derive(Serialize)]
-struct Drained<'a> {
-    slot: &'a str,
+pub struct Report {
+    pub slot: String,
     drained: bool,
-    /// The end of the WAL when the command began; later writes are not waited for.
-    target_lsn: Lsn,
+    /// The end of the WAL when the command began. It does not wait for later writes.
+    pub target_lsn: Lsn,
     confirmed_lsn: Option<Lsn>,
-    /// Bytes of WAL between the two.
+    /// The bytes of WAL between these two LSNs.
     remaining_bytes: u64,
-    /// `null` when no publisher answers at `http.listen`.
+    /// `null` if no publisher answers at `http.listen`.
     in_flight: Option<InFlight>,
-    /// Events that are confirmed but not published; `null` before all is confirmed, and without the
-    /// right to look.
-    open_dead_letters: Option<i64>,
+    /// The events that are confirmed but not published. `null` until the slot is drained, and without
+    /// the right to count them.
+    pub open_dead_letters: Option<i64>,
+    /// Why the slot is not drained.
+    #[serde(skip)]
+    pub obstacle: Option<String>,
 }
 
-pub async fn drain(config: &Config, env: &Env, options: &cli::Drain) -> anyhow::Result<Exit> {
-    let deadline = Instant::now() + options.timeout;
+/// Waits for at most `timeout`. Fails if waiting cannot help, or if the slot could not be read even once.
+pub async fn drain(config: &Config, env: &Env, timeout: Duration) -> anyhow::Result<Report> {
+    let deadline = Instant::now() + timeout;
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
-    // What was seen last, also when the time ends in the middle of a look.
-    let mut seen = None;
-    let waiting = wait(&names, &info, &config.http.listen, &mut seen);
+    // The last observation lives outside the future, which the deadline can drop in the middle of a poll.
+    let mut last = None;
+    let waiting = wait_until_drained(&names, &info, &config.http.listen, &mut last);
     let drained = match timeout_at(deadline, waiting).await {
         Ok(ended) => ended.map(|()| true)?,
         Err(_) => false,
     };
-    let Some((target, seen)) = seen else {
-        let slot = &names.slot;
-        let within = options.timeout;
+    let slot = names.slot;
+    let Some((target, observation)) = last else {
         return Err(stop!(
             Exit::Grace,
-            "the state of slot {slot} could not be read within {within:?}"
+            "the state of slot {slot} could not be read within {timeout:?}"
         )
         .into());
     };
-    let out = Out::new(options.json);
-    out.object(&Drained {
-        slot: &names.slot,
+    Ok(Report {
+        slot,
         drained,
         target_lsn: target,
-        confirmed_lsn: seen.confirmed(),
-        remaining_bytes: seen.left(target),
-        in_flight: seen.publisher.as_ref().and_then(|p| p.in_flight.clone()),
-        open_dead_letters: seen.letters,
-    })?;
-    if !drained {
-        let missing = match seen.left(target) {
-            _ if seen.facts.to_publish().is_some() => {
-                "rows of the table are still to be published".into()
-            }
-            0 => format!(
-                "it has passed {target}, but only a running `walpost run` can tell who confirmed that"
-            ),
-            bytes => format!("{bytes} bytes of WAL up to {target} are not confirmed"),
-        };
-        return Err(stop!(
-            Exit::Grace,
-            "slot {} is not drained after {:?}: {missing}{}. `walpost status` shows the progress",
-            names.slot,
-            options.timeout,
-            seen.trouble()
-        )
-        .into());
-    }
-    out.print_line(&format!(
-        "slot {} is drained: everything committed up to {target} is confirmed",
-        names.slot
-    ))?;
-    if let Some(count @ 1..) = seen.letters {
-        let are = if count == 1 {
-            "is a dead letter"
-        } else {
-            "are dead letters"
-        };
-        out.print_line(&format!(
-            "{count} of its events {are} and not published: see `walpost dead-letters list`. Dead letters stay in walpost.dead_letter, \
-             also after `walpost uninstall`, an upgrade and `walpost init`"
-        ))?;
-    }
-    Ok(Exit::Done)
+        confirmed_lsn: observation.confirmed(),
+        remaining_bytes: observation.remaining_bytes(target),
+        in_flight: observation
+            .publisher
+            .as_ref()
+            .and_then(|it| it.in_flight.clone()),
+        open_dead_letters: observation.open_dead_letters,
+        obstacle: (!drained)
+            .then(|| observation.describe_remainder(target) + &observation.describe_cause()),
+    })
 }
 
-/// Ends when nothing is left.
-async fn wait(
+/// Polls the slot until it is drained. It keeps the target and each observation in `last`.
+async fn wait_until_drained(
     names: &Names,
     info: &ConnInfo,
     listen: &str,
-    last: &mut Option<(Lsn, Seen)>,
+    last: &mut Option<(Lsn, Observation)>,
 ) -> anyhow::Result<()> {
-    let drain = Drain {
+    let observer = SlotObserver {
         names,
         listen,
         info,
         client: sql::connect(info, "walpost:drain").await?,
     };
-    let target = drain.begin().await?;
+    let target = observer.fix_target().await?;
     loop {
-        let mut seen = drain.observe().await?;
-        if is_drained(&seen.facts, names, target).is_err() {
+        let mut observation = observer.observe().await?;
+        if is_drained(&observation.facts, names, target).is_err() {
             // The slot is read a moment later than the reserve, and a publisher may have raised both in between.
-            seen = drain.observe().await?;
+            observation = observer.observe().await?;
         }
-        let done = is_drained(&seen.facts, names, target)?;
+        let done = is_drained(&observation.facts, names, target)?;
         if done {
-            let letters = operator::open_of(&drain.client, &names.slot).await;
-            seen.letters = letters.map_err(explain)?;
+            let count = operator::open_of(&observer.client, &names.slot).await;
+            observation.open_dead_letters = count.map_err(explain)?;
         }
-        *last = Some((target, seen));
+        *last = Some((target, observation));
         if done {
             return Ok(());
         }
-        sleep(POLL_EVERY).await;
+        sleep(POLL_INTERVAL).await;
     }
 }
 
-struct Drain<'a> {
+struct SlotObserver<'a> {
     names: &'a Names,
     listen: &'a str,
     info: &'a ConnInfo,
     client: Client,
 }
 
-/// One look at the slot and its publisher.
-struct Seen {
+/// The state of the slot and its publisher at one poll.
+struct Observation {
     facts: SlotFacts,
     publisher: Option<PublisherPart>,
-    /// A publisher is connected. It does not read the slot while it publishes rows of the table.
+    /// A publisher is connected. It does not read the slot during a backfill.
     has_session: bool,
-    /// Events in open dead letters, counted once nothing else is left.
-    letters: Option<i64>,
+    /// The events in open dead letters. They are counted once the slot is drained.
+    open_dead_letters: Option<i64>,
 }
 
-impl Drain<'_> {
-    /// Where the WAL ends now. Taken once: on a server where anything at all goes on, a target that
-    /// moves along would never be reached.
-    async fn begin(&self) -> anyhow::Result<Lsn> {
-        let mut seen = self.observe().await?;
-        if seen.facts.former_timeline().is_some() && seen.facts.holder.is_none() {
-            History::complete_or_warn(self.info, &mut seen.facts).await;
-            unmoved(&seen.facts, self.names)?;
+impl SlotObserver<'_> {
+    /// Returns the current end of the WAL, or fails if no publisher runs. The target is fixed once,
+    /// because a busy server would never let the slot reach a moving one.
+    async fn fix_target(&self) -> anyhow::Result<Lsn> {
+        let mut observation = self.observe().await?;
+        if observation.facts.former_timeline().is_some() && observation.facts.holder.is_none() {
+            History::complete_or_warn(self.info, &mut observation.facts).await;
+            unmoved(&observation.facts, self.names)?;
         }
-        if seen.is_idle() {
+        if observation.is_idle() {
             return Err(stop!(
                 Exit::Error,
                 "no publisher reads slot {}, which is at {}, {} bytes behind; start `walpost run`, then drain",
                 self.names.slot,
-                seen.confirmed().unwrap_or(Lsn::ZERO),
-                seen.facts.confirmed_lag_bytes().unwrap_or(0)
+                observation.confirmed().unwrap_or(Lsn::ZERO),
+                observation.facts.confirmed_lag_bytes().unwrap_or(0)
             )
             .into());
         }
         slot_position::after_all_commits(&self.client, &self.names.slot).await
     }
 
-    async fn observe(&self) -> anyhow::Result<Seen> {
+    async fn observe(&self) -> anyhow::Result<Observation> {
         let facts = query_facts(&self.client, self.names, &self.info.user).await?;
         may_wait(&facts, self.names)?;
         let publisher = publisher(self.listen, self.names, &facts).await;
-        Ok(Seen {
+        Ok(Observation {
             facts,
             publisher,
             has_session: has_publisher(&self.client, &self.names.slot).await?,
-            letters: None,
+            open_dead_letters: None,
         })
     }
 }
 
-impl Seen {
-    /// No publisher reads the slot, and none is about to read it again.
+impl Observation {
+    /// Returns whether no publisher reads the slot, and none is about to read it again.
     fn is_idle(&self) -> bool {
         let active = self.facts.slot.as_ref().is_some_and(|slot| slot.active);
         !active && !self.has_session && self.publisher.is_none()
@@ -215,14 +187,27 @@ impl Seen {
         self.facts.slot.as_ref()?.confirmed_flush_lsn
     }
 
-    /// Bytes of WAL that are still to be confirmed.
-    fn left(&self, target: Lsn) -> u64 {
+    /// Returns the bytes of WAL that are still to be confirmed.
+    fn remaining_bytes(&self, target: Lsn) -> u64 {
         let confirmed = self.confirmed().unwrap_or(Lsn::ZERO);
         target.bytes().saturating_sub(confirmed.bytes())
     }
 
+    /// Describes what still keeps the slot from being drained.
+    fn describe_remainder(&self, target: Lsn) -> String {
+        match self.remaining_bytes(target) {
+            _ if self.facts.to_publish().is_some() => {
+                "rows of the table are still to be published".into()
+            }
+            0 => format!(
+                "it has passed {target}, but only a running `walpost run` can tell who confirmed that"
+            ),
+            bytes => format!("{bytes} bytes of WAL up to {target} are not confirmed"),
+        }
+    }
+
     /// Describes what holds the slot back now, for the end of a sentence.
-    fn trouble(&self) -> String {
+    fn describe_cause(&self) -> String {
         if self.is_idle() {
             return ", and no publisher reads the slot".into();
         }
@@ -257,16 +242,16 @@ mod tests {
         postgres::slot::facts::tests::good,
     };
 
-    fn trouble(state: Option<&State>) -> String {
+    fn describe_cause(state: Option<&State>) -> String {
         let mut facts = good();
         facts["standbys"] = json!({"pg2": "0/1"});
-        let seen = Seen {
+        let observation = Observation {
             facts: serde_json::from_value(facts).unwrap(),
             publisher: state.map(|it| PublisherPart::of(&it.lock(), Duration::from_secs(60))),
             has_session: true,
-            letters: None,
+            open_dead_letters: None,
         };
-        seen.trouble()
+        observation.describe_cause()
     }
 
     #[test]
@@ -274,9 +259,9 @@ mod tests {
         let state = State::default();
         state.lock().stream = Some(Streaming::begin(std::time::Instant::now()));
         state.set_role(Role::Publisher, Some("too many connections".into()));
-        assert!(trouble(Some(&state)).ends_with("too many connections"));
+        assert!(describe_cause(Some(&state)).ends_with("too many connections"));
         state.set_role(Role::Publisher, None);
-        assert_eq!(trouble(Some(&state)), ", 0 rows are in flight");
+        assert_eq!(describe_cause(Some(&state)), ", 0 rows are in flight");
     }
 
     #[test]
@@ -284,7 +269,9 @@ mod tests {
         let standby = State::default();
         standby.set_role(Role::Standby, None);
         for state in [None, Some(&standby)] {
-            assert!(trouble(state).starts_with("; the standby of physical slot pg2 has flushed"));
+            assert!(
+                describe_cause(state).starts_with("; the standby of physical slot pg2 has flushed")
+            );
         }
     }
 }

@@ -1,25 +1,35 @@
-//! `walpost preview`: the records that would be published next, from a temporary copy of the slot.
+//! `walpost preview`: the records that rows would become. It publishes nothing, and moves no slot.
+//!
+//! | flag | the rows come from | start at |
+//! |---|---|---|
+//! | None | A temporary copy of the slot | [`Preview::read_slot`] |
+//! | `--follow` | A new temporary slot | [`follow`] |
+//! | `--from-table` | The outbox tables | [`table`] |
+//!
+//! [`stream`] reads either slot, and [`line`](mod@line) formats each record. The records can be
+//! too many for a report, so they go to an [`Output`] while they are read.
 
 mod follow;
 mod line;
-mod printer;
+mod stream;
 mod table;
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
-use anyhow::ensure;
 use tracing::{info, warn};
 
-use self::{line::Lines, printer::Printer};
+use self::stream::RecordStream;
+pub use self::{
+    follow::{FollowReport, Interruption},
+    stream::Output,
+};
+use super::{slot::Say, slot_copy::SlotCopy};
 use crate::{
     base::error::{Exit, Stop},
-    cli,
     config::Config,
-    core::{record::row::Origin, wal::position::Lsn},
     os::env::Env,
     postgres::{
         client::{conninfo::ConnInfo, sql},
-        replication::stream::StreamMessage,
         slot::{
             diagnosis::fit_to_run,
             facts::{Names, SlotFacts},
@@ -28,167 +38,91 @@ use crate::{
         },
     },
     stop,
-    tools::slot_copy::{Row, SlotCopy, ticks},
 };
 
 const APPLICATION: &str = "walpost:preview";
 
-pub async fn preview(config: &Config, env: &Env, options: &cli::Preview) -> anyhow::Result<Exit> {
-    let names = Names::of(config)?;
-    let info = ConnInfo::resolve(&config.postgres, env)?;
-    if options.follow {
-        follow::follow(config, &info, &names, options).await?;
-        return Ok(Exit::Done);
-    }
-    let client = sql::connect(&info, APPLICATION).await?;
-    if options.from_table {
-        table::from_table(config, &info, &names, &client, options.limit).await?;
-        return Ok(Exit::Done);
-    }
-    let mut facts = query_facts(&client, &names, &info.user).await?;
-    History::complete_or_warn(&info, &mut facts).await;
-    on_primary(&facts)?;
-    for warning in fit_to_run(&facts, &names)? {
-        warn!("{warning}");
-    }
-    if let Some(first) = facts.to_publish() {
-        info!(
-            "`walpost run` first publishes rows of {}, which `walpost preview --from-table` shows",
-            first.outbox
-        );
-    }
-
-    let mut copy = SlotCopy::open(config, (&info, &client), (&names, &facts), APPLICATION).await?;
-    // The copy begins before it. What commits later belongs to the next preview.
-    let target = copy.end_of_wal().await?;
-    let mut preview = Preview::new(config, Printer::start(), options.limit);
-    preview.read(&mut copy, Some(target)).await?;
-    // The copy goes with its connection; the reader of the output may be slow.
-    drop(copy);
-    let is_empty = preview.printed() == 0;
-    preview.finish().await?;
-    if is_empty {
-        info!("no event waits in slot {}", names.slot);
-    }
-    Ok(Exit::Done)
+pub struct Preview<'a> {
+    config: &'a Config,
+    names: Names,
+    info: ConnInfo,
+    /// The most records to read. With [`Preview::read_tables`] it applies to each table.
+    limit: Option<u64>,
 }
 
-fn on_primary(facts: &SlotFacts) -> Result<(), Stop> {
+/// The result of [`Preview::read_slot`].
+pub struct SlotReport {
+    pub slot: String,
+    pub records: u64,
+}
+
+impl<'a> Preview<'a> {
+    pub fn new(config: &'a Config, env: &Env, limit: Option<u64>) -> anyhow::Result<Self> {
+        Ok(Preview {
+            config,
+            names: Names::of(config)?,
+            info: ConnInfo::resolve(&config.postgres, env)?,
+            limit,
+        })
+    }
+
+    /// Writes the records that wait in the slot now.
+    pub async fn read_slot(&self, output: impl Output) -> anyhow::Result<SlotReport> {
+        let Preview {
+            config,
+            names,
+            info,
+            ..
+        } = self;
+        let client = sql::connect(info, APPLICATION).await?;
+        let mut facts = query_facts(&client, names, &info.user).await?;
+        History::complete_or_warn(info, &mut facts).await;
+        check_primary(&facts)?;
+        for warning in fit_to_run(&facts, names)? {
+            warn!("{warning}");
+        }
+        if let Some(first) = facts.to_publish() {
+            info!(
+                "`walpost run` first publishes rows of {}, which `walpost preview --from-table` shows",
+                first.outbox
+            );
+        }
+
+        let mut copy =
+            SlotCopy::open(config, (info, &client), (names, &facts), APPLICATION).await?;
+        // The copy begins before this LSN. What commits later belongs to the next preview.
+        let target = copy.end_of_wal().await?;
+        let mut stream = RecordStream::new(config, output, self.limit);
+        stream.read(&mut copy, Some(target)).await?;
+        // The reader of the output may be slow, and the copy retains WAL until its connection ends.
+        drop(copy);
+        let records = stream.records();
+        stream.finish().await?;
+        Ok(SlotReport {
+            slot: names.slot.clone(),
+            records,
+        })
+    }
+
+    /// Writes records as they commit, until the limit, a signal or the timeout.
+    pub async fn follow(
+        &self,
+        timeout: Option<Duration>,
+        output: impl Output,
+    ) -> anyhow::Result<FollowReport> {
+        follow::follow(self, timeout, output).await
+    }
+
+    /// Prints the records of each table's newest rows.
+    pub async fn read_tables(&self, print: Say) -> anyhow::Result<()> {
+        table::read_newest_rows(self, print).await
+    }
+}
+
+fn check_primary(facts: &SlotFacts) -> Result<(), Stop> {
     if facts.server.in_recovery {
         let text = "the server is a standby: run `walpost preview` against the primary";
         return Err(stop!(Exit::Error, "{text}"));
     }
     Ok(())
-}
-
-struct Preview {
-    lines: Lines,
-    printer: Printer,
-    limit: u64,
-    printed: u64,
-    /// A reader of the output that gets no further for so long is given up: the server keeps its log for
-    /// the copy meanwhile.
-    patience: Duration,
-    /// It was given up.
-    is_cut: bool,
-}
-
-impl Preview {
-    fn new(config: &Config, printer: Printer, limit: Option<u64>) -> Preview {
-        Preview {
-            lines: Lines::new(config),
-            printer,
-            limit: limit.unwrap_or(u64::MAX),
-            printed: 0,
-            patience: config.postgres.receive_timeout,
-            is_cut: false,
-        }
-    }
-
-    fn printed(&self) -> u64 {
-        self.printed
-    }
-
-    /// Prints the records that were committed before `target`, or without one all that come.
-    async fn read(&mut self, copy: &mut SlotCopy<'_>, target: Option<Lsn>) -> anyhow::Result<()> {
-        let mut ask = ticks();
-        let (mut moved, mut read) = (Instant::now(), Instant::now());
-        while self.printed < self.limit && !target.is_some_and(|target| copy.is_past(target)) {
-            let has_room = self.printer.has_room();
-            if has_room {
-                read = Instant::now();
-            }
-            tokio::select! {
-                biased;
-                printed = self.printer.print() => {
-                    read = Instant::now();
-                    if !printed {
-                        break;
-                    }
-                }
-                _ = ask.tick() => {
-                    copy.ask();
-                    self.is_cut = read.elapsed() >= self.patience;
-                    if self.is_cut {
-                        break;
-                    }
-                    if !has_room {
-                        moved = Instant::now();
-                    }
-                    match target {
-                        Some(target) => copy.ensure_progress(moved, target)?,
-                        None => ensure!(
-                            moved.elapsed() < self.patience,
-                            "no answer from PostgreSQL for {} s on the replication connection",
-                            self.patience.as_secs()
-                        ),
-                    }
-                }
-                event = copy.next(has_room) => {
-                    // Without a target the server may be idle, so any answer counts.
-                    if self.on_event(copy, event?).await? || target.is_none() {
-                        moved = Instant::now();
-                    }
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Prints the rest.
-    async fn finish(self) -> anyhow::Result<()> {
-        let is_read = self.printer.end().await?;
-        if self.is_cut && is_read {
-            return Err(stop!(
-                Exit::Grace,
-                "the output is incomplete: it was not read for {} s, while the server retained WAL for it. Write it to a file (`walpost preview > \
-                 records.jsonl`), or limit it with `--limit N`",
-                self.patience.as_secs()
-            )
-            .into());
-        }
-        Ok(())
-    }
-
-    /// `true`: the server got further.
-    async fn on_event(
-        &mut self,
-        copy: &mut SlotCopy<'_>,
-        event: StreamMessage,
-    ) -> anyhow::Result<bool> {
-        let mut loaded = Ok(());
-        let print = |row: Row<'_>| {
-            loaded = self.lines.load_schemas(row.shape, row.tuple);
-            if loaded.is_err() {
-                return;
-            }
-            self.printed += 1;
-            let (to, place) = (self.printer.line(), (Origin::Stream, row.position));
-            self.lines
-                .row(row.shape, row.tuple, place, row.committed_at, to);
-            to.push(b'\n');
-        };
-        let has_moved = copy.on_message(event, print).await?;
-        loaded.map(|()| has_moved)
-    }
 }

@@ -8,4 +8,7 @@ pub trait ShowsProgress {
 
     /// Ends the step, so that other output can follow.
     fn end(&mut self);
+
+    /// Returns whether a person watches, for whom a tool may wait longer than for a script.
+    fn is_watched(&self) -> bool;
 }

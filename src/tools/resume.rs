@@ -1,23 +1,27 @@
-//! `walpost resume`: shows why the publisher stands still, and lets it go on.
-
-use serde_json::json;
+//! `walpost resume`: lifts the halt that a failed event has caused, so that the publisher continues.
 
 use crate::{
-    base::error::Exit,
-    cli,
-    commands::output::Out,
+    base::error::Stop,
     config::Config,
     os::env::Env,
     postgres::{
         client::{conninfo::ConnInfo, sql},
         slot::{
-            diagnosis::fit_to_run, facts::Names, health::initialised, query::query_facts,
-            store::SlotStore, timeline::History,
+            diagnosis::fit_to_run, facts::Names, halt::Halt, health::initialised,
+            query::query_facts, store::SlotStore, timeline::History,
         },
     },
 };
 
-pub async fn resume(config: &Config, env: &Env, options: &cli::Resume) -> anyhow::Result<Exit> {
+pub struct Report {
+    pub slot: String,
+    /// The halt that was lifted, if there was one.
+    pub halt: Option<Halt>,
+    /// A failure of the slot or its publication, which still stops the publisher.
+    pub obstacle: Option<Stop>,
+}
+
+pub async fn resume(config: &Config, env: &Env) -> anyhow::Result<Report> {
     let names = Names::of(config)?;
     let info = ConnInfo::resolve(&config.postgres, env)?;
     let client = sql::connect(&info, "walpost:resume").await?;
@@ -25,22 +29,9 @@ pub async fn resume(config: &Config, env: &Env, options: &cli::Resume) -> anyhow
     History::complete_or_warn(&info, &mut facts).await;
     initialised(&facts, &names)?;
     let halt = SlotStore::new(&client, &names.slot).lift_halt().await?;
-    let (out, slot) = (Out::new(options.json), &names.slot);
-    match &halt {
-        None => out.print_line(&format!("slot {slot}: the publisher was not stopped by an event; nothing to resume"))?,
-        Some(halt) => out.print_line(&format!(
-            "slot {slot}: stopped since {}: {}\nIt goes on now: a running `walpost run` within seconds, otherwise its next start",
-            halt.at, halt.reason
-        ))?,
-    }
-    if let Err(stop) = fit_to_run(&facts, &names) {
-        tracing::warn!("the publisher cannot go on yet: {stop}");
-    }
-    out.object(&json!({
-        "slot": slot,
-        "resumed": halt.is_some(),
-        "stopped_at": halt.as_ref().map(|halt| halt.at),
-        "reason": halt.as_ref().map(|halt| &halt.reason),
-    }))?;
-    Ok(Exit::Done)
+    Ok(Report {
+        obstacle: fit_to_run(&facts, &names).err(),
+        slot: names.slot,
+        halt,
+    })
 }

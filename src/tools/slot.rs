@@ -4,6 +4,7 @@
 //! says that, and only then changes anything. The simulator runs the same plans.
 
 pub(super) mod apply;
+mod follow_backfill;
 mod from_slot;
 mod init;
 mod new_publication;
@@ -15,6 +16,7 @@ pub(super) mod survey;
 mod uninstall;
 mod unsent;
 
+pub(crate) use self::follow_backfill::follow_backfill;
 pub use self::{
     init::{Report, init},
     setup::{Setup, can_create_slot, check_server, warn_all},

@@ -1,12 +1,10 @@
-//! `walpost dead-letters replay`, `ignore` and `resend`: asks, acts, waits and prints.
+//! `walpost dead-letters replay`, `ignore` and `resend`: asks for confirmation, and prints the result.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::BTreeMap,
     io::{self, IsTerminal as _},
-    mem,
 };
 
-use super::wait::{wait_for_held, wait_for_outcomes};
 use crate::{
     base::{command_line::walpost, error::Exit},
     commands::{
@@ -14,11 +12,11 @@ use crate::{
         progress::Progress,
     },
     dead_letters::operator::{
-        Action, Candidate, DeadLetter, DeadLetterOwner, Done, Operator, Outcome, Refusal, Report,
-        Request, describe_failure, held_behind, is_read, perform, plan,
+        Action, Candidate, DeadLetter, DeadLetterOwner, Done, Operator, Report, Request,
     },
     os::terminal::{one_line, quantity},
     stop,
+    tools::dead_letters::act::{self, ActionReport},
 };
 
 /// `asks`: on a terminal, events that never failed need a confirmation.
@@ -28,70 +26,36 @@ pub(super) async fn act(
     json: bool,
     asks: bool,
 ) -> anyhow::Result<Exit> {
-    let plan = plan(operator, request).await?;
-    if asks && plan.report.rejection.is_none() {
-        confirm(&plan.candidates)?;
+    let mut progress: Option<Progress> = None;
+    let confirm = |candidates: &[Candidate]| if asks { confirm(candidates) } else { Ok(()) };
+    let acted = act::act(operator, request, confirm, &mut progress).await?;
+    if !json {
+        for done in &acted.report.done {
+            print_change(done, &request.action, &acted)?;
+        }
     }
-    let ids = Vec::from_iter(plan.candidates.iter().map(|it| it.id));
-    let mut behind = HashMap::new();
-    if matches!(request.action, Action::Replay) {
-        behind = held_behind(operator, &ids).await?;
-    }
-    let mut progress = Progress::of(ids.len() as u64, "dead letters", "changing dead letters")?;
-    let mut report = perform(operator, request, plan, |tried| progress.report(tried)).await?;
-    progress.end();
+    let released = acted.wait_for_released(operator, &mut progress).await?;
+    finish(&acted.report, released, Out::new(json))
+}
 
-    let owner = &report.owner.clone();
-    let operator = Operator { owner, ..operator };
-    let is_queued = |it: &&Done| matches!(it.status.as_str(), "replaying" | "held");
-    let queued = Vec::from_iter(report.done.iter().filter(is_queued).map(|it| it.id));
-    let is_read = !queued.is_empty() && is_read(operator).await?;
-    let outcomes = wait_for_outcomes(operator, if is_read { &queued } else { &[] }).await?;
-    for mut done in mem::take(&mut report.done) {
-        let id = done.id;
-        let letter = outcomes.get(&id);
-        if let Some(letter) = letter {
-            if matches!(letter.outcome(), Outcome::Failed | Outcome::AwaitsVersion) {
-                let mut error = describe_failure(operator, letter);
-                if let Some(original) = done.resend_of {
-                    error = format!("dead letter {original}: {error}");
-                }
-                report
-                    .refused
-                    .push(Refusal::new(Some(id), done.event_id, error));
-                continue;
-            }
-            done.status = letter.status.name().into();
-            done.stale = letter.outcome() == Outcome::Stale;
-        } else if done.status == "held" {
-            // A resend that was held at first may have been released since.
-            done.status = "replaying".into();
+fn print_change(done: &Done, action: &Action, acted: &ActionReport) -> anyhow::Result<()> {
+    let id = done.id;
+    let owner = &acted.report.owner;
+    let subject = match done.resend_of {
+        Some(original) => {
+            format!("resend of dead letter {original} (stored as dead letter {id})")
         }
-        if !json {
-            let subject = match done.resend_of {
-                Some(original) => {
-                    format!("resend of dead letter {original} (stored as dead letter {id})")
-                }
-                None if matches!(request.action, Action::Resend(_)) => {
-                    format!("resend (stored as dead letter {id})")
-                }
-                None => format!("dead letter {id}"),
-            };
-            let text = describe(owner, &done, letter, behind.get(&id), is_read);
-            let event = done.event_id.as_deref().unwrap_or("without an id");
-            print(&one_line(&format!(
-                "{subject}: {text} ({owner}, event {event})"
-            )))?;
+        None if matches!(action, Action::Resend(_)) => {
+            format!("resend (stored as dead letter {id})")
         }
-        report.done.push(done);
-    }
-    behind.retain(|id, _| {
-        outcomes
-            .get(id)
-            .is_some_and(|it| matches!(it.outcome(), Outcome::Delivered | Outcome::Stale))
-    });
-    let released = wait_for_held(operator, &behind).await?;
-    finish(&report, released, Out::new(json))
+        None => format!("dead letter {id}"),
+    };
+    let held = acted.held_behind.get(&id);
+    let text = describe(owner, done, acted.outcomes.get(&id), held, acted.is_read);
+    let event = done.event_id.as_deref().unwrap_or("without an id");
+    print(&one_line(&format!(
+        "{subject}: {text} ({owner}, event {event})"
+    )))
 }
 
 fn confirm(letters: &[Candidate]) -> anyhow::Result<()> {

@@ -1,7 +1,7 @@
 //! `walpost dead-letters list`.
 
 use std::{
-    collections::{BTreeMap, BTreeSet},
+    collections::BTreeSet,
     io::{self, Write},
 };
 
@@ -13,14 +13,11 @@ use crate::{
     base::error::Exit,
     cli::dead_letters::List,
     commands::output::{TO_STDOUT, print},
-    core::dead_letter::state::{Change, Status},
     dead_letters::operator::{DeadLetter, Operator, Outcome, Pages, Selection},
     os::terminal::{one_line, shown},
     stop,
+    tools::dead_letters::list::read_open_first,
 };
-
-/// A table for people ends after this many unless more is asked for.
-const SHORT: u64 = 100;
 
 pub(super) async fn list(
     operator: Operator<'_>,
@@ -52,41 +49,6 @@ pub(super) async fn list(
     }
     let ids = Vec::from_iter(unseen.iter().map(i64::to_string)).join(", ");
     Err(stop!(Exit::Error, "{} has no dead letter {ids}", operator.owner).into())
-}
-
-/// Reads the selection by id, and leaves out closed dead letters first if it is limited. A short
-/// list also prefers failed ones, because one of them can hold thousands.
-async fn read_open_first(
-    operator: Operator<'_>,
-    mut selection: Selection,
-    is_short: bool,
-) -> anyhow::Result<BTreeMap<i64, DeadLetter>> {
-    let most = selection.limit.or(is_short.then_some(SHORT));
-    // One more shows whether that is all.
-    selection.limit = most.map(|most| most.saturating_add(1));
-    // Each pass includes the earlier ones, so that a change of status hides no dead letter.
-    let passes: &[fn(&Status) -> bool] =
-        &[|it| it.allows(Change::Replay), |it| it.is_open(), |_| true];
-    let skipped = usize::from(!is_short) + usize::from(most.is_none());
-    let mut letters = BTreeMap::new();
-    for is_wanted in &passes[skipped..] {
-        let mut pass = selection.clone();
-        let statuses = pass.statuses.get_or_insert(Status::ALL.to_vec());
-        statuses.retain(is_wanted);
-        let mut pages = Pages::new(pass, false);
-        while let Some(page) = pages.next(operator).await? {
-            for letter in page.into_iter().map(|it| it.letter) {
-                if most == Some(letters.len() as u64) && !letters.contains_key(&letter.id) {
-                    if is_short {
-                        tracing::info!("only {SHORT} are listed; use --all or --limit for more");
-                    }
-                    return Ok(letters);
-                }
-                letters.insert(letter.id, letter);
-            }
-        }
-    }
-    Ok(letters)
 }
 
 fn table(mut letters: Vec<DeadLetter>) -> String {

@@ -3,71 +3,42 @@
 mod act;
 mod list;
 mod show;
-mod wait;
 
 use crate::{
     base::error::Exit,
     cli::dead_letters::{DeadLetters, Selectors, Verb},
     commands::output::Out,
     config::Config,
-    consume::source::topic_set::TopicSet,
     dead_letters::operator::{
-        Action, DeadLetterOwner, LOCK_TIMEOUT, Operator, ReplayReach, Request, ResendOptions,
-        Scope, Selection, prepare, warn_of_other_owners,
+        Action, Operator, ReplayReach, Request, ResendOptions, Scope, Selection,
+        warn_of_other_owners,
     },
     os::env::Env,
-    postgres::client::{conninfo::ConnInfo, sql},
-    stop,
-    tools::replay_guard::RESEND_GUARD,
+    tools::{
+        dead_letters::{OwnerConnection, OwnerOptions, refuse_forgotten_shard},
+        replay_guard::RESEND_GUARD,
+    },
 };
 
+/// `names_shard`: the configuration says which shard is meant, or that none is.
 pub async fn dead_letters(
     config: &Config,
     env: &Env,
     options: &DeadLetters,
+    names_shard: bool,
 ) -> anyhow::Result<Exit> {
+    if !names_shard && options.consumer.is_none() {
+        refuse_forgotten_shard(config, env).await?;
+    }
     if let Some(selectors) = options.verb.selectors() {
         Out::new(options.verb.prints_json()).print_time_range(selectors.since, selectors.until)?;
     }
-    let info = ConnInfo::resolve(&config.postgres, env)?;
-    let client = sql::connect(&info, "walpost:dead-letters").await?;
-    // Without an outbox there is no publisher, and its empty list would hide the consumers' dead letters.
-    let is_for_consumers = config.outbox.is_empty()
-        && !config.consumer.is_empty()
-        && !matches!(options.verb, Verb::Resend(_));
-    let owner = match &options.consumer {
-        Some(name) => DeadLetterOwner::Consumer(TopicSet::one_topic(config, Some(name))?.name),
-        None if is_for_consumers => match config.consumer.as_slice() {
-            [only] if only.has_several_topics() => {
-                DeadLetterOwner::Consumer(TopicSet::one_topic(config, None)?.name)
-            }
-            [only] => DeadLetterOwner::Consumer(only.name.clone()),
-            several => {
-                let names: Vec<_> = several.iter().map(|one| one.name.as_str()).collect();
-                let names = names.join(", ");
-                let why = format!("name the consumer with --consumer: {names}");
-                return Err(stop!(Exit::Usage, "{why}").into());
-            }
-        },
-        None => DeadLetterOwner::Slot(config.postgres.slot.clone()),
+    let owner = OwnerOptions {
+        consumer: options.consumer.as_deref(),
+        is_resend: matches!(options.verb, Verb::Resend(_)),
     };
-    if owner.consumer().is_some() && matches!(options.verb, Verb::Resend(_)) {
-        let why = "a consumer has no resend: use replay. The publisher's dead letters have numbers of their own";
-        return Err(stop!(Exit::Usage, "{why}").into());
-    }
-    prepare(&client, &info, &config.postgres.slot).await?;
-    if let Some(name) = owner.consumer()
-        && let Ok(consumer) = TopicSet::one_topic(config, Some(name))
-    {
-        // A change waits for the partition's transaction, in which several calls can reach the timeout.
-        sql::set_lock_timeout(&client, LOCK_TIMEOUT + 3 * consumer.timeout).await?;
-    }
-    let operator = Operator {
-        client: &client,
-        info: &info,
-        config,
-        owner: &owner,
-    };
+    let connection = OwnerConnection::open(config, env, owner).await?;
+    let operator = connection.operator();
     let exit = run(operator, options).await;
     exit.map_err(|error| operator.explain(error))
 }

@@ -1,5 +1,5 @@
-//! Lines to stdout, by a thread of its own: a pager that waits for its reader must not keep the
-//! replication connection silent.
+//! Writes lines to stdout on a thread of its own. A pager that waits for its user would otherwise
+//! block the task that keeps the replication connection alive.
 
 use std::{
     borrow::Cow,
@@ -10,95 +10,93 @@ use std::{
 use anyhow::Context as _;
 use tokio::sync::mpsc;
 
-use crate::os::terminal::shown;
+use crate::{commands::output::TO_STDOUT, os::terminal::shown, tools::preview::Output};
 
-/// Lines go out in pieces of about this size.
-const PIECE: usize = 32 << 10;
+/// A buffered printer passes its lines to the thread in chunks of about this size.
+const CHUNK_BYTES: usize = 32 << 10;
 
-/// Nothing more is read while so much waits.
-const WAITING: usize = 1 << 20;
+/// Reading pauses while so many bytes wait.
+const MAX_BUFFERED_BYTES: usize = 1 << 20;
 
 pub struct Printer {
-    lines: Vec<u8>,
-    /// Fewer bytes wait for more.
-    least: usize,
-    pieces: mpsc::Sender<Vec<u8>>,
+    buffer: Vec<u8>,
+    /// A shorter buffer waits for more lines.
+    min_chunk_bytes: usize,
+    chunks: mpsc::Sender<Vec<u8>>,
     thread: JoinHandle<io::Result<()>>,
 }
 
 impl Printer {
-    pub fn start() -> Printer {
-        let (pieces, mut printed) = mpsc::channel::<Vec<u8>>(1);
+    pub fn buffered() -> Printer {
+        let (chunks, mut receiver) = mpsc::channel::<Vec<u8>>(1);
         let thread = std::thread::spawn(move || {
             let mut out = io::stdout().lock();
-            while let Some(piece) = printed.blocking_recv() {
-                out.write_all(&piece)?;
+            while let Some(chunk) = receiver.blocking_recv() {
+                out.write_all(&chunk)?;
                 out.flush()?;
             }
             Ok(())
         });
         Printer {
-            lines: Vec::new(),
-            least: PIECE,
-            pieces,
+            buffer: Vec::new(),
+            min_chunk_bytes: CHUNK_BYTES,
+            chunks,
             thread,
         }
     }
 
-    /// Prints each line at once.
+    /// Returns a printer that prints each line at once.
     pub fn unbuffered() -> Printer {
         Printer {
-            least: 1,
-            ..Printer::start()
+            min_chunk_bytes: 1,
+            ..Printer::buffered()
         }
     }
 
-    /// Where the next line is written.
-    pub fn line(&mut self) -> &mut Vec<u8> {
-        &mut self.lines
+    /// Passes the buffer to the thread. Returns `false` if the output is closed.
+    async fn send_buffer(&mut self) -> bool {
+        let Ok(permit) = self.chunks.reserve().await else {
+            return false;
+        };
+        let lines = std::mem::take(&mut self.buffer);
+        let escaped = match std::str::from_utf8(&lines).map(shown) {
+            Ok(Cow::Owned(text)) => Some(text.into_bytes()),
+            Ok(Cow::Borrowed(_)) | Err(_) => None,
+        };
+        permit.send(escaped.unwrap_or(lines));
+        true
+    }
+}
+
+impl Output for Printer {
+    fn buffer(&mut self) -> &mut Vec<u8> {
+        &mut self.buffer
     }
 
-    pub fn has_room(&self) -> bool {
-        self.lines.len() < WAITING
+    fn has_room(&self) -> bool {
+        self.buffer.len() < MAX_BUFFERED_BYTES
     }
 
-    /// Hands on what there is, in pieces worth while; `false`: the output is closed. Cancel-safe.
-    pub async fn print(&mut self) -> bool {
-        if self.lines.len() < self.least {
-            self.pieces.closed().await;
+    async fn write_some(&mut self) -> bool {
+        if self.buffer.len() < self.min_chunk_bytes {
+            self.chunks.closed().await;
             return false;
         }
-        self.hand_on().await
+        self.send_buffer().await
     }
 
-    async fn hand_on(&mut self) -> bool {
-        match self.pieces.reserve().await {
-            Ok(place) => {
-                let lines = std::mem::take(&mut self.lines);
-                let changed = match std::str::from_utf8(&lines).map(shown) {
-                    Ok(Cow::Owned(text)) => Some(text.into_bytes()),
-                    Ok(Cow::Borrowed(_)) | Err(_) => None,
-                };
-                place.send(changed.unwrap_or(lines));
-                true
-            }
-            Err(_) => false,
+    async fn finish(mut self) -> anyhow::Result<bool> {
+        if !self.buffer.is_empty() {
+            self.send_buffer().await;
         }
-    }
-
-    /// Prints the rest. `false`: a reader that has seen enough (`| head`) left some of it.
-    pub async fn end(mut self) -> anyhow::Result<bool> {
-        if !self.lines.is_empty() {
-            self.hand_on().await;
-        }
-        drop(self.pieces);
+        drop(self.chunks);
         let thread = self.thread;
         let written = tokio::task::spawn_blocking(move || thread.join()).await?;
         let written =
             written.map_err(|_| anyhow::anyhow!("internal: the thread that prints panicked"))?;
         match written {
             Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(false),
-            written => written.map(|()| true).context("write to stdout"),
+            written => written.map(|()| true).context(TO_STDOUT),
         }
     }
 }

@@ -1,65 +1,65 @@
 //! Waits for the publisher or the consumer after a replay or a resend.
 
-use std::{
-    collections::HashMap,
-    io::{self, IsTerminal as _},
-    time::Duration,
-};
+use std::{collections::HashMap, time::Duration};
 
 use tokio::time::{Instant, sleep};
 
 use crate::{
-    commands::progress::Progress,
     core::dead_letter::state::Status,
     dead_letters::operator::{DeadLetter, Operator, Pages, Selection, held_behind},
+    tools::progress::ShowsProgress,
 };
 
 /// The most ids in one statement.
-const IDS: usize = 5000;
+const MAX_IDS: usize = 5000;
 
-/// How long a command waits in all. On a terminal, progress restarts this time.
-const PATIENCE: Duration = Duration::from_secs(10);
+/// How long a command waits in all. If a person watches, progress restarts this time.
+const WAIT_LIMIT: Duration = Duration::from_secs(10);
 
 /// The first and the longest pause between two polls.
 const FIRST_PAUSE: Duration = Duration::from_millis(100);
 const LONGEST_PAUSE: Duration = Duration::from_millis(500);
 
-/// Calls `count_left` until it returns 0 or [`PATIENCE`] is over, and shows the progress.
-async fn wait(
+/// Calls `count_left` until it returns 0 or [`WAIT_LIMIT`] is over, and shows the progress.
+async fn poll_until_none_left(
     total: u64,
     unit: &'static str,
+    progress: &mut dyn ShowsProgress,
     mut count_left: impl AsyncFnMut() -> anyhow::Result<u64>,
 ) -> anyhow::Result<()> {
-    let mut progress = Progress::of(total, unit, "replaying dead letters")?;
-    let (mut left, mut since, mut pause) = (total, Instant::now(), FIRST_PAUSE);
-    while left > 0 && since.elapsed() < PATIENCE {
+    progress.begin(total, unit, "replaying dead letters")?;
+    let mut left = total;
+    let mut since = Instant::now();
+    let mut pause = FIRST_PAUSE;
+    while left > 0 && since.elapsed() < WAIT_LIMIT {
         sleep(pause).await;
         pause = LONGEST_PAUSE.min(pause * 5 / 4);
         let count = count_left().await?;
-        if count < left && io::stderr().is_terminal() {
+        if count < left && progress.is_watched() {
             since = Instant::now();
         }
         left = left.min(count);
-        progress.report(total - left);
+        progress.set_done(total - left);
     }
     progress.end();
     Ok(())
 }
 
-/// Returns by id those of these dead letters that have left the queue in time.
+/// Waits until these dead letters have left the queue. Returns those that did so in time, by id.
 pub(super) async fn wait_for_outcomes(
     operator: Operator<'_>,
     ids: &[i64],
+    progress: &mut dyn ShowsProgress,
 ) -> anyhow::Result<HashMap<i64, DeadLetter>> {
     let mut outcomes = HashMap::<i64, DeadLetter>::new();
     let mut statuses = Status::ALL.to_vec();
     statuses.retain(|it| *it != Status::Replaying);
     let is_held_resend = |it: &DeadLetter| it.is_resend() && it.status == Status::Held;
-    wait(ids.len() as u64, "dead letters", async || {
+    poll_until_none_left(ids.len() as u64, "dead letters", progress, async || {
         outcomes.retain(|_, it| !is_held_resend(it));
         let mut waiting = ids.to_vec();
         waiting.retain(|id| !outcomes.contains_key(id));
-        for ids in waiting.chunks(IDS) {
+        for ids in waiting.chunks(MAX_IDS) {
             let mut selection = Selection::of(ids);
             selection.statuses = Some(statuses.clone());
             let mut pages = Pages::new(selection, false);
@@ -76,16 +76,17 @@ pub(super) async fn wait_for_outcomes(
     Ok(outcomes)
 }
 
-/// Returns how many events these resolved dead letters held. On a terminal it waits until they have followed.
+/// Returns how many events these resolved dead letters held. If a person watches, it waits until they have followed.
 pub(super) async fn wait_for_held(
     operator: Operator<'_>,
     behind: &HashMap<i64, i64>,
+    progress: &mut dyn ShowsProgress,
 ) -> anyhow::Result<u64> {
     let sum = |held: &HashMap<i64, i64>| held.values().sum::<i64>().unsigned_abs();
     let ids = Vec::from_iter(behind.keys().copied());
-    if io::stderr().is_terminal() {
+    if progress.is_watched() {
         let count_left = async || Ok(sum(&held_behind(operator, &ids).await?));
-        wait(sum(behind), "held events", count_left).await?;
+        poll_until_none_left(sum(behind), "held events", progress, count_left).await?;
     }
     Ok(sum(behind))
 }

@@ -1,33 +1,33 @@
-//! What `init` did, as the object of `--json`.
+//! The result of `walpost init` for a publisher.
 
 use serde::Serialize;
 
 use crate::{
     core::wal::position::Lsn,
     postgres::slot::facts::{Names, SlotFacts},
-    tools::slot::Report,
+    tools::slot,
 };
 
-/// What `--json` prints.
+/// The state of the slot afterwards, and the changes. Its JSON is that of the command.
 #[derive(Serialize)]
-pub(super) struct Initialised<'a> {
+pub struct Report<'a> {
     slot: &'a str,
     publication: &'a str,
     tables: Vec<String>,
     state: Option<&'static str>,
     #[serde(rename = "life")]
     generation: Option<i32>,
-    /// Rows committed after it are in the slot.
+    /// The rows that commit after this LSN are in the slot.
     consistent_point: Option<Lsn>,
     confirmed_lsn: Option<Lsn>,
     #[serde(flatten)]
-    report: Report,
+    changes: slot::Report,
 }
 
-impl<'a> Initialised<'a> {
-    pub fn of(names: &'a Names, facts: &SlotFacts, report: Report) -> Self {
+impl<'a> Report<'a> {
+    pub fn new(names: &'a Names, facts: &SlotFacts, changes: slot::Report) -> Self {
         let slot = facts.slot.as_ref();
-        Initialised {
+        Report {
             slot: &names.slot,
             publication: &names.publication,
             tables: names.tables(),
@@ -35,7 +35,7 @@ impl<'a> Initialised<'a> {
             generation: facts.state.generation(),
             consistent_point: facts.state.begins_at(),
             confirmed_lsn: slot.and_then(|slot| slot.confirmed_flush_lsn),
-            report,
+            changes,
         }
     }
 }

@@ -1,4 +1,4 @@
-//! `walpost preview --follow`: records as they commit, from a temporary slot of its own. Needs the
+//! `walpost preview --follow`: records as they commit, from a temporary slot of its own. It needs the
 //! publication, but neither `init` nor a broker.
 
 use std::{
@@ -15,12 +15,13 @@ use tokio::{
 use tokio_postgres::Client;
 use tracing::{Level, info, warn};
 
-use super::{APPLICATION, Preview, on_primary, printer::Printer};
+use super::{
+    APPLICATION, Preview, check_primary,
+    stream::{Output, RecordStream},
+};
 use crate::{
     base::error::{Exit, Stop},
-    cli,
     config::Config,
-    os::terminal::quantity,
     postgres::{
         admin::{
             create_slot::{Within, await_removal},
@@ -42,25 +43,39 @@ use crate::{
     },
 };
 
-/// Without `--timeout`: how long the new slot may wait for open transactions.
+/// How long the new slot may wait for open transactions, unless `--timeout` is given.
 const CREATE_WITHIN: Duration = Duration::from_secs(60);
 
 /// A table that leaves the publication, as one does that a test drops and creates again, leaves no
 /// trace in the stream. So the catalogue is read this often.
 const CHECK_EVERY: Duration = Duration::from_secs(2);
 
-/// For each step after the end: the removal of the slot, and the last lines of the output.
+/// The limit for each of the final steps: the removal of the slot, and the last lines of the output.
 const GRACE: Duration = Duration::from_secs(5);
 
+/// The result of [`Preview::follow`].
+pub struct FollowReport {
+    pub records: u64,
+    /// The tables and their database, in words.
+    pub source: String,
+    /// `None` if the limit was reached, or the reader has closed the output.
+    pub interruption: Option<Interruption>,
+}
+
 pub async fn follow(
-    config: &Config,
-    info: &ConnInfo,
-    names: &Names,
-    options: &cli::Preview,
-) -> anyhow::Result<()> {
-    let mut ends = Ends::listen(options.timeout)?;
-    let mut preview = Preview::new(config, Printer::unbuffered(), options.limit);
-    let result = match ends.limit(connect(info)).await {
+    preview: &Preview<'_>,
+    time_limit: Option<Duration>,
+    output: impl Output,
+) -> anyhow::Result<FollowReport> {
+    let Preview {
+        config,
+        names,
+        info,
+        ..
+    } = preview;
+    let mut interrupts = Interrupts::listen(time_limit)?;
+    let mut stream = RecordStream::new(config, output, preview.limit);
+    let result = match interrupts.run(connect(info)).await {
         Ok(client) => {
             let mut follower = Follower {
                 config,
@@ -69,43 +84,35 @@ pub async fn follow(
                 client: &client?,
                 slot: None,
             };
-            let within = options.timeout.unwrap_or(CREATE_WITHIN);
-            let result = ends.limit(follower.run(&mut preview, within)).await;
-            follower.remove_slot().await;
+            let within = time_limit.unwrap_or(CREATE_WITHIN);
+            let result = interrupts.run(follower.run(&mut stream, within)).await;
+            follower.await_slot_removal().await;
             result
         }
-        Err(end) => Err(end),
+        Err(interruption) => Err(interruption),
     };
-    let printed = preview.printed();
-    let end = match result {
-        Ok(Ok(())) => match ends.limit(preview.finish()).await {
-            Ok(finished) => return finished,
-            Err(_) => return Err(unread().into()),
-        },
+    let records = stream.records();
+    let interruption = match result {
+        Ok(Ok(())) => {
+            let finished = interrupts.run(stream.finish()).await;
+            finished.map_err(|_| incomplete_output())??;
+            None
+        }
         Ok(Err(error)) => {
-            let _ = timeout(GRACE, preview.finish()).await;
+            let _ = timeout(GRACE, stream.finish()).await;
             return Err(error);
         }
-        Err(end) => end,
-    };
-    let finished = timeout(GRACE, preview.finish()).await;
-    finished.map_err(|_| unread())??;
-    let records = match options.limit {
-        Some(limit) => format!("{printed} of {}", quantity(limit, "record")),
-        None => quantity(printed, "record"),
-    };
-    match end {
-        End::Signal if options.limit.is_none() => Ok(()),
-        End::Signal => Err(stop!(Exit::Grace, "interrupted after {records}").into()),
-        End::Timeout => {
-            let source = source(info, names);
-            Err(stop!(
-                Exit::Grace,
-                "--timeout expired after {records} from {source}"
-            )
-            .into())
+        Err(interruption) => {
+            let finished = timeout(GRACE, stream.finish()).await;
+            finished.map_err(|_| incomplete_output())??;
+            Some(interruption)
         }
-    }
+    };
+    Ok(FollowReport {
+        records,
+        source: describe_source(info, names),
+        interruption,
+    })
 }
 
 async fn connect(info: &ConnInfo) -> anyhow::Result<Client> {
@@ -114,8 +121,8 @@ async fn connect(info: &ConnInfo) -> anyhow::Result<Client> {
     Ok(client)
 }
 
-/// A test runner may write to another database than the configured one.
-fn source(info: &ConnInfo, names: &Names) -> String {
+/// Names the database too, because a test runner may write to another one than the configured one.
+fn describe_source(info: &ConnInfo, names: &Names) -> String {
     let tables = match names.tables.len() {
         ..=5 => names.listed(),
         many => format!("{many} tables"),
@@ -123,8 +130,8 @@ fn source(info: &ConnInfo, names: &Names) -> String {
     format!("{tables} in database {}", info.database)
 }
 
-/// Tests wait for this line, so `--log-level` must not hide it.
-fn say_listening(source: &str) {
+/// Prints that the slot exists. Users' tests wait for this line, so `--log-level` must not hide it.
+fn announce_listening(source: &str) {
     let line = format!("listening for events that commit from now on to {source}");
     if tracing::enabled!(Level::INFO) {
         info!("{line}");
@@ -133,7 +140,7 @@ fn say_listening(source: &str) {
     }
 }
 
-fn unread() -> Stop {
+fn incomplete_output() -> Stop {
     stop!(
         Exit::Grace,
         "the output is incomplete, because its reader did not take the last records"
@@ -145,14 +152,19 @@ struct Follower<'a> {
     info: &'a ConnInfo,
     names: &'a Names,
     client: &'a Client,
-    /// The temporary slot, from before its creation on.
+    /// The temporary slot's name. It is set before the creation, which may be interrupted.
     slot: Option<String>,
 }
 
 impl Follower<'_> {
-    /// The server drops the slot once this future is gone, as it has the slot's connection.
-    async fn run(&mut self, preview: &mut Preview, create_within: Duration) -> anyhow::Result<()> {
-        let facts = self.check().await?;
+    /// Creates the slot and reads it. This future owns the slot's connection, so the server drops the
+    /// slot once the future is dropped.
+    async fn run(
+        &mut self,
+        stream: &mut RecordStream<impl Output>,
+        create_within: Duration,
+    ) -> anyhow::Result<()> {
+        let facts = self.check_publication().await?;
         can_create_slot(&facts, &Session::query(self.client).await?)?;
         let slot = Unread::connect(self.info, &facts, APPLICATION).await?;
         self.slot = Some(slot.name().to_owned());
@@ -163,12 +175,12 @@ impl Follower<'_> {
         };
         let slot = slot.create(self.client, within).await?;
         // The creation may have waited for a migration.
-        let facts = self.check().await?;
+        let facts = self.check_publication().await?;
         let mut copy =
             SlotCopy::start(slot, self.config, self.client, (self.names, &facts)).await?;
-        say_listening(&source(self.info, self.names));
+        announce_listening(&describe_source(self.info, self.names));
         let read = tokio::select! {
-            read = preview.read(&mut copy, None) => read,
+            read = stream.read(&mut copy, None) => read,
             Err(error) = self.keep_checking() => Err(error),
         };
         read.map_err(|error| {
@@ -185,9 +197,9 @@ impl Follower<'_> {
     }
 
     /// Checks that each event of the tables comes through the publication.
-    async fn check(&self) -> anyhow::Result<SlotFacts> {
+    async fn check_publication(&self) -> anyhow::Result<SlotFacts> {
         let mut facts = query_facts(self.client, self.names, &self.info.user).await?;
-        on_primary(&facts)?;
+        check_primary(&facts)?;
         check_tables(&facts, self.names)?;
         // Without the record, the fixes leave out the steps that only the configured slot needs.
         let state = std::mem::take(&mut facts.state);
@@ -200,12 +212,12 @@ impl Follower<'_> {
     async fn keep_checking(&self) -> anyhow::Result<Infallible> {
         loop {
             sleep(CHECK_EVERY).await;
-            self.check().await?;
+            self.check_publication().await?;
         }
     }
 
     /// Waits until the server has dropped the slot, so that the caller can drop the database.
-    async fn remove_slot(&self) {
+    async fn await_slot_removal(&self) {
         let Some(slot) = &self.slot else { return };
         let removed = timeout(GRACE, await_removal(self.client, slot)).await;
         if !matches!(removed, Ok(Ok(()))) {
@@ -217,21 +229,21 @@ impl Follower<'_> {
 }
 
 #[derive(Clone, Copy)]
-enum End {
+pub enum Interruption {
     Signal,
     Timeout,
 }
 
-/// What ends the command early. SIGHUP keeps its default, so a closed terminal leaves no reader behind.
-struct Ends {
+/// Listens for what ends the command early. SIGHUP keeps its default, so a closed terminal leaves no reader behind.
+struct Interrupts {
     interrupt: Signal,
     terminate: Signal,
     deadline: Option<Instant>,
 }
 
-impl Ends {
-    fn listen(timeout: Option<Duration>) -> anyhow::Result<Ends> {
-        Ok(Ends {
+impl Interrupts {
+    fn listen(timeout: Option<Duration>) -> anyhow::Result<Interrupts> {
+        Ok(Interrupts {
             interrupt: signal(SignalKind::interrupt()).context("listen to SIGINT")?,
             terminate: signal(SignalKind::terminate()).context("listen to SIGTERM")?,
             deadline: timeout.map(|timeout| Instant::now() + timeout),
@@ -239,13 +251,13 @@ impl Ends {
     }
 
     /// Runs `work`, and drops it at a signal or the deadline.
-    async fn limit<T>(&mut self, work: impl Future<Output = T>) -> Result<T, End> {
+    async fn run<T>(&mut self, work: impl Future<Output = T>) -> Result<T, Interruption> {
         let deadline = self.deadline;
         tokio::select! {
             biased;
-            _ = self.interrupt.recv() => Err(End::Signal),
-            _ = self.terminate.recv() => Err(End::Signal),
-            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => Err(End::Timeout),
+            _ = self.interrupt.recv() => Err(Interruption::Signal),
+            _ = self.terminate.recv() => Err(Interruption::Signal),
+            () = sleep_until(deadline.unwrap_or_else(Instant::now)), if deadline.is_some() => Err(Interruption::Timeout),
             done = work => Ok(done),
         }
     }

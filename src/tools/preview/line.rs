@@ -1,4 +1,4 @@
-//! A row as a line of JSON: the record that it becomes, or why it becomes none.
+//! Formats a row as a line of JSON, which has its record or the reason why it has none.
 
 use crate::{
     config::Config,
@@ -29,13 +29,13 @@ use crate::{
     sink::profile::Profile,
 };
 
-pub struct Lines {
+pub struct LineFormatter {
     mapper: Mapper,
     schemas: Source,
     sink: &'static Profile,
-    /// Larger records are refused by the client itself.
+    /// The sink's client refuses larger records.
     max_bytes: usize,
-    /// Set for RabbitMQ.
+    /// Only RabbitMQ has a routing.
     routing: Option<Routing>,
 }
 
@@ -45,10 +45,10 @@ struct Poison {
     text: String,
 }
 
-impl Lines {
-    pub fn new(config: &Config) -> Lines {
+impl LineFormatter {
+    pub fn new(config: &Config) -> LineFormatter {
         let sink = Profile::of(config);
-        Lines {
+        LineFormatter {
             mapper: Mapper::default(),
             schemas: Source::new(config),
             sink,
@@ -65,12 +65,13 @@ impl Lines {
         }
     }
 
-    /// Appends the line, without its end. Only a row of the stream has a position.
-    pub fn row(
+    /// Appends the row's line, without a newline. Only a row of the stream has a position.
+    pub fn append(
         &mut self,
         shape: &Shape,
         tuple: Tuple<'_>,
-        (origin, position): (Origin, Position),
+        origin: Origin,
+        position: Position,
         committed_at: PgTime,
         to: &mut Vec<u8>,
     ) {
@@ -82,36 +83,39 @@ impl Lines {
         }
         json::text(line.key("outbox"), &shape.mapping.table.to_string());
         let event_id = row.as_ref().ok().and_then(OutboxRow::event_id);
-        bytes(&mut line, "event_id", event_id);
+        write_bytes(&mut line, "event_id", event_id);
         let row = match row {
             Ok(row) => row,
-            Err(fault) => return broken(line, None, None, committed_at.unix_millis(), &fault),
+            Err(fault) => {
+                return write_unmappable(line, None, None, committed_at.unix_millis(), &fault);
+            }
         };
         let fault = match self.mapper.record(&row, origin, position, committed_at) {
             Ok(record) => {
                 let poison = match &self.routing {
-                    Some(routing) => route(&mut line, &record, routing, self.max_bytes),
-                    None => too_large(&record, self.sink, self.max_bytes),
+                    Some(routing) => write_route(&mut line, &record, routing, self.max_bytes),
+                    None => size_poison(&record, self.sink, self.max_bytes),
                 };
                 if shape.mapping.format.is_registered() {
-                    return encoded(line, record, poison, shape, &self.schemas);
+                    return write_encoded_record(line, record, poison, shape, &self.schemas);
                 }
-                return whole(line, &record, poison);
+                return write_record(line, &record, poison);
             }
             Err(fault) => fault,
         };
         let time = own_time(&row, committed_at).unwrap_or_else(|| committed_at.unix_millis());
         let topic = self.mapper.topic(&row).ok().map(str::to_owned);
         let key = self.mapper.key(&row).ok().flatten();
-        broken(line, topic.as_deref(), key, time, &fault);
+        write_unmappable(line, topic.as_deref(), key, time, &fault);
     }
 }
 
-fn whole(mut line: Object<'_>, record: &Record<'_>, poison: Option<Poison>) {
+/// Completes the line of a row that has a record.
+fn write_record(mut line: Object<'_>, record: &Record<'_>, poison: Option<Poison>) {
     json::text(line.key("topic"), record.topic);
-    bytes(&mut line, "key", record.key);
-    headers(line.key("headers"), record.headers);
-    bytes(&mut line, "value", record.payload);
+    write_bytes(&mut line, "key", record.key);
+    write_headers(line.key("headers"), record.headers);
+    write_bytes(&mut line, "value", record.payload);
     line.key("timestamp")
         .extend(record.timestamp.to_string().into_bytes());
     match record.partition {
@@ -120,11 +124,12 @@ fn whole(mut line: Object<'_>, record: &Record<'_>, poison: Option<Poison>) {
             .key("partition")
             .extend(partition.to_string().into_bytes()),
     }
-    describe(line, poison);
+    end_with_poison(line, poison);
 }
 
-/// Shows key and value as a consumer decodes them. Their bytes are under `encoded`.
-fn encoded(
+/// Completes the line of a record with schemas. Key and value appear as a consumer decodes them.
+/// Their bytes are under `encoded`.
+fn write_encoded_record(
     mut line: Object<'_>,
     record: Record<'_>,
     poison: Option<Poison>,
@@ -139,7 +144,7 @@ fn encoded(
         part.key("schema_id").extend(id.to_string().into_bytes());
         json::base64(part.key("base64"), bytes);
         part.end();
-        // Without JSON the bytes are shown.
+        // A part that cannot be decoded is shown as bytes.
         schemas.to_json(bytes).ok()?
     });
     object.end();
@@ -148,10 +153,11 @@ fn encoded(
         payload: value.as_deref().or(record.payload),
         ..record
     };
-    whole(line, &decoded, poison);
+    write_record(line, &decoded, poison);
 }
 
-fn broken(
+/// Completes the line of a row that has no record.
+fn write_unmappable(
     mut line: Object<'_>,
     topic: Option<&str>,
     key: Option<&[u8]>,
@@ -162,17 +168,17 @@ fn broken(
         Some(topic) => json::text(line.key("topic"), topic),
         None => line.key("topic").extend(b"null"),
     }
-    bytes(&mut line, "key", key);
+    write_bytes(&mut line, "key", key);
     line.key("headers").extend(b"null");
     line.key("value").extend(b"null");
     line.key("timestamp")
         .extend(timestamp.to_string().into_bytes());
     line.key("partition").extend(b"null");
     let (code, text) = (fault.code.to_owned(), fault.text.clone());
-    describe(line, Some(Poison { code, text }));
+    end_with_poison(line, Some(Poison { code, text }));
 }
 
-fn describe(mut line: Object<'_>, poison: Option<Poison>) {
+fn end_with_poison(mut line: Object<'_>, poison: Option<Poison>) {
     let to = line.key("poison");
     match poison {
         None => to.extend(b"null"),
@@ -188,8 +194,8 @@ fn describe(mut line: Object<'_>, poison: Option<Poison>) {
     line.end();
 }
 
-/// Bytes that aren't UTF-8 go under `<name>_base64`.
-fn bytes(line: &mut Object<'_>, name: &str, value: Option<&[u8]>) {
+/// Writes a field as text, or under `<name>_base64` if it is not UTF-8.
+fn write_bytes(line: &mut Object<'_>, name: &str, value: Option<&[u8]>) {
     match value.map(|value| (value, std::str::from_utf8(value))) {
         None => line.key(name).extend(b"null"),
         Some((_, Ok(text))) => json::text(line.key(name), text),
@@ -197,7 +203,7 @@ fn bytes(line: &mut Object<'_>, name: &str, value: Option<&[u8]>) {
     }
 }
 
-fn headers(to: &mut Vec<u8>, headers: &Headers) {
+fn write_headers(to: &mut Vec<u8>, headers: &Headers) {
     to.push(b'[');
     for (number, (name, value)) in headers.iter().enumerate() {
         if number > 0 {
@@ -220,8 +226,8 @@ fn headers(to: &mut Vec<u8>, headers: &Headers) {
     to.push(b']');
 }
 
-/// Adds the record's exchange and routing key, and returns why it can be no AMQP message.
-fn route(
+/// Adds the record's exchange and routing key, and returns why the record cannot be an AMQP message.
+fn write_route(
     line: &mut Object<'_>,
     record: &Record<'_>,
     routing: &Routing,
@@ -238,7 +244,8 @@ fn route(
     Some(Poison { code, text })
 }
 
-fn too_large(record: &Record<'_>, sink: &Profile, max_bytes: usize) -> Option<Poison> {
+/// Returns the poison of a record that is too large for the sink.
+fn size_poison(record: &Record<'_>, sink: &Profile, max_bytes: usize) -> Option<Poison> {
     let size = record.size();
     let Fault { code, text, .. } = (size > max_bytes).then(|| (sink.too_large)(size, max_bytes))?;
     Some(Poison { code, text })
@@ -294,7 +301,7 @@ mod tests {
             commit: Lsn::new(0x16B_3748),
             ordinal: 3,
         };
-        let mut lines = Lines {
+        let mut formatter = LineFormatter {
             mapper: Mapper::default(),
             schemas: Source::new(&Config::default()),
             sink: Profile::of(&Config::default()),
@@ -302,10 +309,11 @@ mod tests {
             routing: None,
         };
         let mut to = Vec::new();
-        lines.row(
+        formatter.append(
             shape,
             Tuple::from_bytes(&tuple),
-            (Origin::Stream, position),
+            Origin::Stream,
+            position,
             PgTime::new(0),
             &mut to,
         );

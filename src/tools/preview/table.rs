@@ -1,15 +1,13 @@
-//! `walpost preview --from-table`: the newest rows of the tables as records. Needs no slot.
+//! `walpost preview --from-table`: the newest rows of the tables as records. It needs no slot.
 
 use std::time::Duration;
 
 use anyhow::Context as _;
-use tokio_postgres::Client;
 use tracing::warn;
 
-use super::{APPLICATION, line::Lines};
+use super::{APPLICATION, Preview, line::LineFormatter};
 use crate::{
-    commands::output::print,
-    config::{Config, mappings},
+    config::mappings,
     core::{
         record::row::{Origin, Reread},
         wal::{
@@ -18,32 +16,34 @@ use crate::{
         },
     },
     postgres::{
-        client::{conninfo::ConnInfo, quote::table},
+        client::{quote::table, sql},
         outbox::{reader::Reader, table::Order},
-        slot::{facts::Names, query::query_facts, tables::check_tables},
+        slot::{query::query_facts, tables::check_tables},
     },
+    tools::slot::Say,
 };
 
-/// Of each table, if nothing is asked for.
-const ROWS: u64 = 10;
+/// The number of rows of each table, unless `--limit` is given.
+const DEFAULT_ROWS: u64 = 10;
 
-/// Reading them is given up after this.
+/// The time limit for reading one table.
 const READ_WITHIN: Duration = Duration::from_secs(10);
 
-pub async fn from_table(
-    config: &Config,
-    info: &ConnInfo,
-    names: &Names,
-    client: &Client,
-    limit: Option<u64>,
-) -> anyhow::Result<()> {
-    let facts = query_facts(client, names, &info.user).await?;
+pub async fn read_newest_rows(preview: &Preview<'_>, print: Say) -> anyhow::Result<()> {
+    let Preview {
+        config,
+        names,
+        info,
+        limit,
+    } = preview;
+    let client = sql::connect(info, APPLICATION).await?;
+    let facts = query_facts(&client, names, &info.user).await?;
     check_tables(&facts, names)?;
-    let limit = u32::try_from(limit.unwrap_or(ROWS)).unwrap_or(u32::MAX);
-    let mut lines = Lines::new(config);
-    // As `init --include-existing` would publish them.
+    let limit = u32::try_from(limit.unwrap_or(DEFAULT_ROWS)).unwrap_or(u32::MAX);
+    let mut formatter = LineFormatter::new(config);
+    // The records are those that `init --include-existing` would publish.
     let origin = Origin::Table(Reread::Backfill);
-    let nowhere = Position {
+    let no_position = Position {
         commit: Lsn::ZERO,
         ordinal: 0,
     };
@@ -65,12 +65,13 @@ pub async fn from_table(
         }
         let rows = reader.some_rows(limit, usize::MAX, READ_WITHIN).await;
         let rows = rows.with_context(|| format!("cannot read the newest rows of {name}"))?;
-        // The newest one came first.
+        // The query returns the newest row first.
         for tuple in rows.iter().rev() {
-            let (mut line, tuple) = (Vec::new(), Tuple::from_bytes(tuple));
+            let tuple = Tuple::from_bytes(tuple);
             let now = PgTime::from(jiff::Timestamp::now());
-            lines.load_schemas(reader.shape(), tuple)?;
-            lines.row(reader.shape(), tuple, (origin, nowhere), now, &mut line);
+            formatter.load_schemas(reader.shape(), tuple)?;
+            let mut line = Vec::new();
+            formatter.append(reader.shape(), tuple, origin, no_position, now, &mut line);
             print(std::str::from_utf8(&line)?)?;
         }
     }

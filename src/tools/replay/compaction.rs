@@ -2,15 +2,17 @@
 
 use anyhow::Context as _;
 
+use super::{
+    Options,
+    filter::{Filter, Filtered},
+};
 use crate::{
     base::error::{Exit, Stop},
-    cli,
     os::terminal::quantity,
     postgres::outbox::around::Chosen,
     stop,
     tools::{
         audit::Repair,
-        replay::{Filter, Filtered},
         replay_guard::{Repeat, SetBack},
     },
 };
@@ -19,10 +21,10 @@ use crate::{
 pub async fn check_range(
     repeat: &Repeat<'_>,
     asked: &Chosen,
-    options: &cli::Replay,
+    options: &Options,
     filter: &mut Filter,
 ) -> anyhow::Result<()> {
-    let found = set_back(repeat, asked, filter).await;
+    let found = find_set_back_keys(repeat, asked, filter).await;
     let found = found
         .context("cannot check the later rows of the keys (--force replays without the check)")?;
     let Some(found) = found else {
@@ -33,7 +35,7 @@ pub async fn check_range(
         let repair = "Select all later rows of these keys too, as a condition on only the key does";
         ("selection", repair.to_owned())
     } else {
-        let command = advice(repeat, options, found.first_repeated);
+        let command = advise_replay(repeat, options, found.first_repeated);
         ("range", format!("Replay up to the newest row{command}"))
     };
     Err(stop!(
@@ -51,10 +53,10 @@ pub async fn check_range(
 pub async fn check_afterwards(
     repeat: &Repeat<'_>,
     replayed: &Chosen,
-    options: &cli::Replay,
+    options: &Options,
     filter: &mut Filter,
 ) -> anyhow::Result<Option<Stop>> {
-    let found = set_back(repeat, replayed, filter).await;
+    let found = find_set_back_keys(repeat, replayed, filter).await;
     let Some(found) = found.context("cannot check the rows that were written during the replay")?
     else {
         return Ok(None);
@@ -65,12 +67,13 @@ pub async fn check_afterwards(
          that ends the same way, stop the publisher for it{}",
         quantity(found.keys as u64, "key"),
         found.topic,
-        advice(repeat, options, found.first_following),
+        advise_replay(repeat, options, found.first_following),
         found.topic.doubt()
     )))
 }
 
-async fn set_back(
+/// Returns the keys whose last record is an old one once the chosen rows are published again.
+async fn find_set_back_keys(
     repeat: &Repeat<'_>,
     chosen: &Chosen,
     filter: &mut Filter,
@@ -80,7 +83,8 @@ async fn set_back(
         .await
 }
 
-fn advice(repeat: &Repeat<'_>, options: &cli::Replay, from: Option<i64>) -> String {
+/// Returns the words that name a replay from row `from` on, or nothing if that row has no number.
+fn advise_replay(repeat: &Repeat<'_>, options: &Options, from: Option<i64>) -> String {
     let repair = Repair::of(repeat.config, repeat.mapping);
     from.map_or_else(String::new, |from| {
         let mut command = repair.replay_from(from);

@@ -8,7 +8,7 @@ use crate::core::{
     wal::pgoutput::Tuple,
 };
 
-/// Rows are counted for this many topics; names made of columns may be without number.
+/// Rows are counted for at most this many topics, because a template can yield any number of names.
 const MAX_TOPICS: usize = 100;
 
 #[derive(Default)]
@@ -18,7 +18,7 @@ pub struct Filter {
     /// Topic and key of each held key of the table.
     held: HashSet<(String, Vec<u8>)>,
     /// Events whose dead letters are open or ignored.
-    letters: EventsWithDeadLetter,
+    with_dead_letter: EventsWithDeadLetter,
     mapper: Mapper,
     counts: Counts,
     /// The number of rows that passed, by topic.
@@ -38,7 +38,7 @@ pub enum Filtered {
 /// The rows that a filter has seen.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Counts {
-    /// Without those of other topics.
+    /// The number of rows, except those of other topics.
     pub rows: u64,
     pub other_topics: u64,
     pub held: u64,
@@ -55,12 +55,12 @@ impl Filter {
     pub fn new(
         topic: Option<String>,
         held: HashSet<(String, Vec<u8>)>,
-        letters: EventsWithDeadLetter,
+        with_dead_letter: EventsWithDeadLetter,
     ) -> Filter {
         Filter {
             topic,
             held,
-            letters,
+            with_dead_letter,
             ..Filter::default()
         }
     }
@@ -106,7 +106,7 @@ impl Filter {
         if self.topic.is_some() && self.mapper.topic(row).ok() != self.topic.as_deref() {
             return Filtered::OtherTopic;
         }
-        if self.held.is_empty() && self.letters.is_empty() {
+        if self.held.is_empty() && self.with_dead_letter.is_empty() {
             return Filtered::Passes;
         }
         let key = self.mapper.key(row).ok().flatten().map(<[u8]>::to_vec);
@@ -116,7 +116,7 @@ impl Filter {
                 return Filtered::Held;
             }
         }
-        match self.letters.of(row) {
+        match self.with_dead_letter.of(row) {
             Some(_) => Filtered::DeadLetter,
             None => Filtered::Passes,
         }

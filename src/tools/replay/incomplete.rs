@@ -1,11 +1,11 @@
-//! Says what a replay means that has not published all its rows, and how to repeat it.
+//! Explains the consequence of a replay that has not published all its rows, and how to repeat it.
 
+use super::Options;
 use crate::{
     base::{
         command_line::{CommandLine, walpost},
         error::Exit,
     },
-    cli,
     config::{Config, Outbox},
     postgres::client::quote::table,
     stop,
@@ -16,7 +16,7 @@ pub fn explain(
     error: &anyhow::Error,
     config: &Config,
     outbox: &Outbox,
-    options: &cli::Replay,
+    options: &Options,
 ) -> anyhow::Error {
     let compaction = match config.rabbitmq {
         Some(_) => "",
@@ -24,7 +24,7 @@ pub fn explain(
     };
     let fix = format!(
         "Once the cause is repaired, run the whole replay again: `{}`",
-        command(outbox, options)
+        command_line(outbox, options)
     );
     let stop = stop!(
         Exit::of(error),
@@ -33,18 +33,17 @@ pub fn explain(
     stop.with_fix(". ", &fix).into()
 }
 
-/// Times are absolute, because an age such as `2h` would select other rows by then.
-fn command(outbox: &Outbox, options: &cli::Replay) -> CommandLine {
-    let bounds = &options.bounds;
+/// Returns the replay's command line. Times are absolute, because an age such as `2h` would select other rows by then.
+fn command_line(outbox: &Outbox, options: &Options) -> CommandLine {
     walpost("replay")
         .option("--table", table(&outbox.table))
         .option_if("--key", options.key.as_ref())
         .option_if("--topic", options.topic.as_ref())
         .option_if("--where", options.condition.as_ref())
         .option_if("--from", options.from)
-        .option_if("--to", bounds.to)
-        .option_if("--from-seq", bounds.from_seq)
-        .option_if("--to-seq", bounds.to_seq)
+        .option_if("--to", options.to)
+        .option_if("--from-seq", options.from_seq)
+        .option_if("--to-seq", options.to_seq)
         .option_if("--rate", options.rate.map(|rate| format!("{rate}/s")))
         .words_if(options.force, "--force")
 }

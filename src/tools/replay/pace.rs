@@ -1,41 +1,43 @@
-//! This many rows a second, evenly; what was not used is not made up for.
+//! The token bucket behind `--rate`. It spreads the rows evenly, and does not make up for a pause.
 
 use std::{num::NonZeroU32, time::Instant};
 
-/// Rows of so much time may go at once: what drives it looks ten times as often.
+/// The bucket holds the rows of this time. The event loop ticks several times within it.
 const BURST_SECONDS: f64 = 0.1;
 
 pub struct Pace {
     per_second: Option<f64>,
-    /// Rows that may go now, at most a burst.
-    ready: f64,
-    since: Instant,
+    /// The number of rows that may be sent now.
+    tokens: f64,
+    refilled_at: Instant,
 }
 
 impl Pace {
-    /// `None`: as fast as it goes.
+    /// Without a rate there is no limit.
     pub fn new(per_second: Option<NonZeroU32>, now: Instant) -> Pace {
         Pace {
             per_second: per_second.map(|rate| f64::from(rate.get())),
-            ready: 1.0,
-            since: now,
+            tokens: 1.0,
+            refilled_at: now,
         }
     }
 
-    /// Takes the place of one more row, if there is one now.
-    pub fn takes(&mut self, now: Instant) -> bool {
+    /// Takes the token for one row. Returns `false` if there is none yet.
+    pub fn try_take(&mut self, now: Instant) -> bool {
         let Some(per_second) = self.per_second else {
             return true;
         };
-        let passed = now.saturating_duration_since(self.since).as_secs_f64();
-        self.since = now;
+        let elapsed = now
+            .saturating_duration_since(self.refilled_at)
+            .as_secs_f64();
+        self.refilled_at = now;
         let burst = (per_second * BURST_SECONDS).max(1.0);
-        self.ready = (self.ready + passed * per_second).min(burst);
-        let takes = self.ready >= 1.0;
-        if takes {
-            self.ready -= 1.0;
+        self.tokens = (self.tokens + elapsed * per_second).min(burst);
+        let has_token = self.tokens >= 1.0;
+        if has_token {
+            self.tokens -= 1.0;
         }
-        takes
+        has_token
     }
 }
 
@@ -46,7 +48,7 @@ mod tests {
     use super::*;
 
     fn count(pace: &mut Pace, at: Instant) -> usize {
-        (0..100_000).take_while(|_| pace.takes(at)).count()
+        (0..100_000).take_while(|_| pace.try_take(at)).count()
     }
 
     #[test]

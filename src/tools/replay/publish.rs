@@ -1,20 +1,15 @@
-//! `walpost replay`: publishes selected rows of a table again, beside the publisher.
+//! Publishes the selected rows through the publisher's event loop.
 //!
 //! A replay runs the driver as for a backfill, but owns no slot and writes nothing to the database.
 //! A row that would become a dead letter is reported instead, and the other rows continue.
 
-mod failures;
-mod filter;
-mod pace;
-
-use std::{collections::BTreeMap, sync::Arc, time::Instant};
+use std::{sync::Arc, time::Instant};
 
 use tokio::time::{Interval, interval};
 
-use self::failures::FailureLog;
-pub use self::{
-    failures::Failures,
-    filter::{Counts, Filter, Filtered},
+use super::{
+    failures::{FailureLog, Failures},
+    filter::{Filter, Filtered},
     pace::Pace,
 };
 use crate::{
@@ -37,19 +32,17 @@ use crate::{
 };
 
 /// Which rows to publish, and how fast.
-pub struct Replay {
+pub struct RowsToPublish {
     pub rows: Ranges,
     pub shape: Arc<Shape>,
     pub filter: Filter,
     pub pace: Pace,
 }
 
-/// The result of a replay.
-#[derive(Debug)]
-pub struct Summary {
-    pub filtered: Counts,
-    /// The number of rows that were not left out, by topic.
-    pub topics: BTreeMap<String, u64>,
+/// The result of [`run`].
+pub struct SentRows {
+    /// The filter has counted all rows.
+    pub filter: Filter,
     pub published: u64,
     pub failures: Failures,
 }
@@ -58,10 +51,10 @@ pub struct Summary {
 pub async fn run(
     config: Arc<Config>,
     mappings: Vec<Arc<Mapping>>,
-    replay: Replay,
+    replay: RowsToPublish,
     shutdown: &Shutdown,
     mut on_progress: impl FnMut(u64),
-) -> anyhow::Result<Summary> {
+) -> anyhow::Result<SentRows> {
     let (state, failures) = (Arc::new(State::default()), FailureLog::default());
     let (writer, settled) = (failures.writer(), state.clone());
     let on_tick = |left_out| on_progress(left_out + settled.lock().settled_rows);
@@ -76,11 +69,11 @@ pub async fn run(
 
 async fn publish(
     driver: &mut Driver<impl SinkIo>,
-    replay: Replay,
+    replay: RowsToPublish,
     failures: &FailureLog,
     shutdown: &Shutdown,
     on_tick: impl FnMut(u64),
-) -> anyhow::Result<Summary> {
+) -> anyhow::Result<SentRows> {
     let shape = replay.shape.clone();
     let mut source = ReplaySource {
         replay,
@@ -100,9 +93,8 @@ async fn publish(
     let failures = failures.take();
     let published = driver.settled_rows().saturating_sub(failures.rows);
     match result {
-        Ok(()) => Ok(Summary {
-            filtered: source.replay.filter.counts(),
-            topics: source.replay.filter.into_topics(),
+        Ok(()) => Ok(SentRows {
+            filter: source.replay.filter,
             published,
             failures,
         }),
@@ -112,7 +104,7 @@ async fn publish(
 }
 
 struct ReplaySource<F> {
-    replay: Replay,
+    replay: RowsToPublish,
     /// A row that passed the filter and waits for the pace.
     next: Option<TableRow>,
     /// The engine asked to save its progress. A replay never resumes, so it only acknowledges that.
@@ -163,7 +155,7 @@ impl<F: FnMut(u64)> RowSource for ReplaySource<F> {
             self.keep_if_selected(row);
         }
         let pace = &mut self.replay.pace;
-        let row = self.next.take_if(|_| pace.takes(Instant::now()))?;
+        let row = self.next.take_if(|_| pace.try_take(Instant::now()))?;
         Some(Ok(Input::Event(Event::Row(row))))
     }
 
@@ -194,7 +186,7 @@ mod tests {
         });
         let failures = FailureLog::default();
         let mut driver = without_topics(config, failures.writer());
-        let replay = Replay {
+        let replay = RowsToPublish {
             rows: Ranges::of(vec![tuple("order", Some("k"), "{}"); 5]),
             shape: shape_of("skip").0,
             filter: Filter::default(),
@@ -203,7 +195,7 @@ mod tests {
         let shutdown = Shutdown::default();
         let done = publish(&mut driver, replay, &failures, &shutdown, |_| {});
         let done = tokio::time::timeout(Duration::from_secs(60), done).await;
-        let summary = done.expect("rows wait for ever").unwrap();
-        assert_eq!((summary.filtered.rows, summary.failures.rows), (5, 5));
+        let sent = done.expect("rows wait for ever").unwrap();
+        assert_eq!((sent.filter.counts().rows, sent.failures.rows), (5, 5));
     }
 }

@@ -1,4 +1,4 @@
-//! The topics that rows go to, and whether they exist.
+//! The topics that a replay's rows go to, and whether they exist.
 
 use std::collections::BTreeMap;
 
@@ -12,65 +12,57 @@ use crate::{
 };
 
 #[derive(Serialize)]
-pub struct Topic {
+pub struct TopicReport {
     topic: String,
-    rows: u64,
-    /// `null`: the brokers did not answer, or were not asked.
+    pub rows: u64,
+    /// `null` if the brokers did not answer, or were not asked.
     exists: Option<bool>,
-    /// The command that creates it.
+    /// The command that creates a missing topic.
     #[serde(skip)]
-    create: Option<String>,
-    /// The replay would create it.
+    create_command: Option<String>,
+    /// The replay would create the missing topic itself.
     #[serde(skip)]
-    is_created: bool,
+    would_be_created: bool,
 }
 
-impl Topic {
-    /// Lists the topics without asking the brokers.
-    pub fn list(rows: &BTreeMap<String, u64>) -> Vec<Topic> {
-        let topic = |(topic, rows)| Topic {
-            topic,
-            rows,
-            exists: None,
-            create: None,
-            is_created: false,
-        };
-        rows.clone().into_iter().map(topic).collect()
-    }
+/// Lists the topics with their numbers of rows, without asking the brokers.
+pub fn list(rows: BTreeMap<String, u64>) -> Vec<TopicReport> {
+    let report = |(topic, rows)| TopicReport {
+        topic,
+        rows,
+        exists: None,
+        create_command: None,
+        would_be_created: false,
+    };
+    rows.into_iter().map(report).collect()
+}
 
-    pub async fn look_up(config: &Config, rows: &BTreeMap<String, u64>) -> Vec<Topic> {
-        let names = rows.keys().cloned().collect();
-        let missing = with_sink!(config, Io => Io::missing_destinations(config, names).await);
-        if let Err(error) = &missing {
+/// Asks the brokers which of the topics exist. A failure is only a warning.
+pub async fn look_up(config: &Config, topics: &mut [TopicReport]) {
+    let names = topics.iter().map(|it| it.topic.clone()).collect();
+    let missing = match with_sink!(config, Io => Io::missing_destinations(config, names).await) {
+        Ok(missing) => missing,
+        Err(error) => {
             warn!("whether the topics exist is not known: {error:#}");
+            return;
         }
-        let missing = missing.ok();
-        let rules = config.kafka.create_topics.as_ref();
-        let mut room = rules.map_or(0, |rules| rules.limit);
-        let topic = |(topic, rows)| {
-            let create = missing
-                .as_ref()
-                .and_then(|missing| missing.get(&topic).cloned());
-            let is_created = create.is_some() && room > 0;
-            room -= usize::from(is_created);
-            Topic {
-                is_created,
-                exists: missing.is_some().then_some(create.is_none()),
-                topic,
-                rows,
-                create,
-            }
-        };
-        rows.clone().into_iter().map(topic).collect()
+    };
+    let rules = config.kafka.create_topics.as_ref();
+    let mut creations_left = rules.map_or(0, |rules| rules.limit);
+    for topic in topics {
+        topic.create_command = missing.get(&topic.topic).cloned();
+        topic.exists = Some(topic.create_command.is_none());
+        topic.would_be_created = topic.create_command.is_some() && creations_left > 0;
+        creations_left -= usize::from(topic.would_be_created);
     }
 }
 
-impl std::fmt::Display for Topic {
+impl std::fmt::Display for TopicReport {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         write!(f, "topic {}: {}", self.topic, quantity(self.rows, "row"))?;
-        match &self.create {
+        match &self.create_command {
             None => Ok(()),
-            Some(_) if self.is_created => {
+            Some(_) if self.would_be_created => {
                 write!(f, "; it does not exist yet, and would be created")
             }
             Some(create) => write!(

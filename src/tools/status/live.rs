@@ -5,13 +5,13 @@ use tokio::time::timeout;
 
 use crate::{
     base::error::Exit,
-    commands::output,
     observe::remote::{ASK_TIMEOUT, get},
     stop,
 };
 
-/// Asks `/live` at `http.listen` and no server, so an outage of PostgreSQL or Kafka does not get the container restarted.
-pub async fn live(listen: &str) -> anyhow::Result<Exit> {
+/// Fails unless `/live` at `http.listen` answers. It asks no other server, so an outage of PostgreSQL or
+/// Kafka does not get the container restarted.
+pub async fn check_live(listen: &str) -> anyhow::Result<()> {
     if listen.is_empty() {
         let problem = "`status --live` asks the HTTP server of `run` or `consume`, which is switched off: set http.listen";
         return Err(stop!(Exit::Usage, "{problem}").into());
@@ -21,7 +21,7 @@ pub async fn live(listen: &str) -> anyhow::Result<Exit> {
     answer
         .unwrap_or_else(|_| Err(anyhow!("no answer within {seconds} s")))
         .with_context(|| format!("no live walpost at {listen} (http.listen)"))?;
-    output::print("live").map(|()| Exit::Done)
+    Ok(())
 }
 
 #[cfg(test)]
@@ -33,7 +33,7 @@ mod tests {
 
     use super::*;
 
-    async fn live_with(answer: &'static str) -> anyhow::Result<Exit> {
+    async fn live_with(answer: &'static str) -> anyhow::Result<()> {
         let server = TcpListener::bind("127.0.0.1:0").await?;
         let listen = server.local_addr()?.to_string();
         let serve = async {
@@ -44,13 +44,13 @@ mod tests {
             let written = client.write_all(answer.as_bytes()).await;
             written.expect("an answer");
         };
-        tokio::join!(live(&listen), serve).0
+        tokio::join!(check_live(&listen), serve).0
     }
 
     #[tokio::test]
     async fn only_200_is_live() {
         let outcome = live_with("HTTP/1.0 200 OK\r\n\r\n").await;
-        assert_eq!(outcome.expect("live"), Exit::Done);
+        outcome.expect("live");
         for answer in ["HTTP/1.0 503 Service Unavailable\r\n\r\n", ""] {
             let error = live_with(answer).await.expect_err("not live");
             assert_eq!(Exit::of(&error), Exit::Error, "{error:#}");
@@ -59,7 +59,7 @@ mod tests {
 
     #[tokio::test]
     async fn without_an_http_server_the_key_is_named() {
-        let error = live("").await.expect_err("nothing to ask");
+        let error = check_live("").await.expect_err("nothing to ask");
         assert_eq!(Exit::of(&error), Exit::Usage);
         assert!(format!("{error:#}").contains("http.listen"), "{error:#}");
     }

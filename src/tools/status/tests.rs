@@ -1,22 +1,32 @@
-use super::*;
-use crate::observe::{lag::Direction, status::WaitingTopic};
+use super::{
+    text::{describe_readiness, headline, table},
+    *,
+};
 use crate::{
+    core::dead_letter::messages::DeadLetterCounts,
     dead_letters::operator::Counted,
+    observe::{
+        lag::{Direction, Lag},
+        status::WaitingTopic,
+    },
     postgres::slot::facts::tests::{facts, names},
 };
 
 #[test]
 fn the_first_line_says_whether_events_are_published() {
     let mut object = object(&names(), Some(&facts()), None, None);
-    assert!(headline(&object).starts_with("unknown    slot walpost is read"));
+    assert!(describe_readiness(&object).starts_with("unknown    slot walpost is read"));
     (object.ready, object.events_per_second) = (Some(true), Some(50.2));
     object.oldest_unpublished_seconds = Some(0.004);
-    assert_eq!(headline(&object), "ready      50 events/s, 4 ms behind");
+    assert_eq!(
+        describe_readiness(&object),
+        "ready      50 events/s, 4 ms behind"
+    );
     object.stall = Some("it has no leader".into());
-    assert!(headline(&object).ends_with("4 ms behind; it has no leader"));
+    assert!(describe_readiness(&object).ends_with("4 ms behind; it has no leader"));
     (object.oldest_unpublished_seconds, object.stall) = (Some(0.0), None);
     assert_eq!(
-        headline(&object),
+        describe_readiness(&object),
         "ready      50 events/s, nothing is waiting"
     );
     object.dead_letters = Some(DeadLetterCounts {
@@ -26,11 +36,14 @@ fn the_first_line_says_whether_events_are_published() {
         ..DeadLetterCounts::default()
     });
     assert_eq!(
-        headline(&object),
+        describe_readiness(&object),
         "ready      50 events/s, but 3 events are not published: `walpost dead-letters list`"
     );
     (object.ready, object.reason) = (Some(false), Some("topic a does not exist".into()));
-    assert_eq!(headline(&object), "NOT READY  topic a does not exist");
+    assert_eq!(
+        describe_readiness(&object),
+        "NOT READY  topic a does not exist"
+    );
     object.waiting_topics = Some(vec![WaitingTopic {
         topic: "a".into(),
         reason: "the topic does not exist".into(),
@@ -38,7 +51,10 @@ fn the_first_line_says_whether_events_are_published() {
         since: jiff::Timestamp::UNIX_EPOCH,
         fix: Some("kafka-topics.sh --create".into()),
     }]);
-    assert!(headline(&object).ends_with("does not exist\nfix        kafka-topics.sh --create"));
+    assert!(
+        describe_readiness(&object)
+            .ends_with("does not exist\nfix        kafka-topics.sh --create")
+    );
 }
 
 #[test]
@@ -46,17 +62,18 @@ fn a_publisher_that_stands_still_is_shown_with_the_cause_once() {
     let mut lost = facts();
     lost.slot = None;
     let stop = check_health(&lost, &names()).expect_err("the slot is missing");
-    let mut seen = Seen {
-        object: object(&names(), Some(&lost), None, None),
+    let mut report = Report {
+        status: object(&names(), Some(&lost), None, None),
         facts: Some(lost),
         problems: Vec::new(),
+        consumers: Vec::new(),
         sizes: None,
         is_healthy_standby: false,
     };
-    seen.object.started_at = Some(jiff::Timestamp::UNIX_EPOCH);
-    seen.object.last_error = Some(format!("{stop}. At stake: 2 rows"));
-    seen.show_stop(&stop, false);
-    let text = format!("{}\n{}", headline(&seen.object), table(&seen).trim_fmt());
+    report.status.started_at = Some(jiff::Timestamp::UNIX_EPOCH);
+    report.status.last_error = Some(format!("{stop}. At stake: 2 rows"));
+    report.record_stop(&stop, StopDetail::Cause);
+    let text = format!("{}\n{}", headline(&report), table(&report));
     assert_eq!(text.matches("is missing").count(), 1, "{text}");
     assert!(text.contains("runs, but does not read the slot"), "{text}");
     assert!(!text.contains("walpost recover"), "{text}");
@@ -64,23 +81,24 @@ fn a_publisher_that_stands_still_is_shown_with_the_cause_once() {
 
 #[test]
 fn the_trend_and_the_standbys_are_shown() {
-    let mut seen = Seen {
-        object: object(&names(), Some(&facts()), None, None),
+    let mut report = Report {
+        status: object(&names(), Some(&facts()), None, None),
         facts: Some(facts()),
         problems: Vec::new(),
+        consumers: Vec::new(),
         sizes: None,
         is_healthy_standby: false,
     };
-    seen.object.ready = Some(true);
-    seen.object.lag = Some(Lag {
+    report.status.ready = Some(true);
+    report.status.lag = Some(Lag {
         trend: Some(Direction::Grows),
         seconds_left: None,
         cause: Some("waits for pg2".into()),
         awaited_standby: Some("pg2".into()),
         ignored_standbys: vec!["pg3".into()],
     });
-    assert!(seen.headline().ends_with("slot pg2; the lag grows"));
-    let text = table(&seen).trim_fmt();
+    assert!(headline(&report).ends_with("slot pg2; the lag grows"));
+    let text = table(&report);
     for words in ["behind; the lag grows", "waits for pg2", "pg3 is ignored"] {
         assert!(text.contains(words), "{words} is not in\n{text}");
     }
@@ -96,17 +114,18 @@ fn the_table_names_what_is_known() {
         },
         held_keys: 1,
     };
-    let seen = |facts: SlotFacts| Seen {
-        object: object(&names(), Some(&facts), Some(counted), None),
+    let report = |facts: SlotFacts| Report {
+        status: object(&names(), Some(&facts), Some(counted), None),
         facts: Some(facts),
         problems: Vec::new(),
+        consumers: Vec::new(),
         is_healthy_standby: false,
         sizes: Some(Sizes {
             letters: 4096,
             audit_log: 100,
         }),
     };
-    let text = table(&seen(facts())).trim_fmt();
+    let text = table(&report(facts()));
     for words in [
         "walpost:walpost at 127.0.0.1",
         "0/1000100, 256 B behind",
@@ -119,7 +138,7 @@ fn the_table_names_what_is_known() {
     }
     let mut lost = facts();
     lost.slot = None;
-    let text = table(&seen(lost)).trim_fmt();
+    let text = table(&report(lost));
     assert!(
         text.contains("missing") && !text.contains("behind"),
         "{text}"
@@ -128,45 +147,36 @@ fn the_table_names_what_is_known() {
 
 #[test]
 fn a_missing_topic_hides_neither_that_others_flow_nor_that_an_outage_is_over() {
-    let mut seen = unhealthy(object(&names(), Some(&facts()), None, None));
-    seen.object.reason = Some("topic a: it does not exist".into());
-    seen.object.events_per_second = Some(50.0);
-    seen.object.last_error = Some("all brokers are down".into());
-    seen.object.waiting_topics = Some(vec![WaitingTopic {
+    let mut report = unhealthy(object(&names(), Some(&facts()), None, None));
+    report.status.reason = Some("topic a: it does not exist".into());
+    report.status.events_per_second = Some(50.0);
+    report.status.last_error = Some("all brokers are down".into());
+    report.status.waiting_topics = Some(vec![WaitingTopic {
         topic: "a".into(),
         reason: "it does not exist".into(),
         rows: 2,
         since: jiff::Timestamp::UNIX_EPOCH,
         fix: None,
     }]);
-    let is_over = |seen: &Seen| table(seen).trim_fmt().contains("last error (over)");
-    assert!(
-        seen.headline()
-            .contains("does not exist; other topics flow, at 50 events/s")
-    );
-    assert!(is_over(&seen));
-    seen.object.reason = Some("kafka is down; topic a: it does not exist".into());
-    assert!(!seen.headline().contains("flow") && !is_over(&seen));
+    let is_over = |report: &Report| table(report).contains("last error (over)");
+    assert!(headline(&report).contains("does not exist; other topics flow, at 50 events/s"));
+    assert!(is_over(&report));
+    report.status.reason = Some("kafka is down; topic a: it does not exist".into());
+    assert!(!headline(&report).contains("flow") && !is_over(&report));
 }
 
 #[test]
 fn a_cause_stands_alone_without_the_figure_that_it_explains() {
-    let mut seen = unhealthy(object(&names(), None, None, None));
-    seen.object.wal.cause = Some("an open transaction".into());
-    let text = table(&seen).trim_fmt();
+    let mut report = unhealthy(object(&names(), None, None, None));
+    report.status.wal.cause = Some("an open transaction".into());
+    let text = table(&report);
     assert!(
         text.contains("\nslot held back by") && !text.contains("because of"),
         "{text}"
     );
 }
 
-fn unhealthy(mut object: StatusObject) -> Seen {
+fn unhealthy(mut object: StatusObject) -> Report {
     object.ready = Some(false);
-    Seen {
-        object,
-        facts: None,
-        problems: Vec::new(),
-        sizes: None,
-        is_healthy_standby: false,
-    }
+    Report::new(object)
 }
