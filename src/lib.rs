@@ -1,7 +1,8 @@
 //! walpost publishes a PostgreSQL outbox table to Kafka or RabbitMQ from the write-ahead log.
 //!
 //! This crate is no library: its modules are public only for `main.rs` and the tests, and change
-//! without notice. `docs/internals/architecture.md` follows a row through them.
+//! without notice. `docs/internals/architecture.md` follows a row through them, and says where each
+//! command's code is.
 //!
 //! # For reviewers
 //!
@@ -24,6 +25,7 @@
 //! | `core/dead_letter.rs` | Which rows are stored, held and sent again. `dead_letters/store.rs` writes them |
 //! | `core/decode.rs` | Which changes are events |
 //! | `core/sink/kafka.rs` | When a record counts as delivered |
+//! | `tools/replay_guard.rs` | Whether a replay or a resend would leave an old record last in a compacted topic |
 //!
 //! What protects the application stands in `postgres/outbox/read.rs`, the one way to read its table.
 //! `postgres/client/settings.rs` has the settings of the sessions.
