@@ -23,7 +23,7 @@ COPY docker/prometheus/walpost.rules.yml docker/prometheus/
 COPY docker/grafana/walpost.json docker/grafana/
 RUN cargo build --release --locked
 COPY scripts scripts
-RUN scripts/notices > NOTICES.txt
+RUN scripts/lib/notices > NOTICES.txt
 
 FROM debian:bookworm-slim
 RUN apt-get update \

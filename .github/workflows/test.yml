@@ -60,4 +60,4 @@ jobs:
         with:
           persist-credentials: false
       - run: docker build -f docker/static.Dockerfile -t walpost-static .
-      - run: scripts/compose --image walpost-static
+      - run: scripts/trials/compose --image walpost-static

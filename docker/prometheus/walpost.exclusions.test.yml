@@ -1,7 +1,7 @@
 # promtool test rules docker/prometheus/walpost.exclusions.test.yml
 #
 # All alerts that fire for a trouble, or for two together. Cases without walpost_not_ready have the metrics of 0.7.0.
-# scripts/alerts does the same with real metrics.
+# scripts/trials/alerts does the same with real metrics.
 rule_files: [walpost.rules.yml]
 evaluation_interval: 1m
 tests:

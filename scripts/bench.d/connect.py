@@ -68,7 +68,7 @@ class Connect:
             settings |= {client + key: value for client in ("", "admin.", "consumer.", "producer.") for key, value in tls.items()}
         file = bench.work / f"{peer}.properties"
         file.write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
-        logging = f"-Dlog4j2.configurationFile={os.environ['BENCH_ROOT']}/scripts/kafka/log4j2.properties"
+        logging = f"-Dlog4j2.configurationFile={os.environ['BENCH_ROOT']}/scripts/lib/services/kafka/log4j2.properties"
         main = "org.apache.kafka.connect.cli." + ("ConnectDistributed" if is_exactly_once else "ConnectStandalone")
         with open(self.log, "wb") as log:
             self.process = subprocess.Popen(["java", HEAP, "-cp", f"{os.environ['BENCH_DEBEZIUM']}/*", logging, main, file], stdout=log, stderr=log)

@@ -1,5 +1,5 @@
 # shellcheck shell=bash disable=SC2154 # root and venv are set by common.sh.
-# Runs scripts/NAME.d, a program on the Python package beside this file, with servers in target/NAME. Sourced after common.sh.
+# Runs scripts/trials/NAME.d, a program on the Python package beside this file, with servers in target/NAME. Sourced after common.sh.
 
 script=${0##*/}
 dir=$root/target/$script
@@ -10,10 +10,10 @@ export HARNESS_POSTGRES HARNESS_WALPOST HARNESS_WORK=$dir/work
 
 # Takes the lock, finds or builds walpost, and starts the servers.
 harness_start() {
-  local requirements=$root/scripts/$script.d/requirements.txt
+  local requirements=$root/scripts/trials/$script.d/requirements.txt
   mkdir -p "$dir"
   exec {lock}> "$dir/lock"
-  flock -n "$lock" || die "another scripts/$script is running in $dir"
+  flock -n "$lock" || die "another run is using $dir"
   rm -rf "$HARNESS_WORK"
   # The configurations contain the database's password.
   mkdir -m 700 "$HARNESS_WORK"
@@ -41,7 +41,7 @@ harness_need_pg_dump() {
   pg_dump --version > /dev/null 2>&1 || need postgresql-client
 }
 
-harness_run() { PYTHONPATH=$root/scripts/lib "$venv/bin/python" -B "$root/scripts/$script.d" "$@" {lock}>&-; }
+harness_run() { PYTHONPATH=$root/scripts/lib "$venv/bin/python" -B "$root/scripts/trials/$script.d" "$@" {lock}>&-; }
 
 # harness_stop CODE: after a failure, the servers' logs and data stay.
 harness_stop() {

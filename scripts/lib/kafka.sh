@@ -2,10 +2,10 @@
 # shellcheck disable=SC2154 # root and dir are set by whoever sources this.
 # One Apache Kafka broker (KRaft) under $dir/kafka, and Kafka's own tools. Needs common.sh.
 
-kafka_version=$(sed -n 's:.*<kafka.version>\(.*\)</kafka.version>.*:\1:p' "$root/scripts/kafka/pom.xml")
+kafka_version=$(sed -n 's:.*<kafka.version>\(.*\)</kafka.version>.*:\1:p' "$root/scripts/lib/services/kafka/pom.xml")
 
 # The folder of the jars; nothing when they aren't there. Another pom is another folder.
-kafka_name="kafka-$kafka_version-$(cksum < "$root/scripts/kafka/pom.xml" | cut -d ' ' -f 1)"
+kafka_name="kafka-$kafka_version-$(cksum < "$root/scripts/lib/services/kafka/pom.xml" | cut -d ' ' -f 1)"
 kafka_libs() {
   local folder
   folder=$(cache)/$kafka_name
@@ -19,10 +19,10 @@ kafka_install() {
   cached "$kafka_name" "fetching Apache Kafka $kafka_version" kafka_fetch
 }
 
-kafka_fetch() { mvn -q -B -C -f "$root/scripts/kafka/pom.xml" dependency:copy-dependencies "-DoutputDirectory=$1"; }
+kafka_fetch() { mvn -q -B -C -f "$root/scripts/lib/services/kafka/pom.xml" dependency:copy-dependencies "-DoutputDirectory=$1"; }
 
 # Sets `java`: the start of every command line.
-kafka_java() { java=(java -XX:+UseSerialGC "-Dlog4j2.configurationFile=$root/scripts/kafka/log4j2.properties" -cp "$(kafka_libs)/*"); }
+kafka_java() { java=(java -XX:+UseSerialGC "-Dlog4j2.configurationFile=$root/scripts/lib/services/kafka/log4j2.properties" -cp "$(kafka_libs)/*"); }
 
 # kafka_tool CLASS ARGUMENT…: one of Kafka's command-line tools.
 kafka_tool() {
@@ -43,7 +43,7 @@ kafka_start() {
   local folder=$dir/kafka settings java
   mkdir -p "$folder"
   [ ! -e "$folder/log" ] || mv "$folder/log" "$folder/log.old"
-  settings=$(cat "$root"/scripts/kafka/{server,secured}.properties)
+  settings=$(cat "$root"/scripts/lib/services/kafka/{server,secured}.properties)
   # What this broker alone has, such as the TLS listener of scripts/release.
   [ ! -e "$dir/kafka.properties" ] || settings+=$'\n'$(cat "$dir/kafka.properties")
   settings=${settings//@PORT@/$(port_for kafka)}

@@ -2,11 +2,11 @@
 # shellcheck disable=SC2034,SC2154 # Names that scripts/demo sets and reads.
 # scripts/demo --orders: customers repeat their requests to a shop, whose events reserve stock through a SQL function and
 # keep a projection in Valkey. A delayed event cancels each order that is not paid in time. All parts are killed again and
-# again. The programs are in scripts/demo.d.
+# again. The programs are in scripts/lib/demo.d.
 
 orders=200
 stock=${name}_stock
-programs=$root/scripts/demo.d
+programs=$root/scripts/lib/demo.d
 consumers=(inventory projection deadlines)
 declare -A part=()
 

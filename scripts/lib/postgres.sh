@@ -43,7 +43,7 @@ postgres_fetch() {
   esac
   mkdir "$2"
   # A project in the folder itself: Maven notes in its target/ what it unpacked, and never does it again where it finds that.
-  cp "$root/scripts/kafka/pom.xml" "$2"
+  cp "$root/scripts/lib/services/kafka/pom.xml" "$2"
   mvn -q -B -C -f "$2/pom.xml" dependency:unpack "-DoutputDirectory=$2/jar" \
     "-Dartifact=io.zonky.test.postgres:embedded-postgres-binaries-linux-$machine:$1"
   tar -xJf "$2"/jar/postgres-*.txz -C "$2"
@@ -134,8 +134,8 @@ postgres_start() {
   # Left over from a crash, the numbers in the first ones may belong to other processes by now. That none of ours runs, we know.
   # As the server's user: root would follow links that it made there.
   as_postgres rm -f "$folder/data/postmaster.pid" "$folder"/.s.PGSQL.* "$folder"/data/{pg_hba,walpost}.conf
-  as_postgres tee "$folder/data/pg_hba.conf" < "$root/scripts/postgres/pg_hba.conf" > /dev/null
-  { cat "$root/scripts/postgres/walpost.conf"; printf "port = %s\nunix_socket_directories = '%s'\n" "$port" "$folder"; } |
+  as_postgres tee "$folder/data/pg_hba.conf" < "$root/scripts/lib/services/postgres/pg_hba.conf" > /dev/null
+  { cat "$root/scripts/lib/services/postgres/walpost.conf"; printf "port = %s\nunix_socket_directories = '%s'\n" "$port" "$folder"; } |
     as_postgres tee "$folder/data/walpost.conf" > /dev/null
   if [ -d "$folder/locales" ]; then local -x LOCPATH=$folder/locales; fi
   as_postgres "$bin/pg_ctl" start -w -t 60 -s -D "$folder/data" -l "$folder/log" 9>&- < /dev/null ||

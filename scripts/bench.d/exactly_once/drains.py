@@ -14,7 +14,7 @@ from .mode import AT_LEAST_ONCE, EXACTLY_ONCE, RECEIPTS_READ, Stream
 SLOW_LINK = 150_000
 SLOW_LINK_ROWS = 40_000
 TRANSACTION_LOG = "__transaction_state"
-# As transaction.state.log.num.partitions in scripts/kafka/server.properties.
+# As transaction.state.log.num.partitions in scripts/lib/services/kafka/server.properties.
 TRANSACTION_LOG_PARTITIONS = 4
 
 

@@ -126,7 +126,7 @@ has_oidc() {
 }
 
 notices() {
-  scripts/notices --features static --target "$1-unknown-linux-musl"
+  scripts/lib/notices --features static --target "$1-unknown-linux-musl"
   printf '\n======== musl: MIT\n\n'
   cat "$(cache)/zig-$ZIG/ziglang/lib/libc/musl/COPYRIGHT"
 }

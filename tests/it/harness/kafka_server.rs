@@ -139,7 +139,7 @@ impl KafkaServer {
     fn configured(joins: Option<(u16, usize)>, listeners: &[Listener], more: &str) -> KafkaServer {
         let (controller, node) = joins.unwrap_or_else(|| (free_port(), 1));
         let (folder, port) = (new_folder("kafka"), free_port());
-        let template = services::root().join("scripts/kafka/server.properties");
+        let template = services::root().join("scripts/lib/services/kafka/server.properties");
         let template = fs::read_to_string(&template)
             .unwrap_or_else(|error| panic!("read {template:?}: {error}"));
         let data = folder.join("data");
@@ -295,7 +295,7 @@ pub fn java(folder: &Path) -> Command {
     let logging = format!(
         "-Dlog4j2.configurationFile={}",
         services::root()
-            .join("scripts/kafka/log4j2.properties")
+            .join("scripts/lib/services/kafka/log4j2.properties")
             .display()
     );
     java.current_dir(folder)

@@ -1,4 +1,4 @@
-//! The CronJob and the systemd units of `docs/operate/find.md`. `scripts/kubernetes` also gives the CronJob to a real API server.
+//! The CronJob and the systemd units of `docs/operate/find.md`. `scripts/trials/kubernetes` also gives the CronJob to a real API server.
 
 use std::{fs, process::Command};
 

@@ -20,13 +20,13 @@ const AT: &str = "2024-02-29 12:34:56.789+00";
 
 /// The events that the SDK finds in the records.
 fn read_by_sdk(records: &[Record]) -> Vec<Value> {
-    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/cloudevents");
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/trials/cloudevents");
     let mut sdk = Command::new(script)
         .stdin(Stdio::piped())
         .stdout(Stdio::piped())
         .stderr(Stdio::piped())
         .spawn()
-        .expect("start scripts/cloudevents");
+        .expect("start scripts/trials/cloudevents");
     let mut input = sdk.stdin.take().expect("a pipe");
     for record in records {
         let headers: Map<String, Value> = record
@@ -41,10 +41,10 @@ fn read_by_sdk(records: &[Record]) -> Vec<Value> {
             "{}",
             json!({"key": key, "headers": headers, "value": value})
         )
-        .expect("write to scripts/cloudevents");
+        .expect("write to scripts/trials/cloudevents");
     }
     drop(input);
-    let output = sdk.wait_with_output().expect("scripts/cloudevents");
+    let output = sdk.wait_with_output().expect("scripts/trials/cloudevents");
     assert!(
         output.status.success(),
         "the SDK refuses: {}",

@@ -192,7 +192,7 @@ fn expected(line: &Value) -> Value {
     record
 }
 
-/// Returns the record as `scripts/parity.d/results.py` stores it.
+/// Returns the record as `scripts/trials/parity.d/results.py` stores it.
 fn fields(record: &Record, shape: &Shape, tag: &str, written: &RangeInclusive<i64>) -> Value {
     let stored = |bytes: &Option<Vec<u8>>| match bytes.as_deref() {
         None => Value::Null,

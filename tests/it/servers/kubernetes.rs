@@ -1,4 +1,4 @@
-//! The Helm chart in a real control plane. `scripts/kubernetes` installs the programs and runs this.
+//! The Helm chart in a real control plane. `scripts/trials/kubernetes` installs the programs and runs this.
 
 mod control_plane;
 mod kubelet;
@@ -124,7 +124,7 @@ fn longest_pause(scene: &Scene) -> i64 {
 }
 
 #[test]
-#[ignore = "needs the programs that scripts/kubernetes installs"]
+#[ignore = "needs the programs that scripts/trials/kubernetes installs"]
 fn rollouts_lose_nothing_and_pause_briefly() {
     let plane = ControlPlane::start();
     let client = &plane.client;

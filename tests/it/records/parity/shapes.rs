@@ -1,4 +1,4 @@
-//! The shapes of `tests/golden/parity`, read as `scripts/parity.d/shapes.py` reads them.
+//! The shapes of `tests/golden/parity`, read as `scripts/trials/parity.d/shapes.py` reads them.
 
 use std::{collections::BTreeMap, fs, path::PathBuf};
 

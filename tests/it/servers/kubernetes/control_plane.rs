@@ -87,7 +87,7 @@ fn server(folder: &Path, line: &str) -> Process {
     let log = folder.join(format!("{program}.log"));
     let mut command = Command::new(program);
     Process::start(command.args(words).current_dir(folder), &log, &log, "KILL")
-        .unwrap_or_else(|error| panic!("{program}: {error}; scripts/kubernetes installs it"))
+        .unwrap_or_else(|error| panic!("{program}: {error}; scripts/trials/kubernetes installs it"))
 }
 
 impl Client {
