@@ -102,6 +102,7 @@ pages! {
     "internals/" "Internals" {
         Architecture "architecture",
         Benchmarks "benchmarks",
+        Releasing "releasing",
     }
 }
 
