@@ -216,7 +216,7 @@ async fn reach(attempt: &Attempt, target: &Target, with_tls: bool) -> Result<Tra
         .await
         .with_context(|| format!("at {}", address.ip()))
         .map_err(dead)?;
-    configure(&socket, &attempt.info.tcp).map_err(|error| dead(error.into()))?;
+    configure(&socket.stream, &attempt.info.tcp).map_err(|error| dead(error.into()))?;
     let plain = |socket| {
         let socket = Socket::tcp(socket, attempt.reading).map_err(|error| dead(error.into()))?;
         Ok(Transport::Plain(socket))
@@ -225,7 +225,7 @@ async fn reach(attempt: &Attempt, target: &Target, with_tls: bool) -> Result<Tra
         return plain(socket);
     }
     let mode = attempt.info.tls.mode;
-    if !offers_tls(&mut socket).await.map_err(dead)? {
+    if !offers_tls(&mut socket.stream).await.map_err(dead)? {
         return match mode {
             SslMode::Prefer => plain(socket),
             mode => Err(dead(anyhow!(

@@ -28,7 +28,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use socket2::{Domain, SockRef, Type};
+use socket2::{Domain, Type};
 use tokio::{
     io::{AsyncRead, AsyncWrite, Interest, ReadBuf, unix::AsyncFd},
     net::{TcpSocket, TcpStream, UnixStream},
@@ -88,38 +88,44 @@ pub enum Reading {
     Gathered,
 }
 
+/// A TCP connection that does not gather its reads yet.
+pub struct Connected {
+    pub stream: TcpStream,
+    has_small_buffer: bool,
+}
+
 /// Connects to a server. Reads that gather get the small buffer if the server is on this machine.
-pub async fn connect(address: SocketAddr, reading: Reading) -> io::Result<TcpStream> {
-    if reading == Reading::Gathered {
-        if address.ip().is_loopback() {
-            let socket = TcpSocket::from_std_stream(with_small_buffer(address)?.into());
-            return socket.connect(address).await;
-        }
-        if let Some(socket) = connect_within_machine(address)? {
-            return TcpStream::from_std(socket.into());
-        }
-    }
-    TcpStream::connect(address).await
+pub async fn connect(address: SocketAddr, reading: Reading) -> io::Result<Connected> {
+    let local = match reading {
+        Reading::AtOnce => None,
+        Reading::Gathered => connect_within_machine(address).await?,
+    };
+    Ok(Connected {
+        has_small_buffer: local.is_some(),
+        stream: match local {
+            Some(stream) => stream,
+            None => TcpStream::connect(address).await?,
+        },
+    })
 }
 
-/// Makes a socket for `address` that is not yet connected, and does not block.
-fn with_small_buffer(address: SocketAddr) -> io::Result<socket2::Socket> {
-    let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None)?;
-    socket.set_nonblocking(true)?;
-    // Without the bound the small buffer is worse than a large one.
-    if socket.set_tcp_mss(LOCAL_SEGMENT).is_ok() {
-        socket.set_recv_buffer_size(LOCAL_BUFFER as usize)?;
-    }
-    Ok(socket)
-}
-
-/// Connects with the small buffer if the server shares our kernel, as another container does.
+/// Connects with the small buffer, unless the server may be on another host.
 ///
-/// Its address does not show that. But only then is the handshake complete when the call returns.
-/// Any other handshake is abandoned, before the server's process has seen a connection.
-fn connect_within_machine(address: SocketAddr) -> io::Result<Option<socket2::Socket>> {
+/// A server in another container shares our kernel, but its address does not show that. Only such a
+/// server has completed the handshake when the system call returns. Any other handshake is abandoned.
+async fn connect_within_machine(address: SocketAddr) -> io::Result<Option<TcpStream>> {
     for _ in 0..HANDSHAKE_ATTEMPTS {
-        let socket = with_small_buffer(address)?;
+        let socket = socket2::Socket::new(Domain::for_address(address), Type::STREAM, None)?;
+        socket.set_nonblocking(true)?;
+        // Without the bound the small buffer is worse than a large one.
+        if socket.set_tcp_mss(LOCAL_SEGMENT).is_err() {
+            break;
+        }
+        socket.set_recv_buffer_size(LOCAL_BUFFER as usize)?;
+        if address.ip().is_loopback() {
+            let socket = TcpSocket::from_std_stream(socket.into());
+            return socket.connect(address).await.map(Some);
+        }
         let began = Instant::now();
         // The ordinary connection that follows a failure reports its cause.
         let _in_progress = socket.connect(&address.into());
@@ -128,7 +134,7 @@ fn connect_within_machine(address: SocketAddr) -> io::Result<Option<socket2::Soc
         }
         // If this thread was suspended meanwhile, a distant server has had time to answer.
         if began.elapsed() < LOCAL_HANDSHAKE {
-            return Ok(Some(socket));
+            return TcpStream::from_std(socket.into()).map(Some);
         }
     }
     Ok(None)
@@ -159,10 +165,10 @@ pub struct Socket {
 }
 
 impl Socket {
-    /// `stream` is one of [`connect`], with the same `reading`.
-    pub fn tcp(stream: TcpStream, reading: Reading) -> io::Result<Self> {
-        let is_local = SockRef::from(&stream).recv_buffer_size()? <= 2 * LOCAL_BUFFER as usize;
-        Socket::new(stream.into_std()?.into(), reading, is_local)
+    /// `reading` must be the one that [`connect`] got.
+    pub fn tcp(connected: Connected, reading: Reading) -> io::Result<Self> {
+        let descriptor = connected.stream.into_std()?.into();
+        Socket::new(descriptor, reading, connected.has_small_buffer)
     }
 
     pub fn unix(stream: UnixStream, reading: Reading) -> io::Result<Self> {
@@ -312,6 +318,7 @@ impl AsyncWrite for Socket {
 
 #[cfg(test)]
 mod tests {
+    use socket2::SockRef;
     use tokio::{
         io::{AsyncReadExt, AsyncWriteExt},
         net::TcpListener,
@@ -345,24 +352,25 @@ mod tests {
         tokio::spawn(async move { while listener.accept().await.is_ok() {} });
         // A handshake that a busy machine has delayed counts as distant.
         for _ in 0..1000 {
-            let stream = connect(address, Reading::Gathered).await.unwrap();
-            if Socket::tcp(stream, Reading::Gathered).unwrap().is_local {
+            let connected = connect(address, Reading::Gathered).await.unwrap();
+            if connected.has_small_buffer {
                 return;
             }
         }
         panic!("no connection got the small buffer");
     }
 
-    #[test]
-    fn a_server_that_does_not_answer_at_once_gets_no_small_buffer() {
+    #[tokio::test]
+    async fn a_server_that_does_not_answer_at_once_gets_no_small_buffer() {
         let listener = socket2::Socket::new(Domain::IPV4, Type::STREAM, None).unwrap();
         let any_port = SocketAddr::from(([127, 0, 0, 1], 0));
         listener.bind(&any_port.into()).unwrap();
         listener.listen(0).unwrap();
-        let address = listener.local_addr().unwrap().as_socket().unwrap();
+        let port = listener.local_addr().unwrap().as_socket().unwrap().port();
+        let address = SocketAddr::from(([0; 4], port));
         // It fills the listener's queue, so the next handshake gets no answer.
         let _waiting = std::net::TcpStream::connect(address).unwrap();
-        assert!(connect_within_machine(address).unwrap().is_none());
+        assert!(connect_within_machine(address).await.unwrap().is_none());
     }
 
     /// A server whose TCP lets a window out per timer is not read like that for long.
