@@ -60,7 +60,7 @@ use crate::{
 
 const SECOND: Duration = Duration::from_secs(1);
 
-/// As `postgres/monitor.rs` gives up a question, and `dead_letters/writer.rs` a request.
+/// As `postgres/slot/monitor.rs` gives up a question, and `dead_letters/writer.rs` a request.
 const MONITOR_TIMEOUT: Duration = Duration::from_secs(10);
 const WRITER_TIMEOUT: Duration = Duration::from_secs(20);
 

@@ -125,7 +125,7 @@ fn a_key_of_any_length_is_kept_and_a_letter_that_the_table_refuses_holds_up_no_o
     run.stop(0);
 }
 
-/// Each has a key of its own. The other ways to fail are in `src/core/send/tests.rs`.
+/// Each has a key of its own. The other ways to fail are in `src/core/dispatch/tests.rs`.
 #[test]
 fn ten_thousand_records_that_the_broker_refuses_stop_it_at_the_guard() {
     let scene = Scene::new();

@@ -5,7 +5,7 @@ use walpost::core::Undecodable;
 use super::*;
 
 impl Postgres {
-    /// As `advance` of `src/postgres/monitor/statements.rs`. Events that the slot passes.
+    /// As `advance` of `src/postgres/slot/monitor/statements.rs`. Events that the slot passes.
     pub fn advance(&mut self, term: (i64, u32), left: &Undecodable) -> Vec<usize> {
         let is_free = term == self.disk.term() && self.lock.is_none() && self.has_slot;
         match left.confirmed {

@@ -1,4 +1,4 @@
-//! What `commands/run/table.rs` and `driver/table.rs` do: rows of the table instead of the stream.
+//! What `pipeline/source/table.rs` and `core/session/table.rs` do: rows of the table instead of the stream.
 
 use std::sync::{Arc, LazyLock};
 
