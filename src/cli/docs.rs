@@ -3,7 +3,6 @@
 mod files;
 #[cfg(test)]
 pub(crate) mod generated;
-mod released;
 mod sections;
 mod wrap;
 
@@ -123,9 +122,7 @@ impl Document {
         match self {
             Document::Page(page) => page.wrapped(),
             Document::Section { page, anchor } => {
-                let anchor = sections::to_anchor(anchor);
-                let (page, anchor) = released::resolve(*page, &anchor);
-                let section = sections::find(page.text(), anchor);
+                let section = sections::find(page.text(), &sections::to_anchor(anchor));
                 // The link may come from the rules of another version.
                 section.map_or_else(|| page.wrapped(), |section| page.wrap(section.trim_end()))
             }

@@ -28,7 +28,7 @@ impl TypedValueParser for PageParser {
         if let Some(file) = LinkedFile::find(path) {
             return Ok(Document::File(file));
         }
-        // The names are unique, so the folder is ignored. Releases up to 0.7.0 had all pages in `docs/` itself.
+        // The names are unique, so the folder is ignored. It differs between the links to one page.
         let file = path.rsplit('/').next().unwrap_or(path);
         let name = file.trim_end_matches(".md").replace(['_', ' '], "-");
         let page = EnumValueParser::<Page>::new().parse_ref(command, arg, OsStr::new(&name))?;
