@@ -25,9 +25,6 @@ use crate::{
     },
 };
 
-/// Operators filter the log by this released name.
-const TARGET: &str = "walpost::core::dead_letter::write_queue";
-
 /// An incident ends after this time without a failure, even if its dead letters stay open.
 const INCIDENT_ENDS_AFTER: Duration = Duration::from_secs(3600);
 
@@ -66,7 +63,7 @@ impl WriteLog {
                     self.warn_of_setup(cx, lane, &failure.fault, failure.id);
                 }
             }
-            Write::Resolve { id } => debug!(target: TARGET, id, "dead letter resolved"),
+            Write::Resolve { id } => debug!(id, "dead letter resolved"),
             Write::Return { .. } | Write::Move { .. } => {}
         }
     }
@@ -95,9 +92,12 @@ impl WriteLog {
             last_failed_at: cx.now.instant,
         });
         warn!(
-            target: TARGET, topic = cx.lanes[lane].name(), class = class.name(), code,
+            topic = cx.lanes[lane].name(),
+            class = class.name(),
+            code,
             "events become dead letters: {}; only the first is logged, see {}",
-            public(fault), show_command(id)
+            public(fault),
+            show_command(id)
         );
     }
 }
@@ -108,10 +108,10 @@ fn log_new(letter: &NewDeadLetter, fault: &Fault, id: i64) {
     let position = letter.place.position;
     let topic = &letter.topic;
     if *class == Class::Setup {
-        debug!(target: TARGET, id, event_id, %position, topic, code, "dead letter: its topic does not accept records");
+        debug!(id, event_id, %position, topic, code, "dead letter: its topic does not accept records");
     } else {
         warn!(
-            target: TARGET, %position, topic, class = class.name(), code,
+            %position, topic, class = class.name(), code,
             "event {event_id} cannot be published: {}; see {}",
             public(fault), show_command(id)
         );
@@ -124,12 +124,18 @@ fn log_failed(failure: &RedeliveryFailure) {
     let dead = failure.is_dead();
     if *class == Class::Event {
         warn!(
-            target: TARGET, class = class.name(), code, dead,
+            class = class.name(),
+            code,
+            dead,
             "dead letter {id} failed again: {}; see {}",
-            public(&failure.fault), show_command(id)
+            public(&failure.fault),
+            show_command(id)
         );
     } else {
-        debug!(target: TARGET, id, code, dead, "dead letter: its topic does not accept records");
+        debug!(
+            id,
+            code, dead, "dead letter: its topic does not accept records"
+        );
     }
 }
 

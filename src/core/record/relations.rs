@@ -30,9 +30,6 @@ use super::{
 };
 use crate::core::wal::{pgoutput::Relation, position::Lsn};
 
-/// Operators filter the log by this released name.
-const TARGET: &str = "walpost::core::record::relation";
-
 /// A table that the stream has described.
 #[derive(Clone, Debug)]
 pub enum Table {
@@ -181,7 +178,6 @@ impl Relations {
         if let Some(column) = assumed_null.first() {
             self.dead_letter_warning.call_once(|| {
                 warn!(
-                    target: TARGET,
                     "dead letters of table {outbox} were written without column {column}: \
                      they are published as if it were NULL"
                 );
@@ -247,7 +243,6 @@ impl ConfiguredTable {
             }
             for column in catalogue.choose_substitutes(&self.mapping, &relation, &mut added) {
                 warn!(
-                    target: TARGET,
                     "waiting events of table {} were written without column {column}: they are published as if it were NULL",
                     self.mapping.table
                 );

@@ -97,9 +97,6 @@ use self::{
 use super::{Backlog, Counters, LaneId, Notice, Offer, Report, Sink, Stall, Status, Ticket};
 use crate::core::{clock::Now, random::Random, record::mapper::Record};
 
-/// Operators filter the log by target, so `renewal` and `metadata` use this module's.
-const LOG_TARGET: &str = module_path!();
-
 #[derive(Clone, Debug)]
 pub struct KafkaSinkSettings {
     /// The configured brokers, which name the cluster in messages.

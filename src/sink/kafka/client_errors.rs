@@ -16,7 +16,7 @@ use std::{
 use rdkafka::{config::RDKafkaLogLevel, error::KafkaError, types::RDKafkaErrorCode as Code};
 use tracing::{debug, warn};
 
-use super::{context::LOG_TARGET, deliveries::Deliveries, throttle};
+use super::{deliveries::Deliveries, throttle};
 use crate::{
     core::sink::kafka::{ClientReport, ProducerRole},
     kafka::log_line::{LogLine, failure, learned_broker, without_guess},
@@ -161,7 +161,7 @@ impl ErrorListener {
             LogLine::Warning(text) => {
                 let is_new = |errors: &mut ClientErrors| errors.warned.insert(text.to_owned());
                 if self.deliveries.with_errors(is_new) {
-                    warn!(target: LOG_TARGET, "kafka.properties: {text}");
+                    warn!("kafka.properties: {text}");
                 }
                 return;
             }
@@ -174,9 +174,9 @@ impl ErrorListener {
         // error that ended the last. So the sink logs the changes of state, and these are details.
         match level {
             RDKafkaLogLevel::Emerg | RDKafkaLogLevel::Alert if facility != "FATAL" => {
-                warn!(target: LOG_TARGET, facility, "{message}");
+                warn!(facility, "{message}");
             }
-            _ => debug!(target: LOG_TARGET, facility, "{message}"),
+            _ => debug!(facility, "{message}"),
         }
     }
 
@@ -191,7 +191,7 @@ impl ErrorListener {
     }
 
     pub fn on_error(&self, role: ProducerRole, error: KafkaError, reason: &str) {
-        debug!(target: LOG_TARGET, %error, "{reason}");
+        debug!(%error, "{reason}");
         let recipient = self.recipient();
         recipient.with_errors(|errors| errors.on_error(role, error.rdkafka_error_code(), reason));
         recipient.wake_loop();

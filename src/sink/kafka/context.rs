@@ -26,9 +26,6 @@ use crate::core::{
     sink::kafka::{DeliveryOutcome, DeliveryReport, ProducerRole, UNCONFIRMED},
 };
 
-/// Operators filter the log by target, so `client_errors` uses this module's.
-pub(super) const LOG_TARGET: &str = module_path!();
-
 /// Takes the place of a row's number in the delivery report of a *receipt*, the record with which
 /// exactly-once delivery names the rows of a transaction. Rows are numbered from 1.
 pub const RECEIPT: usize = 0;

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use tracing::debug;
 
 use super::{
-    ClusterView, Enqueue, KafkaCommand, LOG_TARGET, TopicMetadata, TopicState,
+    ClusterView, Enqueue, KafkaCommand, TopicMetadata, TopicState,
     mode::DeliveryMode,
     partitions::STALLED_AFTER,
     topic::{Topic, by_lane},
@@ -217,7 +217,7 @@ impl MetadataRequests {
             }
             if topic.status().state() != before {
                 let rows = backlog.waiting(lane);
-                debug!(target: LOG_TARGET, topic = %topic.name(), rows, state = ?topic.status().state(), "topic metadata received");
+                debug!(topic = %topic.name(), rows, state = ?topic.status().state(), "topic metadata received");
             }
         }
         answered > 0

@@ -14,8 +14,8 @@ use std::time::{Duration, Instant};
 use tracing::{debug, info, warn};
 
 use super::{
-    ClientReport, ClusterView, Enqueue, KafkaCommand, KafkaSinkSettings, LOG_TARGET,
-    ProducerFailure, ProducerRole, TopicMetadata,
+    ClientReport, ClusterView, Enqueue, KafkaCommand, KafkaSinkSettings, ProducerFailure,
+    ProducerRole, TopicMetadata,
     batch_size::BatchSize,
     candidates::{self, CandidateOrder, Trial},
     health::ClusterTrouble,
@@ -91,7 +91,7 @@ impl ProducerRenewal {
                 };
                 let reason = failure.reason;
                 if failure.by_record {
-                    info!(target: LOG_TARGET, reason, "the producer failed; creating a new one");
+                    info!(reason, "the producer failed; creating a new one");
                 } else {
                     health.on_trouble(now, ClusterTrouble::ProducerEnded, &reason);
                 }
@@ -99,7 +99,7 @@ impl ProducerRenewal {
             }
             ClientReport::Error(ProducerRole::Probe) => {
                 if let Some(ProducerFailure { reason, .. }) = cluster.producers.probe().failure() {
-                    debug!(target: LOG_TARGET, reason, "the probe producer failed");
+                    debug!(reason, "the probe producer failed");
                     self.replace_probe(cluster);
                 }
             }
@@ -114,7 +114,7 @@ impl ProducerRenewal {
     /// Replaces both producers. A refused login alone replaces none: a new client would be refused
     /// too, and one broker's refusal would disturb the records of the others.
     pub fn on_new_credentials<P: Enqueue>(&mut self, cluster: &mut ClusterView<P>) {
-        info!(target: LOG_TARGET, "files named in the kafka settings have changed; creating new clients");
+        info!("files named in the kafka settings have changed; creating new clients");
         cluster.producers.abandon_main();
         self.replace_probe(cluster);
     }
@@ -134,7 +134,6 @@ impl ProducerRenewal {
             let id = answer.as_ref().and_then(|answer| answer.id.as_deref());
             if id.is_some_and(|id| topic.replace_id(id)) {
                 warn!(
-                    target: LOG_TARGET,
                     topic = %topic.name(),
                     "the topic was deleted and created again, so it lacks the earlier events; creating new producers"
                 );
@@ -166,9 +165,12 @@ impl ProducerRenewal {
     /// Takes the main producer that was ordered. `rows` are open, and are now sent again.
     pub fn install_main<P: Enqueue>(&mut self, cluster: &mut ClusterView<P>, main: P, rows: usize) {
         if cluster.health.trouble().is_none() && !cluster.producers.is_retiring() {
-            info!(target: LOG_TARGET, rows, "new producer; rows without an acknowledgement are sent again");
+            info!(
+                rows,
+                "new producer; rows without an acknowledgement are sent again"
+            );
         } else {
-            debug!(target: LOG_TARGET, rows, "new producer");
+            debug!(rows, "new producer");
         }
         cluster.producers.install_main(main);
         self.outdate_trial();
@@ -287,7 +289,6 @@ impl ProducerRenewal {
         if let Some(leader) = leader.filter(|_| !fault!(KeepPool)) {
             let minutes = self.pool_size.on_shut_out(now).as_secs() / 60;
             warn!(
-                target: LOG_TARGET,
                 "only some of {size} producers can connect to broker {leader}; returning to one producer for {minutes} minutes. \
                  If the broker limits connections, raise that limit, or lower `kafka.max_producers`"
             );
@@ -338,7 +339,6 @@ impl ProducerRenewal {
                 asked.for_each(|topic| topic.status_mut().doubt());
                 let pause_s = self.pool_size.on_failed_proof(now).as_secs();
                 return warn!(
-                    target: LOG_TARGET,
                     producers,
                     pause_s,
                     "new producers cannot reach every leader, so the present ones stay: {error:#}"
@@ -363,7 +363,7 @@ impl ProducerRenewal {
             Reason::Restore => ("returning to the earlier number of producers", None),
         };
         let mean_wait_ms = waited.map(|waited| waited.as_millis());
-        info!(target: LOG_TARGET, producers, mean_wait_ms, "{change}");
+        info!(producers, mean_wait_ms, "{change}");
         self.pool_size.on_proved(now, producers);
         cluster.producers.retire_for(pool, producers);
     }
