@@ -5,10 +5,8 @@
 -- others, move into a generation above all.
 -- spacing: the distance between two of the new positions
 WITH slot AS (
-  SELECT coalesce(confirmed_lsn, consistent_point) AS position,
-    -- An older schema lacks this column.
-    (pg_catalog.to_jsonb(s) ->> 'repeats_to')::pg_catalog.pg_lsn AS repeats_to
-  FROM walpost.slot s
+  SELECT coalesce(confirmed_lsn, consistent_point) AS position, repeats_to
+  FROM walpost.slot
   WHERE slot = :'slot' AND state = 'ready'
 ), repeating AS (
   SELECT b.outbox FROM walpost.backfill b, slot s

@@ -20,7 +20,7 @@ WITH attached AS (
 , removed AS (
   SELECT c.removed_to IS NOT NULL AS has_number,
     CASE WHEN $4 IS NOT NULL THEN (c.last_at - ($4::text || ' milliseconds')::interval)::text
-      WHEN coalesce(pg_catalog.to_jsonb(c) ->> 'order_by', $2) = $2 THEN c.removed_to::text END AS removed_to
+      WHEN coalesce(c.order_by, $2) = $2 THEN c.removed_to::text END AS removed_to
   FROM walpost.cleanup c WHERE c.outbox = $1 AND c.removed_rows > 0
 )
 SELECT CASE WHEN v.above = '' OR v.order_by = $2 THEN v.above END AS above, removed.removed_to

@@ -295,8 +295,9 @@ impl Peers {
     }
 }
 
-/// Returns the query for [`Slots`]. Columns that an earlier schema lacks are read
-/// from `j`. A position beyond the reserve or the note is not walpost's. A slot from another cluster
+/// Returns the query for [`Slots`]. `check` also runs it before a migration, so the columns that an
+/// earlier schema lacks are read from `j`.
+/// A position beyond the reserve or the note is not walpost's. A slot from another cluster
 /// or database has no position, and its tables are found by their names.
 ///
 /// Each table has a row of its own, because a replication connection takes only short rows. It must
