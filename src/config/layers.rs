@@ -62,8 +62,8 @@ pub fn load(file: Option<&Path>, env: &Env) -> Result<(Config, Vec<Setting>), St
             walpost("--config").value(&name).inline()
         ));
     }
-    let bytes = match fs::read(path) {
-        Ok(bytes) => bytes,
+    let text = match text_file::read(path) {
+        Ok(text) => text,
         Err(error) if error.kind() == io::ErrorKind::NotFound && file.is_none() => {
             // The tables may be in the environment alone.
             let is_list = |name: &str| {
@@ -72,7 +72,7 @@ pub fn load(file: Option<&Path>, env: &Env) -> Result<(Config, Vec<Setting>), St
             if !env.names().any(is_list) {
                 return Err(no_file());
             }
-            Vec::new()
+            String::new()
         }
         Err(error) => {
             return Err(stop!(
@@ -81,26 +81,11 @@ pub fn load(file: Option<&Path>, env: &Env) -> Result<(Config, Vec<Setting>), St
             ));
         }
     };
-    match text_file::decode(&bytes) {
-        Ok(text) => read(
-            &Source {
-                name: name.to_string(),
-                text: &text,
-            },
-            env,
-        ),
-        Err(good) => {
-            let source = Source {
-                name: name.to_string(),
-                text: &good,
-            };
-            Err(stop!(
-                Exit::Usage,
-                "{}: not UTF-8",
-                source.place(good.len())
-            ))
-        }
-    }
+    let source = Source {
+        name: name.to_string(),
+        text: &text,
+    };
+    read(&source, env)
 }
 
 /// Root does not trust a file only because it is in the working directory.

@@ -133,7 +133,7 @@ fn read_pem(key: &str, file: &Path) -> anyhow::Result<Vec<u8>> {
     );
     let bytes = bytes.with_context(|| format!("cannot read {key} {path}"))?;
     // The text between two certificates may have any encoding.
-    Ok(text_file::decode(&bytes).map_or(bytes, String::into_bytes))
+    Ok(text_file::decode_lossy(&bytes).into_owned().into_bytes())
 }
 
 /// Returns at least one certificate.

@@ -89,7 +89,7 @@ impl PasswordSource {
         let password = in_time(async {
             match self {
                 PasswordSource::Command(command) => {
-                    let output = decode(&command.output().await?)?;
+                    let output = text_file::decode(&command.output().await?)?;
                     let password = text_file::first_line(&output);
                     ensure!(!password.is_empty(), "no password in its first line");
                     ensure!(
@@ -117,7 +117,7 @@ impl PasswordSource {
 impl Token {
     /// Takes one word, without the blanks and line ends around it.
     fn parse(bytes: &[u8]) -> anyhow::Result<Token> {
-        let text = decode(bytes)?;
+        let text = text_file::decode(bytes)?;
         let text = text.trim();
         ensure!(!text.is_empty(), "the token is empty");
         ensure!(
@@ -137,10 +137,6 @@ fn jwt_expiry(text: &str) -> Option<Timestamp> {
     let claims = URL_SAFE_NO_PAD.decode(claims).ok()?;
     let claims: serde_json::Value = serde_json::from_slice(&claims).ok()?;
     Timestamp::from_millisecond((claims["exp"].as_f64()? * 1000.0) as i64).ok()
-}
-
-fn decode(bytes: &[u8]) -> anyhow::Result<String> {
-    text_file::decode(bytes).map_err(|_| anyhow!("not UTF-8"))
 }
 
 async fn in_time<T>(work: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {

@@ -1,10 +1,20 @@
 //! Text files as editors and shells save them: the configuration, and files of secrets.
 
-use std::{fs, io, path::Path};
+use std::{borrow::Cow, fs, io, path::Path};
 
-/// Reads a file as `decode` does. An error shows nothing of the content.
+use encoding_rs::UTF_8;
+
+/// Bytes that are invalid in their encoding. The message shows nothing of the content.
+#[derive(Debug, thiserror::Error)]
+#[error("line {line} is not {encoding}; convert the text to UTF-8")]
+pub struct InvalidText {
+    line: usize,
+    encoding: &'static str,
+}
+
+/// Reads a file as [`decode`] does.
 pub fn read(path: &Path) -> io::Result<String> {
-    decode(&fs::read(path)?).map_err(|_| io::Error::new(io::ErrorKind::InvalidData, "not UTF-8"))
+    decode(&fs::read(path)?).map_err(|error| io::Error::new(io::ErrorKind::InvalidData, error))
 }
 
 /// Reads the file of a secret. The error names `key` and not the path, because a path that cannot be
@@ -16,28 +26,25 @@ pub fn read_secret(path: &Path, key: &str) -> anyhow::Result<String> {
 }
 
 /// Decodes UTF-8, or UTF-16 after a byte order mark, which `>` of Windows PowerShell writes. The
-/// mark is dropped. The error is the text before the first invalid byte.
-pub fn decode(bytes: &[u8]) -> Result<String, String> {
-    match bytes {
-        [0xff, 0xfe, rest @ ..] => utf16(rest, u16::from_le_bytes),
-        [0xfe, 0xff, rest @ ..] => utf16(rest, u16::from_be_bytes),
-        [0xef, 0xbb, 0xbf, rest @ ..] | rest => match std::str::from_utf8(rest) {
-            Ok(text) => Ok(text.to_owned()),
-            Err(error) => Err(String::from_utf8_lossy(&rest[..error.valid_up_to()]).into()),
-        },
+/// mark is dropped.
+pub fn decode(bytes: &[u8]) -> Result<String, InvalidText> {
+    let (text, encoding, has_errors) = UTF_8.decode(bytes);
+    if !has_errors {
+        return Ok(text.into_owned());
     }
+    let before = text
+        .chars()
+        .take_while(|c| *c != char::REPLACEMENT_CHARACTER);
+    Err(InvalidText {
+        line: before.filter(|c| *c == '\n').count() + 1,
+        encoding: encoding.name(),
+    })
 }
 
-fn utf16(bytes: &[u8], unit: fn([u8; 2]) -> u16) -> Result<String, String> {
-    let (pairs, rest) = bytes.as_chunks();
-    let mut text = String::new();
-    for decoded in char::decode_utf16(pairs.iter().copied().map(unit)) {
-        match decoded {
-            Ok(c) => text.push(c),
-            Err(_) => return Err(text),
-        }
-    }
-    if rest.is_empty() { Ok(text) } else { Err(text) }
+/// Like [`decode`], but replaces invalid bytes by U+FFFD. It is for files that walpost shares with
+/// other programs, whose comments may have any encoding.
+pub fn decode_lossy(bytes: &[u8]) -> Cow<'_, str> {
+    UTF_8.decode(bytes).0
 }
 
 /// Resolves a relative path of a configuration file in `folder`, unless it exists in the working
@@ -88,8 +95,18 @@ mod tests {
         ] {
             assert_eq!(first_line(&decode(bytes).unwrap()), "pü", "{bytes:?}");
         }
-        for bytes in [&b"p\xfc"[..], b"\xff\xfep\0x", b"\xff\xfep\0\0\xd8x\0"] {
-            assert_eq!(decode(bytes), Err("p".into()), "{bytes:?}");
+    }
+
+    #[test]
+    fn invalid_bytes_are_refused_with_their_line() {
+        for (bytes, cause) in [
+            (&b"a\np\xfc\n"[..], "line 2 is not UTF-8"),
+            (b"\xef\xbb\xbfp\xfc", "line 1 is not UTF-8"),
+            (b"\xff\xfep\0x", "line 1 is not UTF-16LE"),
+            (b"\xfe\xff\0\n\xd8\0\0x", "line 2 is not UTF-16BE"),
+        ] {
+            let error = decode(bytes).unwrap_err().to_string();
+            assert_eq!(error, format!("{cause}; convert the text to UTF-8"));
         }
     }
 

@@ -696,7 +696,10 @@ fn files_that_cannot_be_read_are_named() {
     let error = load(Some(&latin1), &Env::default()).unwrap_err();
     assert_eq!(
         error.to_string(),
-        format!("{}:2:9: not UTF-8", latin1.display())
+        format!(
+            "cannot read the configuration file {}: line 2 is not UTF-8; convert the text to UTF-8",
+            latin1.display()
+        )
     );
 }
 

@@ -163,18 +163,17 @@ fn in_file(file: &Path, login: [&str; 4]) -> anyhow::Result<Option<String>> {
         metadata => ensure!(metadata?.is_file(), "it is not a plain file"),
     }
     ensure!(!others_can_read(file), "group or others can read it");
-    let mut bytes = fs::read(file)?;
+    let bytes = fs::read(file)?;
     // libpq compares bytes, so the other lines may have any encoding.
-    if let Ok(text) = text_file::decode(&bytes) {
-        bytes = text.into_bytes();
-    }
-    let mut lines = bytes.split(|byte| *byte == b'\n');
-    let Some(password) = lines.find_map(|line| password_in(line, login)) else {
+    let text = text_file::decode_lossy(&bytes);
+    let mut lines = text.split('\n');
+    let Some(password) = lines.find_map(|line| password_in(line.as_bytes(), login)) else {
         return Ok(None);
     };
-    let Ok(password) = String::from_utf8(password) else {
+    let password = String::from_utf8(password)?;
+    if password.contains(char::REPLACEMENT_CHARACTER) && text_file::decode(&bytes).is_err() {
         bail!("the password is not UTF-8; save the file in that encoding");
-    };
+    }
     Ok(Some(password).filter(|password| !password.is_empty()))
 }
 

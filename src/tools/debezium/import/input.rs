@@ -77,9 +77,7 @@ fn text_of(path: &Path) -> Result<String, String> {
     if bytes.len() as u64 > LARGEST_FILE {
         return Err("is larger than 4 MiB: give the configuration of one connector".into());
     }
-    // Java reads properties as Latin-1.
-    let latin1 = |_| bytes.iter().copied().map(char::from).collect();
-    let text: String = text_file::decode(&bytes).unwrap_or_else(latin1);
+    let text = text_file::decode(&bytes).map_err(|error| format!("cannot be read: {error}"))?;
     match text.contains('\0') {
         true => Err("is not text: save it as UTF-8".into()),
         false => Ok(text),
