@@ -1,8 +1,23 @@
 //! The two syntaxes of Kafka Connect's files. An error never repeats the text, which has passwords.
 
+use jsonc_parser::ParseOptions;
 use serde_json::Value;
 
 use crate::base::properties::unescape;
+
+/// JSON with comments and trailing commas. The other extensions could hide a mistake.
+const JSON_SYNTAX: ParseOptions = ParseOptions {
+    allow_comments: true,
+    allow_trailing_commas: true,
+    allow_bare_decimal_point_numbers: false,
+    allow_extended_string_escapes: false,
+    allow_hexadecimal_numbers: false,
+    allow_loose_object_property_names: false,
+    allow_missing_commas: false,
+    allow_non_finite_numbers: false,
+    allow_single_quoted_strings: false,
+    allow_unary_plus_numbers: false,
+};
 
 pub type Pairs = Vec<(String, String)>;
 
@@ -13,19 +28,19 @@ pub enum Parsed {
 
 pub fn parse(text: &str) -> Result<Parsed, String> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
-    // Text that was copied from a README may have its fences.
-    let unfenced = text
-        .lines()
-        .map(|line| if line.starts_with("```") { "" } else { line });
-    let text = unfenced.collect::<Vec<_>>().join("\n");
-    let json = strict_json(&text);
-    // Helm's templates begin with two braces.
-    if json.trim_start().starts_with(['{', '[']) && !json.trim_start().starts_with("{{") {
-        return serde_json::from_str(&json)
-            .map(Parsed::Json)
-            .map_err(|error| format!("is not valid JSON: {error}"));
-    }
     let lines = || text.lines().map(str::trim);
+    // JSON after a Markdown fence or a comment of the shell is refused as JSON, not read as properties.
+    let first = lines().find(|line| !line.is_empty() && !line.starts_with(['#', '`']));
+    // Helm's templates begin with two braces.
+    if first.is_some_and(|line| line.starts_with(['{', '[', '/']) && !line.starts_with("{{")) {
+        let json = jsonc_parser::parse_to_serde_value(&text, &JSON_SYNTAX);
+        return json.map(Parsed::Json).map_err(|error| {
+            format!(
+                "is not valid JSON: {error}. Correct that line: a comment begins with // or /*, \
+                 and a variable stands in quotes, without a backslash"
+            )
+        });
+    }
     if lines().any(|line| line.starts_with("curl ") || line.starts_with("#!/")) {
         return Err("is a script. Save the JSON that it sends in a file of its own, or ask Kafka Connect for it: \
             `curl http://HOST:8083/connectors/NAME | walpost import-debezium -`".into());
@@ -42,66 +57,6 @@ pub fn parse(text: &str) -> Result<Parsed, String> {
         );
     }
     Ok(Parsed::Properties(properties(&text)))
-}
-
-/// Turns JSON as people keep it into JSON: without comments and trailing commas, with quotes around a bare
-/// `${VARIABLE}`, and without the shell's backslash before a dollar. Lines keep their numbers.
-fn strict_json(text: &str) -> String {
-    let mut json = String::with_capacity(text.len());
-    let mut rest = text;
-    while let Some(c) = rest.chars().next() {
-        let until = |end: &str| rest.find(end).map_or(rest.len(), |at| at + end.len());
-        let length = match c {
-            '"' => copy_string(rest, &mut json),
-            '#' | '/' if c == '#' || rest.starts_with("//") || rest.starts_with("/*") => {
-                let length = until(if rest.starts_with("/*") { "*/" } else { "\n" });
-                json.extend(rest[..length].matches('\n'));
-                length
-            }
-            '$' => {
-                json.push_str("\"${VARIABLE}\"");
-                let is_name = |c: char| c.is_ascii_alphanumeric() || matches!(c, '_' | '$');
-                match rest.starts_with("${") {
-                    true => until("}"),
-                    false => rest.find(|c| !is_name(c)).unwrap_or(rest.len()),
-                }
-            }
-            _ => {
-                if matches!(c, '}' | ']') && json.trim_end().ends_with(',') {
-                    json.remove(json.trim_end().len() - 1);
-                }
-                json.push(if c.is_whitespace() && c != '\n' {
-                    ' '
-                } else {
-                    c
-                });
-                c.len_utf8()
-            }
-        };
-        rest = &rest[length..];
-    }
-    json
-}
-
-/// Copies the string that `text` begins with, and returns its length in `text`.
-fn copy_string(text: &str, json: &mut String) -> usize {
-    json.push('"');
-    let mut chars = text.char_indices().skip(1);
-    while let Some((at, c)) = chars.next() {
-        match c {
-            '\\' => match chars.next() {
-                Some((_, '$')) => json.push('$'),
-                Some((_, escaped)) => json.extend(['\\', escaped]),
-                None => {}
-            },
-            '"' => {
-                json.push('"');
-                return at + 1;
-            }
-            c => json.push(c),
-        }
-    }
-    text.len()
 }
 
 /// Unlike Java, it ignores blanks at the end of a line, and takes any Unicode blank for one: people paste these files.

@@ -148,7 +148,6 @@ fn each_form_of_a_file_gives_the_same_configuration() {
     let other = json!({"name": "b", "config": {"connector.class": "FileStreamSink"}});
     let untidy = format!("{named:#}")
         .replace("\"5433\",", "5433, // the \"direct\" port\r\n/* a\nb */")
-        .replace("${", "\\${")
         .replace("\"source\"", "\"source\",");
     let server = text
         .lines()
@@ -163,8 +162,8 @@ fn each_form_of_a_file_gives_the_same_configuration() {
     for form in [
         Value::from(config.clone()).to_string(),
         named.to_string(),
- format!("```json\n{named}\n```"),
-        format!("# saved by hand\n{untidy}"),
+        format!("// saved by hand\n{untidy}"),
+        format!("\n/* saved\nby hand */\u{a0}{named}"),
         json!([other, named]).to_string(),
         json!({"a": {"info": named}, "b": {"info": other}}).to_string(),
         json!({"items": [{"spec": {"class": "PostgresConnector", "tasksMax": 1, "config": config}}]}).to_string(),
@@ -194,6 +193,21 @@ fn what_is_no_router_of_postgres_is_refused_with_the_cause() {
         ),
         ("curl -d '{}' connect:8083".into(), "is a script"),
         (format!("{{\n\"database.password\": {SECRET}}}"), "line 2"),
+        (
+            format!("{{\"a\": 1,\r\n\r\"b\": \"{SECRET}\\$\"}}"),
+            "line 3",
+        ),
+        (
+            format!("{{\"a\": \"{SECRET}\"\n\n\n\"b\": 1}}"),
+            "Expected comma",
+        ),
+        ("{\n\"database.port\": ${PORT}}".into(), "line 2"),
+        (format!("```json\n{one}\n```"), "line 1"),
+        (
+            format!("# saved by hand\n{one}"),
+            "a comment begins with //",
+        ),
+        ("[".repeat(100_000), "nesting depth"),
         ("[\"a\", \"b\"]".into(), "no connector's configuration"),
         (String::new(), "connector.class"),
         (json!([one, one]).to_string(), "2 connectors"),
@@ -704,7 +718,7 @@ fn fuzz_connector_properties() {
     let seeds = [
         properties("R.route.topic.replacement = a.\\\n ${routedByValue}\r\n! note\nslot.name:\\u0061"),
         properties("R.table.fields.additional.placement=type:header:t\ntable.include.list=a\\\\.(b|c)"),
-        r#"{"name": ${NAME}, /* note */ "config": {"connector.class": "PostgresConnector", "database.port": "\$P",}} # end"#.into(),
+        r#"{"name": "${NAME}", /* note */ "config": {"connector.class": "PostgresConnector", "database.port": "$P",}} // end"#.into(),
     ];
     fuzz_text(&seeds, |text| {
         if let Ok(keys) = input::connector(text) {
