@@ -45,8 +45,8 @@ impl Partitioner {
             "murmur2" => (Some(murmur2), false, false),
             "fnv1a_random" => (Some(fnv1a), true, false),
             "fnv1a" => (Some(fnv1a), false, false),
-            "consistent_random" => (Some(crc32), true, true),
-            "consistent" => (Some(crc32), false, false),
+            "consistent_random" => (Some(crc32fast::hash), true, true),
+            "consistent" => (Some(crc32fast::hash), false, false),
             _ => (None, true, true),
         };
         Partitioner {
@@ -104,25 +104,6 @@ fn fnv1a(key: &[u8]) -> u32 {
         .fold(0x811c_9dc5, mix)
         .cast_signed()
         .unsigned_abs()
-}
-
-/// Computes the CRC-32 of zlib.
-fn crc32(key: &[u8]) -> u32 {
-    static OF_BYTE: [u32; 256] = {
-        let (mut table, mut byte) = ([0; 256], 0);
-        while byte < 256 {
-            let (mut crc, mut bit) = (byte as u32, 0);
-            while bit < 8 {
-                crc = (crc >> 1) ^ ((crc & 1) * 0xedb8_8320);
-                bit += 1;
-            }
-            table[byte] = crc;
-            byte += 1;
-        }
-        table
-    };
-    let mix = |crc: u32, byte: &u8| (crc >> 8) ^ OF_BYTE[usize::from(crc as u8 ^ byte)];
-    !key.iter().fold(u32::MAX, mix)
 }
 
 #[cfg(test)]
