@@ -13,3 +13,4 @@ pub mod problem;
 pub(crate) mod properties;
 pub mod table_name;
 pub(crate) mod time;
+pub(crate) mod toml_string;

@@ -18,7 +18,7 @@ use serde_json::Value;
 use self::{rabbitmq::RouteProposal, refute::Refuted};
 use super::within;
 use crate::{
-    base::table_name::TableName,
+    base::{table_name::TableName, toml_string::toml_string},
     config::{self, Config, Outbox},
     core::record::{
         column_types::Form,
@@ -333,7 +333,9 @@ fn kept(outbox: &Outbox, table: &Table) -> String {
         values.push(("topic", &topic));
         values.push(("topic_regex", &outbox.topic_regex));
         values.push(("topic_replacement", &outbox.topic_replacement));
-        let entry = |(name, topic): (&String, &String)| format!("{} = {}", text(name), text(topic));
+        let entry = |(name, topic): (&String, &String)| {
+            format!("{} = {}", toml_string(name), toml_string(topic))
+        };
         listed.extend(outbox.topics.iter().map(entry));
     }
     if outbox.columns.aggregate_id.as_ref() != Some(&outbox.key) && table.has(&outbox.key) {
@@ -343,7 +345,7 @@ fn kept(outbox: &Outbox, table: &Table) -> String {
     let delayed = outbox.delayed.as_ref().map(quote::table);
     values.push(("delayed", delayed.as_deref().unwrap_or_default()));
     values.retain(|(_, value)| !value.is_empty());
-    let line = |(key, value): (&str, &str)| format!("{key} = {}\n", text(value));
+    let line = |(key, value): (&str, &str)| format!("{key} = {}\n", toml_string(value));
     let mut lines: String = values.into_iter().map(line).collect();
     if !listed.is_empty() {
         lines += &format!("topics = {{ {} }}\n", listed.join(", "));
@@ -354,11 +356,6 @@ fn kept(outbox: &Outbox, table: &Table) -> String {
 /// Removes the differences between `MessageId`, `message_id` and `message-id`.
 pub(super) fn plain(name: &str) -> String {
     name.to_lowercase().replace(['_', '-'], "")
-}
-
-/// Writes a TOML string, which has the syntax of a JSON string.
-pub(super) fn text(value: &str) -> String {
-    Value::from(value).to_string()
 }
 
 /// A topic for all rows of the table.
@@ -415,7 +412,7 @@ mod tests {
         let keys: toml::Table = lines.parse().unwrap();
         let setting = |(key, value): (&String, &toml::Value)| Setting {
             key: format!("outbox.0.{key}"),
-            value: value.as_str().map(text),
+            value: value.as_str().map(toml_string),
             from: String::new(),
         };
         let settings: Vec<_> = keys.iter().map(setting).collect();

@@ -3,10 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use serde_json::Value;
-
 use crate::{
-    base::finding::{Findings, Level},
+    base::{
+        finding::{Findings, Level},
+        toml_string::toml_string,
+    },
     config::{Config, mappings},
     core::record::mapping::{Format, Mapping, Placement, RESERVED_HEADERS, Role, WAL_POSITION},
     sink::{
@@ -149,8 +150,7 @@ fn fix(mapping: &Mapping, lacking: &[&str]) -> String {
         .partition(|name| mapping.is_built_in(name.as_bytes()));
     let mut steps = Vec::new();
     if let Some(name) = free.iter().find(|name| !name.trim().is_empty()) {
-        // A JSON string is a TOML string too.
-        let name = Value::from(*name);
+        let name = toml_string(name);
         steps.push(format!(
             "add each header that consumers need to its `[[outbox]]`, as in `additional = [{{ column = \"COLUMN\", placement = \"header\", \
              as = {name} }}]` or `constant_headers = {{ {name} = \"VALUE\" }}`; see `walpost docs clients`"

@@ -5,8 +5,9 @@ use std::{sync::Arc, time::Duration};
 
 use serde::de::IgnoredAny;
 
-use super::{GUESSED, Table, text};
+use super::{GUESSED, Table};
 use crate::{
+    base::toml_string::toml_string,
     config::Outbox,
     core::{
         record::{
@@ -50,9 +51,10 @@ pub async fn amend(info: &ConnInfo, outbox: &Outbox, table: &Table, block: Strin
         return block;
     }
     let own = outbox.constant_headers.iter();
-    let mut entries =
-        Vec::from_iter(own.map(|(name, value)| format!("{} = {}", text(name), text(value))));
-    entries.push(format!("{CONTENT_TYPE} = {}", text(JSON)));
+    let mut entries = Vec::from_iter(
+        own.map(|(name, value)| format!("{} = {}", toml_string(name), toml_string(value))),
+    );
+    entries.push(format!("{CONTENT_TYPE} = {}", toml_string(JSON)));
     let lines = format!(
         "\nconstant_headers = {{ {} }}{GUESSED}\n[outbox.columns]\n",
         entries.join(", ")

@@ -8,9 +8,10 @@ use super::{
     plain,
     rabbitmq::is_routing_key,
     refute::Refuted,
-    text, topic,
+    topic,
 };
 use crate::{
+    base::toml_string::toml_string,
     config::Outbox,
     core::record::{
         column_types::Form,
@@ -411,19 +412,22 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
     column_of(Role::Payload).or(column_of(Role::EventType))?;
     let kept = kept(outbox, table);
     let is_kept = |start: &str| kept.lines().any(|line| line.starts_with(start));
-    let mut toml = format!("table = {}\n{kept}", text(&quote::table(&outbox.table)));
+    let mut toml = format!(
+        "table = {}\n{kept}",
+        toml_string(&quote::table(&outbox.table))
+    );
     if !is_kept("topic =") {
         toml += &topic::lines(&outbox.table, table, column_of(Role::AggregateType));
     }
     if let Some(column) = guess.filled_key().filter(|_| !is_kept("key =")) {
-        let _ = writeln!(toml, "key = {}{GUESSED}", text(&column.name));
+        let _ = writeln!(toml, "key = {}{GUESSED}", toml_string(&column.name));
     }
     let mut has_key = is_kept("key =") || column_of(Role::AggregateId).is_some();
     let mut objects = [Role::Headers, Role::Payload]
         .into_iter()
         .filter_map(column_of);
     if !has_key && let Some(key) = objects.find_map(|column| table.key_inside(column)) {
-        let _ = writeln!(toml, "key = {}{GUESSED}", text(&key));
+        let _ = writeln!(toml, "key = {}{GUESSED}", toml_string(&key));
         has_key = true;
     }
     let candidates = Candidates {
@@ -443,7 +447,7 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
     toml += &advice(outbox, table);
     toml += "[outbox.columns]\n";
     for role in Role::ALL {
-        let column = column_of(role).map_or("false".into(), text);
+        let column = column_of(role).map_or("false".into(), toml_string);
         let mark = if guess.is_guessed[role as usize] {
             GUESSED
         } else {
@@ -469,7 +473,7 @@ fn tracing(outbox: &Outbox, columns: &[Described]) -> String {
     let named = |name: &str| {
         let mut texts = columns.iter().filter(|column| column.form == Form::Text);
         let column = texts.find(|column| plain(&column.name) == name)?;
-        Some(text(&column.name))
+        Some(toml_string(&column.name))
     };
     let mut toml = String::new();
     if let Some(column) = named("tracingspancontext").filter(|_| outbox.tracing_column.is_empty()) {

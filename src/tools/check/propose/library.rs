@@ -6,8 +6,11 @@
 
 use std::ops::Range;
 
-use super::{GUESSED, Table, kept, plain, text, topic_of};
-use crate::{config::Outbox, core::record::mapping::Role, postgres::client::quote};
+use super::{GUESSED, Table, kept, plain, topic_of};
+use crate::{
+    base::toml_string::toml_string, config::Outbox, core::record::mapping::Role,
+    postgres::client::quote,
+};
 
 const PAGE: &str = include_str!("../../../../docs/how-to/libraries.md");
 
@@ -71,7 +74,7 @@ fn first_string(line: &str) -> Option<Range<usize>> {
 /// Replaces the line's first string.
 fn with_string(line: &str, at: Range<usize>, value: &str) -> String {
     let (before, after) = (&line[..at.start - 1], &line[at.end + 1..]);
-    format!("{before}{}{after}", text(value))
+    format!("{before}{}{after}", toml_string(value))
 }
 
 impl Recipe {
@@ -101,7 +104,7 @@ impl Recipe {
             let line = match key_of(line) {
                 key if is_kept(key) => continue,
                 "table" => {
-                    let name = text(&quote::table(&outbox.table));
+                    let name = toml_string(&quote::table(&outbox.table));
                     format!("table = {name}\n{kept}")
                 }
                 "topic" => self.topic(line, outbox),

@@ -1,7 +1,7 @@
 //! The `order_by` of a guessed mapping.
 
-use super::{GUESSED, Table, plain, refute::Refuted, text};
-use crate::postgres::admin::catalogue::Described;
+use super::{GUESSED, Table, plain, refute::Refuted};
+use crate::{base::toml_string::toml_string, postgres::admin::catalogue::Described};
 
 /// The column of `init --create-table`, and the default of `order_by`.
 const USUAL_NAME: &str = "seq";
@@ -18,7 +18,7 @@ pub struct Candidates<'a> {
 /// time seldom has. The time is still nearer to the order of writing than numbers from pools are.
 pub fn lines(written: &str, table: &Table, candidates: &Candidates) -> String {
     if table.has_column(written) {
-        return format!("order_by = {}\n", text(written));
+        return format!("order_by = {}\n", toml_string(written));
     }
     let first = |is_fit: &dyn Fn(&Described) -> bool| {
         let column = table.columns.iter().find(|column| is_fit(column))?;
@@ -28,10 +28,10 @@ pub fn lines(written: &str, table: &Table, candidates: &Candidates) -> String {
         .or_else(|| first(&|column| column.rises && !column.is_pooled))
         .or_else(|| first(&|column| is_version_7_id(column, table, candidates.event_id)));
     if let Some(column) = rising {
-        return format!("order_by = {}{GUESSED}\n", text(column));
+        return format!("order_by = {}{GUESSED}\n", toml_string(column));
     }
     let mut lines = match candidates.occurred_at.filter(|name| table.has_column(name)) {
-        Some(column) => format!("order_by = {}{GUESSED}\n", text(column)),
+        Some(column) => format!("order_by = {}{GUESSED}\n", toml_string(column)),
         None => format!("order_by = \"\"{GUESSED}: no column seems to rise with each row\n"),
     };
     if let Some(column) = first(&|column| column.is_pooled) {

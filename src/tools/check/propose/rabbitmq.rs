@@ -4,8 +4,9 @@
 
 use std::fmt::Write as _;
 
-use super::{GUESSED, Table, library, plain, text};
+use super::{GUESSED, Table, library, plain};
 use crate::{
+    base::toml_string::toml_string,
     config::{Config, Outbox, RabbitMq},
     core::{
         record::{
@@ -187,7 +188,7 @@ impl RouteProposal {
                 writeln!(self.keys, "{key} = \"{{{header}{optional}}}\"{GUESSED}")
             }
             ValueSource::Constant { value, why } => {
-                writeln!(self.keys, "{key} = {}{GUESSED}: {why}", text(value))
+                writeln!(self.keys, "{key} = {}{GUESSED}: {why}", toml_string(value))
             }
         };
     }
@@ -252,10 +253,10 @@ fn entry(one: &Additional) -> String {
     };
     let mut entry = format!(
         "  {{ column = {}, placement = \"{placement}\"",
-        text(&one.column)
+        toml_string(&one.column)
     );
     if !one.alias.is_empty() && one.alias != one.column {
-        let _ = write!(entry, ", as = {}", text(&one.alias));
+        let _ = write!(entry, ", as = {}", toml_string(&one.alias));
     }
     if one.missing == Missing::Ignore {
         entry += ", missing = \"ignore\"";

@@ -1,8 +1,9 @@
 //! The topic of a guessed mapping.
 
-use super::{GUESSED, Table, plain, refute::Refuted, text, topic_of};
+use super::{GUESSED, Table, plain, refute::Refuted, topic_of};
 use crate::{
-    base::table_name::TableName, core::record::column_types::Form,
+    base::{table_name::TableName, toml_string::toml_string},
+    core::record::column_types::Form,
     postgres::admin::catalogue::Described,
 };
 
@@ -33,7 +34,7 @@ pub fn topic_columns(columns: &[Described]) -> impl Iterator<Item = &str> {
 
 /// Returns the line that takes the topic from `column`, without its end.
 pub fn line_for_column(column: &str) -> String {
-    format!("topic = {}", text(&format!("{{{column}}}")))
+    format!("topic = {}", toml_string(&format!("{{{column}}}")))
 }
 
 /// Returns the lines of key `topic`. It takes the first of these that the rows do not refute: the
@@ -52,7 +53,7 @@ pub fn lines(name: &TableName, table: &Table, aggregate_type: Option<&str>) -> S
         Some(column) => format!("outbox.event.{{{column}}}"),
         None => topic_of(name),
     };
-    format!("topic = {}{GUESSED}\n", text(&topic))
+    format!("topic = {}{GUESSED}\n", toml_string(&topic))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The columns that a proposed mapping leaves out of the records, as TOML comments.
 
-use super::{Table, text};
-use crate::{config::Outbox, core::record::mapping::Mapping};
+use super::Table;
+use crate::{base::toml_string::toml_string, config::Outbox, core::record::mapping::Mapping};
 
 /// Adds the comments to the lines below `[[outbox]]`, where key `additional` belongs.
 pub fn annotate(block: &str, mapping: &Mapping, outbox: &Outbox, table: &Table) -> String {
@@ -23,10 +23,10 @@ pub fn annotate(block: &str, mapping: &Mapping, outbox: &Outbox, table: &Table) 
     let names = list(&|name| name.escape_debug().to_string());
     let headers = list(&|name| {
         let is_reserved = mapping.is_built_in(name.as_bytes());
-        let alias = is_reserved.then(|| format!(", as = {}", text(&format!("row_{name}"))));
+        let alias = is_reserved.then(|| format!(", as = {}", toml_string(&format!("row_{name}"))));
         format!(
             "{{ column = {}, placement = \"header\"{} }}",
-            text(name),
+            toml_string(name),
             alias.unwrap_or_default()
         )
     });

@@ -12,7 +12,7 @@
 //! the others. Some relays also set their flag or time when they give a row up, so a row with an error is unsent too.
 
 use crate::{
-    base::finding::Findings,
+    base::{finding::Findings, toml_string::toml_string},
     core::record::{column_types::Form, mapping::Mapping, path::column_of},
     os::terminal::quantity,
     postgres::{
@@ -23,10 +23,7 @@ use crate::{
             relay_values::{self, ValueCount},
         },
     },
-    tools::check::{
-        propose::{plain, text},
-        within,
-    },
+    tools::check::{propose::plain, within},
 };
 
 /// The words for a row that the broker has. All lists are spelled as [`plain`] writes them.
@@ -244,8 +241,8 @@ impl RelayColumns {
             "if walpost replaces that relay, follow `walpost docs relay`, and add these keys to its `[[outbox]]` before `walpost init`.\
              {placeholder} Make sure that `unsent` is true of every row that the broker lacks, also of a failed one:\n\
              unsent = {}  # guessed\nmark_sent = {}  # guessed",
-            text(&self.unsent),
-            text(&self.mark_sent)
+            toml_string(&self.unsent),
+            toml_string(&self.mark_sent)
         );
         findings.warn("table.relay", &name, message, &fix);
     }

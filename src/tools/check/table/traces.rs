@@ -1,9 +1,7 @@
 //! A trace context that the table stores, and that records would not carry.
 
-use serde_json::Value;
-
 use crate::{
-    base::finding::Findings,
+    base::{finding::Findings, toml_string::toml_string},
     core::record::{headers::Headers, mapping::Mapping, row::OutboxRow, tracing_context},
     postgres::{admin::catalogue, outbox::reader::Reader},
     tools::check::within,
@@ -27,7 +25,7 @@ pub async fn check_unmapped(reader: &Reader, findings: &mut Findings) {
     for name in columns.iter().flatten().map(|column| column.name.as_str()) {
         let line = match name.to_lowercase().replace('_', "").as_str() {
             _ if mapping.all_columns().any(|mapped| mapped == name) => continue,
-            "tracingspancontext" => format!("tracing_column = {}", Value::from(name)),
+            "tracingspancontext" => format!("tracing_column = {}", toml_string(name)),
             "traceparent" => as_header(name),
             _ => continue,
         };
@@ -89,8 +87,8 @@ impl BadContexts {
     }
 }
 
-/// Returns the TOML that sends a column as header `traceparent`. A JSON string is one of TOML too.
+/// Returns the TOML that sends a column as header `traceparent`.
 fn as_header(column: &str) -> String {
-    let column = Value::from(column);
+    let column = toml_string(column);
     format!("additional = [{{ column = {column}, placement = \"header\", as = \"traceparent\" }}]")
 }

@@ -1,12 +1,15 @@
 //! Transform `InsertHeader`, as key `constant_headers`.
 
 use super::{
-    document::{Section, quoted},
+    document::Section,
     fields::Field,
     keys::{Keys, is_variable},
     outbox::Outbox,
 };
-use crate::core::record::mapping::{OCCURRED_AT, Placement, RESERVED_HEADERS};
+use crate::{
+    base::toml_string::toml_string,
+    core::record::mapping::{OCCURRED_AT, Placement, RESERVED_HEADERS},
+};
 
 #[derive(Clone, PartialEq)]
 pub struct ConstantHeader {
@@ -55,7 +58,8 @@ pub fn write(headers: &[ConstantHeader], section: &mut Section, keys: &mut Keys)
     let Some(first) = headers.first() else {
         return;
     };
-    let pair = |it: &ConstantHeader| format!("{} = {}", quoted(&it.name), quoted(&it.value));
+    let pair =
+        |it: &ConstantHeader| format!("{} = {}", toml_string(&it.name), toml_string(&it.value));
     let pairs = Vec::from_iter(headers.iter().map(pair)).join(", ");
     let source = keys.source(&first.key);
     section.value("constant_headers", &format!("{{ {pairs} }}"), &source);

@@ -2,6 +2,8 @@
 
 use std::fmt::Write as _;
 
+use crate::base::toml_string::toml_string;
+
 /// Stands for a name that the files don't give. No table or column has it, so `check` and `run` refuse it.
 pub const CHANGE_ME: &str = "CHANGE_ME";
 
@@ -20,13 +22,13 @@ impl Section {
     }
 
     pub fn string(&mut self, key: &str, value: &str, source: &str) {
-        self.value(key, &quoted(value), source);
+        self.value(key, &toml_string(value), source);
     }
 
     /// `value` is TOML.
     pub fn value(&mut self, key: &str, value: &str, source: &str) {
         let key = if key.contains('.') {
-            quoted(key)
+            toml_string(key)
         } else {
             key.into()
         };
@@ -48,17 +50,4 @@ impl Section {
             false => format!("\n{}\n{}", self.header, self.lines),
         }
     }
-}
-
-/// <https://toml.io/en/v1.0.0#string>
-pub fn quoted(text: &str) -> String {
-    let mut quoted = String::from('"');
-    for c in text.chars() {
-        match c {
-            '"' | '\\' => quoted.extend(['\\', c]),
-            c if c.is_control() => quoted.push_str(&format!("\\u{:04x}", u32::from(c))),
-            c => quoted.push(c),
-        }
-    }
-    quoted + "\""
 }

@@ -1,10 +1,10 @@
 //! The router's additional fields: columns that become headers, fields of the envelope, or the partition.
 
-use super::{
-    document::{Section, quoted},
-    keys::Keys,
+use super::{document::Section, keys::Keys};
+use crate::{
+    base::toml_string::toml_string,
+    core::record::mapping::{Placement, WALPOST_REPLAY},
 };
-use crate::core::record::mapping::{Placement, WALPOST_REPLAY};
 
 /// An additional column.
 #[derive(Clone, PartialEq)]
@@ -88,10 +88,10 @@ pub fn write(
         };
         let mut line = format!(
             "  {{ column = {}, placement = \"{placement}\"",
-            quoted(&field.column)
+            toml_string(&field.column)
         );
         if field.alias != field.column && field.placement != Placement::Partition {
-            line += &format!(", as = {}", quoted(&field.alias));
+            line += &format!(", as = {}", toml_string(&field.alias));
         }
         if may_be_missing {
             line += ", missing = \"ignore\"";

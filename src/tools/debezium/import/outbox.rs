@@ -3,13 +3,16 @@
 use super::{
     constant_headers::{self, ConstantHeader},
     converters::{Converter, Converters},
-    document::{CHANGE_ME, Section, quoted},
+    document::{CHANGE_ME, Section},
     fields::{self, Field},
     keys::{Keys, nearest},
     registry,
     topic::{Topic, literal},
 };
-use crate::{core::record::mapping::Placement, postgres::client::quote::ident};
+use crate::{
+    base::toml_string::toml_string, core::record::mapping::Placement,
+    postgres::client::quote::ident,
+};
 
 /// The router's options that name a column: the option, its default, and walpost's role.
 const ROLES: [(&str, &str, &str); 4] = [
@@ -169,7 +172,7 @@ impl Outbox {
         self.write_key(converters, &mut section, keys);
         self.write_value(converters, &mut section, keys);
         if let Some((prefixes, source)) = &self.messages {
-            let prefixes: Vec<_> = prefixes.iter().map(|prefix| quoted(prefix)).collect();
+            let prefixes: Vec<_> = prefixes.iter().map(|prefix| toml_string(prefix)).collect();
             section.value(
                 "message_prefixes",
                 &format!("[{}]", prefixes.join(", ")),
