@@ -14,3 +14,4 @@ pub(crate) mod properties;
 pub mod table_name;
 pub(crate) mod time;
 pub(crate) mod toml_string;
+pub(crate) mod uuid_text;

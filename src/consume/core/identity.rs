@@ -20,7 +20,7 @@
 use std::collections::HashMap;
 
 use super::record::ConsumerRecord;
-use crate::core::sink::rabbitmq::message::SCOPES;
+use crate::{base::uuid_text, core::sink::rabbitmq::message::SCOPES};
 
 /// Characters of a scope in a name, which must fit into an index entry.
 const SCOPE_IN_NAME: usize = 200;
@@ -46,8 +46,7 @@ pub fn key_hash(key: &[u8]) -> i32 {
 /// Whether the id is unique without its scope. `record_plain_scope.sql` has the same test.
 pub fn is_uuid(id: &str) -> bool {
     let id = id.strip_prefix("urn:uuid:").unwrap_or(id);
-    let mut digits = id.bytes().filter(|byte| !b"-{}\"".contains(byte));
-    digits.clone().count() == 32 && digits.all(|byte| byte.is_ascii_hexdigit())
+    uuid_text::parse_digits(id, b"-{}\"").is_some()
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -147,6 +146,17 @@ pub fn longer_name_if_needed(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// The inbox has names that depend on this rule.
+    #[test]
+    fn a_uuid_is_32_hex_digits_among_hyphens_braces_and_quotes() {
+        for id in uuid_text::tests::spellings() {
+            let digits = id.strip_prefix("urn:uuid:").unwrap_or(&id);
+            let digits = digits.replace(['-', '{', '}', '"'], "");
+            let expected = digits.len() == 32 && digits.bytes().all(|it| it.is_ascii_hexdigit());
+            assert_eq!(is_uuid(&id), expected, "{id}");
+        }
+    }
 
     #[test]
     fn an_id_is_shared_only_by_events_that_are_known_to_differ() {

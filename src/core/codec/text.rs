@@ -1,6 +1,7 @@
 //! Strings, and the bytes and uuids that JSON carries in strings.
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
+use uuid::Uuid;
 
 pub const EXPECTED_BYTES: &str = "bytes in base64 or as \\x and hex digits";
 
@@ -50,25 +51,9 @@ fn hex(high: u8, low: u8) -> Option<u8> {
     Some((char::from(high).to_digit(16)? << 4 | char::from(low).to_digit(16)?) as u8)
 }
 
-/// Where each byte of a uuid begins in its text.
-const UUID_PAIRS: [usize; 16] = [0, 2, 4, 6, 9, 11, 14, 16, 19, 21, 24, 26, 28, 30, 32, 34];
-
-pub fn read_uuid(text: &str) -> Option<[u8; 16]> {
-    let text: &[u8; 36] = text.as_bytes().try_into().ok()?;
-    let mut uuid = [0; 16];
-    for (byte, at) in uuid.iter_mut().zip(UUID_PAIRS) {
-        *byte = hex(text[at], text[at + 1])?;
-    }
-    ([text[8], text[13], text[18], text[23]] == *b"----").then_some(uuid)
-}
-
-pub fn write_uuid(out: &mut Vec<u8>, uuid: &[u8]) {
-    let digit = |nibble: u8| b"0123456789abcdef"[usize::from(nibble)];
-    let mut text = [b'-'; 36];
-    for (byte, at) in uuid.iter().zip(UUID_PAIRS) {
-        (text[at], text[at + 1]) = (digit(byte >> 4), digit(byte & 15));
-    }
+pub fn write_uuid(out: &mut Vec<u8>, uuid: Uuid) {
+    let mut text = Uuid::encode_buffer();
     out.push(b'"');
-    out.extend_from_slice(&text);
+    out.extend_from_slice(uuid.hyphenated().encode_lower(&mut text).as_bytes());
     out.push(b'"');
 }

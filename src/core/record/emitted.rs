@@ -17,6 +17,7 @@ use super::{
     row::{OutboxRow, Unmappable},
     shape::Shape,
 };
+use crate::base::uuid_text;
 use crate::core::record::column_types::{BYTES, INT4, INT8, JSONB, TEXT, TIMESTAMPTZ, Types, UUID};
 use crate::core::wal::pgoutput::{self, Column, Relation};
 
@@ -228,13 +229,10 @@ impl Messages {
 
 /// As a column of type uuid would have it, so that both come to the same key.
 fn as_uuid(text: &str) -> String {
-    let text = text.to_ascii_lowercase();
-    let digits: String = text.chars().filter(|c| !"{-}".contains(*c)).collect();
-    if digits.len() != 32 || !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
-        return text;
+    match uuid_text::parse_digits(text, b"{-}") {
+        Some(uuid) => uuid.to_string(),
+        None => text.to_ascii_lowercase(),
     }
-    let parts = [0..8, 8..12, 12..16, 16..20, 20..32];
-    parts.map(|part| &digits[part]).join("-")
 }
 
 /// The line before the payload, and the payload.
@@ -378,5 +376,24 @@ impl Tuple {
 
     pub(super) fn done(self) -> Box<[u8]> {
         self.0.into()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Another key could move an aggregate to another partition.
+    #[test]
+    fn a_key_of_32_hex_digits_among_hyphens_and_braces_is_hyphenated() {
+        for text in uuid_text::tests::spellings() {
+            let mut expected = text.to_ascii_lowercase();
+            let digits = expected.replace(['{', '-', '}'], "");
+            if digits.len() == 32 && digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+                let groups = [0..8, 8..12, 12..16, 16..20, 20..32];
+                expected = groups.map(|group| &digits[group]).join("-");
+            }
+            assert_eq!(as_uuid(&text), expected, "{text}");
+        }
     }
 }

@@ -13,7 +13,7 @@ use super::{
     reader::Reader,
 };
 use crate::{
-    base::fix::Fix,
+    base::{fix::Fix, uuid_text},
     core::record::{
         column_types::{BYTEA, INT2, INT4, INT8, TEXT, UUID},
         mapping::Encoding,
@@ -121,7 +121,7 @@ fn decoded(key: &str, encoding: Encoding) -> Option<String> {
 fn equals(value: &str, type_oid: Option<u32>, key: &str) -> String {
     let text = literal(key);
     let is_hex = |digits: &str| digits.bytes().all(|digit| digit.is_ascii_hexdigit());
-    let is_uuid = key.split('-').map(str::len).eq([8, 4, 4, 4, 12]) && key.split('-').all(is_hex);
+    let is_uuid = uuid_text::parse_hyphenated(key).is_some();
     let is_number = key.parse::<i64>().is_ok_and(|n| n.to_string() == key);
     match type_oid {
         Some(UUID) if is_uuid => format!("{value} = {text}"),

@@ -1,5 +1,7 @@
 //! Turns Avro's binary encoding into JSON text.
 
+use uuid::Uuid;
+
 use super::types::{Id, Shape, Types};
 use crate::core::codec::{
     error::Mismatch,
@@ -120,7 +122,10 @@ impl<'a> Decoder<'a> {
             Shape::String | Shape::Uuid(None) => {
                 write_string(self.out, utf8(self.reader.sized()?)?)
             }
-            Shape::Uuid(Some(_)) => write_uuid(self.out, self.reader.take(16)?),
+            Shape::Uuid(Some(_)) => {
+                let uuid = Uuid::from_slice(self.reader.take(16)?).expect("16 bytes");
+                write_uuid(self.out, uuid);
+            }
             Shape::Bytes(size) => {
                 let bytes = self.bytes(size)?;
                 write_base64(self.out, bytes);

@@ -1,13 +1,16 @@
 //! Encodes the Avro types that contain no others.
 
 use super::types::Shape;
-use crate::core::codec::{
-    json::{Kind, Tape, Value},
-    limits::MAX_PRECISION,
-    number::{Number, float, integer, is_not_finite, write_decimal},
-    text::{read_bytes, read_uuid},
-    time::{self, Unit},
-    wire::{insert_varint, write_long, write_sized, zigzag},
+use crate::{
+    base::uuid_text::parse_hyphenated,
+    core::codec::{
+        json::{Kind, Tape, Value},
+        limits::MAX_PRECISION,
+        number::{Number, float, integer, is_not_finite, write_decimal},
+        text::read_bytes,
+        time::{self, Unit},
+        wire::{insert_varint, write_long, write_sized, zigzag},
+    },
 };
 
 /// The seconds from 2001 to 2100. In each unit this is a range of its own.
@@ -39,9 +42,9 @@ fn encode_text(shape: &Shape, kind: Kind, text: &str, out: &mut Vec<u8>) -> Opti
             read_bytes(text, out)?;
             end_bytes(out, start, size)?;
         }
-        Shape::Uuid(Some(_)) => out.extend(read_uuid(text)?),
+        Shape::Uuid(Some(_)) => out.extend(parse_hyphenated(text)?.into_bytes()),
         Shape::Uuid(None) => {
-            read_uuid(text)?;
+            parse_hyphenated(text)?;
             write_sized(out, text.as_bytes());
         }
         Shape::Decimal {
@@ -136,7 +139,7 @@ pub fn encode_default(shape: &Shape, value: Value<'_>, out: &mut Vec<u8>) -> Opt
         // By the specification "0.00" is the bytes of 8083333.60, which no author means.
         (Shape::Decimal { .. }, Some(text)) if Number::parse(text).is_some() => return None,
         (Shape::Bytes(size) | Shape::Decimal { size, .. }, Some(_)) => *size,
-        (Shape::Uuid(Some(size)), Some(text)) if read_uuid(text).is_none() => Some(*size),
+        (Shape::Uuid(Some(size)), Some(text)) if parse_hyphenated(text).is_none() => Some(*size),
         _ => return encode(shape, value, out),
     };
     let start = out.len();

@@ -4,12 +4,15 @@ use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use prost::encoding::WireType;
 use prost_reflect::Kind;
 
-use crate::core::codec::{
-    error::{CAST_TO_TEXT, Mismatch, list},
-    json::{self, Value},
-    number::{float, integer, write_float, write_integer},
-    text::{EXPECTED_BYTES, read_bytes, read_uuid, write_base64, write_boolean, write_string},
-    wire::{Reader, insert_varint, unzigzag, utf8, write_varint, zigzag},
+use crate::{
+    base::uuid_text::parse_hyphenated,
+    core::codec::{
+        error::{CAST_TO_TEXT, Mismatch, list},
+        json::{self, Value},
+        number::{float, integer, write_float, write_integer},
+        text::{EXPECTED_BYTES, read_bytes, write_base64, write_boolean, write_string},
+        wire::{Reader, insert_varint, unzigzag, utf8, write_varint, zigzag},
+    },
 };
 
 const NULL_VALUE: &str = "google.protobuf.NullValue";
@@ -143,7 +146,7 @@ pub fn encode_text(kind: &Kind, text: &str, out: &mut Vec<u8>) -> Option<()> {
             out.extend_from_slice(text.as_bytes());
         }
         // A uuid is also base64 for URLs, of 27 bytes that nobody means.
-        Kind::Bytes if read_uuid(text).is_some() => return None,
+        Kind::Bytes if parse_hyphenated(text).is_some() => return None,
         Kind::Bytes => {
             let start = out.len();
             if read_bytes(text, out).is_none() {

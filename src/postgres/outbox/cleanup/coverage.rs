@@ -12,6 +12,7 @@ use tokio_postgres::types::Type;
 
 use super::{Cleaner, Limits};
 use crate::{
+    base::uuid_text,
     core::record::{column_types::UUID, mapping::Mapping},
     postgres::{
         client::{
@@ -438,12 +439,8 @@ fn rises(order_type: u32) -> bool {
 
 /// Random bits can have that version too, but then hardly begin with a time that has passed.
 fn is_uuid_of_version_7(value: &str) -> bool {
-    let [high, low, version, _, _] = value.split('-').collect::<Vec<_>>()[..] else {
-        return false;
-    };
     let latest = Timestamp::now() + CLOCK_SKEW;
-    let millisecond = i64::from_str_radix(&format!("{high}{low}"), 16);
-    version.starts_with('7') && millisecond.is_ok_and(|it| it <= latest.as_millisecond())
+    uuid_text::millisecond_of_version_7(value).is_some_and(|it| it <= latest.as_millisecond())
 }
 
 /// Whether a recorded value, which is a number, a time or a uuid, is of the same kind as a column's type.

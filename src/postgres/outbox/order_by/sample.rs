@@ -7,6 +7,9 @@
 use std::{collections::HashSet, ops::Range};
 
 use jiff::Timestamp;
+use uuid::Uuid;
+
+use crate::base::uuid_text::{leading_millisecond, parse_hyphenated};
 
 /// Fewer comparable pairs (those of ten rows) can be in order by chance.
 const ENOUGH_PAIRS: usize = 45;
@@ -16,9 +19,9 @@ const ENOUGH_PAIRS: usize = 45;
 const MISPLACED_ROWS: usize = 3;
 
 /// 2015-01-01 in milliseconds, before the first ULID.
-const EARLIEST_ID_TIME: u64 = 1_420_070_400_000;
+const EARLIEST_ID_TIME: i64 = 1_420_070_400_000;
 
-const DAY: u64 = 86_400_000;
+const DAY: i64 = 86_400_000;
 
 pub struct Row {
     /// The table's OID and the block number.
@@ -91,20 +94,20 @@ impl Sample {
     }
 
     pub fn has_uuids(&self) -> bool {
-        self.texts().any(|text| Uuid::parse(text).is_some())
+        self.texts().any(|text| parse_hyphenated(text).is_some())
     }
 
     /// Whether the values are uuids that neither begin with a time nor rise from row to row.
     pub fn has_random_uuids(&self, now: Timestamp) -> bool {
-        let times = EARLIEST_ID_TIME..now.as_millisecond().cast_unsigned() + DAY;
-        let uuids = self.texts().filter_map(Uuid::parse);
-        let uuids: Vec<_> = uuids.filter(|id| !id.begins_with_time(&times)).collect();
+        let times = EARLIEST_ID_TIME..now.as_millisecond() + DAY;
+        let uuids = self.texts().filter_map(parse_hyphenated);
+        let uuids: Vec<_> = uuids.filter(|id| !begins_with_time(*id, &times)).collect();
         let rises = self.has_enough_pairs() && !self.has_many_inversions();
         // Version 1 begins with the low bits of its time: it rises for seven minutes at most.
         !uuids.is_empty()
             && (self.is_disordered()
-                || uuids.iter().all(|id| id.version() == 1)
-                || !rises && uuids.iter().any(|id| id.version() == 4))
+                || uuids.iter().all(|id| id.get_version_num() == 1)
+                || !rises && uuids.iter().any(|id| id.get_version_num() == 4))
     }
 
     /// Finds two texts that end in numbers and sort against them, as "10" does before "9". Few
@@ -131,27 +134,9 @@ impl Sample {
     }
 }
 
-struct Uuid(u128);
-
-impl Uuid {
-    fn parse(text: &str) -> Option<Uuid> {
-        let lengths = text.split('-').map(str::len);
-        if !lengths.eq([8, 4, 4, 4, 12]) {
-            return None;
-        }
-        u128::from_str_radix(&text.replace('-', ""), 16)
-            .ok()
-            .map(Uuid)
-    }
-
-    fn version(&self) -> u128 {
-        (self.0 >> 76) & 0xf
-    }
-
-    /// True of versions 6 and 7, and of a ULID, whose first 48 bits are milliseconds.
-    fn begins_with_time(&self, times: &Range<u64>) -> bool {
-        matches!(self.version(), 6 | 7) || times.contains(&((self.0 >> 80) as u64))
-    }
+/// True of versions 6 and 7, and of a ULID, whose first 48 bits are milliseconds.
+fn begins_with_time(id: Uuid, times: &Range<i64>) -> bool {
+    matches!(id.get_version_num(), 6 | 7) || times.contains(&leading_millisecond(id))
 }
 
 #[cfg(test)]
@@ -175,13 +160,7 @@ mod tests {
     }
 
     fn uuids(values: impl Iterator<Item = u128>) -> Sample {
-        sample(values.map(|value| {
-            let mut text = format!("{value:032x}");
-            for at in [20, 16, 12, 8] {
-                text.insert(at, '-');
-            }
-            text
-        }))
+        sample(values.map(Uuid::from_u128))
     }
 
     #[test]

@@ -18,9 +18,9 @@ use super::{
     open_table,
     row::EventRow,
     search::{ExpectedRecord, FoundRecord, Search, Wanted, WantedEvent},
-    spelling,
 };
 use crate::{
+    base::uuid_text,
     config::{Config, mappings},
     consume::event::attribute::Attribute,
     core::sink::kafka::partitioner::Partitioner,
@@ -193,7 +193,9 @@ impl<'a> Broker<'a> {
     ) -> anyhow::Result<Vec<InTopic>> {
         // An id with a time may have been made a moment after its transaction began.
         let mut ids = wanted.events.iter().flat_map(|event| &event.spellings);
-        let time_ms = ids.find_map(|id| spelling::time_in(id)).map(|ms| ms - 1000);
+        let time_ms = ids
+            .find_map(|id| uuid_text::millisecond_of_version_7(id))
+            .map(|ms| ms - 1000);
         let most_records = (!self.limits.searches_all_records).then_some(NEWEST_RECORDS);
         let search = Search::new(&mut self.scan, wanted, deadline, |_| {});
         let outcome = search.many_topics(topics, time_ms, most_records)?;

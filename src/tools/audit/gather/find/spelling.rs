@@ -1,7 +1,10 @@
 //! Turns what was typed or pasted into the ids that it may mean, its *spellings*. No I/O.
 
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        uuid_text,
+    },
     stop,
 };
 
@@ -44,33 +47,9 @@ pub fn spellings(text: &str) -> Result<Vec<String>, Stop> {
 /// Returns the only uuid in the text, as PostgreSQL prints it.
 pub fn uuid_in(text: &str) -> Option<String> {
     let words = text.split(|c: char| !c.is_ascii_alphanumeric() && c != '-');
-    let mut uuids = words.filter_map(|word| {
-        let hex = word.replace('-', "").to_lowercase();
-        let is_uuid = hex.len() == 32 && hex.bytes().all(|digit| digit.is_ascii_hexdigit());
-        is_uuid.then(|| {
-            [
-                &hex[..8],
-                &hex[8..12],
-                &hex[12..16],
-                &hex[16..20],
-                &hex[20..],
-            ]
-            .join("-")
-        })
-    });
-    uuids.next().filter(|_| uuids.next().is_none())
-}
-
-/// Returns the milliseconds since 1970 that a UUID of version 7 begins with.
-pub fn time_in(id: &str) -> Option<i64> {
-    match id.split('-').collect::<Vec<_>>()[..] {
-        [high, low, version, _, _]
-            if id.len() == 36 && high.len() + low.len() == 12 && version.starts_with('7') =>
-        {
-            i64::from_str_radix(&format!("{high}{low}"), 16).ok()
-        }
-        _ => None,
-    }
+    let mut uuids = words.filter_map(|word| uuid_text::parse_digits(word, b"-"));
+    let only = uuids.next().filter(|_| uuids.next().is_none());
+    only.map(|uuid| uuid.to_string())
 }
 
 #[cfg(test)]
