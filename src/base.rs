@@ -14,4 +14,5 @@ pub(crate) mod properties;
 pub mod table_name;
 pub(crate) mod time;
 pub(crate) mod toml_string;
+pub(crate) mod uri;
 pub(crate) mod uuid_text;

@@ -10,9 +10,9 @@ use crate::{
     base::{
         error::{Exit, Stop},
         table_name::TableName,
+        uri::RESERVED,
     },
     core::record::{
-        cloudevents::RESERVED,
         mapping::{
             Additional, Encoding, Format, Mapping, OCCURRED_AT, PAYLOAD_BASE64, Placement, Preset,
             RESERVED_HEADERS, Role, TRACE_ID,

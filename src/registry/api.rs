@@ -9,13 +9,13 @@ use hyper::{
     Request, StatusCode,
     header::{ACCEPT, AUTHORIZATION, HeaderValue},
 };
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::utf8_percent_encode;
 use serde::{Deserialize, de::DeserializeOwned};
 use tokio::time::timeout;
 
 use super::compiling;
 use crate::{
-    base::problem::Problem,
+    base::{problem::Problem, uri::RESERVED},
     config::Registry,
     core::{
         codec::{Format, MAX_REFERENCES, MAX_SCHEMA_BYTES, Purpose, Reference, Schema},
@@ -24,13 +24,6 @@ use crate::{
     net::http_client::{Client, Response},
     os::{env::Secret, text_file},
 };
-
-/// All but the unreserved characters of RFC 3986.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~');
 
 /// In bytes. A schema is longer as a JSON string.
 const LONGEST_ANSWER: usize = 4 * MAX_SCHEMA_BYTES;

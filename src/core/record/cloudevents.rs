@@ -5,7 +5,7 @@
 use std::fmt::Write as _;
 
 use jiff::Timestamp;
-use percent_encoding::{AsciiSet, CONTROLS, NON_ALPHANUMERIC, percent_encode};
+use percent_encoding::{AsciiSet, CONTROLS, percent_encode};
 
 use super::{
     event_time::parse,
@@ -16,15 +16,9 @@ use super::{
     row::{OutboxRow, Unmappable},
     shape::TemplatePart,
 };
+use crate::base::uri::RESERVED;
 use crate::core::record::column_types::Form;
 use crate::core::record::mapping::Placement;
-
-/// All but the unreserved characters of a URI.
-pub const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~');
 
 /// What no URI has anywhere.
 const OUTSIDE: &AsciiSet = &CONTROLS

@@ -9,23 +9,17 @@ use std::time::Duration;
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
 use jiff::Timestamp;
 use openssl::{error::ErrorStack, hash::MessageDigest, pkey::PKey, sha::sha256, sign::Signer};
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::utf8_percent_encode;
 use reqsign_aws_core::Credential;
 use reqsign_core::OsEnv;
 
 use super::Token;
-use crate::os::env::Secret;
+use crate::{base::uri::RESERVED, os::env::Secret};
 
 /// The longest that both services accept.
 const LIFETIME: Duration = Duration::from_secs(900);
 
 const ALGORITHM: &str = "AWS4-HMAC-SHA256";
-
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~');
 
 /// Whether the text has the form of `eu-central-1`.
 pub fn is_region(text: &str) -> bool {

@@ -5,16 +5,12 @@ use std::borrow::Cow;
 
 use anyhow::bail;
 use axum::http::Uri;
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, percent_encode};
+use percent_encoding::percent_encode;
 
-use crate::consume::{core::ConsumerRecord, event::attribute::Attribute};
-
-/// All but the unreserved characters of RFC 3986.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~');
+use crate::{
+    base::uri::RESERVED,
+    consume::{core::ConsumerRecord, event::attribute::Attribute},
+};
 
 /// In bytes, with the values. Common servers refuse a longer request line.
 const LONGEST: usize = 8000;

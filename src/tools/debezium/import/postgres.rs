@@ -1,20 +1,14 @@
 //! `[postgres]`: the connection, the slot and the publication.
 
-use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
+use percent_encoding::utf8_percent_encode;
 
 use super::{
     document::Section,
     keys::{Keys, is_variable},
 };
+use crate::base::uri::RESERVED;
 
 const URL: &str = "postgres.url";
-
-/// All but the unreserved characters of a URL.
-const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
-    .remove(b'-')
-    .remove(b'.')
-    .remove(b'_')
-    .remove(b'~');
 
 /// Parameters of the JDBC driver in lower case, walpost's names for them, and their values; none: any.
 const PARAMETERS: [(&str, &str, &[&str]); 10] = [
