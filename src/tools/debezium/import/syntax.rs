@@ -3,7 +3,7 @@
 use jsonc_parser::ParseOptions;
 use serde_json::Value;
 
-use crate::base::properties::unescape;
+use crate::base::properties::{logical_line, split, unescape};
 
 /// JSON with comments and trailing commas. The other extensions could hide a mistake.
 const JSON_SYNTAX: ParseOptions = ParseOptions {
@@ -59,25 +59,26 @@ pub fn parse(text: &str) -> Result<Parsed, String> {
     Ok(Parsed::Properties(properties(&text)))
 }
 
-/// Unlike Java, it ignores blanks at the end of a line, and takes any Unicode blank for one: people paste these files.
+/// Unlike Java, it ignores any Unicode blank around a line, a key or a value: people paste these files.
 fn properties(text: &str) -> Pairs {
     let mut pairs = Pairs::new();
-    let mut lines = text.lines().map(str::trim).zip(1..);
-    while let Some((first, number)) = lines.next() {
-        if first.is_empty() || first.starts_with(['#', '!']) {
+    let text = Vec::from_iter(text.lines().map(str::trim)).join("\n");
+    let mut rest = text.as_str();
+    let mut next_number = 1;
+    while !rest.is_empty() {
+        let (line, after) = logical_line(rest);
+        rest = after;
+        let number = next_number;
+        next_number += 1 + line.matches('\n').count();
+        if line.is_empty() || line.starts_with(['#', '!']) {
             continue;
         }
-        let mut line = first.to_owned();
-        while line.bytes().rev().take_while(|c| *c == b'\\').count() % 2 == 1 {
-            line.pop();
-            line.push_str(lines.next().map_or("", |(next, _)| next));
-        }
-        let end = line.find(|c: char| matches!(c, '=' | ':') || c.is_whitespace());
-        let (key, rest) = line.split_at(end.unwrap_or(line.len()));
-        let rest = rest.trim_start();
-        let escaped = rest.strip_prefix(['=', ':']).unwrap_or(rest).trim_start();
+        let line = line.replace("\\\n", "");
+        // The key keeps its escapes, so that a stray line with a backslash is never printed.
+        let (key, escaped) = split(&line);
+        let key = key.trim_end();
         let mut value = Vec::new();
-        unescape(escaped, &mut value);
+        unescape(escaped.trim_start(), &mut value);
         let value = String::from_utf8_lossy(&value).into_owned();
         // Java takes the stray line of a pasted secret for a key, and keys are printed.
         let has_value = !value.trim_matches('=').is_empty();
@@ -90,4 +91,23 @@ fn properties(text: &str) -> Pairs {
         });
     }
     pairs
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn pasted_properties_are_read_and_a_stray_line_has_only_its_number() {
+        let text = "# note \\\n\u{a0}a.b\u{a0}=\u{a0}1 \nlong.\\\n  key = x,\\ \n  y\n\nsecret==\nse\\cret=x\nc:\\u00e9\\";
+        let expected = [
+            ("a.b", "1"),
+            ("long.key", "x,y"),
+            ("line 7", ""),
+            ("line 8", ""),
+            ("c", "é"),
+        ];
+        let expected = expected.map(|(key, value)| (key.to_owned(), value.to_owned()));
+        assert_eq!(properties(text), expected);
+    }
 }
