@@ -26,6 +26,7 @@
 //! RabbitMQ's does, or answer [`Offer::LaneBusy`], which also delays the lane's other keys.
 
 pub mod kafka;
+mod outage;
 pub mod rabbitmq;
 
 use std::time::{Duration, Instant};

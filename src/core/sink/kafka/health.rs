@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
+use crate::core::sink::outage::OutageTracker;
+
 /// One broker may refuse the login while others deliver. A record or an answer then arrives within
 /// this time.
 const LOCKED_OUT_AFTER: Duration = Duration::from_secs(2);
@@ -37,20 +39,11 @@ impl ClusterTrouble {
     }
 }
 
-struct Outage {
-    kind: ClusterTrouble,
-    text: String,
-    /// When it began, perhaps as another kind.
-    since: Instant,
-}
-
 pub struct ClusterHealth {
-    brokers: String,
-    outage: Option<Outage>,
+    outage: OutageTracker<ClusterTrouble>,
     /// The last warning, until its end is logged.
     logged: Option<ClusterTrouble>,
     refusal_logged_at: Option<Instant>,
-    last_error: Option<String>,
     /// What a quota does, and until when that is taken to last.
     throttling: Option<(String, Instant)>,
     throttling_logged_at: Option<Instant>,
@@ -59,55 +52,48 @@ pub struct ClusterHealth {
 impl ClusterHealth {
     pub fn new(brokers: String) -> Self {
         ClusterHealth {
-            brokers,
-            outage: None,
+            outage: OutageTracker::new(brokers),
             logged: None,
             refusal_logged_at: None,
-            last_error: None,
             throttling: None,
             throttling_logged_at: None,
         }
     }
 
-    fn kind(&self) -> Option<ClusterTrouble> {
-        self.outage.as_ref().map(|outage| outage.kind)
-    }
-
     pub fn trouble(&self) -> Option<&str> {
-        self.outage.as_ref().map(|outage| outage.text.as_str())
+        self.outage.text()
     }
 
     pub fn trouble_since(&self) -> Option<Instant> {
-        self.outage.as_ref().map(|outage| outage.since)
+        self.outage.since()
     }
 
     /// Returns whether no broker can be reached, or none accepts the login.
     pub fn is_down(&self) -> bool {
         matches!(
-            self.kind(),
+            self.outage.kind(),
             Some(ClusterTrouble::Down | ClusterTrouble::Refused)
         )
     }
 
     /// Returns whether the brokers refuse the login, and nothing arrives.
     pub fn is_locked_out(&self, now: Instant) -> bool {
-        self.outage.as_ref().is_some_and(|outage| {
-            outage.kind == ClusterTrouble::Refused
-                && now.duration_since(outage.since) >= LOCKED_OUT_AFTER
-        })
+        let has_lasted = |since| now.duration_since(since) >= LOCKED_OUT_AFTER;
+        self.outage.kind() == Some(ClusterTrouble::Refused)
+            && self.outage.since().is_some_and(has_lasted)
     }
 
     pub fn take_error(&mut self) -> Option<String> {
-        self.last_error.take()
+        self.outage.take_error()
     }
 
     pub fn on_trouble(&mut self, now: Instant, kind: ClusterTrouble, reason: &str) {
-        let before = self.kind();
+        let before = self.outage.kind();
         // Brokers that refuse the login are reported as down right after, which says less.
         if before == Some(ClusterTrouble::Refused) && kind == ClusterTrouble::Down {
             return;
         }
-        let text = format!("{}: {}: {reason}", self.brokers, kind.text());
+        let text = self.outage.record(now, kind, kind.text(), reason);
         // One broker may refuse the login for long, while each record of the others ends the outage.
         let is_recent = |at| now.duration_since(at) < WARN_AGAIN;
         let is_repeated =
@@ -119,14 +105,12 @@ impl ClusterHealth {
                 self.refusal_logged_at = Some(now);
             }
         }
-        self.last_error = Some(text.clone());
-        let since = self.trouble_since().unwrap_or(now);
-        self.outage = Some(Outage { kind, text, since });
     }
 
     /// Notes what a slow commit waits for, unless other trouble explains it.
     pub fn on_slow_commit(&mut self, now: Instant, reason: &str) {
         if self
+            .outage
             .kind()
             .is_none_or(|kind| kind == ClusterTrouble::SlowCommit)
         {
@@ -146,7 +130,7 @@ impl ClusterHealth {
             warn!(pause_ms = pause.as_millis(), "kafka {text}");
             self.throttling_logged_at = Some(now);
         }
-        self.last_error = Some(text.clone());
+        self.outage.record_error(text.clone());
         self.throttling = Some((text, now + pause + THROTTLING_HOLDS));
     }
 
@@ -158,14 +142,15 @@ impl ClusterHealth {
 
     /// Notes that a broker can be reached, which does not show that it accepts records.
     pub fn on_reached(&mut self) {
-        self.outage
-            .take_if(|outage| outage.kind == ClusterTrouble::Down);
+        if self.outage.kind() == Some(ClusterTrouble::Down) {
+            self.outage.end();
+        }
     }
 
     /// Ends the outage: a record was delivered, or a broker answered and no row waits for one.
     #[inline]
     pub fn on_success(&mut self) {
-        self.outage = None;
+        self.outage.end();
         if let Some(kind) = self.logged.take() {
             self.log_recovery(kind);
         }
@@ -173,7 +158,7 @@ impl ClusterHealth {
 
     #[cold]
     fn log_recovery(&self, kind: ClusterTrouble) {
-        let brokers = &self.brokers;
+        let brokers = self.outage.address();
         if kind == ClusterTrouble::Refused {
             info!(
                 brokers,

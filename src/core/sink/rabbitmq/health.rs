@@ -4,6 +4,8 @@ use std::time::{Duration, Instant};
 
 use tracing::{info, warn};
 
+use crate::core::sink::outage::OutageTracker;
+
 /// How long after the last nack the broker counts as healthy. A queue at its length limit
 /// alternates between nacks and confirms, which is one outage and not many.
 const CALM_AFTER: Duration = Duration::from_secs(2);
@@ -27,73 +29,60 @@ impl Trouble {
     }
 }
 
-struct Outage {
-    kind: Trouble,
-    text: String,
-    /// When it began, perhaps as another kind.
-    since: Instant,
-    last_seen: Instant,
-}
-
 pub struct BrokerHealth {
-    address: String,
-    outage: Option<Outage>,
-    last_error: Option<String>,
+    outage: OutageTracker<Trouble>,
+    last_trouble_at: Option<Instant>,
 }
 
 impl BrokerHealth {
     pub fn new(address: String) -> Self {
         BrokerHealth {
-            address,
-            outage: None,
-            last_error: None,
+            outage: OutageTracker::new(address),
+            last_trouble_at: None,
         }
     }
 
     pub fn kind(&self) -> Option<Trouble> {
-        self.outage.as_ref().map(|outage| outage.kind)
+        self.outage.kind()
     }
 
     pub fn trouble(&self) -> Option<&str> {
-        self.outage.as_ref().map(|outage| outage.text.as_str())
+        self.outage.text()
     }
 
     pub fn trouble_since(&self) -> Option<Instant> {
-        self.outage.as_ref().map(|outage| outage.since)
+        self.outage.since()
     }
 
     pub fn take_error(&mut self) -> Option<String> {
-        self.last_error.take()
+        self.outage.take_error()
     }
 
     pub fn on_trouble(&mut self, now: Instant, kind: Trouble, reason: &str) {
+        let before = self.kind();
         // A late nack says less than the state of the connection.
-        if kind == Trouble::Rejecting && self.kind().is_some_and(|known| known != kind) {
+        if kind == Trouble::Rejecting && before.is_some_and(|known| known != kind) {
             return;
         }
-        let text = format!("{}: {}: {reason}", self.address, kind.text());
-        if self.kind() != Some(kind) {
+        let text = self.outage.record(now, kind, kind.text(), reason);
+        if before != Some(kind) {
             warn!("rabbitmq {text}; waiting");
         }
-        self.last_error = Some(text.clone());
-        self.outage = Some(Outage {
-            kind,
-            text,
-            since: self.trouble_since().unwrap_or(now),
-            last_seen: now,
-        });
+        self.last_trouble_at = Some(now);
     }
 
     /// Returns whether the outage is one of nacks, and the last of them is long enough ago.
     pub fn is_calm(&self, now: Instant) -> bool {
-        self.outage.as_ref().is_some_and(|outage| {
-            outage.kind == Trouble::Rejecting && now.duration_since(outage.last_seen) >= CALM_AFTER
-        })
+        let is_old = |at| now.duration_since(at) >= CALM_AFTER;
+        self.kind() == Some(Trouble::Rejecting) && self.last_trouble_at.is_some_and(is_old)
     }
 
     pub fn recover(&mut self) {
-        if self.outage.take().is_some() {
-            info!(brokers = self.address, "rabbitmq accepts records again");
+        if self.outage.end() {
+            info!(
+                brokers = self.outage.address(),
+                "rabbitmq accepts records again"
+            );
         }
     }
 }
