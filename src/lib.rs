@@ -30,8 +30,9 @@
 //! What protects the application stands in `postgres/outbox/read.rs`, the one way to read its table.
 //! `postgres/client/settings.rs` has the settings of the sessions.
 //!
-//! The statements of the slot, the dead letters and the consumer stand whole in `sql/queries/`, one file each.
-//! A rule that several need is repeated between `-- shared` and `-- end`, and a test keeps the copies equal.
+//! The statements of the slot, the dead letters and the consumer are in `sql/queries/`, one file each.
+//! A long part that several need has its own file, which `postgres/client/parts.rs` joins with them. A short rule is
+//! repeated between `-- shared` and `-- end`, and a test keeps the copies equal.
 //!
 //! Some names are public without being declared so: error codes and classes are stored and label metrics, kept
 //! histories hold the names of steps, and `docs/operate/incidents.md` quotes messages. Tests pin them.

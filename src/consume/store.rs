@@ -3,7 +3,7 @@
 //! A worker borrows a `StoreConnection` from the pool for each transaction. The start, the comparisons with Kafka and
 //! the clean-up share the maintenance connection. A `[[consumer]]` has one of each for all its topics.
 //!
-//! Each statement stands whole in `sql/queries/consumer/`. Names there are qualified, because the
+//! Each statement has a file in `sql/queries/consumer/`. Names there are qualified, because the
 //! role's `search_path` stays as it is for the handler's function.
 
 pub mod cleanup;

@@ -1,4 +1,4 @@
-//! Each statement in `sql/queries/` stands whole, so some repeat a rule. These tests keep the copies equal.
+//! Some statements in `sql/queries/` repeat a short rule. These tests keep the copies equal.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use crate::{
         rule::may_run,
         state::{Change, Status},
     },
-    postgres::slot::timeline::TIMELINE,
+    postgres::{client::parts::PARTS, slot::timeline::TIMELINE},
 };
 
 fn statements(folder: &Path) -> Vec<(PathBuf, String)> {
@@ -105,4 +105,23 @@ fn shared_blocks_are_the_same_everywhere() {
         }
         assert!(open.is_empty(), "{path:?}: a block has no end");
     }
+}
+
+#[test]
+fn the_placeholders_are_those_of_the_parts() {
+    let placeholder = Regex::new(r"(?m)^ *(\{\w+\})$").unwrap();
+    let mut used = BTreeSet::new();
+    for (path, text) in all() {
+        // `postgres/slot/query.rs` fills in the placeholders of that file at run time.
+        if !path.ends_with("facts.sql") {
+            used.extend(
+                placeholder
+                    .captures_iter(&text)
+                    .map(|found| found[1].to_owned()),
+            );
+        }
+    }
+    let known = PARTS.map(|(placeholder, _)| placeholder.to_owned());
+    assert_eq!(used, BTreeSet::from(known));
+    assert!(PARTS.iter().all(|(_, part)| !placeholder.is_match(part)));
 }

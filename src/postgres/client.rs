@@ -6,6 +6,7 @@ pub(crate) mod connect;
 pub mod conninfo;
 pub(crate) mod copy_chunks;
 pub(crate) mod error;
+pub(crate) mod parts;
 pub(crate) mod quote;
 pub(crate) mod script;
 pub(crate) mod server_error;

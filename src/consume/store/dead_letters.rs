@@ -34,7 +34,7 @@ use crate::{
         dead_letter::messages::Fault,
         record::stored::{headers_from_json, headers_to_json},
     },
-    postgres::client::script::sql_file,
+    postgres::client::parts::sql_with_parts,
 };
 
 /// The most bytes of dead letters that one statement reads. That is more than a batch of records has, so
@@ -101,7 +101,8 @@ pub async fn has_due(
         return Ok(Some(false));
     }
     let name = &client.consumer().name;
-    let poll = statement!("dead_letters/has_due", name, of.partition, except);
+    let text = sql_with_parts!("consumer/dead_letters/has_due");
+    let poll = statement!(text = text, name, of.partition, except);
     let rows = client.query(poll).await?;
     Ok(rows.first().map(|row| row.try_get("is_due")).transpose()?)
 }
@@ -118,17 +119,12 @@ pub async fn lock_due(
     // A plan that was made for a few dead letters may read the whole table for each one.
     let least_uses = 0;
     client.expire_plans(least_uses)?;
-    let mut lock = statement!(
-        "dead_letters/lock_oldest_due",
-        client.consumer().name,
-        partition,
-        except,
-        most,
-        MOST_BYTES
-    );
-    if order == IdOrder::NewestFirst {
-        lock.text = sql_file!("consumer/dead_letters/lock_newest_due");
-    }
+    let text = match order {
+        IdOrder::OldestFirst => sql_with_parts!("consumer/dead_letters/lock_oldest_due"),
+        IdOrder::NewestFirst => sql_with_parts!("consumer/dead_letters/lock_newest_due"),
+    };
+    let name = &client.consumer().name;
+    let lock = statement!(text = text, name, partition, except, most, MOST_BYTES);
     let mut due = Vec::new();
     let mut replayed_at = None;
     for row in client.query(lock).await? {

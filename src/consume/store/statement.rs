@@ -12,12 +12,18 @@ use tokio_postgres::{
 use crate::postgres::client::error::explain;
 
 /// Makes a [`Statement`] of a file and its parameters from `$1` on: `statement!("inbox/find", name, ids)`.
+/// With `text = …` in place of the file it takes the SQL itself.
 macro_rules! statement {
-    ($file:literal $(, $value:expr)*) => {
+    (text = $text:expr $(, $value:expr)*) => {
         $crate::consume::store::statement::Statement {
-            text: include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/sql/queries/consumer/", $file, ".sql")),
+            text: $text,
             parameters: &[$($crate::consume::store::statement::parameter(&$value)),*],
         }
+    };
+    ($file:literal $(, $value:expr)*) => {
+        $crate::consume::store::statement::statement!(
+            text = $crate::postgres::client::script::sql_file!(concat!("consumer/", $file)) $(, $value)*
+        )
     };
 }
 pub(crate) use statement;

@@ -17,7 +17,7 @@ macro_rules! statement_for {
         }
     };
     (@file $prefix:literal, $name:literal) => {
-        include_str!(concat!(env!("CARGO_MANIFEST_DIR"), "/sql/queries/dead_letters/operator/", $prefix, $name, ".sql"))
+        $crate::postgres::client::parts::sql_with_parts!(concat!("dead_letters/operator/", $prefix, $name))
     };
 }
 pub(super) use statement_for;

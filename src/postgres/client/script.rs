@@ -14,7 +14,7 @@ use crate::core::wal::position::Lsn;
 
 /// Returns the text of a file in `sql/queries/`.
 macro_rules! sql_file {
-    ($name:literal) => {
+    ($name:expr) => {
         include_str!(concat!(
             env!("CARGO_MANIFEST_DIR"),
             "/sql/queries/",
