@@ -42,22 +42,33 @@ pub fn prove(members: &[Producer], partitions: &[(String, i32)]) -> anyhow::Resu
     }
 }
 
-/// Lets each member fetch the leaders of all `topics` in one request, after one about the topic that it has `proved`. A member
-/// that fails asks by itself later, once for each topic's first record.
-pub fn look_up_leaders(members: &[Producer], proved: &str, topics: &[String]) {
+/// Lets each member fetch the leaders of all `topics` in one request. That goes to the leader of the partition that all have
+/// just `proved`. A member that fails asks by itself later, once for each topic's first record.
+///
+/// A topic may grow before the pool takes over. A member then refuses a record for a new partition, which has all producers
+/// ask again while that record and the later ones wait.
+pub fn look_up_leaders(members: &[Producer], proved: &(String, i32), topics: &[String]) {
+    let Some(leader) = members.first().and_then(|first| leader_of(first, proved)) else {
+        return;
+    };
     let names: &[&str] = &Vec::from_iter(topics.iter().map(String::as_str));
     thread::scope(|scope| {
         for producer in members.iter().map(Producer::client) {
             let look_up = move || {
-                let client = producer.client();
-                if let Ok(answer) = from_advertised(client, Some(proved), PROOF_WITHIN) {
-                    let _ = describe(client, answer.orig_broker_id(), names, false, PROOF_WITHIN);
-                }
+                let _ = describe(producer.client(), leader, names, false, PROOF_WITHIN);
             };
             let thread = thread::Builder::new().name("kafka-proof".into());
             let _ = thread.spawn_scoped(scope, look_up);
         }
     });
+}
+
+/// Asks for the id of the broker that leads this partition.
+fn leader_of(member: &Producer, (topic, partition): &(String, i32)) -> Option<i32> {
+    let answer = from_advertised(member.client().client(), Some(topic), PROOF_WITHIN).ok()?;
+    let mut partitions = answer.topics().first()?.partitions().iter();
+    let leader = partitions.find(|it| it.id() == *partition)?.leader();
+    (leader >= 0).then_some(leader)
 }
 
 /// Returns the cause of a failed request, with advice if a limit on connections can be that cause.

@@ -255,7 +255,7 @@ impl Recipe {
             .collect::<Result<Vec<_>, _>>();
         let members = members.map_err(no_producer)?;
         candidates::prove(&members, &order.partitions)?;
-        if let Some((proved, _)) = order.partitions.first().filter(|_| topics.len() > 1) {
+        if let Some(proved) = order.partitions.first().filter(|_| topics.len() > 1) {
             candidates::look_up_leaders(&members, proved, topics);
         }
         Ok(Pool::new(members))

@@ -3,10 +3,10 @@
 use std::{
     collections::BTreeMap,
     sync::{
-        Arc,
+        Arc, Mutex, MutexGuard, PoisonError,
         atomic::{AtomicBool, Ordering::SeqCst},
     },
-    time::Duration,
+    time::{Duration, Instant},
 };
 
 use rdkafka::{
@@ -24,15 +24,23 @@ use crate::{
     },
 };
 
+/// A broker that has described topics this recently gets the next batch without a request before it.
+const JUST_ANSWERED: Duration = Duration::from_millis(250);
+
+/// The broker that gave an answer.
+#[derive(Clone, Copy)]
+struct Origin {
+    id: i32,
+    /// How many brokers were up.
+    up: usize,
+}
+
 /// What a broker says of a topic.
 pub struct Answer {
     pub topic: TopicMetadata,
     /// How many brokers there are, up or down.
     pub brokers: usize,
-    /// The id of the broker that answered.
-    pub origin: i32,
-    /// How many brokers are up.
-    up: usize,
+    origin: Origin,
 }
 
 /// Asks with a producer's client, whose own metadata is renewed by each answer.
@@ -46,6 +54,8 @@ pub struct Inquiry {
     brokers: Arc<str>,
     last_addresses: LastAddresses,
     is_reserved: Arc<AtomicBool>,
+    /// Which broker has last described topics, and when.
+    last_description: Arc<Mutex<Option<(Origin, Instant)>>>,
     /// The brokers are asked to create a missing topic.
     creates_topics: bool,
 }
@@ -60,6 +70,7 @@ impl Inquiry {
             brokers: factory.configured().into(),
             last_addresses: factory.last_addresses.clone(),
             is_reserved: Arc::default(),
+            last_description: Arc::default(),
             creates_topics: factory.settings.get("allow.auto.create.topics") != Some("false"),
         }
     }
@@ -81,8 +92,10 @@ impl Inquiry {
         Ok(Answer {
             topic: answer(&metadata, topic, |broker| self.failure_of(broker))?,
             brokers: up + absent_brokers(&metadata).len(),
-            origin: metadata.orig_broker_id(),
-            up,
+            origin: Origin {
+                id: metadata.orig_broker_id(),
+                up,
+            },
         })
     }
 
@@ -93,8 +106,9 @@ impl Inquiry {
 
     /// Returns the answers about the topics with their ids, up to the first topic that has no answer.
     ///
-    /// A request about the first topic finds a broker that answers at its advertised address. That broker then describes all
-    /// topics at once. A topic gets a request of its own only if that has failed for it, or if the brokers are to create it.
+    /// A request about the first topic finds a broker that answers at its advertised address, unless one has just done so. That
+    /// broker then describes all topics at once. A topic gets a request of its own only if that has failed for it, or if the
+    /// brokers are to create it.
     pub fn ask_with_ids(&self, topics: &[&str], timeout: Duration) -> Vec<Answer> {
         let ask = |topic: &str| {
             let answer = self.ask(topic, timeout);
@@ -102,16 +116,22 @@ impl Inquiry {
                 .inspect_err(|error| debug!(%error, "no topic metadata received"))
                 .ok()
         };
-        let Some(first) = topics.first().and_then(|topic| ask(topic)) else {
-            return Vec::new();
-        };
-        // A closed topic has no id, and each question about a denied one leaves a line in the broker's log.
-        if topics.len() == 1 && first.topic.partitions == 0 {
-            return vec![first];
+        let recent = self.recent_origin().filter(|_| topics.len() > 1);
+        let mut described = recent.and_then(|origin| self.describe(origin, topics, timeout));
+        let mut first = None;
+        if described.is_none() {
+            let Some(answer) = topics.first().and_then(|topic| ask(topic)) else {
+                return Vec::new();
+            };
+            // A closed topic has no id, and each question about a denied one leaves a line in the broker's log.
+            if topics.len() == 1 && answer.topic.partitions == 0 {
+                return vec![answer];
+            }
+            described = self.describe(answer.origin, topics, timeout);
+            first = Some(answer);
         }
-        let described = self.describe(&first, topics, timeout);
         let has_described = described.is_some();
-        let (mut described, mut first) = (described.into_iter().flatten(), Some(first));
+        let mut described = described.into_iter().flatten();
         let answer = |topic: &&str| {
             let asked = first.take();
             if let Some(answer) = described.next().flatten() {
@@ -120,7 +140,7 @@ impl Inquiry {
             let alone = asked.or_else(|| ask(topic))?;
             // The topic has just been created, and only a description has its id.
             if has_described && alone.topic.partitions > 0 {
-                let again = self.describe(&alone, &[topic], timeout);
+                let again = self.describe(alone.origin, &[topic], timeout);
                 return again.and_then(|mut it| it.pop()?).or(Some(alone));
             }
             Some(alone)
@@ -128,22 +148,33 @@ impl Inquiry {
         topics.iter().map_while(answer).collect()
     }
 
-    /// Asks the broker that gave the `last` answer. The result has `None` for each topic that needs a request of its own.
+    fn last_description(&self) -> MutexGuard<'_, Option<(Origin, Instant)>> {
+        let last = self.last_description.lock();
+        last.unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn recent_origin(&self) -> Option<Origin> {
+        let (origin, at) = self.last_description().take()?;
+        (at.elapsed() < JUST_ANSWERED).then_some(origin)
+    }
+
+    /// Asks a broker that has just answered. The result has `None` for each topic that needs a request of its own.
     fn describe(
         &self,
-        last: &Answer,
+        origin: Origin,
         topics: &[&str],
         timeout: Duration,
     ) -> Option<Vec<Option<Answer>>> {
-        let described = describe(self.producer.client(), last.origin, topics, false, timeout);
+        let described = describe(self.producer.client(), origin.id, topics, false, timeout);
         let described = described.inspect_err(|error| debug!(%error, "no topic ids received"));
+        *self.last_description() = described.is_ok().then(|| (origin, Instant::now()));
         let answer = |description: Description| {
             let topic = description.metadata(|it| self.failure_of(it)).ok()?;
             let is_to_create = self.creates_topics && topic.state == TopicState::Missing;
             (!is_to_create).then_some(Answer {
                 topic,
-                brokers: last.up + description.absent_brokers.len(),
-                ..*last
+                brokers: origin.up + description.absent_brokers.len(),
+                origin,
             })
         };
         Some(described.ok()?.into_iter().map(answer).collect())

@@ -4,6 +4,9 @@
 //! its stalled records, or go to a silent broker. All producers therefore ask side by side, and the
 //! first to have all answers counts. The probe producer, which seldom has a record, is among them.
 //! An answer also lets each of them give up a broker that the cluster has lost.
+//!
+//! New topics wait a moment for the other producers too. A producer that lacks their leaders sends a
+//! request at each topic's first record, and each of those requests repeats the topics before it.
 
 use std::{
     sync::{
@@ -29,6 +32,9 @@ use crate::{
 
 /// How long one question waits at first.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How long new topics wait for the other clients, once one has all answers.
+const OTHERS_WITHIN: Duration = Duration::from_secs(1);
 
 /// What was said of the topics of these lanes; `None`: no broker answered.
 pub type Answers = Vec<(LaneId, Option<TopicMetadata>)>;
@@ -149,6 +155,11 @@ fn first_answers(
         && let Ok(answers) = received.recv()
     {
         most = std::cmp::max_by_key(most, answers, Vec::len);
+    }
+    if topics.iter().any(|topic| !topic.again) {
+        let deadline = Instant::now() + OTHERS_WITHIN;
+        let left = || deadline.saturating_duration_since(Instant::now());
+        while received.recv_timeout(left()).is_ok() {}
     }
     most
 }

@@ -398,7 +398,9 @@ fn a_new_publisher_asks_about_its_topics_together() {
     const TOPICS: u64 = 50;
     let way = Breakable::take();
     let scene = Scene::behind(&way);
-    let walpost = scene.ready(1);
+    let mut walpost = scene.ready(1);
+    // Whether a pool is made depends on the machine's load, and each of its producers has requests of its own.
+    walpost.set("kafka.max_producers", 1);
     scene.create_topics((1..=TOPICS).map(|number| format!("t{number}")));
     // The missing topic comes first, and holds up no other.
     scene.sql.run(&format!(
@@ -410,5 +412,5 @@ fn a_new_publisher_asks_about_its_topics_together() {
     scene.kafka.wait(&scene.topic(&format!("t{TOPICS}")), 1, 60);
     let seen = way.proxy().kafka_requests();
     println!("{seen:?}");
-    assert!(seen.for_metadata < 2 * TOPICS, "{seen:?}");
+    assert!(seen.for_metadata < TOPICS, "{seen:?}");
 }
