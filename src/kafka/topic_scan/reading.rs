@@ -2,6 +2,7 @@
 //!
 //! The topics are read side by side, in one assignment. But the client names no topic when a partition is denied, or ends early
 //! behind an open transaction. So if the read cannot finish, each topic that is left is read alone, which shows the cause.
+//! If one of them then uses up the patience, the others get it once more, together.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -128,14 +129,19 @@ where
     fn read_some(&mut self, indexes: &[usize]) -> anyhow::Result<Ending> {
         self.moved_at = Instant::now();
         if indexes.len() > 1 {
-            if self.read_assigned(indexes)? == Ending::Stopped {
+            if self.read_assigned(indexes, OPEN_TRANSACTION)? == Ending::Stopped {
                 return Ok(Ending::Stopped);
             }
             self.renew_after_denial();
         }
-        for index in self.unfinished(indexes.iter().copied()) {
+        let mut has_renewed_patience = false;
+        for (at, &index) in indexes.iter().enumerate() {
+            if self.topics[index].left.is_empty() {
+                continue;
+            }
             let name = self.topics[index].name;
-            self.topics[index].failure = match self.read_assigned(&[index])? {
+            let ending = self.read_assigned(&[index], OPEN_TRANSACTION)?;
+            self.topics[index].failure = match ending {
                 Ending::Stopped => return Ok(Ending::Stopped),
                 Ending::Complete | Ending::Stalled => None,
                 Ending::Denied => Some(self.scan.denial(&[name])),
@@ -144,11 +150,26 @@ where
                     PATIENCE.as_secs()
                 )),
             };
+            if ending == Ending::Silent && !std::mem::replace(&mut has_renewed_patience, true) {
+                let others = self.unfinished(indexes[at + 1..].iter().copied());
+                self.moved_at = Instant::now();
+                if !others.is_empty()
+                    && self.read_assigned(&others, Duration::MAX)? == Ending::Stopped
+                {
+                    return Ok(Ending::Stopped);
+                }
+                self.renew_after_denial();
+            }
         }
         Ok(Ending::Complete)
     }
 
-    fn read_assigned(&mut self, indexes: &[usize]) -> anyhow::Result<Ending> {
+    /// `stalled_after` is the silence at which the read may end as [`Ending::Stalled`].
+    fn read_assigned(
+        &mut self,
+        indexes: &[usize],
+        stalled_after: Duration,
+    ) -> anyhow::Result<Ending> {
         let began = Instant::now();
         let left = self.deadline.map(|it| it.saturating_duration_since(began));
         if left == Some(Duration::ZERO) {
@@ -163,12 +184,16 @@ where
         self.scan.reader.assign(starts, timeout)?;
         // The time for connecting does not count as waiting for records.
         self.moved_at += began.elapsed();
-        let ending = self.poll_assigned(indexes);
+        let ending = self.poll_assigned(indexes, stalled_after);
         self.scan.reader.unassign()?;
         ending
     }
 
-    fn poll_assigned(&mut self, indexes: &[usize]) -> anyhow::Result<Ending> {
+    fn poll_assigned(
+        &mut self,
+        indexes: &[usize],
+        stalled_after: Duration,
+    ) -> anyhow::Result<Ending> {
         let (reader, topics) = (&self.scan.reader, &mut self.topics);
         let by_name: BTreeMap<_, _> = indexes.iter().map(|it| (topics[*it].name, *it)).collect();
         let mut unread: usize = indexes.iter().map(|it| topics[*it].left.len()).sum();
@@ -182,7 +207,7 @@ where
                 return Ok(Ending::Stopped);
             }
             let silence = now.saturating_duration_since(self.moved_at);
-            if silence >= OPEN_TRANSACTION && !has_new_end {
+            if silence >= stalled_after && !has_new_end {
                 match indexes {
                     [only] if topics[*only].left.keys().any(|it| !ended.contains(it)) => {}
                     _ => return Ok(Ending::Stalled),
