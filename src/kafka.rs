@@ -40,7 +40,7 @@ pub(crate) use self::{
     metadata::{absent_brokers, answer, from_advertised},
     sole_address::warn_of_sole_address,
     tools::Tools,
-    topic_id::{Description, describe, rights, topic_id},
+    topic_id::{Description, describe, rights, rights_of_all, topic_id},
     topic_scan::{CleanupPolicy, Next, Polled, Read, Scan},
     topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents, pause_after},
 };

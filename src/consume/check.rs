@@ -10,6 +10,7 @@ mod group;
 pub mod prerequisites;
 pub mod privileges;
 mod queue;
+mod readers;
 mod sample;
 mod topic;
 
@@ -17,7 +18,7 @@ pub use self::sample::Wrapping;
 
 use tokio_postgres::Client;
 
-use self::clients::SharedClients;
+use self::clients::{CONSUMERS_AT_ONCE, SharedClients};
 use super::{consumer::Consumer, handler::Handler, source::topic_set::TopicSet, store::queue_gap};
 use crate::{
     base::finding::Findings, config::Config, kafka::TopicClient,
@@ -39,21 +40,26 @@ pub async fn check(
     let topics = TopicClient::new(&config.kafka, "check");
     let all = consumers(config, &topics, findings).await?;
     let mut kafka = SharedClients::new(topics, all.iter().map(|(consumer, _)| consumer)).await;
-    for (consumer, handler) in all {
+    for (index, (consumer, handler)) in all.iter().enumerate() {
+        if index.is_multiple_of(CONSUMERS_AT_ONCE) {
+            let next = all[index..].iter().take(CONSUMERS_AT_ONCE);
+            let next = next.map(|(consumer, _)| consumer).collect();
+            kafka.ask_about(config, next, client).await?;
+        }
         let name = &consumer.name;
         let mut is_database_ready = false;
         // If a required privilege is missing, the other checks of the database would only fail for that reason.
         if let Some(client) = client
-            && privileges::check(client, &info.user, &consumer, findings).await
+            && privileges::check(client, &info.user, consumer, findings).await
         {
-            let checked = prerequisites::check(client, info, &consumer).await;
+            let checked = prerequisites::check(client, info, consumer).await;
             let passed = |(): &()| format!("consumer {name}: its database is ready");
             is_database_ready = findings
                 .judge("consumer.function", name, checked, passed)
                 .is_some();
         }
 
-        check_receiver(name, &handler, findings).await;
+        check_receiver(name, handler, findings).await;
         // Only a call with an event shows how the handler answers, and `check` makes none.
         if let Some(answer) = ask_process(name).await
             && let Some(reason) = answer["reason"].as_str()
@@ -66,15 +72,15 @@ pub async fn check(
             if let Some(client) = client {
                 // This fails if the queue was deleted with its messages, until an operator accepts that
                 // gap.
-                let gap = queue_gap::check(client, &consumer).await;
+                let gap = queue_gap::check(client, consumer).await;
                 let passed = |(): &()| format!("consumer {name}: no gap is recorded");
                 findings.judge("consumer.gap", name, gap, passed);
             }
         } else {
-            topic::check(config, &mut kafka, &consumer, client, findings).await?;
+            topic::check(config, &mut kafka, consumer, client, findings).await?;
         }
     }
-    kafka.close_reader().await;
+    kafka.close().await;
     if let Some(client) = client {
         abandoned::check(config, client, findings).await;
     }

@@ -86,9 +86,21 @@ pub fn rights(
     topic: &str,
     timeout: Duration,
 ) -> KafkaResult<Description> {
-    let broker = from_advertised(client, Some(topic), timeout)?.orig_broker_id();
-    let described = describe(client, broker, &[topic], true, timeout)?.pop();
+    let described = rights_of_all(client, &[topic], timeout)?.pop();
     Ok(described.unwrap_or_default())
+}
+
+/// Like [`rights`], for topics in their order. That takes two requests, however many there are.
+pub fn rights_of_all(
+    client: &Client<impl ClientContext>,
+    topics: &[&str],
+    timeout: Duration,
+) -> KafkaResult<Vec<Description>> {
+    let Some(first) = topics.first() else {
+        return Ok(Vec::new());
+    };
+    let broker = from_advertised(client, Some(first), timeout)?.orig_broker_id();
+    describe(client, broker, topics, true, timeout)
 }
 
 /// Returns a description for each of `topics`, in their order. `broker` must just have answered.

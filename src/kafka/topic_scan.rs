@@ -1,5 +1,5 @@
-//! Reads ranges of the partitions of topics for `find`, `audit`, `shadow` and receipts, without copying a record. It joins no group,
-//! commits no offset and creates no topic. Its calls block.
+//! Reads ranges of the partitions of topics for `find`, `audit`, `shadow`, `check` and receipts, without copying a record. It joins
+//! no group, commits no offset and creates no topic. Its calls block.
 
 mod reader;
 mod reading;
@@ -139,9 +139,26 @@ impl Scan {
         stop: CancellationToken,
     ) -> anyhow::Result<Scan> {
         let (reader_factory, partitioner) = configure(config, client_id, tuning)?;
+        Ok(Scan::with_factory(
+            config,
+            reader_factory,
+            partitioner,
+            timeout,
+            stop,
+        ))
+    }
+
+    /// Like [`Scan::open`], with the settings of any reader that has a `group.id` and `enable.partition.eof`.
+    pub fn with_factory(
+        config: &Config,
+        reader_factory: Factory,
+        partitioner: Partitioner,
+        timeout: Duration,
+        stop: CancellationToken,
+    ) -> Scan {
         let mut settings = reader_factory.settings.clone();
         settings.remove("group.id");
-        Ok(Scan {
+        Scan {
             factory: Factory::new(settings, &config.kafka),
             asker: Detached(None),
             reader: TopicReader::new(reader_factory),
@@ -150,7 +167,7 @@ impl Scan {
             timeout,
             stop,
             answers: false,
-        })
+        }
     }
 
     /// Lets later reads include the records of open and aborted transactions.

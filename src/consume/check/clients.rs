@@ -1,29 +1,30 @@
-//! The Kafka clients of the consumers' checks. All topics share one that asks about topics, and one for groups and samples.
+//! The Kafka clients of the consumers' checks. All topics share one that asks about topics, and those for groups and samples.
 
-use std::{
-    collections::{BTreeMap, BTreeSet},
-    sync::Arc,
-    time::Duration,
-};
+use std::{collections::BTreeMap, time::Duration};
 
-use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use anyhow::Context as _;
+use rdkafka::consumer::Consumer as _;
 use tokio::{task::spawn_blocking, time::timeout};
+use tokio_postgres::Client;
 
+use super::readers::{Answers, Question, Readers};
 use crate::{
     base::finding::Findings,
     config::Config,
     consume::{
         consumer::Consumer,
-        core::start::TopicFacts,
-        source::kafka::{KAFKA_TIMEOUT, client_settings, topic_round::TopicRound},
+        core::start::{StoredPositions, TopicFacts},
+        source::kafka::{KAFKA_TIMEOUT, topic_round::TopicRound},
+        store::positions,
     },
     kafka::{
-        Broker, SETTINGS_AT_ONCE, Settings, SettingsUnknown, TopicClient, describe_topics,
-        from_advertised,
-        reader::{LastFailure, Reader},
+        Broker, SETTINGS_AT_ONCE, Settings, SettingsUnknown, TopicClient, from_advertised,
         topic_configs, warn_of_sole_address,
     },
 };
+
+/// The groups and samples of this many consumers are read together.
+pub const CONSUMERS_AT_ONCE: usize = 20;
 
 pub struct SharedClients {
     topics: TopicClient,
@@ -31,9 +32,9 @@ pub struct SharedClients {
     /// A topic has no entry if Kafka has not answered.
     settings: BTreeMap<String, Option<Settings>>,
     has_judged_address: bool,
-    reader: Option<GroupClient>,
-    /// The topics that `reader` has read.
-    sampled: BTreeSet<String>,
+    readers: Option<Readers>,
+    /// The result of the last [`SharedClients::ask_about`], by the consumers' names.
+    answers: BTreeMap<String, Answers>,
 }
 
 impl SharedClients {
@@ -51,8 +52,8 @@ impl SharedClients {
             round,
             settings: settings.unwrap_or_default(),
             has_judged_address: false,
-            reader: None,
-            sampled: BTreeSet::new(),
+            readers: None,
+            answers: BTreeMap::new(),
         }
     }
 
@@ -89,34 +90,55 @@ impl SharedClients {
         answer.as_ref().ok_or(SettingsUnknown::Refused)
     }
 
-    /// Returns a client that has not read the consumer's topic yet, because a client reports a denial only once.
-    pub async fn reader(
+    /// Reads the groups and samples of those consumers whose topics have facts.
+    pub async fn ask_about(
         &mut self,
         config: &Config,
-        consumer: &Consumer,
-    ) -> anyhow::Result<&GroupClient> {
-        if self.sampled.contains(&consumer.topic) {
-            self.close_reader().await;
+        consumers: Vec<&Consumer>,
+        client: Option<&Client>,
+    ) -> anyhow::Result<()> {
+        let mut questions = Vec::new();
+        for consumer in consumers {
+            let (None, Ok(topic)) = (&consumer.queue, self.facts(&consumer.topic)) else {
+                continue;
+            };
+            // Other checks report a failure to read the positions.
+            let positions = match client {
+                Some(client) => positions::read(client, consumer).await.unwrap_or_default(),
+                None => StoredPositions::new(),
+            };
+            questions.push(Question {
+                consumer: consumer.clone(),
+                topic,
+                positions,
+            });
         }
-        self.sampled.insert(consumer.topic.clone());
-        if let Some(reader) = self.reader.take() {
-            return Ok(self.reader.insert(reader));
-        }
-        let (reader, names) = (GroupClient::new(config, consumer)?, self.round.described());
-        // By itself the client looks for the leaders of an assigned topic only once a second.
-        let look_up = reader.ask(move |client| {
-            let names: Vec<_> = names.iter().map(String::as_str).collect();
-            let _ = describe_topics(client.client(), &names, KAFKA_TIMEOUT);
-        });
-        look_up.await?;
-        Ok(self.reader.insert(reader))
+        let Some(first) = questions.first() else {
+            return Ok(());
+        };
+        let mut readers = match self.readers.take() {
+            Some(readers) => readers,
+            None => Readers::new(config, &first.consumer)?,
+        };
+        let (answers, readers) = spawn_blocking(move || (readers.ask(&questions), readers)).await?;
+        self.readers = Some(readers);
+        self.answers = answers?;
+        Ok(())
     }
 
-    pub async fn close_reader(&mut self) {
-        self.sampled.clear();
-        if let Some(reader) = self.reader.take() {
-            reader.close().await;
-        }
+    pub fn answers(&self, consumer: &Consumer) -> anyhow::Result<&Answers> {
+        let answers = self.answers.get(&consumer.name);
+        answers.context("internal error: Kafka was not asked about a consumer")
+    }
+
+    /// Closing waits for the group's coordinator without a limit, so the check does not wait for long.
+    pub async fn close(self) {
+        let readers = self.readers;
+        let _ = timeout(
+            Duration::from_secs(1),
+            spawn_blocking(move || drop(readers)),
+        )
+        .await;
     }
 }
 
@@ -132,31 +154,4 @@ fn query_settings(client: &TopicClient, topics: &[String]) -> BTreeMap<String, O
         }
     }
     all
-}
-
-/// A client that has a consumer's group, without which it could not read. It never joins that group.
-pub struct GroupClient(Arc<Reader>);
-
-impl GroupClient {
-    fn new(config: &Config, consumer: &Consumer) -> anyhow::Result<Self> {
-        let mut factory = client_settings(config, consumer)?;
-        // With this, reading a sample ends at a partition's end instead of at its deadline.
-        factory.settings.set("enable.partition.eof", "true");
-        Ok(GroupClient(Arc::new(
-            factory.create(LastFailure::default())?,
-        )))
-    }
-
-    pub async fn ask<T: Send + 'static>(
-        &self,
-        question: impl FnOnce(&BaseConsumer<LastFailure>) -> T + Send + 'static,
-    ) -> anyhow::Result<T> {
-        let client = self.0.clone();
-        Ok(spawn_blocking(move || question(&client)).await?)
-    }
-
-    /// Closing waits for the group's coordinator without a limit, so the check does not wait for long.
-    async fn close(self) {
-        let _ = timeout(Duration::from_secs(1), spawn_blocking(move || drop(self))).await;
-    }
 }

@@ -1,9 +1,9 @@
 //! The part of `walpost check` for a consumer's Kafka group: whether the login may join it, and whether
 //! another program uses it. That shows as committed offsets beyond the positions in this database.
 
+use rdkafka::error::KafkaResult;
 use tokio_postgres::Client;
 
-use super::clients::GroupClient;
 use crate::{
     base::{
         finding::Findings,
@@ -19,43 +19,44 @@ use crate::{
             positions::{self, PartitionOffsets},
         },
     },
-    kafka::{Tools, committed_offsets, may_join},
+    kafka::{Tools, committed_offsets, may_join, reader::Reader},
 };
+
+/// `None`: access is denied. Otherwise the offsets, and whether the brokers confirmed the right to join.
+pub type GroupAnswer = KafkaResult<Option<(PartitionOffsets, bool)>>;
+
+/// Asks about the consumer's group, which has the consumer's name. Blocks.
+pub fn ask(kafka: &Reader, consumer: &Consumer, topic: &TopicFacts) -> GroupAnswer {
+    let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
+    let group = &consumer.name;
+    match committed_offsets(kafka, group, &consumer.topic, &partitions, KAFKA_TIMEOUT) {
+        Err(error) if group_offsets::is_denied(&error) => Ok(None),
+        Err(error) => Err(error),
+        // Reading the offsets needs only the right Describe, so the right to join is tested separately.
+        // `may_join` returns `None` if the brokers do not say.
+        Ok(offsets) => Ok(match may_join(kafka, group, KAFKA_TIMEOUT) {
+            Some(false) => None,
+            answer => Some((offsets, answer.is_some())),
+        }),
+    }
+}
 
 /// `client` is connected to the consumer's database, if that is ready. Returns whether the group is known to have no offsets.
 pub async fn check(
     config: &Config,
-    kafka: &GroupClient,
+    asked: &GroupAnswer,
     consumer: &Consumer,
     topic: &TopicFacts,
     client: Option<&Client>,
     findings: &mut Findings,
-) -> anyhow::Result<bool> {
+) -> bool {
     let (id, name) = ("consumer.group", &consumer.name);
-    let partitions: Vec<_> = topic.partitions.iter().map(|ends| ends.partition).collect();
-    // The consumer's name is also that of its group.
-    let group = name.clone();
-    let topic_name = consumer.topic.clone();
-    // `None`: access is denied. Otherwise the offsets, and whether the brokers confirmed the right to join.
-    let asked = kafka.ask(move |kafka| {
-        match committed_offsets(kafka, &group, &topic_name, &partitions, KAFKA_TIMEOUT) {
-            Err(error) if group_offsets::is_denied(&error) => Ok(None),
-            Err(error) => Err(error),
-            // Reading the offsets needs only the right Describe, so the right to join is tested separately.
-            // `may_join` returns `None` if the brokers do not say.
-            Ok(offsets) => Ok(match may_join(kafka, &group, KAFKA_TIMEOUT) {
-                Some(false) => None,
-                answer => Some((offsets, answer.is_some())),
-            }),
-        }
-    });
-    let asked = asked.await?;
-    let is_new = matches!(&asked, Ok(Some((offsets, _))) if offsets.is_empty());
+    let is_new = matches!(asked, Ok(Some((offsets, _))) if offsets.is_empty());
     // `Tools` writes commands for Kafka's own tools. Only those that create a topic use this count.
     let broker_count = 0;
     match asked {
         Ok(Some((offsets, is_answered))) => {
-            if is_answered {
+            if *is_answered {
                 findings.pass(id, name, format!("consumer {name}: it may join its group"));
             } else {
                 let message = format!(
@@ -65,7 +66,7 @@ pub async fn check(
                 findings.warn(id, name, message, &format!("if they use ACLs: `{allow}`"));
             }
             if let Some(client) = client {
-                check_offsets(consumer, topic, &offsets, client, findings).await;
+                check_offsets(consumer, topic, offsets, client, findings).await;
             }
         }
         Ok(None) => {
@@ -85,7 +86,7 @@ pub async fn check(
             findings.warn(id, name, message, fix);
         }
     }
-    Ok(is_new)
+    is_new
 }
 
 /// Warns if the group's offsets are beyond the stored positions. walpost commits an offset only after it has stored

@@ -7,16 +7,14 @@ mod wrapping;
 
 use std::{
     cmp::Reverse,
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     time::{Duration, Instant},
 };
 
-use rdkafka::{Offset, TopicPartitionList, consumer::BaseConsumer, error::KafkaResult};
 use tokio::runtime::Handle;
 
 use self::shared_ids::SampledEvent;
 pub use self::wrapping::Wrapping;
-use super::clients::GroupClient;
 use crate::{
     base::{
         finding::Findings,
@@ -28,16 +26,16 @@ use crate::{
         core::start::{PartitionRange, StoredPositions, TopicFacts},
     },
     core::{codec::schema_id, receipt::is_receipt},
-    kafka::{
-        Tools,
-        reader::{LastFailure, Record, read_sample},
-    },
+    kafka::{Next, Ranges, Scan, Tools, reader::Record},
 };
 
 /// The sample has this many records from each end of up to [`PARTITIONS`] partitions, as far as they come in time.
 const RECORDS: i64 = 20;
 const PARTITIONS: usize = 5;
-const READ_WITHIN: Duration = Duration::from_secs(5);
+
+/// A read may take this long, which includes connecting, and so much longer for each topic.
+const READ_WITHIN: Duration = Duration::from_secs(10);
+const TIME_PER_TOPIC: Duration = Duration::from_secs(1);
 
 /// Names of headers in a message, at most.
 const MOST_NAMED: usize = 10;
@@ -48,7 +46,7 @@ type IdCandidates = BTreeSet<String>;
 
 /// What the checks need of the sampled records. Their values are not kept.
 #[derive(Default)]
-struct Sample {
+pub struct Sample {
     /// One for each record. The last records come first.
     candidates: Vec<IdCandidates>,
     /// The number of the last records. The others are the oldest ones.
@@ -58,45 +56,153 @@ struct Sample {
     /// One for each record whose JSON is wrapped.
     wrappings: Vec<Wrapping>,
     events: Vec<SampledEvent>,
+    is_registry_down: bool,
 }
 
-/// `positions` are those that the consumer has stored.
-pub async fn check(
+impl Sample {
+    /// Blocks if the record needs a schema.
+    fn add(&mut self, consumer: &Consumer, record: &Record<'_>) {
+        let parser = &consumer.parser;
+        let event_id = &parser.event_id;
+        let decoder = parser.decoder.as_ref().filter(|_| !self.is_registry_down);
+        // A topic that a pattern has found may hold a publisher's receipts. They have no event id, and the consumer
+        // skips them.
+        if consumer.skips_copies && record.value().is_some_and(is_receipt) {
+            return;
+        }
+        let mut names = headers(record);
+        let decoded = decoder.map(|it| Handle::current().block_on(it.value(record.value())));
+        let json = match decoded.transpose() {
+            // `None`: there is no decoder, the value is not encoded, or it cannot be decoded.
+            Ok(json) => json.flatten().and_then(Result::ok),
+            // The schema registry is down, which another check reports. The record is left out.
+            Err(_) if event_id.is_in_payload() => return,
+            // An id in a header can be checked without the registry.
+            Err(_) => {
+                self.is_registry_down = true;
+                None
+            }
+        };
+        let value = json.as_deref().or(record.value());
+        let found = value.and_then(|value| event_id.in_payload(value));
+        names.extend(found.map(|_| event_id.name().to_owned()));
+        self.candidates.push(names);
+        self.wrappings.extend(value.and_then(Wrapping::of));
+        self.events.extend(SampledEvent::new(parser, record, value));
+        self.encoded += usize::from(record.value().and_then(schema_id).is_some());
+    }
+}
+
+/// The offsets from which a consumer's sample is taken.
+pub struct SamplePlan<'a> {
+    consumer: &'a Consumer,
+    newest: Ranges,
+    /// The offsets before those, in the partitions that the consumer will read from their beginnings.
+    older: Ranges,
+}
+
+impl<'a> SamplePlan<'a> {
+    /// `positions` are those that the consumer has stored.
+    pub fn new(consumer: &'a Consumer, topic: &TopicFacts, positions: &StoredPositions) -> Self {
+        let mut partitions: Vec<PartitionRange> = topic.partitions.clone();
+        partitions.sort_by_key(|range| Reverse(range.end - range.beginning));
+        let (mut newest, mut older) = (Ranges::new(), Ranges::new());
+        for range in partitions.iter().take(PARTITIONS) {
+            let first = range.beginning.max(range.end - RECORDS);
+            newest.insert(range.partition, first..range.end);
+            let stored = positions.get(&range.partition);
+            if consumer.from == From::Earliest
+                && stored.is_none_or(|it| it.position <= range.beginning)
+            {
+                older.insert(range.partition, range.beginning..first);
+            }
+        }
+        SamplePlan {
+            consumer,
+            newest,
+            older,
+        }
+    }
+}
+
+/// Returns the samples by their consumers' names, and leaves out those whose topics are denied. Blocks.
+pub fn read(
+    scan: &mut Scan,
+    mut plans: Vec<SamplePlan<'_>>,
+) -> anyhow::Result<BTreeMap<String, Sample>> {
+    let mut all = BTreeMap::new();
+    while !plans.is_empty() {
+        // One read has each topic only once.
+        let mut topics = BTreeSet::new();
+        let is_first = |plan: &mut SamplePlan<'_>| topics.insert(plan.consumer.topic.clone());
+        let some = Vec::from_iter(plans.extract_if(.., is_first));
+        let mut samples = Vec::from_iter(some.iter().map(|_| Sample::default()));
+        let newest = read_first(scan, &some, |plan| plan.newest.clone(), &mut samples)?;
+        for sample in &mut samples {
+            sample.newest = sample.candidates.len();
+        }
+        read_first(scan, &some, |plan| plan.older.clone(), &mut samples)?;
+        for ((plan, sample), may_read) in some.iter().zip(samples).zip(newest) {
+            if may_read {
+                all.insert(plan.consumer.name.clone(), sample);
+            }
+        }
+    }
+    Ok(all)
+}
+
+/// Adds the first records of each range to its plan's sample. Returns for each plan whether its topic may be read.
+fn read_first(
+    scan: &mut Scan,
+    plans: &[SamplePlan<'_>],
+    ranges: impl Fn(&SamplePlan<'_>) -> Ranges,
+    samples: &mut [Sample],
+) -> anyhow::Result<Vec<bool>> {
+    let topics = plans
+        .iter()
+        .map(|plan| (plan.consumer.topic.as_str(), ranges(plan)));
+    let topics = Vec::from_iter(topics);
+    let deadline = Instant::now() + READ_WITHIN + TIME_PER_TOPIC * u32::try_from(plans.len())?;
+    let mut counts = BTreeMap::<_, i64>::new();
+    let results = scan.read_all(&topics, Some(deadline), |index, record| {
+        samples[index].add(plans[index].consumer, record);
+        let count = counts.entry((index, record.partition())).or_default();
+        *count += 1;
+        if *count < RECORDS {
+            Next::Record
+        } else {
+            Next::OtherPartitions
+        }
+    })?;
+    // The deadline comes before a scan gives up a silent topic, so only a denial is an error.
+    Ok(results.iter().map(Result::is_ok).collect())
+}
+
+/// Without a `sample`, reading is denied.
+pub fn check(
     config: &Config,
-    kafka: &GroupClient,
     consumer: &Consumer,
-    topic: &TopicFacts,
-    positions: &StoredPositions,
+    sample: Option<&Sample>,
     findings: &mut Findings,
-) -> anyhow::Result<()> {
-    let mut partitions = topic.partitions.clone();
-    partitions.sort_by_key(|range| Reverse(range.end - range.beginning));
-    partitions.truncate(PARTITIONS);
-    let is_unread = |range: &&PartitionRange| {
-        let stored = positions.get(&range.partition);
-        consumer.from == From::Earliest && stored.is_none_or(|it| it.position <= range.beginning)
-    };
-    let unread = Vec::from_iter(partitions.iter().filter(is_unread).copied());
+) {
     let Consumer { name, topic, .. } = consumer;
-    let copy = consumer.clone();
-    let read = move |kafka: &_| read(kafka, &copy, &partitions, &unread);
-    let sample = kafka.ask(read).await?;
-    match sample? {
+    match sample {
         Some(Sample {
             candidates,
             newest,
             encoded,
             wrappings,
             events,
+            ..
         }) => {
-            check_ids(consumer, &candidates, newest, findings);
-            shared_ids::check(consumer, &events, findings);
+            check_ids(consumer, candidates, *newest, findings);
+            shared_ids::check(consumer, events, findings);
             // A function gets the value as `jsonb`. An HTTP service gets the bytes, and may decode them itself.
             let needs_json = consumer.function.is_some();
             if needs_json {
-                wrapping::check(name, &wrappings, candidates.len(), findings);
+                wrapping::check(name, wrappings, candidates.len(), findings);
             }
-            if encoded > 0 && needs_json && consumer.parser.decoder.is_none() {
+            if *encoded > 0 && needs_json && consumer.parser.decoder.is_none() {
                 let message = format!(
                     "consumer {name}: {encoded} of {} sampled records look like Confluent's wire format, and such records become dead letters",
                     candidates.len()
@@ -118,75 +224,6 @@ pub async fn check(
             findings.fail("consumer.read", name, message, fix);
         }
     }
-    Ok(())
-}
-
-/// Reads the last records of `partitions`, and the oldest ones of `unread`. Blocks. `None`: reading is denied.
-fn read(
-    client: &BaseConsumer<LastFailure>,
-    consumer: &Consumer,
-    partitions: &[PartitionRange],
-    unread: &[PartitionRange],
-) -> KafkaResult<Option<Sample>> {
-    let Consumer { topic, parser, .. } = consumer;
-    let event_id = &parser.event_id;
-    let mut decoder = parser.decoder.as_ref();
-    let mut list = TopicPartitionList::new();
-    for range in partitions {
-        let first = range.beginning.max(range.end - RECORDS);
-        list.add_partition_offset(topic, range.partition, Offset::Offset(first))?;
-    }
-    let mut sample = Sample::default();
-    let (deadline, most) = (Instant::now() + READ_WITHIN, RECORDS as usize * PARTITIONS);
-    let mut add = |sample: &mut Sample, record: Record<'_>| {
-        // A topic that a pattern has found may hold a publisher's receipts. They have no event id, and the consumer
-        // skips them.
-        if consumer.skips_copies && record.value().is_some_and(is_receipt) {
-            return;
-        }
-        let mut names = headers(&record);
-        let decoded = decoder.map(|it| Handle::current().block_on(it.value(record.value())));
-        let json = match decoded.transpose() {
-            // `None`: there is no decoder, the value is not encoded, or it cannot be decoded.
-            Ok(json) => json.flatten().and_then(Result::ok),
-            // The schema registry is down, which another check reports. The record is left out.
-            Err(_) if event_id.is_in_payload() => return,
-            // An id in a header can be checked without the registry.
-            Err(_) => {
-                decoder = None;
-                None
-            }
-        };
-        let value = json.as_deref().or(record.value());
-        let found = value.and_then(|value| event_id.in_payload(value));
-        names.extend(found.map(|_| event_id.name().to_owned()));
-        sample.candidates.push(names);
-        sample.wrappings.extend(value.and_then(Wrapping::of));
-        sample
-            .events
-            .extend(SampledEvent::new(parser, &record, value));
-        sample.encoded += usize::from(record.value().and_then(schema_id).is_some());
-    };
-    if !read_sample(client, &list, most, deadline, |it| add(&mut sample, it))? {
-        return Ok(None);
-    }
-    sample.newest = sample.candidates.len();
-    let deadline = Instant::now() + READ_WITHIN;
-    // One read of all partitions could take all its records from the first one.
-    for range in unread {
-        let sampled_from = range.end - RECORDS;
-        let Ok(most @ 1..) = usize::try_from(RECORDS.min(sampled_from - range.beginning)) else {
-            continue;
-        };
-        let mut list = TopicPartitionList::new();
-        list.add_partition_offset(topic, range.partition, Offset::Beginning)?;
-        read_sample(client, &list, most, deadline, |record| {
-            if record.offset() < sampled_from {
-                add(&mut sample, record);
-            }
-        })?;
-    }
-    Ok(Some(sample))
 }
 
 fn headers(record: &Record<'_>) -> IdCandidates {

@@ -9,9 +9,8 @@ use crate::{
     config::Config,
     consume::{
         consumer::Consumer,
-        core::start::{StoredPositions, TopicFacts},
+        core::start::TopicFacts,
         source::kafka::{client_settings, startup},
-        store::positions,
     },
     kafka::{Settings, SettingsUnknown, Tools},
 };
@@ -60,14 +59,10 @@ pub async fn check(
             findings.warn("consumer.settings", name, message, fix);
         }
     }
-    // The check for gaps below reports a failure to read the positions.
-    let stored = match client {
-        Some(client) => positions::read(client, consumer).await.unwrap_or_default(),
-        None => StoredPositions::new(),
-    };
-    let reader = kafka.reader(config, consumer).await?;
-    let is_group_new = group::check(config, reader, consumer, &found, client, findings).await?;
-    sample::check(config, reader, consumer, &found, &stored, findings).await?;
+    let answers = kafka.answers(consumer)?;
+    let is_group_new =
+        group::check(config, &answers.group, consumer, &found, client, findings).await;
+    sample::check(config, consumer, answers.sample.as_ref(), findings);
     if let Some(client) = client {
         // This compares the stored positions with the topic as a start does, but it writes nothing.
         let settings = client_settings(config, consumer)?;

@@ -20,7 +20,7 @@ use crate::{
     core::sink::kafka::{TopicMetadata, TopicState},
     kafka::{
         self, Configs, Description, Factory, LastAddresses, absent_brokers, answer, describe,
-        from_advertised, log_line::with_origin, rights, topic_configs,
+        from_advertised, log_line::with_origin, rights, rights_of_all, topic_configs,
     },
 };
 
@@ -185,15 +185,9 @@ impl Inquiry {
         rights(self.producer.client(), topic, timeout)
     }
 
-    /// Returns whether the login may write to each of these topics, as far as the brokers say. That takes two
-    /// requests, however many topics there are.
+    /// Returns whether the login may write to each of these topics, as far as the brokers say.
     pub fn may_write(&self, topics: &[&str], timeout: Duration) -> KafkaResult<Vec<Option<bool>>> {
-        let Some(first) = topics.first() else {
-            return Ok(Vec::new());
-        };
-        let client = self.producer.client();
-        let broker = from_advertised(client, Some(first), timeout)?.orig_broker_id();
-        let described = describe(client, broker, topics, true, timeout)?;
+        let described = rights_of_all(self.producer.client(), topics, timeout)?;
         Ok(described.into_iter().map(|it| it.may_write).collect())
     }
 
