@@ -361,6 +361,24 @@ impl Reader {
         most_bytes: usize,
         within: Duration,
     ) -> anyhow::Result<Vec<Vec<u8>>> {
+        // The server sends all rows up to its limit, whether they are kept or not. So a few show first how many fit.
+        const FEW: u32 = 10;
+        let few = self.first_rows(limit.min(FEW), most_bytes, within).await?;
+        if limit <= FEW || few.len() < FEW as usize {
+            return Ok(few);
+        }
+        let smallest = few.into_iter().map(|row| row.len()).min();
+        let fitting = most_bytes.div_ceil(smallest.unwrap_or_default().max(1));
+        let limit = limit.min(u32::try_from(fitting).unwrap_or(u32::MAX));
+        self.first_rows(limit, most_bytes, within).await
+    }
+
+    async fn first_rows(
+        &self,
+        limit: u32,
+        most_bytes: usize,
+        within: Duration,
+    ) -> anyhow::Result<Vec<Vec<u8>>> {
         let order = match self.order() {
             Order::Indexed => format!("ORDER BY {} DESC", self.table.order_by.quoted()),
             Order::None | Order::There => String::new(),
