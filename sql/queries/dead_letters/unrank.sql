@@ -10,8 +10,13 @@ WITH last AS (
 UPDATE walpost.dead_letter
 SET order_by = NULL
 WHERE id = ANY ($1 || ARRAY(
-  SELECT e.id FROM last l JOIN walpost.dead_letter e
-    ON e.slot = l.slot AND pg_catalog.sha256(e.key) = pg_catalog.sha256(l.key) AND e.key = l.key AND e.topic = l.topic
+  -- Each key is looked up on its own, and its order keeps the planner to the index of keys. If the statistics lack the open dead
+  -- letters, a join would compare each of them with each key.
+  SELECT e.id FROM last l, LATERAL (
+    SELECT e.id, e.outbox, e.topic, e.key, e.order_by FROM walpost.dead_letter e
+    WHERE e.slot = l.slot AND pg_catalog.sha256(e.key) = pg_catalog.sha256(l.key)
       AND e.status IN ('pending', 'replaying', 'held', 'dead') /* open */
       AND (e.life, e.position_lsn, e.position_ordinal) < (l.life, l.position_lsn, l.position_ordinal)
-  WHERE e.outbox = l.outbox AND e.order_by IS NOT NULL))
+    ORDER BY e.life, e.position_lsn, e.position_ordinal OFFSET 0
+  ) e
+  WHERE e.outbox = l.outbox AND e.topic = l.topic AND e.key = l.key AND e.order_by IS NOT NULL))

@@ -187,14 +187,12 @@ fn many_keys_are_released_in_order_with_half_a_round_trip_each() {
     run.stop(0);
 }
 
-#[test]
-fn resends_are_not_compared_with_all_held_letters_that_the_statistics_lack() {
-    let scene = Scene::new();
-    scene.walpost().init();
+/// Writes 1,000 open dead letters after the statistics were made of resolved ones.
+fn write_unknown_to_statistics(scene: &Scene, status: &str, key: &str) {
     let sql = &scene.sql;
     sql.run("ALTER TABLE walpost.dead_letter SET (autovacuum_enabled = off)");
     write(
-        &scene,
+        scene,
         5000,
         "order",
         "resolved",
@@ -205,17 +203,47 @@ fn resends_are_not_compared_with_all_held_letters_that_the_statistics_lack() {
     sql.run(
         "UPDATE walpost.dead_letter SET life = 0, event_id = NULL; ANALYZE walpost.dead_letter",
     );
-    write(&scene, 1000, "order", "held", "setup", "i::text::bytea", 1);
+    write(scene, 1000, "order", status, "setup", key, 1);
+}
+
+fn assert_compares_few_rows(sql: &Sql, statement: &str) {
+    let plan = sql.column(&format!("EXPLAIN (ANALYZE, TIMING OFF) {statement}"));
+    for line in &plan {
+        let removed = line.split_once("Removed by Join Filter: ");
+        let removed = removed.map_or(0, |(_, count)| count.parse().expect("a number"));
+        assert!(removed < 50_000_u64, "{}", plan.join("\n"));
+    }
+}
+
+#[test]
+fn keys_are_not_compared_with_all_open_letters_that_the_statistics_lack() {
+    let scene = Scene::new();
+    scene.walpost().init();
+    let sql = &scene.sql;
+    write_unknown_to_statistics(&scene, "dead", "(i % 500)::text::bytea");
+    sql.run("UPDATE walpost.dead_letter SET order_by = id WHERE status = 'dead'");
+    // The second dead letters of 400 keys.
+    let ids = sql.column(
+        "SELECT id FROM walpost.dead_letter WHERE status = 'dead' AND position_ordinal > 600",
+    );
+    let unrank = include_str!("../../../sql/queries/dead_letters/unrank.sql");
+    let ids = format!("'{{{}}}'::bigint[]", ids.join(","));
+    assert_compares_few_rows(sql, &unrank.replace("$1", &ids));
+    let ranked = "SELECT count(order_by) FROM walpost.dead_letter";
+    assert_eq!(sql.number(ranked), 200);
+}
+
+#[test]
+fn resends_are_not_compared_with_all_held_letters_that_the_statistics_lack() {
+    let scene = Scene::new();
+    scene.walpost().init();
+    let sql = &scene.sql;
+    write_unknown_to_statistics(&scene, "held", "i::text::bytea");
     sql.run(
         "INSERT INTO walpost.dead_letter (slot, outbox, event_id, status, error_class)
          SELECT slot, outbox, event_id, 'held', 'resend' FROM walpost.dead_letter WHERE status = 'held' LIMIT 200",
     );
     let release = include_str!("../../../sql/queries/dead_letters/release_resends.sql");
     let release = release.replace("$1", &format!("'{}'", scene.tag));
-    let plan = sql.column(&format!("EXPLAIN (ANALYZE, TIMING OFF) {release}"));
-    for line in &plan {
-        let removed = line.split_once("Removed by Join Filter: ");
-        let removed = removed.map_or(0, |(_, count)| count.parse().expect("a number"));
-        assert!(removed < 50_000_u64, "{}", plan.join("\n"));
-    }
+    assert_compares_few_rows(sql, &release);
 }
