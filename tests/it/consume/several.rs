@@ -70,6 +70,31 @@ fn a_consumer_gets_more_topics_and_keeps_the_state_of_its_first() {
 }
 
 #[test]
+fn check_gives_each_consumer_the_sample_of_its_own_topic() {
+    let mut shop = Shop::new(1);
+    let name = shop.scene.tag.clone();
+    let [order, refund, idle] = ["order", "refund", "idle"].map(|kind| shop.scene.topic(kind));
+    shop.scene
+        .create_topics(["refund", "idle"].map(String::from).into_iter());
+    shop.configure(&format!(
+        "{FUNCTION}\ntopics = [\"{refund}\", \"{idle}\"]\n\
+        [[consumer]]\nname = \"{name}_id\"\ntopic = \"{order}\"\nfrom = \"earliest\"\nevent_id = \"id\"\n{FUNCTION}"
+    ));
+    shop.send("1", "a", "{}");
+    for id in ["2", "3"] {
+        block_on(send(&shop.producer, &refund, id, "a", "{}"));
+    }
+    let words = [
+        format!("consumer {name}: all 1 sampled records"),
+        format!("consumer {name}:{refund}: all 2 sampled records"),
+        format!("consumer {name}:{idle}: it may join its group"),
+        format!("consumer {name}_id: 1 of 1 sampled records have no id"),
+    ];
+    let words = words.each_ref().map(String::as_str);
+    shop.walpost.command(&["check", "--all"]).expect(3, &words);
+}
+
+#[test]
 fn consumers_share_a_process_and_the_stop_of_one_ends_it() {
     let (receiver, url) = Receiver::start();
     let mut shop = Shop::new(1);
