@@ -32,6 +32,9 @@ use crate::{
 /// How long a fetch waits that only tests the right to read.
 const TRIAL_WITHIN: Duration = Duration::from_secs(5);
 
+/// librdkafka remembers the coordinators of only ten groups, so with more at once each would be looked up twice.
+const GROUPS_AT_ONCE: usize = 8;
+
 /// A consumer whose topic exists.
 pub struct Question {
     pub consumer: Consumer,
@@ -71,7 +74,7 @@ impl Readers {
         })
     }
 
-    /// Returns the answers by the consumers' names. Each question takes a thread.
+    /// Returns the answers by the consumers' names.
     pub fn ask(&mut self, questions: &[Question]) -> anyhow::Result<BTreeMap<String, Answers>> {
         self.test_rights(questions)?;
         let readable = questions
@@ -81,21 +84,23 @@ impl Readers {
         let plans = Vec::from_iter(plans);
         let client = &self.client;
         thread::scope(|scope| {
-            let mut groups = Vec::new();
-            for question in questions {
-                let ask = move || group::ask(client, &question.consumer, &question.topic);
+            let mut threads = Vec::new();
+            for some in questions.chunks(questions.len().div_ceil(GROUPS_AT_ONCE).max(1)) {
+                let ask = move |it: &Question| group::ask(client, &it.consumer, &it.topic);
+                let ask_all = move || Vec::from_iter(some.iter().map(ask));
                 let thread = thread::Builder::new().name("kafka-group".into());
-                groups.push(thread.spawn_scoped(scope, ask)?);
+                threads.push(thread.spawn_scoped(scope, ask_all)?);
             }
             let mut samples = sample::read(&mut self.scan, plans)?;
+            let mut groups = Vec::new();
+            for thread in threads {
+                groups.extend(thread.join().map_err(|_| anyhow!("internal error"))?);
+            }
             let mut all = BTreeMap::new();
             for (question, group) in questions.iter().zip(groups) {
                 let name = &question.consumer.name;
-                let answers = Answers {
-                    group: group.join().map_err(|_| anyhow!("internal error"))?,
-                    sample: samples.remove(name),
-                };
-                all.insert(name.clone(), answers);
+                let sample = samples.remove(name);
+                all.insert(name.clone(), Answers { group, sample });
             }
             Ok(all)
         })
