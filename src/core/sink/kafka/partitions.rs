@@ -19,6 +19,9 @@ use crate::core::{clock::Now, ledger::Seq};
 /// A partition is *stalled* if it has records in flight, and acknowledges none for so long.
 pub const STALLED_AFTER: Duration = Duration::from_secs(2);
 
+/// An acknowledgement shows for so long that its connection works.
+const JUST_ACKNOWLEDGED: Duration = Duration::from_millis(500);
+
 /// How long after its last record's timestamp a broker is assumed to remember a producer, in milliseconds. The
 /// broker's own limit is `producer.id.expiration.ms`, by default a day.
 const PRODUCER_REMEMBERED_MS: i64 = 3_600_000;
@@ -288,6 +291,21 @@ impl Partitions {
             let is_available = !partition.health.as_ref()?.is_unavailable(min_in_sync);
             is_available.then_some((partition.member?, partition.leader()))
         })
+    }
+
+    /// Returns the leader of each stalled partition.
+    pub fn stalled_leaders(&self, now: Instant) -> impl Iterator<Item = &str> {
+        let partitions = self.partitions.iter();
+        let stalled = partitions.filter(move |it| it.stalled_since(now).is_some());
+        stalled.map(Partition::leader)
+    }
+
+    /// Returns the known leader of each partition that has just acknowledged a record of the main producer.
+    pub fn acknowledging_leaders(&self, now: Instant) -> impl Iterator<Item = &str> {
+        let is_recent = move |at| now.saturating_duration_since(at) < JUST_ACKNOWLEDGED;
+        let partitions = self.partitions.iter();
+        let recent = partitions.filter(move |it| it.acknowledged_at.is_some_and(is_recent));
+        recent.map(Partition::leader).filter(|it| !it.is_empty())
     }
 
     pub fn has_interrupted_stall(&self) -> bool {

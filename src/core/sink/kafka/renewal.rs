@@ -23,7 +23,7 @@ use super::{
     pool,
     pool_size::{PoolSize, Reason},
     shut_out::ShutOut,
-    stalls::has_unavailable_partition,
+    stalls::{are_stalls_only_queues, has_unavailable_partition},
     topic::Topic,
 };
 use crate::{
@@ -300,7 +300,8 @@ impl ProducerRenewal {
     fn resize_pool<P: Enqueue>(&mut self, now: Instant, cluster: &mut ClusterView<P>) {
         let topics = &cluster.topics;
         let partitions = || pool::most_of_one_leader(topics.iter().flat_map(Topic::leaders));
-        let is_free = |reason| self.trial.is_none() && may_replace(now, cluster, reason);
+        let size = self.pool_size.get();
+        let is_free = |reason| self.trial.is_none() && may_replace(now, cluster, size, reason);
         let Some((pool_size, reason)) = self.pool_size.adjust(now, partitions, is_free) else {
             return;
         };
@@ -346,7 +347,7 @@ impl ProducerRenewal {
             }
         };
         let fits = !trial.is_outdated && trial.batch_size == self.batch_size.reduced();
-        if !(fits && may_replace(now, cluster, trial.reason)) {
+        if !(fits && may_replace(now, cluster, self.pool_size.get(), trial.reason)) {
             return cluster
                 .commands
                 .push(KafkaCommand::EndProducer(ProducerRole::Main, pool));
@@ -382,14 +383,22 @@ impl ProducerRenewal {
 }
 
 /// All topics wait for a replacement, so none begins while a broker may not answer.
-fn may_replace<P: Enqueue>(now: Instant, cluster: &ClusterView<P>, reason: Reason) -> bool {
-    let forbids = |topic: &Topic| match reason {
-        Reason::Slow(_) | Reason::Crowded(_) => topic.stalled_partition(now).is_some(),
+fn may_replace<P: Enqueue>(
+    now: Instant,
+    cluster: &ClusterView<P>,
+    pool_size: usize,
+    reason: Reason,
+) -> bool {
+    let mut topics = cluster.topics.iter();
+    let can_drain = match reason {
+        // With thousands of partitions, one round of a single producer lasts as long as a stall.
+        Reason::Slow(_) if pool_size == 1 => are_stalls_only_queues(now, &cluster.topics),
+        Reason::Slow(_) | Reason::Crowded(_) => {
+            topics.all(|topic| topic.stalled_partition(now).is_none())
+        }
         // The partitions of an overloaded producer stall while they wait for its connection. So only a
         // stall with a known cause counts.
-        Reason::Restore => has_unavailable_partition(now, topic),
+        Reason::Restore => !topics.any(|topic| has_unavailable_partition(now, topic)),
     };
-    cluster.producers.main().is_some()
-        && cluster.health.trouble().is_none()
-        && !cluster.topics.iter().any(forbids)
+    can_drain && cluster.producers.main().is_some() && cluster.health.trouble().is_none()
 }

@@ -2,7 +2,7 @@
 //! flight and has acknowledged none for a while. librdkafka retries those records without reporting
 //! anything, so the reason comes from metadata.
 
-use std::time::Instant;
+use std::{collections::BTreeSet, time::Instant};
 
 use super::{health::ClusterHealth, partition_health::Health, topic::Topic};
 use crate::core::sink::{LaneState, Stall};
@@ -42,6 +42,17 @@ pub(super) fn has_unavailable_partition(now: Instant, topic: &Topic) -> bool {
     };
     let health = topic.stalled_partition(now).and_then(|stall| stall.health);
     health.is_some_and(is_unavailable)
+}
+
+/// Returns whether all stalled partitions only wait for their turn, given that there is a single producer. That has one
+/// connection to each leader, which answers in order. So no request is stuck there while acknowledgements arrive.
+pub(super) fn are_stalls_only_queues(now: Instant, topics: &[Topic]) -> bool {
+    let partitions = topics.iter().map(Topic::partitions);
+    let answering = BTreeSet::from_iter(partitions.flat_map(|it| it.acknowledging_leaders(now)));
+    topics.iter().filter(|it| it.has_records()).all(|topic| {
+        let mut leaders = topic.partitions().stalled_leaders(now);
+        leaders.all(|it| answering.contains(it)) && !has_unavailable_partition(now, topic)
+    })
 }
 
 /// Returns the pool's member and the leader of each stalled partition that could take records.

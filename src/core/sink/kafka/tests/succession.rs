@@ -112,6 +112,21 @@ fn a_larger_pool_begins_after_its_proof_and_the_last_report_and_counts_as_no_res
 }
 
 #[test]
+fn a_pool_begins_although_a_partition_stalls_if_its_leader_acknowledges_others() {
+    let mut run = Run::distant();
+    assert!(run.be_slow().is_some());
+    let mut answer = TopicMetadata::new(TopicState::Open, 2);
+    answer.health = vec![health(2); 2];
+    run.handle(KafkaEvent::Topics(vec![(A, Some(answer))]));
+    assert_eq!(run.offer_to(2, Some(1)), Offer::Accepted);
+    run.pass(partitions::STALLED_AFTER);
+    assert_eq!(run.offer_to(3, Some(0)), Offer::Accepted);
+    run.report(3, DeliveryOutcome::Delivered);
+    run.prove();
+    assert!(!run.sink.is_working(), "the single producer drains");
+}
+
+#[test]
 fn a_failed_pool_returns_at_once_although_the_single_producer_stalls() {
     let mut run = Run::after_failed_pool();
     assert_eq!(run.size_ordered_after(0), Some(4));
