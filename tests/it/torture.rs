@@ -247,6 +247,11 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
             }
             history.end();
         }));
+        if kinds.next_count.is_some() && mix.has(Feature::RabbitMq) {
+            // It takes no dice, so the other parts keep theirs.
+            let load = &load;
+            threads.spawn(move || renumbering::limit_backlog(scene, load, history));
+        }
         if kinds.servers {
             part(Box::new(|dice| brokers.harm(scene, history, dice)));
             part(Box::new(|dice| {

@@ -105,10 +105,17 @@ pub struct Attempts {
 
 pub type Tally = BTreeMap<Kind, Attempts>;
 
+/// While a kind is paused, `Kind::Plain` replaces it.
+#[derive(Default)]
+struct Paused {
+    poison: AtomicBool,
+    bulk: AtomicBool,
+}
+
 /// Running writers; stopped when dropped.
 pub struct Load {
     halt: Arc<AtomicBool>,
-    is_poison_paused: Arc<AtomicBool>,
+    paused: Arc<Paused>,
     tally: Arc<Mutex<Tally>>,
     writers: Vec<JoinHandle<()>>,
 }
@@ -122,7 +129,7 @@ impl Load {
             plan.keys - 1
         ));
         let halt = Arc::new(AtomicBool::new(false));
-        let is_poison_paused = Arc::<AtomicBool>::default();
+        let paused = Arc::<Paused>::default();
         let tally = Arc::<Mutex<Tally>>::default();
         let mut dice = plan.seed.map_or_else(Dice::new, Dice::from_seed);
         let writer = |number| {
@@ -132,7 +139,7 @@ impl Load {
                 dice: Dice::from_seed(dice.next()),
                 name: format!("{}-{number}", scene.tag),
                 halt: halt.clone(),
-                is_poison_paused: is_poison_paused.clone(),
+                paused: paused.clone(),
                 tally: tally.clone(),
             };
             runtime().spawn(writer.write())
@@ -140,15 +147,19 @@ impl Load {
         let writers = (0..plan.writers).map(writer).collect();
         Load {
             halt,
-            is_poison_paused,
+            paused,
             tally,
             writers,
         }
     }
 
-    /// While it is paused, `Kind::Plain` replaces `Kind::Poison`.
     pub fn pause_poison(&self, is_paused: bool) {
-        self.is_poison_paused.store(is_paused, Relaxed);
+        self.paused.poison.store(is_paused, Relaxed);
+    }
+
+    /// Pauses `Kind::Bulk` and `Kind::Copy`, which write nine tenths of the rows. Transactions commit as often as before.
+    pub fn pause_bulk(&self, is_paused: bool) {
+        self.paused.bulk.store(is_paused, Relaxed);
     }
 
     /// Waits until every writer has done its transactions.
@@ -188,7 +199,7 @@ struct Writer {
     name: String,
     tally: Arc<Mutex<Tally>>,
     halt: Arc<AtomicBool>,
-    is_poison_paused: Arc<AtomicBool>,
+    paused: Arc<Paused>,
 }
 
 impl Writer {
@@ -239,7 +250,8 @@ impl Writer {
 
     async fn transaction(&mut self, client: &Client, number: u64) -> Result<(), Error> {
         let kind = match *self.dice.pick(self.plan.kinds) {
-            Kind::Poison if self.is_poison_paused.load(Relaxed) => Kind::Plain,
+            Kind::Poison if self.paused.poison.load(Relaxed) => Kind::Plain,
+            Kind::Bulk | Kind::Copy if self.paused.bulk.load(Relaxed) => Kind::Plain,
             kind => kind,
         };
         let name = format!("{}-{number}", self.name);

@@ -1,17 +1,21 @@
 //! Changes the number of shards under load, by the steps of docs/how-to/shards.md.
 
 use super::{
-    history::{Moment, now},
+    history::{History, Moment, now},
     keeper::{Keeper, SEES_WITHIN},
-    letters,
+    letters, shards,
 };
-use crate::harness::Dice;
+use crate::harness::{Dice, Scene, load::Load, sql::Sql};
 
 /// Faults go on, so a drain can fail, or an old shard get a dead letter just before it stops.
 const ATTEMPTS: usize = 20;
 
 /// The most seconds that the change adds to a run.
 pub const LONGEST: u64 = 600;
+
+/// The backlog at which [`limit_backlog`] pauses: a slot's lag in bytes, which hold about 6,000 events, or held events.
+const MOST_LAG: u64 = 16 << 20;
+const MOST_HELD: u64 = 1_000;
 
 const HANDED_OVER: &str = "SELECT 1 FROM walpost.audit_log WHERE verb = 'hand-over'";
 
@@ -49,6 +53,28 @@ pub fn change(old: &mut [Keeper], new: &mut [Keeper], dice: &mut Dice) -> Option
     }
     history.set_renumbering(false);
     Some(handed_over)
+}
+
+/// Pauses the bulk transactions whenever the publishers have a backlog, until the run is over.
+///
+/// The change waits until the old shards have caught up and released their held events, and the load runs meanwhile. RabbitMQ
+/// confirms one message of a key at a time, which is about ten a second on a busy machine. The full load outruns that, so the
+/// change would never end. The other transactions go on, so a slot that moves only while nothing is written is still found.
+pub fn limit_backlog(scene: &Scene, load: &Load, history: &History) {
+    let sql = Sql::new(scene.server.superuser(&scene.tag));
+    while history.pass(500) {
+        // During the change, the slots that nobody reads wait for their turn or their removal.
+        let is_renumbering = history.is_renumbering();
+        let backlog = format!(
+            "SELECT 1 FROM pg_replication_slots
+             WHERE {} AND (active OR NOT {is_renumbering}) AND pg_current_wal_lsn() - confirmed_flush_lsn > {MOST_LAG}
+             UNION ALL SELECT 1 FROM walpost.dead_letter WHERE status = 'held' HAVING count(*) > {MOST_HELD}",
+            shards::is_published(scene)
+        );
+        if let Ok(found) = sql.try_rows(&backlog) {
+            load.pause_bulk(!found.is_empty());
+        }
+    }
 }
 
 /// Does steps 3 and 4. Returns whether the new shards have taken over.
