@@ -8,7 +8,7 @@ use std::{collections::BTreeMap, pin::pin, time::Duration};
 use anyhow::{anyhow, bail};
 use futures_util::{StreamExt, future::join_all};
 use lapin::{
-    BasicProperties, Connection,
+    BasicProperties, Channel, Connection,
     options::{BasicPublishOptions, QueueDeclareOptions},
     types::FieldTable,
 };
@@ -38,8 +38,11 @@ use crate::{
 
 const CONNECTION_NAME: &str = "walpost:check";
 
-/// The limit for the questions about one route.
+/// The limit for the questions on one channel.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+
+/// So many routes are tried one by one. For more, a second login costs fewer round trips.
+const FEW_ROUTES: usize = 4;
 
 /// Logs in at each host, and returns the first connection.
 pub async fn check_connection(config: &RabbitMq, findings: &mut Findings) -> Option<Client> {
@@ -83,6 +86,7 @@ pub(super) async fn check(config: &Config, sample: &Sample, findings: &mut Findi
         return;
     };
     let routes = Routes {
+        config: rabbitmq,
         connection: client.connection(),
         tools: Tools::new(rabbitmq, routing.clone()),
         routing,
@@ -120,13 +124,15 @@ pub(super) async fn missing_destinations(
     let client = connect(config, CONNECTION_NAME, 0).await;
     let client = client.map_err(|error| anyhow!("brokers {}: {error}", config.address()))?;
     let routes = Routes {
+        config,
         connection: client.connection(),
         tools: Tools::new(config, routing.clone()),
         routing,
     };
     let mut missing = BTreeMap::new();
-    for topic in topics {
-        let obstacle = routes.obstacle_of(&topic).await?;
+    let names: Vec<_> = topics.iter().map(String::as_str).collect();
+    let obstacles = routes.obstacles(&names).await?;
+    for (topic, obstacle) in topics.into_iter().zip(obstacles) {
         let obstacle = obstacle.filter(|(kind, _)| *kind != ClosureKind::Denied);
         let fix = obstacle.and_then(|(kind, _)| routes.tools.open(&topic, kind));
         missing.extend(fix.map(|fix| (topic, fix)));
@@ -138,7 +144,53 @@ pub(super) async fn missing_destinations(
 /// What keeps a message from being published, and the broker's words for it.
 type Obstacle = Option<(ClosureKind, String)>;
 
+/// Where the messages of a topic go.
+struct Route {
+    exchange: String,
+    routing_key: String,
+    /// The routing key is the name of a queue, which must exist.
+    names_queue: bool,
+}
+
+impl Route {
+    fn new(exchange: &str, routing_key: &str, names_queue: bool) -> anyhow::Result<Route> {
+        if exchange.len().max(routing_key.len()) > SHORT_STRING {
+            bail!(
+                "exchange {exchange:?} or routing key {routing_key:?} is over {SHORT_STRING} bytes"
+            );
+        }
+        Ok(Route {
+            exchange: exchange.into(),
+            routing_key: routing_key.into(),
+            names_queue,
+        })
+    }
+
+    /// `channel` must be in a transaction. The broker answers only if it refuses the message.
+    async fn publish(&self, channel: &Channel) -> lapin::Result<()> {
+        let exchange = self.exchange.as_str().into();
+        let routing_key = self.routing_key.as_str().into();
+        let options = BasicPublishOptions::default();
+        let properties = BasicProperties::default();
+        let written = channel.basic_publish(exchange, routing_key, options, b"", properties);
+        written.await.map(drop)
+    }
+
+    /// With `nowait`, the broker answers only if it refuses.
+    async fn look_up_queue(&self, channel: &Channel, nowait: bool) -> lapin::Result<()> {
+        let options = QueueDeclareOptions {
+            passive: true,
+            nowait,
+            ..QueueDeclareOptions::default()
+        };
+        let name = self.routing_key.as_str().into();
+        let found = channel.queue_declare(name, options, FieldTable::default());
+        found.await.map(drop)
+    }
+}
+
 struct Routes<'c> {
+    config: &'c RabbitMq,
     connection: &'c Connection,
     routing: Routing,
     tools: Tools,
@@ -166,14 +218,15 @@ impl Routes<'_> {
             if topics.is_empty() && is_shared {
                 topics.push(("TOPIC", 0, true));
             }
-            for (topic, waiting, is_certain) in topics {
-                self.check_topic(topic, waiting, is_certain || is_shared, findings)
-                    .await?;
+            let names: Vec<_> = topics.iter().map(|(topic, ..)| *topic).collect();
+            let obstacles = self.obstacles(&names).await?;
+            for ((topic, waiting, is_certain), obstacle) in topics.into_iter().zip(obstacles) {
+                self.judge_topic(topic, obstacle, waiting, is_certain || is_shared, findings);
             }
         }
         let queue = &config.dead_letters.topic;
         if !queue.is_empty()
-            && let Some((kind, text)) = self.obstacle("", queue, true).await?
+            && let Some((kind, text)) = self.obstacle(&Route::new("", queue, true)?).await?
         {
             let fix = match kind {
                 ClosureKind::Denied => Fix::from(&format!("`{}`", self.tools.permit(""))),
@@ -186,13 +239,14 @@ impl Routes<'_> {
     }
 
     /// `waiting`: the events that wait for it in the running publisher. `is_certain`: rows need it.
-    async fn check_topic(
+    fn judge_topic(
         &self,
         topic: &str,
+        mut obstacle: Obstacle,
         waiting: usize,
         is_certain: bool,
         findings: &mut Findings,
-    ) -> anyhow::Result<()> {
+    ) {
         let route = format!(
             "topic {topic} (exchange {:?}, routing key {:?})",
             self.routing.exchange.show(topic),
@@ -200,7 +254,6 @@ impl Routes<'_> {
         );
         let fix = |kind| format!("`{}`", self.tools.open(topic, kind).unwrap_or_default());
         let permit_keys = format!("`{}`", self.tools.permit_routing_keys(topic));
-        let mut obstacle = self.obstacle_of(topic).await?;
         // The key that was tried has placeholders, so its refusal says nothing about real ones.
         let varies = self.routing.routing_key.varies();
         if obstacle
@@ -240,7 +293,7 @@ impl Routes<'_> {
                 let fix = format!("if none is: {bind}");
                 findings.warn("rabbitmq.binding", topic, message, &fix);
             }
-            return Ok(());
+            return;
         };
         let id = match kind {
             ClosureKind::Unbound => "rabbitmq.queue",
@@ -259,43 +312,61 @@ impl Routes<'_> {
         } else {
             findings.warn(id, topic, message, fix);
         }
-        Ok(())
     }
 
-    async fn obstacle_of(&self, topic: &str) -> anyhow::Result<Obstacle> {
-        let exchange = self.routing.exchange.show(topic);
+    /// Returns the obstacle of each topic.
+    async fn obstacles(&self, topics: &[&str]) -> anyhow::Result<Vec<Obstacle>> {
         let routing_key = &self.routing.routing_key;
-        let names_queue = exchange.is_empty() && !routing_key.varies();
-        self.obstacle(&exchange, &routing_key.show(topic), names_queue)
-            .await
+        let mut routes = Vec::new();
+        for topic in topics {
+            let exchange = self.routing.exchange.show(topic);
+            let names_queue = exchange.is_empty() && !routing_key.varies();
+            routes.push(Route::new(
+                &exchange,
+                &routing_key.show(topic),
+                names_queue,
+            )?);
+        }
+        if routes.len() > FEW_ROUTES && self.are_all_open(&routes).await {
+            return Ok(vec![None; routes.len()]);
+        }
+        let mut obstacles = Vec::new();
+        for route in &routes {
+            obstacles.push(self.obstacle(route).await?);
+        }
+        Ok(obstacles)
     }
 
-    /// `names_queue`: the routing key is the name of a queue, which must exist.
-    async fn obstacle(
-        &self,
-        exchange: &str,
-        routing_key: &str,
-        names_queue: bool,
-    ) -> anyhow::Result<Obstacle> {
-        if exchange.len().max(routing_key.len()) > SHORT_STRING {
-            bail!(
-                "exchange {exchange:?} or routing key {routing_key:?} is over {SHORT_STRING} bytes"
-            );
-        }
+    /// Tries all routes in one transaction, and returns whether the broker has refused none.
+    ///
+    /// This takes a connection of its own. A refusal closes the channel while further messages are
+    /// being written, and a message on a closed channel makes the broker close the connection.
+    async fn are_all_open(&self, routes: &[Route]) -> bool {
+        let Ok(client) = connect(self.config, CONNECTION_NAME, 0).await else {
+            return false;
+        };
+        let try_all = async {
+            let channel = client.connection().create_channel().await?;
+            channel.tx_select().await?;
+            for route in routes {
+                route.publish(&channel).await?;
+                if route.names_queue {
+                    route.look_up_queue(&channel, true).await?;
+                }
+            }
+            channel.tx_rollback().await?;
+            channel.close(200, "OK".into()).await
+        };
+        let answer = timeout(ANSWER_WITHIN, try_all).await;
+        client.close().await;
+        matches!(answer, Ok(Ok(())))
+    }
+
+    async fn obstacle(&self, route: &Route) -> anyhow::Result<Obstacle> {
         let publish = async {
             let channel = self.connection.create_channel().await?;
             channel.tx_select().await?;
-            let (options, properties) =
-                (BasicPublishOptions::default(), BasicProperties::default());
-            channel
-                .basic_publish(
-                    exchange.into(),
-                    routing_key.into(),
-                    options,
-                    b"",
-                    properties,
-                )
-                .await?;
+            route.publish(&channel).await?;
             channel.tx_rollback().await?;
             channel.close(200, "OK".into()).await
         };
@@ -303,18 +374,12 @@ impl Routes<'_> {
             Some((NOT_FOUND, text)) => return Ok(Some((ClosureKind::Missing, text))),
             Some((ACCESS_REFUSED, text)) => return Ok(Some((ClosureKind::Denied, text))),
             Some((_, text)) => bail!(text),
-            None if !names_queue => return Ok(None),
+            None if !route.names_queue => return Ok(None),
             None => {}
         }
         let look_up = async {
             let channel = self.connection.create_channel().await?;
-            let options = QueueDeclareOptions {
-                passive: true,
-                ..QueueDeclareOptions::default()
-            };
-            channel
-                .queue_declare(routing_key.into(), options, FieldTable::default())
-                .await?;
+            route.look_up_queue(&channel, false).await?;
             channel.close(200, "OK".into()).await
         };
         // Another refusal says only that this user may not ask.

@@ -10,7 +10,7 @@ use std::{
 use serde_json::json;
 
 use super::wait_letters;
-use crate::harness::{Scene, Walpost, rabbitmq::EXCHANGE, until};
+use crate::harness::{Scene, Walpost, proxy::Proxy, rabbitmq::EXCHANGE, until};
 
 /// Waits until the status gives these words as the reason for which the topic's rows wait.
 #[track_caller]
@@ -83,6 +83,39 @@ fn a_missing_exchange_binding_or_permission_stops_only_its_topic() {
     scene.judge(800);
     wait_letters(&scene, &[]);
     run.stop(0);
+}
+
+#[test]
+fn check_tries_many_routes_at_once_and_still_names_a_missing_one() {
+    let scene = Scene::rabbitmq();
+    let vhost = scene.vhost();
+    let proxy = Proxy::new(vhost.broker.address());
+    proxy.keep_distance(5);
+    let mut walpost = scene.walpost();
+    walpost
+        .set("rabbitmq.url", vhost.url_at(&proxy.address()))
+        .set("rabbitmq.exchange", "");
+    walpost.init();
+    for kind in (0..10).map(|number| format!("kind{number}")) {
+        vhost.queue(&scene.topic(&kind));
+        scene.insert_row(&[("aggregate_type", format!("'{kind}'").as_str())]);
+    }
+    let before = proxy.round_trips();
+    walpost.command(&["check"]).expect(0, &[]);
+    // One by one, they take 70.
+    let round_trips = proxy.round_trips() - before;
+    assert!(round_trips < 35, "{round_trips}");
+    assert_eq!(vhost.ready(&scene.topic("kind0")), 0);
+
+    let missing = scene.topic("kind5");
+    vhost.delete_queue(&missing);
+    let checked = walpost.command(&["check"]);
+    let checked = checked.expect(3, &[&missing, "declare queue"]);
+    let last = format!("{}\"): its events would wait", scene.topic("kind9"));
+    assert!(!checked.out.contains(&last), "{}", checked.out);
+
+    walpost.set("rabbitmq.exchange", "{topic}");
+    walpost.command(&["check"]).expect(3, &["declare exchange"]);
 }
 
 /// lapin attaches a return to any confirm, so the returned message's own one can look clean.
