@@ -13,6 +13,7 @@ use std::{
 };
 
 use anyhow::bail;
+use futures_util::{StreamExt as _, stream};
 use jiff::Timestamp;
 use tokio::{
     runtime::Handle,
@@ -31,7 +32,7 @@ use crate::{
             row::{Origin as ReadFrom, OutboxRow},
             schemas::{
                 PENDING,
-                cache::{Answer, Failure, Kind, Lookup},
+                cache::{Answer, Failure, Kind, Lookup, MAX_RUNNING},
                 rule::Origin,
             },
         },
@@ -108,6 +109,12 @@ impl Source {
         Answer { lookup, result }
     }
 
+    /// Runs the lookups side by side, and returns their answers in the same order.
+    pub async fn look_up_all(&self, lookups: Vec<Lookup>) -> Vec<Answer> {
+        let answers: Vec<_> = lookups.into_iter().map(|it| self.look_up(it)).collect();
+        stream::iter(answers).buffered(MAX_RUNNING).collect().await
+    }
+
     /// Returns the schema with this id, from memory if it was found before. An id is unique only in
     /// a context, which the registry finds by the record's `subject`. Cancel-safe.
     pub async fn by_id(&self, id: u32, subject: Option<&Arc<str>>) -> Result<Schema, Failure> {
@@ -117,32 +124,36 @@ impl Source {
     /// Gives a command's mapper the schemas of this row. Blocks if it has to fetch them, and fails
     /// if the registry or the folder cannot be read. The mapper reports any other failure.
     pub fn load(&self, mapper: &mut Mapper, row: &OutboxRow<'_>) -> anyhow::Result<()> {
-        if row.shape.mapping.schemas.is_none() {
-            return Ok(());
+        // Each round gets an answer for the key's schema or the value's, or makes room for it.
+        while lacks_schema(mapper, row)? {
+            self.fetch_wanted(mapper);
         }
-        let nowhere = Position {
-            commit: Lsn::ZERO,
-            ordinal: 0,
-        };
-        loop {
-            let mapped = mapper.record(row, ReadFrom::Stream, nowhere, PgTime::new(0));
-            match mapped.err() {
-                Some(why) if why.code == Kind::Unavailable.code() => bail!("{why}"),
-                Some(why) if why.code == PENDING => {}
-                _ => return Ok(()),
+        Ok(())
+    }
+
+    /// Fetches the schemas of many rows side by side, so that [`Self::load`] finds them in the mapper. Blocks.
+    pub fn prefetch(&self, mapper: &mut Mapper, mut rows: Vec<OutboxRow<'_>>) {
+        while !rows.is_empty() {
+            rows.retain(|row| lacks_schema(mapper, row).unwrap_or(false));
+            self.fetch_wanted(mapper);
+        }
+    }
+
+    /// Runs the next lookups that the mapper's rows have asked for. Blocks unless there are none.
+    fn fetch_wanted(&self, mapper: &mut Mapper) {
+        let schemas = mapper.schemas_mut();
+        let lookups = schemas.lookups(now(), 0, Duration::MAX);
+        if lookups.is_empty() {
+            return;
+        }
+        for answer in wait(self.look_up_all(lookups)) {
+            // For `to_json`: the id alone could lead to a schema of another context.
+            let versions = answer.result.iter().flat_map(|found| found.versions());
+            for encoder in versions.filter_map(|version| version.encoder.as_ref()) {
+                self.by_id
+                    .put(encoder.id(), None, Ok(encoder.schema().clone()));
             }
-            // Each round gets an answer for the key's schema or the value's, or makes room for it.
-            let schemas = mapper.schemas_mut();
-            for lookup in schemas.lookups(now(), 0, Duration::MAX) {
-                let answer = wait(self.look_up(lookup));
-                // For `to_json`: the id alone could lead to a schema of another context.
-                let versions = answer.result.iter().flat_map(|found| found.versions());
-                for encoder in versions.filter_map(|version| version.encoder.as_ref()) {
-                    self.by_id
-                        .put(encoder.id(), None, Ok(encoder.schema().clone()));
-                }
-                schemas.on_answer(now(), answer);
-            }
+            schemas.on_answer(now(), answer);
         }
     }
 
@@ -158,6 +169,23 @@ impl Source {
             Err(failure) if failure.kind == Kind::Unavailable => Err(failure.into()),
             Err(_) => Ok(None),
         }
+    }
+}
+
+/// Returns whether the row waits for a lookup, which the mapper has then noted. Fails if the registry or the
+/// folder cannot be read.
+fn lacks_schema(mapper: &mut Mapper, row: &OutboxRow<'_>) -> anyhow::Result<bool> {
+    if row.shape.mapping.schemas.is_none() {
+        return Ok(false);
+    }
+    let nowhere = Position {
+        commit: Lsn::ZERO,
+        ordinal: 0,
+    };
+    let mapped = mapper.record(row, ReadFrom::Stream, nowhere, PgTime::new(0));
+    match mapped.err() {
+        Some(why) if why.code == Kind::Unavailable.code() => bail!("{why}"),
+        why => Ok(why.is_some_and(|why| why.code == PENDING)),
     }
 }
 

@@ -69,6 +69,13 @@ impl Trial {
         self.outcome
     }
 
+    /// Fetches the schemas of all these tuples at once, which saves a round trip for each subject.
+    pub fn prefetch_schemas(&mut self, source: &Source, shape: &Shape, tuples: &[Vec<u8>]) {
+        let row = |tuple| OutboxRow::new(shape, Tuple::from_bytes(tuple)).ok();
+        let rows = tuples.iter().map(Vec::as_slice).filter_map(row);
+        source.prefetch(&mut self.mapper, rows.collect());
+    }
+
     /// Fetches the schemas that the row needs. [`Trial::row`] reports a failure.
     pub fn load_schemas(&mut self, source: &Source, shape: &Shape, tuple: Tuple<'_>) {
         if let Ok(row) = OutboxRow::new(shape, tuple) {

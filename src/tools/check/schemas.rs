@@ -11,7 +11,7 @@ use crate::{
     core::record::{
         mapping::Mapping,
         schemas::{
-            cache::{Kind, Lookup},
+            cache::{Answer, Kind, Lookup},
             rule::{Origin, Rule, Version},
             warnings::Warning,
         },
@@ -95,18 +95,19 @@ async fn subjects(source: &Source, rule: &Arc<Rule>, topics: &[String], findings
     };
     let topics = topics.iter().map(Some).chain([None]);
     let subjects: BTreeSet<_> = topics.filter_map(subject).collect();
-    for subject in subjects {
-        let lookup = Lookup {
-            rule: rule.clone(),
-            subject: subject.clone(),
-            version: match &rule.version {
-                Version::Fixed(version) => version.clone(),
-                Version::Latest | Version::NewestFitting | Version::Column(_) => String::new(),
-            },
-            known: None,
-        };
-        let found = source.look_up(lookup).await.result;
-        if let (Err(failure), Origin::Registry { format, .. }) = (&found, &rule.origin)
+    let lookups = subjects.into_iter().map(|subject| Lookup {
+        rule: rule.clone(),
+        subject,
+        version: match &rule.version {
+            Version::Fixed(version) => version.clone(),
+            Version::Latest | Version::NewestFitting | Version::Column(_) => String::new(),
+        },
+        known: None,
+    });
+    let lookups: Vec<_> = lookups.collect();
+    for Answer { lookup, result } in source.look_up_all(lookups).await {
+        let subject = lookup.subject;
+        if let (Err(failure), Origin::Registry { format, .. }) = (&result, &rule.origin)
             && failure.kind == Kind::Missing
         {
             let fix = format!(
@@ -117,7 +118,7 @@ async fn subjects(source: &Source, rule: &Arc<Rule>, topics: &[String], findings
             findings.fail("registry.subject", &subject, &failure.problem.cause, &fix);
             continue;
         }
-        let usable = findings.judge("registry.subject", &subject, found, |schema| {
+        let usable = findings.judge("registry.subject", &subject, result, |schema| {
             format!("{} is usable {}", schema.title, schema.schema.format())
         });
         if let Some(warning) = usable.and_then(|schema| Warning::of_rules(&schema)) {

@@ -640,7 +640,9 @@ impl One<'_> {
         .await;
         let rows =
             rows.map_err(|_| anyhow::anyhow!("no answer within {} s", RECEIVE_WITHIN.as_secs()))?;
-        for tuple in rows? {
+        let rows = rows?;
+        trial.prefetch_schemas(&source, reader.shape(), &rows);
+        for tuple in rows {
             let tuple = Tuple::from_bytes(&tuple);
             trial.load_schemas(&source, reader.shape(), tuple);
             trial.row(reader.shape(), tuple, now, sample);

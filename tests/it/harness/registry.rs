@@ -6,6 +6,7 @@ use std::{
     net::{TcpListener, TcpStream},
     sync::{Arc, Mutex, MutexGuard},
     thread,
+    time::Duration,
 };
 
 use openssl::ssl::{SslAcceptor, SslMethod};
@@ -33,6 +34,10 @@ struct State {
     is_down: bool,
     authorization: Option<String>,
     has_ended: bool,
+    delay: Duration,
+    /// The requests that wait for `delay`.
+    delayed: usize,
+    turns: usize,
 }
 
 impl Registry {
@@ -96,6 +101,16 @@ impl Registry {
         self.state().is_down = is_down;
     }
 
+    /// Each answer comes this much later.
+    pub fn delay(&self, milliseconds: u64) {
+        self.state().delay = Duration::from_millis(milliseconds);
+    }
+
+    /// Returns how many requests have arrived while no other one was being delayed.
+    pub fn turns(&self) -> usize {
+        self.state().turns
+    }
+
     /// Requests must have this value in header Authorization.
     pub fn require(&self, authorization: &str) {
         self.state().authorization = Some(authorization.into());
@@ -119,7 +134,10 @@ fn converse(stream: impl Read + Write, state: &Mutex<State>) -> Option<()> {
         let login = head
             .iter()
             .find_map(|it| it.strip_prefix("authorization: "));
-        let state = state.lock().unwrap();
+        let delay = state.lock().unwrap().begin_request();
+        thread::sleep(delay);
+        let mut state = state.lock().unwrap();
+        state.delayed -= 1;
         let (status, body) = match path.strip_prefix(PATH) {
             _ if state.is_down => return None,
             _ if login != state.authorization.as_deref() => (401, json!({"error_code": 401})),
@@ -137,6 +155,13 @@ fn converse(stream: impl Read + Write, state: &Mutex<State>) -> Option<()> {
 }
 
 impl State {
+    /// Returns how long the request has to wait.
+    fn begin_request(&mut self) -> Duration {
+        self.turns += usize::from(self.delayed == 0);
+        self.delayed += 1;
+        self.delay
+    }
+
     fn find(&self, path: &str) -> Option<Value> {
         let (path, query) = path.split_once('?').unwrap_or((path, ""));
         match path.split('/').collect::<Vec<_>>()[..] {

@@ -229,6 +229,25 @@ fn a_version_that_stays_missing_blocks_only_its_keys_and_spends_no_attempt() {
 }
 
 #[test]
+fn check_fetches_the_schemas_of_many_topics_side_by_side() {
+    let shop = Shop::new();
+    let kinds = (0..16).map(|number| format!("kind{number}"));
+    shop.scene.create_topics(kinds.clone());
+    for kind in kinds {
+        shop.register(&kind, avro(&["a"]));
+        let kind = quote(Some(&kind));
+        shop.insert("k", r#"{"a": 1}"#, &[("aggregate_type", &kind)]);
+    }
+    shop.registry.delay(100);
+    let before = shop.registry.turns();
+    let checked = shop.walpost.command(&["check", "--all"]);
+    checked.expect(0, &["kind0-value", "kind15-value"]);
+    // The rows ask for each subject, and so do the topics.
+    let turns = shop.registry.turns() - before;
+    assert!(turns < 16, "{turns}");
+}
+
+#[test]
 fn a_folder_has_a_file_for_each_type_and_version() {
     let scene = Scene::new();
     let mut walpost = scene.ready(1);

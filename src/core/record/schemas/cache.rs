@@ -40,7 +40,8 @@ use crate::{
 /// With more entries the one that was used longest ago is dropped.
 pub const MAX_ENTRIES: usize = 1000;
 
-const MAX_RUNNING: usize = 8;
+/// The most lookups that run at a time.
+pub const MAX_RUNNING: usize = 8;
 
 /// The shortest pause between two lookups of a schema, however many rows do not fit it.
 const SHORTEST_PAUSE: Duration = Duration::from_millis(250);
