@@ -32,6 +32,7 @@ import service
 import settings
 import steady
 import unrelated
+import width
 from processes import Stopwatch, busy, having
 from proxy import Proxy
 from servers import Kafka, Postgres
@@ -112,6 +113,7 @@ def main():
         "settings": (settings.run, settings.table),
         "steady": (steady.run, steady.table),
         "unrelated": (unrelated.run, unrelated.table),
+        "width": (width.run, width.table),
     }[bench.options.what]
     if bench.options.against and table not in (pairs.table, exactly_once.table, memory.table):
         run, table = against.run, pairs.table

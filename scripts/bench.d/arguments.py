@@ -8,13 +8,14 @@ from typing import Any
 PAIRED = ["backfill", "catch-up", "consume", "dead-letters", "drain", "latency", "rabbitmq"]
 DISTANT = [*PAIRED, "memory", "steady"]
 CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "growth", "headline", "held-key", "marking", "resources", "scale", "service", "settings",
-                "unrelated"])
+                "unrelated", "width"])
 PARTS = {
     "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
     "exactly-once": ["memory", "drain", "latency", "start", "slow-link", "replicated"],
     "memory": ["publisher", "backlogs-32", "backlogs-240", "https", "partitions-240", "partitions-1000"],
     "service": ["waits", "work", "quick", "slow", "bursts"],
     "unrelated": ["small", "batch-job"],
+    "width": ["topics", "partitions", "schemas", "rabbitmq"],
 }
 # Where the defaults of a case differ.
 CASE_DEFAULTS: dict[str, dict[str, object]] = {
@@ -25,6 +26,7 @@ CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "marking": {"old": 5_000_000, "seconds": 30},
     "memory": {"seconds": 40},
     "service": {"seconds": 120, "runs": 1},
+    "width": {"round-trip": 20},
 }
 # Rows in each transaction of the backlogs of exactly-once.
 BACKLOG_PER_TX = 100
@@ -84,18 +86,18 @@ def without(cases: list[str], *left_out: str) -> list[str]:
 # For each option: the cases that use it, its default, and how argparse reads it.
 OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "rows": (["avro", "consume", "drain", "exactly-once", "headline", "rabbitmq", "resources", "scale", "settings"], 300_000, {"type": above_zero}),
-    "payload": (without(CASES, "audit", "catch-up", "consume", "held-key", "service"), 320, {"type": above_zero}),
+    "payload": (without(CASES, "audit", "catch-up", "consume", "held-key", "service", "width"), 320, {"type": above_zero}),
     "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
-    "runs": (without(CASES, "cleanup", "growth", "held-key", "marking"), 3, {"type": above_zero}),
+    "runs": (without(CASES, "cleanup", "growth", "held-key", "marking", "width"), 3, {"type": above_zero}),
     "peer": (list(PEERS), "none", {}),
     "against": ([*PAIRED, "audit", "exactly-once", "memory", "service"], None, {"type": program}),
     "property": (without(CASES, "growth", "rabbitmq"), [], {"type": pair, "action": "append"}),
-    "round-trip": (DISTANT, 0, {"type": milliseconds}),
+    "round-trip": ([*DISTANT, "width"], 0, {"type": milliseconds}),
     "postgres-round-trip": ([*DISTANT, "held-key"], 0, {"type": milliseconds}),
-    "partitions": (without(CASES, "growth", "headline", "held-key", "rabbitmq", "service"), 8, {"type": above_zero}),
-    "brokers": (without(PAIRED, "rabbitmq"), 1, {"type": int, "choices": [1, 3]}),
-    "tls": (without(DISTANT, "rabbitmq"), False, {"action": "store_true"}),
+    "partitions": (without(CASES, "growth", "headline", "held-key", "rabbitmq", "service", "width"), 8, {"type": above_zero}),
+    "brokers": ([*without(PAIRED, "rabbitmq"), "width"], 1, {"type": int, "choices": [1, 3]}),
+    "tls": ([*without(DISTANT, "rabbitmq"), "width"], False, {"action": "store_true"}),
     "rate": (["cleanup", "exactly-once", "latency", "marking"], 1000, {"type": above_zero}),
     "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "marking", "memory", "service", "steady"], 15, {"type": above_zero}),
     "warm-up": (["exactly-once", "headline", "latency"], 60_000, {"type": above_zero}),
@@ -112,7 +114,8 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "batch-job": (["unrelated"], 3_000_000, {"type": above_zero}),
     "old": (["backfill", "cleanup", "marking"], 2_000_000, {"type": above_zero}),
     "audited": (["audit"], 5_000_000, {"type": above_zero}),
-    "idle-wait": (without(CASES, "audit", "cleanup", "growth", "marking", "memory", "backfill", "service"), 20, {"type": whole}),
+    "size": (["width"], 20, {"type": above_zero}),
+    "idle-wait": (without(CASES, "audit", "cleanup", "growth", "marking", "memory", "backfill", "service", "width"), 20, {"type": whole}),
     "json": (CASES, None, {}),
     "plot": (["drain", "steady"], None, {}),
 }
@@ -142,6 +145,8 @@ def parse() -> argparse.Namespace:
         parser.error(f"{given.what} takes one --peer or --against; only latency takes several")
     if given.what == "catch-up" and not given.postgres_round_trip:
         parser.error("--postgres-round-trip must be above 0, because the proxy counts the round trips")
+    if given.what == "width" and not given.round_trip:
+        parser.error("--round-trip must be above 0, because the proxy counts the round trips")
     if given.against and given.plot:
         parser.error("--plot does not show the pairs of --against")
     if given.what == "drain" and any(size != "all" and int(size) > given.rows for size in given.per_tx):
