@@ -62,6 +62,9 @@ pub struct QueueDepth {
     pub consumers: u32,
 }
 
+/// A command asks about this many queues side by side. Each question has a connection of its own.
+pub const QUEUES_AT_ONCE: usize = 8;
+
 /// The arguments with which a queue was declared, and its `durable` and `auto_delete`, as text.
 pub type QueueArguments = BTreeMap<String, String>;
 

@@ -3,6 +3,7 @@
 
 use std::{collections::BTreeMap, time::Duration};
 
+use futures_util::{StreamExt as _, stream};
 use serde::{Deserialize as _, Serialize};
 use tokio::time::timeout;
 use tokio_postgres::Client;
@@ -107,11 +108,10 @@ impl<'a> ConsumerReader<'a> {
         let limit = KAFKA_TIMEOUT + Duration::from_secs(2);
         // The ends are read after the positions, so that no lag looks smaller than it is.
         let round = TopicRound::ask(&self.kafka, stored.iter().map(|it| &it.consumer), limit).await;
-        let mut reports = Vec::new();
-        for stored in stored {
-            reports.push(build_report(config, &round, stored).await);
-        }
-        Ok(reports)
+        let report = |stored| build_report(config, &round, stored);
+        let reports: Vec<_> = stored.into_iter().map(report).collect();
+        let reports = stream::iter(reports).buffered(rabbitmq::QUEUES_AT_ONCE);
+        Ok(reports.collect().await)
     }
 }
 
