@@ -32,6 +32,10 @@ const RETIRED_PAGE: i64 = 10_000;
 /// The pause after a count that only reports, as a multiple of its duration.
 const COUNT_PAUSE_FACTOR: u32 = 20;
 
+/// While replays fill each poll's page, the open dead letters are counted again after one poll for each so many of them.
+/// A count at each poll would make the time of a replay grow with the square of its size.
+const COUNTED_PER_POLL: u64 = 10_000;
+
 /// The last results of the counts that only report, and are too costly for each poll.
 #[derive(Debug, Default)]
 pub struct PacedCounts {
@@ -40,9 +44,37 @@ pub struct PacedCounts {
     closed_pace: Pace,
     refused: Option<u64>,
     refused_pace: Pace,
+    open: DeadLetterCounts,
+    /// The next polls that report `open` again, except for the held ones: `max_held_rows` needs their number.
+    polls_without_count: u64,
 }
 
 impl PacedCounts {
+    async fn count_open_or_held(
+        &self,
+        client: &Client,
+        slot: &str,
+    ) -> Result<DeadLetterCounts, Error> {
+        if self.polls_without_count == 0 {
+            return count_open(client, slot).await;
+        }
+        let counts = count(client, sql_file!("dead_letters/count_held"), slot).await?;
+        Ok(DeadLetterCounts {
+            held: counts.held,
+            ..self.open
+        })
+    }
+
+    /// Keeps a poll's counts. `is_full`: more replays wait than it has named.
+    fn keep_open(&mut self, open: DeadLetterCounts, is_full: bool) {
+        self.open = open;
+        self.polls_without_count = match self.polls_without_count {
+            _ if !is_full => 0,
+            0 => (open.pending + open.replaying + open.dead) / COUNTED_PER_POLL,
+            left => left - 1,
+        };
+    }
+
     async fn refresh_closed(&mut self, client: &Client, slot: &str) -> Result<(), Error> {
         let count = count(client, sql_file!("dead_letters/count_closed"), slot);
         match self.closed_pace.run(count).await {
@@ -118,16 +150,21 @@ pub async fn poll(
     let next_due = make_due(client, owner).await?;
     let (client, slot) = (&*client, owner.slot.as_str());
     // The statements share a round trip.
-    let (replaying, first, ignored, open, closed_topics) = try_join5(
+    let (replaying, first, ignored, mut open, closed_topics) = try_join5(
         read_replaying(client, slot, poll),
         read_first_held(client, slot, poll),
         read_ignored(client, slot, poll),
-        count_open(client, slot),
+        paced.count_open_or_held(client, slot),
         count_by_closed_topic(client, slot, poll),
     )
     .await?;
     paced.refresh_closed(client, slot).await?;
     let is_full = replaying.len() as i64 == REPLAYING_PAGE;
+    if !is_full && paced.polls_without_count > 0 {
+        // No further poll may be due for a while.
+        open = count_open(client, slot).await?;
+    }
+    paced.keep_open(open, is_full);
     if closed_topics.is_empty() {
         paced.refused = Some(open.pending + open.replaying + open.dead);
     } else {

@@ -52,6 +52,30 @@ fn letters_of_a_topic_that_is_back_are_due_in_batches_while_others_flow() {
 }
 
 #[test]
+fn a_large_replay_does_not_count_all_open_dead_letters_for_each_page() {
+    let scene = Scene::new();
+    let mut walpost = small_topic(&scene);
+    let proxy = Proxy::new(scene.server.socket_address());
+    let url = scene.server.url_at("127.0.0.1", proxy.port, &scene.tag);
+    walpost.set("postgres.url", url);
+    proxy.trap("no statement has these words", Side::Before);
+    write(&scene, 21_000, "order", "replaying", "event", "NULL", 1);
+    let mut run = scene.started(&walpost);
+    until("a poll counts only the held ones", 60, || {
+        let mut statements = proxy.statements().into_iter();
+        let counts_held = |it: String| it.contains("status = 'held' GROUP BY status");
+        statements.any(counts_held).then_some(())
+    });
+    scene
+        .sql
+        .run("DELETE FROM walpost.dead_letter WHERE id IN (SELECT id FROM walpost.dead_letter WHERE id > 2000 FOR UPDATE SKIP LOCKED)");
+    until("the last count is exact", 60, || {
+        (walpost.metric("walpost_dead_letters", "replaying") == Some(0.0)).then_some(())
+    });
+    run.stop(0);
+}
+
+#[test]
 fn large_letters_are_read_as_memory_allows() {
     let scene = Scene::new();
     let mut walpost = small_topic(&scene);
