@@ -87,6 +87,11 @@ impl Findings {
         self.then = then;
     }
 
+    /// Adds the findings of a part that ran beside others.
+    pub fn append(&mut self, other: Findings) {
+        self.found.extend(other.found);
+    }
+
     fn add(
         &mut self,
         id: &'static str,

@@ -40,6 +40,7 @@ pub async fn check(
     let topics = TopicClient::new(&config.kafka, "check");
     let all = consumers(config, &topics, findings).await?;
     let mut kafka = SharedClients::new(topics, all.iter().map(|(consumer, _)| consumer)).await;
+    let mut queues = queue::check_all(all.iter().map(|(consumer, _)| consumer).collect()).await;
     for (index, (consumer, handler)) in all.iter().enumerate() {
         if index.is_multiple_of(CONSUMERS_AT_ONCE) {
             let next = all[index..].iter().take(CONSUMERS_AT_ONCE);
@@ -67,8 +68,8 @@ pub async fn check(
             report_unready(name, reason, findings);
         }
         let client = client.filter(|_| is_database_ready);
-        if let Some(source) = &consumer.queue {
-            queue::check(name, source, findings).await;
+        if consumer.queue.is_some() {
+            findings.append(queues.remove(name).unwrap_or_default());
             if let Some(client) = client {
                 // This fails if the queue was deleted with its messages, until an operator accepts that
                 // gap.

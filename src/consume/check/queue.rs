@@ -1,12 +1,17 @@
 //! The part of `walpost check` for a consumer's RabbitMQ queue: it may be read, is durable, keeps the order,
 //! and drops no message. The check takes no message, because returning one counts as a delivery.
 
+use std::collections::BTreeMap;
+
+use futures_util::{StreamExt as _, stream};
+
 use crate::{
     base::{finding::Findings, problem::Problem},
     consume::{
-        consumer::QueueSettings,
+        consumer::{Consumer, QueueSettings},
         source::rabbitmq::{
-            IS_STREAM, QueueArguments, QueueDepth, STORE_AFTER_RETURNS, arguments, depth, is_stream,
+            IS_STREAM, QUEUES_AT_ONCE, QueueArguments, QueueDepth, STORE_AFTER_RETURNS, arguments,
+            depth, is_stream,
         },
         store::queue_gap::QueueDeleted,
     },
@@ -14,8 +19,23 @@ use crate::{
 
 const CREATE: &str = "create the queue as `walpost docs consume-rabbitmq` shows; the arguments of an existing queue cannot change";
 
+/// Checks the queues of these consumers side by side. Returns the findings by the consumers' names.
+pub async fn check_all(consumers: Vec<&Consumer>) -> BTreeMap<String, Findings> {
+    let checks: Vec<_> = consumers.into_iter().map(findings_of).collect();
+    let checks = stream::iter(checks).buffered(QUEUES_AT_ONCE);
+    checks.collect().await
+}
+
+async fn findings_of(consumer: &Consumer) -> (String, Findings) {
+    let mut findings = Findings::default();
+    if let Some(queue) = &consumer.queue {
+        check(&consumer.name, queue, &mut findings).await;
+    }
+    (consumer.name.clone(), findings)
+}
+
 /// `name` is that of the consumer.
-pub async fn check(name: &str, queue: &QueueSettings, findings: &mut Findings) {
+async fn check(name: &str, queue: &QueueSettings, findings: &mut Findings) {
     let what = format!("consumer {name}: queue {}", queue.name);
     let found = depth(queue).await.map_err(problem);
     // The depth is `None` if the login may not count the messages.
