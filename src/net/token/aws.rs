@@ -7,19 +7,18 @@ mod system;
 use std::time::Duration;
 
 use base64::{Engine as _, engine::general_purpose::URL_SAFE_NO_PAD};
+use hyper::Request;
 use jiff::Timestamp;
-use openssl::{error::ErrorStack, hash::MessageDigest, pkey::PKey, sha::sha256, sign::Signer};
 use percent_encoding::utf8_percent_encode;
-use reqsign_aws_core::Credential;
-use reqsign_core::OsEnv;
+use reqsign_aws_v4::{Credential, EMPTY_STRING_SHA256, PayloadHash, RequestSigner};
+use reqsign_core::{Context, OsEnv, SignRequest as _};
 
+use self::system::System;
 use super::Token;
 use crate::{base::uri::RESERVED, os::env::Secret};
 
 /// The longest that both services accept.
 const LIFETIME: Duration = Duration::from_secs(900);
-
-const ALGORITHM: &str = "AWS4-HMAC-SHA256";
 
 /// Whether the text has the form of `eu-central-1`.
 pub fn is_region(text: &str) -> bool {
@@ -31,7 +30,9 @@ pub fn is_region(text: &str) -> bool {
 
 pub(super) async fn msk_token(region: &str) -> anyhow::Result<Token> {
     let credential = credentials::find(OsEnv).await?;
-    Signing::new(&credential, region, Timestamp::now()).msk()
+    Signing::new(&credential, region, Timestamp::now())
+        .msk()
+        .await
 }
 
 pub(super) async fn rds_token(
@@ -41,7 +42,9 @@ pub(super) async fn rds_token(
     user: &str,
 ) -> anyhow::Result<Secret> {
     let credential = credentials::find(OsEnv).await?;
-    Signing::new(&credential, region, Timestamp::now()).rds(host, port, user)
+    Signing::new(&credential, region, Timestamp::now())
+        .rds(host, port, user)
+        .await
 }
 
 struct Signing<'a> {
@@ -59,13 +62,13 @@ impl<'a> Signing<'a> {
         }
     }
 
-    fn msk(&self) -> anyhow::Result<Token> {
+    async fn msk(&self) -> anyhow::Result<Token> {
         let host = format!("kafka.{}.amazonaws.com", self.region);
-        let action = ("Action", "kafka-cluster:Connect");
-        let url = self.url("kafka-cluster", &host, &[action])?;
+        let url = format!("https://{host}/?Action=kafka-cluster%3AConnect");
+        let url = self.sign("kafka-cluster", &url).await?;
         // The user agent is not signed.
         let version = env!("CARGO_PKG_VERSION");
-        let url = format!("https://{url}&User-Agent=walpost%2F{version}");
+        let url = format!("{url}&User-Agent=walpost%2F{version}");
         // A signature ends with the credentials that made it.
         let end = self.time.as_second() + LIFETIME.as_secs() as i64;
         let credential_end = self.credential.expires_in.map(|at| at.as_second());
@@ -76,58 +79,36 @@ impl<'a> Signing<'a> {
         })
     }
 
-    fn rds(&self, host: &str, port: u16, user: &str) -> anyhow::Result<Secret> {
-        let host = format!("{}:{port}", host.to_ascii_lowercase());
-        let parameters = [("Action", "connect"), ("DBUser", user)];
-        Ok(Secret::new(self.url("rds-db", &host, &parameters)?))
+    async fn rds(&self, host: &str, port: u16, user: &str) -> anyhow::Result<Secret> {
+        let host = host.to_ascii_lowercase();
+        let user = utf8_percent_encode(user, RESERVED);
+        let url = format!("https://{host}:{port}/?Action=connect&DBUser={user}");
+        let url = self.sign("rds-db", &url).await?;
+        Ok(Secret::new(url.trim_start_matches("https://")))
     }
 
-    /// Signs `GET /` in its query, and returns the URL without a scheme.
-    fn url(&self, service: &str, host: &str, own: &[(&str, &str)]) -> anyhow::Result<String> {
-        let time = self.time.strftime("%Y%m%dT%H%M%SZ").to_string();
-        let scope = [&time[..8], self.region, service, "aws4_request"];
-        let key_and_scope = format!("{}/{}", self.credential.access_key_id, scope.join("/"));
-        let lifetime = LIFETIME.as_secs().to_string();
-        let common = [
-            ("X-Amz-Algorithm", ALGORITHM),
-            ("X-Amz-Credential", &key_and_scope),
-            ("X-Amz-Date", &time),
-            ("X-Amz-Expires", &lifetime),
-            ("X-Amz-SignedHeaders", "host"),
-        ];
-        let session = self.credential.session_token.as_deref();
-        let session = session.map(|token| ("X-Amz-Security-Token", token));
-        let parameters = own.iter().copied().chain(common).chain(session);
-        let mut query: Vec<_> = parameters
-            .map(|(name, value)| format!("{name}={}", utf8_percent_encode(value, RESERVED)))
-            .collect();
-        let url = format!("{host}/?{}", query.join("&"));
-
-        query.sort();
-        let (query, no_body) = (query.join("&"), hex(&sha256(b"")));
-        let request = format!("GET\n/\n{query}\nhost:{host}\n\nhost\n{no_body}");
-        let digest = hex(&sha256(request.as_bytes()));
-        let text = format!("{ALGORITHM}\n{time}\n{}\n{digest}", scope.join("/"));
-        // The key is derived along the scope, and then signs the text.
-        let mut key = format!("AWS4{}", self.credential.secret_access_key).into_bytes();
-        for part in scope.into_iter().chain([text.as_str()]) {
-            key = hmac(MessageDigest::sha256(), &key, part.as_bytes())?;
-        }
-        Ok(format!("{url}&X-Amz-Signature={}", hex(&key)))
+    /// Returns the URL with the signature of a GET request in its query.
+    async fn sign(&self, service: &str, url: &str) -> anyhow::Result<String> {
+        let request = Request::get(url).extension(PayloadHash::new(EMPTY_STRING_SHA256)?);
+        let (mut request, ()) = request.body(())?.into_parts();
+        // reqsign refuses credentials that expire before the signature does. AWS accepts both until then.
+        let credential = Credential {
+            expires_in: None,
+            ..self.credential.clone()
+        };
+        let time = reqsign_core::time::Timestamp::from_second(self.time.as_second())?;
+        let context = Context::new().with_crypto(System);
+        RequestSigner::new(service, self.region)
+            .with_time(time)
+            .sign_request(&context, &mut request, Some(&credential), Some(LIFETIME))
+            .await?;
+        Ok(request.uri.to_string())
     }
-}
-
-fn hmac(digest: MessageDigest, key: &[u8], input: &[u8]) -> Result<Vec<u8>, ErrorStack> {
-    let key = PKey::hmac(key)?;
-    Signer::new(digest, &key)?.sign_oneshot_to_vec(input)
-}
-
-fn hex(bytes: &[u8]) -> String {
-    bytes.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
 /// The expected values are the output of boto3 1.45.8 (`generate_db_auth_token`) and of
-/// aws-msk-iam-sasl-signer-python 1.0.2, for the same keys and time.
+/// aws-msk-iam-sasl-signer-python 1.0.2, for the same keys and time. Both put the session token
+/// last, which does not change the signature.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -156,17 +137,17 @@ mod tests {
         format!(
             "X-Amz-Algorithm=AWS4-HMAC-SHA256\
              &X-Amz-Credential=AKIDEXAMPLE%2F20260102%2Feu-central-1%2F{service}%2Faws4_request\
-             &X-Amz-Date=20260102T030405Z&X-Amz-Expires=900&X-Amz-SignedHeaders=host\
-             {session}&X-Amz-Signature={signature}"
+             &X-Amz-Date=20260102T030405Z&X-Amz-Expires=900{session}\
+             &X-Amz-SignedHeaders=host&X-Amz-Signature={signature}"
         )
     }
 
-    #[test]
-    fn a_token_for_msk_equals_that_of_the_python_signer() {
+    #[tokio::test]
+    async fn a_token_for_msk_equals_that_of_the_python_signer() {
         let plain = "00629abe90095b91c1a9e460b67a01a8e4e7499b99f571276b99dd9258dd65e5";
         let temporary = "a827343d21d4ceccdea8feaa8dd24646e3519b8a580683aa3dfb5dcd83a66e72";
         for (session, signature) in [(None, plain), (Some(SESSION), temporary)] {
-            let token = signing(&credential(session)).msk().unwrap();
+            let token = signing(&credential(session)).msk().await.unwrap();
             let url = URL_SAFE_NO_PAD.decode(token.text.reveal()).unwrap();
             let expected = format!(
                 "https://kafka.eu-central-1.amazonaws.com/?Action=kafka-cluster%3AConnect&{}&User-Agent=walpost%2F{}",
@@ -178,13 +159,15 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_token_for_rds_equals_that_of_boto3() {
+    #[tokio::test]
+    async fn a_token_for_rds_equals_that_of_boto3() {
         let plain = "4f649e5d82d56b60075bde64e3d985d2626b683eacec9df71d126d6883794109";
         let temporary = "687a809e21648bdb1450e76636f461c88ebc0b10fc8e40c7826c8c23e70c99f2";
         let host = "app.abc.eu-central-1.rds.amazonaws.com";
         for (session, signature) in [(None, plain), (Some(SESSION), temporary)] {
-            let token = signing(&credential(session)).rds(host, 5432, "wal post@é~");
+            let token = signing(&credential(session))
+                .rds(host, 5432, "wal post@é~")
+                .await;
             let expected = format!(
                 "{host}:5432/?Action=connect&DBUser=wal%20post%40%C3%A9~&{}",
                 query("rds-db", session, signature)
@@ -193,12 +176,12 @@ mod tests {
         }
     }
 
-    #[test]
-    fn a_token_for_msk_ends_with_its_credentials() {
+    #[tokio::test]
+    async fn a_token_for_msk_ends_with_its_credentials() {
         let end = "2026-01-02T03:05:00Z";
         let mut credential = credential(Some(SESSION));
         credential.expires_in = Some(end.parse().unwrap());
-        let token = signing(&credential).msk().unwrap();
+        let token = signing(&credential).msk().await.unwrap();
         assert_eq!(token.expires, Some(end.parse().unwrap()));
     }
 }

@@ -6,7 +6,7 @@ use anyhow::Context as _;
 use bytes::Bytes;
 use http_body_util::Full;
 use hyper::{Request, Response};
-use openssl::{hash::MessageDigest, sha};
+use openssl::{hash::MessageDigest, pkey::PKey, sha, sign::Signer};
 use reqsign_core::{
     CommandExecute, CommandOutput, Error, FileRead, HttpSend, Result, crypto::CryptoProvider,
 };
@@ -81,5 +81,7 @@ impl CryptoProvider for System {
 }
 
 fn hmac<const N: usize>(hash: MessageDigest, key: &[u8], input: &[u8]) -> anyhow::Result<[u8; N]> {
-    Ok(super::hmac(hash, key, input)?[..].try_into()?)
+    let key = PKey::hmac(key)?;
+    let digest = Signer::new(hash, &key)?.sign_oneshot_to_vec(input)?;
+    Ok(digest[..].try_into()?)
 }
