@@ -23,7 +23,7 @@ use super::{
     within,
 };
 use crate::{
-    base::{error::Stop, finding::Findings, fix::Fix, problem::Problem},
+    base::{error::Stop, finding::Findings, fix::Fix, problem::Problem, toml_string::toml_string},
     config::{Config, Mode, Outbox, mappings},
     core::{
         record::{
@@ -159,8 +159,7 @@ impl One<'_> {
         let Some(first) = meant.first() else {
             return findings.error(id, name, error);
         };
-        // A JSON string is one of TOML too.
-        let table = serde_json::Value::from(first.as_str());
+        let table = toml_string(first);
         let fix = format!(
             "set `table = {table}` in its `[[outbox]]`, or create the table with `walpost init --create-table`"
         );
@@ -321,7 +320,7 @@ impl One<'_> {
         );
         let fix = format!(
             "set `{line}` in its `[[outbox]]` if that column names the topic, and otherwise `topic = {}`",
-            serde_json::Value::from(default.as_str())
+            toml_string(default)
         );
         findings.warn("table.topic", name, message, &fix);
     }
