@@ -33,8 +33,9 @@ use crate::{
 /// How long one question waits at first.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// How long new topics wait for the other clients, once one has all answers.
-const OTHERS_WITHIN: Duration = Duration::from_secs(1);
+/// Once one client has all answers, new topics wait as long again for the others, within these bounds. A client that
+/// needs longer has met a slow broker, which must not delay the topics of the other brokers.
+const OTHERS_WITHIN: (Duration, Duration) = (Duration::from_millis(100), Duration::from_secs(1));
 
 /// What was said of the topics of these lanes; `None`: no broker answered.
 pub type Answers = Vec<(LaneId, Option<TopicMetadata>)>;
@@ -129,6 +130,7 @@ fn first_answers(
     // Closed topics are asked about every few seconds, and one client is enough for that.
     let are_closed = topics.iter().all(|topic| topic.is_closed);
     let free = clients.iter().rev().filter(|client| client.reserve());
+    let began = Instant::now();
     let (send, received) = std::sync::mpsc::channel();
     let questions: Arc<[TopicQuestion]> = topics.into();
     for client in free.take(if are_closed { 1 } else { clients.len() }) {
@@ -157,7 +159,7 @@ fn first_answers(
         most = std::cmp::max_by_key(most, answers, Vec::len);
     }
     if topics.iter().any(|topic| !topic.again) {
-        let deadline = Instant::now() + OTHERS_WITHIN;
+        let deadline = Instant::now() + began.elapsed().clamp(OTHERS_WITHIN.0, OTHERS_WITHIN.1);
         let left = || deadline.saturating_duration_since(Instant::now());
         while received.recv_timeout(left()).is_ok() {}
     }
