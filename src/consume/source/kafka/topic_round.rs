@@ -14,6 +14,9 @@ use crate::{
     kafka::{TOPICS_AT_ONCE, TopicClient},
 };
 
+/// Enough for an election. Operators run `status` and `check` during an outage, and should not wait for its end.
+const LEADER_WITHIN: Duration = Duration::from_secs(2);
+
 #[derive(Default)]
 pub struct TopicRound {
     answers: BTreeMap<String, Result<TopicFacts, String>>,
@@ -67,7 +70,7 @@ async fn query(
 ) -> anyhow::Result<Vec<Result<TopicFacts, String>>> {
     let asked = spawn_blocking(move || {
         let topics: Vec<_> = topics.iter().map(String::as_str).collect();
-        query_topics(&client, &topics)
+        query_topics(&client, &topics, LEADER_WITHIN)
     });
     let answers = timeout(limit, asked).await???.into_iter();
     Ok(answers

@@ -1,7 +1,10 @@
 //! Asks Kafka about topics without joining the consumer's group: their names, ids and offsets. Each function that
 //! asks blocks, so callers use `spawn_blocking`.
 
-use std::{thread, time::Instant};
+use std::{
+    thread,
+    time::{Duration, Instant},
+};
 
 use anyhow::Context as _;
 use rdkafka::{
@@ -55,13 +58,15 @@ pub fn list_topics(kafka: &TopicClient) -> anyhow::Result<Vec<String>> {
 
 /// Returns the topic's id if the brokers report one, and where each partition begins and ends.
 pub fn query_topic(kafka: &TopicClient, topic: &str) -> anyhow::Result<TopicFacts> {
-    query_topics(kafka, &[topic])?.remove(0)
+    query_topics(kafka, &[topic], KAFKA_TIMEOUT)?.remove(0)
 }
 
-/// Like [`query_topic`], for many topics at once. The outer error is that of all.
+/// Like [`query_topic`], for many topics at once. The outer error is that of all. A partition without a leader is
+/// asked about again for as long as `patience`.
 pub(super) fn query_topics(
     kafka: &TopicClient,
     topics: &[&str],
+    patience: Duration,
 ) -> anyhow::Result<Vec<anyhow::Result<TopicFacts>>> {
     kafka.ask(|client| {
         let (began, mut all) = (Instant::now(), describe(client, topics)?);
@@ -70,7 +75,7 @@ pub(super) fn query_topics(
             it.as_ref().is_err_and(|error| !error.is::<NoPartitions>())
         };
         for pause in (1..).map(pause_after) {
-            if !all.iter().any(is_unanswered) || began.elapsed() + pause >= KAFKA_TIMEOUT {
+            if !all.iter().any(is_unanswered) || began.elapsed() + pause >= patience {
                 break;
             }
             thread::sleep(pause);
