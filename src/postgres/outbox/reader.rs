@@ -369,7 +369,13 @@ impl Reader {
         }
         let smallest = few.into_iter().map(|row| row.len()).min();
         let fitting = most_bytes.div_ceil(smallest.unwrap_or_default().max(1));
-        let limit = limit.min(u32::try_from(fitting).unwrap_or(u32::MAX));
+        if fitting < limit as usize {
+            let rows = self.first_rows(fitting as u32, most_bytes, within).await?;
+            // Smaller rows behind the first ones can leave most of the room unused.
+            if rows.len() < fitting || rows.iter().map(Vec::len).sum::<usize>() > most_bytes / 2 {
+                return Ok(rows);
+            }
+        }
         self.first_rows(limit, most_bytes, within).await
     }
 
