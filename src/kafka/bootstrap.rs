@@ -171,7 +171,7 @@ mod tests {
         };
         ask_anew();
         kafka.broker_down(1).unwrap();
-        assert_eq!(ask_anew().origin, 2);
+        assert_eq!(ask_anew().origin.id, 2);
     }
 
     #[test]

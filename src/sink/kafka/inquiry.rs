@@ -29,8 +29,8 @@ const JUST_ANSWERED: Duration = Duration::from_millis(250);
 
 /// The broker that gave an answer.
 #[derive(Clone, Copy)]
-struct Origin {
-    id: i32,
+pub struct Origin {
+    pub id: i32,
     /// How many brokers were up.
     up: usize,
 }
@@ -40,7 +40,7 @@ pub struct Answer {
     pub topic: TopicMetadata,
     /// How many brokers there are, up or down.
     pub brokers: usize,
-    origin: Origin,
+    pub origin: Origin,
 }
 
 /// Asks with a producer's client, whose own metadata is renewed by each answer.
