@@ -30,14 +30,16 @@ pub fn parse(text: &str) -> Result<Parsed, String> {
     let text = text.replace("\r\n", "\n").replace('\r', "\n");
     let lines = || text.lines().map(str::trim);
     // JSON after a Markdown fence or a comment of the shell is refused as JSON, not read as properties.
-    let first = lines().find(|line| !line.is_empty() && !line.starts_with(['#', '`']));
+    let is_remark = |line: &str| line.starts_with(['#', '`']) || line.starts_with("//");
+    let first = lines().find(|line| !line.is_empty() && !is_remark(line));
+    let first = first.unwrap_or_default();
     // Helm's templates begin with two braces.
-    if first.is_some_and(|line| line.starts_with(['{', '[', '/']) && !line.starts_with("{{")) {
+    if (first.starts_with(['{', '[']) && !first.starts_with("{{")) || first.starts_with("/*") {
         let json = jsonc_parser::parse_to_serde_value(&text, &JSON_SYNTAX);
         return json.map(Parsed::Json).map_err(|error| {
             format!(
-                "is not valid JSON: {error}. Correct that line: a comment begins with // or /*, \
-                 and a variable stands in quotes, without a backslash"
+                "is not valid JSON: {error}. Correct that line: remove a Markdown fence, begin a comment with // or /*, \
+                 and put a variable in quotes, without a backslash"
             )
         });
     }
@@ -74,9 +76,10 @@ fn properties(text: &str) -> Pairs {
             continue;
         }
         let line = line.replace("\\\n", "");
+        let (head, tail) = line.split_at(line.find(['=', ':']).unwrap_or(line.len()));
+        let line = head.replace(|c: char| c.is_whitespace() && !c.is_ascii(), " ") + tail;
         // The key keeps its escapes, so that a stray line with a backslash is never printed.
         let (key, escaped) = split(&line);
-        let key = key.trim_end();
         let mut value = Vec::new();
         unescape(escaped.trim_start(), &mut value);
         let value = String::from_utf8_lossy(&value).into_owned();
@@ -109,5 +112,15 @@ mod tests {
         ];
         let expected = expected.map(|(key, value)| (key.to_owned(), value.to_owned()));
         assert_eq!(properties(text), expected);
+    }
+
+    #[test]
+    fn a_no_break_space_ends_a_key_like_any_blank() {
+        for text in ["a.b \u{a0}= 1", "a.b\u{a0}1", "// note\na.b\u{a0} : 1"] {
+            let Ok(Parsed::Properties(pairs)) = parse(text) else {
+                panic!("{text:?} is not read as properties");
+            };
+            assert_eq!(pairs.last(), Some(&("a.b".into(), "1".into())), "{text:?}");
+        }
     }
 }

@@ -205,7 +205,7 @@ fn what_is_no_router_of_postgres_is_refused_with_the_cause() {
         (format!("```json\n{one}\n```"), "line 1"),
         (
             format!("# saved by hand\n{one}"),
-            "a comment begins with //",
+            "begin a comment with //",
         ),
         ("[".repeat(100_000), "nesting depth"),
         ("[\"a\", \"b\"]".into(), "no connector's configuration"),
