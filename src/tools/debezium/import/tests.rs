@@ -203,10 +203,7 @@ fn what_is_no_router_of_postgres_is_refused_with_the_cause() {
         ),
         ("{\n\"database.port\": ${PORT}}".into(), "line 2"),
         (format!("```json\n{one}\n```"), "line 1"),
-        (
-            format!("# saved by hand\n{one}"),
-            "begin a comment with //",
-        ),
+        (format!("# saved by hand\n{one}"), "begin a comment with //"),
         ("[".repeat(100_000), "nesting depth"),
         ("[\"a\", \"b\"]".into(), "no connector's configuration"),
         (String::new(), "connector.class"),
