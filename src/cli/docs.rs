@@ -213,7 +213,7 @@ mod tests {
             let folder = folder.parent().expect("a folder");
             for link in text.split("](").skip(1) {
                 let link = link.split(')').next().expect("the link's end");
-                if link.starts_with("http") {
+                if link.contains("://") {
                     continue;
                 }
                 let (file, anchor) = link.split_once('#').unwrap_or((link, ""));
