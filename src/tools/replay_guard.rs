@@ -61,27 +61,32 @@ const RESEND_TIMEOUT: Duration = Duration::from_secs(10);
 /// Each takes about 50 bytes.
 const MOST_KEYS: usize = 10_000_000;
 
-/// A topic that is compacted, or whose settings walpost may not read.
+/// A topic that is compacted, or whose settings are unknown.
 #[derive(Clone)]
 pub struct EndangeredTopic {
     name: String,
-    is_known_compacted: bool,
+    /// `None`: it is compacted.
+    unknown: Option<SettingsUnknown>,
 }
 
 impl EndangeredTopic {
-    /// Returns the sentence that ends a message about a topic whose settings were refused, or else nothing.
+    /// Returns the sentence that ends a message about a topic whose settings are unknown, or else nothing.
     pub fn doubt(&self) -> &'static str {
-        if self.is_known_compacted {
-            ""
-        } else {
-            ". To see whether the topic is compacted, walpost needs the right DescribeConfigs on it"
+        match self.unknown {
+            None => "",
+            Some(SettingsUnknown::Refused) => {
+                ". To see whether the topic is compacted, walpost needs the right DescribeConfigs on it"
+            }
+            Some(SettingsUnknown::NoAnswer) => {
+                ". Kafka has not answered whether the topic is compacted, so try again once it answers"
+            }
         }
     }
 }
 
 impl fmt::Display for EndangeredTopic {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        if self.is_known_compacted {
+        if self.unknown.is_none() {
             write!(f, "compacted topic {}", self.name)
         } else {
             write!(f, "topic {}, if it is compacted,", self.name)
@@ -117,8 +122,7 @@ enum LastRow {
 }
 
 impl Repeat<'_> {
-    /// `is_left_out`: the row is not published, whether it is chosen or not. `None`: no key is set back, or Kafka does not
-    /// answer, which is logged.
+    /// `is_left_out`: the row is not published, whether it is chosen or not. `None`: no key is set back.
     pub async fn set_back(
         &self,
         chosen: &Chosen,
@@ -253,9 +257,7 @@ impl Repeat<'_> {
 #[derive(Default)]
 struct KnownTopics {
     scan: Option<Scan>,
-    /// One slow answer must not let many events pass unchecked.
-    asks_twice: bool,
-    /// `None`: the topic is not compacted, or Kafka has not answered, which is logged.
+    /// `None`: the topic is not compacted.
     answers: BTreeMap<String, Option<EndangeredTopic>>,
 }
 
@@ -272,9 +274,9 @@ impl KnownTopics {
             let stop = CancellationToken::new();
             let open = || Scan::open(config, "walpost-repeat", KAFKA_TIMEOUT, stop);
             let mut scan = self.scan.take().map_or_else(open, Ok)?;
-            let (asked, asks_twice) = (new.clone(), self.asks_twice);
+            let asked = new.clone();
             let (compacted, scan) =
-                spawn_blocking(move || (compacted(&mut scan, &asked, asks_twice), scan)).await?;
+                spawn_blocking(move || (compacted(&mut scan, &asked), scan)).await?;
             self.scan = Some(scan);
             self.answers.extend(new.into_iter().map(|it| (it, None)));
             self.answers
@@ -286,19 +288,24 @@ impl KnownTopics {
 }
 
 /// Returns those of the topics that may be compacted. Blocks.
-fn compacted(scan: &mut Scan, topics: &[String], asks_twice: bool) -> Vec<EndangeredTopic> {
+fn compacted(scan: &mut Scan, topics: &[String]) -> Vec<EndangeredTopic> {
     let (began, mut compacted) = (Instant::now(), Vec::new());
     let topics: Vec<_> = topics.iter().map(String::as_str).collect();
-    for some in topics.chunks(TOPICS_AT_ONCE) {
+    let endangered = |topic: &str, unknown| EndangeredTopic {
+        name: topic.to_owned(),
+        unknown,
+    };
+    for (asked, some) in topics.chunks(TOPICS_AT_ONCE).enumerate() {
         let may_ask = || began.elapsed() < TOPICS_WITHIN;
         let mut ask = || {
             may_ask()
                 .then(|| scan.cleanup_policies(some).ok())
                 .flatten()
         };
-        let Some(policies) = ask().or_else(|| asks_twice.then(ask).flatten()) else {
-            let (topic, why) = (some[0], SettingsUnknown::NoAnswer);
-            warn!("cannot tell whether topic {topic} is compacted: {why}. {IN_DOUBT}");
+        // One slow answer must not cause a refusal.
+        let Some(policies) = ask().or_else(ask) else {
+            let rest = topics[asked * TOPICS_AT_ONCE..].iter();
+            compacted.extend(rest.map(|topic| endangered(topic, Some(SettingsUnknown::NoAnswer))));
             break;
         };
         for &topic in some {
@@ -307,10 +314,8 @@ fn compacted(scan: &mut Scan, topics: &[String], asks_twice: bool) -> Vec<Endang
                 // A missing topic has no settings either, but also no newer record to remove.
                 None => !(may_ask() && scan.is_missing(topic)),
             };
-            compacted.extend(is_endangered.then(|| EndangeredTopic {
-                name: topic.to_owned(),
-                is_known_compacted: policies.contains_key(topic),
-            }));
+            let unknown = (!policies.contains_key(topic)).then_some(SettingsUnknown::Refused);
+            compacted.extend(is_endangered.then(|| endangered(topic, unknown)));
         }
     }
     compacted
@@ -343,10 +348,7 @@ async fn resend_refusals(
     let mappings = mappings.inspect_err(|error| events.iter().for_each(|it| in_doubt(it, error)));
     let mut guard = Guard {
         session: SharedSession::new(info, APPLICATION),
-        topics: KnownTopics {
-            asks_twice: events.len() > 1,
-            ..KnownTopics::default()
-        },
+        topics: KnownTopics::default(),
     };
     for (section, mapping) in config.outbox.iter().zip(&mappings.unwrap_or_default()) {
         let repeat = Repeat {

@@ -150,6 +150,26 @@ fn a_topic_whose_settings_are_refused_may_be_compacted_and_may_delete_old_record
 }
 
 #[test]
+fn a_topic_may_be_compacted_while_kafka_does_not_answer() {
+    let (scene, mut walpost) = compacted();
+    let mut run = scene.started(&walpost);
+    let ids = scene.insert("a", 2);
+    scene.wait_confirmed(60);
+    run.stop(0);
+
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    walpost.set("kafka.brokers", silent.local_addr().unwrap().to_string());
+    let resend = ["dead-letters", "resend", "--event-id", &ids[0]];
+    walpost
+        .command(&resend)
+        .expect(1, &["if it is compacted", "Kafka has not answered"]);
+    assert_eq!(
+        scene.sql.number("SELECT count(*) FROM walpost.dead_letter"),
+        0
+    );
+}
+
+#[test]
 fn an_event_that_overtakes_a_replay_is_reported_with_its_repair() {
     let (scene, walpost) = compacted();
     let _run = scene.started(&walpost);
