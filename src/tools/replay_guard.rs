@@ -507,7 +507,8 @@ async fn refusal_by_table(
     };
     let instead = match from {
         Some(from) => {
-            let scope = scope_of_event(reader, &chosen).await?;
+            // The refusal stands if this read fails. The advised replay is then wider.
+            let scope = scope_of_event(reader, &chosen).await.unwrap_or_default();
             format!(
                 "Run `{}`",
                 Repair::of(config, mapping).replay_within(&scope, from)
