@@ -214,20 +214,26 @@ impl QueryVariant {
 /// transaction that did not fail: that one has not ended for others. Asked before the facts are
 /// read: what ends in between is in the facts. Numbers of transactions have 32 bits in a row. Other changes
 /// lock the table until they are visible, so that no row comes in between.
+///
+/// `DROP TABLE` has that lock too, so the ties that it deletes do not count. It is recognised by the table's system column `ctid`,
+/// whose row the same transaction deletes. The row in `pg_class` would not do, because `GRANT` replaces it without that lock.
 const IS_CHANGING: &str = "EXISTS (
     SELECT FROM (
-        SELECT xmax FROM pg_catalog.pg_publication WHERE pubname = $1
-        UNION ALL SELECT d.xmax FROM pg_catalog.pg_publication p
+        SELECT xmax, NULL::pg_catalog.oid FROM pg_catalog.pg_publication WHERE pubname = $1
+        UNION ALL SELECT d.xmax, (SELECT r.prrelid FROM pg_catalog.pg_publication_rel r
+            WHERE d.classid = 'pg_catalog.pg_publication_rel'::pg_catalog.regclass AND r.oid = d.objid)
+        FROM pg_catalog.pg_publication p
           JOIN pg_catalog.pg_depend d ON d.refclassid = 'pg_catalog.pg_publication'::pg_catalog.regclass AND d.refobjid = p.oid
         WHERE p.pubname = $1
-        UNION ALL SELECT i.xmax FROM pg_catalog.pg_publication p JOIN pg_catalog.pg_publication_rel r ON r.prpubid = p.oid
+        UNION ALL SELECT i.xmax, i.inhrelid FROM pg_catalog.pg_publication p JOIN pg_catalog.pg_publication_rel r ON r.prpubid = p.oid
           JOIN pg_catalog.pg_inherits i ON i.inhparent = r.prrelid
-        WHERE p.pubname = $1) c (short),
+        WHERE p.pubname = $1) c (short, relation),
       pg_catalog.pg_current_snapshot() s,
       LATERAL (SELECT pg_catalog.pg_snapshot_xmax(s)::text::bigint AS next) n,
       LATERAL (SELECT n.next + ((c.short::text::bigint - n.next + 2147483648) & 4294967295) - 2147483648 AS xid) x
     WHERE c.short::text <> '0' AND CASE WHEN x.xid >= pg_catalog.pg_snapshot_xmin(s)::text::bigint
-      THEN pg_catalog.pg_xact_status(x.xid::text::pg_catalog.xid8) <> 'aborted' END)";
+      THEN pg_catalog.pg_xact_status(x.xid::text::pg_catalog.xid8) <> 'aborted' AND NOT EXISTS (
+        SELECT FROM pg_catalog.pg_attribute a WHERE a.attrelid = c.relation AND a.attnum = -1 AND a.xmax = c.short OFFSET 0) END)";
 
 /// The first round trip of [`facts`].
 pub async fn variant(

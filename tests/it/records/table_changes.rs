@@ -358,7 +358,12 @@ fn no_position_is_confirmed_while_a_change_of_the_publication_is_not_visible() {
         scene.tag
     );
     let detach = "ALTER TABLE public.outbox DETACH PARTITION public.february";
-    for change in [&publish, detach] {
+    // The GRANT replaces the table's row in `pg_class`, which must not pass for a DROP TABLE.
+    let leave = format!(
+        "ALTER PUBLICATION {} DROP TABLE public.outbox; GRANT SELECT ON public.outbox TO PUBLIC",
+        scene.tag
+    );
+    for change in [publish.as_str(), detach, leave.as_str()] {
         let mut run = scene.started(&walpost);
         row(&scene, 1);
         scene.wait_confirmed(60);
@@ -373,7 +378,33 @@ fn no_position_is_confirmed_while_a_change_of_the_publication_is_not_visible() {
         scene.wait_confirmed(60);
         run.stop(0);
     }
-    assert_eq!(scene.records().len(), 2);
+    assert_eq!(scene.records().len(), 3);
+}
+
+#[test]
+fn an_open_drop_of_a_table_or_partition_delays_no_other_table_on_every_version() {
+    let (scene, mut walpost) = partitioned();
+    let role = scene.server.publisher_name();
+    scene.sql.run(&format!(
+        "SET ROLE {role}; CREATE TABLE public.second (LIKE public.outbox INCLUDING ALL); RESET ROLE"
+    ));
+    walpost.tables(&["public.outbox", "public.second"]);
+    walpost.command(&["init"]).expect(0, &[]);
+    let _run = scene.started(&walpost);
+    let mut wanted = vec![row(&scene, 1)];
+    arrived(&scene, &wanted);
+    let migration = Sql::new(scene.server.superuser(&scene.tag));
+    for table in ["public.january", "public.outbox"] {
+        migration.run(&format!("BEGIN; DROP TABLE {table}"));
+        // The server then describes the table again, so its next row waits for a check.
+        scene.sql.run("ANALYZE public.second");
+        let insert = scene
+            .row(&[("occurred_at", "now()")])
+            .replace("public.outbox", "public.second");
+        wanted.push(scene.sql.value(&insert).expect("an id"));
+        arrived(&scene, &wanted);
+        migration.run("ROLLBACK");
+    }
 }
 
 #[test]
