@@ -120,10 +120,13 @@ pub fn cleanup(lock_timeout: Duration, statement_timeout: Duration) -> String {
 /// would leave a session behind. No event depends on a commit of this connection, so none waits for
 /// a synchronous standby: if the server took walpost for that standby, it would wait for itself.
 /// The generic plan saves planning the check's query each time.
+/// `walpost.emit` reads the row that the checks update. If both were serializable, the application's
+/// transaction could fail with SQLSTATE 40001.
 pub fn monitor_options(statement_timeout: Duration) -> String {
     format!(
         "-c lock_timeout=5s -c idle_session_timeout=60s -c synchronous_commit=local \
-         -c plan_cache_mode=force_generic_plan -c statement_timeout={}",
+         -c plan_cache_mode=force_generic_plan -c default_transaction_isolation=read\\ committed \
+         -c statement_timeout={}",
         statement_timeout.as_millis()
     )
 }

@@ -1,6 +1,11 @@
 //! Events without a table: `walpost.emit` and `emit_bytes`.
 
-use crate::harness::{Scene, Walpost, kafka::Kafka, postgres::Server, sql::hex};
+use crate::harness::{
+    Scene, Walpost,
+    kafka::Kafka,
+    postgres::Server,
+    sql::{Sql, hex},
+};
 
 /// An outbox that takes messages, and nothing running yet.
 fn ready(scene: &Scene) -> Walpost {
@@ -96,6 +101,27 @@ fn emit_fails_only_if_its_event_is_sure_to_be_dropped() {
     assert_eq!(emit(), "accepted");
     scene.sql.run("DELETE FROM walpost.slot");
     assert_eq!(emit(), "accepted");
+}
+
+#[test]
+fn the_publisher_does_not_make_a_serializable_transaction_fail_that_emits() {
+    let scene = Scene::new();
+    let walpost = ready(&scene);
+    scene.publisher_setting("default_transaction_isolation", "serializable");
+    scene.sql.run("CREATE TABLE public.orders (id int)");
+    let mut run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    let application = Sql::new(scene.server.superuser(&scene.tag));
+    let begin = "BEGIN ISOLATION LEVEL SERIALIZABLE";
+    application.run(&format!(
+        "{begin}; INSERT INTO public.orders VALUES (1); {EMIT}"
+    ));
+    // A stop updates the row in `walpost.slot`, as a check does every ten seconds.
+    run.stop(0);
+    scene
+        .sql
+        .run(&format!("{begin}; SELECT FROM public.orders; COMMIT"));
+    application.run("COMMIT");
 }
 
 #[test]
