@@ -22,7 +22,7 @@ pub struct Caller {
     client: Option<Cluster>,
     /// Is `None` until a list has a topic.
     topic: Option<String>,
-    /// Lets a new client find the other brokers while the configured address is down.
+    /// Those of the factory. Each answer renews them, so that all its clients find a broker while the configured address is down.
     last_addresses: LastAddresses,
 }
 
@@ -52,8 +52,9 @@ impl Caller {
         Ok(())
     }
 
-    fn open(&self, mut factory: Factory) -> anyhow::Result<Cluster> {
+    fn open(&mut self, mut factory: Factory) -> anyhow::Result<Cluster> {
         make_questioner(&mut factory.settings);
+        self.last_addresses = factory.last_addresses.clone();
         Cluster::open_with(&factory, &self.last_addresses.get())
     }
 
@@ -86,8 +87,9 @@ mod tests {
     const TIMEOUT: Duration = Duration::from_secs(60);
 
     fn call(caller: &mut Caller, brokers: &str, timeout: Duration) -> bool {
-        let settings = || Ok(Factory::without_token(probe_producer(brokers, &[], "test")));
-        caller.call(settings, timeout).is_ok()
+        let mut factory = Factory::without_token(probe_producer(brokers, &[], "test"));
+        factory.last_addresses = caller.last_addresses.clone();
+        caller.call(|| Ok(factory), timeout).is_ok()
     }
 
     #[test]

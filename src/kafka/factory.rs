@@ -22,7 +22,7 @@ use crate::{config::Kafka, net::token::Source};
 #[derive(Clone)]
 pub struct Factory {
     pub settings: ClientConfig,
-    /// Is shared by the clients of one publisher.
+    /// Is shared by the clients of one publisher, or of one process of consumers.
     pub last_addresses: LastAddresses,
     source: Option<Source>,
 }

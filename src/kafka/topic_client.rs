@@ -19,7 +19,7 @@ use rdkafka::consumer::Consumer as _;
 use tracing::debug;
 
 use super::{
-    Factory, Files,
+    Bootstrap, Factory, Files, LastAddresses,
     reader::{LastFailure, Reader, configure_member},
     settings::make_questioner,
 };
@@ -33,18 +33,30 @@ const POLL_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Clones share the client, and can ask at the same time.
 #[derive(Clone)]
-pub struct TopicClient(Arc<Mutex<Renewal>>);
+pub struct TopicClient {
+    renewal: Arc<Mutex<Renewal>>,
+    last_addresses: LastAddresses,
+}
 
 impl TopicClient {
     /// Brokers see it as `walpost-NAME`.
     pub fn new(kafka: &Kafka, name: &str) -> Self {
-        TopicClient(Arc::new(Mutex::new(Renewal {
+        let renewal = Renewal {
             kafka: kafka.clone(),
             name: name.to_owned(),
             files: Files::of(kafka),
             have_files_changed: false,
             current: None,
-        })))
+        };
+        TopicClient {
+            renewal: Arc::new(Mutex::new(renewal)),
+            last_addresses: LastAddresses::default(),
+        }
+    }
+
+    /// Returns the addresses that it tries if it finds no broker. The other clients of the process share them.
+    pub(crate) fn last_addresses(&self) -> LastAddresses {
+        self.last_addresses.clone()
     }
 
     /// Blocks. If a client that has worked before fails, the next one asks again, so one silent broker is no failure.
@@ -67,8 +79,8 @@ impl TopicClient {
     }
 
     fn current(&self) -> anyhow::Result<Arc<PolledClient>> {
-        let mut renewal = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        renewal.current()
+        let mut renewal = self.renewal.lock().unwrap_or_else(PoisonError::into_inner);
+        renewal.current(&self.last_addresses)
     }
 }
 
@@ -81,13 +93,13 @@ struct Renewal {
 }
 
 impl Renewal {
-    fn current(&mut self) -> anyhow::Result<Arc<PolledClient>> {
+    fn current(&mut self, last_addresses: &LastAddresses) -> anyhow::Result<Arc<PolledClient>> {
         self.have_files_changed |= self.files.changed();
         match self.current.clone() {
-            None => self.replace(),
+            None => self.replace(last_addresses),
             // The files change one at a time, and may not fit together yet.
             Some(old) if self.have_files_changed || old.is_spent() => {
-                self.replace().or_else(|error| {
+                self.replace(last_addresses).or_else(|error| {
                     debug!("the client for questions about topics is kept: {error:#}");
                     Ok(old)
                 })
@@ -96,9 +108,10 @@ impl Renewal {
         }
     }
 
-    fn replace(&mut self) -> anyhow::Result<Arc<PolledClient>> {
+    fn replace(&mut self, last_addresses: &LastAddresses) -> anyhow::Result<Arc<PolledClient>> {
         let mut factory = configure_member(&self.kafka, &self.name)?;
         make_questioner(&mut factory.settings);
+        factory.last_addresses = last_addresses.clone();
         let client = PolledClient::start(factory).context("make a Kafka client")?;
         self.have_files_changed = false;
         Ok(self.current.insert(client).clone())
@@ -127,7 +140,9 @@ impl PolledClient {
         thread::Builder::new()
             .name("kafka-topics".into())
             .spawn(move || {
+                let mut bootstrap = Bootstrap::new(&polled.factory);
                 while Arc::strong_count(&polled) > 1 {
+                    bootstrap.tend(polled.client.client(), Instant::now());
                     polled.client.poll(POLL_TIMEOUT);
                 }
             })?;
@@ -157,7 +172,33 @@ impl PolledClient {
 mod tests {
     use std::fs;
 
+    use rdkafka::mocking::MockCluster;
+
     use super::*;
+    use crate::kafka::{Caller, from_advertised, settings::probe_producer};
+
+    #[test]
+    fn a_new_client_finds_the_brokers_that_the_probe_saw_if_the_configured_address_is_down() {
+        let (cluster, timeout) = (MockCluster::new(2).unwrap(), Duration::from_secs(60));
+        cluster.create_topic("t", 1, 1).unwrap();
+        let addresses = cluster.bootstrap_servers();
+        let (first, _) = addresses.split_once(',').unwrap();
+        let kafka = Kafka {
+            brokers: first.into(),
+            ..Kafka::default()
+        };
+        let topics = TopicClient::new(&kafka, "test");
+        let mut probe = Factory::without_token(probe_producer(first, &[], "test"));
+        probe.last_addresses = topics.last_addresses();
+        Caller::default().call(|| Ok(probe), timeout).unwrap();
+
+        cluster.broker_down(1).unwrap();
+        let origin = topics.ask(|it| {
+            let metadata = from_advertised(it.client(), Some("t"), timeout)?;
+            Ok(metadata.orig_broker_id())
+        });
+        assert_eq!(origin.unwrap(), 2);
+    }
 
     #[test]
     fn new_credentials_replace_the_client_and_a_quick_failure_or_a_missing_file_does_not() {

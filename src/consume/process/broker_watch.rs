@@ -45,7 +45,9 @@ pub async fn watch(process: Arc<ProcessResources>, name: String, consumers: Arc<
         // The probe is a producer that sends nothing. With idempotence it would request a producer id,
         // which a consumer's login may not be allowed to do.
         settings.set("enable.idempotence", "false");
-        Ok(Factory::new(settings, section))
+        let mut factory = Factory::new(settings, section);
+        factory.last_addresses = process.topic_client.last_addresses();
+        Ok(factory)
     };
     kafka::contact::watch(section, settings, answered, report).await;
 }

@@ -50,7 +50,8 @@ pub async fn run(runtime: &Arc<ConsumerRuntime>, shutdown: &Shutdown) -> anyhow:
     // Dropping the set aborts its task.
     let mut watcher = JoinSet::new();
     watcher.spawn(watch_files(runtime.clone(), files, renew));
-    while let Some(settings) = next {
+    while let Some(mut settings) = next {
+        settings.last_addresses = runtime.process.topic_client.last_addresses();
         // The driver returns the settings from `renewed`, or `None` after a signal.
         next = KafkaDriver::run(runtime, settings, shutdown, &mut renewed).await?;
     }

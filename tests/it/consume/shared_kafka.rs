@@ -4,7 +4,11 @@ use std::{net::ToSocketAddrs as _, time::Instant};
 
 use super::{FUNCTION, Shop};
 use crate::harness::{
-    Scene, kafka_server::KafkaServer, postgres::Server, proxy::Proxy, services, until,
+    Scene,
+    kafka_server::{Breakable, KafkaServer},
+    postgres::Server,
+    proxy::Proxy,
+    services, until,
 };
 
 const TOPICS: u64 = 10;
@@ -64,6 +68,32 @@ fn an_idle_consumer_keeps_its_connections_and_repeats_no_commit() {
         );
         assert!(seen.offset_lookups < TOPICS, "{command}: {seen:?}");
     }
+}
+
+#[test]
+fn a_consumer_finds_the_last_brokers_after_its_connections_broke_while_the_configured_address_is_down()
+ {
+    let way = Breakable::take();
+    let advertised = way.proxy();
+    let configured = Proxy::new(advertised.address().parse().unwrap());
+    let scene = Scene::on(Server::shared(), way.kafka());
+    let mut shop = Shop::on(scene, 1, "earliest", FUNCTION);
+    shop.walpost.set("kafka.brokers", configured.address());
+    let mut run = shop.consume();
+    shop.send("1", "a", "{}");
+    shop.wait_effects(&["1"]);
+    shop.walpost.wait_ready();
+
+    configured.refuse();
+    advertised.refuse();
+    run.wait_says("no answer for", 60);
+    advertised.forward();
+    shop.send("2", "a", "{}");
+    shop.wait_effects(&["1", "2"]);
+    until("it is ready again", 120, || {
+        (shop.walpost.ready() == Some(200)).then_some(())
+    });
+    run.stop(0);
 }
 
 #[test]

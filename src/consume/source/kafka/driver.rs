@@ -141,7 +141,7 @@ impl KafkaDriver<'_> {
                     WorkerEvent::GapStored => self.start_monitor(MonitorMode::ExplainGap),
                     WorkerEvent::Tick => {
                         commits.commit_if_due(member, self.runtime);
-                        // A client that has lost all its brokers gets the first addresses back.
+                        // A client that has lost all its brokers gets the configured and the last known addresses.
                         bootstrap.tend(member.client(), Instant::now());
                         self.reporter.report_slow_join();
                     }
