@@ -43,8 +43,7 @@ impl SharedClients {
         topics: TopicClient,
         consumers: impl Iterator<Item = &'a Consumer>,
     ) -> Self {
-        // Each request has a timeout of its own.
-        let round = TopicRound::ask(&topics, consumers, Duration::MAX).await;
+        let round = TopicRound::ask(&topics, consumers).await;
         let (client, names) = (topics.clone(), round.described());
         let settings = spawn_blocking(move || query_settings(&client, &names)).await;
         SharedClients {

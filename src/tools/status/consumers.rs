@@ -13,11 +13,7 @@ use crate::{
     config::Config,
     consume::{
         consumer::{Consumer, QueueSettings},
-        source::{
-            kafka::{KAFKA_TIMEOUT, topic_round::TopicRound},
-            rabbitmq,
-            topic_set::TopicSet,
-        },
+        source::{kafka::topic_round::TopicRound, rabbitmq, topic_set::TopicSet},
         store::{connect, queue_gap},
     },
     core::dead_letter::messages::DeadLetterCounts,
@@ -104,10 +100,8 @@ impl<'a> ConsumerReader<'a> {
                 stored.push(with_timeout(StoredState::read(&client, consumer)).await?);
             }
         }
-        // The client's own timeout comes first, because its error names the cause.
-        let limit = KAFKA_TIMEOUT + Duration::from_secs(2);
         // The ends are read after the positions, so that no lag looks smaller than it is.
-        let round = TopicRound::ask(&self.kafka, stored.iter().map(|it| &it.consumer), limit).await;
+        let round = TopicRound::ask(&self.kafka, stored.iter().map(|it| &it.consumer)).await;
         let report = |stored| build_report(config, &round, stored);
         let reports: Vec<_> = stored.into_iter().map(report).collect();
         let reports = stream::iter(reports).buffered(rabbitmq::QUEUES_AT_ONCE);

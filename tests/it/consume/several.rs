@@ -1,5 +1,9 @@
 //! Several topics for one consumer, and several consumers in one process.
 
+use std::time::Duration;
+
+use rdkafka::mocking::MockCluster;
+
 use super::{FUNCTION, Shop, http::Receiver, send};
 use crate::harness::{block_on, until};
 
@@ -67,6 +71,33 @@ fn a_consumer_gets_more_topics_and_keeps_the_state_of_its_first() {
         assert!(one["consumer"] == *name && one["ready"] == true, "{status}");
     }
     run.stop(0);
+}
+
+#[test]
+fn status_has_the_ends_of_a_slow_leader_although_that_of_another_topic_is_silent() {
+    let mut shop = Shop::new(1);
+    let [order, refund] = ["order", "refund"].map(|kind| shop.scene.topic(kind));
+    shop.scene.create_topic("refund", 1, &[]);
+    shop.configure(&format!("{FUNCTION}\ntopics = [\"{refund}\"]"));
+    // The report lists only partitions that have positions.
+    let mut run = shop.consume();
+    shop.walpost.wait_ready();
+    run.stop(0);
+
+    let kafka = MockCluster::new(2).unwrap();
+    for (broker, topic, millis) in [(1, &order, 600), (2, &refund, 600_000)] {
+        kafka.create_topic(topic, 1, 1).unwrap();
+        kafka.partition_leader(topic, 0, Some(broker)).unwrap();
+        let round_trip = Duration::from_millis(millis);
+        kafka.broker_round_trip_time(broker, round_trip).unwrap();
+    }
+    let addresses = kafka.bootstrap_servers();
+    let (slow, _) = addresses.split_once(',').unwrap();
+    shop.walpost.set("kafka.brokers", slow);
+
+    let status = shop.walpost.command(&["status", "--json"]).json();
+    let ends = [0, 1].map(|at| status["consumers"][at]["partitions"][0]["end"].as_i64());
+    assert_eq!(ends, [Some(0), None], "{status}");
 }
 
 #[test]

@@ -6,7 +6,7 @@ use std::{
 };
 
 use anyhow::anyhow;
-use tokio::{task::spawn_blocking, time::timeout};
+use tokio::task::spawn_blocking;
 
 use super::topics::{NoMetadata, query_topics};
 use crate::{
@@ -23,11 +23,11 @@ pub struct TopicRound {
 }
 
 impl TopicRound {
-    /// Asks about the topics of those consumers that read Kafka. `limit` is for each batch of topics.
+    /// Asks about the topics of those consumers that read Kafka. Only each request has a timeout, because a limit on
+    /// all would let one silent leader discard the answers of the others.
     pub async fn ask<'a>(
         client: &TopicClient,
         consumers: impl Iterator<Item = &'a Consumer>,
-        limit: Duration,
     ) -> TopicRound {
         let of_kafka = consumers.filter(|consumer| consumer.queue.is_none());
         let topics = BTreeSet::from_iter(of_kafka.map(|consumer| consumer.topic.clone()));
@@ -35,7 +35,7 @@ impl TopicRound {
         for some in Vec::from_iter(topics).chunks(TOPICS_AT_ONCE) {
             let answers = match &outage {
                 Some(outage) => Err(anyhow!("{outage}")),
-                None => query(client.clone(), some.to_vec(), limit).await,
+                None => query(client.clone(), some.to_vec()).await,
             };
             let answers = answers.unwrap_or_else(|error| {
                 let text = format!("{error:#}");
@@ -66,13 +66,12 @@ impl TopicRound {
 async fn query(
     client: TopicClient,
     topics: Vec<String>,
-    limit: Duration,
 ) -> anyhow::Result<Vec<Result<TopicFacts, String>>> {
     let asked = spawn_blocking(move || {
         let topics: Vec<_> = topics.iter().map(String::as_str).collect();
         query_topics(&client, &topics, LEADER_WITHIN)
     });
-    let answers = timeout(limit, asked).await???.into_iter();
+    let answers = asked.await??.into_iter();
     Ok(answers
         .map(|answer| answer.map_err(|error| format!("{error:#}")))
         .collect())
