@@ -50,10 +50,12 @@ def current_setup() -> Setup:
 
 
 def configure(options: argparse.Namespace) -> None:
-    """Sets the options from which the proxy and the topics are made."""
+    """Sets the options from which the proxy, the topics and walpost's configuration are made."""
     setup = current_setup()
     options.round_trip = setup.round_trip_ms
     options.partitions = setup.partitions
+    # The README shows what a user gets, so walpost has its default codec here. Debezium keeps lz4 as part of its tuning.
+    options.property = ["compression.type=none", *options.property]
 
 
 def second_half_rate(running: Running, backlog: int, ends: list[TopicPartition]) -> float:
