@@ -273,6 +273,7 @@ impl<'a> Audit<'a> {
             id_headers: IdHeaders::of(&self.table.mapping),
             from_ms: read.records_from_ms,
             before_ms: self.table.window.end_ms(),
+            window_from_ms: read.window_from_ms,
             compared_format: options.compares_values.then_some(self.table.mapping.format),
             generation_positions: slot.generation_positions(),
             watched_key: None,

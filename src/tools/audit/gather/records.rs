@@ -32,6 +32,8 @@ pub struct RecordSettings {
     /// The records of the compared rows have timestamps from the first of these, and before the second.
     pub from_ms: Option<i64>,
     pub before_ms: Option<i64>,
+    /// Like `from_ms`, without the backdated rows of a window of time.
+    pub window_from_ms: Option<i64>,
     /// The format of the values, if they are compared.
     pub compared_format: Option<Format>,
     /// The positions of the slot's present generation, if it had an earlier one.
@@ -138,6 +140,7 @@ fn parse(settings: &RecordSettings, topic: TopicIndex, raw: &Record<'_>) -> Topi
             time if settings.before_ms.is_some_and(|end| time >= end) => Relation::Later,
             _ => Relation::Unknown,
         },
+        is_before_window: Some(raw.timestamp()) < settings.window_from_ms,
     }
 }
 

@@ -60,6 +60,8 @@ pub struct RowsRead {
     pub without_id: u64,
     /// No record of these rows is expected to have an earlier timestamp.
     pub records_from_ms: Option<i64>,
+    /// The same for the rows of a window of time that are not backdated.
+    pub window_from_ms: Option<i64>,
 }
 
 impl AuditedTable {
@@ -198,7 +200,9 @@ impl AuditedTable {
             pass.commit();
             on_progress(read.rows);
         }
-        read.records_from_ms = start_ms.map(|start| start - skew_ms(reader.shape()));
+        let with_skew = |start: i64| start - skew_ms(reader.shape());
+        read.records_from_ms = start_ms.map(with_skew);
+        read.window_from_ms = self.window.start_ms().map(with_skew);
         Ok(read)
     }
 }

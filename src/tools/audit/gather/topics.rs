@@ -112,6 +112,7 @@ impl<'a> Topics<'a> {
         }
         for facts in &mut self.facts {
             facts.may_have_later_rows = self.window.has_end();
+            facts.window_start_ms = self.window.start_ms();
         }
         self.topics.iter().map(|it| length(&it.from_window)).sum()
     }

@@ -15,6 +15,7 @@ pub struct EdgeRecord {
     /// The number or time of the record's row, if that row is known.
     pub row_order: PackedOption,
     pub by_timestamp: Relation,
+    pub is_before_window: bool,
     pub is_replay: bool,
 }
 
@@ -67,6 +68,7 @@ impl EdgeRecords {
             offset: at.offset,
             row_order: PackedOption::new(row_order),
             by_timestamp: record.by_timestamp,
+            is_before_window: record.is_before_window,
             is_replay: record.is_replay,
         };
         if record.is_event_in_commit_order() {

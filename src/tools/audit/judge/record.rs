@@ -21,6 +21,8 @@ pub struct TopicFacts {
     pub is_read_to_end: bool,
     /// The table may have later rows for this topic than the compared ones.
     pub may_have_later_rows: bool,
+    /// Where a window of time begins. A compared row with an earlier time is backdated.
+    pub window_start_ms: Option<i64>,
 }
 
 impl TopicFacts {
@@ -70,6 +72,8 @@ pub struct TopicRecord {
     pub is_of_former_slot: bool,
     /// How its timestamp relates to the times of all compared rows.
     pub by_timestamp: Relation,
+    /// Its timestamp is earlier than the times of the compared rows that are not backdated.
+    pub is_before_window: bool,
 }
 
 impl TopicRecord {

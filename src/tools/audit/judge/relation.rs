@@ -9,7 +9,7 @@
 use super::{
     edges::EdgeRecord,
     event::{Event, TopicIndex},
-    record::{OrderedRecord, Relation},
+    record::{OrderedRecord, Relation, TopicFacts},
 };
 
 /// The first record of an event.
@@ -26,10 +26,16 @@ pub struct Relations {
     records: Vec<RecordWithRow>,
     /// For each topic, how far `row_order` goes back within a partition.
     disorder: Vec<i64>,
+    /// For each topic, where the window of time begins.
+    window_starts_ms: Vec<Option<i64>>,
 }
 
 impl Relations {
-    pub fn new(mut records: Vec<OrderedRecord>, events: &[Event], topics: usize) -> Relations {
+    pub fn new(
+        mut records: Vec<OrderedRecord>,
+        events: &[Event],
+        topics: &[TopicFacts],
+    ) -> Relations {
         records.sort_unstable_by_key(|it| (it.event_index, it.partition, it.offset));
         records.dedup_by_key(|it| it.event_index);
         let mut records = Vec::from_iter(records.into_iter().filter_map(|record| {
@@ -42,7 +48,7 @@ impl Relations {
             })
         }));
         records.sort_unstable();
-        let mut disorder = vec![0; topics];
+        let mut disorder = vec![0; topics.len()];
         for partition in records.chunk_by(|a, b| a.topic == b.topic && a.partition == b.partition) {
             let of_topic = &mut disorder[usize::from(partition[0].topic)];
             let mut highest = partition[0].row_order;
@@ -51,7 +57,11 @@ impl Relations {
                 *of_topic = highest.saturating_sub(record.row_order).max(*of_topic);
             }
         }
-        Relations { records, disorder }
+        Relations {
+            records,
+            disorder,
+            window_starts_ms: topics.iter().map(|it| it.window_start_ms).collect(),
+        }
     }
 
     pub fn relate(&self, record: &EdgeRecord, event: &Event) -> Relation {
@@ -59,7 +69,7 @@ impl Relations {
         match record.row_order.get() {
             Some(row_order) if record.is_replay => compare(row_order, event, 0),
             Some(row_order) => compare(row_order, event, self.disorder[usize::from(event.topic)]),
-            None if record.is_replay => record.by_timestamp,
+            None if record.is_replay => self.relate_by_timestamp(record, event),
             None => self.relate_by_neighbours(record, event),
         }
     }
@@ -75,6 +85,17 @@ impl Relations {
         if next.checked_sub(1).and_then(relate) == Some(Relation::Later) {
             Relation::Later
         } else if relate(next) == Some(Relation::Earlier) {
+            Relation::Earlier
+        } else {
+            self.relate_by_timestamp(record, event)
+        }
+    }
+
+    /// One backdated row must not weaken the evidence on all others, so those are judged by the window alone.
+    fn relate_by_timestamp(&self, record: &EdgeRecord, event: &Event) -> Relation {
+        let start_ms = self.window_starts_ms[usize::from(event.topic)];
+        let is_in_window = event.time_ms.get().is_none_or(|ms| Some(ms) >= start_ms);
+        if record.is_before_window && is_in_window {
             Relation::Earlier
         } else {
             record.by_timestamp

@@ -93,7 +93,7 @@ impl<'a> Removals<'a> {
         let mut removals = Removals {
             edges,
             topics,
-            relations: Relations::new(records, events, topics.len()),
+            relations: Relations::new(records, events, topics),
             newest: HashMap::new(),
         };
         for event in events {

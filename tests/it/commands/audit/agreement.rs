@@ -115,6 +115,7 @@ fn audit(
         has_gaps: false,
         is_read_to_end: true,
         may_have_later_rows: false,
+        window_start_ms: None,
     };
     let topics = [topic.clone(), topic];
     let key = |key: &Option<Vec<u8>>| key.as_ref().map(digest);
@@ -163,6 +164,7 @@ fn audit(
                 is_of_other_producer: false,
                 is_of_former_slot: false,
                 by_timestamp: Relation::Unknown,
+                is_before_window: false,
             };
             comparison.add_record(arrival, || Some(content(&record.value)));
         }

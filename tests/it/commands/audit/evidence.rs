@@ -50,6 +50,26 @@ fn the_time_of_a_row_neither_hides_a_loss_nor_invents_one() {
 }
 
 #[test]
+fn a_backdated_row_does_not_hide_the_loss_of_another() {
+    let scene = Scene::new();
+    let walpost = with_limit_on_bytes(&scene);
+    for _ in 0..2 {
+        scene.insert_row(&[("occurred_at", "now() - interval '2 days'")]);
+    }
+    publish(&scene, &walpost);
+    // Only the timestamp of the oldest record now shows that retention has not reached the lost row.
+    scene.kafka.delete_records(&scene.topic("order"), 1);
+    scene.sql.run("DELETE FROM public.outbox");
+    lose(&scene, &[("aggregate_id", "'b'")]);
+    scene.insert_row(&[("occurred_at", "now() - interval '3 days'")]);
+    publish(&scene, &walpost);
+    assert_eq!(
+        counts(&audit(&walpost, "", 3)),
+        json!({"rows": 2, "found": 1, "missing": 1})
+    );
+}
+
+#[test]
 fn a_lost_tombstone_is_missing_also_after_the_row_before_it_is_removed() {
     let scene = Scene::new();
     scene.create_topic("order", 1, &[("cleanup.policy", "compact")]);

@@ -44,6 +44,7 @@ fn record(id: u64, partition: i32) -> TopicRecord {
         is_of_other_producer: false,
         is_of_former_slot: false,
         by_timestamp: Relation::Unknown,
+        is_before_window: false,
     }
 }
 
