@@ -6,18 +6,27 @@
 //! - All its connections have broken while the configured addresses are down. librdkafka then drops the brokers that it has learned.
 
 use std::{
-    ffi::CString,
+    ffi::{CString, c_char, c_int},
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
-use rdkafka::{ClientContext, bindings::rd_kafka_brokers_add, client::Client, metadata::Metadata};
+use rdkafka::{ClientContext, bindings::rd_kafka_t, client::Client, metadata::Metadata};
 
 use super::{cluster::Broker, factory::Factory, metadata::known_brokers};
-use crate::base::backoff::Backoff;
 
-/// Between two looks. It grows during an outage, because the client keeps a copy of each list that it is given.
-const PAUSE: (Duration, Duration) = (Duration::from_secs(2), Duration::from_secs(300));
+/// Between two looks.
+const PAUSE: Duration = Duration::from_secs(2);
+
+unsafe extern "C" {
+    /// The inner half of `rd_kafka_brokers_add`, which would also keep the list for the client's life. After the configured
+    /// name has moved to another cluster, a later outage could then lead the client back to the former one.
+    fn rd_kafka_brokers_add0(
+        client: *mut rd_kafka_t,
+        list: *const c_char,
+        is_bootstrap_list: u8,
+    ) -> c_int;
+}
 
 /// The addresses that the cluster advertised last. Clones share them.
 #[derive(Clone, Default)]
@@ -41,7 +50,6 @@ impl LastAddresses {
 pub struct Bootstrap {
     configured: String,
     last_addresses: LastAddresses,
-    pauses: Backoff,
     next_at: Instant,
 }
 
@@ -50,8 +58,7 @@ impl Bootstrap {
         Bootstrap {
             configured: factory.configured().to_owned(),
             last_addresses: factory.last_addresses.clone(),
-            pauses: Backoff::new(PAUSE.0, PAUSE.1),
-            next_at: Instant::now() + PAUSE.0,
+            next_at: Instant::now() + PAUSE,
         }
     }
 
@@ -65,11 +72,9 @@ impl Bootstrap {
             // No client is created with a zero byte in its settings, and none comes from librdkafka.
             let addresses = CString::new(format!("{},{last}", self.configured)).unwrap_or_default();
             // SAFETY: the client is alive, and copies the text.
-            unsafe { rd_kafka_brokers_add(client.native_ptr(), addresses.as_ptr()) };
-        } else {
-            self.pauses.reset();
+            unsafe { rd_kafka_brokers_add0(client.native_ptr(), addresses.as_ptr(), 0) };
         }
-        self.next_at = now + self.pauses.longest();
+        self.next_at = now + PAUSE;
     }
 }
 
@@ -187,7 +192,6 @@ mod tests {
         factory.last_addresses.update(&ask(60_000).unwrap());
         let mut bootstrap = Bootstrap::new(&factory);
         let began = Instant::now();
-        bootstrap.tend(client, began + PAUSE.1);
 
         kafka.broker_down(1).unwrap();
         kafka.broker_down(2).unwrap();
@@ -195,9 +199,43 @@ mod tests {
             assert!(began.elapsed().as_secs() < 60, "the brokers stay known");
         }
         kafka.broker_up(2).unwrap();
-        bootstrap.tend(client, began + 2 * PAUSE.1);
         while !ask(1000).is_ok_and(|answer| answer.orig_broker_id() == 2) {
             assert!(began.elapsed().as_secs() < 120, "no broker is found");
+            bootstrap.tend(client, Instant::now());
+        }
+    }
+
+    #[test]
+    fn a_producer_does_not_return_to_the_brokers_of_an_earlier_outage() {
+        let [former, present] = [(); 2].map(|()| MockCluster::new(1).unwrap());
+        present.create_topic("t", 1, 1).unwrap();
+        let ask = |client: &super::Client<_>, millis| {
+            from_advertised(client, Some("t"), Duration::from_millis(millis))
+        };
+        let open = |kafka: &MockCluster<'_, _>| {
+            let settings = probe_producer(&kafka.bootstrap_servers(), &[], "test");
+            let factory = Factory::without_token(settings);
+            let producer: Client<BaseProducer> = factory.create(DefaultProducerContext).unwrap();
+            (factory, producer)
+        };
+        former.create_topic("t", 1, 1).unwrap();
+        let of_former = ask(open(&former).1.client(), 60_000).unwrap();
+
+        // During an outage of both clusters, the producer is given the former one's address.
+        former.broker_down(1).unwrap();
+        present.broker_down(1).unwrap();
+        let (factory, producer) = open(&present);
+        let client = producer.client();
+        factory.last_addresses.update(&of_former);
+        Bootstrap::new(&factory).tend(client, Instant::now() + PAUSE);
+        present.broker_up(1).unwrap();
+        ask(client, 60_000).unwrap();
+
+        former.broker_up(1).unwrap();
+        present.broker_down(1).unwrap();
+        let began = Instant::now();
+        while began.elapsed() < Duration::from_secs(3) {
+            assert!(ask(client, 500).is_err(), "the former cluster answers");
         }
     }
 }

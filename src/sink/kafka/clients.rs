@@ -123,7 +123,9 @@ impl Clients {
 
     /// What a client that only logs in is made of, read again for each.
     pub fn contact_settings(&self) -> impl Fn() -> anyhow::Result<Factory> + Send + Sync + use<> {
-        let recipe = self.recipe.clone();
+        let mut recipe = self.recipe.clone();
+        // That client may stay with a former cluster, whose addresses the producers must not get.
+        recipe.last_addresses = LastAddresses::default();
         move || {
             let (properties, client_id) = (recipe.properties()?, recipe.client_id());
             let mut settings = settings::probe_producer(recipe.brokers(), &properties, &client_id);
