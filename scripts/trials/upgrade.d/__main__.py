@@ -4,7 +4,9 @@ import copy
 import re
 import secrets
 import sys
+import time
 from collections.abc import Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
 
 from confluent_kafka.admin import AdminClient, AlterConfigOpType, ConfigEntry, ConfigResource, ResourceType  # type: ignore[attr-defined]
@@ -26,7 +28,7 @@ HAS_DUMP = sys.argv[4] == "dump"
 HELD = TOO_LARGE, REFUSED = "0", "1"
 # No automatic retry, so that the dead letters wait for their replay.
 SETTINGS = "[dead_letters]\nretry_after = []"
-WRONG_SCHEMA = 2  # An exit code.
+WRONG_SCHEMA, TIMED_OUT = 2, 6  # Exit codes.
 
 
 class HttpDeployment(Deployment):
@@ -117,6 +119,20 @@ def kill_into(deployment: Deployment, binary: str) -> None:
     expect_work(deployment, f"kill, with {skipped and skipped[1]} events skipped")
 
 
+def try_init_beside_dump(deployment: Deployment, new: Service, database: Database) -> None:
+    """A migration that alters a table cannot end before the dump does. It must not hold up the events."""
+    with dumping(database), ThreadPoolExecutor() as pool:
+        init = pool.submit(new.command, "init", "--timeout", "40s", codes=(0, TIMED_OUT))
+        longest = 0.0
+        while not init.done():
+            began = time.monotonic()
+            deployment.expect_flow(but=HELD)
+            longest = max(longest, time.monotonic() - began)
+        # Two seconds of that go into committing the events.
+        expect(longest < 10, f"events took {longest:.1f} s beside init")
+        print(f"ok      init for {new.verb} beside a dump exited with {init.result().returncode}, and events took at most {longest:.1f} s", flush=True)
+
+
 def migrate(deployment: Deployment) -> None:
     sides = [(beside(deployment.publishers[0], NEW), deployment.source), (beside(deployment.consumers[0], NEW), deployment.target)]
     is_refused = sides[0][0].command("status", codes=(0, WRONG_SCHEMA)).returncode != 0
@@ -127,6 +143,8 @@ def migrate(deployment: Deployment) -> None:
     roll(deployment, OLD, "back before the migration")
     for new, database in sides:
         [(before,)] = database.sql("SELECT version FROM walpost.meta")
+        if HAS_DUMP:
+            try_init_beside_dump(deployment, new, database)
         new.command("init")
         [(after,)] = database.sql("SELECT version FROM walpost.meta")
         expect(is_refused == (after > before), f"the exit code of status before init does not fit schema versions {before} and {after}")
@@ -139,10 +157,10 @@ def main() -> bool:
         deployment = deploy(cleanup, OLD, 2, SETTINGS, SETTINGS, is_exactly_once=IS_EXACTLY_ONCE)
         with deployment.load.writing(), ExitStack() as dumps:
             expect_work(deployment, "start")
-            for database in (deployment.source, deployment.target) if HAS_DUMP else ():
-                dumps.enter_context(dumping(database))
             with keys_held(deployment):
                 migrate(deployment)
+                for database in (deployment.source, deployment.target) if HAS_DUMP else ():
+                    dumps.enter_context(dumping(database))
                 if IS_EXACTLY_ONCE:
                     kill_into(deployment, NEW)
                 roll(deployment, NEW, "upgrade")

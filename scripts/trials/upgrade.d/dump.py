@@ -12,7 +12,7 @@ from harness.checks import LIMIT, expect
 from harness.database import Database
 
 # More than pipe and socket hold, so the dump stands still until its output is read.
-BALLAST = "CREATE TABLE ballast AS SELECT repeat('x', 1000000) FROM generate_series(1, 50)"
+BALLAST = "CREATE TABLE IF NOT EXISTS ballast AS SELECT repeat('x', 1000000) FROM generate_series(1, 50)"
 HOLDS_LOCKS = """
 SELECT FROM pg_stat_activity JOIN pg_locks USING (pid)
 WHERE datname = current_database() AND application_name = 'pg_dump'

@@ -71,6 +71,20 @@ pub async fn blockers(client: &Client, pid: i32) -> anyhow::Result<Vec<String>> 
     .await
 }
 
+/// Describes each transaction that has a lock in schema `walpost`, unless it is known to be younger than `age`.
+pub async fn holders_in_schema(client: &Client, age: Duration) -> anyhow::Result<Vec<String>> {
+    // The server hides when a transaction of another role began.
+    let pids = format!(
+        "SELECT coalesce(l.pid, 0) FROM pg_catalog.pg_locks l
+           JOIN pg_catalog.pg_database d ON d.oid = l.database AND d.datname = pg_catalog.current_database()
+           JOIN pg_catalog.pg_class c ON c.oid = l.relation AND c.relnamespace = pg_catalog.to_regnamespace('walpost')
+           LEFT JOIN pg_catalog.pg_stat_activity a USING (pid)
+         WHERE l.granted AND (a.xact_start > pg_catalog.now() - interval '{} ms') IS NOT TRUE",
+        age.as_millis()
+    );
+    sessions(client, &pids).await
+}
+
 /// Describes each transaction of this database that is older than the publication.
 pub async fn older_than_publication(
     client: &Client,

@@ -1,9 +1,12 @@
 //! What `init` makes by plain SQL: table, publication, schema, our row. Each statement's missing
 //! right becomes the command that gives it.
 
+use std::time::Duration;
+
+use tokio::time::{Instant, sleep};
 use tokio_postgres::{Client, error::SqlState};
 
-use super::{dump, schema_owner::SchemaOwner};
+use super::{activity, dump, schema_owner::SchemaOwner};
 use crate::{
     base::{
         error::{Exit, Stop},
@@ -31,6 +34,10 @@ use crate::{
 /// random uuid. It calls no function of ours, on which the table and its writers would then depend.
 const UUID_V7: &str = "(overlay(pg_catalog.lpad(pg_catalog.to_hex((extract(epoch FROM pg_catalog.clock_timestamp()) * 4096000)::bigint), 15, '0')
     PLACING '7' FROM 13 FOR 0) || pg_catalog.substr(pg_catalog.gen_random_uuid()::text, 20))::uuid";
+
+/// Whoever uses a table queues behind a migration that waits for it, so each attempt waits only this long, and then
+/// pauses as long. It exceeds the default `deadlock_timeout`, after which a waiting lock cancels autovacuum.
+const MIGRATION_LOCK_WAIT: Duration = Duration::from_millis(1500);
 
 /// Who we are there, for the commands in messages.
 pub struct Place<'a> {
@@ -154,6 +161,7 @@ pub async fn make_schema(
     recorded: Option<i32>,
     place: &Place<'_>,
     command: &str,
+    timeout: Duration,
 ) -> anyhow::Result<Option<String>> {
     let owner = SchemaOwner::query(client).await?;
     let exists = owner.is_some();
@@ -178,7 +186,17 @@ pub async fn make_schema(
         return Ok(recorded.is_none().then(restored));
     }
     let migration = schema_version::migration(schema_version::MIGRATIONS, from, exists);
-    if let Err(error) = migrate(client, &migration).await {
+    if let Err(error) = migrate(client, &migration, timeout).await {
+        if is_lock_conflict(&error) {
+            let holders = activity::holders_in_schema(client, MIGRATION_LOCK_WAIT).await?;
+            return Err(stop!(
+                Exit::Grace,
+                "cannot migrate schema walpost, because other sessions held its tables for longer than --timeout{}. Nothing was \
+                 changed; repeat this command when they have ended",
+                activity::blamed(&holders)
+            )
+            .into());
+        }
         let role = ident(place.role);
         let (doing, fix) = match (from, exists) {
             (0, false) => (
@@ -228,18 +246,38 @@ pub async fn make_schema(
     }))
 }
 
-/// Running publishers and consumers lock the tables in another order, so a deadlock is transient.
-async fn migrate(client: &Client, migration: &str) -> Result<(), tokio_postgres::Error> {
-    let mut attempts_left = 10;
-    while let Err(error) = client.batch_execute(migration).await {
+/// Repeats the migration until it gets its locks, or until `timeout` has passed.
+async fn migrate(
+    client: &Client,
+    migration: &str,
+    timeout: Duration,
+) -> Result<(), tokio_postgres::Error> {
+    let deadline = Instant::now() + timeout;
+    let wait = MIGRATION_LOCK_WAIT.min(timeout).as_millis().max(1);
+    let attempt = format!("SET LOCAL lock_timeout = {wait}; {migration}");
+    let mut is_logged = false;
+    while let Err(error) = client.batch_execute(&attempt).await {
         // The connection is left in the failed transaction.
         let _ = client.batch_execute("ROLLBACK").await;
-        attempts_left -= 1;
-        if attempts_left == 0 || error.code() != Some(&SqlState::T_R_DEADLOCK_DETECTED) {
+        if !is_lock_conflict(&error) || Instant::now() >= deadline {
             return Err(error);
         }
+        if !std::mem::replace(&mut is_logged, true) {
+            tracing::info!(
+                "the migration waits for other sessions that hold a table of schema walpost, such as a pg_dump"
+            );
+        }
+        sleep(MIGRATION_LOCK_WAIT).await;
     }
     Ok(())
+}
+
+/// Running publishers and consumers lock the tables in another order, so a deadlock is as transient as a timeout.
+fn is_lock_conflict(error: &tokio_postgres::Error) -> bool {
+    matches!(
+        error.code(),
+        Some(&SqlState::LOCK_NOT_AVAILABLE | &SqlState::T_R_DEADLOCK_DETECTED)
+    )
 }
 
 /// Returns the version of schema `walpost`; `None` if none is recorded.

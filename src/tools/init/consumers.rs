@@ -39,7 +39,7 @@ pub async fn init(
         role: &info.user,
         database: &info.database,
     };
-    let change = make_schema(&client, version, &place, "walpost init").await?;
+    let change = make_schema(&client, version, &place, "walpost init", timeout).await?;
     match &change {
         Some(change) => say(change)?,
         None => say("schema walpost is ready; nothing was changed")?,

@@ -215,6 +215,7 @@ impl Setup {
             facts.schema_version,
             place,
             self.within.command,
+            self.within.timeout,
         )
         .await?;
         match &made {

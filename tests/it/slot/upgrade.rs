@@ -133,9 +133,7 @@ fn opens_whole((scene, walpost): (Scene, Walpost), tables: &[&str]) {
 fn a_migration_that_loses_a_deadlock_is_repeated() {
     let (scene, walpost) = stored(AB32535);
     let other = Sql::new(scene.server.superuser(&scene.tag));
-    // The migration looks for the deadlock first, and so is its victim. It looks only once, so the
-    // other session needs time to close the cycle.
-    scene.publisher_setting("deadlock_timeout", "'5s'");
+    // The migration looks for the deadlock first, and so is its victim.
     other.run("BEGIN; SET deadlock_timeout = '1min'; LOCK walpost.meta IN SHARE MODE");
     std::thread::scope(|threads| {
         threads.spawn(move || {
@@ -145,6 +143,31 @@ fn a_migration_that_loses_a_deadlock_is_repeated() {
                    PERFORM pg_sleep(0.01); END LOOP; END $$;
                  SELECT FROM walpost.slot; COMMIT",
             );
+        });
+        walpost.command(&["init"]).expect(0, &["migrated schema"]);
+    });
+}
+
+#[test]
+fn a_migration_that_waits_for_a_dump_lets_others_use_the_tables() {
+    let (scene, walpost) = stored(AB32535);
+    let dump = Sql::new(scene.server.superuser(&scene.tag));
+    dump.run("SET application_name = 'nightly_dump'; BEGIN; LOCK walpost.slot IN ACCESS SHARE MODE");
+    let before = definitions(&scene);
+    walpost
+        .command(&["init", "--timeout", "1s"])
+        .expect(6, &["cannot migrate", "nightly_dump"]);
+    assert_eq!(definitions(&scene), before);
+
+    let other = Sql::new(scene.server.superuser(&scene.tag));
+    std::thread::scope(|threads| {
+        threads.spawn(move || {
+            let waiting = "SELECT pid::text FROM pg_locks WHERE NOT granted AND relation = 'walpost.slot'::regclass
+                AND database = (SELECT oid FROM pg_database WHERE datname = current_database())";
+            until("the migration waits", 60, || other.column(waiting).pop());
+            // This queues behind the migration.
+            other.run("SELECT FROM walpost.slot");
+            dump.run("COMMIT");
         });
         walpost.command(&["init"]).expect(0, &["migrated schema"]);
     });
