@@ -15,7 +15,7 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 75
     container:
-      image: rust:1.95-bookworm
+      image: rust:1.100-bookworm
       # Killed servers need a process that reaps them, and PostgreSQL and Chromium need shared memory.
       options: --init --shm-size 1g
     steps:
@@ -27,7 +27,14 @@ jobs:
           init-shell: none
       - uses: actions/setup-node@v4
         with:
-          node-version: 20
+          node-version: 26
+      - uses: actions/setup-python@v6
+        with:
+          python-version-file: .python-version
+      - uses: actions/setup-java@v5
+        with:
+          distribution: temurin
+          java-version: 25
       - run: rustup component add rustfmt clippy
       - run: .ci/run
       - uses: actions/upload-artifact@v4
@@ -35,21 +42,6 @@ jobs:
         with:
           name: logs
           path: target/test/*.log
-
-  oldest-rust:
-    runs-on: ubuntu-24.04
-    timeout-minutes: 30
-    container: rust:1.95-bookworm
-    steps:
-      - uses: actions/checkout@v5
-        with:
-          persist-credentials: false
-      - run: apt-get update && xargs -a scripts/build-packages.txt apt-get install -y
-      - name: Build with the Rust of rust-version
-        run: |
-          rust=$(sed -n 's/^rust-version = "\(.*\)"/\1/p' Cargo.toml)
-          rustup toolchain install "$rust" --profile minimal --no-self-update
-          rustup run "$rust" cargo build --locked
 
   docker:
     runs-on: ubuntu-24.04

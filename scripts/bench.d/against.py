@@ -85,4 +85,4 @@ def run(bench: Any) -> None:
     builds, results = pairs.builds(bench), bench.result.setdefault("pairs", {})
     for title, measure in measures(bench).items():
         bench.say(title)
-        results[title] = pairs.alternate(bench, list(builds), lambda name: measure(builds[name]), warm_up=not results)
+        results[title] = pairs.alternate(bench, list(builds), lambda name: measure(builds[name]), warm_up=not results)  # noqa: B023 It is called at once.

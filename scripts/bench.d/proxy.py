@@ -105,7 +105,7 @@ class Proxy:
         if not round_trip_ms and not rate:
             return port
         listener = socket.create_server((HOST, listen))
-        listen = listener.getsockname()[1]
+        listen = int(listener.getsockname()[1])
         self.routes.append((listener.detach(), port, round_trip_ms / 2000, rate))
         return listen
 

@@ -175,7 +175,7 @@ def publish(walpost: Walpost, events: int) -> None:
 
 def command(walpost: Walpost, *arguments: str) -> Work:
     def work() -> None:
-        done = subprocess.run([walpost.binary, "--config", walpost.config, *arguments], capture_output=True, text=True, timeout=WITHIN)
+        done = subprocess.run([walpost.binary, "--config", walpost.config, *arguments], capture_output=True, text=True, timeout=WITHIN, check=False)
         if done.returncode:
             raise SystemExit(f"bench: walpost {arguments[0]} ended with {done.returncode}: {done.stdout[-2000:]}{done.stderr[-2000:]}")
 

@@ -39,7 +39,7 @@ pub fn variable_for<'e>(server: &Uri, env: &'e Env) -> Option<(&'static str, &'e
     };
     let exempt = first(["no_proxy", "NO_PROXY"]).map_or("", |(_, hosts)| hosts);
     // Any valid proxy serves for this test. The library applies `*` to names, but not to addresses.
-    let matcher = Matcher::builder().all("proxy").no(exempt).build();
+    let matcher = Matcher::builder().all("proxy").no(exempt).build_lossy();
     matcher.intercept(server).filter(|_| exempt != "*")?;
     first(match server.scheme_str() {
         Some("https") => ["https_proxy", "HTTPS_PROXY"],
@@ -47,7 +47,7 @@ pub fn variable_for<'e>(server: &Uri, env: &'e Env) -> Option<(&'static str, &'e
     })
 }
 
-/// The library takes an invalid URL for no proxy, and may take a part of a password for the host.
+/// The library may take a part of a password for the host.
 fn parse(url: &str) -> Result<Intercept, &'static str> {
     let (scheme, rest) = url.split_once("://").unwrap_or(("http", url));
     if !scheme.eq_ignore_ascii_case("http") {
@@ -57,7 +57,8 @@ fn parse(url: &str) -> Result<Intercept, &'static str> {
     if rest.contains(['/', '?', '#']) || rest.matches('@').count() > 1 {
         return Err(FORM);
     }
-    let matcher = Matcher::builder().all(format!("http://{rest}")).build();
+    let matcher = Matcher::builder().all(format!("http://{rest}"));
+    let matcher = matcher.build_strict().map_err(|_| FORM)?;
     let proxy = matcher.intercept(&Uri::from_static("http://server"));
     let is_valid = |proxy: &Intercept| {
         let address = proxy.uri().authority();

@@ -245,7 +245,7 @@ impl<M: Model> Run<M> {
         for _ in 0..=dice.below(3) {
             let message = Message {
                 destination,
-                key: Some(dice.below(M::KEYS.len())).filter(|_| !dice.one_in(8)),
+                key: dice.below_or_none(M::KEYS.len(), 8),
                 is_bad: dice.one_in(40),
             };
             self.model.add(message);

@@ -24,6 +24,12 @@ impl Dice {
         self.below(count) == 0
     }
 
+    /// Like [`Dice::below`], but one in `rarity` is `None`.
+    pub fn below_or_none(&mut self, count: usize, rarity: usize) -> Option<usize> {
+        let number = self.below(count);
+        (!self.one_in(rarity)).then_some(number)
+    }
+
     pub fn between(&mut self, least: Duration, most: Duration) -> Duration {
         least + self.0.up_to(most - least)
     }

@@ -43,7 +43,7 @@ impl World {
             };
             let event = Event {
                 topic: dice.below(TOPICS.len()),
-                key: Some(dice.below(KEYS.len())).filter(|_| !dice.one_in(10)),
+                key: dice.below_or_none(KEYS.len(), 10),
                 harm,
                 has_arrived: false,
                 is_ignored: false,

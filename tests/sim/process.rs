@@ -851,7 +851,7 @@ impl Process {
                 if answer.state == TopicState::Open && !is_lost {
                     kafka.described(self.number, &question);
                 }
-                (question.lane, Some(answer).filter(|_| !is_lost))
+                (question.lane, (!is_lost).then_some(answer))
             };
             events.push(match topics.is_empty() {
                 true => kafka::KafkaEvent::Reached(!is_lost),

@@ -93,7 +93,7 @@ class Stream:
 
     def expect_log(self, pattern: str) -> str:
         """Returns the first line of the last run's log that matches."""
-        found = re.search(f"^.*{pattern}.*$", self.walpost.log.read_text(), re.M)
+        found = re.search(f"^.*{pattern}.*$", self.walpost.log.read_text(), re.MULTILINE)
         if not found:
             raise SystemExit(f"bench: no line of {self.walpost.log} matches `{pattern}`")
         return found[0]

@@ -5,6 +5,7 @@ import sys
 from email.message import Message
 
 import valkey
+
 from serving import serve
 
 # Valkey compares and writes in one step, so not even a request that arrives late can go back.

@@ -8,6 +8,7 @@ from queue import Empty, SimpleQueue
 
 import psycopg
 from psycopg.rows import TupleRow
+
 from serving import serve
 
 Connection = psycopg.Connection[TupleRow]

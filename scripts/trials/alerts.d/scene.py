@@ -9,6 +9,7 @@ from pathlib import Path
 from threading import Event
 
 import psycopg
+
 from harness.checks import wait_until
 from harness.database import Database
 from harness.deployment import Service

@@ -18,4 +18,4 @@ def passes(client: str) -> bool:
 
 
 # A list, so that one failure does not hide the other clients.
-exit_with(lambda: all([passes(client) for client in sys.argv[1:]]))
+exit_with(lambda: all([passes(client) for client in sys.argv[1:]]))  # noqa: C419

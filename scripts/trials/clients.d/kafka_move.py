@@ -6,6 +6,7 @@ import secrets
 from contextlib import ExitStack, closing
 
 from confluent_kafka import Consumer, KafkaException, TopicPartition
+
 from harness.checks import expect, wait_until
 from harness.database import new_database
 from harness.processes import WORK, Walpost

@@ -58,8 +58,8 @@ class Project:
     def shell(self, commands: str, refusal: str = "") -> None:
         """Runs commands as the application's role. They must succeed, or else fail with the words of `refusal`."""
         commands = re.sub(r"\bstaging\b(?!\.toml)", self.staging, re.sub(r"\bapp\b", self.name, commands))
-        env = self.walpost.env | dict(PATH=f"{self.folder}/bin:{os.environ['PATH']}", DATABASE_URL=self.url(self.name, self.name), PGHOST=self.host,
-                                      PGPORT=self.port, PGUSER=self.name, PGPASSWORD=self.password, PGDATABASE=self.name)
+        env = self.walpost.env | {"PATH": f"{self.folder}/bin:{os.environ['PATH']}", "DATABASE_URL": self.url(self.name, self.name), "PGHOST": self.host,
+                                  "PGPORT": self.port, "PGUSER": self.name, "PGPASSWORD": self.password, "PGDATABASE": self.name}
         done = subprocess.run(["bash", "-eo", "pipefail", "-c", commands], cwd=self.folder, env=env, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE,
                               stderr=subprocess.STDOUT, encoding="utf-8", timeout=LIMIT, check=False)
         with (self.folder / "commands.log").open("a", encoding="utf-8") as log:

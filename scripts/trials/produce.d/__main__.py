@@ -27,4 +27,5 @@ def holds(language: str, emits: bool) -> bool:
 
 runs = [(language, False) for language in dict.fromkeys(sys.argv[1:])]
 runs += [(language, True) for language in ("go", "typescript") if language in sys.argv[1:]]
-exit_with(lambda: all([holds(language, emits) for language, emits in runs]))
+# A list, so that one failure does not hide the other examples.
+exit_with(lambda: all([holds(language, emits) for language, emits in runs]))  # noqa: C419

@@ -9,6 +9,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass, field
 
 import psycopg
+
 from examples import block
 from harness.checks import LIMIT, Failure, expect, wait_until
 from stage import Stage

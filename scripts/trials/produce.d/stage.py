@@ -30,7 +30,7 @@ class Stage:
 
     def spawn_application(self, command: list[str]) -> subprocess.Popen[bytes]:
         server = self.database.connection.info
-        env = self.walpost.env | dict(PGHOST=server.host, PGPORT=str(server.port), PGDATABASE=self.name, PGUSER=self.name, PGPASSWORD=self.password)
+        env = self.walpost.env | {"PGHOST": server.host, "PGPORT": str(server.port), "PGDATABASE": self.name, "PGUSER": self.name, "PGPASSWORD": self.password}
         process = subprocess.Popen(command, cwd=self.folder, env=env, bufsize=0, stdin=subprocess.PIPE, stdout=subprocess.PIPE, stderr=self.log)
         self.cleanup.enter_context(process)
         self.cleanup.callback(process.kill)

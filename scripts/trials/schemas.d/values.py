@@ -69,7 +69,7 @@ def clock(moment: datetime | time) -> str:
 
 
 class Dice(random.Random):
-    def attach(self, stage: Stage) -> "Dice":
+    def attach(self, stage: Stage) -> Dice:
         self.stage = stage
         # Its offsets had seconds until 1937.
         stage.sql("SET TimeZone = 'Europe/Amsterdam'")

@@ -5,9 +5,10 @@ import socket
 import time
 from contextlib import ExitStack
 
+from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
+
 from harness.checks import exit_with, expect, wait_until
 from harness.processes import Walpost
-from opentelemetry.proto.trace.v1.trace_pb2 import Span, Status
 from servers import Exported
 from stage import Event, Stage
 

@@ -13,13 +13,14 @@ from dataclasses import dataclass
 from http.client import HTTPConnection
 from urllib.parse import quote, urlsplit
 
+from opentelemetry import baggage, propagate, trace
+from opentelemetry.sdk.trace import TracerProvider
+from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON
+
 from harness.checks import LIMIT, expect, wait_until
 from harness.database import new_database
 from harness.processes import WORK, Walpost
 from harness.topics import new_topics
-from opentelemetry import baggage, propagate, trace
-from opentelemetry.sdk.trace import TracerProvider
-from opentelemetry.sdk.trace.sampling import ALWAYS_OFF, ALWAYS_ON
 from servers import TOKEN, Collector, Exported, Handler
 
 FUNCTION = """CREATE FUNCTION public.apply(e walpost.event) RETURNS void LANGUAGE plpgsql AS $$
@@ -100,8 +101,8 @@ function = "public.apply"
     def walpost(self, name: str, **variables: str) -> Walpost:
         walpost = Walpost(WORK / self.broker, name)
         walpost.file.write_text(self.config, "utf-8")
-        walpost.env |= dict(OTEL_EXPORTER_OTLP_ENDPOINT=self.collector.url, OTEL_EXPORTER_OTLP_HEADERS=f"authorization={quote(TOKEN)}",
-                            OTEL_BSP_SCHEDULE_DELAY="50") | variables
+        walpost.env |= {"OTEL_EXPORTER_OTLP_ENDPOINT": self.collector.url, "OTEL_EXPORTER_OTLP_HEADERS": f"authorization={quote(TOKEN)}",
+                        "OTEL_BSP_SCHEDULE_DELAY": "50"} | variables
         return walpost
 
     @contextmanager

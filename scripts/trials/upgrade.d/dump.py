@@ -27,6 +27,7 @@ def dumping(database: Database) -> Iterator[None]:
     password = {"PGPASSWORD": str(parts.pop("password"))} if "password" in parts else {}
     with subprocess.Popen(["pg_dump", make_conninfo("", **parts)], stdout=subprocess.PIPE, env=os.environ | password) as dump:
         try:
+            assert dump.stdout
             # It locks all tables before it writes anything.
             expect(select.select([dump.stdout], [], [], LIMIT)[0] and database.sql(HOLDS_LOCKS), "pg_dump has not begun")
             yield

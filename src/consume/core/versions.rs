@@ -154,7 +154,7 @@ impl VersionGuard {
             return VersionVerdict::Apply;
         }
         // The store returns gap letters in their order, so a gap letter is the first and needs no id.
-        self.judge_in_order(&letter.record, Some(letter.id).filter(|_| !letter.is_gap))
+        self.judge_in_order(&letter.record, (!letter.is_gap).then_some(letter.id))
     }
 
     /// Whether the version before the record's is applied. It is `false` for a tombstone without a

@@ -678,7 +678,7 @@ fn nothing_is_lost_or_out_of_order_whatever_fails() {
                 }
                 15..18 => {
                     // Seldom does the server find our connection gone.
-                    run.check(Some(7).filter(|_| !chance.is_multiple_of(10)));
+                    run.check((!chance.is_multiple_of(10)).then_some(7));
                     continue;
                 }
                 18 | 19 => {

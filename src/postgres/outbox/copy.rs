@@ -178,7 +178,7 @@ pub mod tests {
     #[test]
     fn a_line_without_an_end_does_not_outgrow_its_buffer() {
         const LENGTH: usize = 100_000;
-        for byte in [b'x', b'\t'] {
+        for byte in *b"x\t" {
             let mut line = Line::new(Vec::new(), LENGTH);
             assert!((0..200).any(|_| line.take(&[byte; 1000]).is_err()));
             assert!(line.tuple.len() <= room(LENGTH, MOST_COLUMNS));

@@ -10,7 +10,6 @@ use axum::{
     Json,
     extract::{Query, State},
     http::HeaderMap,
-    response::IntoResponse as _,
 };
 use serde_json::Value;
 use tokio::{

@@ -152,7 +152,9 @@ fn a_migration_that_loses_a_deadlock_is_repeated() {
 fn a_migration_that_waits_for_a_dump_lets_others_use_the_tables() {
     let (scene, walpost) = stored(AB32535);
     let dump = Sql::new(scene.server.superuser(&scene.tag));
-    dump.run("SET application_name = 'nightly_dump'; BEGIN; LOCK walpost.slot IN ACCESS SHARE MODE");
+    dump.run(
+        "SET application_name = 'nightly_dump'; BEGIN; LOCK walpost.slot IN ACCESS SHARE MODE",
+    );
     let before = definitions(&scene);
     walpost
         .command(&["init", "--timeout", "1s"])

@@ -1,6 +1,6 @@
 package shop;
 
-import com.fasterxml.jackson.databind.ObjectMapper;
+import tools.jackson.databind.ObjectMapper;
 
 /** The application's event. */
 public record OrderPlaced(int number, String note) {

@@ -6,7 +6,7 @@ import org.springframework.amqp.rabbit.annotation.RabbitListener;
 import org.springframework.amqp.rabbit.config.SimpleRabbitListenerContainerFactory;
 import org.springframework.amqp.rabbit.connection.CachingConnectionFactory;
 import org.springframework.amqp.support.AmqpHeaders;
-import org.springframework.amqp.support.converter.Jackson2JsonMessageConverter;
+import org.springframework.amqp.support.converter.JacksonJsonMessageConverter;
 import org.springframework.context.annotation.AnnotationConfigApplicationContext;
 import org.springframework.messaging.handler.annotation.Header;
 
@@ -17,7 +17,7 @@ public final class SpringAmqp {
         System.setProperty("queue", arguments[2]);
         var factory = new SimpleRabbitListenerContainerFactory();
         factory.setConnectionFactory(new CachingConnectionFactory(URI.create(arguments[1])));
-        factory.setMessageConverter(new Jackson2JsonMessageConverter());
+        factory.setMessageConverter(new JacksonJsonMessageConverter());
         var context = new AnnotationConfigApplicationContext();
         context.registerBean("rabbitListenerContainerFactory", SimpleRabbitListenerContainerFactory.class, () -> factory);
         context.register(SpringAmqp.class);

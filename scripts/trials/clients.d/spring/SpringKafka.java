@@ -12,10 +12,10 @@ import org.springframework.kafka.core.KafkaTemplate;
 import org.springframework.kafka.listener.ContainerProperties;
 import org.springframework.kafka.listener.KafkaMessageListenerContainer;
 import org.springframework.kafka.listener.MessageListener;
-import org.springframework.kafka.support.serializer.JsonDeserializer;
-import org.springframework.kafka.support.serializer.JsonSerializer;
+import org.springframework.kafka.support.serializer.JacksonJsonDeserializer;
+import org.springframework.kafka.support.serializer.JacksonJsonSerializer;
 
-/** A relay with JsonSerializer, and a consumer whose JsonDeserializer has no target type; see ../programs.py. */
+/** A relay with JacksonJsonSerializer, and a consumer whose JacksonJsonDeserializer has no target type; see ../programs.py. */
 public final class SpringKafka {
     public static void main(String[] arguments) throws Exception {
         if (arguments[0].equals("relay")) {
@@ -29,7 +29,7 @@ public final class SpringKafka {
         var factory = new DefaultKafkaProducerFactory<String, OrderPlaced>(Map.of(
                 "bootstrap.servers", brokers,
                 "key.serializer", StringSerializer.class,
-                "value.serializer", JsonSerializer.class));
+                "value.serializer", JacksonJsonSerializer.class));
         var template = new KafkaTemplate<>(factory);
         for (String line : new String(System.in.readAllBytes(), UTF_8).split("\n")) {
             String[] fields = line.split("\t");
@@ -45,8 +45,8 @@ public final class SpringKafka {
                 "bootstrap.servers", brokers,
                 "group.id", topic,
                 "key.deserializer", StringDeserializer.class,
-                "value.deserializer", JsonDeserializer.class,
-                JsonDeserializer.TRUSTED_PACKAGES, "shop"));
+                "value.deserializer", JacksonJsonDeserializer.class,
+                JacksonJsonDeserializer.TRUSTED_PACKAGES, "shop"));
         MessageListener<String, OrderPlaced> listener = record ->
                 OrderPlaced.print(new String(record.headers().lastHeader("message-id").value(), UTF_8), record.key(), record.value());
         var properties = new ContainerProperties(topic);
