@@ -12,6 +12,7 @@ use std::{
 
 use anyhow::{Context as _, ensure};
 use tokio::task::spawn_blocking;
+use tokio_postgres::error::SqlState;
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, warn};
 
@@ -29,6 +30,7 @@ use super::audit::{
     judge::event::{Digest, digest},
 };
 use crate::{
+    base::error::Exit,
     config::{Config, Outbox, mappings},
     core::{
         record::{mapping::Mapping, row::OutboxRow},
@@ -37,7 +39,7 @@ use crate::{
     dead_letters::operator::{ResendGuard, ResentEvent},
     kafka::{Scan, SettingsUnknown},
     postgres::{
-        client::conninfo::ConnInfo,
+        client::{conninfo::ConnInfo, error::sqlstates},
         outbox::{
             around::{Chosen, Side},
             audited::is_numbered,
@@ -330,8 +332,7 @@ const TO_FORCE: &str = "To resend it anyway, use `dead-letters resend --force` o
 pub const RESEND_GUARD: ResendGuard =
     |it, events| Box::pin(resend_refusals(it.config, it.info, events));
 
-/// Returns for each event why it must not be resent. An operator needs no right on the table, so a check that fails is only
-/// logged, unless it gave way.
+/// Returns for each event why it must not be resent. A check that fails is a refusal too, unless [`is_uncheckable`] holds.
 async fn resend_refusals(
     config: &Config,
     info: &ConnInfo,
@@ -373,11 +374,24 @@ async fn resend_refusals(
         for (event, refusal) in of_table {
             match guard.refusal(&repeat, section, &event.id).await {
                 Ok(why) => *refusal = why,
-                Err(error) => in_doubt(event, &error),
+                Err(error) if is_uncheckable(&error) => in_doubt(event, &error),
+                Err(error) => {
+                    *refusal = Some(format!(
+                        "event {} was not resent, because its key may have a later event: {error:#}. {TO_FORCE}",
+                        event.id
+                    ))
+                }
             }
         }
     }
     refusals
+}
+
+/// An operator needs no right on the table, and a copy can be resent after its table is gone or no longer fits the mapping.
+fn is_uncheckable(error: &anyhow::Error) -> bool {
+    // Class 42 has the missing rights, tables and columns.
+    let is_permanent = |state: &SqlState| state.code().starts_with("42");
+    Exit::of(error) == Exit::Usage || sqlstates(error).iter().any(is_permanent)
 }
 
 /// The connections that the checks of all resent events share.
@@ -444,12 +458,7 @@ impl Guard {
         event_id: &str,
     ) -> anyhow::Result<Option<String>> {
         let reader = self.reader(repeat).await?;
-        match refusal_by_table(repeat, &reader, section, event_id, &mut self.topics).await {
-            Err(error) if reader.has_given_way() => Ok(Some(format!(
-                "event {event_id} was not resent, because its key may have a later event: {error:#}. {TO_FORCE}"
-            ))),
-            refusal => refusal,
-        }
+        refusal_by_table(repeat, &reader, section, event_id, &mut self.topics).await
     }
 }
 

@@ -114,6 +114,17 @@ fn a_guard_that_gave_way_refuses_the_resend() {
 }
 
 #[test]
+fn a_guard_that_loses_its_connection_refuses_the_resend() {
+    let (scene, walpost, _brake) = endless_reads(&["init"]);
+    let ids = scene.sql.column("SELECT event_id FROM outbox");
+    let mut resend = walpost.spawn(&["dead-letters", "resend", "--event-id", &ids[0]]);
+    let end_the_read = "SELECT pg_terminate_backend(pid) FROM pg_stat_activity
+        WHERE datname = current_database() AND application_name = 'walpost:repeat' AND wait_event = 'advisory'";
+    until("the guard reads", 60, || scene.sql.value(end_the_read));
+    resend.expect_end(1, &["was not resent", "--force"], 60);
+}
+
+#[test]
 fn a_backfill_doubles_its_patience_instead_of_giving_up() {
     let (scene, walpost, brake) = endless_reads(&["init", "--include-existing"]);
     let mut run = walpost.start();
