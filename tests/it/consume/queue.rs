@@ -365,7 +365,6 @@ fn messages_of_other_producers_reach_the_function_or_become_dead_letters() {
         ("number", AMQPValue::LongInt(-7)),
         ("none", AMQPValue::Void),
         ("event_id", AMQPValue::Void),
-        ("zero\0byte", AMQPValue::Void),
     ] {
         headers.insert(name.into(), value);
     }
@@ -374,11 +373,7 @@ fn messages_of_other_producers_reach_the_function_or_become_dead_letters() {
         .with_type("Placed".into())
         .with_timestamp(1_700_000_000)
         .with_headers(headers);
-    let tombstone = [
-        ("event_id", "m2"),
-        ("walpost_tombstone", "true"),
-        ("walpost_timestamp", "1500"),
-    ];
+    let tombstone = json!({"event_id": "m2", "walpost_tombstone": "true", "walpost_timestamp": "1500", "zero\0byte": "1"});
     let vhost = depot.scene.vhost();
     vhost.publish("", QUEUE, b"{}", BasicProperties::default());
     vhost.publish("", QUEUE, b"{}", BasicProperties::default());
@@ -390,7 +385,7 @@ fn messages_of_other_producers_reach_the_function_or_become_dead_letters() {
         properties(&[("event_id", "bom")]),
     );
     vhost.publish("", QUEUE, b"\xef\xbb\xbf{\"order\": 7}\r\n", foreign);
-    vhost.publish("", QUEUE, b"", properties(&tombstone));
+    vhost.publish_by_api(QUEUE, tombstone);
     let mut run = depot.consume();
     let sql = &depot.scene.sql;
     let kept = "SELECT jsonb_build_array(id, type, key, (extract(epoch FROM occurred_at) * 1000)::bigint, headers, payload IS NULL) FROM kept ORDER BY id";

@@ -183,6 +183,13 @@ impl Vhost {
         self.broker.change("PUT", &path, exchange);
     }
 
+    /// Puts an empty message into a queue. The API also takes headers that lapin refuses to send.
+    pub fn publish_by_api(&self, queue: &str, headers: Value) {
+        let message = json!({"routing_key": queue, "properties": {"headers": headers}, "payload": "", "payload_encoding": "string"});
+        let path = self.path("exchanges", "amq.default") + "/publish";
+        self.broker.change("POST", &path, message);
+    }
+
     pub fn delete_exchange(&self, name: &str) {
         self.delete("exchanges", name);
     }

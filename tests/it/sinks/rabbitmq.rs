@@ -131,6 +131,30 @@ fn what_amqp_or_the_broker_cannot_take_is_a_dead_letter_and_harms_no_other() {
 }
 
 #[test]
+fn a_zero_byte_in_a_short_string_is_a_dead_letter_and_harms_no_other() {
+    let scene = Scene::rabbitmq();
+    scene.create_table("jsonb");
+    scene.create_topic("order", 1, &[]);
+    // Unlike jsonb, this type can have a zero byte.
+    scene.sql.run("ALTER TABLE outbox ALTER headers TYPE json");
+    let mut walpost = scene.walpost();
+    walpost.set("rabbitmq.correlation_id", "{request}");
+    walpost.init();
+    for (key, headers) in [
+        ("'a'", r#"'{"zero\u0000byte": "1"}'"#),
+        ("'b'", r#"'{"request": "zero\u0000byte"}'"#),
+    ] {
+        scene.insert_row(&[("aggregate_id", key), ("headers", headers)]);
+    }
+    scene.insert("good", 1);
+    let mut run = scene.started(&walpost);
+    wait_letters(&scene, &["pending header_invalid"; 2]);
+    scene.wait_confirmed(60);
+    assert_eq!(scene.records().len(), 1);
+    run.stop(0);
+}
+
+#[test]
 fn a_full_queue_is_an_outage_that_keeps_each_keys_order() {
     let scene = Scene::rabbitmq();
     let (vhost, topic) = (scene.vhost(), scene.topic("order"));

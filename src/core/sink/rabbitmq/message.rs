@@ -138,7 +138,7 @@ impl Message {
             {
                 let text = format!(
                     "header {} becomes the AMQP property {property}, which takes at most \
-                     {SHORT_STRING} bytes of UTF-8",
+                     {SHORT_STRING} bytes of UTF-8, and no zero byte",
                     names[0]
                 );
                 return Err(Fault::event("header_invalid", text));
@@ -201,7 +201,7 @@ impl Message {
     /// Returns property `type`. One that AMQP cannot carry is left out, because its header has it too.
     pub fn kind(&self) -> Option<&str> {
         self.property(&TYPE_HEADERS)
-            .filter(|kind| kind.len() <= SHORT_STRING)
+            .filter(|kind| is_short_string(kind.as_bytes()))
     }
 
     pub fn content_type(&self) -> Option<&str> {
@@ -218,7 +218,7 @@ impl Message {
 }
 
 fn is_short_string(bytes: &[u8]) -> bool {
-    bytes.len() <= SHORT_STRING && std::str::from_utf8(bytes).is_ok()
+    bytes.len() <= SHORT_STRING && !bytes.contains(&0) && std::str::from_utf8(bytes).is_ok()
 }
 
 fn check_name(name: &[u8]) -> Result<(), Fault> {
@@ -226,7 +226,7 @@ fn check_name(name: &[u8]) -> Result<(), Fault> {
         b"CC" | b"BCC" => "RabbitMQ reserves the headers CC and BCC for more routing keys".into(),
         _ if is_short_string(name) => return Ok(()),
         _ => format!(
-            "a header's name has {} bytes, but AMQP takes at most {SHORT_STRING} bytes of UTF-8",
+            "a header's name has {} bytes, but AMQP takes at most {SHORT_STRING} bytes of UTF-8, and no zero byte",
             name.len()
         ),
     };

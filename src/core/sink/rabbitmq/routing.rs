@@ -135,6 +135,9 @@ impl RouteTemplate {
                     format_args!("it would be longer than AMQP's {SHORT_STRING} bytes"),
                 ));
             }
+            if value.contains(&0) {
+                return Err(self.fault(code, format_args!("{{{name}}} has a zero byte")));
+            }
             let text = std::str::from_utf8(value);
             to.push_str(
                 text.map_err(|_| self.fault(code, format_args!("{{{name}}} is not UTF-8")))?,
