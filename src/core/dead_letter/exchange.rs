@@ -160,7 +160,7 @@ impl<'a> Exchange<'a> {
                 WriteResult::Written(noted) => noted.as_ref(),
                 WriteResult::Refused(why) => {
                     let text = format!(
-                        "and walpost.dead_letter refuses it: {why}. Remove constraints and triggers that walpost did not create from that table"
+                        "walpost.dead_letter refuses it: {why}. Remove constraints and triggers that walpost did not create from that table"
                     );
                     self.intake
                         .stop_at(cx, pending.seq, "dead_letter_refused".into(), text);

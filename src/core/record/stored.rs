@@ -99,8 +99,10 @@ impl StoredRecord {
 
 /// Headers as column `headers` keeps them: `[name, text | null | {"base64": …}]` each.
 pub fn headers_to_json(headers: &[Header]) -> Value {
-    let entry =
-        |(name, value): &Header| json!([name, value.as_deref().map_or(Value::Null, text_to_json)]);
+    let entry = |(name, value): &Header| {
+        let value = value.as_deref().map_or(Value::Null, text_to_json);
+        json!([text_to_json(name.as_bytes()), value])
+    };
     headers.iter().map(entry).collect()
 }
 
@@ -363,9 +365,14 @@ mod tests {
             entry("a", Some(b"")),
             entry("c", Some(&[0xff, 0, 1])),
             entry("d", Some(b"nul \0 inside")),
+            entry("nul \0 in the name", None),
             entry("e", Some(br#"{"base64": "eA=="}"#)),
         ];
         let json = headers_to_json(&headers);
+        assert!(
+            !json.to_string().contains("\\u0000"),
+            "jsonb refuses {json}"
+        );
         assert_eq!(headers_from_json(&json).unwrap(), headers);
         let ascii = as_ascii(json);
         assert!(ascii.to_string().is_ascii());
