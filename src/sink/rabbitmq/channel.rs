@@ -99,11 +99,8 @@ pub fn failure(error: &lapin::Error) -> Outcome {
     }
 }
 
-/// Returns the outcome of the messages whose channel could not be opened.
-///
-/// lapin remembers the error with which the broker closed a channel, and answers with it once that
-/// channel's number is used again. A missing exchange uses up all numbers within two hours. The old
-/// error says nothing about these messages, and only a new connection ends it.
+/// Returns the outcome of the messages whose channel could not be opened. The error says nothing about these
+/// messages, so they are repeated on a new connection, unless the channels are merely all in use.
 fn failure_to_open(error: &lapin::Error) -> Outcome {
     match error.kind() {
         ErrorKind::ChannelsLimitReached => failure(error),

@@ -173,7 +173,7 @@ impl Session {
             None if renews_login => {
                 "access was refused, and rabbitmq.password_file has changed".into()
             }
-            None if connection.status().connected() => "its channel numbers are used up".into(),
+            None if connection.status().connected() => "a channel could not be used".into(),
             None => "closed".into(),
         };
         let mut events = vec![Event::Disconnected {

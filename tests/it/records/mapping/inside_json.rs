@@ -140,7 +140,10 @@ fn a_slip_in_a_path_or_in_a_row_is_named() {
     write(r#"{"h": {"id": "\u0000"}}"#);
     walpost.init();
     let mut run = scene.started(&walpost);
-    walpost.command(&["dead-letters", "resend", "--event-id", "c"]);
+    let resend = ["dead-letters", "resend", "--event-id", "c", "--force"];
+    let unforced = walpost.command(&resend[..4]);
+    unforced.expect(1, &["was not resent", "22P05"]);
+    walpost.command(&resend);
     let error = "SELECT error_text FROM walpost.dead_letter WHERE error_text <> ''";
     let error = until("a dead letter", 60, || scene.sql.column(error).pop());
     assert!(error.contains("correct or delete that row"), "{error}");

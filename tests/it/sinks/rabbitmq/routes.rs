@@ -241,7 +241,7 @@ fn lower_channel_max(mut server: &TcpStream, mut client: &TcpStream) -> io::Resu
     }
 }
 
-/// Each trial of a missing exchange costs a channel number, which lapin cannot use again.
+/// Each trial of a missing exchange costs a channel number, so the numbers must be used again.
 #[test]
 fn a_topic_goes_on_after_its_trials_have_used_up_the_channel_numbers() {
     let scene = Scene::rabbitmq();
@@ -257,6 +257,6 @@ fn a_topic_goes_on_after_its_trials_have_used_up_the_channel_numbers() {
     vhost.exchange(EXCHANGE, "topic");
     vhost.bind(EXCHANGE, &topic, &topic);
     scene.judge_once(2);
-    assert!(run.says("channel numbers are used up"), "{}", run.log());
+    assert!(!run.says("was lost"), "{}", run.log());
     run.stop(0);
 }
