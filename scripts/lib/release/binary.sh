@@ -2,7 +2,7 @@
 # shellcheck disable=SC2154 # Variables of scripts/release, which sources this.
 # The static binaries: zig compiles the C libraries, and Rust links them with the musl that its target brings.
 
-ZIG=0.15.2
+ZIG=0.17.1
 CARGO_AUDITABLE=0.7.7
 # In bytes, stripped.
 LARGEST_BINARY=32000000
