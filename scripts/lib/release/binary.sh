@@ -41,8 +41,8 @@ copy_sources() {
   install -C -D -t "$build/source/tests/benches" "$root/tests/benches/instructions.rs"
 }
 
-# cross_cargo ARCH ARGUMENT…: cargo, set up for a static build. A change here or in musl-cc needs a new build directory:
-# cargo does not see all of it.
+# cross_cargo ARCH ARGUMENT…: cargo, set up for a static build. A change here, in musl-cc or in openssl-perl needs a new
+# build directory: cargo does not see all of it.
 cross_cargo() (
   local arch=$1 flags
   shift
@@ -61,6 +61,7 @@ cross_cargo() (
   export BASH_ENV=$root/.cargo/find-curl.sh PKG_CONFIG=false
   # librdkafka also links a shared library, whose list of symbols names one that does not exist.
   export LDFLAGS=-Wl,--undefined-version
+  export OPENSSL_SRC_PERL=$root/scripts/lib/release/openssl-perl
   # OpenSSL writes the time of its build into the binary.
   export SOURCE_DATE_EPOCH=1
   # The allocator must know the largest page of any machine: on ARM some have 64 KiB.
