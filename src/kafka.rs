@@ -12,6 +12,7 @@ mod credential_files;
 mod errors;
 mod factory;
 mod group_rights;
+mod known_topic_ids;
 mod list_offsets;
 pub(crate) mod log_line;
 mod metadata;
@@ -36,6 +37,7 @@ pub(crate) use self::{
     errors::{code_name, no_producer},
     factory::{Client, Factory},
     group_rights::{committed_offsets, may_join},
+    known_topic_ids::has_other_topic_id,
     list_offsets::{Isolation, end_offsets},
     metadata::{absent_brokers, answer, from_advertised},
     sole_address::warn_of_sole_address,

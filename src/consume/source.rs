@@ -48,7 +48,7 @@ pub async fn prepare(
     }
     let settings = kafka::client_settings(runtime.config(), consumer)?;
     let topic_client = &runtime.process.topic_client;
-    kafka::startup::prepare_positions(
+    let topic_id = kafka::startup::prepare_positions(
         client,
         topic_client,
         &settings,
@@ -56,7 +56,11 @@ pub async fn prepare(
         accepts_gap,
         attempts,
     )
-    .await
+    .await?;
+    if let Some(id) = topic_id {
+        runtime.topic_id.get_or_init(|| id);
+    }
+    Ok(())
 }
 
 /// Applies events until a signal or a fatal error.

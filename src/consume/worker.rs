@@ -45,9 +45,8 @@ pub enum WorkerEvent {
         position: i64,
         started: oneshot::Sender<()>,
     },
-    /// Kafka no longer has a worker's next record. The worker has stored that in the database, and waits
-    /// for the driver to stop the consumer.
-    GapStored,
+    /// Kafka no longer has a worker's next record. The worker waits for the driver to stop the consumer.
+    Gap,
     /// It is time for periodic work.
     Tick,
 }

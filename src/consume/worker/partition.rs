@@ -157,7 +157,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
             // This passes the records that have arrived to the applier, where `waiting` counts them until they settle.
             input.fill(applier, &self.stop).await?;
             // Kafka no longer has the next record: an offset gap.
-            if input.missing_offset().is_some() {
+            if input.missing_offset().is_some() || input.has_new_topic() {
                 break;
             }
             runtime.set_position(partition, applier.position(), input.oldest());
@@ -221,8 +221,11 @@ impl<R: PartitionReader> PartitionWorker<R> {
             // `skip_empty_offsets` may have moved the position further, and the store ignores an offset before it.
             let offset = offset.max(executor.applier().position());
             self.store_gap(&ownership, offset, backoff).await?;
+        }
+        // A new topic needs no record in the database, because its id shows the gap.
+        if input.missing_offset().is_some() || input.has_new_topic() {
             // The driver reports what is missing, and ends the process.
-            self.send(WorkerEvent::GapStored);
+            self.send(WorkerEvent::Gap);
             self.stop.cancelled().await;
         }
         input.during(self.release(executor)).await

@@ -42,11 +42,13 @@ pub struct ReadAhead<'a, R> {
     /// The records that the applier does not have yet.
     arrived: VecDeque<ConsumerRecord>,
     arrived_bytes: usize,
+    /// So many of the last records have not been through [`ReadAhead::verify_topic`].
+    unverified: usize,
     /// A record or an error has come since the last [`ReadAhead::fill`].
     has_news: bool,
     /// The offset after the last record that has arrived.
     next_offset: i64,
-    /// A fatal error, or an offset out of range. No record is read after it.
+    /// A fatal error, an offset out of range, or a new topic. No record is read after it.
     error: Option<ReadError>,
     /// This partition's part of the process's budget.
     share: BudgetShare<'a>,
@@ -71,6 +73,7 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
             head_failures: 0,
             arrived: VecDeque::new(),
             arrived_bytes: 0,
+            unverified: 0,
             has_news: false,
             next_offset: ownership.position,
             error: None,
@@ -89,9 +92,13 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
     /// Returns an offset before which the applier has got all records. `None`: records still wait here, or
     /// the source reports no such offset.
     pub fn read_position(&self) -> Option<i64> {
-        self.arrived
-            .is_empty()
-            .then(|| self.reader.read_position())?
+        let position = self.arrived.is_empty().then(|| self.reader.read_position());
+        position?.filter(|_| !self.reader.has_new_topic())
+    }
+
+    /// Returns whether the source has delivered records of a topic that was created again. They were dropped.
+    pub fn has_new_topic(&self) -> bool {
+        matches!(self.error, Some(ReadError::NewTopic))
     }
 
     /// Returns the next offset if the broker has reported that it no longer has it.
@@ -131,7 +138,7 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         self.arrived
             .shrink_to(16.max(self.arrived.len().next_power_of_two()));
         self.has_news = false;
-        // An offset out of range stays, for `missing_offset`.
+        // The other errors stay, for `missing_offset` and `has_new_topic`.
         match self.error.take_if(|it| matches!(it, ReadError::Fatal(_))) {
             Some(ReadError::Fatal(stop)) => Err(stop),
             _ => Ok(()),
@@ -201,6 +208,17 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         {
             self.accept(next);
         }
+        self.verify_topic();
+    }
+
+    /// Drops the records that were just read if they may be of a new topic, in which they would skip the first ones.
+    fn verify_topic(&mut self) {
+        let unverified = mem::take(&mut self.unverified);
+        if unverified > 0 && self.reader.has_new_topic() {
+            let dropped = self.arrived.drain(self.arrived.len() - unverified..);
+            self.arrived_bytes -= dropped.map(|record| record.size()).sum::<usize>();
+            self.error = Some(ReadError::NewTopic);
+        }
     }
 
     fn accept(&mut self, next: ReadResult) {
@@ -212,6 +230,7 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
                 self.next_offset = record.offset + 1;
                 self.arrived_bytes += record.size();
                 self.arrived.push_back(record);
+                self.unverified += 1;
                 self.charge_budget();
             }
             Err(ReadError::Transient) => {}
@@ -294,6 +313,7 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         {
             self.accept(next);
         }
+        self.verify_topic();
     }
 
     /// Returns `false` if the registry is down, or the stop came first.

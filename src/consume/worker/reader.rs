@@ -11,6 +11,8 @@ pub enum ReadError {
     Transient,
     /// The broker no longer has the next offset, so events are missing.
     OutOfRange,
+    /// The topic was created again, so the client's offsets mean other records.
+    NewTopic,
     /// The next batch cannot be decoded, and reading on would skip it. The worker adds the offset to `place`.
     Unreadable { place: String, cause: String },
     /// Reading on could skip events.
@@ -33,6 +35,11 @@ pub trait PartitionReader: Send + Sync + 'static {
 
     /// Returns the next record if it has arrived already.
     fn try_next(&self) -> Option<ReadResult>;
+
+    /// Returns whether the records that were returned so far may include some of a topic that was created again.
+    fn has_new_topic(&self) -> bool {
+        false
+    }
 
     /// Reports that this worker has committed the records before `position`.
     fn acknowledge(&self, position: i64);

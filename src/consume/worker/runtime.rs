@@ -4,7 +4,7 @@
 
 use std::{
     collections::BTreeMap,
-    sync::{Arc, Mutex, MutexGuard, PoisonError},
+    sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError},
 };
 
 use tokio_postgres::Client;
@@ -78,6 +78,8 @@ pub struct ConsumerRuntime {
     pub status: Arc<ConsumerStatus>,
     /// Stops the consumer if too many events fail or are held.
     pub guard: DeadLetterGuard,
+    /// The id of the Kafka topic that the positions were compared with at the start, if the brokers report one.
+    pub topic_id: OnceLock<String>,
     partitions: Mutex<BTreeMap<i32, OwnedPartition>>,
 }
 
@@ -107,6 +109,7 @@ impl ConsumerRuntime {
             process,
             consumer,
             handler,
+            topic_id: OnceLock::new(),
             partitions: Mutex::default(),
         }
     }

@@ -2,9 +2,9 @@
 
 use rustix::process::Signal;
 
-use super::{FUNCTION, Shop};
+use super::{FUNCTION, Shop, producer, send};
 use crate::harness::{
-    Walpost, always,
+    Walpost, always, block_on,
     proxy::{Proxy, Side},
     sql::Sql,
     until,
@@ -223,6 +223,27 @@ fn a_deleted_topic_is_reported_and_letters_of_its_partitions_still_run() {
     shop.scene.sql.run(replay);
     let mut run = shop.walpost.spawn(&["consume", "--accept-gap"]);
     shop.wait_effects(&["1"]);
+    run.stop(0);
+}
+
+#[test]
+fn a_topic_that_is_created_again_under_a_running_consumer_is_not_read_from_the_old_position() {
+    let shop = Shop::new(1);
+    shop.send("1", "a", "{}");
+    let mut run = shop.consume();
+    shop.wait_effects(&["1"]);
+    // The new topic passes the position before the consumer fetches again.
+    run.signal(Signal::STOP);
+    shop.recreate_topic();
+    let (producer, topic) = (producer(&shop.scene), shop.scene.topic("order"));
+    for event in ["2", "3"] {
+        block_on(send(&producer, &topic, event, "a", "{}"));
+    }
+    run.signal(Signal::CONT);
+    run.expect_end(4, &["the topic was recreated"], 120);
+    assert_eq!(shop.effects(), ["1"]);
+    let mut run = shop.walpost.spawn(&["consume", "--accept-gap"]);
+    shop.wait_effects(&["1", "2", "3"]);
     run.stop(0);
 }
 

@@ -138,7 +138,7 @@ impl KafkaDriver<'_> {
                             let _ = started.send(());
                         }
                     }
-                    WorkerEvent::GapStored => self.start_monitor(MonitorMode::ExplainGap),
+                    WorkerEvent::Gap => self.start_monitor(MonitorMode::ExplainGap),
                     WorkerEvent::Tick => {
                         commits.commit_if_due(member, self.runtime);
                         // A client that has lost all its brokers gets the configured and the last known addresses.
@@ -157,7 +157,7 @@ impl KafkaDriver<'_> {
                     )),
                     Err(error) => match classify_kafka_error(&error, || format!("topic {}", self.runtime.consumer.topic)) {
                         ReadError::Transient => self.reporter.report(&error),
-                        ReadError::OutOfRange => self.start_monitor(MonitorMode::ExplainGap),
+                        ReadError::OutOfRange | ReadError::NewTopic => self.start_monitor(MonitorMode::ExplainGap),
                         ReadError::Fatal(stop) => return Err(stop),
                         ReadError::Unreadable { place, cause } => return Err(stop!(Exit::Error, "cannot read {place}: {cause}")),
                     },
@@ -175,7 +175,7 @@ impl KafkaDriver<'_> {
         self.reporter.end_join();
         for &partition in partitions {
             // The reader splits off the partition's queue, which must happen before the assignment.
-            let reader = KafkaReader::new(self.member, &self.runtime.consumer, partition, errors)?;
+            let reader = KafkaReader::new(self.member, self.runtime, partition, errors)?;
             self.workers.start(partition, reader);
         }
         // The offset is a placeholder until the worker has the real one.

@@ -44,7 +44,7 @@ const AGAIN: Duration = Duration::from_secs(5);
 #[derive(PartialEq)]
 pub enum MonitorMode {
     Periodic,
-    /// Kafka has reported an offset out of range. Compare at once, and stop with the reason.
+    /// A worker has met an offset out of range, or a new topic. Compare at once, and stop with the reason.
     ExplainGap,
 }
 
@@ -105,8 +105,8 @@ impl TopicMonitor {
             }
         }
         if self.mode == MonitorMode::ExplainGap {
-            // No stored position has a gap, so the refused offset was outdated. A restart reads from the positions.
-            let why = "Kafka refused an offset that the consumer has passed";
+            // No stored position has a gap, so the worker's was outdated. A restart reads from the positions.
+            let why = "Kafka no longer has an offset that the consumer has passed";
             return Err(stop!(Exit::Error, "{why}: start again").into());
         }
         let mut missed = self.behind_group(&client, &facts.topic).await?;

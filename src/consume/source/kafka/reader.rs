@@ -29,10 +29,16 @@ use crate::{
         core::ConsumerRecord,
         event::LAST_TIME,
         store::positions::PartitionOffsets,
-        worker::reader::{PartitionReader, ReadError, ReadResult},
+        worker::{
+            reader::{PartitionReader, ReadError, ReadResult},
+            runtime::ConsumerRuntime,
+        },
     },
     core::receipt::is_receipt,
-    kafka::reader::{headers_of, offsets},
+    kafka::{
+        has_other_topic_id,
+        reader::{headers_of, offsets},
+    },
 };
 
 /// Names the record's topic. It is appended last, so it overrides a header of the same name.
@@ -42,6 +48,8 @@ pub struct KafkaReader {
     queue: StreamPartitionQueue<MemberContext>,
     member: Arc<GroupMember>,
     consumer: Arc<Consumer>,
+    /// The id of the topic in which the positions count.
+    topic_id: Option<String>,
     partition: i32,
     /// Takes transient errors to the driver, which reports them.
     errors: UnboundedSender<KafkaError>,
@@ -51,16 +59,17 @@ impl KafkaReader {
     /// Call it before the partition is assigned to the client, or records would reach the common queue.
     pub fn new(
         member: &Arc<GroupMember>,
-        consumer: &Arc<Consumer>,
+        runtime: &ConsumerRuntime,
         partition: i32,
         errors: &UnboundedSender<KafkaError>,
     ) -> KafkaResult<Self> {
-        let topic = &consumer.topic;
+        let topic = &runtime.consumer.topic;
         let queue = member.shared().split_partition_queue(topic, partition);
         Ok(KafkaReader {
             queue: queue.ok_or_else(|| KafkaError::Subscription(topic.clone()))?,
             member: member.clone(),
-            consumer: consumer.clone(),
+            consumer: runtime.consumer.clone(),
+            topic_id: runtime.topic_id.get().cloned(),
             partition,
             errors: errors.clone(),
         })
@@ -103,6 +112,12 @@ impl PartitionReader for KafkaReader {
 
     fn try_next(&self) -> Option<ReadResult> {
         self.next().now_or_never()
+    }
+
+    /// The client fetches by the topic's id, so it has the new one before it gets a record of the new topic.
+    fn has_new_topic(&self) -> bool {
+        let id = self.topic_id.as_deref();
+        id.is_some_and(|id| has_other_topic_id(self.member.client(), id))
     }
 
     /// Kafka needs no acknowledgement, because the position in the database says where to go on.

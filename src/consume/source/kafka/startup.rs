@@ -24,8 +24,8 @@ use crate::{
     kafka::{Factory, TopicClient},
 };
 
-/// The caller tries again after a transient error. `attempts` says when this process first tried, and whether a try
-/// has failed since.
+/// Returns the id of the topic that the positions fit. The caller tries again after a transient error. `attempts` says
+/// when this process first tried, and whether a try has failed since.
 pub async fn prepare_positions(
     client: &Client,
     topic_client: &TopicClient,
@@ -33,7 +33,7 @@ pub async fn prepare_positions(
     consumer: &Consumer,
     accepts_gap: bool,
     attempts: StartAttempts,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<String>> {
     // The setting is always there. The record of the first attempt counts only for the same brokers and topic.
     let brokers = kafka.settings.get("bootstrap.servers").unwrap_or_default();
     // With `from = "latest"`, store the time of the first attempt before asking Kafka. If Kafka is down,
@@ -80,7 +80,8 @@ pub async fn prepare_positions(
         }
         // Another member has written the first positions between the two reads, or an operator has deleted them.
         StartPlan::AskAgain => bail!("the positions have changed during the start"),
-    }
+    }?;
+    Ok(facts.topic.id)
 }
 
 /// Returns the error that refuses a start.

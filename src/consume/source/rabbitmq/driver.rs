@@ -143,7 +143,7 @@ async fn run_term(
                     let _ = started.send(());
                 }
                 // A queue has no periodic work here, and only a Kafka reader reports an offset gap.
-                Ok(WorkerEvent::Tick | WorkerEvent::GapStored) => {}
+                Ok(WorkerEvent::Tick | WorkerEvent::Gap) => {}
                 Err(stop) => break Err(stop),
             },
             // A subscriber that ends with `Ok` has met an unreadable message. The term goes on, and stays unready.
