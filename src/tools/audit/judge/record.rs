@@ -11,7 +11,7 @@ pub struct TopicFacts {
     pub start_offsets: Vec<i64>,
     /// `None`: the topic's settings cannot be read.
     pub is_compacted: Option<bool>,
-    /// `retention.ms` cannot have removed a record with a later timestamp. `None`: it may have removed any.
+    /// `retention.ms` cannot have removed a record with a later timestamp. `None`: the setting is unknown.
     pub retained_since_ms: Option<i64>,
     /// The partitions from which `retention.bytes` may have removed records of any age.
     pub limited_by_size: BTreeSet<i32>,

@@ -1,7 +1,7 @@
 //! Decides whether Kafka has removed an event's record, or never had it. Each way of removal leaves evidence:
 //!
 //! - Retention removes the start of a partition. It has not reached a row if an earlier row's record is left,
-//!   and it explains nothing for a row that is much younger than the topic's `retention.ms`.
+//!   and it explains nothing for a row that is much younger than the topic's `retention.ms`, or may be.
 //!   `retention.bytes` can remove a record of any age, but never empties a partition.
 //! - Compaction removes a record only for a later one of its key, and a key only after a tombstone. It
 //!   leaves gaps between the offsets.
@@ -41,12 +41,13 @@ enum LastOfKey {
 }
 
 /// Applies the rules above. `oldest` relates the partition's oldest record to the row; it is `None` without
-/// retention. `last_of_key` is `None` without compaction.
+/// retention. `last_of_key` is `None` without compaction. `is_young` is `None` if the row's time or the topic's
+/// retention is unknown.
 fn explain(
     oldest: Option<Relation>,
     last_of_key: Option<LastOfKey>,
     has_gaps: bool,
-    is_young: bool,
+    is_young: Option<bool>,
 ) -> Absence {
     use LastOfKey::{Deleted, Nothing, Record, Replay, Tied};
     let by_compaction = match last_of_key {
@@ -60,8 +61,10 @@ fn explain(
         Some(_) => Absence::Unexplained,
     };
     match oldest {
-        Some(Later) if !is_young => Absence::Expired,
-        Some(Later) if by_compaction != Absence::Compacted => Absence::TooYoungToExpire,
+        Some(Later) if is_young == Some(false) => Absence::Expired,
+        Some(Later) if by_compaction == Absence::Compacted => by_compaction,
+        Some(Later) if is_young == Some(true) => Absence::TooYoungToExpire,
+        Some(Later) => Absence::Unexplained,
         Some(Relation::Unknown) if by_compaction == Absence::NeverArrived => Absence::Unexplained,
         _ => by_compaction,
     }
@@ -128,10 +131,12 @@ impl<'a> Removals<'a> {
         let is_cut = |partition| topic.has_lost_start(partition);
         let is_cut_by_size =
             |partition| is_cut(partition) && topic.limited_by_size.contains(&partition);
-        let is_young = topic
-            .retained_since_ms
-            .is_some_and(|since| event.time_ms.get() > Some(since))
-            && self.relate_oldest(event, topic, is_cut_by_size) != Some(Later);
+        let is_young = if self.relate_oldest(event, topic, is_cut_by_size) == Some(Later) {
+            Some(false)
+        } else {
+            let times = event.time_ms.get().zip(topic.retained_since_ms);
+            times.map(|(time, retained_since)| time > retained_since)
+        };
         match explain(
             self.relate_oldest(event, topic, is_cut),
             last_of_key,
@@ -243,7 +248,7 @@ mod tests {
             (None, Some(Nothing), true, NeverArrived),
             (None, Some(LastOfKey::Unknown), true, Unexplained),
         ] {
-            let found = explain(oldest, last_of_key, has_gaps, false);
+            let found = explain(oldest, last_of_key, has_gaps, Some(false));
             assert_eq!(found, absence, "{oldest:?}, {last_of_key:?}, {has_gaps}");
         }
     }
@@ -255,7 +260,12 @@ mod tests {
             (Some(Nothing), TooYoungToExpire),
             (Some(Record(Later)), Compacted),
         ] {
-            assert_eq!(explain(Some(Later), last_of_key, true, true), absence);
+            assert_eq!(explain(Some(Later), last_of_key, true, Some(true)), absence);
         }
+    }
+
+    #[test]
+    fn a_row_of_unknown_age_has_not_expired() {
+        assert_eq!(explain(Some(Later), None, false, None), Unexplained);
     }
 }
