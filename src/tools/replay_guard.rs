@@ -10,11 +10,11 @@ use std::{
     time::{Duration, Instant},
 };
 
-use anyhow::{Context as _, ensure};
+use anyhow::{Context as _, bail, ensure};
 use tokio::task::spawn_blocking;
 use tokio_postgres::error::SqlState;
 use tokio_util::sync::CancellationToken;
-use tracing::{debug, warn};
+use tracing::debug;
 
 use super::audit::{
     Repair,
@@ -259,11 +259,40 @@ impl Repeat<'_> {
 #[derive(Default)]
 struct KnownTopics {
     scan: Option<Scan>,
+    /// The names of all topics, once they were asked for.
+    listed: Option<anyhow::Result<Vec<String>>>,
     /// `None`: the topic is not compacted.
     answers: BTreeMap<String, Option<EndangeredTopic>>,
 }
 
 impl KnownTopics {
+    fn take_scan(&mut self, config: &Config) -> anyhow::Result<Scan> {
+        let stop = CancellationToken::new();
+        let open = || Scan::open(config, "walpost-repeat", KAFKA_TIMEOUT, stop);
+        self.scan.take().map_or_else(open, Ok)
+    }
+
+    /// Returns a topic that may be compacted, of all that the mapping can choose.
+    async fn any_endangered(
+        &mut self,
+        config: &Config,
+        mapping: &Mapping,
+    ) -> anyhow::Result<Option<EndangeredTopic>> {
+        if self.listed.is_none() {
+            let mut scan = self.take_scan(config)?;
+            let (listed, scan) = spawn_blocking(move || (scan.topics(), scan)).await?;
+            (self.listed, self.scan) = (Some(listed), Some(scan));
+        }
+        let listed = match &self.listed {
+            Some(Err(error)) => bail!("Kafka does not list its topics: {error:#}"),
+            listed => listed.iter().flatten().flatten(),
+        };
+        // Kafka's own topics are compacted, and a template without a prefix can name them.
+        let topics = listed.filter(|it| !it.starts_with("__") && mapping.route.may_choose(it));
+        let topics = topics.cloned().collect();
+        Ok(self.endangered(config, topics).await?.pop())
+    }
+
     /// Returns those of the topics that may be compacted, sorted.
     async fn endangered(
         &mut self,
@@ -273,9 +302,7 @@ impl KnownTopics {
         let new = topics.iter().filter(|it| !self.answers.contains_key(*it));
         let new = Vec::from_iter(new.cloned());
         if !new.is_empty() {
-            let stop = CancellationToken::new();
-            let open = || Scan::open(config, "walpost-repeat", KAFKA_TIMEOUT, stop);
-            let mut scan = self.scan.take().map_or_else(open, Ok)?;
+            let mut scan = self.take_scan(config)?;
             let asked = new.clone();
             let (compacted, scan) =
                 spawn_blocking(move || (compacted(&mut scan, &asked), scan)).await?;
@@ -323,8 +350,6 @@ fn compacted(scan: &mut Scan, topics: &[String]) -> Vec<EndangeredTopic> {
     compacted
 }
 
-const IN_DOUBT: &str = "A compacted topic keeps an old event that is published again, and removes the later ones of its key";
-
 /// The web UI and the HTTP API show the same refusal as the command.
 const TO_FORCE: &str = "To resend it anyway, use `dead-letters resend --force` on the command line; the web UI and the HTTP API \
     cannot force a resend";
@@ -332,26 +357,28 @@ const TO_FORCE: &str = "To resend it anyway, use `dead-letters resend --force` o
 pub const RESEND_GUARD: ResendGuard =
     |it, events| Box::pin(resend_refusals(it.config, it.info, events));
 
-/// Returns for each event why it must not be resent. A check that fails is a refusal too, unless [`is_uncheckable`] holds.
+/// Returns for each event why it must not be resent. A check that fails is a refusal too.
 async fn resend_refusals(
     config: &Config,
     info: &ConnInfo,
     events: &[ResentEvent],
 ) -> Vec<Option<String>> {
-    let in_doubt = |event: &ResentEvent, error: &anyhow::Error| {
-        warn!(
-            "cannot tell whether event {} is the newest of its key: {error:#}. {IN_DOUBT}",
+    let unchecked = |event: &ResentEvent, error: &anyhow::Error| {
+        Some(format!(
+            "event {} was not resent, because its key may have a later event: {error:#}. {TO_FORCE}",
             event.id
-        );
+        ))
+    };
+    let mappings = match mappings(config).map_err(anyhow::Error::from) {
+        Ok(mappings) => mappings,
+        Err(error) => return events.iter().map(|it| unchecked(it, &error)).collect(),
     };
     let mut refusals = vec![None; events.len()];
-    let mappings = mappings(config).map_err(anyhow::Error::from);
-    let mappings = mappings.inspect_err(|error| events.iter().for_each(|it| in_doubt(it, error)));
     let mut guard = Guard {
         session: SharedSession::new(info, APPLICATION),
         topics: KnownTopics::default(),
     };
-    for (section, mapping) in config.outbox.iter().zip(&mappings.unwrap_or_default()) {
+    for (section, mapping) in config.outbox.iter().zip(&mappings) {
         let repeat = Repeat {
             config,
             info,
@@ -372,23 +399,20 @@ async fn resend_refusals(
             }
         }
         for (event, refusal) in of_table {
-            match guard.refusal(&repeat, section, &event.id).await {
-                Ok(why) => *refusal = why,
-                Err(error) if is_uncheckable(&error) => in_doubt(event, &error),
-                Err(error) => {
-                    *refusal = Some(format!(
-                        "event {} was not resent, because its key may have a later event: {error:#}. {TO_FORCE}",
-                        event.id
-                    ))
+            let checked = match guard.refusal(&repeat, section, &event.id).await {
+                Err(error) if is_table_unreadable(&error) => {
+                    guard.refusal_by_topics(&repeat, event, &error).await
                 }
-            }
+                checked => checked,
+            };
+            *refusal = checked.unwrap_or_else(|error| unchecked(event, &error));
         }
     }
     refusals
 }
 
 /// An operator needs no right on the table, and a copy can be resent after its table is gone or no longer fits the mapping.
-fn is_uncheckable(error: &anyhow::Error) -> bool {
+fn is_table_unreadable(error: &anyhow::Error) -> bool {
     // Class 42 has the missing rights, tables and columns.
     let is_permanent = |state: &SqlState| state.code().starts_with("42");
     Exit::of(error) == Exit::Usage || sqlstates(error).iter().any(is_permanent)
@@ -459,6 +483,27 @@ impl Guard {
     ) -> anyhow::Result<Option<String>> {
         let reader = self.reader(repeat).await?;
         refusal_by_table(repeat, &reader, section, event_id, &mut self.topics).await
+    }
+
+    /// Without its row, an event may be an older one of any of the table's topics, unless its key waits for it.
+    async fn refusal_by_topics(
+        &mut self,
+        repeat: &Repeat<'_>,
+        event: &ResentEvent,
+        cause: &anyhow::Error,
+    ) -> anyhow::Result<Option<String>> {
+        if event.is_open || why_unreadable(repeat.config).is_some() {
+            return Ok(None);
+        }
+        let topic = self.topics.any_endangered(repeat.config, repeat.mapping);
+        Ok(topic.await?.map(|topic| {
+            format!(
+                "event {} was not resent: its key may have a later event, which {topic} would then remove, and the table \
+                 cannot tell: {cause:#}. {TO_FORCE}{}",
+                event.id,
+                topic.doubt()
+            )
+        }))
     }
 }
 

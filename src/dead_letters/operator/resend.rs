@@ -39,6 +39,8 @@ pub struct ResentEvent {
     pub outbox: String,
     /// The dead letter by which the operator has named it.
     letter: Option<i64>,
+    /// That dead letter is open, so the later events of its key wait for it.
+    pub is_open: bool,
 }
 
 pub(super) async fn resend(
@@ -61,6 +63,7 @@ pub(super) async fn resend(
                 id,
                 outbox,
                 letter: None,
+                is_open: false,
             });
         } else {
             let tables = operator.config.outbox.iter().map(|it| it.table.to_string());
@@ -168,6 +171,7 @@ async fn find_events(
             id: event,
             outbox: found.letter.outbox,
             letter,
+            is_open: found.letter.status.is_open(),
         });
     }
     Ok(events)

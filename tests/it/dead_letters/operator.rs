@@ -492,6 +492,16 @@ fn an_operator_needs_usage_select_and_execute_and_nothing_else() {
     walpost
         .command(&["dead-letters", "resend", "--event-id", "e9"])
         .expect(0, &["replaying"]);
+    // Without a right on the table, only an event whose key waits for it is known to be the newest.
+    scene.create_topic("state", 1, &[("cleanup.policy", "compact")]);
+    let refusal = ["compacted topic", "permission denied", "--force"];
+    walpost
+        .command(&["dead-letters", "resend", "--event-id", "e8"])
+        .expect(1, &refusal);
+    let open = letter(&scene, "dead", "e7", &[]).to_string();
+    walpost
+        .command(&["dead-letters", "resend", &open])
+        .expect(0, &["replaying"]);
     assert_eq!(deeds(&scene)[0], format!("{ops} replay {id} e1"));
     let operator = Sql::new(url(&ops).parse().expect("a URL"));
     for forbidden in [
