@@ -23,7 +23,7 @@
 //!    reply describes the table exactly, except for the queue and for what operators do.
 //! 3. A dead letter is in the ledger at most once.
 //! 4. A dead letter is redelivered only after its own row has been read again or passed. Otherwise
-//!    earlier rows of its key, which a restart repeats, would arrive after it.
+//!    earlier rows of its key, which a restart repeats, would arrive after it. The same holds for its resend.
 //! 5. A key is freed only when all its open dead letters are in the ledger, ahead of its next row.
 //!
 //! # Example
@@ -78,7 +78,7 @@ use self::{
 };
 pub use self::{
     poison::{MAX_HELD_ROWS, Poison},
-    reread::{ExistingDeadLetter, TableReread},
+    reread::{ExistingDeadLetter, Replacement, TableReread},
 };
 use crate::{
     core::{
@@ -227,8 +227,14 @@ impl DeadLetters {
         let loaded = loaded.unwrap_or_default();
         warn_of_unconfigured_tables(&loaded.keys, relations);
         let generation = owner.as_ref().map_or(0, |owner| owner.generation);
+        let resent = loaded.resent.into_iter().filter_map(|resent| {
+            let shape = relations.shape_of_stored(&resent.outbox, &resent.row)?;
+            let tuple = resent.row.tuple.into();
+            Some((resent.position, Replacement { shape, tuple }))
+        });
         let rows = reread::StoredRows {
             positions: loaded.known,
+            resent: resent.collect(),
             events: loaded.with_letter,
             durable: loaded.durable,
         };
@@ -276,6 +282,11 @@ impl DeadLetters {
         tuple: Tuple<'_>,
     ) -> Option<ExistingDeadLetter> {
         self.parts.reread.existing_for(position, shape, tuple)
+    }
+
+    /// Takes the row that is sent instead of the stream's row at this position, whose event was resent.
+    pub fn take_replacement(&mut self, position: Position) -> Option<Replacement> {
+        self.parts.reread.take_replacement(position)
     }
 
     /// Notes that a row of the stream is skipped because its dead letter is stored already.

@@ -205,6 +205,7 @@ impl StreamReader {
         let columns = Tuple::from_bytes(tuple.bytes());
         if let Some(existing) = dead_letters.existing_for(position, &shape, columns) {
             return leave_to_dead_letter(
+                position,
                 existing,
                 shape,
                 || tuple.into_owned(),
@@ -241,7 +242,7 @@ impl StreamReader {
         let (shape, tuple) = messages.row_in_place(content.into_bytes(), length);
         let columns = Tuple::from_bytes(&tuple);
         if let Some(existing) = dead_letters.existing_for(position, &shape, columns) {
-            return leave_to_dead_letter(existing, shape, || tuple, ledger, dead_letters);
+            return leave_to_dead_letter(position, existing, shape, || tuple, ledger, dead_letters);
         }
         if ledger.is_already_delivered() {
             return Ok(FollowUp::Nothing);
@@ -326,9 +327,10 @@ impl StreamReader {
 }
 
 /// Handles a row that failed on an earlier stream and has a dead letter. The row is not sent, because
-/// its dead letter stands in for it.
+/// its dead letter stands in for it, or the row that a resend has published.
 #[cold]
 fn leave_to_dead_letter(
+    position: Position,
     existing: ExistingDeadLetter,
     shape: Arc<Shape>,
     copy_tuple: impl FnOnce() -> Box<[u8]>,
@@ -336,7 +338,17 @@ fn leave_to_dead_letter(
     dead_letters: &mut DeadLetters,
 ) -> Result<FollowUp, Failure> {
     match existing {
-        ExistingDeadLetter::Stays => dead_letters.skip_row(ledger),
+        ExistingDeadLetter::Stays => {
+            dead_letters.skip_row(ledger);
+            if let Some(row) = dead_letters.take_replacement(position)
+                && !ledger.is_already_delivered()
+            {
+                ledger
+                    .open_row(row.shape, row.tuple)
+                    .map_err(protocol_error)?;
+                return Ok(FollowUp::Dispatch);
+            }
+        }
         ExistingDeadLetter::MustMove { id } => {
             // The row stays open until the dead letter's new position is stored.
             let seq = ledger

@@ -14,6 +14,7 @@ mod read;
 mod receipted;
 mod regroup;
 mod remap;
+mod resent;
 mod take;
 mod write;
 
@@ -30,6 +31,7 @@ pub use self::{
     poll::{PacedCounts, opened, poll, retire},
     receipted::resolve_receipted,
     remap::Remapping,
+    resent::ResentRowLoader,
     take::take,
     write::write,
 };

@@ -21,7 +21,7 @@ use tracing::debug;
 
 use super::store::{
     self, BytesMoved, DeadLetterLoader, OutboxSource, OutboxTables, PacedCounts, Remapping,
-    StoreError, find_event,
+    ResentRowLoader, StoreError, find_event,
 };
 use crate::{
     base::{error::Failure, growing_timeout::GrowingTimeout},
@@ -86,6 +86,7 @@ impl DeadLetterWriter {
             ascii: false,
             paced_counts: PacedCounts::default(),
             loading: None,
+            resent: None,
             relations: Relations::new(Vec::new()),
         };
         let writer = DeadLetterWriter::at(requests, answers);
@@ -184,6 +185,7 @@ struct WriterTask {
     paced_counts: PacedCounts,
     /// The progress of [`StoreRequest::Load`].
     loading: Option<(Remapping, DeadLetterLoader)>,
+    resent: Option<ResentRowLoader>,
     /// Those of the last load.
     relations: Relations,
 }
@@ -213,6 +215,7 @@ impl WriterTask {
                 unreachable!("a replay's requests go to `DeadLetterWriter::answering`");
             };
             self.loading = None;
+            self.resent = None;
             if let StoreRequest::Load { relations, .. } = &mut request {
                 std::mem::swap(&mut self.relations, relations);
             }
@@ -302,6 +305,18 @@ impl WriterTask {
                 resolved.map(|()| WriterStep::Continues)
             }
             StoreRequest::Load {
+                repeats_resent: repeats_resent @ true,
+                confirmed,
+                ..
+            } => {
+                *repeats_resent = false;
+                let begun = ResentRowLoader::begin(client, owner, *confirmed).await;
+                begun.map_err(StoreError::from).map(|resent| {
+                    self.resent = Some(resent);
+                    WriterStep::Continues
+                })
+            }
+            StoreRequest::Load {
                 confirmed,
                 repeats_to,
                 ..
@@ -356,6 +371,14 @@ impl WriterTask {
         moved: &BytesMoved,
     ) -> Result<WriterStep, StoreError> {
         let client = self.client.as_mut().expect("the caller has connected");
+        let tables = OutboxTables {
+            sources: &self.sources,
+            info: &self.info,
+        };
+        if let Some(resent) = self.resent.as_mut().filter(|resent| !resent.is_done()) {
+            resent.read_next(client, tables).await?;
+            return Ok(WriterStep::Continues);
+        }
         let relations = &self.relations;
         let (mut remapping, mut loading) = match self.loading.take() {
             Some(progress) => progress,
@@ -367,21 +390,12 @@ impl WriterTask {
                 .await?;
         } else {
             remapping
-                .next_page(
-                    client,
-                    owner,
-                    OutboxTables {
-                        sources: &self.sources,
-                        info: &self.info,
-                    },
-                    relations,
-                    self.ascii,
-                    moved,
-                )
+                .next_page(client, owner, tables, relations, self.ascii, moved)
                 .await?;
         }
         if loading.is_done() {
-            let loaded = loading.finish_for_stream(client, owner).await?;
+            let mut loaded = loading.finish_for_stream(client, owner).await?;
+            loaded.resent = self.resent.take().map_or_default(ResentRowLoader::finish);
             return Ok(WriterStep::Reply(StoreReply::Loaded(Box::new(loaded))));
         }
         self.loading = Some((remapping, loading));

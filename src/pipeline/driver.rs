@@ -371,6 +371,8 @@ impl<Io: SinkIo> Driver<Io> {
         let mut relations = Box::new(Relations::new(mappings(&self.config)?));
         relations.restart(tables, types);
         let request = StoreRequest::Load {
+            // With receipts the stream repeats no event, and a backfill reads the corrected rows anyway.
+            repeats_resent: receipted.is_none() && confirmed > Lsn::ZERO,
             receipted,
             relations,
             confirmed,

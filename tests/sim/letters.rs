@@ -97,6 +97,7 @@ impl Letters {
             topic: letter.topic.clone(),
             key: letter.key.clone(),
             place: Some(letter.place),
+            original_place: None,
         }
     }
 

@@ -1,6 +1,6 @@
 -- Names the held dead letters that are the first open ones of their keys, and so can be released.
 -- $1 slot, $2 the only table that counts or NULL, $3 the tables whose keys do not hold those of other tables
-SELECT d.id, d.outbox, d.topic, d.key, d.life, d.position_lsn::text, d.position_ordinal
+SELECT d.id, d.outbox, d.topic, d.key, false AS is_resend, d.life, d.position_lsn::text, d.position_ordinal
 FROM (
   SELECT DISTINCT topic, key, CASE WHEN outbox = ANY ($3) THEN outbox END AS alone
   FROM walpost.dead_letter

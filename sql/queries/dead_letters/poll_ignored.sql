@@ -1,6 +1,6 @@
 -- Names those of these dead letters that are ignored, and the originals that resends among them have closed.
 -- $1 slot, $2 ids
-SELECT id, outbox, topic, key, life, position_lsn::text, position_ordinal
+SELECT id, outbox, topic, key, false AS is_resend, life, position_lsn::text, position_ordinal
 FROM walpost.dead_letter
 WHERE slot = $1 AND status = 'ignored' AND key IS NOT NULL AND position_lsn IS NOT NULL
   AND id = ANY ($2 || ARRAY(

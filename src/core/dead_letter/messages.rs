@@ -32,6 +32,8 @@ pub enum StoreRequest {
     /// again, by `relations`. Before all that it resolves those that are `receipted`, which fails unless
     /// the epoch is ours.
     Load {
+        /// Whether the reply needs [`LoadedDeadLetters::resent`].
+        repeats_resent: bool,
         receipted: Option<Vec<Run>>,
         relations: Box<Relations>,
         confirmed: Lsn,
@@ -292,12 +294,23 @@ pub struct HeldKey {
     pub holds: bool,
 }
 
+/// The table's row of an event that a resend has published in the place of its dead letter.
+#[derive(Debug)]
+pub struct ResentRow {
+    /// Where the stream has the uncorrected row.
+    pub position: Position,
+    pub outbox: String,
+    pub row: KeptRow,
+}
+
 /// What a publisher needs from the table before it reads rows.
 #[derive(Debug, Default)]
 pub struct LoadedDeadLetters {
     pub keys: Vec<HeldKey>,
     /// Positions of the open and ignored dead letters that the stream can repeat.
     pub known: HashSet<Position>,
+    /// Those of them whose events a resend has published.
+    pub resent: Vec<ResentRow>,
     /// Topics with open letters of class `setup`, and how many.
     pub closed_topics: Vec<(String, u64)>,
     /// Counts only open dead letters.
@@ -329,6 +342,8 @@ pub struct DueDeadLetter {
     pub topic: String,
     pub key: Option<Vec<u8>>,
     pub place: Option<LogPosition>,
+    /// For a resend, the place of its event's dead letter, unless that is resolved.
+    pub original_place: Option<LogPosition>,
 }
 
 /// Parameters of a poll of `walpost.dead_letter`.

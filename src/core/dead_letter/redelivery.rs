@@ -380,7 +380,7 @@ impl Redelivery {
                 continue;
             }
             let is_read = |place| reread.is_read(cx.ledger, &wanted.outbox, place);
-            if !wanted.place.is_none_or(is_read) {
+            if !wanted.place.or(wanted.original_place).is_none_or(is_read) {
                 self.needs_poll = true;
                 continue;
             }

@@ -1,6 +1,9 @@
 //! Recognises rows that are read a second time and already have a dead letter. Such a row is not
 //! sent. Its dead letter is redelivered instead, in the order of its key.
 //!
+//! If a resend has closed the dead letter, the stream sends the table's row in the place of the one in the WAL.
+//! Otherwise an earlier event that it repeats would remain the last record of the key.
+//!
 //! After a restart the slot repeats rows at their old positions, so the position identifies a row.
 //! After `recover` or `init --include-existing`, rows have new positions, and only the event's id and
 //! columns identify them. Each reading of a table, and the stream after it, is then a new *generation*
@@ -22,7 +25,10 @@
 mod identity;
 mod rank;
 
-use std::collections::HashSet;
+use std::{
+    collections::{HashMap, HashSet},
+    sync::Arc,
+};
 
 use self::rank::Ranks;
 pub use self::{
@@ -66,11 +72,20 @@ pub enum ExistingDeadLetter {
     MustMove { id: i64 },
 }
 
+/// A row of the table that is sent instead of a row of the stream.
+#[derive(Debug)]
+pub struct Replacement {
+    pub shape: Arc<Shape>,
+    pub tuple: Box<[u8]>,
+}
+
 /// The rows that have a dead letter at the start of a stream.
 #[derive(Debug, Default)]
 pub(super) struct StoredRows {
     /// The positions of this generation's open and ignored dead letters.
     pub positions: HashSet<Position>,
+    /// The rows that replace those at some of these positions.
+    pub resent: HashMap<Position, Replacement>,
     /// The events that have such a dead letter in any generation. In phase `Stream` it holds only the
     /// events that were ignored in another slot.
     pub events: EventsWithDeadLetter,
@@ -145,6 +160,11 @@ impl Reread {
         let may_precede = cause.place.generation != self.generation && self.is_repeating();
         let rank = may_precede.then(|| rank_of(row)).flatten();
         cause.precedes(self.position_of(row), rank.as_ref())
+    }
+
+    /// Takes the row that replaces the stream's row at this position, if there is one.
+    pub fn take_replacement(&mut self, position: Position) -> Option<Replacement> {
+        self.stored.resent.remove(&position)
     }
 
     /// Returns the dead letter that a row of the stream has from an earlier reading, if it has one.

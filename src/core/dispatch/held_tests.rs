@@ -594,6 +594,7 @@ impl Run {
             topic: TOPIC.into(),
             key: Some(key.as_bytes().to_vec()),
             place: Some(place_of(row)),
+            original_place: None,
         };
         let mut polled = Polled {
             counts: self.world.borrow().counts(),

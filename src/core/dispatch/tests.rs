@@ -818,6 +818,7 @@ fn letters_that_wait_for_a_broker_leave_room_for_those_of_other_topics() {
                         topic: topic(id).into(),
                         key: None,
                         place: None,
+                        original_place: None,
                     });
                     StoreReply::Polled(messages::Polled {
                         replaying: wanted.collect(),

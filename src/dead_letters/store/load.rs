@@ -132,6 +132,7 @@ impl DeadLetterLoader {
         LoadedDeadLetters {
             keys: self.keys.into_values().collect(),
             known: self.known,
+            resent: Vec::new(),
             closed_topics: self.closed_topics.into_iter().collect(),
             counts: self.counts,
             durable: self.durable,

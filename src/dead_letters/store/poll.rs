@@ -195,12 +195,14 @@ async fn name(
 ) -> Result<Vec<DueDeadLetter>, Error> {
     let mut named = Vec::new();
     for row in client.query_typed(text, values).await? {
+        let (place, is_resend) = (position_of(&row)?, row.try_get::<_, bool>("is_resend")?);
         named.push(DueDeadLetter {
             id: row.try_get("id")?,
             outbox: row.try_get("outbox")?,
             topic: row.try_get("topic")?,
             key: row.try_get("key")?,
-            place: position_of(&row)?,
+            place: place.filter(|_| !is_resend),
+            original_place: place.filter(|_| is_resend),
         });
     }
     Ok(named)

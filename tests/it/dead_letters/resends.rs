@@ -64,6 +64,58 @@ fn the_resends_of_a_key_go_in_order_and_a_failure_holds_the_rest_on_every_versio
     run.stop(0);
 }
 
+/// Commits a row for a missing topic, which keeps the slot behind all later rows until that topic is created.
+fn hold_the_slot(scene: &Scene) {
+    scene.insert_row(&[("aggregate_type", "'late'")]);
+}
+
+#[test]
+fn a_repeat_has_the_corrected_row_in_the_place_of_a_resent_one() {
+    let scene = Scene::new();
+    let walpost = small_topic(&scene);
+    let mut run = scene.started(&walpost);
+    hold_the_slot(&scene);
+    scene.insert("K", 1);
+    large(&scene, "K");
+    wait_statuses(&scene, &["pending"]);
+    scene.sql.run("UPDATE outbox SET payload = payload - 'pad'");
+    let resend = ["dead-letters", "resend", "1", "--from-table"];
+    walpost.command(&resend).expect(0, &[": published"]);
+    run.kill();
+
+    scene.create_topic("late", 1, &[]);
+    let mut run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    assert_eq!(seqs(&scene, "K"), [1, 2, 1, 2]);
+    wait_statuses(&scene, &["ignored", "resolved"]);
+    run.stop(0);
+}
+
+#[test]
+fn a_resend_waits_until_the_stream_has_repeated_the_earlier_events() {
+    let scene = Scene::new();
+    let walpost = small_topic(&scene);
+    let mut run = scene.started(&walpost);
+    hold_the_slot(&scene);
+    // The stream needs much longer for these rows than the publisher for its first poll.
+    scene.sql.run(&scene.rows("other", 30_000, 5));
+    scene.insert("K", 1);
+    let bad = large(&scene, "K");
+    wait_statuses(&scene, &["pending"]);
+    run.kill();
+    scene.sql.run(&format!(
+        "UPDATE outbox SET payload = payload - 'pad' WHERE event_id = '{bad}'; SET walpost.from_table = on"
+    ));
+    act(&scene, &format!("resend('{bad}')"));
+
+    scene.create_topic("late", 1, &[]);
+    let mut run = scene.started(&walpost);
+    wait_statuses(&scene, &["ignored", "resolved"]);
+    scene.wait_confirmed(60);
+    assert_eq!(seqs(&scene, "K"), [1, 1, 2]);
+    run.stop(0);
+}
+
 #[test]
 fn a_correction_stays_for_as_long_as_an_older_copy_on_every_version() {
     let scene = Scene::new();

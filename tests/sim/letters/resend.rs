@@ -20,6 +20,7 @@ impl Resend {
             topic: String::new(),
             key: None,
             place: None,
+            original_place: None,
         })
     }
 
