@@ -33,7 +33,10 @@ use crate::{
     base::error::Exit,
     config::{Config, Outbox, mappings},
     core::{
-        record::{mapping::Mapping, row::OutboxRow},
+        record::{
+            mapping::{Mapping, OnPoison},
+            row::OutboxRow,
+        },
         wal::pgoutput::Tuple,
     },
     dead_letters::operator::{ResendGuard, ResentEvent},
@@ -492,7 +495,8 @@ impl Guard {
         event: &ResentEvent,
         cause: &anyhow::Error,
     ) -> anyhow::Result<Option<String>> {
-        if event.is_open || why_unreadable(repeat.config).is_some() {
+        let holds_key = event.is_open_original && repeat.mapping.on_poison == OnPoison::HoldKey;
+        if holds_key || why_unreadable(repeat.config).is_some() {
             return Ok(None);
         }
         let topic = self.topics.any_endangered(repeat.config, repeat.mapping);

@@ -39,8 +39,8 @@ pub struct ResentEvent {
     pub outbox: String,
     /// The dead letter by which the operator has named it.
     letter: Option<i64>,
-    /// That dead letter is open, so the later events of its key wait for it.
-    pub is_open: bool,
+    /// That dead letter is open, and is no resend. With `hold-key`, the later events of its key wait for it.
+    pub is_open_original: bool,
 }
 
 pub(super) async fn resend(
@@ -63,7 +63,7 @@ pub(super) async fn resend(
                 id,
                 outbox,
                 letter: None,
-                is_open: false,
+                is_open_original: false,
             });
         } else {
             let tables = operator.config.outbox.iter().map(|it| it.table.to_string());
@@ -171,7 +171,7 @@ async fn find_events(
             id: event,
             outbox: found.letter.outbox,
             letter,
-            is_open: found.letter.status.is_open(),
+            is_open_original: found.letter.status.is_open() && found.letter.position_lsn.is_some(),
         });
     }
     Ok(events)

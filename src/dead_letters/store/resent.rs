@@ -3,7 +3,7 @@
 
 use std::time::{Duration, Instant};
 
-use tokio_postgres::{Client, Error, Row, types::Type};
+use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 use tracing::warn;
 
 use super::{
@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// No further row is read after this time, because the stream waits, or beyond these bytes.
-const MAX_TIME: Duration = Duration::from_secs(30);
+const MAX_TIME: Duration = Duration::from_secs(10);
 const MAX_BYTES: usize = 64 << 20;
 
 pub struct ResentRowLoader {
@@ -65,6 +65,10 @@ impl ResentRowLoader {
             Ok(Some(resent)) => {
                 self.bytes += resent.row.tuple.len();
                 self.rows.push(resent);
+            }
+            // A lock on one table must not keep the stream from starting, so it is waited for only until `MAX_TIME`.
+            Err(error) if error.code() == Some(&SqlState::LOCK_NOT_AVAILABLE) => {
+                self.events.push(event);
             }
             Err(error) if !is_of_table(&error) => return Err(error),
             Ok(None) | Err(_) => self.unread += 1,

@@ -499,9 +499,11 @@ fn an_operator_needs_usage_select_and_execute_and_nothing_else() {
         .command(&["dead-letters", "resend", "--event-id", "e8"])
         .expect(1, &refusal);
     let open = letter(&scene, "dead", "e7", &[]).to_string();
-    walpost
-        .command(&["dead-letters", "resend", &open])
-        .expect(0, &["replaying"]);
+    let resend = ["dead-letters", "resend", &open];
+    walpost.set("outbox.on_poison", "skip");
+    walpost.command(&resend).expect(1, &refusal);
+    walpost.set("outbox.on_poison", "hold-key");
+    walpost.command(&resend).expect(0, &["replaying"]);
     assert_eq!(deeds(&scene)[0], format!("{ops} replay {id} e1"));
     let operator = Sql::new(url(&ops).parse().expect("a URL"));
     for forbidden in [

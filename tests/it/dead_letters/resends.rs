@@ -3,7 +3,7 @@
 use walpost::cli::docs::Page;
 
 use super::{LIMIT, act, heal, large, letters, seqs, small_topic, wait_statuses};
-use crate::harness::{Scene, until};
+use crate::harness::{Scene, Walpost, until};
 
 #[test]
 fn the_resends_of_a_key_go_in_order_and_a_failure_holds_the_rest_on_every_version() {
@@ -69,25 +69,43 @@ fn hold_the_slot(scene: &Scene) {
     scene.insert_row(&[("aggregate_type", "'late'")]);
 }
 
-#[test]
-fn a_repeat_has_the_corrected_row_in_the_place_of_a_resent_one() {
-    let scene = Scene::new();
-    let walpost = small_topic(&scene);
+/// Publishes two events of key K, the second by a resend, and kills the publisher before the slot passes them.
+fn killed_after_a_resend(scene: &Scene) -> Walpost {
+    let walpost = small_topic(scene);
     let mut run = scene.started(&walpost);
-    hold_the_slot(&scene);
+    hold_the_slot(scene);
     scene.insert("K", 1);
-    large(&scene, "K");
-    wait_statuses(&scene, &["pending"]);
+    large(scene, "K");
+    wait_statuses(scene, &["pending"]);
     scene.sql.run("UPDATE outbox SET payload = payload - 'pad'");
     let resend = ["dead-letters", "resend", "1", "--from-table"];
     walpost.command(&resend).expect(0, &[": published"]);
     run.kill();
-
     scene.create_topic("late", 1, &[]);
+    walpost
+}
+
+#[test]
+fn a_repeat_has_the_corrected_row_in_the_place_of_a_resent_one() {
+    let scene = Scene::new();
+    let walpost = killed_after_a_resend(&scene);
     let mut run = scene.started(&walpost);
     scene.wait_confirmed(60);
     assert_eq!(seqs(&scene, "K"), [1, 2, 1, 2]);
     wait_statuses(&scene, &["ignored", "resolved"]);
+    run.stop(0);
+}
+
+#[test]
+fn a_lock_on_the_corrected_row_does_not_keep_the_stream_from_starting() {
+    let scene = Scene::new();
+    let walpost = killed_after_a_resend(&scene);
+    scene.insert("other", 1);
+    scene.sql.run("BEGIN; LOCK outbox");
+    let mut run = walpost.start();
+    run.wait_says("their rows were not read", 60);
+    scene.wait_records(4);
+    scene.sql.run("ROLLBACK");
     run.stop(0);
 }
 
