@@ -219,9 +219,13 @@ fn a_record_without_a_row_is_placed_by_its_neighbours() {
 fn a_replay_does_not_show_how_far_retention_has_come() {
     let cut = || TopicFacts {
         start_offsets: vec![1],
+        retained_since_ms: Some(1),
         ..topic(1)
     };
-    let rows = [row(1), row(2), row(3)];
+    let rows = [1, 2, 3].map(|id| Event {
+        time_ms: PackedOption::new(Some(0)),
+        ..row(id)
+    });
     let Judged { counts, faults } = audit(cut(), &rows, &[replay(1), record(3, 0)]);
     assert_eq!((counts.expired, faults.len()), (1, 0));
     assert_eq!(
