@@ -21,8 +21,11 @@ TOLERANCES = {
     "connections": (0, 1),
     "retained_wal_bytes": (0, 16 * MIB),
     "schema_bytes": (0.15, MIB / 4),
-    "outbox_rows": (0.25, 0),
 }
+# Clean-up may take `keep` (30 s), two minutes and `every` (20 s) for a row. Within that, the table's size depends on the phase of
+# two timers, which each restart draws again. So the oldest row is judged by this limit, which a single forgotten row exceeds.
+LIMITS = {"run.oldest_row_seconds": 170}
+OLDEST_ROW = "SELECT coalesce(extract(epoch FROM now() - min(occurred_at)), 0) FROM outbox"
 CONNECTIONS = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND starts_with(application_name, 'walpost')"
 SCHEMA = "SELECT sum(pg_total_relation_size(oid)) FROM pg_class WHERE relnamespace = 'walpost'::regnamespace AND relkind = 'r'"
 WAL = "SELECT pg_current_wal_lsn() - restart_lsn FROM pg_replication_slots WHERE database = current_database()"
@@ -48,7 +51,7 @@ def take_sample(deployment: Deployment) -> Sample:
         ("run.connections", source, CONNECTIONS),
         ("run.schema_bytes", source, SCHEMA),
         ("run.retained_wal_bytes", source, WAL),
-        ("run.outbox_rows", source, "SELECT count(*) FROM outbox"),
+        ("run.oldest_row_seconds", source, OLDEST_ROW),
         ("consume.connections", target, CONNECTIONS),
         ("consume.schema_bytes", target, SCHEMA),
     ]:
@@ -64,8 +67,11 @@ def are_level(samples: list[Sample], seconds: int, is_judged: bool) -> bool:
     for name in sorted(samples[0].keys() - {"second"}):
         third, last = (median([sample[name] for sample in samples if name in sample and sample["second"] * 4 // seconds == quarter] or [0])
                        for quarter in (2, 3))
-        share, amount = TOLERANCES[name.split(".")[1]]
-        most = third * (1 + share) + amount
+        if name in LIMITS:
+            most: float = LIMITS[name]
+        else:
+            share, amount = TOLERANCES[name.split(".")[1]]
+            most = third * (1 + share) + amount
         # No level is zero, unless it was not measured.
         is_level = third > 0 and 0 < last <= most
         passed &= is_level
