@@ -42,7 +42,7 @@ pub struct ReadAhead<'a, R> {
     /// The records that the applier does not have yet.
     arrived: VecDeque<ConsumerRecord>,
     arrived_bytes: usize,
-    /// So many of the last records have not been through [`ReadAhead::verify_topic`].
+    /// The number of records at the end of `arrived` that [`ReadAhead::verify_topic`] has not seen.
     unverified: usize,
     /// A record or an error has come since the last [`ReadAhead::fill`].
     has_news: bool,
