@@ -4,6 +4,8 @@
 //! Where the platform allows it, jemalloc also replaces `malloc` for librdkafka. Each record causes a
 //! dozen allocations there that another thread frees, which takes glibc's allocator twice the time.
 
+#![cfg_attr(feature = "jemalloc", expect(unsafe_code))]
+
 #[cfg(feature = "jemalloc")]
 #[global_allocator]
 static ALLOCATOR: tikv_jemallocator::Jemalloc = tikv_jemallocator::Jemalloc;

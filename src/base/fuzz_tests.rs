@@ -12,6 +12,7 @@ pub fn fuzz_text(seeds: &[impl AsRef<[u8]>], check: impl Fn(&str) + 'static) {
 }
 
 #[cfg(fuzzing)]
+#[expect(unsafe_code)]
 mod libfuzzer {
     use std::{
         cell::OnceCell,

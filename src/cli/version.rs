@@ -1,6 +1,8 @@
 //! What `--version` prints after its first line: the schema's version, the features, and the C libraries as they name themselves.
 //! `scripts/release` reads these lines for the SBOM.
 
+#![expect(unsafe_code)]
+
 use std::ffi::{CStr, c_char};
 
 use crate::postgres::schema_version::VERSION;

@@ -77,6 +77,7 @@ pub fn main(allocator: Option<(&'static str, String)>) -> ExitCode {
 /// An OpenSSL of our own does not know where this distribution keeps its certificate authorities. The variables tell all
 /// that use it: the clients of PostgreSQL, Kafka and HTTP.
 #[cfg(feature = "static")]
+#[expect(unsafe_code)]
 fn find_authorities() {
     let variables = [openssl_probe::ENV_CERT_FILE, openssl_probe::ENV_CERT_DIR];
     if variables

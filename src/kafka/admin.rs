@@ -4,6 +4,8 @@
 //! then waits for this broker even if it cannot connect, and reconnects without any backoff. So a request about topics goes to
 //! the broker that has just answered [`from_advertised`](super::from_advertised), and never tests whether a broker is there.
 
+#![expect(unsafe_code)]
+
 use std::{marker::PhantomData, ptr::null_mut, time::Duration};
 
 use rdkafka::{

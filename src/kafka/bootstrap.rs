@@ -5,13 +5,16 @@
 //! - The client is new, and the configured addresses are down, while other brokers work.
 //! - All its connections have broken while the configured addresses are down. librdkafka then drops the brokers that it has learned.
 
+#![expect(unsafe_code)]
+
 use std::{
     ffi::{CString, c_char, c_int},
     sync::{Arc, Mutex, PoisonError},
     time::{Duration, Instant},
 };
 
-use rdkafka::{ClientContext, bindings::rd_kafka_t, client::Client, metadata::Metadata};
+use rdkafka::{ClientContext, client::Client, metadata::Metadata};
+use rdkafka_sys::rd_kafka_t;
 
 use super::{cluster::Broker, factory::Factory, metadata::known_brokers};
 

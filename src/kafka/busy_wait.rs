@@ -11,6 +11,8 @@
 //!
 //! Delete this module when its test `librdkafka_still_busy_waits` fails after an upgrade.
 
+#![expect(unsafe_code)]
+
 use std::{
     cell::Cell,
     ffi::{c_int, c_ulong, c_void},

@@ -1,5 +1,7 @@
 //! Kafka's DescribeConfigs, for topics and brokers. Calls block.
 
+#![expect(unsafe_code)]
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::{CStr, CString, c_char},

@@ -1,5 +1,7 @@
 //! Creates every Kafka client, so that each has a token if the login needs one.
 
+#![expect(unsafe_code)]
+
 use std::{fmt, ops::Deref, sync::Arc};
 
 use rdkafka::{

@@ -1,5 +1,7 @@
 //! Asks about any group, without joining it: whether the login may join it, and which offsets it has committed. Calls block.
 
+#![expect(unsafe_code)]
+
 use std::{
     collections::BTreeMap,
     ffi::CString,

@@ -1,13 +1,12 @@
 //! The topic ids by which a client fetches. If a topic is created again, librdkafka adopts the new id and keeps its
 //! offsets, and no public call or error shows that. So this module calls the library's internal functions.
 
+#![expect(unsafe_code)]
+
 use std::ffi::{CStr, c_int, c_void};
 
-use rdkafka::{
-    ClientContext,
-    bindings::{rd_kafka_Uuid_base64str, rd_kafka_Uuid_destroy, rd_kafka_Uuid_t, rd_kafka_t},
-    client::Client,
-};
+use rdkafka::{ClientContext, client::Client};
+use rdkafka_sys::{rd_kafka_Uuid_base64str, rd_kafka_Uuid_destroy, rd_kafka_Uuid_t, rd_kafka_t};
 
 type Destroy = unsafe extern "C" fn(*mut rd_kafka_Uuid_t);
 

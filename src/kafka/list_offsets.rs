@@ -1,5 +1,7 @@
 //! Kafka's ListOffsets for any client. The call blocks.
 
+#![expect(unsafe_code)]
+
 use std::{ffi::CStr, time::Duration};
 
 use rdkafka::{

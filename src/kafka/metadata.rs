@@ -3,6 +3,8 @@
 //! Only an answer from an address that the cluster advertises counts. Records go there, and a configured address may work
 //! while no advertised one does.
 
+#![expect(unsafe_code)]
+
 use std::{
     collections::BTreeSet,
     slice, thread,

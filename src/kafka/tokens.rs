@@ -4,6 +4,8 @@
 //! polled, and a slow source would hold up a producer's delivery reports. So one thread fetches
 //! the token and sets it in each client.
 
+#![expect(unsafe_code)]
+
 use std::{
     ffi::{CStr, CString, c_char},
     io,

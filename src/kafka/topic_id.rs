@@ -1,5 +1,7 @@
 //! Kafka's DescribeTopics: the ids and partitions of topics, and the login's rights on them. It creates no topic. All calls block.
 
+#![expect(unsafe_code)]
+
 use std::{
     collections::{BTreeMap, BTreeSet},
     ffi::{CStr, CString},

@@ -16,6 +16,8 @@
 //! Another host does that work itself. There the buffer stays large: a small one allows 16 KiB for
 //! each round trip, which at one millisecond is a third of what the walsender can send.
 
+#![expect(unsafe_code)]
+
 use std::{
     io,
     net::{Shutdown, SocketAddr},

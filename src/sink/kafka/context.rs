@@ -4,6 +4,8 @@
 //! `Context::delivery` receives the outcome of each record. The other callbacks receive errors, log
 //! lines and statistics.
 
+#![expect(unsafe_code)]
+
 use std::{sync::Arc, time::Duration};
 
 use rdkafka::{

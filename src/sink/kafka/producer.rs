@@ -5,6 +5,8 @@
 //! This file calls the C functions directly. The `send` of the crate `rdkafka` allocates the topic's
 //! name and each header's name for every record, and looks the topic up by name each time.
 
+#![expect(unsafe_code)]
+
 use std::{
     collections::HashMap,
     ffi::{CString, c_void},

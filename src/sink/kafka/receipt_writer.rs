@@ -5,6 +5,8 @@
 //! between commits, and an empty receipt is queued together with the first event. That adds the partition early, and still
 //! writes nothing to it before all events are acknowledged. No promise depends on the pause: an empty receipt names nothing.
 
+#![expect(unsafe_code)]
+
 use std::{
     sync::{Mutex, MutexGuard, PoisonError},
     time::Instant,

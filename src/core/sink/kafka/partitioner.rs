@@ -107,6 +107,7 @@ fn fnv1a(key: &[u8]) -> u32 {
 }
 
 #[cfg(test)]
+#[expect(unsafe_code)]
 mod tests {
     use std::{ffi::c_void, ptr};
 
