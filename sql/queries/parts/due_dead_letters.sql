@@ -7,15 +7,15 @@ WHERE d.consumer = $1 AND d.partition = $2 AND d.id NOT IN (SELECT pg_catalog.un
   -- A held dead letter becomes replaying when the one before it is closed.
   AND (d.status = 'replaying' OR d.next_retry_at <= pg_catalog.clock_timestamp())
   -- It is the first open one of its aggregate; those that wait for a version come after all others.
-  -- OFFSET 0 rules out a join, which would read all open dead letters.
-  AND NOT EXISTS (SELECT FROM walpost.consumer_dead_letter o
-    WHERE o.consumer = d.consumer AND pg_catalog.sha256(o.key) = pg_catalog.sha256(d.key) AND o.key = d.key
+  -- EXISTS could become a join, or take another index. Either would read all dead letters, but only the index of the key
+  -- has the order of these subqueries. inbox/facts.sql explains the array.
+  AND coalesce((SELECT o.id FROM walpost.consumer_dead_letter o
+    WHERE o.consumer = ANY ((SELECT ARRAY[$1])::text[]) AND pg_catalog.sha256(o.key) = pg_catalog.sha256(d.key) AND o.key = d.key
       AND o.status IN ('pending', 'replaying', 'held', 'dead') /* open */
-      AND o.error_code IS DISTINCT FROM 'version_gap'
-      AND o.id < CASE WHEN d.error_code = 'version_gap' THEN 9223372036854775807 ELSE d.id END
-      AND coalesce(o.scope = d.scope, true) OFFSET 0)
+      AND o.error_code IS DISTINCT FROM 'version_gap' AND coalesce(o.scope = d.scope, true)
+    ORDER BY o.consumer, o.id LIMIT 1), d.id) = d.id
   -- Among those that wait for a version, the lowest comes first.
-  AND (d.error_code IS DISTINCT FROM 'version_gap' OR NOT EXISTS (SELECT FROM walpost.consumer_dead_letter o
+  AND (d.error_code IS DISTINCT FROM 'version_gap' OR (SELECT o.id FROM walpost.consumer_dead_letter o
     WHERE o.consumer = d.consumer AND pg_catalog.sha256(o.key) = pg_catalog.sha256(d.key) AND o.key = d.key
       AND o.status IN ('pending', 'replaying', 'held', 'dead') /* open */ AND o.error_code = 'version_gap'
-      AND (o.version, o.id) < (d.version, d.id) AND coalesce(o.scope = d.scope, true) OFFSET 0))
+      AND (o.version, o.id) < (d.version, d.id) AND coalesce(o.scope = d.scope, true) ORDER BY o.version, o.id LIMIT 1) IS NULL)

@@ -166,8 +166,13 @@ impl PipelinedClient {
         Ok(self.state().fence_rows.as_mut().and_then(Vec::pop))
     }
 
-    /// Defers a statement that discards the plans, if they are old and have served `least_uses` statements.
-    pub fn expire_plans(&self, least_uses: u32) -> Result<(), StoreError> {
+    /// Notes that the tables grow by this many events, so that their plans expire in time.
+    pub fn count_events(&self, events: usize) {
+        self.session.count_events(events);
+    }
+
+    /// Defers a statement that discards the plans, if they are old and have served `least_uses` statements and events.
+    pub fn expire_plans(&self, least_uses: usize) -> Result<(), StoreError> {
         if !self.session.take_expiry(least_uses) {
             return Ok(());
         }

@@ -194,6 +194,7 @@ impl<'a> InboxBatch<'a> {
             scopes
         );
         let rows = self.client.query(claim).await?;
+        self.client.count_events(rows.len());
         rows.iter().map(|row| Ok(row.try_get("offset")?)).collect()
     }
 

@@ -29,8 +29,8 @@ use crate::{
 /// after this time.
 const KEEP_PLANS: Duration = Duration::from_secs(2);
 
-/// Plans normally serve this many statements. Otherwise each event of a quiet topic would pay for new ones.
-pub const LEAST_USES: u32 = 100;
+/// Plans normally serve this many statements and events. Otherwise each event of a quiet topic would pay for new ones.
+pub const LEAST_USES: usize = 100;
 
 /// If no result has come this long after `statement_timeout`, the connection counts as lost.
 pub const NETWORK_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,7 +48,7 @@ pub struct PreparedSession {
 struct Plans {
     by_text: HashMap<String, tokio_postgres::Statement>,
     made_at: Instant,
-    uses: u32,
+    uses: usize,
 }
 
 impl PreparedSession {
@@ -102,8 +102,13 @@ impl PreparedSession {
         self.plans.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Counts each event as a use of the plans, because a few large batches can outgrow them.
+    pub fn count_events(&self, events: usize) {
+        self.plans().uses += events;
+    }
+
     /// Returns whether the plans are old, in which case the caller must discard them.
-    pub fn take_expiry(&self, least_uses: u32) -> bool {
+    pub fn take_expiry(&self, least_uses: usize) -> bool {
         let mut plans = self.plans();
         let are_old = plans.uses >= least_uses && plans.made_at.elapsed() >= KEEP_PLANS;
         if are_old {

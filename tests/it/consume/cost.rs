@@ -1,6 +1,8 @@
 //! The statements and blocks that a consumer takes from its database, as `pg_stat_statements` counts them.
 
-use std::time::Instant;
+use std::{fs, time::Instant};
+
+use regex::Regex;
 
 use super::{FUNCTION, Shop, http::Receiver};
 use crate::harness::{Scene, kafka::Kafka, postgres::Cluster, sql::Sql, until, uuid};
@@ -164,4 +166,57 @@ fn a_replay_over_http_does_not_search_for_each_event() {
     let most = 3 * (began.elapsed().as_secs() + 2);
     assert!(searches.unsigned_abs() <= most, "{searches} searches");
     run.stop(0);
+}
+
+/// A prepared statement keeps its plan while the table grows, so that plan must search by the key at any size.
+#[test]
+fn plans_without_statistics_search_by_the_key_on_every_version() {
+    let scene = Scene::new();
+    scene.ready(1);
+    let sql = &scene.sql;
+    let file = |name: &str| {
+        let root = env!("CARGO_MANIFEST_DIR");
+        fs::read_to_string(format!("{root}/sql/queries/{name}.sql")).unwrap()
+    };
+    // The statement, the types of its parameters, and the indexes that it may use.
+    #[rustfmt::skip]
+    let statements = [
+        ("versions/read", "text, bytea[], bytea[], text[]", "consumer_version_pkey"),
+        ("inbox/unclaim", "text, text[]", "inbox_pkey"),
+        ("versions/wake_gap_letters", "text, bytea[], text[], int8[]", "consumer_dead_letter_(gap|pkey)"),
+        ("dead_letters/has_due", "text, int4, int8[]", "consumer_dead_letter_(due|gap|holding)"),
+    ];
+    for table in ["consumer_version", "inbox", "consumer_dead_letter"] {
+        sql.run(&format!(
+            "ALTER TABLE walpost.{table} SET (autovacuum_enabled = off)"
+        ));
+    }
+    sql.run("SET plan_cache_mode = force_generic_plan; SET enable_seqscan = off; SET jit = off");
+    let scan =
+        Regex::new(r"(?:Scan (?:Backward )?using|Bitmap Index Scan on|Seq Scan on) (\w+)").unwrap();
+    for numbers in ["1, 20", "21, 100", "101, 500", "501, 2000"] {
+        sql.run(&format!(
+            "WITH e AS (SELECT n, md5(n::text) AS id FROM generate_series({numbers}) n),
+               v AS (INSERT INTO walpost.consumer_version SELECT 'c', sha256(id::bytea), 1 FROM e),
+               i AS (INSERT INTO walpost.inbox SELECT 'c', id, 0, n, now() FROM e)
+             INSERT INTO walpost.consumer_dead_letter (consumer, event_id, partition, \"offset\", key, headers, record_at, status, error_code, version)
+             SELECT 'c', id, 0, n, n::text::bytea, '[]', now(), 'pending', 'version_gap', n FROM e"
+        ));
+        for (name, types, indexes) in statements {
+            let due = file("parts/due_dead_letters");
+            let text = file(&format!("consumer/{name}")).replace("{due_dead_letters}", &due);
+            let nulls = Vec::from_iter(types.split(',').map(|_| "NULL")).join(", ");
+            sql.run(&format!("PREPARE probe ({types}) AS {text}"));
+            let plan = sql
+                .column(&format!("EXPLAIN EXECUTE probe ({nulls})"))
+                .join("\n");
+            sql.run("DEALLOCATE probe");
+            let allowed = Regex::new(&format!("^{indexes}$")).unwrap();
+            let used = Vec::from_iter(scan.captures_iter(&plan));
+            assert!(
+                !used.is_empty() && used.iter().all(|index| allowed.is_match(&index[1])),
+                "{name} at rows {numbers}:\n{plan}"
+            );
+        }
+    }
 }

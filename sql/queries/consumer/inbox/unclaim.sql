@@ -1,3 +1,7 @@
--- Removes events from the inbox that this transaction has inserted.
+-- Removes events from the inbox that this transaction has inserted. No other one can move those rows.
 -- $1 consumer, $2 their names
-DELETE FROM walpost.inbox WHERE consumer = $1 AND event_id = ANY ($2)
+DELETE FROM walpost.inbox WHERE ctid = ANY (ARRAY(
+  -- inbox/find.sql explains how this form keeps the plan on the primary key.
+  SELECT found.ctid FROM pg_catalog.unnest($2) AS wanted, LATERAL (
+    SELECT ctid FROM walpost.inbox WHERE consumer = (SELECT $1) AND event_id BETWEEN wanted AND wanted
+    ORDER BY event_id LIMIT 1) AS found))

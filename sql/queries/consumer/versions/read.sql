@@ -4,7 +4,9 @@
 SELECT e.number, pg_catalog.max(v.version) AS version
 FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3), pg_catalog.unnest($4))
   WITH ORDINALITY AS e (first, own, scope, number),
-  LATERAL (SELECT version FROM walpost.consumer_version
-    WHERE consumer = $1 AND key_sha256 = ANY (ARRAY[pg_catalog.sha256(e.first), pg_catalog.sha256(e.own)])
-      AND coalesce(scope = e.scope, true) AND version IS NOT NULL OFFSET 0) AS v
+  pg_catalog.unnest(ARRAY[pg_catalog.sha256(e.first), pg_catalog.sha256(nullif(e.own, e.first))]) AS wanted,
+  -- inbox/find.sql explains how this form keeps the plan on the primary key.
+  LATERAL (SELECT scope, version FROM walpost.consumer_version
+    WHERE consumer = (SELECT $1) AND key_sha256 BETWEEN wanted AND wanted ORDER BY key_sha256 LIMIT 1) AS v
+WHERE coalesce(v.scope = e.scope, true) AND v.version IS NOT NULL
 GROUP BY 1
