@@ -1,5 +1,5 @@
 //! Events that a transaction has inserted in another order than their rows state, as an object mapper does that
-//! groups its inserts. A relay that sorts the rows hides that, but the stream has the order of the INSERTs.
+//! groups or sorts its inserts. A relay that sorts the rows hides that, but the stream has the order of insertion.
 
 use crate::{
     base::finding::Findings,
@@ -25,6 +25,8 @@ pub async fn check(
         return;
     };
     let mut key = Vec::from_iter(mapping.route.template.columns().chain([key]));
+    let is_serial = |it: &&Described| it.name == mapping.order_by && it.rises && !it.is_pooled;
+    let serial = columns.iter().find(is_serial).map(|it| it.name.as_str());
     let version = mapping.column(Role::AggregateVersion);
     for stated in version.into_iter().chain([mapping.order_by.as_str()]) {
         // Uuids and texts may be random within a millisecond, so they prove nothing.
@@ -40,7 +42,7 @@ pub async fn check(
             key.extend(roles.filter_map(|role| mapping.column(role)));
         }
         // Only a hint, so a failure to read the rows is not reported.
-        let late = within(count_late_inserts(reader, stated, &key, unsent)).await;
+        let late = within(count_late_inserts(reader, stated, &key, serial, unsent)).await;
         key.truncate(shared);
         if let Ok(late @ 1..) = late {
             return warn(&reader.table().quoted(), &ident(stated), late, findings);

@@ -152,6 +152,26 @@ fn inserts_that_contradict_the_order_of_their_rows_are_named() {
 }
 
 #[test]
+fn a_sequence_shows_the_order_of_the_rows_of_one_insert() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let late_after = |key: &str, versions: &str| {
+        scene.sql.run(&format!(
+            "INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
+             SELECT 'order', '{key}', unnest(ARRAY[{versions}]), 'T', '{{}}'"
+        ));
+        let found = check(&walpost, 0);
+        of(&found, "table.insert_order", "outbox").map(|one| one["message"].to_string())
+    };
+    assert_eq!(late_after("a", "1, 2, 2, 3"), None);
+    let late = late_after("b", "1, 3, 2").expect("a warning");
+    assert!(late.contains("1 sampled row,") && late.contains("higher aggregate_version"));
+    // Numbers that the application has chosen say nothing of the order within a statement.
+    scene.sql.run("ALTER TABLE outbox ALTER seq DROP IDENTITY");
+    assert!(of(&check(&walpost, 0), "table.insert_order", "outbox").is_none());
+}
+
+#[test]
 fn json_that_is_encoded_twice_is_named() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
