@@ -186,27 +186,33 @@ fn password_in(mut line: &[u8], login: [&str; 4]) -> Option<Vec<u8>> {
         line = shorter;
     }
     for wanted in login {
-        let (field, rest) = split_field(line);
-        if !line.starts_with(b"*:") && field != wanted.as_bytes() {
-            return None;
-        }
-        line = rest?;
+        let wildcard = line.strip_prefix(b"*:");
+        line = wildcard.or_else(|| strip_field(line, wanted))?;
     }
-    Some(split_field(line).0)
+    let mut password = Vec::new();
+    while !line.starts_with(b":")
+        && let Some((byte, rest)) = split_byte(line)
+    {
+        password.push(byte);
+        line = rest;
+    }
+    Some(password)
 }
 
-/// Returns the first field, and what follows its colon if it has one. A backslash escapes the next byte.
-fn split_field(mut line: &[u8]) -> (Vec<u8>, Option<&[u8]>) {
-    let mut field = Vec::new();
-    loop {
-        match line {
-            [] => return (field, None),
-            [b':', rest @ ..] => return (field, Some(rest)),
-            [b'\\', byte, rest @ ..] | [byte, rest @ ..] => {
-                field.push(*byte);
-                line = rest;
-            }
-        }
+/// Returns what follows the first field, if that is `wanted`. As in libpq, a colon ends the field only after the
+/// whole name, so a host such as `::1` needs no backslashes.
+fn strip_field<'a>(mut line: &'a [u8], wanted: &str) -> Option<&'a [u8]> {
+    for expected in wanted.bytes() {
+        (_, line) = split_byte(line).filter(|(byte, _)| *byte == expected)?;
+    }
+    line.strip_prefix(b":")
+}
+
+/// Returns the first byte and the rest. A backslash escapes the next byte.
+fn split_byte(line: &[u8]) -> Option<(u8, &[u8])> {
+    match line {
+        [b'\\', byte, rest @ ..] | [byte, rest @ ..] => Some((*byte, rest)),
+        [] => None,
     }
 }
 
@@ -256,6 +262,20 @@ mod tests {
         );
         assert_eq!(password("localhost", 1, "x", "y").as_deref(), Some("*"));
         assert_eq!(password("elsewhere", 1, "x", "y"), None);
+    }
+
+    #[test]
+    fn the_colons_of_a_name_need_no_backslashes() {
+        let login = ["::1", "5432", "a:b", "u"];
+        for (line, password) in [
+            ("::1:5432:a:b:u:plain", Some("plain")),
+            (r"\:\:1:*:a\:b:u:escaped", Some("escaped")),
+            ("::11:5432:*:*:other host", None),
+            (r"::1\:5432:*:*:no end of the field", None),
+        ] {
+            let found = password_in(line.as_bytes(), login);
+            assert_eq!(found.as_deref(), password.map(str::as_bytes), "{line}");
+        }
     }
 
     const LOGIN: [&str; 4] = ["h", "1", "d", "u"];
