@@ -19,7 +19,8 @@ pub fn spread(properties: &str, headers: &mut Headers, is_built_in: impl Fn(&[u8
             continue;
         }
         let (name, value) = split(line);
-        headers.push_with(|to| unescape(name, to), |to| unescape(value, to));
+        // A damaged trace context must not hold its event back, so a malformed escape stays as it is.
+        headers.push_with(|to| _ = unescape(name, to), |to| _ = unescape(value, to));
         dropped += u64::from(headers.pop_if(&is_built_in));
     }
     dropped

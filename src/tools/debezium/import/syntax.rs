@@ -58,11 +58,11 @@ pub fn parse(text: &str) -> Result<Parsed, String> {
                 .into(),
         );
     }
-    Ok(Parsed::Properties(properties(&text)))
+    properties(&text).map(Parsed::Properties)
 }
 
 /// Unlike Java, it ignores any Unicode blank around a line, a key or a value: people paste these files.
-fn properties(text: &str) -> Pairs {
+fn properties(text: &str) -> Result<Pairs, String> {
     let mut pairs = Pairs::new();
     let text = Vec::from_iter(text.lines().map(str::trim)).join("\n");
     let mut rest = text.as_str();
@@ -81,7 +81,12 @@ fn properties(text: &str) -> Pairs {
         // The key keeps its escapes, so that a stray line with a backslash is never printed.
         let (key, escaped) = split(&line);
         let mut value = Vec::new();
-        unescape(escaped.trim_start(), &mut value);
+        unescape(escaped.trim_start(), &mut value).map_err(|_| {
+            format!(
+                "has a \\u without four hexadecimal digits in line {number}, which Kafka Connect refuses too. \
+                 Write a backslash as \\\\"
+            )
+        })?;
         let value = String::from_utf8_lossy(&value).into_owned();
         // Java takes the stray line of a pasted secret for a key, and keys are printed.
         let has_value = !value.trim_matches('=').is_empty();
@@ -93,7 +98,7 @@ fn properties(text: &str) -> Pairs {
             false => (format!("line {number}"), String::new()),
         });
     }
-    pairs
+    Ok(pairs)
 }
 
 #[cfg(test)]
@@ -111,7 +116,16 @@ mod tests {
             ("c", "é"),
         ];
         let expected = expected.map(|(key, value)| (key.to_owned(), value.to_owned()));
-        assert_eq!(properties(text), expected);
+        assert_eq!(properties(text).unwrap(), expected);
+    }
+
+    #[test]
+    fn a_malformed_escape_is_refused_by_its_line_alone() {
+        let error = properties("# C:\\users\na.b = 1\npassword = se\\u12cret").unwrap_err();
+        assert!(
+            error.contains("line 3") && !error.contains("cret"),
+            "{error}"
+        );
     }
 
     #[test]
