@@ -36,6 +36,9 @@ const DEFAULT_FILE: &str = "walpost.toml";
 const TWO_BROKERS: &str = "[rabbitmq] is set too, and one process has one broker: remove one \
     section, and its WALPOST_KAFKA__ or WALPOST_RABBITMQ__ variables";
 
+/// The most tables, and the most consumers. Several checks compare each of them with all others.
+const MOST_ENTRIES: usize = 5000;
+
 /// The tables that come once.
 const SECTIONS: [&str; 10] = [
     "postgres",
@@ -81,11 +84,7 @@ pub fn load(file: Option<&Path>, env: &Env) -> Result<(Config, Vec<Setting>), St
             ));
         }
     };
-    let source = Source {
-        name: name.to_string(),
-        text: &text,
-    };
-    read(&source, env)
+    read(&Source::new(name.to_string(), &text), env)
 }
 
 /// Root does not trust a file only because it is in the working directory.
@@ -115,9 +114,20 @@ fn no_file() -> Stop {
 pub(super) struct Source<'s> {
     name: String,
     text: &'s str,
+    /// The offset at which each line begins.
+    line_starts: Vec<usize>,
 }
 
-impl Source<'_> {
+impl<'s> Source<'s> {
+    fn new(name: String, text: &'s str) -> Self {
+        let later_lines = text.match_indices('\n').map(|(end, _)| end + 1);
+        Source {
+            name,
+            text,
+            line_starts: Vec::from_iter([0].into_iter().chain(later_lines)),
+        }
+    }
+
     /// Returns the line that has this offset.
     fn line(&self, offset: usize) -> &str {
         let before = self.text.get(..offset).unwrap_or(self.text);
@@ -128,14 +138,10 @@ impl Source<'_> {
     /// `file:line:column`; both count from 1, columns in characters.
     pub fn place(&self, offset: usize) -> String {
         let before = self.text.get(..offset).unwrap_or(self.text);
-        let line = before.matches('\n').count() + 1;
-        let column = before
-            .rsplit('\n')
-            .next()
-            .unwrap_or_default()
-            .chars()
-            .count()
-            + 1;
+        let line = self
+            .line_starts
+            .partition_point(|start| *start <= before.len());
+        let column = before[self.line_starts[line - 1]..].chars().count() + 1;
         format!("{}:{line}:{column}", self.name)
     }
 }
@@ -272,7 +278,8 @@ pub(super) fn keys_below(header: &str) -> Vec<String> {
     candidates(error.message()).map(String::from).collect()
 }
 
-/// Refuses `[outbox]` for `[[outbox]]`, and the reverse, which serde reports as a wrong type.
+/// Refuses `[outbox]` for `[[outbox]]`, and the reverse, which serde reports as a wrong type. Also refuses a list
+/// that is too long, before any work is spent on it.
 fn check_headers(file: &DeTable, source: &Source) -> Result<(), Stop> {
     for (key, value) in file.iter() {
         let name = key.get_ref().as_ref();
@@ -280,6 +287,10 @@ fn check_headers(file: &DeTable, source: &Source) -> Result<(), Stop> {
             (true, DeValue::Table(_)) => {
                 format!("write `[[{name}]]` with double brackets, as there can be several")
             }
+            (true, DeValue::Array(entries)) if entries.len() > MOST_ENTRIES => format!(
+                "the file has {} `[[{name}]]`, and the limit is {MOST_ENTRIES}: divide them among several files, each for a process of its own",
+                entries.len()
+            ),
             (false, DeValue::Array(_)) if SECTIONS.contains(&name) => {
                 format!("write `[{name}]` with single brackets, as there is only one")
             }

@@ -8,16 +8,30 @@ use toml::de::{DeTable, DeValue};
 use super::layers::candidates;
 
 /// Replaces the text at `path` by the value that it stands for; `message` is why serde refused it.
-/// Returns whether it did.
-pub fn correct(root: &mut DeTable, path: &[String], message: &str) -> bool {
-    let Some(value) = find(root, path) else {
+/// Returns whether it replaced any.
+///
+/// It corrects that key in all entries of a list, because each refusal costs another reading of the whole file.
+pub fn correct(table: &mut DeTable, path: &[String], message: &str) -> bool {
+    let Some((key, rest)) = path.split_first() else {
         return false;
     };
-    let Some(meant) = meant(value, message) else {
-        return false;
-    };
-    *value = meant;
-    true
+    let value = table.get_mut(key.as_str());
+    value.is_some_and(|value| correct_value(value.get_mut(), rest, message))
+}
+
+fn correct_value(value: &mut DeValue, path: &[String], message: &str) -> bool {
+    match (value, path) {
+        (value, []) => meant(value, message).map(|meant| *value = meant).is_some(),
+        (DeValue::Table(table), _) => correct(table, path, message),
+        (DeValue::Array(entries), [_index, rest @ ..]) => {
+            let mut is_corrected = false;
+            for entry in entries.iter_mut() {
+                is_corrected |= correct_value(entry.get_mut(), rest, message);
+            }
+            is_corrected
+        }
+        _ => false,
+    }
 }
 
 fn meant<'i>(value: &DeValue<'i>, message: &str) -> Option<DeValue<'i>> {
@@ -53,18 +67,4 @@ pub fn look_alike(line: &str) -> Option<&'static str> {
         }
         _ => None,
     })
-}
-
-fn find<'t, 'i>(root: &'t mut DeTable<'i>, path: &[String]) -> Option<&'t mut DeValue<'i>> {
-    let (first, rest) = path.split_first()?;
-    let mut value = root.get_mut(first.as_str())?.get_mut();
-    for part in rest {
-        let inner = match value {
-            DeValue::Table(table) => table.get_mut(part.as_str()),
-            DeValue::Array(items) => items.get_mut(part.parse::<usize>().ok()?),
-            _ => None,
-        };
-        value = inner?.get_mut();
-    }
-    Some(value)
 }

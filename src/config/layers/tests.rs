@@ -17,14 +17,7 @@ fn parse(text: &str, env: &[(&str, &str)]) -> Result<Config, String> {
 
 fn parse_with_origins(text: &str, env: &[(&str, &str)]) -> Result<(Config, Vec<Setting>), String> {
     let env = env.iter().copied().collect();
-    read(
-        &Source {
-            name: "walpost.toml".into(),
-            text,
-        },
-        &env,
-    )
-    .map_err(|stop| {
+    read(&Source::new("walpost.toml".into(), text), &env).map_err(|stop| {
         assert_eq!(stop.exit, Exit::Usage);
         stop.to_string()
     })
@@ -897,4 +890,19 @@ fn a_key_below_a_subsection_is_sent_to_its_section() {
         let hint = format!("move it above `{header}`");
         assert_eq!(error.ends_with(&hint), is_misplaced, "{error}");
     }
+}
+
+#[test]
+fn many_tables_are_read_up_to_the_limit() {
+    let table = |n| format!("[[outbox]]\ntable = 't{n}'\nformat = 'RAW'\n");
+    let tables = |count| String::from_iter((0..count).map(table));
+    let (config, settings) = parse_with_origins(&tables(MOST_ENTRIES), &[]).unwrap();
+    assert_eq!(config.outbox.len(), MOST_ENTRIES);
+    let last = settings.iter().find(|it| it.key == "outbox.4999.format");
+    assert_eq!(last.unwrap().from, "walpost.toml:15000:10");
+    let error = bad(&tables(MOST_ENTRIES + 1), &[]);
+    assert!(
+        error.contains("has 5001 `[[outbox]]`, and the limit is 5000"),
+        "{error}"
+    );
 }
