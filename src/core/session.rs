@@ -222,7 +222,7 @@ impl Session {
     /// `reading_waits` says that no further row is read until a check has verified the earlier ones.
     pub fn next_check(&mut self, now: Now, ledger: &Ledger, reading_waits: bool) -> Option<Note> {
         let claim = self.source.claim()?;
-        if self.gate.needs_first_check() {
+        if self.gate.requests_check(now) {
             self.checks.request();
         }
         let waiting = Waiting {
@@ -236,7 +236,7 @@ impl Session {
         if !is_due {
             return None;
         }
-        self.gate.on_check_begun();
+        self.gate.on_check_begun(now);
         let is_stopping = self.is_stopping();
         let reported = self.feedback.reported_lsn();
         let noted_progress =

@@ -7,6 +7,9 @@
 //! row. So each description of an outbox table closes the gate, and reading pauses until a check *covers*
 //! the commit of its transaction. Harmless causes, such as `ANALYZE`, look the same and cost one check.
 //!
+//! After one such cause the server describes each partition again at its next row, which can go on for
+//! seconds. So the gate requests its first check at once, and the following ones [`SPACING`] apart.
+//!
 //! # Invariant
 //!
 //! A check covers only WAL that was known to be written before the check began, and only if it finds no
@@ -22,8 +25,16 @@
 //! | The next check finds the WAL's end at 300 | 300 | 200 | open |
 //! | A transaction that commits at 180 describes the table | 300 | 200 | open |
 
+use std::time::{Duration, Instant};
+
 use super::checks::Checked;
-use crate::{core::wal::position::Lsn, fault};
+use crate::{
+    core::{clock::Now, wal::position::Lsn},
+    fault,
+};
+
+/// The shortest time between two checks that the gate requests. One check then covers many descriptions.
+const SPACING: Duration = Duration::from_millis(200);
 
 /// Each LSN is an end: it stands for the commit records that begin before it.
 #[derive(Debug)]
@@ -36,6 +47,8 @@ pub struct PublicationGate {
     needed: Lsn,
     /// The value of `written` when the last check began.
     last_checked: Lsn,
+    /// The start of the last check that was the first to cover a description.
+    last_needed_at: Option<Instant>,
 }
 
 impl PublicationGate {
@@ -46,6 +59,7 @@ impl PublicationGate {
             covered,
             needed: Lsn::ZERO,
             last_checked: Lsn::ZERO,
+            last_needed_at: None,
         }
     }
 
@@ -61,11 +75,20 @@ impl PublicationGate {
     }
 
     /// Returns whether the gate is closed, and each check so far began too early to open it.
-    pub fn needs_first_check(&self) -> bool {
+    fn needs_first_check(&self) -> bool {
         self.is_closed() && self.last_checked < self.needed
     }
 
-    pub fn on_check_begun(&mut self) {
+    /// Returns whether a check should begin now for the newest description.
+    pub fn requests_check(&self, now: Now) -> bool {
+        let is_spaced = |at| now.since(at) >= SPACING;
+        self.needs_first_check() && self.last_needed_at.is_none_or(is_spaced)
+    }
+
+    pub fn on_check_begun(&mut self, now: Now) {
+        if self.needs_first_check() {
+            self.last_needed_at = Some(now.instant);
+        }
         self.last_checked = self.written;
     }
 

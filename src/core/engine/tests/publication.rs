@@ -31,9 +31,29 @@ fn rows_behind_a_description_wait_for_a_check_that_began_after_it() {
     run.check(Some(7));
     let covered = "the second check covers all that the first found written";
     assert_eq!(read_until_paused(&mut run), 2 * ROWS, "{covered}");
+    run.pass(SECOND / 5);
     run.turn();
     run.check(Some(7));
     assert_eq!(read_until_paused(&mut run), 3 * ROWS);
+}
+
+#[test]
+fn a_burst_of_descriptions_causes_one_check_at_once_and_then_five_a_second() {
+    let mut run = unchecked();
+    run.check(Some(7));
+    let mut begun_at = Vec::new();
+    for millisecond in (0..1000).step_by(10) {
+        read_until_paused(&mut run);
+        run.flush();
+        if run.pending.is_some() {
+            begun_at.push(millisecond);
+        }
+        run.check(Some(7));
+        run.pass(SECOND / 100);
+    }
+    assert_eq!(begun_at, [0, 200, 400, 600, 800]);
+    let skipped = "each description waits for its check";
+    assert_eq!(run.arrived.len(), 5 * ROWS, "{skipped}");
 }
 
 #[test]
