@@ -15,7 +15,8 @@
 //! # Invariants
 //!
 //! - Records are sent only under a valid lease.
-//! - No row is read across a change of the publication that no check has seen.
+//! - If a table's rows were left out of the stream, no later row of that table is read before a check
+//!   has seen the change of the publication. Other tables and messages go on until the next check.
 //! - A reported LSN is settled, and a check that began after that has verified it.
 //! - Once another publisher has taken over, this one reports no new LSN and writes no dead letter.
 //!

@@ -1,4 +1,4 @@
-//! Keeps rows from being sent across a change of the publication that no check has seen.
+//! Keeps a table's rows from being sent across a gap in its publication that no check has seen.
 //!
 //! While a table is outside its publication, the server leaves its rows out of the stream without any
 //! error. `walpost recover` can publish them later, but not before the rows that were sent meanwhile.
@@ -9,6 +9,9 @@
 //!
 //! After one such cause the server describes each partition again at its next row, which can go on for
 //! seconds. So the gate requests its first check at once, and the following ones [`SPACING`] apart.
+//!
+//! PostgreSQL 14 and 18 describe only the table that has left the publication, and no version describes
+//! anything before a message. Events from elsewhere therefore pass the gate until the next regular check.
 //!
 //! # Invariant
 //!
