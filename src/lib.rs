@@ -18,6 +18,7 @@
 //! |---|---|
 //! | `core/ledger/progress.rs` | Which position may be confirmed. `window.rs` beside it keeps the unsettled rows |
 //! | `core/session/publication_gate.rs` | When reading waits for a check of the publication |
+//! | `core/session/commit_gate.rs` | When reading waits for a commit that the synchronous standby has not confirmed |
 //! | `core/session/standbys.rs` | How long the slot waits for a standby that lacks dead letters |
 //! | `postgres/slot/store.rs` | Each change of `walpost.slot` and `walpost.backfill`, and its fence. `state.rs` beside it parses the row |
 //! | `postgres/slot/diagnosis.rs` | Whether the slot and its publication may be read |

@@ -44,6 +44,8 @@ planted! {
     TrustOldChecks = "trust-old-checks",
     /// Rows are sent across a change of the publication that no check has seen.
     SendAcrossChange = "send-across-change",
+    /// A transaction that is too new for a snapshot to list it counts as finished.
+    TrustUnlisted = "trust-unlisted",
     /// A new stream uses the numbers of the last one's rows again.
     CountFromOne = "count-from-one",
     /// Rows that were settled are left out, although another publisher had the slot since.

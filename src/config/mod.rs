@@ -224,6 +224,8 @@ pub struct Postgres {
     /// A server that shuts down while rows are not settled waits for us no longer than this.
     #[serde(deserialize_with = "units::duration")]
     pub server_shutdown_grace: Duration,
+    /// No event is published while its commit waits for a synchronous standby.
+    pub wait_for_sync_standby: bool,
 }
 
 impl Postgres {
@@ -257,6 +259,7 @@ impl Default for Postgres {
             status_interval: Duration::from_secs(1),
             receive_timeout: Duration::from_secs(30),
             server_shutdown_grace: Duration::from_secs(10),
+            wait_for_sync_standby: true,
         }
     }
 }

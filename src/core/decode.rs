@@ -61,6 +61,8 @@ pub enum Decoded<'a> {
     Begin {
         commit_lsn: Lsn,
         committed_at: PgTime,
+        /// The low 32 bits of the transaction's ID.
+        xid: u32,
     },
     Event(Event<'a>),
     /// An insert or a transactional message that takes an ordinal, but is not published.
@@ -230,8 +232,8 @@ impl Decoder {
             Change::Begin {
                 commit_lsn,
                 committed_at,
-                ..
-            } => Ok(self.begin(commit_lsn, committed_at)),
+                xid,
+            } => Ok(self.begin(commit_lsn, committed_at, xid)),
             Change::Relation(relation) => Ok(self.describe(relation)),
             Change::Insert { relation, tuple } => self.classify_row(relation, tuple),
             Change::Message {
@@ -282,7 +284,7 @@ impl Decoder {
         self.server_lsn
     }
 
-    fn begin(&mut self, commit_lsn: Lsn, committed_at: PgTime) -> Decoded<'static> {
+    fn begin(&mut self, commit_lsn: Lsn, committed_at: PgTime, xid: u32) -> Decoded<'static> {
         self.transaction = Some(OpenTransaction {
             last_change: Position {
                 commit: commit_lsn,
@@ -293,6 +295,7 @@ impl Decoder {
         Decoded::Begin {
             commit_lsn,
             committed_at,
+            xid,
         }
     }
 

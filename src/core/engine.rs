@@ -67,6 +67,7 @@ use crate::{
         rows::Context,
         session::{
             Session,
+            commit_gate::HeldCommit,
             standbys::StandbyReport,
             start::{OwnedSlot, Start},
             stopping::{self, Obstacles},
@@ -187,9 +188,10 @@ impl<S: Sink> Engine<S> {
     /// Reads one message of the replication stream.
     fn on_frame(&mut self, now: Now, frame: Bytes) -> Result<(), Failure> {
         let ledger = &mut self.rows.ledger;
+        let admit = |xid| self.session.admit_transaction(now, xid);
         match self
             .stream
-            .on_frame(now, frame, ledger, &mut self.dead_letters)?
+            .on_frame(now, frame, ledger, &mut self.dead_letters, admit)?
         {
             FollowUp::Nothing => {}
             FollowUp::Dispatch => self.dispatch_new(now),
@@ -262,12 +264,21 @@ impl<S: Sink> Engine<S> {
         let reading_waits = self.dead_letters.is_finishing_repeat(ledger);
         let check = self.session.next_check(now, ledger, reading_waits);
         commands.extend(check.map(Command::Check));
+        // The monitor serves its requests in order, and the lease depends on the check.
+        if self.session.begin_snapshot(now) {
+            commands.push(Command::Snapshot);
+        }
         let update = self.session.next_status_update(now, ledger, may.write);
         commands.extend(update.map(Command::Confirm));
         self.poll_end(now)
     }
 
-    /// Tries again the row that did not fit in the ledger.
+    /// Returns when the next turn is needed even without an event. A tick could come too late for it.
+    pub fn next_turn_at(&self) -> Option<Instant> {
+        self.session.snapshot_due_at()
+    }
+
+    /// Tries again the row that did not fit in the ledger, or whose commit was not visible.
     fn retry_pending_row(&mut self, now: Now) -> Result<(), Failure> {
         if let Some(frame) = self.stream.take_pending() {
             self.on_frame(now, frame)?;
@@ -592,6 +603,11 @@ impl<S: Sink> Engine<S> {
             dead_letter_counts: self.dead_letters.counts(),
             held_keys: self.dead_letters.held_keys(),
         }
+    }
+
+    /// Returns the transaction whose events wait for the synchronous standby, if there is one.
+    pub fn held_commit(&self) -> Option<HeldCommit> {
+        self.session.commits().awaited()
     }
 
     pub fn standby_report(&self, now: Now) -> StandbyReport {

@@ -17,6 +17,7 @@
 //! - Records are sent only under a valid lease.
 //! - If a table's rows were left out of the stream, no later row of that table is read before a check
 //!   has seen the change of the publication. Other tables and messages go on until the next check.
+//! - No event is read while its commit waits for a synchronous standby that a check has found named.
 //! - A reported LSN is settled, and a check that began after that has verified it.
 //! - Once another publisher has taken over, this one reports no new LSN and writes no dead letter.
 //!
@@ -30,11 +31,13 @@
 
 pub(crate) mod checks;
 mod claim;
+pub(crate) mod commit_gate;
 pub(crate) mod feedback;
 pub(crate) mod lease;
 pub(crate) mod notes;
 mod pause;
 mod publication_gate;
+mod source;
 pub mod standbys;
 pub(crate) mod start;
 pub(crate) mod state;
@@ -48,12 +51,14 @@ use tracing::{debug, info, warn};
 
 use self::{
     checks::{CheckSchedule, Checked, PendingCheck, SlotNews, Waiting},
-    claim::{Claim, Verdict},
+    claim::Verdict,
+    commit_gate::CommitGate,
     feedback::Feedback,
     lease::{Lease, Ownership},
     notes::{Note, NoteSchedule},
     pause::PauseDetector,
     publication_gate::PublicationGate,
+    source::Source,
     standbys::{StandbyReport, StandbyWait},
     start::Start,
     state::{Permissions, StreamState},
@@ -85,36 +90,6 @@ const WITHDRAW_AFTER: Duration = Duration::from_secs(2);
 #[error("backfill requested: rows of a table come before the stream")]
 pub struct BackfillRequested;
 
-/// What the session reads. See [`Start`].
-enum Source {
-    /// Nothing has been started yet.
-    None,
-    Stream(Claim),
-    Backfill(Claim, Reread),
-    Replay,
-}
-
-impl Source {
-    fn of(start: &Start) -> Self {
-        match start {
-            Start::Stream { slot, .. } => Source::Stream(Claim::of(slot)),
-            Start::Backfill { slot, table } => Source::Backfill(Claim::of(slot), table.reason),
-            Start::Replay(_) => Source::Replay,
-        }
-    }
-
-    fn claim(&self) -> Option<&Claim> {
-        match self {
-            Source::Stream(claim) | Source::Backfill(claim, _) => Some(claim),
-            Source::None | Source::Replay => None,
-        }
-    }
-
-    fn is_stream(&self) -> bool {
-        matches!(self, Source::Stream(_))
-    }
-}
-
 /// The session outlives each stream, and describes the last one until the next one starts.
 pub struct Session {
     settings: Settings,
@@ -125,6 +100,8 @@ pub struct Session {
     checks: CheckSchedule,
     /// Pauses reading where the publication may have changed.
     gate: PublicationGate,
+    /// Pauses reading at an event whose commit is not visible yet.
+    commits: CommitGate,
     /// Decides what a check records on the server.
     notes: NoteSchedule,
     /// Decides when a status update is sent.
@@ -153,6 +130,7 @@ impl Session {
             state: StreamState::Streaming,
             checks: CheckSchedule::new(now, settings.status_interval),
             gate: PublicationGate::new(Lsn::ZERO),
+            commits: CommitGate::new(settings.wait_for_sync_standby),
             notes: NoteSchedule::new(now),
             feedback: Feedback::new(now, &settings, None),
             standbys: StandbyWait::default(),
@@ -198,6 +176,7 @@ impl Session {
         self.checks.request();
         let covered = start.slot().map(|slot| slot.publication_checked_to);
         self.gate = PublicationGate::new(covered.unwrap_or(Lsn::ZERO));
+        self.commits = CommitGate::new(self.settings.wait_for_sync_standby);
         self.notes.restart(now.instant);
         self.feedback = Feedback::new(now.instant, &self.settings, timeout);
         self.pauses.restart(now, timeout);
@@ -230,6 +209,7 @@ impl Session {
             to_send: !self.permissions(now).send,
             after_backfill: reading_waits,
             at_gate: self.gate.is_closed(),
+            for_commit: self.commits.is_holding(),
         };
         let is_due = self
             .checks
@@ -293,9 +273,14 @@ impl Session {
                     self.doubt_and_check(now);
                 }
             }
-            // A notification may have been missed meanwhile.
-            SlotNews::Reconnected => self.doubt_and_check(now),
+            SlotNews::Snapshot(snapshot) => self.commits.on_snapshot(snapshot),
+            SlotNews::Reconnected => {
+                self.commits.on_monitor_lost();
+                // A notification may have been missed meanwhile.
+                self.doubt_and_check(now);
+            }
             SlotNews::Unknown(error) => {
+                self.commits.on_monitor_lost();
                 // The same cause may have ended the stream, behind the data that is still buffered.
                 self.lease.doubt(now.instant);
                 let text = format!("slot check: {error:#}");
@@ -349,6 +334,7 @@ impl Session {
             .on_checked(now.instant, found.walsender_pid.is_some());
         self.verify_stream(check, &found, ledger);
         self.gate.on_checked(&found);
+        self.commits.on_checked(now, found.has_synchronous_standby);
         if found.is_walsender_busy {
             self.feedback.on_walsender_busy(check.began);
         }
@@ -442,6 +428,23 @@ impl Session {
     /// Pauses reading until a check has covered the transaction that commits at `commit`.
     pub fn on_table_described(&mut self, commit: Lsn) {
         self.gate.on_described(commit);
+    }
+
+    /// Returns whether the first event of transaction `xid` may be read. If not, it must be tried again.
+    #[inline]
+    pub fn admit_transaction(&mut self, now: Now, xid: u32) -> bool {
+        self.commits.admit(now, xid)
+    }
+
+    /// Begins a snapshot if a held transaction needs one now, and returns whether it has.
+    pub fn begin_snapshot(&mut self, now: Now) -> bool {
+        self.state.is_running() && self.commits.begin_snapshot(now)
+    }
+
+    /// Returns when [`Session::begin_snapshot`] will begin one. A stop leaves a held transaction unread.
+    pub fn snapshot_due_at(&self) -> Option<Instant> {
+        let due_at = self.commits.snapshot_due_at();
+        due_at.filter(|_| self.state.is_running())
     }
 
     /// Returns whether the sink must drop its unsent records, because they could arrive after
@@ -651,6 +654,7 @@ impl Session {
             return Ok(None);
         };
         let facts = StopFacts {
+            is_inside_transaction: ledger.in_transaction() && !self.commits.is_holding(),
             blocked_at: obstacles.poison.map(|poison| poison.seq).or(waiting),
             reported_lsn: self.feedback.reported_lsn(),
             slot_lsn: self.slot_lsn,
@@ -670,7 +674,7 @@ impl Session {
                 Err(stopping::timed_out(ledger, self.standbys.awaited()))
             }
             (Stage::Done, StopReason::Signal, _) => {
-                stopping::check_complete(ledger, waiting.is_some())?;
+                stopping::check_complete(ledger, &facts, waiting.is_some())?;
                 Ok(Some(facts.reported_lsn.unwrap_or(self.start_lsn())))
             }
         }
@@ -753,6 +757,10 @@ impl Session {
 
     pub fn standby_report(&self, now: Now) -> StandbyReport {
         self.standbys.report(now.instant)
+    }
+
+    pub fn commits(&self) -> &CommitGate {
+        &self.commits
     }
 
     pub fn lease(&self) -> &Lease {

@@ -9,6 +9,7 @@ pub struct Settings {
     pub status_interval: Duration,
     pub receive_timeout: Duration,
     pub server_shutdown_grace: Duration,
+    pub wait_for_sync_standby: bool,
     pub shutdown_grace: Duration,
     pub in_flight_rows: usize,
     pub in_flight_bytes: u64,

@@ -17,6 +17,8 @@
 //! The ledger holds a bounded number of rows and bytes. The frame of an event that does not fit is
 //! kept as the *pending* frame. The caller must try it again before it reads another frame, or rows
 //! would change their order. Meanwhile the socket is not read, which makes the server wait.
+//!
+//! The first event of a transaction is kept in the same way until the caller admits that transaction.
 
 use std::{ops::Range, sync::Arc, time::Duration};
 
@@ -62,8 +64,10 @@ pub enum FollowUp {
 /// Reads the frames of one stream after another.
 pub struct StreamReader {
     decoder: Decoder,
-    /// The frame whose event did not fit into the ledger.
+    /// The frame whose event did not fit into the ledger, or was not admitted.
     pending: Option<Bytes>,
+    /// The ID of the newest transaction, until its first event is admitted.
+    unadmitted_xid: Option<u32>,
     /// Rows that `walpost.quiet()` left out since the last `take_quiet_rows`.
     quiet_rows: u64,
     /// Events of `walpost.emit` that no outbox takes, since the last `take_untaken_messages`.
@@ -79,6 +83,7 @@ impl StreamReader {
         StreamReader {
             decoder: Decoder::new(mappings, None),
             pending: None,
+            unadmitted_xid: None,
             quiet_rows: 0,
             untaken_messages: 0,
             committed_at: PgTime::new(0),
@@ -98,23 +103,31 @@ impl StreamReader {
         self.sent_at = None;
     }
 
-    /// Applies one frame, the body of a CopyData message, to the ledger.
+    /// Applies one frame, the body of a CopyData message, to the ledger. At a transaction's first
+    /// event, `admit` gets that transaction's ID, and returns whether its events may be read yet.
     pub fn on_frame(
         &mut self,
         now: Now,
         frame: Bytes,
         ledger: &mut Ledger,
         dead_letters: &mut DeadLetters,
+        mut admit: impl FnMut(u32) -> bool,
     ) -> Result<FollowUp, Failure> {
         debug_assert!(self.pending.is_none(), "a frame overtakes the pending one");
         let received = self.decoder.decode(&frame).map_err(protocol_error)?;
         let lsn = received.lsn;
         self.sent_at = Some(received.sent_at);
+        let mut is_held = || {
+            self.unadmitted_xid.take_if(|xid| admit(*xid));
+            self.unadmitted_xid.is_some()
+        };
         let follow_up = match with_planted_fault(received.decoded) {
             Decoded::Begin {
                 commit_lsn,
                 committed_at,
-            } => self.on_begin(commit_lsn, committed_at, ledger)?,
+                xid,
+            } => self.on_begin(commit_lsn, committed_at, xid, ledger)?,
+            Decoded::Event(_) if is_held() => self.keep_pending(frame),
             Decoded::Event(Event {
                 position, content, ..
             }) => match content {
@@ -165,9 +178,11 @@ impl StreamReader {
         &mut self,
         commit_lsn: Lsn,
         committed_at: PgTime,
+        xid: u32,
         ledger: &mut Ledger,
     ) -> Result<FollowUp, Failure> {
         self.committed_at = committed_at;
+        self.unadmitted_xid = Some(xid);
         let begun = ledger.begin(commit_lsn, committed_at);
         begun.map_err(protocol_error)?;
         Ok(FollowUp::Nothing)
@@ -197,7 +212,7 @@ impl StreamReader {
         dead_letters: &mut DeadLetters,
     ) -> Result<FollowUp, Failure> {
         if !ledger.window().has_room(tuple.range.len()) {
-            return Ok(self.wait_for_room(tuple.frame));
+            return Ok(self.keep_pending(tuple.frame));
         }
         ledger
             .read_change(position.ordinal)
@@ -234,7 +249,7 @@ impl StreamReader {
         dead_letters: &mut DeadLetters,
     ) -> Result<FollowUp, Failure> {
         if !ledger.window().has_room(content.range.len()) {
-            return Ok(self.wait_for_room(content.frame));
+            return Ok(self.keep_pending(content.frame));
         }
         ledger
             .read_change(position.ordinal)
@@ -252,7 +267,7 @@ impl StreamReader {
     }
 
     /// Keeps the frame of the event that was just decoded. It gets the same position at the next try.
-    fn wait_for_room(&mut self, frame: Bytes) -> FollowUp {
+    fn keep_pending(&mut self, frame: Bytes) -> FollowUp {
         self.decoder.put_back_event();
         self.pending = Some(frame);
         FollowUp::Nothing
@@ -291,7 +306,7 @@ impl StreamReader {
         self.pending.is_some()
     }
 
-    /// Takes the frame that did not fit, so that the caller can try it again.
+    /// Takes the pending frame, so that the caller can try it again.
     pub fn take_pending(&mut self) -> Option<Bytes> {
         self.pending.take()
     }
@@ -492,9 +507,10 @@ mod tests {
         }
 
         fn read(&mut self, frame: Bytes) -> FollowUp {
+            let (ledger, letters) = (&mut self.ledger, &mut self.dead_letters);
             let read = self
                 .reader
-                .on_frame(now(), frame, &mut self.ledger, &mut self.dead_letters);
+                .on_frame(now(), frame, ledger, letters, |_| true);
             read.unwrap()
         }
 

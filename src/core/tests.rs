@@ -30,6 +30,7 @@ pub fn timeless(in_flight_rows: usize, in_flight_bytes: u64) -> Settings {
         status_interval: Duration::MAX,
         receive_timeout: Duration::MAX,
         server_shutdown_grace: Duration::MAX,
+        wait_for_sync_standby: false,
         shutdown_grace: Duration::MAX,
         in_flight_rows,
         in_flight_bytes,

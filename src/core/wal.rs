@@ -1,4 +1,5 @@
-//! Positions in the WAL, and the messages of the `pgoutput` plug-in.
+//! Positions in the WAL, snapshots of its transactions, and the messages of the `pgoutput` plug-in.
 
 pub mod pgoutput;
 pub mod position;
+pub mod xid_snapshot;

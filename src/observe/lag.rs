@@ -109,6 +109,7 @@ fn blocker(state: &Snapshot, not_ready_after: Duration) -> Option<String> {
         .or_else(|| state.stuck.as_ref().map(|(_, text)| text.clone()))
         .or_else(|| state.overdue_check())
         .or_else(|| blocker_of_rows(state, stream))
+        .or_else(|| stream.standby_wait())
         .or_else(|| blocker_on_server(state, stream))
         .or_else(|| state.standstill(not_ready_after.min(STANDSTILL)))
         .or_else(|| facts?.to_publish().map(Backfill::progress))

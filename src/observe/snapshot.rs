@@ -22,7 +22,7 @@ use crate::{
     core::{
         dead_letter::messages::DeadLetterCounts,
         ledger::{Seq, row_count},
-        session::standbys::StandbyReport,
+        session::{commit_gate::HeldCommit, standbys::StandbyReport},
         wal::position::{Lsn, PgTime},
     },
     postgres::slot::facts::{Backfill, SlotFacts},
@@ -45,6 +45,9 @@ const KEPT_DOUBTS: usize = 10;
 
 /// A walsender that works for this long without passing any WAL is inside one large transaction.
 const LARGE_AFTER: Duration = Duration::from_secs(2);
+
+/// A healthy synchronous standby confirms a commit sooner.
+const HELD_COMMIT_LIMIT: Duration = Duration::from_secs(1);
 
 const STARTING: &str = "starting";
 
@@ -174,6 +177,8 @@ pub struct Streaming {
     /// A check has verified a position, but could not reserve it in `walpost.slot`.
     pub is_beyond_reserve: bool,
     pub standbys: StandbyReport,
+    /// The transaction whose events are not read, because its commit waits for the synchronous standby.
+    pub held_commit: Option<HeldCommit>,
 }
 
 impl Streaming {
@@ -202,7 +207,22 @@ impl Streaming {
             is_storing_oldest: false,
             is_beyond_reserve: false,
             standbys: StandbyReport::default(),
+            held_commit: None,
         }
+    }
+
+    /// Describes the wait for the synchronous standby, once it is longer than usual.
+    pub fn standby_wait(&self) -> Option<String> {
+        let held = self.held_commit?;
+        let waited = held.since.elapsed();
+        (waited >= HELD_COMMIT_LIMIT).then(|| {
+            format!(
+                "publishing waits for the synchronous standby, which has not confirmed transaction {} for {} s: \
+                 repair that standby, or change synchronous_standby_names",
+                held.xid,
+                waited.as_secs()
+            )
+        })
     }
 }
 
@@ -518,6 +538,7 @@ impl Snapshot {
                 None => format!("{row}; in flight: {}", row_count(count)),
             },
             (None, None, count @ 1..) => format!("in flight: {}", row_count(count)),
+            (None, None, 0) if let Some(wait) = stream.standby_wait() => wait,
             (None, None, 0) if self.slot.as_ref().is_some_and(|(it, _)| it.is_changing) => {
                 "the publication is being changed by a transaction that has not ended".into()
             }

@@ -17,7 +17,7 @@ use anyhow::anyhow;
 use jiff::Timestamp;
 use tokio::{
     task::JoinSet,
-    time::{Interval, MissedTickBehavior, interval},
+    time::{Interval, MissedTickBehavior, interval, sleep_until},
 };
 
 use self::stream_errors::{event_of_failure, event_of_notice};
@@ -130,8 +130,8 @@ impl<Io: SinkIo> Driver<Io> {
         monitor: &mut Monitor,
         shutdown: &Shutdown,
     ) -> Result<Lsn, Failure> {
-        // A check that an earlier stream started proves nothing about this one.
-        monitor.discard_check().await?;
+        // A check or a snapshot that an earlier stream started proves nothing about this one.
+        monitor.discard_results().await?;
         self.io.resume().await;
         let now = clock();
         match self.next_producer.take() {
@@ -192,6 +192,7 @@ impl<Io: SinkIo> Driver<Io> {
                 Some(done) = self.tasks.join_next() => self.handle(done.expect("a task does not panic"))?,
                 _ = self.ticks.tick() => self.on_tick(source)?,
                 event = monitor_event(&mut monitor) => self.handle(event)?,
+                () = wake_at(self.engine.next_turn_at()) => {}
                 // Rows arrive here.
                 input = source.next(is_reading), if has_stream => self.on_inputs(source, input)?,
             }
@@ -210,6 +211,11 @@ impl<Io: SinkIo> Driver<Io> {
             Command::Check(note) => {
                 if let Some(monitor) = monitor {
                     monitor.begin_check(note);
+                }
+            }
+            Command::Snapshot => {
+                if let Some(monitor) = monitor {
+                    monitor.begin_snapshot();
                 }
             }
             Command::SaveProgress(reached) => source.save_progress(reached),
@@ -489,10 +495,19 @@ fn settings(config: &Config) -> Settings {
         status_interval: postgres.status_interval,
         receive_timeout: postgres.receive_timeout,
         server_shutdown_grace: postgres.server_shutdown_grace,
+        wait_for_sync_standby: postgres.wait_for_sync_standby,
         shutdown_grace: delivery.shutdown_grace,
         in_flight_rows: delivery.in_flight_rows,
         in_flight_bytes: delivery.in_flight_bytes,
         setup_retry_for: delivery.setup_retry_for,
+    }
+}
+
+/// Waits until this time, or for ever if there is none.
+async fn wake_at(time: Option<Instant>) {
+    match time {
+        Some(time) => sleep_until(time.into()).await,
+        None => std::future::pending().await,
     }
 }
 

@@ -340,6 +340,7 @@ impl Observer {
             let progress = engine.ledger().progress();
             stream.is_beyond_reserve = progress.verified_lsn() > Some(progress.reserved());
             stream.standbys = engine.standby_report(now);
+            stream.held_commit = engine.held_commit();
             stream.server_warning = self.notices.repeated().map(str::to_owned);
             let errors: BTreeSet<_> = engine.schemas().troubles().collect();
             let errors = errors.into_iter().take(REPORTED_SCHEMA_ERRORS);

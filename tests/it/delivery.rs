@@ -15,4 +15,5 @@ pub mod some_rows;
 pub mod standby;
 pub mod stream;
 pub mod stuck_sessions;
+mod synchronous_standby;
 pub mod take_over;

@@ -91,6 +91,8 @@ pub enum What {
     Standby,
     /// The standby gets some rows, and is promoted when the publishers have had time to pass them.
     PromoteLate,
+    /// The server names a synchronous standby, that standby is silent for a while, or its name is removed.
+    Synchronous,
     AddPartition,
     /// A topic is deleted and created again.
     Recreate,
@@ -148,7 +150,7 @@ const USUAL: [(What, u32); 4] = [
     (What::Wait, 30),
 ];
 
-const FAULTS: [(What, u32); 40] = [
+const FAULTS: [(What, u32); 41] = [
     (What::Operate, 20),
     (What::Kill, 3),
     (What::Stop, 3),
@@ -189,6 +191,7 @@ const FAULTS: [(What, u32); 40] = [
     (What::Restore, 1),
     (What::Touch, 2),
     (What::BriefGap, 1),
+    (What::Synchronous, 6),
 ];
 
 /// A storm keeps these, if its history has them: they decide the way of dead letters.
@@ -263,6 +266,9 @@ pub struct Setup {
     /// One event in so many is two days old, and partitions forget producers only by such timestamps. None is if this is 0.
     #[serde(default)]
     pub backdates_one_in: usize,
+    /// The setting of this name. Without it, the server never names a synchronous standby.
+    #[serde(default)]
+    pub wait_for_sync_standby: bool,
 }
 
 impl Setup {
@@ -294,6 +300,7 @@ impl Setup {
             is_exactly_once: false,
             has_slow_link: false,
             backdates_one_in: dice.pick(&[0, 0, 1, 2]),
+            wait_for_sync_standby: !dice.one_in(3),
         }
     }
 
@@ -575,6 +582,7 @@ impl World {
         self.kafka.borrow_mut().clock = self.clock;
         self.kafka.borrow_mut().tend_transaction(&mut self.dice);
         self.postgres.tend(self.clock);
+        self.kafka.borrow_mut().invisible = self.postgres.commits.invisible();
         self.all(Process::tend);
         if !self.commands.are_idle() {
             self.proceed();
@@ -789,6 +797,8 @@ impl World {
                 self.postgres.catch_up();
             }
             What::PromoteLate => self.promote_late(),
+            What::Synchronous if !self.setup.wait_for_sync_standby => {}
+            What::Synchronous => self.change_synchronous_standby(),
             What::ShutDown => {
                 let is_cut_off = self.processes.iter().any(|p| p.cut_off.is_some());
                 if !is_cut_off {
@@ -797,6 +807,30 @@ impl World {
                     self.all(|process, outside| process.hint(outside, Hint::ServerStopping));
                 }
             }
+        }
+    }
+
+    fn change_synchronous_standby(&mut self) {
+        let clock = self.clock;
+        let commits = &mut self.postgres.commits;
+        if !commits.is_synchronous() {
+            // The manual promises nothing until the next check, so all side connections end, which makes one due.
+            if self.processes.iter().all(|it| it.cut_off.is_none()) {
+                commits.set_synchronous(true);
+                self.trace
+                    .say(clock, "standby", || "becomes synchronous".into());
+                self.all(Process::lose_side);
+            }
+        } else if self.dice.one_in(8) {
+            commits.set_synchronous(false);
+            self.trace
+                .say(clock, "standby", || "becomes asynchronous".into());
+        } else {
+            let longest = self.dice.pick(&[SECOND / 4, SECOND, 25 * SECOND]);
+            let until = clock + self.dice.between(Duration::ZERO, longest);
+            commits.silence_standby(until);
+            self.trace
+                .say(clock, "standby", || format!("is silent until {until:?}"));
         }
     }
 
@@ -843,8 +877,11 @@ impl World {
             self.repeat_cut_at.get_or_insert(arrived);
         }
         self.excuse_lost_resolutions();
+        let invisible = self.postgres.commits.invisible();
         self.apply(What::Crash);
         let gone = self.postgres.promote(!self.dice.one_in(3));
+        let undone = invisible.range(gone.clone()).copied();
+        self.postgres.commits.undo(undone);
         self.trace.say(self.clock, "standby", || {
             format!("is promoted without events {gone:?}")
         });

@@ -174,6 +174,8 @@ pub struct Kafka {
     pub arrivals: Vec<Arrival>,
     /// Events that arrived because an operator resent them. They have no order.
     pub resent: Vec<usize>,
+    /// Events whose commits wait for the synchronous standby, or did so until a failover lost them.
+    pub invisible: BTreeSet<usize>,
     /// A failover may have undone what operators and publishers did with events before this one.
     pub before_failover: usize,
     /// Events that must arrive, but whose order is not promised.
@@ -337,6 +339,7 @@ impl Kafka {
             events: Vec::new(),
             arrivals: Vec::new(),
             resent: Vec::new(),
+            invisible: BTreeSet::new(),
             before_failover: 0,
             unordered: BTreeSet::new(),
             overtaken: BTreeSet::new(),

@@ -58,6 +58,7 @@ impl World {
             other_wal = PAGE - self.postgres.disk.end % PAGE;
         }
         self.postgres.commit(self.clock, &changes, other_wal);
+        self.kafka.borrow_mut().invisible = self.postgres.commits.invisible();
         if self.dice.one_in(10) {
             self.postgres.checkpoint();
         }

@@ -1,5 +1,6 @@
 //! A PostgreSQL server: its log, the slot, walsenders, and what is in schema `walpost`.
 
+mod commits;
 mod facts;
 mod installation;
 mod recovery;
@@ -25,15 +26,16 @@ use walpost::core::{
     },
 };
 
+use self::{
+    commits::Commits,
+    installation::{Installed, Ruin},
+    standby::Standby,
+};
 pub use self::{
     facts::NAMES,
     installation::{Row, Rows},
     recovery::Request,
     standby::Copier,
-};
-use self::{
-    installation::{Installed, Ruin},
-    standby::Standby,
 };
 use crate::{
     history::Setup,
@@ -195,6 +197,7 @@ pub struct Postgres {
     restores: Vec<usize>,
     pub disk: Disk,
     pub server: Server,
+    pub commits: Commits,
     /// A publisher has begun this epoch, and nobody has heard of it.
     pub announced: Option<i64>,
     pub confirmed: Lsn,
@@ -361,6 +364,7 @@ impl Postgres {
                 undecodable: BTreeSet::new(),
             },
             server: Server::Up,
+            commits: Commits::new(),
             announced: None,
             confirmed: Lsn::new(start),
             saved: Lsn::new(start),
@@ -401,7 +405,7 @@ impl Postgres {
             bytes.put_u8(b'B');
             bytes.put_u64(at);
             bytes.put_i64(time);
-            bytes.put_u32(0);
+            bytes.put_u32(self.commits.next_xid());
         })));
         let mut events = Vec::with_capacity(changes.len());
         let added = self.disk.added.map(|(oid, _)| oid);
@@ -463,6 +467,7 @@ impl Postgres {
             bytes.put_u64(end);
             bytes.put_i64(time);
         })));
+        self.commits.commit(clock, &events);
         self.disk.end = end;
         self.disk.events += events.len();
         self.disk.log.push(Rc::new(Transaction {
@@ -535,6 +540,7 @@ impl Postgres {
     /// What the server does by itself, from time to time. `true`: it has come up again.
     pub fn tend(&mut self, clock: Duration) -> bool {
         self.clock = clock;
+        self.commits.tend(clock);
         if std::mem::take(&mut self.leaves) {
             self.active = None;
         }
@@ -574,6 +580,7 @@ impl Postgres {
     /// All connections end; the slot stands where it was last written to disk.
     pub fn crash(&mut self, until: Duration) {
         self.server = Server::Down(until);
+        self.commits.release_all();
         self.sessions.clear();
         (self.lock, self.active, self.leaves) = (None, None, false);
         (self.confirmed, self.sequence) = (self.saved, None);
@@ -719,6 +726,7 @@ impl Postgres {
             confirmed_flush_lsn: Some(self.confirmed),
             wal_end: Some(Lsn::new(disk.end)),
             is_publication_changing: disk.unpublished.is_some(),
+            has_synchronous_standby: self.commits.is_synchronous(),
             has_backfill: self.disk.request.is_some() || self.is_due_again(),
             copies: self.copies(),
         }

@@ -39,7 +39,7 @@ use walpost::{
             topic_settings::{Limit, TopicSettings, Window},
             transaction::leaders::PartitionLeaders,
         },
-        wal::position::Lsn,
+        wal::{position::Lsn, xid_snapshot::XidSnapshot},
     },
     stop,
 };
@@ -158,6 +158,13 @@ enum Question {
     Answered(SlotNews),
 }
 
+/// The request for a snapshot, which the side connection serves besides its checks.
+enum SnapshotRequest {
+    None,
+    Asked,
+    Answered(Option<XidSnapshot>),
+}
+
 /// What is said without a question.
 #[derive(Clone, Copy, Debug)]
 pub enum Hint {
@@ -179,6 +186,7 @@ pub struct Process {
     pub cut_off: Option<Duration>,
     pub link: Link,
     question: Question,
+    snapshot: SnapshotRequest,
     request: Option<(SlotOwner, StoreRequest, Duration)>,
     reply: Option<Result<StoreReply, RequestError>>,
     topics: Option<Vec<TopicQuestion>>,
@@ -221,6 +229,7 @@ impl Process {
             cut_off: None,
             link: Link::default(),
             question: Question::None,
+            snapshot: SnapshotRequest::None,
             request: None,
             reply: None,
             topics: None,
@@ -301,6 +310,7 @@ impl Process {
             status_interval: SECOND,
             receive_timeout: 30 * SECOND,
             server_shutdown_grace: 10 * SECOND,
+            wait_for_sync_standby: setup.wait_for_sync_standby,
             shutdown_grace: 10 * SECOND,
             in_flight_rows: setup.in_flight_rows,
             in_flight_bytes: setup.in_flight_bytes(),
@@ -484,7 +494,7 @@ impl Process {
         }
         match outside.dice.below(8) {
             0..3 => self.read(outside, 12) | self.note(outside),
-            3..5 => self.check(outside),
+            3..5 => self.check(outside) | self.take_snapshot(outside),
             5 => self.write(outside),
             6 => self.ask(outside),
             _ => self.report(outside),
@@ -497,6 +507,7 @@ impl Process {
             | self.read(outside, 100)
             | self.note(outside)
             | self.check(outside)
+            | self.take_snapshot(outside)
             | self.write(outside)
             | self.ask(outside)
             | self.report(outside)
@@ -511,7 +522,12 @@ impl Process {
         let most = 20
             + 5 * (letters.rows.len() + letters.resends.len())
             + 2 * outside.setup.in_flight_rows;
-        let mut answer = || self.check(outside) | self.write(outside) | self.ask(outside);
+        let mut answer = || {
+            self.check(outside)
+                | self.take_snapshot(outside)
+                | self.write(outside)
+                | self.ask(outside)
+        };
         if (0..most).all(|_| answer()) {
             outside.blame(format!("hot: publisher {} asks without end", self.number));
         }
@@ -708,6 +724,7 @@ impl Process {
         self.began_at = start.slot().expect("no replay").confirmed;
         self.engine().begin(now, start);
         self.question = Question::None;
+        self.snapshot = SnapshotRequest::None;
         (self.phase, self.ticked) = (Phase::Streaming, outside.clock);
         self.turn(outside);
     }
@@ -796,8 +813,42 @@ impl Process {
         true
     }
 
-    /// The answer that was on its way is lost with the side connection.
+    /// The side connection: a snapshot is taken, or it arrives.
+    fn take_snapshot(&mut self, outside: &mut Outside) -> bool {
+        if !self.streams() {
+            return false;
+        }
+        match &mut self.snapshot {
+            SnapshotRequest::None => return false,
+            SnapshotRequest::Answered(_) if self.asleep.is_some() => return false,
+            SnapshotRequest::Answered(snapshot) => {
+                let event = Event::Monitor {
+                    is_reply: false,
+                    news: Box::new(SlotNews::Snapshot(snapshot.take())),
+                };
+                self.snapshot = SnapshotRequest::None;
+                self.handle(outside, event);
+                self.turn(outside);
+            }
+            SnapshotRequest::Asked => {
+                if self.waits(outside) {
+                    return false;
+                }
+                let postgres = &outside.postgres;
+                let is_verified =
+                    postgres.server == Server::Up && postgres.disk.timeline == self.taken.1;
+                let snapshot = is_verified.then(|| postgres.commits.snapshot());
+                self.snapshot = SnapshotRequest::Answered(snapshot);
+            }
+        }
+        true
+    }
+
+    /// The answers that were on their way are lost with the side connection.
     pub fn lose_side(&mut self, outside: &mut Outside) {
+        if !matches!(self.snapshot, SnapshotRequest::None) {
+            self.snapshot = SnapshotRequest::Answered(None);
+        }
         if let Question::Asked(..) | Question::Answered(_) = self.question {
             self.question = Question::Answered(SlotNews::Unknown(anyhow!("lost")));
         }
@@ -1054,6 +1105,7 @@ impl Process {
             Command::Confirm(_) | Command::Copy(_) => {}
             Command::SaveProgress(reached) => self.note_rows(reached),
             Command::Check(note) => self.question = Question::Asked(note, clock),
+            Command::Snapshot => self.snapshot = SnapshotRequest::Asked,
             Command::DeadLetters(Requester::Replay, _) => unreachable!("no history has a replay"),
             Command::DeadLetters(Requester::Publisher(owner), request) => {
                 if self.request.is_some() || self.reply.is_some() {

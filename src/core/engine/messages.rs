@@ -81,6 +81,9 @@ pub enum Command<C> {
     /// Record this on the server, and check the slot and the publication. One check is in
     /// flight at a time.
     Check(Note),
+    /// Ask the monitor which transactions have finished. One such request is in flight at a time, and
+    /// its result is [`SlotNews::Snapshot`].
+    Snapshot,
     /// Pass this to the broker's client.
     Sink(C),
     /// Run a request on the table of dead letters. One is in flight at a time.

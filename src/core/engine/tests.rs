@@ -2,6 +2,7 @@
 //! play both servers and move the clock.
 
 mod backlog;
+mod commits;
 mod giant;
 mod publication;
 mod table;
@@ -108,7 +109,7 @@ fn transaction_to(topic: &str, number: usize) -> VecDeque<Bytes> {
         let tuple = tuple(topic, Some("k"), &(number * ROWS + row).to_string());
         frame(&[b"I", &table, b"N", &tuple])
     };
-    let begin = frame(&[b"B", &at, &[0; 12]]);
+    let begin = frame(&[b"B", &at, &[0; 8], &(number as u32).to_be_bytes()]);
     let relation = frame(&[b"R", &table, b"s\0t\0d", &columns]);
     let commit = frame(&[b"C\0", &at, &end, &[0; 8]]);
     let frames = [begin, relation].into_iter();
@@ -142,6 +143,8 @@ struct Run {
     notes: Vec<Reached>,
     /// Horizons that checks were to write.
     horizons: usize,
+    /// How many snapshots were requested.
+    snapshots: usize,
     /// Positions that checks wrote down.
     noted: Vec<Lsn>,
     /// Those that are running.
@@ -150,8 +153,12 @@ struct Run {
 
 impl Run {
     fn new() -> Run {
+        Run::with_settings(|_| {})
+    }
+
+    fn with_settings(change: impl FnOnce(&mut Settings)) -> Run {
         let now = fixture::now();
-        let settings = Settings {
+        let mut settings = Settings {
             slot: "walpost".into(),
             status_interval: SECOND,
             receive_timeout: 30 * SECOND,
@@ -160,7 +167,10 @@ impl Run {
             in_flight_rows: 10,
             in_flight_bytes: 1 << 20,
             setup_retry_for: 300 * SECOND,
+            // Most tests read rows before they answer the first check.
+            wait_for_sync_standby: false,
         };
+        change(&mut settings);
         let producer = Fake::default();
         let dead_letters = config::DeadLetters::default().settings(&Delivery::default());
         let dead_letters = DeadLetters::new(now, dead_letters, 1);
@@ -185,6 +195,7 @@ impl Run {
             topic: TopicState::Open,
             notes: Vec::new(),
             horizons: 0,
+            snapshots: 0,
             noted: Vec::new(),
             conversions: VecDeque::new(),
         };
@@ -313,6 +324,7 @@ impl Run {
                         .extend(note.progress.map(|progress| progress.confirmed));
                     self.pending = Some(self.received);
                 }
+                Command::Snapshot => self.snapshots += 1,
                 Command::Sink(command) => self.execute(command),
                 Command::Convert(seq, work) => self.conversions.push_back((seq, work)),
                 Command::SaveProgress(reached) => self.notes.push(reached),
@@ -423,6 +435,7 @@ impl Run {
             confirmed_flush_lsn: self.stands,
             wal_end: None,
             is_publication_changing: false,
+            has_synchronous_standby: false,
             has_backfill: false,
             copies: self.copies.clone(),
         };

@@ -8,7 +8,7 @@
 //! | a check begins | this long after the last one |
 //! |---|---|
 //! | when an LSN waits to be confirmed | `postgres.status_interval` |
-//! | while WAL arrives | [`TRAFFIC_INTERVAL`] |
+//! | while WAL arrives, or a commit is held | [`TRAFFIC_INTERVAL`] |
 //! | when nothing happens | [`IDLE_INTERVAL`] |
 //! | when sending or reading waits for it, the server is silent, or the publisher stops | see [`CheckSchedule::is_due`] |
 
@@ -27,7 +27,7 @@ use crate::{
     core::{
         clock::{Now, TICK},
         ledger::Ledger,
-        wal::position::Lsn,
+        wal::{position::Lsn, xid_snapshot::XidSnapshot},
     },
     fault,
 };
@@ -58,6 +58,9 @@ pub enum SlotNews {
     TakenOver(i64),
     /// The connection was lost and established again.
     Reconnected,
+    /// The result of a request for a snapshot. It is `None` if the connection has failed, or is not
+    /// known to lead to the server of the stream.
+    Snapshot(Option<XidSnapshot>),
 }
 
 /// What a check found.
@@ -80,6 +83,8 @@ pub struct Checked {
     pub stored_progress: Option<Lsn>,
     /// A transaction that changes the publication is not visible yet.
     pub is_publication_changing: bool,
+    /// `synchronous_standby_names` is not empty.
+    pub has_synchronous_standby: bool,
     /// The existing rows of a table must be published before the stream.
     pub has_backfill: bool,
     /// How far the standby servers with a copy of the slot have flushed the WAL.
@@ -103,6 +108,8 @@ pub struct Waiting {
     pub after_backfill: bool,
     /// No further row is read, because the publication may have changed before it.
     pub at_gate: bool,
+    /// No further row is read, because its commit may still wait for a synchronous standby.
+    pub for_commit: bool,
 }
 
 /// A check in flight.
@@ -184,7 +191,7 @@ impl CheckSchedule {
             }
             StreamState::Streaming | StreamState::HalfClosed { .. } => {
                 (since >= self.confirm_interval && waits_for_check(ledger))
-                    || (since >= TRAFFIC_INTERVAL && has_traffic)
+                    || (since >= TRAFFIC_INTERVAL && (has_traffic || waiting.for_commit))
             }
         };
         // If nothing is new, the last check failed or found the publication changing: do not spin.

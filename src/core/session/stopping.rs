@@ -2,7 +2,7 @@
 //!
 //! | stage | lasts until |
 //! |---|---|
-//! | `Reading` | the open transaction is read; at most half of the grace period |
+//! | `Reading` | the open transaction is read, unless it is held; at most half of the grace period |
 //! | `Flushing` | every row that can be delivered is settled |
 //! | `Confirming` | the settled position is checked, the standbys have its dead letters, and the slot shows it |
 //!
@@ -72,6 +72,8 @@ pub struct Obstacles<'a> {
 
 /// The facts outside the ledger on which the stage of a stop depends.
 pub struct StopFacts {
+    /// A transaction has begun, and is not held before its first event. A held one is left unread.
+    pub is_inside_transaction: bool,
     /// The oldest row that cannot be settled before the stop ends.
     pub blocked_at: Option<Seq>,
     /// The position in the last status update.
@@ -134,7 +136,7 @@ impl Stopping {
         let is_blocked = |oldest| facts.blocked_at.is_some_and(|blocked| oldest >= blocked);
         self.stage = if elapsed >= self.grace {
             Stage::TimedOut
-        } else if self.may_read && ledger.in_transaction() {
+        } else if self.may_read && facts.is_inside_transaction {
             Stage::Reading
         } else if !ledger.window().first_from(Seq(0)).is_none_or(is_blocked) {
             Stage::Flushing
@@ -184,10 +186,14 @@ pub fn unconfirmed(ledger: &Ledger, why: &str) -> Failure {
 }
 
 /// Returns the error of a stop that has confirmed all it could, if the next stream repeats rows.
-pub fn check_complete(ledger: &Ledger, waits_for_lanes: bool) -> Result<(), Failure> {
+pub fn check_complete(
+    ledger: &Ledger,
+    facts: &StopFacts,
+    waits_for_lanes: bool,
+) -> Result<(), Failure> {
     if waits_for_lanes {
         Err(unconfirmed(ledger, "their topics do not accept records"))
-    } else if ledger.in_transaction() {
+    } else if facts.is_inside_transaction {
         let why = "half of the grace period passed inside a transaction";
         Err(unconfirmed(ledger, why))
     } else {

@@ -4,6 +4,7 @@ use serde_json::json;
 
 use super::*;
 use crate::{
+    core::session::commit_gate::HeldCommit,
     observe::snapshot::State,
     postgres::slot::facts::tests::{facts, good},
 };
@@ -80,6 +81,24 @@ fn a_blocker_is_named_and_withdraws_the_time() {
             "requested_at": "2026-01-02T03:04:05Z", "rows_sent": 3, "rows_left": 4}]);
         it.slot.as_mut().unwrap().0.backfill = serde_json::from_value(request).unwrap();
     });
+}
+
+#[test]
+fn a_commit_that_waits_for_the_synchronous_standby_is_named_after_a_second() {
+    let held_for = |seconds| {
+        let mut state = publisher(100);
+        let since = Instant::now() - Duration::from_secs(seconds);
+        stream(&mut state).in_flight_rows = 0;
+        stream(&mut state).held_commit = Some(HeldCommit { xid: 731, since });
+        state
+    };
+    let mut state = held_for(5);
+    let words = "waits for the synchronous standby, which has not confirmed transaction 731";
+    assert!(lag(&state).cause.is_some_and(|it| it.contains(words)));
+    state.behind.reach(Lsn::new(1), Instant::now());
+    let reason = state.not_ready(Duration::ZERO);
+    assert!(reason.is_some_and(|it| it.contains(words)));
+    assert_eq!(stream(&mut held_for(0)).standby_wait(), None);
 }
 
 #[test]

@@ -283,6 +283,8 @@ async fn a_server_that_stops_lets_nobody_send_who_must_not() {
     let broker = Broker::with_topics(&[TOPIC]);
     let (mut driver, state) = driver(config(|config| {
         config.postgres.status_interval = TICK;
+        // Otherwise no row would be read without a check, and none could be sent by mistake.
+        config.postgres.wait_for_sync_standby = false;
         broker.configure(config);
     }));
     let seen = state.clone();
@@ -426,7 +428,8 @@ async fn a_side_connection_to_another_server_vouches_for_nothing() {
 
 #[tokio::test]
 async fn a_process_that_was_paused_before_its_stream_sends_nothing_until_a_check() {
-    let (mut driver, state) = driver(config(|_| {}));
+    // Otherwise no row would be read without a check, and none could be sent by mistake.
+    let (mut driver, state) = driver(config(|it| it.postgres.wait_for_sync_standby = false));
     driver.io.assume_topics_exist(true);
     let mut monitor = scripted::answering(move || match in_flight(&state) {
         0 => SlotNews::Unknown(anyhow!("no answer")),

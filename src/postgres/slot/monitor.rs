@@ -5,9 +5,10 @@
 //! This file has the task's loop and the handles that talk to it. `connection` does the work.
 //!
 //! The task serves one request at a time, in order. During a stream the publisher's event loop never
-//! waits for it: it calls [`Monitor::begin_check`], and receives the result from [`Monitor::news`].
-//! *News* is whatever the task reports: such a result, a loss of its connection, or a notification that
-//! another publisher has taken the slot over. Between two streams the publisher awaits the other methods.
+//! waits for it: it calls [`Monitor::begin_check`] or [`Monitor::begin_snapshot`], and receives the result
+//! from [`Monitor::news`]. *News* is whatever the task reports: such a result, a loss of its connection, or a
+//! notification that another publisher has taken the slot over. Between two streams the publisher awaits the
+//! other methods.
 
 mod connection;
 mod hints;
@@ -27,6 +28,7 @@ use tokio::{
     sync::{Notify, mpsc, oneshot, watch},
     time::{MissedTickBehavior, interval},
 };
+use tracing::debug;
 
 use self::{
     connection::{Attempt, BoxFuture, MonitorConnection, ServerShutdown},
@@ -53,6 +55,8 @@ const CLOSED_POLL: Duration = Duration::from_millis(200);
 enum Request {
     /// A check's result is sent as news, so that it keeps its order with a loss of the connection.
     Check(Note),
+    /// So is the result of a snapshot.
+    Snapshot,
     /// Any other request. It carries the channel for its reply.
     Call(Call),
 }
@@ -71,6 +75,7 @@ pub struct Monitor {
     hints: watch::Receiver<Hints>,
     last_hint_at: Option<Instant>,
     is_checking: bool,
+    is_taking_snapshot: bool,
 }
 
 impl Monitor {
@@ -93,7 +98,7 @@ impl Monitor {
 
     /// Returns a handle and the task's ends of its channels.
     fn with_channels(hints: watch::Receiver<Hints>) -> (Monitor, Requests, NewsSender) {
-        // The channel is unbounded, but the owner of the handle has one request open at a time.
+        // The channel is unbounded, but the owner of the handle has at most one request of each kind open.
         let (requests_sender, requests) = mpsc::unbounded_channel();
         let (news_sender, news) = mpsc::channel(4);
         let monitor = Monitor {
@@ -102,6 +107,7 @@ impl Monitor {
             hints,
             last_hint_at: None,
             is_checking: false,
+            is_taking_snapshot: false,
         };
         (monitor, requests, news_sender)
     }
@@ -111,9 +117,15 @@ impl Monitor {
         self.is_checking = self.is_checking || self.requests.send(Request::Check(note)).is_ok();
     }
 
-    /// Waits for the check in flight and discards its result, which says nothing of a new stream.
-    pub async fn discard_check(&mut self) -> Result<(), Stop> {
-        while self.is_checking {
+    /// Asks which transactions have finished, unless that question is in flight.
+    pub fn begin_snapshot(&mut self) {
+        self.is_taking_snapshot =
+            self.is_taking_snapshot || self.requests.send(Request::Snapshot).is_ok();
+    }
+
+    /// Waits for the check and the snapshot in flight, and discards their results, which say nothing of a new stream.
+    pub async fn discard_results(&mut self) -> Result<(), Stop> {
+        while self.is_checking || self.is_taking_snapshot {
             self.discard_news().await?;
         }
         Ok(())
@@ -134,6 +146,7 @@ impl Monitor {
             news = self.news.recv() => {
                 let (is_result, news) = news.unwrap_or_else(|| (false, SlotNews::Broken(ended())));
                 self.is_checking &= !is_result;
+                self.is_taking_snapshot &= !matches!(news, SlotNews::Snapshot(_));
                 (is_result, news)
             }
         }
@@ -259,6 +272,16 @@ async fn run(
                     let facts = connection.request(move |connection| Box::pin(connection.check(Some(note.clone()))));
                     (true, result_of(facts.await))
                 }
+                Some(Request::Snapshot) => match connection.snapshot().await {
+                    Ok(snapshot) => (false, SlotNews::Snapshot(snapshot)),
+                    Err(error) => {
+                        debug!("cannot take a snapshot: {error:#}");
+                        // If the receiver is gone, the next send ends the task.
+                        let _ = news.send((false, SlotNews::Snapshot(None))).await;
+                        connection.close();
+                        (false, reopen(&mut connection).await)
+                    }
+                },
                 Some(Request::Call(call)) => {
                     call(&mut connection).await;
                     continue;
@@ -337,6 +360,7 @@ fn checked(facts: &SlotFacts) -> Checked {
         confirmed_flush_lsn: slot.and_then(|slot| slot.confirmed_flush_lsn),
         wal_end: facts.server.wal_lsn,
         is_publication_changing: facts.is_changing,
+        has_synchronous_standby: !facts.server.synchronous_standby_names.is_empty(),
         has_backfill: facts.to_publish().is_some(),
         copies: SlotCopies {
             is_failover_slot: slot.is_some_and(|slot| slot.failover == Some(true)),

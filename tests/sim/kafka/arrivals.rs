@@ -48,6 +48,11 @@ impl Kafka {
             let text = format!("superseded: publisher {process} sends event {event}");
             self.fault.get_or_insert(text);
         }
+        // Only a record of the stream has a position. The model of the table hides no row from its readers.
+        if position.is_some() && !is_resent && self.invisible.contains(&event) {
+            let text = format!("early: event {event} is sent before its commit is visible");
+            self.fault.get_or_insert(text);
+        }
         let expected = self.events[event];
         let key = expected.key.map(|key| KEYS[key].as_bytes());
         Sent {

@@ -9,6 +9,7 @@
 //! - **Record the end** of the stream, in [`MonitorConnection::release`].
 //!
 //! Each job runs inside [`MonitorConnection::request`], which connects if necessary and sets a time limit.
+//! Between two checks the connection can also take a [snapshot](MonitorConnection::snapshot).
 //!
 //! # Invariant
 //!
@@ -35,7 +36,11 @@ use super::{
 };
 use crate::{
     base::{error::Failure, growing_timeout::GrowingTimeout},
-    core::{Note, ledger::ConfirmedLsn, wal::position::Lsn},
+    core::{
+        Note,
+        ledger::ConfirmedLsn,
+        wal::{position::Lsn, xid_snapshot::XidSnapshot},
+    },
     postgres::{
         client::{conninfo::ConnInfo, error::CannotConnectNow, quote::ident, settings, sql},
         slot::{
@@ -201,6 +206,21 @@ impl MonitorConnection {
             }
         }
         self.last_warnings = kinds;
+    }
+
+    /// Returns which transactions have finished, or `None` without a verified connection. On a promoted
+    /// standby, the same IDs name other transactions.
+    ///
+    /// It runs outside of [`Self::request`]. It must not connect, and its quick answer must not shorten
+    /// the time limit that a slow check needs.
+    pub async fn snapshot(&self) -> anyhow::Result<Option<XidSnapshot>> {
+        let Some(client) = self.client.as_ref().filter(|_| self.is_verified) else {
+            return Ok(None);
+        };
+        tokio::select! {
+            answer = timeout(self.timeout.get(), statements::current_snapshot(client)) => answer?.map(Some),
+            true = self.hints.flood() => Err(anyhow!("notifications flood the connection")),
+        }
     }
 
     /// Raises the epoch and returns the new one. It fails if another publisher was quicker.

@@ -6,7 +6,7 @@ use tokio_postgres::{Client, error::SqlState, types::Type};
 
 use crate::{
     base::error::Failure,
-    core::ledger::ConfirmedLsn,
+    core::{ledger::ConfirmedLsn, wal::xid_snapshot::XidSnapshot},
     postgres::{
         client::{
             conninfo::ConnInfo,
@@ -48,6 +48,13 @@ pub(super) async fn write_horizon(client: &Client) -> Result<(), tokio_postgres:
     let write = horizon::write_sql(client, &[]).await;
     let write = format!("{write}; {}", horizon::prune());
     client.batch_execute(&with_lock_timeout(&write)).await
+}
+
+/// Reads which transactions have finished.
+pub(super) async fn current_snapshot(client: &Client) -> anyhow::Result<XidSnapshot> {
+    let text = sql_file!("slot/current_snapshot");
+    let row = client.query_typed_one(text, &[]).await?;
+    Ok(row.try_get::<_, &str>("snapshot")?.parse()?)
 }
 
 /// Names the other sessions that hold locks on the slot's tables, if the role may see them.
