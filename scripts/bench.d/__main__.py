@@ -31,6 +31,7 @@ import scale
 import service
 import settings
 import steady
+import sync_standby
 import unrelated
 import width
 from processes import Stopwatch, busy, having
@@ -112,10 +113,11 @@ def main():
         "service": (service.run, pairs.table),
         "settings": (settings.run, settings.table),
         "steady": (steady.run, steady.table),
+        "sync-standby": (sync_standby.run, sync_standby.table),
         "unrelated": (unrelated.run, unrelated.table),
         "width": (width.run, width.table),
     }[bench.options.what]
-    if bench.options.against and table not in (pairs.table, exactly_once.table, memory.table):
+    if bench.options.against and table not in (pairs.table, exactly_once.table, memory.table, sync_standby.table):
         run, table = against.run, pairs.table
     run(bench)
     table(bench.result)

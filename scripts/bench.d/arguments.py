@@ -5,7 +5,7 @@ import os
 from typing import Any
 
 # The cases that compare builds, and those that can have distant servers.
-PAIRED = ["backfill", "catch-up", "consume", "dead-letters", "drain", "latency", "rabbitmq"]
+PAIRED = ["backfill", "catch-up", "consume", "dead-letters", "drain", "latency", "rabbitmq", "sync-standby"]
 DISTANT = [*PAIRED, "memory", "steady"]
 CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "growth", "headline", "held-key", "marking", "resources", "scale", "service", "settings",
                 "unrelated", "width"])
@@ -26,6 +26,7 @@ CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "marking": {"old": 5_000_000, "seconds": 30},
     "memory": {"seconds": 40},
     "service": {"seconds": 120, "runs": 1},
+    "sync-standby": {"rows": 100_000, "rate": 500, "seconds": 5, "idle-wait": 1},
     "width": {"round-trip": 20},
 }
 # Rows in each transaction of the backlogs of exactly-once.
@@ -85,7 +86,7 @@ def without(cases: list[str], *left_out: str) -> list[str]:
 
 # For each option: the cases that use it, its default, and how argparse reads it.
 OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
-    "rows": (["avro", "consume", "drain", "exactly-once", "headline", "rabbitmq", "resources", "scale", "settings"], 300_000, {"type": above_zero}),
+    "rows": (["avro", "consume", "drain", "exactly-once", "headline", "rabbitmq", "resources", "scale", "settings", "sync-standby"], 300_000, {"type": above_zero}),
     "payload": (without(CASES, "audit", "catch-up", "consume", "held-key", "service", "width"), 320, {"type": above_zero}),
     "per-tx": (["drain", "scale"], ["1", "100", "all"], {"type": sizes}),
     "shards": (["scale"], [1, 2, 4], {"type": counts}),
@@ -98,8 +99,9 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "partitions": (without(CASES, "growth", "headline", "held-key", "rabbitmq", "service", "width"), 8, {"type": above_zero}),
     "brokers": ([*without(PAIRED, "rabbitmq"), "width"], 1, {"type": int, "choices": [1, 3]}),
     "tls": ([*without(DISTANT, "rabbitmq"), "width"], False, {"action": "store_true"}),
-    "rate": (["cleanup", "exactly-once", "latency", "marking"], 1000, {"type": above_zero}),
-    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "marking", "memory", "service", "steady"], 15, {"type": above_zero}),
+    "rate": (["cleanup", "exactly-once", "latency", "marking", "sync-standby"], 1000, {"type": above_zero}),
+    "seconds": (["catch-up", "cleanup", "exactly-once", "headline", "held-key", "latency", "marking", "memory", "service", "steady", "sync-standby"],
+                15, {"type": above_zero}),
     "warm-up": (["exactly-once", "headline", "latency"], 60_000, {"type": above_zero}),
     "no-consumer": (["latency"], False, {"action": "store_true"}),
     "batch": (["consume"], 10_000, {"type": above_zero}),

@@ -1,11 +1,11 @@
-"""A standby that copies failover slots, set up as docs/operate/failover.md says."""
+"""A standby that copies failover slots, or a synchronous one, set up as docs/operate/failover.md says."""
 
 import os
 import shutil
 import signal
 import subprocess
 from collections.abc import Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import AbstractContextManager, ExitStack, contextmanager
 from tempfile import TemporaryDirectory
 from typing import Any
 
@@ -21,20 +21,28 @@ def call(program: str, *arguments: str) -> None:
 
 
 @contextmanager
-def standby_of(postgres: Any) -> Iterator[psycopg.Connection[Any]]:
-    """Yields a connection to it."""
+def streaming_standby(postgres: Any, own_settings: str, primary_setting: str) -> Iterator[psycopg.Connection[Any]]:
+    """Starts a standby, names it in that setting of the primary, and yields a connection to it."""
     # As an interrupt, so that the server is stopped.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     with TemporaryDirectory(prefix="walpost-standby-") as folder, ExitStack() as cleanup:
         if OWNER:
             shutil.chown(folder, OWNER)
         call("pg_basebackup", "-d", postgres.admin_url, "-D", folder, "--write-recovery-conf", "--create-slot", "--slot", NAME, "--checkpoint=fast")
-        settings = f"-h '' -k {folder} -p 5432 -c hot_standby_feedback=on -c sync_replication_slots=on"
+        settings = f"-h '' -k {folder} -p 5432 {own_settings}"
         call("pg_ctl", "start", "-s", "-D", folder, "-l", f"{folder}/log", "-o", settings)
         cleanup.callback(call, "pg_ctl", "stop", "-s", "-D", folder, "-m", "immediate")
-        postgres.set(synchronized_standby_slots=NAME)
-        cleanup.callback(postgres.set, synchronized_standby_slots="")
+        postgres.set(**{primary_setting: NAME})
+        cleanup.callback(postgres.set, **{primary_setting: ""})
         yield cleanup.enter_context(psycopg.connect(host=folder, port=5432, user="postgres", autocommit=True))
+
+
+def standby_of(postgres: Any) -> AbstractContextManager[psycopg.Connection[Any]]:
+    return streaming_standby(postgres, "-c hot_standby_feedback=on -c sync_replication_slots=on", "synchronized_standby_slots")
+
+
+def synchronous_standby_of(postgres: Any) -> AbstractContextManager[psycopg.Connection[Any]]:
+    return streaming_standby(postgres, f"-c cluster_name={NAME}", "synchronous_standby_names")
 
 
 def has_copy(standby: psycopg.Connection[Any]) -> bool:
