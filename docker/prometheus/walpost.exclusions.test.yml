@@ -156,6 +156,18 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 35m
         exp_samples: [{labels: '{alertname="WalpostBackfill"}', value: 1}, {labels: '{alertname="WalpostNotReady"}', value: 1}]
+  - name: The slot is missing, so the age of the oldest event is unknown
+    interval: 1m
+    input_series:
+      - {series: 'up{job="walpost",instance="a"}', values: 1x60}
+      - {series: 'walpost_role{job="walpost",instance="a",role="publisher"}', values: 1x9 0x50}
+      - {series: 'walpost_ready{job="walpost",instance="a"}', values: 1x9 0x50}
+      - {series: 'walpost_slot_info{job="walpost",instance="a"}', values: 1x60}
+      - {series: 'walpost_oldest_unpublished_seconds{job="walpost",instance="a"}', values: 0x9 stale}
+    promql_expr_test:
+      - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[44m30s]) == 45)
+        eval_time: 57m
+        exp_samples: [{labels: '{alertname="WalpostNoPublisher"}', value: 1}]
   - name: A backfill looks for its first row
     interval: 1m
     input_series:

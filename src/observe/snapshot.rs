@@ -341,6 +341,11 @@ impl Snapshot {
     /// Age in seconds of the oldest event that is not published; 0 when there is none, `None` when
     /// unknown.
     pub fn oldest_unpublished(&self) -> Option<f64> {
+        // Events that the slot does not have wait only in the table, and may be of any age.
+        let has_gap = |facts: &SlotFacts| !facts.slot_has_wal() || facts.to_publish().is_some();
+        if self.slot.as_ref().is_some_and(|(facts, _)| has_gap(facts)) {
+            return None;
+        }
         let commit = self.stream.as_ref().and_then(|stream| stream.oldest_commit);
         let row = commit.map(|at| self.behind.age(at));
         let log = self

@@ -144,3 +144,22 @@ fn a_standby_publisher_counts_no_events_that_only_wait_for_the_slot() {
     state.set_facts(facts);
     assert_eq!(state.lock().oldest_unpublished(), Some(0.0));
 }
+
+#[test]
+fn the_lag_is_unknown_while_events_wait_outside_of_the_slot() {
+    let age = |change: fn(&mut serde_json::Value)| {
+        let mut facts = good();
+        change(&mut facts);
+        let state = State::default();
+        state.set_facts(serde_json::from_value(facts).unwrap());
+        state.lock().oldest_unpublished()
+    };
+    assert!(age(|_| {}).is_some());
+    assert_eq!(age(|it| it["slot"] = json!(null)), None);
+    assert_eq!(age(|it| it["slot"]["wal_status"] = json!("lost")), None);
+    let request = |it: &mut serde_json::Value| {
+        it["backfill"] = json!([{"outbox": "public.outbox", "reason": "recover",
+            "requested_at": "2026-01-02T03:04:05Z", "rows_sent": 0}]);
+    };
+    assert_eq!(age(request), None);
+}
