@@ -3,6 +3,7 @@
 pub mod advice;
 pub mod backups;
 mod brief_gaps;
+mod failover_checks;
 mod foreseen;
 pub mod halted;
 pub mod health;

@@ -3,10 +3,13 @@
 use serde::Deserialize;
 use tokio_postgres::{Client, types::Type};
 
-use crate::postgres::client::{
-    conninfo::{ConnInfo, Host, SessionAttrs},
-    error::explain,
-    sql::{self, FromJson},
+use crate::{
+    core::wal::position::Lsn,
+    postgres::client::{
+        conninfo::{ConnInfo, Host, SessionAttrs},
+        error::explain,
+        sql::{self, FromJson},
+    },
 };
 
 const QUERY: &str = "SELECT pg_catalog.json_build_object('in_recovery', pg_catalog.pg_is_in_recovery(),
@@ -33,10 +36,33 @@ pub struct NodeSlot {
     pub synced: bool,
     /// A synchronised copy is temporary until it is usable.
     pub temporary: bool,
-    pub invalidation_reason: Option<String>,
+    /// PostgreSQL 17+.
+    invalidation_reason: Option<String>,
+    wal_status: Option<String>,
+    pub confirmed_flush_lsn: Option<Lsn>,
+}
+
+impl NodeSlot {
+    /// Returns why the server has invalidated the slot, if it has.
+    pub fn invalidation(&self) -> Option<&str> {
+        let lost = self.wal_status.as_deref().filter(|it| *it == "lost");
+        self.invalidation_reason.as_deref().or(lost)
+    }
 }
 
 impl Node {
+    /// Returns the first slot of `synchronized_standby_slots` that no standby of this server uses.
+    pub fn unused_listed_slot(&self) -> Option<&str> {
+        let listed = self.synchronized_standby_slots.as_deref()?.split(',');
+        let is_active = |name: &str| {
+            let mut active = self.active_slots.iter();
+            active.any(|it| it.eq_ignore_ascii_case(name))
+        };
+        listed
+            .map(|name| name.trim().trim_matches('"'))
+            .find(|name| !name.is_empty() && !is_active(name))
+    }
+
     pub async fn query(client: &Client, slot: &str) -> anyhow::Result<Node> {
         let row = client.query_typed_one(QUERY, &[(&slot, Type::TEXT)]).await;
         let FromJson(node) = row.map_err(explain)?.try_get(0)?;

@@ -1,6 +1,8 @@
 //! After a promotion: where the server's timeline left the one that the slot was last read on. A slot
 //! that stands beyond that place was made or moved on the new server, by somebody else.
 
+use std::collections::BTreeMap;
+
 use tracing::{debug, warn};
 
 use crate::{
@@ -65,32 +67,69 @@ impl History {
 }
 
 async fn ask(info: &ConnInfo, was: u32, now: u32) -> Result<Answer, Failure> {
-    let mut connection = connect::connect(info, "walpost:timeline").await?;
-    let history = format!("TIMELINE_HISTORY {now}");
-    let rows = match connection.simple_query(&history).await {
-        Err(Failure::Transient(error)) if error.downcast_ref().is_some_and(is_refusal) => {
-            debug!("the server refuses {history}: {error:#}");
-            return Ok(Answer::Refused);
+    Ok(match Timelines::read(info, now).await? {
+        Some(timelines) => Answer::Parted(timelines.end_of(was)),
+        None => Answer::Refused,
+    })
+}
+
+/// The timelines from which a server's own descends, each with the LSN at which the next one left it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Timelines {
+    current: u32,
+    ends: BTreeMap<u32, Lsn>,
+}
+
+impl Timelines {
+    /// Reads the history of a server that is on timeline `current`. Returns `None` if the server refuses that.
+    pub async fn read(info: &ConnInfo, current: u32) -> Result<Option<Timelines>, Failure> {
+        // The first timeline has no history file.
+        if current == 1 {
+            return Ok(Some(Timelines::parse(current, "")));
         }
-        rows => rows?,
-    };
-    let file = rows.first().and_then(|row| row.get(1)?.as_deref());
-    Ok(Answer::Parted(file.and_then(|file| end_of(was, file))))
+        let mut connection = connect::connect(info, "walpost:timeline").await?;
+        let history = format!("TIMELINE_HISTORY {current}");
+        let rows = match connection.simple_query(&history).await {
+            Err(Failure::Transient(error)) if error.downcast_ref().is_some_and(is_refusal) => {
+                debug!("the server refuses {history}: {error:#}");
+                return Ok(None);
+            }
+            rows => rows?,
+        };
+        let file = rows.first().and_then(|row| row.get(1)?.as_deref());
+        Ok(Some(Timelines::parse(current, file.unwrap_or_default())))
+    }
+
+    /// Parses a history file. Each line has a former timeline: its number, where it ended, and why.
+    /// <https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-TIMELINES>
+    pub fn parse(current: u32, file: &str) -> Timelines {
+        let entry = |line: &str| {
+            let mut words = line.split_whitespace();
+            Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
+        };
+        Timelines {
+            current,
+            ends: file.lines().filter_map(entry).collect(),
+        }
+    }
+
+    /// Returns where a former timeline ended, or `None` if the current one does not descend from it.
+    pub fn end_of(&self, timeline: u32) -> Option<Lsn> {
+        self.ends.get(&timeline).copied()
+    }
+
+    /// Returns where the current timeline began, unless it is the first.
+    pub fn last_promotion(&self) -> Option<Lsn> {
+        self.ends
+            .range(..self.current)
+            .next_back()
+            .map(|(_, end)| *end)
+    }
 }
 
 /// Services have their own codes, so each error counts, except a lost connection, a lack of resources and a cancellation.
 fn is_refusal(error: &ServerError) -> bool {
     error.severity == "ERROR" && !matches!(error.code.code().get(..2), Some("08" | "53" | "57"))
-}
-
-/// Each line of such a file is of a former timeline: its number, where it ended, and why.
-/// <https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-TIMELINES>
-fn end_of(timeline: u32, file: &str) -> Option<Lsn> {
-    file.lines().find_map(|line| {
-        let mut words = line.split_whitespace();
-        let is_it = words.next()?.parse() == Ok(timeline);
-        words.next().filter(|_| is_it)?.parse().ok()
-    })
 }
 
 #[tokio::test]
@@ -114,7 +153,9 @@ async fn a_history_that_is_known_takes_no_connection() {
 #[test]
 fn each_former_timeline_has_its_end() {
     let file = "1\t0/3000148\tno recovery target specified\n\n2\t0/50000A0\tbefore 2026-01-02 03:04:05+00\n";
-    assert_eq!(end_of(1, file), Some(Lsn::new(0x300_0148)));
-    assert_eq!(end_of(2, file), Some(Lsn::new(0x500_00A0)));
-    assert_eq!(end_of(3, file), None);
+    let timelines = Timelines::parse(3, file);
+    assert_eq!(timelines.last_promotion(), timelines.end_of(2));
+    assert_eq!(timelines.end_of(1), Some(Lsn::new(0x300_0148)));
+    assert_eq!(timelines.end_of(2), Some(Lsn::new(0x500_00A0)));
+    assert_eq!(timelines.end_of(3), None);
 }

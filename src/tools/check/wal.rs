@@ -20,7 +20,7 @@ use crate::{
 };
 
 /// A slot that no process reads may keep this many bytes, and be idle for so long, before it counts as forgotten.
-const MUCH: u64 = 1 << 30;
+pub(super) const MUCH: u64 = 1 << 30;
 const LONG: SignedDuration = SignedDuration::from_hours(1);
 
 /// Of the 2,000 million after which the server stops accepting writes.

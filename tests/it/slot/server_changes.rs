@@ -423,6 +423,17 @@ fn check_finds_a_standby_with_a_slot_of_its_own_on_every_version() {
     let passed = ["has a synchronised copy", "once standby has them"];
     walpost.command(&["check", "--all"]).expect(0, &passed);
 
+    let waits = "after its promotion no event is published";
+    pair.standby.set("synchronized_standby_slots", "'primary'");
+    let fix = "ALTER SYSTEM SET synchronized_standby_slots = ''";
+    walpost.command(&["check"]).expect(0, &[waits, fix]);
+    let there = pair.standby.server.admin();
+    there.run(fix);
+    there.run("SELECT pg_reload_conf()");
+    until("the warning is gone", 60, || {
+        (!walpost.command(&["check"]).out.contains(waits)).then_some(())
+    });
+
     // The primary's slot was never synchronised: as a standby, that server keeps it as it is.
     let Pair {
         primary: mut former,

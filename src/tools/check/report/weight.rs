@@ -63,6 +63,7 @@ impl Weight {
             "kafka.brokers"
             | "kafka.topic"
             | "kafka.topics"
+            | "postgres.promotion"
             | "postgres.synchronous"
             | "postgres.version"
             | "postgres.wal_sender_timeout"
