@@ -1,4 +1,4 @@
--- Schema walpost, version 10. scripts/schema-sql generates this file from sql/migrations.
+-- Schema walpost, version 11. scripts/schema-sql generates this file from sql/migrations.
 --
 -- It is for reading. To create or upgrade the schema, run `walpost init`, or the SQL of `walpost init --print-sql --as schema`.
 -- `init` also writes the row of walpost.meta, and from PostgreSQL 15 on creates an unlogged sequence for each slot.
@@ -86,9 +86,13 @@ COMMENT ON COLUMN walpost.slot.publication_name IS 'the name that the publicatio
 
 CREATE TABLE walpost.timeline (
   slot text PRIMARY KEY,
-  timeline integer NOT NULL
+  timeline integer NOT NULL,
+  hosts text[],
+  auto_recoveries jsonb
 );
 COMMENT ON TABLE walpost.timeline IS 'the timeline on which a slot was last read; a promoted standby has a different one';
+COMMENT ON COLUMN walpost.timeline.hosts IS 'the hosts of postgres.url at the last take-over; a promoted copy of the database has others';
+COMMENT ON COLUMN walpost.timeline.auto_recoveries IS 'the last automatic recoveries, newest first, each with its time, its cause and the epoch of its last attempt';
 
 CREATE TABLE walpost.mark (
   -- Every transaction older than xid has ended before lsn.
@@ -98,9 +102,13 @@ CREATE TABLE walpost.mark (
   -- The last value of each sequence of an outbox table, by the sequence's oid.
   numbers jsonb,
   -- The transaction that wrote this row. After a dump and restore another one did, and xid means nothing.
-  written_by pg_catalog.xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id()
+  written_by pg_catalog.xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(),
+  uneven_sequences oid[],
+  counters jsonb
 );
 COMMENT ON TABLE walpost.mark IS 'WAL positions with the oldest transaction open there; show which rows of the table precede a lost position';
+COMMENT ON COLUMN walpost.mark.uneven_sequences IS 'the sequences of the outbox tables that had a cache, or did not count by one; NULL: not known';
+COMMENT ON COLUMN walpost.mark.counters IS 'the server''s statistics of the outbox tables, and the timeline; NULL: not known';
 
 CREATE TABLE walpost.passed (
   slot text NOT NULL,
@@ -427,6 +435,14 @@ CREATE TABLE walpost.consumer_scope (
 COMMENT ON TABLE walpost.consumer_scope IS 'for handler http: the scope whose event ids are sent without a suffix; a change would change Idempotency-Keys';
 COMMENT ON COLUMN walpost.consumer_scope.plain_scope IS 'NULL: none, because several scopes had used plain ids before this row was written';
 
+-- A publisher updates walpost.slot every few seconds, so under an old snapshot each read of it walks thousands of row versions.
+CREATE TABLE walpost.message_setting (
+  slot text PRIMARY KEY,
+  -- NULL: not known.
+  takes_messages boolean
+);
+COMMENT ON TABLE walpost.message_setting IS 'whether each slot takes the events of walpost.emit; a trigger copies it from walpost.slot when it changes';
+
 --
 -- Views
 --
@@ -660,7 +676,7 @@ DECLARE
 BEGIN
   -- Only the recorded setting counts, so a stopped publisher or a lost slot never fails the application. A database without
   -- slots, such as one for tests, accepts the event, and so does a slot whose setting is not known.
-  IF (SELECT bool_and(coalesce(s.takes_messages, s.init_takes_messages) IS FALSE) FROM walpost.slot s) THEN
+  IF (SELECT bool_and(s.takes_messages IS FALSE) FROM walpost.message_setting s) THEN
     RAISE object_not_in_prerequisite_state USING MESSAGE = 'no publisher of this database takes the events of walpost.emit, so this one '
       'would be lost: set messages = true in an [[outbox]], and start or restart walpost run with it before the application emits';
   END IF;
@@ -1128,8 +1144,21 @@ LANGUAGE sql STABLE ROWS 1 SET search_path = pg_catalog, pg_temp AS $$
 $$;
 COMMENT ON FUNCTION walpost.shard IS 'internal: which shard a slot publishes, by its name and its row filter; 1 of 1 without shards';
 
-CREATE FUNCTION walpost.schema_version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 10';
+CREATE FUNCTION walpost.schema_version() RETURNS integer LANGUAGE sql STABLE AS 'SELECT 11';
 COMMENT ON FUNCTION walpost.schema_version IS 'the version of this schema, from which walpost init restores the row of walpost.meta';
+
+CREATE FUNCTION walpost.copy_message_setting() RETURNS trigger
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+BEGIN
+  IF TG_OP = 'TRUNCATE' OR OLD.slot IS DISTINCT FROM NEW.slot THEN
+    DELETE FROM walpost.message_setting s WHERE TG_OP = 'TRUNCATE' OR s.slot = OLD.slot;
+  END IF;
+  IF NEW.slot IS NOT NULL THEN
+    INSERT INTO walpost.message_setting AS s VALUES (NEW.slot, coalesce(NEW.takes_messages, NEW.init_takes_messages))
+    ON CONFLICT (slot) DO UPDATE SET takes_messages = excluded.takes_messages WHERE s.takes_messages IS DISTINCT FROM excluded.takes_messages;
+  END IF;
+  RETURN NULL;
+END $$;
 
 --
 -- Triggers
@@ -1137,6 +1166,12 @@ COMMENT ON FUNCTION walpost.schema_version IS 'the version of this schema, from 
 
 CREATE CONSTRAINT TRIGGER must_finish AFTER INSERT OR UPDATE ON walpost.idempotency_key DEFERRABLE INITIALLY DEFERRED
   FOR EACH ROW WHEN (NEW.status IS NULL) EXECUTE FUNCTION walpost.idempotency_must_finish();
+
+-- A trigger, because a publisher of an earlier release writes only walpost.slot.
+CREATE TRIGGER copy_message_setting AFTER INSERT OR DELETE OR UPDATE OF slot, takes_messages, init_takes_messages ON walpost.slot
+FOR EACH ROW EXECUTE FUNCTION walpost.copy_message_setting();
+
+CREATE TRIGGER empty_message_setting AFTER TRUNCATE ON walpost.slot EXECUTE FUNCTION walpost.copy_message_setting();
 
 --
 -- Privileges

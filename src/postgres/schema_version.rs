@@ -21,6 +21,7 @@ pub const MIGRATIONS: &[&str] = &[
     include_str!("../../sql/migrations/08-resend.sql"),
     include_str!("../../sql/migrations/09-event-ids.sql"),
     include_str!("../../sql/migrations/10-safe-defaults.sql"),
+    include_str!("../../sql/migrations/11-unattended.sql"),
 ];
 
 /// Upgrades a schema of [`OLDER_6`]. The first migration takes the place of `{version_1}`.
@@ -141,7 +142,7 @@ mod tests {
         let hash = |text: &str| u32::from_be_bytes(*sha256(text.as_bytes()).first_chunk().unwrap());
         let released = [
             0x00055910, 0x682c487c, 0xd31bb08f, 0xf81bcb95, 0x6f76173c, 0xeb5bc94d, 0xf72e7a6d,
-            0xb388ae37, 0x6838b459,
+            0xb388ae37, 0x6838b459, 0x20708012,
         ];
         for (text, pinned) in MIGRATIONS.iter().zip(released) {
             assert_eq!(hash(text), pinned, "{text:.80}");

@@ -104,6 +104,19 @@ fn emit_fails_only_if_its_event_is_sure_to_be_dropped() {
 }
 
 #[test]
+fn emit_reads_nothing_that_a_publisher_keeps_updating() {
+    let scene = Scene::new();
+    let walpost = ready(&scene);
+    let version = || scene.sql.column("SELECT xmin FROM walpost.message_setting");
+    let before = version();
+    scene.started(&walpost).stop(0);
+    assert_eq!(version(), before);
+    let application = Sql::new(scene.server.superuser(&scene.tag));
+    application.run(&format!("BEGIN; {EMIT}"));
+    scene.sql.run("BEGIN; LOCK walpost.slot NOWAIT; COMMIT");
+}
+
+#[test]
 fn the_publisher_does_not_make_a_serializable_transaction_fail_that_emits() {
     let scene = Scene::new();
     let walpost = ready(&scene);

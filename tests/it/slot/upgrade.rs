@@ -217,6 +217,25 @@ fn release_bd20322_opens_whole_on_every_version() {
 }
 
 #[test]
+fn release_0202672e_opens_whole_on_every_version() {
+    let (scene, walpost) = stored(AB32535);
+    scene.sql.run(&migration(&MIGRATIONS[..10], 1, true));
+    opens_whole((scene, walpost), &TABLES);
+}
+
+#[test]
+fn emit_still_fails_after_the_migration_if_no_slot_takes_its_event() {
+    let (scene, walpost) = stored(AB32535);
+    scene.sql.run(&migration(&MIGRATIONS[..10], 1, true));
+    scene.sql.run("UPDATE walpost.slot SET takes_messages = false");
+    walpost.command(&["init"]).expect(0, &["migrated schema"]);
+    let emit = "SELECT walpost.emit('order', 'a', 'T', '{}')";
+    assert!(scene.sql.try_rows(emit).is_err());
+    scene.sql.run("TRUNCATE walpost.slot");
+    scene.sql.run(emit);
+}
+
+#[test]
 fn the_position_that_release_bd20322_noted_still_shows_a_moved_slot() {
     let (scene, walpost) = stored(AB32535);
     if scene.sql.number("SHOW server_version_num") < position::FIRST_VERSION.into() {
