@@ -15,6 +15,7 @@ mod receipted;
 mod regroup;
 mod remap;
 mod resent;
+mod retire;
 mod take;
 mod write;
 
@@ -28,10 +29,11 @@ pub use self::{
     find::{OutboxSource, OutboxTables, find_event},
     giant::BytesMoved,
     load::{DeadLetterLoader, load_all},
-    poll::{PacedCounts, opened, poll, retire},
+    poll::{PacedCounts, opened, poll},
     receipted::resolve_receipted,
     remap::Remapping,
     resent::ResentRowLoader,
+    retire::retire,
     take::take,
     write::write,
 };

@@ -350,9 +350,14 @@ impl WriterTask {
             StoreRequest::Opened(topic, after) => store::opened(client, owner, topic, *after)
                 .await
                 .map(|next| WriterStep::Reply(StoreReply::Opened(next))),
-            StoreRequest::Retire(keep, after) => store::retire(client, owner, *keep, *after)
-                .await
-                .map(|(gone, next)| WriterStep::Reply(StoreReply::Retired { gone, next })),
+            StoreRequest::Retire(keep, after) => {
+                let tables = OutboxTables {
+                    sources: &self.sources,
+                    info: &self.info,
+                };
+                let retired = store::retire(client, owner, tables, *keep, *after).await;
+                retired.map(|(gone, next)| WriterStep::Reply(StoreReply::Retired { gone, next }))
+            }
         };
         done.map_err(|refused| match refused {
             StoreError::Fenced => WriterError::Fenced,

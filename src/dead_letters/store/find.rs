@@ -8,7 +8,7 @@
 
 use std::collections::HashMap;
 
-use tokio_postgres::{Client, Error, error::SqlState, types::Type};
+use tokio_postgres::{Client, Error, Row, error::SqlState, types::Type};
 
 use super::{
     BytesMoved, StoreError, Values,
@@ -349,12 +349,7 @@ async fn row_of(
         return Ok(None);
     };
     let name = table(access.table);
-    let text = "SELECT attname::text AS name, atttypid AS type FROM pg_catalog.pg_attribute
-        WHERE attrelid = $1::text::pg_catalog.regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
-    let mut columns: Vec<(String, u32)> = Vec::new();
-    for row in access.client.query(text, &[&name]).await? {
-        columns.push((row.try_get("name")?, row.try_get("type")?));
-    }
+    let columns = column_types(access).await?;
     let id = value("", id_column, |name| {
         let found = columns.iter().find(|(column, _)| column == name);
         found.map(|(_, type_oid)| *type_oid)
@@ -368,6 +363,15 @@ async fn row_of(
         row: KeptRow::of_table(columns, tuple),
         origin: Origin::Table(Reread::Resend),
     }))
+}
+
+/// Returns the name and the type of each column.
+pub(super) async fn column_types(access: TableAccess<'_>) -> Result<Vec<(String, u32)>, Error> {
+    let text = "SELECT attname::text AS name, atttypid AS type FROM pg_catalog.pg_attribute
+        WHERE attrelid = $1::text::pg_catalog.regclass AND attnum > 0 AND NOT attisdropped ORDER BY attnum";
+    let rows = access.client.query(text, &[&table(access.table)]).await?;
+    let column = |row: &Row| Ok((row.try_get("name")?, row.try_get("type")?));
+    rows.iter().map(column).collect()
 }
 
 #[cfg(test)]

@@ -1,5 +1,5 @@
 //! The publisher's regular work on the table: it begins the attempts that are due, finds the dead
-//! letters that are to be sent, counts them, and deletes old closed ones.
+//! letters that are to be sent, and counts them.
 //!
 //! # Invariant
 //!
@@ -25,9 +25,6 @@ const REPLAYING_PAGE: i64 = 1000;
 
 /// The most dead letters of an opened topic that are rescheduled at once.
 const OPENED_PAGE: i64 = 500;
-
-/// The dead letters, and the entries of the audit log, that are looked through at once for old ones.
-const RETIRED_PAGE: i64 = 10_000;
 
 /// The pause after a count that only reports, as a multiple of its duration.
 const COUNT_PAUSE_FACTOR: u32 = 20;
@@ -336,36 +333,6 @@ pub async fn opened(
     Ok(page
         .try_get::<_, Option<i64>>("last_id")?
         .filter(|_| is_full))
-}
-
-/// Deletes a page of closed dead letters and entries of the audit log that are older than `keep`.
-/// Returns how many, and the id after which a next page begins.
-pub async fn retire(
-    client: &mut Client,
-    owner: &SlotOwner,
-    keep: Duration,
-    after: i64,
-) -> Result<(u64, Option<i64>), StoreError> {
-    let transaction = begin(client, owner, Durability::ThisServerOnly).await?;
-    let seconds = keep.as_secs_f64();
-    let values: Values = &[
-        (&owner.slot, Type::TEXT),
-        (&seconds, Type::FLOAT8),
-        (&after, Type::INT8),
-        (&RETIRED_PAGE, Type::INT8),
-    ];
-    let page = transaction
-        .query_typed_one(sql_file!("dead_letters/retire"), values)
-        .await?;
-    let values: Values = &[(&seconds, Type::FLOAT8), (&RETIRED_PAGE, Type::INT8)];
-    let entries = transaction
-        .execute_typed(sql_file!("dead_letters/retire_audit_log"), values)
-        .await?;
-    transaction.commit().await?;
-    Ok((
-        count_of(&page, "deleted")? + entries,
-        page.try_get("next_after")?,
-    ))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! What a letter holds comes back byte for byte, in any database; what is closed goes in time; an
 //! event is sent once more from wherever it is.
 
-use super::{LIMIT, act, heal, large, letters, patient, small_topic, wait_statuses};
+use super::{LIMIT, act, heal, large, letters, patient, seqs, small_topic, wait_statuses};
 use crate::harness::{Scene, Walpost, kafka::Kafka, postgres::Server, records::Record, until};
 
 /// Key, value, headers and timestamp.
@@ -374,9 +374,24 @@ fn closed_letters_and_the_audit_log_go_in_time_and_open_ones_stay() {
     run.stop(0);
     walpost.set("dead_letters.keep_resolved", "1s");
     let mut run = scene.started(&walpost);
-    until("the closed ones are gone", 60, || {
+    until("the resolved one is gone", 60, || {
+        (letters(&scene).len() == 2 && log() == 0).then_some(())
+    });
+    // The ignored one keeps a replay from publishing its row, without its content.
+    let content = "SELECT num_nonnulls(key, headers, payload, raw, source_row, error_text) FROM walpost.dead_letter WHERE status = 'ignored'";
+    assert_eq!(scene.sql.number(content), 0);
+    walpost
+        .command(&["replay", "--from-seq", "2", "--to-seq", "2"])
+        .expect(0, &[]);
+    assert!(seqs(&scene, "ignored").is_empty());
+    run.stop(0);
+    scene
+        .sql
+        .run("DELETE FROM outbox WHERE aggregate_id = 'ignored'");
+    let mut run = scene.started(&walpost);
+    until("the ignored one has gone with its row", 60, || {
         let left = letters(&scene);
-        (left.len() == 1 && left[0].id == all[2].id && log() == 0).then_some(())
+        (left.len() == 1 && left[0].id == all[2].id).then_some(())
     });
     // It is known by its key all the same.
     scene.insert("open", 1);

@@ -227,7 +227,9 @@ fn release_0202672e_opens_whole_on_every_version() {
 fn emit_still_fails_after_the_migration_if_no_slot_takes_its_event() {
     let (scene, walpost) = stored(AB32535);
     scene.sql.run(&migration(&MIGRATIONS[..10], 1, true));
-    scene.sql.run("UPDATE walpost.slot SET takes_messages = false");
+    scene
+        .sql
+        .run("UPDATE walpost.slot SET takes_messages = false");
     walpost.command(&["init"]).expect(0, &["migrated schema"]);
     let emit = "SELECT walpost.emit('order', 'a', 'T', '{}')";
     assert!(scene.sql.try_rows(emit).is_err());
