@@ -103,7 +103,7 @@ CREATE TABLE walpost.mark (
   numbers jsonb,
   -- The transaction that wrote this row. After a dump and restore another one did, and xid means nothing.
   written_by pg_catalog.xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(),
-  uneven_sequences oid[],
+  uneven_sequences bigint[],
   counters jsonb
 );
 COMMENT ON TABLE walpost.mark IS 'WAL positions with the oldest transaction open there; show which rows of the table precede a lost position';

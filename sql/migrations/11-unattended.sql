@@ -62,7 +62,7 @@ BEGIN
 END $$;
 -- Version 11 of schema walpost: what shows later whether the application has deleted rows.
 
-ALTER TABLE walpost.mark ADD uneven_sequences oid[], ADD counters jsonb;
+ALTER TABLE walpost.mark ADD uneven_sequences bigint[], ADD counters jsonb;
 COMMENT ON COLUMN walpost.mark.uneven_sequences IS 'the sequences of the outbox tables that had a cache, or did not count by one; NULL: not known';
 COMMENT ON COLUMN walpost.mark.counters IS 'the server''s statistics of the outbox tables, and the timeline; NULL: not known';
 -- Version 11 of schema walpost: recovery without an operator.

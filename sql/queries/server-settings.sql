@@ -49,7 +49,7 @@ SELECT pg_catalog.json_build_object(
         JOIN pg_catalog.pg_roles r ON r.oid = c.relowner ORDER BY 1) o),
   'denied', (SELECT coalesce(pg_catalog.json_agg(c.relname ORDER BY c.relname), '[]')
     FROM pg_catalog.pg_class c JOIN pg_catalog.pg_namespace n ON n.oid = c.relnamespace
-    WHERE n.nspname = 'walpost' AND c.relkind IN ('r', 'p') AND c.relname <> 'meta'
+    WHERE n.nspname = 'walpost' AND c.relkind IN ('r', 'p') AND c.relname NOT IN ('meta', 'message_setting')
       AND NOT (pg_catalog.has_table_privilege(c.oid, 'SELECT') AND pg_catalog.has_table_privilege(c.oid, 'INSERT')
         AND pg_catalog.has_table_privilege(c.oid, 'UPDATE') AND pg_catalog.has_table_privilege(c.oid, 'DELETE'))),
   -- Tables whose updates and deletes the server refuses while a publication publishes those.

@@ -69,7 +69,7 @@ use crate::{
         slot::backfill::BackfillRequest,
     },
     stop,
-    tools::slot::{Setup, apply::apply, check_server},
+    tools::slot::{Setup, apply::apply, check_server, deletes::Stake},
 };
 
 /// An ordinary transaction ends within this time. So a wait for writers may take this long even after `--timeout` has
@@ -164,7 +164,10 @@ impl Recovery<'_> {
             report.consistent_point = applied.await?;
             // The application may have written and deleted more rows while the server created the slot.
             let before = deleted;
-            deleted = self.gatherer.count_deleted_rows(&tables).await?;
+            deleted = self
+                .gatherer
+                .count_deleted_rows(&tables, before.stake())
+                .await?;
             self.printer.costs(&deleted.costs_since(&before))?;
         }
         self.printer.complete_tables(&deleted)?;
@@ -212,8 +215,10 @@ impl Recovery<'_> {
     /// Adds to the report how many rows stay unpublished, and how many were deleted.
     async fn count_accepted_gap(&self, report: &mut Report) -> anyhow::Result<()> {
         let readers = self.setup.readers().await?;
-        let horizons = self.gatherer.horizons();
-        let deleted = DeletedRows::count(self.setup, &readers, horizons).await?;
+        let counted = self
+            .gatherer
+            .count_deleted_rows_of(readers.iter().collect(), Stake::Report);
+        let deleted = counted.await?;
         self.printer.costs(&deleted.costs())?;
         self.printer.complete_tables(&deleted)?;
         report.gives_up.extend(deleted.costs());
@@ -318,8 +323,7 @@ impl Recovery<'_> {
         tables: &[RequestedTable<'_>],
         writers: Writers,
     ) -> anyhow::Result<(Decision, DeletedRows)> {
-        let deleted = self.gatherer.count_deleted_rows(tables).await?;
-        let evidence = self.gatherer.evidence(tables, &deleted, writers).await?;
+        let (evidence, deleted) = self.gatherer.evidence(tables, writers).await?;
         Ok((repair::decide(self.case, &evidence)?, deleted))
     }
 

@@ -4,6 +4,7 @@
 //! says that, and only then changes anything. The simulator runs the same plans.
 
 pub(super) mod apply;
+pub(super) mod deletes;
 mod follow_backfill;
 mod from_slot;
 mod init;

@@ -62,6 +62,16 @@ pub async fn await_writers(
     }
 }
 
+/// Describes the connections to this database that may have changed rows and not yet reported that to the server's statistics.
+/// walpost's own delete only what clean-up records, and a walsender changes nothing.
+pub async fn other_clients(client: &Client) -> anyhow::Result<Vec<String>> {
+    // The server hides `backend_type` of other roles. Autovacuum has no role.
+    let pids = "SELECT pid FROM pg_catalog.pg_stat_activity a
+        WHERE datname = pg_catalog.current_database() AND usesysid IS NOT NULL AND application_name NOT LIKE 'walpost:%'
+          AND NOT EXISTS (SELECT FROM pg_catalog.pg_stat_replication r WHERE r.pid = a.pid)";
+    sessions(client, pids).await
+}
+
 /// Describes each transaction that a process waits for.
 pub async fn blockers(client: &Client, pid: i32) -> anyhow::Result<Vec<String>> {
     sessions(

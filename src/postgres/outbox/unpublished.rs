@@ -12,7 +12,7 @@
 //! | [`before_slot`] | Is it from before the slot, while clean-up has removed newer rows? |
 //! | [`start_time`] | From which time on does a backfill include the backdated rows too? |
 //! | [`former_table`] | Which unpublished rows does a table have whose name another one has taken? |
-//! | [`missing_numbers`], [`statistics`] | Were rows deleted before they were published? |
+//! | [`missing_numbers`], [`statistics`] | Were rows deleted before they were published? `tools/slot/deletes.rs` weighs their evidence |
 //! | [`at_stake`] | How many rows should a publisher name when it stops at a damaged slot? |
 //! | [`records`] | What has schema `walpost` recorded about the table's old and removed rows? |
 

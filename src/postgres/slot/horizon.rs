@@ -9,11 +9,14 @@
 //! A horizon has LSN 480 and transaction 70. The slot confirms LSN 500, and is then lost. Each row whose `xmin` is below
 //! 70 was published. A row of transaction 70 or a later one may not have been.
 
+pub mod counters;
 mod write;
 
 use jiff::Timestamp;
+use serde::Deserialize as _;
 use tokio_postgres::{Client, types::Type};
 
+use self::counters::Counters;
 pub use self::write::{PendingHorizon, PendingHorizons, prune, write, write_sql};
 use super::{facts::SlotFacts, position::lost_position};
 use crate::{
@@ -28,7 +31,7 @@ use crate::{
 pub const IS_VALID: &str = "m.xmin = m.written_by::pg_catalog.xid
     AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn)";
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Default)]
 pub struct Horizon {
     pub lsn: Lsn,
     /// The oldest transaction that was open at `lsn`, as a 64-bit ID.
@@ -37,6 +40,10 @@ pub struct Horizon {
     pub at: Timestamp,
     /// A JSON object with the last number of each outbox table's sequence, by the sequence's OID.
     pub numbers: Option<String>,
+    /// The OIDs of the outbox tables' sequences that had a cache, or did not count by one. `None`: not recorded.
+    pub uneven_sequences: Option<Vec<u32>>,
+    /// The server's statistics, read before `lsn`. `None`: not recorded.
+    pub counters: Option<Counters>,
 }
 
 impl Horizon {
@@ -49,6 +56,12 @@ impl Horizon {
     pub fn number(&self, sequence: u32) -> Option<i64> {
         let numbers: serde_json::Value = serde_json::from_str(self.numbers.as_deref()?).ok()?;
         numbers[sequence.to_string()].as_i64()
+    }
+
+    /// Returns whether a connection may have held lower numbers of this sequence than [`Self::number`], to use them later.
+    pub fn may_have_cached(&self, sequence: u32) -> bool {
+        let uneven = self.uneven_sequences.as_ref();
+        uneven.is_none_or(|uneven| uneven.contains(&sequence))
     }
 }
 
@@ -150,7 +163,8 @@ pub async fn published_before(client: &Client, slot: &str) -> anyhow::Result<Opt
 /// Returns the newest valid horizon that meets an SQL condition.
 pub(super) async fn read(client: &Client, condition: &str) -> anyhow::Result<Option<Horizon>> {
     let text = format!(
-        "SELECT lsn::text, xid::text, extract(epoch FROM at)::float8 AS seconds, numbers::text {}",
+        "SELECT lsn::text, xid::text, extract(epoch FROM at)::float8 AS seconds, numbers::text,
+           pg_catalog.to_jsonb(m) AS columns {}",
         newest_where(condition)
     );
     let rows = client.query_typed(&text, &[]).await.map_err(explain)?;
@@ -158,7 +172,11 @@ pub(super) async fn read(client: &Client, condition: &str) -> anyhow::Result<Opt
         return Ok(None);
     };
     let seconds: f64 = row.try_get("seconds")?;
+    // `check` and `init` also read a schema that lacks the newer columns.
+    let columns: serde_json::Value = row.try_get("columns")?;
     Ok(Some(Horizon {
+        uneven_sequences: Option::deserialize(&columns["uneven_sequences"])?,
+        counters: Option::deserialize(&columns["counters"])?,
         lsn: row.try_get::<_, &str>("lsn")?.parse()?,
         xid: row.try_get::<_, &str>("xid")?.parse()?,
         at: Timestamp::from_millisecond((seconds * 1000.0) as i64)?,

@@ -12,11 +12,13 @@
 //! 4. [`deleted_rows`] looks for rows that no backfill can read any more.
 //! 5. [`slot_contents`] reads the requested rows, and then decodes the slot up to a later LSN.
 //!
-//! Steps 4 and 5 are repeated after a long wait.
+//! Step 4 is repeated with more patience if the slot could not be decoded to its end, and both are repeated after a long wait.
 
 pub(super) mod deleted_rows;
 pub(super) mod first_rows;
 mod slot_contents;
+
+use tokio::time::Instant;
 
 use self::{deleted_rows::DeletedRows, first_rows::RequestedTable, slot_contents::SlotInspector};
 use super::decide::{
@@ -29,14 +31,12 @@ use crate::{
     config::{Config, mappings},
     core::wal::position::Lsn,
     postgres::{
-        outbox::{
-            event_ids,
-            unpublished::{former_table, statistics},
-        },
+        outbox::{event_ids, reader::Reader, unpublished::former_table},
         slot::horizon,
     },
     tools::slot::{
         Setup,
+        deletes::Stake,
         plan::{ReplacedTable, Survey},
         stranded::{self, GivenUp},
     },
@@ -56,6 +56,7 @@ pub(super) struct Gatherer<'a> {
     case: Case<'a>,
     horizons: Horizons,
     replaced_tables: Vec<ReplacedTable>,
+    began: Instant,
 }
 
 impl<'a> Gatherer<'a> {
@@ -65,6 +66,7 @@ impl<'a> Gatherer<'a> {
         config: &'a Config,
         case: Case<'a>,
     ) -> anyhow::Result<Self> {
+        let began = Instant::now();
         let horizons = find_horizons(setup, case).await?;
         let given_up = GivenUp {
             before_transaction: horizons.horizon().map(|horizon| horizon.xid),
@@ -79,6 +81,7 @@ impl<'a> Gatherer<'a> {
             config,
             case,
             horizons,
+            began,
             replaced_tables: stranded::search(setup, config, case.facts, case.has_gap(), given_up)
                 .await?,
         })
@@ -97,19 +100,28 @@ impl<'a> Gatherer<'a> {
     pub async fn count_deleted_rows(
         &self,
         tables: &[RequestedTable<'_>],
+        stake: Stake,
     ) -> anyhow::Result<DeletedRows> {
         let tables = if self.case.has_gap() { tables } else { &[] };
         let readers = Vec::from_iter(tables.iter().map(|table| table.reader));
-        DeletedRows::count(self.setup, readers, &self.horizons).await
+        self.count_deleted_rows_of(readers, stake).await
     }
 
-    /// Reads the rest of the evidence, and combines it with what the earlier steps have found.
+    pub async fn count_deleted_rows_of(
+        &self,
+        readers: Vec<&Reader>,
+        stake: Stake,
+    ) -> anyhow::Result<DeletedRows> {
+        DeletedRows::count(self.setup, readers, &self.horizons, stake, self.began).await
+    }
+
+    /// Takes steps 4 and 5, and combines their results with what the earlier steps have found.
     pub async fn evidence(
         &self,
         tables: &[RequestedTable<'_>],
-        deleted: &DeletedRows,
         writers: Writers,
-    ) -> anyhow::Result<Evidence> {
+    ) -> anyhow::Result<(Evidence, DeletedRows)> {
+        let mut deleted = self.count_deleted_rows(tables, Stake::Report).await?;
         let names_where = |condition: fn(&RequestedTable<'_>) -> bool| {
             let chosen = tables.iter().filter(|table| condition(table));
             Vec::from_iter(chosen.map(|table| table.reader.table().quoted()))
@@ -117,8 +129,6 @@ impl<'a> Gatherer<'a> {
         let mut evidence = Evidence {
             horizons: self.horizons.clone(),
             requests: Vec::from_iter(tables.iter().map(|table| table.request.clone())),
-            deleted_rows: deleted.costs(),
-            has_uncounted_rows: deleted.has_uncounted_rows(),
             tables_with_ties: names_where(|table| !table.reader.order_by().is_unique),
             survey: self.survey(tables).await?,
             ..Evidence::default()
@@ -137,9 +147,13 @@ impl<'a> Gatherer<'a> {
             evidence.slot = self.inspect_slot(tables, writers).await?;
         }
         if self.case.facts.slot_has_wal() && !evidence.slot.is_decoded() {
-            evidence.is_intact_since_restore = self.is_intact_since_restore(tables).await?;
+            deleted = self.count_deleted_rows(tables, Stake::Refusal).await?;
         }
-        Ok(evidence)
+        evidence.deleted_rows = deleted.costs();
+        evidence.has_uncounted_rows = deleted.has_uncounted_rows();
+        evidence.is_intact_since_restore = deleted.is_intact_since_restore();
+        evidence.unreported_clients = deleted.unreported_clients();
+        Ok((evidence, deleted))
     }
 
     /// Reads the evidence that other commands use too: the slot's waiting rows, the dead letters, the tables and the
@@ -179,20 +193,6 @@ impl<'a> Gatherer<'a> {
         let mut slot = inspector.inspect(seeks_rows).await?;
         slot.has_timed_out |= writers == Writers::StillOpen;
         Ok(slot)
-    }
-
-    /// Returns whether the database was restored from a dump, and no row has left the tables since.
-    async fn is_intact_since_restore(&self, tables: &[RequestedTable<'_>]) -> anyhow::Result<bool> {
-        // A restore leaves no horizon. With `--accept-gap` no table is read.
-        if self.horizons.of_backfill.is_some() || tables.is_empty() {
-            return Ok(false);
-        }
-        for table in tables {
-            if !statistics::has_every_inserted_row(table.reader).await? {
-                return Ok(false);
-            }
-        }
-        Ok(true)
     }
 
     /// Returns whether a sequence may have gone back, as after a restore, a failover, or the replacement of a table.

@@ -1,6 +1,6 @@
 //! What `uninstall --yes` says of unpublished events, and when it refuses.
 
-use crate::harness::Scene;
+use crate::harness::{Scene, sql::Sql};
 
 const UNINSTALL: &[&str] = &["uninstall", "--yes"];
 
@@ -72,4 +72,59 @@ fn a_lost_slot_and_a_schema_without_rows_are_uninstalled() {
     scene.sql.run("DELETE FROM walpost.meta");
     let said = walpost.command(&["uninstall", "--yes", "--drop-schema"]);
     said.expect(0, &["dropped schema walpost"]);
+}
+
+/// Makes the slot undecodable, so that no search can show whether it has an only copy.
+fn recreate_publication_around(scene: &Scene, statements: &str) {
+    let tag = &scene.tag;
+    let application = Sql::new(scene.server.superuser(tag));
+    application.run(&format!("DROP PUBLICATION {tag}"));
+    application.run(statements);
+    application.run(&format!(
+        "CREATE PUBLICATION {tag} FOR TABLE public.outbox WITH (publish = 'insert', publish_via_partition_root = true)"
+    ));
+}
+
+#[test]
+fn statistics_let_a_slot_go_that_cannot_be_searched_unless_they_count_a_delete() {
+    for (statement, code) in [
+        ("SELECT", 0),
+        ("DELETE FROM outbox WHERE seq = 3", 4),
+        ("TRUNCATE outbox", 4),
+    ] {
+        let scene = Scene::new();
+        let walpost = scene.ready(1);
+        let (undone, kept) = (scene.rows("undone", 1, 0), scene.rows("a", 2, 0));
+        // The rollback leaves a number without a row. This test's own connection stands for the application's pool.
+        recreate_publication_around(&scene, &format!("BEGIN; {undone}; ROLLBACK; {kept}"));
+        scene.sql.run(statement);
+        walpost.command(&["recover", "--dry-run"]).expect(
+            0,
+            &[if code == 0 {
+                "No deleted rows found"
+            } else {
+                "would be refused"
+            }],
+        );
+        walpost.command(UNINSTALL).expect(code, &[]);
+    }
+}
+
+#[test]
+fn numbers_from_a_cache_prove_nothing_even_after_the_cache_is_gone() {
+    let scene = Scene::new();
+    scene.sql.run("ALTER TABLE outbox ALTER seq SET CACHE 20");
+    scene.insert("a", 1);
+    let walpost = scene.ready(1);
+    scene.sql.run(&format!("DROP PUBLICATION {}", scene.tag));
+    scene.insert("a", 2);
+    scene
+        .sql
+        .run("DELETE FROM outbox WHERE seq > 1; ALTER TABLE outbox ALTER seq SET CACHE 1");
+    scene.sql.run(&format!(
+        "CREATE PUBLICATION {} FOR TABLE public.outbox",
+        scene.tag
+    ));
+    let refused = walpost.command(&["recover"]);
+    refused.expect(4, &["Events may be lost", "in the sequence's cache"]);
 }

@@ -151,7 +151,7 @@ impl Postgres {
             lsn,
             xid: events as u64,
             at: WHOLE.now,
-            numbers: None,
+            ..Horizon::default()
         })
     }
 

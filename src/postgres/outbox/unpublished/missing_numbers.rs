@@ -1,7 +1,8 @@
 //! Looks for deleted rows by the numbers of `order_by` that no row has.
 //!
 //! That works only if a sequence fills the column, and counts by one. A transaction that was rolled back leaves a missing
-//! number too, so the count is an upper bound.
+//! number too, so the count is an upper bound. A sequence with a cache gives each connection several numbers in advance, so any
+//! lower number may be a new row's, and the count has no lower end.
 //!
 //! # Example
 //!
@@ -11,13 +12,15 @@
 //! A transaction that was open at the horizon may have taken its number before it. If row 8 is of such a transaction, the count
 //! begins at 8 instead of 11. If that row was deleted, nothing leads to it, so [`has_holes_before`] looks at those numbers too.
 
+use std::time::{Duration, Instant};
+
 use tokio_postgres::types::Type;
 
 use super::{first_row::extend_down, records};
 use crate::{
     core::record::column_types::{INT2, INT4, INT8},
     postgres::{
-        client::error::explain,
+        client::{error::explain, script::sql_file},
         outbox::{
             column::{self, Sequence},
             ranges::ReadFrom,
@@ -36,6 +39,18 @@ const LISTED_RANGES: usize = 20;
 /// rows further up are all recent.
 const SEARCHED_ABOVE_HORIZON: i64 = 50_000;
 
+/// An ordinary transaction that has taken a number commits its row within this time.
+const COMMIT_WITHIN: Duration = Duration::from_secs(1);
+
+/// Why rows below the checked numbers may have been deleted too.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum OpenBelow {
+    /// The horizon has no number, and no older row is left.
+    NoOlderRow,
+    /// The sequence has a cache, or is not known to have had none at the horizon.
+    Cache,
+}
+
 #[derive(Clone, Debug)]
 pub struct MissingNumbers {
     pub column: String,
@@ -46,8 +61,7 @@ pub struct MissingNumbers {
     pub missing: u64,
     /// The lowest ranges of missing numbers, each with its first and its last one.
     pub ranges: Vec<(i64, i64)>,
-    /// Rows below `from` may have been deleted too: the horizon has no number, and no older row is left.
-    pub is_open_below: bool,
+    pub open_below: Option<OpenBelow>,
     /// Rows above `to` may have been deleted too: the sequence's last number is unknown.
     pub is_open_above: bool,
     /// The sequence's name, if a missing right is the reason for that.
@@ -56,7 +70,7 @@ pub struct MissingNumbers {
 
 impl MissingNumbers {
     pub fn has_both_ends(&self) -> bool {
-        !self.is_open_below && !self.is_open_above
+        self.open_below.is_none() && !self.is_open_above
     }
 }
 
@@ -91,6 +105,7 @@ pub async fn since(
         .and_then(|it| it.number(sequence.oid))
         .filter(is_valid);
     let highest_row = highest_number(reader).await?;
+    await_takers(reader, &sequence).await?;
     let removed_to = records::highest_removed_number(reader)
         .await?
         .filter(is_valid);
@@ -106,12 +121,39 @@ pub async fn since(
     let Some((from, to)) = from.zip(to) else {
         return Ok(Err("the table is empty".into()));
     };
+    let open_below = if known_start.is_none() && removed_to.is_none() {
+        Some(OpenBelow::NoOlderRow)
+    } else if sequence.cache > 1 || horizon.is_some_and(|it| it.may_have_cached(sequence.oid)) {
+        Some(OpenBelow::Cache)
+    } else {
+        None
+    };
     Ok(Ok(MissingNumbers {
-        is_open_below: known_start.is_none() && removed_to.is_none(),
+        open_below,
         is_open_above: sequence.last.is_none(),
         denied_sequence: (!sequence.is_readable).then_some(sequence.name),
         ..count(reader, from, to).await?
     }))
+}
+
+/// Waits briefly for the open transactions that have taken a number. Under load, their rows would always count as missing.
+async fn await_takers(reader: &Reader, sequence: &Sequence) -> anyhow::Result<()> {
+    let deadline = Instant::now() + COMMIT_WITHIN;
+    let mut open: Option<Vec<String>> = None;
+    loop {
+        let values = [
+            (&sequence.oid as _, Type::OID),
+            (&open as _, Type::TEXT_ARRAY),
+        ];
+        let text = sql_file!("unpublished/takers_of_numbers");
+        let row = reader.client().query_typed_one(text, &values).await;
+        let takers: Vec<String> = row.map_err(explain)?.try_get("transactions")?;
+        if takers.is_empty() || Instant::now() >= deadline {
+            return Ok(());
+        }
+        open = Some(takers);
+        tokio::time::sleep(COMMIT_WITHIN / 50).await;
+    }
 }
 
 /// Returns the lowest of the numbers that are known.
@@ -250,7 +292,7 @@ async fn count(reader: &Reader, from: i64, to: i64) -> anyhow::Result<MissingNum
         to,
         missing: missing.try_into()?,
         ranges,
-        is_open_below: false,
+        open_below: None,
         is_open_above: false,
         denied_sequence: None,
     })

@@ -2,46 +2,46 @@
 
 use std::{collections::VecDeque, time::SystemTime};
 
+use serde_json::json;
 use tokio_postgres::{Client, types::Type};
 use tracing::debug;
 
+use super::counters::Counters;
 use crate::{
     core::wal::position::Lsn,
-    postgres::client::{error::explain, quote::literal, script::sql_file},
+    postgres::client::{
+        error::explain,
+        script::{ToLiteral as _, sql_file},
+    },
 };
-
-/// The last numbers that the sequences of the outbox tables gave out, by the sequences' oids: after
-/// the loss of a slot they tell how many rows were written since, also of those that are deleted. A
-/// sequence that is locked is not waited for.
-const NUMBERS: &str = "WITH soon AS MATERIALIZED (SELECT pg_catalog.set_config('lock_timeout', '100ms', true)),
-      outbox AS (SELECT DISTINCT (o.oid #>> '{}')::pg_catalog.oid AS oid
-        FROM walpost.slot s, pg_catalog.jsonb_path_query(s.publication, '$.**.table') AS o (oid)
-        UNION SELECT oid::pg_catalog.oid FROM pg_catalog.unnest($1) AS o (oid)),
-      sequence AS MATERIALIZED (SELECT q.* FROM soon, outbox o
-        JOIN pg_catalog.pg_depend d ON d.refclassid = 'pg_catalog.pg_class'::pg_catalog.regclass AND d.refobjid = o.oid
-          AND d.classid = d.refclassid AND d.deptype IN ('a', 'i')
-        JOIN pg_catalog.pg_sequence q ON q.seqrelid = d.objid)
-    SELECT pg_catalog.jsonb_object_agg(seqrelid::text, coalesce(pg_catalog.pg_sequence_last_value(seqrelid), seqstart - seqincrement))::text
-    FROM sequence WHERE pg_catalog.has_sequence_privilege(seqrelid, 'SELECT, USAGE')";
 
 /// Writes a horizon of this moment. Of use although nothing of the log was read up to it yet.
 ///
 /// The statement's snapshot is taken before the position is read, so each transaction that had
 /// ended in the snapshot has its commit record below the position. `tables`: oids of outbox tables
 /// that no row of `walpost.slot` has yet.
-pub async fn write_sql(client: &Client, tables: &[i64]) -> String {
-    let values = [(&tables as _, Type::INT8_ARRAY)];
-    let numbers = match client.query_typed(NUMBERS, &values).await {
-        Ok(rows) => rows[0].try_get::<_, Option<String>>(0).ok().flatten(),
-        Err(error) => {
-            debug!("mark without sequence values: {:#}", explain(error));
-            None
-        }
-    };
-    let numbers = numbers.map_or("NULL".into(), |numbers| literal(&numbers));
+///
+/// The sequences and the statistics are read before the position, so that each later row and delete adds to them. They show
+/// afterwards whether rows were deleted. A horizon is written without those that cannot be read.
+pub async fn write_sql(client: &Client, tables: &[u32]) -> String {
+    let values = [(&tables as _, Type::OID_ARRAY)];
+    let (sequences, counters) = tokio::join!(
+        client.query_typed_one(sql_file!("slot/read_sequences"), &values),
+        Counters::for_horizon(client, tables),
+    );
+    let sequences =
+        sequences.map_err(|error| debug!("horizon without sequences: {:#}", explain(error)));
+    let [numbers, uneven] = ["numbers", "uneven"].map(|column| {
+        let row = sequences.as_ref().ok();
+        row.and_then(|row| row.get::<_, Option<&str>>(column))
+            .to_literal()
+    });
+    let counters = counters.map_err(|error| debug!("horizon without statistics: {error:#}"));
+    let counters = counters.ok().map(|it| json!(it)).to_literal();
     format!(
-        "INSERT INTO walpost.mark (lsn, xid, at, numbers)
-         SELECT pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()), pg_catalog.clock_timestamp(), {numbers}
+        "INSERT INTO walpost.mark (lsn, xid, at, numbers, uneven_sequences, counters)
+         SELECT pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()), pg_catalog.clock_timestamp(),
+           {numbers}, {uneven}, {counters}
          ON CONFLICT DO NOTHING"
     )
 }
@@ -64,7 +64,7 @@ pub fn prune() -> String {
     )
 }
 
-pub async fn write(client: &Client, tables: &[i64]) -> anyhow::Result<()> {
+pub async fn write(client: &Client, tables: &[u32]) -> anyhow::Result<()> {
     let write = write_sql(client, tables).await;
     client.batch_execute(&write).await.map_err(explain)?;
     Ok(())
@@ -95,13 +95,14 @@ impl PendingHorizon {
         })
     }
 
-    /// Writes it with the sequence values of the previous horizon, which can only overstate the
+    /// Writes it with the sequences and the statistics of the previous horizon, which can only overstate the
     /// number of deleted rows.
     pub async fn write(self, client: &Client) -> Result<(), tokio_postgres::Error> {
         let PendingHorizon { lsn, at, xid, .. } = self;
         let text = format!(
-            "INSERT INTO walpost.mark (lsn, xid, at, numbers) SELECT '{lsn}', '{xid}', $1,
-               (SELECT numbers FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1)
+            "INSERT INTO walpost.mark (lsn, xid, at, numbers, uneven_sequences, counters)
+             SELECT '{lsn}', '{xid}', $1, numbers, uneven_sequences, counters
+             FROM (SELECT) one LEFT JOIN (SELECT * FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1) previous ON true
              ON CONFLICT DO NOTHING"
         );
         let written = client.query_typed(&text, &[(&at, Type::TIMESTAMPTZ)]).await;

@@ -24,9 +24,12 @@ use super::{Case, Choice, damage::Damage, evidence::Evidence};
 use crate::{
     base::command_line::walpost,
     postgres::slot::{condition::has_new_filters, outboxes::former_tables},
-    tools::slot::plan::{
-        Cost, CostKind, Decoding,
-        changed_publication::{self, RESCUE},
+    tools::slot::{
+        deletes::end_connections,
+        plan::{
+            Cost, CostKind, Decoding,
+            changed_publication::{self, RESCUE},
+        },
     },
 };
 
@@ -57,7 +60,11 @@ pub(super) fn cost_of_dropping(case: Case<'_>, evidence: &Evidence) -> Option<Co
     if is_drained_after_restore_in_place(case, evidence) {
         return Some(warning);
     }
-    let refusal = warning.instead(way_to_save_events(case, evidence));
+    let mut way = way_to_save_events(case, evidence);
+    if !evidence.unreported_clients.is_empty() {
+        way = format!("{way}. {}", end_connections(&evidence.unreported_clients));
+    }
+    let refusal = warning.instead(way);
     Some(case.choice.waive_if_accepted(refusal))
 }
 
@@ -80,7 +87,7 @@ fn can_backfill_read_all(case: Case<'_>, evidence: &Evidence) -> bool {
         && !has_changed_row_filter
 }
 
-/// Returns whether it is proved that no unpublished row was deleted. The proof is that each number of the table's sequence has a row.
+/// Returns whether it is proved that no unpublished row was deleted. `tools/slot/deletes.rs` has the proofs.
 fn is_no_row_deleted(case: Case<'_>, evidence: &Evidence) -> bool {
     // With `--accept-gap` the numbers are not counted before the repair.
     if case.choice == Choice::AcceptGap || !evidence.deleted_rows.is_empty() {

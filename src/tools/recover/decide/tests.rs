@@ -124,7 +124,7 @@ fn horizons(facts: &SlotFacts) -> Horizons {
         lsn: Lsn::ZERO,
         xid,
         at: facts.now,
-        numbers: None,
+        ..Horizon::default()
     };
     Horizons {
         of_backfill: Some(DatedHorizon {

@@ -2,10 +2,14 @@
 //!
 //! | evidence | finding |
 //! |---|---|
+//! | The server's statistics prove that the application has deleted no row | No deleted row was found |
 //! | A number that the table's sequence gave out after the horizon has no row | Events may be lost |
 //! | The numbers do not cover the whole gap, and the application deletes rows | Events may be lost |
 //! | `order_by` has no sequence that counts by one | The table cannot be checked |
 //! | Otherwise | No deleted row was found |
+
+use anyhow::Context as _;
+use tokio::time::Instant;
 
 use crate::{
     base::time::in_utc,
@@ -15,7 +19,7 @@ use crate::{
         outbox::{
             reader::Reader,
             unpublished::{
-                missing_numbers::{self, MissingNumbers},
+                missing_numbers::{MissingNumbers, OpenBelow},
                 statistics,
             },
         },
@@ -25,19 +29,23 @@ use crate::{
         recover::decide::range::Horizons,
         slot::{
             Setup,
+            deletes::{Answer, Deletes, Inquiry, Stake, Table, may_have_deleted},
             plan::{Cost, CostKind},
         },
     },
 };
 
-pub struct DeletedRows(Vec<CheckedTable>);
+pub struct DeletedRows {
+    tables: Vec<CheckedTable>,
+    stake: Stake,
+}
 
 struct CheckedTable {
     name: String,
     /// `None`: its numbers show nothing.
     numbers: Option<MissingNumbers>,
-    /// A transaction that was open at the gap's beginning may have taken a lower number, which has no row.
-    has_holes_before_numbers: bool,
+    are_all_rows_counted: bool,
+    answer: Answer,
     finding: Finding,
     /// The finding in words.
     text: String,
@@ -55,38 +63,76 @@ impl DeletedRows {
         setup: &Setup,
         readers: impl IntoIterator<Item = &'a Reader>,
         horizons: &Horizons,
+        stake: Stake,
+        began: Instant,
     ) -> anyhow::Result<Self> {
+        let inquiry = Inquiry {
+            horizon: horizons.horizon(),
+            stake,
+            began,
+        };
         let mut tables = Vec::new();
         for reader in readers {
-            tables.push(CheckedTable::check(reader, horizons, &setup.conninfo().user).await?);
+            let table = Table {
+                client: reader.client(),
+                oid: reader
+                    .table()
+                    .oid
+                    .context("a table was dropped meanwhile")?,
+                reader: Some(reader),
+            };
+            let deletes = may_have_deleted(table, inquiry).await?;
+            let role = &setup.conninfo().user;
+            tables.push(CheckedTable::judge(reader, deletes, horizons, role).await?);
         }
-        Ok(DeletedRows(tables))
+        Ok(DeletedRows { tables, stake })
+    }
+
+    pub fn stake(&self) -> Stake {
+        self.stake
     }
 
     pub fn costs(&self) -> Vec<Cost> {
-        self.0.iter().filter_map(CheckedTable::cost).collect()
+        self.tables.iter().filter_map(CheckedTable::cost).collect()
     }
 
     /// Returns the costs of the tables whose result has changed since an `earlier` count.
     pub fn costs_since(&self, earlier: &DeletedRows) -> Vec<Cost> {
-        let pairs = self.0.iter().zip(&earlier.0);
+        let pairs = self.tables.iter().zip(&earlier.tables);
         let changed =
             pairs.filter(|(now, was)| now.finding != was.finding || now.missing() != was.missing());
         changed.filter_map(|(now, _)| now.cost()).collect()
     }
 
-    /// Returns whether the numbers of a table do not cover the whole gap.
+    /// Returns whether nothing covers the whole gap of a table.
     pub fn has_uncounted_rows(&self) -> bool {
-        self.0.iter().any(|table| {
-            let lacks_an_end = table.numbers.as_ref().is_some_and(|it| !it.has_both_ends());
-            lacks_an_end || table.has_holes_before_numbers
-        })
+        let is_covered = |table: &CheckedTable| table.are_all_rows_counted || table.answer.is_no();
+        !self.tables.iter().all(is_covered)
+    }
+
+    /// Returns whether the database was restored from a dump, and no row has left the tables since.
+    pub fn is_intact_since_restore(&self) -> bool {
+        let mut answers = self.tables.iter().map(|table| &table.answer);
+        !self.tables.is_empty() && answers.all(|answer| *answer == Answer::NotSinceRestore)
+    }
+
+    /// Returns the connections that alone keep the statistics from proving that no row was deleted.
+    pub fn unreported_clients(&self) -> Vec<String> {
+        let mut unreported = Vec::new();
+        for table in &self.tables {
+            match &table.answer {
+                Answer::Unreported(clients) => unreported.clone_from(clients),
+                Answer::Maybe => return Vec::new(),
+                Answer::NoByNumbers | Answer::NoByStatistics | Answer::NotSinceRestore => {}
+            }
+        }
+        unreported
     }
 
     /// Returns a line for each table in which no deleted row was found.
     pub fn describe_complete_tables(&self) -> impl Iterator<Item = &str> {
         let complete = self
-            .0
+            .tables
             .iter()
             .filter(|table| table.finding == Finding::NoneFound);
         complete.map(|table| table.text.as_str())
@@ -95,16 +141,32 @@ impl DeletedRows {
     pub fn into_reports(self) -> Vec<MissingNumbersReport> {
         let report =
             |table: CheckedTable| Some(MissingNumbersReport::new(table.name, table.numbers?));
-        self.0.into_iter().filter_map(report).collect()
+        self.tables.into_iter().filter_map(report).collect()
     }
 }
 
 impl CheckedTable {
     /// Applies the table at the top of this file. `role` is ours, for the advice of a GRANT.
-    async fn check(reader: &Reader, horizons: &Horizons, role: &str) -> anyhow::Result<Self> {
+    async fn judge(
+        reader: &Reader,
+        deletes: Deletes,
+        horizons: &Horizons,
+        role: &str,
+    ) -> anyhow::Result<Self> {
         let name = table(&reader.table().name);
-        let numbers = missing_numbers::since(reader, horizons.horizon()).await?;
+        let Deletes {
+            answer,
+            numbers,
+            are_all_rows_counted,
+        } = deletes;
         let (mut finding, mut text) = match &numbers {
+            // A rollback explains the missing numbers then.
+            Ok(MissingNumbers { missing: 1.., .. }) | Err(_) if answer.is_no() => (
+                Finding::NoneFound,
+                format!(
+                    "No deleted rows found in {name}: the server's statistics count none since the gap began."
+                ),
+            ),
             Ok(numbers) if numbers.missing > 0 => {
                 (Finding::MayBeLost, describe(&name, numbers, role))
             }
@@ -116,6 +178,7 @@ impl CheckedTable {
         };
         let numbers = numbers.ok();
         let is_conclusive = finding == Finding::MayBeLost
+            || answer.is_no()
             || numbers.as_ref().is_some_and(MissingNumbers::has_both_ends);
         if !is_conclusive && statistics::has_signs_of_deletes(reader).await? {
             let gap = horizons.of_backfill.as_ref();
@@ -127,16 +190,11 @@ impl CheckedTable {
                 since.unwrap_or_default()
             );
         }
-        let has_holes_before_numbers = match (horizons.horizon(), &numbers) {
-            (Some(horizon), Some(numbers)) => {
-                missing_numbers::has_holes_before(reader, horizon, numbers).await?
-            }
-            _ => false,
-        };
         Ok(CheckedTable {
             name,
             numbers,
-            has_holes_before_numbers,
+            are_all_rows_counted,
+            answer,
             finding,
             text,
         })
@@ -176,8 +234,12 @@ fn describe(table: &str, numbers: &MissingNumbers, role: &str) -> String {
             list_ranges(ranges, *missing)
         ),
     };
-    if numbers.is_open_below {
-        text += &format!("\n  Not checked below {column} {from}: no older row is left.");
+    if let Some(open) = numbers.open_below {
+        let why = match open {
+            OpenBelow::NoOlderRow => "no older row is left",
+            OpenBelow::Cache => "connections may have had such numbers in the sequence's cache",
+        };
+        text += &format!("\n  Not checked below {column} {from}: {why}.");
     }
     if numbers.is_open_above {
         let why = match &numbers.denied_sequence {
@@ -204,7 +266,7 @@ mod tests {
             to: 12,
             missing: 3,
             ranges: vec![(5, 6), (9, 9)],
-            is_open_below: false,
+            open_below: None,
             is_open_above: true,
             denied_sequence: Some("s".into()),
         };

@@ -83,7 +83,7 @@ pub async fn create_or_undo(
 
 async fn create(setup: &Setup, facts: &SlotFacts, within: Within) -> anyhow::Result<Lsn> {
     // This records which transactions have ended by now, so that a later `recover` can leave out the rows from before the slot.
-    let tables = Vec::from_iter(facts.oids().map(i64::from));
+    let tables = Vec::from_iter(facts.oids());
     horizon::write(setup.client(), &tables).await?;
     let created = create_slot(setup.conninfo(), setup.client(), setup.names(), within).await?;
     let here = &facts.server.system_identifier;

@@ -24,6 +24,7 @@ use crate::{
         },
     },
     stop,
+    tools::slot::deletes::{Answer, end_connections},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -71,6 +72,8 @@ pub struct Backlog {
     pub is_decoded: bool,
     /// There may be more.
     pub is_partial: bool,
+    /// Only asked if the search has left a doubt.
+    pub deletes: Option<Answer>,
 }
 
 /// The unpublished rows of one table in the slot.
@@ -94,6 +97,11 @@ impl Backlog {
     /// Returns the number of events, if the whole slot was read.
     pub fn exact_events(&self) -> Option<u64> {
         (self.is_decoded && !self.is_partial).then(|| self.events())
+    }
+
+    /// Returns whether it is proved that the tables have all events of the slot.
+    fn has_kept_all_rows(&self) -> bool {
+        self.deletes.as_ref().is_some_and(Answer::is_no)
     }
 
     /// Counts the events that are known to exist only in the slot.
@@ -263,12 +271,21 @@ fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Vec<Cost> {
             quantity(last, "event")
         )),
     };
-    said.extend(backlog.tables.iter().filter_map(rows_that_stay));
+    said.extend(
+        backlog
+            .tables
+            .iter()
+            .filter_map(|it| rows_that_stay(it, backlog)),
+    );
     let cost = |what| Cost::new(CostKind::Events, what);
     let way = way_to_drain(facts, names, shared);
     let refusal = match (refusal, why_unchecked(facts, backlog)) {
         (Some(what), _) => Some(cost(what).instead(way)),
         (None, Some(why)) => {
+            let way = match &backlog.deletes {
+                Some(Answer::Unreported(clients)) => format!("{way}. {}", end_connections(clients)),
+                _ => way,
+            };
             let what =
                 format!("cannot check whether slot {slot} has the last copy of an event: {why}");
             Some(Cost::unchecked(what, way))
@@ -279,7 +296,10 @@ fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Vec<Cost> {
 }
 
 /// Returns why the slot may have a last copy that was not found.
-fn why_unchecked(facts: &SlotFacts, backlog: &Backlog) -> Option<String> {
+pub fn why_unchecked(facts: &SlotFacts, backlog: &Backlog) -> Option<String> {
+    if backlog.has_kept_all_rows() {
+        return None;
+    }
     if facts.slot_has_wal() && !backlog.is_decoded {
         return Some("the slot cannot be decoded".into());
     }
@@ -298,16 +318,18 @@ fn why_unchecked(facts: &SlotFacts, backlog: &Backlog) -> Option<String> {
 }
 
 /// Says which rows stay unpublished in their table, and how to publish them.
-fn rows_that_stay(waiting: &WaitingRows) -> Option<String> {
+fn rows_that_stay(waiting: &WaitingRows, backlog: &Backlog) -> Option<String> {
     let table = &waiting.table;
     let rows = waiting.rows - waiting.deleted.unwrap_or(0);
-    let doubt = match waiting.deleted {
-        Some(_) => "",
-        None => ", unless they were deleted, which cannot be checked",
+    let doubt = if waiting.deleted.is_some() || backlog.has_kept_all_rows() {
+        ""
+    } else {
+        ", unless they were deleted, which cannot be checked"
     };
+    let least = if backlog.is_partial { "at least " } else { "" };
     let first = (waiting.from_seq).map_or(String::new(), |seq| format!(" from number {seq} on"));
     if waiting.has_sent_marks {
-        let kept = quantity(rows, "row");
+        let kept = format!("{least}{}", quantity(rows, "row"));
         return (rows > 0).then(|| {
             format!(
                 "table {table} keeps {kept}{first} that walpost has neither published nor marked{doubt}. A relay sends them like any \
@@ -315,7 +337,7 @@ fn rows_that_stay(waiting: &WaitingRows) -> Option<String> {
             )
         });
     }
-    let kept = quantity(rows, "unpublished row");
+    let kept = format!("{least}{}", quantity(rows, "unpublished row"));
     (rows > 0).then(|| format!("table {table} keeps {kept}{first}{doubt}. {ALL_ROWS}"))
 }
 

@@ -2,11 +2,12 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
+use tokio::time::Instant;
 use tokio_postgres::Client;
 use tracing::warn;
 
 use crate::{
-    config::mappings,
+    config::{Config, mappings},
     core::{
         record::mapping::Mapping,
         wal::pgoutput::{Relation, Tuple, Value},
@@ -14,11 +15,17 @@ use crate::{
     postgres::{
         admin::slot_contents,
         client::{conninfo::ConnInfo, quote::table},
-        outbox::{presence::RowLookup, read_only},
-        slot::{outboxes::former_tables, shards::Slots},
+        outbox::{presence::RowLookup, read_only, reader::Reader},
+        slot::{
+            facts::{Names, SlotFacts},
+            horizon,
+            outboxes::former_tables,
+            shards::Slots,
+        },
     },
     tools::slot::{
-        plan::uninstall::{Backlog, WaitingRows, shared},
+        deletes::{Answer, Inquiry, Stake, Table, may_have_deleted},
+        plan::uninstall::{Backlog, WaitingRows, shared, why_unchecked},
         survey::Surveyor,
     },
 };
@@ -27,6 +34,24 @@ use crate::{
 const MOST_LOOKUPS: u64 = 200_000;
 
 pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::Result<Backlog> {
+    let Surveyor { names, facts, .. } = *surveyor;
+    let began = Instant::now();
+    let mut backlog = search(surveyor, info).await?;
+    let is_in_doubt = facts.state.is_created() && why_unchecked(facts, &backlog).is_some();
+    // No table shows that an event without a row is missing.
+    let has_messages = names.messages || facts.took_messages();
+    if is_in_doubt && !has_messages {
+        backlog.deletes = Some(ask_tables(surveyor, info, began).await?);
+    }
+    Ok(backlog)
+}
+
+/// Returns whether the application may have deleted rows from any table of the slot since its position.
+async fn ask_tables(
+    surveyor: &Surveyor<'_>,
+    info: &ConnInfo,
+    began: Instant,
+) -> anyhow::Result<Answer> {
     let Surveyor {
         session,
         config,
@@ -34,8 +59,67 @@ pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::R
         facts,
     } = *surveyor;
     let client = session.client();
+    let Some(horizon) = horizon::of_gap(client, facts).await? else {
+        return Ok(Answer::Maybe);
+    };
+    let inquiry = Inquiry {
+        horizon: Some(&horizon),
+        stake: Stake::Refusal,
+        began,
+    };
+    let mappings = mappings_by_oid(config, facts)?;
+    let reading = Reader::connect(info, "walpost:uninstall").await?;
+    let mut answer = Answer::Maybe;
+    for oid in all_oids(names, facts) {
+        // The numbers need a right on the table and a read of it, so the statistics come first.
+        let table = Table {
+            client,
+            oid,
+            reader: None,
+        };
+        answer = may_have_deleted(table, inquiry).await?.answer;
+        if let Some(mapping) = mappings.get(&oid).filter(|_| !answer.is_no()) {
+            let reader = Reader::describe_on(reading.clone(), info, mapping).await?;
+            if reader.check(&info.user).await.is_ok() {
+                let reader = Some(&reader);
+                answer = may_have_deleted(Table { reader, ..table }, inquiry)
+                    .await?
+                    .answer;
+            }
+        }
+        if !answer.is_no() {
+            break;
+        }
+    }
+    Ok(answer)
+}
+
+/// Returns the configured tables, and those that the slot published before.
+fn all_oids(names: &Names, facts: &SlotFacts) -> Vec<u32> {
     let former = former_tables(facts, names).into_iter();
-    let oids: Vec<_> = facts.oids().chain(former.map(|table| table.oid)).collect();
+    facts.oids().chain(former.map(|table| table.oid)).collect()
+}
+
+fn mappings_by_oid(
+    config: &Config,
+    facts: &SlotFacts,
+) -> anyhow::Result<BTreeMap<u32, Arc<Mapping>>> {
+    let tables = facts.tables.iter().zip(mappings(config)?);
+    Ok(tables
+        .filter_map(|(found, mapping)| Some((found.table.as_ref()?.oid, mapping)))
+        .collect())
+}
+
+/// Decodes the first part of the slot, and looks its rows up in their tables.
+async fn search(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::Result<Backlog> {
+    let Surveyor {
+        session,
+        config,
+        names,
+        facts,
+    } = *surveyor;
+    let client = session.client();
+    let oids = all_oids(names, facts);
     let mut peers = Vec::new();
     if !facts.state.is_absent() {
         let slots = Slots::query(client, names).await?;
@@ -59,14 +143,11 @@ pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::R
     if !shared.tables.is_empty() && facts.start() < Some(shared.from) {
         parts.push((Some(shared.from), shared.tables, false));
     }
-    let mappings = mappings(config)?;
-    let mappings: BTreeMap<_, _> = (facts.tables.iter().zip(&mappings))
-        .filter_map(|(found, mapping)| Some((found.table.as_ref()?.oid, mapping)))
-        .collect();
+    let mappings = mappings_by_oid(config, facts)?;
     for (until, oids, with_messages) in parts {
         let mut tables = BTreeMap::new();
         for oid in oids {
-            let mapping = mappings.get(&oid).copied();
+            let mapping = mappings.get(&oid);
             tables.insert(oid, RowsInSlot::new(client, oid, mapping).await?);
         }
         let mut visit = |relation: &Relation, tuple: Tuple<'_>| {
