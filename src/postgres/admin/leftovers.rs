@@ -3,7 +3,7 @@
 use serde::Serialize;
 use tokio_postgres::{Client, types::Type};
 
-use crate::postgres::client::{error::explain, quote::ident};
+use crate::postgres::client::{error::explain, quote::ident, script::sql_file};
 
 /// A statement that another role has to run.
 #[derive(Serialize)]
@@ -46,32 +46,21 @@ impl std::fmt::Display for Leftover {
     }
 }
 
-/// The databases where the role has rights, and whether it owns anything but schema walpost.
-const DEPENDENCIES: &str = "SELECT coalesce(d.datname, pg_catalog.current_database())::text,
-      pg_catalog.bool_or(r.rolsuper OR s.deptype = 'o' AND CASE WHEN d.datname = pg_catalog.current_database()
-        THEN coalesce((pg_catalog.pg_identify_object(s.classid, s.objid, 0)).schema, (pg_catalog.pg_identify_object(s.classid, s.objid, 0)).identity)
-          <> 'walpost' ELSE true END)
-    FROM pg_catalog.pg_roles r
-      LEFT JOIN pg_catalog.pg_shdepend s ON s.refclassid = 'pg_catalog.pg_authid'::pg_catalog.regclass AND s.refobjid = r.oid
-      LEFT JOIN pg_catalog.pg_database d ON d.oid = s.dbid
-    WHERE r.rolname = $1 GROUP BY 1 ORDER BY 1";
-
-/// Nothing for a role that is in use elsewhere: `DROP OWNED` would drop what it owns there.
+/// Returns the statements that drop the role, unless it is in use for anything else. `DROP OWNED` would drop what it owns, and revoke
+/// the rights of a consumer or a publisher in another database.
 pub async fn of_role(client: &Client, role: &str) -> anyhow::Result<Vec<Leftover>> {
-    let rows = client
-        .query_typed(DEPENDENCIES, &[(&role, Type::TEXT)])
-        .await;
-    let mut left = Vec::new();
-    for row in rows.map_err(explain)? {
-        if row.try_get::<_, Option<bool>>(1)? == Some(true) {
-            return Ok(Vec::new());
-        }
-        let statement = format!("DROP OWNED BY {}", ident(role));
-        left.push(Leftover::of_superuser(Some(row.try_get(0)?), statement));
+    let text = sql_file!("slot/other_uses_of_role");
+    let row = client.query_typed_one(text, &[(&role, Type::TEXT)]).await;
+    let row = row.map_err(explain)?;
+    if row.try_get("is_in_use")? {
+        return Ok(Vec::new());
     }
-    left.push(Leftover::of_superuser(
-        None,
-        format!("DROP ROLE {}", ident(role)),
-    ));
-    Ok(left)
+    let role = ident(role);
+    Ok(vec![
+        Leftover::of_superuser(
+            Some(row.try_get("database")?),
+            format!("DROP OWNED BY {role}"),
+        ),
+        Leftover::of_superuser(None, format!("DROP ROLE {role}")),
+    ])
 }

@@ -39,6 +39,26 @@ pub async fn publication_ownership(
     }))
 }
 
+/// Lists the lasting slots of this database, other than `slot`, that may read a publication. The server does not record which one.
+/// `has_schema`: those in `walpost.slot` are left out, because their publications are recorded.
+pub async fn slots_of_other_programs(
+    client: &Client,
+    slot: &str,
+    has_schema: bool,
+) -> anyhow::Result<Option<String>> {
+    let ours = if has_schema {
+        "SELECT slot FROM walpost.slot UNION "
+    } else {
+        ""
+    };
+    let text = format!(
+        "SELECT pg_catalog.string_agg(slot_name, ', ' ORDER BY slot_name) FROM pg_catalog.pg_replication_slots
+         WHERE database = pg_catalog.current_database() AND plugin = 'pgoutput' AND NOT temporary AND slot_name::text NOT IN ({ours}SELECT $1)"
+    );
+    let row = client.query_typed_one(&text, &[(&slot, Type::TEXT)]).await;
+    Ok(row.map_err(explain)?.try_get(0)?)
+}
+
 /// Whether the publication has one of the tables with these OIDs.
 pub async fn publishes_any(
     client: &Client,

@@ -218,10 +218,16 @@ pub async fn other_users_of_publication(
     client: &Client,
     slot: &str,
     oid: i64,
+    name: &str,
 ) -> Result<Option<String>, Error> {
-    // The path finds the OID in the fingerprint of one table, or in each of several.
+    // The path finds the OID in the fingerprint of one table, or in each of several. A slot that awaits `recover` has only the name.
     let text = "SELECT pg_catalog.string_agg(slot, ', ' ORDER BY slot) FROM walpost.slot
-        WHERE slot <> $1 AND pg_catalog.jsonb_path_exists(publication, '$.publication.oid ? (@ == $oid)', pg_catalog.jsonb_build_object('oid', $2))";
-    let values = [(&slot as _, Type::TEXT), (&oid as _, Type::INT8)];
+        WHERE slot <> $1 AND (publication_name = $3
+          OR pg_catalog.jsonb_path_exists(publication, '$.publication.oid ? (@ == $oid)', pg_catalog.jsonb_build_object('oid', $2)))";
+    let values = [
+        (&slot as _, Type::TEXT),
+        (&oid as _, Type::INT8),
+        (&name as _, Type::TEXT),
+    ];
     client.query_typed_one(text, &values).await?.try_get(0)
 }

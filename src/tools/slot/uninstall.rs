@@ -31,7 +31,7 @@ use crate::{
             slot_contents::PeekSession,
             uninstall::{
                 drop_publication, drop_schema, has_tables, other_users_of_schema,
-                publication_ownership, tables_of_others,
+                publication_ownership, slots_of_other_programs, tables_of_others,
             },
         },
         client::{
@@ -89,6 +89,8 @@ pub struct Shown<'a> {
 pub struct Uninstall {
     /// The tables of delayed events.
     delayed: Vec<TableName>,
+    /// The configuration has consumers, which use the role even before they have a position.
+    has_consumers: bool,
     session: Session,
     plan: Plan<Step>,
     backlog: Backlog,
@@ -110,6 +112,8 @@ enum Kept {
     Owner(String),
     /// These slots of ours read it too.
     Shared(String),
+    /// These slots of other programs may read it, and would fail for good.
+    MaybeShared(String),
     /// `init` did not make it: other programs may read it, and would fail for good.
     Foreign,
 }
@@ -181,19 +185,27 @@ impl Session {
         let Some(publication) = found else {
             return Ok(None);
         };
-        if !publication.may_drop {
-            return Ok(Some(Kept::Owner(publication.owner)));
+        let Names {
+            slot,
+            publication: name,
+            ..
+        } = &self.names;
+        let has_schema = self.facts.schema_version.is_some();
+        if has_schema {
+            let others = other_users_of_publication(self.client(), slot, publication.oid, name);
+            if let Some(others) = others.await.map_err(explain)? {
+                return Ok(Some(Kept::Shared(others)));
+            }
         }
-        if !publication.is_made_by_init {
-            return Ok(Some(Kept::Foreign));
-        }
-        if self.facts.schema_version.is_none() {
+        if publication.may_drop && publication.is_made_by_init {
             return Ok(None);
         }
-        let (slot, oid) = (&self.names.slot, publication.oid);
-        let others = other_users_of_publication(self.client(), slot, oid).await;
-        let others = others.map_err(explain)?;
-        Ok(others.map(Kept::Shared))
+        let others = slots_of_other_programs(self.client(), slot, has_schema).await?;
+        Ok(Some(match others {
+            Some(others) => Kept::MaybeShared(others),
+            None if publication.may_drop => Kept::Foreign,
+            None => Kept::Owner(publication.owner),
+        }))
     }
 }
 
@@ -258,6 +270,7 @@ impl Uninstall {
         let delayed = config.outbox.iter().filter_map(|one| one.delayed.clone());
         Ok(Uninstall {
             delayed: delayed.collect(),
+            has_consumers: !config.consumer.is_empty(),
             session,
             plan,
             backlog,
@@ -372,6 +385,9 @@ impl Uninstall {
             Some(Kept::Shared(slots)) => self.print_line(&format!(
                 "publication {publication} stays, because slot {slots} reads it too"
             ))?,
+            Some(Kept::MaybeShared(slots)) => self.print_line(&format!(
+                "publication {publication} stays, because slot {slots} of another program may read it"
+            ))?,
             Some(Kept::Foreign) => self.print_line(&format!(
                 "publication {publication} stays, because `walpost init` did not create it: another program may need it. If none does, drop it with \
                  `DROP PUBLICATION {}`",
@@ -468,9 +484,9 @@ impl Uninstall {
             left.push(Leftover::publication(name, owner, &facts.database));
         }
         let has_schema = facts.schema_version.is_some() && !self.has_step(Step::DropSchema);
-        if !has_schema
-            || (self.session.alone().await.is_ok() && self.session.no_letters().await.is_ok())
-        {
+        let is_schema_needed = has_schema
+            && (self.session.alone().await.is_err() || self.session.no_letters().await.is_err());
+        if !is_schema_needed && !self.has_consumers {
             left.extend(leftovers::of_role(self.session.client(), &self.session.info.user).await?);
         }
         if !left.is_empty() {

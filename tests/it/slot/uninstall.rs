@@ -1,6 +1,6 @@
 //! What `uninstall --yes` says of unpublished events, and when it refuses.
 
-use crate::harness::{Scene, sql::Sql};
+use crate::harness::{Scene, Walpost, sql::Sql};
 
 const UNINSTALL: &[&str] = &["uninstall", "--yes"];
 
@@ -127,4 +127,34 @@ fn numbers_from_a_cache_prove_nothing_even_after_the_cache_is_gone() {
     ));
     let refused = walpost.command(&["recover"]);
     refused.expect(4, &["Events may be lost", "in the sequence's cache"]);
+}
+
+#[test]
+fn no_advice_drops_a_publication_that_another_slot_may_read() {
+    let scene = Scene::new();
+    let (walpost, tag) = (scene.ready(1), &scene.tag);
+    let in_group = |name: &str| {
+        let mut other = scene.walpost();
+        other.set("postgres.group", name);
+        other.set("postgres.slot", format!("{tag}_{name}"));
+        other.init();
+        other
+    };
+    let second = in_group("second");
+    scene
+        .sql
+        .run(&format!("ALTER PUBLICATION {tag} OWNER TO CURRENT_USER"));
+    let advises_drop = |walpost: &Walpost, words: &str| {
+        let said = walpost.command(UNINSTALL).expect(0, &[words]);
+        said.out.contains("DROP PUBLICATION")
+    };
+    assert!(!advises_drop(&second, "reads it too"));
+    scene.sql.run(&format!(
+        "SELECT pg_create_logical_replication_slot('{tag}_other', 'pgoutput')"
+    ));
+    assert!(!advises_drop(&walpost, "of another program may read it"));
+    scene
+        .sql
+        .run(&format!("SELECT pg_drop_replication_slot('{tag}_other')"));
+    assert!(advises_drop(&walpost, "left to drop"));
 }
