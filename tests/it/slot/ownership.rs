@@ -276,7 +276,11 @@ fn closed_letters_are_kept_for_their_time_and_found_when_their_events_are_sent_o
         .sql
         .run("UPDATE walpost.dead_letter SET position_lsn = NULL");
     let month = Duration::from_secs(30 * 86_400);
-    soon(store::retire(&mut client, &owner, month, 0));
+    let tables = OutboxTables {
+        sources: &[],
+        info: &conninfo(&scene, ""),
+    };
+    soon(store::retire(&mut client, &owner, tables, month, 0));
     let left = "SELECT event_id FROM walpost.dead_letter WHERE status IN ('resolved', 'ignored')";
     assert_eq!(scene.sql.column(left), ["held"]);
 
