@@ -124,7 +124,7 @@ impl Printer<'_> {
     pub fn dry_run(self, plan: &Plan, is_forced: bool) -> anyhow::Result<()> {
         self.costs(&plan.costs)?;
         warn_all(&plan.warnings);
-        if !is_forced && let Some(way) = plan.avoidable().find_map(|cost| cost.instead.as_ref()) {
+        if !is_forced && let Some(way) = plan.avoidable().find_map(Cost::way) {
             self.setup
                 .say(&format!("Without --force this would be refused. {way}."))?;
         }

@@ -119,7 +119,7 @@ pub fn admit<S>(
     say: impl Fn(&str) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     for cost in &plan.costs {
-        if is_forced || cost.instead.is_none() {
+        if is_forced || !cost.refuses() {
             say(&cost.what)?;
         }
     }

@@ -5,9 +5,9 @@
 //!
 //! | cost | made by | the command |
 //! |---|---|---|
-//! | Its own step loses events or their order, and that can be avoided | [`Cost::instead`] | refuses, and names the way |
+//! | Its own step loses events or their order, and that can be avoided | [`Cost::refused`] | refuses, and names the way |
 //! | Its own step destroys or passes what may be an event's only copy, and it could not check | [`Cost::unchecked`] | refuses, and names the way |
-//! | The loss has happened, or the rows stay in their table | [`Cost::new`] | prints it, and goes on |
+//! | The loss has happened, or the rows stay in their table | [`Cost::reported`] | prints it, and goes on |
 //! | A loss may have happened, and no step of the command adds to it | [`Cost::unknown_past`] | prints it, and goes on |
 //! | The operator has asked for it, as with `--accept-gap` | [`Cost::waived`] | prints it, and goes on |
 
@@ -43,11 +43,21 @@ pub struct Cost {
     pub kind: CostKind,
     /// The loss, in words for the operator.
     pub what: String,
-    /// How to avoid it. With such a way, the plan needs `--force`.
-    pub instead: Option<String>,
+    #[serde(rename = "instead")]
+    pub ruling: Ruling,
     /// The steps of a fix that `what` names.
     #[serde(flatten)]
     pub procedure: Option<Procedure>,
+}
+
+/// What a cost does to its plan. In JSON it is the way, or `null`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[serde(untagged)]
+pub enum Ruling {
+    /// The command prints the cost, and goes on. So does a publisher that recovers by itself.
+    Report,
+    /// The command needs `--force`. The text is the way to avoid the cost, as a sentence without its full stop.
+    Refuse(String),
 }
 
 /// Costs are printed in this order.
@@ -65,44 +75,64 @@ pub enum CostKind {
 }
 
 impl Cost {
-    pub fn new(kind: CostKind, what: String) -> Self {
+    pub fn new(kind: CostKind, what: String, ruling: Ruling) -> Self {
         assert_ne!(kind, CostKind::Unchecked, "a failed check needs its way");
         Cost {
             kind,
-            ..Cost::unknown_past(what)
+            what,
+            ruling,
+            procedure: None,
         }
+    }
+
+    pub fn reported(kind: CostKind, what: String) -> Self {
+        Cost::new(kind, what, Ruling::Report)
+    }
+
+    pub fn refused(kind: CostKind, what: String, way: String) -> Self {
+        Cost::new(kind, what, Ruling::Refuse(way))
     }
 
     /// `way` lets the check succeed, or saves the events.
     pub fn unchecked(what: String, way: String) -> Self {
-        Cost::unknown_past(what).instead(way)
+        Cost {
+            kind: CostKind::Unchecked,
+            ..Cost::refused(CostKind::Events, what, way)
+        }
     }
 
     pub fn unknown_past(what: String) -> Self {
         Cost {
             kind: CostKind::Unchecked,
-            what,
-            instead: None,
-            procedure: None,
+            ..Cost::reported(CostKind::Events, what)
         }
     }
 
     pub fn waived(self) -> Self {
-        self.instead(None)
-    }
-
-    pub fn of_problem(kind: CostKind, problem: &Problem) -> Self {
-        let procedure = problem.fix.as_ref().and_then(Fix::procedure).cloned();
         Cost {
-            procedure,
-            ..Cost::new(kind, problem.to_string())
+            ruling: Ruling::Report,
+            ..self
         }
     }
 
-    /// Names the way that avoids it, as a sentence without its full stop.
-    pub fn instead(self, way: impl Into<Option<String>>) -> Self {
-        let instead = way.into();
-        Cost { instead, ..self }
+    pub fn reported_problem(kind: CostKind, problem: &Problem) -> Self {
+        let procedure = problem.fix.as_ref().and_then(Fix::procedure).cloned();
+        Cost {
+            procedure,
+            ..Cost::reported(kind, problem.to_string())
+        }
+    }
+
+    /// Returns the way to avoid a cost that needs `--force`.
+    pub fn way(&self) -> Option<&str> {
+        match &self.ruling {
+            Ruling::Report => None,
+            Ruling::Refuse(way) => Some(way),
+        }
+    }
+
+    pub fn refuses(&self) -> bool {
+        matches!(self.ruling, Ruling::Refuse(_))
     }
 }
 
@@ -125,7 +155,7 @@ impl<S> Plan<S> {
 
     /// Returns the costs that need `--force`.
     pub fn avoidable(&self) -> impl Iterator<Item = &Cost> {
-        self.costs.iter().filter(|cost| cost.instead.is_some())
+        self.costs.iter().filter(|cost| cost.refuses())
     }
 
     /// Refuses a plan with an avoidable cost, unless it is forced.
@@ -139,7 +169,7 @@ impl<S> Plan<S> {
             Exit::Slot,
             "{}. {}. Nothing was changed. With --force this command goes on regardless",
             what.join("; "),
-            first.instead.as_deref().unwrap_or_default(),
+            first.way().unwrap_or_default(),
         ))
     }
 }

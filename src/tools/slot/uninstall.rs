@@ -303,7 +303,7 @@ impl Uninstall {
             slot, publication, ..
         } = names;
         for cost in &self.plan.costs {
-            if !is_refused || cost.instead.is_none() {
+            if !is_refused || !cost.refuses() {
                 self.print_line(&cost.what)?;
             }
         }

@@ -1,9 +1,4 @@
-//! Derives what a repair gives up. Each loss is a [`Cost`], and the way it is built decides whether the command goes on:
-//!
-//! | built with | the command |
-//! |---|---|
-//! | `Cost::new(..)` alone, or `.waived()` | Prints the loss, and goes on |
-//! | `.instead(way)`, or `Cost::unchecked(.., way)` | **Refuses** without `--force`, and prints that way to avoid the loss |
+//! Derives what a repair gives up. Each loss is a [`Cost`], whose [`Ruling`] says whether the command goes on.
 //!
 //! The *gap* is the events that a damaged slot may not deliver. An *only copy* is an event that the slot has and no backfill
 //! can read. A *former table* is one that the slot was recorded to publish, and that the configuration no longer has.
@@ -37,7 +32,7 @@ use crate::{
     core::wal::position::Lsn,
     os::terminal::quantity,
     tools::slot::plan::{
-        Cost, CostKind,
+        Cost, CostKind, Ruling,
         changed_publication::{RESCUE, may_have_streamed_partitions},
         former_tables, key_order,
     },
@@ -70,7 +65,8 @@ fn of_any_repair(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
     let Case { facts, names, .. } = case;
     let survey = &evidence.survey;
     let reused_ids = evidence.reused_event_ids.iter();
-    let mut costs = Vec::from_iter(reused_ids.map(|it| Cost::of_problem(CostKind::Events, it)));
+    let mut costs =
+        Vec::from_iter(reused_ids.map(|it| Cost::reported_problem(CostKind::Events, it)));
     costs.extend_from_slice(&evidence.deleted_rows);
     match case.choice {
         Choice::SinceTime(time) => costs.extend(late_time(time, &evidence.horizons)),
@@ -105,7 +101,7 @@ pub(super) fn late_time(time: Timestamp, horizons: &Horizons) -> Option<Cost> {
             .option("--since", gap.horizon.lsn)
             .inline()
     );
-    (!horizons.is_before_gap(time)).then(|| Cost::new(CostKind::Events, what))
+    (!horizons.is_before_gap(time)).then(|| Cost::reported(CostKind::Events, what))
 }
 
 /// Returns the cost of a `--since` LSN that may leave out rows of the gap.
@@ -114,7 +110,7 @@ pub(super) fn late_position(case: Case<'_>, lsn: Lsn) -> Option<Cost> {
     let what = format!(
         "rows from {published} to {lsn} may never have been published, and --since can leave them out"
     );
-    Some(Cost::new(CostKind::Events, what))
+    Some(Cost::reported(CostKind::Events, what))
 }
 
 /// Returns the cost of a backfill that cannot select a table's rows by their transactions, because an UPDATE or a rewrite has given
@@ -124,7 +120,7 @@ fn backdated_rows(table: &str) -> Cost {
         "old rows of {table} look new, so --since can leave out a row of the gap that has an earlier time and sorts among the \
          published rows"
     );
-    Cost::new(CostKind::Events, what)
+    Cost::reported(CostKind::Events, what)
 }
 
 /// No repair publishes a deleted row that the slot has under the name of its partition. With `--accept-gap` no table is
@@ -139,7 +135,11 @@ fn only_copies_of_partitions(case: Case<'_>, evidence: &Evidence) -> Option<Cost
         case.names.slot,
         quantity(events, "event")
     );
-    Some(Cost::new(CostKind::Events, what).instead(format!("To save them, {RESCUE}")))
+    Some(Cost::refused(
+        CostKind::Events,
+        what,
+        format!("To save them, {RESCUE}"),
+    ))
 }
 
 /// Returns the costs of requesting a backfill, as each repair but `Resume` does. The request ends any earlier backfill.
@@ -151,11 +151,11 @@ fn of_backfill(case: Case<'_>, evidence: &Evidence) -> Vec<Cost> {
     ));
     if case.names.messages && case.choice != Choice::AcceptGap {
         let what = "the order of a key may change: a row that is published again can pass an event that has no row, or follow a later one and stay the key's last record";
-        costs.push(Cost::new(CostKind::Order, what.into()));
+        costs.push(Cost::reported(CostKind::Order, what.into()));
     }
     if case.names.messages && case.has_gap() {
         let what = "events of walpost.emit or message_prefixes that the slot cannot deliver are lost, because they have no row. The application must emit them again";
-        costs.push(Cost::new(CostKind::Events, what.into()));
+        costs.push(Cost::reported(CostKind::Events, what.into()));
     }
     costs
 }
@@ -176,8 +176,12 @@ fn late_events_of_kept_slot(
     if backfills_twice {
         what += ". Those rows then follow once more, which does not help a consumer that drops duplicates";
     }
-    let way = could_more_time_keep_order(case, evidence).then(|| RAISE_TIMEOUT.to_owned());
-    Some(Cost::new(CostKind::Order, what).instead(way))
+    let ruling = if could_more_time_keep_order(case, evidence) {
+        Ruling::Refuse(RAISE_TIMEOUT.into())
+    } else {
+        Ruling::Report
+    };
+    Some(Cost::new(CostKind::Order, what, ruling))
 }
 
 /// Returns whether a comparison without a timeout could have led to one of the two repairs that keep the order.
@@ -223,5 +227,5 @@ fn ties_instead_of_commit_order(case: Case<'_>, evidence: &Evidence) -> Option<C
          column that is not unique",
         evidence.tables_with_ties.join(", ")
     );
-    Some(Cost::new(CostKind::Order, what))
+    Some(Cost::reported(CostKind::Order, what))
 }

@@ -38,7 +38,7 @@ pub(super) const RAISE_TIMEOUT: &str = "The slot could not be compared with the 
 pub(super) const REPAIR_DECODING: &str =
     "Repair what the warning names, so that the slot can be read";
 
-/// Applies the table at the top of this file. A cost with a way to avoid it is a refusal, and any other is a warning.
+/// Applies the table at the top of this file.
 pub(super) fn cost_of_dropping(case: Case<'_>, evidence: &Evidence) -> Option<Cost> {
     let Case { facts, names, .. } = case;
     if evidence.slot.has_timed_out {
@@ -56,15 +56,14 @@ pub(super) fn cost_of_dropping(case: Case<'_>, evidence: &Evidence) -> Option<Co
         "slot {} cannot be decoded to its end with publication {}, and a new slot loses events that only this one has",
         names.slot, names.publication
     );
-    let warning = Cost::new(CostKind::Events, what);
     if is_drained_after_restore_in_place(case, evidence) {
-        return Some(warning);
+        return Some(Cost::reported(CostKind::Events, what));
     }
     let mut way = way_to_save_events(case, evidence);
     if !evidence.unreported_clients.is_empty() {
         way = format!("{way}. {}", end_connections(&evidence.unreported_clients));
     }
-    let refusal = warning.instead(way);
+    let refusal = Cost::refused(CostKind::Events, what, way);
     Some(case.choice.waive_if_accepted(refusal))
 }
 

@@ -174,7 +174,7 @@ const FINDINGS: [fn(&mut Evidence); 10] = [
     |_| {},
     |it| {
         it.deleted_rows
-            .push(Cost::new(CostKind::Events, "deleted".into()))
+            .push(Cost::reported(CostKind::Events, "deleted".into()))
     },
     |it| {
         it.deleted_rows

@@ -202,7 +202,7 @@ impl CheckedTable {
 
     fn cost(&self) -> Option<Cost> {
         match self.finding {
-            Finding::MayBeLost => Some(Cost::new(CostKind::Events, self.text.clone())),
+            Finding::MayBeLost => Some(Cost::reported(CostKind::Events, self.text.clone())),
             Finding::CannotCheck => Some(Cost::unknown_past(self.text.clone())),
             Finding::NoneFound => None,
         }

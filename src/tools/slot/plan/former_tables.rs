@@ -46,14 +46,14 @@ pub fn tables_left_out(facts: &SlotFacts, names: &Names, survey: &Survey) -> Opt
     let events = tables.waiting_events();
     Some(if events > 0 {
         let what = format!("{what}, and holds {events} unpublished events of it");
-        Cost::new(CostKind::Tables, what).instead(way)
+        Cost::refused(CostKind::Tables, what, way)
     } else if tables.may_be_of_other_service() {
-        Cost::new(CostKind::Tables, what).instead(way)
+        Cost::refused(CostKind::Tables, what, way)
     } else if !tables.are_events_counted() {
         let what = format!("{what}, and may hold unpublished events of it");
         Cost::unchecked(what, way)
     } else {
-        Cost::new(CostKind::Tables, what)
+        Cost::reported(CostKind::Tables, what)
     })
 }
 
@@ -145,7 +145,7 @@ pub fn backfills_left_out(facts: &SlotFacts, names: &Names) -> Option<Cost> {
     let mut tables = Vec::from_iter(facts.unfinished().map(|request| request.outbox.as_str()));
     tables.retain(|name| !names.tables.iter().any(|outbox| outbox.table.is(name)));
     let what = format!("the backfill of {} stays unfinished", tables.join(", "));
-    (!tables.is_empty()).then(|| Cost::new(CostKind::Events, what))
+    (!tables.is_empty()).then(|| Cost::reported(CostKind::Events, what))
 }
 
 /// Returns the costs of recording the successors of replaced tables. No backfill reads a replaced table after that.
@@ -185,7 +185,7 @@ fn stranded_rows_of(table: &ReplacedTable) -> Cost {
                 "{doubt}To publish them first, make sure that {outbox} continues the former table's values of `order_by` (`walpost docs \
                  recovery`), copy them into it with `{copy}`, and repeat this command"
             );
-            Cost::new(CostKind::Events, what).instead(way)
+            Cost::refused(CostKind::Events, what, way)
         }
         StrandedRows::Unchecked(why) => {
             let way = format!(

@@ -151,7 +151,7 @@ fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option
                 "slot {slot} has changes from a time when publication {publication} was missing. The publisher will stop there; then run \
                  `walpost recover`"
             );
-            Some(Cost::new(CostKind::Events, what))
+            Some(Cost::reported(CostKind::Events, what))
         }
         Decoding::LacksPublication => {
             let what = format!(
@@ -165,7 +165,7 @@ fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option
                 ),
                 None => changed_publication::accept_under_former_name(facts, names),
             };
-            Some(Cost::new(CostKind::Events, what).instead(way))
+            Some(Cost::refused(CostKind::Events, what, way))
         }
         Decoding::NoAnswer
             if facts.slot_has_wal() && changed_publication::may_have_streamed_partitions(facts) =>
@@ -198,7 +198,7 @@ fn rows_of_partitions(names: &Names, survey: &Survey) -> Option<Cost> {
         quantity(rows, "event")
     );
     let way = "Run `walpost recover`, which publishes them from the table";
-    (rows > 0).then(|| Cost::new(CostKind::Events, what).instead(way.to_owned()))
+    (rows > 0).then(|| Cost::refused(CostKind::Events, what, way.to_owned()))
 }
 
 /// A slot under a new name begins after the rows that the lost one has not published.
@@ -209,7 +209,7 @@ fn lost_twin(twin: &str, names: &Names) -> Cost {
     );
     let way = "Set `postgres.slot` back and run `walpost recover`, or publish all rows with `walpost init --include-existing`. If \
         those rows are not needed, first run `walpost uninstall` with the former name";
-    Cost::new(CostKind::Events, what).instead(way.to_owned())
+    Cost::refused(CostKind::Events, what, way.to_owned())
 }
 
 /// Plans `--create-table`, which needs no step. The slot passes the events of a renamed table once another one has its name.
@@ -233,7 +233,7 @@ pub fn plan_tables(renamed: &[RenamedTable]) -> Plan {
             Some(0) => continue,
             Some(events) => {
                 let loss = format!("{} of it", quantity(*events, "waiting event"));
-                Cost::new(CostKind::Events, what(&loss)).instead(way)
+                Cost::refused(CostKind::Events, what(&loss), way)
             }
             None => {
                 let loss = "any unpublished events of it. They cannot be counted during a backfill, without a usable slot, or while a \
@@ -259,7 +259,7 @@ fn late_shard(peers: &Peers, has_backfills: bool) -> Option<Cost> {
             "Run {}",
             walpost("init").option("--from-slot", from).inline()
         );
-        return Some(Cost::new(CostKind::Events, what).instead(way));
+        return Some(Cost::refused(CostKind::Events, what, way));
     }
     let since = peers.published_since();
     let since = since.filter(|_| !has_backfills)?;
@@ -268,7 +268,7 @@ fn late_shard(peers: &Peers, has_backfills: bool) -> Option<Cost> {
          publishes them",
         walpost("recover").option("--since", since).inline()
     );
-    Some(Cost::new(CostKind::Events, what))
+    Some(Cost::reported(CostKind::Events, what))
 }
 
 /// Requests the unsent rows of these tables. `None`: there is no such table.
@@ -286,11 +286,11 @@ fn costs_of_unsent(backlog: &Backlog) -> impl Iterator<Item = Cost> {
     let undecided = backlog.describe_undecided().map(|what| {
         let way =
             "Write `unsent` so that it is true or false, as with IS DISTINCT FROM or IS NOT TRUE";
-        Cost::new(CostKind::Order, what).instead(way.to_owned())
+        Cost::refused(CostKind::Order, what, way.to_owned())
     });
     let overtaken = backlog.describe_overtaken().map(|what| {
         let way = "Move such rows to another table";
-        Cost::new(CostKind::Order, what).instead(way.to_owned())
+        Cost::refused(CostKind::Order, what, way.to_owned())
     });
     undecided.into_iter().chain(overtaken)
 }

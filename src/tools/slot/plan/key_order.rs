@@ -31,7 +31,11 @@ pub fn old_rows_after_newer_events(names: &Names, survey: &Survey) -> Vec<Cost> 
     let has_dead_letter_without_order = survey.letters.has_unranked;
     if has_dead_letter_without_order && !names.messages {
         let what = "open dead letters have no value of `order_by`, so older rows of their keys would be published after them";
-        costs.push(Cost::new(CostKind::Order, what.into()).instead(CLOSE_LETTERS.to_owned()));
+        costs.push(Cost::refused(
+            CostKind::Order,
+            what.into(),
+            CLOSE_LETTERS.to_owned(),
+        ));
     }
     costs
 }
@@ -45,15 +49,19 @@ fn rows_from_before_slot(old_rows: &OldRows) -> Cost {
         let what = format!(
             "{table} may hold rows from before the slot, and clean-up may have removed newer ones. {effect}"
         );
-        return Cost::new(CostKind::Order, what);
+        return Cost::reported(CostKind::Order, what);
     };
     let what = format!(
         "{table} holds rows from before the slot, and clean-up has removed newer ones. {effect}"
     );
-    Cost::new(CostKind::Order, what).instead(format!(
-        "Remove the old rows with `walpost cleanup --before-slot`, or begin after them: see `walpost docs cleanup`. Without a \
+    Cost::refused(
+        CostKind::Order,
+        what,
+        format!(
+            "Remove the old rows with `walpost cleanup --before-slot`, or begin after them: see `walpost docs cleanup`. Without a \
          working slot, delete the rows with {condition} yourself"
-    ))
+        ),
+    )
 }
 
 /// Returns the cost of interrupting a backfill that is under way, while two open dead letters of a key have the same value.
@@ -65,6 +73,6 @@ pub fn interrupted_backfill(facts: &SlotFacts, survey: &Survey) -> Option<Cost> 
     let is_under_way = has_due_backfill || will_slot_repeat_backfilled_rows;
     let have_dead_letters_same_value = survey.letters.has_ties;
     let what = "open dead letters of one key have the same value of `order_by`, and can change their order if the backfill is interrupted";
-    let cost = Cost::new(CostKind::Order, what.into()).instead(CLOSE_LETTERS.to_owned());
+    let cost = Cost::refused(CostKind::Order, what.into(), CLOSE_LETTERS.to_owned());
     (is_under_way && have_dead_letters_same_value).then_some(cost)
 }

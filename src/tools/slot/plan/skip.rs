@@ -41,10 +41,14 @@ pub fn plan(
         return Err(refuse(slot, at, &why));
     }
     let what = format!("the events of the transaction that commits at {at} are not published");
-    let mut costs = vec![Cost::new(CostKind::Events, what)];
+    let mut costs = vec![Cost::reported(CostKind::Events, what)];
     if facts.repeats_to() > Some(at) && survey.letters.open > 0 {
         let what = "the slot repeats the rows of a backfill, so an open dead letter of this transaction would overtake earlier events of its key";
-        costs.push(Cost::new(CostKind::Order, what.into()).instead(CLOSE_LETTERS.to_owned()));
+        costs.push(Cost::refused(
+            CostKind::Order,
+            what.into(),
+            CLOSE_LETTERS.to_owned(),
+        ));
     }
     let steps = vec![Step::Prove, Step::Record, Step::Advance];
     Ok(Plan::new(costs, Vec::new(), steps))

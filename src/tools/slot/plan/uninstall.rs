@@ -4,7 +4,8 @@
 //! destroy what is or may be the last copy of an event, and to leave a hole in a hand-over of shards.
 
 use super::{
-    Cost, CostKind, Plan, Survey, changed_publication, former_tables, key_order, on_primary, reader,
+    Cost, CostKind, Plan, Ruling, Survey, changed_publication, former_tables, key_order,
+    on_primary, reader,
 };
 use crate::{
     base::error::{Exit, Stop},
@@ -197,7 +198,7 @@ pub fn plan(
         let what = format!(
             "slot {lost}, which has taken over, is lost: `walpost recover` publishes its rows again, but not those that were deleted"
         );
-        Cost::new(CostKind::Events, what)
+        Cost::reported(CostKind::Events, what)
     }));
     // The layout that has the turn publishes these rows.
     let is_waiting = !shared.tables.is_empty() && shared.from == Lsn::ZERO;
@@ -208,19 +209,25 @@ pub fn plan(
             rows.as_deref().unwrap_or("rows"),
             request.outbox
         );
-        let way = shared.has_successor.then(|| DRAIN.to_owned());
-        costs.push(Cost::new(CostKind::Events, what).instead(way));
+        let ruling = if shared.has_successor {
+            Ruling::Refuse(DRAIN.into())
+        } else {
+            Ruling::Report
+        };
+        costs.push(Cost::new(CostKind::Events, what, ruling));
     }
     if shared.has_successor && survey.letters.open > 0 {
         let what = "the slot has open dead letters, which the other number of shards would overtake and never publish";
-        costs.push(
-            Cost::new(CostKind::Order, what.into()).instead(key_order::CLOSE_LETTERS.to_owned()),
-        );
+        costs.push(Cost::refused(
+            CostKind::Order,
+            what.into(),
+            key_order::CLOSE_LETTERS.to_owned(),
+        ));
     }
     costs.extend(key_order::interrupted_backfill(facts, survey).map(Cost::waived));
     // The backlog has the events of these tables.
     costs.extend(left_out(&former_tables(facts, names)).map(|tables| {
-        Cost::new(
+        Cost::reported(
             CostKind::Tables,
             former_tables::no_longer_published(names, &tables),
         )
@@ -277,10 +284,10 @@ fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Vec<Cost> {
             .iter()
             .filter_map(|it| rows_that_stay(it, backlog)),
     );
-    let cost = |what| Cost::new(CostKind::Events, what);
+    let cost = |what| Cost::reported(CostKind::Events, what);
     let way = way_to_drain(facts, names, shared);
     let refusal = match (refusal, why_unchecked(facts, backlog)) {
-        (Some(what), _) => Some(cost(what).instead(way)),
+        (Some(what), _) => Some(Cost::refused(CostKind::Events, what, way)),
         (None, Some(why)) => {
             let way = match &backlog.deletes {
                 Some(Answer::Unreported(clients)) => format!("{way}. {}", end_connections(clients)),
@@ -382,5 +389,5 @@ fn unserved(facts: &SlotFacts, names: &Names, shared: &Shared) -> Option<Cost> {
         names.slot,
         tables.join(", ")
     );
-    (!tables.is_empty()).then(|| Cost::new(CostKind::Tables, what))
+    (!tables.is_empty()).then(|| Cost::reported(CostKind::Tables, what))
 }
