@@ -99,7 +99,7 @@ pub async fn may_have_deleted(table: Table<'_>, inquiry: Inquiry<'_>) -> anyhow:
     if let Some(reader) = table.reader {
         numbers = missing_numbers::since(reader, horizon).await?;
         if let Ok(numbers) = &numbers {
-            are_all_rows_counted = numbers.has_both_ends();
+            are_all_rows_counted = numbers.has_both_ends() && numbers.skipped.is_empty();
             if let Some(horizon) = horizon.filter(|_| are_all_rows_counted) {
                 are_all_rows_counted =
                     !missing_numbers::has_holes_before(reader, horizon, numbers).await?;

@@ -492,3 +492,24 @@ fn exactly_once_delivery_skips_what_a_promoted_slot_repeats() {
     println!("{}", run.log());
     pair.scene.kafka.delete(&[receipts]);
 }
+
+#[test]
+fn numbers_that_a_promotion_skips_raise_no_alarm_but_those_of_deleted_rows_do() {
+    let mut cluster = Cluster::start("");
+    let (scene, walpost) = on(&cluster);
+    published(&scene, &walpost);
+    scene.insert("a", 5);
+    cluster.fail_over(Some(&scene.tag));
+    scene.insert("a", 5);
+    let paused = walpost.run_to_end().expect(4, &["At stake"]);
+    assert!(!paused.err.contains("deleted"), "{}", paused.err);
+    let dry_run = ["recover", "--dry-run"];
+    let said = walpost
+        .command(&dry_run)
+        .expect(0, &["has skipped seq 11-"]);
+    assert!(!said.out.contains("may be lost"), "{}", said.out);
+    scene.sql.run("DELETE FROM outbox WHERE seq IN (7, 8)");
+    walpost
+        .command(&dry_run)
+        .expect(0, &["Events may be lost", "seq 7-8"]);
+}

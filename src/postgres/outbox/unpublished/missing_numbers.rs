@@ -4,6 +4,9 @@
 //! number too, so the count is an upper bound. A sequence with a cache gives each connection several numbers in advance, so any
 //! lower number may be a new row's, and the count has no lower end.
 //!
+//! A promotion makes a sequence skip numbers. Nothing tells those from the numbers of rows that were deleted just then, so they are
+//! set apart only if the application is known to keep its rows, and they never prove anything.
+//!
 //! # Example
 //!
 //! At the horizon the sequence stood at 10, and now it stands at 15. The table has rows 11, 12 and 15. So at most two rows
@@ -28,7 +31,7 @@ use crate::{
             reader::Reader,
             search::FoundRows,
         },
-        slot::horizon::{self, Horizon},
+        slot::horizon::{self, Horizon, counters::Counters},
     },
 };
 
@@ -38,6 +41,9 @@ const LISTED_RANGES: usize = 20;
 /// The search for the lowest recent row walks down the table. It begins at most this far above the horizon's number, because the
 /// rows further up are all recent.
 const SEARCHED_ABOVE_HORIZON: i64 = 50_000;
+
+/// PostgreSQL writes a sequence to the WAL this many numbers ahead, besides its cache. A promoted standby continues from there.
+const LOGGED_AHEAD: i64 = 32;
 
 /// An ordinary transaction that has taken a number commits its row within this time.
 const COMMIT_WITHIN: Duration = Duration::from_secs(1);
@@ -61,6 +67,8 @@ pub struct MissingNumbers {
     pub missing: u64,
     /// The lowest ranges of missing numbers, each with its first and its last one.
     pub ranges: Vec<(i64, i64)>,
+    /// The ranges that a promotion explains. They are not among the missing numbers.
+    pub skipped: Vec<(i64, i64)>,
     pub open_below: Option<OpenBelow>,
     /// Rows above `to` may have been deleted too: the sequence's last number is unknown.
     pub is_open_above: bool,
@@ -71,6 +79,19 @@ pub struct MissingNumbers {
 impl MissingNumbers {
     pub fn has_both_ends(&self) -> bool {
         self.open_below.is_none() && !self.is_open_above
+    }
+
+    /// Sets apart the last range for each promotion, if it is short enough for one.
+    fn set_apart(&mut self, promotions: u32, cache: i64) {
+        let is_list_whole = self.ranges.len() < LISTED_RANGES;
+        let is_short = |(first, last): &mut (i64, i64)| *last - *first < LOGGED_AHEAD + cache;
+        for _ in (0..promotions).take_while(|_| is_list_whole) {
+            let Some((first, last)) = self.ranges.pop_if(is_short) else {
+                return;
+            };
+            self.missing -= first.abs_diff(last) + 1;
+            self.skipped.insert(0, (first, last));
+        }
     }
 }
 
@@ -128,11 +149,21 @@ pub async fn since(
     } else {
         None
     };
+    let mut counted = count(reader, from, to).await?;
+    if let Some(recorded) = horizon.and_then(|it| it.counters.as_ref())
+        && let Some(table) = reader.table().oid.filter(|_| counted.missing > 0)
+    {
+        let now = Counters::of_table(reader.client(), table).await?;
+        counted.set_apart(
+            now.promotions_without_deletes(recorded, table),
+            sequence.cache,
+        );
+    }
     Ok(Ok(MissingNumbers {
         open_below,
         is_open_above: sequence.last.is_none(),
         denied_sequence: (!sequence.is_readable).then_some(sequence.name),
-        ..count(reader, from, to).await?
+        ..counted
     }))
 }
 
@@ -292,6 +323,7 @@ async fn count(reader: &Reader, from: i64, to: i64) -> anyhow::Result<MissingNum
         to,
         missing: missing.try_into()?,
         ranges,
+        skipped: Vec::new(),
         open_below: None,
         is_open_above: false,
         denied_sequence: None,

@@ -86,6 +86,23 @@ impl Counters {
         self.tables.get(&oid).copied()
     }
 
+    /// Returns how many promotions lie between an earlier reading and this one. It returns 0 unless the application is known to keep
+    /// the table's rows: it had deleted none until that reading, and the new server has counted no delete beyond clean-up's.
+    pub fn promotions_without_deletes(&self, earlier: &Counters, table: u32) -> u32 {
+        let Some((now, was)) = self.table(table).zip(earlier.table(table)) else {
+            return 0;
+        };
+        let has_kept_rows = earlier.series.is_some()
+            && !was.has_other_deletes()
+            && now.files == was.files
+            && now.deleted + was.removed <= now.removed;
+        if has_kept_rows {
+            self.timeline.saturating_sub(earlier.timeline)
+        } else {
+            0
+        }
+    }
+
     pub fn activity_since(&self, earlier: &Counters, table: u32) -> Activity {
         let is_same_series = self.series.is_some()
             && self.series == earlier.series
@@ -127,6 +144,22 @@ mod tests {
             *place = value.clone();
         }
         serde_json::from_str(&all.to_string()).unwrap()
+    }
+
+    #[test]
+    fn a_promotion_explains_missing_numbers_only_if_the_application_keeps_its_rows() {
+        let promoted = |deleted: u64| {
+            counters(&[
+                ("timeline", json!(3)),
+                ("deleted", json!(deleted)),
+                ("removed", json!(50)),
+            ])
+        };
+        let keeping = counters(&[]);
+        assert_eq!(promoted(5).promotions_without_deletes(&keeping, 5), 2);
+        assert_eq!(promoted(6).promotions_without_deletes(&keeping, 5), 0);
+        let deleting = counters(&[("deleted", json!(46))]);
+        assert_eq!(promoted(0).promotions_without_deletes(&deleting, 5), 0);
     }
 
     #[test]

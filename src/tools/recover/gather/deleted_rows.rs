@@ -234,6 +234,12 @@ fn describe(table: &str, numbers: &MissingNumbers, role: &str) -> String {
             list_ranges(ranges, *missing)
         ),
     };
+    if !numbers.skipped.is_empty() {
+        text += &format!(
+            "\n  The sequence has skipped {column} {}, as it does at a promotion. Rows that were deleted just then would look the same.",
+            list_ranges(&numbers.skipped, 0)
+        );
+    }
     if let Some(open) = numbers.open_below {
         let why = match open {
             OpenBelow::NoOlderRow => "no older row is left",
@@ -266,6 +272,7 @@ mod tests {
             to: 12,
             missing: 3,
             ranges: vec![(5, 6), (9, 9)],
+            skipped: Vec::new(),
             open_below: None,
             is_open_above: true,
             denied_sequence: Some("s".into()),
