@@ -1,12 +1,14 @@
 //! The long-running process: signals and the HTTP server, around the pipeline or consumers.
 //! Imports nothing from `commands`.
 
+mod auto_recover;
 mod http;
 mod process;
 
 use std::sync::Arc;
 
 use self::{
+    auto_recover::AutoRecover,
     http::{
         consumer::ConsumerApi,
         find,
@@ -37,7 +39,13 @@ pub async fn publish(config: Config, env: &Env, on_fatal: OnFatal) -> anyhow::Re
         api.routes().merge(find).merge(history::routes(sampler))
     };
     let process = Process::start(&config.http, routes).await?;
-    let result = pipeline.run(process.shutdown(), on_fatal).await;
+    let auto_recover = AutoRecover::new(&config, pipeline.handle());
+    // With `--exit-on-stop` the publisher never pauses, so nothing is recovered.
+    let result = tokio::select! {
+        biased;
+        result = pipeline.run(process.shutdown(), on_fatal) => result,
+        never = Box::pin(auto_recover.watch()), if config.postgres.auto_recover => match never {},
+    };
     exporter.finish().await;
     process.end().await?;
     result

@@ -419,6 +419,26 @@ tests:
               description: "Nothing is lost, but events wait meanwhile, and the last ones may be published twice. The reason is in the log of walpost."
               command: walpost status
               runbook: docs/operate/incidents.md#the-server-answers-slowly-or-something-is-locked
+  - name: WalpostAutoRecovered
+    interval: 1m
+    input_series:
+      - series: 'walpost_auto_recoveries_total{job="walpost",instance="a:9464"}'
+        values: 0x24 1x15
+      - series: 'walpost_auto_recoveries_total{job="walpost-fine",instance="c:9464"}'
+        values: 1x40
+      - series: 'process_start_time_seconds{job="walpost-fine",instance="c:9464"}'
+        values: 0x40
+    alert_rule_test:
+      - alertname: WalpostAutoRecovered
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: walpost, instance: "a:9464", severity: warning}
+            exp_annotations:
+              summary: "The slot of walpost was lost, and has been recovered automatically"
+              description: "The missed events are published from the table, and some arrive twice. The log says whether the recovery gave anything up."
+              command: walpost status
+              runbook: docs/operate/failover.md#automatic-recovery
+
   - name: WalpostReceiptDoubt
     interval: 1m
     input_series:

@@ -337,6 +337,17 @@ groups:
           command: walpost status
           runbook: docs/operate/incidents.md#the-server-answers-slowly-or-something-is-locked
 
+      # A recovery at the start of a process can come before its first sample, so it is no increase.
+      - alert: WalpostAutoRecovered
+        # Meaning: The slot was lost, and the publisher has recovered by itself.
+        expr: increase(walpost_auto_recoveries_total[15m]) > 0 or walpost_auto_recoveries_total > 0 and time() - process_start_time_seconds < 900
+        labels: {severity: warning}
+        annotations:
+          summary: "The slot of {{ $labels.job }} was lost, and has been recovered automatically"
+          description: "The missed events are published from the table, and some arrive twice. The log says whether the recovery gave anything up."
+          command: walpost status
+          runbook: docs/operate/failover.md#automatic-recovery
+
       # A doubt at the start of a process comes before its first sample, so it is no increase.
       - alert: WalpostReceiptDoubt
         # Meaning: Events may arrive twice despite exactly-once delivery.

@@ -67,6 +67,21 @@ pub(super) fn check(config: &Config) -> Result<(), Problem> {
         postgres.group.is_empty() || !outbox.is_empty(),
         "applies only to `[[outbox]]` tables: remove it",
     )?;
+    if let Some(one) = outbox
+        .iter()
+        .find(|one| postgres.auto_recover && one.takes_messages())
+    {
+        let setting = if one.messages {
+            "messages"
+        } else {
+            "message_prefixes"
+        };
+        let message = format!(
+            "no recovery brings back an event without a row: remove `auto_recover`, or `{setting}` of table {}",
+            one.table
+        );
+        return Err(Problem::new("postgres.auto_recover", message));
+    }
     let tick = Duration::from_millis(10);
     sound(
         "postgres.status_interval",

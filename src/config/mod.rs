@@ -206,6 +206,8 @@ pub struct Postgres {
     pub group: String,
     /// `init` makes a slot that standbys keep in step, so that a promoted one has it. PostgreSQL 17+.
     pub failover_slot: bool,
+    /// The application keeps its rows, so `run` itself recovers from an invalidated slot, and from a promotion without the slot.
+    pub auto_recover: bool,
     /// A file whose first line is the password, read again at each connection.
     #[serde(deserialize_with = "units::path_or_empty")]
     pub password_file: Option<PathBuf>,
@@ -253,6 +255,7 @@ impl Default for Postgres {
             shard: None,
             group: String::new(),
             failover_slot: false,
+            auto_recover: false,
             password_file: None,
             password_command: None,
             aws_iam: None,

@@ -69,6 +69,7 @@ pub struct Metrics {
     /// Records that were sent again although an earlier attempt may have arrived.
     duplicates_possible: Counter,
     receipt_doubts: Counter,
+    auto_recoveries: Counter,
     /// Entries of the JSON column that were left out for their built-in name.
     dropped_headers: Counter,
     /// Rows that were left out because their transaction called `walpost.quiet()`.
@@ -129,6 +130,7 @@ impl Metrics {
             redelivered: Counter::default(),
             duplicates_possible: Counter::default(),
             receipt_doubts: Counter::default(),
+            auto_recoveries: Counter::default(),
             dropped_headers: Counter::default(),
             quiet_rows: Counter::default(),
             untaken_messages: Counter::default(),
@@ -183,6 +185,11 @@ impl Metrics {
             "duplicates_possible",
             "Records that were sent again because their outcome was unknown; duplicates after a restart of the process do not count",
             self.duplicates_possible.clone(),
+        );
+        r.register(
+            "auto_recoveries",
+            "Recoveries from a lost slot that this process has made by itself, with auto_recover",
+            self.auto_recoveries.clone(),
         );
         r.register(
             "receipt_doubts",
@@ -267,6 +274,10 @@ impl Metrics {
 
     pub fn add_possible_duplicates(&self, records: u64) {
         self.duplicates_possible.inc_by(records);
+    }
+
+    pub fn add_auto_recovery(&self) {
+        self.auto_recoveries.inc();
     }
 
     pub fn add_receipt_doubt(&self) {

@@ -96,6 +96,8 @@ pub struct Snapshot {
     pub trouble: Option<String>,
     /// The publisher waits for an operator, and `trouble` says why.
     pub is_paused: bool,
+    /// What `auto_recover` does about the pause, or why it does nothing.
+    pub pause_note: Option<String>,
     /// How far the search for the first row of a backfill is.
     pub search: Option<String>,
     /// Commit LSN of a transaction that the server cannot decode, and what to do about it; cleared once
@@ -236,6 +238,7 @@ impl Default for State {
             stream: None,
             trouble: Some(STARTING.into()),
             is_paused: false,
+            pause_note: None,
             search: None,
             stuck: None,
             sink_name: "sink",
@@ -273,6 +276,7 @@ impl State {
         let mut state = self.lock();
         state.role = role;
         state.is_paused = false;
+        state.pause_note = None;
         if let Some(trouble) = trouble.as_ref().filter(|_| role != Role::Standby) {
             state.last_error = Some((trouble.clone(), Timestamp::now()));
         }
@@ -363,6 +367,7 @@ impl Snapshot {
         let mut state = self.clone();
         let trouble = state.trouble.take().filter(|_| state.role != Role::Standby);
         state.trouble = trouble.map(|_| short("no replication stream"));
+        state.pause_note = None;
         if let Some((_, text)) = &mut state.stuck {
             *text = short("the server cannot decode a transaction");
         }
@@ -419,7 +424,10 @@ impl Snapshot {
             ));
         }
         if let Some(trouble) = &self.trouble {
-            return Some(trouble.clone());
+            return Some(match self.pause_note.as_ref().filter(|_| self.is_paused) {
+                Some(note) => format!("{trouble}. {note}"),
+                None => trouble.clone(),
+            });
         }
         if let Some((_, stuck)) = &self.stuck {
             return Some(stuck.clone());

@@ -15,7 +15,10 @@ use crate::{
         snapshot::{ReceiptDoubt, Role, Snapshot, Streaming},
         wal::Wal,
     },
-    postgres::slot::facts::{self, Names, SlotFacts},
+    postgres::slot::{
+        auto_recovery::AutoRecovery,
+        facts::{self, Names, SlotFacts},
+    },
 };
 
 /// Lags and sizes in bytes; `null` means unknown at the moment.
@@ -83,6 +86,9 @@ pub struct StatusObject {
     pub guarantee: Option<Guarantee>,
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub receipt_doubts: Vec<ReceiptDoubt>,
+    /// The last ones of any publisher, newest first.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub auto_recoveries: Vec<AutoRecovery>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -336,6 +342,7 @@ pub fn object(
         generation: record.and_then(|record| record.generation),
         guarantee: publisher.and_then(|p| p.guarantee),
         receipt_doubts: publisher.map_or(Vec::new(), |p| p.receipt_doubts.clone()),
+        auto_recoveries: facts.map_or(Vec::new(), |f| f.state.auto_recoveries().to_vec()),
     }
 }
 

@@ -338,6 +338,12 @@ impl<Io: SinkIo> Driver<Io> {
         self.contact.spawn(watch);
     }
 
+    /// Like [`Driver::contact_brokers`], but no earlier answer counts.
+    pub fn contact_brokers_again(&mut self) {
+        self.contact = JoinSet::new();
+        self.contact_brokers();
+    }
+
     /// For exactly-once delivery: fences earlier publishers in Kafka, and reads their *receipts*, the
     /// records in `topic` that name the rows and the dead letters that they have delivered.
     /// [`Driver::load_dead_letters`] must follow, which shows that no later publisher was fenced.

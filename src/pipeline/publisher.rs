@@ -64,6 +64,9 @@ use crate::{
     stop,
 };
 
+/// The longest pause between two attempts. After a failover, publishing is late by up to this time.
+const LONGEST_PAUSE: Duration = Duration::from_secs(5);
+
 /// An attempt that lasted this long counts as a success, so the next pause is short again.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(10);
 
@@ -121,7 +124,7 @@ impl<Io: SinkIo> Publisher<Io> {
 
     /// Runs one attempt after another, until a signal or a fatal error.
     pub async fn run(&mut self) -> Result<(), Stop> {
-        let pauses = Backoff::new(Duration::from_millis(200), Duration::from_secs(10));
+        let pauses = Backoff::new(Duration::from_millis(200), LONGEST_PAUSE);
         let stop_requested = self.shutdown.requested.clone();
         let has_drained = keep_trying(self, pauses, &stop_requested).await?;
         if has_drained {
@@ -253,6 +256,10 @@ impl<Io: SinkIo> Publisher<Io> {
     async fn on_fatal(&mut self, fatal: Stop) -> Result<(), Stop> {
         if !self.halts.waits_for(&self.slot, &fatal) {
             return Err(explain_fatal(&mut self.slot, fatal).await);
+        }
+        if self.config.postgres.auto_recover {
+            // It creates no slot until a broker answers. A publisher that starts paused has asked none yet.
+            self.driver.contact_brokers_again();
         }
         let halted = self.halts.wait(&mut self.slot, &self.shutdown, fatal);
         if halted.await? == Exit::Policy {

@@ -1,6 +1,7 @@
 //! The slot, its publication, and what schema `walpost` records about them. Imports neither
 //! `outbox` nor `admin`.
 
+pub mod auto_recovery;
 pub mod backfill;
 pub(crate) mod bookkeeping;
 pub(crate) mod catch_up;

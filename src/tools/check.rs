@@ -1,6 +1,7 @@
 //! `walpost check`: all that can be known before it goes wrong, of PostgreSQL and of Kafka, each with
 //! its fix. Changes nothing.
 
+mod auto_recover;
 mod cleanup;
 mod dead_letters;
 mod delayed;

@@ -49,7 +49,9 @@ use std::time::{Duration, Instant};
 pub use self::report::Report;
 use self::{
     decide::{
-        Case, Choice, damage, range,
+        Case, Choice,
+        automatic::{self, Verdict},
+        damage, range,
         repair::{self, Decision, Repair},
     },
     gather::{
@@ -66,10 +68,15 @@ use crate::{
     postgres::{
         admin::activity::{Databases, await_writers, blamed},
         outbox::reader::Reader,
-        slot::backfill::BackfillRequest,
+        slot::{
+            auto_recovery::{AutoAttempt, Cause},
+            backfill::BackfillRequest,
+            facts::SlotFacts,
+            timeline::Timelines,
+        },
     },
     stop,
-    tools::slot::{Setup, apply::apply, check_server, deletes::Stake},
+    tools::slot::{Setup, apply::apply, check_server, deletes::Stake, plan::Step},
 };
 
 /// An ordinary transaction ends within this time. So a wait for writers may take this long even after `--timeout` has
@@ -89,12 +96,55 @@ pub async fn recover(setup: &Setup, config: &Config, options: Options) -> anyhow
     if !options.dry_run {
         setup.follow_renames().await?;
     }
+    repair(setup, config, options, &setup.facts().await?, None).await
+}
+
+/// What has become of a publisher's own attempt to recover.
+pub enum Attempted {
+    Recovered(Cause, Box<Report>),
+    /// Another process was faster.
+    NothingToDo,
+    StaysPaused(&'static str),
+}
+
+/// Does what plain `walpost recover` does, if [`automatic::judge`] allows it. That is judged under the lock of the command, so
+/// standby publishers need no election.
+pub async fn recover_automatically(setup: &Setup, config: &Config) -> anyhow::Result<Attempted> {
+    setup.lock().await?;
+    setup.follow_renames().await?;
     let facts = setup.facts().await?;
-    check_server(&facts, &setup.session().await?)?;
+    let history = Timelines::read(setup.conninfo(), facts.server.timeline).await?;
+    let hosts = setup.conninfo().sorted_hosts();
+    let attempt = match automatic::judge(&facts, &hosts, history.as_ref()) {
+        Verdict::Recover(attempt) => attempt,
+        Verdict::NothingToDo => return Ok(Attempted::NothingToDo),
+        Verdict::StayPaused(why) => return Ok(Attempted::StaysPaused(why)),
+    };
+    let options = Options {
+        choice: Choice::Gap,
+        dry_run: false,
+        force: false,
+    };
+    let report = repair(setup, config, options, &facts, Some(&attempt)).await?;
+    Ok(Attempted::Recovered(
+        attempt.recoveries[0].cause,
+        report.into(),
+    ))
+}
+
+/// The caller has the lock, and has read the `facts` under it.
+async fn repair(
+    setup: &Setup,
+    config: &Config,
+    options: Options,
+    facts: &SlotFacts,
+    attempt: Option<&AutoAttempt>,
+) -> anyhow::Result<Report> {
+    check_server(facts, &setup.session().await?)?;
     let case = Case {
-        facts: &facts,
+        facts,
         names: setup.names(),
-        damage: damage::assess(&facts, setup.names())?,
+        damage: damage::assess(facts, setup.names())?,
         choice: options.choice,
     };
     let printer = Printer {
@@ -106,6 +156,7 @@ pub async fn recover(setup: &Setup, config: &Config, options: Options) -> anyhow
         let recovery = Recovery {
             setup,
             options,
+            attempt,
             case,
             gatherer: Gatherer::begin(setup, config, case).await?,
             printer,
@@ -133,6 +184,8 @@ pub async fn recover(setup: &Setup, config: &Config, options: Options) -> anyhow
 struct Recovery<'a> {
     setup: &'a Setup,
     options: Options,
+    /// `None`: an operator runs the command.
+    attempt: Option<&'a AutoAttempt>,
     case: Case<'a>,
     gatherer: Gatherer<'a>,
     printer: Printer<'a>,
@@ -152,7 +205,7 @@ impl Recovery<'_> {
             // This fails with a list of choices if an UPDATE or a rewrite makes older rows seem to belong to the gap.
             question::ask_if_old_rows_look_new(setup, case, &tables, horizons.horizon()).await?;
         }
-        let (decision, mut deleted) = self.decide_and_wait(&tables, writers).await?;
+        let (mut decision, mut deleted) = self.decide_and_wait(&tables, writers).await?;
 
         let mut report;
         if self.options.dry_run {
@@ -168,7 +221,9 @@ impl Recovery<'_> {
                 .gatherer
                 .count_deleted_rows(&tables, before.stake())
                 .await?;
-            self.printer.costs(&deleted.costs_since(&before))?;
+            let later_costs = deleted.costs_since(&before);
+            self.printer.costs(&later_costs)?;
+            decision.plan.costs.extend(later_costs);
         }
         self.printer.complete_tables(&deleted)?;
         self.printer.last_position(&report)?;
@@ -324,7 +379,13 @@ impl Recovery<'_> {
         writers: Writers,
     ) -> anyhow::Result<(Decision, DeletedRows)> {
         let (evidence, deleted) = self.gatherer.evidence(tables, writers).await?;
-        Ok((repair::decide(self.case, &evidence)?, deleted))
+        let mut decision = repair::decide(self.case, &evidence)?;
+        for step in &mut decision.plan.steps {
+            if let (Step::MarkCreating(requests), Some(attempt)) = (&*step, self.attempt) {
+                *step = Step::MarkRecovering(requests.clone(), attempt.clone());
+            }
+        }
+        Ok((decision, deleted))
     }
 
     /// Waits for the transactions that have written by now. After `--timeout` it fails, and says `why` they matter.

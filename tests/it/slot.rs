@@ -1,6 +1,7 @@
 //! The slot, its publication and its bookkeeping.
 
 pub mod advice;
+mod auto_recover;
 pub mod backups;
 mod brief_gaps;
 mod failover_checks;

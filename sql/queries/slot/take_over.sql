@@ -1,6 +1,6 @@
 -- Begins the next epoch, and returns it. Nothing beyond the slot's position is reserved yet: the stream may have to wait for another
 -- reader, and what that one confirms must show.
--- sequence: the unlogged sequence for the settled position, if one can be used
+-- sequence: the unlogged sequence for the settled position, if one can be used; hosts: those of postgres.url
 
 -- This lock waits for the transactions in which the predecessor has proved its epoch.
 SELECT FROM walpost.slot WHERE slot = :'slot' FOR UPDATE;
@@ -11,9 +11,9 @@ WITH server (timeline) AS (
     greatest((pg_catalog.pg_control_recovery()).min_recovery_end_timeline, (pg_catalog.pg_control_checkpoint()).timeline_id)
     -- end
 ), recorded AS (
-  INSERT INTO walpost.timeline AS t (slot, timeline)
-  SELECT slot, server.timeline FROM walpost.slot, server WHERE slot = :'slot' AND epoch = :'epoch'
-  ON CONFLICT (slot) DO UPDATE SET timeline = excluded.timeline WHERE t.timeline <> excluded.timeline
+  INSERT INTO walpost.timeline AS t (hosts, slot, timeline)
+  SELECT :'hosts'::text[], slot, server.timeline FROM walpost.slot, server WHERE slot = :'slot' AND epoch = :'epoch'
+  ON CONFLICT (slot) DO UPDATE SET hosts = excluded.hosts, timeline = excluded.timeline WHERE t.hosts IS DISTINCT FROM excluded.hosts OR t.timeline <> excluded.timeline
 )
 UPDATE walpost.slot SET
   epoch = epoch + 1, updated_at = pg_catalog.now(), holder = pg_catalog.current_setting('application_name'),

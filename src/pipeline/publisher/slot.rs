@@ -143,6 +143,7 @@ impl SlotKeeper {
             after: last_epoch.unwrap_or_default(),
             outboxes: outboxes::as_json(facts, &self.names),
             takes_messages: self.mappings.iter().any(|mapping| mapping.messages),
+            hosts: self.info.sorted_hosts(),
             may_note: facts.server.version_num >= position::FIRST_VERSION,
         };
         self.epoch = self.monitor.take_over(claim).await?;

@@ -61,7 +61,7 @@ where
         wanted => (wanted, None),
     };
     for wanted in [Some(first), then].into_iter().flatten() {
-        for (number, host) in info.hosts.iter().enumerate() {
+        for (number, host) in info.hosts_to_try() {
             let password = match info.fetch_password(host).await {
                 Ok(password) => password,
                 Err(error) => {
@@ -318,5 +318,18 @@ mod tests {
         info.has_logged_in(1);
         assert!(!stops(other).await);
         assert!(stops(ours).await);
+    }
+
+    #[test]
+    fn the_primary_of_the_last_login_is_tried_first() {
+        for (wanted, order) in [("primary", [1, 0, 2]), ("any", [0, 1, 2])] {
+            let url = format!("postgres://u@a,b,c/d?target_session_attrs={wanted}");
+            let url = Secret::new(&url);
+            let info = ConnInfo::new(Some(&url), None, Duration::ZERO, &Env::default()).unwrap();
+            let tried = || Vec::from_iter(info.hosts_to_try().iter().map(|(number, _)| *number));
+            assert_eq!(tried(), [0, 1, 2]);
+            info.has_logged_in(1);
+            assert_eq!(tried(), order);
+        }
     }
 }

@@ -298,6 +298,26 @@ impl ConnInfo {
         self.logged_in.store(host + 1, Relaxed);
     }
 
+    /// Returns each host with its place, in the order in which to try them. If only a primary will do, that of the last login comes
+    /// first. Otherwise each new connection after a failover would wait for the dead server.
+    pub(in crate::postgres) fn hosts_to_try(&self) -> Vec<(usize, &Host)> {
+        let mut hosts = Vec::from_iter(self.hosts.iter().enumerate());
+        if matches!(
+            self.target_session_attrs,
+            SessionAttrs::Primary | SessionAttrs::ReadWrite
+        ) {
+            hosts.sort_by_key(|(number, _)| self.is_elsewhere(*number));
+        }
+        hosts
+    }
+
+    /// Returns the hosts as a take-over records them. Their order in the URL says nothing of the cluster.
+    pub fn sorted_hosts(&self) -> Vec<String> {
+        let mut hosts = Vec::from_iter(self.hosts.iter().map(ToString::to_string));
+        hosts.sort();
+        hosts
+    }
+
     /// The last login was at another host.
     pub(in crate::postgres) fn is_elsewhere(&self, host: usize) -> bool {
         !self.is_first() && self.logged_in.load(Relaxed) != host + 1

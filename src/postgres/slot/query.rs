@@ -337,7 +337,7 @@ fn query(variant: &QueryVariant) -> String {
     let record = if variant.has_record {
         let (noted, is_foreign) = (position::noted(), origin::is_foreign());
         format!(
-            "(SELECT j || pg_catalog.jsonb_build_object('timeline', t.timeline, 'noted_lsn', {noted}, 'is_foreign', {is_foreign}, 'messages_go_elsewhere',
+            "(SELECT j || coalesce(pg_catalog.to_jsonb(t), '{{}}') || pg_catalog.jsonb_build_object('noted_lsn', {noted}, 'is_foreign', {is_foreign}, 'messages_go_elsewhere',
                 EXISTS (SELECT FROM walpost.slot o, pg_catalog.to_jsonb(o) k
                   WHERE o.slot <> $1 AND k -> 'takes_messages' = 'true' AND k -> 'group_name' = j -> 'group_name'))
               FROM walpost.slot s LEFT JOIN walpost.timeline t USING (slot), pg_catalog.to_jsonb(s) j WHERE s.slot = $1)"

@@ -9,6 +9,7 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::{
+    auto_recovery::AutoRecovery,
     fingerprint::Fingerprint,
     halt::Halt,
     origin::{self, Foreign},
@@ -56,6 +57,9 @@ pub struct SlotRecord {
     pub messages_go_elsewhere: bool,
     pub halted: Option<Halt>,
     pub quiet_key: Option<quiet::Key>,
+    /// The hosts of `postgres.url` at the last take-over, sorted.
+    pub hosts: Option<Vec<String>>,
+    auto_recoveries: Option<Vec<AutoRecovery>>,
 }
 
 /// The columns that are valid only in the cluster that wrote them; see [`position`](super::position).
@@ -143,6 +147,12 @@ impl SlotState {
 
     pub fn halt(&self) -> Option<&Halt> {
         self.record()?.halted.as_ref()
+    }
+
+    /// Returns the last recoveries that publishers have made by themselves, newest first.
+    pub fn auto_recoveries(&self) -> &[AutoRecovery] {
+        let recorded = self.record().and_then(|it| it.auto_recoveries.as_deref());
+        recorded.unwrap_or_default()
     }
 
     /// Returns the position after which commits are in the slot.

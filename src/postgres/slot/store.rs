@@ -10,7 +10,7 @@
 //!
 //! | transition | precondition | fence | columns of `slot`; `backfill` |
 //! |---|---|---|---|
-//! | `begin_creation` | none | command | `state`, `life`, `epoch`, progress; all |
+//! | `begin_creation`, `begin_auto_recovery` | none | command | `state`, `life`, `epoch`, progress; all |
 //! | `abandon_creation` | `creating` | command | deletes both |
 //! | `finish_creation` | the slot exists | command | `state`, origin, positions, `publication*`, `outboxes`, `init_takes_messages`; `open_below`, `reads_again` |
 //! | `keep_slot` | the slot exists | command | those of both above, `repeats_to` |
@@ -41,6 +41,7 @@ use serde_json::{Value, json};
 use tokio_postgres::{Client, Error};
 
 use super::{
+    auto_recovery::AutoAttempt,
     backfill::{BackfillRequest, BackfillStart},
     condition::has_new_filters,
     facts::{Names, SlotFacts},
@@ -66,6 +67,8 @@ pub struct TakeOver {
     /// Column `outboxes`, as JSON.
     pub outboxes: String,
     pub takes_messages: bool,
+    /// The hosts of `postgres.url`, sorted.
+    pub hosts: Vec<String>,
     /// The settled position can be noted in an unlogged sequence.
     pub may_note: bool,
     pub is_exactly_once: bool,
@@ -145,6 +148,22 @@ impl<'a> SlotStore<'a> {
         requests: Option<&[BackfillRequest]>,
     ) -> Result<(), Error> {
         self.run(self.creation(group, requests)).await
+    }
+
+    /// Like [`Self::begin_creation`], and records in the same transaction that a publisher may continue it.
+    pub async fn begin_auto_recovery(
+        self,
+        group: &str,
+        requests: Option<&[BackfillRequest]>,
+        attempt: &AutoAttempt,
+    ) -> Result<(), Error> {
+        let record = script!(
+            "slot/record_auto_recovery",
+            slot = self.slot,
+            recoveries = json!(attempt.recoveries),
+            is_retry = attempt.is_retry,
+        );
+        self.run(self.creation(group, requests).then(record)).await
     }
 
     fn creation(self, group: &str, requests: Option<&[BackfillRequest]>) -> Script {
@@ -430,6 +449,7 @@ impl<'a> SlotStore<'a> {
             sequence = claim.may_note.then(|| position::sequence(self.slot)),
             outboxes = claim.outboxes,
             takes_messages = claim.takes_messages,
+            hosts = claim.hosts[..],
             is_exactly_once = claim.is_exactly_once,
         );
         let row = script.run(self.client).await?;

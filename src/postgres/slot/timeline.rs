@@ -78,6 +78,8 @@ async fn ask(info: &ConnInfo, was: u32, now: u32) -> Result<Answer, Failure> {
 pub struct Timelines {
     current: u32,
     ends: BTreeMap<u32, Lsn>,
+    /// The last timeline that was left at a recovery target, as by a point-in-time restore.
+    last_restored: Option<u32>,
 }
 
 impl Timelines {
@@ -103,12 +105,19 @@ impl Timelines {
     /// Parses a history file. Each line has a former timeline: its number, where it ended, and why.
     /// <https://www.postgresql.org/docs/current/continuous-archiving.html#BACKUP-TIMELINES>
     pub fn parse(current: u32, file: &str) -> Timelines {
-        let entry = |line: &str| {
+        let entry = |line: &str| -> Option<(u32, Lsn)> {
             let mut words = line.split_whitespace();
             Some((words.next()?.parse().ok()?, words.next()?.parse().ok()?))
         };
+        let with_target = file
+            .lines()
+            .filter(|line| !line.trim_end().ends_with("no recovery target specified"));
         Timelines {
             current,
+            last_restored: with_target
+                .filter_map(entry)
+                .map(|(timeline, _)| timeline)
+                .max(),
             ends: file.lines().filter_map(entry).collect(),
         }
     }
@@ -116,6 +125,11 @@ impl Timelines {
     /// Returns where a former timeline ended, or `None` if the current one does not descend from it.
     pub fn end_of(&self, timeline: u32) -> Option<Lsn> {
         self.ends.get(&timeline).copied()
+    }
+
+    /// Returns whether the current timeline descends from this one by promotions alone.
+    pub fn is_promoted_from(&self, timeline: u32) -> bool {
+        self.end_of(timeline).is_some() && self.last_restored < Some(timeline)
     }
 
     /// Returns where the current timeline began, unless it is the first.

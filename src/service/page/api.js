@@ -33,6 +33,7 @@
  * @property {number | null} held_keys
  * @property {{outbox: string} | null} backfill
  * @property {{table: string, overdue_seconds: number, failed_rows: number, next_due_at: string | null, error: string | null}[]} [delayed]
+ * @property {{at: string, cause: "invalidation" | "promotion"}[]} [auto_recoveries] newest first
  * @property {string | null} last_error
  * @property {string | null} last_error_at
  *

@@ -70,6 +70,11 @@ function publisherFigures(process, hour) {
       share: flight ? Math.max(flight.rows / most.rows, flight.bytes / most.bytes) : undefined,
     },
     lettersFigure(process.dead_letters, process.held_keys),
+    ...(process.auto_recoveries ?? []).slice(0, 1).map(({ at, cause }) => ({
+      name: "Slot recovered",
+      value: relative(at),
+      note: `automatically, after ${cause === "promotion" ? "a promotion" : "its invalidation"}`,
+    })),
   ];
 }
 

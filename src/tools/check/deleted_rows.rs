@@ -19,16 +19,16 @@ use crate::{
 
 const ID: &str = "table.deletes";
 
-/// Warns of each such table, and returns whether there is one.
+/// Warns of each such table, and returns their places in the configuration.
 pub async fn check(
     client: &Client,
     config: &Config,
     facts: &SlotFacts,
     changes: &[TableChanges],
     findings: &mut Findings,
-) -> bool {
+) -> Vec<usize> {
     if changes.iter().all(|changes| changes.deleted_rows == 0) {
-        return false;
+        return Vec::new();
     }
     let removed = match facts.schema_version {
         None => Ok(BTreeMap::new()),
@@ -36,16 +36,16 @@ pub async fn check(
             within(async { removed_rows_by_table(client).await.map_err(explain) }).await
         }
         // Another finding asks for the migration.
-        Some(_) => return false,
+        Some(_) => return Vec::new(),
     };
     let removed = match removed {
         Ok(removed) => removed,
         Err(error) => {
             findings.unread(ID, "server", "who removes the outbox rows", &error);
-            return false;
+            return Vec::new();
         }
     };
-    let mut is_found = false;
+    let mut found = Vec::new();
     for changes in changes {
         let outbox = &config.outbox[changes.table];
         // Where rows are marked as sent, a job of the application deletes the marked ones.
@@ -65,8 +65,8 @@ pub async fn check(
             let fix = "keep the rows, and turn on clean-up, which removes only published ones (`walpost docs produce`); \
                        if you deleted a few published rows yourself, nothing is wrong";
             findings.warn(ID, &name, message, fix);
-            is_found = true;
+            found.push(changes.table);
         }
     }
-    is_found
+    found
 }

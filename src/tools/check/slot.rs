@@ -104,10 +104,11 @@ pub async fn check(
         }
     }
     check_sequence(client, info, &facts, &names.slot, findings).await;
-    failover::check(client, info, &facts, names, findings).await;
+    failover::check(client, info, &facts, config, names, findings).await;
     let changes = server_settings.as_ref().map_or(&[][..], |it| &it.changes);
-    let has_deleted_rows = deleted_rows::check(client, config, &facts, changes, findings).await;
-    wal::check(&facts, names, has_deleted_rows, findings);
+    let with_deletes = deleted_rows::check(client, config, &facts, changes, findings).await;
+    super::auto_recover::check(info, config, &facts, &with_deletes, findings).await;
+    wal::check(&facts, names, !with_deletes.is_empty(), findings);
     if facts.slot.is_some() {
         spill::check(client, &names.slot, findings).await;
     }

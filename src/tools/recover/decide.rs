@@ -2,6 +2,7 @@
 //!
 //! | module | question |
 //! |---|---|
+//! | [`automatic`] | May a paused publisher recover by itself? |
 //! | [`damage`] | What is wrong with the slot? |
 //! | [`range`] | Where does the backfill of each table start? |
 //! | [`repair`] | Is the slot resumed, kept or replaced, and by which steps? |
@@ -10,6 +11,7 @@
 //!
 //! [`evidence`] has what the caller must read for the last three.
 
+pub mod automatic;
 mod costs;
 pub mod damage;
 mod drop_guard;

@@ -92,6 +92,14 @@ impl Report {
         }
     }
 
+    pub fn costs(&self) -> &[Cost] {
+        &self.gives_up
+    }
+
+    pub fn rows(&self) -> Option<u64> {
+        self.rows
+    }
+
     /// Returns whether a publisher now has rows to publish.
     pub fn is_requested(&self) -> bool {
         self.outcome == Outcome::Requested

@@ -61,6 +61,10 @@ pub async fn apply(
                 let begun = store.begin_creation(&names.group, requests.as_deref());
                 begun.await.map_err(write_error)?;
             }
+            Step::MarkRecovering(requests, attempt) => {
+                let begun = store.begin_auto_recovery(&names.group, requests.as_deref(), attempt);
+                begun.await.map_err(write_error)?;
+            }
             Step::DropSlot => {
                 server_slot::drop_and_wait(setup).await?;
                 // Until the new slot exists, nothing keeps the events of deleted rows. So its creation gets a whole `--timeout`.

@@ -33,7 +33,7 @@ use crate::{
         problem::Problem,
     },
     core::wal::position::Lsn,
-    postgres::slot::{backfill::BackfillRequest, facts::SlotFacts},
+    postgres::slot::{auto_recovery::AutoAttempt, backfill::BackfillRequest, facts::SlotFacts},
     stop,
 };
 
@@ -186,6 +186,8 @@ pub enum Step {
     Request(Vec<BackfillRequest>),
     /// Records the slot as unfinished, so that no publisher reads it, and requests backfills. `None` keeps the earlier requests.
     MarkCreating(Option<Vec<BackfillRequest>>),
+    /// Takes [`Step::MarkCreating`], and records that a publisher does so.
+    MarkRecovering(Option<Vec<BackfillRequest>>, AutoAttempt),
     DropSlot,
     CreateSlot,
     /// Records the slot as ready, unless the publication has changed since [`Step::Prepare`].

@@ -134,6 +134,10 @@ fn add_slot_rows(
     facts: Option<&SlotFacts>,
 ) {
     row("slot", status.slot.clone());
+    for recovery in &status.auto_recoveries {
+        let (at, cause) = (recovery.at, recovery.cause.describe());
+        row("  recovered", format!("{at:.0}: automatically, {cause}"));
+    }
     if let Some(facts) = facts {
         row("  state", describe_slot(facts));
         row(

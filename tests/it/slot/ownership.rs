@@ -88,6 +88,7 @@ fn only_the_next_epoch_takes_a_slot_over_and_moves_it() {
         after,
         outboxes: "{}".into(),
         takes_messages: false,
+        hosts: Vec::new(),
         may_note: false,
         is_exactly_once: false,
     };

@@ -39,6 +39,7 @@ fn a_publishers_transition_changes_something_with_its_epoch_and_nothing_with_a_s
             after,
             outboxes: "{}".into(),
             takes_messages: false,
+            hosts: Vec::new(),
             may_note: false,
             is_exactly_once: false,
         };

@@ -113,6 +113,7 @@ fn statistics_let_a_slot_go_that_cannot_be_searched_unless_they_count_a_delete()
 #[test]
 fn numbers_from_a_cache_prove_nothing_even_after_the_cache_is_gone() {
     let scene = Scene::new();
+    scene.create_table("jsonb");
     scene.sql.run("ALTER TABLE outbox ALTER seq SET CACHE 20");
     scene.insert("a", 1);
     let walpost = scene.ready(1);

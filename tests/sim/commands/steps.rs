@@ -90,7 +90,7 @@ impl Steps {
                 world.postgres.request_rows(since);
                 world.announce_request();
             }
-            Step::MarkCreating(requests) => {
+            Step::MarkCreating(requests) | Step::MarkRecovering(requests, _) => {
                 self.mark_creating(world, requests.as_deref());
             }
             Step::DropSlot => {

@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use tokio_postgres::types::Type;
 
-use super::{first_row::extend_down, records};
+use super::{first_row::extend_down, records, statistics};
 use crate::{
     core::record::column_types::{INT2, INT4, INT8},
     postgres::{
@@ -217,6 +217,17 @@ pub async fn has_holes_before(
         .await?
         .missing
         > 0)
+}
+
+/// Returns whether the table is empty, or the last number of its sequence has no row and none after it has.
+pub async fn lacks_newest_row(reader: &Reader) -> anyhow::Result<bool> {
+    if let Ok(sequence) = counting_sequence(reader).await?
+        && let Some(last) = sequence.last.filter(|_| sequence.cache == 1)
+    {
+        await_takers(reader, &sequence).await?;
+        return Ok(highest_number(reader).await? < Some(last));
+    }
+    statistics::is_empty(reader).await
 }
 
 /// Returns the lowest row that is *recent*: by its `xmin`, it may have committed after the horizon. Without a horizon, all rows are.

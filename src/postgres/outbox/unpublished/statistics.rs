@@ -25,9 +25,10 @@ async fn read_counters(reader: &Reader) -> anyhow::Result<TableCounters> {
 /// Returns whether the application seems to delete rows: more deletes are counted than clean-up has made. The counters may have
 /// been reset, so an empty table is a sign too.
 pub async fn has_signs_of_deletes(reader: &Reader) -> anyhow::Result<bool> {
-    if read_counters(reader).await?.has_other_deletes() {
-        return Ok(true);
-    }
+    Ok(read_counters(reader).await?.has_other_deletes() || is_empty(reader).await?)
+}
+
+pub async fn is_empty(reader: &Reader) -> anyhow::Result<bool> {
     let text = format!(
         "SELECT NOT EXISTS (SELECT FROM {}) AS is_empty",
         reader.table().source()

@@ -6,6 +6,7 @@ use tokio_postgres::Client;
 
 use crate::{
     base::finding::Findings,
+    config::Config,
     core::wal::position::Lsn,
     postgres::{
         admin::{
@@ -42,6 +43,7 @@ pub async fn check(
     client: &Client,
     info: &ConnInfo,
     facts: &SlotFacts,
+    config: &Config,
     names: &Names,
     findings: &mut Findings,
 ) {
@@ -75,7 +77,7 @@ pub async fn check(
                     Some(copy) => judge_copy(&name, copy, primary, findings),
                     // The standby cannot copy a failover slot before `init` has made it.
                     None if !is_failover && names.failover => {}
-                    None => warn_of_missing_slot(&name, primary, findings),
+                    None => judge_missing_slot(&name, primary, config, findings),
                 }
                 if is_failover || names.failover {
                     warn_of_wait_after_promotion(&name, &standby, findings);
@@ -137,15 +139,27 @@ fn warn_of_wait_after_promotion(host: &str, standby: &Node, findings: &mut Findi
     findings.warn("postgres.promotion", host, message, &fix);
 }
 
-fn warn_of_missing_slot(host: &str, primary: PrimarySlot<'_>, findings: &mut Findings) {
-    let message = format!(
-        "standby {host}: slot {} is missing there, so a failover to it pauses publishing until you run `walpost recover`",
-        primary.name
-    );
+fn judge_missing_slot(
+    host: &str,
+    primary: PrimarySlot<'_>,
+    config: &Config,
+    findings: &mut Findings,
+) {
+    let missing = format!("standby {host}: slot {} is missing there", primary.name);
+    let effect = if config.postgres.auto_recover {
+        "after a failover to it `auto_recover` publishes the missed rows from the table"
+    } else {
+        "a failover to it pauses publishing until you run `walpost recover`"
+    };
+    let message = format!("{missing}, so {effect}");
     let fix = if primary.is_failover {
         SYNC_SETTINGS
+    } else if config.postgres.auto_recover {
+        return findings.pass(ID, host, message);
+    } else if config.outbox.iter().any(|it| it.takes_messages()) {
+        "give the standby a copy of the slot, because no recovery brings back an event without a row: see `walpost docs failover`"
     } else {
-        "plan for that, or give the standby a copy of the slot: see `walpost docs failover`"
+        "if the application keeps its rows, set `auto_recover = true` in [postgres]: see `walpost docs failover`"
     };
     findings.warn(ID, host, message, fix);
 }

@@ -1,0 +1,41 @@
+//! The record of a recovery that a publisher has made by itself. The last few are in `walpost.timeline`.
+
+use jiff::Timestamp;
+use serde::{Deserialize, Serialize};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct AutoRecovery {
+    /// When its first attempt began, by the server's clock.
+    pub at: Timestamp,
+    pub cause: Cause,
+    /// The epoch in which its last attempt creates the slot. An operator's command begins another one.
+    pub epoch: i64,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Cause {
+    /// The server had invalidated the slot.
+    Invalidation,
+    /// A promoted standby lacked the slot.
+    Promotion,
+}
+
+/// What one attempt records when it marks the slot as half made.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AutoAttempt {
+    /// Newest first, so the first one is this attempt's.
+    pub recoveries: Vec<AutoRecovery>,
+    /// An earlier attempt has written the entry of the audit log.
+    pub is_retry: bool,
+}
+
+impl Cause {
+    /// Returns the end of a sentence.
+    pub fn describe(self) -> &'static str {
+        match self {
+            Cause::Invalidation => "after the server had invalidated it",
+            Cause::Promotion => "after a promotion",
+        }
+    }
+}

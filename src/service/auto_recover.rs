@@ -1,0 +1,174 @@
+//! With `auto_recover`, a publisher that is paused at a lost slot runs the code of `walpost recover` itself.
+//!
+//! `tools/recover/decide/automatic.rs` has the conditions. This file adds one: a broker must have answered since the pause began,
+//! because a new slot would only retain WAL until then. The pause ends as after an operator's `recover`.
+
+use std::{convert::Infallible, time::Duration};
+
+use tokio::time::sleep;
+use tracing::{debug, error, info, warn};
+
+use crate::{
+    base::{backoff::Backoff, error::Exit},
+    config::Config,
+    pipeline::PipelineHandle,
+    postgres::{client::conninfo::ConnInfo, slot::facts::Names},
+    tools::{
+        recover::{
+            Attempted,
+            decide::automatic::{Verdict, judge},
+            recover_automatically,
+        },
+        slot::{Setup, plan::CostKind},
+    },
+};
+
+/// The time between two looks at the publisher's state, which needs no query.
+const LOOK_EVERY: Duration = Duration::from_millis(250);
+
+/// The `--timeout` of one attempt. An operator's `init`, `recover` or `uninstall` waits for it.
+const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The publisher needs up to this time to see the result of an attempt.
+const SEEN_WITHIN: Duration = Duration::from_secs(3);
+
+/// An attempt may read the whole table, so one that fails is repeated less and less often.
+const LONGEST_PAUSE: Duration = Duration::from_secs(300);
+
+pub struct AutoRecover<'a> {
+    config: &'a Config,
+    info: ConnInfo,
+    publisher: PipelineHandle,
+    pauses: Backoff,
+    /// The reason for staying paused that was logged last.
+    logged: Option<String>,
+}
+
+impl<'a> AutoRecover<'a> {
+    pub fn new(config: &'a Config, publisher: PipelineHandle) -> Self {
+        AutoRecover {
+            config,
+            info: publisher.operator.info().clone(),
+            publisher,
+            pauses: Backoff::new(Duration::from_secs(1), LONGEST_PAUSE),
+            logged: None,
+        }
+    }
+
+    /// It may be dropped at any point, because the next publisher continues an interrupted recovery.
+    pub async fn watch(mut self) -> Infallible {
+        loop {
+            let pause = if self.is_due() {
+                self.attempt().await
+            } else {
+                LOOK_EVERY
+            };
+            self.sleep_while_paused(pause).await;
+        }
+    }
+
+    /// A later pause of the publisher must not wait for the back-off of an earlier one.
+    async fn sleep_while_paused(&self, pause: Duration) {
+        let began = tokio::time::Instant::now();
+        loop {
+            sleep(LOOK_EVERY).await;
+            if began.elapsed() >= pause || !self.publisher.state.lock().is_paused {
+                return;
+            }
+        }
+    }
+
+    /// Judges by the publisher's last check, so that a pause which needs an operator takes no lock and no connection.
+    fn is_due(&mut self) -> bool {
+        let state = self.publisher.state.lock();
+        if !state.is_paused {
+            self.pauses.reset();
+            self.logged = None;
+            return false;
+        }
+        let hosts = self.info.sorted_hosts();
+        let verdict = state
+            .slot
+            .as_ref()
+            .map(|(facts, _)| judge(facts, &hosts, None));
+        let has_broker = state.sink_unanswered.is_none();
+        drop(state);
+        match verdict {
+            Some(Verdict::Recover(_)) if has_broker => return true,
+            Some(Verdict::Recover(_)) => self.note("recovers once a broker answers"),
+            Some(Verdict::StayPaused(why)) => self.stay_paused(why),
+            Some(Verdict::NothingToDo) | None => self.publisher.state.lock().pause_note = None,
+        }
+        false
+    }
+
+    /// Returns the time until the next attempt.
+    async fn attempt(&mut self) -> Duration {
+        if self.logged.is_none() {
+            self.note("is recovering the slot");
+        }
+        match self.recover().await {
+            Ok(Attempted::Recovered(cause, report)) => {
+                self.publisher.metrics.add_auto_recovery();
+                let (slot, rows) = (&self.publisher.names.slot, report.rows());
+                warn!(
+                    slot,
+                    rows,
+                    "the slot was recovered automatically {}; some events may arrive twice",
+                    cause.describe()
+                );
+                for cost in report.costs() {
+                    // `check` has named a table that can never be checked, so that is no news.
+                    if cost.kind == CostKind::Unchecked {
+                        warn!(slot, "{}", cost.what);
+                    } else {
+                        error!(slot, "{}", cost.what);
+                    }
+                }
+                SEEN_WITHIN
+            }
+            Ok(Attempted::NothingToDo) => SEEN_WITHIN,
+            Ok(Attempted::StaysPaused(why)) => {
+                self.stay_paused(why);
+                self.pauses.longest()
+            }
+            // An open transaction delays the new slot, and the attempt has waited for it already.
+            Err(error) if Exit::of(&error) == Exit::Grace => {
+                self.explain(format!("keeps trying: {error:#}"));
+                SEEN_WITHIN
+            }
+            Err(error) => {
+                self.explain(format!("has failed, and tries again later: {error:#}"));
+                self.pauses.longest()
+            }
+        }
+    }
+
+    async fn recover(&self) -> anyhow::Result<Attempted> {
+        let say = |line: &str| {
+            debug!("{line}");
+            Ok(())
+        };
+        info!("recovering the slot, because `auto_recover` is set");
+        let (names, info) = (Names::clone(&self.publisher.names), self.info.clone());
+        let setup = Setup::open(self.config, names, info, TIMEOUT, "walpost recover", say).await?;
+        recover_automatically(&setup, self.config).await
+    }
+
+    fn stay_paused(&mut self, why: &str) {
+        self.explain(format!("leaves this to an operator, because {why}"));
+    }
+
+    /// Adds the text to the reason of the pause, and logs it once.
+    fn explain(&mut self, text: String) {
+        self.note(&text);
+        if self.logged.as_ref() != Some(&text) {
+            error!("`auto_recover` {text}");
+            self.logged = Some(text);
+        }
+    }
+
+    fn note(&self, text: &str) {
+        self.publisher.state.lock().pause_note = Some(format!("`auto_recover` {text}"));
+    }
+}

@@ -1,0 +1,197 @@
+//! Decides whether a paused publisher may recover by itself, with `auto_recover`. It then takes the plan of plain `walpost recover`,
+//! which can still refuse or ask. The first row that fits decides:
+//!
+//! | evidence | the publisher |
+//! |---|---|
+//! | The slot is half made, by an attempt of a publisher | Continues that recovery |
+//! | The slot is neither invalidated nor missing, or its record is half made or from elsewhere | Has nothing to do |
+//! | It is missing on the timeline on which it was read, so it was dropped on purpose, as to save a disk | Stays paused |
+//! | It is missing, and `postgres.url` has other hosts than at the last take-over, as that of a promoted copy has | Stays paused |
+//! | It is missing, and the history shows a point-in-time restore, or lacks the slot's timeline | Stays paused |
+//! | Too many events have failed, and no operator has run `walpost resume` | Stays paused |
+//! | An earlier backfill is unfinished, so its cause would let the new slot be lost too | Stays paused |
+//! | There were three recoveries within a day | Stays paused |
+//! | Any other | Recovers |
+
+use jiff::SignedDuration;
+
+use crate::postgres::slot::{
+    auto_recovery::{AutoAttempt, AutoRecovery, Cause},
+    facts::SlotFacts,
+    state::SlotState,
+    timeline::Timelines,
+};
+
+const MOST_IN_A_DAY: usize = 3;
+const DAY: SignedDuration = SignedDuration::from_hours(24);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Verdict {
+    Recover(AutoAttempt),
+    /// The publisher does not wait for a lost slot.
+    NothingToDo,
+    /// An operator must decide, for this reason.
+    StayPaused(&'static str),
+}
+
+/// Applies the table at the top of this file. `hosts` are those of `postgres.url`, sorted. `history` is `None` if it was not read,
+/// or if the server refuses it.
+pub fn judge(facts: &SlotFacts, hosts: &[String], history: Option<&Timelines>) -> Verdict {
+    let earlier = facts.state.auto_recoveries();
+    let Some(epoch) = facts.state.epoch() else {
+        return Verdict::NothingToDo;
+    };
+    let record = match &facts.state {
+        SlotState::Ready(record, _) => record,
+        SlotState::Creating(..) => return continue_attempt(earlier, epoch),
+        SlotState::Absent | SlotState::Foreign(..) => return Verdict::NothingToDo,
+    };
+    let cause = match (&facts.slot, facts.former_timeline()) {
+        (Some(slot), _) if slot.is_invalidated() => Cause::Invalidation,
+        (Some(_), _) => return Verdict::NothingToDo,
+        (None, None) => {
+            return Verdict::StayPaused("no promotion explains why the slot is missing");
+        }
+        (None, Some(_)) if record.hosts.as_deref() != Some(hosts) => {
+            return Verdict::StayPaused(
+                "no publisher has last read the slot with these hosts in `postgres.url`, so this server may be a copy",
+            );
+        }
+        (None, Some(former)) if history.is_some_and(|it| !it.is_promoted_from(former)) => {
+            return Verdict::StayPaused(
+                "the server's history shows a restore, and not a promotion",
+            );
+        }
+        (None, Some(_)) => Cause::Promotion,
+    };
+    let is_recent = |it: &&AutoRecovery| facts.now.duration_since(it.at) < DAY;
+    if record.halted.is_some() {
+        Verdict::StayPaused("the publisher is stopped until `walpost resume`")
+    } else if facts.unfinished().next().is_some() {
+        Verdict::StayPaused("an earlier backfill is unfinished")
+    } else if earlier.iter().filter(is_recent).count() >= MOST_IN_A_DAY {
+        Verdict::StayPaused("it has recovered three times within a day")
+    } else {
+        let this = AutoRecovery {
+            at: facts.now,
+            cause,
+            epoch: epoch + 1,
+        };
+        let recoveries = [this].into_iter().chain(earlier.iter().copied());
+        Verdict::Recover(AutoAttempt {
+            recoveries: recoveries.take(MOST_IN_A_DAY).collect(),
+            is_retry: false,
+        })
+    }
+}
+
+/// Each attempt to create the slot raises its epoch by one.
+fn continue_attempt(earlier: &[AutoRecovery], epoch: i64) -> Verdict {
+    let mut recoveries = earlier.to_vec();
+    match recoveries.first_mut() {
+        Some(last) if last.epoch == epoch => last.epoch += 1,
+        _ => return Verdict::NothingToDo,
+    }
+    Verdict::Recover(AutoAttempt {
+        recoveries,
+        is_retry: true,
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use super::*;
+    use crate::postgres::slot::facts::tests::good;
+
+    const PROMOTED: &str = "1\t0/3000148\tno recovery target specified\n";
+
+    /// Judges a promoted standby without the slot, after these changes of its facts.
+    fn verdict(change: impl FnOnce(&mut Value), history: Option<&str>) -> Verdict {
+        let mut facts = good();
+        facts["now"] = json!("2026-01-02T12:00:00Z");
+        facts["slot"] = Value::Null;
+        facts["server"]["timeline"] = json!(2);
+        facts["record"]["timeline"] = json!(1);
+        facts["record"]["epoch"] = json!(7);
+        facts["record"]["hosts"] = json!(["a:5432", "b:5432"]);
+        change(&mut facts);
+        let history = history.map(|file| Timelines::parse(2, file));
+        let hosts = ["a:5432".to_owned(), "b:5432".to_owned()];
+        judge(
+            &serde_json::from_value(facts).unwrap(),
+            &hosts,
+            history.as_ref(),
+        )
+    }
+
+    fn recoveries(times: &[&str]) -> Value {
+        Value::from_iter(
+            times
+                .iter()
+                .map(|at| json!({"at": at, "cause": "promotion", "epoch": 7})),
+        )
+    }
+
+    #[track_caller]
+    fn stays_paused(verdict: Verdict, words: &str) {
+        assert!(
+            matches!(verdict, Verdict::StayPaused(why) if why.contains(words)),
+            "{verdict:?}"
+        );
+    }
+
+    #[test]
+    fn only_a_promotion_of_the_known_hosts_explains_a_missing_slot() {
+        for history in [Some(PROMOTED), None] {
+            assert!(matches!(verdict(|_| {}, history), Verdict::Recover(_)));
+        }
+        stays_paused(
+            verdict(|_| {}, Some("1\t0/3000148\tat restore point \"x\"\n")),
+            "restore",
+        );
+        stays_paused(verdict(|_| {}, Some("")), "restore");
+        stays_paused(
+            verdict(|it| it["record"]["timeline"] = json!(2), None),
+            "no promotion",
+        );
+        for hosts in [json!(["a:5432"]), Value::Null] {
+            stays_paused(verdict(|it| it["record"]["hosts"] = hosts, None), "a copy");
+        }
+        assert_eq!(
+            verdict(|it| it["slot"] = good()["slot"].take(), None),
+            Verdict::NothingToDo
+        );
+    }
+
+    #[test]
+    fn a_loop_of_recoveries_ends() {
+        let backfill = json!([{"outbox": "public.outbox", "reason": "recover", "requested_at": "2026-01-02T11:00:00Z", "rows_sent": 0}]);
+        stays_paused(verdict(|it| it["backfill"] = backfill, None), "backfill");
+        let after = |oldest| {
+            let earlier = recoveries(&["2026-01-02T11:00:00Z", "2026-01-02T10:00:00Z", oldest]);
+            verdict(|it| it["record"]["auto_recoveries"] = earlier, None)
+        };
+        stays_paused(after("2026-01-01T12:00:01Z"), "three times");
+        assert!(
+            matches!(after("2026-01-01T11:59:59Z"), Verdict::Recover(it) if it.recoveries.len() == 3)
+        );
+    }
+
+    #[test]
+    fn a_publisher_continues_only_an_attempt_of_a_publisher() {
+        let half_made = |epoch: i64| {
+            let change = |it: &mut Value| {
+                it["record"]["state"] = json!("creating");
+                it["record"]["epoch"] = json!(epoch);
+                it["record"]["auto_recoveries"] = recoveries(&["2026-01-02T11:00:00Z"]);
+            };
+            verdict(change, None)
+        };
+        assert!(
+            matches!(half_made(7), Verdict::Recover(it) if it.is_retry && it.recoveries[0].epoch == 8)
+        );
+        assert_eq!(half_made(8), Verdict::NothingToDo);
+    }
+}
