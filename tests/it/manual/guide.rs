@@ -395,14 +395,19 @@ fn recover_from_a_lost_slot_and_a_failover(site: &mut Site) {
     site.wait_for_slot("lost", || site.sql.run("CHECKPOINT"));
     site.cluster.set("max_slot_wal_keep_size", "'100GB'");
     site.start_publisher();
-    let recover = site.next_block("walpost recover");
-    site.shell(recover.trim_end());
     site.wait_published();
     site.wait_ready();
 
     site.cluster.fail_over(Some("walpost"));
     site.insert("'{}'");
-    site.shell(recover.trim_end());
+    site.wait_published();
+    site.wait_ready();
+
+    site.stop_publisher();
+    site.sql.run("SELECT pg_drop_replication_slot('walpost')");
+    site.insert("'{}'");
+    site.start_publisher();
+    site.run_commands("walpost recover");
     site.wait_published();
     site.wait_ready();
 }
