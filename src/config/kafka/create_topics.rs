@@ -13,7 +13,7 @@ use crate::{
 #[derive(Clone, Debug, Deserialize)]
 #[serde(default, deny_unknown_fields, expecting = "a table")]
 pub struct CreateTopics {
-    /// `None`: the broker's `num.partitions`.
+    /// `None`: the controller's `num.partitions`.
     pub partitions: Option<i32>,
     /// `None`: see [`Self::replicas_on`].
     pub replicas: Option<i32>,
@@ -29,11 +29,14 @@ impl CreateTopics {
     pub const MAX_PARTITIONS: i32 = 100_000;
     pub const MAX_REPLICAS: i32 = 10_000;
 
-    /// Returns the replicas to request of a cluster with this many brokers, including stopped ones. `None` leaves
-    /// it to the brokers' `default.replication.factor`. Kafka's own default is one, and so may be one that is not known.
+    /// Returns the replicas to request of a cluster with this many brokers, including stopped ones. `default` is a
+    /// broker's `default.replication.factor`, if that could be read.
+    ///
+    /// `None` leaves the number to the controller, whose own default cannot be read and may be one.
     pub fn replicas_on(&self, brokers: usize, default: Option<i32>) -> Option<i32> {
-        let may_get_one = default.is_none_or(|default| default <= 1);
-        self.replicas.or((brokers >= 3 && may_get_one).then_some(3))
+        self.replicas
+            .or(default.filter(|default| *default > 1))
+            .or((brokers >= 3).then_some(3))
     }
 
     /// Returns the rules for the receipts' topic, given the number of brokers. Every event waits
@@ -113,11 +116,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_topic_gets_three_replicas_where_it_may_otherwise_get_one() {
+    fn the_controller_chooses_the_replicas_only_of_a_small_cluster_without_a_default() {
         for (replicas, brokers, default, expected) in [
             (None, 3, Some(1), Some(3)),
             (None, 5, None, Some(3)),
-            (None, 5, Some(2), None),
+            (None, 5, Some(2), Some(2)),
+            (None, 3, Some(3), Some(3)),
+            (None, 2, Some(2), Some(2)),
             (None, 2, Some(1), None),
             (Some(1), 3, Some(1), Some(1)),
         ] {

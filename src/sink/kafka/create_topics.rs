@@ -47,8 +47,8 @@ const DESCRIBE_INTERVAL: Duration = Duration::from_millis(200);
 const DELETED: &str = "the topic was deleted, and creating it again restores neither its records nor its own settings: \
     review its settings, find the missing events with `walpost audit`, and publish them with";
 
-/// Asks for the broker's default number of partitions or replicas.
-const BROKERS_DEFAULT: i32 = -1;
+/// Asks for the controller's default number of partitions or replicas.
+const CONTROLLERS_DEFAULT: i32 = -1;
 
 macro_rules! refused {
     ($cause:literal) => {
@@ -218,15 +218,12 @@ pub fn request(
     creations
 }
 
-/// Returns the replicas to request, or `None` for the brokers' default. Blocks.
+/// Returns the replicas to request, or `None` for the controller's default. Blocks.
 fn choose_replicas(admin: &Admin, rules: &CreateTopics, mode: Mode) -> anyhow::Result<Option<i32>> {
     if rules.replicas.is_some() {
         return Ok(rules.replicas);
     }
     let brokers = count_brokers(&from_advertised(admin.inner(), None, mode.timeout())?);
-    if rules.replicas_on(brokers, None).is_none() {
-        return Ok(None);
-    }
     // Reading the default needs a right on the cluster, and hosted brokers may not answer.
     let defaults = broker_settings(admin.inner(), REQUEST_TIMEOUT).unwrap_or_default();
     let default = defaults.get("default.replication.factor");
@@ -280,8 +277,8 @@ fn send(
     let config: Vec<_> = config.map(|(name, value)| (&**name, &**value)).collect();
     let new_topics = topics.iter().map(|name| NewTopic {
         name,
-        num_partitions: rules.partitions.unwrap_or(BROKERS_DEFAULT),
-        replication: TopicReplication::Fixed(rules.replicas.unwrap_or(BROKERS_DEFAULT)),
+        num_partitions: rules.partitions.unwrap_or(CONTROLLERS_DEFAULT),
+        replication: TopicReplication::Fixed(rules.replicas.unwrap_or(CONTROLLERS_DEFAULT)),
         config: config.clone(),
     });
     let new_topics: Vec<_> = new_topics.collect();
