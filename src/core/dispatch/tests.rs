@@ -153,6 +153,7 @@ struct Pending {
     topics: Vec<TopicQuestion>,
     limits: Vec<LaneId>,
     wants_main: bool,
+    wants_probe: bool,
 }
 
 struct Run {
@@ -264,7 +265,10 @@ impl Run {
             .turn(cx, &mut self.dead_letters, sink, may_send, &mut commands);
         for command in commands {
             match command {
-                KafkaCommand::MakeProducer { .. } => self.pending.wants_main = true,
+                KafkaCommand::MakeProducer { source, .. } => match source {
+                    ProducerRole::Main => self.pending.wants_main = true,
+                    ProducerRole::Probe => self.pending.wants_probe = true,
+                },
                 KafkaCommand::EndProducer(source, _) => self.ended.push(source),
                 KafkaCommand::AskTopics(questions) => self.pending.topics = questions,
                 KafkaCommand::Transaction(step) => unreachable!("{step:?}"),
@@ -336,11 +340,12 @@ impl Run {
                 world.known.insert((topic, partition));
             }
         }
+        let offset = self.world.borrow().arrived.len() as i64;
         self.handle(kafka::KafkaEvent::Delivery(DeliveryReport {
             source,
             seq,
             partition: partition as i32,
-            offset: 0,
+            offset,
             outcome,
             waited: Duration::ZERO,
         }));
@@ -455,6 +460,10 @@ impl Run {
 
     /// Replaces the main producer if it has ended.
     fn renew(&mut self) {
+        if std::mem::take(&mut self.pending.wants_probe) {
+            let probe = Box::new(Ok(self.probe.clone()));
+            self.handle(kafka::KafkaEvent::Producer(ProducerRole::Probe, probe));
+        }
         self.turn(false);
         if std::mem::take(&mut self.pending.wants_main) {
             self.main = Fake::new(&self.world);

@@ -520,7 +520,7 @@ impl<P: Enqueue> Sink for KafkaSink<P> {
             KafkaEvent::Client(report) => self.renewal.on_client_report(now, cluster, report),
             KafkaEvent::Credentials => self.renewal.on_new_credentials(cluster),
             KafkaEvent::Topics(answers) => {
-                self.renewal.on_topic_ids(cluster, &answers);
+                self.renewal.on_topic_answers(cluster, &answers);
                 let has_answer = self
                     .metadata
                     .on_metadata(now, cluster, answers, backlog, reports);

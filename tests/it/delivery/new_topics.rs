@@ -88,8 +88,7 @@ fn a_refusal_names_its_cause() {
 fn a_deleted_topic_is_created_again_with_a_warning() {
     let scene = Scene::new();
     scene.create_topic("order", 1, &[]);
-    let mut walpost = creating(&scene, &[("PARTITIONS", "1")]);
-    walpost.set("kafka.properties.topic.metadata.propagation.max.ms", "100");
+    let walpost = creating(&scene, &[("PARTITIONS", "1")]);
     let mut run = scene.started(&walpost);
     insert(&scene, "order");
     scene.wait_confirmed(60);

@@ -160,6 +160,26 @@ fn rows_of_a_topic_deleted_under_it_wait_until_it_is_there_again() {
 }
 
 #[test]
+fn rows_that_waited_for_a_deleted_topic_go_by_its_new_number_of_partitions() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    let mut run = scene.started(&walpost);
+    scene.insert("d", 1);
+    scene.wait_confirmed(60);
+    let topic = scene.topic("order");
+    scene.kafka.delete(std::slice::from_ref(&topic));
+    until("the topic is gone", 60, || {
+        (!scene.kafka.exists(&topic)).then_some(())
+    });
+    scene.insert("d", 5);
+    run.wait_says("the topic does not exist", 60);
+    scene.kafka.create(&topic, 2, &[]);
+    let records = scene.kafka.wait(&topic, 5, 60);
+    // Of two partitions, "d" belongs to the second.
+    assert!(records.iter().all(|record| record.partition == 1));
+}
+
+#[test]
 fn a_key_moves_to_an_added_partition_under_a_running_publisher() {
     let scene = Scene::new();
     let mut walpost = scene.ready(1);

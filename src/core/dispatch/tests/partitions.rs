@@ -59,7 +59,7 @@ fn partitions_are_counted_again_and_an_added_one_gets_one_record_first() {
     let count = (PARTITIONS..).find(moved).unwrap();
     for answer in [
         TopicMetadata::new(TopicState::Open, count),
-        TopicMetadata::new(TopicState::Missing, 0),
+        TopicMetadata::new(TopicState::Denied, 0),
     ] {
         run.answer(FIRST, answer);
     }

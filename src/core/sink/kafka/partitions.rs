@@ -37,6 +37,8 @@ struct Partition {
     /// The timestamp of the last record that was accepted for the main producer, in milliseconds. This is
     /// `None` after a failure, because the broker then has an earlier record as its last.
     last_timestamp: Option<i64>,
+    /// The offset of the last record that it acknowledged.
+    last_offset: Option<i64>,
     /// The only record in flight while the partition is cold.
     first: Option<Seq>,
     /// The earliest record that the present main producer did not deliver.
@@ -252,6 +254,15 @@ impl Partitions {
             partition.acknowledged_at = Some(now);
             partition.first.take_if(|first| *first == seq);
         }
+    }
+
+    /// Notes the offset of an acknowledged record, and returns that of the one before.
+    #[inline]
+    pub fn replace_last_offset(&mut self, partition: usize, offset: i64) -> Option<i64> {
+        self.partitions
+            .get_mut(partition)?
+            .last_offset
+            .replace(offset)
     }
 
     /// Notes that a record of the main producer has failed, and will be sent again.

@@ -1,5 +1,5 @@
 //! Ends producers and orders the next ones: after a failure, for smaller batches, for a topic that
-//! was created again, or for a [`pool`] of another size. A producer's settings are fixed, so each
+//! is gone or was created again, or for a [`pool`] of another size. A producer's settings are fixed, so each
 //! such change needs a new one. After a failure it is a single producer, which needs the fewest
 //! connections. A pool of the earlier size succeeds it as soon as that is proved.
 //!
@@ -119,28 +119,34 @@ impl ProducerRenewal {
         self.replace_probe(cluster);
     }
 
-    /// Replaces both producers if an answer shows that a topic was created again.
+    /// Replaces both producers if an answer shows that a topic was created again, or is missing while they have its records.
+    /// Those records have the partition numbers of the former topic.
     ///
     /// librdkafka ignores a leader whose epoch is lower than the one it knows, and a new topic begins at epoch 0. So a
     /// producer could send to the old leaders for ever: <https://github.com/confluentinc/librdkafka/issues/4898>.
-    pub fn on_topic_ids<P: Enqueue>(
+    pub fn on_topic_answers<P: Enqueue>(
         &mut self,
         cluster: &mut ClusterView<P>,
         answers: &[(LaneId, Option<TopicMetadata>)],
     ) {
-        let mut is_any_new = false;
+        let mut is_outdated = false;
         for (lane, answer) in answers {
             let topic = &mut cluster.topics[lane.index()];
-            let id = answer.as_ref().and_then(|answer| answer.id.as_deref());
-            if id.is_some_and(|id| topic.replace_id(id)) {
+            let Some(answer) = answer else {
+                continue;
+            };
+            if answer.id.as_deref().is_some_and(|id| topic.replace_id(id)) {
                 warn!(
                     topic = %topic.name(),
                     "the topic was deleted and created again, so it lacks the earlier events; creating new producers"
                 );
-                is_any_new = true;
+                is_outdated = true;
+            } else if topic.status().is_withdrawn_by(answer) && topic.has_records() {
+                info!(topic = %topic.name(), "a broker lacks the topic; creating new producers");
+                is_outdated = true;
             }
         }
-        if is_any_new {
+        if is_outdated {
             cluster.producers.abandon_main();
             self.replace_probe(cluster);
             // Topics are often created again together. Found one by one, each would replace the producers.

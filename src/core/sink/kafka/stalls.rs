@@ -71,7 +71,7 @@ mod tests {
     };
 
     #[test]
-    fn metadata_that_lacks_an_open_topic_explains_its_stall() {
+    fn metadata_that_denies_an_open_topic_explains_its_stall() {
         let start = Instant::now();
         let later = start + STALLED_AFTER;
         let mut topic = Topic::new("t");
@@ -79,9 +79,9 @@ mod tests {
         topic.on_accepted(start, 0, Seq(0));
         for (state, partitions, reason) in [
             (
-                TopicState::Missing,
+                TopicState::Denied,
                 0,
-                Some("topic t: the topic does not exist"),
+                Some("topic t: not authorised to write to the topic"),
             ),
             (TopicState::Open, 1, None),
         ] {

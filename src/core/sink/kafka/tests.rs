@@ -13,6 +13,7 @@ use crate::core::{
 };
 
 mod cooling;
+mod recreation;
 mod succession;
 
 struct Willing;
@@ -74,6 +75,8 @@ struct Run {
     reports: Vec<Report>,
     /// The timestamp of the next records, in milliseconds.
     timestamp: i64,
+    /// The offset in the last delivery report.
+    offset: i64,
 }
 
 impl Run {
@@ -89,6 +92,7 @@ impl Run {
             waiting: Waiting::default(),
             reports: Vec::new(),
             timestamp: 1,
+            offset: -1,
         }
     }
 
@@ -173,11 +177,12 @@ impl Run {
     }
 
     fn report(&mut self, seq: u64, outcome: DeliveryOutcome) {
+        self.offset += 1;
         self.handle(KafkaEvent::Delivery(DeliveryReport {
             source: ProducerRole::Main,
             seq: Seq(seq),
             partition: 0,
-            offset: 0,
+            offset: self.offset,
             outcome,
             waited: Duration::from_secs(1),
         }));

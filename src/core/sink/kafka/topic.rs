@@ -296,6 +296,13 @@ impl Topic {
     #[inline]
     pub fn on_acknowledged(&mut self, now: Instant, delivery: DeliveryReport) {
         self.probing.mark_available(delivery.partition);
+        // A topic that is replaced quickly refuses no record, but its offsets begin again.
+        let last_offset = self
+            .partitions
+            .replace_last_offset(index(delivery.partition), delivery.offset);
+        if last_offset >= Some(delivery.offset) {
+            self.status.doubt();
+        }
         if delivery.source == ProducerRole::Main {
             self.partitions
                 .on_acknowledged(index(delivery.partition), now, delivery.seq);

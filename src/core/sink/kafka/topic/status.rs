@@ -2,7 +2,7 @@
 //!
 //! | state | entered | records |
 //! |---|---|---|
-//! | `Unasked` | at first, and when a record finds no such topic or partition | wait for metadata |
+//! | `Unasked` | at first, when a record finds no such topic or partition, and when metadata lacks an open topic | wait for metadata |
 //! | `Open` | by metadata | are sent |
 //! | `Missing` | by metadata | are not taken |
 //! | `Denied`, `Unsupported` | by metadata or by a refused record | are not taken |
@@ -12,7 +12,8 @@
 //! cause of a refusal, so only a record can show that such a cause is gone. Until one is acknowledged,
 //! the topic is *on trial*.
 //!
-//! Metadata never closes an open topic, because a broker that has just started may not have it yet.
+//! One answer never closes an open topic, because a broker that has just started may not have it yet.
+//! But if the topic is missing, its records wait for a second answer: it may return with other partitions.
 
 use std::time::{Duration, Instant};
 
@@ -163,6 +164,11 @@ impl TopicStatus {
         self.is_open() && self.answered == TopicState::Open
     }
 
+    /// Returns whether the topic is open, and this metadata lacks it.
+    pub fn is_withdrawn_by(&self, answer: &TopicMetadata) -> bool {
+        self.is_open() && answer.state == TopicState::Missing
+    }
+
     pub fn is_long_closed(&self, now: Instant) -> bool {
         self.closed_since
             .is_some_and(|since| now.duration_since(since) >= FORGET_AFTER)
@@ -207,10 +213,14 @@ impl TopicStatus {
         self.is_doubted = false;
     }
 
-    /// Applies new metadata. Returns whether it decides the state, which it does unless the topic is open.
+    /// Applies new metadata. Returns whether it decides the state, which it does unless the topic stays open.
     pub fn on_metadata(&mut self, now: Instant, answer: &TopicMetadata) -> bool {
         self.not_created = answer.not_created;
         self.answered = answer.state;
+        if self.is_withdrawn_by(answer) {
+            self.forget(now);
+            return true;
+        }
         if self.is_open() {
             return false;
         }
