@@ -37,7 +37,9 @@ use crate::{
             create_slot::{Within, create_temporary},
             slot_position,
         },
-        client::{conninfo::ConnInfo, server_error::ServerError, tls::Stream as Socket},
+        client::{
+            conninfo::ConnInfo, server_error::ServerError, socket::Reading, tls::Stream as Socket,
+        },
         outbox::{columns::known_tables, partitions::partition_roots, table::known_types},
         replication::{
             connect,
@@ -141,7 +143,8 @@ impl Unread {
         application: &str,
     ) -> anyhow::Result<Unread> {
         ensure_not_synchronous(facts, application)?;
-        let connection = connect::connect(info, application).await?;
+        // Each command reads its copy on its main thread.
+        let connection = connect::connect_with(info, application, Reading::Gathered).await?;
         Ok(Unread {
             name: format!("{}_{}", application.replace(':', "_"), connection.pid()),
             connection,

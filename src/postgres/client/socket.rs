@@ -87,6 +87,7 @@ pub enum Reading {
     AtOnce,
     /// Seldom where much is coming: reads are at least 200 µs apart, and within one machine up to 2
     /// ms. The thread sleeps for the rest of that time: the runtime's timer counts milliseconds.
+    /// So no task of the runtime's workers may read such a connection.
     Gathered,
 }
 

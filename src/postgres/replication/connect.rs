@@ -20,10 +20,20 @@ pub async fn connect(
     info: &ConnInfo,
     application_name: &str,
 ) -> Result<ReplicationConnection<Stream>, Failure> {
-    open(info, Reading::Gathered, |opened| {
-        set_up(opened, application_name)
-    })
-    .await
+    connect_with(info, application_name, Reading::AtOnce).await
+}
+
+/// Like [`connect`], for a caller that chooses how the socket is read.
+///
+/// [`Reading::Gathered`] speeds up a stream, but a read then sleeps its thread for up to 2 ms. So the caller must
+/// poll the connection on a thread of its own, such as a command's main thread, and never in a spawned task. It
+/// should also pause its reading for less than 150 ms at a time, which the socket would take for a stalled sender.
+pub async fn connect_with(
+    info: &ConnInfo,
+    application_name: &str,
+    reading: Reading,
+) -> Result<ReplicationConnection<Stream>, Failure> {
+    open(info, reading, |opened| set_up(opened, application_name)).await
 }
 
 /// Logs in on an open socket, checks the server's role if `target_session_attrs` asks for one, and applies

@@ -8,14 +8,14 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 
 use super::{
-    connect::connect,
+    connect::connect_with,
     connection::{ReplicationConnection, TextRow},
     stream::Stream,
 };
 use crate::{
     base::error::Failure,
     core::wal::position::Lsn,
-    postgres::client::{conninfo::ConnInfo, settings, tls},
+    postgres::client::{conninfo::ConnInfo, settings, socket::Reading, tls},
 };
 
 /// A [`ReplicationConnection`] whose statements have a time limit.
@@ -26,12 +26,14 @@ pub struct ReplicationSession {
 
 impl ReplicationSession {
     /// Connects. Each later statement fails if it takes longer than `timeout`.
+    ///
+    /// Its reads are gathered, so the caller has the duties that [`connect_with`] states.
     pub async fn open(
         info: &ConnInfo,
         application: &str,
         timeout: Duration,
     ) -> Result<Self, Failure> {
-        let connection = connect(info, application).await?;
+        let connection = connect_with(info, application, Reading::Gathered).await?;
         Ok(ReplicationSession {
             connection,
             timeout,
