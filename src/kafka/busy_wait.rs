@@ -76,6 +76,25 @@ unsafe extern "C" fn poll(fds: *mut c_void, count: c_ulong, millis: c_int) -> c_
     ready
 }
 
+/// C code calls this instead of `poll` if it is compiled with `_FORTIFY_SOURCE`. The C library's own would bypass our `poll`.
+///
+/// # Safety
+///
+/// `fds` points to `size` bytes of entries.
+#[cfg(target_env = "gnu")]
+#[unsafe(no_mangle)]
+unsafe extern "C" fn __poll_chk(
+    fds: *mut c_void,
+    count: c_ulong,
+    millis: c_int,
+    size: c_ulong,
+) -> c_int {
+    const ENTRY_SIZE: c_ulong = 8;
+    assert!(count <= size / ENTRY_SIZE, "poll: buffer overflow");
+    // SAFETY: `fds` has at least `count` entries.
+    unsafe { poll(fds, count, millis) }
+}
+
 #[cfg(test)]
 mod tests {
     use std::{

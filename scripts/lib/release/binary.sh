@@ -138,6 +138,7 @@ step_binary() {
     folder=$(binary_folder "$arch")
     rm -rf "$folder"
     compile "$arch"
+    scripts/lib/has-own-poll "$build/static/$arch-unknown-linux-musl/static/walpost"
     split_binary "$arch" "$folder"
     notices "$arch" > "$folder/NOTICES.txt"
     has_oidc run_binary "$arch"

@@ -35,6 +35,7 @@ cargo_installs() {
     rustup run "$rust" cargo install --debug --locked --target-dir "$build/install" --root "$installed" "$@"
   )
   has_oidc "$installed/bin/walpost"
+  scripts/lib/has-own-poll "$installed/bin/walpost"
   start_servers
   configure "$installed/walpost.toml" zstd
   publishes "$text, with Rust $rust," env -i SSL_CERT_FILE="$authority" "$installed/bin/walpost" --config "$installed/walpost.toml"

@@ -365,3 +365,15 @@ fn mapped_columns_that_do_not_exist_are_named() {
         .command(&["init"])
         .expect(2, &["no_such_table"]);
 }
+
+/// librdkafka's threads busy wait if the linker gives them the C library's `poll`.
+#[test]
+#[cfg(all(target_os = "linux", target_pointer_width = "64"))]
+fn the_binary_has_our_poll() {
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/scripts/lib/has-own-poll");
+    let check = |binary: &str| Command::new(script).arg(binary).output().expect("a script");
+    let output = check(env!("CARGO_BIN_EXE_walpost"));
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(output.status.success(), "{error}");
+    assert_eq!(check("/bin/bash").status.code(), Some(1));
+}
