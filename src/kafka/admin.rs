@@ -32,6 +32,23 @@ pub(super) struct Reply<'client> {
     _client: PhantomData<&'client RDKafka>,
 }
 
+impl Reply<'_> {
+    /// Returns an array of the reply as a slice. `get` returns its address, and writes its length.
+    ///
+    /// # Safety
+    ///
+    /// The array must belong to this reply.
+    pub unsafe fn list<T>(&self, get: impl FnOnce(*mut usize) -> *const T) -> &[T] {
+        let mut count = 0;
+        let first = get(&raw mut count);
+        if first.is_null() {
+            return &[];
+        }
+        // SAFETY: the array has `count` elements, and is freed only with the reply.
+        unsafe { std::slice::from_raw_parts(first, count) }
+    }
+}
+
 impl Drop for Reply<'_> {
     fn drop(&mut self) {
         // SAFETY: the event is ours, and its client is alive.
@@ -85,19 +102,4 @@ pub(super) fn request<'client>(
             code => Err(KafkaError::AdminOp(code)),
         }
     }
-}
-
-/// Returns an array of librdkafka's as a slice. `get` returns its address, and writes its length.
-///
-/// # Safety
-///
-/// The array must stay valid for `'a`.
-pub(super) unsafe fn list<'a, T>(get: impl FnOnce(*mut usize) -> *const T) -> &'a [T] {
-    let mut count = 0;
-    let first = get(&raw mut count);
-    if first.is_null() {
-        return &[];
-    }
-    // SAFETY: the array has `count` elements.
-    unsafe { std::slice::from_raw_parts(first, count) }
 }

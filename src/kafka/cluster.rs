@@ -25,10 +25,9 @@ use super::{
     log_line::{LogLine, failure, with_origin},
     metadata::{NO_BROKERS, from_advertised},
     settings::STATISTICS,
-    topic_id::rights,
-    topics::describe_topics,
+    topic_id::{Description, rights, rights_of_all},
 };
-use crate::core::sink::kafka::{TopicMetadata, TopicState, partition_health::Health};
+use crate::core::sink::kafka::{TopicState, partition_health::Health};
 
 /// Keeps what the client library complains of.
 #[derive(Default)]
@@ -87,9 +86,16 @@ pub struct Found {
     pub partitions: usize,
     /// Of each partition.
     pub health: Vec<Health>,
+    /// Whether the login has the right Write, if the brokers say.
+    pub may_write: Option<bool>,
 }
 
 impl Found {
+    /// Returns whether the brokers say that the login may not write to the topic.
+    pub fn is_write_denied(&self) -> bool {
+        self.state == TopicState::Denied || self.may_write == Some(false)
+    }
+
     /// Of the partition that has the fewest.
     pub fn replicas(&self) -> usize {
         let replicas = self.health.iter().map(|health| health.replicas);
@@ -246,13 +252,17 @@ impl Cluster {
         names: &[&str],
         timeout: Duration,
     ) -> KafkaResult<Vec<KafkaResult<Found>>> {
-        let found = |topic: TopicMetadata| Found {
-            state: topic.state,
-            partitions: topic.partitions,
-            health: topic.health,
+        let found = |description: &Description| {
+            let topic = description.metadata(|_| None)?;
+            Ok(Found {
+                state: topic.state,
+                partitions: topic.partitions,
+                health: topic.health,
+                may_write: description.may_write,
+            })
         };
-        let described = describe_topics(self.producer.client(), names, timeout)?;
-        Ok(described.into_iter().map(|it| it.map(found)).collect())
+        let described = rights_of_all(self.producer.client(), names, timeout)?;
+        Ok(described.iter().map(found).collect())
     }
 
     /// Returns the settings of topics. One that may not be asked for is left out.

@@ -25,10 +25,7 @@ use rdkafka::{
     types::RDKafkaErrorCode as Code,
 };
 
-use super::{
-    admin::{list, request},
-    metadata::from_advertised,
-};
+use super::{admin::request, metadata::from_advertised};
 
 /// The settings of a topic have a few kilobytes, and an answer about this many arrives within ten seconds on a slow link.
 pub const SETTINGS_AT_ONCE: usize = 25;
@@ -105,10 +102,11 @@ fn describe(
     unsafe {
         let text = |text: *const c_char| CStr::from_ptr(text).to_string_lossy().into_owned();
         let result = rd_kafka_event_DescribeConfigs_result(reply.event);
-        let resources = list(|count| rd_kafka_DescribeConfigs_result_resources(result, count));
+        let resources =
+            reply.list(|count| rd_kafka_DescribeConfigs_result_resources(result, count));
         for &resource in resources.iter().filter(|it| !it.is_null()) {
             let mut configs = Configs::default();
-            for &entry in list(|count| rd_kafka_ConfigResource_configs(resource, count)) {
+            for &entry in reply.list(|count| rd_kafka_ConfigResource_configs(resource, count)) {
                 let name = text(rd_kafka_ConfigEntry_name(entry));
                 if rd_kafka_ConfigEntry_source(entry) == SET_ON_TOPIC {
                     configs.set_on_topic.insert(name.clone());

@@ -47,6 +47,15 @@ pub fn code_name(code: impl Into<Code>) -> String {
     }
 }
 
+/// Returns whether a broker has sent this error. Those that the client raises by itself have negative codes.
+pub(super) fn is_brokers_answer(error: &KafkaError) -> bool {
+    let code = match error {
+        KafkaError::AdminOp(code) => Some(*code),
+        _ => error.rdkafka_error_code(),
+    };
+    code.is_some_and(|code| code as i32 > 0)
+}
+
 /// How those of librdkafka's reasons begin that repeat no value, or only a number or a word that
 /// the library knows.
 const WITHOUT_SECRET: [&str; 4] = [

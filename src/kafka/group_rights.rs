@@ -27,14 +27,15 @@ use rdkafka::{
     types::RDKafkaErrorCode as Code,
 };
 
-use super::admin::{list, request};
+use super::admin::request;
 
 /// The library does not go on asking for a coordinator, and a new cluster has none at first. So a request is repeated after this time.
 const FIRST_ATTEMPT: Duration = Duration::from_secs(1);
 
 /// Returns a group's offsets in these partitions of a topic, and omits those in which it has committed none.
 ///
-/// The client needs a `group.id`, of any group. Without one, librdkafka crashes if a broker answers that it is not the coordinator.
+/// The client needs a `group.id`, of any group. Without one, librdkafka crashes if a broker answers that it is not the coordinator:
+/// <https://github.com/confluentinc/librdkafka/issues/5040>.
 pub fn committed_offsets<C: ConsumerContext>(
     client: &BaseConsumer<C>,
     group: &str,
@@ -71,12 +72,13 @@ pub fn committed_offsets<C: ConsumerContext>(
     // SAFETY: all that is read belongs to the reply.
     unsafe {
         let result = rd_kafka_event_ListConsumerGroupOffsets_result(reply.event);
-        let groups = list(|count| rd_kafka_ListConsumerGroupOffsets_result_groups(result, count));
+        let groups =
+            reply.list(|count| rd_kafka_ListConsumerGroupOffsets_result_groups(result, count));
         let found = groups
             .first()
             .and_then(|it| rd_kafka_group_result_partitions(*it).as_ref());
         let found = found.ok_or(KafkaError::AdminOp(Code::Partial))?;
-        let found = list(|count| {
+        let found = reply.list(|count| {
             *count = usize::try_from(found.cnt).unwrap_or_default();
             found.elems
         });
@@ -104,11 +106,35 @@ pub fn may_join<C: ConsumerContext>(
     // SAFETY: all that is read belongs to the reply.
     let rights = unsafe {
         let result = rd_kafka_event_DescribeConsumerGroups_result(reply.event);
-        let groups = list(|count| rd_kafka_DescribeConsumerGroups_result_groups(result, count));
+        let groups =
+            reply.list(|count| rd_kafka_DescribeConsumerGroups_result_groups(result, count));
         let group = *groups.first()?;
-        list(|count| rd_kafka_ConsumerGroupDescription_authorized_operations(group, count))
+        reply.list(|count| rd_kafka_ConsumerGroupDescription_authorized_operations(group, count))
     };
     // Whoever gets an answer has at least the right Describe: an empty list says nothing.
     let read = rd_kafka_AclOperation_t::RD_KAFKA_ACL_OPERATION_READ;
     (!rights.is_empty()).then(|| rights.contains(&read))
+}
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::{
+        mocking::MockCluster,
+        types::{RDKafkaApiKey, RDKafkaRespErr::RD_KAFKA_RESP_ERR_NOT_COORDINATOR},
+    };
+
+    use super::*;
+    use crate::kafka::settings::member;
+
+    #[test]
+    fn offsets_are_found_after_a_broker_denies_being_the_coordinator() {
+        let kafka = MockCluster::new(1).unwrap();
+        kafka.create_topic("t", 1, 1).unwrap();
+        let refusal = [RD_KAFKA_RESP_ERR_NOT_COORDINATOR];
+        kafka.request_errors(RDKafkaApiKey::OffsetFetch, &refusal);
+        let settings = member(&kafka.bootstrap_servers(), &[], "own");
+        let client: BaseConsumer = settings.create().unwrap();
+        let found = committed_offsets(&client, "other", "t", &[0], Duration::from_secs(60));
+        assert_eq!(found, Ok(BTreeMap::new()));
+    }
 }

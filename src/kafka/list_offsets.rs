@@ -1,4 +1,6 @@
-//! Kafka's ListOffsets for any client. The call blocks.
+//! Kafka's ListOffsets for any client, with a result for each partition. Calls block.
+//!
+//! While a leader refuses connections, this request makes the client reconnect without any backoff.
 
 #![expect(unsafe_code)]
 
@@ -9,18 +11,23 @@ use rdkafka::{
     bindings::{
         rd_kafka_AdminOptions_set_isolation_level, rd_kafka_IsolationLevel_t, rd_kafka_ListOffsets,
         rd_kafka_ListOffsets_result_infos, rd_kafka_ListOffsetsResultInfo_topic_partition,
-        rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_LISTOFFSETS as LIST_OFFSETS, rd_kafka_error_destroy,
-        rd_kafka_event_ListOffsets_result, rd_kafka_topic_partition_get_leader_epoch,
+        rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_LISTOFFSETS as LIST_OFFSETS, rd_kafka_conf,
+        rd_kafka_conf_get, rd_kafka_error_destroy, rd_kafka_event_ListOffsets_result,
+        rd_kafka_topic_partition_get_leader_epoch,
     },
     client::Client,
     error::KafkaError,
     types::{RDKafkaErrorCode as Native, RDKafkaRespErr::RD_KAFKA_RESP_ERR_NO_ERROR as NO_ERROR},
 };
 
-use super::admin::{self, Reply, request};
+use super::admin::{Reply, request};
+
+/// A broker's answer if no record is as new as the timestamp. librdkafka gives the partitions of a silent leader another
+/// negative offset, and no error.
+const NO_SUCH_RECORD: i64 = -1;
 
 /// Which end of a partition is asked for.
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Isolation {
     /// The last stable offset, at which the oldest open transaction begins.
     Committed,
@@ -28,10 +35,29 @@ pub enum Isolation {
     Uncommitted,
 }
 
-#[derive(Clone, Copy)]
-pub struct EndOffset {
+impl Isolation {
+    /// Returns the client's `isolation.level`, which librdkafka does not apply to an administrative request.
+    pub(super) fn of(client: &Client<impl ClientContext>) -> Isolation {
+        let mut level = [0_u8; 32];
+        let mut size = level.len();
+        // SAFETY: the client is alive and owns its settings. The library writes at most `size` bytes.
+        unsafe {
+            let settings = rd_kafka_conf(client.native_ptr());
+            let name = c"isolation.level".as_ptr();
+            rd_kafka_conf_get(settings, name, level.as_mut_ptr().cast(), &raw mut size);
+        }
+        if level.starts_with(b"read_uncommitted") {
+            Isolation::Uncommitted
+        } else {
+            Isolation::Committed
+        }
+    }
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct ListedOffset {
     pub offset: i64,
-    /// The leader epoch of the broker that answered.
+    /// For an end, the leader epoch of the broker that answered.
     pub epoch: i32,
 }
 
@@ -41,14 +67,31 @@ pub fn end_offsets<'a>(
     partitions: impl IntoIterator<Item = (&'a str, i32)>,
     isolation: Isolation,
     timeout: Duration,
-) -> Vec<Result<EndOffset, Native>> {
+) -> Vec<Result<ListedOffset, Native>> {
     let partitions: Vec<_> = partitions.into_iter().collect();
+    let ends = list_offsets(client, &partitions, Offset::End, isolation, timeout).into_iter();
+    ends.map(|end| end?.ok_or(Native::OffsetNotAvailable))
+        .collect()
+}
+
+/// Returns each partition's first offset at or after `at`, which is an end or a timestamp. `None` means that the
+/// partition has no such record.
+pub(super) fn list_offsets(
+    client: &Client<impl ClientContext>,
+    partitions: &[(&str, i32)],
+    at: Offset,
+    isolation: Isolation,
+    timeout: Duration,
+) -> Vec<Result<Option<ListedOffset>, Native>> {
     let mut list = TopicPartitionList::with_capacity(partitions.len());
-    for (topic, partition) in &partitions {
-        let added = list
+    for (topic, partition) in partitions {
+        if list
             .add_partition(topic, *partition)
-            .set_offset(Offset::End);
-        added.expect("the end is a valid offset");
+            .set_offset(at)
+            .is_err()
+        {
+            return vec![Err(Native::InvalidArgument); partitions.len()];
+        }
     }
     let level = match isolation {
         Isolation::Committed => rd_kafka_IsolationLevel_t::RD_KAFKA_ISOLATION_LEVEL_READ_COMMITTED,
@@ -61,34 +104,95 @@ pub fn end_offsets<'a>(
         rd_kafka_error_destroy(rd_kafka_AdminOptions_set_isolation_level(options, level));
         rd_kafka_ListOffsets(client, list.ptr(), options, queue);
     };
-    let mut ends = vec![Err(Native::OperationTimedOut); partitions.len()];
+    let mut offsets = vec![Err(Native::OperationTimedOut); partitions.len()];
     match request(client, LIST_OFFSETS, None, timeout, send) {
-        Ok(reply) => read(&reply, &partitions, &mut ends),
-        Err(KafkaError::AdminOp(code)) => ends.fill(Err(code)),
+        Ok(reply) => read(&reply, partitions, &mut offsets),
+        Err(KafkaError::AdminOp(code)) => offsets.fill(Err(code)),
         Err(_) => {}
     }
-    ends
+    offsets
 }
 
-fn read(reply: &Reply<'_>, partitions: &[(&str, i32)], ends: &mut [Result<EndOffset, Native>]) {
+fn read(
+    reply: &Reply<'_>,
+    partitions: &[(&str, i32)],
+    offsets: &mut [Result<Option<ListedOffset>, Native>],
+) {
     // SAFETY: all that is read belongs to the reply.
     unsafe {
         let result = rd_kafka_event_ListOffsets_result(reply.event);
-        let infos = admin::list(|count| rd_kafka_ListOffsets_result_infos(result, count));
-        for (index, ((topic, partition), info)) in partitions.iter().zip(infos).enumerate() {
+        let infos = reply.list(|count| rd_kafka_ListOffsets_result_infos(result, count));
+        for (((topic, partition), info), offset) in partitions.iter().zip(infos).zip(offsets) {
             let pointer = rd_kafka_ListOffsetsResultInfo_topic_partition(*info);
             let found = &*pointer;
             let is_asked = found.partition == *partition
                 && CStr::from_ptr(found.topic).to_bytes() == topic.as_bytes();
-            // A leader that times out leaves a negative offset, and no error.
-            if is_asked && found.err != NO_ERROR {
-                ends[index] = Err(found.err.into());
-            } else if is_asked && found.offset >= 0 {
-                ends[index] = Ok(EndOffset {
+            if !is_asked {
+                continue;
+            }
+            if found.err != NO_ERROR {
+                *offset = Err(found.err.into());
+            } else if found.offset == NO_SUCH_RECORD {
+                *offset = Ok(None);
+            } else if found.offset >= 0 {
+                *offset = Ok(Some(ListedOffset {
                     offset: found.offset,
                     epoch: rd_kafka_topic_partition_get_leader_epoch(pointer),
-                });
+                }));
             }
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use rdkafka::{
+        ClientConfig,
+        consumer::{BaseConsumer, Consumer as _},
+        mocking::MockCluster,
+    };
+
+    use super::*;
+
+    #[test]
+    fn the_isolation_level_is_read_from_the_client() {
+        for (name, level) in [
+            ("read_committed", Isolation::Committed),
+            ("read_uncommitted", Isolation::Uncommitted),
+        ] {
+            let mut settings = ClientConfig::new();
+            let reader: BaseConsumer = settings.set("isolation.level", name).create().unwrap();
+            assert_eq!(Isolation::of(reader.client()), level);
+        }
+    }
+
+    #[test]
+    fn a_silent_leader_is_not_taken_for_a_partition_without_newer_records() {
+        let kafka = MockCluster::new(2).unwrap();
+        kafka.create_topic("t", 2, 1).unwrap();
+        for (partition, broker) in [(0, 1), (1, 2)] {
+            kafka
+                .partition_leader("t", partition, Some(broker))
+                .unwrap();
+        }
+        let mut settings = ClientConfig::new();
+        settings.set("bootstrap.servers", kafka.bootstrap_servers());
+        let reader: BaseConsumer = settings.create().unwrap();
+        let ask = |seconds| {
+            let (at, timeout) = (Offset::Offset(1), Duration::from_secs(seconds));
+            let partitions = [("t", 0), ("t", 1)];
+            list_offsets(
+                reader.client(),
+                &partitions,
+                at,
+                Isolation::Committed,
+                timeout,
+            )
+        };
+        assert_eq!(ask(60), [Ok(None), Ok(None)]);
+        kafka
+            .broker_round_trip_time(2, Duration::from_secs(600))
+            .unwrap();
+        assert_eq!(ask(1)[1], Err(Native::OperationTimedOut));
     }
 }

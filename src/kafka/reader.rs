@@ -13,12 +13,14 @@ use rdkafka::{
     consumer::{BaseConsumer, Consumer, ConsumerContext},
     error::{KafkaError, KafkaResult, RDKafkaErrorCode as Code},
     message::{BorrowedMessage, Headers as _},
+    topic_partition_list::TopicPartitionListElem,
 };
 use tracing::debug;
 
 use super::{
-    errors::check_properties,
+    errors::{check_properties, is_brokers_answer},
     factory::{Client, Factory},
+    list_offsets::{Isolation, list_offsets},
     log_line::LogLine,
     settings,
 };
@@ -34,6 +36,9 @@ pub type Reader = Client<BaseConsumer<LastFailure>>;
 
 /// By topic and partition.
 pub type Offsets = BTreeMap<(String, i32), i64>;
+
+/// Each partition's own result, by topic and partition. `None` means that it has no record from that timestamp on.
+pub type OffsetResults<'a> = BTreeMap<(&'a str, i32), KafkaResult<Option<i64>>>;
 
 /// Returns the factory of readers that log in as the publisher does, and the publisher's partitioner.
 pub fn configure(
@@ -67,23 +72,61 @@ pub fn configure_member(kafka: &Kafka, group: &str) -> anyhow::Result<Factory> {
     Ok(Factory::new(settings, kafka))
 }
 
-/// Returns the first offsets at or after `at`, which is an end or a timestamp. A partition without such a record has no entry.
+/// Like [`offset_results`], for a caller that needs all partitions. One without such a record has no entry.
 pub fn offsets<'a, C: ConsumerContext>(
     client: &impl Consumer<C>,
     partitions: impl Iterator<Item = (&'a str, i32)>,
     at: Offset,
     timeout: Duration,
 ) -> KafkaResult<Offsets> {
-    let mut list = TopicPartitionList::new();
-    for (topic, partition) in partitions {
-        list.add_partition_offset(topic, partition, at)?;
+    let mut offsets = Offsets::new();
+    for ((topic, partition), result) in offset_results(client, partitions, at, timeout)? {
+        offsets.extend(result?.map(|offset| ((topic.to_owned(), partition), offset)));
     }
-    if list.count() == 0 {
-        return Ok(Offsets::new());
+    Ok(offsets)
+}
+
+/// Returns each partition's first offset at or after `at`, which is an end or a timestamp. The outer error means that a
+/// leader has not answered.
+///
+/// librdkafka's plain call discards all results if a broker refuses one partition. The administrative request does not,
+/// but it floods a leader that is down with connections. So it follows only such a refusal.
+pub fn offset_results<'a, C: ConsumerContext>(
+    client: &impl Consumer<C>,
+    partitions: impl Iterator<Item = (&'a str, i32)>,
+    at: Offset,
+    timeout: Duration,
+) -> KafkaResult<OffsetResults<'a>> {
+    let (began, partitions) = (Instant::now(), Vec::from_iter(partitions));
+    if partitions.is_empty() {
+        return Ok(OffsetResults::new());
     }
-    let found = client.offsets_for_times(list, timeout)?;
-    found.elements().iter().try_for_each(|one| one.error())?;
-    Ok(offsets_in(&found))
+    let mut list = TopicPartitionList::with_capacity(partitions.len());
+    for (topic, partition) in &partitions {
+        list.add_partition_offset(topic, *partition, at)?;
+    }
+    let results: Vec<_> = match client.offsets_for_times(list, timeout) {
+        Ok(found) => {
+            let result = |one: &TopicPartitionListElem<'_>| {
+                one.error().map(|()| match one.offset() {
+                    Offset::Offset(offset) => Some(offset),
+                    _ => None,
+                })
+            };
+            found.elements().iter().map(result).collect()
+        }
+        Err(error) if is_brokers_answer(&error) => {
+            let (client, left) = (client.client(), timeout.saturating_sub(began.elapsed()));
+            let listed = list_offsets(client, &partitions, at, Isolation::of(client), left);
+            let results = listed.into_iter().map(|result| match result {
+                Ok(found) => Ok(found.map(|it| it.offset)),
+                Err(code) => Err(KafkaError::OffsetFetch(code)),
+            });
+            results.collect()
+        }
+        Err(error) => return Err(error),
+    };
+    Ok(partitions.into_iter().zip(results).collect())
 }
 
 pub fn offsets_in(list: &TopicPartitionList) -> Offsets {
@@ -198,6 +241,10 @@ impl LastFailure {
 
     /// Adds the cause to an error of a client that is not polled otherwise. Blocks briefly.
     pub fn explain(client: &BaseConsumer<Self>, error: KafkaError) -> anyhow::Error {
+        // A connection's failure may be old, or that of another broker.
+        if is_brokers_answer(&error) {
+            return error.into();
+        }
         let end = Instant::now() + Duration::from_millis(200);
         while Instant::now() < end {
             client.poll(Duration::from_millis(20));

@@ -30,8 +30,9 @@ use rdkafka::{
 };
 
 use super::{
-    admin::{list, request},
-    metadata::{Partition, from_advertised, interpret},
+    admin::{Reply, request},
+    metadata::{Partition, interpret},
+    topics::descriptions,
 };
 use crate::core::sink::kafka::TopicMetadata;
 
@@ -92,17 +93,13 @@ pub fn rights(
     Ok(described.unwrap_or_default())
 }
 
-/// Like [`rights`], for topics in their order. That takes two requests, however many there are.
+/// Like [`rights`], for topics in their order.
 pub fn rights_of_all(
     client: &Client<impl ClientContext>,
     topics: &[&str],
     timeout: Duration,
 ) -> KafkaResult<Vec<Description>> {
-    let Some(first) = topics.first() else {
-        return Ok(Vec::new());
-    };
-    let broker = from_advertised(client, Some(first), timeout)?.orig_broker_id();
-    describe(client, broker, topics, true, timeout)
+    descriptions(client, topics, true, timeout)
 }
 
 /// Returns a description for each of `topics`, in their order. `broker` must just have answered.
@@ -133,9 +130,11 @@ pub fn describe(
     // SAFETY: all that is read belongs to the reply.
     let found: BTreeMap<&str, Description> = unsafe {
         let result = rd_kafka_event_DescribeTopics_result(reply.event);
-        let found = list(|count| rd_kafka_DescribeTopics_result_topics(result, count));
+        let found = reply.list(|count| rd_kafka_DescribeTopics_result_topics(result, count));
         let found = asked.into_iter().zip(found).filter(|(_, it)| !it.is_null());
-        found.map(|(name, topic)| (name, read(*topic))).collect()
+        found
+            .map(|(name, topic)| (name, read(&reply, *topic)))
+            .collect()
     };
     let description = |name: &&str| match found.get(name) {
         Some(description) => description.clone(),
@@ -147,8 +146,8 @@ pub fn describe(
 
 /// # Safety
 ///
-/// `topic` belongs to a reply that is alive.
-unsafe fn read(topic: *const rd_kafka_TopicDescription_t) -> Description {
+/// `topic` belongs to `reply`.
+unsafe fn read(reply: &Reply<'_>, topic: *const rd_kafka_TopicDescription_t) -> Description {
     // SAFETY: all that is read belongs to the topic. A broker that is down has no host.
     unsafe {
         let error = rd_kafka_TopicDescription_error(topic);
@@ -161,9 +160,9 @@ unsafe fn read(topic: *const rd_kafka_TopicDescription_t) -> Description {
             Vec::from_iter(nodes.iter().map(|node| rd_kafka_Node_id(*node)))
         };
         let (mut partitions, mut absent_brokers) = (Vec::new(), BTreeSet::new());
-        for &info in list(|count| rd_kafka_TopicDescription_partitions(topic, count)) {
+        for &info in reply.list(|count| rd_kafka_TopicDescription_partitions(topic, count)) {
             let leader = rd_kafka_TopicPartitionInfo_leader(info);
-            let replicas = list(|count| rd_kafka_TopicPartitionInfo_replicas(info, count));
+            let replicas = reply.list(|count| rd_kafka_TopicPartitionInfo_replicas(info, count));
             let absent = replicas.iter().filter(|node| !is_up(**node));
             absent_brokers.extend(absent.map(|node| rd_kafka_Node_id(*node)));
             partitions.push(Partition {
@@ -174,13 +173,14 @@ unsafe fn read(topic: *const rd_kafka_TopicDescription_t) -> Description {
                     (rd_kafka_Node_id(leader), format!("{host}:{port}"))
                 }),
                 replicas: ids(replicas),
-                in_sync: ids(list(|count| rd_kafka_TopicPartitionInfo_isr(info, count))),
+                in_sync: ids(reply.list(|count| rd_kafka_TopicPartitionInfo_isr(info, count))),
             });
         }
         let id = rd_kafka_TopicDescription_topic_id(topic);
         let id = (!id.is_null()).then(|| CStr::from_ptr(rd_kafka_Uuid_base64str(id)));
         let id = id.map(|id| id.to_string_lossy().into_owned());
-        let rights = list(|count| rd_kafka_TopicDescription_authorized_operations(topic, count));
+        let rights =
+            reply.list(|count| rd_kafka_TopicDescription_authorized_operations(topic, count));
         // A login that gets a description has at least the right Describe: an empty list says nothing.
         let may = |operation| (!rights.is_empty()).then(|| rights.contains(&operation));
         Description {
@@ -203,6 +203,7 @@ mod tests {
     };
 
     use super::*;
+    use crate::kafka::from_advertised;
 
     #[test]
     fn a_request_without_an_answer_is_neither_no_id_nor_no_right() {

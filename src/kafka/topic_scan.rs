@@ -6,13 +6,12 @@ mod reading;
 
 use std::{
     collections::BTreeMap,
-    ops::Range,
     thread,
     time::{Duration, Instant},
 };
 
 use anyhow::{Context as _, anyhow, ensure};
-use rdkafka::{Offset, consumer::Consumer as _, error::KafkaResult};
+use rdkafka::{consumer::Consumer as _, error::KafkaResult};
 use tokio_util::sync::CancellationToken;
 
 pub use self::reader::Polled;
@@ -22,11 +21,12 @@ use crate::{
     core::sink::kafka::{TopicMetadata, TopicState, partitioner::Partitioner},
     kafka::{
         configs::{Settings, SettingsUnknown, topic_configs},
+        errors::is_brokers_answer,
         factory::Factory,
         metadata::answer,
-        reader::{LastFailure, Reader, Record, configure, offsets},
+        reader::{LastFailure, Reader, Record, configure},
         tools::Tools,
-        topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents, pause_after},
+        topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents, extents_since, pause_after},
     },
 };
 
@@ -252,25 +252,45 @@ impl Scan {
     ) -> anyhow::Result<Vec<anyhow::Result<Ranges>>> {
         let mut all = Vec::with_capacity(topics.len());
         for some in topics.chunks(TOPICS_AT_ONCE) {
-            let (began, mut found) = (Instant::now(), self.try_extents(some)?);
-            for pause in (1..).map(pause_after) {
-                let failed = Vec::from_iter((0..some.len()).filter(|it| found[*it].is_err()));
-                if failed.is_empty() || began.elapsed() + pause >= self.timeout {
-                    break;
-                }
-                thread::sleep(pause);
-                let names = Vec::from_iter(failed.iter().map(|index| some[*index]));
-                for (index, again) in failed.into_iter().zip(self.try_extents(&names)?) {
-                    found[index] = again;
-                }
-            }
-            self.answers = found.iter().any(Result::is_ok);
+            let found = self.ask_about_each(some, Scan::try_extents)?;
             for (topic, found) in some.iter().zip(found) {
-                let found = found.context(UNREACHABLE);
                 all.push(found.and_then(|it| it.ok_or_else(|| self.denial(&[topic]))));
             }
         }
         Ok(all)
+    }
+
+    /// Returns a result for each topic. It asks again about those that have failed, until the timeout.
+    fn ask_about_each<Topic: Copy, T>(
+        &mut self,
+        topics: &[Topic],
+        attempt: impl Fn(&mut Scan, &[Topic]) -> anyhow::Result<Vec<anyhow::Result<T>>>,
+    ) -> anyhow::Result<Vec<anyhow::Result<T>>> {
+        let (began, mut found) = (Instant::now(), attempt(self, topics)?);
+        for pause in (1..).map(pause_after) {
+            let failed = Vec::from_iter((0..topics.len()).filter(|it| found[*it].is_err()));
+            if failed.is_empty() || began.elapsed() + pause >= self.timeout {
+                break;
+            }
+            thread::sleep(pause);
+            let rest = Vec::from_iter(failed.iter().map(|index| topics[*index]));
+            for (index, again) in failed.into_iter().zip(attempt(self, &rest)?) {
+                found[index] = again;
+            }
+        }
+        let is_answer = |result: &anyhow::Result<T>| match result {
+            Ok(_) => true,
+            Err(error) => error.downcast_ref().is_some_and(is_brokers_answer),
+        };
+        self.answers = found.iter().any(is_answer);
+        let explained = found.into_iter().map(|result| {
+            if is_answer(&result) {
+                result
+            } else {
+                result.context(UNREACHABLE)
+            }
+        });
+        Ok(explained.collect())
     }
 
     /// `None` stands for a topic that is denied.
@@ -294,33 +314,22 @@ impl Scan {
 
     /// Cuts off the beginnings of the extents, up to the first record with this timestamp or a later one.
     pub fn since(&mut self, topic: &str, extents: &Ranges, millis: i64) -> anyhow::Result<Ranges> {
-        let mut cut = self.since_in_all(&[(topic, extents.clone())], millis)?;
-        Ok(cut.remove(0).1)
+        self.since_in_all(&[(topic, extents.clone())], millis)?
+            .remove(0)
     }
 
-    /// Like [`Scan::since`], for many topics.
-    pub fn since_in_all<'a>(
+    /// Like [`Scan::since`], for topics in their order. The outer error means that a leader has not answered.
+    pub fn since_in_all(
         &mut self,
-        topics: &[(&'a str, Ranges)],
+        topics: &[(&str, Ranges)],
         millis: i64,
-    ) -> anyhow::Result<Vec<(&'a str, Ranges)>> {
-        let (mut all, at) = (Vec::new(), Offset::Offset(millis.max(0)));
+    ) -> anyhow::Result<Vec<anyhow::Result<Ranges>>> {
+        let topics = Vec::from_iter(topics.iter().map(|(topic, extents)| (*topic, extents)));
+        let mut all = Vec::with_capacity(topics.len());
         for some in topics.chunks(TOPICS_AT_ONCE) {
-            let places = || {
-                let some = some.iter();
-                some.flat_map(|(topic, extents)| extents.keys().map(|it| (*topic, *it)))
-            };
-            let starts = self.ask(|client, timeout| offsets(&**client, places(), at, timeout))?;
-            for (topic, extents) in some {
-                let cut = |(partition, extent): (&i32, &Range<i64>)| {
-                    let start = starts.get(&((*topic).to_owned(), *partition));
-                    (
-                        *partition,
-                        extent.end.min(*start.unwrap_or(&extent.end))..extent.end,
-                    )
-                };
-                all.push((*topic, extents.iter().map(cut).collect()));
-            }
+            all.extend(self.ask_about_each(some, |scan, some| {
+                scan.ask(|client, timeout| extents_since(client, some, millis, timeout))
+            })?);
         }
         Ok(all)
     }

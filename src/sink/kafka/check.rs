@@ -148,11 +148,7 @@ pub async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
         }
     };
     // From Kafka 2.8 on the right to write to a topic is enough, which is missing then.
-    let is_denied = |found: &Result<Found, _>| {
-        found
-            .as_ref()
-            .is_ok_and(|found| found.state == TopicState::Denied)
-    };
+    let is_denied = |found: &Result<Found, _>| found.as_ref().is_ok_and(Found::is_write_denied);
     let error = queried.fatal.as_ref();
     if let Some(error) = error.filter(|_| !queried.topics.values().any(is_denied)) {
         let message = format!("brokers {brokers}: they reject an idempotent producer: {error}");

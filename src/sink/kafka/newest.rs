@@ -7,14 +7,14 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rdkafka::{Offset, TopicPartitionList, consumer::Consumer as _, error::KafkaResult};
+use rdkafka::{Offset, TopicPartitionList, error::KafkaResult};
 use tokio::{sync::oneshot, time::timeout};
 use tracing::debug;
 
 use crate::{
     kafka::{
         Factory,
-        reader::{LastFailure, Reader, Record, read_sample},
+        reader::{LastFailure, Reader, Record, offset_results, read_sample},
     },
     sink::sample::MAX_BYTES,
 };
@@ -100,18 +100,16 @@ fn starts(factory: &Factory, topics: &[(String, usize)]) -> KafkaResult<TopicPar
     let mut factory = factory.clone();
     factory.settings.remove("group.id");
     let client: Reader = factory.create(LastFailure::default())?;
-    let mut asked = TopicPartitionList::new();
-    for (topic, partitions) in topics {
+    let asked = topics.iter().flat_map(|(topic, partitions)| {
         let share = (MAX_PARTITIONS / topics.len()).max(1);
-        for partition in (0..).take(share.min(*partitions)) {
-            asked.add_partition_offset(topic, partition, Offset::End)?;
-        }
-    }
+        let numbers = (0..).take(share.min(*partitions));
+        numbers.map(move |partition| (topic.as_str(), partition))
+    });
     let mut starts = TopicPartitionList::new();
-    for one in client.offsets_for_times(asked, READ_WITHIN)?.elements() {
-        if let Offset::Offset(end @ 1..) = one.offset() {
+    for ((topic, partition), end) in offset_results(&*client, asked, Offset::End, READ_WITHIN)? {
+        if let Ok(Some(end @ 1..)) = end {
             let start = Offset::Offset((end - RECORDS).max(0));
-            starts.add_partition_offset(one.topic(), one.partition(), start)?;
+            starts.add_partition_offset(topic, partition, start)?;
         }
     }
     Ok(starts)

@@ -581,6 +581,23 @@ fn servers_that_do_not_answer_are_findings_and_the_rest_is_looked_at() {
 }
 
 #[test]
+fn a_topic_that_may_be_read_but_not_written_to_fails() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    scene.insert("a", 1);
+    let topic = scene.topic("order");
+    // With the right to write to another topic, the brokers accept an idempotent producer.
+    scene.kafka.allow("alice", &scene.topic("other"));
+    scene.kafka.allow_to_read("alice", &topic);
+    walpost.log_in_as_alice();
+    let denial = format!("topic {topic}: exists, but this login may not write to it");
+    let words = [denial.as_str(), "--operation Write"];
+    walpost.command(&["check"]).expect(3, &words);
+    scene.kafka.allow_to_write("alice", &topic);
+    walpost.command(&["check"]).expect(0, &[]);
+}
+
+#[test]
 fn a_refused_login_and_a_topic_that_may_not_be_seen_are_told() {
     let scene = Scene::new();
     let mut walpost = scene.ready(1);

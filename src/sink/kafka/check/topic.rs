@@ -27,6 +27,13 @@ impl Topic<'_> {
     pub fn judge(&self, now: Timestamp, findings: &mut Findings) {
         let (name, found) = (self.name, self.found);
         match found.state {
+            TopicState::Open if found.is_write_denied() => {
+                let message = format!("topic {name}: exists, but this login may not write to it");
+                let fix = Fix::steps(FixId::AllowTopic)
+                    .line(self.tools.allow(name))
+                    .runnable_if(self.tools.names_user());
+                findings.fail("kafka.topic", name, message, fix);
+            }
             TopicState::Open => {
                 let partitions = found.partitions;
                 let message = format!("topic {name}: exists, with {partitions} partitions");
@@ -265,6 +272,7 @@ mod tests {
             state: TopicState::Open,
             partitions: health.len(),
             health,
+            may_write: None,
         };
         let needed = needed.map(|needed| ("min.insync.replicas".to_owned(), needed.to_owned()));
         let topic = Topic {

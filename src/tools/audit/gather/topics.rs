@@ -124,7 +124,7 @@ impl<'a> Topics<'a> {
         let all = Vec::from_iter(extents.iter().map(Part::named_ranges));
         let from_window = match from_ms {
             Some(from_ms) => self.scan.since_in_all(&all, from_ms)?,
-            None => all,
+            None => all.into_iter().map(|(_, ranges)| Ok(ranges)).collect(),
         };
         let existing = extents.iter().filter(|it| !it.ranges.is_empty());
         let existing = Vec::from_iter(existing.map(|it| it.name.as_str()));
@@ -136,7 +136,14 @@ impl<'a> Topics<'a> {
             };
             policies.extend(found);
         }
-        for (all, (_, from_window)) in extents.iter().zip(from_window) {
+        for (all, from_window) in extents.iter().zip(from_window) {
+            let from_window = match from_window {
+                Ok(ranges) => ranges,
+                Err(error) => {
+                    self.fail(all.index, &error);
+                    continue;
+                }
+            };
             self.facts[all.index] = TopicFacts {
                 is_read_to_end: true,
                 ..topic_facts(&all.ranges, policies.get(&all.name))

@@ -144,8 +144,9 @@ impl Topics {
         if existing.is_empty() {
             return Ok(());
         }
-        for (topic, ranges) in self.scan.since_in_all(&existing, since)? {
-            let cursors = ranges.into_iter().map(|(partition, range)| {
+        let later = self.scan.since_in_all(&existing, since)?;
+        for ((topic, _), ranges) in existing.into_iter().zip(later) {
+            let cursors = ranges?.into_iter().map(|(partition, range)| {
                 let cursor = Cursor {
                     next: range.start,
                     passed: range.start,

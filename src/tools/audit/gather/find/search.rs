@@ -222,9 +222,12 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
                 }
             }
             if let Some(time_ms) = time_ms {
-                let later = self.scan.since_in_all(&extents, time_ms)?.into_iter();
-                let likely =
-                    Vec::from_iter(later.map(|(name, it)| (name, first_of_each(it, FIRST_STEP))));
+                let later = self.scan.since_in_all(&extents, time_ms)?;
+                // A topic that refuses the search by time is still read from its end.
+                let likely = extents.iter().zip(later).map(|((name, _), later)| {
+                    (*name, first_of_each(later.unwrap_or_default(), FIRST_STEP))
+                });
+                let likely = Vec::from_iter(likely);
                 if self.finds_in_all(&likely, &mut extents)? {
                     return Ok(self.outcome);
                 }
