@@ -101,6 +101,7 @@ pages! {
     "internals/" "Internals" {
         Architecture "architecture",
         Benchmarks "benchmarks",
+        Librdkafka "librdkafka",
         Releasing "releasing",
     }
 }
