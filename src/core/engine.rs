@@ -400,6 +400,8 @@ impl<S: Sink> Engine<S> {
         quiet_key: Option<quiet::Key>,
         table: Option<TableReread>,
     ) {
+        let (_, timeline) = slot.server;
+        self.rows.mapper.set_timeline(timeline);
         let OpenRows { ledger, lanes, .. } = &mut self.rows;
         ledger.restart(slot.confirmed, slot.reserved);
         // The slot must not pass an earlier stream's dead letters before the standby servers have them.

@@ -93,6 +93,7 @@ impl<'a> Preview<'a> {
         // The copy begins before this LSN. What commits later belongs to the next preview.
         let target = copy.end_of_wal().await?;
         let mut stream = RecordStream::new(config, output, self.limit);
+        stream.set_timeline(facts.server.timeline);
         stream.read(&mut copy, Some(target)).await?;
         // The reader of the output may be slow, and the copy retains WAL until its connection ends.
         drop(copy);

@@ -77,6 +77,8 @@ impl Record<'_> {
 pub struct Mapper {
     topic: TopicRenderer,
     headers: Headers,
+    /// The value of header `wal_timeline`. The records of the first timeline do not have it.
+    timeline: Option<String>,
     event_times: EventTimes,
     /// Holds a key that had to be decoded or encoded. Other keys are borrowed from the row.
     key: Vec<u8>,
@@ -132,7 +134,15 @@ impl Mapper {
         let headers = &mut self.headers;
 
         let topic = self.topic.render(row)?;
-        row_headers::write(row, origin, position, headers, &mut self.dropped_headers)?;
+        let timeline = self.timeline.as_deref();
+        row_headers::write(
+            row,
+            origin,
+            position,
+            timeline,
+            headers,
+            &mut self.dropped_headers,
+        )?;
         let partition = partition(row)?;
         let times = read_times(row, origin, committed_at, &mut self.event_times, headers)?;
         let key = read_key(row, &mut self.key, &mut self.formats)?;
@@ -214,7 +224,14 @@ impl Mapper {
         };
         let with_position = !resend;
         self.headers.clear();
-        put_headers(&stored.headers, reason, with_position, &mut self.headers);
+        let timeline = self.timeline.as_deref();
+        put_headers(
+            &stored.headers,
+            reason,
+            with_position,
+            timeline,
+            &mut self.headers,
+        );
         Record {
             topic: &stored.topic,
             key: stored.key.as_deref(),
@@ -240,7 +257,15 @@ impl Mapper {
     pub fn headers(&mut self, row: &OutboxRow<'_>, origin: Origin, position: Position) -> &Headers {
         // The dropped headers were counted when the row's record was made.
         let mut dropped = 0;
-        let _ = row_headers::write(row, origin, position, &mut self.headers, &mut dropped);
+        let timeline = self.timeline.as_deref();
+        let _ = row_headers::write(
+            row,
+            origin,
+            position,
+            timeline,
+            &mut self.headers,
+            &mut dropped,
+        );
         &self.headers
     }
 
@@ -268,6 +293,12 @@ impl Mapper {
 
     pub fn schemas_mut(&mut self) -> &mut Cache {
         self.payload_tools.schemas.cache_mut()
+    }
+
+    /// Sets the timeline of the server from which rows and dead letters are read. After a promotion the
+    /// same positions name other commits, so a position needs its timeline.
+    pub fn set_timeline(&mut self, timeline: u32) {
+        self.timeline = (timeline > 1).then(|| timeline.to_string());
     }
 
     pub fn set_records_spans(&mut self, records_spans: bool) {

@@ -55,6 +55,7 @@ impl Role {
 
 /// Headers that tell where a record comes from.
 pub const WAL_POSITION: &str = "wal_position";
+pub const WAL_TIMELINE: &str = "wal_timeline";
 pub const WALPOST_REPLAY: &str = "walpost_replay";
 
 /// The event's time, where the record has that of its sending.
@@ -396,7 +397,7 @@ impl Mapping {
         is_of_role
             || is(WALPOST_REPLAY)
             || is(OCCURRED_AT)
-            || self.includes_position() && is(WAL_POSITION)
+            || self.includes_position() && (is(WAL_POSITION) || is(WAL_TIMELINE))
             || self.is_cloudevents() && (name.starts_with(b"ce_") || is("content-type"))
     }
 

@@ -4,7 +4,7 @@
 //! | headers | source |
 //! |---|---|
 //! | `event_id`, `event_type` and so on | The columns that have these roles in the mapping |
-//! | `wal_position`, `walpost_replay` | Where the row was read |
+//! | `wal_position`, `wal_timeline`, `walpost_replay` | Where the row was read |
 //! | Additional columns | The mapping's `additional` entries with `placement = "header"` |
 //! | Constants | The mapping's `constant_headers` |
 //! | `traceparent` and so on | The tracing column |
@@ -19,7 +19,7 @@
 use super::{
     connect,
     headers::Headers,
-    mapping::{ColumnText, Mapping, Placement, Role, WAL_POSITION, WALPOST_REPLAY},
+    mapping::{ColumnText, Mapping, Placement, Role, WAL_POSITION, WAL_TIMELINE, WALPOST_REPLAY},
     row::{Origin, OutboxRow, Unmappable},
     shape::Field,
     stored::DEAD_LETTER,
@@ -33,6 +33,7 @@ pub(super) fn write(
     row: &OutboxRow<'_>,
     origin: Origin,
     position: Position,
+    timeline: Option<&str>,
     headers: &mut Headers,
     dropped: &mut u64,
 ) -> Result<(), Unmappable> {
@@ -45,7 +46,7 @@ pub(super) fn write(
             push_column(row, mapping, field, name, headers)?;
         }
     }
-    push_origin(mapping, origin, position, headers);
+    push_origin(mapping, origin, position, timeline, headers);
     headers.end_built_in();
 
     for (entry, field) in mapping.additional.iter().zip(&shape.additional) {
@@ -97,12 +98,21 @@ fn push_column(
 /// Adds the row's position in the WAL, if it has one. If the row does not come straight from the
 /// replication stream, also adds the reason.
 #[inline]
-fn push_origin(mapping: &Mapping, origin: Origin, position: Position, headers: &mut Headers) {
+fn push_origin(
+    mapping: &Mapping,
+    origin: Origin,
+    position: Position,
+    timeline: Option<&str>,
+    headers: &mut Headers,
+) {
     if mapping.includes_position() && matches!(origin, Origin::Stream | Origin::DeadLetter) {
         headers.push_with(
             |to| to.extend_from_slice(WAL_POSITION.as_bytes()),
             |to| position.append_to(to),
         );
+        if let Some(timeline) = timeline {
+            headers.push(WAL_TIMELINE, timeline.as_bytes());
+        }
     }
     let reason = match origin {
         Origin::Stream => return,

@@ -18,7 +18,7 @@ use crate::core::{
     record::{
         headers::Headers,
         mapper::Record,
-        mapping::{WAL_POSITION, WALPOST_REPLAY, WALPOST_TIME},
+        mapping::{WAL_POSITION, WAL_TIMELINE, WALPOST_REPLAY, WALPOST_TIME},
         row::Reread,
     },
     wal::{
@@ -67,19 +67,13 @@ impl StoredRecord {
         }
     }
 
-    /// Takes the value of header `wal_position` from an earlier record of the event, if both have it.
+    /// Takes header `wal_position` and its timeline from an earlier record of the event, if both have a position.
     #[must_use]
     pub fn with_position_of(mut self, earlier: &StoredRecord) -> Self {
-        let own = self
-            .headers
-            .iter_mut()
-            .find(|(name, _)| name == WAL_POSITION);
-        let earlier = earlier
-            .headers
-            .iter()
-            .find(|(name, _)| name == WAL_POSITION);
-        if let Some((own, earlier)) = own.zip(earlier) {
-            own.clone_from(earlier);
+        let own = position_headers(&self.headers);
+        if let Some((own, earliers)) = own.zip(position_headers(&earlier.headers)) {
+            self.headers
+                .splice(own, earlier.headers[earliers].iter().cloned());
         }
         self
     }
@@ -95,6 +89,14 @@ impl StoredRecord {
                 .map(|(name, value)| name.len() + length(value) + 48)
                 .sum::<usize>()
     }
+}
+
+/// Finds header `wal_position`, together with `wal_timeline` if that follows it.
+fn position_headers(headers: &[Header]) -> Option<Range<usize>> {
+    let start = headers.iter().position(|(name, _)| name == WAL_POSITION)?;
+    let next = headers.get(start + 1);
+    let has_timeline = next.is_some_and(|(name, _)| name == WAL_TIMELINE);
+    Some(start..start + 1 + usize::from(has_timeline))
 }
 
 /// Headers as column `headers` keeps them: `[name, text | null | {"base64": …}]` each.
@@ -303,7 +305,17 @@ fn join(tuple: &mut Vec<u8>, long: &mut Vec<u8>, values: &[(usize, usize, String
 pub const DEAD_LETTER: &str = "dead-letter";
 
 /// Puts a letter's headers, with the reason of its replay at its place among the built-in ones.
-pub fn put_headers(stored: &[Header], reason: &str, with_position: bool, to: &mut Headers) {
+///
+/// The `timeline` on which the dead letter was read replaces the stored one. A server that has the dead
+/// letter also has its event's commit, and the dead letters of earlier releases have no timeline.
+pub fn put_headers(
+    stored: &[Header],
+    reason: &str,
+    with_position: bool,
+    timeline: Option<&str>,
+    to: &mut Headers,
+) {
+    let has_position = position_headers(stored).is_some();
     let mut is_added = false;
     let mut add_once = |to: &mut Headers| {
         if !std::mem::replace(&mut is_added, true) {
@@ -316,9 +328,13 @@ pub fn put_headers(stored: &[Header], reason: &str, with_position: bool, to: &mu
             WAL_POSITION => {
                 if with_position {
                     to.push_entry(name, value.as_deref());
+                    if let Some(timeline) = timeline {
+                        to.push(WAL_TIMELINE, timeline.as_bytes());
+                    }
                 }
                 add_once(to);
             }
+            WAL_TIMELINE if has_position => {}
             WALPOST_REPLAY => add_once(to),
             _ => to.push_entry(name, value.as_deref()),
         }
@@ -391,7 +407,7 @@ mod tests {
     fn the_reason_of_a_replay_stands_behind_the_position_once() {
         let names = |stored: &[Header], with_position| {
             let mut headers = Headers::default();
-            put_headers(stored, "dead-letter", with_position, &mut headers);
+            put_headers(stored, "dead-letter", with_position, None, &mut headers);
             let text = |(name, value): (&[u8], Option<&[u8]>)| {
                 let value = String::from_utf8_lossy(value.unwrap_or(b"-"));
                 format!("{}={value}", String::from_utf8_lossy(name))

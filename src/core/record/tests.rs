@@ -288,6 +288,46 @@ fn the_own_time_of_a_record_with_the_time_of_sending_stands_before_the_events_he
 }
 
 #[test]
+fn from_the_second_timeline_on_each_position_has_its_timeline() {
+    let built_in = |record: &Record<'_>| {
+        let headers = record.headers.iter();
+        let headers = headers.filter(|(name, _)| name.starts_with(b"wal"));
+        let text = headers.map(|(name, value)| [name, value.unwrap()].join(&b'='));
+        String::from_utf8(text.collect::<Vec<_>>().join(&b' ')).unwrap()
+    };
+    let mapping = mapping("table = \"outbox\"");
+    assert!(mapping.is_built_in(b"wal_timeline"));
+    let (cells, mut mapper) = (row(&[]), Mapper::default());
+    let (shape, tuple) = (shape(&mapping, &cells), tuple(&cells));
+    let row = OutboxRow::new(&shape, Tuple::from_bytes(&tuple)).unwrap();
+    let position = "wal_position=0/16B3748:3";
+    let mut stored = Vec::new();
+    for (timeline, header) in [(1, ""), (2, " wal_timeline=2")] {
+        mapper.set_timeline(timeline);
+        let record = mapper.record(&row, Origin::Stream, AT, COMMITTED).unwrap();
+        assert_eq!(built_in(&record), format!("{position}{header}"));
+        stored.push(StoredRecord::of(&record));
+    }
+    assert_eq!(stored[0].clone().with_position_of(&stored[1]), stored[1]);
+
+    mapper.set_timeline(3);
+    let dead_letter = format!("{position} wal_timeline=3 walpost_replay=dead-letter");
+    for stored in &stored {
+        let record = mapper.record_of_dead_letter(stored, false);
+        assert_eq!(built_in(&record), dead_letter);
+        let resent = mapper.record_of_dead_letter(stored, true);
+        assert_eq!(built_in(&resent), "walpost_replay=resend");
+    }
+    for (origin, expected) in [
+        (Origin::DeadLetter, dead_letter.as_str()),
+        (Origin::Table(Reread::Recover), "walpost_replay=recover"),
+    ] {
+        let record = mapper.record(&row, origin, AT, COMMITTED).unwrap();
+        assert_eq!(built_in(&record), expected);
+    }
+}
+
+#[test]
 fn null_and_empty_stay_apart() {
     for (stored, key) in [
         (None, None),

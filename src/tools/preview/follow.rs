@@ -178,6 +178,7 @@ impl Follower<'_> {
         let facts = self.check_publication().await?;
         let mut copy =
             SlotCopy::start(slot, self.config, self.client, (self.names, &facts)).await?;
+        stream.set_timeline(facts.server.timeline);
         announce_listening(&describe_source(self.info, self.names));
         let read = tokio::select! {
             read = stream.read(&mut copy, None) => read,

@@ -57,6 +57,10 @@ impl LineFormatter {
         }
     }
 
+    pub fn set_timeline(&mut self, timeline: u32) {
+        self.mapper.set_timeline(timeline);
+    }
+
     /// Fetches the schemas that the row needs. Fails if the registry is down.
     pub fn load_schemas(&mut self, shape: &Shape, tuple: Tuple<'_>) -> anyhow::Result<()> {
         match OutboxRow::new(shape, tuple) {

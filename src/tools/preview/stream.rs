@@ -53,6 +53,10 @@ impl<O: Output> RecordStream<O> {
         }
     }
 
+    pub fn set_timeline(&mut self, timeline: u32) {
+        self.formatter.set_timeline(timeline);
+    }
+
     /// Returns the number of records so far.
     pub fn records(&self) -> u64 {
         self.records

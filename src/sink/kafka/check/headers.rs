@@ -9,7 +9,9 @@ use crate::{
         toml_string::toml_string,
     },
     config::{Config, mappings},
-    core::record::mapping::{Format, Mapping, Placement, RESERVED_HEADERS, Role, WAL_POSITION},
+    core::record::mapping::{
+        Format, Mapping, Placement, RESERVED_HEADERS, Role, WAL_POSITION, WAL_TIMELINE,
+    },
     sink::{
         kafka::newest::{Newest, Sampled},
         sample::Sample,
@@ -98,7 +100,7 @@ fn is_configured(mapping: &Mapping, name: &str) -> bool {
     };
     roles.any(|(role, header)| *header == name && mapping.column(*role).is_some())
         || mapping.adds_header(name.as_bytes())
-        || mapping.includes_position() && name == WAL_POSITION
+        || mapping.includes_position() && [WAL_POSITION, WAL_TIMELINE].contains(&name)
         || mapping.is_cloudevents() && name == "content-type"
         || mapping.format == Format::Cloudevents
             && name.strip_prefix("ce_").is_some_and(is_attribute)

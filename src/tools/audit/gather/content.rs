@@ -3,7 +3,7 @@
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 
 use crate::{
-    core::record::mapping::{Format, OCCURRED_AT, WAL_POSITION, WALPOST_REPLAY},
+    core::record::mapping::{Format, OCCURRED_AT, WAL_POSITION, WAL_TIMELINE, WALPOST_REPLAY},
     tools::audit::judge::{
         content::CONNECTOR_HEADERS,
         event::{ContentDigests, digest},
@@ -11,8 +11,9 @@ use crate::{
 };
 
 /// These say when and why a record was sent. An event's time may be that of its commit, which no row has.
-const IGNORED_HEADERS: [&str; 5] = [
+const IGNORED_HEADERS: [&str; 6] = [
     WAL_POSITION,
+    WAL_TIMELINE,
     WALPOST_REPLAY,
     OCCURRED_AT,
     "walpost_time",
