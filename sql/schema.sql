@@ -88,11 +88,20 @@ CREATE TABLE walpost.timeline (
   slot text PRIMARY KEY,
   timeline integer NOT NULL,
   hosts text[],
-  auto_recoveries jsonb
+  auto_recoveries jsonb,
+  -- A record without header wal_timeline is of timeline 1 only if a release that knows the header has sent it.
+  cluster text,
+  cluster_since timestamptz,
+  taken_on integer,
+  taken_since timestamptz
 );
 COMMENT ON TABLE walpost.timeline IS 'the timeline on which a slot was last read; a promoted standby has a different one';
 COMMENT ON COLUMN walpost.timeline.hosts IS 'the hosts of postgres.url at the last take-over; a promoted copy of the database has others';
 COMMENT ON COLUMN walpost.timeline.auto_recoveries IS 'the last automatic recoveries, newest first, each with its time, its cause and the epoch of its last attempt';
+COMMENT ON COLUMN walpost.timeline.cluster IS 'the system identifier at the last take-over by a publisher that sends header wal_timeline';
+COMMENT ON COLUMN walpost.timeline.cluster_since IS 'the first such take-over on that cluster; an audit calls no older record undone';
+COMMENT ON COLUMN walpost.timeline.taken_on IS 'the timeline of the last such take-over; unlike column timeline, a recovery does not change it';
+COMMENT ON COLUMN walpost.timeline.taken_since IS 'the first such take-over on that timeline';
 
 CREATE TABLE walpost.mark (
   -- Every transaction older than xid has ended before lsn.

@@ -70,3 +70,10 @@ COMMENT ON COLUMN walpost.mark.counters IS 'the server''s statistics of the outb
 ALTER TABLE walpost.timeline ADD hosts text[], ADD auto_recoveries jsonb;
 COMMENT ON COLUMN walpost.timeline.hosts IS 'the hosts of postgres.url at the last take-over; a promoted copy of the database has others';
 COMMENT ON COLUMN walpost.timeline.auto_recoveries IS 'the last automatic recoveries, newest first, each with its time, its cause and the epoch of its last attempt';
+
+-- A record without header wal_timeline is of timeline 1 only if a release that knows the header has sent it.
+ALTER TABLE walpost.timeline ADD cluster text, ADD cluster_since timestamptz, ADD taken_on integer, ADD taken_since timestamptz;
+COMMENT ON COLUMN walpost.timeline.cluster IS 'the system identifier at the last take-over by a publisher that sends header wal_timeline';
+COMMENT ON COLUMN walpost.timeline.cluster_since IS 'the first such take-over on that cluster; an audit calls no older record undone';
+COMMENT ON COLUMN walpost.timeline.taken_on IS 'the timeline of the last such take-over; unlike column timeline, a recovery does not change it';
+COMMENT ON COLUMN walpost.timeline.taken_since IS 'the first such take-over on that timeline';

@@ -15,6 +15,7 @@ use crate::{
             audit::{Report, TableReport},
             examples::{Example, FAULTS, name_in_json},
             repair::RESEND_IS_LATE,
+            undone::UndoneKey,
         },
     },
 };
@@ -91,6 +92,10 @@ fn lines(outbox: &TableReport, flags: &cli::Audit) -> Vec<String> {
         (more, Some(path)) => lines.push(format!("{more} more in {}", path.display())),
         (more, None) => lines.push(format!("{more} more: --out FILE lists all")),
     }
+    if !outbox.undone_keys.is_empty() {
+        lines.push("consumers may have applied undone events of these keys; `walpost docs find` says how to repair them:".into());
+        lines.extend(outbox.undone_keys.iter().map(undone_key));
+    }
     if missing > 0 && outbox.needs_recovery {
         let recover = walpost("recover");
         lines.push(format!("no publisher can run until the slot is repaired: `{recover}` also publishes the rows that it left out"));
@@ -164,4 +169,17 @@ fn example(example: &Example) -> String {
         example.text
     );
     one_line(&line)
+}
+
+fn undone_key(undone: &UndoneKey) -> String {
+    let key = undone.key.as_ref().map(|key| format!("key {key:?}"));
+    let version = undone.version.map(|it| format!(", up to version {it}"));
+    let line = format!(
+        "topic {}, {}: {}{}",
+        undone.topic,
+        key.as_deref().unwrap_or("no key"),
+        quantity(undone.records, "record"),
+        version.unwrap_or_default()
+    );
+    format!("  {}", one_line(&line))
 }

@@ -13,6 +13,7 @@ use super::{
     fingerprint::Fingerprint,
     halt::Halt,
     origin::{self, Foreign},
+    timeline::FirstTakeOvers,
 };
 use crate::core::{quiet, wal::position::Lsn};
 
@@ -55,6 +56,8 @@ pub struct SlotRecord {
     /// The publisher of another slot of our group takes the events of `walpost.emit`.
     #[serde(default)]
     pub messages_go_elsewhere: bool,
+    #[serde(flatten)]
+    pub(super) take_overs: FirstTakeOvers,
     pub halted: Option<Halt>,
     pub quiet_key: Option<quiet::Key>,
     /// The hosts of `postgres.url` at the last take-over, sorted.

@@ -3,13 +3,16 @@
 
 use std::collections::BTreeMap;
 
+use jiff::Timestamp;
+use serde::Deserialize;
+use tokio_postgres::Client;
 use tracing::{debug, warn};
 
 use crate::{
     base::error::Failure,
     core::wal::position::Lsn,
     postgres::{
-        client::{conninfo::ConnInfo, server_error::ServerError},
+        client::{conninfo::ConnInfo, error::explain, server_error::ServerError},
         replication::connect,
         slot::facts::SlotFacts,
     },
@@ -20,6 +23,37 @@ use crate::{
 /// moves it to its own field: read in this order, it is always in one of them.
 pub const TIMELINE: &str = "greatest((pg_catalog.pg_control_recovery()).min_recovery_end_timeline, \
     (pg_catalog.pg_control_checkpoint()).timeline_id)";
+
+pub async fn current(client: &Client) -> anyhow::Result<u32> {
+    let select = format!("SELECT {TIMELINE}");
+    let row = client.query_typed_one(&select, &[]).await;
+    Ok(row.map_err(explain)?.try_get::<_, i32>(0)?.cast_unsigned())
+}
+
+/// When publishers that send header `wal_timeline` began to read the slot, as `walpost.timeline` records it.
+#[derive(Clone, Debug, Deserialize)]
+pub struct FirstTakeOvers {
+    /// The system identifier at the last take-over.
+    cluster: Option<String>,
+    /// The first take-over on that cluster.
+    pub cluster_since: Option<Timestamp>,
+    /// The timeline of the last take-over, and the first take-over on it.
+    pub taken_on: Option<u32>,
+    taken_since: Option<Timestamp>,
+}
+
+impl FirstTakeOvers {
+    /// Returns `None` if no such publisher has taken the slot over on this cluster.
+    pub fn of(facts: &SlotFacts) -> Option<&FirstTakeOvers> {
+        let recorded = &facts.state.record()?.take_overs;
+        let cluster = recorded.cluster.as_ref()?;
+        (*cluster == facts.server.system_identifier).then_some(recorded)
+    }
+
+    pub fn on_timeline(&self, timeline: u32) -> Option<Timestamp> {
+        self.taken_since.filter(|_| self.taken_on == Some(timeline))
+    }
+}
 
 /// The last answer: it never changes, and there may be no free connection to ask again.
 #[derive(Default)]

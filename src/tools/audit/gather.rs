@@ -14,6 +14,7 @@ pub mod replay_scope;
 pub mod slot;
 pub mod table;
 pub mod topics;
+pub mod undone;
 pub mod window;
 
 use tokio_postgres::Client;

@@ -16,4 +16,5 @@ pub mod record;
 mod relation;
 mod removal;
 mod rows;
+pub mod undone;
 pub mod verdict;

@@ -7,6 +7,7 @@ pub mod find;
 pub mod key;
 mod notes;
 pub mod repair;
+pub mod undone;
 
 /// Why a row is undecided although its topic was read.
 const UNEXPLAINED: &str = "the records around it do not show whether Kafka has removed its record";

@@ -5,6 +5,8 @@
 
 use std::sync::Arc;
 
+use tokio::sync::OnceCell;
+
 use super::{
     gather::{
         Database,
@@ -17,12 +19,15 @@ use super::{
         slot::{SlotSnapshot, WaitingEvent},
         table::{APPLICATION, AuditedTable, RowsRead},
         topics::Topics,
+        undone::{TopicsLeft, UndoneSearch, read_failovers},
         why_unreadable,
         window::Window,
     },
     judge::{
         comparison::{BYTES_PER_ROW, Comparison},
+        fault::Fault,
         findings::{Detail, Finding, Findings},
+        undone::Failovers,
         verdict::{InSlot, Source},
     },
     report::{
@@ -87,6 +92,9 @@ pub struct Connections {
     session: SharedSession,
     /// A connection whose copy of the slot was read cannot make another one.
     replication: Option<Spare>,
+    /// `None` if the server was never promoted.
+    failovers: OnceCell<Option<Arc<Failovers>>>,
+    topics_left: TopicsLeft,
 }
 
 impl Connections {
@@ -95,6 +103,8 @@ impl Connections {
             scan,
             session: SharedSession::new(info, APPLICATION),
             replication: None,
+            failovers: OnceCell::new(),
+            topics_left: TopicsLeft::default(),
         }
     }
 }
@@ -109,6 +119,8 @@ pub struct Audit<'a> {
     topics: Topics<'a>,
     session: &'a SharedSession,
     replication: &'a mut Option<Spare>,
+    failovers: Option<Arc<Failovers>>,
+    topics_left: &'a mut TopicsLeft,
     totals: Totals,
 }
 
@@ -126,9 +138,21 @@ impl<'a> Audit<'a> {
             scan,
             session,
             replication,
+            failovers,
+            topics_left,
         } = connections;
         let client = session.get().await?;
-        let table = AuditedTable::open(config, info, client, mapping, options.window).await?;
+        let table =
+            AuditedTable::open(config, info, client.clone(), mapping, options.window).await?;
+        let database = Database {
+            config,
+            info,
+            client: &client,
+        };
+        let failovers = failovers
+            .get_or_try_init(|| read_failovers(database))
+            .await?
+            .clone();
         Ok(Audit {
             config,
             info,
@@ -139,6 +163,8 @@ impl<'a> Audit<'a> {
             table,
             session,
             replication,
+            failovers,
+            topics_left,
             totals: Totals::default(),
         })
     }
@@ -149,10 +175,12 @@ impl<'a> Audit<'a> {
         let repair = Repair::of(self.config, &self.table.mapping);
         let mut examples = Examples::new(self.options.examples);
         let mut scope_of_one: Option<ReplayScope> = None;
+        let mut records_from_ms = None;
         let mut next_pass = Some(0);
         while let Some(first_hash) = next_pass {
             let pass = self.run_pass(first_hash).await?;
             next_pass = pass.next_pass;
+            records_from_ms = pass.records_from_ms;
             if pass.findings.is_empty() {
                 continue;
             }
@@ -185,6 +213,9 @@ impl<'a> Audit<'a> {
             );
             read.await?;
         }
+        self.search_undone(records_from_ms, &mut examples, on_fault)?;
+        // A signal ends the reading of Kafka as a failure does. This lets the caller notice it first.
+        tokio::task::yield_now().await;
         audit::add_table(
             report,
             &self.table,
@@ -195,6 +226,60 @@ impl<'a> Audit<'a> {
             scope_of_one.unwrap_or_default(),
         );
         Ok(())
+    }
+
+    /// Reports the records from `from_ms` on that a failover has undone. Only `on_fault` can make it fail.
+    fn search_undone(
+        &mut self,
+        from_ms: Option<i64>,
+        examples: &mut Examples,
+        on_fault: OnFault<'_>,
+    ) -> anyhow::Result<()> {
+        let AuditedTable {
+            mapping, window, ..
+        } = &self.table;
+        let Some(failovers) = self.failovers.as_deref() else {
+            return Ok(());
+        };
+        let start_ms = window.start_ms().or(from_ms);
+        if start_ms.is_some_and(|start| failovers.is_after_last_promotion(start)) {
+            return Ok(());
+        }
+        let Totals { undone, faults, .. } = &mut self.totals;
+        undone.obstacle = match &failovers.history {
+            _ if !mapping.includes_position() => Some("its records have no `wal_position`".into()),
+            Err(why) => Some(why.clone()),
+            Ok(_) => None,
+        };
+        if undone.obstacle.is_some() {
+            return Ok(());
+        }
+        let (scan, with_rows) = self.topics.scan_and_names();
+        let mut written = Ok(());
+        let topics = self.topics_left.take(scan, self.config, mapping);
+        let searched = topics.and_then(|topics| {
+            let search = UndoneSearch {
+                scan,
+                failovers,
+                id_headers: IdHeaders::of(mapping),
+                from_ms,
+                before_ms: window.end_ms(),
+            };
+            let has_rows = |topic: &str| with_rows.contains_key(topic);
+            search.run(&topics, has_rows, |record| {
+                let example = undone.add(record);
+                if written.is_ok() {
+                    written = on_fault(&example);
+                }
+                examples.add(Fault::Undone, example);
+                *faults.entry(Fault::Undone).or_default() += 1;
+            })
+        });
+        match searched {
+            Ok(unsearched) => undone.unsearched = unsearched,
+            Err(error) => undone.failure = Some(format!("{error:#}")),
+        }
+        written
     }
 
     /// Audits the rows whose hash is `first_hash` or higher, as far as they fit into memory.
@@ -248,6 +333,7 @@ impl<'a> Audit<'a> {
         }
         Ok(PassResult {
             findings: findings.into_sorted_by_event(),
+            records_from_ms: read.records_from_ms,
             next_pass,
         })
     }
@@ -277,6 +363,7 @@ impl<'a> Audit<'a> {
             compared_format: options.compares_values.then_some(self.table.mapping.format),
             generation_positions: slot.generation_positions(),
             watched_key: None,
+            failovers: self.failovers.clone(),
         });
         let total = self.topics.begin_pass(read.records_from_ms);
         let findings =
@@ -354,6 +441,8 @@ impl<'a> Audit<'a> {
 
 struct PassResult {
     findings: Vec<Finding>,
+    /// The timestamp from which the topics were read.
+    records_from_ms: Option<i64>,
     /// The first hash of the next pass, if rows are left.
     next_pass: Option<u64>,
 }

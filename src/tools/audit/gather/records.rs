@@ -3,12 +3,12 @@
 //! The oldest record of a partition and the last one of a key show what Kafka has removed, but only by
 //! their rows. Those may lie outside the compared rows. So their ids are kept, and looked up afterwards.
 
-use std::{collections::BTreeMap, ops::Range};
+use std::{collections::BTreeMap, ops::Range, sync::Arc};
 
 use jiff::Timestamp;
 use tracing::debug;
 
-use super::{content::content_digests, id_headers::IdHeaders};
+use super::{content::content_digests, id_headers::IdHeaders, undone::fate_of};
 use crate::{
     core::{
         record::mapping::Format,
@@ -23,6 +23,7 @@ use crate::{
         comparison::Comparison,
         event::{Digest, TopicIndex, digest},
         record::{Location, Relation, TopicFacts, TopicRecord},
+        undone::{Failovers, Fate},
     },
 };
 
@@ -40,6 +41,7 @@ pub struct RecordSettings {
     pub generation_positions: Option<Range<Lsn>>,
     /// The key whose last record is kept.
     pub watched_key: Option<Digest>,
+    pub failovers: Option<Arc<Failovers>>,
 }
 
 struct KeptRecord {
@@ -67,6 +69,10 @@ impl RecordReader {
     /// Adds a record to the comparison, and returns whether it has a row there.
     pub fn add(&mut self, topic: TopicIndex, raw: &Record<'_>, into: &mut Comparison) -> bool {
         let settings = &self.settings;
+        // A new row may have the id of an undone event, and its record may have that position.
+        if let Fate::Undone(_) = fate_of(raw, settings.failovers.as_deref()) {
+            return false;
+        }
         let record = parse(settings, topic, raw);
         let digests = |format| content_digests(format, raw.value(), raw.headers());
         let has_row = into.add_record(record, || settings.compared_format.map(digests));

@@ -85,6 +85,11 @@ impl<'a> Topics<'a> {
         self.scan.partitioner()
     }
 
+    /// Lends the connection to Kafka for another read, and returns the topics that rows have named.
+    pub fn scan_and_names(&mut self) -> (&mut Scan, &HashMap<String, TopicIndex>) {
+        (self.scan, &self.indexes)
+    }
+
     pub fn all(&self) -> &[AuditedTopic] {
         &self.topics
     }

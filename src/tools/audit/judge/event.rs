@@ -5,7 +5,7 @@ use std::{
     num::NonZeroU64,
 };
 
-use super::verdict::{Absence, Evidence, InDeadLetters, InSlot, InTable};
+use super::verdict::{Absence, AfterFailover, Evidence, InDeadLetters, InSlot, InTable};
 
 /// A hash that is the same in every pass. An `Option` of it takes no more room.
 pub type Digest = NonZeroU64;
@@ -152,6 +152,7 @@ impl Event {
             },
             shares_id: false,
             has_record: self.record_count > 0,
+            failover: AfterFailover::Unaffected,
             dead_letter: Some(dead_letter),
             has_read_likely_records: true,
             slot,

@@ -9,6 +9,8 @@ pub enum Fault {
     Lost,
     /// In Kafka and never committed.
     Invented,
+    /// In Kafka and committed, but a failover has lost the transaction.
+    Undone,
     /// First arrived behind a later event of its key.
     OutOfOrder,
     /// A repeat that does not go on step by step: 1,2,3,1,3.
@@ -28,6 +30,7 @@ impl fmt::Display for Fault {
         f.write_str(match self {
             Fault::Lost => "lost",
             Fault::Invented => "invented",
+            Fault::Undone => "undone",
             Fault::OutOfOrder => "out of order",
             Fault::NoSuffix => "repeated, but not as a suffix",
             Fault::Stale => "old event last",

@@ -10,6 +10,7 @@ pub struct Evidence {
     pub shares_id: bool,
     /// A record of the event was found, by any search.
     pub has_record: bool,
+    pub failover: AfterFailover,
     pub dead_letter: Option<InDeadLetters>,
     pub has_read_likely_records: bool,
     pub slot: Option<InSlot>,
@@ -39,6 +40,16 @@ pub enum InTable {
     /// The row may be older than the slot, which then never had it.
     BeforeSlot,
     Row,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum AfterFailover {
+    /// The server was never promoted, or undone records are left out.
+    Unaffected,
+    /// The server was promoted, and only the event's record can show whether that has undone it.
+    MayBeUndone,
+    /// The record that was found is of a transaction that the server has lost.
+    Undone,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -89,6 +100,7 @@ pub enum Verdict {
     DeadLetter,
     Waiting,
     Missing,
+    Undone,
     Displaced,
     Undecided(Doubt),
     NotFound,
@@ -118,6 +130,7 @@ pub enum Proof {
 /// | evidence | verdict |
 /// |---|---|
 /// | The row is delayed | `Delayed` |
+/// | A record that a failover has undone | `Undone` |
 /// | A record | `Published` |
 /// | An open or ignored dead letter | `DeadLetter` |
 /// | No row, but a resolved dead letter, or a consumer has the event | `Published` |
@@ -138,6 +151,9 @@ pub fn verdict(evidence: &Evidence) -> Result<Verdict, Source> {
     if evidence.table == InTable::Delayed {
         return Ok(Verdict::Delayed);
     }
+    if evidence.failover == AfterFailover::Undone {
+        return Ok(Verdict::Undone);
+    }
     if evidence.has_record {
         return Ok(published(Proof::Record));
     }
@@ -156,6 +172,10 @@ pub fn verdict(evidence: &Evidence) -> Result<Verdict, Source> {
         return Ok(published(Proof::DeadLetter));
     }
     if !has_row && is_consumed? {
+        // A consumer applies an undone event like any other.
+        if evidence.failover == AfterFailover::MayBeUndone {
+            evidence.absence.ok_or(Source::WholeTopic)?;
+        }
         return Ok(published(Proof::Consumer));
     }
     let slot = evidence.slot.ok_or(Source::Slot)?;
@@ -220,6 +240,7 @@ mod tests {
                 table,
                 shares_id: false,
                 has_record: false,
+                failover: AfterFailover::Unaffected,
                 dead_letter: Some(dead_letter),
                 has_read_likely_records: true,
                 slot: Some(slot),

@@ -24,6 +24,7 @@ pub enum State {
     DeadLetter,
     Ignored,
     Missing,
+    Undone,
     Unknown,
 }
 
@@ -107,7 +108,7 @@ impl AtConsumer {
 
 impl Answer {
     pub fn is_fault(&self) -> bool {
-        matches!(self.state, State::Missing | State::Unknown)
+        matches!(self.state, State::Missing | State::Undone | State::Unknown)
     }
 
     /// Writes the lines of the consumers, these notes and the next command.

@@ -9,6 +9,7 @@ use super::{
     TOO_YOUNG, UNEXPLAINED,
     examples::{Example, Examples, FAULTS, name_in_json},
     repair::Repair,
+    undone::{UndoneKey, UndoneTotals},
 };
 use crate::{
     base::error::Exit,
@@ -37,6 +38,7 @@ pub struct Totals {
     pub is_backfilling: bool,
     /// Why the slot's copy could not be read.
     pub slot_failure: Option<String>,
+    pub undone: UndoneTotals,
 }
 
 #[derive(Debug, Default, Serialize)]
@@ -67,6 +69,9 @@ pub struct TableReport {
     /// `checked` or `unknown`.
     pub order: &'static str,
     pub examples: Vec<Example>,
+    /// The keys of all undone events, and not only of the examples.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub undone_keys: Vec<UndoneKey>,
     pub passes: u64,
     /// Why rows are undecided or left out, with the fix.
     pub notes: Vec<String>,
@@ -142,6 +147,9 @@ pub fn add_table(
             .replay_within(&scope.widened_to(shared), number)
             .to_string()
     });
+    let mut notes = notes(table, &totals, topics.first_failure());
+    let undone_records = totals.faults.get(&Fault::Undone).copied().unwrap_or(0);
+    notes.extend(totals.undone.notes(not_in_table > undone_records));
     report.confirmed_lsn = report.confirmed_lsn.or(totals.slot_position);
     report.outboxes.push(TableReport {
         outbox: table.mapping.table.to_string(),
@@ -164,12 +172,13 @@ pub fn add_table(
         },
         examples: examples.into_worst_first(),
         passes: totals.passes,
-        notes: notes(table, &totals, topics.first_failure()),
+        notes,
         cleaned_up: table.may_be_cleaned_up,
         replay,
         needs_recovery: need_of_recovery(&totals.slot_health).is_some(),
         incomplete: incomplete(&totals, topics.first_failure()),
         faults: totals.faults,
+        undone_keys: totals.undone.into_keys(),
     });
 }
 
@@ -235,7 +244,7 @@ fn incomplete(totals: &Totals, topic_failure: Option<&str>) -> Option<Incomplete
         }
         (_, Some(failure)) if needs_topics => (Exit::Error, failure),
         _ if lacks_slot => (Exit::Error, totals.slot_failure.as_deref()?),
-        _ => return None,
+        _ => (Exit::Error, totals.undone.failure.as_deref()?),
     };
     let cause = cause.to_owned();
     Some(Incomplete { exit, cause })

@@ -14,8 +14,9 @@ use crate::tools::audit::{
 };
 
 /// The faults that an audit can find, the worst first.
-pub const FAULTS: [Fault; 7] = [
+pub const FAULTS: [Fault; 8] = [
     Fault::Lost,
+    Fault::Undone,
     Fault::Altered,
     Fault::OutOfOrder,
     Fault::NoSuffix,
@@ -28,6 +29,7 @@ pub fn name_in_json(fault: Fault) -> &'static str {
     match fault {
         Fault::Lost => "missing",
         Fault::Invented => "invented",
+        Fault::Undone => "undone",
         Fault::Altered => "altered",
         Fault::OutOfOrder => "out_of_order",
         Fault::NoSuffix => "no_suffix",

@@ -5,6 +5,7 @@ use super::{
     answer::{Answer, AtConsumer, State},
     notes::{notes, repair_command, slot_failure},
     repair::for_shard,
+    undone::describe_undone,
 };
 use crate::{
     base::{
@@ -25,7 +26,10 @@ use crate::{
             },
             slot::SkipCause,
         },
-        judge::verdict::{Absence, Doubt, Proof, Verdict},
+        judge::{
+            undone::Fate,
+            verdict::{Absence, Doubt, Proof, Verdict},
+        },
     },
 };
 
@@ -46,6 +50,7 @@ pub fn answer(
         Verdict::DeadLetter => (State::DeadLetter, Some(Proof::DeadLetter)),
         Verdict::Waiting => (State::Waiting, Some(Proof::Slot)),
         Verdict::Missing => (State::Missing, Some(Proof::Slot)),
+        Verdict::Undone => (State::Undone, Some(Proof::Record)),
         Verdict::OnePublished(_)
         | Verdict::Displaced
         | Verdict::Undecided(_)
@@ -102,6 +107,13 @@ fn summary(facts: &EventFacts, verdict: Verdict) -> Option<String> {
         Verdict::Waiting => "waiting: the slot has not confirmed it",
         Verdict::Missing => {
             "missing: the slot has passed its row, and it has neither a record nor an open dead letter"
+        }
+        Verdict::Undone => {
+            let Fate::Undone(end) = facts.record.as_ref()?.fate else {
+                return None;
+            };
+            let place = proof_in_words(facts, Proof::Record)?;
+            &format!("undone: {}; its record is in {place}", describe_undone(end))
         }
         Verdict::Displaced => {
             "unknown: the topic is compacted, and the last record of its key repeats an older event"
@@ -187,6 +199,7 @@ fn next_command(config: &Config, facts: &EventFacts, verdict: Verdict) -> Option
     match verdict {
         Verdict::Delayed if !facts.tables.delayed.as_ref()?.event.is_due => None,
         Verdict::Delayed | Verdict::Waiting => Some(for_shard(config, walpost("status"))),
+        Verdict::Undone => Some(for_shard(config, walpost("audit"))),
         Verdict::Missing | Verdict::Displaced => repair_command(config, facts),
         Verdict::DeadLetter => {
             let show = walpost("dead-letters show").value(facts.dead_letter_of_any_shard()?.id);

@@ -1,12 +1,18 @@
 //! The notes under the summary of `find`: what else was seen, and what could not be read.
 
-use super::repair::{RESEND_IS_LATE, Repair, for_shard};
+use super::{
+    repair::{RESEND_IS_LATE, Repair, for_shard},
+    undone::describe_unjudged,
+};
 use crate::{
     base::command_line::{CommandLine, walpost},
     config::Config,
     tools::audit::{
         gather::find::{facts::EventFacts, slot::SlotSearch},
-        judge::verdict::{Absence, Doubt, InTable, Source, Verdict},
+        judge::{
+            undone::Fate,
+            verdict::{Absence, Doubt, InTable, Source, Verdict},
+        },
     },
 };
 
@@ -51,6 +57,14 @@ pub fn notes(config: &Config, facts: &EventFacts, verdict: Verdict) -> Vec<Strin
         && tables.row.is_some()
     {
         notes.push("this record lacks walpost's headers, so another producer has sent it".into());
+    }
+    if let Some(Fate::Unknown(why)) = facts.record.as_ref().map(|record| record.fate)
+        && tables.row.is_none()
+    {
+        let why = describe_unjudged(why);
+        notes.push(format!(
+            "it is unknown whether a failover has undone it: its record {why}"
+        ));
     }
     if let Some(other) = &facts.other_shard {
         notes.push(format!("its dead letter belongs to slot {}", other.slot));

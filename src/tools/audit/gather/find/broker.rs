@@ -138,6 +138,7 @@ impl<'a> Broker<'a> {
             id_headers: IdHeaders::of(&row.shape.mapping),
             from_ms: neighbours.earliest_ms.map(|ms| ms - row.expected.skew_ms),
             watched_key: neighbours.wanted.first().and_then(|event| event.key),
+            failovers: wanted.failovers.clone(),
             ..RecordSettings::default()
         });
         let search = Search::new(&mut self.scan, wanted, deadline, |record| {
@@ -214,11 +215,13 @@ pub fn wanted(config: &Config, events: &[&mut EventFacts]) -> anyhow::Result<Wan
     let wanted_event = |facts: &&mut EventFacts| WantedEvent {
         spellings: facts.spellings.clone(),
         required_key: facts.tables.row.as_ref().and_then(EventRow::required_key),
+        has_row: facts.tables.row.is_some(),
     };
     let mut wanted = Wanted {
         events: events.iter().map(wanted_event).collect(),
         id_headers: Vec::new(),
         attributes: Vec::new(),
+        failovers: events.first().and_then(|facts| facts.failovers.clone()),
     };
     if let Some(row) = events.iter().find_map(|facts| facts.tables.row.as_ref()) {
         wanted.id_headers.push(IdHeaders::of(&row.shape.mapping));

@@ -1,5 +1,7 @@
 //! What the readers have returned for one event, and its summary for the verdict. No I/O.
 
+use std::sync::Arc;
+
 use super::{
     consumers::Inbox,
     row::InTables,
@@ -12,7 +14,10 @@ use crate::{
     dead_letters::of_event::DeadLetterOfEvent,
     tools::audit::{
         gather::address::{Address, printable},
-        judge::verdict::{Absence, Evidence, InDeadLetters, InSlot, InTable, Source},
+        judge::{
+            undone::{Failovers, Fate},
+            verdict::{Absence, AfterFailover, Evidence, InDeadLetters, InSlot, InTable, Source},
+        },
     },
 };
 
@@ -22,6 +27,8 @@ pub struct EventFacts {
     /// The forms that the id may have. Without a row, the first is the typed one.
     pub spellings: Vec<String>,
     pub tables: InTables,
+    /// `None` if the server was never promoted, or if no record can be read.
+    pub failovers: Option<Arc<Failovers>>,
     pub sources_read: Vec<Source>,
     pub dead_letter: Option<DeadLetterOfEvent>,
     pub other_shard: Option<OtherShard>,
@@ -109,6 +116,11 @@ impl EventFacts {
             },
             shares_id: self.tables.row.as_ref().is_some_and(|row| row.shares_id),
             has_record: self.record.is_some(),
+            failover: match self.record.as_ref().map(|record| record.fate) {
+                Some(Fate::Undone(_)) => AfterFailover::Undone,
+                _ if self.failovers.is_some() => AfterFailover::MayBeUndone,
+                _ => AfterFailover::Unaffected,
+            },
             dead_letter: has_read(Source::DeadLetters).then(|| status(self.dead_letter.as_ref())),
             has_read_likely_records: has_read(Source::LikelyRecords),
             slot: has_read(Source::Slot).then_some(slot),

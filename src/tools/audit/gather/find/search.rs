@@ -1,6 +1,6 @@
 //! Searches topics for the records of a few events, first where they are most likely. Its calls block.
 
-use std::time::Instant;
+use std::{sync::Arc, time::Instant};
 
 use anyhow::ensure;
 
@@ -14,8 +14,12 @@ use crate::{
             address::{CLOCK_SKEW_MS, printable, unquoted},
             id_headers::IdHeaders,
             records::ending_before,
+            undone::fate_of,
         },
-        judge::event::{Digest, digest},
+        judge::{
+            event::{Digest, digest},
+            undone::{Failovers, Fate},
+        },
     },
 };
 
@@ -56,6 +60,7 @@ pub struct FoundRecord {
     pub position: Option<String>,
     pub aggregate_type: Option<String>,
     pub is_of_other_producer: bool,
+    pub fate: Fate,
 }
 
 #[derive(Default)]
@@ -74,6 +79,8 @@ pub struct WantedEvent {
     pub spellings: Vec<String>,
     /// Another producer's record counts only with this key.
     pub required_key: Option<Digest>,
+    /// The event has a row, so an undone record is of another event that had its id.
+    pub has_row: bool,
 }
 
 pub struct Wanted {
@@ -82,6 +89,7 @@ pub struct Wanted {
     pub id_headers: Vec<IdHeaders>,
     /// The headers or fields of the value in which consumers expect it.
     pub attributes: Vec<Attribute>,
+    pub failovers: Option<Arc<Failovers>>,
 }
 
 struct Match<'a> {
@@ -346,6 +354,10 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
             let Some(found) = self.wanted.recognise(record) else {
                 return Next::Record;
             };
+            let fate = fate_of(record, self.wanted.failovers.as_deref());
+            if matches!(fate, Fate::Undone(_)) && self.wanted.events[found.event_index].has_row {
+                return Next::Record;
+            }
             let records = &mut self.outcome.records;
             records[found.event_index].get_or_insert_with(|| FoundRecord {
                 event_id: found.spelling.to_owned(),
@@ -358,6 +370,7 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
                 position: record.header(WAL_POSITION).map(printable),
                 aggregate_type: record.header(aggregate_type_header).map(printable),
                 is_of_other_producer: found.is_of_other_producer,
+                fate,
             });
             is_found =
                 self.awaited == Some(found.event_index) || records.iter().all(Option::is_some);

@@ -4,6 +4,7 @@
 use std::time::Instant;
 
 use tokio_util::sync::CancellationToken;
+use tracing::warn;
 
 use super::{
     Limits,
@@ -20,7 +21,7 @@ use crate::{
     dead_letters::of_event::{DeadLetterOfEvent, of_event, other_shard},
     postgres::slot::horizon,
     tools::audit::{
-        gather::{Database, address::CLOCK_SKEW_MS, why_unreadable},
+        gather::{Database, address::CLOCK_SKEW_MS, undone::read_failovers, why_unreadable},
         judge::verdict::{Absence, Source, Verdict, verdict},
     },
 };
@@ -53,6 +54,17 @@ impl<'a> Sources<'a> {
     /// Reads until each event has its verdict, which asks for each source at most once. Several events must have one
     /// key and a row each, and those of a table must be sorted newest first.
     pub async fn judge(&mut self, events: &mut [EventFacts]) -> anyhow::Result<Vec<Verdict>> {
+        // A consumer's database says nothing about the failovers of the publisher's.
+        let config = self.database.config;
+        if !config.outbox.is_empty() && why_unreadable(config).is_none() {
+            let failovers = read_failovers(self.database).await.unwrap_or_else(|error| {
+                warn!("cannot tell whether a failover has undone the event: {error:#}");
+                None
+            });
+            for facts in events.iter_mut() {
+                facts.failovers.clone_from(&failovers);
+            }
+        }
         loop {
             let verdicts = Vec::from_iter(events.iter().map(|facts| verdict(&facts.evidence())));
             let Some(source) = verdicts.iter().filter_map(|it| it.err()).min() else {

@@ -1,0 +1,123 @@
+//! Puts undone events into words, and collects their keys for the repair.
+
+use std::collections::BTreeMap;
+
+use serde::Serialize;
+
+use super::examples::{Example, name_in_json};
+use crate::tools::audit::{
+    gather::undone::{UndoneRecord, Unsearched},
+    judge::{
+        fault::Fault,
+        undone::{TimelineEnd, Unjudged},
+    },
+};
+
+/// The report of one table lists this many keys. `--out` has all records.
+const MOST_KEYS: usize = 100_000;
+
+/// A key of which the topic has events that the database lacks.
+#[derive(Debug, Serialize)]
+pub struct UndoneKey {
+    pub topic: String,
+    /// `None` stands for all records without a key.
+    pub key: Option<String>,
+    pub records: u64,
+    /// The highest `aggregate_version` of these records.
+    pub version: Option<i64>,
+}
+
+/// The result of one table's search for undone events.
+#[derive(Default)]
+pub struct UndoneTotals {
+    /// By topic and key.
+    keys: BTreeMap<(String, Option<String>), UndoneKey>,
+    lacks_keys: bool,
+    pub unsearched: Unsearched,
+    /// Why no record of this table can be judged.
+    pub obstacle: Option<String>,
+    /// Why the search has failed.
+    pub failure: Option<String>,
+}
+
+impl UndoneTotals {
+    /// Counts a record for its key, and returns it as a fault.
+    pub fn add(&mut self, record: UndoneRecord) -> Example {
+        let name = (record.topic.clone(), record.key.clone());
+        if self.keys.len() < MOST_KEYS || self.keys.contains_key(&name) {
+            let key = self.keys.entry(name).or_insert_with(|| UndoneKey {
+                topic: record.topic.clone(),
+                key: record.key.clone(),
+                records: 0,
+                version: None,
+            });
+            key.records += 1;
+            key.version = key.version.max(record.version);
+        } else {
+            self.lacks_keys = true;
+        }
+        Example {
+            fault: name_in_json(Fault::Undone),
+            event_id: record.event_id,
+            key: record.key,
+            topic: record.topic,
+            partition: Some(record.partition),
+            offset: Some(record.offset),
+            position: record.position,
+            text: describe_undone(record.end),
+        }
+    }
+
+    /// A record whose row exists was not undone. So those that cannot be judged matter only if `has_rowless_records`.
+    pub fn notes(&self, has_rowless_records: bool) -> Vec<String> {
+        let unknown = "a failover may have undone";
+        let mut notes = Vec::new();
+        for why in self.obstacle.iter().chain(&self.failure) {
+            notes.push(format!(
+                "{unknown} events of this period, which cannot be named: {why}"
+            ));
+        }
+        if let Some(why) = &self.unsearched.topic_failure {
+            notes.push(format!(
+                "not all topics were searched for undone events: {why}"
+            ));
+        }
+        for (why, count) in &self.unsearched.records {
+            if has_rowless_records {
+                let why = describe_unjudged(*why);
+                notes.push(format!(
+                    "for {count} records it is unknown whether a failover has undone them: each {why}"
+                ));
+            }
+        }
+        if self.lacks_keys {
+            notes.push(format!(
+                "only {MOST_KEYS} keys with undone events are listed: --out FILE has all records with their keys"
+            ));
+        }
+        notes
+    }
+
+    pub fn into_keys(self) -> Vec<UndoneKey> {
+        self.keys.into_values().collect()
+    }
+}
+
+pub fn describe_undone(TimelineEnd { timeline, lsn }: TimelineEnd) -> String {
+    format!(
+        "a failover has lost its transaction, which committed after timeline {timeline} ended at {lsn}"
+    )
+}
+
+/// Returns a predicate whose subject is the record.
+pub fn describe_unjudged(why: Unjudged) -> &'static str {
+    match why {
+        Unjudged::NoPosition => "has no `wal_position`",
+        Unjudged::NoHistory => "is of a former timeline, and the server's history cannot be read",
+        Unjudged::OtherTimeline => "is of a timeline that the server's history lacks",
+        Unjudged::NoTimeline => {
+            "lacks `wal_timeline` after a promotion, so it came from an earlier release, a former primary or another database"
+        }
+        Unjudged::TooOld => "is from before walpost recorded timelines on this cluster",
+    }
+}
