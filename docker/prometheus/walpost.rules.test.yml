@@ -468,6 +468,29 @@ tests:
               description: "Nothing is lost, but a start could use no receipts. That is expected at the first start and with each backfill."
               command: walpost status
               runbook: docs/how-to/exactly-once.md#doubts
+  - name: WalpostLossyFailover
+    interval: 1m
+    input_series:
+      # The alert outlasts a restart of the process, which resets the counter.
+      - series: 'walpost_lossy_failovers_total{job="walpost",instance="a:9464"}'
+        values: 0x9 1x9 0x20
+      - series: 'walpost_lossy_failovers_total{job="walpost",instance="b:9464"}'
+        values: 0x40
+      - series: 'walpost_lossy_failovers_total{job="walpost-fine",instance="c:9464"}'
+        values: 0x40
+    alert_rule_test:
+      - alertname: WalpostLossyFailover
+        eval_time: 9m
+        exp_alerts: []
+      - alertname: WalpostLossyFailover
+        eval_time: 40m
+        exp_alerts:
+          - exp_labels: {job: walpost, severity: warning}
+            exp_annotations:
+              summary: "A failover has undone published events of walpost"
+              description: "The broker has events that the database lacks, and consumers may have applied them. The command names their keys."
+              command: walpost audit
+              runbook: docs/operate/find.md#events-that-a-failover-has-undone
   - name: WalpostSlow
     interval: 1m
     input_series:

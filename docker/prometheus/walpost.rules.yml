@@ -359,6 +359,17 @@ groups:
           command: walpost status
           runbook: docs/how-to/exactly-once.md#doubts
 
+      # Publishing goes on, and the repair can wait for the morning. So this does not page, and lasts for half a day.
+      - alert: WalpostLossyFailover
+        # Meaning: A failover within the last twelve hours has lost transactions whose events were already published.
+        expr: max by (job, namespace) (increase(walpost_lossy_failovers_total[12h])) > 0
+        labels: {severity: warning}
+        annotations:
+          summary: "A failover has undone published events of {{ $labels.job }}"
+          description: "The broker has events that the database lacks, and consumers may have applied them. The command names their keys."
+          command: walpost audit
+          runbook: docs/operate/find.md#events-that-a-failover-has-undone
+
       - alert: WalpostSlow
         # Meaning: More than 1 % of events take longer than five seconds.
         expr: |

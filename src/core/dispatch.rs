@@ -39,11 +39,11 @@ use crate::{
         dead_letter::{DeadLetters, Dispatched, Hold},
         lane::{Lane, LaneId, Lanes},
         ledger::{Ledger, OpenRow, RowState, Seq},
-        record::giant::Conversion,
+        record::{giant::Conversion, row::Origin},
         rows::{self, Context},
         settings::Settings,
         sink::{FailedAttempt, Offer, Report, Retry, Sink, Ticket},
-        wal::position::PgTime,
+        wal::position::{Lsn, PgTime},
     },
     fault,
 };
@@ -103,6 +103,8 @@ pub struct Dispatcher {
     conversion: Option<(Seq, Box<Conversion>)>,
     /// Empty between calls, and kept for its capacity.
     reports: Vec<Report>,
+    /// The highest commit LSN among the rows of the stream that the sink has accepted, or zero.
+    last_sent: Lsn,
 }
 
 impl Dispatcher {
@@ -117,6 +119,7 @@ impl Dispatcher {
             announced_lanes: 0,
             conversion: None,
             reports: Vec::new(),
+            last_sent: Lsn::ZERO,
         }
     }
 
@@ -191,6 +194,9 @@ impl Dispatcher {
         }
 
         // The row stays in the ledger until the sink reports on it.
+        if row.origin == Origin::Stream {
+            self.last_sent = self.last_sent.max(row.position.commit);
+        }
         let sent_bytes = record.key_and_payload_size() as u64;
         cx.mapper.shrink();
         cx.ledger.window_mut().set_in_sink(seq, lane, sent_bytes);
@@ -365,6 +371,12 @@ impl Dispatcher {
     /// Takes the conversion of a large payload, which is to run outside the event loop.
     pub fn take_conversion(&mut self) -> Option<(Seq, Box<Conversion>)> {
         self.conversion.take()
+    }
+
+    /// Returns the commit LSN of the newest event that was sent since the last call.
+    pub fn take_last_sent(&mut self) -> Option<Lsn> {
+        let last_sent = std::mem::replace(&mut self.last_sent, Lsn::ZERO);
+        (last_sent > Lsn::ZERO).then_some(last_sent)
     }
 
     /// Returns whether the ledger is three quarters full, so that no batch may wait for more rows.

@@ -648,6 +648,11 @@ impl<S: Sink> Engine<S> {
         self.rows.mapper.take_spans()
     }
 
+    /// See [`Dispatcher::take_last_sent`].
+    pub fn take_last_sent(&mut self) -> Option<Lsn> {
+        self.dispatcher.take_last_sent()
+    }
+
     pub fn ledger(&self) -> &Ledger {
         &self.rows.ledger
     }

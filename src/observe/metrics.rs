@@ -70,6 +70,7 @@ pub struct Metrics {
     duplicates_possible: Counter,
     receipt_doubts: Counter,
     auto_recoveries: Counter,
+    lossy_failovers: Counter,
     /// Entries of the JSON column that were left out for their built-in name.
     dropped_headers: Counter,
     /// Rows that were left out because their transaction called `walpost.quiet()`.
@@ -131,6 +132,7 @@ impl Metrics {
             duplicates_possible: Counter::default(),
             receipt_doubts: Counter::default(),
             auto_recoveries: Counter::default(),
+            lossy_failovers: Counter::default(),
             dropped_headers: Counter::default(),
             quiet_rows: Counter::default(),
             untaken_messages: Counter::default(),
@@ -195,6 +197,11 @@ impl Metrics {
             "receipt_doubts",
             "Starts of exactly-once delivery that could not use the receipts, after which events may arrive twice",
             self.receipt_doubts.clone(),
+        );
+        r.register(
+            "lossy_failovers",
+            "Failovers that lost transactions whose events this process had already sent",
+            self.lossy_failovers.clone(),
         );
         r.register(
             "dropped_headers",
@@ -282,6 +289,10 @@ impl Metrics {
 
     pub fn add_receipt_doubt(&self) {
         self.receipt_doubts.inc();
+    }
+
+    pub fn add_lossy_failover(&self) {
+        self.lossy_failovers.inc();
     }
 
     pub fn add_dropped_headers(&self, headers: u64) {

@@ -424,6 +424,11 @@ impl<Io: SinkIo> Driver<Io> {
         self.confirmed
     }
 
+    /// Returns the commit LSN of the newest event that the last stream has sent.
+    pub fn take_last_sent(&mut self) -> Option<Lsn> {
+        self.engine.take_last_sent()
+    }
+
     /// Returns the number of rows that were read but neither acknowledged nor stored when the last stream ended.
     pub fn in_flight(&self) -> usize {
         self.engine.ledger().window().rows()

@@ -38,6 +38,7 @@ use self::{
     backfill::Backfills,
     explain::{explain_fatal, explain_stream_failure},
     halt::Halts,
+    promotion::SentEvents,
     slot::{RELEASE_AT_EXIT, RELEASE_AT_HALT},
     take_over::Owned,
     undecodable::{StuckTransaction, UnreadableWal},
@@ -84,6 +85,7 @@ pub struct Publisher<Io: SinkIo> {
     stuck: Option<StuckTransaction>,
     /// Counts the streams that have failed at the same LSN before any transaction.
     unreadable_wal: UnreadableWal,
+    sent: SentEvents,
     metrics: Arc<Metrics>,
     shutdown: Shutdown,
     /// The last transient error. A repeat of it is logged at debug level only.
@@ -113,6 +115,7 @@ impl<Io: SinkIo> Publisher<Io> {
             halts: Halts::new(on_fatal),
             stuck: None,
             unreadable_wal: UnreadableWal::default(),
+            sent: SentEvents::new(config.clone(), metrics.clone()),
             last_error: None,
             config,
             slot,
@@ -149,7 +152,9 @@ impl<Io: SinkIo> Publisher<Io> {
         let slot = &mut self.slot;
         let halts = &self.halts;
         let receive_timeout = self.config.postgres.receive_timeout;
-        let connected = take_over::connect(slot, halts, receive_timeout).await?;
+        let connected = take_over::connect(slot, halts, receive_timeout).await;
+        self.sent.report_if_undone(slot).await;
+        let connected = connected?;
         // This comes before the locks, so that a standby publisher reports whether it could publish.
         self.driver.contact_brokers();
         let owned = take_over::acquire(slot, halts, connected, &self.config).await?;
@@ -197,12 +202,16 @@ impl<Io: SinkIo> Publisher<Io> {
         }
         self.slot.state().set_role(Role::Publisher, None);
         let mut stream = session.into_stream(self.config.longest_message());
+        let server = start.slot().map(|slot| slot.server.clone());
         let monitor = self.slot.monitor();
         let ended = self
             .driver
             .run(&mut stream, start, monitor, &self.shutdown)
             .await;
 
+        if let Some((server, commit)) = server.zip(self.driver.take_last_sent()) {
+            self.sent.add(server, commit);
+        }
         let undecodable = self.driver.take_undecodable();
         let confirmed = self.driver.confirmed().max(start_lsn);
         self.slot.end_stream(confirmed);
@@ -254,6 +263,9 @@ impl<Io: SinkIo> Publisher<Io> {
     /// Halts until an operator has repaired the cause, if the error allows that. Otherwise returns
     /// the error with its context.
     async fn on_fatal(&mut self, fatal: Stop) -> Result<(), Stop> {
+        // A failover that loses the slot can end the stream with this error, and the halt may be long.
+        let report = self.sent.report_if_undone(&self.slot);
+        self.shutdown.until_requested(report).await;
         if !self.halts.waits_for(&self.slot, &fatal) {
             return Err(explain_fatal(&mut self.slot, fatal).await);
         }

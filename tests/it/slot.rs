@@ -17,5 +17,6 @@ pub mod retained_wal;
 pub mod server_changes;
 pub mod standbys;
 pub mod transitions;
+mod undone;
 pub mod uninstall;
 pub mod upgrade;

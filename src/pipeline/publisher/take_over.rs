@@ -131,6 +131,7 @@ pub async fn acquire(
         .context("the slot has no position")
         .map_err(Failure::Transient)?;
     promotion::warn_if_unverified(slot, config, &facts).await;
+    promotion::advise_audit(slot, config, &facts);
     let is_exactly_once = config.delivery.is_exactly_once();
     slot.take_over(&facts, confirmed, is_exactly_once).await?;
     if let Some(warning) = behind_record(&facts, slot.names(), is_exactly_once) {

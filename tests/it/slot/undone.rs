@@ -1,0 +1,208 @@
+//! A failover loses transactions whose events are published: the publisher, `audit` and `find` say so.
+
+use std::{fs, process::Command};
+
+use serde_json::{Value, json};
+use walpost::cli::docs::Page;
+
+use crate::{
+    harness::{
+        Scene, Walpost,
+        kafka::Kafka,
+        postgres::{Cluster, bin},
+        process::new_folder,
+        until,
+    },
+    manual::examples,
+};
+
+const HEADING: &str = "Events that a failover has undone";
+const LOSSY_FAILOVERS: &str = "walpost_lossy_failovers_total";
+
+/// Returns a stopped standby that has all commits so far.
+fn stopped_standby(primary: &mut Cluster) -> Cluster {
+    let mut standby = primary.standby();
+    standby.stop();
+    standby
+}
+
+fn audit(walpost: &Walpost, code: i32) -> Value {
+    let output = walpost.command(&["audit", "--values", "--json"]);
+    output.expect(code, &[]).json()["outboxes"][0].take()
+}
+
+fn state_of(walpost: &Walpost, id: &str, code: i32) -> Value {
+    let output = walpost.command(&["find", id, "--json"]);
+    output.expect(code, &[]).json()["state"].take()
+}
+
+/// Raises the order's version, and writes its event. Returns the event's id.
+fn change_order(scene: &Scene, id: &str, state: &str) -> String {
+    let change = format!(
+        "WITH o AS (
+           INSERT INTO orders VALUES ('{id}', 1, '{state}')
+           ON CONFLICT (id) DO UPDATE SET version = orders.version + 1, state = excluded.state RETURNING *)
+         INSERT INTO outbox (aggregate_type, aggregate_id, aggregate_version, event_type, payload)
+         SELECT 'order', id, version, 'OrderChanged', to_jsonb(o) FROM o RETURNING event_id"
+    );
+    scene.sql.value(&change).expect("an event id")
+}
+
+#[test]
+fn undone_keys_are_named_and_the_manuals_script_repairs_a_read_model_on_every_version() {
+    let mut primary = Cluster::start("");
+    let scene = Scene::on(primary.server.clone(), Kafka::shared());
+    let (tag, topic) = (&scene.tag, scene.topic("order"));
+    let mut walpost = scene.ready(1);
+    walpost.exits_on_stop = false;
+    walpost.outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox'\ntopic = '{topic}'\n[[consumer]]\nname = '{tag}'\ntopic = '{topic}'\n\
+         from = 'earliest'\nversion = 'aggregate_version'\nfunction = 'public.show'\n"
+    ));
+    scene.sql.run(
+        "CREATE TABLE orders (id text PRIMARY KEY, version bigint, state text); CREATE TABLE shown (id text PRIMARY KEY, state text);
+         GRANT ALL ON orders, shown TO PUBLIC;
+         CREATE FUNCTION show(e walpost.event) RETURNS void LANGUAGE sql AS $$
+           INSERT INTO public.shown VALUES (e.key, e.payload->>'state') ON CONFLICT (id) DO UPDATE SET state = excluded.state $$",
+    );
+    let mut run = scene.started(&walpost);
+    change_order(&scene, "changed", "placed");
+    let kept = change_order(&scene, "kept", "placed");
+    scene.wait_confirmed(60);
+    let mut standby = stopped_standby(&mut primary);
+    let undone = change_order(&scene, "changed", "paid");
+    change_order(&scene, "changed", "shipped");
+    // These are more keys than an audit has examples.
+    for number in 10..40 {
+        change_order(&scene, &format!("gone-{number}"), "placed");
+    }
+    scene.wait_confirmed(60);
+    primary.crash();
+    standby.succeed(&primary);
+
+    // The publisher reports it during its pause, which an operator may end by a restart.
+    run.wait_says("a failover has undone published events", 60);
+    walpost.command(&["recover", "--detach"]).expect(0, &[]);
+    walpost.wait_ready();
+    let later = change_order(&scene, "changed", "cancelled");
+    scene.wait_confirmed(60);
+    assert_eq!(walpost.metric(LOSSY_FAILOVERS, ""), Some(1.0));
+    for record in scene.records() {
+        let expected = (record.event_id() == later).then_some("2");
+        assert_eq!(record.header("wal_timeline"), expected);
+    }
+
+    // The consumer has the undone events, and skips the real version 2 as stale.
+    let twin = walpost.twin();
+    let _consumer = twin.spawn(&["consume"]);
+    let shown = "SELECT id || ' ' || state FROM shown WHERE state IS NOT NULL ORDER BY id";
+    let is_read = format!("SELECT 1 FROM walpost.inbox WHERE event_id LIKE '{later}%'");
+    until("the consumer has read all", 60, || {
+        scene.sql.value(&is_read)
+    });
+    assert_eq!(scene.sql.column(shown)[0], "changed shipped");
+    assert_eq!(state_of(&walpost, &undone, 3), "undone");
+    scene
+        .sql
+        .run("DELETE FROM outbox WHERE aggregate_id = 'kept'");
+    for id in [&kept, &later] {
+        assert_eq!(state_of(&walpost, id, 0), "published");
+    }
+
+    let report = audit(&walpost, 3);
+    let faults = report["faults"].as_object().unwrap().values();
+    assert_eq!(
+        faults.filter_map(Value::as_u64).sum::<u64>(),
+        32,
+        "{report}"
+    );
+    assert_eq!(report["faults"]["undone"], 32);
+    let changed = json!({"topic": topic, "key": "changed", "records": 2, "version": 3});
+    assert_eq!(report["undone_keys"][0], changed);
+    let text = walpost.command(&["audit"]).expect(3, &["32 undone"]).out;
+    assert!((10..40).all(|number| text.contains(&format!("gone-{number}"))));
+    assert!(!text.contains("kept"), "{text}");
+
+    let folder = new_folder("repair");
+    let json = walpost.command(&["audit", "--json"]).out;
+    fs::write(folder.join("audit.json"), json).unwrap();
+    let script = examples::sql(Page::Find, HEADING).replace("outbox.event.order", &topic);
+    fs::write(folder.join("repair.sql"), script).unwrap();
+    let mut psql = Command::new(bin("psql"));
+    psql.current_dir(&folder).arg(scene.server.url(tag));
+    let repair = psql.args(["-v", "ON_ERROR_STOP=1", "-f", "repair.sql"]);
+    let repaired = repair.output().expect("psql");
+    assert!(repaired.status.success(), "{repaired:?}");
+    until("the read model agrees with the database", 60, || {
+        (scene.sql.column(shown) == ["changed cancelled", "kept placed"]).then_some(())
+    });
+    run.stop(0);
+}
+
+#[test]
+fn an_undone_event_is_found_in_a_topic_without_rows_and_hides_no_row_with_its_id() {
+    let mut primary = Cluster::start("");
+    let scene = Scene::on(primary.server.clone(), Kafka::shared());
+    let walpost = scene.ready(1);
+    scene.create_topic("rare", 1, &[]);
+    let mut run = scene.started(&walpost);
+    let mut standby = stopped_standby(&mut primary);
+    let reused = scene.insert("first", 1).remove(0);
+    scene.insert_row(&[("aggregate_type", "'rare'"), ("aggregate_id", "'lonely'")]);
+    scene.wait_confirmed(60);
+    run.kill();
+    primary.crash();
+    standby.succeed(&primary);
+    walpost.command(&["recover", "--detach"]).expect(0, &[]);
+
+    let mut run = scene.started(&walpost);
+    run.wait_says("names the keys of such events", 60);
+    scene.wait_confirmed(60);
+    assert_eq!(walpost.metric(LOSSY_FAILOVERS, ""), Some(0.0));
+    run.stop(0);
+    scene.insert_row(&[("event_id", &format!("'{reused}'"))]);
+    assert_eq!(state_of(&walpost, &reused, 0), "waiting");
+    let report = audit(&walpost, 3);
+    assert_eq!(
+        (&report["found"], &report["pending"]),
+        (&json!(0), &json!(1))
+    );
+    let keys = report["undone_keys"].as_array().unwrap().iter();
+    assert_eq!(
+        Vec::from_iter(keys.map(|it| &it["key"])),
+        ["first", "lonely"]
+    );
+
+    // A period after the failover has no fault, and a refused history gives none either.
+    let now = scene.sql.value("SELECT to_json(now()) #>> '{}'").unwrap();
+    walpost.command(&["audit", "--from", &now]).expect(0, &[]);
+    let remove = "COPY (SELECT WHERE false) TO PROGRAM 'rm pg_wal/00000002.history'";
+    scene.sql.run(remove);
+    let unknown = ["may have undone", "refuses TIMELINE_HISTORY"];
+    walpost.command(&["audit"]).expect(0, &unknown);
+}
+
+#[test]
+fn a_clean_promotion_undoes_nothing_and_a_dead_letter_gets_the_new_timeline() {
+    let mut cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let mut walpost = scene.ready(1);
+    walpost.set("delivery.setup_retry_for", "1s");
+    let mut run = scene.started(&walpost);
+    let dead = scene.insert_row(&[("aggregate_type", "'late'")]);
+    scene.insert("a", 2);
+    scene.wait_confirmed(60);
+    cluster.fail_over(None);
+    run.wait_says("the server was promoted to timeline 2", 60);
+    scene.insert("a", 1);
+    scene.create_topic("late", 1, &[]);
+    let record = until("the dead letter is published", 90, || {
+        let mut records = scene.records().into_iter();
+        records.find(|record| record.event_id() == dead)
+    });
+    assert_eq!(record.header("wal_timeline"), Some("2"));
+    scene.wait_confirmed(60);
+    assert_eq!(walpost.metric(LOSSY_FAILOVERS, ""), Some(0.0));
+    assert_eq!(audit(&walpost, 0)["notes"], json!([]));
+    run.stop(0);
+}
