@@ -26,7 +26,7 @@ CASE_DEFAULTS: dict[str, dict[str, object]] = {
     "marking": {"old": 5_000_000, "seconds": 30},
     "memory": {"seconds": 40},
     "service": {"seconds": 120, "runs": 1},
-    "sync-standby": {"rows": 100_000, "rate": 500, "seconds": 5, "idle-wait": 1},
+    "sync-standby": {"rows": 100_000, "rate": 500, "seconds": 4, "idle-wait": 1},
     "width": {"round-trip": 20},
 }
 # Rows in each transaction of the backlogs of exactly-once.
