@@ -15,7 +15,8 @@ fn without_its_standby() -> (Cluster, Scene) {
 /// Commits a statement in a session of its own, and returns once that commit waits.
 fn commit_and_wait(scene: &Scene, statement: &str) -> JoinHandle<()> {
     let session = Sql::new(scene.server.superuser(&scene.tag));
-    let text = format!("SET synchronous_commit = on; {statement}");
+    session.run("SET synchronous_commit = on");
+    let text = statement.to_owned();
     // A shutdown ends the session with an error.
     let commit = thread::spawn(move || drop(session.try_rows(&text)));
     let waiting = "SELECT 1 FROM pg_stat_activity WHERE wait_event = 'SyncRep'";
@@ -41,7 +42,7 @@ fn wait_until_held(walpost: &Walpost) {
 }
 
 #[test]
-fn rows_and_messages_wait_for_their_commits_on_every_version() {
+fn rows_messages_and_prepared_transactions_wait_for_their_commits_on_every_version() {
     let (_cluster, scene) = without_its_standby();
     scene.create_topic("order", 1, &[]);
     let mut walpost = scene.walpost();
@@ -49,7 +50,12 @@ fn rows_and_messages_wait_for_their_commits_on_every_version() {
     walpost.init();
     let _run = scene.started(&walpost);
     let emit = "SELECT walpost.emit('order', 'k', 'T', '1')".to_owned();
-    for (before, statement) in [(0, scene.row(&[])), (2, emit)] {
+    let row = scene.row(&[]);
+    scene
+        .sql
+        .run(&format!("BEGIN; {row}; PREPARE TRANSACTION 'p'"));
+    let prepared = "COMMIT PREPARED 'p'".to_owned();
+    for (before, statement) in [(0, prepared), (2, row), (4, emit)] {
         let commit = commit_and_wait(&scene, &statement);
         // This commit is visible at once, and its event must not overtake.
         scene.insert_row(&[("event_type", "'later'")]);
