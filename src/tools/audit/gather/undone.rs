@@ -138,17 +138,14 @@ impl UndoneSearch<'_> {
             unsearched.topic_failure.get_or_insert(failure);
         };
         let names = Vec::from_iter(topics.iter().map(String::as_str));
-        let mut parts = Vec::new();
-        for (name, offsets) in names.iter().zip(self.scan.extents_of_all(&names)?) {
-            match offsets {
-                Ok(offsets) => parts.push((*name, offsets)),
-                Err(error) => note_failure(format!("{error:#}")),
-            }
-        }
+        let extents = self.scan.extents_of_all(&names)?;
+        let mut parts = with_offsets(names, extents, &mut note_failure);
         let doubtful = Vec::from_iter(parts.extract_if(.., |(name, _)| !has_rows(name)));
         parts.extend(self.without_foreign_topics(doubtful)?);
         if let Some(from_ms) = self.from_ms {
-            parts = self.scan.since_in_all(&parts, from_ms)?;
+            let later = self.scan.since_in_all(&parts, from_ms)?;
+            let names = Vec::from_iter(parts.iter().map(|(name, _)| *name));
+            parts = with_offsets(names, later, &mut note_failure);
         }
 
         let reads = self.scan.read_all(&parts, None, |_, record| {
@@ -197,8 +194,10 @@ impl UndoneSearch<'_> {
             return Ok(topics);
         };
         let later = self.scan.since_in_all(&topics, since_ms + 1)?;
-        let mut is_foreign = vec![false; topics.len()];
         // The search itself reports a topic that cannot be read.
+        let later = topics.iter().zip(later);
+        let later = Vec::from_iter(later.map(|((name, _), it)| (*name, it.unwrap_or_default())));
+        let mut is_foreign = vec![false; topics.len()];
         self.scan.read_all(&later, None, |index, record| {
             let origin = origin_of(record);
             is_foreign[index] |= origin.commit.is_some()
@@ -216,4 +215,20 @@ impl UndoneSearch<'_> {
         }
         Ok(own)
     }
+}
+
+/// Pairs each topic with its offsets, and leaves out those for which Kafka gave none.
+fn with_offsets<'t>(
+    names: Vec<&'t str>,
+    offsets: Vec<anyhow::Result<Ranges>>,
+    note_failure: &mut impl FnMut(String),
+) -> Vec<(&'t str, Ranges)> {
+    let mut parts = Vec::new();
+    for (name, offsets) in names.into_iter().zip(offsets) {
+        match offsets {
+            Ok(offsets) => parts.push((name, offsets)),
+            Err(error) => note_failure(format!("{error:#}")),
+        }
+    }
+    parts
 }
