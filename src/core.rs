@@ -19,7 +19,9 @@
 //! | [`record`] | the mapping of a row to a record |
 //! | [`wal`] | positions and the pgoutput protocol |
 //! | [`codec`] | JSON to and from Avro and Protobuf, and validation by JSON Schema |
+//! | [`cleanup_cursor`] | the next batch of a pass of clean-up |
 
+pub(crate) mod cleanup_cursor;
 pub(crate) mod clock;
 pub(crate) mod codec;
 pub mod dead_letter;

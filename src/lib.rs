@@ -26,12 +26,14 @@
 //! | `core/dead_letter.rs` | Which rows are stored, held and sent again. `dead_letters/store.rs` writes them |
 //! | `core/decode.rs` | Which changes are events |
 //! | `core/sink/kafka.rs` | When a record counts as delivered |
+//! | `sql/queries/cleanup/` | Which rows of an outbox table are deleted. Begin at its README. `postgres/outbox/cleanup.rs` runs the statements |
 //! | `tools/replay_guard.rs` | Whether a replay or a resend would leave an old record last in a compacted topic |
 //!
-//! What protects the application stands in `postgres/outbox/read.rs`, the one way to read its table.
+//! What protects the application stands in `postgres/outbox/read.rs`, which has the rules for reading its table.
+//! Clean-up and marking have their own statements, in small batches with time limits.
 //! `postgres/client/settings.rs` has the settings of the sessions.
 //!
-//! The statements of the slot, the dead letters and the consumer are in `sql/queries/`, one file each.
+//! The statements of the slot, the dead letters, the consumer and clean-up are in `sql/queries/`, one file each.
 //! A long part that several need has its own file, which `postgres/client/parts.rs` joins with them. A short rule is
 //! repeated between `-- shared` and `-- end`, and a test keeps the copies equal.
 //!

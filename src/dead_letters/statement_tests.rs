@@ -125,3 +125,19 @@ fn the_placeholders_are_those_of_the_parts() {
     assert_eq!(used, BTreeSet::from(known));
     assert!(PARTS.iter().all(|(_, part)| !placeholder.is_match(part)));
 }
+
+#[test]
+fn each_statement_of_clean_up_lists_its_holes_on_top() {
+    let hole = Regex::new(r"\{\w+\}").unwrap();
+    let holes =
+        |text| BTreeSet::from_iter(hole.find_iter(text).map(|found| found.as_str().to_owned()));
+    let files = statements(&Path::new(env!("CARGO_MANIFEST_DIR")).join("sql/queries/cleanup"));
+    assert!(files.len() > 2);
+    for (path, text) in &files {
+        let header = text
+            .split_inclusive('\n')
+            .take_while(|line| line.starts_with("--"));
+        let (header, code) = text.split_at(header.map(str::len).sum());
+        assert_eq!(holes(header), holes(code), "{path:?}");
+    }
+}

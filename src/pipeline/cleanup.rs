@@ -17,7 +17,7 @@ use crate::{
         client::{conninfo::ConnInfo, sql},
         idempotency,
         outbox::{
-            cleanup::{Cleaner, Go, Which, hold::Hold, limits},
+            cleanup::{Cleaner, CleanupTarget, CoverageSource, Limits, Pace, hold::Hold},
             reader::Reader,
         },
     },
@@ -27,7 +27,7 @@ use crate::{
 const POLL_EVERY: Duration = Duration::from_secs(600);
 
 /// How often a standby checks whether it has become the publisher.
-const STANDBY: Duration = Duration::from_secs(1);
+const CHECK_ROLE_EVERY: Duration = Duration::from_secs(1);
 
 /// The publisher lags if more WAL is unconfirmed, or if an older event is unpublished.
 const LAG_BYTES: u64 = 64 << 20;
@@ -56,17 +56,17 @@ impl Cleanup {
         let mut logged_of_keys = None;
         loop {
             sleep_until(schedule.next()).await;
-            // A standby leaves it to the publisher.
+            // Only the process that publishes the slot cleans up, so a standby waits here.
             while self.state.lock().role != Role::Publisher {
                 self.metrics.tables().forget();
-                sleep(STANDBY).await;
+                sleep(CHECK_ROLE_EVERY).await;
             }
-            let removes = schedule.begin_round(Instant::now());
+            let round = schedule.begin_round(Instant::now());
             let tables = self.config.outbox.iter().zip(&self.mappings);
             for ((outbox, mapping), logged) in tables.zip(&mut logged) {
-                let visited = self.visit(outbox, mapping, removes).await;
+                let visited = self.visit(outbox, mapping, round).await;
                 if self.config.cleanup.mode == Mode::Delete {
-                    // Starts the metrics also where the database could not be read.
+                    // The table's metrics must exist even if the database could not be read.
                     self.metrics.tables().cleans(&outbox.table.to_string());
                 }
                 let trouble = match visited {
@@ -93,39 +93,45 @@ impl Cleanup {
         idempotency::delete_expired_keys(&client).await
     }
 
-    /// Updates a table's metrics and coverage, and makes a pass if it `removes`.
+    /// Updates a table's metrics and coverage, and makes a pass if the round has one.
     async fn visit(
         &self,
         outbox: &Outbox,
         mapping: &Arc<Mapping>,
-        removes: bool,
+        round: Round,
     ) -> anyhow::Result<Option<Hold>> {
         let name = outbox.table.to_string();
         let reader = Reader::describe(&self.info, mapping, "walpost:cleanup").await?;
         let cleaner = Cleaner::new(
             reader,
             outbox.columns.event_id.as_deref(),
-            limits(&self.config, outbox),
+            Limits::of(&self.config, outbox),
         )
         .await?;
         let is_on = self.config.cleanup.mode == Mode::Delete;
         if is_on {
+            // The alert for a stalled clean-up needs this time even if the pass fails.
             let at = cleaner.last_success().await?;
             self.metrics.tables().set_cleanup_success(&name, at);
             self.metrics.tables().cleans(&name);
         }
-        let hold = if removes {
+        let hold = if round == Round::Pass {
             self.pass(&cleaner, &name).await?
         } else {
-            // Jobs of the operator need the coverage too. Reading a table can run code of its
-            // owner, which the operator accepts by letting the publisher clean up or mark rows.
+            // An operator's own job calls `walpost.proof`, which needs the coverage too.
+            // Reading a table can run code of its owner, which the operator accepts by letting the publisher
+            // clean up or mark rows.
             let cleans = is_on && self.config.cleanup.every.is_some();
-            let may_read = cleans || outbox.marks_rows() || cleaner.is_owned_by_us().await;
-            if let Err(error) = cleaner.record_coverage(may_read).await {
+            let source = if cleans || outbox.marks_rows() || cleaner.is_owned_by_us().await {
+                CoverageSource::Rows
+            } else {
+                CoverageSource::Catalogue
+            };
+            if let Err(error) = cleaner.record_coverage(source).await {
                 debug!("the coverage of {name} is not recorded yet: {error:#}");
             }
             if is_on {
-                cleaner.hold(&self.config.postgres.slot).await?
+                cleaner.find_hold(&self.config.postgres.slot).await?
             } else {
                 None
             }
@@ -136,14 +142,13 @@ impl Cleanup {
 
     async fn pass(&self, cleaner: &Cleaner, name: &str) -> anyhow::Result<Option<Hold>> {
         cleaner.check().await?;
-        if !cleaner.lock().await? {
+        if !cleaner.try_lock().await? {
             debug!("{name} is being cleaned up by another walpost");
             return Ok(None);
         }
-        let (slot, go) = (&self.config.postgres.slot, || {
-            may_go(&self.state, &self.config)
-        });
-        let pass = cleaner.pass(Which::Published, slot, &go).await?;
+        let slot = &self.config.postgres.slot;
+        let pace = || pace_of_writes(&self.state, &self.config);
+        let pass = cleaner.pass(CleanupTarget::Published, slot, &pace).await?;
         self.metrics.tables().cleaned(name, pass.removed);
         if pass.removed > 0 {
             info!(
@@ -158,14 +163,14 @@ impl Cleanup {
     }
 }
 
-/// Returns whether a task may write to an outbox table now.
-pub(super) fn may_go(state: &State, config: &Config) -> Go {
+/// Returns how fast a background task may write to an outbox table now. Its writes add WAL for the slot to keep.
+pub(super) fn pace_of_writes(state: &State, config: &Config) -> Pace {
     let state = state.lock();
     match state.role {
-        Role::Publisher if state.danger.is_some() => Go::Never,
-        Role::Publisher if is_behind(&state, config) => Go::Slowly,
-        Role::Publisher => Go::Now,
-        _ => Go::Never,
+        Role::Publisher if state.danger.is_some() => Pace::Stop,
+        Role::Publisher if is_behind(&state, config) => Pace::Slow,
+        Role::Publisher => Pace::Normal,
+        _ => Pace::Stop,
     }
 }
 
@@ -177,6 +182,15 @@ pub(super) fn log_if_new(task: &str, trouble: Option<String>, logged: &mut Optio
         None => {}
     }
     *logged = trouble;
+}
+
+/// What one visit of all tables does.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Round {
+    /// It deletes the removable rows.
+    Pass,
+    /// It only reads sizes and records the coverage.
+    Poll,
 }
 
 /// When the tables are visited: for each pass, and at least every [`POLL_EVERY`].
@@ -199,14 +213,14 @@ impl Schedule {
         self.next_poll.min(self.next_pass.unwrap_or(self.next_poll))
     }
 
-    /// Returns whether this round makes a pass.
-    fn begin_round(&mut self, now: Instant) -> bool {
+    /// Returns the kind of the round that begins now, and schedules the next one.
+    fn begin_round(&mut self, now: Instant) -> Round {
         self.next_poll = now + POLL_EVERY;
-        let is_due = self.next_pass.is_some_and(|at| at <= now);
-        if is_due {
-            self.next_pass = self.every.and_then(|every| now.checked_add(every));
+        if self.next_pass.is_none_or(|at| now < at) {
+            return Round::Poll;
         }
-        is_due
+        self.next_pass = self.every.and_then(|every| now.checked_add(every));
+        Round::Pass
     }
 }
 
@@ -231,10 +245,10 @@ fn is_behind(state: &Snapshot, config: &Config) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
+    use super::{Round::*, *};
 
-    /// The minutes of the first rounds, and whether each makes a pass.
-    fn rounds(every_minutes: Option<u64>) -> [(u64, bool); 5] {
+    /// The minutes of the first rounds, and their kinds.
+    fn rounds(every_minutes: Option<u64>) -> [(u64, Round); 5] {
         let start = Instant::now();
         let every = every_minutes.map(|minutes| Duration::from_secs(60 * minutes));
         let mut schedule = Schedule::new(every, start);
@@ -248,9 +262,9 @@ mod tests {
     fn passes_keep_their_distance_while_sizes_are_polled() {
         assert_eq!(
             rounds(Some(25)),
-            [(0, true), (10, false), (20, false), (25, true), (35, false)]
+            [(0, Pass), (10, Poll), (20, Poll), (25, Pass), (35, Poll)]
         );
-        assert_eq!(rounds(Some(1)), [0, 1, 2, 3, 4].map(|at| (at, true)));
-        assert_eq!(rounds(None), [0, 10, 20, 30, 40].map(|at| (at, false)));
+        assert_eq!(rounds(Some(1)), [0, 1, 2, 3, 4].map(|at| (at, Pass)));
+        assert_eq!(rounds(None), [0, 10, 20, 30, 40].map(|at| (at, Poll)));
     }
 }

@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_postgres::Client;
 use tracing::debug;
 
-use super::cleanup::{log_if_new, may_go};
+use super::cleanup::{log_if_new, pace_of_writes};
 use crate::{
     base::backoff::Backoff,
     config::Config,
@@ -19,7 +19,7 @@ use crate::{
     postgres::{
         client::{conninfo::ConnInfo, error::explain, settings},
         outbox::{
-            cleanup::{Cleaner, Go, Limits, STATEMENT_TIMEOUT, slow_pause},
+            cleanup::{Cleaner, CoverageSource, Limits, Pace, STATEMENT_TIMEOUT, slow_pause},
             reader::Reader,
             sent::{
                 Batch, Marker, Outcome,
@@ -69,7 +69,7 @@ impl Marking {
     /// Runs until the task is aborted.
     pub async fn work(self) {
         let mut logged = None;
-        let is_stopped = || may_go(&self.state, &self.config) == Go::Never;
+        let is_stopped = || pace_of_writes(&self.state, &self.config) == Pace::Stop;
         loop {
             while is_stopped() {
                 sleep(POLL).await;
@@ -106,7 +106,7 @@ impl Marking {
             // As clean-up does, it leaves the server to others for at least half of the time.
             let pause = began.elapsed();
             sleep(pause).await;
-            if may_go(&self.state, &self.config) == Go::Slowly {
+            if pace_of_writes(&self.state, &self.config) == Pace::Slow {
                 sleep(slow_pause(pause)).await;
             }
         }
@@ -282,7 +282,7 @@ impl<'a> Table<'a> {
             minds_updates: false,
         };
         let cleaner = Cleaner::new(reader.giving_up(true), None, limits).await?;
-        cleaner.record_coverage(true).await
+        cleaner.record_coverage(CoverageSource::Rows).await
     }
 
     /// Updates the next batch, or ends the round.

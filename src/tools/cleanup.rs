@@ -1,7 +1,7 @@
 //! `walpost cleanup`: removes rows of the outbox tables that were published long enough ago.
 //!
-//! [`Cleaner`] has the statements, and the proof that a row is published. The publisher's background
-//! task, `pipeline/cleanup.rs`, uses it too.
+//! [`Cleaner`] runs the statements of `sql/queries/cleanup/`, which prove that a row is published. The publisher's
+//! background task, `pipeline/cleanup.rs`, uses it too.
 
 mod report;
 
@@ -24,7 +24,7 @@ use crate::{
     postgres::{
         client::{conninfo::ConnInfo, quote::table, sql},
         outbox::{
-            cleanup::{Cleaner, Go, Pass, Which, limits, vacuum},
+            cleanup::{Cleaner, CleanupTarget, Limits, Pace, PassOutcome, vacuum},
             reader::Reader,
             sent::left_out::refuse_unsent_before_slot,
         },
@@ -84,7 +84,7 @@ pub async fn cleanup(
         let cleaner = Cleaner::new(
             reader.giving_up(options.dry_run),
             outbox.columns.event_id.as_deref(),
-            limits(config, outbox),
+            Limits::of(config, outbox),
         )
         .await?;
         cleaner.check().await?;
@@ -181,26 +181,27 @@ impl CleanupRun<'_> {
         // The previous table is done, and the operator may take long to confirm this one.
         cleaner.unlock_all().await?;
         let name = table(&outbox.table);
-        let which = if before_slot {
-            Which::BeforeSlot
+        let target = if before_slot {
+            CleanupTarget::BeforeSlot
         } else {
-            Which::Published
+            CleanupTarget::Published
         };
-        let mut kept = None;
+        let mut counts = None;
         if dry_run || before_slot {
-            kept = cleaner.count(None).await?;
+            counts = cleaner.count(None).await?;
         }
-        let removable = kept.map(|kept| match which {
-            Which::Published => kept.removable,
-            Which::BeforeSlot => kept.before_slot_passed,
+        let removable = counts.map(|counts| match target {
+            CleanupTarget::Published => counts.removable,
+            CleanupTarget::BeforeSlot => counts.before_slot_passed,
         });
         let pass = if dry_run {
-            Pass {
+            PassOutcome {
                 removed: removable.unwrap_or_default(),
-                hold: cleaner.hold(self.slot).await?,
-                ..Pass::default()
+                hold: cleaner.find_hold(self.slot).await?,
+                ..PassOutcome::default()
             }
         } else {
+            // Only `--before-slot` has counted its rows by now, and only it asks.
             if let Some(rows) = removable {
                 if !confirm(&name, rows)? {
                     return Err(stop!(Exit::Error, "nothing was removed from {name}").into());
@@ -208,18 +209,24 @@ impl CleanupRun<'_> {
                 let detail = json!({"outbox": outbox.table.to_string(), "rows": rows});
                 bookkeeping::audit(self.client, "cleanup-before-slot", &detail).await?;
             }
-            if !cleaner.lock().await? {
+            if !cleaner.try_lock().await? {
                 return Ok(None);
             }
-            let go = || if self.must_stop() { Go::Never } else { Go::Now };
-            let pass = cleaner.pass(which, self.slot, &go).await?;
-            kept = cleaner.count(Some(COUNT_WITHIN)).await?;
+            let pace = || {
+                if self.must_stop() {
+                    Pace::Stop
+                } else {
+                    Pace::Normal
+                }
+            };
+            let pass = cleaner.pass(target, self.slot, &pace).await?;
+            counts = cleaner.count(Some(COUNT_WITHIN)).await?;
             pass
         };
         let dead_rows = cleaner.size().await?.dead_rows;
         let advice = vacuum::advice(self.client, &name, dead_rows).await?;
-        let remaining = kept.map(|kept| RemainingRows::new(kept, which, &pass, dry_run));
-        let horizon = cleaner.horizon().await?;
+        let remaining = counts.map(|counts| RemainingRows::new(counts, target, &pass, dry_run));
+        let horizon = cleaner.slot_positions().await?;
         let report = TableReport::new(outbox, pass, remaining, &horizon, dead_rows, advice);
         Ok(Some(report))
     }

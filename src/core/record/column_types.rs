@@ -52,7 +52,7 @@ const FLOAT8: u32 = 701;
 const DATE: u32 = 1082;
 pub const TIMESTAMP: u32 = 1114;
 pub const TIMESTAMPTZ: u32 = 1184;
-const NUMERIC: u32 = 1700;
+pub const NUMERIC: u32 = 1700;
 pub const UUID: u32 = 2950;
 pub const JSONB: u32 = 3802;
 

@@ -12,13 +12,15 @@ use crate::{
         record::mapping::Role,
         wal::pgoutput::{Tuple, Value},
     },
-    postgres::{client::quote::literal, slot::condition},
+    postgres::client::{
+        predicate::{Predicate, predicate},
+        quote::literal,
+    },
 };
 
 /// Some rows of a table.
 pub struct Chosen {
-    /// As SQL.
-    condition: String,
+    condition: Predicate,
     /// Finds those that the table had when they were chosen.
     scope: Scope,
 }
@@ -48,7 +50,7 @@ impl Chosen {
     pub fn of(selection: &Selection) -> Chosen {
         let scope = selection.scope();
         Chosen {
-            condition: format!("{} AND {}", scope.values, scope.filter),
+            condition: scope.values.clone().and(scope.filter.clone()),
             scope,
         }
     }
@@ -67,7 +69,7 @@ impl Chosen {
         let row = by_id(reader, "1", mapping.condition.as_deref(), &[id.into()]).await?;
         Ok(row.and(mapping.column(Role::EventId)).map(|column| {
             let table = reader.table();
-            Chosen::by_index(table.events(&format!(
+            Chosen::by_index(table.events_among(predicate!(
                 "{} = {}",
                 table.value("", column),
                 literal(id)
@@ -78,14 +80,14 @@ impl Chosen {
     /// Chooses the events of any shard that have one of these ids in `column`. The ids must come from its rows.
     pub fn events(reader: &Reader, column: &str, ids: &[&str]) -> Chosen {
         let ids = Vec::from_iter(ids.iter().map(|id| literal(id))).join(", ");
-        let has_id = format!("{} IN ({ids})", reader.table().value("", column));
+        let has_id = predicate!("{} IN ({ids})", reader.table().value("", column));
         let is_event = reader.shape().mapping.table_condition.as_deref();
-        Chosen::by_index(condition::and(&has_id, is_event))
+        Chosen::by_index(has_id.and(Predicate::optional(is_event)))
     }
 
-    fn by_index(condition: String) -> Chosen {
+    fn by_index(condition: Predicate) -> Chosen {
         Chosen {
-            scope: Scope::all(condition.clone(), true),
+            scope: Scope::quick(condition.clone()),
             condition,
         }
     }
@@ -96,7 +98,7 @@ impl Chosen {
         let column = table.value("", reader.shape().mapping.column(Role::EventId)?);
         let ids = Vec::from_iter(ids.iter().map(|id| literal(id))).join(", ");
         Some(Chosen::by_index(
-            table.events(&format!("{column} IN ({ids})")),
+            table.events_among(predicate!("{column} IN ({ids})")),
         ))
     }
 
@@ -113,7 +115,9 @@ impl Chosen {
     /// Returns whether an event that is not chosen lies on this side of the first chosen one.
     pub async fn has_others(&self, reader: &Reader, side: Side) -> anyhow::Result<bool> {
         let mut scope = self.side(reader, side).await?;
-        scope.filter += &format!(" AND ({}) IS NOT TRUE", self.condition);
+        scope
+            .filter
+            .narrow(predicate!("{} IS NOT TRUE", self.condition));
         Ok(Walk::new(reader, scope, side.direction()).any().await?)
     }
 
@@ -125,7 +129,7 @@ impl Chosen {
         reader: &Reader,
         on_row: impl FnMut(Vec<u8>) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
-        let is_chosen = format!("({}) IS TRUE", self.condition);
+        let is_chosen = format!("{} IS TRUE", self.condition);
         let columns = format!("{}, {is_chosen}", columns(reader, false));
         let order = format!("{}, {is_chosen} DESC", Side::After.nearest_first(reader));
         let walk = self.neighbours(reader, Side::After).await?;
@@ -149,16 +153,14 @@ impl Chosen {
     async fn side(&self, reader: &Reader, side: Side) -> anyhow::Result<Scope> {
         let order = order(reader);
         let values = match (self.first(reader).await?.as_deref().map(literal), side) {
-            (None, _) => "false".into(),
-            (Some(first), Side::Before) => format!("{order} < {first}"),
+            (None, _) => Predicate::None,
+            (Some(first), Side::Before) => predicate!("{order} < {first}"),
             // On a slow link, ranges might never catch up with the application's inserts.
             (Some(first), Side::After) if reader.order() == Order::Indexed => {
-                format!(
-                    "{order} >= {first} AND {}",
-                    reader.up_to(reader.last().await?.as_deref())
-                )
+                let present = reader.up_to(reader.last().await?.as_deref());
+                predicate!("{order} >= {first}").and(present)
             }
-            (Some(first), Side::After) => format!("{order} >= {first}"),
+            (Some(first), Side::After) => predicate!("{order} >= {first}"),
         };
         Ok(Scope::events(reader, values))
     }

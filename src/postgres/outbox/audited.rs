@@ -92,7 +92,7 @@ pub enum RowOfRecord {
 
 pub async fn row_of_record(reader: &Reader, id: &str) -> anyhow::Result<RowOfRecord> {
     let table = reader.table();
-    let (is_own, row_order) = (table.events("true"), row_order(reader));
+    let (is_own, row_order) = (table.events(), row_order(reader));
     let select = format!("CASE WHEN {is_own} THEN {row_order} END");
     let Some(tuple) = by_id(reader, &select, None, &[id.into()]).await? else {
         return Ok(RowOfRecord::NoRow);

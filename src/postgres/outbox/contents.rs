@@ -164,7 +164,7 @@ pub(super) fn sample_of(reader: &Reader, expressions: &str) -> String {
     format!(
         "SELECT {expressions} FROM {} WHERE {} {order} LIMIT {SAMPLE_ROWS}",
         table.source(),
-        table.events("true")
+        table.events()
     )
 }
 

@@ -15,6 +15,7 @@ use crate::{
         client::{
             conninfo::ConnInfo,
             error::explain,
+            predicate::Predicate,
             quote::{ident, literal},
         },
         outbox::{
@@ -87,14 +88,14 @@ async fn sample_ids(
         |column: &&str| format!("{}::text COLLATE \"C\"", reader.table().value("", column));
     let (id, source) = (as_text(&column), reader.table().source());
     let key: Vec<_> = of_topic.iter().chain([&column]).map(as_text).collect();
-    let statement = |events: &str| {
+    let statement = |events: &Predicate| {
         format!(
         "SELECT pg_catalog.count(DISTINCT key) < pg_catalog.count(*), coalesce(pg_catalog.bool_and(id ~* '{GLOBAL_TEXT}'), false)
          FROM (SELECT {id}, ARRAY[{}] FROM {source} WHERE {id} IS NOT NULL AND {events} LIMIT {SAMPLE_ROWS}) AS r (id, key)",
         key.join(", ")
     )
     };
-    let row = &read::sample(reader, "true", Direction::Up, statement).await?[0];
+    let row = &read::sample(reader, Predicate::All, Direction::Up, statement).await?[0];
     Ok((row.try_get(0)?, row.try_get(1)?))
 }
 

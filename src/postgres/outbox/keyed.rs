@@ -18,14 +18,17 @@ use crate::{
         column_types::{BYTEA, INT2, INT4, INT8, TEXT, UUID},
         mapping::Encoding,
     },
-    postgres::{client::quote::literal, slot},
+    postgres::client::{
+        predicate::{Predicate, predicate},
+        quote::literal,
+    },
 };
 
 const VARCHAR: u32 = 1043;
 
 /// Returns the condition for the rows with this key, or `None` if the table's records have no key. `key` is the value of the key's
 /// column or path, or the record's key as its encoding writes that value.
-pub fn condition(reader: &Reader, key: &str) -> Option<String> {
+pub fn condition(reader: &Reader, key: &str) -> Option<Predicate> {
     let (table, mapping) = (reader.table(), &reader.shape().mapping);
     let column = mapping.key.as_deref()?;
     let key = decoded(key, mapping.key_encoding).unwrap_or_else(|| key.to_owned());
@@ -70,12 +73,17 @@ pub async fn newest_rows(
     let Some(has_key) = condition(reader, key) else {
         return Ok(found);
     };
-    let filter = slot::condition::and(&has_key, reader.shape().mapping.table_condition.as_deref());
+    let is_event = reader.shape().mapping.table_condition.as_deref();
+    let filter = has_key.and(Predicate::optional(is_event));
     let estimate = ScanEstimate::of(reader, &filter).await;
     let is_quick = !estimate.is_table_large() || estimate.spares_most_rows();
     let expression = indexable(reader).filter(|_| !is_quick);
     found.index = expression.map(|it| fixes::create_index(reader.table(), &it));
-    let mut walk = Walk::new(reader, Scope::all(filter, is_quick), Direction::Down);
+    let scope = Scope {
+        is_quick,
+        ..Scope::all(filter)
+    };
+    let mut walk = Walk::new(reader, scope, Direction::Down);
     let order = Side::Before.nearest_first(reader);
     while found.tuples.len() < most && !walk.is_done() && !found.is_cut_short {
         let complete = found.tuples.len();
@@ -118,24 +126,26 @@ fn decoded(key: &str, encoding: Encoding) -> Option<String> {
 
 /// Compares as Kafka does, by bytes: `42` and `42.0`, or `a` and `A`, are two keys whatever the type says. The common types are
 /// also compared as they are, so that an index serves. `type_oid` is `None` for a path.
-fn equals(value: &str, type_oid: Option<u32>, key: &str) -> String {
+fn equals(value: &str, type_oid: Option<u32>, key: &str) -> Predicate {
     let text = literal(key);
     let is_hex = |digits: &str| digits.bytes().all(|digit| digit.is_ascii_hexdigit());
     let is_uuid = uuid_text::parse_hyphenated(key).is_some();
     let is_number = key.parse::<i64>().is_ok_and(|n| n.to_string() == key);
     match type_oid {
-        Some(UUID) if is_uuid => format!("{value} = {text}"),
-        Some(INT2 | INT4 | INT8) if is_number => format!("{value} = {text}::pg_catalog.int8"),
+        Some(UUID) if is_uuid => predicate!("{value} = {text}"),
+        Some(INT2 | INT4 | INT8) if is_number => predicate!("{value} = {text}::pg_catalog.int8"),
         Some(BYTEA) => match key.strip_prefix("\\x") {
-            Some(digits) if digits.len() % 2 == 0 && is_hex(digits) => format!("{value} = {text}"),
-            _ => format!("{value} = pg_catalog.convert_to({text}, 'UTF8')"),
+            Some(digits) if digits.len() % 2 == 0 && is_hex(digits) => {
+                predicate!("{value} = {text}")
+            }
+            _ => predicate!("{value} = pg_catalog.convert_to({text}, 'UTF8')"),
         },
         None | Some(TEXT | VARCHAR) => {
-            format!("{value} = {text} AND {value} COLLATE \"C\" = {text}")
+            predicate!("{value} = {text} AND {value} COLLATE \"C\" = {text}")
         }
         // Unlike a cast, `concat` gives the text that the stream has.
         Some(_) => {
-            format!("{value} IS NOT NULL AND pg_catalog.concat({value}) COLLATE \"C\" = {text}")
+            predicate!("{value} IS NOT NULL AND pg_catalog.concat({value}) COLLATE \"C\" = {text}")
         }
     }
 }

@@ -11,7 +11,7 @@ use serde_json::Value;
 use tracing::info;
 
 use super::reader::Reader;
-use crate::postgres::client::quote::ident;
+use crate::postgres::client::{predicate::Predicate, quote::ident};
 
 /// A smaller table is read again sooner than its writers end.
 const SMALL_TABLE: u64 = 10_000;
@@ -19,9 +19,9 @@ const SMALL_TABLE: u64 = 10_000;
 const MANY_ROWS: u64 = 1_000_000;
 const REPORT_EVERY: Duration = Duration::from_secs(5);
 
-/// Returns the tables or partitions that the server would read whole for an SQL condition, each with the
+/// Returns the tables or partitions that the server would read whole for a condition, each with the
 /// rows that it expects to find there. The result only tunes and reports, so it is empty after an error.
-pub async fn sequential_scans(reader: &Reader, condition: &str) -> BTreeMap<String, u64> {
+pub async fn sequential_scans(reader: &Reader, condition: &Predicate) -> BTreeMap<String, u64> {
     let source = reader.table().source();
     let text =
         format!("EXPLAIN (FORMAT JSON, VERBOSE) SELECT ctid FROM {source} WHERE {condition}");
@@ -40,7 +40,7 @@ pub async fn sequential_scans(reader: &Reader, condition: &str) -> BTreeMap<Stri
     scans
 }
 
-/// How many rows the server expects to read for an SQL condition.
+/// How many rows the server expects to read for a condition.
 pub struct ScanEstimate {
     pub table_rows: u64,
     /// The rows of the table or of its partitions that no index spares.
@@ -48,8 +48,8 @@ pub struct ScanEstimate {
 }
 
 impl ScanEstimate {
-    pub async fn of(reader: &Reader, condition: &str) -> ScanEstimate {
-        let mut sizes = sequential_scans(reader, "true").await;
+    pub async fn of(reader: &Reader, condition: &Predicate) -> ScanEstimate {
+        let mut sizes = sequential_scans(reader, &Predicate::All).await;
         let table_rows = sizes.values().sum();
         let scanned = sequential_scans(reader, condition).await;
         sizes.retain(|table, _| scanned.contains_key(table));
@@ -80,7 +80,10 @@ impl LongRead {
     pub async fn of_whole_table(reader: &Reader) -> LongRead {
         LongRead::begin(
             reader,
-            sequential_scans(reader, "true").await.values().sum(),
+            sequential_scans(reader, &Predicate::All)
+                .await
+                .values()
+                .sum(),
         )
     }
 

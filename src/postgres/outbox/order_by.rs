@@ -10,7 +10,7 @@ use crate::{
     base::{error::Exit, problem::Problem},
     core::record::column_types::{INT2, INT4, INT8, TIMESTAMP, TIMESTAMPTZ},
     postgres::{
-        client::quote::ident,
+        client::{predicate::Predicate, quote::ident},
         outbox::{
             column::{self, Sequence},
             read::{self, Direction, SAMPLE_ROWS},
@@ -151,7 +151,7 @@ async fn has_nulls(reader: &Reader) -> anyhow::Result<bool> {
         Order::Indexed => "ORDER BY 1 DESC",
         Order::None | Order::There => "",
     };
-    let statement = |events: &str| {
+    let statement = |events: &Predicate| {
         format!(
             "SELECT pg_catalog.count(n) < pg_catalog.count(*) AS has_nulls
          FROM (SELECT {} FROM {} WHERE {events} {order} LIMIT {SAMPLE_ROWS}) r (n)",
@@ -159,7 +159,10 @@ async fn has_nulls(reader: &Reader) -> anyhow::Result<bool> {
             reader.table().source(),
         )
     };
-    Ok(read::sample(reader, "true", Direction::Down, statement).await?[0].try_get("has_nulls")?)
+    Ok(
+        read::sample(reader, Predicate::All, Direction::Down, statement).await?[0]
+            .try_get("has_nulls")?,
+    )
 }
 
 fn has_collation(reader: &Reader) -> bool {
@@ -192,7 +195,7 @@ async fn sample_rows(reader: &Reader, n: &str, order: &str) -> anyhow::Result<Ve
     // A column is no witness of its own order.
     let time = time.filter(|column| ident(column) != n);
     let time = time.and_then(|column| reader.table().time(column).ok());
-    let statement = |events: &str| {
+    let statement = |events: &Predicate| {
         format!(
         "SELECT part, (place::text::point)[0]::int8, pg_catalog.dense_rank() OVER (ORDER BY n), writer, pg_catalog.dense_rank() OVER (ORDER BY at),
            CASE WHEN n::text COLLATE \"C\" ~ '^[ -~]{{1,64}}$' THEN n::text END
@@ -202,7 +205,7 @@ async fn sample_rows(reader: &Reader, n: &str, order: &str) -> anyhow::Result<Ve
         time.as_deref().unwrap_or("0"),
     )
     };
-    let rows = read::sample(reader, "true", Direction::Down, statement).await?;
+    let rows = read::sample(reader, Predicate::All, Direction::Down, statement).await?;
     let row = |row: &tokio_postgres::Row| {
         Ok(Row {
             page: (row.try_get(0)?, row.try_get(1)?),

@@ -24,6 +24,7 @@ use crate::{
         client::{
             conninfo::ConnInfo,
             error::explain,
+            predicate::Predicate,
             quote::{ident, literal, table},
         },
         slot::condition,
@@ -275,14 +276,15 @@ impl RowLookup {
     pub async fn read_all(
         &self,
         reader: &Reader,
-        wanted: &str,
+        wanted: &Predicate,
         first: Option<&str>,
         most: u64,
     ) -> anyhow::Result<RowSet> {
-        let n = reader.order_by().quoted();
         let scope = Scope {
-            values: first.map_or("false".into(), |first| format!("{n} >= {}", literal(first))),
-            ..Scope::all(reader.table().events(&format!("({wanted})")), false)
+            values: first.map_or(Predicate::None, |first| {
+                reader.order_by().compared(">=", first)
+            }),
+            ..Scope::all(reader.table().events_among(wanted.clone()))
         };
         let mut walk = Walk::new(reader, scope, Direction::Up);
         let mut all = RowSet::default();

@@ -25,7 +25,10 @@ use crate::{
         wal::pgoutput::{Tuple, Value},
     },
     postgres::{
-        client::quote::literal,
+        client::{
+            predicate::{Predicate, predicate},
+            quote::literal,
+        },
         outbox::{
             order_by,
             read::{
@@ -72,8 +75,8 @@ impl Range {
 
 impl Ranges {
     /// Spawns the task that reads the rows. It ends when this is dropped. `nulls` selects the rows
-    /// without a value, as SQL.
-    pub(super) fn spawn(reader: Reader, scope: Scope, nulls: String, start: ReadFrom) -> Ranges {
+    /// without a value.
+    pub(super) fn spawn(reader: Reader, scope: Scope, nulls: Predicate, start: ReadFrom) -> Ranges {
         let (sender, ranges) = mpsc::channel(1);
         tokio::spawn(async move {
             let opened = tokio::select! {
@@ -146,23 +149,22 @@ pub enum ReadFrom {
 }
 
 impl ReadFrom {
-    /// Returns the SQL condition for the rows from here on. Rows with a NULL in `order_by` are read
+    /// Selects the rows from here on. Rows with a NULL in `order_by` are read
     /// separately, because no comparison finds them.
-    pub(super) fn condition(&self, order_by: &OrderColumn) -> String {
-        let n = order_by.quoted();
+    pub(super) fn condition(&self, order_by: &OrderColumn) -> Predicate {
         let after = |columns: &str, values: &[Option<String>]| {
             let values: Vec<_> = values.iter().flatten().map(|v| literal(v)).collect();
-            format!("({columns}) > ({})", values.join(", "))
+            predicate!("({columns}) > ({})", values.join(", "))
         };
         match self {
-            ReadFrom::First => format!("{n} IS NOT NULL"),
-            ReadFrom::At(value) => format!("{n} >= {}", literal(value)),
-            ReadFrom::Above(value) => format!("{n} > {}", literal(value)),
-            ReadFrom::Nulls => format!("{n} IS NULL"),
+            ReadFrom::First => predicate!("{} IS NOT NULL", order_by.quoted()),
+            ReadFrom::At(value) => order_by.compared(">=", value),
+            ReadFrom::Above(value) => order_by.compared(">", value),
+            ReadFrom::Nulls => order_by.nulls(),
             ReadFrom::After(RowPlace(values)) => match values.as_slice() {
                 [None, ties @ ..] => {
                     let after = after(&order_by.tie_breakers.join(", "), ties);
-                    format!("{n} IS NULL AND {after}")
+                    order_by.nulls().and(after)
                 }
                 values => after(&order_by.sort_key(), values),
             },
@@ -203,7 +205,7 @@ fn take_place(tuple: &mut Vec<u8>, values: usize) -> anyhow::Result<RowPlace> {
 struct Cursor {
     reader: Reader,
     scope: Scope,
-    nulls: String,
+    nulls: Predicate,
     position: ReadPosition,
     /// How many selected rows the next range asks for.
     limit: RangeSize,
@@ -217,7 +219,7 @@ impl Cursor {
     async fn open(
         reader: Reader,
         scope: Scope,
-        nulls: String,
+        nulls: Predicate,
         start: ReadFrom,
     ) -> anyhow::Result<Cursor> {
         Ok(Cursor {
@@ -256,9 +258,9 @@ impl Cursor {
         let mut patience = self.reader.patience();
         loop {
             let follows_index = self.follows_index();
-            if follows_index && self.edge.is_none() && self.scope.filter != "true" {
+            if follows_index && self.edge.is_none() && !self.scope.filter.is_all() {
                 let start = self.position.start().condition(self.reader.order_by());
-                let among = format!("{} AND {start}", self.scope.values);
+                let among = self.scope.values.clone().and(start);
                 self.edge =
                     read::edge(&self.reader, &among, Direction::Up, self.to_edge.rows()).await?;
             }
@@ -288,22 +290,24 @@ impl Cursor {
     async fn fetch(&self, transaction: Transaction<'_>) -> Result<Fetched, ReadError> {
         let table = self.reader.table();
         let order_by = &table.order_by;
+        let values = self.scope.values.clone();
         let among = match &self.edge {
-            _ if self.position.is_at_nulls() => &self.nulls,
-            Some(edge) => &format!(
-                "{} AND {}",
-                self.scope.values,
-                self.reader.up_to(Some(edge))
-            ),
-            None => &self.scope.values,
+            _ if self.position.is_at_nulls() => self.nulls.clone(),
+            Some(edge) => values.and(order_by.compared("<=", edge)),
+            None => values,
         };
+        let rows = self
+            .scope
+            .filter
+            .clone()
+            .and(among)
+            .and(self.position.unread(order_by));
         let select = format!(
-            "SELECT {}, {} FROM {} WHERE {} AND {among} AND {} LIMIT {}",
+            "SELECT {}, {} FROM {} WHERE {rows} ORDER BY {} LIMIT {}",
             table.select_list(),
             order_by.sort_key(),
             table.source(),
-            self.scope.filter,
-            self.position.sql(order_by),
+            self.position.sort_key(order_by),
             self.limit.rows(),
         );
         let mut fetched = Fetched::default();

@@ -1,4 +1,5 @@
-//! The one way to read the rows of an outbox table.
+//! Reads the rows of an outbox table without holding up the application. Only the batches of clean-up and of marking
+//! look at rows in another way: they are small, and have their own time limits.
 //!
 //! A read locks the table against DDL, and the application's inserts queue behind DDL that waits.
 //! So the application can wait for as long as one transaction of ours lasts.

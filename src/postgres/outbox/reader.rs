@@ -30,6 +30,7 @@ use crate::{
         client::{
             conninfo::ConnInfo,
             error::{explain, row_security_fix},
+            predicate::{Predicate, predicate},
             quote::{ident, literal, table},
             settings, sql,
         },
@@ -347,10 +348,9 @@ impl Reader {
         Ok(self.read_one(&text).await?.try_get("last")?)
     }
 
-    /// Returns the SQL condition for the rows up to a result of [`Reader::last`].
-    pub(super) fn up_to(&self, last: Option<&str>) -> String {
-        let n = self.table.order_by.quoted();
-        last.map_or("false".into(), |last| format!("{n} <= {}", literal(last)))
+    /// Selects the rows up to a result of [`Reader::last`].
+    pub(super) fn up_to(&self, last: Option<&str>) -> Predicate {
+        last.map_or(Predicate::None, |last| self.order_by().compared("<=", last))
     }
 
     /// Returns at most `limit` events, and no further one after `most_bytes`: the newest ones first, if
@@ -389,7 +389,7 @@ impl Reader {
             Order::Indexed => format!("ORDER BY {} DESC", self.table.order_by.quoted()),
             Order::None | Order::There => String::new(),
         };
-        let scope = Scope::all(self.table.events("true"), true);
+        let scope = Scope::quick(self.table.events());
         let mut walk = Walk::new(self, scope, Direction::Down).with_timeout(within);
         let mut rows: Vec<Vec<u8>> = Vec::new();
         let mut bytes = 0;
@@ -420,7 +420,7 @@ impl Reader {
     ) -> anyhow::Result<()> {
         let n = self.table.order_by.quoted();
         let values = Vec::from_iter(values.iter().map(|value| literal(value))).join(", ");
-        let scope = Scope::events(self, format!("{n} IN ({values})"));
+        let scope = Scope::events(self, predicate!("{n} IN ({values})"));
         Walk::new(self, scope, Direction::Up)
             .copy_all(&self.table.select_list(), "", on_row)
             .await
@@ -430,7 +430,7 @@ impl Reader {
         let (columns, source) = (self.table.select_list(), self.table.source());
         format!(
             "SELECT {columns} FROM {source} WHERE {}",
-            self.table.events("true")
+            self.table.events()
         )
     }
 }

@@ -4,7 +4,7 @@ use super::{
     contents::{read, sample_of},
     reader::Reader,
 };
-use crate::postgres::client::quote::ident;
+use crate::postgres::client::{predicate::Predicate, quote::ident};
 
 /// A relay has few states, and their names are short.
 const MOST_VALUES: usize = 20;
@@ -53,7 +53,7 @@ pub async fn count(
          FROM {} WHERE {} GROUP BY 1 ORDER BY 2 DESC, 1 LIMIT {MOST_VALUES}",
         column.map_or("NULL::text".into(), as_text),
         table.source(),
-        table.events(&format!("({condition})"))
+        table.events_among(Predicate::sql(condition))
     );
     let mut total = 0;
     let mut counts = Vec::new();

@@ -15,7 +15,11 @@ use super::{
     reader::Reader,
     table::Order,
 };
-use crate::postgres::client::{quote::literal, script::sql_file};
+use crate::postgres::client::{
+    predicate::{Predicate, predicate},
+    quote::literal,
+    script::sql_file,
+};
 
 /// Up to so many rows are remembered one by one, because those of a key can lie all over the table.
 pub(super) const MOST_LISTED: u64 = 5_000;
@@ -33,12 +37,11 @@ pub enum LateRows {
 
 pub struct Search<'a> {
     pub reader: &'a Reader,
-    /// The values of `order_by` to search besides NULL, as SQL. They end at one that the table has already.
-    pub values: String,
-    /// Selects the rows, as SQL.
-    pub condition: String,
+    /// The values of `order_by` to search besides NULL. They end at one that the table has already.
+    pub values: Predicate,
+    pub condition: Predicate,
     /// Selects other rows, which are only counted.
-    pub has_null: String,
+    pub has_null: Predicate,
     /// An index on this expression would find the rows.
     pub indexable: Option<&'a str>,
     /// An operator has written a part of `condition`, which any index may serve.
@@ -53,8 +56,8 @@ pub struct FoundRows {
     /// Their values of `order_by`, if that has an index or numbers.
     pub(super) lowest: Option<String>,
     pub(super) highest: Option<String>,
-    /// An SQL condition on `order_by` that each selected row with a value meets.
-    pub(super) bounds: Option<String>,
+    /// A condition on `order_by` that each selected row with a value meets.
+    pub(super) bounds: Option<Predicate>,
     /// The table is small, or another index or its partitions spare the search most rows.
     pub(super) is_quick: bool,
 }
@@ -85,7 +88,8 @@ impl Search<'_> {
         let mut progress = LongRead::begin(reader, scanned_rows);
         let scope = Scope {
             values: self.values.clone(),
-            ..Scope::all(self.either(), is_quick)
+            is_quick,
+            ..Scope::all(self.either())
         };
         let mut walk = Walk::to_the_end(reader, scope);
         // Any other column may have a type without an order.
@@ -95,7 +99,7 @@ impl Search<'_> {
             "NULL::int".into()
         };
         let columns = format!(
-            "{n} AS n, ({}) AS is_selected, ({}) AS has_null",
+            "{n} AS n, {} AS is_selected, {} AS has_null",
             self.condition, self.has_null
         );
         let mut total = Total::default();
@@ -117,8 +121,8 @@ impl Search<'_> {
         })
     }
 
-    fn either(&self) -> String {
-        format!("(({}) OR ({}))", self.condition, self.has_null)
+    fn either(&self) -> Predicate {
+        self.condition.clone().or(self.has_null.clone())
     }
 
     /// Returns whether the transactions that are writing to the table have ended in time.
@@ -176,8 +180,8 @@ impl Total {
             }
         });
         let has_room = match MOST_LISTED.saturating_sub(self.with_value) {
-            0 => "false".into(),
-            room => format!("row_number() OVER () <= {room}"),
+            0 => Predicate::None,
+            room => predicate!("row_number() OVER () <= {room}"),
         };
         format!(
             "SELECT count(*) FILTER (WHERE is_selected) AS rows, count(*) FILTER (WHERE has_null) AS nulls,
@@ -203,19 +207,19 @@ impl Total {
     }
 
     /// `n` is the column.
-    fn bounds(&self, n: &str) -> Option<String> {
+    fn bounds(&self, n: &str) -> Option<Predicate> {
         Some(if self.with_value == 0 {
-            "false".into()
+            Predicate::None
         } else if self.listed.len() as u64 == self.with_value {
             let listed = Vec::from_iter(self.listed.iter().map(|it| literal(it)));
-            format!("{n} IN ({})", listed.join(","))
+            predicate!("{n} IN ({})", listed.join(","))
         } else {
             let (lowest, highest) = self
                 .found
                 .lowest
                 .as_deref()
                 .zip(self.found.highest.as_deref())?;
-            format!("{n} BETWEEN {} AND {}", literal(lowest), literal(highest))
+            predicate!("{n} BETWEEN {} AND {}", literal(lowest), literal(highest))
         })
     }
 }

@@ -9,33 +9,34 @@ use super::{
     reader::Reader,
     search::{FoundRows, LateRows, MOST_LISTED, Search},
     table::Order,
-    unpublished::wanted::wanted_nulls,
+    unpublished::wanted::{maybe_unsent, wanted_nulls, written_since},
 };
 use crate::postgres::{
     client::{
         error::explain,
+        predicate::{Predicate, predicate},
         quote::{ident, literal},
     },
-    slot::{backfill::Wanted, horizon},
+    slot::backfill::Wanted,
 };
 
 /// A reader with the conditions that its rows must meet. Each `only_` method adds one.
 pub struct Selection {
     reader: Reader,
-    /// As SQL, without those on `order_by`.
-    conditions: Vec<String>,
-    /// The one among them that selects a record key, or `true`.
-    has_key: String,
-    /// The one among them that an operator has written, or `true`.
-    own_condition: String,
+    /// All conditions except those on `order_by`.
+    filter: Predicate,
+    /// The part of `filter` that selects a record key.
+    has_key: Predicate,
+    /// The part of `filter` that an operator has written.
+    own_condition: Predicate,
     /// An index on this expression would find the rows.
     indexable: Option<String>,
-    /// The SQL conditions on `order_by` that were asked for.
-    numbers: Vec<String>,
-    /// Those that say where the rows were when the selection was made.
-    bounds: Vec<String>,
-    /// The SQL condition for the selected rows whose `order_by` is NULL, if there can be any.
-    nulls: Option<String>,
+    /// The values of `order_by` that were asked for.
+    numbers: Predicate,
+    /// The values of `order_by` that the rows had when the selection was made.
+    bounds: Predicate,
+    /// Selects among the rows whose `order_by` is NULL.
+    nulls: Predicate,
     /// See [`Scope::is_quick`].
     is_quick: bool,
 }
@@ -43,19 +44,15 @@ pub struct Selection {
 impl Selection {
     /// Selects every row that is an event.
     pub fn all(reader: Reader) -> Selection {
-        let conditions = reader.shape().mapping.condition.iter();
-        let conditions = conditions
-            .map(|condition| format!("({condition})"))
-            .collect();
         Selection {
+            filter: reader.table().events(),
             reader,
-            conditions,
-            has_key: "true".into(),
-            own_condition: "true".into(),
+            has_key: Predicate::All,
+            own_condition: Predicate::All,
             indexable: None,
-            numbers: Vec::new(),
-            bounds: Vec::new(),
-            nulls: Some("true".into()),
+            numbers: Predicate::All,
+            bounds: Predicate::All,
+            nulls: Predicate::All,
             is_quick: false,
         }
     }
@@ -78,7 +75,7 @@ impl Selection {
         let Some(condition) = keyed::condition(&self.reader, key) else {
             return false;
         };
-        self.conditions.push(condition.clone());
+        self.filter.narrow(condition.clone());
         self.has_key = condition;
         self.indexable = keyed::indexable(&self.reader);
         true
@@ -87,32 +84,29 @@ impl Selection {
     /// Keeps the rows that meet an operator's SQL condition, which must end where its parentheses do.
     /// Fails with the server's reason if it is no condition on this table.
     pub async fn only_where(&mut self, condition: &str) -> Result<(), ReadError> {
-        let condition = format!("({condition})");
+        let condition = Predicate::sql(condition);
         let source = self.reader.table().source();
         let trial = format!("SELECT FROM {source} WHERE {condition} LIMIT 0");
         self.reader.query("", &trial).await?;
-        self.conditions.push(condition.clone());
+        self.filter.narrow(condition.clone());
         self.own_condition = condition;
         Ok(())
     }
 
     /// Keeps the rows that are not marked as sent.
     pub fn only_unsent(&mut self) {
-        let mapping = &self.reader.shape().mapping;
-        self.conditions.extend(mapping.maybe_unsent());
+        self.filter.narrow(maybe_unsent(&self.reader));
     }
 
     /// Returns whether the table has rows of the key, but none of them is an event.
     pub async fn is_key_excluded(&self) -> anyhow::Result<bool> {
-        let column = format!(
-            "({}) IS TRUE AS is_event",
-            self.reader.table().events("true")
-        );
+        let column = format!("{} IS TRUE AS is_event", self.reader.table().events());
         let select = "SELECT bool_or(is_event) AS has_event FROM range_rows";
-        let mut walk = Walk::to_the_end(
-            &self.reader,
-            Scope::all(self.has_key.clone(), self.is_quick),
-        );
+        let scope = Scope {
+            is_quick: self.is_quick,
+            ..Scope::all(self.has_key.clone())
+        };
+        let mut walk = Walk::to_the_end(&self.reader, scope);
         let mut has_rows = false;
         while let Some(row) = walk.aggregate(&column, select).await? {
             match row.try_get("has_event")? {
@@ -126,17 +120,19 @@ impl Selection {
 
     /// Keeps the rows with these numbers in `order_by`, both bounds included.
     pub fn only_numbers(&mut self, from: Option<i64>, to: Option<i64>) {
-        let n = self.order_by();
-        let from = from.map(|from| format!("{n} >= {from}"));
-        let to = to.map(|to| format!("{n} <= {to}"));
-        self.numbers.extend(from.into_iter().chain(to));
-        self.nulls.take_if(|_| !self.numbers.is_empty());
+        let n = self.reader.order_by().quoted();
+        let from = from.map(|from| predicate!("{n} >= {from}"));
+        let to = to.map(|to| predicate!("{n} <= {to}"));
+        for limit in from.into_iter().chain(to) {
+            self.numbers.narrow(limit);
+            self.nulls = Predicate::None;
+        }
     }
 
     /// Keeps the rows up to the highest `order_by` of this moment. Later rows are left to the
     /// publisher. It must come before [`Selection::search`].
     pub async fn only_present(&mut self) -> anyhow::Result<()> {
-        self.nulls = None;
+        self.nulls = Predicate::None;
         self.end_at_highest().await
     }
 
@@ -151,14 +147,14 @@ impl Selection {
 
     async fn end_at_highest(&mut self) -> anyhow::Result<()> {
         let highest = self.reader.last().await?;
-        self.bounds.push(self.reader.up_to(highest.as_deref()));
+        self.bounds.narrow(self.reader.up_to(highest.as_deref()));
         Ok(())
     }
 
     /// Keeps the rows up to this value of `order_by`, and the requested ones where it is NULL.
     pub fn only_until(&mut self, last: Option<&str>, wanted: Wanted) -> anyhow::Result<()> {
-        self.bounds.push(self.reader.up_to(last));
-        self.nulls = Some(wanted_nulls(&self.reader, wanted)?);
+        self.bounds.narrow(self.reader.up_to(last));
+        self.nulls = wanted_nulls(&self.reader, wanted)?;
         Ok(())
     }
 
@@ -176,7 +172,7 @@ impl Selection {
         let rows = self.reader.client().query_typed(&text, &[]).await;
         if let Some(row) = rows.map_err(explain)?.first() {
             let init = row.try_get::<_, i64>("init")?.cast_unsigned();
-            self.conditions.push(horizon::written_since(init.min(gap)));
+            self.filter.narrow(written_since(init.min(gap)));
         }
         Ok(())
     }
@@ -189,25 +185,29 @@ impl Selection {
         from: Option<Timestamp>,
         to: Option<Timestamp>,
     ) -> Result<(), String> {
-        self.only_times_or(column, from, to, "false")
+        self.only_times_or(column, from, to, Predicate::None)
     }
 
-    /// Like [`Selection::only_times`], and also keeps the rows before `from` that meet the SQL condition `also`.
+    /// Like [`Selection::only_times`], and also keeps the rows before `from` that meet `also`.
     pub fn only_times_or(
         &mut self,
         column: &str,
         from: Option<Timestamp>,
         to: Option<Timestamp>,
-        also: &str,
+        also: Predicate,
     ) -> Result<(), String> {
         let table = self.reader.table();
         table.time(column)?;
         let name = ident(column);
-        let from =
-            from.map(|from| format!("({name} >= {} OR {also})", table.time_for(column, from)));
-        let to = to.map(|to| format!("{name} < {}", table.time_for(column, to)));
+        if let Some(from) = from {
+            let is_since = predicate!("{name} >= {}", table.time_for(column, from));
+            self.filter.narrow(is_since.or(also));
+        }
+        if let Some(to) = to {
+            self.filter
+                .narrow(predicate!("{name} < {}", table.time_for(column, to)));
+        }
         self.indexable.get_or_insert(name);
-        self.conditions.extend(from.into_iter().chain(to));
         Ok(())
     }
 
@@ -222,36 +222,34 @@ impl Selection {
         let nullable = columns
             .iter()
             .filter(|it| **it != table.order_by.name || table.order_by.is_nullable);
-        let nulls = Vec::from_iter(nullable.map(|it| format!("{} IS NULL OR ", ident(it))));
-        let has_own_condition = self.own_condition != "true";
+        let nulls = nullable.map(|it| predicate!("{} IS NULL", ident(it)));
+        let has_null = nulls
+            .fold(Predicate::None, Predicate::or)
+            .and(self.has_key.clone());
+        let has_own_condition = !self.own_condition.is_all();
         let search = Search {
             reader: &self.reader,
             values: self.scope().values,
             late_rows,
             condition: self.asked(),
-            has_null: table.events(&format!(
-                "({}false) AND {} AND {}",
-                nulls.concat(),
-                self.has_key,
-                self.own_condition
-            )),
+            has_null: table.events_among(has_null.and(self.own_condition.clone())),
             has_own_condition,
             indexable: self.indexable.as_deref(),
         };
         let mut found = search.run().await?;
         // The rows of a key or a condition lie all over the table, so its index finds them better than any bounds.
-        let is_scattered = self.has_key != "true" || has_own_condition;
+        let is_scattered = !self.has_key.is_all() || has_own_condition;
         self.is_quick =
             found.is_quick && (is_scattered || found.bounds.is_none() && found.rows <= MOST_LISTED);
-        self.bounds.extend(found.bounds.take());
+        self.bounds
+            .narrow(found.bounds.take().unwrap_or(Predicate::All));
         Ok(found)
     }
 
     /// Starts to read the selected rows from `start` on, sorted by `order_by`.
     pub fn ranges(self, start: ReadFrom) -> Ranges {
         let scope = self.scope();
-        let nulls = self.nulls.unwrap_or_else(|| "false".into());
-        Ranges::spawn(self.reader, scope, nulls, start)
+        Ranges::spawn(self.reader, scope, self.nulls, start)
     }
 
     /// Returns a walk over the selected rows, for a caller that needs them in no order.
@@ -261,27 +259,15 @@ impl Selection {
 
     pub(super) fn scope(&self) -> Scope {
         Scope {
-            values: all_of(&[&self.numbers, &self.bounds]),
-            has_nulls: self.nulls.is_some(),
-            filter: all_of(&[&self.conditions]),
+            values: self.numbers.clone().and(self.bounds.clone()),
+            has_nulls: self.nulls != Predicate::None,
+            filter: self.filter.clone(),
             is_quick: self.is_quick,
         }
     }
 
-    /// Returns the SQL condition for the rows that were asked for, also those that are written later.
-    pub(super) fn asked(&self) -> String {
-        all_of(&[&self.conditions, &self.numbers])
-    }
-
-    fn order_by(&self) -> String {
-        self.reader.order_by().quoted()
-    }
-}
-
-/// Joins SQL conditions.
-fn all_of(lists: &[&[String]]) -> String {
-    match lists.concat().as_slice() {
-        [] => "true".into(),
-        conditions => conditions.join(" AND "),
+    /// Selects the rows that were asked for, also those that are written later.
+    pub(super) fn asked(&self) -> Predicate {
+        self.filter.clone().and(self.numbers.clone())
     }
 }

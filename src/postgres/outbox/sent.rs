@@ -45,6 +45,7 @@ use crate::{
     core::{record::mapping::Role, wal::position::Lsn},
     postgres::client::{
         error::{explain, without_data},
+        predicate::predicate,
         quote::{ident, literal},
     },
     stop,
@@ -266,7 +267,7 @@ impl<'a> Marker<'a> {
             source = table.source(),
             mark_sent = self.mark_sent,
             use_role_path = use_role_path(&table.name),
-            is_event = table.events("true"),
+            is_event = table.events(),
         );
         let row = match self.reader.client().query_typed_one(&text, &[]).await {
             Ok(row) => row,
@@ -291,8 +292,9 @@ impl<'a> Marker<'a> {
     /// Returns what follows `FROM` for the unsent events `o` of our shard that meet `filter`, and that are published
     /// once the slots have passed them.
     fn markable(&self, filter: &str, clauses: &str) -> String {
-        let filter = format!("{filter} AND ({})", self.unsent);
-        let rows = self.with_proof("", &self.reader.table().events(&filter), clauses);
+        let unsent = predicate!("{filter} AND ({})", self.unsent);
+        let events = self.reader.table().events_among(unsent);
+        let rows = self.with_proof("", &events.to_string(), clauses);
         format!(
             "{rows} WHERE {VERDICT} = 'removable' AND (SELECT walpost.nameless_letter({})) IS NULL",
             self.oid

@@ -21,12 +21,10 @@ use crate::{
         },
         wal::pgoutput::{Column, Relation},
     },
-    postgres::{
-        client::{
-            error::explain,
-            quote::{self, ident, literal},
-        },
-        slot::condition,
+    postgres::client::{
+        error::explain,
+        predicate::{Predicate, predicate},
+        quote::{self, ident, literal},
     },
     stop,
 };
@@ -181,10 +179,15 @@ impl OutboxTable {
         quote::value(row, name, |column| self.base_type(column))
     }
 
-    /// Narrows an SQL condition to the rows that are events. The query must not give the table an
-    /// alias, because key `where` may qualify columns by the table's name.
-    pub fn events(&self, sql: &str) -> String {
-        condition::and(sql, self.shape.mapping.condition.as_deref())
+    /// Selects the rows that are events of this shard. The query must not give the table an alias, because key
+    /// `where` may qualify columns by the table's name.
+    pub fn events(&self) -> Predicate {
+        Predicate::optional(self.shape.mapping.condition.as_deref())
+    }
+
+    /// Narrows `rows` to the [`OutboxTable::events`].
+    pub fn events_among(&self, rows: Predicate) -> Predicate {
+        rows.and(self.events())
     }
 
     /// Returns a mapped column as a `timestamptz` in SQL, or the reason why it holds no time.
@@ -207,12 +210,12 @@ impl OutboxTable {
         }
     }
 
-    /// Returns the SQL condition for rows whose time is `at` or later.
-    pub fn since_time(&self, at: Timestamp) -> Result<String, Stop> {
+    /// Selects the rows whose time is `at` or later.
+    pub fn since_time(&self, at: Timestamp) -> Result<Predicate, Stop> {
         let column = self.time_column.as_deref();
         let time = column.ok_or_else(|| "no column has role occurred_at".to_owned());
         match time.and_then(|column| self.time(column)) {
-            Ok(time) => Ok(format!("{time} >= {}", time_literal(at))),
+            Ok(time) => Ok(predicate!("{time} >= {}", time_literal(at))),
             Err(why) => Err(stop!(
                 Exit::Usage,
                 "the times of the rows of {} are not known: {why}",
@@ -257,6 +260,16 @@ impl OrderColumn {
     /// Returns its name, as SQL.
     pub fn quoted(&self) -> String {
         ident(&self.name)
+    }
+
+    /// Selects the rows that have no value in this column.
+    pub fn nulls(&self) -> Predicate {
+        predicate!("{} IS NULL", self.quoted())
+    }
+
+    /// Selects the rows whose value compares with `value` by an `operator` such as `<=`.
+    pub fn compared(&self, operator: &str, value: &str) -> Predicate {
+        predicate!("{} {operator} {}", self.quoted(), literal(value))
     }
 
     /// Whether the table has no primary key to sort equal values by.

@@ -17,8 +17,8 @@ use crate::{
         client::quote::ident,
         outbox::{
             cleanup::{
+                Limits, find_foreign_key,
                 hold::{self, Hold},
-                referring,
                 vacuum::{self, Advice},
             },
             order_by::fixes::add_index,
@@ -40,7 +40,7 @@ impl Cleaned<'_> {
     pub async fn check(&self, client: &Client, config: &Config, findings: &mut Findings) {
         let name = self.name;
         self.check_rights(client, findings).await;
-        match within(referring(client, name)).await {
+        match within(find_foreign_key(client, name)).await {
             Ok(None) => {}
             Ok(Some(why)) => findings.error("cleanup.foreign_key", name, &why),
             Err(error) => self.unread("cleanup.foreign_key", "foreign keys", &error, findings),
@@ -60,7 +60,7 @@ impl Cleaned<'_> {
             };
             findings.warn("cleanup.index", name, message, fix);
         }
-        match within(vacuum::late(client, name)).await {
+        match within(vacuum::find_late_autovacuum(client, name)).await {
             Ok(None) => {}
             Ok(Some(Advice { why, fix })) => {
                 let message = format!("table {name}: {why}, and they take space until then");
@@ -128,7 +128,7 @@ impl Cleaned<'_> {
         let Outbox {
             table, order_by, ..
         } = self.outbox;
-        let limits = crate::postgres::outbox::cleanup::limits(config, self.outbox);
+        let limits = Limits::of(config, self.outbox);
         // Other findings cover a missing schema and the state of our own slot. The first pass
         // records the coverage where order_by rises.
         let hold = hold::find(client, table, order_by, &limits, &config.postgres.slot);

@@ -7,7 +7,9 @@ use super::Options;
 use crate::{
     config::Outbox,
     core::wal::position::Lsn,
-    postgres::outbox::cleanup::{Kept, Pass, Passed, Which, hold::Hold, vacuum::Advice},
+    postgres::outbox::cleanup::{
+        CleanupTarget, PassOutcome, RowCounts, SlotPosition, hold::Hold, vacuum::Advice,
+    },
 };
 
 /// The result for one table. Its JSON is that of the command.
@@ -58,10 +60,15 @@ fn is_zero(rows: &u64) -> bool {
 
 impl RemainingRows {
     /// `kept` was counted after the pass, or in its place in a dry run.
-    pub fn new(mut kept: Kept, which: Which, pass: &Pass, is_dry_run: bool) -> RemainingRows {
-        let targeted = match which {
-            Which::Published => &mut kept.removable,
-            Which::BeforeSlot => &mut kept.before_slot,
+    pub fn new(
+        mut kept: RowCounts,
+        target: CleanupTarget,
+        pass: &PassOutcome,
+        is_dry_run: bool,
+    ) -> RemainingRows {
+        let targeted = match target {
+            CleanupTarget::Published => &mut kept.removable,
+            CleanupTarget::BeforeSlot => &mut kept.before_slot,
         };
         let locked = pass.locked.min(*targeted);
         *targeted -= if is_dry_run { pass.removed } else { locked };
@@ -85,9 +92,9 @@ struct SlotHorizon {
 impl TableReport {
     pub fn new(
         outbox: &Outbox,
-        pass: Pass,
+        pass: PassOutcome,
         kept: Option<RemainingRows>,
-        horizon: &[Passed],
+        horizon: &[SlotPosition],
         dead_rows: u64,
         advice: Option<Advice>,
     ) -> TableReport {
@@ -109,7 +116,7 @@ impl TableReport {
                 .map(|(lsn, at)| SlotHorizon { lsn, at }),
             held_back_by: held_back_by.cloned(),
             held_back: pass.hold.as_ref().map(Hold::to_string),
-            more: pass.more,
+            more: pass.is_incomplete,
             dead_rows,
             fix: advice.as_ref().map(|advice| advice.fix.clone()),
             advice,
@@ -186,23 +193,23 @@ mod tests {
 
     #[test]
     fn each_row_that_is_left_is_counted_once() {
-        let kept = Kept {
+        let kept = RowCounts {
             removable: 5,
             before_slot: 3,
-            ..Kept::default()
+            ..RowCounts::default()
         };
-        let left = |which, removed, locked, is_dry_run| {
-            let pass = Pass {
+        let left = |target, removed, locked, is_dry_run| {
+            let pass = PassOutcome {
                 removed,
                 locked,
-                ..Pass::default()
+                ..PassOutcome::default()
             };
-            let remaining = RemainingRows::new(kept, which, &pass, is_dry_run);
+            let remaining = RemainingRows::new(kept, target, &pass, is_dry_run);
             (remaining.removable, remaining.before_slot, remaining.locked)
         };
-        assert_eq!(left(Which::Published, 5, 0, true), (0, 3, 0));
-        assert_eq!(left(Which::BeforeSlot, 2, 0, true), (5, 1, 0));
-        assert_eq!(left(Which::Published, 9, 2, false), (3, 3, 2));
-        assert_eq!(left(Which::BeforeSlot, 9, 4, false), (5, 0, 3));
+        assert_eq!(left(CleanupTarget::Published, 5, 0, true), (0, 3, 0));
+        assert_eq!(left(CleanupTarget::BeforeSlot, 2, 0, true), (5, 1, 0));
+        assert_eq!(left(CleanupTarget::Published, 9, 2, false), (3, 3, 2));
+        assert_eq!(left(CleanupTarget::BeforeSlot, 9, 4, false), (5, 0, 3));
     }
 }

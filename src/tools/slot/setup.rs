@@ -228,7 +228,8 @@ impl Setup {
     /// Records for clean-up which rows are older than the slot. If that fails, clean-up does it later.
     pub async fn record_rows_before_slot(&self) -> anyhow::Result<()> {
         let application = self.application();
-        let noted = cleanup::note_before(&self.conninfo, &self.mappings, &application).await;
+        let noted =
+            cleanup::record_initial_coverage(&self.conninfo, &self.mappings, &application).await;
         if let Err(error) = noted {
             tracing::debug!("rows from before the slot are not known yet: {error:#}");
         }

@@ -37,8 +37,11 @@ use crate::{
     base::table_name::TableName,
     config::Config,
     postgres::{
-        client::quote::table,
-        outbox::{reader::Reader, unpublished::former_table},
+        client::{predicate::Predicate, quote::table},
+        outbox::{
+            reader::Reader,
+            unpublished::{former_table, wanted::written_since},
+        },
         slot::{
             facts::{Backfill, SlotFacts},
             health::unmoved as check_not_moved,
@@ -157,15 +160,15 @@ impl Search<'_> {
             return Ok(None);
         }
         let reader = replaced.reader().await?;
-        let mut due = Vec::new();
+        let mut due = Predicate::None;
         if let Some(backfill) = backfill {
-            due.push(former_table::rest_of_backfill(&reader, backfill)?);
+            due = former_table::rest_of_backfill(&reader, backfill)?;
         }
         if are_rows_of_gap_due {
-            due.push(self.rows_of_gap(&reader).await?);
+            due = due.or(self.rows_of_gap(&reader).await?);
         }
         replaced
-            .find_stranded(&reader, &due.join(" OR "), backfill.is_some())
+            .find_stranded(&reader, &due, backfill.is_some())
             .await
     }
 
@@ -173,7 +176,7 @@ impl Search<'_> {
     ///
     /// Up to three transactions are known before which no row is due, so the newest of them is the bound. If none is known,
     /// the rows of all transactions are due.
-    async fn rows_of_gap(&self, reader: &Reader) -> anyhow::Result<String> {
+    async fn rows_of_gap(&self, reader: &Reader) -> anyhow::Result<Predicate> {
         // The rows of older transactions are published.
         let mut first_due_xid = self.first_xid_of_gap(reader.client()).await?;
         // The operator may have given up older rows with `--since LSN`.
@@ -183,9 +186,9 @@ impl Search<'_> {
             first_due_xid =
                 first_due_xid.max(self.facts.state.oldest_xid_that_publication_may_miss());
         }
-        let by_transaction = first_due_xid.map_or("true".into(), horizon::written_since);
+        let by_transaction = first_due_xid.map_or(Predicate::All, written_since);
         Ok(match self.given_up.before_time {
-            Some(time) => format!("{by_transaction} AND {}", reader.table().since_time(time)?),
+            Some(time) => by_transaction.and(reader.table().since_time(time)?),
             None => by_transaction,
         })
     }

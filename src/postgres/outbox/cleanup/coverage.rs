@@ -1,24 +1,37 @@
-//! Records which rows the stream never contained: those of a table before its slot, and those of
-//! a partition before it was attached.
+//! Records a slot's *coverage*: from where on its stream has the rows of a table. The stream never contained the rows
+//! that a table had before its slot, or that a partition had before it was attached. Clean-up must keep those.
 //!
-//! An UPDATE or a rewrite gives such a row a new `xmin`, but no new `order_by`. So the highest
-//! `order_by` is recorded as early as possible, and rows up to it stay. A late record keeps too
-//! many rows, never too few.
+//! The first covered transaction alone would not do, because an UPDATE or a rewrite gives an old row a new `xmin`.
+//! So the record also has a *bound*: the highest `order_by` of the old rows. Rows up to it stay. The bound is read as
+//! early as possible. A late one keeps too many rows, but never too few.
+//!
+//! # Example
+//!
+//! The table has rows 1 to 70 at `init`, so the bound is 70. An UPDATE later renews the `xmin` of row 12. It still
+//! stays, while row 71 is deleted once it is published and old enough.
 
 use std::{sync::Arc, time::Duration};
 
 use jiff::Timestamp;
-use tokio_postgres::types::Type;
+use tokio_postgres::{Row, types::Type};
 
-use super::{Cleaner, Limits};
+use super::{
+    Cleaner, Limits,
+    statement::{query, statement},
+};
 use crate::{
     base::uuid_text,
-    core::record::{column_types::UUID, mapping::Mapping},
+    core::record::{
+        column_types::{INT2, INT4, INT8, NUMERIC, TIMESTAMP, TIMESTAMPTZ, UUID},
+        mapping::Mapping,
+    },
     postgres::{
         client::{
             conninfo::ConnInfo,
+            predicate::{Predicate, predicate},
             quote::{ident, literal},
-            script::sql_file,
+            script::{ToLiteral, sql_file},
+            template::Template,
         },
         outbox::{read_only, reader::Reader},
         slot::renames,
@@ -26,26 +39,46 @@ use crate::{
 };
 
 /// The types of `order_by` that `walpost.proof` compares. Others may hold random values.
-const NUMBERS: [u32; 4] = [20, 21, 23, 1700];
-const TIMES: [u32; 2] = [1114, 1184];
+const NUMBERS: [u32; 4] = [INT2, INT4, INT8, NUMERIC];
+const TIMES: [u32; 2] = [TIMESTAMP, TIMESTAMPTZ];
 
 /// How far the clock that makes uuids may be ahead of ours.
 const CLOCK_SKEW: Duration = Duration::from_secs(3600);
 
-/// Rows that were written into a new table before it was attached begin in these pages.
-const FIRST_PAGES: &str = "ctid < '(32,0)'";
+/// Rows that were written into a new table before it was attached begin within so many pages.
+const FIRST_PAGES: u32 = 32;
 
-const REPLACE: &str = "ON CONFLICT (partition) DO UPDATE
-    SET (attached, since_xid, above, order_by) = (excluded.attached, excluded.since_xid, excluded.above, excluded.order_by)";
+/// The stored bound of a table or partition that had no row.
+const NO_ROWS: &str = "";
+
+/// The stored first transaction of a coverage that includes all rows.
+const ALL_TRANSACTIONS: &str = "0";
+
+/// What may be read to find a bound.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum CoverageSource {
+    Rows,
+    /// The catalogue shows only that a table or partition is empty.
+    Catalogue,
+}
 
 /// Columns `above` and `order_by` of `walpost.covered` or `walpost.covered_partition`.
 struct Bound {
-    /// Empty: there was no row. `None`: unknown.
+    /// A value of `column`, or [`NO_ROWS`]. It is `None` until it has been read.
     above: Option<String>,
     column: Option<String>,
 }
 
-/// A table that stores rows of the outbox.
+impl Bound {
+    fn parse(row: &Row) -> anyhow::Result<Bound> {
+        Ok(Bound {
+            above: row.try_get("above")?,
+            column: row.try_get("order_by")?,
+        })
+    }
+}
+
+/// A partition that was attached after the slot began.
 struct Partition {
     oid: u32,
     /// The first transaction after the one that attached it.
@@ -58,8 +91,20 @@ struct Partition {
     is_backfilled: bool,
 }
 
-/// Records the coverage of each table, as far as the role may read it: clean-up is optional.
-pub async fn note_before(
+impl Partition {
+    fn parse(row: &Row) -> anyhow::Result<Partition> {
+        Ok(Partition {
+            oid: row.try_get("partition")?,
+            attached: row.try_get("attached")?,
+            bound: Bound::parse(row)?,
+            is_new: row.try_get("is_new")?,
+            is_backfilled: row.try_get("is_backfilled")?,
+        })
+    }
+}
+
+/// Records the coverage of each table of a new slot. The role need not be able to read them, because clean-up is optional.
+pub async fn record_initial_coverage(
     info: &ConnInfo,
     mappings: &[Arc<Mapping>],
     application: &str,
@@ -68,6 +113,7 @@ pub async fn note_before(
     for mapping in mappings {
         let reader = Reader::describe_on(client.clone(), info, mapping).await?;
         let may_read = read_only::may_read(reader.client(), &mapping.table).await;
+        // This cleaner deletes nothing, so only the lock timeout matters.
         let limits = Limits {
             keep: Duration::ZERO,
             batch_rows: 1,
@@ -75,364 +121,235 @@ pub async fn note_before(
             minds_updates: false,
         };
         let cleaner = Cleaner::new(reader, None, limits).await?;
-        cleaner.record_coverage(may_read).await?;
         if may_read {
-            Coverage::of(&cleaner).record_rows_of_relay().await?;
+            record(&cleaner, CoverageSource::Rows).await?;
+            record_bound_for_audits(&cleaner).await?;
+        } else {
+            record(&cleaner, CoverageSource::Catalogue).await?;
         }
     }
     Ok(())
 }
 
-/// Writes the records of one table.
-pub(super) struct Coverage<'a> {
-    cleaner: &'a Cleaner,
+/// Brings the records of a table and of its partitions up to date.
+pub async fn record(cleaner: &Cleaner, source: CoverageSource) -> anyhow::Result<()> {
+    record_table(cleaner, source).await?;
+    if cleaner.reader.table().is_partitioned() {
+        query!(cleaner, "coverage/carry_over_upgrade").await?;
+        query!(cleaner, "coverage/record_first_partitions").await?;
+    }
+    for row in query!(cleaner, "coverage/read_later_partitions").await? {
+        record_partition(cleaner, &Partition::parse(&row)?, source).await?;
+    }
+    Ok(())
 }
 
-impl<'a> Coverage<'a> {
-    pub fn of(cleaner: &'a Cleaner) -> Self {
-        Coverage { cleaner }
+async fn record_table(cleaner: &Cleaner, source: CoverageSource) -> anyhow::Result<()> {
+    if query!(cleaner, "coverage/has_record").await?.is_empty() {
+        // The records of a renamed table still have its former name.
+        let current = [(cleaner.oid, cleaner.reader.table().name.to_string())].into();
+        renames::follow(cleaner.client(), &current).await?;
+        query!(cleaner, "coverage/start_now").await?;
     }
-
-    pub async fn record(&self, may_read: bool) -> anyhow::Result<()> {
-        self.record_table(may_read).await?;
-        if self.cleaner.reader.table().is_partitioned() {
-            self.carry_over_upgrade().await?;
-            self.record_first_partitions().await?;
-        }
-        self.record_partitions(may_read).await
+    for row in query!(cleaner, "coverage/read_bounds").await? {
+        let bound = Bound::parse(&row)?;
+        let found = find_bound(cleaner, cleaner.oid, Predicate::All, &bound, source).await?;
+        let Some(above) = found.as_deref().map(literal) else {
+            continue;
+        };
+        let slot = literal(row.try_get("slot")?);
+        let xid = literal(row.try_get("since_xid")?);
+        let set = statement!("coverage/set_bound", above = above, slot = slot, xid = xid);
+        cleaner.query(set).await?;
     }
+    Ok(())
+}
 
-    async fn record_table(&self, may_read: bool) -> anyhow::Result<()> {
-        let (outbox, oid) = (self.cleaner.outbox(), self.cleaner.oid);
-        let covered = format!("SELECT FROM walpost.covered WHERE outbox = {outbox}");
-        if self.cleaner.query(&covered).await?.is_empty() {
-            let current = [(oid, self.cleaner.reader.table().name.to_string())].into();
-            renames::follow(self.cleaner.client(), &current).await?;
-            // A slot that still has no record covers only later rows.
-            self.cleaner.query(&format!(
-                "INSERT INTO walpost.covered (slot, outbox, since_xid)
-                 SELECT slot, {outbox}, pg_catalog.pg_current_xact_id() FROM walpost.horizon({oid}) ON CONFLICT DO NOTHING"
-            ))
-            .await?;
-        }
-        let text = format!(
-            "SELECT slot, since_xid::text, above, order_by FROM walpost.covered
-             WHERE outbox = {outbox} AND since_xid <> '0' AND above IS DISTINCT FROM ''"
-        );
-        for row in self.cleaner.query(&text).await? {
-            let (slot, since): (&str, &str) = (row.try_get(0)?, row.try_get(1)?);
-            let bound = Bound {
-                above: row.try_get(2)?,
-                column: row.try_get(3)?,
-            };
-            if let Some(above) = self.new_bound(oid, "true", &bound, may_read).await? {
-                self.cleaner.query(&format!(
-                    "UPDATE walpost.covered SET above = {}, order_by = {} WHERE slot = {} AND outbox = {outbox} AND since_xid = '{since}'",
-                    literal(&above),
-                    self.cleaner.order_by(),
-                    literal(slot),
-                ))
-                .await?;
-            }
-        }
-        Ok(())
+/// Records a bound in two cases in which clean-up has none: `order_by` is a uuid of version 7, or a backfill
+/// publishes only the unsent rows. An audit needs it, because a former relay may still update the rows that it has sent.
+/// Only a new slot gets this record, because a late one would keep an audit from reporting its losses.
+async fn record_bound_for_audits(cleaner: &Cleaner) -> anyhow::Result<()> {
+    let reader = &cleaner.reader;
+    let order_type = reader.order_by().type_oid;
+    if !rises(order_type) && order_type != UUID {
+        return Ok(());
     }
-
-    /// Records the bound where clean-up has no use for it, but an audit does: a former relay may still update the rows
-    /// that it has sent. That is so for uuids of version 7, and with a backfill of only the unsent rows.
-    /// Only a new slot gets this record, because a late one would keep an audit from reporting its losses.
-    async fn record_rows_of_relay(&self) -> anyhow::Result<()> {
-        let reader = &self.cleaner.reader;
-        let order_type = reader.order_by().type_oid;
-        if !rises(order_type) && order_type != UUID {
+    let text = sql_file!("outbox/new_slots_without_bound");
+    let name = reader.table().name.to_string();
+    let client = cleaner.client();
+    let slots = client.query_typed(text, &[(&name, Type::TEXT)]).await;
+    for row in slots.map_err(|error| cleaner.explain(error))? {
+        // The table may have rows without a value, so this does not show that it is empty.
+        let Some(above) = reader.last().await? else {
+            return Ok(());
+        };
+        // Later rows would sort below the highest one of random uuids.
+        if order_type == UUID && !is_uuid_of_version_7(&above) {
             return Ok(());
         }
-        let text = sql_file!("outbox/new_slots_without_bound");
-        let name = reader.table().name.to_string();
-        let slots = self
-            .cleaner
-            .client()
-            .query_typed(text, &[(&name, Type::TEXT)])
-            .await;
-        for row in slots.map_err(|error| self.cleaner.explain(error))? {
-            // The table may have rows without a value, so this does not show that it is empty.
-            let Some(above) = reader.last().await? else {
-                return Ok(());
-            };
-            // Later rows would sort below the highest one of random uuids.
-            if order_type == UUID && !is_uuid_of_version_7(&above) {
-                return Ok(());
-            }
-            self.cleaner.query(&format!(
-                "UPDATE walpost.covered SET above = {}, order_by = {} WHERE slot = {} AND outbox = {} AND above IS NULL",
-                literal(&above),
-                self.cleaner.order_by(),
-                literal(row.try_get("slot")?),
-                self.cleaner.outbox(),
-            ))
-            .await?;
-        }
-        Ok(())
+        let slot = literal(row.try_get("slot")?);
+        let above = literal(&above);
+        let set = statement!("coverage/set_first_bound", above = above, slot = slot);
+        cleaner.query(set).await?;
     }
-
-    /// Keeps the records valid after `pg_upgrade`, which attaches each partition again. It creates
-    /// all tables, attaches the partitions, creates the indexes, and then copies the files. So only
-    /// then is a record older than its table, and a later attachment is newer than the index.
-    async fn carry_over_upgrade(&self) -> anyhow::Result<()> {
-        let created = |relation: &str, column: i16| {
-            format!(
-                "(SELECT walpost.writer(xmin)::text::bigint FROM pg_catalog.pg_attribute
-                  WHERE attrelid = pg_catalog.to_regclass('walpost.{relation}') AND attnum = {column})"
-            )
-        };
-        let text = format!(
-            "UPDATE walpost.covered_partition r SET attached = walpost.attached(r.partition)
-             WHERE CASE WHEN walpost.writer(r.xmin)::text::bigint < {}
-               THEN walpost.attached(r.partition)::text::bigint - 1 <= {} END",
-            created("covered_partition", -1),
-            created("covered_partition_pkey", 1),
-        );
-        self.cleaner.query(&text).await.map(drop)
-    }
-
-    /// Records the partitions that the table had when each of its slots began, so that the table's
-    /// own coverage applies to them. The catalogue shows that only until `pg_upgrade`.
-    async fn record_first_partitions(&self) -> anyhow::Result<()> {
-        let outbox = self.cleaner.outbox();
-        let oid = self.cleaner.oid;
-        let text = format!(
-            "INSERT INTO walpost.covered_partition SELECT partition, attached, '0', '', NULL
-             FROM walpost.partition_coverage({oid})
-             WHERE NOT is_recorded AND pg_catalog.pg_partition_root({oid}) = {oid} AND attached <= (
-               SELECT greatest(c.since_xid, b.open_below) FROM walpost.covered c LEFT JOIN walpost.backfill b
-                 ON (b.slot, b.outbox) = (c.slot, c.outbox) AND b.since_xid IS NULL AND b.since_time IS NULL
-               WHERE c.outbox = {outbox} ORDER BY 1 LIMIT 1)
-             ORDER BY partition {REPLACE}"
-        );
-        self.cleaner.query(&text).await.map(drop)
-    }
-
-    async fn record_partitions(&self, may_read: bool) -> anyhow::Result<()> {
-        for partition in self.open_partitions().await? {
-            let Partition {
-                oid,
-                attached,
-                bound,
-                ..
-            } = &partition;
-            if partition.is_backfilled {
-                self.record_partition(&partition, "0", Some("")).await?;
-                continue;
-            }
-            let filter = &self.partition_filter(*oid, may_read).await?;
-            if partition.is_new && may_read {
-                let early =
-                    format!("{filter} AND {FIRST_PAGES} AND walpost.writer(xmin) < '{attached}'");
-                let above = if self.has_rows(&early).await? {
-                    self.new_bound(*oid, filter, bound, may_read).await?
-                } else {
-                    Some(String::new())
-                };
-                self.record_partition(&partition, attached, above.as_deref())
-                    .await?;
-            } else if let Some(above) = self.new_bound(*oid, filter, bound, may_read).await? {
-                self.record_partition(&partition, attached, Some(&above))
-                    .await?;
-            }
-        }
-        Ok(())
-    }
-
-    /// Partitions that were attached after the slot began and are not recorded as empty then.
-    async fn open_partitions(&self) -> anyhow::Result<Vec<Partition>> {
-        let (outbox, oid) = (self.cleaner.outbox(), self.cleaner.oid);
-        let text = format!(
-            "SELECT p.partition, p.attached::text, nullif(p.above, ''), p.order_by, p.above IS NOT DISTINCT FROM '',
-               (SELECT pg_catalog.bool_and(g.is_done) FROM (
-                  SELECT (pg_catalog.bool_or(slot = ANY (whole.slots) AND slot !~ '_shard_[0-9]+_of_[0-9]+$')
-                    OR pg_catalog.bool_and(slot = ANY (whole.slots))) IS TRUE AS is_done
-                  FROM walpost.horizon({oid}) h LEFT JOIN walpost.slot s USING (slot) GROUP BY s.group_name) g) IS TRUE
-             FROM walpost.partition_coverage({oid}) p, LATERAL (SELECT pg_catalog.array_agg(b.slot) AS slots FROM walpost.backfill b
-               WHERE b.outbox = {outbox} AND b.since_xid IS NULL AND b.since_time IS NULL AND b.open_below >= p.attached) whole
-             WHERE CASE WHEN p.attached IS NOT NULL THEN p.attached > (SELECT since_xid FROM walpost.coverage({oid})) END
-               AND (NOT p.is_recorded OR p.above IS DISTINCT FROM '')"
-        );
-        let rows = self.cleaner.query(&text).await?;
-        rows.iter()
-            .map(|row| {
-                Ok(Partition {
-                    oid: row.try_get(0)?,
-                    attached: row.try_get(1)?,
-                    bound: Bound {
-                        above: row.try_get(2)?,
-                        column: row.try_get(3)?,
-                    },
-                    is_new: row.try_get(4)?,
-                    is_backfilled: row.try_get(5)?,
-                })
-            })
-            .collect()
-    }
-
-    /// Selects a partition's rows from the outbox table, as SQL: the role may have rights only on
-    /// that table. The partition's constraint lets the planner skip the other partitions.
-    async fn partition_filter(&self, oid: u32, may_read: bool) -> anyhow::Result<String> {
-        if !may_read {
-            return Ok(format!("tableoid = {oid}"));
-        }
-        // The function locks the partition and then its parent, and DETACH PARTITION does it the
-        // other way round. Naming the table locks the parent first, which prevents the deadlock.
-        let text = format!(
-            "SELECT coalesce(pg_catalog.pg_get_partition_constraintdef({oid}), 'true')
-             WHERE NOT EXISTS (SELECT FROM {} WHERE false)",
-            self.cleaner.reader.table().source()
-        );
-        let constraint: String = self.cleaner.query(&text).await?[0].try_get(0)?;
-        Ok(format!("tableoid = {oid} AND ({constraint})"))
-    }
-
-    /// Also deletes the records of dropped partitions.
-    async fn record_partition(
-        &self,
-        partition: &Partition,
-        since: &str,
-        above: Option<&str>,
-    ) -> anyhow::Result<()> {
-        let Partition { oid, attached, .. } = partition;
-        let text = format!(
-            "WITH dropped AS (DELETE FROM walpost.covered_partition r WHERE NOT EXISTS (SELECT FROM pg_catalog.pg_class c WHERE c.oid = r.partition))
-             INSERT INTO walpost.covered_partition VALUES ({oid}, '{attached}', '{since}', {}, {}) {REPLACE}",
-            above.map_or("NULL".into(), literal),
-            self.cleaner.order_by(),
-        );
-        self.cleaner.query(&text).await.map(drop)
-    }
-
-    /// The value of `above` to record for the rows of `relation`, which `filter` selects from the
-    /// outbox table. `None`: the record is up to date, or nothing better is known.
-    async fn new_bound(
-        &self,
-        relation: u32,
-        filter: &str,
-        bound: &Bound,
-        may_read: bool,
-    ) -> anyhow::Result<Option<String>> {
-        let (column, order_type) = (
-            &self.cleaner.reader.order_by().name,
-            self.cleaner.reader.order_by().type_oid,
-        );
-        let recorded = bound.above.as_deref();
-        if recorded.is_some_and(|above| is_value_of(above, order_type)) {
-            match &bound.column {
-                Some(recorded) if recorded == column => return Ok(None),
-                // Version 1 of the schema did not record the column.
-                None => return Ok(bound.above.clone()),
-                Some(_) => {}
-            }
-        }
-        if self.has_no_pages(relation).await? {
-            return Ok(Some(String::new()));
-        }
-        if !may_read {
-            return Ok(None);
-        }
-        let earlier = self.rows_up_to(bound).await?;
-        let filter = format!("{filter} AND {}", earlier.as_deref().unwrap_or("true"));
-        if !self.has_rows(&filter).await? {
-            return Ok(Some(String::new()));
-        }
-        if !rises(order_type) {
-            return Ok(None);
-        }
-        // OFFSET makes the planner use the index of the earlier column.
-        let text = format!(
-            "SELECT pg_catalog.max(n)::text FROM (SELECT {} FROM {} WHERE {filter} {}) AS r (n)",
-            ident(column),
-            self.cleaner.reader.table().source(),
-            if earlier.is_some() { "OFFSET 0" } else { "" },
-        );
-        Ok(self.read(&text).await?[0].try_get(0)?)
-    }
-
-    /// Selects the rows up to a bound, as SQL. `None`: it is unknown, or its column is gone.
-    async fn rows_up_to(&self, bound: &Bound) -> anyhow::Result<Option<String>> {
-        let (Some(above), Some(column)) = (&bound.above, &bound.column) else {
-            return Ok(None);
-        };
-        let text =
-            "SELECT atttypid FROM pg_catalog.pg_attribute WHERE attrelid = $1 AND attname = $2";
-        let values = [
-            (&self.cleaner.oid as _, Type::OID),
-            (column as _, Type::TEXT),
-        ];
-        let rows = self.cleaner.client().query_typed(text, &values).await;
-        let rows = rows.map_err(|error| self.cleaner.explain(error))?;
-        let fits = rows.iter().any(|row| is_value_of(above, row.get(0)));
-        let column = ident(column);
-        Ok(fits.then(|| format!("({column} <= {} OR {column} IS NULL)", literal(above))))
-    }
-
-    /// Whether a table and its partitions are certainly empty. Needs no right on them.
-    async fn has_no_pages(&self, relation: u32) -> anyhow::Result<bool> {
-        let text = format!(
-            "SELECT FROM walpost.partition_coverage({relation}) WHERE pg_catalog.pg_relation_size(partition) > 0 LIMIT 1"
-        );
-        Ok(self.cleaner.query(&text).await?.is_empty())
-    }
-
-    async fn has_rows(&self, filter: &str) -> anyhow::Result<bool> {
-        let source = self.cleaner.reader.table().source();
-        let text = format!("SELECT FROM {source} WHERE {filter} LIMIT 1");
-        Ok(!self.read(&text).await?.is_empty())
-    }
-
-    async fn read(&self, text: &str) -> anyhow::Result<Vec<tokio_postgres::Row>> {
-        let rows = self.cleaner.reader.query("", text).await;
-        rows.map_err(|error| self.cleaner.explain_read(error))
-    }
-
-    /// Records that an operator has given up the rows from before the slot. `published` is
-    /// `published_xid` at the start of the pass that removed them: it missed rows of later
-    /// transactions. The bound stays for audits, because the pass has left the rows that were updated lately.
-    pub async fn give_up_earlier_rows(&self, published: i64) -> anyhow::Result<()> {
-        let (outbox, oid) = (self.cleaner.outbox(), self.cleaner.oid);
-        let text = format!(
-            "WITH partitions AS (INSERT INTO walpost.covered_partition
-               SELECT partition, attached, '0', '', NULL FROM walpost.partition_coverage({oid}) WHERE attached <= '{published}' {REPLACE})
-             UPDATE walpost.covered SET since_xid = '0' WHERE outbox = {outbox} AND since_xid <= '{published}'"
-        );
-        self.cleaner.query(&text).await?;
-        self.lower_bounds_to_remaining_rows().await
-    }
-
-    /// An audit calls no row up to the bound missing. So a bound that no row needs any more must not stay, as it would hide the
-    /// losses of later rows with an earlier time or a repeated number.
-    async fn lower_bounds_to_remaining_rows(&self) -> anyhow::Result<()> {
-        let reader = &self.cleaner.reader;
-        let given_up = format!(
-            "outbox = {} AND order_by = {} AND since_xid = '0'",
-            self.cleaner.outbox(),
-            self.cleaner.order_by()
-        );
-        let bounds =
-            format!("SELECT DISTINCT above FROM walpost.covered WHERE {given_up} AND above <> ''");
-        for row in self.cleaner.query(&bounds).await? {
-            let above = literal(row.try_get("above")?);
-            let (n, source) = (reader.order_by().quoted(), reader.table().source());
-            let text = format!(
-                "SELECT (SELECT {n} FROM {source} WHERE {n} <= {above} ORDER BY 1 DESC LIMIT 1)::text"
-            );
-            let highest: Option<String> = self.read(&text).await?[0].try_get(0)?;
-            let highest = highest.map_or("NULL".into(), |value| literal(&value));
-            let text = format!(
-                "UPDATE walpost.covered SET above = {highest} WHERE {given_up} AND above = {above}"
-            );
-            self.cleaner.query(&text).await?;
-        }
-        Ok(())
-    }
+    Ok(())
 }
 
+async fn record_partition(
+    cleaner: &Cleaner,
+    partition: &Partition,
+    source: CoverageSource,
+) -> anyhow::Result<()> {
+    let (oid, attached) = (partition.oid, &partition.attached);
+    if partition.is_backfilled {
+        return store_partition(cleaner, partition, ALL_TRANSACTIONS, Some(NO_ROWS)).await;
+    }
+    let rows = rows_of_partition(cleaner, oid, source).await?;
+    let is_first_look = partition.is_new && source == CoverageSource::Rows;
+    if is_first_look {
+        // If no row precedes the attachment, then the stream has all the rows that are there by now.
+        let is_early =
+            predicate!("ctid < '({FIRST_PAGES},0)' AND walpost.writer(xmin) < '{attached}'");
+        if !has_rows(cleaner, &rows.clone().and(is_early)).await? {
+            return store_partition(cleaner, partition, attached, Some(NO_ROWS)).await;
+        }
+    }
+    let above = find_bound(cleaner, oid, rows, &partition.bound, source).await?;
+    // A new partition without a record counts as empty, so it gets one even if its bound is unknown.
+    if above.is_some() || is_first_look {
+        store_partition(cleaner, partition, attached, above.as_deref()).await?;
+    }
+    Ok(())
+}
+
+async fn store_partition(
+    cleaner: &Cleaner,
+    partition: &Partition,
+    since_xid: &str,
+    above: Option<&str>,
+) -> anyhow::Result<()> {
+    let record = statement!(
+        "coverage/record_partition",
+        partition = partition.oid,
+        attached = literal(&partition.attached),
+        since_xid = literal(since_xid),
+        above = above.to_literal()
+    );
+    cleaner.query(record).await.map(drop)
+}
+
+/// Selects a partition's rows from the outbox table, because the role may have rights only on that table.
+/// The partition's constraint lets the planner skip the other partitions.
+async fn rows_of_partition(
+    cleaner: &Cleaner,
+    oid: u32,
+    source: CoverageSource,
+) -> anyhow::Result<Predicate> {
+    let rows = predicate!("tableoid = {oid}");
+    if source == CoverageSource::Catalogue {
+        return Ok(rows);
+    }
+    let read = statement!("coverage/read_partition_constraint", partition = oid);
+    let row = cleaner.query_one(read).await?;
+    Ok(rows.and(Predicate::optional(row.try_get("condition")?)))
+}
+
+/// Returns the bound to record for a table or partition, whose `rows` are selected from the outbox table.
+/// Returns `None` if the `recorded` one is up to date, or if nothing better is known.
+async fn find_bound(
+    cleaner: &Cleaner,
+    relation: u32,
+    rows: Predicate,
+    recorded: &Bound,
+    source: CoverageSource,
+) -> anyhow::Result<Option<String>> {
+    let order_by = cleaner.reader.order_by();
+    let above = recorded.above.as_deref();
+    if above.is_some_and(|above| is_value_of(above, order_by.type_oid)) {
+        match &recorded.column {
+            Some(column) if *column == order_by.name => return Ok(None),
+            // Version 1 of the schema did not record the column.
+            None => return Ok(recorded.above.clone()),
+            Some(_) => {}
+        }
+    }
+    let has_pages = statement!("coverage/has_pages", relation = relation);
+    if cleaner.query(has_pages).await?.is_empty() {
+        return Ok(Some(NO_ROWS.into()));
+    }
+    if source == CoverageSource::Catalogue {
+        return Ok(None);
+    }
+    // After a change of `order_by`, the bound of the former column still tells which rows are old.
+    let former = rows_up_to(cleaner, recorded).await?;
+    let fence = if former.is_all() { "" } else { "OFFSET 0" };
+    let old_rows = rows.and(former);
+    if !has_rows(cleaner, &old_rows).await? {
+        return Ok(Some(NO_ROWS.into()));
+    }
+    if !rises(order_by.type_oid) {
+        return Ok(None);
+    }
+    let highest = statement!("coverage/read_highest", rows = old_rows, fence = fence);
+    Ok(read_outbox(cleaner, highest).await?[0].try_get("highest")?)
+}
+
+/// Selects the rows up to a bound. Those are all rows if the bound is unknown, or if its column is gone or has changed its type.
+async fn rows_up_to(cleaner: &Cleaner, bound: &Bound) -> anyhow::Result<Predicate> {
+    let (Some(above), Some(column)) = (&bound.above, &bound.column) else {
+        return Ok(Predicate::All);
+    };
+    let text = statement!("coverage/read_column_type").text();
+    let values = [(&cleaner.oid as _, Type::OID), (column as _, Type::TEXT)];
+    let rows = cleaner.client().query_typed(&text, &values).await;
+    let rows = rows.map_err(|error| cleaner.explain(error))?;
+    let has_same_type = |row: &Row| is_value_of(above, row.get("type_oid"));
+    if !rows.iter().any(has_same_type) {
+        return Ok(Predicate::All);
+    }
+    let [column, above] = [ident(column), literal(above)];
+    Ok(predicate!("{column} <= {above} OR {column} IS NULL"))
+}
+
+async fn has_rows(cleaner: &Cleaner, rows: &Predicate) -> anyhow::Result<bool> {
+    let found = read_outbox(cleaner, statement!("coverage/has_rows", rows = rows));
+    Ok(!found.await?.is_empty())
+}
+
+/// Runs a query of the outbox table, which is cancelled and repeated if DDL waits for it.
+async fn read_outbox(cleaner: &Cleaner, statement: Template) -> anyhow::Result<Vec<Row>> {
+    let rows = cleaner.reader.query("", &cleaner.text(statement)).await;
+    rows.map_err(|error| cleaner.explain_read(error))
+}
+
+/// Records that an operator has given up the rows from before the slot. `published_xid` is from the start of the pass
+/// that deleted them, which has left the rows of later transactions.
+///
+/// An audit calls no row up to a bound missing. So each bound is lowered to the highest row that remains below it, such as one that
+/// was updated lately. A higher bound would hide the loss of a later row with an earlier time or a repeated number.
+pub async fn give_up_rows_before_slot(cleaner: &Cleaner, published_xid: i64) -> anyhow::Result<()> {
+    let xid = published_xid.to_literal();
+    query!(
+        cleaner,
+        "coverage/give_up_rows_before_slot",
+        published_xid = xid
+    )
+    .await?;
+    for row in query!(cleaner, "coverage/read_given_up_bounds").await? {
+        let above = literal(row.try_get("above")?);
+        let read = statement!("coverage/read_highest_remaining", above = above);
+        let highest: Option<String> = read_outbox(cleaner, read).await?[0].try_get("highest")?;
+        let lower = statement!(
+            "coverage/lower_given_up_bound",
+            above = above,
+            highest = highest.to_literal()
+        );
+        cleaner.query(lower).await?;
+    }
+    Ok(())
+}
+
+/// Returns whether later rows can be expected to have higher values of this type.
 fn rises(order_type: u32) -> bool {
     NUMBERS.contains(&order_type) || TIMES.contains(&order_type)
 }

@@ -18,7 +18,7 @@ use crate::{
             quote::{ident, literal, table},
             settings, sql,
         },
-        outbox::cleanup::ROLE_PATH,
+        outbox::cleanup::role_search_path,
     },
 };
 
@@ -294,7 +294,8 @@ fn move_sql(delayed: &Delayed, layout: &Layout, rows: &str, limit: u32) -> Strin
 /// them, and the usual planner, but only after our own statement is resolved and planned.
 fn prepare_triggers(delayed: &Delayed) -> String {
     let first = literal(&format!("pg_catalog, {}, ", ident(&delayed.outbox.schema)));
+    let role_path = role_search_path();
     format!(
-        "(SELECT pg_catalog.set_config('search_path', {first} || {ROLE_PATH}, true) || pg_catalog.set_config('enable_sort', 'on', true)) IS NOT NULL"
+        "(SELECT pg_catalog.set_config('search_path', {first} || {role_path}, true) || pg_catalog.set_config('enable_sort', 'on', true)) IS NOT NULL"
     )
 }

@@ -17,7 +17,13 @@
 use super::ReadFrom;
 use crate::{
     core::session::table::RowPlace,
-    postgres::{client::quote::literal, outbox::table::OrderColumn},
+    postgres::{
+        client::{
+            predicate::{Predicate, predicate},
+            quote::literal,
+        },
+        outbox::table::OrderColumn,
+    },
 };
 
 /// Bounds memory, the length of a statement, and the rows that a restart repeats.
@@ -54,34 +60,44 @@ impl ReadPosition {
         self.read_keys.clear();
     }
 
-    /// Returns the condition and the ORDER BY clause of the next range.
-    pub fn sql(&self, order_by: &OrderColumn) -> String {
+    /// Selects the rows among which the next range has the first ones.
+    pub fn unread(&self, order_by: &OrderColumn) -> Predicate {
         let start = self.start.condition(order_by);
         let Some(key) = &self.random_key else {
-            return format!("{start} ORDER BY {}", order_by.sort_key());
+            return start;
         };
-        let n = order_by.quoted();
         let is_tie = match self.start.value() {
-            Some(value) => format!("{n} = {}", literal(value)),
-            None => format!("{n} IS NULL"),
+            Some(value) => order_by.compared("=", value),
+            None => order_by.nulls(),
         };
         let is_unread = if self.read_keys.is_empty() {
-            "true".into()
+            Predicate::All
         } else {
             let keys = Vec::from_iter(self.read_keys.iter().map(|key| literal(key)));
             // PostgreSQL 14 hashes the list of IN, but not that of NOT IN.
-            format!("({is_tie} AND {key} IN ({})) IS NOT TRUE", keys.join(","))
+            predicate!("({is_tie} AND {key} IN ({})) IS NOT TRUE", keys.join(","))
         };
         if !self.reads_ties_by_key() {
-            return format!("{start} AND {is_unread} ORDER BY {n}, tableoid, ctid");
+            return start.and(is_unread);
         }
         // Unlike a comparison of both columns, this can use the primary key's index.
-        let after = match &self.start {
+        let last_key = match &self.start {
             ReadFrom::After(RowPlace(values)) => values.get(1).and_then(Option::as_deref),
             _ => None,
         };
-        let after = after.map_or("true".into(), |last| format!("{key} > {}", literal(last)));
-        format!("{is_tie} AND {after} AND {is_unread} ORDER BY {key}")
+        let is_after = last_key.map(|last| predicate!("{key} > {}", literal(last)));
+        is_tie
+            .and(is_after.unwrap_or(Predicate::All))
+            .and(is_unread)
+    }
+
+    /// Returns the columns that sort the next range, as SQL.
+    pub fn sort_key(&self, order_by: &OrderColumn) -> String {
+        match &self.random_key {
+            None => order_by.sort_key(),
+            Some(key) if self.reads_ties_by_key() => key.clone(),
+            Some(_) => format!("{}, tableoid, ctid", order_by.quoted()),
+        }
     }
 
     /// Whether the next range has only the remaining rows of one value, sorted by their random key.

@@ -4,43 +4,43 @@ use tokio_postgres::Row;
 
 use super::{Direction, ReadError, Scope, Walk};
 use crate::postgres::{
-    client::quote::literal,
+    client::{
+        predicate::{Predicate, predicate},
+        quote::literal,
+    },
     outbox::{reader::Reader, table::Order},
 };
 
 /// The most events that such a statement may need.
 pub const SAMPLE_ROWS: usize = 1_000;
 
-/// `statement` makes the query from an SQL condition for the events with these `values` of `order_by`.
+/// `statement` makes the query from a condition for the events with these `values` of `order_by`.
 /// If it gives way, a walk in `direction` finds the first events, and the condition then names them.
 pub async fn sample(
     reader: &Reader,
-    values: &str,
+    values: Predicate,
     direction: Direction,
-    statement: impl Fn(&str) -> String,
+    statement: impl Fn(&Predicate) -> String,
 ) -> anyhow::Result<Vec<Row>> {
-    let scope = Scope::events(reader, values.into());
-    let mut events = format!("{} AND {}", scope.values, scope.filter);
+    let scope = Scope::events(reader, values);
+    let mut events = scope.values.clone().and(scope.filter.clone());
     if reader.order() == Order::Indexed {
         let transaction = reader.access().begin("", &reader.patience()).await?;
         match transaction.query(&statement(&events)).await {
             Err(ReadError::GaveWay(_)) => reader.note_giving_way(),
             rows => return Ok(rows?),
         }
-        events = format!(
-            "{} AND {events}",
-            first_values(reader, scope, direction).await?
-        );
+        events = first_values(reader, scope, direction).await?.and(events);
     }
     Ok(reader.query("", &statement(&events)).await?)
 }
 
-/// Returns an SQL condition for the first events that have a value of `order_by`, and for all without one.
+/// Selects the first events that have a value of `order_by`, and all without one.
 async fn first_values(
     reader: &Reader,
     scope: Scope,
     direction: Direction,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<Predicate> {
     let n = reader.order_by().quoted();
     let column = format!("{n} AS n");
     let select = format!(
@@ -59,5 +59,5 @@ async fn first_values(
                 .map(literal),
         );
     }
-    Ok(format!("({n} IN ({}) OR {n} IS NULL)", values.join(",")))
+    Ok(predicate!("{n} IN ({}) OR {n} IS NULL", values.join(",")))
 }

@@ -13,7 +13,7 @@ use tokio_postgres::Row;
 
 use super::{Patience, RangeSize, ReadError, Transaction};
 use crate::postgres::{
-    client::quote::literal,
+    client::predicate::{Predicate, predicate},
     outbox::{reader::Reader, table::Order},
 };
 
@@ -29,12 +29,12 @@ pub const BY_INDEX: &str = "SET LOCAL enable_seqscan = off; SET LOCAL enable_sor
 /// The rows of a read.
 #[derive(Clone)]
 pub struct Scope {
-    /// An SQL condition on `order_by` alone, which its index serves.
-    pub values: String,
-    /// Also the rows whose `order_by` is NULL.
+    /// Tests only `order_by`, so that its index serves.
+    pub values: Predicate,
+    /// The rows whose `order_by` is NULL are read too.
     pub has_nulls: bool,
-    /// The SQL condition for the wanted ones among these rows.
-    pub filter: String,
+    /// Selects the wanted ones among these rows.
+    pub filter: Predicate,
     /// One statement is expected to be quick, as with an index for `filter`. The read is divided only
     /// after that has given way.
     pub is_quick: bool,
@@ -42,21 +42,29 @@ pub struct Scope {
 
 impl Scope {
     /// Selects all rows that meet `filter`.
-    pub fn all(filter: String, is_quick: bool) -> Scope {
+    pub fn all(filter: Predicate) -> Scope {
         Scope {
-            values: "true".into(),
+            values: Predicate::All,
             has_nulls: true,
             filter,
-            is_quick,
+            is_quick: false,
+        }
+    }
+
+    /// Like [`Scope::all`], for rows that one statement is expected to find quickly.
+    pub fn quick(filter: Predicate) -> Scope {
+        Scope {
+            is_quick: true,
+            ..Scope::all(filter)
         }
     }
 
     /// Selects the events with some values of `order_by`.
-    pub fn events(reader: &Reader, values: String) -> Scope {
+    pub fn events(reader: &Reader, values: Predicate) -> Scope {
         Scope {
             values,
             has_nulls: false,
-            filter: reader.table().events("true"),
+            filter: reader.table().events(),
             is_quick: false,
         }
     }
@@ -75,14 +83,6 @@ impl Direction {
             Direction::Down => "DESC",
         }
     }
-
-    /// Returns the SQL condition for the values of column `n` that come after `edge`.
-    fn beyond(self, n: &str, edge: &str) -> String {
-        match self {
-            Direction::Up => format!("{n} > {}", literal(edge)),
-            Direction::Down => format!("{n} < {}", literal(edge)),
-        }
-    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -92,11 +92,13 @@ pub enum RangeEnd {
     GaveWay,
 }
 
-/// Rows that are not read yet, each with its SQL condition.
+/// Some rows that are not read yet.
 #[derive(Clone)]
 enum Part {
-    Divisible(String),
-    Undivided(String),
+    /// The index of `order_by` divides them into ranges.
+    Divisible(Predicate),
+    /// They are one range.
+    Undivided(Predicate),
 }
 
 pub struct Walk<'a> {
@@ -211,11 +213,11 @@ impl<'a> Walk<'a> {
         let filter = &self.scope.filter;
         match part {
             Part::Undivided(among) => format!(
-                "WITH range_rows AS NOT MATERIALIZED (SELECT {columns} FROM {source} WHERE {among} AND ({filter}))
+                "WITH range_rows AS NOT MATERIALIZED (SELECT {columns} FROM {source} WHERE {among} AND {filter})
                  SELECT *, NULL::text AS edge FROM ({select}) AS answer"
             ),
             Part::Divisible(among) => format!(
-                "WITH scanned (sort_value, is_wanted) AS MATERIALIZED (SELECT {n}, ({filter}), {columns} FROM {source}
+                "WITH scanned (sort_value, is_wanted) AS MATERIALIZED (SELECT {n}, {filter}, {columns} FROM {source}
                      WHERE {among} ORDER BY 1 {direction} FETCH FIRST {rows} ROWS WITH TIES),
                    range_rows AS NOT MATERIALIZED (SELECT * FROM scanned WHERE is_wanted)
                  SELECT *, (SELECT sort_value FROM scanned ORDER BY 1 {direction} OFFSET {rows} - 1 LIMIT 1)::text AS edge
@@ -245,12 +247,13 @@ impl<'a> Walk<'a> {
                 edge(self.reader, among, self.direction, self.size.rows()).await?,
             ),
         };
-        let is_beyond = edge
-            .as_deref()
-            .map_or("false".into(), |edge| self.beyond(edge));
+        let up_to_edge = edge.as_deref().map_or(Predicate::All, |edge| {
+            predicate!("NOT {}", self.beyond(edge))
+        });
+        let rows = among.clone().and(up_to_edge).and(self.scope.filter.clone());
         let select = format!(
-            "SELECT {columns} FROM {} WHERE {among} AND NOT ({is_beyond}) AND ({}) {clauses}",
-            self.source, self.scope.filter
+            "SELECT {columns} FROM {} WHERE {rows} {clauses}",
+            self.source
         );
         let transaction = self.begin(&part).await?;
         let began = Instant::now();
@@ -289,14 +292,17 @@ impl<'a> Walk<'a> {
         self.reader.access().begin(settings, &self.patience).await
     }
 
-    fn beyond(&self, edge: &str) -> String {
-        self.direction
-            .beyond(&self.reader.order_by().quoted(), edge)
+    /// Selects the values that come after `edge`, the last value of a range.
+    fn beyond(&self, edge: &str) -> Predicate {
+        match self.direction {
+            Direction::Up => self.reader.order_by().compared(">", edge),
+            Direction::Down => self.reader.order_by().compared("<", edge),
+        }
     }
 
     /// Moves past a complete range. Without an `edge` it was the last one of its part.
     fn advance(&mut self, edge: Option<&str>) {
-        let rest = edge.map(|edge| format!("{} AND {}", self.scope.values, self.beyond(edge)));
+        let rest = edge.map(|edge| self.scope.values.clone().and(self.beyond(edge)));
         self.left.pop();
         self.left.extend(rest.map(Part::Divisible));
         self.patience = self.reader.patience();
@@ -319,17 +325,16 @@ impl<'a> Walk<'a> {
 
 /// Returns the parts of a read, the first one last.
 fn parts(reader: &Reader, scope: &Scope, direction: Direction) -> Vec<Part> {
-    let n = reader.order_by().quoted();
-    let values = &scope.values;
+    let values = scope.values.clone();
     let has_nulls =
         scope.has_nulls && reader.order() != Order::None && reader.order_by().is_nullable;
-    let nulls = has_nulls.then(|| format!("{n} IS NULL"));
+    let nulls = has_nulls.then(|| reader.order_by().nulls());
     if scope.is_quick || reader.order() != Order::Indexed {
-        let nulls = nulls.as_deref().unwrap_or("false");
-        return vec![Part::Undivided(format!("({values} OR {nulls})"))];
+        return vec![Part::Undivided(values.or(nulls.unwrap_or(Predicate::None)))];
     }
     let mut parts = Vec::from_iter(nulls.map(Part::Undivided));
-    parts.push(Part::Divisible(format!("{values} AND {n} IS NOT NULL")));
+    let has_value = predicate!("{} IS NOT NULL", reader.order_by().quoted());
+    parts.push(Part::Divisible(values.and(has_value)));
     if direction == Direction::Down {
         parts.reverse();
     }
@@ -340,7 +345,7 @@ fn parts(reader: &Reader, scope: &Scope, direction: Direction) -> Vec<Part> {
 /// the values. It needs only the index.
 pub async fn edge(
     reader: &Reader,
-    among: &str,
+    among: &Predicate,
     direction: Direction,
     rows: u64,
 ) -> Result<Option<String>, ReadError> {

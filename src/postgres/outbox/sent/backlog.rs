@@ -6,7 +6,7 @@
 use std::time::Duration;
 
 use super::Marker;
-use crate::os::terminal::quantity;
+use crate::{os::terminal::quantity, postgres::client::predicate::predicate};
 
 /// A message names at most this many overtaken rows.
 const EXAMPLES: usize = 5;
@@ -44,8 +44,8 @@ impl Backlog {
              SELECT (SELECT count(*) FROM unsent) AS unsent, (SELECT count(*) FROM overtaken) AS overtaken,
                array_to_string(ARRAY(SELECT n FROM overtaken ORDER BY 1 LIMIT {EXAMPLES}), ', ') AS examples,
                (SELECT count(*) FROM unsent WHERE is_undecided) AS undecided",
-            is_unsent = table.events(&format!("({unsent}) IS NOT FALSE")),
-            is_sent = table.events(&format!("NOT ({unsent})")),
+            is_unsent = table.events_among(predicate!("({unsent}) IS NOT FALSE")),
+            is_sent = table.events_among(predicate!("NOT ({unsent})")),
         );
         // The statistics usually show no unsent row, and a nested loop would then compare each one with the whole table.
         let settings = format!(

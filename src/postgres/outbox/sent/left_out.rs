@@ -17,7 +17,7 @@ use crate::{
             quote::{ident, literal},
             script::sql_file,
         },
-        outbox::cleanup::Cleaner,
+        outbox::cleanup::{Cleaner, CoverageSource},
         slot::{condition, horizon::full_xid},
     },
     stop,
@@ -129,7 +129,7 @@ pub async fn refuse_unsent_before_slot(cleaner: &Cleaner) -> anyhow::Result<()> 
     let Some(marker) = Marker::of(cleaner.reader()) else {
         return Ok(());
     };
-    cleaner.record_coverage(true).await?;
+    cleaner.record_coverage(CoverageSource::Rows).await?;
     let rows = count_unmarkable(&marker, COUNT_WITHIN).await?.before_slot;
     if rows == 0 {
         return Ok(());

@@ -12,7 +12,10 @@ use std::time::Duration;
 
 use super::records::{self, EarlierRows};
 use crate::postgres::{
-    client::quote::literal,
+    client::{
+        predicate::{Predicate, predicate},
+        quote::literal,
+    },
     outbox::{read, reader::Reader},
     slot::horizon,
 };
@@ -58,8 +61,8 @@ pub async fn find_old_rows(
                 }));
             }
         };
-        let is_first_old = format!("{order_by} = {} AND {is_old}", literal(first));
-        if read::has_row(reader, &is_first_old).await? {
+        let is_first = reader.order_by().compared("=", first);
+        if read::has_row(reader, is_first.and(Predicate::sql(&is_old))).await? {
             let condition = removal.removed_to.is_some().then_some(is_old);
             return Ok(Some(OldRows { table, condition }));
         }
@@ -74,8 +77,8 @@ pub async fn are_all_newer_than_removed(reader: &Reader) -> anyhow::Result<bool>
     let Some(Ok(is_newer)) = last_removal.map(|time| table.since_time(time)) else {
         return Ok(false);
     };
-    let is_older = table.events(&format!("({is_newer}) IS NOT TRUE"));
-    Ok(!read::has_row(reader, &is_older).await?)
+    let is_older = table.events_among(predicate!("{is_newer} IS NOT TRUE"));
+    Ok(!read::has_row(reader, is_older).await?)
 }
 
 /// Returns whether the row with this value of `order_by` was written before the slot published a table of this name.
@@ -88,11 +91,7 @@ pub async fn was_written_before_slot(
         return Ok(false);
     };
     let table = reader.table();
-    let is_row = table.events(&format!(
-        "{} = {}",
-        reader.order_by().quoted(),
-        literal(value)
-    ));
+    let is_row = table.events_among(reader.order_by().compared("=", value));
     let text = format!(
         "SELECT EXISTS (SELECT FROM {} WHERE {is_row} AND NOT {}) AS is_older",
         table.source(),

@@ -15,6 +15,7 @@ use super::wanted::{unless_marked, wanted_nulls, wanted_rows};
 use crate::{
     core::record::row::Reread,
     postgres::{
+        client::predicate::Predicate,
         outbox::{
             long_read::LongRead,
             ranges::ReadFrom,
@@ -27,8 +28,8 @@ use crate::{
 
 /// Which rows of a range a [`Pass`] counts.
 enum Phase {
-    /// The first row is still sought, by this SQL condition. Only the rows from there on count.
-    Seeking(String),
+    /// The first row is still sought, by this condition. Only the rows from there on count.
+    Seeking(Predicate),
     /// The first row is known, so all further rows count.
     Counting,
 }
@@ -56,8 +57,8 @@ pub async fn count_from(reader: &Reader, first: &ReadFrom, wanted: Wanted) -> an
 pub struct Pass<'a> {
     reader: &'a Reader,
     phase: Phase,
-    /// The SQL condition for the wanted rows whose `order_by` is NULL. `None` once they are counted.
-    nulls: Option<String>,
+    /// Selects the wanted rows whose `order_by` is NULL. `None` once they are counted.
+    nulls: Option<Predicate>,
     /// Reads the rows that have a value of `order_by`.
     walk: Walk<'a>,
     is_whole_table: bool,
@@ -73,14 +74,14 @@ impl<'a> Pass<'a> {
 
     fn beginning_at(reader: &'a Reader, start: &ReadFrom, wanted: Wanted) -> anyhow::Result<Self> {
         let values = match start {
-            ReadFrom::Nulls => "false".into(),
+            ReadFrom::Nulls => Predicate::None,
             start => start.condition(reader.order_by()),
         };
         let mut scope = Scope::events(reader, values);
         if wanted.reason == Reread::Unsent {
             // `init` has asked for the rows that a polling relay has left unsent. This backfill alone skips the sent rows after its
             // first one.
-            scope.filter = unless_marked(reader, wanted.reason, &scope.filter);
+            scope.filter = unless_marked(reader, wanted.reason, scope.filter);
         }
         Ok(Pass {
             reader,
@@ -99,7 +100,7 @@ impl<'a> Pass<'a> {
         let rows_in_range = self.walk.next_rows();
         let may_be_first = match &self.phase {
             Phase::Seeking(is_wanted) => is_wanted,
-            Phase::Counting => "true",
+            Phase::Counting => &Predicate::All,
         };
         let found = if let Some(scanned) = scan(reader, &mut self.walk, may_be_first).await? {
             scanned.extent
@@ -150,14 +151,14 @@ pub(super) struct Scanned {
     pub events: u64,
 }
 
-/// Reads the next range of a walk; `None` after the last one. `may_be_first` is the SQL condition for the row at which counting begins.
+/// Reads the next range of a walk; `None` after the last one. `may_be_first` selects the row at which counting begins.
 pub(super) async fn scan(
     reader: &Reader,
     walk: &mut Walk<'_>,
-    may_be_first: &str,
+    may_be_first: &Predicate,
 ) -> anyhow::Result<Option<Scanned>> {
     let columns = format!(
-        "{} AS n, ({may_be_first}) AS may_be_first",
+        "{} AS n, {may_be_first} AS may_be_first",
         reader.order_by().quoted()
     );
     // The walk supplies relation `range_rows`, which has all events of the range with those columns.
@@ -176,15 +177,16 @@ pub(super) async fn scan(
 }
 
 /// Counts the wanted events whose `order_by` is NULL.
-pub(super) async fn scan_nulls(reader: &Reader, wanted: &str) -> anyhow::Result<Option<Extent>> {
+pub(super) async fn scan_nulls(
+    reader: &Reader,
+    wanted: &Predicate,
+) -> anyhow::Result<Option<Extent>> {
     if !reader.order_by().is_nullable {
         return Ok(None);
     }
     let only_nulls = Scope {
-        values: "false".into(),
-        has_nulls: true,
-        filter: reader.table().events(&format!("({wanted})")),
-        is_quick: false,
+        values: Predicate::None,
+        ..Scope::all(reader.table().events_among(wanted.clone()))
     };
     let rows = Walk::to_the_end(reader, only_nulls).count().await?;
     Ok((rows > 0).then_some(Extent {

@@ -13,7 +13,7 @@ use super::{
     wanted::wanted_rows,
 };
 use crate::postgres::{
-    client::{error::explain, quote::literal},
+    client::{error::explain, predicate::Predicate},
     outbox::{
         ranges::ReadFrom,
         read::{Direction, Scope, Walk},
@@ -63,15 +63,15 @@ pub async fn count_from(
     }
 }
 
-/// Lowers `first` for as long as the rows just below it include ones that meet the SQL condition `wanted`. Without a `first` it
+/// Lowers `first` for as long as the rows just below it include ones that meet `wanted`. Without a `first` it
 /// begins at the end of the table.
 pub async fn extend_down(
     reader: &Reader,
     mut first: Option<ReadFrom>,
-    wanted: &str,
+    wanted: &Predicate,
 ) -> anyhow::Result<Option<ReadFrom>> {
     let below = match &first {
-        Some(ReadFrom::At(value)) => format!("{} < {}", reader.order_by().quoted(), literal(value)),
+        Some(ReadFrom::At(value)) => reader.order_by().compared("<", value),
         _ => ReadFrom::First.condition(reader.order_by()),
     };
     let mut walk = Walk::new(reader, Scope::events(reader, below), Direction::Down);
@@ -95,7 +95,7 @@ pub async fn extend_down(
 async fn probe(
     reader: &Reader,
     walk: &mut Walk<'_>,
-    wanted: &str,
+    wanted: &Predicate,
 ) -> anyhow::Result<Option<ReadFrom>> {
     let mut events = 0;
     while events < PROBED_EVENTS

@@ -10,7 +10,11 @@ use super::wanted::wanted_rows;
 use crate::{
     core::record::{column_types::UUID, mapping::Role},
     postgres::{
-        client::{conninfo::ConnInfo, error::explain},
+        client::{
+            conninfo::ConnInfo,
+            error::explain,
+            predicate::{Predicate, predicate},
+        },
         outbox::{
             presence::{RowLookup, RowSet},
             ranges,
@@ -29,33 +33,30 @@ use crate::{
 /// The first range is long enough to count the rows of a short gap.
 const FIRST_RANGE: u64 = 10_000;
 
-/// Returns the SQL condition for the rows that a backfill has yet to publish.
-pub fn rest_of_backfill(former: &Reader, backfill: &Backfill) -> anyhow::Result<String> {
+/// Selects the rows that a backfill has yet to publish.
+pub fn rest_of_backfill(former: &Reader, backfill: &Backfill) -> anyhow::Result<Predicate> {
     let wanted = wanted_rows(former, backfill.wanted())?;
     let Some(place) = backfill.reached() else {
         return Ok(wanted);
     };
     let order_by = former.order_by();
     let rest = ranges::resume(&place, order_by).condition(order_by);
-    Ok(format!(
-        "({wanted}) AND ({rest} OR {} IS NULL)",
-        order_by.quoted()
-    ))
+    Ok(wanted.and(rest.or(order_by.nulls())))
 }
 
-/// Returns the SQL condition for the first `due` event and all later rows. These follow it, so that each key ends with its newest row.
-pub fn rows_from_first(former: &Reader, due: &str) -> String {
+/// Selects the first `due` event and all later rows. These follow it, so that each key ends with its newest row.
+pub fn rows_from_first(former: &Reader, due: &Predicate) -> Predicate {
     let (table, order_by) = (former.table(), former.order_by());
     let n = order_by.quoted();
-    let first = format!(
-        "SELECT {n} FROM {} WHERE {} ORDER BY 1 LIMIT 1",
+    let from_first = predicate!(
+        "{n} >= (SELECT {n} FROM {} WHERE {} ORDER BY 1 LIMIT 1)",
         table.source(),
-        table.events(due)
+        table.events_among(due.clone())
     );
     if order_by.is_nullable {
-        format!("{n} >= ({first}) OR {n} IS NULL")
+        from_first.or(order_by.nulls())
     } else {
-        format!("{n} >= ({first})")
+        from_first
     }
 }
 
@@ -69,10 +70,10 @@ pub struct Comparison<'a> {
 }
 
 impl<'a> Comparison<'a> {
-    /// `due` is the SQL condition for the rows to compare, and `successor` is the OID of the new table.
+    /// `due` selects the rows to compare, and `successor` is the OID of the new table.
     pub async fn new(
         former: &'a Reader,
-        due: &str,
+        due: &Predicate,
         successor: u32,
         info: &'a ConnInfo,
     ) -> anyhow::Result<Self> {
@@ -85,7 +86,7 @@ impl<'a> Comparison<'a> {
         let lookup =
             RowLookup::find(former.client(), successor, Some(mapping), may_repeat_ids).await?;
         let lookup = lookup.context("the new table was dropped meanwhile")?;
-        let scope = Scope::all(former.table().events(due), false);
+        let scope = Scope::all(former.table().events_among(due.clone()));
         let mut walk = Walk::new(former, scope, Direction::Down);
         walk.set_next_rows(FIRST_RANGE);
         Ok(Comparison {

@@ -23,7 +23,11 @@ use super::{first_row::extend_down, records, statistics};
 use crate::{
     core::record::column_types::{INT2, INT4, INT8},
     postgres::{
-        client::{error::explain, script::sql_file},
+        client::{
+            error::explain,
+            predicate::{Predicate, predicate},
+            script::sql_file,
+        },
         outbox::{
             column::{self, Sequence},
             ranges::ReadFrom,
@@ -244,7 +248,7 @@ async fn find_first_recent_row(
         .map(|number| number.saturating_add(SEARCHED_ABOVE_HORIZON))
         .filter(|number| Some(*number) < highest_row)
         .map(|number| ReadFrom::At(number.to_string()));
-    extend_down(reader, search_from, &horizon.is_recent()).await
+    extend_down(reader, search_from, &Predicate::sql(horizon.is_recent())).await
 }
 
 /// The numbers on both sides of the place where the recent rows begin.
@@ -255,13 +259,13 @@ struct Edge {
 
 async fn read_edge(reader: &Reader, first_recent_row: Option<ReadFrom>) -> anyhow::Result<Edge> {
     let is_from_there_on = match first_recent_row {
-        Some(ReadFrom::Nulls) | None => "false".into(),
+        Some(ReadFrom::Nulls) | None => Predicate::None,
         Some(first) => first.condition(reader.order_by()),
     };
     let n = reader.order_by().quoted();
     let table = reader.table().quoted();
     let text = format!(
-        "SELECT (SELECT max({n}) FROM {table} WHERE NOT ({is_from_there_on}))::int8 AS last_older,
+        "SELECT (SELECT max({n}) FROM {table} WHERE NOT {is_from_there_on})::int8 AS last_older,
            (SELECT min({n}) FROM {table} WHERE {is_from_there_on})::int8 AS first_recent"
     );
     let row = reader.read_one(&text).await?;
@@ -306,8 +310,8 @@ async fn count(reader: &Reader, from: i64, to: i64) -> anyhow::Result<MissingNum
     let to = to.min(i64::MAX - 1);
     let n = reader.order_by().quoted();
     let scope = Scope {
-        filter: "true".into(),
-        ..Scope::events(reader, format!("{n} BETWEEN {from} AND {to}"))
+        filter: Predicate::All,
+        ..Scope::events(reader, predicate!("{n} BETWEEN {from} AND {to}"))
     };
     // A table that inherits from this one takes its numbers from the same sequence.
     let mut walk = Walk::to_the_end(reader, scope).with_children();

@@ -17,7 +17,10 @@ use jiff::SignedDuration;
 
 use super::records;
 use crate::postgres::{
-    client::quote::{ident, literal},
+    client::{
+        predicate::{Predicate, predicate},
+        quote::{ident, literal},
+    },
     outbox::{
         column::{self, Sequence},
         read::{self, Direction},
@@ -50,12 +53,8 @@ pub async fn begins_at_rewritten(
         return Ok(false);
     };
     if let Some(time) = start.time {
-        let is_selected_by_time = format!(
-            "{} AND {}",
-            event_with(reader, first),
-            reader.table().since_time(time)?
-        );
-        if read::has_row(reader, &is_selected_by_time).await? {
+        let is_selected_by_time = event_with(reader, first).and(reader.table().since_time(time)?);
+        if read::has_row(reader, is_selected_by_time).await? {
             return Ok(false);
         }
     }
@@ -92,12 +91,11 @@ pub async fn is_rewritten(
     begins_run_of_old_times(reader, value, &horizon).await
 }
 
-/// Returns the SQL condition for the events with this value of `order_by`.
-fn event_with(reader: &Reader, value: &str) -> String {
-    let order_by = reader.order_by().quoted();
+/// Selects the events with this value of `order_by`.
+fn event_with(reader: &Reader, value: &str) -> Predicate {
     reader
         .table()
-        .events(&format!("{order_by} = {}", literal(value)))
+        .events_among(reader.order_by().compared("=", value))
 }
 
 /// Returns the newest transaction that has written a row with this value, unless it is older than `since_xid`.
@@ -135,14 +133,14 @@ async fn is_older_than_slot(
         }
         let is_in_partition = bound
             .partition
-            .map_or("true".into(), |oid| format!("tableoid = {oid}"));
-        let is_within = format!(
-            "{} AND {is_in_partition} AND ({} > {}) IS NOT TRUE",
-            event_with(reader, value),
+            .map_or(Predicate::All, |oid| predicate!("tableoid = {oid}"));
+        let is_within = predicate!(
+            "({} > {}) IS NOT TRUE",
             ident(&bound.column),
             literal(&bound.highest)
         );
-        if read::has_row(reader, &is_within).await? {
+        let rows = event_with(reader, value).and(is_in_partition);
+        if read::has_row(reader, rows.and(is_within)).await? {
             return Ok(true);
         }
     }
@@ -160,14 +158,14 @@ async fn begins_run_of_old_times(
     };
     let order_by = reader.order_by().quoted();
     let source = reader.table().source();
-    let statement = |events: &str| {
+    let statement = |events: &Predicate| {
         format!(
             "SELECT pg_catalog.count(*) FILTER (WHERE NOT is_new) = {RUN_OF_OLD_TIMES} AS are_all_old
              FROM (SELECT {order_by}, {is_new} FROM {source} WHERE {events} ORDER BY 1 LIMIT {RUN_OF_OLD_TIMES}) AS r (n, is_new)"
         )
     };
-    let from_value = format!("{order_by} >= {}", literal(value));
-    let rows = read::sample(reader, &from_value, Direction::Up, statement).await?;
+    let from_value = reader.order_by().compared(">=", value);
+    let rows = read::sample(reader, from_value, Direction::Up, statement).await?;
     Ok(rows[0].try_get("are_all_old")?)
 }
 

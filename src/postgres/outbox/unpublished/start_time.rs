@@ -17,7 +17,7 @@ use jiff::Timestamp;
 
 use super::records;
 use crate::postgres::{
-    client::quote::literal,
+    client::predicate::Predicate,
     outbox::{
         column,
         read::{self, Direction},
@@ -71,18 +71,18 @@ async fn time_of_first_row_above(
     let Some(Ok(time)) = table.time_column.as_ref().map(|name| table.time(name)) else {
         return Ok(None);
     };
-    let mut is_above = "true".to_owned();
+    let mut is_above = Predicate::All;
     for bound in bounds {
-        is_above += &format!(" AND {order_by} > {}", literal(bound));
+        is_above.narrow(reader.order_by().compared(">", bound));
     }
-    let statement = |events: &str| {
+    let statement = |events: &Predicate| {
         format!(
             "SELECT pg_catalog.count(*) = 0 AS is_empty, pg_catalog.to_json(pg_catalog.min(t)) #>> '{{}}' AS time
              FROM (SELECT {order_by}, {time} FROM {} WHERE {events} ORDER BY 1 LIMIT 1) r (n, t)",
             table.source(),
         )
     };
-    let row = &read::sample(reader, &is_above, Direction::Up, statement).await?[0];
+    let row = &read::sample(reader, is_above, Direction::Up, statement).await?[0];
     if row.try_get("is_empty")? {
         return Ok(Some(Timestamp::MAX));
     }

@@ -6,6 +6,7 @@
 use anyhow::Context as _;
 
 use crate::postgres::{
+    client::predicate::Predicate,
     outbox::{
         read::{Scope, Walk},
         reader::Reader,
@@ -46,7 +47,6 @@ pub async fn has_every_inserted_row(reader: &Reader) -> anyhow::Result<bool> {
         return Ok(false);
     }
     // TRUNCATE counts as no delete, so the rows themselves are counted.
-    let is_quick = false;
-    let all_rows = Scope::all("true".into(), is_quick);
+    let all_rows = Scope::all(Predicate::All);
     Ok(Walk::to_the_end(reader, all_rows).count().await? >= counters.inserted)
 }

@@ -8,11 +8,14 @@ use tracing::warn;
 
 use crate::{
     base::error::Exit,
-    postgres::outbox::{
-        audited::is_numbered,
-        backdated::{self, BackdatedRows},
-        reader::Reader,
-        selection::Selection,
+    postgres::{
+        client::predicate::Predicate,
+        outbox::{
+            audited::is_numbered,
+            backdated::{self, BackdatedRows},
+            reader::Reader,
+            selection::Selection,
+        },
     },
     stop,
 };
@@ -108,10 +111,10 @@ pub async fn restrict(
                 Some((column, from)) => {
                     backdated_rows(selection.reader(), column, from, to).await?
                 }
-                None => "false".into(),
+                None => Predicate::None,
             };
             let column = time_column.ok_or("no column has role occurred_at".to_owned());
-            match column.and_then(|column| selection.only_times_or(&column, from, to, &backdated)) {
+            match column.and_then(|column| selection.only_times_or(&column, from, to, backdated)) {
                 Ok(()) => Ok(window),
                 Err(_) if asked.is_none() => Ok(Window::ALL_ROWS),
                 Err(why) => refuse(
@@ -123,13 +126,13 @@ pub async fn restrict(
     }
 }
 
-/// Returns the SQL condition for the rows that were written in the window with an earlier time, or warns that they are left out.
+/// Selects the rows that were written in the window with an earlier time, or warns that they are left out.
 async fn backdated_rows(
     reader: &Reader,
     column: &str,
     from: Timestamp,
     to: Option<Timestamp>,
-) -> anyhow::Result<String> {
+) -> anyhow::Result<Predicate> {
     match backdated::find(reader, column, from, to).await? {
         BackdatedRows::Where(condition) => return Ok(condition),
         BackdatedRows::None => {}
@@ -139,5 +142,5 @@ async fn backdated_rows(
             reader.table().quoted()
         ),
     }
-    Ok("false".into())
+    Ok(Predicate::None)
 }

@@ -12,6 +12,7 @@ use crate::{
     postgres::{
         client::{
             error::explain,
+            predicate::Predicate,
             quote::{ident, table},
         },
         outbox::{
@@ -107,7 +108,7 @@ impl<'a> OpenedTable<'a> {
     pub async fn find_stranded(
         &self,
         reader: &Reader,
-        is_due: &str,
+        is_due: &Predicate,
         has_backfill: bool,
     ) -> anyhow::Result<Option<StrandedRows>> {
         let successor = self.slot_facts.tables[self.successor].table.as_ref();
@@ -126,7 +127,8 @@ impl<'a> OpenedTable<'a> {
                 ensure!(!in_slot.has_more, "the slot has too many of its rows");
                 return Ok(Some(StrandedRows::Found {
                     rows: missing.rows(),
-                    copy: self.copy_statement(&former_table::rows_from_first(reader, is_due)),
+                    copy: self
+                        .copy_statement(&former_table::rows_from_first(reader, is_due).to_string()),
                     has_backfill,
                 }));
             }

@@ -120,7 +120,7 @@ fn a_tombstone_that_is_removed_between_two_ranges_casts_doubt_only_on_the_delete
         publish(&scene, &walpost);
     }
     // The second range ends before the tombstone.
-    let brake = hold_reads(&scene, "LIKE 'COPY%AND seq > %'");
+    let brake = hold_reads(&scene, "LIKE 'COPY%(seq > %'");
     let mut run = walpost.spawn(&["audit", "--json", "--examples", "0"]);
     wait_for_session(&scene, "wait_event = 'advisory'");
     scene

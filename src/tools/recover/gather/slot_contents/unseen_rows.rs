@@ -7,12 +7,12 @@ use super::OpenTable;
 use crate::{
     base::{error::Stop, table_name::TableName},
     postgres::{
-        client::quote::literal,
+        client::predicate::Predicate,
         outbox::{
             presence::{RowLookup, RowSet},
-            unpublished::wanted::unless_marked,
+            unpublished::wanted::{unless_marked, written_since},
         },
-        slot::{backfill::BackfillStart, horizon},
+        slot::backfill::BackfillStart,
     },
     tools::{
         recover::{
@@ -42,7 +42,7 @@ impl UnseenRows {
     pub async fn read(
         opened: Vec<OpenTable>,
         requested: &[RequestedTable<'_>],
-        conditions: &[String],
+        conditions: &[Predicate],
     ) -> anyhow::Result<Self> {
         let mut tables = HashMap::new();
         let mut room = MOST_ROWS;
@@ -82,22 +82,22 @@ impl UnseenRows {
     }
 }
 
-/// Returns for each table the SQL condition for the requested rows that may be unpublished.
+/// Returns for each table the condition for the requested rows that may be unpublished.
 ///
 /// It can also select the last published rows, as after a publisher was killed. The slot then seems to lack rows, which only costs
 /// a backfill.
-pub fn conditions(case: Case<'_>, tables: &[RequestedTable<'_>]) -> Result<Vec<String>, Stop> {
+pub fn conditions(case: Case<'_>, tables: &[RequestedTable<'_>]) -> Result<Vec<Predicate>, Stop> {
     let of_table = |table: &RequestedTable<'_>| {
         let since = condition(case, table)?;
-        Ok(unless_marked(table.reader, table.request.reason, &since))
+        Ok(unless_marked(table.reader, table.request.reason, since))
     };
     tables.iter().map(of_table).collect()
 }
 
-fn condition(case: Case<'_>, table: &RequestedTable<'_>) -> Result<String, Stop> {
+fn condition(case: Case<'_>, table: &RequestedTable<'_>) -> Result<Predicate, Stop> {
     let start = table.request.since;
     if start == BackfillStart::ALL {
-        return Ok("true".into());
+        return Ok(Predicate::All);
     }
     let mut alternatives = Vec::new();
     if let Some(mut xid) = start.transaction {
@@ -107,16 +107,18 @@ fn condition(case: Case<'_>, table: &RequestedTable<'_>) -> Result<String, Stop>
         {
             xid = xid.max(later_xid);
         }
-        alternatives.push(horizon::written_since(xid));
+        alternatives.push(written_since(xid));
     }
     if let Some(time) = start.time {
         alternatives.push(table.reader.table().since_time(time)?);
         // The backfill also reads the rows without a value of `order_by`, and all that sort after its first row.
-        let order_by = table.reader.order_by().quoted();
-        alternatives.push(format!("{order_by} IS NULL"));
+        let order_by = table.reader.order_by();
+        alternatives.push(order_by.nulls());
         if let Some(first) = table.first_value() {
-            alternatives.push(format!("{order_by} >= {}", literal(first)));
+            alternatives.push(order_by.compared(">=", first));
         }
     }
-    Ok(alternatives.join(" OR "))
+    Ok(alternatives
+        .into_iter()
+        .fold(Predicate::None, Predicate::or))
 }

@@ -1,0 +1,15 @@
+-- Records that `walpost cleanup --before-slot` has deleted the rows from before the slot. From now on no row counts as
+-- such. A slot or a partition that began after that pass keeps its record.
+--
+-- {oid}            the outbox table's OID
+-- {published_xid}  the result of ../pass/read_published_xid.sql at the start of the pass
+-- {outbox}         the table's name in schema walpost, such as 'public.outbox'
+WITH partitions AS (
+  INSERT INTO walpost.covered_partition (partition, attached, since_xid, above, order_by)
+  SELECT partition, attached, '0', '', NULL FROM walpost.partition_coverage({oid}) WHERE attached <= {published_xid}
+  -- shared: replace the record of a partition
+  ON CONFLICT (partition) DO UPDATE
+    SET (attached, since_xid, above, order_by) = (excluded.attached, excluded.since_xid, excluded.above, excluded.order_by)
+  -- end
+)
+UPDATE walpost.covered SET since_xid = '0' WHERE outbox = {outbox} AND since_xid <= {published_xid}
