@@ -1,13 +1,18 @@
 //! A failover loses transactions whose events are published: the publisher, `audit` and `find` say so.
 
-use std::{fs, process::Command};
+use std::{fs, process::Command, time::Duration};
 
+use rdkafka::{
+    message::{Header, OwnedHeaders},
+    producer::FutureRecord,
+};
 use serde_json::{Value, json};
 use walpost::cli::docs::Page;
 
 use crate::{
+    consume::producer,
     harness::{
-        Scene, Walpost,
+        Scene, Walpost, block_on,
         kafka::Kafka,
         postgres::{Cluster, bin},
         process::new_folder,
@@ -34,6 +39,21 @@ fn audit(walpost: &Walpost, code: i32) -> Value {
 fn state_of(walpost: &Walpost, id: &str, code: i32) -> Value {
     let output = walpost.command(&["find", id, "--json"]);
     output.expect(code, &[]).json()["state"].take()
+}
+
+/// Sends an event as the publisher of a database would whose WAL is far ahead of ours.
+fn publish_from_other_database(scene: &Scene) {
+    let header = |key, value| Header {
+        key,
+        value: Some(value),
+    };
+    let headers = OwnedHeaders::new()
+        .insert(header("event_id", "theirs"))
+        .insert(header("wal_position", "FF/0:1"));
+    let (producer, topic) = (producer(scene), scene.topic("foreign"));
+    let record = FutureRecord::to(&topic).key("theirs").payload("{}");
+    let sent = producer.send(record.headers(headers), Duration::from_secs(60));
+    block_on(sent).expect("an acknowledgement");
 }
 
 /// Raises the order's version, and writes its event. Returns the event's id.
@@ -145,8 +165,10 @@ fn an_undone_event_is_found_in_a_topic_without_rows_and_hides_no_row_with_its_id
     let scene = Scene::on(primary.server.clone(), Kafka::shared());
     let walpost = scene.ready(1);
     scene.create_topic("rare", 1, &[]);
+    scene.create_topic("foreign", 1, &[]);
     let mut run = scene.started(&walpost);
     let mut standby = stopped_standby(&mut primary);
+    publish_from_other_database(&scene);
     let reused = scene.insert("first", 1).remove(0);
     scene.insert_row(&[("aggregate_type", "'rare'"), ("aggregate_id", "'lonely'")]);
     scene.wait_confirmed(60);
@@ -160,6 +182,7 @@ fn an_undone_event_is_found_in_a_topic_without_rows_and_hides_no_row_with_its_id
     scene.wait_confirmed(60);
     assert_eq!(walpost.metric(LOSSY_FAILOVERS, ""), Some(0.0));
     run.stop(0);
+    publish_from_other_database(&scene);
     scene.insert_row(&[("event_id", &format!("'{reused}'"))]);
     assert_eq!(state_of(&walpost, &reused, 0), "waiting");
     let report = audit(&walpost, 3);
