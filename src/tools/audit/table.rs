@@ -246,12 +246,13 @@ impl<'a> Audit<'a> {
             return Ok(());
         }
         let Totals { undone, faults, .. } = &mut self.totals;
-        undone.obstacle = match &failovers.history {
+        let obstacle = match &failovers.history {
             _ if !mapping.includes_position() => Some("its records have no `wal_position`".into()),
             Err(why) => Some(why.clone()),
             Ok(_) => None,
         };
-        if undone.obstacle.is_some() {
+        if let Some(why) = obstacle {
+            undone.set_obstacle(why);
             return Ok(());
         }
         let (scan, with_rows) = self.topics.scan_and_names();
@@ -259,14 +260,13 @@ impl<'a> Audit<'a> {
         let topics = self.topics_left.take(scan, self.config, mapping);
         let searched = topics.and_then(|topics| {
             let search = UndoneSearch {
-                scan,
                 failovers,
                 id_headers: IdHeaders::of(mapping),
                 from_ms,
                 before_ms: window.end_ms(),
             };
             let has_rows = |topic: &str| with_rows.contains_key(topic);
-            search.run(&topics, has_rows, |record| {
+            search.run(scan, &topics, has_rows, |record| {
                 let example = undone.add(record);
                 if written.is_ok() {
                     written = on_fault(&example);
@@ -275,10 +275,7 @@ impl<'a> Audit<'a> {
                 *faults.entry(Fault::Undone).or_default() += 1;
             })
         });
-        match searched {
-            Ok(unsearched) => undone.unsearched = unsearched,
-            Err(error) => undone.failure = Some(format!("{error:#}")),
-        }
+        undone.end_search(searched);
         written
     }
 

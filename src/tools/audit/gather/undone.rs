@@ -117,7 +117,6 @@ impl TopicsLeft {
 
 /// One table's search.
 pub struct UndoneSearch<'a> {
-    pub scan: &'a mut Scan,
     pub failovers: &'a Failovers,
     pub id_headers: IdHeaders,
     /// The search begins at the first of these timestamps, and ignores the records from the second one on.
@@ -128,7 +127,8 @@ pub struct UndoneSearch<'a> {
 impl UndoneSearch<'_> {
     /// Calls `on_undone` for each undone record of the `topics`. `has_rows` says whether the window has rows of a topic.
     pub fn run(
-        mut self,
+        &self,
+        scan: &mut Scan,
         topics: &[String],
         has_rows: impl Fn(&str) -> bool,
         mut on_undone: impl FnMut(UndoneRecord),
@@ -138,17 +138,17 @@ impl UndoneSearch<'_> {
             unsearched.topic_failure.get_or_insert(failure);
         };
         let names = Vec::from_iter(topics.iter().map(String::as_str));
-        let extents = self.scan.extents_of_all(&names)?;
+        let extents = scan.extents_of_all(&names)?;
         let mut parts = with_offsets(names, extents, &mut note_failure);
         let doubtful = Vec::from_iter(parts.extract_if(.., |(name, _)| !has_rows(name)));
-        parts.extend(self.without_foreign_topics(doubtful)?);
+        parts.extend(self.without_foreign_topics(scan, doubtful)?);
         if let Some(from_ms) = self.from_ms {
-            let later = self.scan.since_in_all(&parts, from_ms)?;
+            let later = scan.since_in_all(&parts, from_ms)?;
             let names = Vec::from_iter(parts.iter().map(|(name, _)| *name));
             parts = with_offsets(names, later, &mut note_failure);
         }
 
-        let reads = self.scan.read_all(&parts, None, |_, record| {
+        let reads = scan.read_all(&parts, None, |_, record| {
             let provenance = self.id_headers.read(record);
             let is_too_late = self.before_ms.is_some_and(|end| record.timestamp() >= end);
             if provenance.is_of_other_producer || is_too_late {
@@ -187,18 +187,19 @@ impl UndoneSearch<'_> {
     /// Leaves out the topics to which another database publishes, because its positions say nothing about this server.
     /// Its events from after our last promotion lack our timeline.
     fn without_foreign_topics<'t>(
-        &mut self,
+        &self,
+        scan: &mut Scan,
         topics: Vec<(&'t str, Ranges)>,
     ) -> anyhow::Result<Vec<(&'t str, Ranges)>> {
         let Some(since_ms) = self.failovers.timeline_since_ms else {
             return Ok(topics);
         };
-        let later = self.scan.since_in_all(&topics, since_ms + 1)?;
+        let later = scan.since_in_all(&topics, since_ms + 1)?;
         // The search itself reports a topic that cannot be read.
         let later = topics.iter().zip(later);
         let later = Vec::from_iter(later.map(|((name, _), it)| (*name, it.unwrap_or_default())));
         let mut is_foreign = vec![false; topics.len()];
-        self.scan.read_all(&later, None, |index, record| {
+        scan.read_all(&later, None, |index, record| {
             let origin = origin_of(record);
             is_foreign[index] |= origin.commit.is_some()
                 && origin.timeline != self.failovers.current_timeline

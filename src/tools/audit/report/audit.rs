@@ -244,7 +244,7 @@ fn incomplete(totals: &Totals, topic_failure: Option<&str>) -> Option<Incomplete
         }
         (_, Some(failure)) if needs_topics => (Exit::Error, failure),
         _ if lacks_slot => (Exit::Error, totals.slot_failure.as_deref()?),
-        _ => (Exit::Error, totals.undone.failure.as_deref()?),
+        _ => (Exit::Error, totals.undone.failure()?),
     };
     let cause = cause.to_owned();
     Some(Incomplete { exit, cause })

@@ -33,11 +33,11 @@ pub struct UndoneTotals {
     /// By topic and key.
     keys: BTreeMap<(String, Option<String>), UndoneKey>,
     lacks_keys: bool,
-    pub unsearched: Unsearched,
+    unsearched: Unsearched,
     /// Why no record of this table can be judged.
-    pub obstacle: Option<String>,
+    obstacle: Option<String>,
     /// Why the search has failed.
-    pub failure: Option<String>,
+    failure: Option<String>,
 }
 
 impl UndoneTotals {
@@ -66,6 +66,21 @@ impl UndoneTotals {
             position: record.position,
             text: describe_undone(record.end),
         }
+    }
+
+    pub fn set_obstacle(&mut self, why: String) {
+        self.obstacle = Some(why);
+    }
+
+    pub fn end_search(&mut self, result: anyhow::Result<Unsearched>) {
+        match result {
+            Ok(unsearched) => self.unsearched = unsearched,
+            Err(error) => self.failure = Some(format!("{error:#}")),
+        }
+    }
+
+    pub fn failure(&self) -> Option<&str> {
+        self.failure.as_deref()
     }
 
     /// A record whose row exists was not undone. So those that cannot be judged matter only if `has_rowless_records`.
