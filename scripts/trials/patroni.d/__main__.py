@@ -1,17 +1,16 @@
 """The steps of scripts/trials/patroni, whose head is the help."""
 
-import os
-import signal
 import sys
 import time
-from contextlib import ExitStack, closing, suppress
+from contextlib import ExitStack, closing
 
+import unattended
 from cluster import LOOP_WAIT, Member
 from harness.checks import exit_with, expect
 from harness.database import Database
 from harness.load import WRITE
 from harness.progress import HELD_KEY, IS_STORED, expect_progress, key_held
-from setups import SETUPS, Setup
+from setups import SETUPS, AutoRecover, Setup
 
 SLOTS = """
 SELECT format('%s slot %s: active %s, catalog_xmin %L, restart_lsn %L, confirmed %L; the WAL ends at %s', slot_type, slot_name, active,
@@ -32,7 +31,7 @@ def follow_promotion(setup: Setup) -> None:
 
 
 def expect_healthy(setup: Setup, step: str) -> None:
-    setup.wait_for_copy()
+    setup.wait_until_protected()
     expect_progress(setup, step)
     print_slots(setup.cluster.primary, "with a standby")
     setup.publishers[0].command("check")
@@ -47,15 +46,13 @@ def rejoin(setup: Setup, step: str) -> None:
 def crash_before_dead_letter(setup: Setup) -> set[str]:
     """Crashes the primary while the standby has a held row, but not its dead letter. Returns the ids of all committed events."""
     source, primary, standby = setup.source, setup.cluster.primary, setup.cluster.standby
-    [(walsender,)] = source.sql("SELECT pid FROM pg_stat_replication WHERE application_name = %s", standby.name)
     with closing(Database(source.url)) as locker:
         locker.sql("BEGIN; LOCK walpost.dead_letter IN SHARE MODE")
         [(version,)] = source.sql(f"{WRITE} RETURNING version", HELD_KEY, "")
         [(lsn,)] = source.sql("SELECT pg_current_wal_lsn()")
         standby.wait("has the row", "SELECT WHERE pg_last_wal_replay_lsn() >= %s::pg_lsn", lsn)
         primary.wait("has the standby's reply", "SELECT FROM pg_replication_slots WHERE slot_name = %s AND restart_lsn >= %s::pg_lsn", standby.name, lsn)
-        os.kill(walsender, signal.SIGSTOP)
-        try:
+        with setup.cluster.replication_frozen():
             locker.sql("ROLLBACK")
             setup.wait("the row has its dead letter", lambda: source.sql(IS_STORED, HELD_KEY, version))
             # No event is committed from here on, so those that the failover loses are known.
@@ -69,9 +66,6 @@ def crash_before_dead_letter(setup: Setup) -> set[str]:
             with closing(Database(source.url.replace("attrs=primary", "attrs=standby"))) as copy:
                 expect(not copy.sql(IS_STORED, HELD_KEY, version), "the standby has received the dead letter")
             primary.crash()
-        finally:
-            with suppress(ProcessLookupError):
-                os.kill(walsender, signal.SIGCONT)
     return committed
 
 
@@ -85,21 +79,27 @@ def fail_over(setup: Setup) -> None:
     print_slots(setup.cluster.primary, "alone")
 
 
+def run_with_copied_slot(setup: Setup) -> None:
+    with setup.load.writing(), key_held(setup):
+        expect_healthy(setup, "start")
+        setup.cluster.switch_over()
+        follow_promotion(setup)
+        rejoin(setup, "switchover")
+        fail_over(setup)
+        setup.cluster.standby.start()
+        rejoin(setup, "return of the former primary")
+    setup.finish()
+
+
 def main() -> bool:
     for name in sys.argv[1:]:
         print(f"== {name}", flush=True)
         with ExitStack() as cleanup:
             setup = SETUPS[name](cleanup)
-            cluster = setup.cluster
-            with setup.load.writing(), key_held(setup):
-                expect_healthy(setup, "start")
-                cluster.patronictl("switchover", "--force", "--candidate", cluster.standby.name)
-                follow_promotion(setup)
-                rejoin(setup, "switchover")
-                fail_over(setup)
-                cluster.standby.start()
-                rejoin(setup, "return of the former primary")
-            setup.finish()
+            if isinstance(setup, AutoRecover):
+                unattended.Run(setup).run()
+            else:
+                run_with_copied_slot(setup)
     return True
 
 

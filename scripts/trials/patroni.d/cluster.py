@@ -1,11 +1,13 @@
-"""etcd, and two PostgreSQL servers under Patroni with asynchronous replication."""
+"""etcd, and two PostgreSQL servers under Patroni."""
 
 import json
 import os
 import secrets
 import shutil
+import signal
 import subprocess
-from contextlib import ExitStack, closing
+from collections.abc import Iterator
+from contextlib import ExitStack, closing, contextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -94,6 +96,10 @@ class Member:
 
         wait_until(f"{self.name} {what}", has_row)
 
+    def promoted_at(self) -> float:
+        """Returns the time at which the server wrote its timeline's history, which is shortly before it accepts writes."""
+        return max((self.data / "pg_wal").glob("*.history")).stat().st_mtime
+
     def set(self, name: str, value: str) -> None:
         self.sql(f"ALTER SYSTEM SET {name} = '{value}'")
         self.sql("SELECT pg_reload_conf()")
@@ -126,16 +132,44 @@ class Cluster:
         expect(done.returncode == 0 and "failed" not in done.stdout.lower(), f"patronictl {arguments[0]}: {done.stdout}{done.stderr}")
         return done.stdout
 
-    def configure_and_restart(self, yaml: str) -> None:
+    def members(self) -> list[dict[str, object]]:
+        members: list[dict[str, object]] = json.loads(self.patronictl("list", "-f", "json"))
+        return members
+
+    def edit_config(self, yaml: str) -> None:
         self.patronictl("edit-config", "--force", "--apply", "-", stdin=yaml)
-        wait_until("both members need a restart", lambda: all(one.get("Pending restart") for one in json.loads(self.patronictl("list", "-f", "json"))))
+
+    def restart(self, member: Member) -> None:
+        self.patronictl("restart", "--force", "app", member.name)
+
+    def configure_and_restart(self, yaml: str) -> None:
+        self.edit_config(yaml)
+        wait_until("both members need a restart", lambda: all(one.get("Pending restart") for one in self.members()))
         # The standby comes first: it refuses a restart while it copies a new slot.
         for member in (self.standby, self.primary):
-            self.patronictl("restart", "--force", "app", member.name)
+            self.restart(member)
         self.wait_for_standby()
 
     def wait_for_standby(self) -> None:
         self.primary.wait("has a standby", "SELECT FROM pg_stat_replication WHERE application_name = %s AND state = 'streaming'", self.standby.name)
+
+    def wait_for_synchronous_standby(self) -> None:
+        self.primary.wait("waits for its standby", "SELECT FROM pg_stat_replication WHERE application_name = %s AND sync_state = 'sync'", self.standby.name)
+        wait_until("Patroni may promote the standby", lambda: any(one["Role"] == "Sync Standby" for one in self.members()))
+
+    @contextmanager
+    def replication_frozen(self) -> Iterator[None]:
+        """The standby receives no WAL during the block."""
+        [(walsender,)] = self.primary.sql("SELECT pid FROM pg_stat_replication WHERE application_name = %s", self.standby.name)
+        os.kill(walsender, signal.SIGSTOP)
+        try:
+            yield
+        finally:
+            with suppress(ProcessLookupError):
+                os.kill(walsender, signal.SIGCONT)
+
+    def switch_over(self) -> None:
+        self.patronictl("switchover", "--force", "--candidate", self.standby.name)
 
     def wait_for_promotion(self) -> None:
         self.standby.wait("is promoted", "SELECT WHERE NOT pg_is_in_recovery()")

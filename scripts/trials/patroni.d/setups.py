@@ -1,4 +1,4 @@
-"""The two ways of docs/operate/failover.md to keep the slot under Patroni."""
+"""The setups of docs/operate/failover.md under Patroni."""
 
 import re
 from abc import ABC, abstractmethod
@@ -7,6 +7,7 @@ from pathlib import Path
 from textwrap import dedent
 
 from cluster import PASSWORD, Cluster
+from harness.checks import expect
 from harness.database import Database
 from harness.deployment import Deployment
 from harness.processes import BINARY
@@ -41,11 +42,24 @@ class Setup(Deployment, ABC):
         self.source.close()
         self.create_slot()
 
+    def configure_by_manual(self, key: str) -> None:
+        """Applies the manual's YAML block that has this key."""
+        blocks = map(dedent, re.findall(r"```yaml\n(.*?)```", MANUAL.read_text("utf-8"), re.DOTALL))
+        [yaml] = [block for block in blocks if f"{key}:" in block.splitlines()]
+        self.cluster.configure_and_restart(yaml.replace("walpost", self.name))
+
     @abstractmethod
     def create_slot(self) -> None: ...
 
     @abstractmethod
-    def wait_for_copy(self) -> None: ...
+    def wait_until_protected(self) -> None:
+        """Waits until the standby has what this setup needs for a promotion."""
+
+    def drop_former_slot(self) -> None:
+        standby = self.cluster.standby
+        standby.wait("accepts connections", "SELECT")
+        if standby.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %s AND NOT synced", self.name):
+            print(f"        {standby.name} had kept its slot, which is dropped now", flush=True)
 
     def adopt_standby(self) -> None:
         """Does what is needed once the former primary is a standby."""
@@ -56,12 +70,11 @@ class Setup(Deployment, ABC):
 
 class PatroniSlots(Setup):
     def create_slot(self) -> None:
-        [yaml] = [block for block in re.findall(r"```yaml\n(.*?)```", MANUAL.read_text("utf-8"), re.DOTALL) if "pgoutput" in block]
-        self.cluster.configure_and_restart(dedent(yaml).replace("walpost:", f"{self.name}:"))
+        self.configure_by_manual("slots")
         self.cluster.primary.wait("has the slot", f"{SLOT} AND NOT active", self.name)
         self.publishers[0].command("init")
 
-    def wait_for_copy(self) -> None:
+    def wait_until_protected(self) -> None:
         [(lsn,)] = self.cluster.primary.sql("SELECT pg_current_wal_lsn()")
         self.cluster.standby.wait("advances its copy of the slot", f"{SLOT} AND confirmed_flush_lsn >= %s::pg_lsn", self.name, lsn)
 
@@ -77,12 +90,11 @@ class FailoverSlot(Setup):
         self.publishers[0].command("init")
         self.cluster.primary.set("synchronized_standby_slots", self.cluster.standby.name)
 
-    def wait_for_copy(self) -> None:
+    def wait_until_protected(self) -> None:
         self.cluster.standby.wait("has a copy of the slot", f"{SLOT} AND synced AND NOT temporary AND invalidation_reason IS NULL", self.name)
 
     def adopt_standby(self) -> None:
-        self.cluster.standby.wait("accepts connections", "SELECT")
-        self.cluster.standby.sql("SELECT pg_drop_replication_slot(slot_name) FROM pg_replication_slots WHERE slot_name = %s AND NOT synced", self.name)
+        self.drop_former_slot()
         self.cluster.primary.set("synchronized_standby_slots", self.cluster.standby.name)
         # It replaces a sequence that the promotion may have damaged.
         self.publishers[0].command("init")
@@ -91,4 +103,39 @@ class FailoverSlot(Setup):
         self.cluster.primary.set("synchronized_standby_slots", "")
 
 
-SETUPS: dict[str, type[Setup]] = {"slots": PatroniSlots, "failover-slot": FailoverSlot}
+class AutoRecover(Setup):
+    postgres_settings = "auto_recover = true"
+
+    def publisher_url(self) -> str:
+        return f"{super().publisher_url()}&connect_timeout=3"
+
+    def create_slot(self) -> None:
+        self.configure_by_manual("ignore_slots")
+        self.publishers[0].command("init")
+        # No publisher runs yet, so both slots are inactive.
+        primary = self.cluster.primary
+        primary.sql("SELECT pg_create_logical_replication_slot('unnamed', 'pgoutput')")
+        # Patroni caches the list of slots, and reads it again after a restart.
+        self.cluster.restart(primary)
+        self.cluster.wait_for_standby()
+        primary.wait("has lost a slot that Patroni does not ignore", f"SELECT WHERE NOT EXISTS ({SLOT})", "unnamed")
+        expect(primary.sql(SLOT, self.name), "Patroni has dropped the slot that `ignore_slots:` names")
+
+    def wait_until_protected(self) -> None:
+        expect(not self.cluster.standby.sql(SLOT, self.name), "the standby has a slot, so its promotion would need no recovery")
+
+    def adopt_standby(self) -> None:
+        self.drop_former_slot()
+
+
+class Synchronous(AutoRecover):
+    def create_slot(self) -> None:
+        super().create_slot()
+        self.cluster.edit_config("synchronous_mode: true")
+
+    def wait_until_protected(self) -> None:
+        super().wait_until_protected()
+        self.cluster.wait_for_synchronous_standby()
+
+
+SETUPS: dict[str, type[Setup]] = {"slots": PatroniSlots, "failover-slot": FailoverSlot, "auto-recover": AutoRecover, "synchronous": Synchronous}
