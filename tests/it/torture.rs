@@ -38,6 +38,7 @@ mod report;
 mod shards;
 mod slot_loss;
 mod table;
+mod unattended;
 mod verdict;
 mod world;
 
@@ -84,7 +85,12 @@ const MEMORY: u64 = 128 << 20;
 #[ignore = "a minute and more of random faults; scripts/torture runs it"]
 fn torture() {
     let seed = setting("TORTURE_SEED", 1);
-    let report = run(seed, Kinds::wanted(seed), None);
+    // The histories of `prove` never have it.
+    let kinds = Kinds {
+        auto_recover: unattended::is_drawn(seed),
+        ..Kinds::wanted(seed)
+    };
+    let report = run(seed, kinds, None);
     assert!(
         report.is_clean(),
         "the promise was broken:\n{}",
@@ -177,6 +183,9 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     let mix = kinds.mix;
     if mix.is_on() {
         println!("  {mix}");
+    }
+    if kinds.auto_recover {
+        println!("  with auto_recover");
     }
     let mut dice = Dice::from_seed(seed);
     // Where few rows may be on their way, nothing is received once they are, and hardly anything can
@@ -312,6 +321,9 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     };
     keepers.truncate(running.end);
     let (drained, kept) = settle(&mut keepers[running.clone()], &mut observed[running]);
+    if kinds.auto_recover {
+        keepers.iter().for_each(Keeper::judge_pauses);
+    }
     let peak = keepers.iter().fold(0, |peak, keeper| keeper.peak.max(peak));
     let starts: usize = keepers.iter().map(|keeper| keeper.starts).sum();
     let ends: Vec<_> = keepers

@@ -46,6 +46,7 @@ pub fn poison(
     };
     history.note("poison", &format!("to be refused by: {refuser:?}"));
     walpost[0].set("outbox.on_poison", "stop");
+    walpost[0].exits_on_stop = true;
     let is_backlog = *dice.pick(&[true, false]);
     let none = Kinds::none();
     let mut keeper = Keeper::new(scene, walpost, wires, brokers, none, history);

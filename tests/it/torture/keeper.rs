@@ -13,6 +13,7 @@ use super::{
     kinds::Kinds,
     publication::Gap,
     shards,
+    unattended::{AllowedPause, LOSING_TURNS},
     world::Wires,
 };
 use crate::harness::{Dice, Run, Scene, Walpost, postgres::Cluster, sql::Sql, terms::Ended};
@@ -37,7 +38,7 @@ pub(super) struct Publisher<'a> {
 
 impl Publisher<'_> {
     /// As it says itself.
-    fn role(&self) -> Option<String> {
+    pub(super) fn role(&self) -> Option<String> {
         let (_, body) = self.walpost.get("/api/status")?;
         let status: serde_json::Value = serde_json::from_str(&body).ok()?;
         status["role"].as_str().map(str::to_owned)
@@ -64,6 +65,9 @@ pub struct Keeper<'a> {
     pub ended: Vec<Ended>,
     /// Until then a publisher may have seen that the table was missing.
     pub(super) table_was_missing: Option<Instant>,
+    pub(super) allowed_pauses: Vec<AllowedPause>,
+    /// How often the publishers have recovered the slot since it was installed.
+    pub(super) auto_recoveries: u64,
     /// The most memory that any of their processes ever had resident, in bytes.
     pub peak: u64,
     pub starts: usize,
@@ -102,6 +106,8 @@ impl<'a> Keeper<'a> {
             gaps: Vec::new(),
             ended: Vec::new(),
             table_was_missing: None,
+            allowed_pauses: Vec::new(),
+            auto_recoveries: 0,
             peak: 0,
             starts: 0,
         }
@@ -171,7 +177,11 @@ impl<'a> Keeper<'a> {
                     return;
                 }
             }
+            let must_lose = self.kinds.auto_recover && LOSING_TURNS.contains(&n);
             match dice.between(0, 20) {
+                _ if must_lose && self.kinds.slot_loss => {
+                    self.let_server_lose_slot(cluster, &mut dice);
+                }
                 0..2 if self.kinds.slot_loss => self.lose_slot(cluster, &mut dice),
                 2..4 if self.kinds.publication => self.change_publication(&mut dice),
                 4..6 if self.kinds.schema => self.change_table(&mut dice),

@@ -28,6 +28,8 @@ pub struct Kinds {
     pub commands: bool,
     /// The publication is `FOR ALL TABLES`, so the stream has walpost's own tables, too.
     pub all_tables: bool,
+    /// The publishers recover a slot that the server has lost, and pause instead of exiting.
+    pub auto_recover: bool,
     /// Nothing else happens.
     pub occasion: Option<Occasion>,
     pub layout: Layout,
@@ -50,6 +52,7 @@ impl Kinds {
             poison: false,
             commands: false,
             all_tables: false,
+            auto_recover: false,
             occasion: None,
             layout: Layout::OneTable,
             shard: None,
@@ -113,6 +116,7 @@ impl Kinds {
             poison,
             commands,
             all_tables,
+            auto_recover: false,
             occasion: None,
             layout,
             shard,

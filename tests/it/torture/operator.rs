@@ -13,7 +13,7 @@ const COMMAND_ENDS_WITHIN: u64 = 600;
 
 /// So often a command may fail, and an attempt of it may take so many seconds, before the faults
 /// pause for it.
-const PATIENCE: (usize, u64) = (2, 15);
+pub(super) const PATIENCE: (usize, u64) = (2, 15);
 
 /// An act on the server succeeds within this, whatever happens to the server.
 const DONE_WITHIN: Duration = Duration::from_secs(120);
@@ -57,9 +57,15 @@ impl Keeper<'_> {
     }
 
     /// Each publisher stops with exit code 4 and says these words, whether it ran or is started
-    /// now. `false`: one didn't.
+    /// now. With `auto_recover` it pauses instead. `false`: one didn't.
     pub(super) fn all_refuse(&mut self, words: &[&str]) -> bool {
-        (0..self.publishers.len()).all(|n| self.refuses(n, words))
+        (0..self.publishers.len()).all(|n| {
+            if self.kinds.auto_recover {
+                self.pauses(n, words)
+            } else {
+                self.refuses(n, words)
+            }
+        })
     }
 
     fn refuses(&mut self, n: usize, words: &[&str]) -> bool {
@@ -213,6 +219,15 @@ impl Keeper<'_> {
         }
     }
 
+    /// Begins a truce, and resets swallowed connections. A command waits for its connection, or for the lock of a killed one's,
+    /// as long as that seems to live.
+    pub(super) fn let_through(&self) {
+        self.history.truce(true);
+        for publisher in &self.publishers {
+            publisher.wires.postgres.reset_swallowed();
+        }
+    }
+
     /// A command to its end, again after each kill and after what passes.
     pub(super) fn command(&mut self, arguments: &[&str], mut kills: usize, dice: &mut Dice) {
         let line = arguments.join(" ");
@@ -230,13 +245,9 @@ impl Keeper<'_> {
                 continue;
             }
             let ended = run.ended_within(PATIENCE.1).or_else(|| {
-                self.history.truce(true);
-                // A command waits for its connection, or for the lock of a killed one's, as long as that seems to live.
                 let began = Instant::now();
                 loop {
-                    for publisher in &self.publishers {
-                        publisher.wires.postgres.reset_swallowed();
-                    }
+                    self.let_through();
                     let ended = run.ended_within(PATIENCE.1);
                     if ended.is_some() || began.elapsed().as_secs() > COMMAND_ENDS_WITHIN {
                         break ended;
@@ -274,7 +285,7 @@ impl Keeper<'_> {
 }
 
 /// The WAL position that `recover` offers when it asks about rewritten rows.
-fn advised_position(said: &str) -> Option<&str> {
+pub(super) fn advised_position(said: &str) -> Option<&str> {
     let commands = said.split('`');
     let options = commands.filter_map(|text| text.strip_prefix("walpost recover --since "));
     // The path after `--config` has slashes too.

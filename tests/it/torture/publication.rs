@@ -3,7 +3,7 @@
 
 use walpost::core::wal::position::{Lsn, Position};
 
-use super::{keeper::Keeper, mix::Feature, world::CONDITION};
+use super::{history::now, keeper::Keeper, mix::Feature, world::CONDITION};
 use crate::harness::Dice;
 
 /// The table left the publication, or came back. Of a transaction that was open then, the server may
@@ -41,6 +41,7 @@ impl Gap {
 
 impl Keeper<'_> {
     pub(super) fn change_publication(&mut self, dice: &mut Dice) {
+        let began = now();
         let is_gap = *dice.pick(&[true, true, false]) || self.kinds.only_gaps();
         let table = *dice.pick(self.kinds.layout.tables());
         if *dice.pick(&[true, false]) {
@@ -87,7 +88,7 @@ impl Keeper<'_> {
                 is_accepted,
             });
         }
-        self.start_all();
+        self.resume_all(began);
     }
 
     /// The number of a transaction.

@@ -1,5 +1,5 @@
 //! The slot's place in the log is lost, with a backlog: both publishers say so and stop, and
-//! `walpost recover` publishes what is missing.
+//! `walpost recover` publishes what is missing. `unattended.rs` has what differs with `auto_recover`.
 
 use std::{
     sync::Mutex,
@@ -9,7 +9,7 @@ use std::{
 
 use walpost::core::wal::position::Lsn;
 
-use super::keeper::Keeper;
+use super::{history::now, keeper::Keeper, unattended::Culprit};
 use crate::harness::{Dice, postgres::Cluster};
 
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -24,6 +24,15 @@ enum Way {
     Invalidated,
     /// A standby without the slot is promoted, while the publishers run.
     FailedOver,
+}
+
+impl Way {
+    fn culprit(self) -> Culprit {
+        match self {
+            Way::Invalidated | Way::FailedOver => Culprit::Server,
+            Way::Dropped | Way::TakenAway | Way::MadeAnew | Way::MovedAhead => Culprit::Person,
+        }
+    }
 }
 
 /// The server keeps so much WAL for a slot, while one is to be lost.
@@ -44,6 +53,20 @@ impl Keeper<'_> {
             Way::FailedOver,
             Way::FailedOver,
         ]);
+        self.lose_slot_by(way, cluster, dice);
+    }
+
+    pub(super) fn let_server_lose_slot(&mut self, cluster: &Mutex<Cluster>, dice: &mut Dice) {
+        let way = match *dice.pick(&[Way::Invalidated, Way::FailedOver]) {
+            way if self.kinds.has_one_slot() => way,
+            _ => Way::FailedOver,
+        };
+        self.lose_slot_by(way, cluster, dice);
+    }
+
+    fn lose_slot_by(&mut self, way: Way, cluster: &Mutex<Cluster>, dice: &mut Dice) {
+        let baseline = self.kinds.auto_recover.then(|| self.take_baseline());
+        let began = now();
         self.history.distrust_slot(true);
         if !matches!(way, Way::TakenAway | Way::FailedOver) {
             let is_clean = *dice.pick(&[true, false]);
@@ -53,11 +76,13 @@ impl Keeper<'_> {
         let way = self.take_place(way, cluster);
         self.history.fault("slot", &format!("{way:?}"), "");
         self.history.pass(dice.between(0, 3_000));
-        if self.all_refuse(&["walpost recover"]) {
+        if let Some(baseline) = baseline {
+            self.recover_or_wait(way.culprit(), &baseline, dice);
+        } else if self.all_refuse(&["walpost recover"]) {
             self.recover(dice);
         }
         self.history.distrust_slot(false);
-        self.start_all();
+        self.resume_all(began);
     }
 
     /// `uninstall` with a backlog and open letters, then `init --include-existing`: no row may be missing.
@@ -73,6 +98,7 @@ impl Keeper<'_> {
         self.ask(&format!("COMMENT ON PUBLICATION {name} IS NULL"));
         self.free_slot();
         self.command(&["uninstall", "--yes", "--force"], 0, dice);
+        self.auto_recoveries = 0;
         self.history.pass(dice.between(0, 3_000));
         let kills = *dice.pick(&[0, 0, 1, 2]);
         self.command(&["init", "--include-existing", "--detach"], kills, dice);

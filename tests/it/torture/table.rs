@@ -4,8 +4,10 @@
 use std::time::{Duration, Instant};
 
 use super::{
+    history::now,
     keeper::{Keeper, SEES_WITHIN},
     layout::Layout,
+    unattended::AllowedPause,
     world,
 };
 use crate::harness::{Dice, load::rows};
@@ -26,6 +28,7 @@ impl Keeper<'_> {
 
     /// Under its other name the table is written to all the same.
     fn rename_table(&mut self, dice: &mut Dice) {
+        let began = now();
         let time = dice.between(100, 6_000);
         self.history
             .fault("table", "renamed", &format!(" for {time} ms"));
@@ -48,12 +51,16 @@ impl Keeper<'_> {
         rename(AWAY, "outbox");
         self.history.note("table", "has its name again");
         self.table_was_missing = Some(Instant::now() + SEES_WITHIN);
+        self.allowed_pauses.push(AllowedPause {
+            during: began..now() + SEES_WITHIN.as_secs().cast_signed() * 1_000,
+            words: "does not exist",
+        });
     }
 
     /// For the next thousand numbers that have none.
     fn add_partition(&self) {
         self.history.fault("table", "new partition", "");
-        let name = format!("public.outbox_{}", super::history::now());
+        let name = format!("public.outbox_{}", now());
         let add = format!(
             "SET LOCAL lock_timeout = '500ms'; DO $$ DECLARE numbers text := pg_get_serial_sequence('public.outbox', 'seq'); first bigint; BEGIN
                LOCK TABLE public.outbox; first := setval(numbers, nextval(numbers) + 1000);

@@ -171,6 +171,10 @@ impl World {
         walpost.environment("WALPOST_DEAD_LETTERS__GUARD__COUNT", "1000000");
         let by = |wires: &Wires, share: Share| {
             let mut walpost = walpost.twin();
+            if kinds.auto_recover {
+                walpost.set("postgres.auto_recover", true);
+                walpost.exits_on_stop = false;
+            }
             let port = wires.postgres.port;
             walpost.set(
                 "postgres.url",
