@@ -276,7 +276,7 @@ fn every_key_is_read() {
 
 #[test]
 fn errors_of_the_file_name_line_column_and_the_nearest_key() {
-    let known = "`url`, `slot`, `publication`, `shard`, `group`, `failover_slot`, `password_file`, `password_command`, `aws_iam`, `status_interval`, `receive_timeout`, `server_shutdown_grace`, `wait_for_sync_standby`";
+    let known = "`url`, `slot`, `publication`, `shard`, `group`, `failover_slot`, `auto_recover`, `password_file`, `password_command`, `aws_iam`, `status_interval`, `receive_timeout`, `server_shutdown_grace`, `wait_for_sync_standby`";
     for (text, error) in [
         ("[postgres\n", "walpost.toml:1:10: unclosed table, expected `]`".to_string()),
         (

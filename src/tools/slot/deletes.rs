@@ -163,15 +163,16 @@ async fn since_restore(table: Table<'_>, inquiry: Inquiry<'_>) -> anyhow::Result
     })
 }
 
-/// Returns the way out of [`Answer::Unreported`], as a sentence without its full stop.
-pub fn end_connections(clients: &[String]) -> String {
+/// Returns the way out of [`Answer::Unreported`], and then another one, without the last full stop.
+pub fn end_connections_or(clients: &[String], other_way: &str) -> String {
     let named = &clients[..clients.len().min(NAMED_CLIENTS)];
     let more = match clients.len() - named.len() {
         0 => String::new(),
         more => format!(", and {more} more"),
     };
     format!(
-        "The server's statistics count no deleted row, but an open connection may not have reported one. End the other connections          to the database, and repeat this command: {}{more}",
+        "The server's statistics count no deleted row, but an open connection may not have reported one. End the other connections \
+         to the database, and repeat this command: {}{more}. If you cannot, there is another way. {other_way}",
         named.join("; ")
     )
 }

@@ -25,7 +25,7 @@ use crate::{
     base::command_line::walpost,
     postgres::slot::{condition::has_new_filters, outboxes::former_tables},
     tools::slot::{
-        deletes::end_connections,
+        deletes::end_connections_or,
         plan::{
             Cost, CostKind, Decoding,
             changed_publication::{self, RESCUE},
@@ -61,7 +61,7 @@ pub(super) fn cost_of_dropping(case: Case<'_>, evidence: &Evidence) -> Option<Co
     }
     let mut way = way_to_save_events(case, evidence);
     if !evidence.unreported_clients.is_empty() {
-        way = format!("{way}. {}", end_connections(&evidence.unreported_clients));
+        way = end_connections_or(&evidence.unreported_clients, &way);
     }
     let refusal = Cost::refused(CostKind::Events, what, way);
     Some(case.choice.waive_if_accepted(refusal))

@@ -25,7 +25,7 @@ use crate::{
         },
     },
     stop,
-    tools::slot::deletes::{Answer, end_connections},
+    tools::slot::deletes::{Answer, end_connections_or},
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -290,7 +290,7 @@ fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Vec<Cost> {
         (Some(what), _) => Some(Cost::refused(CostKind::Events, what, way)),
         (None, Some(why)) => {
             let way = match &backlog.deletes {
-                Some(Answer::Unreported(clients)) => format!("{way}. {}", end_connections(clients)),
+                Some(Answer::Unreported(clients)) => end_connections_or(clients, &way),
                 _ => way,
             };
             let what =

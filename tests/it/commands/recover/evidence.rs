@@ -209,6 +209,10 @@ fn after_a_restore_in_place_the_slot_is_dropped_only_if_no_row_has_left_the_tabl
         scene.sql.run(
             "UPDATE walpost.slot SET publication = publication || jsonb_build_object('missed_after', confirmed_lsn)",
         );
+        // An open connection may have deleted rows that it has not reported.
+        let refused = walpost.command(&["recover", "--all"]).expect(4, &[]);
+        assert_eq!(refused.err.contains("End the other connections"), code == 0);
+        scene.sql.disconnect();
         walpost.command(&["recover", "--all"]).expect(code, &[said]);
     }
 }

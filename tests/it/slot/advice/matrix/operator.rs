@@ -194,6 +194,10 @@ impl Publisher {
             if !is_done && said.contains("under the name of a partition, which no publisher") {
                 return self.take(scene, &format!("`{line} --force`"));
             }
+            if !is_done && said.contains("End the other connections") {
+                scene.sql.disconnect();
+                return self.take(scene, step);
+            }
             if !is_done {
                 return self.follow(scene, &said);
             }
