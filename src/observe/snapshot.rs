@@ -345,9 +345,9 @@ impl Snapshot {
     /// Age in seconds of the oldest event that is not published; 0 when there is none, `None` when
     /// unknown.
     pub fn oldest_unpublished(&self) -> Option<f64> {
-        // Events that the slot does not have wait only in the table, and may be of any age.
-        let has_gap = |facts: &SlotFacts| !facts.slot_has_wal() || facts.to_publish().is_some();
-        if self.slot.as_ref().is_some_and(|(facts, _)| has_gap(facts)) {
+        let facts = self.slot.as_ref().map(|(facts, _)| facts);
+        // Events that the slot never had wait only in the table, and may be of any age.
+        if facts.is_some_and(|it| it.confirmed().is_none() || it.to_publish().is_some()) {
             return None;
         }
         let commit = self.stream.as_ref().and_then(|stream| stream.oldest_commit);
@@ -356,7 +356,8 @@ impl Snapshot {
             .behind
             .waits(Instant::now())
             .map(|waits| waits.as_secs_f64());
-        let known = self.slot.is_some().then_some(0.0);
+        // An invalidated slot keeps the age that was seen, but never shows that nothing waits.
+        let known = facts.is_some_and(SlotFacts::slot_has_wal).then_some(0.0);
         // A row is older than the look that first saw it.
         [row, log, known].into_iter().flatten().reduce(f64::max)
     }

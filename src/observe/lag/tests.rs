@@ -156,7 +156,11 @@ fn the_lag_is_unknown_while_events_wait_outside_of_the_slot() {
     };
     assert!(age(|_| {}).is_some());
     assert_eq!(age(|it| it["slot"] = json!(null)), None);
-    assert_eq!(age(|it| it["slot"]["wal_status"] = json!("lost")), None);
+    let lost = |it: &mut serde_json::Value| {
+        it["slot"]["wal_status"] = json!("lost");
+        it["slot"]["confirmed_flush_lsn"] = it["server"]["wal_lsn"].clone();
+    };
+    assert_eq!(age(lost), None);
     let request = |it: &mut serde_json::Value| {
         it["backfill"] = json!([{"outbox": "public.outbox", "reason": "recover",
             "requested_at": "2026-01-02T03:04:05Z", "rows_sent": 0}]);

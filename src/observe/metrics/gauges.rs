@@ -151,7 +151,7 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
     all.seconds(
         "oldest_unpublished_seconds",
         "Age of the oldest unpublished event, even if PostgreSQL has not sent it yet; 0 without one. Dead letters do not count, \
-         nor do published events after the slot's confirmed position. Absent while the slot is missing or lost, and during a backfill",
+         nor do published events after the slot's confirmed position. Absent while the slot is missing, and during a backfill",
         state.oldest_unpublished(),
     );
     all.seconds(
