@@ -77,3 +77,187 @@ COMMENT ON COLUMN walpost.timeline.cluster IS 'the system identifier at the last
 COMMENT ON COLUMN walpost.timeline.cluster_since IS 'the first such take-over on that cluster; an audit calls no older record undone';
 COMMENT ON COLUMN walpost.timeline.taken_on IS 'the timeline of the last such take-over; unlike column timeline, a recovery does not change it';
 COMMENT ON COLUMN walpost.timeline.taken_since IS 'the first such take-over on that timeline';
+-- Version 11 of schema walpost: the functions that decide which rows may be deleted, with named parts.
+-- Only walpost.proof changes its result: a sequence with a cache no longer gives a row's age.
+
+-- Returns each slot that publishes a table, with the LSN that it had confirmed `keep` ago.
+-- No row of the table may be removed while one of them has no LSN. Each missing shard of a group is such a slot too.
+CREATE OR REPLACE FUNCTION walpost.horizon(outbox regclass, keep interval DEFAULT '0') RETURNS TABLE (slot text, lsn pg_lsn, at timestamptz)
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH related AS MATERIALIZED (
+    -- The table itself, those that it is a partition of, and its partitions.
+    SELECT array_agg(c.oid::bigint) AS oids, array_agg(n.nspname || '.' || c.relname) AS names
+    FROM pg_class c JOIN pg_namespace n ON n.oid = c.relnamespace
+    WHERE c.oid = ANY (ARRAY(
+      SELECT horizon.outbox::oid
+      UNION SELECT relid FROM pg_partition_ancestors(horizon.outbox)
+      UNION SELECT relid FROM pg_partition_tree(horizon.outbox)))
+  ), recorded AS MATERIALIZED (
+    SELECT s.slot, confirmed.lsn, confirmed.at, s.group_name
+    FROM walpost.slot s CROSS JOIN related
+      CROSS JOIN LATERAL (
+        SELECT
+          -- False for a row of walpost.slot that was restored from another cluster, whose OIDs mean nothing here.
+          s.system_identifier = (SELECT system_identifier::text FROM pg_control_system()) AS is_of_this_cluster,
+          -- A slot without a fingerprint may publish any table.
+          s.publication IS NULL
+            OR NOT jsonb_path_exists(s.publication, '$.**.table')
+            OR jsonb_path_exists(s.publication, '$.**.table ? (@ == $oids[*])', jsonb_build_object('oids', related.oids)) AS publishes_oid
+        -- OFFSET 0 makes the server compute these columns once for each slot.
+        OFFSET 0
+      ) facts
+      LEFT JOIN LATERAL (
+        -- Without keep: where the slot stands now.
+        SELECT s.confirmed_lsn, s.updated_at WHERE horizon.keep <= '0' AND s.confirmed_lsn IS NOT NULL
+        UNION ALL (
+          -- With keep: the newest recorded position that is old enough.
+          SELECT past.lsn, past.at FROM walpost.passed past
+          WHERE horizon.keep > '0' AND past.slot = s.slot AND past.at <= now() - horizon.keep
+            AND (past.life = s.life
+              -- A recovery begins a new life of the slot. Positions of earlier lives count, so that it does not start keep again.
+              OR (
+                -- But one above the slot's start and from before its creation was restored from another cluster.
+                (past.lsn <= s.consistent_point
+                  OR past.at > (SELECT m.at FROM walpost.mark m WHERE m.lsn <= s.consistent_point ORDER BY m.lsn DESC LIMIT 1))
+                -- And a backfill of all rows does start keep again: it may publish old rows for the first time.
+                AND NOT EXISTS (SELECT FROM walpost.backfill b
+                  WHERE b.slot = s.slot AND b.since_xid IS NULL AND b.since_time IS NULL AND b.requested_at > past.at)))
+          ORDER BY past.at DESC LIMIT 1)
+      ) confirmed (lsn, at)
+        -- The position counts only for a slot that is ready, and that publishes this very table.
+        ON s.state = 'ready' AND facts.is_of_this_cluster AND facts.publishes_oid
+        -- The server still has the slot and its WAL, and nobody else has moved it beyond the LSN that walpost reserved.
+        AND EXISTS (SELECT FROM pg_replication_slots actual
+          WHERE actual.slot_name = s.slot AND actual.database = current_database() AND actual.wal_status <> 'lost'
+            AND actual.confirmed_flush_lsn <= s.reserved_lsn)
+        -- No backfill of the slot has yet to read the table, to read it again, or to be confirmed.
+        AND NOT EXISTS (SELECT FROM walpost.backfill b
+          WHERE b.slot = s.slot AND (b.read_to IS NULL OR b.reads_again OR b.read_to > coalesce(s.confirmed_lsn, '0/0')))
+    -- The slots that may publish the table: by its OID, or by its name. One that has only the name, as after a restore, gets no LSN above.
+    -- A slot of another cluster that has recorded no names may have published any table.
+    WHERE CASE WHEN NOT facts.is_of_this_cluster THEN s.outboxes IS NULL ELSE facts.publishes_oid END
+      OR jsonb_path_query_array(s.outboxes, '$.*') ?| related.names
+  ), shard_set AS (
+    -- The slots of one group that have the same number of shards. A slot without shards is shard 1 of 1.
+    SELECT shard.count, array_agg(shard.number) AS present, regexp_replace(min(recorded.slot), '[0-9]+_of_[0-9]+$', '') AS name_prefix
+    FROM recorded, walpost.shard(recorded.slot) shard
+    GROUP BY recorded.group_name, shard.count
+  )
+  SELECT recorded.slot, recorded.lsn, recorded.at FROM recorded
+  UNION ALL
+  SELECT shard_set.name_prefix || missing || '_of_' || shard_set.count, NULL, NULL
+  FROM shard_set, generate_series(1, shard_set.count) missing
+  WHERE missing <> ALL (shard_set.present)
+$$;
+
+-- Returns from which transaction on the rows of an outbox table were streamed: the table's beginning.
+-- walpost.covered has the beginning of each slot, and this function chooses among them in three steps, which its parts explain.
+-- It returns no row if no beginning can be trusted. All rows then count as being from before the slot.
+CREATE OR REPLACE FUNCTION walpost.coverage(outbox regclass) RETURNS TABLE (root oid, name text, since_xid xid8, above text, order_by text)
+LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH beginning AS MATERIALIZED (
+    -- One row for each slot of the table, or of a table that it is a partition of.
+    SELECT t.oid, covered.*, s.group_name, shard.count AS shards,
+      -- Step 1: a set of shards has all rows only from the beginning of its last shard on.
+      row_number() OVER (PARTITION BY t.oid, s.group_name, shard.count ORDER BY covered.since_xid DESC, covered.slot) = 1 AS is_last_shard,
+      -- A shard's row filter reads "int4eq(((hash_array(key) & 2147483647) % shards), number)", and then "AND" with setting `where`.
+      regexp_replace(published.row_filter, '( & 2147483647\) % \d+\)), \d+\)', '\1') AS filter_without_number,
+      coalesce(
+        CASE WHEN shard.count = 1 THEN published.row_filter
+          ELSE substring(published.row_filter FROM ' & 2147483647\) % \d+\), \d+\) AND (.*)\)$') END,
+        '') AS where_setting
+    FROM pg_class t
+      JOIN pg_namespace n ON n.oid = t.relnamespace
+      JOIN walpost.covered covered ON covered.outbox = n.nspname || '.' || t.relname
+      CROSS JOIN walpost.shard(covered.slot) shard
+      LEFT JOIN walpost.slot s ON s.slot = covered.slot
+      CROSS JOIN LATERAL (
+        SELECT jsonb_path_query_first(s.publication, '$[*] ? (@.table == $oid)', jsonb_build_object('oid', t.oid::bigint)) ->> 'filter' AS row_filter
+        -- OFFSET 0 makes the server compute this column once for each slot.
+        OFFSET 0
+      ) published
+    WHERE t.oid = ANY (ARRAY(SELECT relid::oid FROM pg_partition_ancestors(coverage.outbox)) || coverage.outbox::oid)
+      AND covered.slot = ANY (ARRAY(SELECT h.slot FROM walpost.horizon(coverage.outbox) h))
+  ), group_beginning AS (
+    -- Step 2: within a group, one slot without shards or one set of shards is enough to publish a row. So the earliest one counts.
+    SELECT DISTINCT ON (candidate.group_name) candidate.*
+    FROM beginning candidate
+    WHERE candidate.shards = 1 OR candidate.is_last_shard
+    ORDER BY candidate.group_name,
+      -- But slots with different conditions do not have the same rows, and then the latest one counts.
+      CASE WHEN (SELECT count(DISTINCT other.where_setting) > 1 FROM beginning other WHERE other.group_name = candidate.group_name)
+        THEN candidate.since_xid END DESC,
+      candidate.since_xid
+  )
+  SELECT chosen.oid AS root, chosen.outbox AS name, chosen.since_xid,
+    -- A since_xid of 0 means that the slot has all rows, and '' that no row is from before it.
+    CASE WHEN chosen.since_xid = '0' THEN '' ELSE chosen.above END AS above,
+    chosen.order_by
+  FROM group_beginning chosen
+  -- Shards of one set whose filters differ in more than their number leave rows out.
+  WHERE NOT EXISTS (SELECT FROM beginning b WHERE b.shards > 1
+    GROUP BY b.oid, b.group_name, b.shards HAVING count(DISTINCT b.filter_without_number) > 1)
+  -- Step 3: every group must have published the row. So the latest group counts.
+  ORDER BY chosen.since_xid DESC LIMIT 1
+$$;
+
+-- Returns the limits that walpost.verdict compares a row with, for each partition. Type walpost.bounds explains the columns.
+CREATE OR REPLACE FUNCTION walpost.proof(outbox regclass, keep interval, order_by text) RETURNS SETOF walpost.bounds
+LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  WITH table_coverage AS MATERIALIZED (
+    SELECT * FROM walpost.coverage(proof.outbox)
+  ), order_column AS MATERIALIZED (
+    -- Only a number or a time counts, because other types may hold random values.
+    SELECT a.attnum, a.atttypid FROM pg_attribute a
+    WHERE a.attrelid = (SELECT root FROM table_coverage) AND a.attname = proof.order_by
+      AND a.atttypid = ANY ('{smallint, integer, bigint, numeric, timestamp, timestamptz}'::regtype[]::oid[])
+  ), sequence_at_mark AS MATERIALIZED (
+    -- The last value, at each mark, of the sequence that the order column owns.
+    SELECT m.lsn, (m.numbers ->> owned.oid::text)::numeric AS last_value,
+      -- With a cache or with steps, a later row can get a lower number than that.
+      owned.oid::bigint <> ALL (m.uneven_sequences) AS counts_by_one
+    FROM walpost.mark m, (
+      SELECT q.seqrelid AS oid FROM pg_depend d JOIN pg_sequence q ON q.seqrelid = d.objid
+      WHERE d.refclassid = 'pg_class'::regclass AND d.refobjid = (SELECT root FROM table_coverage)
+        AND d.refobjsubid = (SELECT attnum FROM order_column)
+        -- 'a' is a serial column, and 'i' an identity column.
+        AND d.classid = d.refclassid AND d.deptype IN ('a', 'i')
+        AND q.seqincrement > 0 AND NOT q.seqcycle
+      LIMIT 1
+    ) owned
+    WHERE m.numbers ? owned.oid::text
+  ), passed_keep_ago AS MATERIALIZED (
+    SELECT * FROM walpost.passed_mark(proof.outbox, proof.keep)
+  ), open_letter AS MATERIALIZED (
+    -- One more than letter_keys holds, to see whether there are too many.
+    SELECT ARRAY[d.event_id, d.order_by] AS keys FROM walpost.dead_letter d
+    WHERE d.outbox IN ((SELECT name FROM table_coverage), '') AND d.status IN ('pending', 'replaying', 'held', 'dead')
+    LIMIT 1001
+  )
+  SELECT part.partition,
+    whole.name AS outbox,
+    pg_snapshot_xmax(pg_current_snapshot())::text::bigint AS next_xid,
+    -- Without a record of the table, this is the highest bigint: every row may be from before the slot.
+    CASE WHEN whole.since_xid IS NULL THEN 9223372036854775807 ELSE greatest(whole.since_xid, part.since_xid)::text::bigint END AS since_xid,
+    (SELECT passed_now.xid::text::bigint FROM walpost.passed_mark(proof.outbox, '0') passed_now
+      WHERE passed_now.xid > (SELECT since_xid FROM table_coverage) AND walpost.nameless_letter(proof.outbox) IS NULL
+    ) AS published_xid,
+    (SELECT xid::text::bigint FROM passed_keep_ago) AS old_xid,
+    order_column.atttypid AS order_type,
+    -- The higher of the table's bound and the partition's. A bound of '' means that no row is from before the slot.
+    -- One that is unknown, or that is a value of another column, is Infinity.
+    (SELECT max(coalesce(CASE WHEN bound.order_by = proof.order_by THEN walpost.order_number(bound.above, order_column.atttypid) END, 'Infinity'))
+      FROM (VALUES (whole.above, whole.order_by), (part.above, part.order_by)) bound (above, order_by)
+      WHERE bound.above IS DISTINCT FROM ''
+    ) AS above,
+    -- The sequence's value at the last mark that every slot had passed keep ago, or a lower one if it was restarted since.
+    (SELECT min(last_value) FROM sequence_at_mark
+      WHERE lsn >= (SELECT max(lsn) FROM sequence_at_mark WHERE counts_by_one AND lsn <= (SELECT lsn FROM passed_keep_ago))
+    ) AS old_number,
+    CASE WHEN (SELECT count(*) FROM open_letter) <= 1000
+      THEN (SELECT coalesce(jsonb_object_agg(key, NULL::int), '{}') FROM open_letter, unnest(keys) key WHERE key IS NOT NULL)
+    END AS letter_keys
+  FROM walpost.partition_coverage(proof.outbox) part
+    LEFT JOIN table_coverage whole ON true
+    LEFT JOIN order_column ON true
+$$;

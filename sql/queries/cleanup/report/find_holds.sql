@@ -10,7 +10,7 @@ WITH t (oid, keep) AS (
 ), unbounded AS (
   -- A partition of which any row may be from before the slot. The table is named instead if its own record is the cause.
   SELECT p.order_type,
-    CASE WHEN (SELECT c.above IS NULL OR c.above <> '' AND p.order_type IS NULL FROM walpost.coverage(t.oid) c)
+    CASE WHEN (SELECT c.above IS NULL OR (c.above <> '' AND p.order_type IS NULL) FROM walpost.coverage(t.oid) c)
       THEN t.oid ELSE p.partition::pg_catalog.regclass END::text AS name
   FROM t, walpost.proof(t.oid, t.keep, $2) p
   WHERE p.above = 'Infinity' AND p.outbox IS NOT NULL ORDER BY p.partition LIMIT 1
@@ -19,8 +19,8 @@ SELECT EXISTS (SELECT FROM slots) AS has_slot,
   EXISTS (SELECT FROM slots WHERE slot = $3 AND lsn IS NULL) AS lacks_own_position,
   -- Another slot has no position, or it is inactive and more than `keep` behind the caller's.
   (SELECT min(slot) FROM slots WHERE slot <> $3 AND (lsn IS NULL
-    OR lsn < (SELECT own.lsn FROM t, walpost.horizon(t.oid, t.keep) own WHERE own.slot = $3)
-      AND NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = slots.slot AND active))) AS lagging_slot,
+    OR (lsn < (SELECT own.lsn FROM t, walpost.horizon(t.oid, t.keep) own WHERE own.slot = $3)
+      AND NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = slots.slot AND active)))) AS lagging_slot,
   -- An open dead letter that has neither an event id nor an order_by could belong to any row.
   (SELECT walpost.nameless_letter(oid) FROM t) AS nameless_dead_letter,
   (SELECT name FROM unbounded) AS unbounded_table,

@@ -31,6 +31,25 @@ fn neither_a_rewrite_nor_a_recovery_starts_keep_again() {
 }
 
 #[test]
+fn a_young_row_with_a_cached_number_stays_for_keep() {
+    let scene = Scene::new();
+    let mut walpost = cleaning(&scene);
+    walpost.set("cleanup.keep", "14d");
+    scene.sql.run("ALTER TABLE outbox ALTER seq SET CACHE 100");
+    scene.insert("old", 5);
+    publish(&scene, &walpost);
+    scene.sql.run(
+        "DELETE FROM walpost.passed; INSERT INTO walpost.passed SELECT slot, life, now() - interval '15 days', confirmed_lsn FROM walpost.slot",
+    );
+    // The connection still has numbers below the sequence's last value.
+    scene.insert("young", 2);
+    publish(&scene, &walpost);
+    assert_eq!(clean(&walpost)["removed_rows"], 5);
+    let left = scene.sql.column("SELECT seq FROM outbox ORDER BY seq");
+    assert_eq!(left, ["6", "7"]);
+}
+
+#[test]
 fn passes_go_on_with_another_order_by() {
     let scene = Scene::new();
     scene.create_table("jsonb");
