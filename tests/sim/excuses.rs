@@ -30,7 +30,6 @@ excuses! {
     OLD_ROWS = "You publish old rows after clean-up has removed newer ones",
     ONLY_COPY = "the only copy of an event",
     CUT_RECOVERY = "PostgreSQL fails over during a recovery",
-    DELETED_DEAD_LETTER = "The dead letter of an ignored event has been deleted",
     DEPOSED_LEADER = "a deposed leader answers for the whole wait",
     GONE_TOPIC = "A topic is denied or deleted between a commit and its check",
     DROPPED_ABORT = "Those versions drop an abort's marker",
@@ -114,19 +113,6 @@ impl World {
             self.excuse_gap(*event..event + 1);
         }
         self.kafka.borrow_mut().overtaken.extend(missed);
-    }
-
-    /// An operator asks for the rows from this one on. An ignored event whose dead letter was removed comes like any other.
-    pub fn excuse_ignored(&mut self, since: usize) {
-        let disk = &self.postgres.disk;
-        let mut kafka = self.kafka.borrow_mut();
-        for event in since..disk.events {
-            let mut letters = disk.letters.rows.values();
-            if kafka.events[event].is_ignored && !letters.any(|letter| letter.event == event) {
-                DELETED_DEAD_LETTER.count();
-                kafka.requested_again.insert(event);
-            }
-        }
     }
 
     /// An operator has forced the request. A row from before the slot comes without the later ones of its key that clean-up

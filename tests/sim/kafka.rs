@@ -184,7 +184,7 @@ pub struct Kafka {
     pub overtaken: BTreeSet<usize>,
     /// Events that arrived, and whose repeat an operator may have ended half-way.
     pub cut_short: BTreeSet<usize>,
-    /// Ignored events that may arrive: an operator requested their rows, or a partition held their records open.
+    /// Ignored events that may arrive: a partition held their records open.
     pub requested_again: BTreeSet<usize>,
     pub topics: [Topic; TOPICS.len()],
     pub outage: Outage,

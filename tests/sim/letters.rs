@@ -525,11 +525,14 @@ impl Letters {
         }
     }
 
-    /// Closed letters of events before this one are removed.
-    pub fn retire(&mut self, since: usize) -> u64 {
+    /// Closed letters of events before this one are removed, but an ignored one only after its row.
+    pub fn retire(&mut self, since: usize, removed_rows: &BTreeSet<usize>) -> u64 {
         let before = self.rows.len();
-        self.rows
-            .retain(|_, letter| letter.status.is_open() || letter.event >= since);
+        self.rows.retain(|_, letter| {
+            let guards_row =
+                letter.status == Status::Ignored && !removed_rows.contains(&letter.event);
+            letter.status.is_open() || letter.event >= since || guards_row
+        });
         (before - self.rows.len()) as u64
     }
 }

@@ -179,7 +179,6 @@ impl Steps {
         let Some(Choice { is_forced, removed }) = self.choice else {
             return;
         };
-        world.excuse_ignored(since);
         if is_forced || world.postgres.disk.removed.len() != removed {
             world.excuse_old_rows(since);
         }

@@ -94,7 +94,7 @@ impl Postgres {
         }
         let since = self.since(disk.noted.max(Some(disk.consistent)).min(Some(self.saved)));
         self.oldest = self.oldest.max(since);
-        self.disk.letters.retire(since)
+        self.disk.letters.retire(since, &self.disk.removed)
     }
 
     pub(super) fn request(&mut self, since: usize) {

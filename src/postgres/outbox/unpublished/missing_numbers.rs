@@ -86,16 +86,17 @@ impl MissingNumbers {
     }
 
     /// Sets apart the last range for each promotion, if it is short enough for one.
-    fn set_apart(&mut self, promotions: u32, cache: i64) {
+    fn without_promotions(mut self, promotions: u32, cache: i64) -> Self {
         let is_list_whole = self.ranges.len() < LISTED_RANGES;
         let is_short = |(first, last): &mut (i64, i64)| *last - *first < LOGGED_AHEAD + cache;
         for _ in (0..promotions).take_while(|_| is_list_whole) {
             let Some((first, last)) = self.ranges.pop_if(is_short) else {
-                return;
+                break;
             };
             self.missing -= first.abs_diff(last) + 1;
             self.skipped.insert(0, (first, last));
         }
+        self
     }
 }
 
@@ -158,7 +159,7 @@ pub async fn since(
         && let Some(table) = reader.table().oid.filter(|_| counted.missing > 0)
     {
         let now = Counters::of_table(reader.client(), table).await?;
-        counted.set_apart(
+        counted = counted.without_promotions(
             now.promotions_without_deletes(recorded, table),
             sequence.cache,
         );
