@@ -8,11 +8,15 @@
 //! | Statistics since a restore | They were not reset since the restore, count no delete, and the table has as many rows as they count |
 //!
 //! A connection reports its counts when it ends, and otherwise only some time later. So the statistics prove something only if no
-//! other client is connected, or if they show the application's habit: inserts since the horizon, and no delete.
+//! other client is connected, or if they show the application's habit: inserts since the horizon, and no delete. A connection that
+//! stays in a transaction or a procedure reports nothing, so each one must also have been idle once.
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::{
+    sync::OnceCell,
+    time::{Instant, sleep, sleep_until},
+};
 use tokio_postgres::Client;
 
 use crate::postgres::{
@@ -36,6 +40,9 @@ const REPORTED_WITHIN: Duration = Duration::from_secs(11);
 /// PostgreSQL 14 shows statistics that are up to half a second old.
 const SHOWN_WITHIN: Duration = Duration::from_millis(600);
 
+/// A connection under load is between two transactions at some time within this one.
+const IDLE_WITHIN: Duration = Duration::from_secs(5);
+
 /// A refusal names at most this many connections.
 const NAMED_CLIENTS: usize = 5;
 
@@ -51,12 +58,33 @@ pub enum Stake {
 }
 
 /// What holds for all tables of one command, so that it waits only once.
-#[derive(Clone, Copy)]
 pub struct Inquiry<'a> {
-    pub horizon: Option<&'a Horizon>,
-    pub stake: Stake,
+    horizon: Option<&'a Horizon>,
+    stake: Stake,
     /// When the command began.
-    pub began: Instant,
+    began: Instant,
+    busy_clients: OnceCell<Vec<String>>,
+}
+
+impl<'a> Inquiry<'a> {
+    pub fn new(horizon: Option<&'a Horizon>, stake: Stake, began: Instant) -> Self {
+        Inquiry {
+            horizon,
+            stake,
+            began,
+            busy_clients: OnceCell::new(),
+        }
+    }
+
+    /// Describes the connections that have had no chance to report. Call it after [`REPORTED_WITHIN`].
+    async fn busy_clients(&self, client: &Client) -> anyhow::Result<&Vec<String>> {
+        let find = async || {
+            let busy = activity::await_idle_clients(client, Instant::now() + IDLE_WITHIN).await?;
+            sleep(SHOWN_WITHIN).await;
+            anyhow::Ok(busy)
+        };
+        self.busy_clients.get_or_try_init(find).await
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -93,7 +121,7 @@ impl Answer {
 }
 
 /// Applies the table at the top of this file.
-pub async fn may_have_deleted(table: Table<'_>, inquiry: Inquiry<'_>) -> anyhow::Result<Deletes> {
+pub async fn may_have_deleted(table: Table<'_>, inquiry: &Inquiry<'_>) -> anyhow::Result<Deletes> {
     let horizon = inquiry.horizon;
     let (mut numbers, mut are_all_rows_counted) = (Err("it cannot be read".to_owned()), false);
     if let Some(reader) = table.reader {
@@ -123,7 +151,7 @@ pub async fn may_have_deleted(table: Table<'_>, inquiry: Inquiry<'_>) -> anyhow:
 async fn by_statistics(
     table: Table<'_>,
     horizon: &Horizon,
-    inquiry: Inquiry<'_>,
+    inquiry: &Inquiry<'_>,
 ) -> anyhow::Result<Answer> {
     let Some(recorded) = &horizon.counters else {
         return Ok(Answer::Maybe);
@@ -137,18 +165,24 @@ async fn by_statistics(
             Stake::Report => return Ok(Answer::Maybe),
         };
         let has_waited = inquiry.began.elapsed() >= wait;
+        let busy = if has_waited && !clients.is_empty() {
+            inquiry.busy_clients(table.client).await?.clone()
+        } else {
+            Vec::new()
+        };
         let now = Counters::of_table(table.client, table.oid).await?;
         match now.activity_since(recorded, table.oid) {
             Activity::MayHaveDeleted => return Ok(Answer::Maybe),
             _ if !has_waited => sleep(POLL_EVERY).await,
             Activity::Nothing if !clients.is_empty() => return Ok(Answer::Unreported(clients)),
+            Activity::OnlyInserted if !busy.is_empty() => return Ok(Answer::Unreported(busy)),
             Activity::Nothing | Activity::OnlyInserted => return Ok(Answer::NoByStatistics),
         }
     }
 }
 
 /// The restore's own inserts are counted too, so no habit of the application shows.
-async fn since_restore(table: Table<'_>, inquiry: Inquiry<'_>) -> anyhow::Result<Answer> {
+async fn since_restore(table: Table<'_>, inquiry: &Inquiry<'_>) -> anyhow::Result<Answer> {
     let Some(reader) = table.reader else {
         return Ok(Answer::Maybe);
     };

@@ -111,6 +111,19 @@ fn statistics_let_a_slot_go_that_cannot_be_searched_unless_they_count_a_delete()
 }
 
 #[test]
+fn statistics_prove_nothing_while_a_connection_stays_in_a_transaction() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    recreate_publication_around(&scene, &scene.rows("a", 3, 0));
+    let application = Sql::new(scene.server.superuser(&scene.tag));
+    // It is never idle after its delete, so it does not report it.
+    application.run("BEGIN; DELETE FROM outbox WHERE seq = 2; COMMIT; BEGIN; SELECT 1");
+    let pid = application.number("SELECT pg_backend_pid()").to_string();
+    let refused = walpost.command(UNINSTALL);
+    refused.expect(4, &["may not have reported", &pid]);
+}
+
+#[test]
 fn numbers_from_a_cache_prove_nothing_even_after_the_cache_is_gone() {
     let scene = Scene::new();
     scene.create_table("jsonb");

@@ -66,11 +66,7 @@ impl DeletedRows {
         stake: Stake,
         began: Instant,
     ) -> anyhow::Result<Self> {
-        let inquiry = Inquiry {
-            horizon: horizons.horizon(),
-            stake,
-            began,
-        };
+        let inquiry = Inquiry::new(horizons.horizon(), stake, began);
         let mut tables = Vec::new();
         for reader in readers {
             let table = Table {
@@ -81,7 +77,7 @@ impl DeletedRows {
                     .context("a table was dropped meanwhile")?,
                 reader: Some(reader),
             };
-            let deletes = may_have_deleted(table, inquiry).await?;
+            let deletes = may_have_deleted(table, &inquiry).await?;
             let role = &setup.conninfo().user;
             tables.push(CheckedTable::judge(reader, deletes, horizons, role).await?);
         }

@@ -62,11 +62,7 @@ async fn ask_tables(
     let Some(horizon) = horizon::of_gap(client, facts).await? else {
         return Ok(Answer::Maybe);
     };
-    let inquiry = Inquiry {
-        horizon: Some(&horizon),
-        stake: Stake::Refusal,
-        began,
-    };
+    let inquiry = &Inquiry::new(Some(&horizon), Stake::Refusal, began);
     let mappings = mappings_by_oid(config, facts)?;
     let reading = Reader::connect(info, "walpost:uninstall").await?;
     let mut answer = Answer::Maybe;
