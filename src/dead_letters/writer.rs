@@ -25,7 +25,7 @@ use super::store::{
 };
 use crate::{
     base::{error::Failure, growing_timeout::GrowingTimeout},
-    config::Config,
+    config::{Config, Mode},
     core::{
         dead_letter::messages::{
             DeadLetter, RequestError, Requester, SlotOwner, StoreReply, StoreRequest, WriteResult,
@@ -71,7 +71,11 @@ impl DeadLetterWriter {
     /// For the configured outbox tables.
     pub fn of(config: &Config, info: &ConnInfo) -> DeadLetterWriter {
         let application = format!("walpost:{}", config.postgres.slot);
-        let sources = config.outbox.iter().map(OutboxSource::from).collect();
+        let mut sources = Vec::from_iter(config.outbox.iter().map(OutboxSource::from));
+        let reads_all = config.cleanup.mode == Mode::Delete || config.postgres.auto_recover;
+        for source in &mut sources {
+            source.is_read_unasked |= reads_all;
+        }
         DeadLetterWriter::spawn(info.clone(), application, sources)
     }
 

@@ -53,6 +53,8 @@ pub struct OutboxSource {
     pub order_by: String,
     /// Only rows that meet it are events.
     pub condition: Option<String>,
+    /// The configuration lets the publisher read the table without a command, whoever owns it.
+    pub is_read_unasked: bool,
 }
 
 impl From<&Outbox> for OutboxSource {
@@ -64,6 +66,7 @@ impl From<&Outbox> for OutboxSource {
             event_id: outbox.columns.event_id.clone(),
             order_by: outbox.order_by.clone(),
             condition: outbox.row_filter(),
+            is_read_unasked: outbox.marks_rows(),
         }
     }
 }

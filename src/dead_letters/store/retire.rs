@@ -25,7 +25,10 @@ use crate::{
             quote::{literal, table, value},
             script::sql_file,
         },
-        outbox::read::{Patience, ReadError, TableAccess},
+        outbox::{
+            read::{Patience, ReadError, TableAccess},
+            read_only::is_owned_by_us,
+        },
     },
 };
 
@@ -40,6 +43,8 @@ struct GivenUp {
     order_by: Option<String>,
     event_id: Option<String>,
 }
+
+type ValueOf = fn(&GivenUp) -> &Option<String>;
 
 /// Deletes a page of closed dead letters and entries of the audit log that are older than `keep`.
 /// Returns how many, and the id after which a next page begins.
@@ -81,7 +86,7 @@ pub async fn retire(
     Ok((deleted, page.try_get("next_after")?))
 }
 
-/// Returns the ids of those whose rows are gone. A table that is not configured, or cannot be read, may still have them.
+/// Returns the ids of those whose rows are gone. A table that is not configured, or is not read, may still have them.
 async fn without_rows(client: &Client, tables: OutboxTables<'_>, given_up: &[GivenUp]) -> Vec<i64> {
     let mut ids = Vec::new();
     for source in tables.sources {
@@ -98,27 +103,48 @@ async fn without_rows(client: &Client, tables: OutboxTables<'_>, given_up: &[Giv
         let of_table = given_up.iter().filter(|it| it.outbox == source.outbox);
         match without_rows_in(access, source, of_table.collect()).await {
             Ok(gone) => ids.extend(gone.iter().map(|it| it.id)),
-            Err(error) => debug!(
-                "the ignored dead letters of {name} stay: {:#}",
-                anyhow::Error::from(error)
-            ),
+            Err(error) => debug!("the ignored dead letters of {name} stay: {error:#}"),
         }
     }
     ids
 }
 
-/// `order_by` usually has an index, so it is asked first. The event id confirms its answer, because another column may have been
-/// `order_by` when the dead letter was written.
+/// A column with an index is asked first, because this is repeated for as long as the row stays. Without one, no row counts as gone.
+/// The other column confirms its answer, because `order_by` may have been another one when the dead letter was written.
 async fn without_rows_in<'a>(
     access: TableAccess<'_>,
     source: &OutboxSource,
     mut letters: Vec<&'a GivenUp>,
-) -> Result<Vec<&'a GivenUp>, ReadError> {
-    letters = lacking(access, &source.order_by, letters, |it| &it.order_by).await?;
-    match &source.event_id {
-        Some(column) => lacking(access, column, letters, |it| &it.event_id).await,
-        None => Ok(letters),
+) -> anyhow::Result<Vec<&'a GivenUp>> {
+    if letters.is_empty() {
+        return Ok(letters);
     }
+    if !source.is_read_unasked && !is_owned_by_us(access.client, access.table).await? {
+        return Ok(Vec::new());
+    }
+    let mut columns: Vec<(&String, ValueOf)> = vec![(&source.order_by, |it| &it.order_by)];
+    if let Some(column) = &source.event_id {
+        columns.push((column, |it| &it.event_id));
+    }
+    let indexed = indexed_columns(access).await?;
+    let Some(first) = columns.iter().position(|(name, _)| indexed.contains(name)) else {
+        return Ok(Vec::new());
+    };
+    columns.swap(0, first);
+    for (column, value_of) in columns {
+        letters = lacking(access, column, letters, value_of).await?;
+    }
+    Ok(letters)
+}
+
+/// Returns the columns with which a whole index of the table begins.
+async fn indexed_columns(access: TableAccess<'_>) -> anyhow::Result<Vec<String>> {
+    let text = "SELECT ARRAY(SELECT a.attname::text FROM pg_catalog.pg_index i
+          JOIN pg_catalog.pg_attribute a ON a.attrelid = i.indrelid AND a.attnum = i.indkey[0]
+        WHERE i.indrelid = $1::pg_catalog.regclass AND i.indisvalid AND i.indpred IS NULL)";
+    let values: Values = &[(&table(access.table), Type::TEXT)];
+    let row = access.client.query_typed_one(text, values).await?;
+    Ok(row.try_get(0)?)
 }
 
 /// Returns the dead letters whose value no row has in this column.
@@ -126,7 +152,7 @@ async fn lacking<'a>(
     access: TableAccess<'_>,
     column: &str,
     mut letters: Vec<&'a GivenUp>,
-    value_of: fn(&GivenUp) -> &Option<String>,
+    value_of: ValueOf,
 ) -> Result<Vec<&'a GivenUp>, ReadError> {
     if letters.iter().all(|it| value_of(it).is_none()) {
         return Ok(letters);

@@ -240,6 +240,7 @@ fn closed_letters_are_kept_for_their_time_and_found_when_their_events_are_sent_o
         event_id: Some("event_id".into()),
         order_by: "seq".into(),
         condition: None,
+        is_read_unasked: false,
     }];
     // From now on an index is used wherever one serves.
     block_on(client.batch_execute("SET enable_seqscan = off")).expect("a setting");
