@@ -89,6 +89,9 @@ pub struct StatusObject {
     /// The last ones of any publisher, newest first.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub auto_recoveries: Vec<AutoRecovery>,
+    /// What `auto_recover` does about a pause.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub pause_note: Option<String>,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -177,6 +180,7 @@ pub struct PublisherPart {
     pub last_error: Option<String>,
     /// Why it is not ready.
     pub not_ready: Option<String>,
+    pub pause_note: Option<String>,
     pub version: Option<String>,
     pub started_at: Option<Timestamp>,
     pub last_error_at: Option<Timestamp>,
@@ -220,6 +224,7 @@ impl PublisherPart {
             delayed: state.delayed.clone(),
             last_error: last_error.as_ref().map(|(text, _)| text.clone()),
             not_ready: state.not_ready(not_ready_after),
+            pause_note: state.pause_note.clone().filter(|_| state.is_paused),
             version: Some(env!("CARGO_PKG_VERSION").into()),
             started_at: Some(state.started_at),
             last_error_at: last_error.map(|(_, at)| at),
@@ -263,6 +268,7 @@ impl PublisherPart {
                         .unwrap_or_else(|| "it has another version".into()),
                 ),
             },
+            pause_note: answer.pause_note,
             version: answer.version,
             started_at: answer.started_at,
             last_error_at: answer.last_error_at,
@@ -342,6 +348,7 @@ pub fn object(
         generation: record.and_then(|record| record.generation),
         guarantee: publisher.and_then(|p| p.guarantee),
         receipt_doubts: publisher.map_or(Vec::new(), |p| p.receipt_doubts.clone()),
+        pause_note: publisher.and_then(|p| p.pause_note.clone()),
         auto_recoveries: facts.map_or(Vec::new(), |f| f.state.auto_recoveries().to_vec()),
     }
 }

@@ -112,7 +112,7 @@ impl<Io: SinkIo> Publisher<Io> {
         slot.state().lock().guarantee = Some(config.delivery.guarantee);
         Publisher {
             backfills: Backfills::new(mappings, config.postgres.receive_timeout),
-            halts: Halts::new(on_fatal),
+            halts: Halts::new(on_fatal, &config),
             stuck: None,
             unreadable_wal: UnreadableWal::default(),
             sent: SentEvents::new(config.clone(), metrics.clone()),

@@ -9,7 +9,7 @@ use tokio::time::sleep;
 use tracing::{debug, error, info, warn};
 
 use crate::{
-    base::{backoff::Backoff, error::Exit},
+    base::{backoff::Backoff, command_line::walpost, error::Exit},
     config::Config,
     pipeline::PipelineHandle,
     postgres::{client::conninfo::ConnInfo, slot::facts::Names},
@@ -107,7 +107,11 @@ impl<'a> AutoRecover<'a> {
         if self.logged.is_none() {
             self.note("is recovering the slot");
         }
-        match self.recover().await {
+        let attempted = tokio::select! {
+            attempted = self.recover() => attempted,
+            never = self.report_delay() => match never {},
+        };
+        match attempted {
             Ok(Attempted::Recovered(cause, report)) => {
                 self.publisher.metrics.add_auto_recovery();
                 let (slot, rows) = (&self.publisher.names.slot, report.rows());
@@ -144,6 +148,25 @@ impl<'a> AutoRecover<'a> {
         }
     }
 
+    /// A commit that waits for a synchronous standby ignores each timeout, so an attempt can last until an operator acts.
+    async fn report_delay(&self) -> Infallible {
+        sleep(TIMEOUT).await;
+        let standbys = {
+            let state = self.publisher.state.lock();
+            let facts = state.slot.as_ref().map(|(facts, _)| facts);
+            facts.map_or_default(|it| it.server.synchronous_standby_names.clone())
+        };
+        let mut text = format!("has been recovering the slot for over {TIMEOUT:?}");
+        if !standbys.is_empty() {
+            text += &format!(
+                ". Its commits wait if no standby meets synchronous_standby_names = '{standbys}'"
+            );
+        }
+        self.note(&text);
+        warn!("`auto_recover` {text}");
+        std::future::pending().await
+    }
+
     async fn recover(&self) -> anyhow::Result<Attempted> {
         let say = |line: &str| {
             debug!("{line}");
@@ -163,7 +186,8 @@ impl<'a> AutoRecover<'a> {
     fn explain(&mut self, text: String) {
         self.note(&text);
         if self.logged.as_ref() != Some(&text) {
-            error!("`auto_recover` {text}");
+            let status = walpost("status").inline();
+            error!("`auto_recover` {text}. {status} has the state of the slot, and its repair");
             self.logged = Some(text);
         }
     }

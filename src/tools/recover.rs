@@ -66,7 +66,10 @@ use crate::{
     config::Config,
     core::record::row::Reread,
     postgres::{
-        admin::activity::{Databases, await_writers, blamed},
+        admin::{
+            activity::{Databases, await_writers, blamed},
+            standby::has_primary_with_slot,
+        },
         outbox::reader::Reader,
         slot::{
             auto_recovery::{AutoAttempt, Cause},
@@ -82,6 +85,9 @@ use crate::{
 /// An ordinary transaction ends within this time. So a wait for writers may take this long even after `--timeout` has
 /// passed, and only a longer wait makes the command decide again.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
+
+/// A dead primary delays an automatic recovery by this time at most.
+const HOSTS_ANSWER_WITHIN: Duration = Duration::from_secs(3);
 
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
@@ -120,6 +126,13 @@ pub async fn recover_automatically(setup: &Setup, config: &Config) -> anyhow::Re
         Verdict::NothingToDo => return Ok(Attempted::NothingToDo),
         Verdict::StayPaused(why) => return Ok(Attempted::StaysPaused(why)),
     };
+    // A standby may be promoted by mistake or as a drill, while the application still writes to the primary.
+    let (info, slot) = (setup.conninfo(), &setup.names().slot);
+    if !attempt.is_retry && has_primary_with_slot(info, slot, HOSTS_ANSWER_WITHIN).await {
+        return Ok(Attempted::StaysPaused(
+            "another host of `postgres.url` is a primary too, and has the slot. Stop the one that the application does not use",
+        ));
+    }
     let options = Options {
         choice: Choice::Gap,
         dry_run: false,
@@ -223,7 +236,10 @@ impl Recovery<'_> {
                 .await?;
             let later_costs = deleted.costs_since(&before);
             self.printer.costs(&later_costs)?;
-            decision.plan.costs.extend(later_costs);
+            let outdated = before.costs_since(&deleted);
+            let costs = &mut decision.plan.costs;
+            costs.retain(|cost| outdated.iter().all(|old| old.what != cost.what));
+            costs.extend(later_costs);
         }
         self.printer.complete_tables(&deleted)?;
         self.printer.last_position(&report)?;

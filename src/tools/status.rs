@@ -110,7 +110,10 @@ impl Report {
             }
         };
         self.status.ready = Some(false);
-        self.status.reason = Some(reason);
+        self.status.reason = Some(match &self.status.pause_note {
+            Some(note) => format!("{reason}. {note}"),
+            None => reason,
+        });
     }
 }
 

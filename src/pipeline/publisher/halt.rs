@@ -22,6 +22,7 @@ use crate::{
         error::{Exit, Failure, Stop},
         growing_timeout::GrowingTimeout,
     },
+    config::Config,
     os::shutdown::Shutdown,
     postgres::{
         client::sql,
@@ -29,6 +30,7 @@ use crate::{
             facts::SlotFacts,
             halt,
             health::{Unfinished, WaitedFor, check_synchronous_names, unmoved},
+            state::SlotState,
             store::SlotStore,
             tables::MissingTableOrColumn,
         },
@@ -55,6 +57,8 @@ pub enum OnFatal {
 
 pub struct Halts {
     on_fatal: OnFatal,
+    /// Setting `auto_recover`.
+    may_recover: bool,
     last: Option<LastHalt>,
 }
 
@@ -69,9 +73,10 @@ struct LastHalt {
 struct Recorded(halt::Halt);
 
 impl Halts {
-    pub fn new(on_fatal: OnFatal) -> Self {
+    pub fn new(on_fatal: OnFatal, config: &Config) -> Self {
         Halts {
             on_fatal,
+            may_recover: config.postgres.auto_recover,
             last: None,
         }
     }
@@ -120,6 +125,13 @@ impl Halts {
         slot.release(RELEASE_AT_EXIT).await;
         slot.state().set_paused(stop.to_string());
         match (repeats, stop.exit) {
+            // It logs an error if it needs an operator.
+            (0, Exit::Slot)
+                if self.may_recover && slot.last_facts().is_some_and(|it| is_slot_lost(&it)) =>
+            {
+                let cause = stop.problem().cause;
+                warn!("{cause}. Publishing is paused, and `auto_recover` looks at the slot")
+            }
             (0, Exit::Slot | Exit::Usage) => {
                 error!("{stop}. Publishing is paused, and resumes automatically after the repair")
             }
@@ -184,6 +196,12 @@ impl Halts {
         self.ensure_none_recorded(&facts)?;
         Ok(unmoved(&facts, slot.names())?)
     }
+}
+
+/// Returns whether the server lacks a slot that was ready, or its WAL.
+fn is_slot_lost(facts: &SlotFacts) -> bool {
+    matches!(facts.state, SlotState::Ready(..))
+        && facts.slot.as_ref().is_none_or(|it| it.is_invalidated())
 }
 
 /// Shows the reason that a check found during a halt, and logs it if its subject is not `logged`.

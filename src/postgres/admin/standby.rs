@@ -1,18 +1,28 @@
 //! The slot on each server of a cluster, which shows whether it would survive a failover.
 
+use std::time::Duration;
+
+use futures_util::future::join_all;
 use serde::Deserialize;
+use tokio::time::timeout;
 use tokio_postgres::{Client, types::Type};
 
 use crate::{
     core::wal::position::Lsn,
-    postgres::client::{
-        conninfo::{ConnInfo, Host, SessionAttrs},
-        error::explain,
-        sql::{self, FromJson},
+    postgres::{
+        client::{
+            conninfo::{ConnInfo, Host},
+            error::explain,
+            sql::{self, FromJson},
+        },
+        slot::facts::can_decode,
     },
 };
 
 const QUERY: &str = "SELECT pg_catalog.json_build_object('in_recovery', pg_catalog.pg_is_in_recovery(),
+    'wal_level', pg_catalog.current_setting('wal_level'), 'version_num', pg_catalog.current_setting('server_version_num')::int,
+    'started_at', pg_catalog.pg_postmaster_start_time(),
+    'synchronous_standby_names', pg_catalog.current_setting('synchronous_standby_names'),
     'synchronized_standby_slots', pg_catalog.current_setting('synchronized_standby_slots', true),
     'active_slots', ARRAY(SELECT slot_name FROM pg_catalog.pg_replication_slots WHERE active AND slot_type = 'physical'),
     'slot', (SELECT pg_catalog.to_json(s) FROM pg_catalog.pg_replication_slots s WHERE slot_name = $1))";
@@ -21,6 +31,14 @@ const QUERY: &str = "SELECT pg_catalog.json_build_object('in_recovery', pg_catal
 #[derive(Deserialize)]
 pub struct Node {
     pub in_recovery: bool,
+    #[serde(default)]
+    pub started_at: String,
+    #[serde(default)]
+    pub wal_level: String,
+    #[serde(default)]
+    version_num: i32,
+    #[serde(default)]
+    pub synchronous_standby_names: String,
     /// PostgreSQL 17+.
     pub synchronized_standby_slots: Option<String>,
     /// The physical slots that are in use.
@@ -76,9 +94,24 @@ impl Node {
         slot: &str,
         application: &str,
     ) -> anyhow::Result<Node> {
-        let mut info = info.clone();
-        info.hosts = vec![host.clone()];
-        info.target_session_attrs = SessionAttrs::Any;
-        Node::query(&sql::connect(&info, application).await?, slot).await
+        Node::query(&sql::connect(&info.only(host), application).await?, slot).await
     }
+
+    pub fn can_decode(&self) -> bool {
+        can_decode(&self.wal_level, self.version_num)
+    }
+}
+
+/// Returns whether a host of `info` is a primary that has the slot and its WAL. One that does not answer `within` counts as dead.
+pub async fn has_primary_with_slot(info: &ConnInfo, slot: &str, within: Duration) -> bool {
+    let ask = |host| {
+        timeout(
+            within,
+            Node::query_host(info, host, slot, "walpost:recover"),
+        )
+    };
+    let answers = join_all(info.hosts.iter().map(ask)).await;
+    let has_wal = |slot: NodeSlot| slot.invalidation().is_none();
+    let mut nodes = answers.into_iter().flatten().flatten();
+    nodes.any(|node| !node.in_recovery && node.slot.is_some_and(has_wal))
 }

@@ -311,6 +311,16 @@ impl ConnInfo {
         hosts
     }
 
+    /// Returns the way to one of the hosts, whether it is a primary or not. A login there does not count as the last one.
+    pub fn only(&self, host: &Host) -> ConnInfo {
+        ConnInfo {
+            hosts: vec![host.clone()],
+            target_session_attrs: SessionAttrs::Any,
+            logged_in: Arc::default(),
+            ..self.clone()
+        }
+    }
+
     /// Returns the hosts as a take-over records them. Their order in the URL says nothing of the cluster.
     pub fn sorted_hosts(&self) -> Vec<String> {
         let mut hosts = Vec::from_iter(self.hosts.iter().map(ToString::to_string));

@@ -8,12 +8,23 @@ use crate::{
     config::{Config, mappings},
     postgres::{
         client::{conninfo::ConnInfo, quote::table},
-        outbox::{order_by, reader::Reader, unpublished::missing_numbers},
+        outbox::{
+            event_ids::{self, Uniqueness},
+            order_by,
+            reader::Reader,
+            unpublished::missing_numbers,
+        },
         slot::facts::SlotFacts,
     },
 };
 
 const ID: &str = "slot.auto_recover";
+
+/// What can go wrong if nobody looks at a recovery.
+enum Risk {
+    DeletedRows,
+    ReusedIds,
+}
 
 /// `with_deletes`: the places in the configuration of the tables from which the application deletes rows.
 pub async fn check(
@@ -38,25 +49,38 @@ pub async fn check(
             continue;
         }
         let name = table(&mapping.table);
-        let deletes_new_rows = async {
+        let examined = async {
             let reader = Reader::describe_on(client.clone(), info, mapping).await?;
             reader.check(&info.user).await?;
             order_by::check(&reader, true).await?;
             // A job that deletes old rows leaves the newest one.
-            anyhow::Ok(
-                with_deletes.contains(&index) && missing_numbers::lacks_newest_row(&reader).await?,
-            )
+            if with_deletes.contains(&index) && missing_numbers::lacks_newest_row(&reader).await? {
+                return anyhow::Ok(Some(Risk::DeletedRows));
+            }
+            let ids = event_ids::uniqueness(&reader, false).await?;
+            let may_lose_commits = facts.server.synchronous_standby_names.is_empty();
+            let may_reuse_ids = may_lose_commits && matches!(ids, Some(Uniqueness::InSequence(_)));
+            Ok(may_reuse_ids.then_some(Risk::ReusedIds))
         };
-        match within(deletes_new_rows)
+        match within(examined)
             .await
             .context("`auto_recover` could not recover")
         {
-            Ok(false) => findings.pass(
+            Ok(None) => findings.pass(
                 ID,
                 &name,
                 format!("table {name}: `auto_recover` can publish its rows again"),
             ),
-            Ok(true) => {
+            Ok(Some(Risk::ReusedIds)) => {
+                let message = format!(
+                    "table {name}: a sequence fills its event ids. After a failover that loses transactions, new events get ids that \
+                     were published, and consumers drop them as duplicates"
+                );
+                let fix =
+                    "use uuids as event ids, or a synchronous standby: see `walpost docs failover`";
+                findings.warn("table.event_id", &name, message, fix);
+            }
+            Ok(Some(Risk::DeletedRows)) => {
                 let message = format!(
                     "table {name}: the application deletes its newest rows, so `auto_recover` would go on without their events"
                 );

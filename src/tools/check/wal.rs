@@ -43,7 +43,7 @@ fn limit(facts: &SlotFacts, is_only_copy: bool, findings: &mut Findings) {
             "and events with it: the slot has the only copy of those whose rows are deleted or never written, \
              so `walpost recover` cannot restore them"
         } else {
-            "and `walpost recover` is needed"
+            "and `auto_recover` or `walpost recover` must replace it"
         };
         let fix = Fix::steps(FixId::LimitWal)
             .sql(

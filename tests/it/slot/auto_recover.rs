@@ -63,7 +63,58 @@ fn a_promotion_needs_no_operator_but_a_copy_and_a_dropped_slot_do_on_every_versi
     scene.drop_slot();
     let _run = walpost.start();
     wait_reason(&walpost, "no promotion explains");
+    walpost
+        .command(&["status"])
+        .expect(4, &["no promotion explains"]);
     assert!(scene.slot().is_none());
+}
+
+#[test]
+fn a_promoted_standby_is_not_recovered_while_the_primary_lives() {
+    let mut primary = Cluster::start("");
+    let scene = Scene::on(primary.server.clone(), Kafka::shared());
+    let mut walpost = automatic(&scene);
+    let mut standby = primary.standby();
+    let user = scene.server.publisher_name();
+    let password = scene.server.publisher_password();
+    let [first, second] = [&standby, &primary].map(|it| it.server.socket_address());
+    let tag = &scene.tag;
+    walpost.set(
+        "postgres.url",
+        format!("postgres://{user}:{password}@{first},{second}/{tag}?target_session_attrs=primary"),
+    );
+    for (level, code, words) in [
+        ("'replica'", 3, "its wal_level is replica"),
+        ("'logical'", 0, "`auto_recover` publishes the missed rows"),
+    ] {
+        standby.set("wal_level", level);
+        standby.stop();
+        standby.restart();
+        walpost.command(&["check"]).expect(code, &[words]);
+    }
+    let on_standby = Sql::new(standby.server.superuser(tag));
+    scene.started(&walpost).stop(0);
+    until("the standby has the take-over", 60, || {
+        on_standby.value("SELECT 1 FROM walpost.timeline WHERE hosts IS NOT NULL")
+    });
+    on_standby.run("ALTER SYSTEM SET synchronous_standby_names = 'former'");
+    on_standby.run("SELECT pg_reload_conf()");
+    walpost
+        .command(&["check"])
+        .expect(0, &["its own synchronous_standby_names is set"]);
+    standby.set("synchronous_standby_names", "''");
+
+    on_standby.run("SELECT pg_promote()");
+    let mut run = walpost.start();
+    wait_reason(&walpost, "is a primary too");
+    let checked = walpost.command(&["check"]);
+    checked.expect(3, &["are both primaries"]);
+
+    primary.stop();
+    walpost.wait_ready();
+    run.stop(0);
+    // The scene removes its database on this server.
+    primary.restart();
 }
 
 #[test]

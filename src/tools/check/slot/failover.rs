@@ -69,9 +69,13 @@ pub async fn check(
         confirmed: facts.confirmed(),
         promoted_at: timelines.ok().flatten().and_then(|it| it.last_promotion()),
     };
+    let mut primaries = Vec::new();
     for host in &info.hosts {
         let name = host.to_string();
         match within(Node::query_host(info, host, slot, APPLICATION)).await {
+            Ok(standby) if standby.in_recovery && !standby.can_decode() => {
+                report_wal_level(&name, &standby, config, findings);
+            }
             Ok(standby) if standby.in_recovery => {
                 match &standby.slot {
                     Some(copy) => judge_copy(&name, copy, primary, findings),
@@ -82,11 +86,60 @@ pub async fn check(
                 if is_failover || names.failover {
                     warn_of_wait_after_promotion(&name, &standby, findings);
                 }
+                // With further standbys, the setting is needed and can be met.
+                if info.hosts.len() == 2 {
+                    warn_of_commits_after_promotion(&name, &standby, findings);
+                }
             }
-            Ok(_) => {}
+            Ok(primary) => primaries.push((name, primary.started_at)),
             Err(error) => unchecked(&name, &error, findings),
         }
     }
+    report_several_primaries(&primaries, findings);
+}
+
+/// `primaries`: each host with the start of its server, because two hosts may lead to one server.
+fn report_several_primaries(primaries: &[(String, String)], findings: &mut Findings) {
+    let Some(((first, started_at), rest)) = primaries.split_first() else {
+        return;
+    };
+    if let Some((other, _)) = rest.iter().find(|(_, it)| it != started_at) {
+        let message = format!(
+            "servers {first} and {other} are both primaries, and walpost publishes the events of only one"
+        );
+        let fix = "stop the one that the application does not use, or make it a standby again";
+        findings.fail("postgres.host", other, message, fix);
+    }
+}
+
+fn report_wal_level(host: &str, standby: &Node, config: &Config, findings: &mut Findings) {
+    let message = format!(
+        "standby {host}: its wal_level is {}, so after its promotion no event is published until it is restarted",
+        standby.wal_level
+    );
+    let fix = format!(
+        "on that standby: `ALTER SYSTEM SET wal_level = 'logical'`, then restart it; {WITHOUT_ALTER_SYSTEM}"
+    );
+    if config.postgres.auto_recover {
+        findings.fail(ID, host, message, &fix);
+    } else {
+        findings.warn(ID, host, message, &fix);
+    }
+}
+
+/// A standby ignores its own `synchronous_standby_names` until it is promoted, when the other server is dead.
+fn warn_of_commits_after_promotion(host: &str, standby: &Node, findings: &mut Findings) {
+    if standby.synchronous_standby_names.is_empty() {
+        return;
+    }
+    let message = format!(
+        "standby {host}: its own synchronous_standby_names is set, so after its promotion all commits wait, also those of a recovery"
+    );
+    let fix = format!(
+        "on that standby, not on the primary: `ALTER SYSTEM SET synchronous_standby_names = ''`, then `SELECT pg_reload_conf()`; \
+         {WITHOUT_ALTER_SYSTEM}. Set it again when that server is the primary and has a standby"
+    );
+    findings.warn("postgres.promotion", host, message, &fix);
 }
 
 fn unchecked(host: &str, error: &anyhow::Error, findings: &mut Findings) {
