@@ -69,6 +69,10 @@ fn each_right_that_init_lacks_is_told_with_the_command_that_gives_it_on_every_ve
     walpost
         .run_to_end()
         .expect(1, &["permission|right", "42501"]);
+    // The table's triggers need a function of this role.
+    scene
+        .sql
+        .run(&format!("ALTER TABLE walpost.slot OWNER TO {name}"));
     drop_role(&scene, &name);
 }
 

@@ -41,7 +41,11 @@ pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::R
     // No table shows that an event without a row is missing.
     let has_messages = names.messages || facts.took_messages();
     if is_in_doubt && !has_messages {
-        backlog.deletes = Some(ask_tables(surveyor, info, began).await?);
+        let answer = ask_tables(surveyor, info, began).await;
+        backlog.deletes = Some(answer.unwrap_or_else(|error| {
+            warn!("cannot find out whether rows were deleted: {error:#}");
+            Answer::Maybe
+        }));
     }
     Ok(backlog)
 }
