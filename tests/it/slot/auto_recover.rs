@@ -48,7 +48,9 @@ fn a_promotion_needs_no_operator_but_a_copy_and_a_dropped_slot_do_on_every_versi
     wait_reason(&of_copy, "may be a copy");
     run.stop(4);
 
-    let mut run = scene.started(&walpost);
+    let mut run = walpost.start();
+    // The new slot stands beyond the gap before the backfill has published it.
+    walpost.wait_ready();
     scene.judge(9);
     assert!(!run.says("may be lost"), "{}", run.log());
     assert_eq!(logged_recoveries(&scene), 1);
@@ -90,7 +92,7 @@ fn a_promoted_standby_is_not_recovered_while_the_primary_lives() {
         standby.set("wal_level", level);
         standby.stop();
         standby.restart();
-        walpost.command(&["check"]).expect(code, &[words]);
+        walpost.command(&["check", "--all"]).expect(code, &[words]);
     }
     let on_standby = Sql::new(standby.server.superuser(tag));
     scene.started(&walpost).stop(0);
@@ -148,7 +150,8 @@ fn an_invalidated_slot_waits_for_a_broker_and_an_interrupted_recovery_goes_on() 
     });
     run.kill();
     application.run("COMMIT");
-    let _run = scene.started(&walpost);
+    let _run = walpost.start();
+    walpost.wait_ready();
     scene.judge(4);
     assert_eq!(logged_recoveries(&scene), 1);
 }

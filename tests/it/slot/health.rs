@@ -109,6 +109,11 @@ fn a_slot_older_than_its_publication_is_told_and_recover_closes_the_gap_on_every
         .expect(4, &["walpost recover"]);
     // Nothing was published, so no horizon tells what was.
     walpost.command(&["recover"]).expect(2, &["--all"]);
+    // Only the statistics show that no row was deleted, and an open connection may not have reported to them.
+    walpost
+        .command(&["recover", "--all"])
+        .expect(4, &["End the other connections"]);
+    scene.sql.disconnect();
     walpost
         .command(&["recover", "--all"])
         .expect(0, &["`walpost run --config", "` publishes at most"]);

@@ -198,6 +198,12 @@ impl Publisher {
                 scene.sql.disconnect();
                 return self.take(scene, step);
             }
+            // Nor does one save a row that was deleted after a restore in place.
+            let has_only_copy = said.contains("Events may be lost: at most")
+                && said.contains("or else read the events from a copy of the slot");
+            if !is_done && has_only_copy {
+                return self.take(scene, &format!("`{line} --force`"));
+            }
             if !is_done {
                 return self.follow(scene, &said);
             }
