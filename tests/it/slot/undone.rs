@@ -69,7 +69,7 @@ fn change_order(scene: &Scene, id: &str, state: &str) -> String {
 }
 
 #[test]
-fn undone_keys_are_named_and_the_manuals_script_repairs_a_read_model_on_every_version() {
+fn undone_keys_are_named_and_the_manuals_script_repairs_a_read_model() {
     let mut primary = Cluster::start("");
     let scene = Scene::on(primary.server.clone(), Kafka::shared());
     let (tag, topic) = (&scene.tag, scene.topic("order"));
@@ -160,7 +160,8 @@ fn undone_keys_are_named_and_the_manuals_script_repairs_a_read_model_on_every_ve
 }
 
 #[test]
-fn an_undone_event_is_found_in_a_topic_without_rows_and_hides_no_row_with_its_id() {
+fn an_undone_event_is_found_in_a_topic_without_rows_and_hides_no_row_with_its_id_on_every_version()
+{
     let mut primary = Cluster::start("");
     let scene = Scene::on(primary.server.clone(), Kafka::shared());
     let walpost = scene.ready(1);
