@@ -1007,13 +1007,24 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET j
 $$;
 COMMENT ON FUNCTION walpost.partition_coverage IS 'internal: which rows each partition of an outbox table may have held before it was attached';
 
--- No row: a slot holds all rows back. xid is NULL if no mark of this cluster lies at or below lsn.
+-- Returns the LSN that every slot of a table had passed `keep` ago, and the transaction before which all rows lie below that LSN.
+-- It returns no row while a slot holds all rows back. xid is NULL if no valid mark lies at or below the LSN.
 CREATE FUNCTION walpost.passed_mark(outbox regclass, keep interval) RETURNS TABLE (lsn pg_lsn, xid xid8)
 LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
-  SELECT h.lsn, (SELECT m.xid FROM walpost.mark m
-    WHERE m.lsn <= h.lsn AND m.xmin = m.written_by::xid AND NOT EXISTS (SELECT FROM walpost.mark o WHERE o.xmin = m.xmin AND o.lsn <> m.lsn)
-    ORDER BY m.lsn DESC LIMIT 1)
-  FROM (SELECT min(lsn) AS lsn FROM walpost.horizon(passed_mark.outbox, passed_mark.keep) HAVING bool_and(lsn IS NOT NULL)) h
+  SELECT slowest.lsn,
+    (SELECT mark.xid FROM walpost.mark mark
+      WHERE mark.lsn <= slowest.lsn
+        -- A mark that was restored from a dump has the transaction numbers of another cluster. The restore has written its row,
+        -- and not the transaction that the row names.
+        AND mark.xmin = mark.written_by::xid
+        -- The restore's own number can equal that one by chance. But it writes all marks in one transaction, and walpost only one.
+        AND NOT EXISTS (SELECT FROM walpost.mark other WHERE other.xmin = mark.xmin AND other.lsn <> mark.lsn)
+      ORDER BY mark.lsn DESC LIMIT 1
+    ) AS xid
+  FROM (
+    SELECT min(lsn) AS lsn FROM walpost.horizon(passed_mark.outbox, passed_mark.keep)
+    HAVING bool_and(lsn IS NOT NULL)
+  ) slowest
 $$;
 COMMENT ON FUNCTION walpost.passed_mark IS 'internal: the LSN that every slot of an outbox table had passed that long ago, and the transaction of the last mark there';
 
@@ -1083,6 +1094,7 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET j
     -- Without a record of the table, this is the highest bigint: every row may be from before the slot.
     CASE WHEN whole.since_xid IS NULL THEN 9223372036854775807 ELSE greatest(whole.since_xid, part.since_xid)::text::bigint END AS since_xid,
     (SELECT passed_now.xid::text::bigint FROM walpost.passed_mark(proof.outbox, '0') passed_now
+      -- A mark from before the table's beginning says nothing of its rows. A dead letter without a name could belong to any row.
       WHERE passed_now.xid > (SELECT since_xid FROM table_coverage) AND walpost.nameless_letter(proof.outbox) IS NULL
     ) AS published_xid,
     (SELECT xid::text::bigint FROM passed_keep_ago) AS old_xid,
