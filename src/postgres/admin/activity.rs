@@ -74,12 +74,13 @@ pub async fn other_clients(client: &Client) -> anyhow::Result<Vec<String>> {
 }
 
 /// Waits until each of [`other_clients`] was seen idle outside a transaction once, because it reports only then. Describes those
-/// that were not by the deadline.
+/// that were not by the deadline. On PostgreSQL 14 an idle one may never report, so there each one must end.
 pub async fn await_idle_clients(client: &Client, deadline: Instant) -> anyhow::Result<Vec<String>> {
     // The server hides `state` of other roles, but each open transaction has a lock on its virtual id.
     let text = format!(
         "{OTHER_CLIENTS} AND ($1 IS NULL OR pid = ANY ($1))
-           AND (state <> 'idle' OR pid IN (SELECT pid FROM pg_catalog.pg_locks WHERE locktype = 'virtualxid'))"
+           AND (state <> 'idle' OR pid IN (SELECT pid FROM pg_catalog.pg_locks WHERE locktype = 'virtualxid')
+             OR pg_catalog.current_setting('server_version_num')::int < 150000)"
     );
     let mut busy: Option<Vec<i32>> = None;
     loop {

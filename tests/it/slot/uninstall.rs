@@ -124,6 +124,19 @@ fn statistics_prove_nothing_while_a_connection_stays_in_a_transaction() {
 }
 
 #[test]
+fn a_delete_of_an_idle_connection_keeps_the_slot_on_every_version() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    recreate_publication_around(&scene, &scene.rows("a", 3, 0));
+    let application = Sql::new(scene.server.superuser(&scene.tag));
+    // A connection that has just reported leaves its next report for later.
+    application.run("SELECT count(*) FROM outbox");
+    application.run("DELETE FROM outbox WHERE seq = 2");
+    walpost.command(UNINSTALL).expect(4, &[]);
+    assert!(scene.slot().is_some());
+}
+
+#[test]
 fn numbers_from_a_cache_prove_nothing_even_after_the_cache_is_gone() {
     let scene = Scene::new();
     scene.create_table("jsonb");
