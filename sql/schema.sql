@@ -452,6 +452,35 @@ CREATE TABLE walpost.message_setting (
 );
 COMMENT ON TABLE walpost.message_setting IS 'whether each slot takes the events of walpost.emit; a trigger copies it from walpost.slot when it changes';
 
+-- An entry names one row by the texts of its order_by and its event id. Each row here is a batch of entries.
+CREATE TABLE walpost.to_mark (
+  id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
+  -- The outbox table, with its schema.
+  outbox text NOT NULL,
+  -- The two columns that the entries have the values of. Without a column of event ids, the second is empty.
+  order_column text NOT NULL,
+  id_column text NOT NULL,
+  -- The number of entries, and their values. An empty text stands for NULL.
+  entries integer NOT NULL,
+  order_values text[] NOT NULL,
+  event_ids text[] NOT NULL,
+  -- The rows of the entries were written by older transactions than this one.
+  stored_by bigint NOT NULL DEFAULT pg_catalog.pg_current_xact_id()::text::bigint,
+  stored_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
+  due_at timestamptz NOT NULL DEFAULT pg_catalog.now()
+  -- Truncation would lock the table against the publisher, which cannot wait.
+) WITH (vacuum_truncate = false);
+COMMENT ON TABLE walpost.to_mark IS 'rows that a publisher has delivered, or stored as dead letters, and that are still to be marked as sent';
+CREATE INDEX to_mark_due ON walpost.to_mark (outbox, due_at);
+
+CREATE TABLE walpost.marking (
+  slot text NOT NULL,
+  outbox text NOT NULL,
+  PRIMARY KEY (slot, outbox),
+  FOREIGN KEY (slot, outbox) REFERENCES walpost.covered ON UPDATE CASCADE ON DELETE CASCADE
+);
+COMMENT ON TABLE walpost.marking IS 'the tables for which each slot stores entries in walpost.to_mark; init asks about the unsent rows of any other';
+
 --
 -- Views
 --
@@ -1046,12 +1075,17 @@ LANGUAGE sql STABLE RETURN CASE
   WHEN type IS NOT NULL THEN value::numeric END;
 COMMENT ON FUNCTION walpost.order_number IS 'internal: a value of order_by as a number';
 
+-- OFFSET 0 leaves only the indexes of the two values to the planner. Statistics from before an incident make that of the open dead
+-- letters look empty, and each call would read it whole.
 CREATE FUNCTION walpost.has_open_letter(outbox text, event_id text, order_by text) RETURNS boolean
 LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
-  SELECT EXISTS (SELECT FROM walpost.dead_letter d WHERE d.event_id = has_open_letter.event_id AND d.outbox IN (has_open_letter.outbox, '')
-      AND d.status IN ('pending', 'replaying', 'held', 'dead'))
-    OR EXISTS (SELECT FROM walpost.dead_letter d WHERE d.order_by = has_open_letter.order_by AND d.outbox IN (has_open_letter.outbox, '')
-      AND d.status IN ('pending', 'replaying', 'held', 'dead'))
+  SELECT EXISTS (
+    SELECT FROM (
+      SELECT d.outbox, d.status FROM walpost.dead_letter d WHERE d.event_id = has_open_letter.event_id
+      UNION ALL SELECT d.outbox, d.status FROM walpost.dead_letter d WHERE d.order_by = has_open_letter.order_by
+      OFFSET 0
+    ) letter
+    WHERE letter.outbox IN (has_open_letter.outbox, '') AND letter.status IN ('pending', 'replaying', 'held', 'dead'))
 $$;
 COMMENT ON FUNCTION walpost.has_open_letter IS 'internal: whether a row has an open dead letter';
 
