@@ -263,6 +263,10 @@ pub struct Init {
     #[arg(long, requires = "include_existing")]
     pub detach: bool,
 
+    /// With `unsent`: mark the unsent rows that the slot has passed, because it delivered them to the present topics
+    #[arg(long, conflicts_with_all = ["create_table", "from_slot", "print_sql"])]
+    pub assume_delivered: bool,
+
     /// Begin at the position of this existing slot, such as Debezium's, once its reader has stopped; that slot is kept so that you can go back
     #[arg(long, value_name = "NAME", value_parser = slot_name, conflicts_with_all = ["create_table", "include_existing", "print_sql"])]
     pub from_slot: Option<String>,

@@ -27,13 +27,14 @@
 //! | `core/decode.rs` | Which changes are events |
 //! | `core/sink/kafka.rs` | When a record counts as delivered |
 //! | `sql/queries/cleanup/` | Which rows of an outbox table are deleted. Begin at its README. `postgres/outbox/cleanup.rs` runs the statements |
+//! | `sql/queries/marking/` | Which rows are marked as sent. `core/ledger/entries.rs` records their deliveries |
 //! | `tools/replay_guard.rs` | Whether a replay or a resend would leave an old record last in a compacted topic |
 //!
 //! What protects the application stands in `postgres/outbox/read.rs`, which has the rules for reading its table.
 //! Clean-up and marking have their own statements, in small batches with time limits.
 //! `postgres/client/settings.rs` has the settings of the sessions.
 //!
-//! The statements of the slot, the dead letters, the consumer and clean-up are in `sql/queries/`, one file each.
+//! The statements of the slot, the dead letters, the consumer, clean-up and marking are in `sql/queries/`, one file each.
 //! A long part that several need has its own file, which `postgres/client/parts.rs` joins with them. A short rule is
 //! repeated between `-- shared` and `-- end`, and a test keeps the copies equal.
 //!

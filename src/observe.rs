@@ -8,6 +8,7 @@ pub mod forecast;
 pub mod history;
 pub mod lag;
 pub mod lag_trend;
+pub mod marking;
 pub mod metrics;
 pub mod remote;
 pub mod snapshot;

@@ -558,6 +558,43 @@ tests:
               description: "They stay in their table, and follow after the repair. Other events are published."
               command: walpost status
               runbook: docs/how-to/delayed.md#when-events-are-held-up
+  - name: WalpostMarkingStuck
+    interval: 1m
+    input_series:
+      - series: 'walpost_marking_stray_rows{job="walpost",instance="a:9464",outbox="public.outbox"}'
+        values: 1x20
+      - series: 'walpost_marking_failing{job="walpost-refused",instance="a:9464",outbox="public.outbox"}'
+        values: 1x20
+      - series: 'walpost_marking_overdue_seconds{job="walpost-late",instance="a:9464",outbox="public.outbox"}'
+        values: 901x20
+      - series: 'walpost_marking_stray_rows{job="walpost-fine",instance="a:9464",outbox="public.outbox"}'
+        values: 0x20
+      - series: 'walpost_marking_failing{job="walpost-fine",instance="a:9464",outbox="public.outbox"}'
+        values: 0x20
+      - series: 'walpost_marking_overdue_seconds{job="walpost-fine",instance="a:9464",outbox="public.outbox"}'
+        values: 30x20
+    alert_rule_test:
+      - alertname: WalpostMarkingStuck
+        eval_time: 8m
+        exp_alerts:
+          - exp_labels: {job: walpost, outbox: public.outbox, severity: warning}
+            exp_annotations:
+              summary: "Rows of public.outbox stay unsent"
+              description: "A stray is neither published nor marked. A row whose mark fails or is late has reached the broker."
+              command: walpost status
+              runbook: docs/how-to/relay.md#strays
+          - exp_labels: {job: walpost-refused, outbox: public.outbox, severity: warning}
+            exp_annotations:
+              summary: "Rows of public.outbox stay unsent"
+              description: "A stray is neither published nor marked. A row whose mark fails or is late has reached the broker."
+              command: walpost status
+              runbook: docs/how-to/relay.md#strays
+          - exp_labels: {job: walpost-late, outbox: public.outbox, severity: warning}
+            exp_annotations:
+              summary: "Rows of public.outbox stay unsent"
+              description: "A stray is neither published nor marked. A row whose mark fails or is late has reached the broker."
+              command: walpost status
+              runbook: docs/how-to/relay.md#strays
   - name: WalpostCatalogXminOld
     interval: 1m
     input_series:

@@ -415,6 +415,28 @@ groups:
           command: walpost status
           runbook: docs/how-to/delayed.md#when-events-are-held-up
 
+      - alert: WalpostMarkingStuck
+        # Meaning: Rows stay unsent: they are strays, their marks fail, or marking is 15 minutes behind.
+        expr: |
+          max by (job, namespace, outbox) (
+            walpost_marking_stray_rows
+            or on (job, namespace, outbox) last_over_time(walpost_marking_stray_rows[1h]) and on (job, namespace, outbox) ALERTS{alertstate="firing",alertname="WalpostMarkingStuck"}
+          ) > 0 or max by (job, namespace, outbox) (
+            walpost_marking_failing
+            or on (job, namespace, outbox) last_over_time(walpost_marking_failing[1h]) and on (job, namespace, outbox) ALERTS{alertstate="firing",alertname="WalpostMarkingStuck"}
+          ) > 0 or max by (job, namespace, outbox) (
+            walpost_marking_overdue_seconds
+            or on (job, namespace, outbox) last_over_time(walpost_marking_overdue_seconds[1h]) and on (job, namespace, outbox) ALERTS{alertstate="firing",alertname="WalpostMarkingStuck"}
+          ) > 900
+        for: 5m
+        keep_firing_for: 3m
+        labels: {severity: warning}
+        annotations:
+          summary: "Rows of {{ $labels.outbox }} stay unsent"
+          description: "A stray is neither published nor marked. A row whose mark fails or is late has reached the broker."
+          command: walpost status
+          runbook: docs/how-to/relay.md#strays
+
       - alert: WalpostCatalogXminOld
         # Meaning: The slot holds back vacuum of the system catalogues.
         expr: |

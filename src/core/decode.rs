@@ -122,7 +122,9 @@ pub enum Content<'a> {
 
 /// Why a change is not published.
 pub enum NoEvent<'a> {
-    /// The row or the event follows a call of `walpost.quiet()` in its transaction.
+    /// The row of an outbox table follows a call of `walpost.quiet()` in its transaction.
+    QuietRow { shape: &'a Shape, tuple: Tuple<'a> },
+    /// So does the event of a message, or the row of another table.
     Quiet,
     /// The row's table is in the publication, but is not configured.
     OtherTable { table_oid: u32, tuple: Tuple<'a> },
@@ -329,9 +331,9 @@ impl Decoder {
                     },
                 }));
             }
-            Some(Table::Ours(_)) => {
+            Some(Table::Ours(shape)) => {
                 self.quiet.count_left_out();
-                NoEvent::Quiet
+                NoEvent::QuietRow { shape, tuple }
             }
             Some(Table::Other) if self.quiet.is_on() => NoEvent::Quiet,
             Some(Table::Other) => NoEvent::OtherTable { table_oid, tuple },

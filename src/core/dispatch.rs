@@ -426,6 +426,7 @@ fn on_dead_letter_delivered(cx: &mut Context<'_>, dead_letters: &mut DeadLetters
     {
         cx.lanes[lane].on_redelivered(cx.now);
     }
+    cx.ledger.on_dead_letter_delivered(seq);
     dead_letters.on_durable(cx.ledger, seq);
 }
 

@@ -52,7 +52,7 @@ use crate::{
         },
         dispatch::{self, Dispatcher, Outcome},
         lane::Lanes,
-        ledger::{ConfirmedLsn, Ledger, Seq},
+        ledger::{ConfirmedLsn, Entries, Ledger, Seq},
         quiet,
         record::{
             column_types::Types,
@@ -128,11 +128,13 @@ impl<S: Sink> Engine<S> {
         sink: S,
         dead_letters: DeadLetters,
     ) -> Self {
+        let ledger = Ledger::new(settings.in_flight_rows, settings.in_flight_bytes);
+        let ledger = ledger.with_entries(Entries::new(&mappings));
         Engine {
             stream: StreamReader::new(mappings),
             table: None,
             rows: OpenRows {
-                ledger: Ledger::new(settings.in_flight_rows, settings.in_flight_bytes),
+                ledger,
                 lanes: Lanes::default(),
                 mapper: Mapper::default(),
             },
@@ -180,7 +182,10 @@ impl<S: Sink> Engine<S> {
             Event::Row(row) => self.on_table_row(now, row),
             Event::TableEnd => self.table.iter_mut().for_each(TableReader::on_end),
             Event::LocksVerified(began) => self.session.on_locks_verified(now, began),
-            Event::ProgressSaved => self.table.iter_mut().for_each(TableReader::on_saved),
+            Event::ProgressSaved => {
+                self.rows.ledger.entries_mut().on_stored();
+                self.table.iter_mut().for_each(TableReader::on_saved);
+            }
         }
         Ok(())
     }
@@ -328,6 +333,8 @@ impl<S: Sink> Engine<S> {
         !self.stream.has_pending()
             && self.table.as_ref().is_none_or(TableReader::wants_row)
             && ledger.window().has_room(0)
+            // A table's entries are stored only at the end of a range, so reading must reach that.
+            && !(ledger.entries().is_full() && self.table.as_ref().is_none_or(TableReader::is_saving))
             && !self.dead_letters.pauses_reading(ledger)
             && self.session.may_read_next(now, ledger)
     }
@@ -496,7 +503,8 @@ impl<S: Sink> Engine<S> {
     fn next_progress_save(&mut self) -> Option<Command<S::Command>> {
         let table = self.table.as_mut()?;
         let reached = table.next_save(&self.rows.ledger, &self.dead_letters)?;
-        Some(Command::SaveProgress(reached))
+        let entries = self.rows.ledger.entries_mut().begin_store();
+        Some(Command::SaveProgress(reached, entries))
     }
 
     // Dead letters, schemas and exactly-once delivery

@@ -22,6 +22,7 @@
 //! | `settle(1)` | | 40 |
 
 mod already_delivered;
+mod entries;
 mod progress;
 mod row;
 mod window;
@@ -30,6 +31,7 @@ use std::sync::Arc;
 
 use self::already_delivered::{AlreadyDelivered, TransactionPrefix};
 pub use self::{
+    entries::{Entries, EntryBatch},
     progress::SlotProgress,
     row::{OpenRow, RowContent, RowState, SentDeadLetter, Seq, row_count},
     window::RowWindow,
@@ -56,6 +58,8 @@ pub struct Ledger {
     transaction: Option<TransactionPrefix>,
     /// The end of the last transaction that had an insert or a message.
     last_change_end: Option<Lsn>,
+    /// The settled rows that are to be marked as sent.
+    entries: Entries,
 }
 
 impl Ledger {
@@ -66,7 +70,13 @@ impl Ledger {
             progress: SlotProgress::new(Lsn::ZERO, Lsn::ZERO),
             transaction: None,
             last_change_end: None,
+            entries: Entries::default(),
         }
+    }
+
+    /// Lets the ledger collect an entry for each row that it settles.
+    pub fn with_entries(self, entries: Entries) -> Self {
+        Ledger { entries, ..self }
     }
 
     // Reading the stream
@@ -156,7 +166,9 @@ impl Ledger {
 
     /// Settles a row that the broker has acknowledged. Returns `None` if the row is not open.
     pub fn settle(&mut self, seq: Seq) -> Option<OpenRow> {
-        self.window.remove(seq)
+        let row = self.window.remove(seq)?;
+        self.entries.on_settled(&row);
+        Some(row)
     }
 
     /// Returns the newest boundary with no open row before it.
@@ -182,9 +194,16 @@ impl Ledger {
 
     /// Settles a row whose outcome was committed to the table of dead letters before the LSN `durable_at`.
     pub fn settle_written(&mut self, seq: Seq, durable_at: Lsn) -> Option<OpenRow> {
-        let row = self.window.remove(seq)?;
+        let row = self.settle(seq)?;
         self.progress.rely_on_dead_letters(durable_at);
         Some(row)
+    }
+
+    /// Notes that the broker has acknowledged a dead letter. It is settled when that is written.
+    pub fn on_dead_letter_delivered(&mut self, seq: Seq) {
+        if let Some(row) = self.window.row(seq) {
+            self.entries.add_resend(row);
+        }
     }
 
     /// Opens a dead letter that is to be sent again.
@@ -212,6 +231,7 @@ impl Ledger {
     /// sends again.
     pub fn restart(&mut self, start: Lsn, reserved: Lsn) {
         self.window.clear();
+        self.entries.clear();
         self.already_delivered.on_new_stream();
         self.progress = SlotProgress::new(start, reserved);
         self.transaction = None;
@@ -261,6 +281,14 @@ impl Ledger {
     /// Lets the caller change the state of rows. Only the ledger adds and removes them.
     pub fn window_mut(&mut self) -> &mut RowWindow {
         &mut self.window
+    }
+
+    pub fn entries(&self) -> &Entries {
+        &self.entries
+    }
+
+    pub fn entries_mut(&mut self) -> &mut Entries {
+        &mut self.entries
     }
 
     pub fn progress(&self) -> &SlotProgress {

@@ -200,9 +200,16 @@ impl Session {
 
     /// Begins a check if one is due, and returns its *note*, which the check records on the server.
     /// `reading_waits` says that no further row is read until a check has verified the earlier ones.
-    pub fn next_check(&mut self, now: Now, ledger: &Ledger, reading_waits: bool) -> Option<Note> {
+    pub fn next_check(
+        &mut self,
+        now: Now,
+        ledger: &mut Ledger,
+        reading_waits: bool,
+    ) -> Option<Note> {
         let claim = self.source.claim()?;
-        if self.gate.requests_check(now) {
+        if self.gate.requests_check(now)
+            || (ledger.entries().wants_store() && self.source.is_stream())
+        {
             self.checks.request();
         }
         let waiting = Waiting {
@@ -233,12 +240,14 @@ impl Session {
             reserve: None,
             // A horizon relates an LSN to the transactions that were open there, for `recover`.
             horizon: self.notes.take_horizon(now),
+            entries: Vec::new(),
         };
         // Only the stream moves the slot. The note records the settled LSN, and a *reserve* far ahead of
         // it. A slot that is later found beyond those was moved by another program.
         if self.source.is_stream() {
             note.settled = ledger.rows_settled_lsn();
             note.reserve = notes::next_reserve(ledger, claim.start_lsn);
+            note.entries = ledger.entries_mut().begin_store();
         }
         Some(note)
     }
@@ -326,6 +335,7 @@ impl Session {
             // During a backfill, `on_locks_verified` renews the lease.
             return Ok(());
         }
+        ledger.entries_mut().on_stored();
         // A stop ends cleanly, and leaves the request to the next publisher.
         if found.has_backfill && !self.is_stopping() {
             return Err(Failure::Transient(BackfillRequested.into()));

@@ -39,7 +39,7 @@ use crate::{
         quiet,
         record::{
             GIANT, catalogue::CatalogueTable, column_types::Types, emitted::Messages,
-            mapping::Mapping, relations::Relations, shape::Shape,
+            mapping::Mapping, relations::Relations, row::Origin, shape::Shape,
         },
         wal::{
             pgoutput::{Relation, Tuple},
@@ -219,6 +219,9 @@ impl StreamReader {
             .map_err(protocol_error)?;
         let columns = Tuple::from_bytes(tuple.bytes());
         if let Some(existing) = dead_letters.existing_for(position, &shape, columns) {
+            ledger
+                .entries_mut()
+                .add_row(Origin::Stream, &shape, columns);
             return leave_to_dead_letter(
                 position,
                 existing,
@@ -229,6 +232,9 @@ impl StreamReader {
             );
         }
         if ledger.is_already_delivered() {
+            ledger
+                .entries_mut()
+                .add_row(Origin::Stream, &shape, columns);
             return Ok(FollowUp::Nothing);
         }
         ledger
@@ -391,6 +397,9 @@ fn on_no_event(
         }
         // Any role may write this message, so it only prompts a query of the dead letters.
         NoEvent::OperatorAction { content } => dead_letters.on_action(now, content),
+        NoEvent::QuietRow { shape, tuple } => {
+            ledger.entries_mut().add_row(Origin::Stream, shape, *tuple)
+        }
         _ => {}
     }
     ledger

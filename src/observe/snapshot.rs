@@ -16,7 +16,9 @@ use serde::{Deserialize, Serialize};
 
 pub use self::reason::{NOT_READY_REASONS, not_ready_reason};
 use self::{backfill::BackfillCount, behind::Behind};
-use super::{delayed::DelayedStatus, forecast::Forecast, lag_trend::LagTrend};
+use super::{
+    delayed::DelayedStatus, forecast::Forecast, lag_trend::LagTrend, marking::MarkingStatus,
+};
 use crate::{
     config::Guarantee,
     core::{
@@ -130,6 +132,8 @@ pub struct Snapshot {
     pub backfill: BackfillCount,
     /// Empty unless this process publishes.
     pub delayed: Vec<DelayedStatus>,
+    /// One for each table whose rows are marked as sent, while this process marks them.
+    pub marking: Vec<MarkingStatus>,
     /// `None` until the publisher is set up.
     pub guarantee: Option<Guarantee>,
     /// The latest of this process, oldest first.
@@ -257,6 +261,7 @@ impl Default for State {
             settled_rows: 0,
             backfill: BackfillCount::default(),
             delayed: Vec::new(),
+            marking: Vec::new(),
             guarantee: None,
             receipt_doubts: Vec::new(),
         }))
@@ -386,6 +391,13 @@ impl Snapshot {
         }
         for text in state.delayed.iter_mut().flat_map(|one| &mut one.error) {
             *text = short("no row can move");
+        }
+        for table in &mut state.marking {
+            table.error = table
+                .error
+                .take()
+                .map(|_| short("rows cannot be marked as sent"));
+            table.first_stray = None;
         }
         let facts = state.slot.as_mut().map(|(facts, _)| facts);
         if let Some(open) = facts.and_then(|facts| facts.oldest_transaction.as_mut()) {

@@ -12,6 +12,7 @@ use crate::{
     observe::{
         delayed::DelayedStatus,
         lag::{Lag, LaggingStandby},
+        marking::MarkingStatus,
         snapshot::{ReceiptDoubt, Role, Snapshot, Streaming},
         wal::Wal,
     },
@@ -62,6 +63,9 @@ pub struct StatusObject {
     /// One for each table of delayed events.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub delayed: Vec<DelayedStatus>,
+    /// One for each table whose rows are marked as sent.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub marking: Vec<MarkingStatus>,
     pub last_error: Option<String>,
     /// As `/ready` says; `null` where the slot is read by a process that does not answer here.
     #[serde(default)]
@@ -177,6 +181,7 @@ pub struct PublisherPart {
     pub waiting_topics: Option<Vec<WaitingTopic>>,
     pub schema_errors: Vec<String>,
     pub delayed: Vec<DelayedStatus>,
+    pub marking: Vec<MarkingStatus>,
     pub last_error: Option<String>,
     /// Why it is not ready.
     pub not_ready: Option<String>,
@@ -222,6 +227,7 @@ impl PublisherPart {
             waiting_topics: stream.map(topics),
             schema_errors: stream.map_or(Vec::new(), |it| it.schema_errors.clone()),
             delayed: state.delayed.clone(),
+            marking: state.marking.clone(),
             last_error: last_error.as_ref().map(|(text, _)| text.clone()),
             not_ready: state.not_ready(not_ready_after),
             pause_note: state.pause_note.clone().filter(|_| state.is_paused),
@@ -259,6 +265,7 @@ impl PublisherPart {
             waiting_topics: answer.waiting_topics,
             schema_errors: answer.schema_errors,
             delayed: answer.delayed,
+            marking: answer.marking,
             last_error: answer.last_error,
             not_ready: match answer.ready {
                 Some(true) => None,
@@ -338,6 +345,7 @@ pub fn object(
         held_keys: letters.map(|counted| counted.held_keys),
         backfill: facts.and_then(SlotFacts::to_publish).map(Backfill::of),
         delayed: publisher.map_or(Vec::new(), |p| p.delayed.clone()),
+        marking: publisher.map_or(Vec::new(), |p| p.marking.clone()),
         last_error: publisher.and_then(|p| p.last_error.clone()),
         ready,
         reason,

@@ -218,7 +218,7 @@ impl<Io: SinkIo> Driver<Io> {
                     monitor.begin_snapshot();
                 }
             }
-            Command::SaveProgress(reached) => source.save_progress(reached),
+            Command::SaveProgress(reached, entries) => source.save_progress(reached, entries),
             Command::DeadLetters(requester, request) => self.writer.request(requester, request),
             Command::Convert(seq, conversion) => {
                 let run = move || Event::Converted(seq, Box::new(conversion.run(memory::buffer)));

@@ -5,13 +5,15 @@ pub mod locks;
 pub mod table;
 pub mod time_limit;
 
-use std::time::Instant;
+use std::{sync::Arc, time::Instant};
 
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::{
     base::error::Failure,
-    core::{Event, session::table::Reached, wal::pgoutput::message::StatusUpdate},
+    core::{
+        Event, ledger::EntryBatch, session::table::Reached, wal::pgoutput::message::StatusUpdate,
+    },
     postgres::{
         client::server_error::ServerError,
         replication::stream::{Stream, StreamMessage},
@@ -49,8 +51,8 @@ pub trait RowSource {
     /// Queues a status update for the server.
     fn confirm(&mut self, _: &StatusUpdate) {}
 
-    /// Starts to store the progress in a table. [`Event::ProgressSaved`] follows when that is done.
-    fn save_progress(&mut self, _: Reached) {}
+    /// Starts to store the entries, and the progress in a table. [`Event::ProgressSaved`] follows when that is done.
+    fn save_progress(&mut self, _: Reached, _: Vec<Arc<EntryBatch>>) {}
 }
 
 impl<S: AsyncRead + AsyncWrite + Unpin> RowSource for Stream<S> {

@@ -8,6 +8,7 @@ pub(crate) mod catch_up;
 pub(crate) mod changes;
 pub(crate) mod condition;
 pub mod diagnosis;
+mod entries;
 pub mod facts;
 pub mod fingerprint;
 pub(crate) mod generated;

@@ -26,7 +26,7 @@ use crate::{
         outbox::{
             cleanup::{Cleaner, CleanupTarget, Limits, Pace, PassOutcome, vacuum},
             reader::Reader,
-            sent::left_out::refuse_unsent_before_slot,
+            sent::coverage::refuse_unsent_before_slot,
         },
         slot::{
             bookkeeping, diagnosis::health, facts::Names, health::unmoved, query::query_facts,

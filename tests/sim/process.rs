@@ -1103,7 +1103,7 @@ impl Process {
                 outside.judge_passed(passed);
             }
             Command::Confirm(_) | Command::Copy(_) => {}
-            Command::SaveProgress(reached) => self.note_rows(reached),
+            Command::SaveProgress(reached, _) => self.note_rows(reached),
             Command::Check(note) => self.question = Question::Asked(note, clock),
             Command::Snapshot => self.snapshot = SnapshotRequest::Asked,
             Command::DeadLetters(Requester::Replay, _) => unreachable!("no history has a replay"),

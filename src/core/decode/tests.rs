@@ -56,7 +56,7 @@ fn decode_all(decoder: &mut Decoder, changes: &[Vec<u8>]) -> Vec<String> {
         Decoded::Event(event) => Some(format!("{} event", event.position.ordinal)),
         Decoded::NoEvent { position, reason } => {
             let reason = match reason {
-                NoEvent::Quiet => "quiet",
+                NoEvent::Quiet | NoEvent::QuietRow { .. } => "quiet",
                 NoEvent::OtherTable { .. } => "other table",
                 NoEvent::UndescribedTable { .. } => "undescribed",
                 NoEvent::UntakenEmit { .. } => "untaken",

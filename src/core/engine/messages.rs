@@ -11,7 +11,7 @@ use crate::{
             copy::DeadLetterCopy,
             messages::{DeadLetterCounts, RequestError, Requester, StoreReply, StoreRequest},
         },
-        ledger::Seq,
+        ledger::{EntryBatch, Seq},
         record::{
             giant::{Conversion, Converted},
             mapping::Mapping,
@@ -92,8 +92,8 @@ pub enum Command<C> {
     Copy(DeadLetterCopy),
     /// Convert this row's payload, which has more than 1 MiB, outside the event loop.
     Convert(Seq, Box<Conversion>),
-    /// Save how far a backfill has come. One save is in flight at a time.
-    SaveProgress(Reached),
+    /// Store these entries, and then save how far a backfill has come. One save is in flight at a time.
+    SaveProgress(Reached, Vec<Arc<EntryBatch>>),
 }
 
 /// The engine's state, for the driver's loop, probes and metrics.

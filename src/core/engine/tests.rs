@@ -327,7 +327,7 @@ impl Run {
                 Command::Snapshot => self.snapshots += 1,
                 Command::Sink(command) => self.execute(command),
                 Command::Convert(seq, work) => self.conversions.push_back((seq, work)),
-                Command::SaveProgress(reached) => self.notes.push(reached),
+                Command::SaveProgress(reached, _) => self.notes.push(reached),
                 Command::DeadLetters(_, request) => {
                     let done = match request {
                         StoreRequest::Poll(_) => StoreReply::Polled(Polled::default()),

@@ -216,6 +216,11 @@ impl Shape {
         self.roles[role as usize]
     }
 
+    /// Returns whether its rows were inserted into a table, and come from the stream. A logical message has no such row.
+    pub fn is_of_streamed_table(&self) -> bool {
+        self.table_oid != 0
+    }
+
     /// Returns whether the table lacks a column of the topic's name.
     pub(super) fn lacks_topic_column(&self) -> bool {
         self.topic.len() < self.mapping.route.template.parts().len()

@@ -6,15 +6,19 @@
 //! | settled LSN | All rows before it are acknowledged or stored. A slot beyond it was moved by another program |
 //! | progress | The confirmed LSN and the newest commit time, for `status` and clean-up |
 //! | reserve | The LSN up to which walpost may confirm without a further write. Unlike the settled LSN, it survives a crash |
+//! | entries | The settled rows that are to be marked as sent. They go into table `walpost.to_mark` |
 //! | horizon | Relates an LSN to a time and a transaction id, so that `recover` and clean-up can tell which rows the slot has passed |
 //!
 //! Each write to the table produces WAL and so moves the slot. An idle publisher therefore writes rarely.
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Arc,
+    time::{Duration, Instant},
+};
 
 use crate::core::{
     clock::Now,
-    ledger::Ledger,
+    ledger::{EntryBatch, Ledger},
     wal::position::{Lsn, PgTime},
 };
 
@@ -44,6 +48,8 @@ pub struct Note {
     pub reserve: Option<Lsn>,
     /// Write a horizon for the present moment.
     pub horizon: bool,
+    /// The settled rows that are to be marked as sent.
+    pub entries: Vec<Arc<EntryBatch>>,
 }
 
 impl Note {

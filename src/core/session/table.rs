@@ -163,6 +163,11 @@ impl TableReader {
                 now.time.into(),
                 content,
             );
+        } else {
+            let tuple = Tuple::from_bytes(&row.tuple);
+            ledger
+                .entries_mut()
+                .add_row(Origin::Table(self.reason), &self.shape, tuple);
         }
         self.rows_in_open_range += 1;
         if let Some(last_row) = row.ends {

@@ -19,6 +19,7 @@ use crate::{
     observe::{
         delayed,
         forecast::Forecast,
+        marking,
         snapshot::{NOT_READY_REASONS, Role, Snapshot, not_ready_reason},
     },
     postgres::slot::facts::{Backfill, SlotFacts},
@@ -165,6 +166,7 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
         all.wal(facts, &state.forecast);
     }
     delayed::register(&state.delayed, &mut all.0);
+    marking::register(&state.marking, &mut all.0);
     all.0
 }
 

@@ -152,6 +152,9 @@ fn the_manual_lists_every_metric() {
     let mut now = state.lock();
     now.slot = Some((serde_json::from_value(facts).unwrap(), start));
     now.delayed = vec![serde_json::from_value(delayed).unwrap()];
+    let marking =
+        json!({"outbox": "a", "queued_entries": 0, "overdue_seconds": 0, "stray_rows": 0});
+    now.marking = vec![serde_json::from_value(marking).unwrap()];
     now.stream = Some(Streaming {
         dead_letters: Some(DeadLetterCounts::default()),
         waiting_topics: vec![WaitingTopic {

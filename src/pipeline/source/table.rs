@@ -5,7 +5,7 @@ use std::{pin::Pin, sync::Arc, time::Instant};
 use super::{Input, RowSource, locks::Locks, time_limit::TimeLimit};
 use crate::{
     base::error::Failure,
-    core::{Event, session::table::Reached},
+    core::{Event, ledger::EntryBatch, session::table::Reached},
     postgres::{outbox::ranges::Ranges, slot::backfill::BackfillRun},
 };
 
@@ -64,10 +64,10 @@ impl RowSource for TableSource<'_> {
         Some(Ok(Input::Event(Event::Row(row))))
     }
 
-    fn save_progress(&mut self, reached: Reached) {
+    fn save_progress(&mut self, reached: Reached, entries: Vec<Arc<EntryBatch>>) {
         let (work, limit) = (self.work.clone(), self.limit.clone());
         self.saving = Some(Box::pin(async move {
-            limit.bound(work.record_progress(&reached)).await
+            limit.bound(work.record_progress(&reached, &entries)).await
         }));
     }
 }

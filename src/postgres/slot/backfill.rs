@@ -6,13 +6,19 @@
 //! Recorded progress covers only settled rows, and only the publisher that has the slot can record
 //! it. So after any failure the next attempt continues from there, and leaves no row out.
 
+use std::sync::Arc;
+
 use anyhow::{Context as _, ensure};
 use jiff::Timestamp;
 use tokio_postgres::{Client, types::Type};
 
-use super::store::{BackfillFence, SlotStore};
+use super::{
+    entries,
+    store::{BackfillFence, SlotStore},
+};
 use crate::{
     core::{
+        ledger::EntryBatch,
         record::row::Reread,
         session::table::{Reached, RowPlace},
     },
@@ -212,18 +218,14 @@ impl BackfillRun {
         }
     }
 
-    /// Records which rows a backfill of the unsent rows publishes, so that no other row from before the slot is marked.
-    /// It starts again if an earlier attempt had another condition. This must precede [`Self::waits_for`].
+    /// Records the condition of a backfill of the unsent rows. It starts again if an earlier attempt had another one.
     pub async fn select_unsent(mut self, unsent: &str) -> anyhow::Result<Self> {
         if self.reached.is_some() && self.unsent.as_deref() == Some(unsent) {
             return Ok(self);
         }
-        let text = "SELECT pg_catalog.pg_current_xact_id()::text";
-        let row = self.client.query_typed_one(text, &[]).await;
-        self.open_below = row.map_err(explain)?.try_get(0)?;
         self.reached = None;
         let store = SlotStore::new(&self.client, &self.slot);
-        let begun = store.begin_unsent_backfill(&self.fence, unsent, &self.open_below);
+        let begun = store.begin_unsent_backfill(&self.fence, unsent);
         self.ensure_recorded(begun.await)?;
         Ok(self)
     }
@@ -253,8 +255,15 @@ impl BackfillRun {
         )
     }
 
-    /// Records that all rows up to there are settled.
-    pub async fn record_progress(&self, reached: &Reached) -> anyhow::Result<()> {
+    /// Records that all rows up to there are settled. Their entries come first, because no later attempt reads these rows.
+    pub async fn record_progress(
+        &self,
+        reached: &Reached,
+        batches: &[Arc<EntryBatch>],
+    ) -> anyhow::Result<()> {
+        entries::store(&self.client, batches)
+            .await
+            .map_err(explain)?;
         let store = SlotStore::new(&self.client, &self.slot);
         let Reached::Row(place, rows) = reached else {
             return self.ensure_recorded(store.finish_backfill(&self.fence).await);

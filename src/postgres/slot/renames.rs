@@ -15,7 +15,7 @@ use super::{
     origin,
     store::{SlotStore, TableRename},
 };
-use crate::postgres::client::error::explain;
+use crate::postgres::client::{error::explain, script::sql_file};
 
 /// Qualified table names by OID.
 pub type NamesByOid = BTreeMap<u32, String>;
@@ -62,9 +62,27 @@ async fn may_write(client: &Client) -> anyhow::Result<bool> {
 async fn rename_records(client: &Client, current: &NamesByOid) -> anyhow::Result<Vec<TableRename>> {
     let renames = lock_and_plan(client, current).await?;
     rename_dead_letters(client, &renames).await?;
+    rename_entries(client, &renames).await.map_err(explain)?;
     let renamed = SlotStore::rename_tables(client, &renames).await;
     renamed.map_err(explain)?;
     Ok(renames)
+}
+
+/// `init` follows renames before it migrates the schema, which may then lack the entries.
+async fn rename_entries(
+    client: &Client,
+    renames: &[TableRename],
+) -> Result<(), tokio_postgres::Error> {
+    let has_table = "SELECT WHERE pg_catalog.to_regclass('walpost.to_mark') IS NOT NULL";
+    if client.query_typed(has_table, &[]).await?.is_empty() {
+        return Ok(());
+    }
+    let (from, to): (Vec<_>, Vec<_>) = renames.iter().map(|it| (&it.from, &it.to)).unzip();
+    let values = [(&from as _, Type::TEXT_ARRAY), (&to as _, Type::TEXT_ARRAY)];
+    client
+        .query_typed(sql_file!("marking/rename"), &values)
+        .await
+        .map(drop)
 }
 
 /// Plans nothing if a table took the name of another that a slot still has: that is a replacement.

@@ -606,7 +606,6 @@ impl<'a> SlotStore<'a> {
         self,
         fence: &BackfillFence,
         unsent: &str,
-        below: &str,
     ) -> Result<bool, Error> {
         let script = script!(
             "slot/begin_unsent_backfill",
@@ -615,7 +614,6 @@ impl<'a> SlotStore<'a> {
             outbox = fence.outbox,
             requested_at = fence.requested_at,
             unsent = unsent,
-            below = below,
         );
         self.applies(script).await
     }

@@ -12,7 +12,7 @@ use crate::{
         sent::{
             Marker,
             backlog::{Backlog, describe_undecided},
-            left_out::{BEFORE_SLOT_FIX, ORDER_FIX, count_unmarkable, obstacle},
+            coverage::BEFORE_SLOT_FIX,
         },
         table::Order,
     },
@@ -103,18 +103,14 @@ async fn check_rows_before_slot(
     name: &str,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
-    if let Some(message) = within(obstacle(&marker)).await? {
-        findings.warn("marking.rows", name, message, ORDER_FIX);
-        return Ok(());
-    }
-    let unmarkable = within(count_unmarkable(&marker, COUNT_WITHIN)).await?;
+    let unmarkable = within(marker.count_unmarkable(COUNT_WITHIN)).await?;
     if let Some(message) = describe_undecided(unmarkable.undecided, name) {
         findings.warn("marking.rows", name, message, UNDECIDED_FIX);
     }
     let rows = unmarkable.before_slot;
     if rows > 0 {
         let message = format!(
-            "table {name} has {} from before the slot or from a gap, and walpost never marks such a row",
+            "table {name} has {} from before the slot or from a gap, and walpost marks such a row only if it has published it",
             quantity(rows, "unsent row")
         );
         findings.warn("marking.rows", name, message, BEFORE_SLOT_FIX);

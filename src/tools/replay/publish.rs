@@ -17,6 +17,7 @@ use crate::{
     config::Config,
     core::{
         Event, TICK,
+        ledger::EntryBatch,
         record::{mapping::Mapping, shape::Shape},
         session::table::{Reached, TableRow},
     },
@@ -159,7 +160,7 @@ impl<F: FnMut(u64)> RowSource for ReplaySource<F> {
         Some(Ok(Input::Event(Event::Row(row))))
     }
 
-    fn save_progress(&mut self, _: Reached) {
+    fn save_progress(&mut self, _: Reached, _: Vec<Arc<EntryBatch>>) {
         self.is_save_pending = true;
     }
 }

@@ -73,8 +73,9 @@ pub async fn init(setup: &Setup, config: &Config, options: &Options) -> anyhow::
         config,
         options,
     };
-    let report = init.run().await?;
+    let mut report = init.run().await?;
     setup.record_rows_before_slot().await?;
+    report.changed |= unsent::begin_marking(setup, config, options).await? > 0;
     Ok(report)
 }
 
@@ -112,6 +113,7 @@ impl Init<'_> {
         for index in 0..facts.tables.len() {
             generated::check_streamable(&facts, setup.names(), index)?;
         }
+        unsent::ask_if_delivered(setup, self.config, &facts, options).await?;
         let has_new_table = self.prepare_delayed(&facts, &place).await?;
         if let Some(from) = &options.from_slot {
             let take_over = TakeOver::new(setup, from);
@@ -202,7 +204,7 @@ impl Init<'_> {
         } else if is_accepted && options.accept_publication {
             report.problems = self.report_accepted(facts).await?;
         } else if is_accepted || plan.steps.is_empty() {
-            let also = if report.changed {
+            let also = if report.changed || options.assume_delivered {
                 "nothing else"
             } else {
                 "nothing"

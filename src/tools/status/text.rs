@@ -11,6 +11,7 @@ use crate::{
     observe::{
         delayed::DelayedStatus,
         lag::Lag,
+        marking::MarkingStatus,
         snapshot::{NOT_DELIVERED, ReceiptDoubt},
         status::{RoleName, StatusObject, WaitingTopic},
         wal::duration,
@@ -61,6 +62,8 @@ fn describe_ready(status: &StatusObject) -> String {
         unpublished.map(|events| format!(", but {events}: `walpost dead-letters list`"));
     let is_stuck = status.delayed.iter().any(DelayedStatus::is_stuck);
     let stuck = is_stuck.then(|| "; delayed events are held up".to_owned());
+    let has_unmarked = status.marking.iter().any(MarkingStatus::is_stuck);
+    let unmarked = has_unmarked.then(|| "; rows stay unsent".to_owned());
     let stall = status.stall.as_ref().map(|stall| format!("; {stall}"));
     let large = status.wal.large_transaction.as_ref();
     let large = large.map(|text| format!("; {text}"));
@@ -72,10 +75,19 @@ fn describe_ready(status: &StatusObject) -> String {
         .and_then(|lag| lag.awaited_standby.as_ref());
     let standby =
         standby.map(|slot| format!("; the slot waits for the standby of physical slot {slot}"));
-    let waiting: String = [behind, unpublished, stuck, stall, large, standby, outlook]
-        .into_iter()
-        .flatten()
-        .collect();
+    let waiting: String = [
+        behind,
+        unpublished,
+        stuck,
+        unmarked,
+        stall,
+        large,
+        standby,
+        outlook,
+    ]
+    .into_iter()
+    .flatten()
+    .collect();
     if waiting.is_empty() {
         format!("ready      {rate:.0} events/s, nothing is waiting")
     } else {
@@ -298,6 +310,9 @@ fn add_publisher_rows(
     }
     for delayed in &status.delayed {
         row("delayed events", delayed.to_string());
+    }
+    for table in &status.marking {
+        row("marking", table.to_string());
     }
 }
 

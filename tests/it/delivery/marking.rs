@@ -1,5 +1,7 @@
 //! With keys `unsent` and `mark_sent`, a row is marked once the broker has its event, and never before.
 
+mod entries;
+
 use std::collections::HashSet;
 
 use crate::harness::{Scene, Walpost, always, kafka::Kafka, postgres::Cluster, sql::quote, until};
@@ -342,12 +344,13 @@ fn a_row_that_the_backfill_has_left_out_stays_unsent() {
     let mut run = scene.started(&walpost);
     wait_unsent(&scene, &left_out);
     assert_marked_are_published(&scene);
+    run.wait_says("2 stray rows, from seq 1 on", 60);
     run.stop(0);
-    walpost.set("cleanup.mode", "delete");
-    let refused = walpost.command(&["cleanup", "--before-slot", "--yes"]);
-    refused.expect(1, &["2 unsent rows from before the slot"]);
 
-    walpost.set("cleanup.keep", "0s").set("cleanup.every", "");
+    walpost
+        .set("cleanup.mode", "delete")
+        .set("cleanup.keep", "0s")
+        .set("cleanup.every", "");
     crate::commands::cleanup::publish(&scene, &walpost);
     walpost.command(&["cleanup"]).expect(0, &["removed 3 rows"]);
     assert_eq!(unsent(&scene), left_out);
@@ -370,6 +373,11 @@ fn a_row_that_a_trigger_refuses_is_named_and_keeps_no_other_one_unsent() {
     run.wait_says("the row with seq 3 stays unsent", 60);
     assert_eq!(unsent(&scene), [refused]);
     assert!(!run.says("hush_hush"));
+    until("the refusal is shown", 60, || {
+        (walpost.metric("walpost_marking_failing", "")? == 1.0).then_some(())
+    });
+    let status = walpost.command(&["status"]);
+    status.expect(0, &["rows stay unsent", "the row with seq 3"]);
 }
 
 #[test]
@@ -389,26 +397,15 @@ fn a_request_for_the_unsent_rows_needs_the_keys_unless_an_old_release_has_stored
 }
 
 #[test]
-fn an_order_that_cannot_tell_new_rows_from_a_gap_is_reported() {
+fn new_rows_are_marked_beside_a_gap_whatever_orders_them() {
     let scene = Scene::new();
     let mut walpost = relayed(&scene);
     walpost.set("outbox.order_by", "event_id").init();
     scene.drop_slot();
     let gap = insert(&scene, "order", "gap", "READY");
     walpost.command(&["recover", "--accept-gap"]).expect(0, &[]);
-    let why = "column event_id cannot tell new rows";
-    walpost.command(&["check"]).expect(3, &[why]);
-    let mut run = scene.started(&walpost);
-    run.wait_says(why, 60);
-    run.stop(0);
-
-    walpost.set("outbox.order_by", "seq");
     let _run = scene.started(&walpost);
-    until("the bound is recorded", 60, || {
-        let bounds = "SELECT count(*) FROM walpost.covered WHERE above = '1'";
-        (scene.sql.number(bounds) == 1).then_some(())
-    });
-    scene.insert("a", 1);
+    scene.insert("a", 3);
     wait_unsent(&scene, &[gap]);
 }
 
@@ -454,11 +451,6 @@ fn rows_of_a_partition_that_is_attached_empty_are_marked() {
     let _run = scene.started(&walpost);
     wait_unsent(&scene, &[]);
     as_owner("ALTER TABLE outbox ATTACH PARTITION second FOR VALUES FROM (2) TO (9)");
-    until("the partition's coverage is recorded", 60, || {
-        let records =
-            "SELECT count(*) FROM walpost.covered_partition WHERE partition = 'second'::regclass";
-        (scene.sql.number(records) == 1).then_some(())
-    });
     scene.insert("a", 1);
     wait_unsent(&scene, &[]);
 }

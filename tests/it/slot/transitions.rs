@@ -60,6 +60,7 @@ fn a_publishers_transition_changes_something_with_its_epoch_and_nothing_with_a_s
             }),
             reserve: Some(at(100)),
             horizon: false,
+            entries: Vec::new(),
         };
         block_on(store.record_progress(&note)).unwrap()
     });

@@ -165,6 +165,6 @@ fn policy_stop_ends_at_a_poison_row_and_notes_only_the_ranges_before_it() {
     for words in ["topic_invalid", "goes on with the rows of the table"] {
         assert!(text.contains(words), "{text}");
     }
-    let is_note = |command: &Command<_>| matches!(command, Command::SaveProgress(_));
+    let is_note = |command: &Command<_>| matches!(command, Command::SaveProgress(..));
     assert!(!commands.iter().any(is_note), "the poison row is passed");
 }

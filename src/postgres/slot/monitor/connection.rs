@@ -46,6 +46,7 @@ use crate::{
         slot::{
             changes::warn_of_rewrite,
             diagnosis::health,
+            entries,
             facts::{Names, SlotFacts},
             horizon::{self, PendingHorizons},
             position::reserve_after_loss,
@@ -134,7 +135,14 @@ impl MonitorConnection {
         let recorded = self.record_findings(&facts, verdict.is_ok()).await;
         recorded.map_err(|error| self.failure(error))?;
         self.update_horizons(&facts, verdict.is_ok());
-        self.is_verified |= note.is_some_and(|note| is_read_by(&facts, note.pid));
+        if let Some(note) = note {
+            self.is_verified |= is_read_by(&facts, note.pid);
+            // Without our walsender on this server, the slot cannot advance, and these rows come again.
+            if self.is_verified {
+                let stored = entries::store(self.client(), &note.entries).await;
+                stored.map_err(|error| self.failure(error))?;
+            }
+        }
         (self.observe)(Some(&facts));
 
         if facts.server.in_recovery {

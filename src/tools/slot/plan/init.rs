@@ -32,6 +32,7 @@ pub struct Options {
     pub create_table: bool,
     pub accept_publication: bool,
     pub include_existing: bool,
+    pub assume_delivered: bool,
     pub from_slot: Option<String>,
     /// The configuration says which shard is meant, or that none is.
     pub names_shard: bool,

@@ -1,0 +1,94 @@
+//! The unsent rows that have no entry, as commands see them. Clean-up's coverage says which of them the slots have had.
+
+use std::time::Duration;
+
+use super::Marker;
+use crate::{
+    base::error::Exit,
+    os::terminal::quantity,
+    postgres::{
+        client::quote::literal,
+        outbox::cleanup::{Cleaner, CoverageSource},
+    },
+    stop,
+};
+
+/// What to do about the rows of [`Unmarkable::before_slot`].
+pub const BEFORE_SLOT_FIX: &str = "publish the ones that the broker lacks, or move them to another table, and mark the rest yourself; \
+    see `walpost docs relay`";
+
+/// `cleanup --before-slot` waits so long for its count, which reads the whole table.
+const COUNT_WITHIN: Duration = Duration::from_secs(600);
+
+/// Counts of the events of all shards that need an operator.
+pub struct Unmarkable {
+    /// The unsent ones that are older than the slot, or of an accepted gap.
+    pub before_slot: u64,
+    /// Those for which `unsent` is NULL.
+    pub undecided: u64,
+}
+
+impl Marker<'_> {
+    /// Counts in one read of the table. The server cancels that after `limit`.
+    pub async fn count_unmarkable(&self, limit: Duration) -> anyhow::Result<Unmarkable> {
+        let text = statement!(
+            self,
+            "count_unmarkable",
+            rows_with_verdict = self.rows_with_verdict()
+        );
+        let settings = format!("SET LOCAL statement_timeout = {}", limit.as_millis());
+        let row = &self.read_table(&settings, &text).await?[0];
+        let count = |name| row.try_get(name).map(i64::unsigned_abs);
+        Ok(Unmarkable {
+            before_slot: count("before_slot")?,
+            undecided: count("undecided")?,
+        })
+    }
+
+    /// Stores an entry for each unsent row that the slots cover, and returns their number.
+    pub async fn assume_delivered(&self) -> anyhow::Result<u64> {
+        let text = statement!(
+            self,
+            "assume_delivered",
+            rows_with_verdict = self.rows_with_verdict()
+        );
+        let row = &self.query(&text).await?[0];
+        Ok(row.try_get::<_, i64>("rows")?.unsigned_abs())
+    }
+
+    fn rows_with_verdict(&self) -> String {
+        statement!(self, "rows_with_verdict")
+    }
+
+    /// Returns whether the table has unsent rows, and this slot has published it without storing entries.
+    pub async fn has_rows_without_entries(&self, slot: &str) -> anyhow::Result<bool> {
+        let text = statement!(self, "has_rows_without_entries", slot = literal(slot));
+        Ok(self.read_table("", &text).await?[0].try_get("answer")?)
+    }
+
+    /// Records that this slot stores entries for the table from now on.
+    pub async fn record_marking(&self, slot: &str) -> anyhow::Result<()> {
+        let text = statement!(self, "record_marking", slot = literal(slot));
+        self.query(&text).await.map(drop)
+    }
+}
+
+/// Refuses `cleanup --before-slot` while a row from before the slot is unsent. Keeping only those rows would not do: once the
+/// others are gone, all rows count as covered, and `init --assume-delivered` would mark them.
+pub async fn refuse_unsent_before_slot(cleaner: &Cleaner) -> anyhow::Result<()> {
+    let Some(marker) = Marker::of(cleaner.reader()) else {
+        return Ok(());
+    };
+    cleaner.record_coverage(CoverageSource::Rows).await?;
+    let rows = marker.count_unmarkable(COUNT_WITHIN).await?.before_slot;
+    if rows == 0 {
+        return Ok(());
+    }
+    let stop = stop!(
+        Exit::Error,
+        "{} has {} from before the slot, so nothing was removed",
+        cleaner.reader().table().quoted(),
+        quantity(rows, "unsent row")
+    );
+    Err(stop.with_fix(": ", BEFORE_SLOT_FIX).into())
+}
