@@ -253,7 +253,10 @@ pub(super) fn describe_starts(
     let describe = |table: &RequestedTable<'_>| {
         let mut start = describe_start(case, horizons, table.request.since);
         if table.reader.shape().mapping.unsent.is_some() && !table.request.reason.is_chosen() {
-            start += ", beginning at an unsent row";
+            start += match table.request.since.transaction {
+                Some(_) => ", beginning at an unsent or a new row",
+                None => ", beginning at an unsent row",
+            };
         }
         format!("{} {start}", table.request.outbox)
     };

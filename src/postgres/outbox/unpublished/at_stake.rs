@@ -118,8 +118,6 @@ async fn count(
             .filter(|_| oid.is_none_or(|oid| record.has_table(oid)));
         let since = horizon.map_or("true".into(), Horizon::is_recent);
         let since = crate::postgres::slot::condition::and(&since, condition);
-        let since =
-            crate::postgres::slot::condition::and(&since, mapping.maybe_unsent().as_deref());
         if !may_read(&client, outbox).await || !is_owned_by_us(&client, outbox).await? {
             continue;
         }

@@ -11,7 +11,7 @@
 //! The table has rows 1 to 9, of which 6 and 8 are wanted. The range 1 to 5 has no wanted row. In the range 6 to 9 the first one
 //! is 6. So the backfill begins at 6, and has four rows.
 
-use super::wanted::{unless_marked, wanted_nulls, wanted_rows};
+use super::wanted::{maybe_unsent, wanted_nulls, wanted_rows};
 use crate::{
     core::record::row::Reread,
     postgres::{
@@ -81,7 +81,7 @@ impl<'a> Pass<'a> {
         if wanted.reason == Reread::Unsent {
             // `init` has asked for the rows that a polling relay has left unsent. This backfill alone skips the sent rows after its
             // first one.
-            scope.filter = unless_marked(reader, wanted.reason, scope.filter);
+            scope.filter = scope.filter.and(maybe_unsent(reader));
         }
         Ok(Pass {
             reader,

@@ -15,7 +15,7 @@
 
 use jiff::SignedDuration;
 
-use super::records;
+use super::{records, wanted::inserted_since};
 use crate::postgres::{
     client::{
         predicate::{Predicate, predicate},
@@ -55,6 +55,13 @@ pub async fn begins_at_rewritten(
     if let Some(time) = start.time {
         let is_selected_by_time = event_with(reader, first).and(reader.table().since_time(time)?);
         if read::has_row(reader, is_selected_by_time).await? {
+            return Ok(false);
+        }
+    }
+    // A new row that was marked a moment after its insert is not an old one, however many numbers lie in between.
+    if reader.shape().mapping.unsent.is_some() {
+        let is_new = event_with(reader, first).and(inserted_since(reader, xid));
+        if read::has_row(reader, is_new).await? {
             return Ok(false);
         }
     }

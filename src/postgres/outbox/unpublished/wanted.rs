@@ -1,14 +1,24 @@
 //! Turns a [`BackfillStart`] into the condition for its *wanted* rows: those that its transaction or a later one wrote, and
 //! those that have its time or a later one.
 //!
-//! Marking a row as sent gives it a new transaction. So with key `unsent` only unsent rows are wanted, unless an operator has
-//! chosen the start.
+//! Marking a row as sent gives it a new transaction. So with key `unsent`, a marked row is wanted only if an operator has chosen
+//! the start, or if its number or time shows that it is *new*. The application may have inserted such a row as sent.
 
 use crate::{
-    core::record::row::Reread,
+    core::record::column_types::TIMESTAMPTZ,
     postgres::{
-        client::predicate::{Predicate, predicate},
-        outbox::{reader::Reader, table::time_literal},
+        client::{
+            predicate::{Predicate, predicate},
+            quote::literal,
+            script::sql_file,
+            template::Template,
+        },
+        outbox::{
+            audited::is_numbered,
+            column::SEQUENCE,
+            reader::Reader,
+            table::{OutboxTable, time_literal},
+        },
         slot::{
             backfill::{BackfillStart, Wanted},
             horizon,
@@ -19,15 +29,54 @@ use crate::{
 /// Selects the wanted rows.
 pub fn wanted_rows(reader: &Reader, wanted: Wanted) -> anyhow::Result<Predicate> {
     let since = rows_since(reader, wanted.since)?;
-    Ok(unless_marked(reader, wanted.reason, since))
+    Ok(unless_marked(reader, wanted, since))
 }
 
-/// Narrows `rows` to the unsent ones, unless an operator has chosen them.
-pub fn unless_marked(reader: &Reader, reason: Reread, rows: Predicate) -> Predicate {
-    if reason.is_chosen() {
+/// Narrows `rows` to the unsent and the new ones, unless an operator has chosen them.
+pub fn unless_marked(reader: &Reader, wanted: Wanted, rows: Predicate) -> Predicate {
+    if wanted.reason.is_chosen() {
         return rows;
     }
-    rows.and(maybe_unsent(reader))
+    let xid = wanted.since.transaction;
+    let is_new = xid.map_or(Predicate::None, |xid| inserted_since(reader, xid));
+    rows.and(maybe_unsent(reader).or(is_new))
+}
+
+/// Selects the rows whose number, or else whose time, is later than a horizon from before this transaction.
+pub fn inserted_since(reader: &Reader, xid: u64) -> Predicate {
+    let table = reader.table();
+    let horizon = Template {
+        file: sql_file!("unpublished/horizon_before"),
+        holes: vec![
+            ("xid", xid.to_string()),
+            ("is_valid", horizon::IS_VALID.into()),
+        ],
+    };
+    let number = is_numbered(reader).then(|| table.order_by.quoted());
+    let condition = Template {
+        file: sql_file!("unpublished/is_new_row"),
+        holes: vec![
+            ("horizon", horizon.text()),
+            ("oid", table.oid.unwrap_or(0).to_string()),
+            ("column", literal(&table.order_by.name)),
+            ("number", number.unwrap_or("NULL::bigint".into())),
+            ("time", latest_time(table)),
+            ("sequence", SEQUENCE.into()),
+        ],
+    };
+    Predicate::sql(condition.text())
+}
+
+/// Returns the latest time that a row's column can mean, in SQL. A date, or a time without a zone, can be up to a day behind.
+fn latest_time(table: &OutboxTable) -> String {
+    for column in [&table.order_by.name].into_iter().chain(&table.time_column) {
+        match table.time(column) {
+            Ok(time) if table.base_type(column) == Some(TIMESTAMPTZ) => return time,
+            Ok(time) => return format!("({time} + interval '24 hours')"),
+            Err(_) => {}
+        }
+    }
+    "NULL::timestamptz".into()
 }
 
 /// Selects the rows that are not marked as sent. Without key `unsent` those are all.

@@ -89,7 +89,7 @@ impl UnseenRows {
 pub fn conditions(case: Case<'_>, tables: &[RequestedTable<'_>]) -> Result<Vec<Predicate>, Stop> {
     let of_table = |table: &RequestedTable<'_>| {
         let since = condition(case, table)?;
-        Ok(unless_marked(table.reader, table.request.reason, since))
+        Ok(unless_marked(table.reader, table.request.wanted(), since))
     };
     tables.iter().map(of_table).collect()
 }
