@@ -13,6 +13,7 @@ pub mod kills;
 pub mod life_cycle;
 mod outage;
 pub mod ownership;
+mod relay;
 pub mod retained_wal;
 pub mod server_changes;
 pub mod standbys;

@@ -14,6 +14,7 @@
 //! | [`former_table`] | Which unpublished rows does a table have whose name another one has taken? |
 //! | [`missing_numbers`], [`statistics`] | Were rows deleted before they were published? `tools/slot/deletes.rs` weighs their evidence |
 //! | [`at_stake`] | How many rows should a publisher name when it stops at a damaged slot? |
+//! | [`left_to_relay`] | Which dead letters have rows that a relay sends after `uninstall`? |
 //! | [`records`] | What has schema `walpost` recorded about the table's old and removed rows? |
 
 pub(crate) mod at_stake;
@@ -21,6 +22,7 @@ pub mod before_slot;
 pub(crate) mod extent;
 pub(crate) mod first_row;
 pub(crate) mod former_table;
+pub(crate) mod left_to_relay;
 pub(crate) mod missing_numbers;
 pub(crate) mod records;
 pub(crate) mod rewritten;

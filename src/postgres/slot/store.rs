@@ -344,10 +344,12 @@ impl<'a> SlotStore<'a> {
     }
 
     /// Forgets a slot that was dropped on purpose. Its sequence is dropped before that transaction.
-    pub async fn remove(self) -> Result<(), Error> {
+    /// `dead_letters` are the ids of those that go with it.
+    pub async fn remove(self, dead_letters: &[i64]) -> Result<(), Error> {
         let sequence = format!("DROP SEQUENCE IF EXISTS {}", position::sequence(self.slot));
         self.client.batch_execute(&sequence).await?;
-        let script = script!("slot/detach_dead_letters", slot = self.slot)
+        let script = script!("slot/delete_dead_letters", ids = dead_letters)
+            .then(script!("slot/detach_dead_letters", slot = self.slot))
             .then(self.dead_letter_order())
             .then(script!("slot/remove", slot = self.slot));
         self.run(script).await

@@ -1,6 +1,7 @@
 //! `walpost uninstall`: drops slot and publication by exact name, after showing what is lost.
 
 mod backlog;
+mod dead_letters;
 
 use std::time::Duration;
 
@@ -8,6 +9,7 @@ use serde::Serialize;
 use tokio::time::Instant;
 use tokio_postgres::Client;
 
+use self::dead_letters::DeadLetters;
 use super::{
     Say,
     apply::record_forced,
@@ -24,7 +26,6 @@ use crate::{
     },
     config::Config,
     core::wal::position::Lsn,
-    dead_letters::operator,
     postgres::{
         admin::{
             leftovers::{self, Leftover},
@@ -75,7 +76,7 @@ pub struct Shown<'a> {
     /// Rows that the tables hold, published ones included, counted to a million; `null` without
     /// the right to look.
     rows: Option<i64>,
-    /// Events in open dead letters; `null` without the right to look.
+    /// Events in open dead letters that stay; `null` without the right to look.
     open_dead_letters: Option<i64>,
     /// The role that has to drop the publication itself.
     publication_owner: Option<&'a str>,
@@ -104,6 +105,7 @@ struct Session {
     info: ConnInfo,
     peek: PeekSession,
     facts: SlotFacts,
+    dead_letters: DeadLetters,
 }
 
 /// Why a publication is not dropped.
@@ -159,11 +161,8 @@ impl Session {
     }
 
     /// An open letter may be the only copy of its event.
-    async fn no_letters(&self) -> anyhow::Result<()> {
-        let open = operator::open(self.client()).await.map_err(explain)?;
-        let open: Vec<_> = open
-            .into_iter()
-            .flatten()
+    fn no_letters(&self) -> anyhow::Result<()> {
+        let open: Vec<_> = (self.dead_letters.staying().iter())
             .map(|(slot, count)| format!("{count} of slot {slot}"))
             .collect();
         if open.is_empty() {
@@ -232,22 +231,29 @@ impl Uninstall {
             facts.holder = None;
         }
         planning::possible(&facts, &names, options)?;
-        let session = Session {
+        let mut session = Session {
             names,
             info: info.clone(),
             peek,
             facts,
+            dead_letters: DeadLetters::none(),
         };
+        if session.facts.to_publish().is_some() {
+            session.no_publisher().await?;
+        }
+        options.drop_schema = options.drop_schema && has_tables(session.client()).await?;
+        if session.facts.schema_version.is_some() || options.drop_schema {
+            let is_removed = options.drop_schema || !session.facts.state.is_absent();
+            let slot = is_removed.then_some(session.names.slot.as_str());
+            session.dead_letters =
+                DeadLetters::survey(session.client(), config, &info, slot).await?;
+        }
         let Session {
             names, peek, facts, ..
         } = &session;
-        if facts.to_publish().is_some() {
-            session.no_publisher().await?;
-        }
-        options.drop_schema = options.drop_schema && has_tables(peek.client()).await?;
         if options.drop_schema {
             session.alone().await?;
-            session.no_letters().await?;
+            session.no_letters()?;
         }
         let kept = session.why_kept().await?;
         let surveyor = Surveyor {
@@ -256,10 +262,9 @@ impl Uninstall {
             names,
             facts,
         };
-        let (survey, backlog) = (
-            surveyor.bookkeeping().await?,
-            backlog::count(&surveyor, &session.info).await?,
-        );
+        let survey = surveyor.bookkeeping().await?;
+        let mut backlog = backlog::count(&surveyor, &session.info).await?;
+        backlog.relayed_dead_letters = session.dead_letters.relayed.len() as u64;
         let drops_publication = facts.publication.is_some() && kept.is_none();
         let plan = planning::plan(
             facts,
@@ -360,12 +365,7 @@ impl Uninstall {
                 ))?;
             }
         }
-        let open_dead_letters = match facts.schema_version {
-            Some(_) => operator::open_of(self.session.client(), slot)
-                .await
-                .map_err(explain)?,
-            None => Some(0),
-        };
+        let open_dead_letters = self.session.dead_letters.staying_of(slot);
         if let Some(count @ 1..) = open_dead_letters {
             let are = if count == 1 {
                 "event is a dead letter"
@@ -421,6 +421,7 @@ impl Uninstall {
             info,
             peek,
             facts,
+            ..
         } = &self.session;
         let client = peek.client();
         let Names {
@@ -464,7 +465,8 @@ impl Uninstall {
     async fn remove_row(&self) -> anyhow::Result<()> {
         let slot = &self.session.names.slot;
         sql::set_lock_timeout(self.session.client(), LOCK_WITHIN).await?;
-        let removed = SlotStore::new(self.session.client(), slot).remove().await;
+        let store = SlotStore::new(self.session.client(), slot);
+        let removed = store.remove(&self.session.dead_letters.relayed).await;
         match removed.map_err(bookkeeping::write_error) {
             Err(error) if Exit::of(&error) == Exit::Grace => Err(stop!(
                 Exit::Grace,
@@ -485,7 +487,7 @@ impl Uninstall {
         }
         let has_schema = facts.schema_version.is_some() && !self.has_step(Step::DropSchema);
         let is_schema_needed = has_schema
-            && (self.session.alone().await.is_err() || self.session.no_letters().await.is_err());
+            && (self.session.alone().await.is_err() || self.session.no_letters().is_err());
         if !is_schema_needed && !self.has_consumers {
             left.extend(leftovers::of_role(self.session.client(), &self.session.info.user).await?);
         }

@@ -2,6 +2,9 @@
 //!
 //! Rows that stay in their table can be published later, so the plan only names them. It refuses to
 //! destroy what is or may be the last copy of an event, and to leave a hole in a hand-over of shards.
+//!
+//! A table with key `unsent` goes back to a relay, whose delete job removes only sent rows. So the slot has no last copy of
+//! its rows, and no advice may publish its sent rows again, or start a publisher beside the relay.
 
 use super::{
     Cost, CostKind, Plan, Ruling, Survey, changed_publication, former_tables, key_order,
@@ -75,6 +78,12 @@ pub struct Backlog {
     pub is_partial: bool,
     /// Only asked if the search has left a doubt.
     pub deletes: Option<Answer>,
+    /// The names of the configured tables that have key `unsent`.
+    pub relayed_tables: Vec<String>,
+    /// All events of the slot are rows of those tables.
+    pub is_all_relayed: bool,
+    /// The number of open dead letters that are deleted, because a relay sends their rows.
+    pub relayed_dead_letters: u64,
 }
 
 /// The unpublished rows of one table in the slot.
@@ -100,14 +109,28 @@ impl Backlog {
         (self.is_decoded && !self.is_partial).then(|| self.events())
     }
 
-    /// Returns whether it is proved that the tables have all events of the slot.
+    /// Returns whether it is proved that the tables have all events of the slot that no relay has sent.
     fn has_kept_all_rows(&self) -> bool {
-        self.deletes.as_ref().is_some_and(Answer::is_no)
+        self.is_all_relayed || self.deletes.as_ref().is_some_and(Answer::is_no)
+    }
+
+    /// Returns the tables from which a delete loses an event.
+    fn unrelayed(&self) -> impl Iterator<Item = &WaitingRows> {
+        self.tables.iter().filter(|table| !table.has_sent_marks)
+    }
+
+    /// Says how the rows that stay in the tables can be published.
+    fn way_to_publish(&self) -> &'static str {
+        if self.is_all_relayed {
+            UNSENT_ROWS
+        } else {
+            ALL_ROWS
+        }
     }
 
     /// Counts the events that are known to exist only in the slot.
     fn last_copies(&self) -> u64 {
-        let deleted = self.tables.iter().filter_map(|table| table.deleted);
+        let deleted = self.unrelayed().filter_map(|table| table.deleted);
         self.messages + deleted.sum::<u64>()
     }
 }
@@ -204,8 +227,14 @@ pub fn plan(
     let is_waiting = !shared.tables.is_empty() && shared.from == Lsn::ZERO;
     for request in facts.unfinished().filter(|_| !is_waiting) {
         let rows = request.rows_left.map(|rows| quantity(rows, "row"));
+        let is_relayed = backlog.relayed_tables.contains(&request.outbox);
+        let (init, way) = if is_relayed && !request.wanted().reason.is_chosen() {
+            ("init", UNSENT_ROWS)
+        } else {
+            ("init --include-existing", ALL_ROWS)
+        };
         let what = format!(
-            "the publisher has yet to publish {} of table {}, as `init --include-existing` or `recover` requested; uninstall forgets that. {ALL_ROWS}",
+            "the publisher has yet to publish {} of table {}, as `{init}` or `recover` requested; uninstall forgets that. {way}",
             rows.as_deref().unwrap_or("rows"),
             request.outbox
         );
@@ -224,6 +253,13 @@ pub fn plan(
             key_order::CLOSE_LETTERS.to_owned(),
         ));
     }
+    if backlog.relayed_dead_letters > 0 {
+        let what = format!(
+            "uninstall deletes {}, because the table has the row of each. {UNSENT_ROWS}",
+            quantity(backlog.relayed_dead_letters, "open dead letter")
+        );
+        costs.push(Cost::reported(CostKind::Events, what));
+    }
     costs.extend(key_order::interrupted_backfill(facts, survey).map(Cost::waived));
     // The backlog has the events of these tables.
     costs.extend(left_out(&former_tables(facts, names)).map(|tables| {
@@ -241,6 +277,8 @@ const DRAIN: &str = "Start the publisher, run `walpost drain`, and stop the publ
 /// A replay of only the known rows would miss those of open transactions, and new events would overtake it.
 const ALL_ROWS: &str = "`walpost init --include-existing` publishes all rows of the table later; it needs a column for `outbox.order_by`";
 
+const UNSENT_ROWS: &str = "A relay sends the unsent rows, and a later `walpost init` publishes those that are still unsent";
+
 /// The events that only this slot has.
 fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Vec<Cost> {
     // Without a row it is another program's slot, or what an interrupted command has left.
@@ -251,6 +289,7 @@ fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Vec<Cost> {
     let (shared, events) = (&backlog.shared, backlog.events());
     let has_gap = !backlog.is_decoded || needs_recovery(facts, names);
     let is_covered = !shared.tables.is_empty() && at >= shared.from;
+    let later = backlog.way_to_publish();
     let mut said = Vec::new();
     if events > 0 {
         let least = if backlog.is_partial { "at least " } else { "" };
@@ -259,13 +298,13 @@ fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Vec<Cost> {
         ));
     } else if backlog.is_partial {
         said.push(format!(
-            "slot {slot} is at {at}: the WAL after it is too long to search, and its events stay unpublished. {ALL_ROWS}"
+            "slot {slot} is at {at}: the WAL after it is too long to search, and its events stay unpublished. {later}"
         ));
     }
     if has_gap && !is_covered {
         said.push(format!(
             "slot {slot} cannot deliver the events that were committed after {at}, if there are any, and uninstall forgets that \
-             position. {ALL_ROWS}"
+             position. {later}"
         ));
     }
     let refusal = match backlog.last_copies() {
@@ -285,7 +324,7 @@ fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Vec<Cost> {
             .filter_map(|it| rows_that_stay(it, backlog)),
     );
     let cost = |what| Cost::reported(CostKind::Events, what);
-    let way = way_to_drain(facts, names, shared);
+    let way = way_to_drain(facts, names, backlog);
     let refusal = match (refusal, why_unchecked(facts, backlog)) {
         (Some(what), _) => Some(Cost::refused(CostKind::Events, what, way)),
         (None, Some(why)) => {
@@ -316,7 +355,7 @@ pub fn why_unchecked(facts: &SlotFacts, backlog: &Backlog) -> Option<String> {
     if facts.slot_has_wal() && changed_publication::may_have_streamed_partitions(facts) {
         return Some("it may have rows under the name of a partition".into());
     }
-    let mut tables = backlog.tables.iter();
+    let mut tables = backlog.unrelayed();
     let unknown = tables.find(|table| table.rows > 0 && table.deleted.is_none())?;
     Some(format!(
         "its waiting rows cannot be looked up in table {}",
@@ -328,7 +367,8 @@ pub fn why_unchecked(facts: &SlotFacts, backlog: &Backlog) -> Option<String> {
 fn rows_that_stay(waiting: &WaitingRows, backlog: &Backlog) -> Option<String> {
     let table = &waiting.table;
     let rows = waiting.rows - waiting.deleted.unwrap_or(0);
-    let doubt = if waiting.deleted.is_some() || backlog.has_kept_all_rows() {
+    let are_all_kept = !waiting.has_sent_marks && backlog.has_kept_all_rows();
+    let doubt = if waiting.deleted.is_some() || are_all_kept {
         ""
     } else {
         ", unless they were deleted, which cannot be checked"
@@ -337,18 +377,25 @@ fn rows_that_stay(waiting: &WaitingRows, backlog: &Backlog) -> Option<String> {
     let first = (waiting.from_seq).map_or(String::new(), |seq| format!(" from number {seq} on"));
     if waiting.has_sent_marks {
         let kept = format!("{least}{}", quantity(rows, "row"));
-        return (rows > 0).then(|| {
+        let kept = (rows > 0).then(|| {
             format!(
-                "table {table} keeps {kept}{first} that walpost has neither published nor marked{doubt}. A relay sends them like any \
-                 others, and a later `walpost init` publishes those that are still unsent"
+                "keeps {kept}{first} that walpost has neither published nor marked{doubt}. {UNSENT_ROWS}"
             )
         });
+        let deleted = waiting.deleted.filter(|rows| *rows > 0).map(|rows| {
+            let rows = quantity(rows, "row");
+            format!(
+                "no longer has {rows} of the slot; with key `unsent`, a deleted row counts as sent"
+            )
+        });
+        let parts = Vec::from_iter(deleted.into_iter().chain(kept)).join(". It ");
+        return (!parts.is_empty()).then(|| format!("table {table} {parts}"));
     }
     let kept = format!("{least}{}", quantity(rows, "unpublished row"));
     (rows > 0).then(|| format!("table {table} keeps {kept}{first}{doubt}. {ALL_ROWS}"))
 }
 
-fn way_to_drain(facts: &SlotFacts, names: &Names, shared: &Shared) -> String {
+fn way_to_drain(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> String {
     if facts.publication.is_none() {
         return format!(
             "No publisher can run without the publication, so --force is safe if `walpost drain` ended with 0 after the last event, or \
@@ -360,10 +407,13 @@ fn way_to_drain(facts: &SlotFacts, names: &Names, shared: &Shared) -> String {
     if needs_recovery(facts, names) {
         way.insert_str(0, "Run `walpost recover`. ");
     }
+    if !backlog.relayed_tables.is_empty() && !backlog.shared.has_successor {
+        way.insert_str(0, "Stop the relay, if one runs. ");
+    }
     if facts.took_messages() && !names.messages {
         way += ", all with `messages = true` as before";
     }
-    if shared.is_superseded {
+    if backlog.shared.is_superseded {
         way += ". Stop the publishers of the other number of shards meanwhile";
     }
     way

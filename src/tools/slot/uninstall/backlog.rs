@@ -34,12 +34,23 @@ use crate::{
 const MOST_LOOKUPS: u64 = 200_000;
 
 pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::Result<Backlog> {
-    let Surveyor { names, facts, .. } = *surveyor;
+    let Surveyor {
+        config,
+        names,
+        facts,
+        ..
+    } = *surveyor;
     let began = Instant::now();
     let mut backlog = search(surveyor, info).await?;
-    let is_in_doubt = facts.state.is_created() && why_unchecked(facts, &backlog).is_some();
     // No table shows that an event without a row is missing.
     let has_messages = names.messages || facts.took_messages();
+    let mappings = mappings_by_oid(config, facts)?;
+    let relayed = mappings.values().filter(|it| it.unsent.is_some());
+    backlog.relayed_tables = relayed.map(|it| it.table.to_string()).collect();
+    backlog.is_all_relayed = !has_messages
+        && !backlog.relayed_tables.is_empty()
+        && unrelayed_oids(names, facts, &mappings).is_empty();
+    let is_in_doubt = facts.state.is_created() && why_unchecked(facts, &backlog).is_some();
     if is_in_doubt && !has_messages {
         let answer = ask_tables(surveyor, info, began).await;
         backlog.deletes = Some(answer.unwrap_or_else(|error| {
@@ -50,7 +61,7 @@ pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::R
     Ok(backlog)
 }
 
-/// Returns whether the application may have deleted rows from any table of the slot since its position.
+/// Returns whether the application may have deleted unsent rows from any table of the slot since its position.
 async fn ask_tables(
     surveyor: &Surveyor<'_>,
     info: &ConnInfo,
@@ -70,7 +81,7 @@ async fn ask_tables(
     let mappings = mappings_by_oid(config, facts)?;
     let reading = Reader::connect(info, "walpost:uninstall").await?;
     let mut answer = Answer::Maybe;
-    for oid in all_oids(names, facts) {
+    for oid in unrelayed_oids(names, facts, &mappings) {
         // The numbers need a right on the table and a read of it, so the statistics come first.
         let table = Table {
             client,
@@ -98,6 +109,17 @@ async fn ask_tables(
 fn all_oids(names: &Names, facts: &SlotFacts) -> Vec<u32> {
     let former = former_tables(facts, names).into_iter();
     facts.oids().chain(former.map(|table| table.oid)).collect()
+}
+
+/// Returns those of [`all_oids`] that lack key `unsent`.
+fn unrelayed_oids(
+    names: &Names,
+    facts: &SlotFacts,
+    mappings: &BTreeMap<u32, Arc<Mapping>>,
+) -> Vec<u32> {
+    let mut oids = all_oids(names, facts);
+    oids.retain(|oid| mappings.get(oid).is_none_or(|it| it.unsent.is_none()));
+    oids
 }
 
 fn mappings_by_oid(
