@@ -93,7 +93,13 @@ fn lines(outbox: &TableReport, flags: &cli::Audit) -> Vec<String> {
         (more, None) => lines.push(format!("{more} more: --out FILE lists all")),
     }
     if !outbox.undone_keys.is_empty() {
-        lines.push("consumers may have applied undone events of these keys; `walpost docs find` says how to repair them:".into());
+        let has_reused_ids = outbox.undone_keys.iter().any(|it| it.reused_ids > 0);
+        let or_dropped = if has_reused_ids {
+            ", or dropped events that reuse the id of an undone one"
+        } else {
+            ""
+        };
+        lines.push(format!("consumers may have applied undone events of these keys{or_dropped}; `walpost docs find` says how to repair them:"));
         lines.extend(outbox.undone_keys.iter().map(undone_key));
     }
     if missing > 0 && outbox.needs_recovery {
@@ -174,11 +180,13 @@ fn example(example: &Example) -> String {
 fn undone_key(undone: &UndoneKey) -> String {
     let key = undone.key.as_ref().map(|key| format!("key {key:?}"));
     let version = undone.version.map(|it| format!(", up to version {it}"));
+    let records = (undone.records > 0).then(|| quantity(undone.records, "record"));
+    let reused = (undone.reused_ids > 0).then(|| quantity(undone.reused_ids, "reused id"));
     let line = format!(
         "topic {}, {}: {}{}",
         undone.topic,
         key.as_deref().unwrap_or("no key"),
-        quantity(undone.records, "record"),
+        Vec::from_iter(records.into_iter().chain(reused)).join(" and "),
         version.unwrap_or_default()
     );
     format!("  {}", one_line(&line))

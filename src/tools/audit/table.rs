@@ -19,7 +19,7 @@ use super::{
         slot::{SlotSnapshot, WaitingEvent},
         table::{APPLICATION, AuditedTable, RowsRead},
         topics::Topics,
-        undone::{TopicsLeft, UndoneSearch, read_failovers},
+        undone::{Harm, TopicsLeft, UndoneSearch, read_failovers},
         why_unreadable,
         window::Window,
     },
@@ -264,15 +264,19 @@ impl<'a> Audit<'a> {
                 id_headers: IdHeaders::of(mapping),
                 from_ms,
                 before_ms: window.end_ms(),
+                memory_bytes: self.options.memory_bytes,
             };
             let has_rows = |topic: &str| with_rows.contains_key(topic);
             search.run(scan, &topics, has_rows, |record| {
+                let harm = record.harm;
                 let example = undone.add(record);
                 if written.is_ok() {
                     written = on_fault(&example);
                 }
-                examples.add(Fault::Undone, example);
-                *faults.entry(Fault::Undone).or_default() += 1;
+                if let Harm::Undone(_) = harm {
+                    examples.add(Fault::Undone, example);
+                    *faults.entry(Fault::Undone).or_default() += 1;
+                }
             })
         });
         undone.end_search(searched);

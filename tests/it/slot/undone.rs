@@ -68,6 +68,21 @@ fn change_order(scene: &Scene, id: &str, state: &str) -> String {
     scene.sql.value(&change).expect("an event id")
 }
 
+/// Runs the manual's script on the report of an audit.
+fn repair(scene: &Scene, walpost: &Walpost) {
+    let folder = new_folder("repair");
+    let json = walpost.command(&["audit", "--json"]).out;
+    fs::write(folder.join("audit.json"), json).unwrap();
+    let script = examples::sql(Page::Find, HEADING);
+    let script = script.replace("outbox.event.order", &scene.topic("order"));
+    fs::write(folder.join("repair.sql"), script).unwrap();
+    let mut psql = Command::new(bin("psql"));
+    psql.current_dir(&folder).arg(scene.server.url(&scene.tag));
+    let repair = psql.args(["-v", "ON_ERROR_STOP=1", "-f", "repair.sql"]);
+    let repaired = repair.output().expect("psql");
+    assert!(repaired.status.success(), "{repaired:?}");
+}
+
 #[test]
 fn undone_keys_are_named_and_the_manuals_script_repairs_a_read_model() {
     let mut primary = Cluster::start("");
@@ -137,22 +152,14 @@ fn undone_keys_are_named_and_the_manuals_script_repairs_a_read_model() {
         "{report}"
     );
     assert_eq!(report["faults"]["undone"], 32);
-    let changed = json!({"topic": topic, "key": "changed", "records": 2, "version": 3});
+    let changed =
+        json!({"topic": topic, "key": "changed", "records": 2, "reused_ids": 0, "version": 3});
     assert_eq!(report["undone_keys"][0], changed);
     let text = walpost.command(&["audit"]).expect(3, &["32 undone"]).out;
     assert!((10..40).all(|number| text.contains(&format!("gone-{number}"))));
     assert!(!text.contains("kept"), "{text}");
 
-    let folder = new_folder("repair");
-    let json = walpost.command(&["audit", "--json"]).out;
-    fs::write(folder.join("audit.json"), json).unwrap();
-    let script = examples::sql(Page::Find, HEADING).replace("outbox.event.order", &topic);
-    fs::write(folder.join("repair.sql"), script).unwrap();
-    let mut psql = Command::new(bin("psql"));
-    psql.current_dir(&folder).arg(scene.server.url(tag));
-    let repair = psql.args(["-v", "ON_ERROR_STOP=1", "-f", "repair.sql"]);
-    let repaired = repair.output().expect("psql");
-    assert!(repaired.status.success(), "{repaired:?}");
+    repair(&scene, &walpost);
     until("the read model agrees with the database", 60, || {
         (scene.sql.column(shown) == ["changed cancelled", "kept placed"]).then_some(())
     });
@@ -204,6 +211,64 @@ fn an_undone_event_is_found_in_a_topic_without_rows_and_hides_no_row_with_its_id
     scene.sql.run(remove);
     let unknown = ["may have undone", "refuses TIMELINE_HISTORY"];
     walpost.command(&["audit"]).expect(0, &unknown);
+}
+
+#[test]
+fn the_keys_of_events_that_reuse_an_undone_id_are_named_and_repaired() {
+    let mut primary = Cluster::start("");
+    let scene = Scene::on(primary.server.clone(), Kafka::shared());
+    let mut walpost = scene.ready(3);
+    let topic = scene.topic("{aggregate_type}");
+    walpost.outbox(format!(
+        "[[outbox]]\ntable = 'public.outbox'\ntopic = '{topic}'\ncolumns = {{ event_id = 'seq' }}\n"
+    ));
+    scene.create_topic("rare", 1, &[]);
+    scene.sql.run(
+        "CREATE TABLE orders (id text PRIMARY KEY, version bigint, state text); GRANT ALL ON orders TO PUBLIC",
+    );
+    let mut run = scene.started(&walpost);
+    let mut standby = stopped_standby(&mut primary);
+    scene.insert_row(&[("aggregate_type", "'rare'"), ("aggregate_id", "'lost'")]);
+    scene.insert("lost", 3);
+    scene.wait_confirmed(60);
+    run.kill();
+    primary.crash();
+    standby.succeed(&primary);
+
+    // The first comes from the backfill, and the second from the stream.
+    change_order(&scene, "in-gap", "placed");
+    walpost.command(&["recover", "--detach"]).expect(0, &[]);
+    let _run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    change_order(&scene, "streamed", "placed");
+    scene.sql.run(examples::sql(Page::Find, "Reused event ids"));
+    change_order(&scene, "unharmed", "placed");
+    walpost.command(&["drain"]).expect(0, &[]);
+
+    let report = audit(&walpost, 3);
+    assert_eq!(report["faults"]["undone"], 4, "{report}");
+    let key = |kind, key, records, reused_ids, version: Option<i64>| json!({"topic": scene.topic(kind), "key": key, "records": records, "reused_ids": reused_ids, "version": version});
+    let keys = [
+        key("order", "in-gap", 0, 1, Some(1)),
+        key("order", "lost", 3, 0, None),
+        key("order", "streamed", 0, 1, Some(1)),
+        key("rare", "lost", 1, 0, None),
+    ];
+    assert_eq!(report["undone_keys"], json!(keys));
+    let line = "key \"streamed\": 1 reused id, up to version 1";
+    walpost.command(&["audit"]).expect(3, &[line]);
+
+    let note = "an event that a failover has undone had its id";
+    let found = walpost.command(&["find", "1"]);
+    found.expect(0, &["published", note, &scene.topic("rare")]);
+    let found = walpost.command(&["find", "--key", "streamed"]);
+    found.expect(0, &["published", note]);
+    let found = walpost.command(&["find", "--key", "unharmed"]);
+    assert!(!found.expect(0, &["published"]).out.contains("undone"));
+
+    repair(&scene, &walpost);
+    let corrected = "SELECT aggregate_id FROM outbox WHERE event_type = 'OrderCorrected' AND seq > 4 ORDER BY 1";
+    assert_eq!(scene.sql.column(corrected), ["in-gap", "streamed"]);
 }
 
 #[test]

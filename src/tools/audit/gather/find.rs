@@ -6,6 +6,7 @@ pub mod facts;
 pub mod key;
 mod neighbours;
 mod own_topics;
+pub mod reused_id;
 pub mod row;
 mod search;
 pub mod shards;

@@ -3,8 +3,15 @@
 //! An undone event has no row, and its topic may have no other row in the window. So the search is a
 //! read of its own, over all topics that the table's route may choose. An audit needs it only if its
 //! window begins before the last promotion.
+//!
+//! A sequence gives the ids of undone events to new rows, whose events a consumer may then drop as duplicates. So if the
+//! search finds undone records, a second read finds the later ones that *reuse* their ids.
 
-use std::{collections::BTreeMap, str::FromStr, sync::Arc};
+use std::{
+    collections::{BTreeMap, HashMap},
+    str::FromStr,
+    sync::Arc,
+};
 
 use jiff::Timestamp;
 use tracing::debug;
@@ -22,8 +29,14 @@ use crate::{
         query::query_facts,
         timeline::{self, FirstTakeOvers, Timelines},
     },
-    tools::audit::judge::undone::{Failovers, Fate, RecordOrigin, TimelineEnd, Unjudged},
+    tools::audit::judge::{
+        event::{Digest, digest},
+        undone::{Failovers, Fate, RecordOrigin, TimelineEnd, Unjudged},
+    },
 };
+
+/// The memory for one undone id in a hash map, including the room that the map needs while it grows.
+const BYTES_PER_ID: u64 = 64;
 
 /// Returns `None` if the server was never promoted. If its history cannot be read, the result says why.
 pub async fn read_failovers(database: Database<'_>) -> anyhow::Result<Option<Arc<Failovers>>> {
@@ -70,7 +83,15 @@ fn parse_header<T: FromStr>(record: &Record<'_>, name: &str) -> Option<T> {
     std::str::from_utf8(record.header(name)?).ok()?.parse().ok()
 }
 
-pub struct UndoneRecord {
+/// How a failover has affected a record.
+#[derive(Clone, Copy)]
+pub enum Harm {
+    Undone(TimelineEnd),
+    /// Its event is committed, but has the id of an undone one.
+    ReusedId,
+}
+
+pub struct AffectedRecord {
     pub event_id: Option<String>,
     pub key: Option<String>,
     /// The record's header `aggregate_version`.
@@ -79,7 +100,7 @@ pub struct UndoneRecord {
     pub partition: i32,
     pub offset: i64,
     pub position: Option<String>,
-    pub end: TimelineEnd,
+    pub harm: Harm,
 }
 
 /// What a search could not judge.
@@ -88,6 +109,8 @@ pub struct Unsearched {
     pub records: BTreeMap<Unjudged, u64>,
     /// Why the first topic that was not read to its end could not be.
     pub topic_failure: Option<String>,
+    /// Some undone ids did not fit into memory, so the records that reuse them were not sought.
+    pub lacks_ids: bool,
 }
 
 /// The topics that no table's search has taken yet. Tables may share a topic, and its records count once.
@@ -122,16 +145,19 @@ pub struct UndoneSearch<'a> {
     /// The search begins at the first of these timestamps, and ignores the records from the second one on.
     pub from_ms: Option<i64>,
     pub before_ms: Option<i64>,
+    /// For the undone ids.
+    pub memory_bytes: u64,
 }
 
 impl UndoneSearch<'_> {
-    /// Calls `on_undone` for each undone record of the `topics`. `has_rows` says whether the window has rows of a topic.
+    /// Calls `on_affected` for each undone record of the `topics`, and then for each that reuses an id.
+    /// `has_rows` says whether the window has rows of a topic.
     pub fn run(
         &self,
         scan: &mut Scan,
         topics: &[String],
         has_rows: impl Fn(&str) -> bool,
-        mut on_undone: impl FnMut(UndoneRecord),
+        mut on_affected: impl FnMut(AffectedRecord),
     ) -> anyhow::Result<Unsearched> {
         let mut unsearched = Unsearched::default();
         let mut note_failure = |failure: String| {
@@ -148,7 +174,10 @@ impl UndoneSearch<'_> {
             parts = with_offsets(names, later, &mut note_failure);
         }
 
-        let reads = scan.read_all(&parts, None, |_, record| {
+        // Each undone id, with the first timeline that has lost it.
+        let mut undone_ids = HashMap::<Digest, u32>::new();
+        let most_ids = self.memory_bytes / BYTES_PER_ID;
+        let mut reads = scan.read_all(&parts, None, |_, record| {
             let provenance = self.id_headers.read(record);
             let is_too_late = self.before_ms.is_some_and(|end| record.timestamp() >= end);
             if provenance.is_of_other_producer || is_too_late {
@@ -158,21 +187,26 @@ impl UndoneSearch<'_> {
                 Fate::Kept => {}
                 Fate::Unknown(why) => *unsearched.records.entry(why).or_default() += 1,
                 Fate::Undone(end) => {
-                    on_undone(UndoneRecord {
-                        event_id: provenance.id.map(printable),
-                        key: record.key().map(printable),
-                        version: parse_header(record, Role::AggregateVersion.name()),
-                        topic: record.topic().to_owned(),
-                        partition: record.partition(),
-                        offset: record.offset(),
-                        position: provenance.position.map(printable),
-                        end,
-                    });
+                    on_affected(self.describe(record, Harm::Undone(end)));
+                    if undone_ids.len() as u64 >= most_ids {
+                        unsearched.lacks_ids = true;
+                    } else if let Some(id) = provenance.id {
+                        let lost_on = undone_ids.entry(digest(id)).or_insert(end.timeline);
+                        *lost_on = end.timeline.min(*lost_on);
+                    }
                 }
             }
             Next::Record
         })?;
-        for ((name, _), read) in parts.iter().zip(reads) {
+        if !undone_ids.is_empty() {
+            reads.extend(scan.read_all(&parts, None, |_, record| {
+                if self.reuses_id(record, &undone_ids) {
+                    on_affected(self.describe(record, Harm::ReusedId));
+                }
+                Next::Record
+            })?);
+        }
+        for ((name, _), read) in parts.iter().cycle().zip(reads) {
             match read {
                 Ok(read) if read.is_complete => {}
                 Ok(_) => note_failure(format!(
@@ -182,6 +216,33 @@ impl UndoneSearch<'_> {
             }
         }
         Ok(unsearched)
+    }
+
+    /// Returns whether a record that is not undone came after an undone one with its id. That may be after the window's end.
+    fn reuses_id(&self, record: &Record<'_>, undone_ids: &HashMap<Digest, u32>) -> bool {
+        let provenance = self.id_headers.read(record);
+        let Some(lost_on) = provenance.id.and_then(|id| undone_ids.get(&digest(id))) else {
+            return false;
+        };
+        // The first new rows usually come from a backfill, whose records have no position.
+        let origin = origin_of(record);
+        let is_earlier = origin.commit.is_some() && origin.timeline <= *lost_on;
+        let is_undone = matches!(self.failovers.fate(origin), Fate::Undone(_));
+        !provenance.is_of_other_producer && !is_earlier && !is_undone
+    }
+
+    fn describe(&self, record: &Record<'_>, harm: Harm) -> AffectedRecord {
+        let provenance = self.id_headers.read(record);
+        AffectedRecord {
+            event_id: provenance.id.map(printable),
+            key: record.key().map(printable),
+            version: parse_header(record, Role::AggregateVersion.name()),
+            topic: record.topic().to_owned(),
+            partition: record.partition(),
+            offset: record.offset(),
+            position: provenance.position.map(printable),
+            harm,
+        }
     }
 
     /// Leaves out the topics to which another database publishes, because its positions say nothing about this server.

@@ -2,13 +2,13 @@
 
 use super::{
     repair::{RESEND_IS_LATE, Repair, for_shard},
-    undone::describe_unjudged,
+    undone::{MAY_BE_DROPPED, describe_unjudged},
 };
 use crate::{
     base::command_line::{CommandLine, walpost},
     config::Config,
     tools::audit::{
-        gather::find::{facts::EventFacts, slot::SlotSearch},
+        gather::find::{facts::EventFacts, reused_id::IdReuse, slot::SlotSearch},
         judge::{
             undone::Fate,
             verdict::{Absence, Doubt, InTable, Source, Verdict},
@@ -66,6 +66,7 @@ pub fn notes(config: &Config, facts: &EventFacts, verdict: Verdict) -> Vec<Strin
             "it is unknown whether a failover has undone it: its record {why}"
         ));
     }
+    notes.extend(id_reuse_note(config, facts));
     if let Some(other) = &facts.other_shard {
         notes.push(format!("its dead letter belongs to slot {}", other.slot));
     }
@@ -78,6 +79,21 @@ pub fn notes(config: &Config, facts: &EventFacts, verdict: Verdict) -> Vec<Strin
         ));
     }
     notes
+}
+
+fn id_reuse_note(config: &Config, facts: &EventFacts) -> Option<String> {
+    let what = match &facts.id_reuse {
+        IdReuse::NotFound => return None,
+        IdReuse::Found(undone) => format!(
+            "an event that a failover has undone had its id (topic {}, partition {}, offset {}), {MAY_BE_DROPPED}",
+            undone.topic, undone.location.partition, undone.location.offset
+        ),
+        IdReuse::Unknown(why) => {
+            format!("it is unknown whether an event that a failover has undone had its id: {why}")
+        }
+    };
+    let audit = for_shard(config, walpost("audit"));
+    Some(format!("{what}. `{audit}` names the keys of such events"))
 }
 
 fn absence_note(config: &Config, facts: &EventFacts) -> Option<String> {

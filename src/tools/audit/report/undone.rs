@@ -6,7 +6,7 @@ use serde::Serialize;
 
 use super::examples::{Example, name_in_json};
 use crate::tools::audit::{
-    gather::undone::{UndoneRecord, Unsearched},
+    gather::undone::{AffectedRecord, Harm, Unsearched},
     judge::{
         fault::Fault,
         undone::{TimelineEnd, Unjudged},
@@ -16,14 +16,19 @@ use crate::tools::audit::{
 /// The report of one table lists this many keys. `--out` has all records.
 const MOST_KEYS: usize = 100_000;
 
-/// A key of which the topic has events that the database lacks.
+pub const MAY_BE_DROPPED: &str = "so a consumer may have dropped it as a duplicate";
+
+/// A key of which the topic has events that the database lacks, or events that have the ids of such ones.
 #[derive(Debug, Serialize)]
 pub struct UndoneKey {
     pub topic: String,
     /// `None` stands for all records without a key.
     pub key: Option<String>,
+    /// The undone records.
     pub records: u64,
-    /// The highest `aggregate_version` of these records.
+    /// The later records that have the id of an undone one, of any key.
+    pub reused_ids: u64,
+    /// The highest `aggregate_version` of both kinds.
     pub version: Option<i64>,
 }
 
@@ -41,30 +46,41 @@ pub struct UndoneTotals {
 }
 
 impl UndoneTotals {
-    /// Counts a record for its key, and returns it as a fault.
-    pub fn add(&mut self, record: UndoneRecord) -> Example {
+    /// Counts a record for its key, and puts it into words.
+    pub fn add(&mut self, record: AffectedRecord) -> Example {
         let name = (record.topic.clone(), record.key.clone());
         if self.keys.len() < MOST_KEYS || self.keys.contains_key(&name) {
             let key = self.keys.entry(name).or_insert_with(|| UndoneKey {
                 topic: record.topic.clone(),
                 key: record.key.clone(),
                 records: 0,
+                reused_ids: 0,
                 version: None,
             });
-            key.records += 1;
+            match record.harm {
+                Harm::Undone(_) => key.records += 1,
+                Harm::ReusedId => key.reused_ids += 1,
+            }
             key.version = key.version.max(record.version);
         } else {
             self.lacks_keys = true;
         }
+        let (fault, text) = match record.harm {
+            Harm::Undone(end) => (name_in_json(Fault::Undone), describe_undone(end)),
+            Harm::ReusedId => (
+                "reused_id",
+                format!("an undone event had its id, {MAY_BE_DROPPED}"),
+            ),
+        };
         Example {
-            fault: name_in_json(Fault::Undone),
+            fault,
             event_id: record.event_id,
             key: record.key,
             topic: record.topic,
             partition: Some(record.partition),
             offset: Some(record.offset),
             position: record.position,
-            text: describe_undone(record.end),
+            text,
         }
     }
 
@@ -104,6 +120,10 @@ impl UndoneTotals {
                     "for {count} records it is unknown whether a failover has undone them: each {why}"
                 ));
             }
+        }
+        if self.unsearched.lacks_ids {
+            let note = "not all ids of undone events fit into --memory, so later events that reuse them may not be listed: raise it";
+            notes.push(note.to_owned());
         }
         if self.lacks_keys {
             notes.push(format!(

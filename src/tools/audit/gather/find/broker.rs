@@ -1,5 +1,5 @@
-//! The three searches of `find` in Kafka: the likely records, a row's whole topic, and all topics. The first two
-//! look for several events at once, which must be of one table, topic and key.
+//! The searches of `find` in Kafka: the likely records, a row's whole topic, all topics, and the undone records. The first
+//! two look for several events at once, which must be of one table, topic and key.
 
 use std::{
     collections::BTreeSet,
@@ -16,6 +16,7 @@ use super::{
     facts::EventFacts,
     neighbours::{Neighbours, ONLY_TOPIC},
     open_table,
+    reused_id::IdReuse,
     row::EventRow,
     search::{ExpectedRecord, FoundRecord, Search, Wanted, WantedEvent},
 };
@@ -207,6 +208,28 @@ impl<'a> Broker<'a> {
             None => InTopic::Absent(Absence::Unexplained),
         };
         Ok(outcome.records.into_iter().map(in_topic).collect())
+    }
+
+    /// Searches between two timestamps for undone records with the ids of the wanted events.
+    pub fn search_undone(
+        &mut self,
+        topics: &[String],
+        wanted: &Wanted,
+        from_ms: i64,
+        before_ms: Option<i64>,
+        deadline: Instant,
+    ) -> anyhow::Result<Vec<IdReuse>> {
+        let most_records = (!self.limits.searches_all_records).then_some(NEWEST_RECORDS);
+        let search = Search::new(&mut self.scan, wanted, deadline, |_| {});
+        let outcome = search.undone_between(topics, from_ms, before_ms, most_records)?;
+        let id_reuse = |record| match record {
+            Some(record) => IdReuse::Found(record),
+            None if outcome.is_unfinished => {
+                IdReuse::Unknown("not all records from before the failover were read".into())
+            }
+            None => IdReuse::NotFound,
+        };
+        Ok(outcome.records.into_iter().map(id_reuse).collect())
     }
 }
 

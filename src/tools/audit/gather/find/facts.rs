@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use super::{
     consumers::Inbox,
+    reused_id::IdReuse,
     row::InTables,
     search::FoundRecord,
     slot::{SlotResult, SlotSearch},
@@ -42,6 +43,8 @@ pub struct EventFacts {
     /// The first consumer that has the event.
     pub consumer: Option<Inbox>,
     pub broker_failure: Option<BrokerFailure>,
+    /// It is no part of the verdict, and is read after that.
+    pub id_reuse: IdReuse,
 }
 
 pub struct OtherShard {

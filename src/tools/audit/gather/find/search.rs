@@ -134,6 +134,8 @@ pub struct Search<'a, F> {
     deadline: Instant,
     on_record: F,
     outcome: Outcome,
+    /// Only the records count that a failover has undone.
+    seeks_undone: bool,
     /// Why the first topic that was left out could not be read.
     failure: Option<anyhow::Error>,
 }
@@ -150,6 +152,7 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
                 records: wanted.events.iter().map(|_| None).collect(),
                 ..Outcome::default()
             },
+            seeks_undone: false,
             failure: None,
         }
     }
@@ -222,13 +225,8 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
                 return self.end();
             }
             let names = Vec::from_iter(some.iter().map(String::as_str));
-            let mut extents = Vec::new();
-            for (name, offsets) in names.iter().zip(self.scan.extents_of_all(&names)?) {
-                match offsets {
-                    Ok(offsets) => extents.push((*name, offsets)),
-                    Err(error) => self.leave_out(error),
-                }
-            }
+            let extents = self.scan.extents_of_all(&names)?;
+            let mut extents = self.readable(names, extents);
             if let Some(time_ms) = time_ms {
                 let later = self.scan.since_in_all(&extents, time_ms)?;
                 // A topic that refuses the search by time is still read from its end.
@@ -243,6 +241,46 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
             unread.append(&mut extents);
         }
         self.newest_first(unread, most_records)
+    }
+
+    /// Reads the records between two timestamps for undone ones, the newest first.
+    pub fn undone_between(
+        mut self,
+        topics: &[String],
+        from_ms: i64,
+        before_ms: Option<i64>,
+        most_records: Option<i64>,
+    ) -> anyhow::Result<Outcome> {
+        self.seeks_undone = true;
+        let names = Vec::from_iter(topics.iter().map(String::as_str));
+        let extents = self.scan.extents_of_all(&names)?;
+        let whole = self.readable(names, extents);
+        let later = self.scan.since_in_all(&whole, from_ms)?;
+        let mut unread = self.readable(whole.iter().map(|(name, _)| *name), later);
+        if let Some(before_ms) = before_ms {
+            let too_late = self.scan.since_in_all(&unread, before_ms)?;
+            for ((_, offsets), too_late) in unread.iter_mut().zip(too_late) {
+                // Without this end the topic is only read further.
+                *offsets = ending_before(offsets.clone(), &too_late.unwrap_or_default());
+            }
+        }
+        self.newest_first(unread, most_records)
+    }
+
+    /// Pairs each topic with its offsets, and leaves out those for which Kafka gave none.
+    fn readable<'t>(
+        &mut self,
+        names: impl IntoIterator<Item = &'t str>,
+        offsets: Vec<anyhow::Result<Ranges>>,
+    ) -> Vec<(&'t str, Ranges)> {
+        let mut parts = Vec::new();
+        for (name, offsets) in names.into_iter().zip(offsets) {
+            match offsets {
+                Ok(offsets) => parts.push((name, offsets)),
+                Err(error) => self.leave_out(error),
+            }
+        }
+        parts
     }
 
     /// Reads the oldest records of the partitions that retention has cut. It has no deadline, because a
@@ -355,7 +393,13 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
                 return Next::Record;
             };
             let fate = fate_of(record, self.wanted.failovers.as_deref());
-            if matches!(fate, Fate::Undone(_)) && self.wanted.events[found.event_index].has_row {
+            let is_sought = match fate {
+                Fate::Undone(_) => {
+                    self.seeks_undone || !self.wanted.events[found.event_index].has_row
+                }
+                _ => !self.seeks_undone,
+            };
+            if !is_sought {
                 return Next::Record;
             }
             let records = &mut self.outcome.records;

@@ -3,6 +3,7 @@
 
 use std::time::Instant;
 
+use anyhow::anyhow;
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
 
@@ -13,11 +14,13 @@ use super::{
     facts::{BrokerFailure, EventFacts, OtherShard},
     neighbours::read_neighbours,
     own_topics::own_topics,
+    reused_id::{IdReuse, LostPeriod},
     row::EventRow,
     search::ExpectedRecord,
     slot::read_slot,
 };
 use crate::{
+    config::{RECEIPTS_PREFIX, mappings},
     dead_letters::of_event::{DeadLetterOfEvent, of_event, other_shard},
     postgres::slot::horizon,
     tools::audit::{
@@ -68,7 +71,9 @@ impl<'a> Sources<'a> {
         loop {
             let verdicts = Vec::from_iter(events.iter().map(|facts| verdict(&facts.evidence())));
             let Some(source) = verdicts.iter().filter_map(|it| it.err()).min() else {
-                return Ok(verdicts.into_iter().flatten().collect());
+                let verdicts = Vec::from_iter(verdicts.into_iter().flatten());
+                self.read_id_reuse(events, &verdicts).await?;
+                return Ok(verdicts);
             };
             let asking = events.iter_mut().zip(verdicts);
             let asking = asking.filter(|(_, verdict)| *verdict == Err(source));
@@ -252,6 +257,68 @@ impl<'a> Sources<'a> {
             };
         }
         Ok(())
+    }
+
+    /// Finds out for each event that has arrived, or still will, whether an undone one had its id.
+    async fn read_id_reuse(
+        &mut self,
+        events: &mut [EventFacts],
+        verdicts: &[Verdict],
+    ) -> anyhow::Result<()> {
+        let Some(failovers) = events.first().and_then(|facts| facts.failovers.clone()) else {
+            return Ok(());
+        };
+        let Some(period) = LostPeriod::read(self.database.client, &failovers).await? else {
+            return Ok(());
+        };
+        let asking = events.iter_mut().zip(verdicts).filter(|(facts, verdict)| {
+            !matches!(
+                verdict,
+                Verdict::Undone | Verdict::Delayed | Verdict::NotFound
+            ) && period.may_have_id_of(facts)
+        });
+        let mut asking = Vec::from_iter(asking.map(|(facts, _)| facts));
+        for events in by_topic(&mut asking) {
+            match self.search_undone(events, &period) {
+                Ok(results) => {
+                    for (facts, id_reuse) in events.iter_mut().zip(results) {
+                        facts.id_reuse = id_reuse;
+                    }
+                }
+                Err(error) => {
+                    for facts in events {
+                        facts.id_reuse = IdReuse::Unknown(format!("{error:#}"));
+                    }
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Searches all topics of the events' table, because they share its sequence. Without a row, that may be any table.
+    fn search_undone(
+        &mut self,
+        events: &[&mut EventFacts],
+        period: &LostPeriod,
+    ) -> anyhow::Result<Vec<IdReuse>> {
+        let config = self.database.config;
+        let mappings = match &events[0].tables.row {
+            Some(row) => vec![row.shape.mapping.clone()],
+            None => mappings(config)?,
+        };
+        let deadline = self.deadline_after(0.5);
+        let open = || Broker::open(self.database, self.limits, self.stop.clone());
+        let broker = (self.broker).get_or_insert_with(|| open().map_err(|it| format!("{it:#}")));
+        let broker = broker.as_mut().map_err(|why| anyhow!("{why}"))?;
+        let mut topics = broker.topics()?;
+        topics.retain(|topic| {
+            // The copy of a dead letter has its event's headers, but is not the event.
+            let is_copy = *topic == config.dead_letters.topic || topic.starts_with(RECEIPTS_PREFIX);
+            !is_copy && mappings.iter().any(|it| it.route.may_choose(topic))
+        });
+        let wanted = wanted(config, events)?;
+        let from_ms = period.start_ms(events[0]);
+        broker.search_undone(&topics, &wanted, from_ms, period.before_ms, deadline)
     }
 
     /// Returns the row's time. Without one, its record has that of its commit, which follows a horizon.
