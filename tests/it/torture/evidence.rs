@@ -52,6 +52,8 @@ pub struct Evidence {
     removed: HashMap<String, Moment>,
     /// Event id → the moment at which its row was marked as sent.
     marked: HashMap<String, Moment>,
+    /// The events whose rows were marked more than once.
+    marked_again: Vec<String>,
     /// Event id → the moment from which on the table lacked a later row of its key.
     followed_by_hole: HashMap<String, Moment>,
 }
@@ -147,6 +149,7 @@ impl Evidence {
             letters: letters(scene, &of_group),
             ignored: ignored(scene, &of_group),
             removed: removed(scene),
+            marked_again: marked_again(scene),
             marked: marked(scene),
             followed_by_hole: followed_by_hole(scene),
         }
@@ -309,6 +312,22 @@ impl Evidence {
                 return history.found("marked early", Some(*at), text);
             }
         }
+        // A row that comes again is not sent if it has a dead letter.
+        let again = self.marked_again.iter();
+        for id in again.filter(|id| self.first.contains_key(*id) && !self.letters.contains_key(*id))
+        {
+            let first_mark = self.marked[id];
+            let mut records = self.arrived.iter().chain(&self.asked_for);
+            let is_ours = self.committed.iter().any(|event| event.id == *id);
+            if is_ours
+                && !records.any(|(record, at)| record.id.as_ref() == Some(id) && *at >= first_mark)
+            {
+                let text = format!(
+                    "the row of event {id} was set back, and marked again without a record"
+                );
+                return history.found("marked again", Some(first_mark), text);
+            }
+        }
     }
 
     /// Events that operators gave up.
@@ -418,12 +437,21 @@ fn removed(scene: &Scene) -> HashMap<String, Moment> {
 }
 
 /// Only a run with marking has the table.
+fn has_marks(scene: &Scene) -> bool {
+    let table = "SELECT to_regclass('public.marked')::text";
+    scene.sql.value(table).is_some()
+}
+
+fn marked_again(scene: &Scene) -> Vec<String> {
+    if !has_marks(scene) {
+        return Vec::new();
+    }
+    let query = "SELECT event_id::text FROM public.marked GROUP BY event_id HAVING count(*) > 1";
+    scene.sql.column(query)
+}
+
 fn marked(scene: &Scene) -> HashMap<String, Moment> {
-    if scene
-        .sql
-        .value("SELECT to_regclass('public.marked')::text")
-        .is_none()
-    {
+    if !has_marks(scene) {
         return HashMap::new();
     }
     let query = "SELECT event_id, floor(extract(epoch FROM min(at)) * 1000)::bigint FROM public.marked GROUP BY event_id";

@@ -160,6 +160,7 @@ impl<'a> Keeper<'a> {
             if !self.pause(&mut dice) {
                 return;
             }
+            self.set_row_back();
             // What stands still would be cured by the next fault.
             if n.is_multiple_of(3) {
                 self.history.truce(true);

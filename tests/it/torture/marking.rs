@@ -1,11 +1,12 @@
 //! Marking in a mixed run. No row is marked as sent before the broker has its event, unless an operator has ignored it.
+//! An operator also sets rows back, and none is marked again without another record.
 
 use std::{
     thread::sleep,
     time::{Duration, Instant},
 };
 
-use super::keeper::Keeper;
+use super::{keeper::Keeper, mix::Feature};
 use crate::harness::{Scene, Walpost};
 
 /// After a start, marking waits for the slot's first recorded position.
@@ -19,13 +20,33 @@ pub fn configure(scene: &Scene, walposts: &mut [Walpost]) {
          CREATE TABLE public.marked (event_id uuid, at timestamptz);
          CREATE FUNCTION public.note_mark() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN
            INSERT INTO marked VALUES (NEW.event_id, NEW.sent_at); RETURN NULL; END $$;
-         CREATE TRIGGER note_mark AFTER UPDATE OF sent_at ON public.outbox FOR EACH ROW EXECUTE FUNCTION public.note_mark()",
+         CREATE TRIGGER note_mark AFTER UPDATE OF sent_at ON public.outbox FOR EACH ROW WHEN (NEW.sent_at IS NOT NULL)
+           EXECUTE FUNCTION public.note_mark()",
     );
     for walpost in walposts {
         walpost
             .set("outbox.unsent", "sent_at IS NULL")
             .set("outbox.mark_sent", "sent_at = clock_timestamp()")
             .set("cleanup.where_is_constant", true);
+    }
+}
+
+impl Keeper<'_> {
+    /// Sets the newest row back whose entry is gone. With two groups it does not, because a repeat in one marks the row for both.
+    pub(super) fn set_row_back(&self) {
+        if !self.kinds.mix.has(Feature::Marking) || self.kinds.mix.has(Feature::Groups) {
+            return;
+        }
+        let update = "UPDATE public.outbox SET sent_at = NULL WHERE seq = (
+              SELECT max(seq) FROM public.outbox WHERE sent_at < now() - interval '2 s')
+            AND NOT EXISTS (SELECT FROM walpost.to_mark WHERE event_id::text = ANY (event_ids))
+            RETURNING seq";
+        // The server or the table may be away.
+        if let Ok(rows) = self.sql.try_rows(update)
+            && !rows.is_empty()
+        {
+            self.history.fault("table", "row set back", "");
+        }
     }
 }
 
