@@ -25,7 +25,7 @@ use std::time::Duration;
 use jiff::Timestamp;
 use tokio_postgres::{Client, Row, error::SqlState, types::Type};
 
-pub(super) use self::statement::{role_search_path, use_role_path};
+pub(super) use self::statement::{identifying_texts, role_search_path, use_role_path};
 pub use self::{
     counts::RowCounts,
     coverage::{CoverageSource, record_initial_coverage},
