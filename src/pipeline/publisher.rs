@@ -17,6 +17,7 @@
 mod backfill;
 mod explain;
 mod halt;
+mod marks;
 mod promotion;
 mod receipts;
 mod server;
@@ -86,6 +87,8 @@ pub struct Publisher<Io: SinkIo> {
     /// Counts the streams that have failed at the same LSN before any transaction.
     unreadable_wal: UnreadableWal,
     sent: SentEvents,
+    /// Key `mark_sent` of each table was found harmless. Later attempts do not repeat that check.
+    has_checked_marks: bool,
     metrics: Arc<Metrics>,
     shutdown: Shutdown,
     /// The last transient error. A repeat of it is logged at debug level only.
@@ -116,6 +119,7 @@ impl<Io: SinkIo> Publisher<Io> {
             stuck: None,
             unreadable_wal: UnreadableWal::default(),
             sent: SentEvents::new(config.clone(), metrics.clone()),
+            has_checked_marks: false,
             last_error: None,
             config,
             slot,
@@ -155,6 +159,10 @@ impl<Io: SinkIo> Publisher<Io> {
         let connected = take_over::connect(slot, halts, receive_timeout).await;
         self.sent.report_if_undone(slot).await;
         let connected = connected?;
+        if !self.has_checked_marks {
+            marks::refuse_harmful(slot).await?;
+            self.has_checked_marks = true;
+        }
         // This comes before the locks, so that a standby publisher reports whether it could publish.
         self.driver.contact_brokers();
         let owned = take_over::acquire(slot, halts, connected, &self.config).await?;

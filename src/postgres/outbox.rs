@@ -10,6 +10,7 @@ pub(crate) mod contents;
 pub(crate) mod copy;
 pub(crate) mod delayed;
 pub(crate) mod event_ids;
+pub(crate) mod harmful_marks;
 pub(crate) mod insert_order;
 pub(crate) mod keyed;
 mod long_read;
