@@ -34,6 +34,7 @@ use tokio_postgres::{Client, error::SqlState};
 pub use self::{
     report::{lines, report},
     shards::{missing_shards, warn_of_shards},
+    wal::missing_wal_limit,
 };
 use crate::{
     base::{

@@ -9,7 +9,7 @@ mod report;
 
 use self::report::Report;
 use super::{
-    check::{missing_shards, warn_of_shards},
+    check::{missing_shards, missing_wal_limit, warn_of_shards},
     slot::{self, Setup, plan::init::Options},
 };
 use crate::{
@@ -39,6 +39,9 @@ pub async fn init<'a>(
     if let Some(warning) = dump::owner_warning(setup.client(), config).await? {
         changes.problems.push(warn_of(warning));
     }
+    changes
+        .problems
+        .extend(missing_wal_limit(&facts).map(warn_of));
     Ok(Report::new(setup.names(), &facts, changes))
 }
 

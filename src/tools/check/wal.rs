@@ -8,6 +8,7 @@ use crate::{
     base::{
         finding::Findings,
         fix::{Fix, FixId, RunAs},
+        problem::Problem,
     },
     observe::wal::duration,
     postgres::{
@@ -34,30 +35,40 @@ pub fn check(facts: &SlotFacts, names: &Names, has_deleted_rows: bool, findings:
     catalogue(facts, names, findings);
 }
 
+/// Returns the warning of `init` if the server does not limit a slot's WAL.
+pub fn missing_wal_limit(facts: &SlotFacts) -> Option<Problem> {
+    let cost = "and `walpost recover` restores only the events whose rows remain";
+    facts.server.slot_limit.is_none().then(|| unlimited(cost))
+}
+
+/// `cost` ends the sentence that says that the slot is lost.
+fn unlimited(cost: &str) -> Problem {
+    let cause = "server: max_slot_wal_keep_size is -1, so the WAL that is kept while no publisher runs can fill the disk";
+    let fix = Fix::steps(FixId::LimitWal)
+        .sql(
+            RunAs::Superuser,
+            "ALTER SYSTEM SET max_slot_wal_keep_size = '100GB'",
+        )
+        .text(", then ")
+        .sql(RunAs::Superuser, "SELECT pg_reload_conf()")
+        .text(&format!(
+            "; {WITHOUT_ALTER_SYSTEM}. Beyond this size the slot is lost, {cost}. \
+             Or keep -1, and monitor walpost_slot_retained_wal_bytes"
+        ));
+    Problem::new(cause, ". To limit it, run ", fix)
+}
+
 /// `is_only_copy`: some events are in no table, so a lost slot loses them.
 fn limit(facts: &SlotFacts, is_only_copy: bool, findings: &mut Findings) {
     let (id, subject) = ("wal.limit", "max_slot_wal_keep_size");
     let Some(limit) = facts.server.slot_limit else {
-        let message = "server: max_slot_wal_keep_size is -1, so the WAL that is kept while no publisher runs can fill the disk";
         let cost = if is_only_copy {
             "and events with it: the slot has the only copy of those whose rows are deleted or never written, \
              so `walpost recover` cannot restore them"
         } else {
             "and `auto_recover` or `walpost recover` must replace it"
         };
-        let fix = Fix::steps(FixId::LimitWal)
-            .sql(
-                RunAs::Superuser,
-                "ALTER SYSTEM SET max_slot_wal_keep_size = '100GB'",
-            )
-            .text(", then ")
-            .sql(RunAs::Superuser, "SELECT pg_reload_conf()")
-            .text(&format!(
-                "; {WITHOUT_ALTER_SYSTEM}. Beyond this size the slot is lost, {cost}. \
-                 Or keep -1, and monitor walpost_slot_retained_wal_bytes"
-            ));
-        findings.warn(id, subject, message, fix);
-        return;
+        return findings.warning(id, subject, &unlimited(cost));
     };
     let limit = ByteSize(limit);
     let message = format!("server: a slot may retain {limit} of WAL (max_slot_wal_keep_size)");

@@ -105,11 +105,12 @@ fn init_and_uninstall_tell_what_they_did_as_one_object() {
     let walpost = scene.walpost();
     let made = walpost.command(&["init", "--json"]).expect(0, &[]).json();
     assert_eq!(made["problems"][0]["fix_id"], "publish_existing_rows");
+    assert_eq!(made["problems"][1]["fix_id"], "limit_wal");
     let at = scene.confirmed().to_string();
     let wanted = serde_json::json!({
         "slot": scene.tag, "publication": scene.tag, "tables": ["public.outbox"], "state": "ready", "life": 1,
         "consistent_point": at, "confirmed_lsn": at, "changed": true, "requested_rows": null, "left_out_rows": 2,
-        "gives_up": [], "problems": [made["problems"][0]],
+        "gives_up": [], "problems": [made["problems"][0], made["problems"][1]],
     });
     assert_eq!(made, wanted);
     let again = walpost.command(&["init", "--json"]).expect(0, &[]).json();
