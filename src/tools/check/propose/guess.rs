@@ -389,6 +389,16 @@ impl<'a> Guess<'a> {
         })
     }
 
+    /// Returns the path of a key in a JSON column that has no role. A field `key` counts only here, because in a
+    /// payload it can mean anything.
+    fn key_in_unused_column(&self) -> Option<String> {
+        self.free(Role::Headers).find_map(|column| {
+            let key = format!("{}->key", column.name);
+            let named = self.table.key_inside(&column.name);
+            named.or_else(|| self.table.holds(&key).then_some(key))
+        })
+    }
+
     fn fill(&mut self, role: Role, find: impl Fn(&Self) -> Option<&'a Described>) {
         if self.roles[role as usize].is_none() {
             self.roles[role as usize] = find(self).map(|column| column.name.as_str());
@@ -426,7 +436,8 @@ pub fn block(outbox: &Outbox, table: &Table) -> Option<String> {
     let mut objects = [Role::Headers, Role::Payload]
         .into_iter()
         .filter_map(column_of);
-    if !has_key && let Some(key) = objects.find_map(|column| table.key_inside(column)) {
+    let inside = objects.find_map(|column| table.key_inside(column));
+    if !has_key && let Some(key) = inside.or_else(|| guess.key_in_unused_column()) {
         let _ = writeln!(toml, "key = {}{GUESSED}", toml_string(&key));
         has_key = true;
     }
@@ -523,7 +534,7 @@ fn advice(outbox: &Outbox, table: &Table) -> String {
 mod tests {
     use super::{
         super::{
-            tests::{table_of, written},
+            tests::{line_of, table_of, written},
             unsent::annotate,
         },
         *,
@@ -782,6 +793,16 @@ mod tests {
         assert!(
             text.contains("\nkey = \"blob->aggregateId\"  # guessed\n"),
             "{text}"
+        );
+    }
+
+    #[test]
+    fn a_field_named_key_is_the_key_only_outside_the_payload() {
+        let columns = "id uuid, payload jsonb, headers jsonb, target jsonb";
+        let row = [("payload", r#"{"key": 1}"#), ("target", r#"{"key": 1}"#)];
+        assert_eq!(
+            line_of("key", "table = 'e'", &table_of(columns, &row)),
+            "key = \"target->key\"  # guessed"
         );
     }
 }

@@ -24,8 +24,10 @@ pub fn lines(written: &str, table: &Table, candidates: &Candidates) -> String {
         let column = table.columns.iter().find(|column| is_fit(column))?;
         Some(column.name.as_str())
     };
-    let rising = first(&|column| column.name == USUAL_NAME)
+    // Without a sequence of its own, a column of the usual name may count within each key.
+    let rising = first(&|column| column.name == USUAL_NAME && column.rises)
         .or_else(|| first(&|column| column.rises && !column.is_pooled))
+        .or_else(|| first(&|column| column.name == USUAL_NAME))
         .or_else(|| first(&|column| is_version_7_id(column, table, candidates.event_id)));
     if let Some(column) = rising {
         return format!("order_by = {}{GUESSED}\n", toml_string(column));
@@ -78,6 +80,7 @@ mod tests {
             ("order_id uuid unique, id uuid", Some(true), "created_at"),
             ("id uuid unique v7, n int serial", Some(true), "n"),
             ("id uuid unique v7, n int serial pooled", None, "id"),
+            ("seq int, id int serial", None, "id"),
         ] {
             let mut table = table_of(
                 &format!("{columns}, body text, created_at timestamptz"),
