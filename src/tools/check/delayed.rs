@@ -2,7 +2,7 @@
 
 use tokio_postgres::Client;
 
-use super::within;
+use super::{table::relay_columns::is_claim, within};
 use crate::{
     base::{
         finding::Findings,
@@ -106,7 +106,9 @@ async fn check_rows(client: &Client, delayed: &Delayed, condition: &str, finding
 /// Warns of each column with a time in the future, for which a polling relay may have waited.
 pub async fn check_future_times(reader: &Reader, columns: &[Described], findings: &mut Findings) {
     let outbox = reader.table();
-    let columns = columns.iter().map(|column| (&*column.name, column.form));
+    // A relay's claim ends in the future too.
+    let columns = columns.iter().filter(|column| !is_claim(column));
+    let columns = columns.map(|column| (&*column.name, column.form));
     let times = columns.filter(|(_, form)| matches!(form, Form::Time | Form::LocalTime));
     // Only a hint, so a failure to read the rows is not reported.
     let times = within(contents::sample(reader, times)).await;

@@ -15,6 +15,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use serde_json::Value;
 
+pub use self::library::MarkingKeys;
 use self::{rabbitmq::RouteProposal, refute::Refuted};
 use super::within;
 use crate::{
@@ -217,6 +218,12 @@ pub async fn propose_topic(
         return None;
     }
     Some((column.to_owned(), topic::line_for_column(column)))
+}
+
+/// Returns keys `unsent` and `mark_sent` from the recipe of the library that has these columns.
+pub fn marking_recipe(columns: &[Described]) -> Option<MarkingKeys> {
+    let table = Table::new(columns.to_vec(), Objects::new(), BTreeMap::new());
+    library::recognise(&table)?.marking_keys(&table)
 }
 
 /// What a proposal is made from.

@@ -4,8 +4,9 @@
 mod event_ids;
 mod insert_order;
 pub(super) mod large_objects;
+mod marks;
 pub(super) mod quoted_json;
-mod relay_columns;
+pub(super) mod relay_columns;
 pub(super) mod traces;
 
 use std::{sync::Arc, time::Duration};
@@ -263,6 +264,7 @@ impl One<'_> {
         let unsent = self
             .unsent(&reader, self.mapping, &columns, may_read, findings)
             .await;
+        marks::check(&reader, self.info, &columns, findings).await;
         marking::check(
             &reader,
             &self.info.user,
@@ -304,9 +306,10 @@ impl One<'_> {
         }
         let relay = RelayColumns::find(reader, mapping, columns, may_read).await?;
         if self.is_new || self.precedes_first_run {
-            relay.warn(reader, may_read, findings).await;
+            relay.propose(self.config, self.info, findings).await
+        } else {
+            relay.unsent().await
         }
-        relay.unsent().map(str::to_owned)
     }
 
     /// Warns if the default topic applies although the table seems to have a column for the topic.

@@ -4,7 +4,9 @@
 mod contents;
 mod keys;
 mod libraries;
+mod marks;
 mod moving;
+mod relays;
 
 use serde_json::Value;
 

@@ -2,7 +2,7 @@
 //! prints what the page shows.
 //!
 //! A recipe is a section of the page. Its first sentence lists the columns that identify the table,
-//! and its TOML block has one key on each line.
+//! and its TOML block has one key on each line. A second block can have the keys that mark rows as the library does.
 
 use std::ops::Range;
 
@@ -23,6 +23,15 @@ pub struct Recipe {
     columns: Vec<&'static str>,
     /// The lines below `[[outbox]]`.
     block: &'static str,
+    /// The text after that block.
+    rest: &'static str,
+}
+
+/// The values of keys `unsent` and `mark_sent` for a library's table.
+pub struct MarkingKeys {
+    pub library: &'static str,
+    pub unsent: String,
+    pub mark_sent: String,
 }
 
 fn recipes() -> impl Iterator<Item = Recipe> {
@@ -30,10 +39,12 @@ fn recipes() -> impl Iterator<Item = Recipe> {
         let (library, rest) = section.split_once("\n\nColumns `")?;
         let (columns, rest) = rest.split_once("`.")?;
         let (_, rest) = rest.split_once("```toml\n[[outbox]]\n")?;
+        let (block, rest) = rest.split_once("```")?;
         Some(Recipe {
             library,
             columns: columns.split("`, `").collect(),
-            block: rest.split_once("```")?.0,
+            block,
+            rest,
         })
     })
 }
@@ -79,8 +90,24 @@ fn with_string(line: &str, at: Range<usize>, value: &str) -> String {
 
 impl Recipe {
     fn value(&self, key: &str) -> Option<&'static str> {
-        let line = self.block.lines().find(|line| key_of(line) == key)?;
+        let mut lines = self.block.lines().chain(self.rest.lines());
+        let line = lines.find(|line| key_of(line) == key)?;
         Some(&line[first_string(line)?])
+    }
+
+    /// Returns the recipe's keys for this table. The condition and each assignment begin with a column, and an
+    /// assignment is left out if the table lacks that column.
+    pub fn marking_keys(&self, table: &Table) -> Option<MarkingKeys> {
+        let adapt = |sql: &str| {
+            let (column, rest) = sql.split_once(' ')?;
+            Some(format!("{} {rest}", quote::ident(&spelled(table, column)?)))
+        };
+        let assignments = self.value("mark_sent")?.split(", ").filter_map(adapt);
+        Some(MarkingKeys {
+            library: self.library,
+            unsent: adapt(self.value("unsent")?)?,
+            mark_sent: Vec::from_iter(assignments).join(", "),
+        })
     }
 
     /// The recipe's `where`.

@@ -1,275 +1,301 @@
-//! Recognises the column in which a polling relay marks rows as sent, and proposes `unsent` and `mark_sent`.
+//! Recognises the columns in which a polling relay marks rows as sent, and proposes `unsent` and `mark_sent`.
 //!
-//! The first unmapped column that fits decides which rows are unsent:
+//! 1. [`signs`] finds a status, a flag and a time of sending among the unmapped columns, by their [`names`].
+//! 2. The server groups the rows by these columns.
+//! 3. [`verdicts`] calls each group sent, unsent, withdrawn or unclear. A library's recipe takes the place of this step.
+//! 4. [`advice`] proposes `unsent` only if some rows are sent and none is unclear, and asks otherwise.
 //!
-//! | column | example | `unsent` |
-//! |---|---|---|
-//! | A status | `status` with READY, SENT and DEAD | `status <> 'SENT'` |
-//! | A flag | `published` | `NOT published` |
-//! | A nullable time without a default | `processed_at` | `processed_at IS NULL` |
-//!
-//! `unsent` must be true of each row that the broker lacks. So it names the one value that means sent, and not
-//! the others. Some relays also set their flag or time when they give a row up, so a row with an error is unsent too.
+//! `mark_sent` leaves a row as the relay would have, with the [`times`] in the relay's unit and zone.
 
+mod advice;
+mod names;
+mod signs;
+mod times;
+mod verdicts;
+
+use std::collections::BTreeSet;
+
+pub use self::names::is_claim;
+use self::{
+    advice::{Advice, Line, Question},
+    names::{Meaning, meaning},
+    signs::Signs,
+    times::Clock,
+    verdicts::{Condition, Rows, SENT_VALUE, Verdict},
+};
 use crate::{
-    base::{finding::Findings, toml_string::toml_string},
+    base::finding::Findings,
+    config::Config,
     core::record::{column_types::Form, mapping::Mapping, path::column_of},
-    os::terminal::quantity,
     postgres::{
-        admin::catalogue::Described,
-        client::quote::{ident, literal},
+        admin::{catalogue::Described, server_settings::default_time_zone},
+        client::{conninfo::ConnInfo, quote::ident},
         outbox::{
             reader::Reader,
-            relay_values::{self, ValueCount},
+            relay_values::{self, Extent, Group, Grouping},
         },
     },
-    tools::check::{propose::plain, within},
+    tools::check::{
+        APPLICATION,
+        propose::{MarkingKeys, marking_recipe},
+        within,
+    },
 };
 
-/// The words for a row that the broker has. All lists are spelled as [`plain`] writes them.
-const SENT: &str = "sent published processed delivered dispatched relayed forwarded produced completed complete completion \
-    done succeeded success successful";
-
-/// The other usual values of a status.
-const UNSENT: &str = "ready pending new created scheduled queued waiting unsent unpublished unprocessed processing sending \
-    publishing inprogress claimed locked retry retrying failed error dead deadletter";
-
-/// What may stand before `status` or `state`, before a flag's word, and after a time's word.
-const STATUS_PREFIXES: &str =
-    " outbox event message publish publication send delivery dispatch processing process relay";
-const FLAG_PREFIXES: &str = " is was";
-const TIME_SUFFIXES: &str = " at on time date timestamp utc atutc onutc dateutc";
-
-/// The names of a column that says why the relay has failed.
-const ERRORS: &str = "error errormessage errortext lasterror exception failurereason";
-
-/// Stands in the proposal where the rows do not show which status means sent.
-const PLACEHOLDER: &str = "SENT_VALUE";
-
-/// The keys that would mark rows as the relay does.
-pub struct RelayColumns {
-    /// The column that decides whether a row is sent.
-    column: String,
-    is_status: bool,
-    /// The two keys have [`PLACEHOLDER`].
-    lacks_sent_value: bool,
-    unsent: String,
-    mark_sent: String,
+/// A table that a relay seems to mark.
+pub struct RelayColumns<'a> {
+    /// `None`: the rows cannot be read.
+    rows: Option<&'a Reader>,
+    name: String,
+    mapping: &'a Mapping,
+    signs: Signs<'a>,
+    /// The unmapped columns that are not marks.
+    others: Vec<&'a Described>,
+    occurred_at: Option<&'a Described>,
+    recipe: Option<MarkingKeys>,
 }
 
-/// An unmapped column, with its sampled values if it is named like a status or a flag.
-struct Candidate<'a> {
-    column: &'a Described,
-    values: Vec<String>,
-}
-
-fn is_in(list: &str, word: &str) -> bool {
-    list.split(' ').any(|known| known == word)
-}
-
-fn is_named_like_status(column: &Described) -> bool {
-    let name = plain(&column.name);
-    let mut prefixes = ["status", "state", "statusname"]
-        .into_iter()
-        .filter_map(|end| name.strip_suffix(end));
-    matches!(column.form, Form::Text | Form::Integer)
-        && prefixes.any(|prefix| is_in(STATUS_PREFIXES, prefix))
-}
-
-fn is_named_like_flag(column: &Described) -> bool {
-    let name = plain(&column.name);
-    let mut words = FLAG_PREFIXES
-        .split(' ')
-        .filter_map(|prefix| name.strip_prefix(prefix));
-    matches!(column.form, Form::Boolean | Form::Integer) && words.any(|word| is_in(SENT, word))
-}
-
-impl Candidate<'_> {
-    /// An order's status has mostly other values than a relay's. A digit or a letter can stand for anything.
-    fn is_status(&self) -> bool {
-        let is_usual = |value: &&String| {
-            let word = plain(value);
-            word.len() <= 2 || is_in(SENT, &word) || is_in(UNSENT, &word)
-        };
-        is_named_like_status(self.column)
-            && 2 * self.values.iter().filter(is_usual).count() >= self.values.len()
-    }
-
-    fn is_flag(&self) -> bool {
-        let is_bit = |value: &String| is_in("false true 0 1", value);
-        is_named_like_flag(self.column) && self.values.iter().all(is_bit)
-    }
-
-    /// A time with a default is that of the insert.
-    fn is_time(&self) -> bool {
-        let name = plain(&self.column.name);
-        let mut words = TIME_SUFFIXES
-            .split(' ')
-            .filter_map(|suffix| name.strip_suffix(suffix));
-        matches!(self.column.form, Form::Time | Form::LocalTime)
-            && self.column.is_nullable
-            && !self.column.has_default
-            && words.any(|word| is_in(SENT, word))
-    }
-
-    fn is_error(&self) -> bool {
-        self.column.is_nullable && is_in(ERRORS, &plain(&self.column.name))
-    }
-
-    /// Returns the status that means sent. Of two, one may only mean that the relay has tried.
-    fn sent_value(&self) -> Option<&str> {
-        let mut sent = self
-            .values
-            .iter()
-            .filter(|value| is_in(SENT, &plain(value)));
-        sent.next()
-            .filter(|_| sent.next().is_none())
-            .map(String::as_str)
-    }
-
-    fn quoted(&self) -> String {
-        ident(&self.column.name)
-    }
-
-    /// Returns the SQL condition for the rows that lack this value, including those with NULL.
-    fn differs_from(&self, value: &str) -> String {
-        let name = self.quoted();
-        match (self.column.form, self.column.is_nullable) {
-            (Form::Boolean, false) => format!("NOT {name}"),
-            (Form::Boolean, true) => format!("{name} IS NOT TRUE"),
-            (_, false) => format!("{name} <> {value}"),
-            (_, true) => format!("{name} IS DISTINCT FROM {value}"),
-        }
-    }
-}
-
-impl RelayColumns {
-    /// Returns `None` if no column looks like a relay's. This is only a hint, so it judges by the names alone if
-    /// the rows cannot be read.
+impl<'a> RelayColumns<'a> {
+    /// Returns `None` if no column looks like a relay's.
     pub async fn find(
-        reader: &Reader,
-        mapping: &Mapping,
-        columns: &[Described],
+        reader: &'a Reader,
+        mapping: &'a Mapping,
+        columns: &'a [Described],
         may_read: bool,
-    ) -> Option<RelayColumns> {
-        let exists = |name: &str| columns.iter().any(|column| column.name == name);
+    ) -> Option<RelayColumns<'a>> {
+        let named = |name: &str| columns.iter().find(|column| column.name == name);
         let mapped = mapping.all_columns().chain([mapping.order_by.as_str()]);
-        let mapped = Vec::from_iter(mapped.map(|name| column_of(name, exists)));
-        let mut candidates = Vec::new();
-        for column in columns
-            .iter()
-            .filter(|it| !mapped.contains(&it.name.as_str()))
-        {
-            let mut values = Vec::new();
-            if may_read && (is_named_like_status(column) || is_named_like_flag(column)) {
-                values = within(relay_values::sample(reader, &column.name))
-                    .await
-                    .unwrap_or_default();
-            }
-            candidates.push(Candidate { column, values });
-        }
-        RelayColumns::choose(&candidates)
+        let mapped = Vec::from_iter(mapped.map(|name| column_of(name, |it| named(it).is_some())));
+        let mut others = Vec::from_iter(columns.iter().filter(|it| !mapped.contains(&&*it.name)));
+        let rows = may_read.then_some(reader);
+        let signs = Signs::find(&others, rows).await?;
+        others.retain(|column| signs.marked().all(|marked| marked != *column));
+        Some(RelayColumns {
+            rows,
+            name: reader.table().quoted(),
+            mapping,
+            signs,
+            others,
+            occurred_at: mapping.time_column().and_then(named),
+            recipe: marking_recipe(columns),
+        })
     }
 
-    fn choose(candidates: &[Candidate<'_>]) -> Option<RelayColumns> {
-        let status = candidates.iter().find(|it| it.is_status());
-        let flag = candidates.iter().find(|it| it.is_flag());
-        let time = candidates.iter().find(|it| it.is_time());
-        let deciding = status.or(flag).or(time)?;
-        // Each of the relay's columns gives a condition and an assignment.
-        let mut conditions = Vec::new();
-        let mut assignments = Vec::new();
-        if let Some(status) = status {
-            let value = status.sent_value().map_or(PLACEHOLDER.into(), literal);
-            conditions.push(status.differs_from(&value));
-            assignments.push(format!("{} = {value}", status.quoted()));
+    /// Returns the likeliest SQL condition for the rows that the relay has not sent, from a sample.
+    pub async fn unsent(&self) -> Option<String> {
+        let groups = self.group(Extent::Sample).await.unwrap_or_default();
+        likeliest(&self.conditions(&groups))
+    }
+
+    /// Warns that walpost would not mark the rows, and proposes the keys. Returns the same as [`Self::unsent`].
+    pub async fn propose(
+        &self,
+        config: &Config,
+        info: &ConnInfo,
+        findings: &mut Findings,
+    ) -> Option<String> {
+        let (groups, gap) = match self.group(Extent::Table).await {
+            Some(groups) => (groups, None),
+            None => match self.group(Extent::Sample).await {
+                Some(groups) => (groups, Some(Question::OnlySampled)),
+                None => (Vec::new(), Some(Question::Unread)),
+            },
+        };
+        let mut advice = Advice {
+            lines: self.lines(&groups),
+            questions: self.questions(&groups, gap),
+            conditions: self.conditions(&groups),
+            mark_sent: String::new(),
+            notes: Vec::new(),
+        };
+        advice.mark_sent = self.mark_sent(info, &groups, &mut advice.notes).await;
+        if self.mapping.table_condition.is_some() && !config.cleanup.where_is_constant {
+            let note = "If no UPDATE changes whether a row meets `where`, also set `where_is_constant = true` in `[cleanup]`.";
+            advice.notes.push(note.into());
         }
-        if let Some(flag) = flag {
-            let value = if flag.column.form == Form::Boolean {
+        let columns = Vec::from_iter(self.signs.marked().map(|column| ident(&column.name)));
+        let message = format!(
+            "table {}: a relay seems to mark its rows as sent in {}, {}. walpost would not mark new rows, and would not \
+             publish those that the relay has left unsent",
+            self.name,
+            columns.join(" and "),
+            advice.summary()
+        );
+        let source = match &self.recipe {
+            Some(recipe) => format!(
+                "they are the recipe for {} in `walpost docs libraries`",
+                recipe.library
+            ),
+            None => "compare them with the relay's SELECT and UPDATE".into(),
+        };
+        let fix = format!(
+            "if walpost replaces that relay, follow `walpost docs relay`, and add these keys to its `[[outbox]]` before \
+             `walpost init` ({source}):\n{}",
+            advice.block(&groups)
+        );
+        findings.warn("table.relay", &self.name, message, &fix);
+        likeliest(&advice.conditions)
+    }
+
+    /// Returns `None` if the rows cannot be read in time.
+    async fn group(&self, extent: Extent) -> Option<Vec<Group>> {
+        let grouping = Grouping {
+            is_unsent: self.recipe.as_ref().map(|recipe| recipe.unsent.clone()),
+            counted: self.nullable().map(|it| it.name.as_str()).collect(),
+            events: self.mapping.table_condition.as_deref(),
+            ..self.signs.grouping()
+        };
+        within(relay_values::group(self.rows?, &grouping, extent))
+            .await
+            .ok()
+    }
+
+    fn nullable(&self) -> impl Iterator<Item = &'a Described> {
+        self.others.iter().copied().filter(|it| it.is_nullable)
+    }
+
+    fn verdict(&self, rows: &Rows<'_>, group: &Group) -> Verdict {
+        match self.recipe {
+            Some(_) if group.is_unsent => Verdict::Unsent,
+            Some(_) => Verdict::Sent,
+            None => rows.verdict(group),
+        }
+    }
+
+    fn lines(&self, groups: &[Group]) -> Vec<Line> {
+        let rows = Rows::new(&self.signs, groups);
+        let line = |group: &Group| Line {
+            rows: group.rows,
+            description: self.signs.describe(group),
+            verdict: self.verdict(&rows, group),
+        };
+        groups.iter().map(line).collect()
+    }
+
+    /// `gap` says that not all rows were read.
+    fn questions(&self, groups: &[Group], gap: Option<Question>) -> Vec<Question> {
+        if self.recipe.is_some() {
+            return Vec::new();
+        }
+        let rows = Rows::new(&self.signs, groups);
+        let mut questions = BTreeSet::from_iter(gap);
+        if self.signs.status.is_some() && rows.sent_status().is_none() {
+            questions.insert(Question::SentStatus);
+        }
+        let mut has_sent_rows = false;
+        for group in groups {
+            match rows.verdict(group) {
+                Verdict::Sent => has_sent_rows = true,
+                Verdict::Unclear(doubt) => _ = questions.insert(Question::Unclear(doubt)),
+                Verdict::Unsent | Verdict::Withdrawn => {}
+            }
+        }
+        if !has_sent_rows && questions.is_empty() {
+            questions.insert(Question::NoSentRow);
+        }
+        questions.into_iter().collect()
+    }
+
+    fn conditions(&self, groups: &[Group]) -> Vec<Condition> {
+        match &self.recipe {
+            Some(recipe) => vec![Condition {
+                sql: recipe.unsent.clone(),
+                selects: Some(groups.iter().map(|it| it.is_unsent).collect()),
+                assignment: None,
+            }],
+            None => Rows::new(&self.signs, groups).conditions(),
+        }
+    }
+
+    /// Returns the assignments that leave a row like the sent ones, and notes what they cannot reproduce.
+    async fn mark_sent(
+        &self,
+        info: &ConnInfo,
+        groups: &[Group],
+        notes: &mut Vec<String>,
+    ) -> String {
+        if let Some(recipe) = &self.recipe {
+            return recipe.mark_sent.clone();
+        }
+        let rows = Rows::new(&self.signs, groups);
+        let mut values = Vec::new();
+        if let Some(column) = self.signs.status {
+            let status = rows.sent_status().map(|it| signs::value_of(column, it));
+            if let Some(status) = rows.sent_status().filter(|it| meaning(it) != Meaning::Sent) {
+                notes.push(format!("`mark_sent` assumes that {status} means sent, because all rows with that status are marked."));
+            }
+            values.push((column, status.unwrap_or_else(|| SENT_VALUE.into())));
+        }
+        if let Some(column) = self.signs.flag {
+            let set = if column.form == Form::Boolean {
                 "true"
             } else {
                 "1"
             };
-            conditions.push(flag.differs_from(value));
-            assignments.push(format!("{} = {value}", flag.quoted()));
+            values.push((column, set.into()));
         }
-        if let Some(time) = time {
-            conditions.push(format!("{} IS NULL", time.quoted()));
-            assignments.push(format!("{} = now()", time.quoted()));
+        values.extend(self.times(info, notes).await);
+        let (sent, unsent): (Vec<_>, Vec<_>) = groups.iter().partition(|it| rows.is_like_sent(it));
+        let mut left = Vec::new();
+        for (index, column) in self.nullable().enumerate() {
+            let is_empty = |group: &&Group| group.filled[index] == 0;
+            let is_full = |group: &&Group| group.filled[index] == group.rows;
+            let is_of_sent =
+                !sent.is_empty() && sent.iter().all(is_full) && !unsent.iter().all(is_full);
+            if names::is_claim(column)
+                && sent.iter().all(is_empty)
+                && groups.iter().any(|it| is_empty(&it))
+            {
+                values.push((column, "NULL".into()));
+            } else if is_of_sent && values.iter().all(|(set, _)| *set != column) {
+                left.push(ident(&column.name));
+            }
         }
-        // A column that was added later is unset in older rows, although they were sent.
-        conditions.truncate(1);
-        if let Some(error) = candidates
-            .iter()
-            .find(|it| status.is_none() && it.is_error())
-        {
-            conditions.push(format!("{} IS NOT NULL", error.quoted()));
-            assignments.push(format!("{} = NULL", error.quoted()));
+        if !left.is_empty() {
+            notes.push(format!(
+                "Each sent row also has {}. Add an assignment to `mark_sent` if a job or a constraint needs one.",
+                left.join(" and ")
+            ));
         }
-        Some(RelayColumns {
-            column: deciding.column.name.clone(),
-            is_status: status.is_some(),
-            lacks_sent_value: status.is_some_and(|it| it.sent_value().is_none()),
-            unsent: conditions.join(" OR "),
-            mark_sent: assignments.join(", "),
-        })
+        let assignment =
+            |(column, value): &(&Described, String)| format!("{} = {value}", ident(&column.name));
+        Vec::from_iter(values.iter().map(assignment)).join(", ")
     }
 
-    /// Returns the SQL condition for the rows that the relay has not sent, if it is known.
-    pub fn unsent(&self) -> Option<&str> {
-        (!self.lacks_sent_value).then_some(self.unsent.as_str())
-    }
-
-    pub async fn warn(&self, reader: &Reader, may_read: bool, findings: &mut Findings) {
-        let name = reader.table().quoted();
-        let rows = if may_read {
-            self.describe_rows(reader).await
-        } else {
-            String::new()
+    /// Returns the time of sending and the time of the last update, each with the current time as SQL.
+    async fn times(
+        &self,
+        info: &ConnInfo,
+        notes: &mut Vec<String>,
+    ) -> Vec<(&'a Described, String)> {
+        let updated_at = self.others.iter().find(|it| names::is_time_of_update(it));
+        let columns = Vec::from_iter(self.signs.time.into_iter().chain(updated_at.copied()));
+        let mut clock = Clock {
+            rows: self.rows,
+            zone: "UTC".into(),
+            occurred_at: self.occurred_at,
         };
-        let message = format!(
-            "table {name}: a relay seems to mark its rows as sent in column {}{rows}. walpost would not mark new rows, and would not \
-             publish those that the relay has left unsent",
-            ident(&self.column)
-        );
-        let placeholder = if self.lacks_sent_value {
-            format!(" Replace {PLACEHOLDER} by the value of a sent row.")
-        } else {
-            String::new()
-        };
-        let fix = format!(
-            "if walpost replaces that relay, follow `walpost docs relay`, and add these keys to its `[[outbox]]` before `walpost init`.\
-             {placeholder} Make sure that `unsent` is true of every row that the broker lacks, also of a failed one:\n\
-             unsent = {}  # guessed\nmark_sent = {}  # guessed",
-            toml_string(&self.unsent),
-            toml_string(&self.mark_sent)
-        );
-        findings.warn("table.relay", &name, message, &fix);
-    }
-
-    /// Returns the end of a sentence that counts the unsent rows, or all rows if the status of a sent one is not known.
-    async fn describe_rows(&self, reader: &Reader) -> String {
-        let condition = self.unsent().unwrap_or("true");
-        let by = self.is_status.then_some(self.column.as_str());
-        let Ok((total, counts)) = within(relay_values::count(reader, condition, by)).await else {
-            return ", and the unsent ones could not be counted in time".into();
-        };
-        let describe = |count: &ValueCount| {
-            let value = count.value.as_deref().unwrap_or("NULL");
-            format!("{} with {}", count.rows, value.escape_debug())
-        };
-        let noun = if self.lacks_sent_value {
-            "row"
-        } else {
-            "unsent row"
-        };
-        let mut words = format!(", and it has {}", quantity(total, noun));
-        if self.is_status && total > 0 {
-            words += &format!(
-                " ({})",
-                Vec::from_iter(counts.iter().map(describe)).join(", ")
-            );
+        if columns.iter().any(|column| column.form == Form::LocalTime) {
+            match within(default_time_zone(info, APPLICATION)).await {
+                Ok(zone) => clock.zone = zone,
+                Err(_) => notes.push(
+                    "The database's time zone could not be read, and UTC stands in its place."
+                        .into(),
+                ),
+            }
         }
-        words
+        let mut values = Vec::new();
+        for column in columns {
+            let now = clock.now_for(column).await;
+            notes.extend(now.doubt);
+            values.push((column, now.sql));
+        }
+        values
     }
+}
+
+/// Returns the first condition that has no placeholder.
+fn likeliest(conditions: &[Condition]) -> Option<String> {
+    let mut complete = conditions.iter().filter(|it| it.selects.is_some());
+    complete.next().map(|condition| condition.sql.clone())
 }

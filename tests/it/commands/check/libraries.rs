@@ -23,7 +23,7 @@ const WATERMILL: &str = r#""offset" bigserial, uuid varchar(36), created_at time
 const UUID: &str = "00000000-0000-4000-8000-000000000001";
 const PAYLOAD: &str = r#"{"id": 7, "aggregateId": "secret"}"#;
 
-const LIBRARIES: [Library; 11] = [
+const LIBRARIES: [Library; 12] = [
     Library {
         name: "Watermill",
         table: "public.watermill_bills",
@@ -50,6 +50,17 @@ const LIBRARIES: [Library; 11] = [
         rows: &["('UUID', 'a.DelegatingEventExternalizer.externalize(java.lang.Object)', 'T', 'PAYLOAD', now(), NULL)",
             "(gen_random_uuid(), 'a.Mailer.on(a.T)', 'T', 'PAYLOAD', now(), NULL)"],
         constant_topic: Some("events"),
+        key: "secret",
+        headers: &[("event_id", UUID), ("event_type", "T"), ("__TypeId__", "T")],
+    },
+    Library {
+        name: "Namastack Outbox",
+        table: "public.outbox_record",
+        columns: "id varchar(255) PRIMARY KEY, status varchar(20), record_key varchar(255), record_type varchar(255), payload text,
+            created_at timestamptz, completed_at timestamptz, handler_id varchar(1000)",
+        rows: &["('UUID', 'NEW', 'secret', 'T', 'PAYLOAD', now(), NULL, 'a.KafkaOutboxHandler#handle(a.T)')",
+            "('other', 'NEW', 'secret', 'T', 'PAYLOAD', now(), NULL, 'a.Mailer#handle(a.T)')"],
+        constant_topic: Some("outbox-events"),
         key: "secret",
         headers: &[("event_id", UUID), ("event_type", "T"), ("__TypeId__", "T")],
     },
