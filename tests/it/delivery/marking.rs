@@ -147,8 +147,10 @@ fn a_mark_that_would_do_harm_is_rolled_back() {
     let mut walpost = relayed(&scene);
     scene.sql.run(&format!(
         "SET ROLE {}; ALTER TABLE outbox RENAME TO pattern;
-         CREATE TABLE outbox (LIKE pattern INCLUDING DEFAULTS INCLUDING IDENTITY) PARTITION BY LIST (status);
-         CREATE TABLE sent PARTITION OF outbox FOR VALUES IN ('SENT'); CREATE TABLE rest PARTITION OF outbox DEFAULT; RESET ROLE",
+         CREATE TABLE outbox (LIKE pattern INCLUDING DEFAULTS INCLUDING IDENTITY, shelf text) PARTITION BY LIST (shelf);
+         CREATE TABLE sent PARTITION OF outbox FOR VALUES IN ('SENT'); CREATE TABLE rest PARTITION OF outbox DEFAULT;
+         CREATE FUNCTION shelve() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN new.shelf := new.status; RETURN new; END';
+         CREATE TRIGGER shelve BEFORE UPDATE ON rest FOR EACH ROW EXECUTE FUNCTION shelve(); RESET ROLE",
         scene.server.publisher_name()
     ));
     walpost.init();
@@ -158,6 +160,7 @@ fn a_mark_that_would_do_harm_is_rolled_back() {
     run.stop(0);
     let before = published(&scene);
     walpost.set("outbox.mark_sent", "status = 'DONE'");
+    scene.sql.run("UPDATE walpost.to_mark SET due_at = now()");
     let mut run = scene.started(&walpost);
     run.wait_says("does not make `unsent` false", 60);
     scene.wait_confirmed(60);
