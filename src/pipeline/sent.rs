@@ -16,7 +16,10 @@ use super::cleanup::{log_if_new, pace_of_writes};
 use crate::{
     config::Config,
     core::record::mapping::Mapping,
-    observe::{marking::MarkingStatus, snapshot::State},
+    observe::{
+        marking::MarkingStatus,
+        snapshot::{Role, State},
+    },
     postgres::{
         client::{conninfo::ConnInfo, error::explain, settings},
         outbox::{
@@ -52,7 +55,7 @@ impl Marking {
         let is_stopped = || pace_of_writes(&self.state, &self.config) == Pace::Stop;
         loop {
             while is_stopped() {
-                self.state.lock().marking.clear();
+                self.report_pause();
                 sleep(POLL).await;
             }
             let stopped = async {
@@ -99,6 +102,17 @@ impl Marking {
             }
         }
         Ok(())
+    }
+
+    /// Only the publisher marks rows, and it stops that while more WAL could cost the slot.
+    fn report_pause(&self) {
+        let mut state = self.state.lock();
+        state.marking = match state.role {
+            Role::Publisher => {
+                self.first_statuses(Some("marking pauses while the slot nears its WAL limit"))
+            }
+            _ => Vec::new(),
+        };
     }
 
     /// Returns the status of each table while nothing is known of its rows.

@@ -4,7 +4,7 @@
 -- {batches}    the ids of the batches, as an array
 -- {of_round}   the ids of those that the round has read
 -- {in_range}   the range of order_by that read_due.sql has returned
--- {may_match}  key `where` if the table has no event ids, because a row that is no event could then keep an entry; otherwise true
+-- {has_groups}, {is_in_all_groups}  see the files of those names
 -- {may_wait}   whether the publisher reads commits that still wait for a synchronous standby
 -- $1           the hashes of the rows that the round has noted
 WITH batch AS MATERIALIZED (
@@ -22,8 +22,13 @@ WITH batch AS MATERIALIZED (
 ), sought AS MATERIALIZED (
   SELECT pg_catalog.array_agg(order_text) AS order_texts, pg_catalog.array_agg(id_text) AS id_texts FROM entry
 ), unsent AS MATERIALIZED (
-  SELECT pg_catalog.array_agg(o.order_text) AS order_texts, pg_catalog.array_agg(o.id_text) AS id_texts
-  FROM (SELECT {order_text} AS order_text, {id_text} AS id_text FROM {table} WHERE {in_range} AND ({unsent}) AND {may_match} OFFSET 0) o
+  SELECT pg_catalog.array_agg(o.order_text) AS order_texts, pg_catalog.array_agg(o.id_text) AS id_texts,
+    -- The rows of a group with another `where` stay due for its own publisher.
+    CASE WHEN bool_or(NOT o.is_event) THEN interval '0' ELSE interval '30 seconds' END AS delay
+  FROM (
+    SELECT {order_text} AS order_text, {id_text} AS id_text, {is_event} IS TRUE AS is_event
+    FROM {table} WHERE {in_range} AND ({unsent}) AND ({is_event} OR {has_groups}) AND {is_in_all_groups} OFFSET 0
+  ) o
   WHERE ((o.order_text, o.id_text) IN (SELECT pg_catalog.unnest(order_texts), pg_catalog.unnest(id_texts) FROM sought)
     OR ('', o.id_text) IN (SELECT pg_catalog.unnest(order_texts), pg_catalog.unnest(id_texts) FROM sought)) IS TRUE
 ), kept AS MATERIALIZED (
@@ -40,16 +45,18 @@ WITH batch AS MATERIALIZED (
     UNION ALL SELECT id, -1, NULL FROM kept) counted
   GROUP BY id HAVING sum(lacking) = 0
 ), postponed AS (
-  UPDATE walpost.to_mark SET due_at = pg_catalog.now() + interval '30 seconds'
+  UPDATE walpost.to_mark SET due_at = pg_catalog.now() + (SELECT delay FROM unsent)
   WHERE id = ANY (ARRAY(SELECT id FROM unchanged WHERE is_of_round))
 ), deleted AS (
   DELETE FROM walpost.to_mark WHERE id = ANY (ARRAY(SELECT id FROM batch EXCEPT SELECT id FROM unchanged))
 )
 INSERT INTO walpost.to_mark (outbox, order_column, id_column, entries, order_values, event_ids, stored_by, stored_at, due_at)
 SELECT {outbox}, {order_column}, {id_column}, count(*), pg_catalog.array_agg(order_text), pg_catalog.array_agg(id_text),
-  max(stored_by), max(stored_at), pg_catalog.now() + CASE WHEN is_of_round THEN interval '30 seconds' ELSE interval '0' END
+  max(stored_by), max(stored_at), pg_catalog.now() + CASE WHEN is_of_round THEN (SELECT delay FROM unsent) ELSE interval '0' END
 FROM (
-  SELECT *, (row_number() OVER (PARTITION BY is_of_round) - 1) / 5000 AS part FROM kept
+  -- A batch that may lack rows is merged with no other, which would renew that one's minute.
+  SELECT *, (row_number() OVER (PARTITION BY is_of_round, may_lack_rows) - 1) / 5000 AS part, CASE WHEN may_lack_rows THEN id END AS apart
+  FROM kept
   WHERE (id IN (SELECT pg_catalog.unnest(ARRAY(SELECT id FROM unchanged)))) IS NOT TRUE
 ) rest
-GROUP BY is_of_round, part
+GROUP BY is_of_round, apart, part

@@ -4,7 +4,7 @@
 -- {is_near}           narrows the table to about those rows: by their ctid, or by `unsent` and a range of order_by if it has partitions
 -- {is_noted}          whether the row's partition, ctid and xmin were noted, so that it is still unsent
 -- {has_no_letter}     see has_no_letter.sql; the slots have passed these rows, so this snapshot has their dead letters
--- {slots_behind}      see slots_behind.sql
+-- {slots_behind}, {is_in_all_groups}  see the files of those names
 -- {mark_sent}         key `mark_sent`
 -- {set_trigger_path}  always true; sets search_path for the table's triggers
 WITH due AS MATERIALIZED (
@@ -12,7 +12,7 @@ WITH due AS MATERIALIZED (
     pg_catalog.jsonb_object_agg(pg_catalog.concat(o.partition, o.place), NULL::int) AS places
   FROM (
     SELECT tableoid AS partition, ctid AS place, {order_text} AS order_text, {id_text} AS id_text
-    FROM {table} WHERE {is_near} AND {is_noted}
+    FROM {table} WHERE {is_near} AND {is_noted} AND {is_in_all_groups}
     OFFSET 0 FOR NO KEY UPDATE SKIP LOCKED
   ) o
   WHERE {has_no_letter} AND NOT EXISTS ({slots_behind})

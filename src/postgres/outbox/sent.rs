@@ -36,24 +36,27 @@ pub mod coverage;
 pub mod queue;
 pub mod rows;
 
-use anyhow::anyhow;
+use anyhow::{Context as _, anyhow};
 use tokio_postgres::{
     Row,
     error::{DbError, ErrorPosition, SqlState},
 };
 
-use super::{read::ReadError, reader::Reader};
+use super::{read::ReadError, reader::Reader, table::COLLATE};
 use crate::{
     base::{
         error::Exit,
         fix::{Fix, FixId, RunAs},
     },
     core::record::mapping::Role,
-    postgres::client::{
-        error::{explain, sqlstates, without_data},
-        predicate::Predicate,
-        quote::{ident, literal},
-        template::Hole,
+    postgres::{
+        client::{
+            error::{explain, sqlstates, without_data},
+            predicate::Predicate,
+            quote::{ident, literal},
+            template::Hole,
+        },
+        slot::horizon::full_xid,
     },
     stop,
 };
@@ -92,6 +95,7 @@ impl<'a> Marker<'a> {
                 ident(column)
             )
         };
+        let events_of_all_shards = Predicate::optional(mapping.table_condition.as_deref());
         let id_name = mapping.column(Role::EventId).unwrap_or_default();
         [
             ("table", table.source()),
@@ -106,7 +110,7 @@ impl<'a> Marker<'a> {
             ("order_column", literal(&mapping.order_by)),
             ("id_column", literal(id_name)),
             ("unsent", self.unsent.to_owned()),
-            ("is_event", self.events_of_all_shards().to_string()),
+            ("is_event", events_of_all_shards.to_string()),
         ]
     }
 
@@ -116,8 +120,26 @@ impl<'a> Marker<'a> {
         name.filter(|name| self.reader.table().base_type(name).is_some())
     }
 
-    fn events_of_all_shards(&self) -> Predicate {
-        Predicate::optional(self.reader.shape().mapping.table_condition.as_deref())
+    fn has_groups(&self) -> String {
+        statement!(self, "has_groups")
+    }
+
+    fn is_in_all_groups(&self) -> String {
+        statement!(
+            self,
+            "is_in_all_groups",
+            writer = full_xid("xmin"),
+            has_groups = self.has_groups()
+        )
+    }
+
+    /// Returns the type of column `order_by`, for a cast.
+    fn order_type(&self) -> anyhow::Result<&str> {
+        let table = self.reader.table();
+        let mut columns = table.shape.columns.iter().zip(&table.types);
+        let found = columns.find(|(name, _)| **name == table.order_by.name);
+        let (_, name) = found.context("the table lacks the column of `order_by`")?;
+        Ok(name.split_once(COLLATE).map_or(name, |(name, _)| name))
     }
 
     /// Returns column `order_by` with its table. Alone, its name could mean a column of the result.

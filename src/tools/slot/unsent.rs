@@ -80,7 +80,7 @@ pub async fn ask_if_delivered(
                 reader.table().quoted()
             );
             let fix = format!(
-                "If so, run {}. If not, as after a trial on a test topic, run {} and then {}, which publishes the unsent rows",
+                "If so, stop the publishers and run {}, which also marks a row that was set back. If not, as after a trial on a test topic, run {} and then {}, which publishes the unsent rows",
                 walpost("init --assume-delivered").inline(),
                 walpost("uninstall").inline(),
                 walpost("init").inline()

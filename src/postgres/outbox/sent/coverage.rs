@@ -50,7 +50,8 @@ impl Marker<'_> {
         let text = statement!(
             self,
             "assume_delivered",
-            rows_with_verdict = self.rows_with_verdict()
+            rows_with_verdict = self.rows_with_verdict(),
+            order_type = self.order_type()?
         );
         let row = &self.query(&text).await?[0];
         Ok(row.try_get::<_, i64>("rows")?.unsigned_abs())

@@ -1,13 +1,9 @@
 //! The marker's statements on `walpost.to_mark`, the queue of entries that all publishers of a table share.
 
-use anyhow::Context as _;
 use tokio_postgres::types::Type;
 
 use super::{Marker, READ_SETTINGS};
-use crate::postgres::{
-    client::{error::explain, predicate::Predicate, script::ToLiteral as _},
-    outbox::table::COLLATE,
-};
+use crate::postgres::client::{error::explain, predicate::Predicate, script::ToLiteral as _};
 
 /// The first batches of entries that are due.
 #[derive(Clone)]
@@ -67,14 +63,6 @@ impl Marker<'_> {
         Ok((!due.ids.is_empty()).then_some(due))
     }
 
-    fn order_type(&self) -> anyhow::Result<&str> {
-        let table = self.reader.table();
-        let mut columns = table.shape.columns.iter().zip(&table.types);
-        let found = columns.find(|(name, _)| **name == table.order_by.name);
-        let (_, name) = found.context("the table lacks the column of `order_by`")?;
-        Ok(name.split_once(COLLATE).map_or(name, |(name, _)| name))
-    }
-
     /// Selects the rows between two texts of `order_by`. An empty one stands for NULL, which no range contains.
     pub(super) fn between(&self, low: &str, high: &str) -> Predicate {
         if low.is_empty() || high.is_empty() {
@@ -98,18 +86,14 @@ impl Marker<'_> {
         noted_hashes: &[i64],
         commits: WaitingCommits,
     ) -> anyhow::Result<()> {
-        // With event ids, `where` must not apply: another group's entries may be of other rows.
-        let may_match = match self.id_column() {
-            Some(_) => Predicate::All,
-            None => self.events_of_all_shards(),
-        };
         let text = statement!(
             self,
             "prune",
             batches = batches.ids(),
             of_round = of_round.ids(),
             in_range = batches.range,
-            may_match = may_match,
+            has_groups = self.has_groups(),
+            is_in_all_groups = self.is_in_all_groups(),
             may_wait = commits == WaitingCommits::Read,
         );
         let client = self.reader.client();

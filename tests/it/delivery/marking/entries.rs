@@ -198,3 +198,101 @@ fn a_commit_that_is_published_before_it_is_visible_keeps_its_entry() {
         unsent(&scene).is_empty().then_some(())
     });
 }
+
+/// Returns a publisher of another group, with topic `copy`.
+fn second_group(scene: &Scene, first: &Walpost) -> Walpost {
+    scene.create_topic("copy", 1, &[]);
+    let mut second = first.twin();
+    second
+        .set("postgres.group", "second")
+        .set("postgres.slot", format!("{}_second", scene.tag))
+        .set("postgres.publication", format!("{}_second", scene.tag))
+        .set("outbox.topic", scene.topic("copy"));
+    second
+}
+
+#[test]
+fn the_entry_of_one_group_marks_no_row_of_another_ones_gap() {
+    let scene = Scene::new();
+    let first = relayed(&scene);
+    let second = second_group(&scene, &first);
+    first.init();
+    second.init();
+    let _first = scene.started(&first);
+    let gap = scene.insert("a", 2);
+    scene.wait_records(2);
+    let drop = format!("SELECT pg_drop_replication_slot('{}_second')", scene.tag);
+    scene.sql.run(&drop);
+    let accepted = second.command(&["recover", "--accept-gap", "--force"]);
+    accepted.expect(0, &[]);
+    let _second = second.start();
+    scene.insert("b", 1);
+    wait_unsent(&scene, &gap);
+    until("the gap has no entries, so that it is reported", 60, || {
+        make_due(&scene);
+        (scene.sql.number("SELECT count(*) FROM walpost.to_mark") == 0).then_some(())
+    });
+    assert_eq!(unsent(&scene), gap);
+}
+
+#[test]
+fn groups_with_different_conditions_keep_each_others_entries() {
+    let scene = Scene::new();
+    let mut first = relayed(&scene);
+    first
+        .set("cleanup.where_is_constant", true)
+        .set("outbox.columns.event_id", false);
+    let mut second = second_group(&scene, &first);
+    first.set("outbox.where", "aggregate_id = 'a'").init();
+    second.set("outbox.where", "aggregate_id = 'b'").init();
+    let _runs = [first.start(), second.start()];
+    for key in ["a", "b", "a", "b"] {
+        scene.insert(key, 2);
+    }
+    wait_unsent(&scene, &[]);
+}
+
+#[test]
+fn no_row_of_the_relay_is_assumed_to_be_delivered() {
+    let scene = Scene::new();
+    let walpost = relayed(&scene);
+    insert(&scene, "order", "a", "SENT");
+    walpost.init();
+    let _run = scene.started(&walpost);
+    scene.insert("b", 1);
+    wait_unsent(&scene, &[]);
+    scene.sql.run("UPDATE outbox SET status = 'READY'");
+    let assumed = walpost.command(&["init", "--assume-delivered"]);
+    assumed.expect(0, &["marks 1 unsent row "]);
+}
+
+#[test]
+fn an_entry_without_a_row_expires_beside_a_long_transaction() {
+    let scene = Scene::new();
+    let walpost = relayed(&scene);
+    walpost.init();
+    let _run = scene.started(&walpost);
+    let report = Sql::new(scene.server.superuser(&scene.tag));
+    report.run("BEGIN; SELECT pg_current_xact_id()");
+    let kept = |id: &str| format!("SELECT id FROM walpost.to_mark WHERE '{id}' = ANY (event_ids)");
+    let ids = ["a", "b"].map(|key| {
+        let id = insert(&scene, "order", key, "SENT");
+        until("it has an entry", 60, || scene.sql.value(&kept(&id)));
+        id
+    });
+    make_due(&scene);
+    until("a round has kept both", 60, || {
+        let is_postponed =
+            "SELECT 1 FROM walpost.to_mark HAVING min(due_at) > now() AND sum(entries) = 2";
+        scene.sql.value(is_postponed)
+    });
+    assert_eq!(scene.sql.number("SELECT count(*) FROM walpost.to_mark"), 2);
+    let age =
+        "UPDATE walpost.to_mark SET stored_at = stored_at - interval '1 minute', due_at = now()";
+    scene
+        .sql
+        .run(&format!("{age} WHERE id = ({})", kept(&ids[0])));
+    until("the older one is gone", 60, || {
+        scene.sql.value(&kept(&ids[0])).is_none().then_some(())
+    });
+}
