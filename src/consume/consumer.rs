@@ -38,8 +38,7 @@ pub struct Consumer {
     pub from: From,
     /// Reads an event's id, type, scope and version from its record, and decodes it.
     pub parser: EventParser,
-    /// The function of handler `sql`. `None`: the handler is `http`.
-    pub function: Option<TableName>,
+    pub target: Target,
     /// The metrics of the handler's calls.
     pub calls: CallStats,
     /// The limit for one statement.
@@ -51,6 +50,15 @@ pub struct Consumer {
     /// How long a key's version is kept after its last applied event.
     pub keep_versions: Duration,
     pub settings: ApplySettings,
+}
+
+/// Where the events take effect.
+#[derive(Clone)]
+pub enum Target {
+    /// Handler `sql`.
+    Function(TableName),
+    /// Handler `http`.
+    Service,
 }
 
 #[derive(Clone)]
@@ -88,7 +96,10 @@ impl Consumer {
             // A queue begins with the messages that it has.
             from: section.from.unwrap_or(From::Earliest),
             parser: EventParser::new(config, section, broker.is_some()),
-            function: section.function.clone(),
+            target: section
+                .function
+                .clone()
+                .map_or(Target::Service, Target::Function),
             calls: CallStats::default(),
             timeout: section.timeout,
             workers: section.workers,

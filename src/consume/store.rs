@@ -26,6 +26,7 @@ mod scope;
 pub mod session;
 pub mod statement;
 mod topic_cache;
+mod transaction;
 mod versions;
 
 use std::time::Duration;

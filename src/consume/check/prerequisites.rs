@@ -7,7 +7,7 @@ use tokio_postgres::{Client, error::SqlState};
 use crate::{
     base::{error::Exit, fix::Fix, table_name::TableName},
     consume::{
-        consumer::Consumer,
+        consumer::{Consumer, Target},
         source::rabbitmq,
         store::{
             halt,
@@ -29,7 +29,7 @@ pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> any
         None => check_topic_name(client, consumer).await?,
     }
     halt::check(client, &consumer.name).await?;
-    if let Some(function) = &consumer.function {
+    if let Target::Function(function) = &consumer.target {
         check_function(client, &info.database, function).await?;
     }
     Ok(())

@@ -11,7 +11,10 @@ use crate::{
         fix::{Fix, FixId, RunAs},
     },
     config::consumer::From,
-    consume::{consumer::Consumer, store::statement::statement},
+    consume::{
+        consumer::{Consumer, Target},
+        store::statement::statement,
+    },
     postgres::client::quote::ident,
 };
 
@@ -66,10 +69,10 @@ pub async fn find_missing(
         let wanted = &["SELECT", "DELETE"];
         want("walpost", "consumer_first_start", wanted, REQUIRED);
     }
-    match &consumer.function {
-        Some(it) => want(it.schema.as_str(), it.name.as_str(), &["EXECUTE"], REQUIRED),
+    match &consumer.target {
+        Target::Function(it) => want(it.schema.as_str(), it.name.as_str(), &["EXECUTE"], REQUIRED),
         // Handler `http` records there which scope's ids it sends without a longer name.
-        None => want("walpost", "consumer_scope", WRITE, REQUIRED),
+        Target::Service => want("walpost", "consumer_scope", WRITE, REQUIRED),
     }
     want("walpost", "inbox", &["UPDATE"], FOR_OPERATOR);
     want("walpost", "audit_log", &["SELECT", "INSERT"], FOR_OPERATOR);

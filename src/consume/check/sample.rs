@@ -22,7 +22,7 @@ use crate::{
     },
     config::{Config, consumer::From},
     consume::{
-        consumer::Consumer,
+        consumer::{Consumer, Target},
         core::start::{PartitionRange, StoredPositions, TopicFacts},
     },
     core::{codec::schema_id, receipt::is_receipt},
@@ -198,7 +198,7 @@ pub fn check(
             check_ids(consumer, candidates, *newest, findings);
             shared_ids::check(consumer, events, findings);
             // A function gets the value as `jsonb`. An HTTP service gets the bytes, and may decode them itself.
-            let needs_json = consumer.function.is_some();
+            let needs_json = matches!(consumer.target, Target::Function(_));
             if needs_json {
                 wrapping::check(name, wrappings, candidates.len(), findings);
             }

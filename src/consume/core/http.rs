@@ -36,6 +36,7 @@
 //! | none | a held dead letter for 2 | nothing | 3 |
 
 mod dead_letters;
+mod poll;
 mod queue;
 mod verdict;
 
@@ -47,6 +48,7 @@ use std::{
 
 use self::{
     dead_letters::{EndedRetries, LetterRetry, store_ended, store_unsendable},
+    poll::LetterPoll,
     queue::{QueueEntry, RecordQueue, RecordState},
     verdict::{RequestVerdict, SentRequest},
 };
@@ -60,9 +62,6 @@ use super::{
     store::{CallResult, DueDeadLetter, LookupStore, Ownership, RetryOutcome},
 };
 use crate::{base::backoff::Backoff, core::Random};
-
-/// How often a busy applier polls for dead letters that their time or an operator has made due.
-const POLL_EVERY: Duration = Duration::from_millis(500);
 
 /// The event of a request: a record by its offset, or a dead letter by its id.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
@@ -100,8 +99,7 @@ pub struct HttpApplier {
     /// The dead letters that were sent and whose outcomes are not committed, by id.
     letters: BTreeMap<i64, LetterRetry>,
     scheduler: DeadLetterScheduler,
-    /// When to poll for due dead letters. `None`: at once, because a result may have made some due.
-    next_poll: Option<Instant>,
+    poll: LetterPoll,
     /// Numbers the requests, and tells from their results whether the handler is down or an event is to blame.
     health: HandlerHealth,
     /// While the handler is down, no record is sent before this.
@@ -147,7 +145,7 @@ impl HttpApplier {
             queue: RecordQueue::default(),
             letters: BTreeMap::new(),
             scheduler: DeadLetterScheduler::new(seed),
-            next_poll: None,
+            poll: LetterPoll::default(),
             health: HandlerHealth::default(),
             next_probe: None,
             backoff: Backoff::new(FIRST_PAUSE, LONGEST_PAUSE),
@@ -191,8 +189,7 @@ impl HttpApplier {
         store: &mut S,
         now: Instant,
     ) -> Result<HttpStep, S::Error> {
-        // `None` compares below any time, here and for `next_probe`.
-        let must_poll = self.next_poll <= Some(now);
+        let must_poll = self.poll.is_due(now);
         let room = self.room_for_letters(now);
         if self.has_uncommitted_results() {
             return self.run_transaction(store, room, now).await;
@@ -207,7 +204,7 @@ impl HttpApplier {
                 // No other dead letter is due.
                 Some(false) => {
                     self.scheduler.reset(&in_flight);
-                    self.next_poll = Some(now + POLL_EVERY);
+                    self.poll.record_all_found(now);
                 }
                 // One is due, but no request may begin for it now.
                 Some(true) if room == 0 => {}
@@ -270,9 +267,9 @@ impl HttpApplier {
         // An outcome without a successor may have made another dead letter due. A transaction without results
         // begins only because one is due.
         if due.len() < outcomes.len() || !self.has_uncommitted_results() {
-            self.next_poll = None;
+            self.poll.expect_due();
         }
-        if due.len() < room && self.next_poll <= Some(now) {
+        if due.len() < room && self.poll.is_due(now) {
             let most = room - due.len();
             let in_flight = &Vec::from_iter(self.letters.keys().chain(found_at.keys()).copied());
             let demand = LetterDemand {
@@ -284,7 +281,7 @@ impl HttpApplier {
             let found = found.await?;
             // The scheduler has returned fewer than were asked for, so the next poll can wait.
             if found.len() < most {
-                self.next_poll = Some(now + POLL_EVERY);
+                self.poll.record_all_found(now);
             }
             // A key has one request at a time. A successor that yields stays due.
             due.retain(|letter| found.iter().all(|it| it.record.key != letter.record.key));
@@ -303,7 +300,7 @@ impl HttpApplier {
         let new_letters = batch.dead_letters();
         // A new dead letter may be due at once, and one that ended unsent may have released the next of its key.
         if !new_letters.is_empty() || due.len() < locked {
-            self.next_poll = None;
+            self.poll.expect_due();
         }
         let mut next = Vec::new();
         // After a new gap letter the lookup waits for the next step, where due gap letters can run first.
@@ -506,7 +503,7 @@ impl HttpApplier {
         };
         // The record's lookup has found gap letters of its aggregate, and one of them may be due now.
         if entry.is_awaited {
-            self.next_poll = None;
+            self.poll.expect_due();
         }
         entry.state = match verdict {
             RequestVerdict::Applied => RecordState::Applied,
@@ -521,7 +518,7 @@ impl HttpApplier {
     fn apply_letter_verdict(&mut self, id: i64, verdict: RequestVerdict, now: Instant) {
         let letter = self.letters.get_mut(&id).expect("it is in flight");
         if !matches!(verdict, RequestVerdict::Applied) {
-            self.next_poll = None;
+            self.poll.expect_due();
             self.scheduler.end_turn();
             // After a long run of failures, the scheduler takes the due dead letters from the other end.
             self.scheduler.record_failed_call(letter.began, now);

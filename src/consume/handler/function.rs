@@ -17,6 +17,7 @@ use tokio_postgres::{
 
 use crate::{
     consume::{
+        consumer::Target,
         core::{CallResult, ConsumerRecord, EventTimes, FunctionStore},
         store::{
             client::{PipelinedClient, StoreError},
@@ -88,7 +89,9 @@ async fn call_function(
     on_failure: OnFailure,
 ) -> Result<CallResult, StoreError> {
     let client = store.client();
-    let function = client.consumer().function.as_ref().expect("handler sql");
+    let Target::Function(function) = &client.consumer().target else {
+        unreachable!("only handler sql has a function");
+    };
     let text = format!(
         sql_file!("consumer/function/call"),
         function = table(function)

@@ -36,13 +36,14 @@ use super::{
     renewal::SessionRenewal,
     scope::PlainScope,
     session::{LEAST_USES, PreparedSession},
-    statement::{RowAddress, Statement, statement},
+    statement::{Statement, statement},
+    transaction::OpenTransaction,
     versions,
 };
 use crate::{
     base::error::Exit,
     consume::{
-        consumer::Consumer,
+        consumer::{Consumer, Target},
         core::{
             Aggregate, ConsumerRecord, DeadLetterCause, DueDeadLetter, EventTimes, FencingToken,
             IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore,
@@ -57,14 +58,7 @@ type Result<T, E = StoreError> = std::result::Result<T, E>;
 
 pub struct StoreConnection {
     client: PipelinedClient,
-    /// The partition of the open transaction.
-    open: Option<i32>,
-    /// The address of the partition's row, once the fence has returned it.
-    locked: Option<RowAddress>,
-    /// `begin` has found that no dead letter is due, and this transaction has made none due.
-    has_none_due: bool,
-    /// By offset, the longer names that the last claim has stored in place of event ids.
-    names: HashMap<i64, String>,
+    open: Option<OpenTransaction>,
     /// Only for handler `http`, whose service needs different keys for order 7 and payment 7. The first scope that a
     /// consumer meets keeps its plain ids, and all others get longer names.
     ///
@@ -88,9 +82,6 @@ impl StoreConnection {
         StoreConnection {
             client,
             open: None,
-            locked: None,
-            has_none_due: false,
-            names: HashMap::new(),
             plain_scope: PlainScope::default(),
             stop: CancellationToken::new(),
             deadlocks,
@@ -167,6 +158,14 @@ impl StoreConnection {
         Ok(positions::offsets_of(&self.client.query(read).await?)?)
     }
 
+    fn transaction(&self) -> Result<&OpenTransaction> {
+        self.open.as_ref().ok_or_else(no_transaction)
+    }
+
+    fn transaction_mut(&mut self) -> Result<&mut OpenTransaction> {
+        self.open.as_mut().ok_or_else(no_transaction)
+    }
+
     async fn end_with(&mut self, command: &'static str) -> Result<()> {
         self.client.run(command).await?;
         self.open = None;
@@ -177,9 +176,7 @@ impl StoreConnection {
     fn defer_begin(&mut self, of: &Ownership, looks_for_due: bool) -> Result<()> {
         let client = &self.client;
         let consumer = client.consumer();
-        self.open = Some(of.partition);
-        self.locked = None;
-        self.has_none_due = false;
+        self.open = Some(OpenTransaction::new(of.partition));
         client.expire_plans(LEAST_USES)?;
         client.defer(Statement::command("BEGIN"))?;
         if self.deadlocks.is_recent() {
@@ -204,16 +201,16 @@ impl StoreConnection {
             self.rollback().await?;
             return Ok(None);
         };
-        self.locked = Some(row.try_get("address")?);
+        self.transaction_mut()?
+            .record_fence(row.try_get("address")?);
         self.client.topic().record_row(partition, &row)?;
         Ok(Some(row))
     }
 
     fn defer_letters(&mut self, new: &[NewDeadLetter<'_>]) -> Result<()> {
-        self.has_none_due &= new.is_empty();
         for letter in new {
-            // A dead letter has the name that its event has in the inbox: the longer name, or else the id.
-            let name = inbox::name_of(&self.names, letter.record);
+            self.transaction_mut()?.expect_due();
+            let name = self.transaction()?.name_of(letter.record);
             dead_letters::insert(&self.client, letter, name)?;
         }
         Ok(())
@@ -223,14 +220,16 @@ impl StoreConnection {
     async fn advance_and_commit(&self, to: &Ownership) -> Result<FencingToken> {
         let client = &self.client;
         let token: i64 = rand::random();
-        let advance = statement!("positions/advance", self.locked, to.position, token);
+        let open = self.transaction()?;
+        let locked = open.address();
+        let advance = statement!("positions/advance", locked, to.position, token);
         let (advanced, committed) = join(client.query(advance), client.run("COMMIT")).await;
         let row = advanced?.pop().context("no answer").map_err(StoreError)?;
         committed?;
         let address = row.try_get("address")?;
         client
             .topic()
-            .set_address(to.partition, address, self.has_none_due);
+            .set_address(to.partition, address, open.has_none_due());
         Ok(FencingToken(token))
     }
 
@@ -318,6 +317,10 @@ impl StoreConnection {
     }
 }
 
+fn no_transaction() -> StoreError {
+    StoreError(anyhow!("no transaction is open"))
+}
+
 impl PartitionStore for StoreConnection {
     type Error = StoreError;
 
@@ -366,7 +369,9 @@ impl PartitionStore for StoreConnection {
         let Some(row) = self.confirm_owner(ownership.partition).await? else {
             return Ok(false);
         };
-        self.has_none_due = !row.try_get::<_, bool>("may_have_due")?;
+        if !row.try_get::<_, bool>("may_have_due")? {
+            self.transaction_mut()?.record_none_due();
+        }
         Ok(true)
     }
 
@@ -386,16 +391,16 @@ impl PartitionStore for StoreConnection {
     }
 
     async fn claim(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts> {
+        let partition = self.transaction()?.partition();
         let batch = InboxBatch::new(&self.client, &mut self.plain_scope, records).await?;
-        // Appliers claim only within a transaction, so `open` is set.
-        let partition = self.open.unwrap_or_default();
         let facts = batch.claim(partition).await?;
-        self.names.clone_from(&facts.names);
+        self.transaction_mut()?.record_names(&facts.names);
         Ok(facts)
     }
 
     async fn unclaim(&mut self, records: &[&ConsumerRecord]) -> Result<()> {
-        let names = Vec::from_iter(records.iter().map(|it| inbox::name_of(&self.names, it)));
+        let open = self.transaction()?;
+        let names = Vec::from_iter(records.iter().map(|it| open.name_of(it)));
         inbox::unclaim(&self.client, &names).await
     }
 
@@ -418,7 +423,7 @@ impl PartitionStore for StoreConnection {
     }
 
     async fn wake_gap_letters(&mut self, applied: &HashMap<Aggregate, i64>) -> Result<()> {
-        self.has_none_due = false;
+        self.transaction_mut()?.expect_due();
         versions::wake_gap_letters(&self.client, applied)
     }
 
@@ -428,15 +433,15 @@ impl PartitionStore for StoreConnection {
         most: usize,
         order: IdOrder,
     ) -> Result<Vec<DueDeadLetter>> {
-        if self.has_none_due {
+        let open = self.transaction()?;
+        if open.has_none_due() {
             return Ok(Vec::new());
         }
-        // Appliers lock dead letters only within a transaction, so `open` is set.
-        let partition = self.open.unwrap_or_default();
+        let partition = open.partition();
         let (due, replayed_at) =
             dead_letters::lock_due(&self.client, partition, except, most as i64, order).await?;
         if let Some(at) = replayed_at
-            && self.client.consumer().function.is_some()
+            && matches!(self.client.consumer().target, Target::Function(_))
         {
             self.renewal.record_replay(at);
         }
@@ -483,7 +488,7 @@ impl LookupStore for StoreConnection {
         &mut self,
         ids: &[i64],
     ) -> Result<Vec<(i64, DueDeadLetter)>> {
-        let partition = self.open.unwrap_or_default();
+        let partition = self.transaction()?.partition();
         dead_letters::resolve_and_lock_successors(&self.client, partition, ids).await
     }
 

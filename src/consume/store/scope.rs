@@ -10,7 +10,10 @@ use super::{
     client::{PipelinedClient, StoreError},
     statement::statement,
 };
-use crate::consume::core::identity::{EventIdentity, is_uuid};
+use crate::consume::{
+    consumer::Target,
+    core::identity::{EventIdentity, is_uuid},
+};
 
 /// The plain scope never changes, so it is read only once after each take-over.
 #[derive(Clone, Default)]
@@ -57,6 +60,6 @@ impl PlainScope {
 /// Returns the event's scope if its `Idempotency-Key` depends on it. A uuid is unique anyway, and a
 /// function gets no such key.
 pub fn naming_scope<'a>(client: &PipelinedClient, event: EventIdentity<'a>) -> Option<&'a str> {
-    let is_http = client.consumer().function.is_none();
+    let is_http = matches!(client.consumer().target, Target::Service);
     event.scope.filter(|_| is_http && !is_uuid(event.id))
 }
