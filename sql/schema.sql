@@ -300,11 +300,13 @@ CREATE TABLE walpost.consumer_position (
   -- Incremented by --accept-gap. What Kafka refused to an owner from before is not a new gap.
   gaps_accepted integer NOT NULL DEFAULT 0,
   updated_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
+  writes_table boolean NOT NULL DEFAULT false,
   PRIMARY KEY (consumer, partition)
   -- Under an old snapshot, a row that leaves its full page checks all its earlier index entries. With few rows in a page,
   -- each leaves it far less often.
 ) WITH (fillfactor = 10);
 COMMENT ON TABLE walpost.consumer_position IS 'how far walpost consume is with each partition of a topic';
+COMMENT ON COLUMN walpost.consumer_position.writes_table IS 'true in any row of a consumer: its handler is table, so the inbox lacks its events';
 
 CREATE TABLE walpost.inbox (
   consumer text NOT NULL,
@@ -412,7 +414,7 @@ CREATE TABLE walpost.consumer_version (
   scope text,
   PRIMARY KEY (consumer, key_sha256)
 );
-COMMENT ON TABLE walpost.consumer_version IS 'the highest version that walpost consume has applied of each key; an event with a lower one is passed over';
+COMMENT ON TABLE walpost.consumer_version IS 'the highest version that walpost consume has applied of each key, or with handler table that of its last tombstone';
 COMMENT ON COLUMN walpost.consumer_version.version IS 'NULL: none was applied yet; the row exists to be locked';
 COMMENT ON COLUMN walpost.consumer_version.scope IS 'the aggregate type that uses the row of a plain key; NULL: any';
 CREATE INDEX consumer_version_old ON walpost.consumer_version (consumer, applied_at);
@@ -441,7 +443,7 @@ CREATE TABLE walpost.consumer_scope (
   consumer text PRIMARY KEY,
   plain_scope text
 );
-COMMENT ON TABLE walpost.consumer_scope IS 'for handler http: the scope whose event ids are sent without a suffix; a change would change Idempotency-Keys';
+COMMENT ON TABLE walpost.consumer_scope IS 'for handler http: the scope whose event ids are sent without a suffix; a change would change Idempotency-Keys. For handler table: the one scope that it takes';
 COMMENT ON COLUMN walpost.consumer_scope.plain_scope IS 'NULL: none, because several scopes had used plain ids before this row was written';
 
 -- A publisher updates walpost.slot every few seconds, so under an old snapshot each read of it walks thousands of row versions.

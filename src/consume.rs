@@ -10,7 +10,7 @@
 //! | `check` | What a start and `walpost check` verify |
 //! | `source` | Kafka and RabbitMQ: gets partitions, and delivers their records |
 //! | `worker` | One partition: take over, read, apply, release |
-//! | `handler` | Calls the SQL function or the HTTP service |
+//! | `handler` | Calls the SQL function or the HTTP service, or writes the table |
 //! | `store` | Positions, inbox, dead letters and versions in PostgreSQL |
 //! | `consumer` | The settings of one consumer |
 //! | `event` | Decodes a record, and reads its id, type and version |
@@ -27,7 +27,7 @@
 //! 4. The applier *claims* the event's id in the **inbox**. It skips a duplicate or a stale version. An event whose key has
 //!    an open dead letter is *held*: it becomes a dead letter behind that one.
 //! 5. The **handler** gets all others. A function runs inside the transaction. An HTTP request comes before it, after a
-//!    lookup in the inbox.
+//!    lookup in the inbox. A table is written inside the transaction, and drops repeats without the inbox.
 //! 6. A permanent failure makes a dead letter. A transient one is retried in place, until the event is *blamed*
 //!    (`consume/core/blame.rs`).
 //! 7. Ids, a function's effects, dead letters and position commit together, which **settles** the records. Only then are

@@ -327,3 +327,9 @@ LANGUAGE sql STABLE SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
     ) letter
     WHERE letter.outbox IN (has_open_letter.outbox, '') AND letter.status IN ('pending', 'replaying', 'held', 'dead'))
 $$;
+-- Version 11 of schema walpost: consumers with handler table.
+
+ALTER TABLE walpost.consumer_position ADD writes_table boolean NOT NULL DEFAULT false;
+COMMENT ON COLUMN walpost.consumer_position.writes_table IS 'true in any row of a consumer: its handler is table, so the inbox lacks its events';
+COMMENT ON TABLE walpost.consumer_version IS 'the highest version that walpost consume has applied of each key, or with handler table that of its last tombstone';
+COMMENT ON TABLE walpost.consumer_scope IS 'for handler http: the scope whose event ids are sent without a suffix; a change would change Idempotency-Keys. For handler table: the one scope that it takes';

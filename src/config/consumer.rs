@@ -5,7 +5,13 @@ use std::{collections::BTreeMap, path::PathBuf, time::Duration};
 use regex::Regex;
 use serde::Deserialize;
 
-use super::{Problem, http_client, schemas::Decode, units};
+use super::{
+    Problem,
+    columns::{self, Columns},
+    http_client,
+    schemas::Decode,
+    units,
+};
 use crate::{
     base::table_name::TableName,
     core::record::topic_template::is_valid_topic,
@@ -55,6 +61,11 @@ pub struct Consumer {
     pub handler: Handler,
     /// Of handler `sql`: it takes a `walpost.event`.
     pub function: Option<TableName>,
+    /// This key and the next are for handler `table`.
+    pub table: Option<TableName>,
+    /// Empty: `walpost check` proposes them, and the consumer does not start.
+    #[serde(default)]
+    pub columns: Columns,
     /// This key and those up to `key_file` are for handler `http`. Path and query may have placeholders.
     #[serde(default)]
     pub url: String,
@@ -133,6 +144,8 @@ pub enum Handler {
     Sql,
     /// A request for each event.
     Http,
+    /// Rows of a table in the consumer's own database.
+    Table,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
@@ -374,6 +387,26 @@ impl Consumer {
             "is for `version_gaps = \"hold\"` alone: set that, or leave it out",
         )?;
         let is_sql = self.handler == Handler::Sql;
+        let is_http = self.handler == Handler::Http;
+        let is_table = self.handler == Handler::Table;
+        for (key, is_set) in [
+            ("table", self.table.is_some()),
+            ("columns", !self.columns.is_empty()),
+        ] {
+            sound(
+                key,
+                is_table || !is_set,
+                "is for a table: add `handler = \"table\"`",
+            )?;
+        }
+        sound(
+            "table",
+            !is_table || self.table.is_some(),
+            "handler \"table\" needs a table, such as \"public.order_view\"",
+        )?;
+        if is_table && let Some((key, message)) = columns::find_problem(self, earlier) {
+            sound(key, false, message)?;
+        }
         sound(
             "url",
             !is_sql || self.function.is_some() || self.url.is_empty(),
@@ -382,12 +415,12 @@ impl Consumer {
         sound(
             "function",
             is_sql == self.function.is_some(),
-            "handler \"sql\" needs a function, such as \"inventory.on_event\", and handler \"http\" has none",
+            "handler \"sql\" needs a function, such as \"inventory.on_event\", and the other handlers have none",
         )?;
         sound(
             "url",
-            is_sql == self.url.is_empty(),
-            "handler \"http\" needs a url, such as \"http://localhost:8080/events\", and handler \"sql\" has none",
+            is_http != self.url.is_empty(),
+            "handler \"http\" needs a url, such as \"http://localhost:8080/events\", and the other handlers have none",
         )?;
         for (key, is_set) in [
             ("method", self.method.is_some()),
@@ -398,11 +431,11 @@ impl Consumer {
             ("headers", !self.headers.is_empty()),
             ("header_files", !self.header_files.is_empty()),
         ] {
-            sound(key, !(is_sql && is_set), "is for handler \"http\" alone")?;
+            sound(key, is_http || !is_set, "is for handler \"http\" alone")?;
         }
         let client = self.client_settings();
         for key in http_client::set_keys(&client) {
-            sound(key, !is_sql, "is for handler \"http\" alone")?;
+            sound(key, is_http, "is for handler \"http\" alone")?;
         }
         http_client::check(&client, &format!("consumer.{index}"), &self.url)?;
         let may_be_done =

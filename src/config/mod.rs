@@ -2,6 +2,7 @@
 //! `layers` reads it from file, environment and flags.
 
 mod cleanup;
+pub(crate) mod columns;
 pub(crate) mod condition;
 pub(crate) mod consumer;
 mod dead_letters;

@@ -31,7 +31,7 @@ pub fn resolve(table: &mut DeTable, name: &str, folder: &Path) {
 
 fn is_path(table: &str, key: &str, value: &str) -> bool {
     match table {
-        "headers" => false,
+        "columns" | "headers" => false,
         "outbox" => key == "schemas",
         "token" => key == "file",
         // `probe` means the system's authorities, and the dynamic linker searches for an engine.

@@ -12,6 +12,7 @@ pub mod privileges;
 mod queue;
 mod readers;
 mod sample;
+mod table;
 mod topic;
 
 pub use self::sample::Wrapping;
@@ -70,6 +71,7 @@ pub async fn check(
         let client = client.filter(|_| is_database_ready);
         if consumer.queue.is_some() {
             findings.append(queues.remove(name).unwrap_or_default());
+            table::check(client, consumer, &[], findings).await;
             if let Some(client) = client {
                 // This fails if the queue was deleted with its messages, until an operator accepts that
                 // gap.

@@ -1,11 +1,11 @@
 //! The settings of one consumer: a `[[consumer]]` section together with one of its topics, or its
 //! queue. Each consumer has its own Kafka group, positions, inbox and dead letters.
 
-use std::time::Duration;
+use std::{sync::Arc, time::Duration};
 
 use super::{
     core::{ApplySettings, ConsumerRecord, VersionGaps},
-    event::EventParser,
+    event::{EventParser, row::RowReader},
     status::{call_stats::CallStats, span::HandlerSpan},
 };
 use crate::{
@@ -15,6 +15,7 @@ use crate::{
     },
     config::{
         self, Config, RabbitMq,
+        columns::Columns,
         consumer::{BEFORE_TOPIC, From},
     },
     stop,
@@ -57,8 +58,46 @@ pub struct Consumer {
 pub enum Target {
     /// Handler `sql`.
     Function(TableName),
+    /// Handler `table`.
+    Table(Arc<TableTarget>),
     /// Handler `http`.
     Service,
+}
+
+impl Target {
+    pub fn of(section: &config::Consumer) -> Target {
+        if let Some(name) = &section.table {
+            return Target::Table(Arc::new(TableTarget {
+                name: name.clone(),
+                mode: if section.version.is_empty() {
+                    TableMode::Events
+                } else {
+                    TableMode::State
+                },
+                columns: section.columns.clone(),
+                reader: RowReader::new(&section.columns),
+            }));
+        }
+        section
+            .function
+            .clone()
+            .map_or(Target::Service, Target::Function)
+    }
+}
+
+pub struct TableTarget {
+    pub name: TableName,
+    pub mode: TableMode,
+    pub columns: Columns,
+    pub reader: RowReader,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub enum TableMode {
+    /// With `consumer.version`: one row for each key, with its newest state.
+    State,
+    /// One row for each event.
+    Events,
 }
 
 #[derive(Clone)]
@@ -96,10 +135,7 @@ impl Consumer {
             // A queue begins with the messages that it has.
             from: section.from.unwrap_or(From::Earliest),
             parser: EventParser::new(config, section, broker.is_some()),
-            target: section
-                .function
-                .clone()
-                .map_or(Target::Service, Target::Function),
+            target: Target::of(section),
             calls: CallStats::default(),
             timeout: section.timeout,
             workers: section.workers,

@@ -22,6 +22,7 @@
 //! | An event with a future time stays in the inbox until then | `sql/queries/consumer/cleanup/inbox.sql` |
 //! | An open dead letter holds the later events of its aggregate | [`InboxFacts::decide`] |
 //! | An event with a lower version than the last applied one is skipped | [`VersionGuard`] |
+//! | Handler `table` compares ids and versions with its rows, instead of the inbox | `table.rs` |
 //! | With `version_gaps = "hold"`, an event waits for the version before its own | [`VersionGuard`] |
 //! | Only the first open dead letter of a key is retried, under a row lock | [`PartitionStore::lock_due_letters`] |
 //! | The next ones join it, up to one that waits for its time or an operator | [`PartitionStore::lock_followers`] |
@@ -45,6 +46,7 @@ mod scheduler;
 pub mod sql;
 pub mod start;
 mod store;
+pub mod table;
 mod versions;
 mod window;
 
@@ -54,10 +56,10 @@ pub use self::{
     blame::TopicResults,
     decision::{DeadLetterCause, InboxFacts, NewDeadLetter},
     identity::Aggregate,
-    record::ConsumerRecord,
+    record::{ConsumerRecord, RepeatGuard},
     store::{
         CallResult, DueDeadLetter, EventTimes, FencingToken, FunctionStore, IdOrder, LookupStore,
-        Ownership, PartitionStore, RetryOutcome,
+        Ownership, PartitionStore, RetryOutcome, SkippedInCall,
     },
     versions::{GapRange, VersionGaps, VersionGuard},
     window::ReadWindow,

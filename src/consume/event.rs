@@ -11,6 +11,8 @@
 
 pub mod attribute;
 pub mod decoder;
+mod paths;
+pub mod row;
 
 use std::{
     borrow::Cow,
@@ -22,9 +24,12 @@ use jiff::Timestamp;
 use tracing::warn;
 
 use self::{attribute::Attribute, decoder::SchemaDecoder};
-use super::core::{ConsumerRecord, identity::scope_headers};
+use super::core::{
+    ConsumerRecord, RepeatGuard,
+    identity::{is_uuid, scope_headers},
+};
 use crate::{
-    config::{self, Config},
+    config::{self, Config, consumer::Handler},
     core::{
         dead_letter::messages::Fault,
         record::{
@@ -46,6 +51,7 @@ pub struct EventParser {
     event_type: Attribute,
     /// `None`: no version guard.
     pub version: Option<Attribute>,
+    handler: Handler,
     /// `None`: records pass as they are.
     pub decoder: Option<SchemaDecoder>,
     /// The name of the RabbitMQ queue, if that is the source.
@@ -64,6 +70,7 @@ impl EventParser {
             event_id: Attribute::new(&section.event_id),
             event_type: Attribute::new(&section.event_type),
             version: optional(&section.version),
+            handler: section.handler,
             decoder: SchemaDecoder::new(config, section),
             queue: is_queue.then(|| section.queue.clone()),
             key: optional(&section.key).filter(|_| is_queue),
@@ -183,7 +190,10 @@ impl EventParser {
             // The source has already copied that property to the header, if the message had it.
             fault.text += ", and property message_id counts if that header is missing";
         }
-        read_version(record, self.version.as_ref())
+        match self.handler {
+            Handler::Sql | Handler::Http => read_version(record, self.version.as_ref()),
+            Handler::Table => read_table_guard(record, self.version.as_ref()),
+        }
     }
 }
 
@@ -238,12 +248,42 @@ fn read_version(mut record: ConsumerRecord, version: Option<&Attribute>) -> Cons
     let number = version.read(&record).and_then(|text| text.parse().ok());
     record.version = number;
     if number.is_none() && !cannot_have(&record, version) {
-        record.fault = Some(Fault::event(
-            "no_version",
-            format!("{version} is missing, or no integer of 64 bits; consumer.version names it"),
-        ));
+        record.fault = Some(no_version(version));
     }
     record
+}
+
+/// Fills in by what a table recognises a repeat of the record. One that has nothing of the kind is invalid, unless it is
+/// a tombstone without a version, which the inbox recognises.
+fn read_table_guard(mut record: ConsumerRecord, version: Option<&Attribute>) -> ConsumerRecord {
+    let refuse = |code, text: &str| Err(Fault::event(code, text.into()));
+    let guard = match version {
+        _ if record.fault.is_some() => Ok(RepeatGuard::Inbox),
+        None if is_uuid(&record.event_id) => Ok(RepeatGuard::RowId),
+        None => refuse(
+            "no_uuid",
+            "the event's id is no uuid, so the table cannot recognise its repeats; consumer.event_id names it",
+        ),
+        Some(_) if record.key.is_none() => refuse(
+            "no_key",
+            "the event has no key, and the table has one row for each key",
+        ),
+        Some(version) => match version.read(&record).map(|text| text.parse()) {
+            Some(Ok(number)) => Ok(RepeatGuard::RowVersion(number)),
+            None if record.value.is_none() => Ok(RepeatGuard::Inbox),
+            _ => Err(no_version(version)),
+        },
+    };
+    record.guard = guard.unwrap_or_else(|fault| {
+        record.fault = Some(fault);
+        RepeatGuard::Inbox
+    });
+    record
+}
+
+fn no_version(version: &Attribute) -> Fault {
+    let text = format!("{version} is missing, or no integer of 64 bits; consumer.version names it");
+    Fault::event("no_version", text)
 }
 
 /// Whether the attribute is in the value, and the record is a tombstone.

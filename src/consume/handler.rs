@@ -1,11 +1,14 @@
-//! The user's code that applies events: a function in the consumer's database, or an HTTP service.
+//! What applies events: a function or a table in the consumer's database, or an HTTP service.
 //! All topics and partitions of a `[[consumer]]` share one [`Handler`], and with it the rate limit and the window.
 //! Each partition gets an executor of its own, which makes the calls.
 
+mod call;
 pub mod executor;
+mod failure;
 pub mod function;
 mod http;
 mod rate_limit;
+mod table;
 
 use std::{fmt, sync::Arc, time::Instant};
 
@@ -19,28 +22,29 @@ use super::{
     core::{Ownership, http::HttpApplier, sql::SqlApplier},
 };
 use crate::{
-    base::{
-        error::{Exit, Stop},
-        table_name::TableName,
-    },
+    base::error::{Exit, Stop},
     config,
-    postgres::client::quote::table,
+    postgres::client::quote,
     stop,
 };
 
 #[derive(Clone)]
 pub enum Handler {
-    /// The function's name, and `consumer.rate_limit` if that is set.
-    Function(TableName, Option<Arc<RateLimit>>),
+    /// A function or a table, as messages name it, and `consumer.rate_limit` if that is set.
+    Database(String, Option<Arc<RateLimit>>),
     Http(Arc<HttpHandler>),
 }
 
 impl Handler {
     /// `http_handlers`: the number of HTTP handlers in the process, which share its limit on connections.
     pub fn new(section: &config::Consumer, http_handlers: usize) -> Result<Handler, Stop> {
-        if let Some(function) = &section.function {
+        let function = section.function.as_ref().map(|it| ("function", it));
+        if let Some((kind, name)) = function.or(section.table.as_ref().map(|it| ("table", it))) {
             let rate_limit = RateLimit::new(section.rate_limit).map(Arc::new);
-            return Ok(Handler::Function(function.clone(), rate_limit));
+            return Ok(Handler::Database(
+                format!("{kind} {}", quote::table(name)),
+                rate_limit,
+            ));
         }
         let http = HttpHandler::new(section, http_handlers)
             .map_err(|error| stop!(Exit::Usage, "{error:#}"))?;
@@ -52,7 +56,7 @@ impl Handler {
         let mut settings = consumer.settings.clone();
         let seed = rand::random();
         match self {
-            Handler::Function(_, rate_limit) => {
+            Handler::Database(_, rate_limit) => {
                 // The pause comes after a whole batch, so smaller batches keep the load even.
                 if let Some(limit) = rate_limit {
                     settings.batch_rows = settings.batch_rows.min(limit.batch_rows());
@@ -69,15 +73,15 @@ impl Handler {
     /// Returns the size of an HTTP handler's window, in requests.
     pub fn request_window(&self) -> Option<usize> {
         match self {
-            Handler::Function(..) => None,
+            Handler::Database(..) => None,
             Handler::Http(http) => Some(http.window.size()),
         }
     }
 
-    /// Keeps a function's rate limit by pausing after its batch. HTTP requests wait one by one instead.
+    /// Keeps the rate limit of a function or a table by pausing after its batch. HTTP requests wait one by one instead.
     /// `applied` is the number of the batch's applied events, and `began` its start.
     pub async fn pause_after(&self, applied: u64, began: Instant) {
-        if let (Handler::Function(_, Some(limit)), 1..) = (self, applied) {
+        if let (Handler::Database(_, Some(limit)), 1..) = (self, applied) {
             limit.pause_after(applied, began).await;
         }
     }
@@ -86,7 +90,7 @@ impl Handler {
 impl fmt::Display for Handler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Handler::Function(name, _) => write!(f, "function {}", table(name)),
+            Handler::Database(name, _) => f.write_str(name),
             Handler::Http(http) => f.write_str(&http.describe()),
         }
     }

@@ -25,6 +25,7 @@ mod renewal;
 mod scope;
 pub mod session;
 pub mod statement;
+pub mod table;
 mod topic_cache;
 mod transaction;
 mod versions;

@@ -12,7 +12,7 @@
 mod avro;
 mod error;
 mod event;
-mod json;
+pub mod json;
 #[cfg(feature = "schemas")]
 mod json_schema;
 mod limits;

@@ -22,6 +22,7 @@ mod selections;
 mod several;
 mod shared_kafka;
 mod stops;
+mod table;
 mod versions;
 
 use std::{collections::HashMap, time::Duration};

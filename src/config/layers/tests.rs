@@ -80,7 +80,7 @@ fn the_manual_lists_every_key_with_its_default() {
         .split("```toml\n")
         .filter(|text| text.starts_with("[[consumer]]"));
     let blocks: Vec<_> = blocks.filter_map(|text| text.split("```").next()).collect();
-    let [sql, http] = blocks[..] else {
+    let [sql, table, http] = blocks[..] else {
         panic!("a block for each handler")
     };
     let parsed = |block| {
@@ -94,7 +94,8 @@ fn the_manual_lists_every_key_with_its_default() {
         parsed(http)[0].concurrency,
         Some(crate::config::consumer::CONCURRENCY)
     );
-    let block = [block, sql, http].concat();
+    assert_eq!(parsed(table)[0].columns.len(), 3);
+    let block = [block, sql, table, http].concat();
     for section in [
         "postgres",
         "[outbox]",

@@ -1,5 +1,5 @@
 //! What the database must have before a consumer begins: the current schema `walpost`, encoding UTF8,
-//! no conflicting use of its name, no stop stored by `dead_letters.guard`, and its function. Each start and
+//! no conflicting use of its name, no stop stored by `dead_letters.guard`, and its function or table. Each start and
 //! `walpost check` verify this.
 
 use tokio_postgres::{Client, error::SqlState};
@@ -7,11 +7,15 @@ use tokio_postgres::{Client, error::SqlState};
 use crate::{
     base::{error::Exit, fix::Fix, table_name::TableName},
     consume::{
-        consumer::{Consumer, Target},
+        consumer::{Consumer, TableTarget, Target},
         source::rabbitmq,
         store::{
             halt,
             statement::{Statement, statement},
+            table::{
+                layout::{TableDefinition, TableLayout},
+                missing,
+            },
         },
     },
     postgres::{
@@ -29,10 +33,51 @@ pub async fn check(client: &Client, info: &ConnInfo, consumer: &Consumer) -> any
         None => check_topic_name(client, consumer).await?,
     }
     halt::check(client, &consumer.name).await?;
-    if let Target::Function(function) = &consumer.target {
-        check_function(client, &info.database, function).await?;
+    check_handler_kind(client, consumer).await?;
+    match &consumer.target {
+        Target::Function(function) => check_function(client, &info.database, function).await,
+        Target::Table(target) => check_table(client, target).await,
+        Target::Service => Ok(()),
+    }
+}
+
+/// Fails for a table without `consumer.columns`. Only a start calls this, because `walpost check` proposes them.
+pub fn require_columns(consumer: &Consumer) -> anyhow::Result<()> {
+    if matches!(&consumer.target, Target::Table(target) if target.columns.is_empty()) {
+        let why = format!("consumer {} has no `columns`", consumer.configured_name);
+        return fail(Exit::Usage, &why, "`walpost check` proposes them");
     }
     Ok(())
+}
+
+/// Fails if the handler has changed to or from `table`. The inbox and the versions of one mean nothing to the other.
+async fn check_handler_kind(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
+    let name = &consumer.name;
+    let row = statement!("check/handler_kind", name)
+        .query_one(client)
+        .await?;
+    let is_table = matches!(consumer.target, Target::Table(_));
+    let why = match (row.try_get("writes_table")?, is_table) {
+        (true, false) => "has run with handler \"table\", so its inbox lacks the applied events",
+        (false, true) if row.try_get("has_started")? => {
+            "has run with another handler, so its table may lack earlier events"
+        }
+        _ => return Ok(()),
+    };
+    fail(
+        Exit::Usage,
+        &format!("consumer {name} {why}"),
+        "give it a new name, or change its handler back",
+    )
+}
+
+/// The error for a missing table is transient, so a start waits for the migration that creates it.
+async fn check_table(client: &Client, target: &TableTarget) -> anyhow::Result<()> {
+    let definition = TableDefinition::read(client, &target.name).await?;
+    match TableLayout::new(target, definition.ok_or_else(|| missing(target))?) {
+        Err(misfit) if !target.columns.is_empty() => fail(Exit::Usage, &misfit.why, misfit.fix),
+        _ => Ok(()),
+    }
 }
 
 fn fail(exit: Exit, why: &str, fix: impl Into<Fix>) -> anyhow::Result<()> {

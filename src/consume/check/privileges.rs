@@ -1,5 +1,5 @@
 //! Finds the privileges that a consumer's role lacks, and builds the `GRANT` statements for them. That
-//! matters if another role owns schema `walpost` or the handler's function.
+//! matters if another role owns schema `walpost` or the handler's function or table.
 
 use std::collections::BTreeMap;
 
@@ -12,7 +12,7 @@ use crate::{
     },
     config::consumer::From,
     consume::{
-        consumer::{Consumer, Target},
+        consumer::{Consumer, TableMode, Target},
         store::statement::statement,
     },
     postgres::client::quote::ident,
@@ -71,6 +71,21 @@ pub async fn find_missing(
     }
     match &consumer.target {
         Target::Function(it) => want(it.schema.as_str(), it.name.as_str(), &["EXECUTE"], REQUIRED),
+        Target::Table(it) if it.mode == TableMode::State => {
+            want(
+                it.name.schema.as_str(),
+                it.name.name.as_str(),
+                CHANGE,
+                REQUIRED,
+            );
+            want("walpost", "consumer_scope", WRITE, REQUIRED);
+        }
+        Target::Table(it) => want(
+            it.name.schema.as_str(),
+            it.name.name.as_str(),
+            &["SELECT", "INSERT"],
+            REQUIRED,
+        ),
         // Handler `http` records there which scope's ids it sends without a longer name.
         Target::Service => want("walpost", "consumer_scope", WRITE, REQUIRED),
     }

@@ -23,7 +23,11 @@ use crate::{
     config::{Config, consumer::From},
     consume::{
         consumer::{Consumer, Target},
-        core::start::{PartitionRange, StoredPositions, TopicFacts},
+        core::{
+            ConsumerRecord,
+            start::{PartitionRange, StoredPositions, TopicFacts},
+        },
+        source::kafka::copy_record,
     },
     core::{codec::schema_id, receipt::is_receipt},
     kafka::{Next, Ranges, Scan, Tools, reader::Record},
@@ -44,7 +48,7 @@ const MOST_NAMED: usize = 10;
 /// `consumer.event_id` is a path into the value and finds an id, that path is in the set too.
 type IdCandidates = BTreeSet<String>;
 
-/// What the checks need of the sampled records. Their values are not kept.
+/// What the checks need of the sampled records. Only a table's checks keep their values.
 #[derive(Default)]
 pub struct Sample {
     /// One for each record. The last records come first.
@@ -56,10 +60,16 @@ pub struct Sample {
     /// One for each record whose JSON is wrapped.
     wrappings: Vec<Wrapping>,
     events: Vec<SampledEvent>,
+    /// The parsed and decoded records, if the handler is a table.
+    records: Vec<ConsumerRecord>,
     is_registry_down: bool,
 }
 
 impl Sample {
+    pub fn records(&self) -> &[ConsumerRecord] {
+        &self.records
+    }
+
     /// Blocks if the record needs a schema.
     fn add(&mut self, consumer: &Consumer, record: &Record<'_>) {
         let parser = &consumer.parser;
@@ -89,6 +99,14 @@ impl Sample {
         self.candidates.push(names);
         self.wrappings.extend(value.and_then(Wrapping::of));
         self.events.extend(SampledEvent::new(parser, record, value));
+        // While the registry is down, an encoded value would seem to be no JSON.
+        if matches!(consumer.target, Target::Table(_)) && !self.is_registry_down {
+            let value = value.map(Vec::from);
+            self.records.push(parser.parse_kafka_record(ConsumerRecord {
+                value,
+                ..copy_record(record)
+            }));
+        }
         self.encoded += usize::from(record.value().and_then(schema_id).is_some());
     }
 }

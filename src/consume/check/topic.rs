@@ -3,7 +3,7 @@
 
 use tokio_postgres::Client;
 
-use super::{clients::SharedClients, group, sample};
+use super::{clients::SharedClients, group, sample, table};
 use crate::{
     base::finding::Findings,
     config::Config,
@@ -33,6 +33,7 @@ pub async fn check(
     // `judge` adds a failure and returns `None` for an error. Otherwise it adds a pass and returns the
     // value.
     let Some(found) = findings.judge("consumer.topic", name, found, passed) else {
+        table::check(client, consumer, &[], findings).await;
         return Ok(());
     };
     kafka.judge_address(config, topic, findings).await;
@@ -63,6 +64,8 @@ pub async fn check(
     let is_group_new =
         group::check(config, &answers.group, consumer, &found, client, findings).await;
     sample::check(config, consumer, answers.sample.as_ref(), findings);
+    let records = answers.sample.as_ref().map(sample::Sample::records);
+    table::check(client, consumer, records.unwrap_or_default(), findings).await;
     if let Some(client) = client {
         // This compares the stored positions with the topic as a start does, but it writes nothing.
         let settings = client_settings(config, consumer)?;

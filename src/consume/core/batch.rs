@@ -12,7 +12,7 @@ use tracing::{info, warn};
 use super::{
     decision::{DeadLetterCause, InboxFacts, NewDeadLetter, RecordAction, WaitReason},
     record::ConsumerRecord,
-    store::PartitionStore,
+    store::{PartitionStore, SkippedInCall},
     versions::{VersionGaps, VersionGuard},
 };
 use crate::core::dead_letter::messages::Fault;
@@ -104,6 +104,19 @@ impl<'a> SettledBatch<'a> {
     pub fn apply_letter(&mut self, version: &VersionGuard) {
         self.summary.applied += 1;
         self.versions.merge(version);
+    }
+
+    /// Corrects the counts for those records of a call that were counted as applied, and that the handler has skipped.
+    pub fn recount(&mut self, called: &[&ConsumerRecord], skipped: &SkippedInCall) {
+        let (indexes, events) = match skipped {
+            SkippedInCall::None => return,
+            SkippedInCall::Duplicates(indexes) => (indexes, &mut self.summary.duplicates),
+            SkippedInCall::Stale(indexes) => (indexes, &mut self.summary.stale),
+        };
+        self.summary.applied -= indexes.len() as u64;
+        for index in indexes {
+            events.add(&called[*index].event_id);
+        }
     }
 
     pub fn count_stale(&mut self, event_id: &str) {

@@ -11,7 +11,7 @@ use std::collections::{HashMap, HashSet};
 
 use super::{
     identity::may_equal,
-    record::ConsumerRecord,
+    record::{ConsumerRecord, RepeatGuard},
     versions::{VersionGuard, VersionVerdict},
 };
 use crate::core::dead_letter::{messages::Fault, rule, state::Status};
@@ -159,6 +159,8 @@ impl InboxFacts {
         }
         // Without a key it may have been in any partition.
         let forgotten = match record.key {
+            // A table forgets nothing.
+            _ if record.guard != RepeatGuard::Inbox => None,
             Some(_) => self.forgotten,
             None => self.forgotten_anywhere,
         };

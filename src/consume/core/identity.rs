@@ -49,6 +49,21 @@ pub fn is_uuid(id: &str) -> bool {
     uuid_text::parse_digits(id, b"-{}\"").is_some()
 }
 
+/// Returns the name for the dead letter of a table's state, unless its id is a uuid. Such an event stays out of the
+/// inbox, so nothing shows whether another one has its id.
+pub fn name_with_version(record: &ConsumerRecord) -> Option<String> {
+    let version = record
+        .row_version()
+        .filter(|_| !is_uuid(&record.event_id))?;
+    let event = EventIdentity {
+        id: &record.event_id,
+        scope: record.scope.as_deref(),
+        key_hash: record.key.as_deref().map(key_hash),
+        is_from_queue: false,
+    };
+    Some(format!("{}@@{version}", event.name_if_reused()?))
+}
+
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Aggregate {
     pub key: Vec<u8>,

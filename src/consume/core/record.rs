@@ -16,8 +16,9 @@ pub struct ConsumerRecord {
     pub event_type: Option<String>,
     /// Events of a key are applied in order; those without one in any.
     pub key: Option<Vec<u8>>,
-    /// The version of the key's aggregate, if the consumer guards versions. A tombstone may lack it.
+    /// The version of the key's aggregate, if walpost's version guard judges it. A tombstone may lack it.
     pub version: Option<i64>,
+    pub guard: RepeatGuard,
     /// The namespace of its key and its id, usually the aggregate type.
     pub scope: Option<String>,
     /// When the event occurred, in milliseconds since 1970: header `occurred_at`, or else the broker's timestamp,
@@ -40,7 +41,25 @@ pub struct ConsumerRecord {
     pub fault: Option<Fault>,
 }
 
+/// What keeps a repeat of an event from being applied.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum RepeatGuard {
+    #[default]
+    Inbox,
+    /// Handler `table` compares this version with that of the key's row.
+    RowVersion(i64),
+    /// Handler `table` has a unique column for the event's id.
+    RowId,
+}
+
 impl ConsumerRecord {
+    pub fn row_version(&self) -> Option<i64> {
+        match self.guard {
+            RepeatGuard::RowVersion(version) => Some(version),
+            RepeatGuard::Inbox | RepeatGuard::RowId => None,
+        }
+    }
+
     /// Estimates its bytes in memory, with the overhead of its structs.
     pub fn size(&self) -> usize {
         let length = |bytes: &Option<Vec<u8>>| bytes.as_ref().map_or(0, Vec::len);

@@ -1,5 +1,6 @@
 //! Applies one partition's records with handler `sql`, a function in the consumer's database. Each
-//! step is one transaction, either for the next records or for dead letters that are due.
+//! step is one transaction, either for the next records or for dead letters that are due. Handler `table` takes the
+//! same path, with a write of its rows as the call.
 //!
 //! Records normally share one call. If it fails, the error does not name the event, so the applier
 //! goes through the [`Mode`]s to find it. The *head* is the first record that is not settled.
@@ -320,6 +321,7 @@ impl SqlApplier {
                 return Ok(Attempt::Retry(Mode::OneByOne { last }));
             }
             self.health.record_batch_answer(call, rows);
+            batch.recount(&called, store.skipped());
         }
         Ok(Attempt::Settled(batch))
     }
@@ -348,6 +350,7 @@ impl SqlApplier {
                 CallResult::Applied => {
                     facts.versions.raise(record);
                     batch.apply(record);
+                    batch.recount(&[record], store.skipped());
                     continue;
                 }
                 CallResult::Permanent(fault) => fault,
@@ -526,7 +529,7 @@ impl SqlApplier {
             let must_commit = result.error_code() == Some(DEADLOCK);
             if result == CallResult::Applied {
                 self.health.record_batch_answer(call, rows);
-                page.apply(rows);
+                page.apply(rows, store.skipped());
             } else if rows == 1 {
                 // After at least three failures in a row over at least three seconds, the scheduler switches
                 // between oldest first and newest first. Dead letters of one cause tend to be adjacent, and their

@@ -102,6 +102,17 @@ pub struct EventTimes {
 }
 
 impl EventTimes {
+    /// Returns the times of `count` events that one statement has written together.
+    pub fn even(count: usize, total: Duration) -> Self {
+        let count = count as u32;
+        let slowest = total.checked_div(count).unwrap_or_default();
+        EventTimes {
+            count,
+            total,
+            slowest,
+        }
+    }
+
     pub fn record(&mut self, took: Duration) {
         self.count += 1;
         self.total += took;
@@ -117,6 +128,16 @@ impl EventTimes {
     pub(super) fn slowest(&self) -> Duration {
         self.slowest
     }
+}
+
+/// The records of a successful call that have changed nothing, by their indexes. Only handler `table` has any.
+#[derive(Debug, Default)]
+pub enum SkippedInCall {
+    #[default]
+    None,
+    Duplicates(Vec<usize>),
+    /// In ascending order.
+    Stale(Vec<usize>),
 }
 
 /// Which of the due dead letters are taken first.
@@ -309,7 +330,7 @@ pub trait PartitionStore {
     async fn rollback(&mut self) -> Result<(), Self::Error>;
 }
 
-/// The store of handler `sql`, whose effects are part of the transaction.
+/// The store of the handlers `sql` and `table`, whose effects are part of the transaction.
 #[expect(async_fn_in_trait, reason = "see above")]
 pub trait FunctionStore: PartitionStore {
     /// Calls the function for these records, in order. If one fails, none has an effect.
@@ -325,6 +346,11 @@ pub trait FunctionStore: PartitionStore {
 
     /// Returns the times of the last call's events, if that has succeeded.
     fn event_times(&self) -> EventTimes;
+
+    /// Returns the records that the last call has skipped, if that has succeeded.
+    fn skipped(&self) -> &SkippedInCall {
+        &SkippedInCall::None
+    }
 
     /// Whether this session may have compiled the function before an operator's repair. The next step then gets
     /// another one.

@@ -3,22 +3,17 @@
 //!
 //! The call and its check of constraints run with the role's planner settings, and walpost's statements with their own.
 
-use std::{
-    borrow::Cow,
-    time::{Instant, SystemTime},
-};
+use std::{borrow::Cow, time::SystemTime};
 
 use futures_util::future::join4;
 use serde_json::{Map, Value};
-use tokio_postgres::{
-    Row,
-    error::{Severity, SqlState},
-};
+use tokio_postgres::{Row, error::SqlState};
 
+use super::failure::{OnFailure, result_of};
 use crate::{
+    base::table_name::TableName,
     consume::{
-        consumer::Target,
-        core::{CallResult, ConsumerRecord, EventTimes, FunctionStore},
+        core::{CallResult, ConsumerRecord, EventTimes, SkippedInCall},
         store::{
             client::{PipelinedClient, StoreError},
             connection::StoreConnection,
@@ -30,68 +25,16 @@ use crate::{
         dead_letter::{messages::Fault, privacy::public},
         record::stored::headers_to_json,
     },
-    postgres::client::{error::without_data, quote::table, script::sql_file},
+    postgres::client::{quote::table, script::sql_file},
 };
 
-impl FunctionStore for StoreConnection {
-    async fn call(&mut self, records: &[&ConsumerRecord]) -> Result<CallResult, StoreError> {
-        call_and_record(self, records, OnFailure::UndoCall).await
-    }
-
-    async fn call_or_abort(
-        &mut self,
-        records: &[&ConsumerRecord],
-    ) -> Result<CallResult, StoreError> {
-        call_and_record(self, records, OnFailure::AbortTransaction).await
-    }
-
-    fn event_times(&self) -> EventTimes {
-        self.last_call()
-    }
-
-    fn needs_new_session(&self) -> bool {
-        self.is_outdated()
-    }
-}
-
-#[derive(Clone, Copy, PartialEq)]
-enum OnFailure {
-    /// A savepoint surrounds the call, so the transaction can go on. That costs a transaction id.
-    UndoCall,
-    AbortTransaction,
-}
-
-/// Calls the function, and records metrics and spans.
-async fn call_and_record(
+pub(super) async fn call_function(
     store: &mut StoreConnection,
-    records: &[&ConsumerRecord],
-    on_failure: OnFailure,
-) -> Result<CallResult, StoreError> {
-    let consumer = store.client().consumer();
-    let began = Instant::now();
-    let spans = Vec::from_iter(records.iter().filter_map(|it| consumer.begin_span(it)));
-    let result = call_function(store, records, on_failure).await;
-    // The metrics record each call's duration, and count those that must be made again.
-    let needs_retry = matches!(result, Ok(CallResult::Transient(_)) | Err(_));
-    store.client().consumer().calls.record(began, needs_retry);
-    // Any event of a rejected batch may be the cause, so its spans are dropped. The applier repeats the
-    // events in smaller calls, which get spans of their own.
-    if records.len() == 1 || !matches!(result, Ok(CallResult::Permanent(_))) {
-        let code = (result.as_ref()).map_or(Some("no_answer"), CallResult::error_code);
-        spans.into_iter().for_each(|span| span.end(code));
-    }
-    result
-}
-
-async fn call_function(
-    store: &mut StoreConnection,
+    function: &TableName,
     records: &[&ConsumerRecord],
     on_failure: OnFailure,
 ) -> Result<CallResult, StoreError> {
     let client = store.client();
-    let Target::Function(function) = &client.consumer().target else {
-        unreachable!("only handler sql has a function");
-    };
     let text = format!(
         sql_file!("consumer/function/call"),
         function = table(function)
@@ -117,14 +60,9 @@ async fn call_function(
     let raw = client.raw();
     let save = async {
         match on_failure {
-            OnFailure::UndoCall => raw.client().batch_execute("SAVEPOINT walpost").await,
+            OnFailure::UndoCall => raw.client().batch_execute(OnFailure::SAVE).await,
             OnFailure::AbortTransaction => Ok(()),
         }
-    };
-    // Deferred constraints are checked now, because at the commit their error would not show which call caused it.
-    let check = match on_failure {
-        OnFailure::UndoCall => sql_file!("consumer/function/check_constraints"),
-        OnFailure::AbortTransaction => "SET CONSTRAINTS ALL IMMEDIATE",
     };
     let is_local = true;
     let planner = statement!("set_planner", is_local);
@@ -132,7 +70,7 @@ async fn call_function(
     let pipeline = join4(
         save,
         raw.send(&text, &parameters),
-        raw.client().batch_execute(check),
+        raw.client().batch_execute(on_failure.check_constraints()),
         raw.send(planner.text, planner.parameters),
     );
     // Both the function and its deferred constraints may take up to `consumer.timeout`.
@@ -142,7 +80,7 @@ async fn call_function(
     let error = match called.and_then(|rows| checked.map(|()| rows)) {
         Ok(rows) => {
             set?;
-            store.record_call(read_times(&rows)?);
+            store.record_call(read_times(&rows)?, SkippedInCall::None);
             return Ok(CallResult::Applied);
         }
         Err(error) => error,
@@ -166,8 +104,7 @@ async fn call_function(
         // PostgreSQL accepts NULL as `jsonb`, so the record has a value.
         explain_value(fault, record.value.as_deref().unwrap_or_default());
     }
-    let undo = "ROLLBACK TO SAVEPOINT walpost; RELEASE SAVEPOINT walpost";
-    client.run(undo).await?;
+    client.run(OnFailure::UNDO).await?;
     Ok(result)
 }
 
@@ -242,37 +179,6 @@ fn headers(record: &ConsumerRecord) -> Value {
     Value::Object(entries.into_iter().filter_map(entry).collect::<Map<_, _>>())
 }
 
-/// Classifies the error of a call. `None`: the connection is lost. The severity shows that, because a
-/// function that queries another server can raise the SQLSTATEs of a lost connection too.
-fn result_of(error: &tokio_postgres::Error) -> Option<CallResult> {
-    let db = (error.as_db_error()).filter(|it| it.parsed_severity() == Some(Severity::Error))?;
-    let mut text = db.message().to_owned();
-    if let Some(detail) = db.detail() {
-        text = format!("{text}: {detail}");
-    }
-    // The text may quote the event, and goes into the dead letter. The log gets the summary without data.
-    let fault = Fault::quoting(db.code().code(), text, without_data(db));
-    if is_transient(db.code()) {
-        return Some(CallResult::Transient(fault));
-    }
-    Some(CallResult::Permanent(fault))
-}
-
-/// Whether the same call may succeed later.
-fn is_transient(code: &SqlState) -> bool {
-    let class = &code.code()[..2];
-    // Connections, missing objects or privileges, resources, and an operator's intervention.
-    matches!(class, "08" | "42" | "53" | "57")
-        || [
-            SqlState::T_R_SERIALIZATION_FAILURE,
-            SqlState::T_R_DEADLOCK_DETECTED,
-            SqlState::LOCK_NOT_AVAILABLE,
-            SqlState::QUERY_CANCELED,
-            SqlState::READ_ONLY_SQL_TRANSACTION,
-        ]
-        .contains(code)
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -282,17 +188,5 @@ mod tests {
         assert_eq!(key("größe".as_bytes()), "größe");
         assert_eq!(key(&42_i64.to_be_bytes()), "\\x000000000000002a");
         assert_eq!(key(b"caf\xe9"), "\\x636166e9");
-    }
-
-    #[test]
-    fn locks_resources_and_missing_migrations_pass_and_other_errors_are_the_events() {
-        let passing =
-            "40001 40P01 55P03 57014 53100 53200 53300 25006 42P01 42703 42501 08006 57P03";
-        let permanent = "P0001 23505 23514 22P02 22P05 22012 40002 55000 25001 54000 XX000 AB123";
-        for (codes, expected) in [(passing, true), (permanent, false)] {
-            for code in codes.split(' ') {
-                assert_eq!(is_transient(&SqlState::from_code(code)), expected, "{code}");
-            }
-        }
     }
 }

@@ -18,7 +18,7 @@ use crate::{
         core::start::StartAttempts,
         source,
         status::Component,
-        store::{classify, halt::GuardTripped, within},
+        store::{classify, halt::GuardTripped, table, within},
         worker::runtime::ConsumerRuntime,
     },
     kafka::log_line::with_login_hint,
@@ -113,7 +113,9 @@ impl ConsumerSupervisor {
             warn!("the role lacks privileges on some objects: {}", missing.fix);
         }
         prerequisites::check(&client, database, consumer).await?;
-        source::prepare(&self.runtime, &client, self.accept_gap, self.attempts).await
+        prerequisites::require_columns(consumer)?;
+        source::prepare(&self.runtime, &client, self.accept_gap, self.attempts).await?;
+        table::record_handler(&client, consumer).await
     }
 
     /// If `dead_letters.guard` has stopped the consumer, stores that so that a restart stops too, and

@@ -27,8 +27,11 @@ use tokio::{
 use self::driver::KafkaDriver;
 use crate::{
     config::Config,
-    consume::{consumer::Consumer, worker::runtime::ConsumerRuntime},
-    kafka::{Factory, Files, reader::configure_member},
+    consume::{consumer::Consumer, core::ConsumerRecord, worker::runtime::ConsumerRuntime},
+    kafka::{
+        Factory, Files,
+        reader::{Record, configure_member},
+    },
     os::shutdown::Shutdown,
 };
 
@@ -40,6 +43,22 @@ const FILE_POLL_INTERVAL: Duration = Duration::from_secs(5);
 /// Returns a factory with the settings of the consumer's Kafka clients. Each call reads the credential files again.
 pub fn client_settings(config: &Config, consumer: &Consumer) -> anyhow::Result<Factory> {
     configure_member(&config.kafka, &consumer.name)
+}
+
+/// Copies a record that a command has read. Its event's attributes are not parsed yet.
+pub fn copy_record(record: &Record<'_>) -> ConsumerRecord {
+    let header = |(name, value): (&[u8], Option<&[u8]>)| {
+        (String::from_utf8_lossy(name).into(), value.map(Vec::from))
+    };
+    ConsumerRecord {
+        partition: record.partition(),
+        offset: record.offset(),
+        key: record.key().map(Vec::from),
+        at: record.timestamp(),
+        headers: record.headers().map(header).collect(),
+        value: record.value().map(Vec::from),
+        ..ConsumerRecord::default()
+    }
 }
 
 /// Applies events until a signal or a fatal error.

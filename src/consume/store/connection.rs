@@ -4,7 +4,7 @@
 //! |---|---|
 //! | `begin` | `BEGIN`, and a lock on the partition's row, which must have the owner's fencing token |
 //! | `claim` | Inserts the event ids into the inbox, and reads which keys are held |
-//! | the work | Calls of the function, versions, and the outcomes of retried dead letters |
+//! | the work | Calls of the function or writes of the table, versions, and the outcomes of retried dead letters |
 //! | `commit` | New dead letters, the position with a new token, and `COMMIT` |
 //!
 //! A statement whose result is not needed is *deferred*: it shares the round trip of the next query.
@@ -37,17 +37,19 @@ use super::{
     scope::PlainScope,
     session::{LEAST_USES, PreparedSession},
     statement::{Statement, statement},
+    table::{OpenTable, TableAccess},
     transaction::OpenTransaction,
     versions,
 };
 use crate::{
     base::error::Exit,
     consume::{
-        consumer::{Consumer, Target},
+        consumer::{Consumer, TableMode, TableTarget, Target},
         core::{
             Aggregate, ConsumerRecord, DeadLetterCause, DueDeadLetter, EventTimes, FencingToken,
             IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore,
-            RetryOutcome, VersionGaps, VersionGuard,
+            RepeatGuard, RetryOutcome, SkippedInCall, VersionGaps, VersionGuard,
+            identity::name_with_version,
             start::{SKIP_THE_GAP, TRUNCATED_EARLIER},
         },
     },
@@ -71,6 +73,7 @@ pub struct StoreConnection {
     renewal: Arc<SessionRenewal>,
     /// The times of the events in the last call of the function.
     last_call: EventTimes,
+    last_skipped: SkippedInCall,
 }
 
 impl StoreConnection {
@@ -87,6 +90,7 @@ impl StoreConnection {
             deadlocks,
             renewal,
             last_call: EventTimes::default(),
+            last_skipped: SkippedInCall::None,
         }
     }
 
@@ -103,8 +107,73 @@ impl StoreConnection {
         self.last_call
     }
 
-    pub fn record_call(&mut self, times: EventTimes) {
+    pub fn last_skipped(&self) -> &SkippedInCall {
+        &self.last_skipped
+    }
+
+    pub fn record_call(&mut self, times: EventTimes, skipped: SkippedInCall) {
         self.last_call = times;
+        self.last_skipped = skipped;
+    }
+
+    /// Makes the transaction ready to write these records, and leaves no statement deferred.
+    pub async fn prepare_table(
+        &mut self,
+        target: &TableTarget,
+        records: &[&ConsumerRecord],
+    ) -> Result<()> {
+        self.client.flush().await?;
+        let mut table = match self.transaction_mut()?.take_table() {
+            Some(table) => table,
+            // A retry of dead letters has no claim, and a later call of it may have a tombstone.
+            None => OpenTable::open(&self.client, target, TableAccess::Delete).await?,
+        };
+        if target.mode == TableMode::State {
+            table.choose_scope(&self.client, records).await?;
+        }
+        self.transaction_mut()?.record_table(table);
+        Ok(())
+    }
+
+    pub fn table(&self) -> Result<&OpenTable> {
+        let table = self.transaction()?.table();
+        table.context("the table is not locked").map_err(StoreError)
+    }
+
+    async fn claim_in_inbox(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts> {
+        let partition = self.transaction()?.partition();
+        let batch = InboxBatch::new(&self.client, &mut self.plain_scope, records).await?;
+        let facts = batch.claim(partition).await?;
+        self.transaction_mut()?.record_names(&facts.names);
+        Ok(facts)
+    }
+
+    /// Locks the table, and claims only the records whose repeats it cannot recognise.
+    async fn claim_for_table(
+        &mut self,
+        target: &TableTarget,
+        records: &[&ConsumerRecord],
+    ) -> Result<InboxFacts> {
+        let has_tombstone = records.iter().any(|it| it.value.is_none());
+        let access = if has_tombstone {
+            TableAccess::Delete
+        } else {
+            TableAccess::Write
+        };
+        let table = OpenTable::open(&self.client, target, access).await?;
+        let (claimed, others): (Vec<_>, Vec<_>) = records
+            .iter()
+            .partition(|it| it.guard == RepeatGuard::Inbox);
+        let mut facts = InboxFacts::default();
+        if !claimed.is_empty() {
+            facts = self.claim_in_inbox(&claimed).await?;
+        }
+        let partition = self.transaction()?.partition();
+        table
+            .add_facts(&self.client, partition, &others, &mut facts)
+            .await?;
+        self.transaction_mut()?.record_table(table);
+        Ok(facts)
     }
 
     /// Whether the pool will replace this session, because of an operator's replay.
@@ -211,7 +280,12 @@ impl StoreConnection {
         for letter in new {
             self.transaction_mut()?.expect_due();
             let name = self.transaction()?.name_of(letter.record);
-            dead_letters::insert(&self.client, letter, name)?;
+            let with_version = name_with_version(letter.record);
+            dead_letters::insert(
+                &self.client,
+                letter,
+                with_version.as_deref().unwrap_or(name),
+            )?;
         }
         Ok(())
     }
@@ -391,11 +465,10 @@ impl PartitionStore for StoreConnection {
     }
 
     async fn claim(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts> {
-        let partition = self.transaction()?.partition();
-        let batch = InboxBatch::new(&self.client, &mut self.plain_scope, records).await?;
-        let facts = batch.claim(partition).await?;
-        self.transaction_mut()?.record_names(&facts.names);
-        Ok(facts)
+        match &self.client.consumer().target {
+            Target::Table(target) => self.claim_for_table(&target.clone(), records).await,
+            Target::Function(_) | Target::Service => self.claim_in_inbox(records).await,
+        }
     }
 
     async fn unclaim(&mut self, records: &[&ConsumerRecord]) -> Result<()> {
@@ -441,7 +514,7 @@ impl PartitionStore for StoreConnection {
         let (due, replayed_at) =
             dead_letters::lock_due(&self.client, partition, except, most as i64, order).await?;
         if let Some(at) = replayed_at
-            && matches!(self.client.consumer().target, Target::Function(_))
+            && !matches!(self.client.consumer().target, Target::Service)
         {
             self.renewal.record_replay(at);
         }

@@ -159,20 +159,8 @@ impl<'a> InboxBatch<'a> {
     }
 
     async fn read_facts(&self, partition: i32, names: &[&str]) -> Result<InboxFacts, StoreError> {
-        let consumer = &self.client.consumer().name;
-        let (keys, scopes) = self.distinct_aggregates();
         let kept_until = self.client.topic().kept_until(self.records);
-        let read = statement!(
-            "inbox/facts",
-            consumer,
-            partition,
-            names,
-            keys,
-            scopes,
-            kept_until
-        );
-        let rows = self.client.query(read).await?;
-        facts_of(rows.first().context("no answer").map_err(StoreError)?)
+        read_facts(self.client, partition, self.records, names, kept_until).await
     }
 
     /// Returns the offsets of the records whose names were free. Of two records with one name, only the first gets
@@ -239,16 +227,36 @@ impl<'a> InboxBatch<'a> {
     fn names<'b>(&'b self, longer_names: &'b HashMap<i64, String>) -> Vec<&'b str> {
         Vec::from_iter(self.records.iter().map(|it| name_of(longer_names, it)))
     }
+}
 
-    /// Returns the keys and the scopes as parallel lists.
-    fn distinct_aggregates(&self) -> (Vec<&[u8]>, Vec<Option<&str>>) {
-        let records = self.records.iter();
-        let keyed = records.filter_map(|it| Some((it.key.as_deref()?, it.scope.as_deref())));
-        let mut aggregates = Vec::from_iter(keyed);
-        aggregates.sort_unstable();
-        aggregates.dedup();
-        aggregates.into_iter().unzip()
-    }
+/// Reads which of `names` have a dead letter, which keys of the records are held, and, from `kept_until` on, what the
+/// inbox has forgotten.
+pub async fn read_facts(
+    client: &PipelinedClient,
+    partition: i32,
+    records: &[&ConsumerRecord],
+    names: &[&str],
+    kept_until: i64,
+) -> Result<InboxFacts, StoreError> {
+    let keyed = records
+        .iter()
+        .filter_map(|it| Some((it.key.as_deref()?, it.scope.as_deref())));
+    let mut aggregates = Vec::from_iter(keyed);
+    aggregates.sort_unstable();
+    aggregates.dedup();
+    let (keys, scopes): (Vec<_>, Vec<_>) = aggregates.into_iter().unzip();
+    let consumer = &client.consumer().name;
+    let read = statement!(
+        "inbox/facts",
+        consumer,
+        partition,
+        names,
+        keys,
+        scopes,
+        kept_until
+    );
+    let rows = client.query(read).await?;
+    facts_of(rows.first().context("no answer").map_err(StoreError)?)
 }
 
 /// Returns the record's name, given the longer names by offset.

@@ -1,15 +1,16 @@
 //! A statement from `sql/queries/consumer/` together with its parameters. Each parameter's SQL type
 //! follows from its Rust type, so the statement can run in one round trip, without being prepared.
 
-use std::{borrow::Cow, error::Error};
+use std::{borrow::Cow, error::Error, fmt};
 
 use bytes::BytesMut;
+use postgres_protocol::types::{ArrayDimension, array_to_sql};
 use tokio_postgres::{
     Client, Row,
     types::{FromSql, IsNull, ToSql, Type, accepts, to_sql_checked},
 };
 
-use crate::postgres::client::error::explain;
+use crate::{consume::event::row::Rows, postgres::client::error::explain};
 
 /// Makes a [`Statement`] of a file and its parameters from `$1` on: `statement!("inbox/find", name, ids)`.
 /// With `text = …` in place of the file it takes the SQL itself.
@@ -101,6 +102,7 @@ sql_type!(&[u8] => Type::BYTEA, Type::BYTEA_ARRAY);
 sql_type!(Vec<u8> => Type::BYTEA, Type::BYTEA_ARRAY);
 sql_type!(serde_json::Value => Type::JSONB, Type::JSONB_ARRAY);
 sql_type!(RowAddress => Type::TID, Type::TID_ARRAY);
+sql_type!(ColumnValues<'_> => Type::TEXT_ARRAY, Type::TEXT_ARRAY);
 sql_type!(&T where T => T::TYPE, T::ARRAY);
 sql_type!(Option<T> where T => T::TYPE, T::ARRAY);
 sql_type!(&[T] where T => T::ARRAY, T::ARRAY);
@@ -125,6 +127,36 @@ impl ToSql for RowAddress {
     }
 
     accepts!(TID);
+    to_sql_checked!();
+}
+
+/// The column with this index, as an array of text. The server verifies its encoding.
+pub struct ColumnValues<'a>(pub &'a Rows, pub usize);
+
+impl fmt::Debug for ColumnValues<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "the values of column {}", self.1)
+    }
+}
+
+impl ToSql for ColumnValues<'_> {
+    fn to_sql(&self, _: &Type, out: &mut BytesMut) -> Result<IsNull, EncodeError> {
+        let values = self.0.column(self.1);
+        let dimension = ArrayDimension {
+            len: values.len().try_into()?,
+            lower_bound: 1,
+        };
+        let write = |value: Option<&[u8]>, out: &mut BytesMut| {
+            out.extend_from_slice(value.unwrap_or_default());
+            Ok(value.map_or(postgres_protocol::IsNull::Yes, |_| {
+                postgres_protocol::IsNull::No
+            }))
+        };
+        array_to_sql([dimension], Type::TEXT.oid(), values, write, out)?;
+        Ok(IsNull::No)
+    }
+
+    accepts!(TEXT_ARRAY);
     to_sql_checked!();
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 
-use super::{inbox, statement::RowAddress};
+use super::{inbox, statement::RowAddress, table::OpenTable};
 use crate::consume::core::ConsumerRecord;
 
 pub struct OpenTransaction {
@@ -13,6 +13,8 @@ pub struct OpenTransaction {
     has_none_due: bool,
     /// By offset, the longer names that the claim has chosen in place of event ids.
     names: HashMap<i64, String>,
+    /// The table of handler `table`, once it is locked.
+    table: Option<OpenTable>,
 }
 
 impl OpenTransaction {
@@ -22,6 +24,7 @@ impl OpenTransaction {
             address: None,
             has_none_due: false,
             names: HashMap::new(),
+            table: None,
         }
     }
 
@@ -48,6 +51,18 @@ impl OpenTransaction {
     /// Notes a write that may have made a dead letter due.
     pub fn expect_due(&mut self) {
         self.has_none_due = false;
+    }
+
+    pub fn table(&self) -> Option<&OpenTable> {
+        self.table.as_ref()
+    }
+
+    pub fn take_table(&mut self) -> Option<OpenTable> {
+        self.table.take()
+    }
+
+    pub fn record_table(&mut self, table: OpenTable) {
+        self.table = Some(table);
     }
 
     pub fn record_names(&mut self, names: &HashMap<i64, String>) {

@@ -10,7 +10,7 @@ use lapin::{
 };
 use serde_json::{Value, json};
 
-use super::{FUNCTION, HANDLER, cost, http::Receiver};
+use super::{FUNCTION, HANDLER, cost, http::Receiver, table};
 use crate::harness::{
     Dice, Run, Scene, Walpost, pass,
     proxy::{Proxy, Side},
@@ -739,4 +739,35 @@ fn a_queue_takes_at_most_two_more_connections() {
         // Three serve maintenance, the worker and the poll.
         (1..=3 + 2).contains(&most).then_some(())
     });
+}
+
+#[test]
+fn a_table_keeps_the_newest_state_of_a_queues_keys() {
+    let depot = Depot::with(&table::STATE.replace("aggregate_version", "payload->v"));
+    let role = depot.scene.server.publisher_name();
+    depot
+        .scene
+        .sql
+        .run(&format!("SET ROLE {role}; {}; RESET ROLE", table::VIEW));
+    depot.send("2", "a", r#"{"v": 2, "note": "new"}"#);
+    depot.send("1", "a", r#"{"v": 1, "note": "old"}"#);
+    depot.send("3", "b", r#"{"v": 1, "note": "far too long"}"#);
+    depot.send("4", "c", r#"{"v": 1, "note": "last"}"#);
+    let mut run = depot.consume();
+    until("two keys have their rows", 60, || {
+        (depot
+            .scene
+            .sql
+            .column("SELECT note FROM order_view ORDER BY id")
+            == ["new", "last"])
+        .then_some(())
+    });
+    assert_eq!(
+        depot
+            .scene
+            .sql
+            .column("SELECT error_code FROM walpost.consumer_dead_letter"),
+        ["22001"]
+    );
+    run.stop(0);
 }

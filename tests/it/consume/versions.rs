@@ -151,7 +151,7 @@ fn the_functions_of_the_manual_keep_the_newest_state() {
         sql.value("SELECT 1 FROM walpost.consumer_position WHERE next_offset = 3")
     });
     let both =
-        "SELECT (state->>'v') || ' ' || status FROM order_view JOIN order_summary USING (id)";
+        "SELECT (state->>'v') || ' ' || status FROM order_state JOIN order_summary USING (id)";
     assert_eq!(sql.column(both), ["3 paid"]);
     run.stop(0);
 }

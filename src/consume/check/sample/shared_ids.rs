@@ -11,6 +11,7 @@ use crate::{
         consumer::Consumer,
         core::{ConsumerRecord, identity::may_equal},
         event::EventParser,
+        source::kafka::copy_record,
     },
     kafka::reader::Record,
 };
@@ -28,16 +29,9 @@ pub struct SampledEvent {
 impl SampledEvent {
     /// `value` is the decoded one. Returns `None` for a record without an id, and for a replay, whose row may have changed.
     pub fn new(parser: &EventParser, record: &Record<'_>, value: Option<&[u8]>) -> Option<Self> {
-        let headers = record.headers().map(|(name, value)| {
-            (
-                String::from_utf8_lossy(name).into(),
-                value.map(<[u8]>::to_vec),
-            )
-        });
         let event = parser.parse_kafka_record(ConsumerRecord {
-            headers: headers.collect(),
             value: value.map(<[u8]>::to_vec),
-            ..ConsumerRecord::default()
+            ..copy_record(record)
         });
         if event.is_replay {
             return None;

@@ -16,7 +16,7 @@ use std::{collections::VecDeque, iter::once};
 use crate::consume::core::{
     batch::{BatchSummary, SettledBatch},
     record::ConsumerRecord,
-    store::{DueDeadLetter, Ownership, PartitionStore, RetryOutcome},
+    store::{DueDeadLetter, Ownership, PartitionStore, RetryOutcome, SkippedInCall},
     versions::{VersionGaps, VersionGuard},
 };
 
@@ -94,9 +94,15 @@ impl DeadLetterPage {
     }
 
     /// Resolves the first `count` letters, whose call has succeeded.
-    pub fn apply(&mut self, count: usize) {
+    pub fn apply(&mut self, count: usize, skipped: &SkippedInCall) {
         self.successful_calls += 1;
-        for (_, letter) in self.waiting.drain(..count) {
+        for (index, (_, letter)) in self.waiting.drain(..count).enumerate() {
+            if matches!(skipped, SkippedInCall::Stale(stale) if stale.binary_search(&index).is_ok())
+            {
+                self.batch.count_stale(&letter.record.event_id);
+                self.ended.push((letter, RetryOutcome::Stale));
+                continue;
+            }
             self.versions.raise(&letter.record);
             self.batch.apply(&letter.record);
             self.ended.push((letter, RetryOutcome::Resolved));

@@ -10,7 +10,11 @@ use crate::{
     core::dead_letter::state::Status,
     os::terminal::one_line,
     tools::audit::{
-        gather::find::{consumers::Inbox, row::ShownColumns},
+        gather::find::{
+            consumer_table::{InConsumerTable, TableEvidence},
+            consumers::Inbox,
+            row::ShownColumns,
+        },
         judge::verdict::Proof,
     },
 };
@@ -58,7 +62,7 @@ pub enum ConsumerState {
     DeadLetter,
     Ignored,
     Waiting,
-    /// The consumer has read beyond the record, and its inbox does not have the id.
+    /// The consumer has read beyond the record, and its inbox or its table does not have the event.
     Passed,
     Unknown,
 }
@@ -76,6 +80,9 @@ pub struct AtConsumer {
     /// The inbox also has the events that the consumer has skipped as stale.
     #[serde(skip)]
     pub skips_stale: bool,
+    /// What the table of handler `table` has of the event, in words.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub table: Option<String>,
 }
 
 impl AtConsumer {
@@ -87,6 +94,9 @@ impl AtConsumer {
             Some(Status::Ignored) => ConsumerState::Ignored,
             Some(status) if status.is_open() => ConsumerState::DeadLetter,
             _ if stored.is_some() => ConsumerState::Applied,
+            _ if inbox.table.as_ref().is_some_and(InConsumerTable::has_event) => {
+                ConsumerState::Applied
+            }
             _ if inbox.has_passed => ConsumerState::Passed,
             _ if will_arrive => ConsumerState::Waiting,
             _ => ConsumerState::Unknown,
@@ -100,6 +110,7 @@ impl AtConsumer {
             dead_letter: stored.and_then(|it| it.dead_letter),
             dead_letter_status: status.map(|status| status.name()),
             skips_stale: inbox.skips_stale,
+            table: inbox.table.as_ref().map(describe_table),
             consumer: inbox.name,
             topic: inbox.topic_or_queue,
         }
@@ -166,6 +177,31 @@ impl fmt::Display for Answer {
 impl fmt::Display for AtConsumer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}: ", self.consumer)?;
+        self.write_state(f)?;
+        self.table
+            .iter()
+            .try_for_each(|table| write!(f, "; {table}"))
+    }
+}
+
+fn describe_table(InConsumerTable { table, found }: &InConsumerTable) -> String {
+    let what = match found {
+        TableEvidence::Row => "has its row".into(),
+        TableEvidence::NoRow => "has no row with its id".into(),
+        TableEvidence::Unknown(why) => format!("was not searched: {why}"),
+        TableEvidence::Versions(stored, _) => match (stored.row, stored.tombstone) {
+            (Some(version), _) => format!("has its key at version {version}"),
+            (None, Some(version)) => {
+                format!("has lost its key to a tombstone at version {version}")
+            }
+            (None, None) => "has no version of its key".into(),
+        },
+    };
+    format!("table {table} {what}")
+}
+
+impl AtConsumer {
+    fn write_state(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let id = self.dead_letter.unwrap_or_default();
         match self.state {
             ConsumerState::Applied => {
@@ -185,6 +221,8 @@ impl fmt::Display for AtConsumer {
             }
             ConsumerState::Ignored => write!(f, "dead letter {id} was ignored"),
             ConsumerState::Waiting => f.write_str("not applied yet"),
+            ConsumerState::Passed if self.table.is_some() => f.write_str("has read beyond it"),
+            ConsumerState::Unknown if self.table.is_some() => f.write_str("not known"),
             ConsumerState::Passed => f.write_str(
                 "has read beyond it, and its inbox does not have the id: it is forgotten, or the \
                  consumer began later or uses another id",

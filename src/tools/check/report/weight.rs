@@ -20,6 +20,7 @@ impl Weight {
     pub fn of(id: &str) -> Weight {
         match id {
             "consumer.compaction"
+            | "consumer.columns"
             | "consumer.decode"
             | "consumer.event_id"
             | "consumer.gap"
@@ -27,6 +28,8 @@ impl Weight {
             | "consumer.queue_limit"
             | "consumer.queue_order"
             | "consumer.queue_shared"
+            | "consumer.rows"
+            | "consumer.versions"
             | "consumer.shared_id"
             | "dead_letters.open"
             | "kafka.compaction"

@@ -1,6 +1,9 @@
 //! Reads what each consumer of the configuration has stored about an event.
 
-use super::facts::{EventFacts, PartitionOffset};
+use super::{
+    consumer_table::{self, InConsumerTable},
+    facts::{EventFacts, PartitionOffset},
+};
 use crate::{
     config::{Consumer, consumer::BEFORE_TOPIC},
     consume::core::identity::{EventIdentity, key_hash, may_equal},
@@ -22,6 +25,8 @@ pub struct Inbox {
     /// The consumer's position is beyond the event's record.
     pub has_passed: bool,
     pub stored: Option<InboxEntry>,
+    /// `None`: its handler is not `table`.
+    pub table: Option<InConsumerTable>,
 }
 
 impl Inbox {
@@ -60,6 +65,7 @@ pub async fn read_inboxes(
             }
             inboxes.push(Inbox {
                 stored: read_entry(database, &name, &distinction, spellings).await?,
+                table: consumer_table::read(database, consumer, &name, facts).await,
                 name,
                 topic_or_queue,
                 is_queue,
@@ -100,6 +106,8 @@ async fn subscriptions(
 /// as `7@@payment`. So all its names are looked up, and an entry under the id may be another event's.
 struct Distinction {
     is_from_queue: bool,
+    /// A table's dead letter can have a name with its version, which `names` cannot know.
+    is_for_table: bool,
     /// The aggregate type. A queue's message may lack that, and then has its topic as scope.
     possible_scopes: Vec<String>,
     is_scope_known: bool,
@@ -118,6 +126,7 @@ impl Distinction {
         let key_hash = with_key.and_then(|row| row.expected.key.as_deref().map(key_hash));
         Distinction {
             is_from_queue,
+            is_for_table: consumer.table.is_some(),
             is_scope_known: aggregate_type.is_some() || (is_from_queue && row.is_some()),
             possible_scopes: aggregate_type.into_iter().chain(topic).collect(),
             key_hash,
@@ -159,7 +168,7 @@ async fn read_entry(
     let names = Vec::from_iter(spellings.iter().flat_map(|id| event.names(id)));
     // Entries come in the order of the names. In doubt, unresolved dead letters with this id come before
     // them, so that an event is not called applied because another one was.
-    let with_any_dead_letter = event.key_hash.is_none();
+    let with_any_dead_letter = event.key_hash.is_none() || event.is_for_table;
     let entries = inbox::entries(database.client, inbox, &names, with_any_dead_letter).await?;
     Ok(entries.into_iter().find(|entry| event.fits(entry)))
 }

@@ -6,7 +6,11 @@ use anyhow::ensure;
 
 use super::facts::PartitionOffset;
 use crate::{
-    consume::{core::identity::scope_headers, event::attribute::Attribute},
+    consume::{
+        core::{ConsumerRecord, identity::scope_headers},
+        event::attribute::Attribute,
+        source::kafka::copy_record,
+    },
     core::record::mapping::WAL_POSITION,
     kafka::{Next, Ranges, Scan, TOPICS_AT_ONCE, reader::Record},
     tools::audit::{
@@ -61,6 +65,8 @@ pub struct FoundRecord {
     pub aggregate_type: Option<String>,
     pub is_of_other_producer: bool,
     pub fate: Fate,
+    /// Shows a table's consumer the key and the version.
+    pub content: Box<ConsumerRecord>,
 }
 
 #[derive(Default)]
@@ -415,6 +421,7 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
                 aggregate_type: record.header(aggregate_type_header).map(printable),
                 is_of_other_producer: found.is_of_other_producer,
                 fate,
+                content: copy_record(record).into(),
             });
             is_found =
                 self.awaited == Some(found.event_index) || records.iter().all(Option::is_some);

@@ -1,0 +1,277 @@
+//! The columns of the handler's table as the catalogue has them, whether they fit `consumer.columns`, and the statements
+//! that follow from both.
+
+use tokio_postgres::{Client, Row, types::Type};
+
+use crate::{
+    base::table_name::TableName,
+    config::columns::ColumnSource,
+    consume::{
+        consumer::{TableMode, TableTarget},
+        event::row::{TextForm, WantedColumn},
+        store::statement::statement,
+    },
+    postgres::client::{
+        quote::{ident, table},
+        script::sql_file,
+    },
+};
+
+#[derive(Clone)]
+pub struct Column {
+    pub name: String,
+    /// The type as SQL, without a length and without a domain.
+    cast: String,
+    /// `None`: it is not built in.
+    built_in: Option<Type>,
+    pub form: TextForm,
+    pub is_generated: bool,
+    /// It is NOT NULL, and has no default.
+    pub needs_value: bool,
+    /// It alone has a unique index that `ON CONFLICT` can use.
+    pub is_unique: bool,
+}
+
+impl Column {
+    pub fn is_uuid(&self) -> bool {
+        self.built_in == Some(Type::UUID)
+    }
+
+    pub fn can_hold_version(&self) -> bool {
+        matches!(
+            self.built_in,
+            Some(Type::INT2 | Type::INT4 | Type::INT8 | Type::NUMERIC)
+        )
+    }
+
+    fn from_row(row: &Row) -> Result<Self, tokio_postgres::Error> {
+        let built_in = Type::from_oid(row.try_get("type_oid")?);
+        let element: Option<u32> = row.try_get("element_oid")?;
+        let form = match (&built_in, element.map(Type::from_oid)) {
+            (Some(Type::JSON | Type::JSONB), _) => TextForm::Json,
+            (Some(Type::BYTEA), _) => TextForm::Bytes,
+            (_, Some(Some(Type::JSON | Type::JSONB))) => TextForm::JsonArray,
+            (_, Some(_)) => TextForm::Array,
+            (_, None) => TextForm::Plain,
+        };
+        Ok(Column {
+            name: row.try_get("name")?,
+            cast: row.try_get("type")?,
+            built_in,
+            form,
+            is_generated: row.try_get("is_generated")?,
+            needs_value: row.try_get("needs_value")?,
+            is_unique: row.try_get("is_unique")?,
+        })
+    }
+}
+
+pub struct TableDefinition {
+    pub columns: Vec<Column>,
+    is_logged: bool,
+    /// A trigger may fill columns of a new row.
+    has_trigger: bool,
+}
+
+impl TableDefinition {
+    /// `None`: there is no such table.
+    pub async fn read(client: &Client, name: &TableName) -> anyhow::Result<Option<Self>> {
+        let read = statement!("table/columns", name.schema, name.name);
+        Ok(Self::from_rows(&read.query(client).await?)?)
+    }
+
+    pub(super) fn from_rows(rows: &[Row]) -> Result<Option<Self>, tokio_postgres::Error> {
+        let Some(first) = rows.first() else {
+            return Ok(None);
+        };
+        Ok(Some(TableDefinition {
+            columns: rows
+                .iter()
+                .map(Column::from_row)
+                .collect::<Result<_, _>>()?,
+            is_logged: first.try_get("is_logged")?,
+            has_trigger: first.try_get("has_trigger")?,
+        }))
+    }
+}
+
+/// Why a table cannot take the events.
+#[derive(Debug, thiserror::Error)]
+#[error("{why}: {fix}")]
+pub struct Misfit {
+    pub why: String,
+    pub fix: &'static str,
+}
+
+/// A table that fits `consumer.columns`.
+pub struct TableLayout {
+    /// Its quoted name.
+    table: String,
+    /// In the order of `consumer.columns`.
+    columns: Vec<Column>,
+    /// The index of the column that drops duplicates.
+    unique: usize,
+    /// The index of the version's column. `None`: each event is one row.
+    version: Option<usize>,
+    /// The columns that need a value, and get none but from a trigger.
+    left_to_trigger: Vec<String>,
+}
+
+impl TableLayout {
+    pub fn new(target: &TableTarget, definition: TableDefinition) -> Result<Self, Misfit> {
+        let table = table(&target.name);
+        let misfit = |what: &str, fix| Misfit {
+            why: format!("table {table} {what}"),
+            fix,
+        };
+        if !definition.is_logged {
+            let what = "is unlogged, so a crash would empty it while the consumer's position stays";
+            return Err(misfit(what, "make it a logged table"));
+        }
+        let is_configured = |column: &Column| target.columns.contains_key(&column.name);
+        let (mut columns, others): (Vec<_>, Vec<_>) =
+            definition.columns.into_iter().partition(is_configured);
+        columns.sort_unstable_by(|a, b| a.name.cmp(&b.name));
+        for (index, name) in target.columns.keys().enumerate() {
+            let (what, fix) = match columns.get(index).filter(|column| column.name == *name) {
+                None => ("has no column", "add it, or correct consumer.columns"),
+                Some(column) if column.is_generated => {
+                    ("generates column", "leave it out of consumer.columns")
+                }
+                Some(column)
+                    if matches!(
+                        column.built_in,
+                        Some(Type::NAME | Type::CHAR | Type::NAME_ARRAY | Type::CHAR_ARRAY)
+                    ) =>
+                {
+                    (
+                        "would cut a long value in column",
+                        "change its type to text",
+                    )
+                }
+                Some(_) => continue,
+            };
+            return Err(misfit(&format!("{what} {}", ident(name)), fix));
+        }
+        let unfilled = others
+            .into_iter()
+            .filter(|it| it.needs_value && !it.is_generated);
+        let left_to_trigger = Vec::from_iter(unfilled.map(|column| column.name));
+        if let Some(name) = left_to_trigger.first().filter(|_| !definition.has_trigger) {
+            let what = format!("needs a value for column {}", ident(name));
+            return Err(misfit(
+                &what,
+                "add it to consumer.columns, or give it a default",
+            ));
+        }
+        let find = |source: ColumnSource, fits: fn(&Column) -> bool| {
+            let mut all = target.columns.values().zip(&columns);
+            all.position(|(own, column)| *own == source && fits(column))
+        };
+        let add_index = "give that column alone a primary key or a unique index, neither partial nor deferrable";
+        let (unique, version) = match target.mode {
+            TableMode::State => {
+                let key = find(ColumnSource::Key, |column| column.is_unique);
+                let key = key.ok_or_else(|| {
+                    misfit(
+                        "has no unique index on the column with source \"key\"",
+                        add_index,
+                    )
+                })?;
+                let version = find(ColumnSource::Version, Column::can_hold_version);
+                let what = "cannot compare versions in the column with source \"version\"";
+                (
+                    key,
+                    Some(version.ok_or_else(|| misfit(what, "change its type to bigint"))?),
+                )
+            }
+            TableMode::Events => {
+                let what = "needs type uuid for the column with source \"id\", because other ids can repeat";
+                find(ColumnSource::Id, Column::is_uuid)
+                    .ok_or_else(|| misfit(what, "change its type, or use a function"))?;
+                let id = find(ColumnSource::Id, |column| {
+                    column.is_uuid() && column.is_unique
+                });
+                (
+                    id.ok_or_else(|| {
+                        misfit(
+                            "has no unique index on the column with source \"id\"",
+                            add_index,
+                        )
+                    })?,
+                    None,
+                )
+            }
+        };
+        Ok(TableLayout {
+            table,
+            columns,
+            unique,
+            version,
+            left_to_trigger,
+        })
+    }
+
+    pub fn all_columns(&self) -> Vec<WantedColumn> {
+        self.columns.iter().map(|it| it.form).enumerate().collect()
+    }
+
+    pub fn unique_column(&self) -> WantedColumn {
+        (self.unique, self.columns[self.unique].form)
+    }
+
+    pub fn is_left_to_trigger(&self, column: &str) -> bool {
+        self.left_to_trigger.iter().any(|name| name == column)
+    }
+
+    fn name(&self, index: usize) -> String {
+        ident(&self.columns[index].name)
+    }
+
+    pub fn read_statement(&self) -> String {
+        format!(
+            sql_file!("consumer/table/read_rows"),
+            table = self.table,
+            unique = self.name(self.unique),
+            cast = self.columns[self.unique].cast,
+            version = self
+                .version
+                .map_or("NULL".into(), |it| format!("t.{}", self.name(it))),
+        )
+    }
+
+    pub fn delete_statement(&self) -> String {
+        format!(
+            sql_file!("consumer/table/delete"),
+            table = self.table,
+            unique = self.name(self.unique),
+            cast = self.columns[self.unique].cast,
+        )
+    }
+
+    pub fn write_statement(&self) -> String {
+        let list = |item: &dyn Fn(usize) -> Option<String>| {
+            Vec::from_iter((0..self.columns.len()).filter_map(item)).join(", ")
+        };
+        let action = self.version.map_or("DO NOTHING".into(), |version| {
+            let assign =
+                |it| (it != self.unique).then(|| format!("{0} = excluded.{0}", self.name(it)));
+            let version = self.name(version);
+            format!(
+                "DO UPDATE SET {} WHERE t.{version} IS NULL OR t.{version} <= excluded.{version}",
+                list(&assign)
+            )
+        });
+        format!(
+            sql_file!("consumer/table/write"),
+            table = self.table,
+            columns = list(&|it| Some(self.name(it))),
+            casts = list(&|it| Some(format!("e.c{it}::{}", self.columns[it].cast))),
+            arrays = list(&|it| Some(format!("pg_catalog.unnest(${}) AS c{it}", it + 1))),
+            unique = self.name(self.unique),
+            cast = self.columns[self.unique].cast,
+            parameter = self.unique + 1,
+            action = action,
+        )
+    }
+}
