@@ -40,6 +40,8 @@ pub enum Guard {
     Off,
     AllowsGaps,
     HoldsGaps,
+    /// A table with versions gets only the newest of a batch's events of a key.
+    NewestState,
 }
 
 /// Returns an event whose effect is still missing, or fails with the first wrong effect.
@@ -83,6 +85,7 @@ pub fn judge<'a>(
             !one.is_owed || matches!(effect.replay.as_deref(), Some("replay" | "resend"));
         match guard {
             Guard::Off if may_overtake => {}
+            Guard::NewestState => *missing = missing.split_off(seq),
             Guard::AllowsGaps if may_overtake => *missing = missing.split_off(seq),
             _ => {
                 return wrong(&format!(
@@ -96,7 +99,7 @@ pub fn judge<'a>(
 
 #[test]
 fn only_an_operators_repeat_excuses_an_effect_that_is_early_or_missing() {
-    use Guard::{AllowsGaps, HoldsGaps, Off};
+    use Guard::{AllowsGaps, HoldsGaps, NewestState, Off};
     let key = Some(b"k".to_vec());
     let expected =
         [("a", 1, "order"), ("b", 2, "order"), ("x", 3, "customer")].map(|(id, seq, kind)| {
@@ -127,6 +130,9 @@ fn only_an_operators_repeat_excuses_an_effect_that_is_early_or_missing() {
         ("bx", AllowsGaps, Err(())),
         ("Ba", AllowsGaps, Err(())),
         ("B", HoldsGaps, Err(())),
+        ("bx", NewestState, Ok(None)),
+        ("ax", NewestState, Ok(Some("b"))),
+        ("ba", NewestState, Err(())),
         ("ba", Off, Err(())),
         ("aA", Off, Err(())),
         ("z", Off, Err(())),

@@ -30,12 +30,32 @@ const COUNT: usize = 2;
 /// With everything well some event is applied within this: a member that was killed is missed for the session's timeout.
 const MOVES_WITHIN: Duration = Duration::from_secs(75);
 
-fn handler(format: Feature) -> String {
+/// Returns the SQL for all handlers. A trigger notes each change of the table as an effect, unless an equal version
+/// only writes its event again. A deletion is never right, so it is an effect of no event.
+fn handler(mix: Mix) -> String {
+    let value = shorten_sql(formats::read_sql(mix.format()));
+    let unique = if mix.keeps_states() { "key" } else { "id" };
     format!(
         "CREATE TABLE public.effect (n bigint GENERATED ALWAYS AS IDENTITY, event text, key text, value text, replay text);
          CREATE FUNCTION public.on_event(e walpost.event) RETURNS void LANGUAGE sql AS $$
-           INSERT INTO public.effect (event, key, value, replay) VALUES ((e).id, (e).key, {}, (e).headers->>'walpost_replay') $$",
-        shorten_sql(formats::read_sql(format))
+           INSERT INTO public.effect (event, key, value, replay) VALUES ((e).id, (e).key, {value}, (e).headers->>'walpost_replay') $$;
+         CREATE TABLE public.model (id uuid, key text, version bigint, payload jsonb, replay text, PRIMARY KEY ({unique}));
+         CREATE FUNCTION public.note() RETURNS trigger LANGUAGE plpgsql AS $$ DECLARE e public.model := NEW; BEGIN
+           INSERT INTO public.effect (event, key, value, replay) SELECT coalesce(e.id::text, 'of a deletion'), e.key, {value}, e.replay
+           WHERE (e.id, e.payload) IS DISTINCT FROM (OLD.id, OLD.payload); RETURN NULL; END $$;
+         CREATE TRIGGER note AFTER INSERT OR UPDATE OR DELETE ON public.model FOR EACH ROW EXECUTE FUNCTION public.note()"
+    )
+}
+
+fn table_settings(mix: Mix) -> String {
+    let version = if mix.keeps_states() {
+        ", version = 'version'"
+    } else {
+        ""
+    };
+    format!(
+        "handler = 'table'\ntable = 'public.model'\n\
+         columns = {{ id = 'id', key = 'key', payload = 'payload', replay = 'header.walpost_replay'{version} }}"
     )
 }
 
@@ -69,6 +89,7 @@ impl<'a> Members<'a> {
         let receiver = mix.has(Feature::HttpHandler).then(|| Receiver::start(mix));
         let target = match &receiver {
             Some(receiver) => format!("handler = 'http'\nurl = {:?}", receiver.url),
+            None if mix.has(Feature::TableHandler) => table_settings(mix),
             None => "function = 'public.on_event'".to_owned(),
         };
         let (guard, versions) = if mix.has(Feature::HeldGaps) {
@@ -76,6 +97,8 @@ impl<'a> Members<'a> {
                 Guard::HoldsGaps,
                 "version = 'aggregate_version'\nversion_gaps = 'hold'\nfirst_version = 1",
             )
+        } else if mix.keeps_states() {
+            (Guard::NewestState, "version = 'aggregate_version'")
         } else if mix.has(Feature::VersionGuard) {
             (Guard::AllowsGaps, "version = 'aggregate_version'")
         } else {
@@ -99,10 +122,7 @@ impl<'a> Members<'a> {
         let walposts: Vec<_> = (0..COUNT).map(member).collect();
         walposts[0].command(&["init"]).expect(0, &[]);
         let sql = Sql::new(scene.server.superuser(&database));
-        sql.run(&format!(
-            "SET ROLE {role}; {}; RESET ROLE",
-            handler(mix.format())
-        ));
+        sql.run(&format!("SET ROLE {role}; {}; RESET ROLE", handler(mix)));
         let runs = walposts.iter().map(start).collect();
         Members {
             history,

@@ -37,6 +37,8 @@ pub enum Feature {
     HeldGaps,
     /// The publishers mark rows as sent.
     Marking,
+    /// With the version guard it keeps each key's newest state, and otherwise one row for each event.
+    TableHandler,
 }
 
 const FORMATS: &[Feature] = &[
@@ -62,12 +64,12 @@ const AXES: [&[Feature]; 12] = [
     &[Off, Cleanup],
     &[Off, Delayed],
     &[Off, EqualKeys],
-    &[SqlHandler, HttpHandler],
+    &[SqlHandler, HttpHandler, TableHandler],
     &[Off, VersionGuard, HeldGaps],
 ];
 
 /// Pairs that the product lacks or the manual excludes.
-const EXCLUDED: [(Feature, Feature); 5] = [
+const EXCLUDED: [(Feature, Feature); 6] = [
     // Only Kafka compacts.
     (RabbitMq, Compaction),
     // docs/how-to/delayed.md: a delayed event's version is old when it arrives.
@@ -76,6 +78,8 @@ const EXCLUDED: [(Feature, Feature); 5] = [
     // docs/consume/projections.md: the consumer must get every version.
     (HeldGaps, Compaction),
     (HeldGaps, Where),
+    // The same page: a table takes whole states.
+    (HeldGaps, TableHandler),
 ];
 
 /// What a feature leaves out of a run: kinds of `--without`, and smaller parts.
@@ -103,7 +107,7 @@ pub const CONSUMED_ROUTE_FAULTS: &str = "faults of the consumed route";
 
 /// Seeds 1 to 30 are a series, 31 to 60 the next. Each seed prefers the pairs that its series has not had yet.
 const SERIES: u64 = 30;
-const CANDIDATES: usize = 300;
+const CANDIDATES: usize = 600;
 
 /// The value of each axis, and then [`Marking`] or `Off`. That has no axis, so that it changes no seed's other features.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -145,7 +149,13 @@ impl Mix {
     }
 
     fn is_allowed(&self) -> bool {
-        !EXCLUDED.iter().any(|(a, b)| self.has(*a) && self.has(*b))
+        // A table with versions takes one aggregate type.
+        !(self.keeps_states() && self.has(EqualKeys)
+            || EXCLUDED.iter().any(|(a, b)| self.has(*a) && self.has(*b)))
+    }
+
+    pub fn keeps_states(self) -> bool {
+        self.has(TableHandler) && self.has(VersionGuard)
     }
 
     /// Numbers its values below 64. `Off` counts too, because a feature can hide the fault of another.
@@ -182,6 +192,8 @@ impl Mix {
             .filter(applies)
             .map(|(_, part)| part)
             .collect();
+        // A table with versions has no row for them.
+        parts.extend(self.keeps_states().then_some(KEYLESS_ROWS));
         parts.sort_unstable();
         parts.dedup();
         parts
