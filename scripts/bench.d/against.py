@@ -52,10 +52,11 @@ def drain_to_rabbitmq(bench: Any, binary: str) -> Figures:
     return labelled(figures, rows)
 
 
-def apply_topic(bench: Any, topic: str, binary: str) -> Figures:
+def apply_topic(bench: Any, topic: str, part: str, binary: str) -> Figures:
     consume.prepare(bench)
     group = bench.new_topic().replace("-", "_")
-    return labelled(consume.ours(bench, topic, bench.options.rows, group, binary), bench.options.rows)
+    figures = consume.ours(bench, topic, part, group, binary)
+    return labelled(figures, bench.options.rows) | {"server's CPU, second half, µs/row": figures["warm_server_us_per_row"]}
 
 
 def publish_table(bench: Any, binary: str) -> Figures:
@@ -77,7 +78,8 @@ def measures(bench: Any) -> dict[str, Callable[[str], Figures]]:
     if options.what == "audit":
         return {"audit": audit.of_both_builds(bench)}
     if options.what == "consume":
-        return {"consume": partial(apply_topic, bench, consume.fill_topic(bench))}
+        topic = consume.fill_topic(bench)
+        return {consume.NAMES[part]: partial(apply_topic, bench, topic, part) for part in options.parts}
     return {options.what: partial({"rabbitmq": drain_to_rabbitmq, "backfill": publish_table}[options.what], bench)}
 
 

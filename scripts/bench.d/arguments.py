@@ -11,6 +11,7 @@ CASES = sorted([*DISTANT, "audit", "avro", "cleanup", "exactly-once", "growth", 
                 "unrelated", "width"])
 PARTS = {
     "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
+    "consume": ["states", "events", "function"],
     "exactly-once": ["memory", "drain", "latency", "start", "slow-link", "replicated"],
     "memory": ["publisher", "backlogs-32", "backlogs-240", "https", "partitions-240", "partitions-1000"],
     "service": ["waits", "work", "quick", "slow", "bursts"],
@@ -105,6 +106,7 @@ OPTIONS: dict[str, tuple[list[str], object, dict[str, Any]]] = {
     "warm-up": (["exactly-once", "headline", "latency"], 60_000, {"type": above_zero}),
     "no-consumer": (["latency"], False, {"action": "store_true"}),
     "batch": (["consume"], 10_000, {"type": above_zero}),
+    "row": (["consume"], "narrow", {"choices": ["narrow", "wide", "large"]}),
     "refused": (["dead-letters"], 200, {"type": above_zero}),
     "parts": (list(PARTS), None, {"type": part_names}),
     "keys": (["catch-up"], [2000], {"type": counts}),

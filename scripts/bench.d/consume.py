@@ -1,7 +1,8 @@
-"""A topic's events are applied by a function that inserts a row for each; beside Kafka Connect's JDBC sink, which inserts the same rows."""
+"""A topic's events become rows: by a function, by handler table, and by Kafka Connect's JDBC sink. Each event has a new key."""
 
 import json
 import os
+import random
 import signal
 import subprocess
 import time
@@ -14,30 +15,68 @@ import warming
 from confluent_kafka import Producer
 from resident import Resident
 
-# As the sink needs it, which reads the columns' types from each record.
-COLUMNS = [("id", "int64"), ("customer", "string"), ("cents", "int32")]
-SCHEMA = {"type": "struct", "optional": False, "fields": [{"field": name, "type": kind, "optional": False} for name, kind in COLUMNS]}
-TABLE = "CREATE TABLE {} (id bigint PRIMARY KEY, customer text, cents integer)"
-FUNCTION = """CREATE FUNCTION on_order(e walpost.event) RETURNS void LANGUAGE sql AS $$
-  INSERT INTO applied SELECT (o->>'id')::bigint, o->>'customer', (o->>'cents')::integer FROM (SELECT (e).payload->'payload') AS p (o) $$"""
+# For each value of --row: the columns, with their types in Kafka Connect.
+NARROW = {"id": "int64", "customer": "string", "cents": "int32"}
+ROWS = {
+    "narrow": NARROW,
+    "wide": NARROW | {f"field_{n}": ("string", "int32", "int64")[n % 3] for n in range(37)},
+    "large": NARROW | {"document": "string"},
+}
+SQL_TYPES = {"int64": "bigint", "int32": "integer", "string": "text"}
+DOCUMENT_BYTES = 100_000
 POLL = 0.25
-# Only the second tolerates a duplicate, as walpost does.
-SINK_MODES = {"insert": {}, "upsert": {"insert.mode": "upsert", "primary.key.mode": "record_value", "primary.key.fields": "id"}}
+# A plain insert fails on a duplicate.
+UPSERT = {"insert.mode": "upsert", "primary.key.mode": "record_value", "primary.key.fields": "id"}
+SINK_MODES = {"insert": {}, "upsert": UPSERT, "unnest": UPSERT | {"dialect.postgres.unnest.insert.enabled": "true"}}
+NAMES = {
+    "function": "walpost, function", "states": "walpost, table with versions", "events": "walpost, table of events",
+    "insert": "JDBC sink, insert", "upsert": "JDBC sink, upsert", "unnest": "JDBC sink, upsert with unnest",
+}
 
 
-def load(kafka, topic, rows, batch):
-    """Keys as orders have them: most come twice or more."""
-    producer = Producer({"bootstrap.servers": kafka.direct, "linger.ms": 50, "batch.num.messages": batch, "compression.type": "lz4",
-                         "queue.buffering.max.messages": 1_000_000})
-    schema = json.dumps(SCHEMA)
+def create_table(bench, name, key="id", more=()):
+    columns = [f"{column} {SQL_TYPES[kind]}" for column, kind in ROWS[bench.options.row].items()]
+    bench.postgres.sql(f"CREATE TABLE {name} ({', '.join([*columns, *more])}, PRIMARY KEY ({key}))")
+
+
+def create_handler(bench, part):
+    """Creates table `applied`, and returns the consumer's keys that fill it."""
+    columns = ROWS[bench.options.row]
+    if part == "function":
+        create_table(bench, "applied")
+        values = ", ".join(f"(o->>'{name}')::{SQL_TYPES[kind]}" for name, kind in columns.items())
+        bench.postgres.sql(f"""CREATE FUNCTION on_order(e walpost.event) RETURNS void LANGUAGE sql AS $$
+          INSERT INTO applied SELECT {values} FROM (SELECT (e).payload->'payload') AS p (o) $$""")
+        return 'function = "public.on_order"'
+    keys, sources = 'handler = "table"\ntable = "public.applied"\n', {name: f"payload->payload->{name}" for name in columns}
+    if part == "states":
+        create_table(bench, "applied", more=["version bigint"])
+        keys, sources = keys + 'version = "aggregate_version"\n', sources | {"id": "key", "version": "version"}
+    else:
+        create_table(bench, "applied", key="event_id", more=["event_id uuid"])
+        sources["event_id"] = "id"
+    return keys + "".join(f'columns.{name} = "{source}"\n' for name, source in sources.items())
+
+
+def load(bench, topic, rows):
+    """The records have the headers that walpost publishes. Their values have a schema, because the sink needs one."""
+    producer = Producer({"bootstrap.servers": bench.kafka.direct, "linger.ms": 50, "batch.num.messages": bench.options.batch, "compression.type": "lz4"})
+    columns = ROWS[bench.options.row]
+    schema = json.dumps({"type": "struct", "optional": False, "fields": [{"field": name, "type": kind, "optional": False} for name, kind in columns.items()]})
     for n in range(rows):
-        value = f'{{"schema": {schema}, "payload": {{"id": {n}, "customer": "customer-{n % 1000}", "cents": {n % 9000 + 500}}}}}'
-        headers = {"event_id": str(uuid.uuid4()), "event_type": "OrderPlaced"}
-        producer.produce(topic, value, str(n % 50_000), headers=headers)
-        if n % 10_000 == 0:
-            producer.poll(0)
-            while len(producer) > 500_000:
+        row = {name: f"customer-{n % 1000}" if kind == "string" else n % 9000 + 500 for name, kind in columns.items()} | {"id": n}
+        if "document" in row:
+            row["document"] = random.randbytes(DOCUMENT_BYTES // 2).hex()
+        headers = {"event_id": str(uuid.uuid4()), "aggregate_type": "order", "aggregate_version": "1", "event_type": "OrderPlaced",
+                   "schema_version": "1", "wal_position": f"0/{0x16B3748 + 400 * n:X}:0"}
+        while True:
+            try:
+                producer.produce(topic, f'{{"schema": {schema}, "payload": {json.dumps(row)}}}', str(n), headers=headers)
+                break
+            except BufferError:
                 producer.poll(0.1)
+        if n % 1000 == 0:
+            producer.poll(0)
     producer.flush()
 
 
@@ -58,31 +97,37 @@ def running(command, log):
 
 def measured(bench, watch, process, table, rows, log):
     """Until all rows are there. The second half alone is free of the start, and of joining the group."""
-    half = 0.0, 0, processes.cpu(process.pid)
-    while (count := bench.postgres.one(f"SELECT count(*) FROM {table}")) < rows:
-        if count <= rows / 2:
-            half = watch.seconds(), count, processes.cpu(process.pid)
-        if process.poll() is not None or watch.seconds() > 1800:
-            raise SystemExit(f"bench: not all events were applied, {count} of {rows}; the log is {log}")
-        time.sleep(POLL)
-    figures = watch.figures() | {"client_cpu": processes.cpu(process.pid), "peak_bytes": processes.peak(process.pid)}
-    later = rows - half[1]
-    return figures | {"warm_rows_per_second": later / (figures["seconds"] - half[0]), "warm_us_per_row": (figures["client_cpu"] - half[2]) / later * 1e6}
+    postmaster = int(bench.postgres.one("SELECT pg_read_file('postmaster.pid')").split()[0])
+    with bench.postgres.connect() as session:
+        # The server's CPU leaves out the counting, so that must stay in one process.
+        session.execute("SET max_parallel_workers_per_gather = 0")
+
+        def now():
+            count = session.execute(f"SELECT count(*) FROM {table}").fetchone()[0]
+            return count, watch.seconds(), processes.cpu(process.pid), processes.server_cpu(postmaster, session.info.backend_pid)
+
+        half = last = now()
+        while last[0] < rows:
+            if last[0] <= rows / 2:
+                half = last
+            if process.poll() is not None or watch.seconds() > 1800:
+                raise SystemExit(f"bench: not all events were applied, {last[0]} of {rows}; the log is {log}")
+            time.sleep(POLL)
+            last = now()
+    events, seconds, own, server = (end - start for start, end in zip(half, last, strict=True))
+    return watch.figures() | {
+        "client_cpu": last[2], "peak_bytes": processes.peak(process.pid), "warm_rows_per_second": events / seconds,
+        "warm_us_per_row": own / events * 1e6, "warm_server_us_per_row": server / events * 1e6, "warm_sum_us_per_row": (own + server) / events * 1e6,
+    }
 
 
-def ours(bench, topic, rows, name, binary=None):
+def ours(bench, topic, part, name, binary=None):
     postgres, config = bench.postgres, bench.work / f"{name}.toml"
     binary = binary or os.environ["BENCH_WALPOST"]
     properties = "".join(f'"{name}" = "{value}"\n' for name, value in bench.properties.items())
-    config.write_text(f"""
+    rest = f"""
 [postgres]
 url = '{postgres.uri()}'
-
-[[consumer]]
-name = "{name}"
-topic = "{topic}"
-from = "earliest"
-function = "public.on_order"
 
 [kafka]
 brokers = "{bench.kafka.brokers}"
@@ -91,15 +136,21 @@ brokers = "{bench.kafka.brokers}"
 {properties}
 [http]
 listen = ""
-""")
+
+[[consumer]]
+name = "{name}"
+topic = "{topic}"
+from = "earliest"
+"""
+    # The function needs schema walpost, which `init` creates for any consumer.
+    config.write_text(rest + 'function = "public.on_order"')
     done = subprocess.run([binary, "--config", config, "init"], capture_output=True, text=True)
     if done.returncode:
         raise SystemExit(f"bench: walpost init failed: {done.stderr}")
-    postgres.sql(TABLE.format("applied"))
-    postgres.sql(FUNCTION)
+    config.write_text(rest + create_handler(bench, part))
     watch, log = bench.stopwatch(), bench.work / f"{name}.log"
     with running([binary, "--config", config, "consume"], log) as process:
-        return measured(bench, watch, process, "applied", rows, log)
+        return measured(bench, watch, process, "applied", bench.options.rows, log)
 
 
 @cache
@@ -110,10 +161,10 @@ def resident_sink(bench):
         patient = {f"consumer.override.{name}": 1_800_000 for name in ("session.timeout.ms", "max.poll.interval.ms")}
         for mode, settings in SINK_MODES.items():
             topic, table = f"{resident.topic}-{mode}", f"sunk_{mode}"
-            bench.postgres.sql(TABLE.format(table))
+            create_table(bench, table)
             bench.kafka.make(topic)
             resident.worker.create("sink.properties", {"TOPIC": topic, "TABLE": table}, patient | settings)
-            load(bench.kafka, topic, 100, bench.options.batch)
+            load(bench, topic, 100)
             resident.worker.wait("insert the first rows", lambda: bench.postgres.one(f"SELECT count(*) FROM {table}") == 100)
     return resident
 
@@ -123,7 +174,7 @@ def sink(bench, rows, mode):
     process = resident.worker.process
     with resident.turn():
         bench.postgres.sql(f"TRUNCATE sunk_{mode}")
-        load(bench.kafka, f"{resident.topic}-{mode}", rows, bench.options.batch)
+        load(bench, f"{resident.topic}-{mode}", rows)
         bench.postgres.sql("CHECKPOINT")
         bench.postgres.set(fsync="on", autovacuum="on")
         bench.quiet()
@@ -137,7 +188,7 @@ def fill_topic(bench) -> str:
     topic = bench.new_topic()
     bench.kafka.make(topic)
     bench.say(f"{bench.options.rows:,} events: loading")
-    load(bench.kafka, topic, bench.options.rows, bench.options.batch)
+    load(bench, topic, bench.options.rows)
     return topic
 
 
@@ -148,22 +199,22 @@ def prepare(bench) -> None:
 
 
 def run(bench):
-    options, results = bench.options, {"ours": [], "peer": [], "upsert": []}
+    options, results = bench.options, {}
     topic = fill_topic(bench)
-    has_peer = options.peer == "debezium"
-    for mode in SINK_MODES if has_peer else ():
-        warming.warm(bench, f"JDBC sink, {mode}", lambda: sink(bench, options.rows, mode), ["warm_rows_per_second"], ["warm_us_per_row"])
+    modes = SINK_MODES if options.peer == "debezium" else ()
+    for mode in modes:
+        warming.warm(bench, NAMES[mode], lambda: sink(bench, options.rows, mode), ["warm_rows_per_second"], ["warm_us_per_row"])
 
     def note(who, n, figures):
-        results[who].append(figures)
-        bench.say(f"  {who} {n or 'warm-up'}: {options.rows / figures['seconds']:,.0f} events/s, {json.dumps(figures)}")
+        results.setdefault(who, []).append(figures)
+        bench.say(f"  {NAMES[who]}, {n or 'warm-up'}: {options.rows / figures['seconds']:,.0f} events/s, {json.dumps(figures)}")
 
     for n in range(1 + options.runs):
-        if has_peer:
-            note("peer", n, sink(bench, options.rows, "insert"))
-            note("upsert", n, sink(bench, options.rows, "upsert"))
-        prepare(bench)
-        note("ours", n, ours(bench, topic, options.rows, f"bench_{bench.stamp}_{n}"))
+        for part in options.parts:
+            prepare(bench)
+            note(part, n, ours(bench, topic, part, f"bench_{bench.stamp}_{part}_{n}"))
+        for mode in modes:
+            note(mode, n, sink(bench, options.rows, mode))
     bench.kafka.drop(topic)
     bench.result["consume"] = {who: runs[1:] for who, runs in results.items()}
 
@@ -173,11 +224,9 @@ def table(result):
     rows = result["options"]["rows"]
     lines = []
     for who, runs in result["consume"].items():
-        if runs:
-            name = {"ours": "walpost", "peer": "JDBC sink, insert", "upsert": "JDBC sink, upsert"}[who]
-            lines.append([
-                name, report.number(rows / report.median(runs, "seconds"), 0), report.number(report.median(runs, "warm_rows_per_second"), 0),
-                report.number(report.spread(runs, "seconds")), report.number(report.median(runs, "warm_us_per_row"), 1),
-                report.number(max(run["peak_bytes"] for run in runs) / 2**20, 0),
-            ])
-    report.text_table(["", "events/s", "second half", "spread", "its CPU in that half, µs/event", "peak MiB"], lines)
+        costs = [report.number(report.median(runs, f"warm_{whose}us_per_row"), 1) for whose in ("", "server_", "sum_")]
+        lines.append([
+            NAMES[who], report.number(rows / report.median(runs, "seconds"), 0), report.number(report.median(runs, "warm_rows_per_second"), 0),
+            report.number(report.spread(runs, "seconds")), *costs, report.number(max(run["peak_bytes"] for run in runs) / 2**20, 0),
+        ])
+    report.text_table(["", "events/s", "second half", "spread", "its CPU in that half, µs/event", "the server's", "sum", "peak MiB"], lines)

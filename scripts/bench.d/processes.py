@@ -25,6 +25,20 @@ def cpu(pid):
     return (int(fields[11]) + int(fields[12])) / TICKS
 
 
+def server_cpu(postmaster: int, but: int) -> float:
+    """Returns the CPU seconds of all the server's processes, including those that have ended."""
+    ticks = 0
+    for stat in Path("/proc").glob("[0-9]*/stat"):
+        try:
+            fields = stat.read_text().rsplit(")", 1)[1].split()
+        except OSError:
+            continue
+        pid, parent = int(stat.parent.name), int(fields[1])
+        if postmaster in (pid, parent) and pid != but:
+            ticks += sum(map(int, fields[11:15]))
+    return ticks / TICKS
+
+
 def peak(pid):
     """The most resident memory that the process had, in bytes; None when it is gone."""
     try:

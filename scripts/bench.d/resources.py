@@ -4,7 +4,6 @@ import threading
 from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
-from pathlib import Path
 from typing import Any
 
 import audit
@@ -24,20 +23,6 @@ HANDLER = """CREATE TABLE {name} (id bigint PRIMARY KEY, status text);
 SLOW_EVENTS = 4000
 
 
-def server_cpu(postmaster: int, but: int) -> float:
-    """Returns the CPU seconds of all the server's processes, including those that have ended."""
-    ticks = 0
-    for stat in Path("/proc").glob("[0-9]*/stat"):
-        try:
-            fields = stat.read_text().rsplit(")", 1)[1].split()
-        except OSError:
-            continue
-        pid, parent = int(stat.parent.name), int(fields[1])
-        if postmaster in (pid, parent) and pid != but:
-            ticks += sum(map(int, fields[11:15]))
-    return ticks / processes.TICKS
-
-
 def longest_lock(session: Any, table: str, over: threading.Event) -> float:
     longest = 0.0
     while not over.wait(LOOK_SECONDS):
@@ -54,13 +39,13 @@ def measuring(bench: Any, name: str, table: str, events: int) -> Iterator[Any]:
     bench.quiet()
     with postgres.connect() as session, ThreadPoolExecutor(1) as pool:
         own = session.info.backend_pid
-        wal, cpu = postgres.end(), server_cpu(postmaster, own)
+        wal, cpu = postgres.end(), processes.server_cpu(postmaster, own)
         lock = pool.submit(longest_lock, session, table, over)
         try:
             yield session
         finally:
             over.set()
-        figures = {"cpu_us": (server_cpu(postmaster, own) - cpu) / events * 1e6, "wal_bytes": postgres.wal_since(wal) / events,
+        figures = {"cpu_us": (processes.server_cpu(postmaster, own) - cpu) / events * 1e6, "wal_bytes": postgres.wal_since(wal) / events,
                    "lock_seconds": lock.result()}
     bench.result["resources"].setdefault(name, []).append(figures)
     bench.say(f"  {name}: {figures}")
