@@ -354,7 +354,12 @@ impl Walpost {
 }
 
 fn split(path: &str) -> (&str, &str) {
-    for section in ["kafka.properties", "kafka.property_files", "kafka.token"] {
+    for section in [
+        "kafka.properties",
+        "kafka.property_files",
+        "kafka.token",
+        "outbox.columns",
+    ] {
         if let Some(property) = path.strip_prefix(section).and_then(|p| p.strip_prefix('.')) {
             return (section, property);
         }
