@@ -206,7 +206,7 @@ fn notes(table: &AuditedTable, totals: &Totals, topic_failure: Option<&str>) -> 
     let undecided = totals.counts.undecided;
     let before_slot = "they are older than the slot; if they were never published, `walpost replay` \
         publishes a range of rows, and `walpost dead-letters resend` one. They then arrive after the \
-        later events of their keys";
+        later events of their keys. Both would also publish a row that the application has cancelled";
     let slot_failure = totals.slot_failure.as_deref().unwrap_or_default();
     let slot_unreadable = format!("the slot cannot tell whether they wait: {slot_failure}");
     for (rows, why) in [
