@@ -49,19 +49,20 @@ pub fn is_uuid(id: &str) -> bool {
     uuid_text::parse_digits(id, b"-{}\"").is_some()
 }
 
-/// Returns the name for the dead letter of a table's state, unless its id is a uuid. Such an event stays out of the
+/// Returns the name for the dead letter of a table's event with a version. Such an event stays out of the
 /// inbox, so nothing shows whether another one has its id.
 pub fn name_with_version(record: &ConsumerRecord) -> Option<String> {
-    let version = record
-        .row_version()
-        .filter(|_| !is_uuid(&record.event_id))?;
+    let version = record.row_version()?;
     let event = EventIdentity {
         id: &record.event_id,
         scope: record.scope.as_deref(),
         key_hash: record.key.as_deref().map(key_hash),
         is_from_queue: false,
     };
-    Some(format!("{}@@{version}", event.name_if_reused()?))
+    let name = event.name_with(event.scope.unwrap_or_default(), event.key_hash);
+    // A tombstone can have the id and the version of the state before it.
+    let kind = record.value.as_ref().map_or("@@tombstone", |_| "");
+    Some(format!("{name}@@{version}{kind}"))
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]

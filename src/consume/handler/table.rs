@@ -77,6 +77,16 @@ pub(super) async fn call(
     if let Some(fault) = writer.find_other_scope(records) {
         return Ok(CallResult::Permanent(fault));
     }
+    // A call deletes before it writes, so a cascade would take rows that an earlier event has moved away. The applier
+    // answers this failure with smaller calls, and a single record never has it.
+    let mut from_first_state = records.iter().skip_while(|it| it.value.is_none());
+    if target.mode == TableMode::State
+        && writer.open.layout().has_own_cascade
+        && from_first_state.any(|it| it.value.is_none())
+    {
+        let text = "a tombstone follows a state, and the table's deletions cascade";
+        return Ok(CallResult::Permanent(Fault::event("order", text.into())));
+    }
     if on_failure == OnFailure::UndoCall {
         writer.client.run(OnFailure::SAVE).await?;
     }
@@ -223,7 +233,7 @@ impl TableWriter<'_> {
         let planner = statement!("set_planner", is_local);
         let delete = async {
             if deleted.is_empty() {
-                return Ok(());
+                return Ok(false);
             }
             let text = layout.delete_statement();
             let (done, set) = join(
@@ -231,7 +241,7 @@ impl TableWriter<'_> {
                 raw.send(planner.text, planner.parameters),
             )
             .await;
-            done.and(set).map(drop)
+            done.and_then(|kept| set.map(|_| !kept.is_empty()))
         };
         let write = async {
             if written.is_empty() {
@@ -249,9 +259,14 @@ impl TableWriter<'_> {
             raw.send(planner.text, planner.parameters),
         );
         let slow_statements = 3;
-        let (deleted, dropped, checked, set) =
+        let (has_kept_rows, dropped, checked, set) =
             self.client.with_deadline(slow_statements, pipeline).await?;
-        deleted?;
+        if has_kept_rows? {
+            let table = table(&self.target.name);
+            return Err(WriteError::Store(StoreError(anyhow::anyhow!(
+                "row-level security keeps a tombstone from deleting its row in table {table}: add a policy for DELETE"
+            ))));
+        }
         let dropped = dropped?;
         checked?;
         set?;
@@ -263,6 +278,12 @@ impl TableWriter<'_> {
         let column = error.as_db_error().and_then(|db| db.column());
         let is_unfilled = column.is_some_and(|name| self.open.layout().is_left_to_trigger(name));
         match result_of(&error) {
+            // The applier blames the event once others succeed, as it does for a function.
+            Some(CallResult::Permanent(fault) | CallResult::Transient(fault))
+                if may_be_of_value(&error) =>
+            {
+                Ok(CallResult::Transient(fault))
+            }
             Some(CallResult::Permanent(fault))
                 if !is_unfilled && !TABLE_CLASSES.contains(&&fault.code[..2]) =>
             {
@@ -279,6 +300,16 @@ impl TableWriter<'_> {
             }
         }
     }
+}
+
+/// Whether one event's value can cause this error, although its SQLSTATE usually describes the table or the server.
+/// Types such as `ltree`, `tsvector` and `hstore` reject a text with the two codes, and a policy rejects single rows.
+fn may_be_of_value(error: &Error) -> bool {
+    error.as_db_error().is_some_and(|db| {
+        let is_of_input = [SqlState::SYNTAX_ERROR, SqlState::INTERNAL_ERROR].contains(db.code());
+        // A trigger's error has a context.
+        db.where_().is_none() && (is_of_input || db.routine() == Some("ExecWithCheckOptions"))
+    })
 }
 
 /// Reads column `number`, which counts from 1.

@@ -1,6 +1,7 @@
 //! Handler `table`: no row is wrong, and only an event's own data makes a dead letter.
 
 mod commands;
+mod habits;
 mod model;
 
 use futures_util::future::join_all;

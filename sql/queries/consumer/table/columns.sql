@@ -7,11 +7,14 @@ SELECT a.attname::pg_catalog.text AS name, t.oid AS type_oid,
   a.attgenerated <> '' OR a.attidentity = 'a' AS is_generated,
   a.attnotnull AND NOT a.atthasdef AND a.attidentity = '' AND own.typdefaultbin IS NULL AS needs_value,
   a.attnum = ANY (c.unique_columns) AS is_unique,
-  c.is_logged, c.has_trigger
+  c.is_logged, c.has_trigger, c.has_own_cascade, c.has_policies
 FROM (
   SELECT r.oid, r.relpersistence = 'p' AS is_logged, r.relhastriggers AND EXISTS (
       -- The bits mean FOR EACH ROW, BEFORE and INSERT.
       SELECT FROM pg_catalog.pg_trigger g WHERE g.tgrelid = r.oid AND g.tgtype & 7 = 7) AS has_trigger,
+    r.relhastriggers AND EXISTS (SELECT FROM pg_catalog.pg_constraint k
+      WHERE k.conrelid = r.oid AND k.confrelid = r.oid AND k.confdeltype = 'c') AS has_own_cascade,
+    pg_catalog.row_security_active(r.oid) AS has_policies,
     -- The indexes that ON CONFLICT can use for one column.
     ARRAY(SELECT i.indkey[0] FROM pg_catalog.pg_index i
       WHERE i.indrelid = r.oid AND i.indisunique AND i.indimmediate AND i.indisvalid AND i.indnkeyatts = 1

@@ -71,6 +71,8 @@ pub struct TableDefinition {
     is_logged: bool,
     /// A trigger may fill columns of a new row.
     has_trigger: bool,
+    has_own_cascade: bool,
+    has_policies: bool,
 }
 
 impl TableDefinition {
@@ -91,6 +93,8 @@ impl TableDefinition {
                 .collect::<Result<_, _>>()?,
             is_logged: first.try_get("is_logged")?,
             has_trigger: first.try_get("has_trigger")?,
+            has_own_cascade: first.try_get("has_own_cascade")?,
+            has_policies: first.try_get("has_policies")?,
         }))
     }
 }
@@ -115,6 +119,10 @@ pub struct TableLayout {
     version: Option<usize>,
     /// The columns that need a value, and get none but from a trigger.
     left_to_trigger: Vec<String>,
+    /// Deleting a row can delete those of other keys.
+    pub has_own_cascade: bool,
+    /// Row-level security applies to the role.
+    has_policies: bool,
 }
 
 impl TableLayout {
@@ -209,6 +217,8 @@ impl TableLayout {
             unique,
             version,
             left_to_trigger,
+            has_own_cascade: definition.has_own_cascade,
+            has_policies: definition.has_policies,
         })
     }
 
@@ -243,6 +253,7 @@ impl TableLayout {
     pub fn delete_statement(&self) -> String {
         format!(
             sql_file!("consumer/table/delete"),
+            has_policies = self.has_policies,
             table = self.table,
             unique = self.name(self.unique),
             cast = self.columns[self.unique].cast,
