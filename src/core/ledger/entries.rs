@@ -38,8 +38,8 @@ const FULL_AT_BYTES: usize = 16 << 20;
 /// Entries of one table, which become one row of `walpost.to_mark`.
 #[derive(Debug)]
 pub struct EntryBatch {
-    pub mapping: Arc<Mapping>,
-    pub entries: u32,
+    mapping: Arc<Mapping>,
+    entries: u32,
     /// The elements of two arrays in PostgreSQL's syntax, each with a comma before it.
     order_values: Vec<u8>,
     event_ids: Vec<u8>,
@@ -53,6 +53,14 @@ impl EntryBatch {
             order_values: Vec::new(),
             event_ids: Vec::new(),
         }
+    }
+
+    pub fn mapping(&self) -> &Mapping {
+        &self.mapping
+    }
+
+    pub fn entries(&self) -> u32 {
+        self.entries
     }
 
     /// Returns the values of `order_by` and the event ids, as the texts of two arrays.

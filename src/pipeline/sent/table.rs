@@ -209,7 +209,10 @@ impl<'a> Table<'a> {
         reader.check(&task.info.user).await?;
         let reader = reader.giving_up(true);
         if let Some(marker) = Marker::of(&reader) {
-            marker.record_marking(&task.config.postgres.slot).await?;
+            marker
+                .coverage()
+                .record_marking(&task.config.postgres.slot)
+                .await?;
         }
         Ok(reader)
     }
@@ -221,16 +224,17 @@ impl<'a> Table<'a> {
             return self.note_strays(marker).await;
         }
         self.next_round = began + ROUND;
-        let Some(due) = marker.due(most_entries(task)).await? else {
+        let Some(due) = marker.queue().due(most_entries(task)).await? else {
             return Ok(self.end_round());
         };
         if due.are_more_due {
-            marker.requeue(&due).await?;
+            marker.queue().requeue(&due).await?;
             self.next_round = began;
         }
         // Rows can share an entry, and the last batch can exceed the limit.
         let most_rows = 2 * most_entries(task) + 5_000;
         let noted = marker
+            .rows()
             .read(&due, most_rows, task.config.cleanup.batch_rows)
             .await?;
         if !self.has_index {
@@ -248,7 +252,7 @@ impl<'a> Table<'a> {
     }
 
     async fn read_queue(&mut self, marker: Marker<'_>) -> anyhow::Result<()> {
-        let queue = marker.queue_length().await?;
+        let queue = marker.queue().queue_length().await?;
         self.status.queued_entries = queue.entries;
         self.status.overdue_seconds = queue.overdue_seconds;
         Ok(())
@@ -259,11 +263,11 @@ impl<'a> Table<'a> {
         let began = Instant::now();
         self.next_strays = began + STRAYS_EVERY;
         self.has_index = marker.has_index().await?;
-        marker.drop_former_batches().await?;
+        marker.queue().drop_former_batches().await?;
         if self.status.queued_entries > MOST_ENTRIES_FOR_STRAYS {
             return Ok(Step::Begin);
         }
-        let noted = marker.read_strays().await;
+        let noted = marker.rows().read_strays().await;
         self.next_strays = self.next_strays.max(rested_after(began));
         let Some(noted) = noted? else {
             self.set_strays(0, None);
@@ -293,7 +297,7 @@ impl<'a> Table<'a> {
         since: Instant,
         then: Purpose,
     ) -> anyhow::Result<Step> {
-        let behind = marker.slots_behind(noted.lsn).await?;
+        let behind = marker.rows().slots_behind(noted.lsn).await?;
         let waited = since.elapsed();
         // The publisher reports the state of its own slot.
         let other = behind.iter().find(|it| **it != task.config.postgres.slot);
@@ -315,7 +319,7 @@ impl<'a> Table<'a> {
         match then {
             Purpose::Mark(due) => Ok(Step::Mark(Updates::new(due, noted))),
             Purpose::CountStrays => {
-                match marker.confirm_strays(&noted).await? {
+                match marker.rows().confirm_strays(&noted).await? {
                     Some(strays) => self.set_strays(strays.rows, Some(strays.first)),
                     None => self.set_strays(0, None),
                 }
@@ -334,7 +338,7 @@ impl<'a> Table<'a> {
         mut updates: Updates,
     ) -> anyhow::Result<Step> {
         if let Some(group) = updates.groups.pop_front() {
-            match marker.mark(updates.lsn, &group).await? {
+            match marker.rows().mark(updates.lsn, &group).await? {
                 Outcome::Marked(rows) => {
                     debug!(rows, "marked rows of {} as sent", self.mapping.table)
                 }
@@ -348,7 +352,7 @@ impl<'a> Table<'a> {
         let Some((group, why)) = updates.refused else {
             return Ok(self.end_round());
         };
-        if let Some(rows) = marker.name(&group).await? {
+        if let Some(rows) = marker.rows().name(&group).await? {
             self.report(format!("{rows} stays unsent: {why:#}"));
             self.refused_until = Instant::now() + REFUSAL_LASTS;
         }
@@ -386,10 +390,13 @@ async fn prune(
     };
     let mut all_due = None;
     if !of_round.are_more_due && !hashes.is_empty() {
-        all_due = marker.due(2 * most_entries(task)).await?;
+        all_due = marker.queue().due(2 * most_entries(task)).await?;
     }
     let batches = all_due.as_ref().unwrap_or(of_round);
-    marker.prune(batches, of_round, hashes, commits).await
+    marker
+        .queue()
+        .prune(batches, of_round, hashes, commits)
+        .await
 }
 
 fn most_entries(task: &Marking) -> usize {

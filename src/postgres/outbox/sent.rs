@@ -2,10 +2,10 @@
 //!
 //! The publisher stores an *entry* for each row that it has settled. A *round* marks the rows of the entries that are due:
 //!
-//! 1. [`Marker::due`] takes the batches of entries, and [`Marker::read`] notes their unsent rows and the end of the WAL.
-//! 2. [`Marker::slots_behind`] is asked until every slot of the table has passed that LSN.
-//! 3. [`Marker::mark`] updates the rows, one group at a time.
-//! 4. [`Marker::prune`] deletes the entries whose rows are no longer unsent.
+//! 1. [`EntryQueue::due`] takes the batches of entries, and [`UnsentRows::read`] notes their unsent rows and the end of the WAL.
+//! 2. [`UnsentRows::slots_behind`] is asked until every slot of the table has passed that LSN.
+//! 3. [`UnsentRows::mark`] updates the rows, one group at a time.
+//! 4. [`EntryQueue::prune`] deletes the entries whose rows are no longer unsent.
 //!
 //! A crash only repeats a round. A round must stay on one connection: after a failover or a restore, its LSN and its transactions
 //! may mean others. `sql/queries/marking/` has the statements, and this file their holes and their errors.
@@ -13,7 +13,7 @@
 //! # Invariant
 //!
 //! A row is marked only if it has an entry, every slot has passed it, and it has no open dead letter. A row that is unsent without
-//! an entry or a dead letter is a *stray*, which [`Marker::read_strays`] finds. A lost entry makes a stray, and never a false mark.
+//! an entry or a dead letter is a *stray*, which [`UnsentRows::read_strays`] finds. A lost entry makes a stray, and never a false mark.
 //!
 //! # Example
 //!
@@ -42,6 +42,7 @@ use tokio_postgres::{
     error::{DbError, ErrorPosition, SqlState},
 };
 
+use self::{coverage::UnsentCoverage, queue::EntryQueue, rows::UnsentRows};
 use super::{read::ReadError, reader::Reader, table::COLLATE};
 use crate::{
     base::{
@@ -83,6 +84,18 @@ impl<'a> Marker<'a> {
             unsent: mapping.unsent.as_deref()?,
             mark_sent: mapping.mark_sent.as_deref()?,
         })
+    }
+
+    pub fn queue(self) -> EntryQueue<'a> {
+        EntryQueue { marker: self }
+    }
+
+    pub fn rows(self) -> UnsentRows<'a> {
+        UnsentRows { marker: self }
+    }
+
+    pub fn coverage(self) -> UnsentCoverage<'a> {
+        UnsentCoverage { marker: self }
     }
 
     /// Returns the holes that `sql/queries/marking/README.md` describes.
@@ -146,6 +159,15 @@ impl<'a> Marker<'a> {
     fn order_by(&self) -> String {
         let table = self.reader.table();
         format!("{}.{}", table.quoted(), table.order_by.quoted())
+    }
+
+    /// Selects the rows between two texts of `order_by`. An empty one stands for NULL, which no range contains.
+    fn between(&self, low: &str, high: &str) -> Predicate {
+        if low.is_empty() || high.is_empty() {
+            return Predicate::All;
+        }
+        let column = self.reader.order_by();
+        column.compared(">=", low).and(column.compared("<=", high))
     }
 
     /// Runs a statement that only reads the outbox table. `settings`: `SET LOCAL` statements, or nothing.

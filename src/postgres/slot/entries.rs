@@ -23,7 +23,7 @@ pub async fn store(client: &Client, batches: &[Arc<EntryBatch>]) -> Result<(), E
         let Some(refusal) = error.as_db_error().filter(|it| !is_transient(it)) else {
             return Err(error);
         };
-        dropped += batch.entries as usize;
+        dropped += batch.entries() as usize;
         cause.get_or_insert_with(|| without_data(refusal));
     }
     if let Some(cause) = cause {
@@ -36,14 +36,14 @@ pub async fn store(client: &Client, batches: &[Arc<EntryBatch>]) -> Result<(), E
 }
 
 async fn insert(client: &Client, batch: &EntryBatch) -> Result<(), Error> {
-    let mapping = &batch.mapping;
+    let mapping = batch.mapping();
     let [order_values, event_ids] = batch.arrays();
     let script = script!(
         "marking/store_entries",
         outbox = mapping.table.to_string(),
         order_column = mapping.order_by,
         id_column = mapping.column(Role::EventId).unwrap_or_default(),
-        entries = batch.entries,
+        entries = batch.entries(),
         order_values = order_values,
         event_ids = event_ids,
     );

@@ -103,7 +103,7 @@ async fn check_rows_before_slot(
     name: &str,
     findings: &mut Findings,
 ) -> anyhow::Result<()> {
-    let unmarkable = within(marker.count_unmarkable(COUNT_WITHIN)).await?;
+    let unmarkable = within(marker.coverage().count_unmarkable(COUNT_WITHIN)).await?;
     if let Some(message) = describe_undecided(unmarkable.undecided, name) {
         findings.warn("marking.rows", name, message, UNDECIDED_FIX);
     }

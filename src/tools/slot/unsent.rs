@@ -33,7 +33,7 @@ pub async fn survey(
             continue;
         };
         let slots = match facts.schema_version {
-            Some(_) => marker.slots().await?,
+            Some(_) => marker.rows().slots().await?,
             None => Vec::new(),
         };
         let ours = &setup.names().slot;
@@ -72,7 +72,7 @@ pub async fn ask_if_delivered(
     }
     for reader in &marked_tables(setup, config).await? {
         if let Some(marker) = Marker::of(reader)
-            && marker.has_rows_without_entries(slot).await?
+            && marker.coverage().has_rows_without_entries(slot).await?
         {
             let stop = stop!(
                 Exit::Slot,
@@ -103,12 +103,15 @@ pub async fn begin_marking(
             continue;
         };
         if options.assume_delivered {
-            let rows = marker.assume_delivered().await?;
+            let rows = marker.coverage().assume_delivered().await?;
             let (counted, table) = (quantity(rows, "unsent row"), reader.table().quoted());
             setup.say(&format!("`walpost run` marks {counted} of {table} as sent"))?;
             total += rows;
         }
-        marker.record_marking(&setup.names().slot).await?;
+        marker
+            .coverage()
+            .record_marking(&setup.names().slot)
+            .await?;
     }
     Ok(total)
 }

@@ -28,16 +28,22 @@ pub struct Unmarkable {
     pub undecided: u64,
 }
 
-impl Marker<'_> {
+/// Compares the unsent rows with what the slots cover.
+#[derive(Clone, Copy)]
+pub struct UnsentCoverage<'a> {
+    pub(super) marker: Marker<'a>,
+}
+
+impl UnsentCoverage<'_> {
     /// Counts in one read of the table. The server cancels that after `limit`.
     pub async fn count_unmarkable(&self, limit: Duration) -> anyhow::Result<Unmarkable> {
         let text = statement!(
-            self,
+            self.marker,
             "count_unmarkable",
             rows_with_verdict = self.rows_with_verdict()
         );
         let settings = format!("SET LOCAL statement_timeout = {}", limit.as_millis());
-        let row = &self.read_table(&settings, &text).await?[0];
+        let row = &self.marker.read_table(&settings, &text).await?[0];
         let count = |name| row.try_get(name).map(i64::unsigned_abs);
         Ok(Unmarkable {
             before_slot: count("before_slot")?,
@@ -48,29 +54,33 @@ impl Marker<'_> {
     /// Stores an entry for each unsent row that the slots cover, and returns their number.
     pub async fn assume_delivered(&self) -> anyhow::Result<u64> {
         let text = statement!(
-            self,
+            self.marker,
             "assume_delivered",
             rows_with_verdict = self.rows_with_verdict(),
-            order_type = self.order_type()?
+            order_type = self.marker.order_type()?
         );
-        let row = &self.query(&text).await?[0];
+        let row = &self.marker.query(&text).await?[0];
         Ok(row.try_get::<_, i64>("rows")?.unsigned_abs())
     }
 
     fn rows_with_verdict(&self) -> String {
-        statement!(self, "rows_with_verdict")
+        statement!(self.marker, "rows_with_verdict")
     }
 
     /// Returns whether the table has unsent rows, and this slot has published it without storing entries.
     pub async fn has_rows_without_entries(&self, slot: &str) -> anyhow::Result<bool> {
-        let text = statement!(self, "has_rows_without_entries", slot = literal(slot));
-        Ok(self.read_table("", &text).await?[0].try_get("answer")?)
+        let text = statement!(
+            self.marker,
+            "has_rows_without_entries",
+            slot = literal(slot)
+        );
+        Ok(self.marker.read_table("", &text).await?[0].try_get("answer")?)
     }
 
     /// Records that this slot stores entries for the table from now on.
     pub async fn record_marking(&self, slot: &str) -> anyhow::Result<()> {
-        let text = statement!(self, "record_marking", slot = literal(slot));
-        self.query(&text).await.map(drop)
+        let text = statement!(self.marker, "record_marking", slot = literal(slot));
+        self.marker.query(&text).await.map(drop)
     }
 }
 
@@ -81,7 +91,11 @@ pub async fn refuse_unsent_before_slot(cleaner: &Cleaner) -> anyhow::Result<()> 
         return Ok(());
     };
     cleaner.record_coverage(CoverageSource::Rows).await?;
-    let rows = marker.count_unmarkable(COUNT_WITHIN).await?.before_slot;
+    let rows = marker
+        .coverage()
+        .count_unmarkable(COUNT_WITHIN)
+        .await?
+        .before_slot;
     if rows == 0 {
         return Ok(());
     }

@@ -36,16 +36,22 @@ pub enum WaitingCommits {
     Read,
 }
 
-impl Marker<'_> {
+/// The table's part of `walpost.to_mark`.
+#[derive(Clone, Copy)]
+pub struct EntryQueue<'a> {
+    pub(super) marker: Marker<'a>,
+}
+
+impl EntryQueue<'_> {
     /// Returns the due batches, up to about `most_entries`. `None`: there is none.
     pub async fn due(&self, most_entries: usize) -> anyhow::Result<Option<DueBatches>> {
         let text = statement!(
-            self,
+            self.marker,
             "read_due",
             most_entries = most_entries,
-            order_type = self.order_type()?
+            order_type = self.marker.order_type()?
         );
-        let row = &self.query(&text).await?[0];
+        let row = &self.marker.query(&text).await?[0];
         let range = if row.try_get("is_unbounded")? {
             Predicate::All
         } else {
@@ -53,7 +59,7 @@ impl Marker<'_> {
                 row.try_get::<_, Option<&str>>(name)
                     .map(Option::unwrap_or_default)
             };
-            self.between(bound("low")?, bound("high")?)
+            self.marker.between(bound("low")?, bound("high")?)
         };
         let due = DueBatches {
             ids: row.try_get("batches")?,
@@ -63,19 +69,10 @@ impl Marker<'_> {
         Ok((!due.ids.is_empty()).then_some(due))
     }
 
-    /// Selects the rows between two texts of `order_by`. An empty one stands for NULL, which no range contains.
-    pub(super) fn between(&self, low: &str, high: &str) -> Predicate {
-        if low.is_empty() || high.is_empty() {
-            return Predicate::All;
-        }
-        let column = self.reader.order_by();
-        column.compared(">=", low).and(column.compared("<=", high))
-    }
-
     /// Lets the table's other publishers take other batches than these first.
     pub async fn requeue(&self, due: &DueBatches) -> anyhow::Result<()> {
-        let text = statement!(self, "requeue", batches = due.ids());
-        self.query(&text).await.map(drop)
+        let text = statement!(self.marker, "requeue", batches = due.ids());
+        self.marker.query(&text).await.map(drop)
     }
 
     /// Deletes the entries of `batches` whose rows are not unsent. The round has read `of_round`, and found the rows with these hashes.
@@ -87,27 +84,32 @@ impl Marker<'_> {
         commits: WaitingCommits,
     ) -> anyhow::Result<()> {
         let text = statement!(
-            self,
+            self.marker,
             "prune",
             batches = batches.ids(),
             of_round = of_round.ids(),
             in_range = batches.range,
-            has_groups = self.has_groups(),
-            is_in_all_groups = self.is_in_all_groups(),
+            has_groups = self.marker.has_groups(),
+            is_in_all_groups = self.marker.is_in_all_groups(),
             may_wait = commits == WaitingCommits::Read,
         );
-        let client = self.reader.client();
+        let client = self.marker.reader.client();
         let begin = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {READ_SETTINGS}");
         client.batch_execute(&begin).await.map_err(explain)?;
         let values = [(&noted_hashes as _, Type::INT8_ARRAY)];
         let pruned = client.query_typed(&text, &values).await;
         // After an error, COMMIT rolls back.
         let ended = client.batch_execute("COMMIT").await;
-        pruned.and(ended).map_err(|error| self.explain(error))
+        pruned
+            .and(ended)
+            .map_err(|error| self.marker.explain(error))
     }
 
     pub async fn queue_length(&self) -> anyhow::Result<QueueLength> {
-        let row = &self.query(&statement!(self, "read_queue")).await?[0];
+        let row = &self
+            .marker
+            .query(&statement!(self.marker, "read_queue"))
+            .await?[0];
         Ok(QueueLength {
             entries: row.try_get::<_, i64>("entries")?.unsigned_abs(),
             overdue_seconds: row.try_get("overdue_seconds")?,
@@ -116,6 +118,9 @@ impl Marker<'_> {
 
     /// Deletes the batches that no publisher can use any more, because `order_by` or the event id has changed.
     pub async fn drop_former_batches(&self) -> anyhow::Result<()> {
-        self.query(&statement!(self, "drop_former")).await.map(drop)
+        self.marker
+            .query(&statement!(self.marker, "drop_former"))
+            .await
+            .map(drop)
     }
 }

@@ -26,7 +26,7 @@ pub struct NotedRows {
     pub lsn: Lsn,
     /// In the order of `order_by`.
     pub groups: Vec<RowGroup>,
-    /// A hash of each row's entry, for [`Marker::prune`].
+    /// A hash of each row's entry, for `EntryQueue::prune`.
     pub hashes: Vec<i64>,
 }
 
@@ -119,7 +119,13 @@ pub struct Strays {
     pub first: String,
 }
 
-impl Marker<'_> {
+/// The steps of a round that read and update the outbox table.
+#[derive(Clone, Copy)]
+pub struct UnsentRows<'a> {
+    pub(super) marker: Marker<'a>,
+}
+
+impl UnsentRows<'_> {
     /// Notes at most `most_rows` unsent rows of these batches, in groups of `group_rows`. `None`: there is none to mark.
     pub async fn read(
         &self,
@@ -128,16 +134,16 @@ impl Marker<'_> {
         group_rows: u32,
     ) -> anyhow::Result<Option<NotedRows>> {
         let text = statement!(
-            self,
+            self.marker,
             "read_rows",
             batches = due.ids(),
             in_range = due.range,
-            is_in_all_groups = self.is_in_all_groups(),
+            is_in_all_groups = self.marker.is_in_all_groups(),
             has_no_letter = self.has_no_letter(),
             most_rows = most_rows,
             batch_rows = group_rows,
         );
-        parse_noted(&self.read_table("", &text).await?)
+        parse_noted(&self.marker.read_table("", &text).await?)
     }
 
     /// Notes the rows that are strays unless a publisher has yet to settle them.
@@ -164,7 +170,7 @@ impl Marker<'_> {
 
     async fn read_without_entries(&self, among: Predicate) -> anyhow::Result<Option<NotedRows>> {
         let text = statement!(
-            self,
+            self.marker,
             "read_strays",
             among = among,
             has_no_letter = self.has_no_letter(),
@@ -172,26 +178,28 @@ impl Marker<'_> {
             batch_rows = MOST_STRAYS,
         );
         // The statistics usually show no unsent row, and a nested loop would then compare each one with all entries.
-        let rows = self.read_table("SET LOCAL enable_nestloop = off", &text);
+        let rows = self
+            .marker
+            .read_table("SET LOCAL enable_nestloop = off", &text);
         parse_noted(&rows.await?)
     }
 
     fn has_no_letter(&self) -> String {
-        statement!(self, "has_no_letter")
+        statement!(self.marker, "has_no_letter")
     }
 
     /// Narrows the table to about the rows of a group. Each partition would look up the places of all, so a range serves those.
     /// Places stand without `unsent`, or the planner would prefer its index, and read the whole backlog.
     fn is_near(&self, group: &RowGroup) -> Predicate {
-        if self.reader.table().is_partitioned() {
-            self.range_of(group).and(Predicate::sql(self.unsent))
+        if self.marker.reader.table().is_partitioned() {
+            self.range_of(group).and(Predicate::sql(self.marker.unsent))
         } else {
             predicate!("ctid = ANY ({})", group.slice(&group.arrays.places, "tid"))
         }
     }
 
     fn range_of(&self, group: &RowGroup) -> Predicate {
-        self.between(&group.arrays.low, &group.arrays.high)
+        self.marker.between(&group.arrays.low, &group.arrays.high)
     }
 
     /// Returns the slots of the table that have not passed this LSN.
@@ -201,24 +209,27 @@ impl Marker<'_> {
 
     /// Returns all slots of the table, and those that its missing shards would have.
     pub async fn slots(&self) -> anyhow::Result<Vec<String>> {
-        let select = format!("SELECT slot FROM walpost.horizon({}) ORDER BY 1", self.oid);
+        let select = format!(
+            "SELECT slot FROM walpost.horizon({}) ORDER BY 1",
+            self.marker.oid
+        );
         self.query_slots(&select).await
     }
 
     async fn query_slots(&self, select: &str) -> anyhow::Result<Vec<String>> {
-        let rows = self.query(select).await?;
+        let rows = self.marker.query(select).await?;
         rows.iter().map(|row| Ok(row.try_get("slot")?)).collect()
     }
 
     fn select_slots_behind(&self, lsn: Lsn) -> String {
-        statement!(self, "slots_behind", lsn = literal(&lsn.to_string()))
+        statement!(self.marker, "slots_behind", lsn = literal(&lsn.to_string()))
     }
 
     /// Marks the rows of a group that were noted below `lsn`. It leaves locked ones to a later round.
     ///
-    /// [`Marker::slots_behind`] must have returned no slot before, so that the statement's snapshot has the dead letters of these rows.
+    /// [`UnsentRows::slots_behind`] must have returned no slot before, so that the statement's snapshot has the dead letters of these rows.
     pub async fn mark(&self, lsn: Lsn, group: &RowGroup) -> anyhow::Result<Outcome> {
-        let client = self.reader.client();
+        let client = self.marker.reader.client();
         let begin = format!("BEGIN ISOLATION LEVEL READ COMMITTED; {READ_SETTINGS}");
         client.batch_execute(&begin).await.map_err(explain)?;
         let outcome = self.update(lsn, group).await;
@@ -234,17 +245,23 @@ impl Marker<'_> {
     /// The transaction may commit only if the rows were marked.
     async fn update(&self, lsn: Lsn, group: &RowGroup) -> anyhow::Result<Outcome> {
         let text = statement!(
-            self,
+            self.marker,
             "update_rows",
             is_near = self.is_near(group),
             is_noted = group.is_noted(),
-            is_in_all_groups = self.is_in_all_groups(),
+            is_in_all_groups = self.marker.is_in_all_groups(),
             has_no_letter = self.has_no_letter(),
             slots_behind = self.select_slots_behind(lsn),
-            mark_sent = self.mark_sent,
-            set_trigger_path = use_role_path(&self.reader.table().name),
+            mark_sent = self.marker.mark_sent,
+            set_trigger_path = use_role_path(&self.marker.reader.table().name),
         );
-        let row = match self.reader.client().query_typed_one(&text, &[]).await {
+        let row = match self
+            .marker
+            .reader
+            .client()
+            .query_typed_one(&text, &[])
+            .await
+        {
             Ok(row) => row,
             Err(error) => return self.outcome_of(error),
         };
@@ -259,25 +276,25 @@ impl Marker<'_> {
             return Ok(Outcome::Marked(rows.unsigned_abs()));
         };
         Ok(Outcome::Refused(
-            self.refusal(&format!("`mark_sent` {harm}")),
+            self.marker.refusal(&format!("`mark_sent` {harm}")),
         ))
     }
 
     fn outcome_of(&self, error: tokio_postgres::Error) -> anyhow::Result<Outcome> {
         if error.as_db_error().is_some_and(may_concern_rows) {
-            return Ok(Outcome::Refused(self.explain(error)));
+            return Ok(Outcome::Refused(self.marker.explain(error)));
         }
-        Err(self.explain(error))
+        Err(self.marker.explain(error))
     }
 
     /// Names the rows of a group by `order_by`. `None`: they are gone.
     pub async fn name(&self, group: &RowGroup) -> anyhow::Result<Option<String>> {
-        let (source, order_by) = (self.reader.table().source(), self.order_by());
+        let (source, order_by) = (self.marker.reader.table().source(), self.marker.order_by());
         let is_of_group = self.is_near(group).and(group.is_noted());
         let text = format!(
             "SELECT pg_catalog.format('%s', {order_by}) FROM {source} WHERE {is_of_group} ORDER BY {order_by} LIMIT 1"
         );
-        let rows = self.read_table("", &text).await?;
+        let rows = self.marker.read_table("", &text).await?;
         Ok(rows.first().map(|row| {
             let first = self.name_row(row.get(0));
             match group.count() {
@@ -293,7 +310,7 @@ impl Marker<'_> {
         } else {
             order_text
         };
-        format!("{} {value}", self.reader.order_by().quoted())
+        format!("{} {value}", self.marker.reader.order_by().quoted())
     }
 }
 
