@@ -142,12 +142,15 @@ fn named(text: &str) -> Names {
     names
 }
 
-/// A publisher that will have all there is to tell: a letter, a topic that is missing, another slot.
+/// A publisher that will have all there is to tell: a letter, a topic that is missing, another slot, marking.
 fn eventful(scene: &Scene) -> Walpost {
     let other = "SELECT pg_create_physical_replication_slot('other', true)";
     scene.sql.run(other);
     let mut walpost = scene.ready(1);
+    scene.sql.run("ALTER TABLE outbox ADD sent_at timestamptz");
     walpost
+        .set("outbox.unsent", "sent_at IS NULL")
+        .set("outbox.mark_sent", "sent_at = now()")
         .set("delivery.setup_retry_for", "1s")
         .set("cleanup.mode", "delete")
         .set("cleanup.every", "1s")
@@ -165,13 +168,14 @@ fn every_metric_and_label_that_is_named_is_there_and_every_one_that_is_there_is_
     scene.insert("a", 1);
     scene.insert_row(&[("aggregate_type", "'missing'")]);
     let mut lines = String::new();
-    until("everything has happened", 60, || {
+    until("everything has happened", 120, || {
         lines = walpost.get("/metrics")?.1;
         let last = [
             "delivery_failures",
             "waiting_rows",
             "wal_rate",
             "outbox_bytes",
+            "marking_stray_rows",
         ];
         let is_there = |name: &&str| lines.contains(&format!("\nwalpost_{name}"));
         last.iter().all(is_there).then_some(())

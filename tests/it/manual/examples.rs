@@ -317,7 +317,7 @@ fn every_example_configuration_works() {
     let mut examples = blocks("toml");
     // The tests of that sink load its examples.
     examples.retain(|example| !example.lines().any(|line| line == "[rabbitmq]"));
-    assert_eq!(examples.len(), 22);
+    assert_eq!(examples.len(), 25);
     for example in examples {
         match example.contains("[[consumer]]") {
             true => consume(example),
