@@ -52,7 +52,7 @@ const FORMATS: &[Feature] = &[
     JsonSchema,
 ];
 
-/// A run has one value of each axis.
+/// A run has one value of each axis. In every second series, [`TableHandler`] replaces [`SqlHandler`] where it can.
 const AXES: [&[Feature]; 12] = [
     &[Kafka, RabbitMq],
     FORMATS,
@@ -64,7 +64,7 @@ const AXES: [&[Feature]; 12] = [
     &[Off, Cleanup],
     &[Off, Delayed],
     &[Off, EqualKeys],
-    &[SqlHandler, HttpHandler, TableHandler],
+    &[SqlHandler, HttpHandler],
     &[Off, VersionGuard, HeldGaps],
 ];
 
@@ -107,7 +107,7 @@ pub const CONSUMED_ROUTE_FAULTS: &str = "faults of the consumed route";
 
 /// Seeds 1 to 30 are a series, 31 to 60 the next. Each seed prefers the pairs that its series has not had yet.
 const SERIES: u64 = 30;
-const CANDIDATES: usize = 600;
+const CANDIDATES: usize = 300;
 
 /// The value of each axis, and then [`Marking`] or `Off`. That has no axis, so that it changes no seed's other features.
 #[derive(Clone, Copy, Debug, PartialEq)]
@@ -135,7 +135,8 @@ impl Mix {
             let best = drawn.filter(Mix::is_allowed).max_by_key(gain);
             let best = best.expect("an allowed candidate");
             best.values().for_each(|n| met[n] |= best.bits());
-            best
+            let has_tables = first / SERIES % 2 == 1;
+            if has_tables { best.with_table() } else { best }
         };
         (first..=last).map(choose).collect()
     }
@@ -146,6 +147,12 @@ impl Mix {
         features[0] = if seed % 5 > 2 { RabbitMq } else { Kafka };
         let marks = seed.is_multiple_of(2) || seed.is_multiple_of(5);
         Mix(features, if marks { Marking } else { Off })
+    }
+
+    fn with_table(self) -> Mix {
+        let replace = |it| if it == SqlHandler { TableHandler } else { it };
+        let changed = Mix(self.0.map(replace), self.1);
+        if changed.is_allowed() { changed } else { self }
     }
 
     fn is_allowed(&self) -> bool {
@@ -241,4 +248,18 @@ fn the_first_thirty_seeds_have_each_pair_of_features_that_can_meet() {
     let early = firsts.iter().filter(|first| **first < 10).count();
     println!("the first ten have {early} of {} pairs", firsts.len());
     assert!(2 * early > firsts.len());
+}
+
+#[test]
+fn the_second_series_has_both_kinds_of_table_on_both_brokers() {
+    let mixes = Mix::series(SERIES + 1, 2 * SERIES);
+    for (mix, seed) in mixes.iter().zip(SERIES + 1..) {
+        println!("seed {seed}: {mix}");
+    }
+    let tables = Vec::from_iter(mixes.into_iter().filter(|mix| mix.has(TableHandler)));
+    assert!(tables.iter().any(|mix| mix.keeps_states()));
+    assert!(tables.iter().any(|mix| !mix.keeps_states()));
+    for broker in AXES[0] {
+        assert!(tables.iter().any(|mix| mix.has(*broker)), "{broker:?}");
+    }
 }
