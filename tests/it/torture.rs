@@ -437,6 +437,9 @@ fn settle(keepers: &mut [Keeper], observed: &mut [Observed]) -> (f64, i64) {
             .sum()
     };
     let (drained, mut letters) = (drain(keepers, observed), 0);
+    if kinds.mix.has(Feature::Marking) {
+        marking::await_marks(&mut keepers[0]);
+    }
     if kinds.mix.has(Feature::Delayed) {
         delayed::finish(&mut keepers[0]);
         drain(keepers, observed);
@@ -448,9 +451,6 @@ fn settle(keepers: &mut [Keeper], observed: &mut [Observed]) -> (f64, i64) {
     if kinds.poison {
         letters = letters::close(scene, &mut keepers[0], history);
         drain(keepers, observed);
-    }
-    if kinds.mix.has(Feature::Marking) {
-        marking::finish(&mut keepers[0]);
     }
     for keeper in keepers {
         keeper.wait_roles();

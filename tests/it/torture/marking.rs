@@ -38,8 +38,8 @@ impl Keeper<'_> {
             return;
         }
         let update = "UPDATE public.outbox SET sent_at = NULL WHERE seq = (
-              SELECT max(seq) FROM public.outbox WHERE sent_at < now() - interval '2 s')
-            AND NOT EXISTS (SELECT FROM walpost.to_mark WHERE event_id::text = ANY (event_ids))
+              SELECT max(seq) FROM public.outbox WHERE sent_at < now() - interval '2 s'
+                AND event_id::text NOT IN (SELECT unnest(event_ids) FROM walpost.to_mark))
             RETURNING seq";
         // The server or the table may be away.
         if let Ok(rows) = self.sql.try_rows(update)
@@ -50,12 +50,14 @@ impl Keeper<'_> {
     }
 }
 
-/// Waits until some rows are marked, because the verdict would prove nothing otherwise.
-pub fn finish(keeper: &mut Keeper) {
-    let count = "SELECT count(*) FROM public.marked HAVING count(*) > 0";
+/// Waits until some rows are marked, because the verdict would prove nothing otherwise. Faults can prevent all marks while they
+/// last, so this sets a row back too. The later phases give a wrong mark its chance.
+pub fn await_marks(keeper: &mut Keeper) {
+    let count = "SELECT count(*) FROM public.marked HAVING min(at) < now() - interval '5 s'";
     let began = Instant::now();
     while began.elapsed() < MARKS_WITHIN {
         if let Some(rows) = keeper.ask(count) {
+            keeper.set_row_back();
             return println!("  {rows} rows were marked as sent");
         }
         keeper.look();
