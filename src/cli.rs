@@ -8,6 +8,7 @@ mod import_debezium;
 pub(crate) mod logging;
 mod page;
 mod replay;
+mod rewind;
 mod shadow;
 pub(crate) mod version;
 
@@ -24,6 +25,7 @@ pub use audit::{Audit, Find};
 pub(crate) use help::EXIT_CODES;
 pub use import_debezium::ImportDebezium;
 pub use replay::Replay;
+pub use rewind::Rewind;
 pub use shadow::Shadow;
 
 use crate::{
@@ -175,6 +177,13 @@ pub enum Command {
     /// Calls a function in PostgreSQL, or your service over HTTP, for each event of a `[[consumer]]`. If several processes run the same consumer, they
     /// divide the partitions among themselves.
     Consume(Consume),
+    /// Let one consumer apply the events from a time on once more
+    ///
+    /// Stop the consumer first. The command counts the events, and asks. At its next start the consumer applies them in
+    /// order, each once, so their effects repeat. Other readers of the topic are not affected.
+    ///
+    /// Exits with 1 and changes nothing if the consumer is running, or if one of the events is an open dead letter.
+    Rewind(Rewind),
     /// Show why the publisher stopped at an event, and let it continue
     Resume(Resume),
     /// Show the slot, its lag and the publisher

@@ -19,6 +19,7 @@ mod progress;
 mod recover;
 mod replay;
 mod resume;
+mod rewind;
 mod run;
 mod shadow;
 mod shards;
@@ -78,6 +79,7 @@ async fn execute(cli: Cli, env: Env) -> anyhow::Result<Exit> {
         Command::Check(options) => check::check(&config, &env, &settings, &options).await,
         Command::Run(options) => run::run(config, &env, &options).await,
         Command::Consume(options) => consume::consume(&config, &env, &options).await,
+        Command::Rewind(options) => rewind::rewind(&config, &env, &options).await,
         Command::Resume(options) => resume::resume(&config, &env, &options).await,
         Command::Status(options) => status::status(&config, &env, &options).await,
         Command::Find(options) => find::find(&config, &env, &options).await,

@@ -25,6 +25,7 @@ pub mod recover;
 pub(crate) mod replay;
 pub(crate) mod replay_guard;
 pub(crate) mod resume;
+pub(crate) mod rewind;
 pub mod slot;
 pub(crate) mod slot_copy;
 pub(crate) mod status;

@@ -108,6 +108,7 @@ const LAYERS: [(&str, &[&str]); 4] = [
             "cleanup",
             "drain",
             "resume",
+            "rewind",
             "init",
             "dead_letters",
             "debezium",

@@ -333,3 +333,9 @@ ALTER TABLE walpost.consumer_position ADD writes_table boolean NOT NULL DEFAULT 
 COMMENT ON COLUMN walpost.consumer_position.writes_table IS 'true in any row of a consumer: its handler is table, so the inbox lacks its events';
 COMMENT ON TABLE walpost.consumer_version IS 'the highest version that walpost consume has applied of each key, or with handler table that of its last tombstone';
 COMMENT ON TABLE walpost.consumer_scope IS 'for handler http: the scope whose event ids are sent without a suffix; a change would change Idempotency-Keys. For handler table: the one scope that it takes';
+-- Version 11 of schema walpost: a consumer can be rewound.
+
+ALTER TABLE walpost.consumer_position ADD rewound_from bigint;
+ALTER TABLE walpost.consumer_position ADD rewound_to timestamptz;
+COMMENT ON COLUMN walpost.consumer_position.rewound_from IS 'the highest position before a walpost rewind; events below it are applied even if they are older than the inbox';
+COMMENT ON COLUMN walpost.consumer_position.rewound_to IS 'the time that the rewind went back to; NULL: earliest, or there was no rewind';

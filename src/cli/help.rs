@@ -19,7 +19,7 @@ const FIRST: &str = "check init run status";
 
 /// Each title with its commands. A last group has all others.
 const GROUPS: [(&str, &str); 5] = [
-    ("Consume", "consume"),
+    ("Consume", "consume rewind"),
     ("Inspect events", "preview find audit"),
     ("Repair", "dead-letters resume replay recover skip"),
     ("Maintain", "drain cleanup uninstall"),

@@ -19,6 +19,7 @@
 //! | An event whose id is in the inbox, or earlier in its batch, is a duplicate | [`PartitionStore::claim`] |
 //! | Ids, effects, dead letters and position commit together. A dead letter claims its id too | [`PartitionStore::commit`] |
 //! | The inbox forgets ids after `consumer.keep`. An event that it may have forgotten waits for an operator. That bound is read after the claim | [`InboxFacts::decide`] |
+//! | After a rewind, such an event is applied if it is below the former position. The inbox forgets nothing until all partitions are back there | [`Rewound`] |
 //! | An event with a future time stays in the inbox until then | `sql/queries/consumer/cleanup/inbox.sql` |
 //! | An open dead letter holds the later events of its aggregate | [`InboxFacts::decide`] |
 //! | An event with a lower version than the last applied one is skipped | [`VersionGuard`] |
@@ -42,6 +43,7 @@ pub mod http;
 pub(crate) mod identity;
 mod record;
 pub mod request_window;
+mod rewind;
 mod scheduler;
 pub mod sql;
 pub mod start;
@@ -57,6 +59,7 @@ pub use self::{
     decision::{DeadLetterCause, InboxFacts, NewDeadLetter},
     identity::Aggregate,
     record::{ConsumerRecord, RepeatGuard},
+    rewind::Rewound,
     store::{
         CallResult, DueDeadLetter, EventTimes, FencingToken, FunctionStore, IdOrder, LookupStore,
         Ownership, PartitionStore, RetryOutcome, SkippedInCall,

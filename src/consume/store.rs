@@ -22,6 +22,7 @@ pub mod pool;
 pub mod positions;
 pub mod queue_gap;
 mod renewal;
+pub mod rewind;
 mod scope;
 pub mod session;
 pub mod statement;

@@ -1,4 +1,4 @@
-//! Asks about any group, without joining it: whether the login may join it, and which offsets it has committed. Calls block.
+//! Asks about any group, without joining it: whether the login may join it, its members, and its offsets. Calls block.
 
 #![expect(unsafe_code)]
 
@@ -13,13 +13,14 @@ use rdkafka::{
     TopicPartitionList,
     bindings::{
         rd_kafka_AclOperation_t, rd_kafka_AdminOptions_set_include_authorized_operations,
-        rd_kafka_ConsumerGroupDescription_authorized_operations, rd_kafka_DescribeConsumerGroups,
-        rd_kafka_DescribeConsumerGroups_result_groups, rd_kafka_ListConsumerGroupOffsets,
-        rd_kafka_ListConsumerGroupOffsets_destroy, rd_kafka_ListConsumerGroupOffsets_new,
-        rd_kafka_ListConsumerGroupOffsets_result_groups,
+        rd_kafka_ConsumerGroupDescription_authorized_operations,
+        rd_kafka_ConsumerGroupDescription_error, rd_kafka_ConsumerGroupDescription_member_count,
+        rd_kafka_DescribeConsumerGroups, rd_kafka_DescribeConsumerGroups_result_groups,
+        rd_kafka_ListConsumerGroupOffsets, rd_kafka_ListConsumerGroupOffsets_destroy,
+        rd_kafka_ListConsumerGroupOffsets_new, rd_kafka_ListConsumerGroupOffsets_result_groups,
         rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_DESCRIBECONSUMERGROUPS as DESCRIBE_GROUPS,
         rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_LISTCONSUMERGROUPOFFSETS as LIST_GROUP_OFFSETS,
-        rd_kafka_error_destroy, rd_kafka_event_DescribeConsumerGroups_result,
+        rd_kafka_error_code, rd_kafka_error_destroy, rd_kafka_event_DescribeConsumerGroups_result,
         rd_kafka_event_ListConsumerGroupOffsets_result, rd_kafka_group_result_partitions,
     },
     consumer::{BaseConsumer, Consumer as _, ConsumerContext},
@@ -27,7 +28,7 @@ use rdkafka::{
     types::RDKafkaErrorCode as Code,
 };
 
-use super::admin::request;
+use super::admin::{Reply, request};
 
 /// The library does not go on asking for a coordinator, and a new cluster has none at first. So a request is repeated after this time.
 const FIRST_ATTEMPT: Duration = Duration::from_secs(1);
@@ -53,22 +54,9 @@ pub fn committed_offsets<C: ConsumerContext>(
         rd_kafka_ListConsumerGroupOffsets(client, &raw mut wanted, 1, options, queue);
         rd_kafka_ListConsumerGroupOffsets_destroy(wanted);
     };
-    let (deadline, mut limit) = (Instant::now() + timeout, FIRST_ATTEMPT);
-    let reply = loop {
-        let end = deadline.min(Instant::now() + limit);
-        let left = || end.saturating_duration_since(Instant::now());
-        match request(client.client(), LIST_GROUP_OFFSETS, None, left(), send) {
-            Err(KafkaError::AdminOp(code))
-                if code != Code::GroupAuthorizationFailed && end < deadline =>
-            {
-                thread::sleep(left())
-            }
-            // The wrapper hides the code of an administrative error from callers.
-            Err(KafkaError::AdminOp(code)) => return Err(KafkaError::MetadataFetch(code)),
-            reply => break reply?,
-        }
-        limit *= 2;
-    };
+    let reply = ask_coordinator(timeout, |left| {
+        request(client.client(), LIST_GROUP_OFFSETS, None, left, send)
+    })?;
     // SAFETY: all that is read belongs to the reply.
     unsafe {
         let result = rd_kafka_event_ListConsumerGroupOffsets_result(reply.event);
@@ -87,13 +75,60 @@ pub fn committed_offsets<C: ConsumerContext>(
     }
 }
 
-/// `None`: Kafka doesn't say. Blocks.
-pub fn may_join<C: ConsumerContext>(
+/// Repeats `attempt`, which gets its time limit, until it succeeds or is denied.
+fn ask_coordinator<T>(
+    timeout: Duration,
+    attempt: impl Fn(Duration) -> KafkaResult<T>,
+) -> KafkaResult<T> {
+    let (deadline, mut limit) = (Instant::now() + timeout, FIRST_ATTEMPT);
+    loop {
+        let end = deadline.min(Instant::now() + limit);
+        let left = || end.saturating_duration_since(Instant::now());
+        match attempt(left()) {
+            Err(KafkaError::AdminOp(code))
+                if code != Code::GroupAuthorizationFailed && end < deadline =>
+            {
+                thread::sleep(left())
+            }
+            // The wrapper hides the code of an administrative error from callers.
+            Err(KafkaError::AdminOp(code)) => return Err(KafkaError::MetadataFetch(code)),
+            answer => return answer,
+        }
+        limit *= 2;
+    }
+}
+
+/// Returns the number of a group's members. The client needs a `group.id`, as for [`committed_offsets`].
+pub fn count_members<C: ConsumerContext>(
     client: &BaseConsumer<C>,
     group: &str,
     timeout: Duration,
-) -> Option<bool> {
-    let name = CString::new(group).ok()?;
+) -> KafkaResult<usize> {
+    ask_coordinator(timeout, |left| {
+        let reply = describe_group(client, group, left)?;
+        // SAFETY: all that is read belongs to the reply. The code of a null error is `NoError`.
+        unsafe {
+            let result = rd_kafka_event_DescribeConsumerGroups_result(reply.event);
+            let groups =
+                reply.list(|count| rd_kafka_DescribeConsumerGroups_result_groups(result, count));
+            let group = *groups.first().ok_or(KafkaError::AdminOp(Code::Partial))?;
+            match Code::from(rd_kafka_error_code(
+                rd_kafka_ConsumerGroupDescription_error(group),
+            )) {
+                Code::NoError => Ok(rd_kafka_ConsumerGroupDescription_member_count(group)),
+                Code::GroupIdNotFound => Ok(0),
+                code => Err(KafkaError::AdminOp(code)),
+            }
+        }
+    })
+}
+
+fn describe_group<'client, C: ConsumerContext>(
+    client: &'client BaseConsumer<C>,
+    group: &str,
+    timeout: Duration,
+) -> KafkaResult<Reply<'client>> {
+    let name = CString::new(group)?;
     let mut names = [name.as_ptr()];
     // SAFETY: the library copies the names, and destroying a null error does nothing.
     let send = |client, options, queue| unsafe {
@@ -102,7 +137,16 @@ pub fn may_join<C: ConsumerContext>(
         ));
         rd_kafka_DescribeConsumerGroups(client, names.as_mut_ptr(), names.len(), options, queue);
     };
-    let reply = request(client.client(), DESCRIBE_GROUPS, None, timeout, send).ok()?;
+    request(client.client(), DESCRIBE_GROUPS, None, timeout, send)
+}
+
+/// `None`: Kafka doesn't say. Blocks.
+pub fn may_join<C: ConsumerContext>(
+    client: &BaseConsumer<C>,
+    group: &str,
+    timeout: Duration,
+) -> Option<bool> {
+    let reply = describe_group(client, group, timeout).ok()?;
     // SAFETY: all that is read belongs to the reply.
     let rights = unsafe {
         let result = rd_kafka_event_DescribeConsumerGroups_result(reply.event);

@@ -18,6 +18,7 @@ mod privileges;
 mod queue;
 mod rate;
 mod reports;
+mod rewind;
 mod selections;
 mod several;
 mod shared_kafka;

@@ -12,6 +12,7 @@ use std::collections::{HashMap, HashSet};
 use super::{
     identity::may_equal,
     record::{ConsumerRecord, RepeatGuard},
+    rewind::Rewound,
     versions::{VersionGuard, VersionVerdict},
 };
 use crate::core::dead_letter::{messages::Fault, rule, state::Status};
@@ -37,6 +38,7 @@ pub struct InboxFacts {
     pub forgotten: Option<i64>,
     /// The same for all partitions.
     pub forgotten_anywhere: Option<i64>,
+    pub rewound: Rewound,
     /// The highest applied versions of the records' aggregates, and their gap letters.
     pub versions: VersionGuard,
 }
@@ -170,7 +172,9 @@ impl InboxFacts {
             if self.with_letter.contains(name) {
                 return RecordAction::Repeated;
             }
-            return RecordAction::Wait(WaitReason::OlderThanInbox);
+            if !self.rewound.admits_old(record) {
+                return RecordAction::Wait(WaitReason::OlderThanInbox);
+            }
         }
         if self.with_reused_id.contains(&record.offset) {
             return RecordAction::Wait(WaitReason::ReusedId);

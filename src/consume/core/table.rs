@@ -4,8 +4,11 @@
 //! | event | it is stale if its version is | otherwise |
 //! |---|---|---|
 //! | A state | below the row's, or up to the last tombstone's | It replaces the row |
-//! | A tombstone | the same | It deletes the row, and its version is kept |
+//! | A tombstone | below the row's, or without a row up to the last tombstone's | It deletes the row, and its version is kept |
 //! | A tombstone without a version | never, as the inbox drops its repeats | It deletes the row, whose version is kept |
+//!
+//! After a rewind, a tombstone without a version can meet the row of a later state. It then keeps no version, so that this
+//! state is written again.
 //!
 //! # Example
 //!
@@ -14,7 +17,7 @@
 
 use std::collections::HashMap;
 
-use super::record::ConsumerRecord;
+use super::{record::ConsumerRecord, rewind::Rewound};
 
 /// What the database has of one key. `None` is lower than any version.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -69,7 +72,7 @@ impl<'a> KeyedRecords<'a> {
     }
 
     /// `stored` has an entry for each of [`KeyedRecords::firsts`].
-    pub fn changes(&self, stored: &[StoredVersions]) -> TableChanges<'a> {
+    pub fn changes(&self, stored: &[StoredVersions], rewound: Rewound) -> TableChanges<'a> {
         let mut changes = TableChanges::default();
         let mut versions = stored.to_vec();
         let mut last_state = vec![None; stored.len()];
@@ -77,13 +80,17 @@ impl<'a> KeyedRecords<'a> {
         for (index, (record, &key)) in self.records.iter().zip(&self.key_of).enumerate() {
             let now = &mut versions[key];
             let version = record.row_version();
-            if version.is_some() && (version < now.row || version <= now.tombstone) {
+            // A restore of the table can bring back a row whose tombstone's version is kept.
+            let deletes_row = record.value.is_none() && now.row.is_some();
+            let is_buried = version <= now.tombstone && !deletes_row;
+            if version.is_some() && (version < now.row || is_buried) {
                 changes.stale.push(index);
             } else if record.value.is_some() {
                 now.row = version;
                 last_state[key] = Some(index);
             } else {
-                now.tombstone = now.tombstone.max(version.or(now.row));
+                let of_row = now.row.filter(|_| !rewound.is_read_again(record));
+                now.tombstone = now.tombstone.max(version.or(of_row));
                 now.row = None;
                 last_state[key] = None;
                 is_deleted[key] = true;
@@ -123,7 +130,7 @@ mod tests {
         let slot = |record: &ConsumerRecord| usize::from(key(record)[0]);
         let keyed = KeyedRecords::new(records);
         let stored = Vec::from_iter(keyed.firsts().iter().map(|it| table[slot(it)].0));
-        let changes = keyed.changes(&stored);
+        let changes = keyed.changes(&stored, Rewound::default());
         for record in changes.deleted {
             table[slot(record)].0.row = None;
             table[slot(record)].1 = None;

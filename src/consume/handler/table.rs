@@ -167,7 +167,7 @@ impl TableWriter<'_> {
         for row in tombstones.transpose()?.unwrap_or_default() {
             stored[index_of(&row)?].tombstone = row.try_get("version")?;
         }
-        let mut changes = keyed.changes(&stored);
+        let mut changes = keyed.changes(&stored, self.client.rewound(records[0].partition));
         let dropped = self.change(&changes.deleted, &changes.written).await?;
         if !changes.tombstones.is_empty() {
             let (keys, versions): (Vec<_>, Vec<_>) = changes.tombstones.into_iter().unzip();

@@ -25,6 +25,7 @@ use tokio::{
 };
 
 use self::driver::KafkaDriver;
+pub use self::reader::parse_record;
 use crate::{
     config::Config,
     consume::{consumer::Consumer, core::ConsumerRecord, worker::runtime::ConsumerRuntime},

@@ -69,6 +69,8 @@ pub async fn count_held(client: &Client, consumer: &Consumer, gaps: bool) -> any
 /// Removes old events from the inbox of these partitions, and returns their number. Also removes
 /// old versions, expired idempotency keys, and the closed dead letters and audit entries that are older
 /// than `keep_letters`.
+///
+/// Nothing is removed while a rewind is unfinished, because a repeat of a removed event would be applied.
 pub async fn remove_expired(
     client: &Client,
     consumer: &Consumer,
@@ -76,6 +78,10 @@ pub async fn remove_expired(
     keep_letters: Duration,
 ) -> anyhow::Result<i64> {
     let name = &consumer.name;
+    let rewinding = statement!("rewind/is_unfinished", name);
+    if !within(TIMEOUT, rewinding.query(client)).await?.is_empty() {
+        return Ok(0);
+    }
     let mut events = 0;
     let keep = consumer.keep.as_secs_f64();
     for partition in partitions {

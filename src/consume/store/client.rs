@@ -23,7 +23,7 @@ use super::{
 };
 use crate::{
     base::error::Failure,
-    consume::consumer::Consumer,
+    consume::{consumer::Consumer, core::Rewound},
     postgres::client::error::{SqlStateError, without_data},
 };
 
@@ -97,6 +97,10 @@ impl PipelinedClient {
 
     pub fn consumer(&self) -> &Consumer {
         self.topic.consumer()
+    }
+
+    pub fn rewound(&self, partition: i32) -> Rewound {
+        self.topic.rewound(partition)
     }
 
     pub(super) fn topic(&self) -> &TopicCache {

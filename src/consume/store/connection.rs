@@ -48,7 +48,7 @@ use crate::{
         core::{
             Aggregate, ConsumerRecord, DeadLetterCause, DueDeadLetter, EventTimes, FencingToken,
             IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore,
-            RepeatGuard, RetryOutcome, SkippedInCall, VersionGaps, VersionGuard,
+            RepeatGuard, RetryOutcome, Rewound, SkippedInCall, VersionGaps, VersionGuard,
             identity::name_with_version,
             start::{SKIP_THE_GAP, TRUNCATED_EARLIER},
         },
@@ -425,6 +425,11 @@ impl PartitionStore for StoreConnection {
             return Err(self.explain_gap(partition).await);
         }
         self.client.topic().record_row(partition, &row)?;
+        let rewound = Rewound {
+            former_position: row.try_get("rewound_from")?,
+            to: row.try_get("rewound_to")?,
+        };
+        self.client.topic().set_rewound(partition, rewound);
         // A restored database may lack the plain scope.
         self.client.topic().set_plain_scope(PlainScope::Unread);
         let ownership = Ownership {

@@ -256,7 +256,9 @@ pub async fn read_facts(
         kept_until
     );
     let rows = client.query(read).await?;
-    facts_of(rows.first().context("no answer").map_err(StoreError)?)
+    let mut facts = facts_of(rows.first().context("no answer").map_err(StoreError)?)?;
+    facts.rewound = client.rewound(partition);
+    Ok(facts)
 }
 
 /// Returns the record's name, given the longer names by offset.

@@ -80,12 +80,13 @@ pub(super) fn offsets_of(rows: &[Row]) -> Result<PartitionOffsets, tokio_postgre
 ///
 /// walpost commits an offset to the group only after it has stored that position. So a position that is behind
 /// shows that another program or another database's consumer uses the group, or that this database was restored.
+/// After a rewind, the former position counts.
 pub async fn behind_group(
     client: &Client,
     consumer: &str,
     group: &PartitionOffsets,
 ) -> anyhow::Result<PartitionOffsets> {
-    let read = statement!("positions/offsets", consumer);
+    let read = statement!("positions/reached", consumer);
     let mut positions: PartitionOffsets = group.keys().map(|partition| (*partition, 0)).collect();
     positions.extend(offsets_of(&read.query(client).await?)?);
     positions.retain(|partition, position| group.get(partition) > Some(position));

@@ -10,7 +10,10 @@ use std::{
 use tokio_postgres::Row;
 
 use super::{scope::PlainScope, statement::RowAddress};
-use crate::consume::{consumer::Consumer, core::ConsumerRecord};
+use crate::consume::{
+    consumer::Consumer,
+    core::{ConsumerRecord, Rewound},
+};
 
 pub struct TopicCache {
     consumer: Arc<Consumer>,
@@ -23,6 +26,8 @@ struct CachedState {
     /// The highest value of column `forgotten` that was read from any partition, in milliseconds.
     forgotten: Option<i64>,
     plain_scope: PlainScope,
+    /// By partition, as of its last take-over. A rewind changes the fencing tokens, so no owner has outdated values.
+    rewinds: BTreeMap<i32, Rewound>,
 }
 
 struct CachedPartition {
@@ -90,6 +95,18 @@ impl TopicCache {
             record.at.saturating_add(margin)
         });
         times.min().unwrap_or(i64::MAX)
+    }
+
+    pub fn rewound(&self, partition: i32) -> Rewound {
+        self.state()
+            .rewinds
+            .get(&partition)
+            .copied()
+            .unwrap_or_default()
+    }
+
+    pub fn set_rewound(&self, partition: i32, rewound: Rewound) {
+        self.state().rewinds.insert(partition, rewound);
     }
 
     pub fn plain_scope(&self) -> PlainScope {

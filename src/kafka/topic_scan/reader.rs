@@ -13,6 +13,7 @@ use tracing::debug;
 use super::Detached;
 use crate::kafka::{
     factory::Factory,
+    group_rights::count_members,
     reader::{LastFailure, Offsets, Reader, Record, offsets_in},
     topics::describe_topics,
 };
@@ -75,6 +76,13 @@ impl TopicReader {
             debug!(%error, "cannot look up the leaders of topics");
         }
         client.assign(&list).context("read the topics")
+    }
+
+    /// Asks how many members a group has. Only this client of a scan has the `group.id` that the question needs.
+    pub fn count_members(&mut self, group: &str, timeout: Duration) -> anyhow::Result<usize> {
+        let client = (self.client).get(|| self.factory.create(LastFailure::default()))?;
+        self.factory.wait_for_token()?;
+        count_members(client, group, timeout).map_err(|error| LastFailure::explain(client, error))
     }
 
     pub(super) fn unassign(&self) -> KafkaResult<()> {

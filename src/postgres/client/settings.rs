@@ -86,6 +86,11 @@ pub const CONSUMER_OPTIONS: &str = "-c default_transaction_isolation=read\\ comm
 /// A process that is paused within a transaction must not keep the lock on its partition's row.
 pub const WORKER_OPTIONS: &str = "-c idle_in_transaction_session_timeout=10s";
 
+/// For `walpost rewind`, which reads from Kafka within its transaction, and gives the brokers a minute. A paused worker
+/// loses its lock sooner than this session stops waiting.
+pub const REWIND_OPTIONS: &str = "-c default_transaction_isolation=read\\ committed \
+    -c idle_in_transaction_session_timeout=90s -c lock_timeout=30s";
+
 /// For the session that holds the lock of a RabbitMQ queue.
 /// A process that is paused or cut off loses the lock.
 pub const QUEUE_LOCK_OPTIONS: &str = "-c idle_session_timeout=15s";

@@ -3,6 +3,7 @@
 mod commands;
 mod habits;
 mod model;
+mod rewind;
 
 use futures_util::future::join_all;
 use rdkafka::{

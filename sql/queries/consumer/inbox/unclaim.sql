@@ -1,4 +1,5 @@
--- Removes events from the inbox that this transaction has inserted. No other one can move those rows.
+-- Removes events from the inbox that this transaction has inserted, or whose partitions it has locked. No other one can
+-- move those rows.
 -- $1 consumer, $2 their names
 DELETE FROM walpost.inbox WHERE ctid = ANY (ARRAY(
   -- inbox/find.sql explains how this form keeps the plan on the primary key.

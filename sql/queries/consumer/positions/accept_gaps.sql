@@ -14,6 +14,8 @@ WITH gap AS MATERIALIZED (
   UPDATE walpost.consumer_position p
   SET next_offset = g.beginning, token = $4, topic_id = $2, updated_at = pg_catalog.clock_timestamp(),
     has_gap = false, gaps_accepted = p.gaps_accepted + 1,
+    -- A rewind does not cover other records at the same offsets.
+    rewound_from = CASE WHEN NOT g.is_recreated AND p.partition < $3 THEN p.rewound_from END,
     added_at = CASE WHEN p.topic_id <> $2 THEN pg_catalog.clock_timestamp() ELSE p.added_at END
   FROM gap g WHERE p.consumer = $1 AND p.partition = g.partition
 ), claims AS (

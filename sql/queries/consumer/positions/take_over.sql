@@ -6,5 +6,6 @@ SELECT $1, $2, $3, 0, $4, pg_catalog.clock_timestamp()
 WHERE EXISTS (SELECT FROM walpost.consumer_position WHERE consumer = $1)
 ON CONFLICT (consumer, partition) DO UPDATE SET token = excluded.token, updated_at = pg_catalog.clock_timestamp()
 RETURNING p.next_offset, p.has_gap, p.gaps_accepted, p.ctid AS address,
+  coalesce(p.rewound_from, 0) AS rewound_from, (extract(epoch FROM p.rewound_to) * 1000)::bigint AS rewound_to,
   (SELECT (extract(epoch FROM pg_catalog.max(o.forgotten)) * 1000)::bigint FROM walpost.consumer_position o
     WHERE o.consumer = $1) AS forgotten

@@ -171,6 +171,14 @@ fn to_record(consumer: &Consumer, message: &BorrowedMessage<'_>) -> ConsumerReco
         value: message.payload().map(<[u8]>::to_vec),
         ..ConsumerRecord::default()
     };
+    parse_record(consumer, record)
+}
+
+/// Reads the attributes of the record's event, or marks it as a copy.
+pub fn parse_record(consumer: &Consumer, record: ConsumerRecord) -> ConsumerRecord {
+    let ConsumerRecord {
+        partition, offset, ..
+    } = record;
     // `skips_copies` is set if a `topic_pattern` found the topic, which may then be one of the publisher's own.
     if consumer.skips_copies && (is_copy(&record, &consumer.topic) || has_receipt(&record)) {
         // The applier skips this record. It gets an id of its own, because the event's id would make the
