@@ -12,6 +12,7 @@ imagePullSecrets: []
 publishers: []
 # - name: orders
 #   shards: 1                 # more divide the table among as many publishers; read `walpost docs shards` before you change it
+#   audit: true               # false leaves this publisher out of `audit` below
 #   secrets: [orders-db]      # each key of such a Secret is the file /run/secrets/orders-db/KEY
 #   config: |                 # walpost.toml
 #     [postgres]
@@ -47,6 +48,18 @@ defaults:
   podLabels: {}
   nodeSelector: {}
   tolerations: []
+
+# A CronJob that runs `walpost audit` for each publisher to Kafka, and for each of its shards. See `walpost docs find`.
+audit:
+  enabled: false
+  schedule: "17 3 * * *"
+  # Two hours more than a day, so that consecutive runs overlap.
+  args: [--from, 26h, --memory, 256MiB]
+  activeDeadlineSeconds: 7200
+  # --memory bounds only the event ids. The rest is for the Kafka client.
+  resources:
+    requests: {cpu: 100m, memory: 512Mi}
+    limits: {memory: 512Mi}
 
 serviceAccount:
   # Empty: the chart makes one.

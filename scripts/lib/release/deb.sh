@@ -15,7 +15,7 @@ deb_tree() {
   made "$(binary_folder "$arch")/walpost" binary
   install -D -t "$tree/usr/bin" "$(binary_folder "$arch")/walpost"
   install -D -m 644 -t "$tree/etc/walpost" docker/deb/walpost.toml
-  install -D -m 644 -t "$tree/lib/systemd/system" docker/systemd/walpost.service
+  install -D -m 644 -t "$tree/lib/systemd/system" docker/systemd/{walpost.service,walpost-audit.{service,timer}}
   install -D -m 644 docker/deb/sysusers "$tree/usr/lib/sysusers.d/walpost.conf"
   install -D -m 644 docker/deb/lintian-overrides "$share/lintian/overrides/walpost"
   install -D -m 644 -t "$share/walpost" docker/prometheus/walpost.rules.yml docker/grafana/walpost.json
@@ -99,10 +99,11 @@ deb_life() {
   "${inside[@]}" "$debian" dpkg --install walpost.deb
   said=$("${inside[@]}" "$debian" stat -c '%a %U:%G' $config)
   [ "$said" = "640 root:walpost" ] || die "$config is $said"
-  [ -z "$(find "$debian/etc/systemd" -name walpost.service)" ] || die "the package enabled its unit"
-  said=$(systemd-analyze verify --man=no --root="$debian" walpost.service 2>&1) || die "systemd-analyze verify: $said"
+  [ -z "$(find "$debian/etc/systemd" -name 'walpost*')" ] || die "the package enabled a unit"
+  said=$(systemd-analyze verify --man=no --root="$debian" walpost.service walpost-audit.{service,timer} 2>&1) || die "systemd-analyze verify: $said"
   [ -z "$said" ] || die "systemd-analyze verify: $said"
   systemd-analyze security --offline=true --threshold=30 "$debian$unit" | tail -n 1
+  systemd-analyze security --offline=true --threshold=30 "$debian${unit%.service}-audit.service" | tail -n 1
   # It reads the packaged configuration, and asks no server: 2 is "switched off" only if the file was accepted.
   said=$("${inside[@]}" "$debian" env WALPOST_HTTP__LISTEN='""' walpost --config $config status --live 2>&1) || true
   [[ $said == *"switched off"* ]] || die "the packaged $config is not accepted: $said"
@@ -114,6 +115,8 @@ deb_life() {
   cp "$debian$config" "$work/edited.toml"
   "${inside[@]}" "$debian" dpkg --install walpost.deb
   "${inside[@]}" --userspec=walpost:walpost "$debian" cmp - $config < "$work/edited.toml" || die "an upgrade changed $config"
+  # The purge must remove this link.
+  systemctl --quiet --root="$debian" enable walpost-audit.timer
   "${inside[@]}" "$debian" dpkg --remove walpost
   cmp "$work/edited.toml" "$debian$config" || die "removing the package changed $config"
   "${inside[@]}" "$debian" dpkg --purge walpost

@@ -34,6 +34,7 @@ step_chart() {
   cat > "$work/values.yaml" << 'YAML'
 image: {repository: walpost}
 prometheusRule: {enabled: true}
+audit: {enabled: true}
 publishers:
   - name: orders
     config: |
@@ -42,6 +43,7 @@ publishers:
 YAML
   (cd "$work" && helm lint --strict --values values.yaml "$chart" && helm template check "$chart" --values values.yaml > chart.yaml)
   grep -qF "walpost:$version" "$work/chart.yaml" || die "the chart does not run the image of version $version"
+  grep -qx "kind: CronJob" "$work/chart.yaml" || die "the chart schedules no audit"
 }
 
 # check-cargo compiles it.

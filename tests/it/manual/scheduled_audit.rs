@@ -1,22 +1,15 @@
-//! The CronJob and the systemd units of `docs/operate/find.md`. `scripts/trials/kubernetes` also gives the CronJob to a real API server.
+//! The daily audit of the chart and of the deb. `scripts/trials/kubernetes` also gives the CronJob to a real API server.
 
 use std::{fs, process::Command};
 
-use walpost::cli::docs::Page;
-
 use crate::{
     commands::find::publish,
-    harness::{Scene, not_run, process::new_folder, walpost::BINARY},
+    harness::{Scene, not_run, process::new_folder, services::root, walpost::BINARY},
 };
 
-fn blocks(language: &str) -> Vec<&'static str> {
-    let fence = format!("```{language}\n");
-    let blocks = Page::Find.text().split(&fence).skip(1);
-    blocks.filter_map(|text| text.split("```").next()).collect()
-}
-
-pub fn cron_job() -> &'static str {
-    blocks("yaml")[0]
+/// Returns the text of a file below `docker/`.
+fn shipped(path: &str) -> String {
+    fs::read_to_string(root().join("docker").join(path)).expect(path)
 }
 
 fn after<'a>(text: &'a str, start: &str) -> &'a str {
@@ -30,10 +23,9 @@ fn systemd_accepts_the_service_and_its_timer() {
     let binary = BINARY.to_str().expect("a path");
     let mut verify = Command::new("systemd-analyze");
     verify.args(["verify", "--man=no"]);
-    let units = blocks("ini");
-    assert_eq!(units.len(), 2);
-    for unit in units {
-        let file = folder.join(after(unit, "# /etc/systemd/system/"));
+    for name in ["walpost-audit.service", "walpost-audit.timer"] {
+        let unit = shipped(&format!("systemd/{name}"));
+        let file = folder.join(name);
         fs::write(&file, unit.replace("/usr/bin/walpost", binary)).expect("write a unit");
         verify.arg(file);
     }
@@ -50,9 +42,11 @@ fn systemd_accepts_the_service_and_its_timer() {
 
 #[test]
 fn the_scheduled_command_succeeds_until_an_event_is_lost() {
-    let arguments = after(cron_job(), "args: [").trim_end_matches(']');
-    let arguments: Vec<_> = arguments.split(", ").collect();
-    let of_service = after(blocks("ini")[0], "/etc/walpost/walpost.toml ");
+    let values = shipped("helm/walpost/values.yaml");
+    let flags = after(&values, "args: [").trim_end_matches(']').split(", ");
+    let arguments: Vec<_> = ["audit"].into_iter().chain(flags).collect();
+    let service = shipped("systemd/walpost-audit.service");
+    let of_service = after(&service, "/etc/walpost/walpost.toml ");
     assert_eq!(arguments.join(" "), of_service);
 
     let scene = Scene::new();

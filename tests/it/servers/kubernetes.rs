@@ -11,14 +11,11 @@ use self::{
     control_plane::{Client, ControlPlane},
     kubelet::Kubelet,
 };
-use crate::{
-    harness::{
-        Scene,
-        load::{Kind, Load, Plan},
-        services::root,
-        until,
-    },
-    manual::scheduled_audit::cron_job,
+use crate::harness::{
+    Scene,
+    load::{Kind, Load, Plan},
+    services::root,
+    until,
 };
 
 const FUNCTION: &str = "CREATE TABLE public.effect (event text);
@@ -98,13 +95,10 @@ fn settled(client: &Client) {
     });
 }
 
-/// Applies the manual's CronJob, and runs it once.
+/// Runs a publisher's CronJob once.
 fn run_scheduled_audit(client: &Client) {
-    let manifest = cron_job().replace("orders-db", "database");
-    fs::write(client.folder.join("audit.yaml"), manifest).expect("write the CronJob");
     for line in [
-        "apply --validate=strict -f audit.yaml",
-        "create job --from=cronjob/walpost-audit audit-now",
+        "create job --from=cronjob/walpost-shop-orders-audit audit-now",
         "wait job/audit-now --for=condition=Complete --timeout=2m",
     ] {
         client.run("kubectl", &line.split(' ').collect::<Vec<_>>());
@@ -144,7 +138,7 @@ fn rollouts_lose_nothing_and_pause_briefly() {
         "defaults": {"secrets": ["database"], "createTable": true},
         "publishers": [publisher("orders", &orders), publisher("billing", &billing)],
         "consumers": [entry("stock", &stock, "", &consumer)],
-        "podMonitor": {"enabled": true}, "prometheusRule": {"enabled": true},
+        "podMonitor": {"enabled": true}, "prometheusRule": {"enabled": true}, "audit": {"enabled": true},
     });
     // More than the topic has partitions.
     values["consumers"][0]["replicas"] = 3.into();

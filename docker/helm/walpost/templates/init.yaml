@@ -7,7 +7,7 @@ apiVersion: batch/v1
 kind: Job
 metadata:
   # A Job cannot be changed, so each change makes another one.
-  name: {{ .fullname }}-init-{{ list $pod (omit . "replicas") | toJson | sha256sum | trunc 8 }}
+  name: {{ .fullname }}-init-{{ list $pod (omit . "replicas" "audit") | toJson | sha256sum | trunc 8 }}
   labels: {{- include "walpost.labels" $ | nindent 4 }}
 spec:
   backoffLimit: 6
