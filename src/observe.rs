@@ -6,6 +6,7 @@ pub mod backlog;
 pub mod delayed;
 pub mod forecast;
 pub mod history;
+pub mod known_ends;
 pub mod lag;
 pub mod lag_trend;
 pub mod marking;

@@ -187,7 +187,7 @@ tests:
     interval: 1m
     input_series:
       - {series: 'up{job="walpost",instance="a"}', values: 1x19 0 1x14}
-      - {series: 'walpost_consumer_oldest_unapplied_seconds{job="walpost",instance="a",consumer="stock"}', values: 900x19 stale 900x9 0x4}
+      - {series: 'walpost_consumer_oldest_unapplied_seconds{job="walpost",instance="a",consumer="stock"}', values: 900x19 stale 0+60x9 5x4}
       - {series: 'walpost_consumer_ready{job="walpost",instance="a",consumer="mail"}', values: 0x19 stale 0x9 1x4}
     promql_expr_test:
       - expr: count by (alertname) (count_over_time(ALERTS{alertstate="firing"}[14m30s]) == 15)

@@ -643,7 +643,7 @@ tests:
           - exp_labels: {job: walpost-consumers, consumer: inventory, severity: warning}
             exp_annotations:
               summary: "Consumer inventory is 10m 0s behind"
-              description: "That is the age of the oldest event that it has not applied. Its handler is too slow, limits its rate, or works off a backlog."
+              description: "Its oldest unapplied event has waited for at least that long. Its handler is too slow, limits its rate, or works off a backlog."
               command: walpost status
               runbook: docs/consume/consume.md#monitoring
   - name: WalpostConsumerDeadLetters

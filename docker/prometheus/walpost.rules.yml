@@ -475,17 +475,21 @@ groups:
           command: walpost status
           runbook: docs/consume/consume.md#monitoring
 
+      # A process counts the wait from when it gets a partition. The lower limit keeps the alert firing through a restart.
       - alert: WalpostConsumerBehind
-        # Meaning: A consumer applies events that are more than five minutes old.
+        # Meaning: An event has waited at a consumer for more than five minutes. It ends three minutes after the wait has fallen below one minute.
         expr: |
-          max by (job, namespace, consumer) (walpost_consumer_oldest_unapplied_seconds) > 300
+          max by (job, namespace, consumer) (
+            walpost_consumer_oldest_unapplied_seconds > 300
+            or walpost_consumer_oldest_unapplied_seconds >= 60 and on (job, namespace, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerBehind"}
+          )
           unless on (job, namespace, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerNotReady"}
         for: 10m
         keep_firing_for: 3m
         labels: {severity: warning}
         annotations:
           summary: "Consumer {{ $labels.consumer }} is {{ $value | humanizeDuration }} behind"
-          description: "That is the age of the oldest event that it has not applied. Its handler is too slow, limits its rate, or works off a backlog."
+          description: "Its oldest unapplied event has waited for at least that long. Its handler is too slow, limits its rate, or works off a backlog."
           command: walpost status
           runbook: docs/consume/consume.md#monitoring
 

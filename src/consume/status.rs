@@ -11,27 +11,31 @@ use std::{
     time::{Duration, Instant},
 };
 
-use jiff::Timestamp;
 use tracing::warn;
 
 use super::core::BatchSummary;
 use crate::{
     core::dead_letter::messages::DeadLetterCounts,
-    observe::backlog::{Backlog, LagSamples},
+    observe::{
+        backlog::{Backlog, LagSamples},
+        known_ends::KnownEnds,
+    },
 };
 
 /// A handler may fail for so long before the process isn't ready.
 const HANDLER_GRACE: Duration = Duration::from_secs(2);
 
 /// One partition that this process has.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct PartitionStatus {
     /// The first offset that is not settled.
     pub position: i64,
     /// The offset after the broker's last record. `None` while that is unknown.
     pub end: Option<i64>,
-    /// When the oldest event that waits here occurred, in milliseconds since 1970.
-    pub oldest: Option<i64>,
+    /// The worker has read records that are not settled.
+    has_unsettled: bool,
+    /// Since when this process has known of the records from the position on, by reading them or from the broker's ends.
+    known: KnownEnds<i64>,
     /// Since when records wait, here or in Kafka, while the position has not moved.
     stalled_since: Option<Instant>,
 }
@@ -41,8 +45,14 @@ impl PartitionStatus {
         self.end.map(|end| (end - self.position).max(0))
     }
 
+    fn note_records_before(&mut self, end: i64) {
+        if end > self.position {
+            self.known.add(end, Instant::now());
+        }
+    }
+
     fn update_stall(&mut self) {
-        let waits = self.oldest.is_some() || self.lag() > Some(0);
+        let waits = self.has_unsettled || self.lag() > Some(0);
         self.stalled_since = waits.then(|| self.stalled_since.unwrap_or_else(Instant::now));
     }
 }
@@ -177,9 +187,9 @@ impl ConsumerStatus {
         state.failed += batch.failed.len() as u64;
     }
 
-    /// Sets a partition's progress, and restarts its stall clock if the position has moved. `oldest` is `None` if
-    /// the worker has no unsettled record.
-    pub fn set_position(&self, partition: i32, position: i64, oldest: Option<i64>) {
+    /// Sets a partition's progress, and restarts its stall clock if the position has moved. `unsettled_end` is
+    /// the offset after the last record that the worker has read, or `None` if it has no unsettled record.
+    pub fn set_position(&self, partition: i32, position: i64, unsettled_end: Option<i64>) {
         let mut all = self.lock();
         let state = all.partitions.entry(partition).or_default();
         if position != state.position {
@@ -189,8 +199,12 @@ impl ConsumerStatus {
         // outdated.
         if position < state.position {
             state.end = None;
+            state.known = KnownEnds::default();
         }
-        (state.position, state.oldest) = (position, oldest);
+        state.position = position;
+        state.has_unsettled = unsettled_end.is_some();
+        state.known.pass(position);
+        state.note_records_before(unsettled_end.unwrap_or(position));
         state.update_stall();
         sample_lag(&mut all);
     }
@@ -207,6 +221,7 @@ impl ConsumerStatus {
     pub fn raise_end(&self, partition: i32, end: i64) {
         if let Some(state) = self.lock().partitions.get_mut(&partition) {
             state.end = state.end.max(Some(end));
+            state.note_records_before(end);
             state.update_stall();
         }
     }
@@ -216,6 +231,11 @@ impl ConsumerStatus {
         let mut all = self.lock();
         if let Some(state) = all.partitions.get_mut(&partition) {
             state.end = end;
+            if let Some(end) = end {
+                state.known.cut(end);
+                state.known.pass(state.position);
+                state.note_records_before(end);
+            }
             state.update_stall();
         }
         sample_lag(&mut all);
@@ -320,10 +340,10 @@ impl StatusSnapshot {
         backlog.filter(|it| !(is_stopped && matches!(it, Backlog::Shrinks { .. })))
     }
 
-    /// Returns the age of the oldest event that was read and is not settled, if there is one.
+    /// Returns for how long this process has known of the oldest record that is not settled, if there is one.
     pub fn oldest_unapplied_seconds(&self) -> Option<f64> {
-        let oldest = self.partitions.values().filter_map(|it| it.oldest).min()?;
-        Some((Timestamp::now().as_millisecond() - oldest).max(0) as f64 / 1000.0)
+        let times = self.partitions.values().filter_map(|it| it.known.oldest());
+        Some(times.min()?.elapsed().as_millis() as f64 / 1000.0)
     }
 
     pub fn is_broker_failing(&self) -> bool {
@@ -341,10 +361,9 @@ impl StatusSnapshot {
 
     /// The partitions whose lag this process reports: its own, and those that no process of this
     /// database has.
-    pub fn reported(&self) -> BTreeMap<i32, PartitionStatus> {
-        let mut all = self.missed.clone();
-        all.extend(&self.partitions);
-        all
+    pub fn reported(&self) -> BTreeMap<i32, &PartitionStatus> {
+        let all = self.missed.iter().chain(&self.partitions);
+        all.map(|(number, status)| (*number, status)).collect()
     }
 
     /// Returns why the consumer is not ready, if it is not. `not_ready_after` is how long a partition with waiting
@@ -358,10 +377,12 @@ impl StatusSnapshot {
         });
         let stalled = self.partitions.iter().find_map(|(number, partition)| {
             let stalled_for = partition.stalled_since?.elapsed();
-            let what = match partition.oldest {
-                Some(_) => "its position has not moved",
-                None if self.is_queue => "RabbitMQ has delivered none to this consumer",
-                None => "Kafka has delivered none",
+            let what = if partition.has_unsettled {
+                "its position has not moved"
+            } else if self.is_queue {
+                "RabbitMQ has delivered none to this consumer"
+            } else {
+                "Kafka has delivered none"
             };
             let seconds = stalled_for.as_secs();
             let why = format!("events wait in partition {number}, and {what} for {seconds} s");
@@ -369,7 +390,7 @@ impl StatusSnapshot {
             let cause = self
                 .kafka_error
                 .as_ref()
-                .filter(|_| partition.oldest.is_none());
+                .filter(|_| !partition.has_unsettled);
             (stalled_for >= not_ready_after).then(|| match cause {
                 Some(cause) => format!("{why}: {cause}"),
                 None => why,

@@ -74,13 +74,17 @@ class Scene:
     def start_consumers(self) -> None:
         self.inbox = Postgres(self.folder / "inbox", self.postgres.major, self.cleanup)
         self.handler = self.cleanup.enter_context(ExitStack())
-        url = self.handler.enter_context(http_handler())
+        self.handler_url = self.handler.enter_context(http_handler())
         self.consumers = [self.new_service("consume", number) for number in (1, 2)]
-        for service in self.consumers:
-            service.configure(self.inbox.url, f'[[consumer]]\nname = "{self.topic}"\ntopic = "{self.topic}"\nfrom = "earliest"\nhandler = "http"\nurl = "{url}"')
+        self.configure_consumers()
         self.consumers[0].command("init")
         for service in self.consumers:
             service.start()
+
+    def configure_consumers(self, settings: str = "") -> None:
+        section = f'[[consumer]]\nname = "{self.topic}"\ntopic = "{self.topic}"\nfrom = "earliest"\nhandler = "http"\nurl = "{self.handler_url}"'
+        for service in self.consumers:
+            service.configure(self.inbox.url, f"{section}\n{settings}")
 
     def wait_healthy(self) -> None:
         self.prometheus.wait_for(HEALTHY)

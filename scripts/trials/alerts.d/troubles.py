@@ -158,6 +158,18 @@ def stop_handler(scene: Scene) -> None:
     scene.prometheus.wait_for("walpost_consumer_ready == 0")
 
 
+def outrun_consumers(scene: Scene) -> None:
+    """The events' times lie ahead, which must not hide their wait."""
+    for service in scene.consumers:
+        service.stop()
+    scene.configure_consumers("rate_limit = 2")
+    for service in scene.consumers:
+        service.start()
+    scene.database.sql("ALTER TABLE outbox ALTER occurred_at SET DEFAULT now() + interval '1 hour'")
+    scene.insert(None, count=3000)
+    scene.prometheus.wait_for("sum(walpost_consumer_lag_records) > 2000")
+
+
 def stop_inbox(scene: Scene) -> None:
     scene.inbox.control("stop")
     scene.prometheus.wait_for("walpost_consumer_ready == 0")
@@ -184,6 +196,7 @@ TROUBLES = {
     "consumer-dead": Trouble(lambda scene: kill(scene, scene.consumers), pages("No process of walpost-consumers"), has_consumers=True),
     "handler-down": Trouble(stop_handler, pages("Consumer .* is not ready"), has_consumers=True),
     "inbox-down": Trouble(stop_inbox, pages("Consumer .* is not ready"), has_consumers=True),
+    "consumer-slow": Trouble(outrun_consumers, fires("Consumer .* behind", critical=0, warnings=range(1, 2), within=17 * 60), has_consumers=True),
     # A missing topic only warns, so it must not hide a second trouble.
     "topic-and-refused": Trouble(miss_topic_and_refuse_event, fires(MISSING_TOPIC, OPEN, critical=0, warnings=range(2, 4))),
     "topic-and-kafka": Trouble(miss_topic_and_stop_kafka, pages("Kafka"), stops_kafka=True),

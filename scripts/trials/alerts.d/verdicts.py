@@ -16,15 +16,15 @@ def count(alerts: list[Alert], severity: str) -> int:
     return sum(alert.severity == severity for alert in alerts)
 
 
-def fires(*causes: str, critical: int, warnings: range) -> Verdict:
+def fires(*causes: str, critical: int, warnings: range, within: int = FIRES_WITHIN) -> Verdict:
     """Each pattern must match the summary of an alert that fires in time, and lasts. The counts include alerts that have ended."""
 
     def judge(alerts: list[Alert]) -> str | None:
         if count(alerts, "critical") != critical or count(alerts, "warning") not in warnings:
             return f"{count(alerts, 'critical')} critical alerts and {count(alerts, 'warning')} warnings fire"
-        lasting = [f"{alert.severity} {alert.summary}" for alert in alerts if alert.first <= FIRES_WITHIN and alert.last == HORIZON]
+        lasting = [f"{alert.severity} {alert.summary}" for alert in alerts if alert.first <= within and alert.last == HORIZON]
         unnamed = [cause for cause in causes if not any(re.search(cause, text) for text in lasting)]
-        return f"no alert says {unnamed[0]!r} within 15 minutes" if unnamed else None
+        return f"no alert says {unnamed[0]!r} within {within // 60} minutes" if unnamed else None
 
     return judge
 

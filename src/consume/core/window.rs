@@ -8,10 +8,10 @@ use super::record::ConsumerRecord;
 /// The most records that `counted_bytes` exempts.
 const MOST_SPARE: usize = 16;
 
-/// The size and the event time of each record from the position on.
+/// The size of each record from the position on.
 #[derive(Debug, Default)]
 pub struct ReadWindow {
-    records: VecDeque<(usize, i64)>,
+    records: VecDeque<usize>,
     bytes: usize,
 }
 
@@ -22,7 +22,7 @@ impl ReadWindow {
     pub fn push(&mut self, record: &ConsumerRecord) {
         let size = record.size();
         self.bytes += size;
-        self.records.push_back((size, record.at));
+        self.records.push_back(size);
     }
 
     pub fn bytes(&self) -> usize {
@@ -35,21 +35,20 @@ impl ReadWindow {
     pub fn counted_bytes(&self, failures_of_first: u32) -> usize {
         let spare = MOST_SPARE.min(failures_of_first as usize);
         let spare = self.records.iter().rev().take(spare);
-        self.bytes - spare.map(|(size, _)| size).sum::<usize>()
+        self.bytes - spare.sum::<usize>()
     }
 
     pub fn is_full(&self, failures_of_first: u32) -> bool {
         self.counted_bytes(failures_of_first) >= Self::MOST_BYTES
     }
 
-    /// Returns when the first record's event occurred, in milliseconds since 1970.
-    pub fn oldest(&self) -> Option<i64> {
-        self.records.front().map(|(_, at)| *at)
+    pub fn is_empty(&self) -> bool {
+        self.records.is_empty()
     }
 
     /// Removes the settled records. `count` is the number of those that still wait, which are the last ones.
     pub fn keep(&mut self, count: usize) {
         let gone = self.records.drain(..self.records.len() - count);
-        self.bytes -= gone.map(|(size, _)| size).sum::<usize>();
+        self.bytes -= gone.sum::<usize>();
     }
 }

@@ -117,9 +117,9 @@ impl<R: PartitionReader> PartitionWorker<R> {
     /// Waits until the source delivers from `position` on, or until the stop.
     async fn start_reading(&self, position: i64) {
         let partition = self.partition;
-        let oldest_unsettled = None;
+        let unsettled_end = None;
         self.runtime
-            .set_position(partition, position, oldest_unsettled);
+            .set_position(partition, position, unsettled_end);
         info!(partition, position, "partition taken over");
         // Partitions start a few milliseconds apart, so that they do not all fetch a batch at once.
         until(&self.stop, self.runtime.process.read_budget.wait_to_start()).await;
@@ -160,7 +160,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
             if input.missing_offset().is_some() || input.has_new_topic() {
                 break;
             }
-            runtime.set_position(partition, applier.position(), input.oldest());
+            runtime.set_position(partition, applier.position(), input.unsettled_end());
             if may_be_added && applier.waiting() > 0 {
                 let wait = wait_if_added(partition, &self.reader, &runtime.pool, &runtime.consumer);
                 input.during(until(&self.stop, wait)).await.transpose()?;
@@ -182,7 +182,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
             // With many partitions that wait takes seconds. Records that came meanwhile join this transaction.
             if !may_be_added {
                 input.top_up(applier);
-                runtime.set_position(partition, applier.position(), input.oldest());
+                runtime.set_position(partition, applier.position(), input.unsettled_end());
             }
             let step = self.step(borrowed, &mut executor, backoff);
             match input.during(step).await? {
@@ -344,9 +344,9 @@ impl<R: PartitionReader> PartitionWorker<R> {
             }
             let position = executor.applier().position();
             self.reader.acknowledge(position);
-            let oldest_unsettled = None;
+            let unsettled_end = None;
             self.runtime
-                .set_position(self.partition, position, oldest_unsettled);
+                .set_position(self.partition, position, unsettled_end);
         }
         Ok(())
     }

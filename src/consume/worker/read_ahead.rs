@@ -84,9 +84,9 @@ impl<'a, R: PartitionReader> ReadAhead<'a, R> {
         }
     }
 
-    /// Returns the event time of the first record that is not settled.
-    pub fn oldest(&self) -> Option<i64> {
-        self.window.oldest()
+    /// Returns the offset after the last record that has arrived, unless the applier has settled all of its records.
+    pub fn unsettled_end(&self) -> Option<i64> {
+        (!self.window.is_empty()).then_some(self.next_offset)
     }
 
     /// Returns an offset before which the applier has got all records. `None`: records still wait here, or

@@ -134,13 +134,13 @@ impl ConsumerRuntime {
         self.lock().clone()
     }
 
-    /// Records that this process owns the partition at `position`, also in the status. `oldest` is the event time of
-    /// the first unsettled record in memory, in milliseconds since 1970, or `None` if the worker is idle.
-    pub fn set_position(&self, partition: i32, position: i64, oldest: Option<i64>) {
-        let is_idle = oldest.is_none();
+    /// Records that this process owns the partition at `position`, also in the status. `unsettled_end` is the offset
+    /// after the last record in memory, or `None` if the worker is idle.
+    pub fn set_position(&self, partition: i32, position: i64, unsettled_end: Option<i64>) {
+        let is_idle = unsettled_end.is_none();
         let owned = OwnedPartition { position, is_idle };
         self.lock().insert(partition, owned);
-        self.status.set_position(partition, position, oldest);
+        self.status.set_position(partition, position, unsettled_end);
     }
 
     /// Forgets all other partitions, with their lag and failures in the status.

@@ -1,26 +1,20 @@
 //! How long events have been waiting, measured from end to end: where the log ends at each look, and what
 //! all is published before. So it counts what the server never sent, too.
 
-use std::{
-    collections::VecDeque,
-    time::{Duration, Instant},
-};
+use std::time::{Duration, Instant};
 
 use crate::{
     core::wal::position::{Lsn, PgTime},
+    observe::known_ends::KnownEnds,
     postgres::slot::facts::SlotFacts,
 };
-
-/// Ends that are remembered. Beyond it every other one is forgotten: after hours seconds don't matter.
-const ENDS: usize = 512;
 
 /// Of WAL, in bytes.
 const PAGE: u64 = 8192;
 
 #[derive(Clone, Debug)]
 pub struct Behind {
-    /// Ends of the log that are not passed, and when each was first seen, in order.
-    ends: VecDeque<(Instant, Lsn)>,
+    ends: KnownEnds<Lsn>,
     /// Everything before it is published.
     passed: Lsn,
     /// When this last moved, or the oldest row was settled.
@@ -34,7 +28,7 @@ pub struct Behind {
 impl Default for Behind {
     fn default() -> Self {
         Behind {
-            ends: VecDeque::new(),
+            ends: KnownEnds::default(),
             passed: Lsn::ZERO,
             moved: Instant::now(),
             ahead: 0.0,
@@ -51,8 +45,7 @@ impl Behind {
         };
         if std::mem::replace(&mut self.timeline, facts.server.timeline) != facts.server.timeline {
             // What waited before still waits.
-            self.ends.truncate(1);
-            self.ends.iter_mut().for_each(|(_, last)| *last = end);
+            self.ends.replace_by(end);
             self.passed = slot;
         }
         self.pass(slot, now);
@@ -65,17 +58,8 @@ impl Behind {
 
     /// The log ends here, or further on.
     pub fn reach(&mut self, end: Lsn, now: Instant) {
-        let last = self.ends.back().map_or(self.passed, |(_, last)| *last);
-        if end <= last {
-            return;
-        }
-        self.ends.push_back((now, end));
-        if self.ends.len() > ENDS {
-            let mut keeps = false;
-            self.ends.retain(|_| {
-                keeps = !keeps;
-                keeps
-            });
+        if end > self.passed {
+            self.ends.add(end, now);
         }
     }
 
@@ -85,9 +69,7 @@ impl Behind {
             return;
         }
         (self.passed, self.moved) = (position, now);
-        while self.ends.front().is_some_and(|(_, end)| *end <= position) {
-            self.ends.pop_front();
-        }
+        self.ends.pass(position);
     }
 
     pub fn passed(&self) -> Lsn {
@@ -101,8 +83,7 @@ impl Behind {
 
     /// How long the oldest end that is not passed is known.
     pub fn waits(&self, now: Instant) -> Option<Duration> {
-        let (since, _) = self.ends.front()?;
-        Some(now.saturating_duration_since(*since))
+        Some(now.saturating_duration_since(self.ends.oldest()?))
     }
 
     /// For how long nothing has been published although there is something to publish.
@@ -170,13 +151,12 @@ mod tests {
     }
 
     #[test]
-    fn a_long_outage_takes_little_memory_and_keeps_its_beginning() {
+    fn a_long_outage_keeps_its_beginning() {
         let start = Instant::now();
         let mut behind = Behind::default();
         for second in 1..100_000 {
             behind.reach(Lsn::new(second), start + Duration::from_secs(second));
         }
-        assert!(behind.ends.len() <= ENDS);
         let waits = behind.waits(start + Duration::from_secs(100_001));
         assert_eq!(waits, Some(Duration::from_secs(100_000)));
     }

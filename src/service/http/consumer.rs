@@ -82,6 +82,7 @@ impl ConsumerApi {
             "reason": reason,
             "partitions": partitions.collect::<Vec<_>>(),
             "backlog": seen.backlog(),
+            "oldest_unapplied_seconds": seen.oldest_unapplied_seconds(),
             "request_window": handle.handler.request_window(),
             "dead_letters": seen.letters,
         });
@@ -175,7 +176,6 @@ impl Reviewed for ConsumerApi {
                 "applied": seen.applied,
                 "duplicates": seen.duplicates,
                 "stale": seen.stale,
-                "oldest_unapplied_seconds": seen.oldest_unapplied_seconds(),
                 "is_broker_failing": seen.is_broker_failing(),
                 "is_database_failing": seen.is_database_failing(),
             })
@@ -337,7 +337,7 @@ impl Metrics {
         );
         all.register(
             "consumer_oldest_unapplied_seconds",
-            "Age of the oldest event that was read and not yet processed",
+            "For how long this process has known of the oldest event that it has not processed; 0 without one. The event's own time does not count",
             self.oldest,
         );
         all.register("consumer_events", "Processed events by result: applied, duplicate, stale (an older version), held or dead_letter", self.events);

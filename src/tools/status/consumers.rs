@@ -42,11 +42,13 @@ pub struct ConsumerReport {
     pub dead_letters: DeadLetterCounts,
     /// The size of the inbox with its indexes, for all consumers of the database. `null` if it cannot be read.
     pub inbox_bytes: Option<u64>,
-    /// The process at `http.listen` reports this field and the next three. They are `null` without one.
+    /// The process at `http.listen` reports this field and the next four. They are `null` without one.
     pub ready: Option<bool>,
     pub reason: Option<String>,
     /// The backlog in the partitions of that process.
     pub backlog: Option<Backlog>,
+    /// For how long that process has known of its oldest unapplied event. `null` if none waits.
+    pub oldest_unapplied_seconds: Option<f64>,
     /// The window of that process's HTTP handler, in requests.
     pub request_window: Option<u64>,
 }
@@ -184,6 +186,9 @@ async fn build_report(config: &Config, round: &TopicRound, stored: StoredState) 
         backlog: answer
             .as_ref()
             .and_then(|answer| Backlog::deserialize(&answer["backlog"]).ok()),
+        oldest_unapplied_seconds: answer
+            .as_ref()
+            .and_then(|answer| answer["oldest_unapplied_seconds"].as_f64()),
         request_window: answer
             .as_ref()
             .and_then(|answer| answer["request_window"].as_u64()),

@@ -451,11 +451,19 @@ pub fn consumers(reports: &[ConsumerReport]) -> String {
         let backlog = report
             .backlog
             .map_or_else(String::new, |it| format!("backlog: {it}\n"));
+        let delay = report
+            .oldest_unapplied_seconds
+            .map_or_else(String::new, |seconds| {
+                format!(
+                    "oldest unapplied event: has waited for {}\n",
+                    duration(seconds)
+                )
+            });
         let window = report
             .request_window
             .map_or_else(String::new, |it| format!("request window: {it}\n"));
         texts.push(format!(
-            "consumer {consumer} of {kind} {topic}: {state}\n{}\n{backlog}{window}dead letters: {pending} pending, {replaying} replaying, {held} held, {dead} dead",
+            "consumer {consumer} of {kind} {topic}: {state}\n{}\n{backlog}{delay}{window}dead letters: {pending} pending, {replaying} replaying, {held} held, {dead} dead",
             table.trim_fmt()
         ));
     }

@@ -168,6 +168,7 @@ fn odd_events_fail_alone_and_status_and_metrics_count_them_on_every_version() {
         &[
             "running",
             "backlog: does not shrink",
+            "oldest unapplied event: has waited for ",
             "2 pending, 0 replaying, 1 held",
         ],
     );
