@@ -1,4 +1,4 @@
-//! When a consumer's backlog will be gone, by how its lag has changed in the last minute.
+//! When a consumer's backlog will be gone, by how its lag has changed in the last minute, or since its peak in that minute.
 
 use std::{
     collections::VecDeque,
@@ -11,6 +11,10 @@ const WINDOW: Duration = Duration::from_secs(60);
 
 /// A backlog that is younger has no trend yet.
 const SHORTEST: Duration = Duration::from_secs(5);
+
+/// Under steady load the lag also peaks, each time that the Kafka client reports the ends. That is every five seconds, so
+/// only an older peak is the end of a burst.
+const AFTER_PEAK: Duration = Duration::from_secs(7);
 
 const APART: Duration = Duration::from_secs(1);
 
@@ -50,7 +54,11 @@ impl LagSamples {
 
     /// Returns `None` without a backlog, or in its first seconds.
     pub fn backlog(&self) -> Option<Backlog> {
-        let (&(from, before), &(to, lag)) = self.samples.front().zip(self.samples.back())?;
+        let &(to, lag) = self.samples.back()?;
+        // The samples from before a burst say nothing about how fast it is worked off.
+        let peak = self.samples.iter().max_by_key(|(_, lag)| *lag);
+        let peak = peak.filter(|(at, _)| to - *at >= AFTER_PEAK);
+        let &(from, before) = peak.or(self.samples.front())?;
         (to - from >= SHORTEST).then(|| match before - lag {
             0 => Backlog::Stands,
             ..0 => Backlog::Grows,
@@ -113,6 +121,18 @@ mod tests {
         assert_eq!(text(10, |_| 7).unwrap(), "does not shrink");
         assert_eq!(text(4, |at| 9 - at), None);
         assert_eq!(text(99, |at| at % 4), None);
+    }
+
+    #[test]
+    fn after_a_burst_only_its_fall_counts() {
+        let burst = |at| if at < 5 { 220 } else { 1000 - 28 * (at - 5) };
+        assert_eq!(after(12, burst, |_| 1).unwrap(), "gone in 29 s");
+        assert_eq!(after(33, burst, |_| 1).unwrap(), "gone in 8 s");
+        // The ends rise by 100 every five seconds, and 50 events are applied in that time.
+        let steady = |at| 500 + 100 * (at / 5) - 10 * at;
+        for seconds in 20..30 {
+            assert_eq!(after(seconds, steady, |_| 1).unwrap(), "grows");
+        }
     }
 
     #[test]
