@@ -254,13 +254,20 @@ fn a_table_without_times_is_searched_and_consumers_are_asked() {
             answer["consumers"][0]["state"]
         ])
     };
-    assert_eq!(states(), json!(["published", name, "waiting"]));
+    assert_eq!(states(), json!(["published", name, "unknown_consumer"]));
+    let unknown = "this database does not know the consumer";
+    walpost.command(&["find", &id]).expect(0, &[unknown]);
     let mut run = walpost.spawn(&["consume"]);
     until("the event is applied", 60, || {
         run.assert_alive();
         (scene.sql.number("SELECT count(*) FROM walpost.inbox") == 1).then_some(())
     });
     assert_eq!(states(), json!(["published", name, "applied"]));
+    drop(run);
+    scene
+        .sql
+        .run("DELETE FROM walpost.inbox; UPDATE walpost.consumer_position SET next_offset = 0");
+    assert_eq!(states(), json!(["published", name, "waiting"]));
 }
 
 #[test]

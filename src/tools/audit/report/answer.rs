@@ -64,6 +64,8 @@ pub enum ConsumerState {
     Waiting,
     /// The consumer has read beyond the record, and its inbox or its table does not have the event.
     Passed,
+    /// This database has no state of the consumer.
+    UnknownConsumer,
     Unknown,
 }
 
@@ -97,11 +99,13 @@ impl AtConsumer {
             _ if inbox.table.as_ref().is_some_and(InConsumerTable::has_event) => {
                 ConsumerState::Applied
             }
+            _ if !inbox.has_started => ConsumerState::UnknownConsumer,
             _ if inbox.has_passed => ConsumerState::Passed,
             _ if will_arrive => ConsumerState::Waiting,
             _ => ConsumerState::Unknown,
         };
-        let applied = stored.filter(|_| state == ConsumerState::Applied);
+        // The inbox gets the id of a failed event together with its dead letter, so its time is that of the failure.
+        let applied = stored.filter(|_| state == ConsumerState::Applied && status.is_none());
         AtConsumer {
             state,
             applied_at: applied.and_then(|it| it.processed_at),
@@ -210,9 +214,10 @@ impl AtConsumer {
                 } else {
                     "applied"
                 })?;
-                match self.applied_at {
-                    Some(at) => write!(f, " at {}", in_utc(at)),
-                    None => Ok(()),
+                match (self.applied_at, self.dead_letter) {
+                    (Some(at), _) => write!(f, " at {}", in_utc(at)),
+                    (None, Some(id)) => write!(f, " from dead letter {id}"),
+                    (None, None) => Ok(()),
                 }
             }
             ConsumerState::DeadLetter => {
@@ -220,6 +225,9 @@ impl AtConsumer {
                 write!(f, "dead letter {id} ({status})")
             }
             ConsumerState::Ignored => write!(f, "dead letter {id} was ignored"),
+            ConsumerState::UnknownConsumer => f.write_str(
+                "this database does not know the consumer. If it has started in another one, run find with its own configuration",
+            ),
             ConsumerState::Waiting => f.write_str("not applied yet"),
             ConsumerState::Passed if self.table.is_some() => f.write_str("has read beyond it"),
             ConsumerState::Unknown if self.table.is_some() => f.write_str("not known"),

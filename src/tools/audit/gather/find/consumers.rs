@@ -22,10 +22,12 @@ pub struct Inbox {
     pub is_queue: bool,
     /// The consumer skips stale versions, and stores their ids as if it had applied them.
     pub skips_stale: bool,
+    /// The consumer has started in this database. Otherwise it is new, or keeps its inbox in another one.
+    pub has_started: bool,
     /// The consumer's position is beyond the event's record.
     pub has_passed: bool,
     pub stored: Option<InboxEntry>,
-    /// `None`: its handler is not `table`.
+    /// `None`: its handler is not `table`, or it has not started.
     pub table: Option<InConsumerTable>,
 }
 
@@ -57,15 +59,23 @@ pub async fn read_inboxes(
                 format!("{}{BEFORE_TOPIC}{topic_or_queue}", consumer.name)
             };
             // The position comes first: an event that is applied between the queries must not look skipped.
-            let mut has_passed = false;
-            if let Some(record) = facts.location() {
-                for (partition, next) in consumers::positions(database.client, &name).await? {
-                    has_passed |= partition == record.partition && next > record.offset;
-                }
-            }
+            let positions = consumers::positions(database.client, &name).await?;
+            let has_passed = facts.location().is_some_and(|record| {
+                let mut positions = positions.iter();
+                positions
+                    .any(|&(partition, next)| partition == record.partition && next > record.offset)
+            });
+            let has_started =
+                !positions.is_empty() || !started_topics(database, consumer).await?.is_empty();
+            let table = if has_started {
+                consumer_table::read(database, consumer, &name, facts).await
+            } else {
+                None
+            };
             inboxes.push(Inbox {
                 stored: read_entry(database, &name, &distinction, spellings).await?,
-                table: consumer_table::read(database, consumer, &name, facts).await,
+                table,
+                has_started,
                 name,
                 topic_or_queue,
                 is_queue,
@@ -89,8 +99,7 @@ async fn subscriptions(
     let mut topics = consumer.topics.clone();
     topics.extend((!consumer.topic.is_empty()).then(|| consumer.topic.clone()));
     if let Some(pattern) = consumer.pattern()? {
-        let prefix = format!("{}{BEFORE_TOPIC}", consumer.name);
-        let mut known = consumers::topics(database.client, &prefix).await?;
+        let mut known = started_topics(database, consumer).await?;
         known.extend(topic_of_event.clone());
         topics.extend(known.into_iter().filter(|topic| pattern.is_match(topic)));
     }
@@ -98,6 +107,15 @@ async fn subscriptions(
     topics.sort();
     topics.dedup();
     Ok(topics)
+}
+
+/// Returns the topics for which a consumer of several has positions.
+async fn started_topics(
+    database: Database<'_>,
+    consumer: &Consumer,
+) -> anyhow::Result<Vec<String>> {
+    let prefix = format!("{}{BEFORE_TOPIC}", consumer.name);
+    consumers::topics(database.client, &prefix).await
 }
 
 /// What tells the event from others with its id: its scope and its key.
