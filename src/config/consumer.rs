@@ -195,8 +195,10 @@ fn workers() -> usize {
 }
 
 /// Longer than a publisher's dead letters wait by themselves, and than an operator is away.
+pub const DEFAULT_KEEP: Duration = Duration::from_secs(14 * 24 * 3600);
+
 fn keep() -> Duration {
-    Duration::from_secs(14 * 24 * 3600)
+    DEFAULT_KEEP
 }
 
 /// Far longer than `keep`: the guard matters most for events that the inbox has forgotten.

@@ -7,6 +7,7 @@
 //!    calls [`Replay::count`] instead. Both yield a [`Report`].
 //! 3. [`Published::finish`] checks that the publisher has sent no newer event of these keys meanwhile.
 
+mod age;
 mod compaction;
 mod failures;
 mod filter;
@@ -30,7 +31,8 @@ use tracing::warn;
 
 pub use self::report::Report;
 use self::{
-    filter::Filter, pace::Pace, publish::RowsToPublish, report::Outcome, select::SelectedRows,
+    age::InboxAge, filter::Filter, pace::Pace, publish::RowsToPublish, report::Outcome,
+    select::SelectedRows,
 };
 use super::{progress::ShowsProgress, replay_guard::Repeat};
 use crate::{
@@ -281,6 +283,7 @@ impl ReplayContext<'_> {
             self.options.topic.clone(),
             held,
             loaded.with_letter,
+            InboxAge::of(self.config),
         ))
     }
 

@@ -1,16 +1,18 @@
 //! The part of `walpost check` for a consumer's Kafka topic: it exists, its settings lose no event, its
-//! group and its records may be read, and it still has all records from the stored positions on.
+//! group and its records may be read, and it still has all records from the stored positions on, or
+//! for a first start from its beginning.
 
 use tokio_postgres::Client;
 
 use super::{clients::SharedClients, group, sample, table};
 use crate::{
     base::finding::Findings,
-    config::Config,
+    config::{Config, consumer::From},
     consume::{
         consumer::Consumer,
-        core::start::TopicFacts,
+        core::start::{GET_THE_HISTORY, TopicFacts},
         source::kafka::{client_settings, startup},
+        store::positions,
     },
     kafka::{Settings, SettingsUnknown, Tools},
 };
@@ -66,7 +68,12 @@ pub async fn check(
     sample::check(config, consumer, answers.sample.as_ref(), findings);
     let records = answers.sample.as_ref().map(sample::Sample::records);
     table::check(client, consumer, records.unwrap_or_default(), findings).await;
-    if let Some(client) = client {
+    if let Some(loss) = found.describe_lost_beginning(name, topic)
+        && consumer.from == From::Earliest
+        && !has_started(client, consumer).await
+    {
+        findings.warn("consumer.history", name, loss, GET_THE_HISTORY);
+    } else if let Some(client) = client {
         // This compares the stored positions with the topic as a start does, but it writes nothing.
         let settings = client_settings(config, consumer)?;
         let gaps = async {
@@ -80,10 +87,19 @@ pub async fn check(
             }
         };
         let gaps = gaps.await;
-        let passed = |(): &()| format!("consumer {name}: the topic has all events that it needs");
+        let passed = |(): &()| format!("consumer {name}: the topic has the events that come next");
         findings.judge("consumer.gap", name, gaps, passed);
     }
     Ok(())
+}
+
+/// Positions that cannot be read count as a start, so that their comparison with the topic reports the error.
+async fn has_started(client: Option<&Client>, consumer: &Consumer) -> bool {
+    let Some(client) = client else {
+        return false;
+    };
+    let stored = positions::read(client, consumer).await;
+    !stored.is_ok_and(|stored| stored.is_empty())
 }
 
 fn check_settings(name: &str, topic: &str, settings: &Settings, findings: &mut Findings) {

@@ -19,6 +19,10 @@ pub const TRUNCATED_EARLIER: &str =
 /// What `--accept-gap` does about a gap.
 pub const SKIP_THE_GAP: &str = "To go on with what the topic has";
 
+/// What to do about [`TopicFacts::describe_lost_beginning`].
+pub const GET_THE_HISTORY: &str =
+    "if the consumer needs them, follow \"Begin with the whole history\" in `walpost docs consume`";
+
 /// Where a partition of the topic begins and ends now.
 #[derive(Clone, Copy, Debug)]
 pub struct PartitionRange {
@@ -36,6 +40,17 @@ pub struct TopicFacts {
 }
 
 impl TopicFacts {
+    /// Describes what a first start with `from = "earliest"` cannot get. `None`: each partition has its first record.
+    pub fn describe_lost_beginning(&self, consumer: &str, topic: &str) -> Option<String> {
+        // Transactions leave offsets without an event.
+        let most: i64 = self.partitions.iter().map(|range| range.beginning).sum();
+        (most > 0).then(|| {
+            format!(
+                "consumer {consumer}: the beginning of topic {topic} was removed, so a first start never gets its oldest events, up to {most}"
+            )
+        })
+    }
+
     fn ends_of(&self, partition: i32) -> Option<&PartitionRange> {
         self.partitions
             .iter()

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashSet};
 
+use super::age::InboxAge;
 use crate::core::{
     dead_letter::reread::EventsWithDeadLetter,
     record::{mapper::Mapper, row::OutboxRow, shape::Shape},
@@ -19,6 +20,7 @@ pub struct Filter {
     held: HashSet<(String, Vec<u8>)>,
     /// Events whose dead letters are open or ignored.
     with_dead_letter: EventsWithDeadLetter,
+    inbox_age: Option<InboxAge>,
     mapper: Mapper,
     counts: Counts,
     /// The number of rows that passed, by topic.
@@ -43,6 +45,8 @@ pub struct Counts {
     pub other_topics: u64,
     pub held: u64,
     pub dead_letters: u64,
+    /// The rows that passed, and that a consumer's inbox may have forgotten.
+    pub older_than_keep: u64,
 }
 
 impl Counts {
@@ -56,17 +60,25 @@ impl Filter {
         topic: Option<String>,
         held: HashSet<(String, Vec<u8>)>,
         with_dead_letter: EventsWithDeadLetter,
+        inbox_age: InboxAge,
     ) -> Filter {
         Filter {
             topic,
             held,
             with_dead_letter,
+            inbox_age: Some(inbox_age),
             ..Filter::default()
         }
     }
 
     pub fn counts(&self) -> Counts {
         self.counts
+    }
+
+    /// Warns of the rows so far that a consumer may have forgotten, if there are any. `rows` names or counts them.
+    pub fn describe_old_rows(&self, rows: &str) -> Option<String> {
+        let age = self.inbox_age.filter(|_| self.counts.older_than_keep > 0)?;
+        Some(age.describe(rows))
     }
 
     pub fn into_topics(self) -> BTreeMap<String, u64> {
@@ -82,7 +94,7 @@ impl Filter {
             .map_or(Filtered::Passes, |row| self.classify_row(row));
         self.counts.rows += u64::from(filtered != Filtered::OtherTopic);
         match filtered {
-            Filtered::Passes => row.iter().for_each(|row| self.count_topic(row)),
+            Filtered::Passes => row.iter().for_each(|row| self.count_passed(row)),
             Filtered::OtherTopic => self.counts.other_topics += 1,
             Filtered::Held => self.counts.held += 1,
             Filtered::DeadLetter => self.counts.dead_letters += 1,
@@ -90,7 +102,9 @@ impl Filter {
         filtered
     }
 
-    fn count_topic(&mut self, row: &OutboxRow<'_>) {
+    fn count_passed(&mut self, row: &OutboxRow<'_>) {
+        let is_old = self.inbox_age.is_some_and(|age| age.may_be_forgotten(row));
+        self.counts.older_than_keep += u64::from(is_old);
         let Ok(topic) = self.mapper.topic(row) else {
             return;
         };

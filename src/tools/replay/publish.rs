@@ -117,7 +117,13 @@ struct ReplaySource<F> {
 
 impl<F> ReplaySource<F> {
     fn keep_if_selected(&mut self, row: TableRow) {
-        let filtered = self.replay.filter.apply(&self.replay.shape, &row.tuple);
+        let filter = &mut self.replay.filter;
+        let had_old_rows = filter.counts().older_than_keep > 0;
+        let filtered = filter.apply(&self.replay.shape, &row.tuple);
+        // This comes before the first of them is sent, and needs no further read of the table.
+        if !had_old_rows && let Some(warning) = filter.describe_old_rows("about to publish rows") {
+            tracing::warn!("{warning}");
+        }
         self.next = (filtered == Filtered::Passes).then_some(row);
     }
 }

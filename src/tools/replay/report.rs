@@ -22,6 +22,8 @@ pub struct Report {
     counts: Counts,
     /// The topics of the rows that were not left out.
     topics: Vec<TopicReport>,
+    /// Describes the rows that a consumer may have forgotten.
+    old_rows: Option<String>,
     outcome: Outcome,
 }
 
@@ -46,6 +48,8 @@ struct JsonReport<'a> {
     dead_letters: u64,
     /// The rows that were left out for a NULL in the column of the range, or in `order_by`.
     without_value: u64,
+    /// The rows that a consumer's inbox may have forgotten.
+    older_than_keep: u64,
     failed: u64,
     /// The first of the failed rows.
     failures: Vec<JsonFailure<'a>>,
@@ -65,9 +69,11 @@ struct JsonFailure<'a> {
 impl Report {
     /// `filter` has counted all selected rows.
     pub(super) fn new(selection: SelectionFacts, filter: Filter, outcome: Outcome) -> Report {
+        let counts = filter.counts();
         Report {
             selection,
-            counts: filter.counts(),
+            counts,
+            old_rows: filter.describe_old_rows(&quantity(counts.older_than_keep, "row")),
             topics: topics::list(filter.into_topics()),
             outcome,
         }
@@ -103,6 +109,7 @@ impl Report {
             ));
         }
         lines.push(self.describe_deleted_rows());
+        lines.extend(self.old_rows.clone());
         match &self.outcome {
             Outcome::DryRun => lines.push("nothing was published".into()),
             Outcome::Published { failures, .. } => {
@@ -137,6 +144,7 @@ impl Report {
             held: self.counts.held,
             dead_letters: self.counts.dead_letters,
             without_value: self.selection.null_rows,
+            older_than_keep: self.counts.older_than_keep,
             failed: self.failed_rows(),
             failures: failures.collect(),
             numbers: numbers.map(|numbers| MissingNumbersReport::new(table.clone(), numbers)),

@@ -9,7 +9,7 @@ pub mod former_group;
 use anyhow::bail;
 use tokio::task::spawn_blocking;
 use tokio_postgres::Client;
-use tracing::info;
+use tracing::{info, warn};
 
 use super::topics;
 use crate::{
@@ -17,7 +17,8 @@ use crate::{
     consume::{
         consumer::Consumer,
         core::start::{
-            MissingEvents, StartAttempts, StartFacts, StartPlan, StartPoint, TopicFacts,
+            GET_THE_HISTORY, MissingEvents, StartAttempts, StartFacts, StartPlan, StartPoint,
+            TopicFacts,
         },
         store::{first_start, positions},
     },
@@ -62,6 +63,9 @@ pub async fn prepare_positions(
         StartPlan::Begin(start) => {
             if consumer.from == From::Earliest {
                 former_group::warn_of_repeats(client, kafka, consumer, topic).await;
+                if let Some(loss) = topic.describe_lost_beginning(&consumer.name, &consumer.topic) {
+                    warn!("{loss}: {GET_THE_HISTORY}");
+                }
             }
             create_positions(client, topic_client, consumer, topic, start).await
         }

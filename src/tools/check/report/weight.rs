@@ -24,6 +24,7 @@ impl Weight {
             | "consumer.decode"
             | "consumer.event_id"
             | "consumer.gap"
+            | "consumer.history"
             | "consumer.payload"
             | "consumer.queue_limit"
             | "consumer.queue_order"
