@@ -33,6 +33,12 @@ pub fn repeat(config: Option<&Path>, shard: Option<String>, lacks_outbox: bool) 
     });
 }
 
+/// Returns the options that advice adds to a command such as `walpost status`, each after a space.
+pub fn repeated_options() -> String {
+    let missing = OPTIONS.get().map(|options| options.missing_in("status"));
+    missing.unwrap_or_default()
+}
+
 /// A command for a shell. Its words are literals of the source, and any other text is quoted as a value.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[must_use]

@@ -154,26 +154,28 @@ test("an operator goes from the alert to a replayed dead letter", async () => {
   assert.deepEqual([found.state, found.key], ["published", null]);
 });
 
-test("the events of a key are listed, and only with the token", async () => {
-  const events = [await scene.insert("invoice", "ticket-4711"), await scene.insert("invoice", "ticket-4711")];
-  assert.equal((await fetch(`${publisher.url}api/find?key=ticket-4711`)).status, 401);
+test("a search by key needs the token, and shows which event of which topic has failed", async () => {
+  await scene.insert("order", "4711");
+  const id = await scene.fail("small", "4711");
+  const held = await scene.letterOf(await scene.insert("small", "4711"));
+  assert.equal((await fetch(`${publisher.url}api/find?key=4711`)).status, 401);
   const tab = await Tab.open(browser, publisher.url);
-  await tab.page.getByLabel("Event id or key to find").fill("ticket-4711");
-  await tab.button("Find key").click();
+  await tab.button("Unlock").waitFor();
+  await tab.page.getByLabel("Event id or key to find").fill(" 4711");
+  await tab.press("Enter");
   await tab.shows("#token", "admin_token_file");
-  await tab.press("Escape");
-  await tab.unlock(token);
-  await tab.button("Find").click();
-  await tab.button("Find it as a key").click();
-  await tab.shows("#found", "Key ticket-4711: 2 events, newest first");
-  await tab.page.locator("#found summary").first().click();
-  await tab.shows("#found details[open]", events[1]);
+  await tab.page.keyboard.type(`${token}\n`);
+  await tab.shows("#found", "Key “4711”: 3 events, newest first. Of these, 1 failed, 1 held");
+  const outline = await tab.page.locator("#found-body > h3, #found summary .badge").allInnerTexts();
+  assert.deepEqual(outline, [`Topic ${scene.name}.small`, "held", "failed", `Topic ${scene.name}.order`, "published"]);
   await tab.isAccessible();
-  await tab.page.screenshot({ path: `${PICTURES}/key.png` });
+  await photograph(tab, "key");
   await tab.press("Escape");
-  await tab.button("Lock").click();
-  assert.equal(await tab.page.locator("#found-body").textContent(), "");
+  await tab.button("Find").click();
+  await tab.page.locator("#found").getByRole("button", { name: `Open dead letter ${id}` }).click();
+  await tab.shows("#detail", "MESSAGE_SIZE_TOO_LARGE");
   await tab.close();
+  for (const one of [held, id]) await post(`${one}/ignore`, { reason: "done" });
 });
 
 test("a corrected row is published from the table, and stays corrected", async () => {
@@ -383,13 +385,18 @@ test("form, address and list agree after Back, after typing, and after Lock", as
     assert.deepEqual([await field("topic").inputValue(), new URL(tab.page.url()).searchParams.get("topic")], [topic, topic]);
     await lists(tab, [id]);
   };
-  await tab.page.getByRole("link", { name: "Review dead letters" }).click();
+  await lists(tab, [other]);
   await field("topic").fill("one");
   await tab.press("Enter");
   await tab.page.getByLabel(`Select dead letter ${one}`, { exact: true }).check();
   await tab.button(`Open dead letter ${one}`).click();
-  await tab.page.evaluate(() => new Promise((resolve) => (addEventListener("popstate", resolve), history.back())).then(() => {}));
+  const back = () => tab.page.evaluate(() => new Promise((resolve) => (addEventListener("popstate", resolve), history.back())).then(() => {}));
+  await back();
+  await agree("one", one);
+  await tab.page.locator("#detail").waitFor({ state: "hidden" });
+  await back();
   await agree("other", other);
+  assert.deepEqual(await tab.page.locator("#topics option").allTextContents(), ["one", "other"]);
   assert.equal(await tab.page.locator("dialog[open], td :checked").count(), 0);
 
   await field("topic").fill("one");
@@ -402,7 +409,7 @@ test("form, address and list agree after Back, after typing, and after Lock", as
   await tab.page.goto(`${publisher.url}?key=one-1&limit=7`);
   await lists(tab, [one]);
   assert.ok(await field("limit").isVisible());
-  await tab.button("Lock").click();
+  await tab.lock();
   await tab.shows("#matches", "dead letters");
   assert.deepEqual([await field("key").inputValue(), tab.page.url()], ["", `${publisher.url}?limit=7`]);
   await field("key").fill("one-1");
@@ -442,12 +449,12 @@ test("ticks last through pages, a long list is ignored whole, and the audit log 
   await store("many", 2);
   await tab.button("Select all that match (1,100)").click();
   await tab.button("Ignore…").click();
-  await tab.shows("#confirm-subject", "2 more than the 1,100 that it showed");
+  await tab.shows("#confirm-title", "Ignore 1,100 dead letters?");
   await tab.page.keyboard.type("the last of many");
   await store("many", 1);
   await tab.press("Enter");
-  await tab.shows("#result", /^1,102 dead letters ignored\.Dismiss/);
-  assert.equal(await countsOf("many"), "1 dead, 1102 ignored");
+  await tab.shows("#result", /^1,100 dead letters ignored\.To deliver/);
+  assert.equal(await countsOf("many"), "3 dead, 1100 ignored");
 
   await tab.shows("#audit-table", "the last of many");
   await tab.button("Older entries").click();
@@ -458,6 +465,27 @@ test("ticks last through pages, a long list is ignored whole, and the audit log 
   await tab.close();
   // Later tests check each visible row for accessibility.
   await scene.sql("DELETE FROM walpost.audit_log WHERE detail->>'reason' = 'the last of many'");
+});
+
+test("an ignore of several batches has one message, whose command delivers all events after all", async () => {
+  await scene.createTopic("undo");
+  const topic = `${scene.name}.undo`;
+  await scene.fail("undo", "undone");
+  await scene.sql(`INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload) SELECT 'undo', 'undone', 'Changed', '{}' FROM generate_series(1, 1020)`);
+  await until("the held events", async () => (await countsOf(topic)) === "1020 held, 1 pending");
+  const tab = await Tab.open(browser, `${publisher.url}?topic=${topic}`, { token, permissions: ["clipboard-read", "clipboard-write"] });
+  await tab.button("Select all that match (1,021)").click();
+  await tab.button("Ignore…").click();
+  await tab.page.keyboard.type("by mistake\n");
+  await tab.shows("#result", /^1,021 dead letters ignored\. 1,020 never failed, but waited for another event\.To deliver all of them after all, run:walpost [^:]+Dismiss$/);
+  await photograph(tab, "undo");
+  await tab.page.locator("#result").getByRole("button", { name: "Copy" }).click();
+  const line = await tab.page.evaluate(() => navigator.clipboard.readText());
+  await tab.close();
+  await setMaxBytes(topic, 1_000_000);
+  await publisher.paste(line);
+  await until("the resends", async () => (await countsOf(topic)) === "1021 ignored, 1021 resolved");
+  await scene.sql(`DELETE FROM walpost.audit_log WHERE dead_letter_id IN (SELECT id FROM walpost.dead_letter WHERE topic = '${topic}')`);
 });
 
 test("a request for a selection needs token, count and reason, and names what it left", async () => {
@@ -510,6 +538,7 @@ test("a fresh tab shows past traffic, also under a proxy's prefix", async (conte
   await once(proxy.close(), "close");
   await tab.shows("h1", "walpost does not answer");
   await tab.shows("#answered", "Stale since");
+  await tab.shows("#path [data-tone=bad]", "walpostno answer");
   await tab.shows("#figures", /Retained WAL\d/);
   await tab.close(/net::ERR_/);
 });
@@ -544,6 +573,41 @@ test("the page of consumers replays a dead letter that a handler rejected", asyn
   await consumers.stop();
 });
 
+test("a consumer's page finds the event of a key that has failed there, and Lock removes all that quotes it", async (context) => {
+  await scene.createTopic("quoted");
+  await scene.sql(`INSERT INTO public.refusal VALUES ('');
+    CREATE OR REPLACE FUNCTION public.handle(e walpost.event) RETURNS void LANGUAGE plpgsql AS $$ BEGIN
+      IF e.payload ? 'card' AND EXISTS (SELECT FROM public.refusal) THEN RAISE 'bad % of %', e.payload, e.key; END IF;
+    END $$`);
+  await scene.insert("quoted", "private-key");
+  const event = await scene.insert("quoted", "private-key", { payload: { card: "visa-card" } });
+  const last = await scene.insert("quoted", "private-key");
+  const consumer = await scene.consumers(["quoted"], { withOutbox: true });
+  await consumer.start("consume");
+  context.after(() => consumer.stop());
+  const id = await scene.letterOf(event, "consumer_dead_letter");
+  await scene.letterOf(last, "consumer_dead_letter");
+  const tab = await Tab.open(browser, `${consumer.url}?key=private-key`, { token });
+  await tab.page.getByLabel("Event id or key to find").fill("private-key");
+  await tab.press("Enter");
+  await tab.shows("#found", "1 failed, 1 held");
+  assert.deepEqual(await tab.page.locator("#found summary .badge").allInnerTexts(), ["held", "failed", "applied"]);
+  await photograph(tab, "consumer-key");
+  await tab.page.locator("#found").getByRole("button", { name: `Open dead letter ${id}` }).click();
+  await tab.button("Replay…").click();
+  await tab.button("Replay").click();
+  await tab.shows("#result", /failed again.*visa-card.*private-key/);
+  await tab.lock();
+  await tab.shows("#matches", "2 dead letters");
+  const typed = await tab.page.evaluate(() => [...document.querySelectorAll("input")].map((input) => input.value));
+  assert.deepEqual([await tab.page.content(), tab.page.url(), typed].join().match(/.{0,200}(private-key|visa-card)/g), null);
+  await tab.close();
+
+  await scene.sql("DELETE FROM public.refusal");
+  await consumer.command("dead-letters", "--consumer", `${scene.name}_quoted`, "replay", id);
+  assert.match((await consumer.command("find", event)).stdout, new RegExp(`applied from dead letter ${id}$`, "m"));
+});
+
 test("a consumer says that it is behind, and which server fails", async (context) => {
   const postgres = new Proxy(scene.database, false);
   const kafka = new Proxy(new URL(`kafka://${required("KAFKA_BROKERS")}`), true);
@@ -561,23 +625,19 @@ test("a consumer says that it is behind, and which server fails", async (context
   const tab = await Tab.open(browser, consumer.url);
   await tab.shows("h1", /^Consuming$/);
 
-  // A backdated event that is being applied is no backlog.
-  const backdated = { oldest_unapplied_seconds: 3600, backlog: null, partitions: [{ partition: 0, lag: 0 }] };
-  await tab.page.route(/api\/(status|overview)/, async (route) => {
-    const real = await (await route.fetch()).json();
-    await route.fulfill({ json: { ...real, ...backdated, consumers: real.consumers?.map((/** @type {object} */ one) => ({ ...one, ...backdated })) } });
-  });
-  await tab.shows("#figures", /Oldest unapplied60\smin/);
-  await tab.shows("[data-tone=good] h1", /^Consuming$/);
-  await tab.page.unrouteAll({ behavior: "wait" });
+  assert.ok(await tab.page.locator("#find-key").isHidden(), "its configuration has no table to search");
 
-  await scene.sql(`INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, occurred_at)
-    SELECT 'slow', 'late', 'Changed', '{}', now() - interval '4 min' FROM generate_series(1, 20)`);
-  await tab.shows("[data-tone=warn] h1", /^Consuming, \d min behind$/);
-  await tab.shows("#summary", "The backlog");
-  await photograph(tab, "behind");
-  await scene.sql("DELETE FROM public.brake");
-  await tab.shows("[data-tone=good] h1", /^Consuming$/);
+  // Neither time counts, but only how long the consumer has known of the events.
+  for (const time of ["now() + interval '1 hour'", "now() - interval '1 hour'"]) {
+    await scene.sql(`INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload, occurred_at)
+      SELECT 'slow', 'late', 'Changed', '{}', ${time} FROM generate_series(1, 20)`);
+    await tab.shows("[data-tone=warn] h1", /^Consuming, \d+ s behind$/);
+    await tab.shows("#summary", "The backlog");
+    await photograph(tab, "behind");
+    await scene.sql("DELETE FROM public.brake");
+    await tab.shows("[data-tone=good] h1", /^Consuming$/);
+    await scene.sql("INSERT INTO public.brake SELECT");
+  }
 
   const failing = () => tab.page.locator("#path [data-tone=bad] b").allInnerTexts();
   await postgres.stop();
@@ -628,6 +688,17 @@ test("a lost slot is the headline, whatever the broker does", async () => {
   await tab.close();
 });
 
+test("the end of a backfill is no failure", async () => {
+  const tab = await Tab.open(browser, publisher.url);
+  await tab.page.route(/api\/(status|overview)/, async (route) => {
+    const real = await (await route.fetch()).json();
+    await route.fulfill({ json: { ...real, ready: false, not_ready_reason: "backfill" } });
+  });
+  await tab.shows("[data-tone=warn] h1", "Starting to publish");
+  await tab.page.unrouteAll({ behavior: "wait" });
+  await tab.close();
+});
+
 test("the lag has a trend, a cause and a readable chart, and a closed topic its command", async () => {
   const tab = await Tab.open(browser, publisher.url);
   const real = await publisher.get("api/status");
@@ -641,7 +712,7 @@ test("the lag has a trend, a cause and a readable chart, and a closed topic its 
   await tab.page.addInitScript("window.labels = []; CanvasRenderingContext2D.prototype.fillText = (text) => labels.push(text)");
   const hasLabel = (/** @type {RegExp} */ label) => until(`label ${label}`, () => tab.page.evaluate(`labels.some((text) => ${label}.test(text))`));
   await tab.page.reload();
-  await tab.shows("#lag", /^The lag in bytes grows\. .*pg2\. The standby of physical slot pg3 is ignored/);
+  await tab.shows("#lag", /^The slot is falling further behind\. .*pg2\. The standby of physical slot pg3 is ignored/);
   await tab.shows("#charts", /limit100\sGiB/);
   await hasLabel(/^64\S*\sMiB/);
 
@@ -649,7 +720,7 @@ test("the lag has a trend, a cause and a readable chart, and a closed topic its 
   status.lag = { ...lag, trend: "shrinks", seconds_left: 40 };
   status.waiting_topics = [{ topic: "a", reason: "the topic does not exist", rows: 1, since: real.started_at, fix: "kafka-topics.sh --create" }];
   await tab.page.reload();
-  await tab.shows("#lag", /gone in about 40\ss/);
+  await tab.shows("#lag", /catching up, and needs about 40\ss more/);
   await tab.shows("#summary", "Its events");
   await tab.shows("#reason", "kafka-topics.sh --create");
   await hasLabel(/^256\sMiB/);
@@ -677,7 +748,9 @@ test("a paused publisher shows its reason with the command, and says what change
   await tab.shows("h1", "Not publishing");
   await tab.shows("#reason", /publication/i);
   await tab.page.locator(".command", { hasText: "walpost status" }).getByRole("button").click();
-  assert.equal(await tab.page.evaluate(() => navigator.clipboard.readText()), "walpost status");
+  assert.equal(await tab.page.evaluate(() => navigator.clipboard.readText()), `walpost status --config ${paused.file}`);
+  assert.equal(await tab.page.locator(".command", { hasText: "walpost run" }).count(), 0);
+  await photograph(tab, "paused");
   await tab.isAccessible();
   await tab.close();
 });

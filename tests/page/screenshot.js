@@ -33,7 +33,7 @@ try {
   await tab.button("Lock").blur();
   await tab.page.mouse.move(0, 0);
   await sleep(500);
-  const box = await tab.page.locator("#letters").boundingBox();
+  const box = await tab.page.locator("#charts").boundingBox();
   await tab.page.screenshot({ path: file, fullPage: true, clip: { x: 0, y: 0, width: 1280, height: Number(box?.y) + Number(box?.height) + 13 } });
   await tab.close();
   await traffic;

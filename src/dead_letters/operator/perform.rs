@@ -115,9 +115,26 @@ pub async fn perform(
     }
     if !is_replay {
         warn_after_ignore(operator, &ids, &mut report).await?;
-        warn_of_cancelled_retries(operator, &candidates, &mut report);
+        // A client that lists ids may send many batches, and undoes them together by the ids of the answers.
+        if !matches!(request.scope, Scope::Listed(_)) {
+            warn_of_never_failed(operator, &mut report);
+            warn_of_cancelled_retries(operator, &candidates, &mut report);
+        }
     }
     Ok(report)
+}
+
+fn warn_of_never_failed(operator: Operator<'_>, report: &mut Report) {
+    let never_failed = report.done.iter().filter(|it| it.has_never_failed);
+    let ids = Vec::from_iter(never_failed.map(|it| it.id));
+    if !ids.is_empty() {
+        let owner = operator.owner;
+        report.warnings.push(format!(
+            "{} never failed in delivery, but waited for another. To deliver them after all: `{}`",
+            quantity(ids.len() as u64, "ignored event"),
+            owner.command(owner.undo()).values(&ids)
+        ));
+    }
 }
 
 /// A selection also takes a dead letter that the operator has replayed, if nothing has delivered it for a minute.
@@ -165,11 +182,9 @@ async fn warn_after_ignore(
         .iter()
         .filter(|it| it.request_status == Status::Resolved && it.request > it.original);
     let published: HashSet<_> = published.map(|it| it.original).collect();
-    let mut never_failed = Vec::new();
     for done in &mut report.done {
         done.already_published = published.contains(&done.id);
         done.has_never_failed &= !resent.contains(&done.id);
-        never_failed.extend(done.has_never_failed.then(|| done.id.to_string()));
     }
     let already_published = report.done.iter().filter(|it| it.already_published).count();
     if already_published > 0 {
@@ -178,14 +193,7 @@ async fn warn_after_ignore(
             quantity(already_published as u64, "selected event")
         ));
     }
-    report.never_failed = Some(never_failed.len());
-    if !never_failed.is_empty() {
-        report.warnings.push(format!(
-            "{} never failed in delivery, but waited for another. To deliver them after all: `{}`",
-            quantity(never_failed.len() as u64, "ignored event"),
-            owner.command(owner.undo()).values(&never_failed)
-        ));
-    }
+    report.never_failed = Some(report.done.iter().filter(|it| it.has_never_failed).count());
     for resend in resends
         .iter()
         .filter(|it| it.original_status == Status::Ignored)

@@ -202,6 +202,8 @@ pub struct Window {
     pub ids: Vec<i64>,
     /// The whole selection, unless it is too large.
     pub members: Option<Vec<Members>>,
+    /// The highest id of the whole selection.
+    pub last_id: Option<i64>,
 }
 
 /// Selected dead letters with equal status and error code.
@@ -245,6 +247,7 @@ pub async fn window(
         counts,
         ids: rows[0].try_get("ids")?,
         members: members.map(|FromJson(members)| members),
+        last_id: rows[0].try_get("last_id")?,
     })
 }
 

@@ -209,6 +209,10 @@ async fn change_all<P: HasLetters>(
     if matches!(scope, Scope::Listed(_)) {
         totals["done_ids"] = report.done.iter().map(|done| done.id).collect();
         totals["left_ids"] = json!(report.untried);
+        if change == Change::Ignore {
+            let owner = &report.owner;
+            totals["undo_command"] = owner.command(owner.undo()).to_string().into();
+        }
     }
     if let Some(count) = report.never_failed {
         totals["never_failed"] = count.into();

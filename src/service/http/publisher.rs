@@ -24,7 +24,7 @@ use crate::{
     dead_letters::operator::Counted,
     observe::{
         metrics::Metrics,
-        snapshot::{Role, Snapshot, State},
+        snapshot::{Role, Snapshot, State, not_ready_reason},
         status::{PublisherPart, StatusObject, object},
     },
     pipeline::PipelineHandle,
@@ -195,6 +195,7 @@ impl Reviewed for PublisherApi {
             "database": facts.map(|facts| &facts.database),
             "broker": config.broker_title(),
             "broker_error": state.broker_error(),
+            "not_ready_reason": not_ready_reason(&self.snapshot(true), self.not_ready_after),
             "in_flight_limit": { "rows": config.delivery.in_flight_rows, "bytes": config.delivery.in_flight_bytes },
             "warn_before_seconds": config.wal.warn_before.as_secs(),
             "tables": config.outbox.iter().map(table).collect::<Vec<_>>(),

@@ -17,6 +17,7 @@ use super::{
     dead_letters::{Flags, HasLetters, Refused, answer, bad, has_token, hide_quotes, selection},
 };
 use crate::{
+    base::command_line::repeated_options,
     core::dead_letter::{messages::DeadLetterCounts, state::Status},
     dead_letters::operator::{
         AuditEntry, Extent, ListOrder, Listed, Offer, Operator, Outcome, Pages, Selection, Summary,
@@ -57,7 +58,12 @@ async fn overview<P: Reviewed>(
     Extension(client): Extension<Client>,
     headers: HeaderMap,
 ) -> Json<Value> {
-    let mut overview = process.overview(process.shows_errors(&headers, &client));
+    let shows_errors = process.shows_errors(&headers, &client);
+    let mut overview = process.overview(shows_errors);
+    // They name a path on this machine.
+    overview["command_options"] = shows_errors.then(repeated_options).into();
+    let mut outboxes = process.config().outbox.iter();
+    overview["finds_keys"] = outboxes.any(|outbox| !outbox.key.is_empty()).into();
     overview["has_token_file"] = process.guard().has_token_file().into();
     Json(overview)
 }
@@ -122,6 +128,8 @@ struct Browsed {
     actions: [Offer; 2],
     /// The whole selection, unless it is larger than parameter `members`. The page acts on these ids only.
     members: Option<Vec<Alike>>,
+    /// The highest id of the selection. If the page reads `members` later, it leaves out those that came after it.
+    last_id: Option<i64>,
     /// The times that the parameters have meant, which may have been ages.
     since: Option<Timestamp>,
     until: Option<Timestamp>,
@@ -229,6 +237,7 @@ async fn read_page(
         dead_letters: shown.collect(),
         actions: offers_for(operator, &selection),
         members,
+        last_id: found.last_id,
         since: selection.since,
         until,
     })

@@ -1,7 +1,7 @@
 // Whether this tab may make changes and see payloads, and the dialog that asks for the token.
 
 import { messageOf, request, token } from "./api.js";
-import { byId, onSubmit, prose, setText, showText } from "./dom.js";
+import { byId, onSubmit, prose, setParameters, setText, showProse, showText } from "./dom.js";
 
 /** @typedef {{change: boolean, needs: "token" | "host name" | null}} Access */
 
@@ -13,7 +13,10 @@ const unlock = byId("unlock");
 let access = { change: false, needs: "token" };
 let hasTokenFile = true;
 
-/** Dispatches "change" when `mayChange` has changed. */
+/** What the operator was about to do when the dialog asked for the token. @type {(() => void) | undefined} */
+let afterUnlock;
+
+/** Dispatches "unlock" when `mayChange` has become true. Locking loads the page again. */
 export const accessEvents = new EventTarget();
 
 export function mayChange() {
@@ -42,14 +45,25 @@ function needs() {
   ];
 }
 
+/** Keys and quotes of events are in many parts of the page, and in answers that are on their way. Only a new page has none. */
+function lock() {
+  token.forget();
+  access = { change: false, needs: "token" };
+  setParameters({ key: "" });
+  // The old page would stay visible for as long as walpost does not answer.
+  document.body.hidden = true;
+  location.reload();
+}
+
 /** @param {Access} next */
 function show(next) {
+  if (access.change && !next.change) return lock();
   const hasChanged = next.change !== access.change;
   access = next;
   showText(unlock, access.change ? "Lock" : "Unlock");
   setText(byId("access-note"), access.change ? "" : needs()[0]);
   document.body.classList.toggle("may-change", access.change);
-  if (hasChanged) accessEvents.dispatchEvent(new Event("change"));
+  if (hasChanged) accessEvents.dispatchEvent(new Event("unlock"));
 }
 
 /** Asks the server, and forgets a token that it no longer accepts. @param {boolean} processHasTokenFile */
@@ -63,11 +77,13 @@ export async function refreshAccess(processHasTokenFile) {
   show(answer);
 }
 
-export function askForToken() {
+/** @param {() => void} [then] runs once the token is accepted */
+export function askForToken(then) {
+  afterUnlock = then;
   const wouldHelp = hasTokenFile && access.needs === "token";
   byId("token-text").replaceChildren(...prose(needs()[1]));
   byId("token-label").hidden = byId("token-submit").hidden = !wouldHelp;
-  showText(byId("token-error"), "");
+  showProse(byId("token-error"), "");
   dialog.showModal();
 }
 
@@ -81,16 +97,13 @@ onSubmit(/** @type {HTMLFormElement} */ (input.form), async () => {
     token.set(bearer);
     dialog.close();
     show(answer);
+    afterUnlock?.();
   } catch (error) {
-    showText(byId("token-error"), messageOf(error));
+    showProse(byId("token-error"), messageOf(error));
     input.focus();
   }
 });
 
 dialog.addEventListener("close", () => (input.value = ""));
 
-unlock.addEventListener("click", () => {
-  if (!access.change) return askForToken();
-  token.forget();
-  show({ change: false, needs: "token" });
-});
+unlock.addEventListener("click", () => (access.change ? lock() : askForToken()));

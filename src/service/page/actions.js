@@ -5,7 +5,7 @@
 import { mayChange } from "./access.js";
 import { Refused, messageOf, readAuditLog, readLetter, request } from "./api.js";
 import { whoOf } from "./audit.js";
-import { button, byId, facts, make, onSubmit, prose, setText, showText } from "./dom.js";
+import { button, byId, command, facts, make, onSubmit, prose, setText, showProse, showText } from "./dom.js";
 import { capital, clock, cut, cutMessage, joined, plural } from "./format.js";
 
 /** @import { Letter, Offer } from "./api.js" */
@@ -50,18 +50,23 @@ export function describeKey(letter) {
   return keyOf(letter) ?? (letter.error_class === "resend" ? "that of its event; a resend stores none" : "none");
 }
 
-/** Good news goes by itself; all else stays. @param {"good" | "warn" | "bad" | "idle"} tone @param {string} text */
-export function report(tone, text) {
-  const toast = make("div", "toast", make("p", "", ...prose(text)), button("Dismiss", () => toast.remove()));
+/**
+ * Good news goes by itself, unless it has a command. All else stays.
+ * @param {"good" | "warn" | "bad" | "idle"} tone @param {string} text @param {string} [undo] a command of any length
+ */
+export function report(tone, text, undo) {
+  const message = make("div", "", make("p", "", ...prose(text)));
+  if (undo) message.append(make("p", "", "To deliver all of them after all, run:"), command(undo));
+  const toast = make("div", "toast", message, button("Dismiss", () => toast.remove()));
   toast.dataset.tone = tone;
   byId("result").replaceChildren(toast);
-  if (tone === "good") setTimeout(() => toast.remove(), 15_000);
+  if (tone === "good" && !undo) setTimeout(() => toast.remove(), 15_000);
   return toast;
 }
 
-/** @param {string} text @param {string[]} warnings @param {"good" | "warn" | "bad"} [tone] */
-export function reportDone(text, warnings, tone = warnings.length ? "warn" : "good") {
-  report(tone, cutMessage([text, ...warnings.map((warning) => `${capital(warning)}.`)].join(" "), 1500));
+/** @param {string} text @param {string[]} warnings @param {{tone?: "good" | "warn" | "bad", undo?: string}} [options] */
+export function reportDone(text, warnings, { tone = warnings.length ? "warn" : "good", undo } = {}) {
+  report(tone, cutMessage([text, ...warnings.map((warning) => `${capital(warning)}.`)].join(" "), 1500), undo);
 }
 
 /**
@@ -73,7 +78,7 @@ export function ask(offer, { consumer, ids }, what, subject, send) {
   setText(byId("confirm-title"), `${capital(verb)} ${what}?`);
   byId("confirm-subject").replaceChildren(subject);
   setText(byId("confirm-text"), offer.consequence);
-  showText(byId("confirm-error"), "");
+  showProse(byId("confirm-error"), "");
   byId("confirm-why").hidden = reason.disabled = verb !== "ignore";
   showProgress("");
   const named = JSON.stringify([consumer, ids.toSorted((a, b) => a - b)]);
@@ -116,7 +121,7 @@ export function finish() {
 onSubmit(/** @type {HTMLFormElement} */ (submit.form), async () => {
   if (!confirmed || submit.ariaDisabled) return;
   submit.ariaDisabled = "true";
-  showText(byId("confirm-error"), "");
+  showProse(byId("confirm-error"), "");
   try {
     await confirmed(closing.signal);
   } catch (error) {
@@ -125,7 +130,7 @@ onSubmit(/** @type {HTMLFormElement} */ (submit.form), async () => {
     outcomeKnown();
     const isUncertain = !(error instanceof Refused) || error.status === 0 || error.status >= 500;
     const text = `${messageOf(error)}.${isUncertain ? " It may have been done all the same: see the audit log." : ""}`;
-    if (dialog.open) showText(byId("confirm-error"), text);
+    if (dialog.open) showProse(byId("confirm-error"), text);
     else report("bad", text);
   } finally {
     submit.ariaDisabled = null;

@@ -39,12 +39,12 @@
  *
  * @typedef {object} PublisherOverview
  * @property {"publisher"} process
- * @property {boolean} has_token_file
  * @property {string | null} shard
  * @property {string} group empty for the default group
  * @property {string | null} database null while PostgreSQL does not answer
  * @property {string} broker
  * @property {string | null} broker_error
+ * @property {string | null} not_ready_reason the label of metric walpost_not_ready
  * @property {{rows: number, bytes: number}} in_flight_limit
  * @property {number} warn_before_seconds
  * @property {({table: string, cleaned_at: string | null} & Record<"rows" | "bytes" | "keep_seconds", number | null>)[]} tables
@@ -58,6 +58,7 @@
  * @property {string | null} reason
  * @property {{partition: number, lag: number | null}[]} partitions
  * @property {{trend: "grows" | "stands"} | {trend: "shrinks", seconds_left: number} | null} backlog
+ * @property {number | null} oldest_unapplied_seconds null if the process knows of no event that waits
  * @property {Counts | null} dead_letters
  *
  * @typedef {object} OneConsumerOverview
@@ -65,7 +66,6 @@
  * @property {number} applied
  * @property {number} duplicates
  * @property {number} stale
- * @property {number | null} oldest_unapplied_seconds null if no event was read and waits
  * @property {boolean} is_broker_failing
  * @property {boolean} is_database_failing
  *
@@ -74,13 +74,17 @@
  *
  * @typedef {object} ConsumerOverview
  * @property {"consumer"} process
- * @property {boolean} has_token_file
  * @property {string} broker
  * @property {string} version
  * @property {string} started_at
  *
- * @typedef {PublisherStatus & PublisherOverview} Publisher
- * @typedef {ConsumerStatus & ConsumerOverview} Consumers
+ * @typedef {object} CommonOverview
+ * @property {boolean} has_token_file
+ * @property {boolean} finds_keys its configuration has an outbox table with keys
+ * @property {string | null} command_options such as " --config FILE"; null for a client that may not see errors
+ *
+ * @typedef {PublisherStatus & PublisherOverview & CommonOverview} Publisher
+ * @typedef {ConsumerStatus & ConsumerOverview & CommonOverview} Consumers
  * @typedef {Publisher | Consumers} Process
  *
  * @typedef {{step_seconds: number, until: string, series: Record<string, (number | null)[]>}} History
@@ -135,6 +139,7 @@
  * @property {Letter[]} dead_letters
  * @property {Offer[]} actions
  * @property {(Member & {ids: number[]})[] | null} members all of the selection, unless they are more than were asked for
+ * @property {number | null} last_id the highest of the selection
  * @property {string | null} since
  * @property {string | null} until
  *

@@ -14,7 +14,7 @@ import { count, plural } from "./format.js";
  * @property {number} held those that have this status
  * @property {string | undefined} code the filter, with which a replay accepts that code's risk
  * @property {[string, string][]} filters those of the list, by their labels
- * @property {string} reread how the list changed when it was read again to select it, or ""
+ * @property {string} reread how the selection differs from the list that was shown, or ""
  */
 
 /** The most ids that the server takes in one request. */
@@ -22,6 +22,9 @@ const BATCH = 1000;
 
 /** The most ids in one address, which proxies limit to 8 KiB. */
 const IDS_IN_ADDRESS = 400;
+
+/** The most ids in one command, so that its arguments stay below the limit of the operating system. */
+const IDS_IN_COMMAND = 20_000;
 
 /** The dialog names the ids of a selection of up to this size. */
 const NAMED_IDS = 50;
@@ -41,6 +44,7 @@ export function askMany(offer, { ids, others, held, code, filters, reread }, let
   const warnings = new Set();
   let refusal = "";
   let neverFailed = 0;
+  let undoCommand = "";
 
   const sendBatch = async () => {
     const listed = rest.slice(0, BATCH);
@@ -53,6 +57,7 @@ export function askMany(offer, { ids, others, held, code, filters, reread }, let
     for (const warning of answer.warnings) warnings.add(warning);
     refusal ||= answer.refused[0]?.error ?? "";
     neverFailed += answer.never_failed ?? 0;
+    undoCommand = answer.undo_command;
   };
 
   /** @param {unknown} error */
@@ -76,26 +81,45 @@ export function askMany(offer, { ids, others, held, code, filters, reread }, let
     ["Left out", others ? `${count(others)} with another status or code` : ""],
     ["Batches", isAllOrNone ? "" : `${count(BATCH)} at a time. One that no longer allows this when its turn comes is left out`],
   ]);
+
+  /** Reports all batches in one message. @param {string} whyLeft */
+  const conclude = (whyLeft) => {
+    const changed = ids.length - done.length - rest.length;
+    const notes = [
+      rest.length && `${count(rest.length)} left, because ${whyLeft}`,
+      changed && `${count(changed)} had changed, and ${changed === 1 ? "was" : "were"} left out${refusal && `: ${refusal}`}`,
+      neverFailed && `${count(neverFailed)} never failed, but waited for another event`,
+      ...warnings,
+    ].flatMap((note) => note || []);
+    if (verb === "replay" && done.length) followMany(done, consumer, notes);
+    else reportDone(`${plural(done.length, "dead letter")} ${past}.`, notes, { undo: withIds(undoCommand, done) });
+  };
+
   ask(offer, { consumer, ids }, plural(ids.length, "dead letter"), subject, async (closed) => {
+    closed.onabort = null;
     try {
       while (rest.length && !closed.aborted) {
         if (ids.length > BATCH) showProgress(`${count(done.length)} of ${count(ids.length)} are ${past}. Cancel stops after this batch.`);
         await sendBatch();
       }
     } catch (error) {
+      // If the operator does not go on, the earlier batches still need their message.
+      const giveUp = () => conclude(`a request failed, though it may have been carried out: ${messageOf(error)}`);
+      if (done.length && closed.aborted) return giveUp();
+      if (done.length) closed.onabort = giveUp;
       throw explain(error);
     }
     finish();
-    const changed = ids.length - done.length - rest.length;
-    const notes = [
-      rest.length && `${count(rest.length)} left, because you cancelled`,
-      changed && `${count(changed)} had changed, and ${changed === 1 ? "was" : "were"} left out${refusal && `: ${refusal}`}`,
-      ids.length > BATCH && neverFailed && `in all batches, ${count(neverFailed)} never failed`,
-      ...warnings,
-    ].flatMap((note) => note || []);
-    if (verb === "replay" && done.length) followMany(done, consumer, notes);
-    else reportDone(`${plural(done.length, "dead letter")} ${past}.`, notes);
+    conclude("you cancelled");
   });
+}
+
+/** Appends the ids to a command, oldest first. Without ids it returns "". @param {string} command @param {number[]} ids */
+function withIds(command, ids) {
+  const sorted = ids.toSorted((a, b) => a - b);
+  const commands = [];
+  while (sorted.length) commands.push(`${command} ${sorted.splice(0, IDS_IN_COMMAND).join(" ")}`);
+  return commands.join("; ");
 }
 
 /** Reports what becomes of queued dead letters. @param {number[]} ids @param {string} consumer @param {string[]} notes */
@@ -129,6 +153,6 @@ async function followMany(ids, consumer, notes) {
     unknown && `${count(unknown)} without a known outcome yet, which the list will show`,
   ];
   const text = `Replay of ${plural(ids.length, "dead letter")}: ${parts.filter(Boolean).join(", ")}.`;
-  reportDone(text, notes, total.failed ? "bad" : total.resolved < ids.length ? "warn" : undefined);
+  reportDone(text, notes, { tone: total.failed ? "bad" : total.resolved < ids.length ? "warn" : undefined });
   outcomeKnown();
 }

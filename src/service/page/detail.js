@@ -4,7 +4,7 @@ import { accessEvents, askForToken, mayChange } from "./access.js";
 import { askOne, describeKey, labelOf, ownerOf } from "./actions.js";
 import { Refused, messageOf, readAuditLog, readLetter, request } from "./api.js";
 import { detailsOf, whoOf } from "./audit.js";
-import { button, byId, facts, make, rebuild, setParameters, setText, showText } from "./dom.js";
+import { button, byId, facts, make, parameter, prose, rebuild, setParameters, setProse, setText, showText } from "./dom.js";
 import { bytes, capital, commandLine, count, cut, joined, moment, plural } from "./format.js";
 
 /** @import { AuditEntry, Letter } from "./api.js" */
@@ -23,7 +23,7 @@ let shown = null;
 function body(letter) {
   const { content } = letter;
   const hidden = "needs the token";
-  const error = letter.error_text ? [make("h3", "", "Error"), make("pre", "error", cut(letter.error_text, 10_000))] : [];
+  const error = letter.error_text ? [make("h3", "", "Error"), make("pre", "error", ...prose(cut(letter.error_text, 10_000)))] : [];
   const event = facts([
     ["Error code", joined(letter.error_code, letter.error_class && `class ${letter.error_class}`)],
     ["Retries", letter.first_failed_at && letter.attempts ? count(letter.attempts) : ""],
@@ -65,7 +65,7 @@ function timeline(letter, entries) {
 function showHead(letter, text) {
   showText(byId("detail-status"), letter?.status ?? "");
   byId("detail-status").dataset.status = letter?.status;
-  setText(byId("detail-next"), text);
+  setProse(byId("detail-next"), text);
   const offers = (mayChange() && letter?.actions) || [];
   rebuild(byId("detail-verbs"), offers, () =>
     offers.map((offer) => button(`${labelOf(offer)}…`, () => shown?.letter && askOne(offer, shown.letter), offer.verb === "replay" ? "primary" : "")),
@@ -90,14 +90,14 @@ export async function refreshDetail() {
     const steps = timeline(letter, entries);
     rebuild(byId("detail-history"), steps, () => steps.map(([at, text]) => make("li", "", make("time", "", moment(at)), make("span", "", text))));
   } catch (error) {
-    if (mine === shown) setText(byId("detail-next"), `Not up to date: ${messageOf(error)}`);
+    if (mine === shown) setProse(byId("detail-next"), `Not up to date: ${messageOf(error)}`);
   }
 }
 
 /** @param {number} id @param {string} consumer */
 export function openDetail(id, consumer) {
   shown = { id, consumer };
-  setParameters({ letter: String(id), consumer });
+  setParameters({ letter: String(id), consumer }, parameter("letter") !== String(id));
   setText(byId("detail-title"), `Dead letter ${id}`);
   for (const part of ["detail-body", "detail-history"]) rebuild(byId(part), null, () => []);
   showText(payload, "");
@@ -144,15 +144,12 @@ showPayload.addEventListener("click", async () => {
   showPayload.hidden = true;
 });
 
-accessEvents.addEventListener("change", () => {
-  showText(payload, "");
-  refreshDetail();
-});
+accessEvents.addEventListener("unlock", refreshDetail);
 
 dialog.addEventListener("close", () => {
   // The event comes late, perhaps after another dead letter was opened.
   if (dialog.open) return;
   shown = null;
   showText(payload, "");
-  setParameters({ letter: "" });
+  setParameters({ letter: "" }, true);
 });

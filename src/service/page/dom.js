@@ -92,7 +92,7 @@ export function fillTable(table, rows, empty) {
   resize(table.tBodies[0], texts.length, () => make("tr")).forEach((row, index) => {
     resize(row, texts[index].length, () => make("td")).forEach((cell, column) => {
       cell.className = isEmpty ? "" : headings[column].className;
-      setText(cell, texts[index][column]);
+      setProse(cell, texts[index][column]);
     });
   });
 }
@@ -106,6 +106,17 @@ export function facts(pairs) {
 /** A message of walpost, with what stands in `backticks` as code. @param {string} text */
 export function prose(text) {
   return text.split(/`([^`]+)`/).map((part, index) => (index % 2 ? make("code", "", part) : part));
+}
+
+/** Like `setText`, for a message of walpost. @param {Element} element @param {string} text */
+export function setProse(element, text) {
+  rebuild(element, text, () => prose(text));
+}
+
+/** Like `showText`, for a message of walpost. @param {HTMLElement} element @param {string} text */
+export function showProse(element, text) {
+  setProse(element, text);
+  element.hidden = !text;
 }
 
 /** A command with a button that copies it. @param {string} text */
@@ -138,12 +149,17 @@ export function parameter(name) {
   return new URLSearchParams(location.search).get(name) ?? "";
 }
 
-/** Writes parameters into the page's address, and removes empty ones. @param {Record<string, string>} values */
-export function setParameters(values) {
+/**
+ * Writes parameters into the page's address, and removes empty ones.
+ * @param {Record<string, string>} values @param {boolean} [isStep] the operator has asked for it, so Back undoes it
+ */
+export function setParameters(values, isStep = false) {
   const url = new URL(location.href);
+  const before = String(url.searchParams);
   for (const [name, value] of Object.entries(values)) {
     if (value) url.searchParams.set(name, value);
     else url.searchParams.delete(name);
   }
-  history.replaceState(null, "", url);
+  if (isStep && String(url.searchParams) !== before) history.pushState(null, "", url);
+  else history.replaceState(null, "", url);
 }

@@ -45,7 +45,7 @@ function limitFigure(process) {
     return { name, value: duration(wal.seconds_until_limit), note: "at the present rate", isAlarming: isNearLimit(process) };
   }
   if (wal.rate_bytes_per_second === null) return { name, value: UNKNOWN, note: "no forecast yet" };
-  return { name, value: "Not in sight", note: `${bytes(wal.rate_bytes_per_second)}/s of WAL written` };
+  return { name, value: "Not approaching", note: `${bytes(wal.rate_bytes_per_second)}/s of WAL written` };
 }
 
 /** @param {Publisher} process @param {History | null} hour @returns {Figure[]} */
@@ -90,7 +90,7 @@ function consumerFigures(process, hour) {
   return [
     { name: "Events a second", value: rate(newest(hour, "events_per_second")), note: "applied" },
     { name: "Lag", value: count(lagOf(partitions)), note: `events in ${plural(partitions.length, hasQueues ? "queue" : "partition")}`, isAlarming },
-    { name: "Oldest unapplied", value: duration(oldest), note: "of those that were read", isAlarming },
+    { name: "Oldest unapplied", value: duration(oldest), note: "has waited in this process", isAlarming },
     { name: "Applied", value: count(total("applied")), note: "since the start" },
     { name: "Passed over", value: count(total("duplicates") + total("stale")), note: joined(plural(total("duplicates"), "duplicate"), `${count(total("stale"))} stale`) },
     lettersFigure(process.consumers.every((one) => one.dead_letters) ? lettersOf(process) : null),

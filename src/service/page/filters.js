@@ -1,7 +1,7 @@
 // The filters of the list of dead letters. The page's address has those that apply, and the form shows them.
 
 import { OPEN } from "./api.js";
-import { byId, parameter } from "./dom.js";
+import { byId, parameter, rebuild } from "./dom.js";
 import { moment } from "./format.js";
 
 /** @import { Browsed, Query } from "./api.js" */
@@ -38,6 +38,19 @@ export function fillForm() {
     if (label?.classList.contains("rare")) label.hidden = !input.value;
   }
   byId("clear-filters").hidden = !isFiltered();
+}
+
+/** The most topics that are suggested. */
+const MOST_TOPICS = 200;
+
+/** @type {Set<string>} */
+const topics = new Set();
+
+/** Adds topics to the suggestions. They stay, because a list that is filtered by one has no others. @param {string[]} seen */
+export function suggestTopics(seen) {
+  for (const topic of seen) if (topic && topics.size < MOST_TOPICS) topics.add(topic);
+  const sorted = [...topics].sort();
+  rebuild(byId("topics"), sorted, () => sorted.map((topic) => new Option(topic)));
 }
 
 export function focusFilters() {

@@ -1,9 +1,9 @@
 // The search for an event id or a key: what `walpost find` answers.
 
-import { accessEvents, askForToken, mayChange } from "./access.js";
+import { askForToken, mayChange } from "./access.js";
 import { messageOf, request } from "./api.js";
 import { button, byId, command, facts, make, onSubmit, prose, showText } from "./dom.js";
-import { capital, joined, moment } from "./format.js";
+import { capital, count, joined, moment } from "./format.js";
 
 /**
  * @typedef {object} Place
@@ -12,6 +12,7 @@ import { capital, joined, moment } from "./format.js";
  * @property {number | null} partition
  * @property {number | null} offset
  * @property {number | null} dead_letter
+ * @property {string | null} dead_letter_status
  *
  * @typedef {Place & {consumer: string, applied_at: string | null}} AtConsumer
  *
@@ -36,6 +37,39 @@ const input = byId("find-id", HTMLInputElement);
 const badge = byId("found-state");
 const body = byId("found-body");
 
+const UUID = /^\s*[0-9a-f]{8}(-[0-9a-f]{4}){3}-[0-9a-f]{12}\s*$/i;
+
+/** The states of an event. The one that most needs an operator comes first. */
+const URGENCY = ["failed", "missing", "undone", "held", "replaying", "unknown", "passed", "waiting", "delayed", "ignored", "applied", "published"];
+
+let findsKeys = true;
+
+/** A consumer's configuration may have no outbox table to search. @param {boolean} isPossible */
+export function offerKeySearch(isPossible) {
+  findsKeys = isPossible;
+  byId("find-key").hidden = !isPossible;
+  input.placeholder = isPossible ? "Paste an event's id, or a key" : "Paste an event's id";
+}
+
+/** Tells the dead letter that has failed from those that only wait. @param {Place} place */
+function stateAt({ state, dead_letter_status: status }) {
+  if (state !== "dead_letter") return state;
+  return status === "held" || status === "replaying" ? status : "failed";
+}
+
+/** The state of an event on its whole way: a published one may have failed at a consumer. @param {Answer} answer */
+function stateOf(answer) {
+  const consumers = answer.consumers.filter((one) => answer.state === "published" || one.state === "dead_letter");
+  const states = [answer, ...consumers].map(stateAt);
+  return URGENCY.find((state) => states.includes(state)) ?? answer.state;
+}
+
+/** @param {AtConsumer} one */
+function describeConsumer(one) {
+  if (one.state === "unknown_consumer") return "not known in this database";
+  return joined(stateAt(one), moment(one.applied_at), one.dead_letter && `dead letter ${one.dead_letter}`);
+}
+
 /** @param {Answer} answer @param {Opener} opener */
 function describe(answer, opener) {
   /** @param {Place} place @param {string} [consumer] */
@@ -59,7 +93,7 @@ function describe(answer, opener) {
     ["Offset", answer.offset?.toString()],
     ["WAL position", answer.position],
   ]);
-  const consumers = facts(answer.consumers.map((one) => [one.consumer, joined(one.state.replace("_", " "), moment(one.applied_at))]));
+  const consumers = facts(answer.consumers.map((one) => [one.consumer, describeConsumer(one)]));
   return [
     make("p", "lead", ...prose(capital(answer.summary))),
     event,
@@ -70,53 +104,88 @@ function describe(answer, opener) {
   ];
 }
 
+/** An event to repair is open, so that its dead letter or its command is in view. @param {Answer} event @param {Opener} opener */
+function rowOf(event, opener) {
+  const state = stateOf(event);
+  const stateBadge = make("span", "badge", state);
+  stateBadge.dataset.status = state;
+  const name = joined(event.row?.event_type, moment(event.row?.occurred_at)) || event.event_id;
+  const row = make("details", "", make("summary", "", stateBadge, ` ${name}`), make("div", "", ...describe(event, opener)));
+  row.open = state === "failed" || state === "missing";
+  return row;
+}
+
 /** @param {KeyAnswer} answer @param {Opener} opener */
 function describeKey(answer, opener) {
-  const events = answer.events.map((event) => {
-    const state = make("span", "badge", event.state.replace("_", " "));
-    state.dataset.status = event.state;
-    const name = joined(event.row?.event_type, moment(event.row?.occurred_at)) || event.event_id;
-    return make("details", "", make("summary", "", state, ` ${name}`), make("div", "", ...describe(event, opener)));
-  });
+  const states = answer.events.map(stateOf);
+  const amounts = ["failed", "missing", "held"].map((state) => states.includes(state) && `${count(states.filter((one) => one === state).length)} ${state}`);
+  const troubles = amounts.filter(Boolean).join(", ");
+  // Order 4711 and invoice 4711 have the same key.
+  const topics = [...Map.groupBy(answer.events, (event) => event.topic)].flatMap(([topic, events]) => [
+    make("h3", "", topic ? `Topic ${topic}` : "Without a topic"),
+    ...events.map((event) => rowOf(event, opener)),
+  ]);
   return [
-    make("p", "lead", `Key ${answer.key}: ${answer.summary}`),
+    make("p", "lead", `Key “${answer.key}”: ${answer.summary}${troubles && `. Of these, ${troubles}`}`),
     ...answer.notes.map((note) => make("p", answer.is_complete ? "muted" : "notice", ...prose(capital(note)))),
-    ...events,
+    ...topics,
   ];
+}
+
+/** @param {"event_id" | "key"} by @param {string} text */
+const find = (by, text) => request("find", { query: { [by]: text }, timeout: 40_000 });
+
+/** Blanks around a key are removed only if it is not found with them. @param {string} key @returns {Promise<KeyAnswer>} */
+async function findKey(key) {
+  const answer = await find("key", key);
+  return answer.events.length || [key, ""].includes(key.trim()) ? answer : find("key", key.trim());
+}
+
+/** @param {Answer} answer */
+const isNoEvent = (answer) => answer.state === "unknown" && !answer.outbox && !answer.topic;
+
+/** Text that is no event's id is tried as a key. @param {string} text @returns {Promise<Answer | KeyAnswer>} */
+async function findIdOrKey(text) {
+  /** @type {Answer} */
+  const ofId = await find("event_id", text);
+  if (!isNoEvent(ofId) || !findsKeys || !mayChange()) return ofId;
+  const ofKey = await findKey(text);
+  if (ofKey.events.length) return ofKey;
+  return UUID.test(text) ? ofId : { ...ofKey, notes: [`as an event's id, it is ${ofId.summary}`, ...ofKey.notes] };
+}
+
+/** @param {string} title @param {string} state @param {Node[]} parts */
+function show(title, state, parts) {
+  showText(byId("found-title"), title);
+  showText(badge, state);
+  badge.dataset.status = state;
+  body.replaceChildren(...parts);
 }
 
 /** @param {Opener} opener */
 export function startFind(opener) {
   let newestRequest = 0;
-  /** @param {"event_id" | "key"} by */
-  const search = async (by) => {
-    if (by === "key" && !mayChange()) return askForToken();
+  /** @param {(text: string) => Promise<Answer | KeyAnswer>} read */
+  const search = async (read) => {
     const mine = ++newestRequest;
-    showText(byId("found-title"), by === "key" ? "Events of a key" : "Event");
-    showText(badge, "");
-    body.replaceChildren(make("p", "muted", "Searching the tables and the broker…"));
+    const text = input.value;
+    show("Search", "", [make("p", "muted", "Searching the tables and the broker…")]);
     if (!dialog.open) dialog.showModal();
     try {
-      /** @type {Answer | KeyAnswer} */
-      const answer = await request("find", { query: { [by]: input.value }, timeout: 40_000 });
+      const answer = await read(text);
       if (mine !== newestRequest) return;
-      if ("events" in answer) return body.replaceChildren(...describeKey(answer, opener));
-      showText(badge, answer.state.replace("_", " "));
-      badge.dataset.status = answer.state;
-      body.replaceChildren(...describe(answer, opener));
-      if (answer.state === "unknown" && !answer.outbox) body.lastElementChild?.append(button("Find it as a key", () => search("key")));
+      if ("events" in answer) return show("Events of a key", "", describeKey(answer, opener));
+      const mayBeKey = isNoEvent(answer) && findsKeys && !mayChange();
+      if (!mayBeKey) return show("Event", stateOf(answer), describe(answer, opener));
+      const parts = UUID.test(text) ? describe(answer, opener) : [make("p", "lead", "No event was found with this id. A search by key needs the token.")];
+      show("Event", "", [...parts, make("div", "buttons", button("Find it as a key", searchKey, "primary"))]);
+      if (!UUID.test(text) && dialog.open) searchKey();
     } catch (error) {
-      if (mine === newestRequest) body.replaceChildren(make("p", "notice", `The search failed: ${messageOf(error)}`));
+      if (mine === newestRequest) show("Search", "", [make("p", "notice", ...prose(`The search failed: ${messageOf(error)}`))]);
     }
   };
-  onSubmit(byId("find", HTMLFormElement), (event) => search(event.submitter === byId("find-key") ? "key" : "event_id"));
-  // A locked tab keeps no keys.
-  accessEvents.addEventListener("change", () => {
-    if (mayChange()) return;
-    newestRequest++;
-    dialog.close();
-    body.replaceChildren();
-  });
+  const searchKey = () => (mayChange() ? search(findKey) : askForToken(() => search(findKey)));
+  onSubmit(byId("find", HTMLFormElement), (event) => (event.submitter === byId("find-key") ? searchKey() : search(findIdOrKey)));
 }
 
 export function focusFind() {

@@ -12,8 +12,8 @@ import { OPEN, browse, messageOf, sum } from "./api.js";
 import { refreshAuditLog } from "./audit.js";
 import { askMany } from "./bulk.js";
 import { openDetail } from "./detail.js";
-import { button, byId, isInUse, make, onSubmit, parameter, rebuild, setParameters, setText, showText } from "./dom.js";
-import { describeFilters, fillForm, filters, form, isEdited, isFiltered, typedFilters } from "./filters.js";
+import { button, byId, isInUse, make, onSubmit, parameter, rebuild, setParameters, setProse, setText, showProse, showText } from "./dom.js";
+import { describeFilters, fillForm, filters, form, isEdited, isFiltered, suggestTopics, typedFilters } from "./filters.js";
 import { capital, count, cut, joined, moment, plural, relative } from "./format.js";
 
 /**
@@ -49,10 +49,12 @@ let requestedPage = 1;
 const selection = new Map();
 /** The answer whose dead letters are all selected. @type {Browsed | null} */
 let wholeOf = null;
-/** The next list is read with all its ids, and selected. */
-let wantsWhole = false;
-/** How many the list showed before that read, and how many the read selected. @type {{shown: number, read: number} | null} */
-let reread = null;
+/** A long list that is to be selected. The next read asks for its ids. @type {Browsed | null} */
+let wantedWhole = null;
+/** How the selection differs from that list. */
+let reread = "";
+/** The size of the newest answer. It differs from that of `list` while the rows are kept in place. */
+let newestTotal = 0;
 /** Where a selection with Shift begins. @type {Row | null} */
 let anchor = null;
 let consumer = "";
@@ -107,7 +109,7 @@ function showRow(row, letter) {
     [moment(at), joined(at && `${letter.first_failed_at ? "" : occurred ? "occurred " : "requested "}${relative(at)}`, retry || retried)],
   ];
   const cells = [...row.element.cells].slice(2);
-  cells.forEach((cell, column) => texts[column].forEach((text, line) => setText(cell.children[line], cut(text, 300))));
+  cells.forEach((cell, column) => texts[column].forEach((text, line) => (cell.matches(".why") ? setProse : setText)(cell.children[line], cut(text, 300))));
   /** @type {HTMLElement} */ (cells[0].children[0]).dataset.status = letter.status;
   cells[3].title = letter.last_failed_at ? `Last failure: ${moment(letter.last_failed_at)}` : "";
   if (selection.has(letter.id)) selection.set(letter.id, letter);
@@ -141,26 +143,23 @@ function tick(some, isChecked) {
 export function clearSelection() {
   selection.clear();
   wholeOf = null;
-  wantsWhole = false;
-  reread = null;
+  wantedWhole = null;
+  reread = "";
   showToolbar();
 }
 
-/** Says how a selection differs from the list that the operator saw. Equal counts do not prove equal dead letters. */
-function describeReread() {
-  if (!reread) return "";
-  const { shown, read } = reread;
-  const difference = read === shown ? "as many as" : `${count(Math.abs(read - shown))} ${read > shown ? "more" : "fewer"} than`;
-  return `Read again to select it: ${difference} the ${count(shown)} that it showed. It may have others in place of some`;
-}
-
-/** Selects the dead letters of all pages, as the answer has them that the rows are from. */
-function selectWhole() {
+/**
+ * Selects the dead letters of all pages, as the answer has them that the rows are from.
+ * @param {Browsed} shown that answer, or an earlier one without ids. Dead letters that came after it are left out
+ */
+function selectWhole(shown) {
   clearSelection();
   if (!list?.found.members) return;
-  for (const member of list.found.members) member.ids.forEach((id) => selection.set(id, member));
-  for (const { letter } of rows) selection.set(letter.id, letter);
-  wholeOf = list.found;
+  const wasListed = (/** @type {number} */ id) => id <= (shown.last_id ?? 0);
+  for (const member of list.found.members) member.ids.filter(wasListed).forEach((id) => selection.set(id, member));
+  for (const { letter } of rows) if (wasListed(letter.id)) selection.set(letter.id, letter);
+  if (selection.size === totalOf(list.found)) wholeOf = list.found;
+  if (selection.size !== totalOf(shown)) reread = `It showed ${count(totalOf(shown))}, but some have changed since`;
   showToolbar();
 }
 
@@ -182,11 +181,11 @@ function showToolbar() {
   for (const row of rows) row.box.checked = selection.has(row.letter.id);
   const ticked = rows.filter((row) => row.box.checked).length;
   const isWhole = wholeOf !== null && wholeOf === list?.found;
-  let text = total ? `${plural(total, "dead letter")}, newest first` : "";
+  let text = newestTotal ? `${plural(newestTotal, "dead letter")}, newest first` : "No dead letter matches any more";
   if (chosen) text = `${count(chosen)} selected${chosen > ticked ? `, ${count(chosen - ticked)} of them not on this page` : ""}`;
   if (isWhole) text = `All ${count(chosen)} of this list are selected`;
   setText(byId("matches"), text);
-  const maySelectAll = mayChange() && total > 1 && total <= MOST_MEMBERS && !isWhole;
+  const maySelectAll = mayChange() && total > 1 && total <= Math.min(newestTotal, MOST_MEMBERS) && !isWhole;
   showText(byId("select-matching"), maySelectAll ? `Select all that match (${count(total)})` : "");
   byId("select-none").hidden = !chosen;
   for (const verb of ["replay", "ignore"]) {
@@ -233,7 +232,7 @@ export async function refreshLetters(isAsked = false) {
   requested = wanted;
   requestedPage = pageNumber();
   try {
-    const members = String(wantsWhole ? MOST_MEMBERS : FEW_MEMBERS);
+    const members = String(wantedWhole ? MOST_MEMBERS : FEW_MEMBERS);
     const found = await browse({ ...query, consumer, members, offset: String((pageNumber() - 1) * PAGE) });
     let letters = found.dead_letters;
     const isShown = (/** @type {Letter} */ letter) => rows.some((row) => row.letter.id === letter.id);
@@ -242,10 +241,13 @@ export async function refreshLetters(isAsked = false) {
     const isHeld = () => !tbody.dataset.outdated && rows.length > 0 && (selection.size > 0 || isInUse(tbody) || Boolean(document.querySelector("dialog[open]")));
     if (isHeld() && gone.length) letters = [...letters, ...(await browse({ id: gone.join(","), consumer })).dead_letters];
     if (mine !== newestRequest) return;
-    if (letters.length === 0 && pageNumber() > 1) return void navigate({});
-    // Only after the id as it was typed has failed: one of type text may really look like that.
-    const id = tidied(parameter("event_id"));
-    if (isAsked && letters.length === 0 && id && id !== parameter("event_id")) return void navigate({ event_id: id });
+    if (letters.length === 0 && pageNumber() > 1) return void correct({});
+    // Only after they have failed as they were typed: a key, or an id of type text, may really look like that.
+    const tidy = { event_id: tidied(parameter("event_id")), key: parameter("key").trim() };
+    const changed = Object.entries(tidy).filter(([name, value]) => value && value !== parameter(name));
+    if (isAsked && letters.length === 0 && changed.length) return void correct(Object.fromEntries(changed));
+    newestTotal = totalOf(found);
+    suggestTopics(letters.map((letter) => letter.topic));
     const isSame = String(found.dead_letters.map((letter) => letter.id)) === String(rows.map((row) => row.letter.id));
     if (!isHeld() || (isSame && selection.size === 0)) {
       list = { found, query };
@@ -255,20 +257,15 @@ export async function refreshLetters(isAsked = false) {
     delete tbody.dataset.outdated;
     rows.forEach((row) => showRow(row, letters.find((letter) => letter.id === row.letter.id) ?? row.letter));
     showText(byId("newer"), waits ? (added ? `${count(added)}${added === PAGE ? "+" : ""} new` : "Update list") : "");
-    showText(byId("letters-error"), "");
-    if (wantsWhole) {
-      const before = reread;
-      selectWhole();
-      reread = wholeOf && before && { ...before, read: selection.size };
-    }
+    showProse(byId("letters-error"), "");
+    if (wantedWhole) selectWhole(wantedWhole);
   } catch (error) {
     if (mine !== newestRequest) return;
-    showText(byId("letters-error"), joined("The list is not up to date", messageOf(error)));
+    showProse(byId("letters-error"), joined("The list is not up to date", messageOf(error)));
     // Rows of other filters must not pass for the result of these.
     if (tbody.dataset.outdated) {
       list = null;
-      wantsWhole = false;
-      reread = null;
+      wantedWhole = null;
       replaceRows([]);
     }
     byId("letters-empty").hidden = true;
@@ -276,12 +273,15 @@ export async function refreshLetters(isAsked = false) {
   showToolbar();
 }
 
-/** Applies these parameters, together with all that is typed in the form. @param {Query} parameters */
-function navigate(parameters) {
-  setParameters({ page: "", consumer, ...typedFilters(), ...parameters });
+/** Applies these parameters, together with all that is typed in the form. @param {Query} parameters @param {boolean} [isStep] */
+function navigate(parameters, isStep = true) {
+  setParameters({ page: "", consumer, ...typedFilters(), ...parameters }, isStep);
   showFilters();
   refreshLetters(true);
 }
+
+/** Replaces an address that leads nowhere, so that Back does not return to it. @param {Query} parameters */
+const correct = (parameters) => navigate(parameters, false);
 
 /** Makes the form and the list agree with an address that the browser has changed. */
 export function followAddress() {
@@ -366,7 +366,7 @@ export function actOnList(verb) {
     held: chosen.filter(([, member]) => member.status === "held").length,
     code: query.code,
     filters: describeFilters(query, found),
-    reread: describeReread(),
+    reread,
   };
   askMany(offer, group, rows[0].letter);
 }
@@ -401,11 +401,10 @@ byId("clear-filters").addEventListener("click", () => {
 consumers.addEventListener("change", () => switchTo(consumers.value));
 selectPage.addEventListener("change", () => tick(rows, selectPage.checked));
 byId("select-matching").addEventListener("click", async () => {
-  if (!isCurrent()) return;
-  selectWhole();
-  if (!wholeOf) {
-    wantsWhole = true;
-    reread = { shown: totalOf(list?.found), read: 0 };
+  if (!isCurrent() || !list) return;
+  selectWhole(list.found);
+  if (!list.found.members) {
+    wantedWhole = list.found;
     await refreshLetters(true);
   }
   byId("select-none").focus();
@@ -422,12 +421,6 @@ byId("replay-selected").addEventListener("click", () => actOnList("replay"));
 byId("ignore-selected").addEventListener("click", () => actOnList("ignore"));
 byId("previous").addEventListener("click", () => navigate({ page: String(pageNumber() - 1) }));
 byId("next").addEventListener("click", () => navigate({ page: String(pageNumber() + 1) }));
-accessEvents.addEventListener("change", () => {
-  clearSelection();
-  if (mayChange()) return void refreshLetters();
-  // Locking hides the keys at once, also if the server does not answer.
-  rows.forEach((row) => showRow(row, { ...row.letter, content: null }));
-  navigate({ key: "", page: parameter("key") ? "" : parameter("page") });
-});
+accessEvents.addEventListener("unlock", () => refreshLetters());
 
 showFilters();

@@ -9,7 +9,7 @@ import { closeDetail, openLetter, refreshDetail } from "./detail.js";
 import { byId, parameter, setParameters } from "./dom.js";
 import { showFigures } from "./figures.js";
 import { focusFilters } from "./filters.js";
-import { focusFind, startFind } from "./find.js";
+import { focusFind, offerKeySearch, startFind } from "./find.js";
 import { actOnList, clearSelection, followAddress, moveFocus, openLetterOf, refreshLetters, showBook, shownConsumer, toggleFocused } from "./letters.js";
 import { showLost, showStale, showState } from "./state.js";
 import { startTheme } from "./theme.js";
@@ -76,6 +76,7 @@ const pollStatus = poll(2, async () => {
   }
   answeredAt = Date.now();
   showState(process, answeredAt);
+  offerKeySearch(process.finds_keys);
   showFigures(process, hour);
   const [before, counts] = [counted, showBook(process)];
   counted = counts === undefined ? "" : JSON.stringify([counts, process.ready]);

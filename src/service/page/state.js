@@ -1,7 +1,7 @@
 // The state line: one verdict, the path of an event, and the reason with its commands.
 
 import { OPEN, sum } from "./api.js";
-import { byId, command, make, prose, rebuild, resize, setText } from "./dom.js";
+import { byId, command, make, prose, rebuild, resize, setProse, setText } from "./dom.js";
 import { capital, clock, count, duration, joined, moment, plural, relative } from "./format.js";
 
 /**
@@ -11,14 +11,16 @@ import { capital, clock, count, duration, joined, moment, plural, relative } fro
  * @typedef {{tone: Tone, name: string, text: string}} Stop one part of the path
  */
 
-/** A publisher whose oldest event has waited for this many seconds is behind. */
+/** A process whose oldest event has waited for this many seconds is behind. */
 const BEHIND = 30;
 
-/** So is a consumer with a lasting backlog, after this many. The server judges a slot's lag by the same time. */
+/** A consumer with a lasting backlog is behind after this many. The server judges a slot's lag by the same time. */
 const BEHIND_WITH_BACKLOG = 5;
 
 /** A delayed event that has been due for this many seconds is held up. */
 const OVERDUE = 10;
+
+const TRENDS = { shrinks: "is catching up", stands: "is behind, and is not catching up", grows: "is falling further behind" };
 
 /** The dead letters of all consumers together. @param {Process} process @returns {Counts | null} */
 export function lettersOf(process) {
@@ -72,7 +74,7 @@ function describeDelayed(process) {
 function describeLag({ lag }, { reason }) {
   const isShown = reason && lag.cause?.includes(reason);
   const sentences = [
-    lag.trend && `The lag in bytes ${lag.trend}${lag.seconds_left === null ? "" : `, and is gone in about ${duration(lag.seconds_left)}`}.`,
+    lag.trend && `The slot ${TRENDS[lag.trend]}${lag.seconds_left === null ? "" : `, and needs about ${duration(lag.seconds_left)} more`}.`,
     lag.cause && !isShown && `Why the slot is behind: ${lag.cause}.`,
     ...lag.ignored_standbys.map((slot) => `The standby of physical slot ${slot} is ignored until it catches up.`),
   ];
@@ -93,6 +95,17 @@ function judgeTopics(topics) {
   };
 }
 
+/**
+ * Whether it is between two steps of its work, and nothing has failed. The status and the overview are of two moments, so
+ * one of them may already say that it is ready.
+ * @param {Publisher} process
+ */
+function isStarting({ ready, role, backfill, not_ready_reason: cause }) {
+  if (ready || role === "standby") return false;
+  // After a backfill, the process is ready only once it has checked the slot again.
+  return cause === null || cause === "starting" || (cause === "backfill" && role === "publisher" && !backfill);
+}
+
 /** @param {Publisher} process @returns {Verdict} */
 function judgePublisher(process) {
   const { broker, reason, wal } = process;
@@ -103,7 +116,10 @@ function judgePublisher(process) {
   if (process.wal_status === "lost") {
     return { tone: "bad", headline: "Not publishing", summary: "The slot is lost.", reason };
   }
-  if (process.role === "none") {
+  if (isStarting(process) && !process.broker_error && !process.backfill) {
+    return { tone: "warn", headline: "Starting to publish", summary: kept, reason };
+  }
+  if (process.role === "none" && !isStarting(process)) {
     return { tone: "bad", headline: "Not publishing", summary: "No event is sent at the moment.", reason };
   }
   if (process.broker_error) {
@@ -147,16 +163,16 @@ export function sumOfAll(figures) {
 /** @param {Consumer["partitions"]} partitions */
 export const lagOf = (partitions) => sumOfAll(partitions.map((partition) => partition.lag));
 
-/** The age of a consumer's oldest unapplied event. It is unknown while that may still be in the broker. @param {Consumer} one */
+/** How long a consumer's oldest unapplied event has waited. It is unknown while the broker may have one that the process has not seen. @param {Consumer} one */
 export function oldestOf(one) {
   return one.oldest_unapplied_seconds ?? (one.ready && one.partitions.every((partition) => partition.lag === 0) ? 0 : null);
 }
 
-/** The age is the event's own time, which may be backdated. So it counts alone only while the lag is unknown. @param {Consumer} one */
+/** @param {Consumer} one */
 export function isBehind(one) {
   const oldest = oldestOf(one);
   if (one.backlog) return oldest === null || oldest >= BEHIND_WITH_BACKLOG;
-  return lagOf(one.partitions) === null && (oldest ?? 0) >= BEHIND;
+  return (oldest ?? 0) >= BEHIND;
 }
 
 /** @param {Consumer["backlog"] & {}} backlog */
@@ -221,7 +237,7 @@ function pathOf(process) {
   if (process.process === "consumer") return pathOfConsumers(process);
   const hasDatabase = process.database !== null;
   /** @type {Record<Publisher["role"], Tone>} */
-  const tones = { publisher: "good", standby: "idle", none: "bad" };
+  const tones = { publisher: "good", standby: "idle", none: isStarting(process) ? "idle" : "bad" };
   const isIdle = process.role !== "publisher";
   return [
     {
@@ -236,6 +252,28 @@ function pathOf(process) {
   ];
 }
 
+/** The options with which a command finds this process's configuration. They are kept for when it no longer answers. */
+let commandOptions = "";
+
+/** Returns the commands that a reason names, ready to be pasted. @param {string} reason */
+function commandsOf(reason) {
+  // Errors quote users' text, so only plain commands get a button.
+  const named = [...reason.matchAll(/`((?:walpost|ALTER PUBLICATION) [\w ./:=,"'()-]+)`/g)].map((match) => match[1]);
+  // The process that serves this page is `walpost run`, and it continues by itself after a repair.
+  const commands = new Set([...named.filter((text) => text !== "walpost run"), "walpost status"]);
+  const needsOptions = (/** @type {string} */ text) => /^walpost (?!docs )/.test(text) && !/ --(config|shard) /.test(text);
+  return [...commands].map((text) => (needsOptions(text) ? text + commandOptions : text));
+}
+
+/** @param {Stop[]} path */
+function showPath(path) {
+  resize(byId("path"), path.length, () => make("li", "", make("b"), make("span"))).forEach((item, index) => {
+    item.dataset.tone = path[index].tone;
+    setText(item.children[0], path[index].name);
+    setText(item.children[1], path[index].text);
+  });
+}
+
 /** @param {Verdict} verdict */
 function showVerdict({ tone, headline, summary, reason }) {
   byId("state").dataset.tone = tone;
@@ -244,9 +282,7 @@ function showVerdict({ tone, headline, summary, reason }) {
   byId("banner").hidden = !reason;
   if (!reason) return;
   rebuild(byId("reason"), reason, () => prose(/^(walpost|\S*[_.`])/.test(reason) ? reason : capital(reason)));
-  // Errors quote users' text, so only plain commands get a button.
-  const named = [...reason.matchAll(/`((?:walpost|ALTER PUBLICATION) [\w ./:=,"'()-]+)`/g)].map((match) => match[1]);
-  const commands = [...new Set([...named, "walpost status"])];
+  const commands = commandsOf(reason);
   rebuild(byId("commands"), commands, () => commands.map(command));
 }
 
@@ -262,9 +298,10 @@ function nameOf(process) {
 /** @param {Process} process @param {number} answeredAt */
 export function showState(process, answeredAt) {
   const verdict = process.process === "publisher" ? judgePublisher(process) : judgeConsumers(process);
+  commandOptions = process.command_options ?? "";
   showVerdict(verdict);
   const lag = process.process === "publisher" ? describeLag(process, verdict) : "";
-  setText(byId("lag"), lag);
+  setProse(byId("lag"), lag);
   byId("lag").hidden = !lag;
   const delayed = process.process === "publisher" ? describeDelayed(process) : "";
   setText(byId("delayed"), delayed);
@@ -275,14 +312,9 @@ export function showState(process, answeredAt) {
   setText(byId("answered"), `Updated ${clock(answeredAt)}`);
   const letters = lettersOf(process);
   byId("to-letters").hidden = !letters || sum(letters, OPEN) === 0;
-  const path = pathOf(process);
-  resize(byId("path"), path.length, () => make("li", "", make("b"), make("span"))).forEach((item, index) => {
-    item.dataset.tone = path[index].tone;
-    setText(item.children[0], path[index].name);
-    setText(item.children[1], path[index].text);
-  });
+  showPath(pathOf(process));
   const lastError = process.process === "publisher" && process.last_error_at && process.last_error;
-  setText(
+  setProse(
     byId("footer"),
     joined(
       ["walpost", process.version].join(" "),
@@ -304,6 +336,8 @@ export function showLost(answeredAt, status) {
   showStale(answeredAt);
   document.title = "No answer · walpost";
   byId("lag").hidden = true;
+  const names = [...byId("path").querySelectorAll("b")].map((name) => name.textContent);
+  showPath(names.map((name) => (name === "walpost" ? { tone: "bad", name, text: "no answer" } : { tone: "idle", name, text: "not known" })));
   showVerdict({
     tone: "bad",
     headline: "walpost does not answer",

@@ -32,8 +32,12 @@ export class Tab {
     await tab.page.addInitScript(() => {
       document.addEventListener("securitypolicyviolation", (event) => console.error(`violation of ${event.violatedDirective}`));
     });
-    // As a tab that was unlocked before a reload, which saves the dialog.
-    if (token) await tab.page.addInitScript((value) => sessionStorage.setItem("walpost.token", value), token);
+    // As a tab that was unlocked before a reload, which saves the dialog. Its name outlasts a reload, so Lock is not undone.
+    const unlockOnce = (/** @type {string} */ value) => {
+      if (!window.name) sessionStorage.setItem("walpost.token", value);
+      window.name = "unlocked";
+    };
+    if (token) await tab.page.addInitScript(unlockOnce, token);
     await tab.page.goto(url);
     if (token) await tab.shows("#unlock", /^Lock$/);
     return tab;
@@ -50,6 +54,11 @@ export class Tab {
     await this.page.getByLabel("Token", { exact: true }).fill(token);
     await this.page.keyboard.press("Enter");
     await this.button("Lock").waitFor();
+  }
+
+  async lock() {
+    await this.button("Lock").click();
+    await this.button("Unlock").waitFor();
   }
 
   /** Waits until an element is visible and has the text. @param {string} selector @param {string | RegExp} text */

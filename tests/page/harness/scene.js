@@ -6,7 +6,7 @@ import { once } from "node:events";
 import { mkdtempSync, openSync, readFileSync, rmSync, writeFileSync } from "node:fs";
 import { createServer } from "node:net";
 import { tmpdir } from "node:os";
-import { join } from "node:path";
+import { dirname, join } from "node:path";
 import { setTimeout as sleep } from "node:timers/promises";
 import { promisify } from "node:util";
 import { createTopic, deleteTopics } from "./kafka.js";
@@ -74,6 +74,11 @@ export class Walpost {
   /** @param {string[]} words */
   command(...words) {
     return run(required("WALPOST_BIN"), ["--config", this.file, ...words], { env: this.env });
+  }
+
+  /** Runs a line that the page offers to copy. @param {string} line */
+  paste(line) {
+    return run("sh", ["-c", line], { env: { ...this.env, PATH: `${dirname(required("WALPOST_BIN"))}:${this.env.PATH}` } });
   }
 
   log() {
@@ -173,17 +178,21 @@ export class Scene {
     return walpost;
   }
 
-  /** @param {Settings} [settings] */
-  publisher(settings = {}) {
-    return this.configure(`[[outbox]]\ntable = "public.outbox"\ntopic = "${this.name}.{aggregate_type}"`, settings);
+  outbox() {
+    return `[[outbox]]\ntable = "public.outbox"\ntopic = "${this.name}.{aggregate_type}"`;
   }
 
-  /** Consumers NAME_KIND with the function public.handle. @param {string[]} kinds @param {Settings} [settings] */
+  /** @param {Settings} [settings] */
+  publisher(settings = {}) {
+    return this.configure(this.outbox(), settings);
+  }
+
+  /** Consumers NAME_KIND with the function public.handle. @param {string[]} kinds @param {Settings & {withOutbox?: boolean}} [settings] */
   consumers(kinds, settings = {}) {
     const sections = kinds.map(
       (kind) => `[[consumer]]\nname = "${this.name}_${kind}"\ntopic = "${this.name}.${kind}"\nfrom = "earliest"\nfunction = "public.handle"`,
     );
-    return this.configure(sections.join("\n"), settings);
+    return this.configure([...sections, settings.withOutbox ? this.outbox() : ""].join("\n"), settings);
   }
 
   /**

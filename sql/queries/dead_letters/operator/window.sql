@@ -23,4 +23,4 @@ SELECT (
 ) AS ids, CASE WHEN (SELECT pg_catalog.count(*) FROM selected) <= $18 THEN (
   SELECT coalesce(pg_catalog.json_agg(alike), '[]')
   FROM (SELECT status, error_code, pg_catalog.array_agg(id) AS ids FROM selected GROUP BY status, error_code) alike
-) END AS members
+) END AS members, (SELECT pg_catalog.max(id) FROM selected) AS last_id
