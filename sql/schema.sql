@@ -303,6 +303,7 @@ CREATE TABLE walpost.consumer_position (
   writes_table boolean NOT NULL DEFAULT false,
   rewound_from bigint,
   rewound_to timestamptz,
+  first_offset bigint,
   PRIMARY KEY (consumer, partition)
   -- Under an old snapshot, a row that leaves its full page checks all its earlier index entries. With few rows in a page,
   -- each leaves it far less often.
@@ -311,6 +312,7 @@ COMMENT ON TABLE walpost.consumer_position IS 'how far walpost consume is with e
 COMMENT ON COLUMN walpost.consumer_position.writes_table IS 'true in any row of a consumer: its handler is table, so the inbox lacks its events';
 COMMENT ON COLUMN walpost.consumer_position.rewound_from IS 'the highest position before a walpost rewind; events below it are applied even if they are older than the inbox';
 COMMENT ON COLUMN walpost.consumer_position.rewound_to IS 'the time that the rewind went back to; NULL: earliest, or there was no rewind';
+COMMENT ON COLUMN walpost.consumer_position.first_offset IS 'the lowest offset at which the consumer has begun to read; an audit calls no earlier record missing. NULL: not known';
 
 CREATE TABLE walpost.inbox (
   consumer text NOT NULL,

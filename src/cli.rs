@@ -201,6 +201,9 @@ pub enum Command {
     /// The publisher can run meanwhile. The audit reads the tables, the topics and a temporary copy of the slot. The
     /// server retains WAL for that copy until the audit ends. Changes nothing.
     ///
+    /// With --consumer, compares the records of the period with that consumer's inbox or table instead. That needs only the
+    /// consumer's configuration, and the consumer can run meanwhile.
+    ///
     /// Exits with 3 if it finds a fault, and with 6 if it is interrupted. Duplicates and records without a row are not faults.
     Audit(Box<Audit>),
     /// Wait until the events committed so far are published or are dead letters

@@ -339,3 +339,7 @@ ALTER TABLE walpost.consumer_position ADD rewound_from bigint;
 ALTER TABLE walpost.consumer_position ADD rewound_to timestamptz;
 COMMENT ON COLUMN walpost.consumer_position.rewound_from IS 'the highest position before a walpost rewind; events below it are applied even if they are older than the inbox';
 COMMENT ON COLUMN walpost.consumer_position.rewound_to IS 'the time that the rewind went back to; NULL: earliest, or there was no rewind';
+-- Version 11 of schema walpost: where a consumer has begun.
+
+ALTER TABLE walpost.consumer_position ADD first_offset bigint;
+COMMENT ON COLUMN walpost.consumer_position.first_offset IS 'the lowest offset at which the consumer has begun to read; an audit calls no earlier record missing. NULL: not known';

@@ -44,6 +44,10 @@ pub struct Audit {
     #[arg(long, value_name = "TABLE", value_parser = TableName::parse)]
     pub table: Option<TableName>,
 
+    /// Compare the topics of this consumer with what it has applied, instead of the outbox tables with their topics. With several topics, NAME:TOPIC selects one
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["table", "from_seq", "to_seq", "values"])]
+    pub consumer: Option<String>,
+
     /// Rows of this time or later: an age such as 2h, a day, or "2026-01-02 03:04" (UTC unless it has an offset) [default: 24h, or all rows if the table has no time column]
     #[arg(long, visible_alias = "since", value_name = "TIME", value_parser = parse_time, conflicts_with_all = ["from_seq", "to_seq"])]
     pub from: Option<Timestamp>,

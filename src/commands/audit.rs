@@ -1,10 +1,11 @@
-//! `walpost audit`: the outbox tables against their topics.
+//! `walpost audit`: the outbox tables against their topics, or the topics against what a consumer has applied.
 
 mod lines;
 
 use super::{output::Out, progress::Progress};
 use crate::{
     base::{
+        command_line::walpost,
         error::{Exit, Stop},
         time::TimeRange,
     },
@@ -12,10 +13,18 @@ use crate::{
     config::Config,
     os::env::Env,
     stop,
-    tools::audit::{AuditRun, Options, Window},
+    tools::audit::{AuditRun, Options, Window, audit_consumer},
 };
 
 pub async fn audit(config: &Config, env: &Env, flags: &cli::Audit) -> anyhow::Result<Exit> {
+    if let Some(name) = &flags.consumer {
+        return audit_of_consumer(config, env, name, flags).await;
+    }
+    if let ([], [first, ..]) = (config.outbox.as_slice(), config.consumer.as_slice()) {
+        let command = walpost("audit").option("--consumer", &first.name);
+        let why = "the configuration has no `[[outbox]]`";
+        return Err(stop!(Exit::Usage, "{why}: `{command}` audits a consumer").into());
+    }
     let audit = AuditRun::new(config)?;
     let options = options(flags)?;
     let table = flags.table.as_ref();
@@ -31,6 +40,33 @@ pub async fn audit(config: &Config, env: &Env, flags: &cli::Audit) -> anyhow::Re
     }
     match outboxes.find_map(|outbox| outbox.incomplete.as_ref()) {
         Some(it) => Err(stop!(it.exit, "the audit is incomplete: {}", it.cause).into()),
+        None => Ok(Exit::Done),
+    }
+}
+
+async fn audit_of_consumer(
+    config: &Config,
+    env: &Env,
+    name: &str,
+    flags: &cli::Audit,
+) -> anyhow::Result<Exit> {
+    let mut progress: Option<Progress> = None;
+    let report = audit_consumer(
+        config,
+        env,
+        name,
+        options(flags)?,
+        flags.out.clone(),
+        &mut progress,
+    )
+    .await?;
+    Out::new(flags.json).object(&report)?;
+    lines::print_consumer(&report, flags)?;
+    if report.counts.missing > 0 {
+        return Ok(Exit::Findings);
+    }
+    match report.incomplete {
+        Some(error) => Err(error.context("the audit is incomplete")),
         None => Ok(Exit::Done),
     }
 }

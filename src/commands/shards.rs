@@ -28,6 +28,7 @@ pub fn announce(config: &Config, command: &Command) -> Result<(), Stop> {
                 "a connector publishes the rows of all shards: run `walpost shadow` without `postgres.shard`"
             ));
         }
+        Command::Audit(flags) if flags.consumer.is_some() => {}
         Command::Recover(_)
         | Command::Preview(_)
         | Command::Audit(_)

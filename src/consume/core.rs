@@ -49,6 +49,7 @@ pub mod sql;
 pub mod start;
 mod store;
 pub mod table;
+pub mod trace;
 mod versions;
 mod window;
 

@@ -6,6 +6,7 @@
 //! Each statement has a file in `sql/queries/consumer/`. Names there are qualified, because the
 //! role's `search_path` stays as it is for the handler's function.
 
+pub mod audit;
 pub mod cleanup;
 pub mod client;
 pub mod connection;

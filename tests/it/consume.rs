@@ -1,5 +1,6 @@
 //! `walpost consume`: the effect of each event happens once, in order, whatever is killed.
 
+mod audit;
 mod budget;
 mod connections;
 mod cost;

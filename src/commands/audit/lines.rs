@@ -13,6 +13,7 @@ use crate::{
         Fault, Window,
         report::{
             audit::{Report, TableReport},
+            consumer::ConsumerReport,
             examples::{Example, FAULTS, name_in_json},
             repair::RESEND_IS_LATE,
             undone::UndoneKey,
@@ -22,12 +23,7 @@ use crate::{
 
 /// With `--json` only the warnings, which go to the log.
 pub fn print(report: &Report, flags: &cli::Audit) -> anyhow::Result<()> {
-    if let Some(from) = flags.from.filter(|from| *from > Timestamp::now()) {
-        warn!(
-            "the window begins in the future, at {}: a time without an offset is UTC",
-            in_utc(from)
-        );
-    }
+    warn_of_future(flags);
     for outbox in &report.outboxes {
         if !flags.json {
             output::print(&lines(outbox, flags).join("\n"))?;
@@ -37,6 +33,79 @@ pub fn print(report: &Report, flags: &cli::Audit) -> anyhow::Result<()> {
         }
     }
     Ok(())
+}
+
+pub fn print_consumer(report: &ConsumerReport, flags: &cli::Audit) -> anyhow::Result<()> {
+    warn_of_future(flags);
+    if !flags.json {
+        output::print(&consumer_lines(report, flags).join("\n"))?;
+    }
+    for note in &report.notes {
+        warn!("consumer {}: {note}", report.consumer);
+    }
+    Ok(())
+}
+
+fn warn_of_future(flags: &cli::Audit) {
+    if let Some(from) = flags.from.filter(|from| *from > Timestamp::now()) {
+        warn!(
+            "the window begins in the future, at {}: a time without an offset is UTC",
+            in_utc(from)
+        );
+    }
+}
+
+fn consumer_lines(report: &ConsumerReport, flags: &cli::Audit) -> Vec<String> {
+    let counts = report.counts;
+    let mut lines = vec![format!(
+        "consumer {}, {}: {}",
+        report.consumer,
+        window(report.window),
+        quantity(counts.events, "event")
+    )];
+    lines.extend(count_lines([
+        (counts.applied, "applied, or skipped as stale"),
+        (counts.pending, "pending: the consumer has not come to them"),
+        (counts.with_letter, "with an open or ignored dead letter"),
+        (counts.undecided, "undecided"),
+        (counts.missing, "missing"),
+    ]));
+    lines.extend(
+        report
+            .examples
+            .iter()
+            .chain(&report.undecided_examples)
+            .map(example),
+    );
+    lines.extend(unlisted_line(
+        counts.missing - report.examples.len() as u64,
+        flags,
+    ));
+    let last = if counts.missing > 0 {
+        "`walpost docs consume-failures` says how to apply events again"
+    } else if counts.events == counts.undecided {
+        "no event was checked"
+    } else if counts.undecided > 0 || report.incomplete.is_some() {
+        "no fault among the decided events"
+    } else {
+        "no fault"
+    };
+    lines.push(last.into());
+    lines
+}
+
+fn count_lines<'a>(
+    counts: impl IntoIterator<Item = (u64, &'a str)>,
+) -> impl Iterator<Item = String> {
+    let counts = counts.into_iter().filter(|(count, _)| *count > 0);
+    counts.map(|(count, what)| format!("{:>12} {what}", HumanCount(count).to_string()))
+}
+
+fn unlisted_line(faults: u64, flags: &cli::Audit) -> Option<String> {
+    (faults > 0).then(|| match &flags.out {
+        Some(path) => format!("{faults} more in {}", path.display()),
+        None => format!("{faults} more: --out FILE lists all"),
+    })
 }
 
 fn lines(outbox: &TableReport, flags: &cli::Audit) -> Vec<String> {
@@ -72,25 +141,18 @@ fn lines(outbox: &TableReport, flags: &cli::Audit) -> Vec<String> {
         .map(count_of)
         .into_iter()
         .zip(names.iter().map(String::as_str));
-    for (count, what) in counts
-        .into_iter()
-        .chain(faults)
-        .filter(|(count, _)| *count > 0)
-    {
-        lines.push(format!("{:>12} {what}", HumanCount(count).to_string()));
-    }
+    lines.extend(count_lines(counts.into_iter().chain(faults)));
     if outbox.order != "checked" {
         lines.push("the order is unknown: the records have no position, and no aggregate_version orders their keys".into());
     }
     let faults: u64 = outbox.faults.values().sum();
     let missing = count_of(Fault::Lost);
     lines.extend(outbox.examples.iter().map(example));
+    lines.extend(outbox.undecided_examples.iter().map(example));
     let unlisted = faults - outbox.examples.len() as u64;
-    match (unlisted, &flags.out) {
-        _ if faults == 0 => lines.push(without_fault(outbox).into()),
-        (0, _) => {}
-        (more, Some(path)) => lines.push(format!("{more} more in {}", path.display())),
-        (more, None) => lines.push(format!("{more} more: --out FILE lists all")),
+    lines.extend(unlisted_line(unlisted, flags));
+    if faults == 0 {
+        lines.push(without_fault(outbox).into());
     }
     if !outbox.undone_keys.is_empty() {
         let has_reused_ids = outbox.undone_keys.iter().any(|it| it.reused_ids > 0);

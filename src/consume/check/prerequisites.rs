@@ -51,7 +51,7 @@ pub fn require_columns(consumer: &Consumer) -> anyhow::Result<()> {
 }
 
 /// Fails if the handler has changed to or from `table`. The inbox and the versions of one mean nothing to the other.
-async fn check_handler_kind(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
+pub async fn check_handler_kind(client: &Client, consumer: &Consumer) -> anyhow::Result<()> {
     let name = &consumer.name;
     let row = statement!("check/handler_kind", name)
         .query_one(client)
@@ -86,7 +86,7 @@ fn fail(exit: Exit, why: &str, fix: impl Into<Fix>) -> anyhow::Result<()> {
 
 /// Fails if schema `walpost` is missing, unreadable or of another version. A consumer has no slot, but
 /// shares `Exit::Slot` (4) with the publisher: it means that an operator must act on the database.
-async fn check_schema(client: &Client, database: &str) -> anyhow::Result<()> {
+pub async fn check_schema(client: &Client, database: &str) -> anyhow::Result<()> {
     let why = format!("database {database} has no schema walpost");
     // `version()` is the SQL that reads the schema's version. `schema_version::check` below fails unless this
     // program can work with it.

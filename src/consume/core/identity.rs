@@ -39,7 +39,10 @@ pub fn may_equal<T: PartialEq>(one: Option<T>, other: Option<T>) -> bool {
 
 /// Returns column `key_hash` of the inbox. Block "key hash" of the statements computes the same.
 pub fn key_hash(key: &[u8]) -> i32 {
-    let [a, b, c, d, ..] = openssl::sha::sha256(key);
+    // With OpenSSL 3, the function `sha256` looks its algorithm up in each call, which takes longer than the hash.
+    let mut hasher = openssl::sha::Sha256::new();
+    hasher.update(key);
+    let [a, b, c, d, ..] = hasher.finish();
     i32::from_be_bytes([a, b, c, d])
 }
 

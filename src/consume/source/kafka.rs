@@ -48,16 +48,37 @@ pub fn client_settings(config: &Config, consumer: &Consumer) -> anyhow::Result<F
 
 /// Copies a record that a command has read. Its event's attributes are not parsed yet.
 pub fn copy_record(record: &Record<'_>) -> ConsumerRecord {
-    let header = |(name, value): (&[u8], Option<&[u8]>)| {
-        (String::from_utf8_lossy(name).into(), value.map(Vec::from))
+    copy_record_over(record, ConsumerRecord::default())
+}
+
+/// Like [`copy_record`], into the buffers of a record that is no longer needed.
+pub fn copy_record_over(record: &Record<'_>, old: ConsumerRecord) -> ConsumerRecord {
+    let refill = |buffer: Option<Vec<u8>>, bytes: Option<&[u8]>| {
+        let mut buffer = buffer.unwrap_or_default();
+        bytes?.clone_into(&mut buffer);
+        Some(buffer)
     };
+    let mut headers = old.headers;
+    let mut count = 0;
+    for (name, value) in record.headers() {
+        if count == headers.len() {
+            headers.push(Default::default());
+        }
+        let (own_name, own_value) = &mut headers[count];
+        if own_name.as_bytes() != name {
+            *own_name = String::from_utf8_lossy(name).into();
+        }
+        *own_value = refill(own_value.take(), value);
+        count += 1;
+    }
+    headers.truncate(count);
     ConsumerRecord {
         partition: record.partition(),
         offset: record.offset(),
-        key: record.key().map(Vec::from),
+        key: refill(old.key, record.key()),
         at: record.timestamp(),
-        headers: record.headers().map(header).collect(),
-        value: record.value().map(Vec::from),
+        headers,
+        value: refill(old.value, record.value()),
         ..ConsumerRecord::default()
     }
 }

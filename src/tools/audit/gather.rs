@@ -2,6 +2,7 @@
 //! streams records into a comparison. The calls that read Kafka block their thread.
 
 pub mod address;
+pub mod consumer_topics;
 pub mod content;
 pub mod dead_letters;
 mod events;
@@ -13,6 +14,7 @@ pub mod records;
 pub mod replay_scope;
 pub mod slot;
 pub mod table;
+pub mod topic_reads;
 pub mod topics;
 pub mod undone;
 pub mod window;

@@ -2,10 +2,13 @@
 //!
 //! [`verdict`] decides for one event. [`comparison`] matches many rows with their records, and so
 //! prepares the evidence of each. Where the evidence cannot show a fault for certain, there is none.
+//!
+//! For a consumer, [`sightings`] and [`effect`] have these two parts.
 
 pub mod comparison;
 pub mod content;
 mod edges;
+pub mod effect;
 pub mod event;
 pub mod fault;
 pub mod findings;
@@ -16,5 +19,6 @@ pub mod record;
 mod relation;
 mod removal;
 mod rows;
+pub mod sightings;
 pub mod undone;
 pub mod verdict;

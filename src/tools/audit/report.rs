@@ -2,6 +2,7 @@
 
 pub mod answer;
 pub mod audit;
+pub mod consumer;
 pub mod examples;
 pub mod find;
 pub mod key;

@@ -1,19 +1,21 @@
-//! `walpost audit` for all chosen tables: runs an [`Audit`] of each, and collects one report.
+//! `walpost audit` for all chosen tables: audits together those that fit into memory, and collects one report.
 
-use std::{
-    fs::File,
-    io::{BufWriter, Write as _},
-    path::PathBuf,
-    sync::Arc,
-    time::Duration,
-};
+use std::{mem, path::PathBuf, sync::Arc, time::Duration};
 
-use anyhow::Context as _;
+use tokio::sync::OnceCell;
 
 use super::{
-    gather::window::Window,
-    report::{audit::Report, examples::Example},
-    table::{Audit, Connections, Options, check_possible},
+    fault_file::FaultFile,
+    gather::{
+        Database,
+        table::{APPLICATION, AuditedTable},
+        topic_reads::TopicReads,
+        undone::{TopicsLeft, read_failovers},
+        window::Window,
+    },
+    pass,
+    report::audit::Report,
+    table::{OnFault, Options, TableAudit, check_possible},
 };
 use crate::{
     base::{
@@ -24,13 +26,13 @@ use crate::{
     core::record::mapping::Mapping,
     kafka::Scan,
     os::{env::Env, shutdown::Shutdown},
-    postgres::{client::conninfo::ConnInfo, slot::facts::Names},
+    postgres::{client::conninfo::ConnInfo, outbox::reader::SharedSession, slot::facts::Names},
     stop,
-    tools::progress::ShowsProgress,
+    tools::{progress::ShowsProgress, slot_copy::Spare},
 };
 
 /// The time limit for one request to Kafka.
-const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
+pub const KAFKA_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// An audit whose configuration is valid, and that has not connected to any server yet.
 pub struct AuditRun<'a> {
@@ -75,26 +77,55 @@ impl<'a> AuditRun<'a> {
             KAFKA_TIMEOUT,
             shutdown.requested.clone(),
         )?;
-        let mut connections = Connections::new(&info, scan);
+        let mut servers = Servers {
+            config,
+            info: &info,
+            session: SharedSession::new(&info, APPLICATION),
+            scan,
+            replication: None,
+            topics_left: TopicsLeft::default(),
+        };
         let mut report = Report {
             slot: names.slot.clone(),
             ..Report::default()
         };
         let work = async {
+            let on_fault: OnFault<'_> = &mut |it| faults.write(it);
+            let most_rows = options.most_rows();
+            let failovers = OnceCell::new();
+            // The tables whose rows fit into memory together.
+            let mut group = Vec::new();
+            let mut group_rows = 0;
             for index in tables {
-                let audit = Audit::open(
+                let client = servers.session.get().await?;
+                let mapping = &mappings[index];
+                let table =
+                    AuditedTable::open(config, &info, client.clone(), mapping, options.window)
+                        .await?;
+                let database = Database {
                     config,
-                    &info,
-                    &config.outbox[index],
-                    &mappings[index],
-                    options,
-                    &mut connections,
-                    &mut *progress,
-                )
-                .await?;
-                audit.run(&mut report, &mut |it| faults.write(it)).await?;
+                    info: &info,
+                    client: &client,
+                };
+                let failovers = failovers
+                    .get_or_try_init(|| read_failovers(database))
+                    .await?
+                    .clone();
+                let (outbox, partitioner) = (&config.outbox[index], servers.scan.partitioner());
+                let audit = TableAudit::new(config, outbox, table, options, partitioner, failovers);
+                if group_rows + audit.expected_rows() > most_rows {
+                    let full = mem::take(&mut group);
+                    servers
+                        .audit(full, most_rows, &mut report, progress, on_fault)
+                        .await?;
+                    group_rows = 0;
+                }
+                group_rows += audit.expected_rows();
+                group.push(audit);
             }
-            anyhow::Ok(())
+            servers
+                .audit(group, most_rows, &mut report, progress, on_fault)
+                .await
         };
         let outcome = shutdown.until_requested(work).await;
         progress.end();
@@ -105,6 +136,55 @@ impl<'a> AuditRun<'a> {
             .sort_by(|a, b| a.topic.cmp(&b.topic).then(b.records.cmp(&a.records)));
         report.topics.dedup_by(|a, b| a.topic == b.topic);
         Ok(report)
+    }
+}
+
+/// The connections that the audits of all tables share.
+struct Servers<'a> {
+    config: &'a Config,
+    info: &'a ConnInfo,
+    session: SharedSession,
+    scan: Scan,
+    replication: Option<Spare>,
+    topics_left: TopicsLeft,
+}
+
+impl Servers<'_> {
+    /// Audits these tables together, with at most `most_rows` in a pass, and adds the results to `report`.
+    async fn audit(
+        &mut self,
+        mut audits: Vec<TableAudit<'_>>,
+        most_rows: u64,
+        report: &mut Report,
+        progress: &mut dyn ShowsProgress,
+        on_fault: OnFault<'_>,
+    ) -> anyhow::Result<()> {
+        let mut reads = TopicReads::new(&mut self.scan);
+        while audits.iter().any(TableAudit::has_rows_left) {
+            let database = Database {
+                config: self.config,
+                info: self.info,
+                client: &*self.session.get().await?,
+            };
+            let replication = &mut self.replication;
+            pass::run(
+                database,
+                &mut audits,
+                most_rows,
+                &mut reads,
+                replication,
+                progress,
+                on_fault,
+            )
+            .await?;
+        }
+        for mut audit in audits {
+            audit.search_undone(&mut self.scan, &mut self.topics_left, on_fault)?;
+            // A signal ends the reading of Kafka as a failure does. This lets the caller notice it first.
+            tokio::task::yield_now().await;
+            audit.add_to(report);
+        }
+        Ok(())
     }
 }
 
@@ -133,42 +213,5 @@ fn choose_tables(
             "table {wanted} is not an outbox table of this configuration, which has {}",
             names.listed()
         )),
-    }
-}
-
-/// The file of `--out`, which gets one line of JSON for each fault.
-struct FaultFile {
-    file: Option<(PathBuf, BufWriter<File>)>,
-}
-
-impl FaultFile {
-    fn create(path: Option<PathBuf>) -> Result<FaultFile, Stop> {
-        let create = |path: PathBuf| match File::create(&path) {
-            Ok(file) => Ok((path, BufWriter::new(file))),
-            Err(error) => Err(stop!(
-                Exit::Usage,
-                "--out: cannot create {}: {error}",
-                path.display()
-            )),
-        };
-        Ok(FaultFile {
-            file: path.map(create).transpose()?,
-        })
-    }
-
-    fn flush(self) -> anyhow::Result<()> {
-        let Some((path, mut file)) = self.file else {
-            return Ok(());
-        };
-        file.flush()
-            .with_context(|| format!("write {}", path.display()))
-    }
-
-    fn write(&mut self, example: &Example) -> anyhow::Result<()> {
-        let Some((path, file)) = &mut self.file else {
-            return Ok(());
-        };
-        let line = serde_json::to_string(example)?;
-        writeln!(file, "{line}").with_context(|| format!("write {}", path.display()))
     }
 }

@@ -1,11 +1,6 @@
-//! `walpost audit` for one table: gathers the evidence in its order, has it judged, and reports.
-//!
-//! Each pass is a whole audit of the rows that fit into memory, with its own copy of the slot. The copy
-//! is older than each read of the table, so a row that commits meanwhile still waits in it.
+//! One table's part of `walpost audit`: reads its rows, has them judged, and reports. [`super::pass`] has the order of the steps.
 
 use std::sync::Arc;
-
-use tokio::sync::OnceCell;
 
 use super::{
     gather::{
@@ -16,19 +11,21 @@ use super::{
         pass_rows::PassRows,
         records::{RecordReader, RecordSettings},
         replay_scope::ReplayScope,
-        slot::{SlotSnapshot, WaitingEvent},
-        table::{APPLICATION, AuditedTable, RowsRead},
+        slot::SlotSnapshot,
+        table::{AuditedTable, RowsRead},
+        topic_reads::TopicReads,
         topics::Topics,
-        undone::{Harm, TopicsLeft, UndoneSearch, read_failovers},
+        undone::{Harm, TopicsLeft, UndoneSearch},
         why_unreadable,
         window::Window,
     },
     judge::{
         comparison::{BYTES_PER_ROW, Comparison},
+        event::{Event, TopicIndex},
         fault::Fault,
         findings::{Detail, Finding, Findings},
         undone::Failovers,
-        verdict::{InSlot, Source},
+        verdict::InSlot,
     },
     report::{
         audit::{self, Report, Totals},
@@ -37,17 +34,20 @@ use super::{
     },
 };
 use crate::{
-    base::error::{Exit, Stop},
-    config::{Config, Outbox},
-    core::record::mapping::{Mapping, Role},
-    kafka::Scan,
-    postgres::{
-        client::conninfo::ConnInfo,
-        outbox::{audited::is_numbered, reader::SharedSession},
+    base::{
+        error::{Exit, Stop},
+        table_name::TableName,
     },
+    config::{Config, Outbox},
+    core::{
+        record::mapping::{Mapping, Role},
+        sink::kafka::partitioner::Partitioner,
+        wal::position::Lsn,
+    },
+    kafka::{Scan, reader::Record},
+    postgres::outbox::audited::is_numbered,
     stop,
     tools::progress::ShowsProgress,
-    tools::slot_copy::Spare,
 };
 
 /// Receives each fault in words.
@@ -63,6 +63,15 @@ pub struct Options {
     pub lists_all_faults: bool,
     /// For the rows of one pass.
     pub memory_bytes: u64,
+}
+
+impl Options {
+    /// Returns how many rows fit into the memory.
+    pub(super) fn most_rows(&self) -> u64 {
+        let findings_per_row = usize::from(self.lists_all_faults);
+        let row_bytes = BYTES_PER_ROW + findings_per_row * size_of::<Finding>();
+        (self.memory_bytes / row_bytes as u64).min(u32::MAX.into())
+    }
 }
 
 /// Refuses what cannot be audited, without asking a server.
@@ -86,155 +95,215 @@ pub fn check_possible(config: &Config, mapping: &Mapping, options: &Options) -> 
     Err(stop!(Exit::Usage, "{refusal}"))
 }
 
-/// The connections that the audits of all tables share.
-pub struct Connections {
-    scan: Scan,
-    session: SharedSession,
-    /// A connection whose copy of the slot was read cannot make another one.
-    replication: Option<Spare>,
-    /// `None` if the server was never promoted.
-    failovers: OnceCell<Option<Arc<Failovers>>>,
-    topics_left: TopicsLeft,
-}
-
-impl Connections {
-    pub fn new(info: &ConnInfo, scan: Scan) -> Connections {
-        Connections {
-            scan,
-            session: SharedSession::new(info, APPLICATION),
-            replication: None,
-            failovers: OnceCell::new(),
-            topics_left: TopicsLeft::default(),
-        }
-    }
-}
-
-pub struct Audit<'a> {
+pub struct TableAudit<'a> {
     config: &'a Config,
-    info: &'a ConnInfo,
     outbox: &'a Outbox,
     options: Options,
-    progress: &'a mut dyn ShowsProgress,
     table: AuditedTable,
-    topics: Topics<'a>,
-    session: &'a SharedSession,
-    replication: &'a mut Option<Spare>,
+    topics: Topics,
+    /// `None` if the server was never promoted.
     failovers: Option<Arc<Failovers>>,
-    topics_left: &'a mut TopicsLeft,
+    /// The first hash of the next pass, if rows are left.
+    next_pass: Option<u64>,
+    /// What the last pass has seen of the table.
+    read: RowsRead,
     totals: Totals,
+    examples: Examples,
+    repair: Repair,
+    /// The scope of any event that must be published again.
+    scope_of_one: Option<ReplayScope>,
 }
 
-impl<'a> Audit<'a> {
-    pub async fn open(
+impl<'a> TableAudit<'a> {
+    pub fn new(
         config: &'a Config,
-        info: &'a ConnInfo,
         outbox: &'a Outbox,
-        mapping: &Arc<Mapping>,
+        table: AuditedTable,
         options: Options,
-        connections: &'a mut Connections,
-        progress: &'a mut dyn ShowsProgress,
-    ) -> anyhow::Result<Audit<'a>> {
-        let Connections {
-            scan,
-            session,
-            replication,
-            failovers,
-            topics_left,
-        } = connections;
-        let client = session.get().await?;
-        let table =
-            AuditedTable::open(config, info, client.clone(), mapping, options.window).await?;
-        let database = Database {
+        partitioner: Partitioner,
+        failovers: Option<Arc<Failovers>>,
+    ) -> TableAudit<'a> {
+        TableAudit {
             config,
-            info,
-            client: &client,
-        };
-        let failovers = failovers
-            .get_or_try_init(|| read_failovers(database))
-            .await?
-            .clone();
-        Ok(Audit {
-            config,
-            info,
             outbox,
             options,
-            progress,
-            topics: Topics::new(scan, table.window),
+            topics: Topics::new(partitioner, table.window),
+            repair: Repair::of(config, &table.mapping),
             table,
-            session,
-            replication,
             failovers,
-            topics_left,
+            next_pass: Some(0),
+            read: RowsRead::default(),
             totals: Totals::default(),
-        })
+            examples: Examples::new(options.examples),
+            scope_of_one: None,
+        }
     }
 
-    /// Audits the table, and adds the result to `report`.
-    pub async fn run(mut self, report: &mut Report, on_fault: OnFault<'_>) -> anyhow::Result<()> {
-        let is_numbered = is_numbered(self.table.selection.reader());
-        let repair = Repair::of(self.config, &self.table.mapping);
-        let mut examples = Examples::new(self.options.examples);
-        let mut scope_of_one: Option<ReplayScope> = None;
-        let mut records_from_ms = None;
-        let mut next_pass = Some(0);
-        while let Some(first_hash) = next_pass {
-            let pass = self.run_pass(first_hash).await?;
-            next_pass = pass.next_pass;
-            records_from_ms = pass.records_from_ms;
-            if pass.findings.is_empty() {
-                continue;
-            }
-            let Audit {
-                table,
-                topics,
-                progress,
-                ..
-            } = &mut self;
-            progress.begin(
-                table.rows_in_window,
-                "rows",
-                "reading the ids of the faults",
-            )?;
-            let on_progress = |done| progress.set_done(done);
-            let read = read_fault_rows(
-                table,
-                topics,
-                &pass.findings,
-                on_progress,
-                |finding, row| {
-                    if let (Detail::Repair { .. }, Some(row)) = (&finding.detail, &row) {
-                        scope_of_one.get_or_insert_with(|| row.scope.clone());
-                    }
-                    let example = describe(finding, row, topics.all(), &repair, is_numbered);
-                    on_fault(&example)?;
-                    examples.add(finding.fault, example);
-                    Ok(())
-                },
-            );
-            read.await?;
-        }
-        self.search_undone(records_from_ms, &mut examples, on_fault)?;
-        // A signal ends the reading of Kafka as a failure does. This lets the caller notice it first.
-        tokio::task::yield_now().await;
-        audit::add_table(
-            report,
-            &self.table,
-            &self.topics,
-            self.totals,
-            examples,
-            &repair,
-            scope_of_one.unwrap_or_default(),
+    pub fn name(&self) -> &TableName {
+        &self.table.mapping.table
+    }
+
+    pub fn topics(&self) -> &Topics {
+        &self.topics
+    }
+
+    /// Returns the names of its topics, each with the timestamp from which it must be read.
+    pub fn wanted_topics(&self) -> impl Iterator<Item = (&str, Option<i64>)> {
+        let named = self.topics.named();
+        named.map(|(_, name)| (name, self.read.records_from_ms))
+    }
+
+    pub fn has_rows_left(&self) -> bool {
+        self.next_pass.is_some()
+    }
+
+    /// Returns the rows to plan memory for. More may commit after they were counted.
+    pub fn expected_rows(&self) -> u64 {
+        self.table.rows_in_window + self.table.rows_in_window / 4 + 2
+    }
+
+    /// Reads the dead letters, and then at most `most` of the rows that no earlier pass has taken.
+    pub async fn read_rows(
+        &mut self,
+        database: Database<'_>,
+        slot: &SlotSnapshot<'_>,
+        most: u64,
+        progress: &mut dyn ShowsProgress,
+    ) -> anyhow::Result<Vec<Event>> {
+        self.totals.slot_position = self.totals.slot_position.or(slot.position);
+        self.totals.slot_health = slot.health();
+        self.totals.is_backfilling |= slot.is_backfilling(&self.table.mapping.table);
+        let slot_name = &self.config.postgres.slot;
+        let dead_letters =
+            TableDeadLetters::load(database.client, slot_name, &self.outbox.into()).await?;
+
+        let first_hash = self.next_pass.unwrap_or_default();
+        let mut rows = PassRows::new(first_hash, most as usize, self.expected_rows() as usize);
+        progress.begin(self.table.rows_in_window, "rows", "reading the table")?;
+        let read = self.table.read_rows(
+            slot,
+            &dead_letters,
+            self.options.compares_values,
+            &mut self.topics,
+            &mut rows,
+            |done| progress.set_done(done),
         );
+        self.read = read.await?;
+        if self.totals.passes == 0 {
+            self.totals.counts.rows = self.read.without_id;
+            self.totals.counts.undecided.without_id = self.read.without_id;
+        }
+        self.totals.passes += 1;
+        self.next_pass = rows.next_pass();
+        Ok(rows.into_events())
+    }
+
+    /// Prepares the comparison of these rows with the records of a pass that `reads` has begun.
+    pub fn begin_comparison(
+        &mut self,
+        rows: Vec<Event>,
+        slot: &SlotSnapshot<'_>,
+        reads: &TopicReads<'_>,
+    ) -> (RecordReader, Comparison) {
+        let options = self.options;
+        self.topics.begin_pass(reads);
+        let records = RecordReader::new(RecordSettings {
+            id_headers: IdHeaders::of(&self.table.mapping),
+            from_ms: self.read.records_from_ms,
+            before_ms: self.table.window.end_ms(),
+            window_from_ms: self.read.window_from_ms,
+            compared_format: options.compares_values.then_some(self.table.mapping.format),
+            generation_positions: slot.generation_positions(),
+            watched_key: None,
+            failovers: self.failovers.clone(),
+        });
+        let findings =
+            Findings::new((!options.lists_all_faults).then_some(options.examples as u64))
+                .with_undecided(self.examples.room_for_undecided());
+        let comparison = Comparison::new(rows, self.topics.facts(), findings);
+        (records, comparison)
+    }
+
+    pub fn count_record(&mut self, topic: TopicIndex, record: &Record<'_>, has_row: bool) {
+        self.topics.count(topic, record, has_row);
+    }
+
+    /// Answers for the rows that were not found in the slot's copy. `failure`: why that was not read to its end.
+    pub fn end_slot_search(&mut self, comparison: &mut Comparison, failure: Option<String>) {
+        if failure.is_some() {
+            comparison.set_slot_of_rest(InSlot::Unreadable);
+            self.totals.slot_failure = failure;
+        } else {
+            comparison.set_slot_of_rest(self.totals.slot_health.of_passed_rows());
+        }
+    }
+
+    /// Reads from the table what shows whether Kafka has removed records, after `reads` has ended its pass.
+    pub async fn explain_absences(
+        &mut self,
+        reads: &TopicReads<'_>,
+        records: &RecordReader,
+        lacking: impl Iterator<Item = TopicIndex>,
+        comparison: &mut Comparison,
+    ) -> anyhow::Result<()> {
+        self.topics.copy_facts(reads);
+        self.table
+            .mark_deleted_rows(&self.topics, comparison)
+            .await?;
+        let table = self.table.selection.reader();
+        for topic in lacking {
+            let facts = &self.topics.facts()[usize::from(topic)];
+            records.look_up_rows(table, topic, facts, comparison).await;
+        }
         Ok(())
     }
 
-    /// Reports the records from `from_ms` on that a failover has undone. Only `on_fault` can make it fail.
-    fn search_undone(
+    /// Judges the rows of a pass, and puts the faults into words. `slot_position` is that of the pass.
+    pub async fn judge(
         &mut self,
-        from_ms: Option<i64>,
-        examples: &mut Examples,
+        comparison: Comparison,
+        slot_position: Option<Lsn>,
+        progress: &mut dyn ShowsProgress,
         on_fault: OnFault<'_>,
     ) -> anyhow::Result<()> {
+        let findings =
+            comparison.judge(self.topics.facts(), slot_position, &mut self.totals.counts);
+        for (fault, count) in findings.counts() {
+            *self.totals.faults.entry(*fault).or_default() += count;
+        }
+        let findings = findings.into_sorted_by_event();
+        if findings.is_empty() {
+            return Ok(());
+        }
+        let (table, topics) = (&self.table, &self.topics);
+        let is_numbered = is_numbered(table.selection.reader());
+        let doing = "reading the ids of the faults";
+        progress.begin(table.rows_in_window, "rows", doing)?;
+        let on_progress = |done| progress.set_done(done);
+        let read = read_fault_rows(table, topics, &findings, on_progress, |finding, row| {
+            if let (Detail::Repair { .. }, Some(row)) = (&finding.detail, &row) {
+                self.scope_of_one.get_or_insert_with(|| row.scope.clone());
+            }
+            let example = describe(finding, row, topics.all(), &self.repair, is_numbered);
+            if let Detail::Undecided(_) = finding.detail {
+                self.examples.add_undecided(example);
+            } else {
+                on_fault(&example)?;
+                self.examples.add(finding.fault, example);
+            }
+            Ok(())
+        });
+        read.await
+    }
+
+    /// Reports the records that a failover has undone. Only `on_fault` can make it fail.
+    pub fn search_undone(
+        &mut self,
+        scan: &mut Scan,
+        topics_left: &mut TopicsLeft,
+        on_fault: OnFault<'_>,
+    ) -> anyhow::Result<()> {
+        let from_ms = self.read.records_from_ms;
         let AuditedTable {
             mapping, window, ..
         } = &self.table;
@@ -255,9 +324,8 @@ impl<'a> Audit<'a> {
             undone.set_obstacle(why);
             return Ok(());
         }
-        let (scan, with_rows) = self.topics.scan_and_names();
         let mut written = Ok(());
-        let topics = self.topics_left.take(scan, self.config, mapping);
+        let topics = topics_left.take(scan, self.config, mapping);
         let searched = topics.and_then(|topics| {
             let search = UndoneSearch {
                 failovers,
@@ -266,7 +334,7 @@ impl<'a> Audit<'a> {
                 before_ms: window.end_ms(),
                 memory_bytes: self.options.memory_bytes,
             };
-            let has_rows = |topic: &str| with_rows.contains_key(topic);
+            let has_rows = |topic: &str| self.topics.contains(topic);
             search.run(scan, &topics, has_rows, |record| {
                 let harm = record.harm;
                 let example = undone.add(record);
@@ -274,7 +342,7 @@ impl<'a> Audit<'a> {
                     written = on_fault(&example);
                 }
                 if let Harm::Undone(_) = harm {
-                    examples.add(Fault::Undone, example);
+                    self.examples.add(Fault::Undone, example);
                     *faults.entry(Fault::Undone).or_default() += 1;
                 }
             })
@@ -283,174 +351,15 @@ impl<'a> Audit<'a> {
         written
     }
 
-    /// Audits the rows whose hash is `first_hash` or higher, as far as they fit into memory.
-    async fn run_pass(&mut self, first_hash: u64) -> anyhow::Result<PassResult> {
-        let Audit {
-            config,
-            info,
-            options,
-            ..
-        } = *self;
-        let client = &*self.session.get().await?;
-        let database = Database {
-            config,
-            info,
-            client,
-        };
-        let slot = SlotSnapshot::take_with(database, APPLICATION, self.replication.take()).await?;
-        let slot_position = slot.position;
-        self.totals.slot_position = self.totals.slot_position.or(slot_position);
-        self.totals.slot_health = slot.health();
-        self.totals.is_backfilling |= slot.is_backfilling(&self.table.mapping.table);
-        let dead_letters =
-            TableDeadLetters::load(client, &config.postgres.slot, &self.outbox.into()).await?;
-
-        let mut rows = self.empty_pass(first_hash);
-        self.progress
-            .begin(self.table.rows_in_window, "rows", "reading the table")?;
-        let read = self.table.read_rows(
-            &slot,
-            &dead_letters,
-            options.compares_values,
-            &mut self.topics,
-            &mut rows,
-            |done| self.progress.set_done(done),
+    pub fn add_to(self, report: &mut Report) {
+        audit::add_table(
+            report,
+            &self.table,
+            &self.topics,
+            self.totals,
+            self.examples,
+            &self.repair,
+            self.scope_of_one.unwrap_or_default(),
         );
-        let read = read.await?;
-        if self.totals.passes == 0 {
-            self.totals.counts.rows = read.without_id;
-            self.totals.counts.undecided.without_id = read.without_id;
-        }
-        self.totals.passes += 1;
-        let next_pass = rows.next_pass();
-
-        let comparison = self.compare_with_topics(rows, read, slot).await?;
-        // A signal ends the reading of Kafka as a failure does. This lets the caller notice it first.
-        tokio::task::yield_now().await;
-        let findings =
-            comparison.judge(self.topics.facts(), slot_position, &mut self.totals.counts);
-        for (fault, count) in findings.counts() {
-            *self.totals.faults.entry(*fault).or_default() += count;
-        }
-        Ok(PassResult {
-            findings: findings.into_sorted_by_event(),
-            records_from_ms: read.records_from_ms,
-            next_pass,
-        })
-    }
-
-    fn empty_pass(&self, first_hash: u64) -> PassRows {
-        let findings_per_row = usize::from(self.options.lists_all_faults);
-        let row_bytes = BYTES_PER_ROW + findings_per_row * size_of::<Finding>();
-        let most = (self.options.memory_bytes / row_bytes as u64).min(u32::MAX.into());
-        // More rows may commit after they were counted.
-        let expected = self.table.rows_in_window + self.table.rows_in_window / 4;
-        PassRows::new(first_hash, most as usize, expected as usize)
-    }
-
-    /// Reads the topics from the window on, and then what the verdicts of rows without a record ask for.
-    async fn compare_with_topics(
-        &mut self,
-        rows: PassRows,
-        read: RowsRead,
-        slot: SlotSnapshot<'_>,
-    ) -> anyhow::Result<Comparison> {
-        let options = self.options;
-        let mut records = RecordReader::new(RecordSettings {
-            id_headers: IdHeaders::of(&self.table.mapping),
-            from_ms: read.records_from_ms,
-            before_ms: self.table.window.end_ms(),
-            window_from_ms: read.window_from_ms,
-            compared_format: options.compares_values.then_some(self.table.mapping.format),
-            generation_positions: slot.generation_positions(),
-            watched_key: None,
-            failovers: self.failovers.clone(),
-        });
-        let total = self.topics.begin_pass(read.records_from_ms);
-        let findings =
-            Findings::new((!options.lists_all_faults).then_some(options.examples as u64));
-        let mut comparison = Comparison::new(rows.into_events(), self.topics.facts(), findings);
-        self.progress
-            .begin(total, "records", "reading the topics")?;
-        let mut done = 0;
-        self.topics.read_window(|topic, record| {
-            count_record(&mut done, self.progress);
-            records.add(topic, record, &mut comparison)
-        });
-
-        self.read_slot(slot, &mut comparison).await?;
-        let lacking = comparison.topics_lacking_records();
-        for &topic in &lacking {
-            let total = self.topics.records_before_window(topic);
-            if total > 0 {
-                let doing = "looking in older records for the rows without one";
-                self.progress.begin(total, "records", doing)?;
-                let mut done = 0;
-                self.topics.read_before_window(topic, |record| {
-                    count_record(&mut done, self.progress);
-                    records.add(topic, record, &mut comparison);
-                });
-            }
-        }
-        self.topics.end_pass();
-        self.table
-            .mark_deleted_rows(&self.topics, &mut comparison)
-            .await?;
-        let table = self.table.selection.reader();
-        for topic in lacking {
-            let facts = &self.topics.facts()[usize::from(topic)];
-            records
-                .look_up_rows(table, topic, facts, &mut comparison)
-                .await;
-        }
-        Ok(comparison)
-    }
-
-    /// Reads the slot's copy as far as verdicts need it, and drops it.
-    async fn read_slot(
-        &mut self,
-        slot: SlotSnapshot<'_>,
-        comparison: &mut Comparison,
-    ) -> anyhow::Result<()> {
-        let needed = comparison.needing(Source::Slot).count() as u64;
-        if needed == 0 {
-            *self.replication = slot.release().await;
-            return Ok(());
-        }
-        let doing = "looking in the slot for the rows without a record";
-        self.progress.begin(needed, "rows", doing)?;
-        let mut found = 0;
-        let wants_more = |event: WaitingEvent<'_>| {
-            if *event.table == self.table.mapping.table
-                && let Some(identity) = self.topics.identify(&event.address)
-            {
-                found += u64::from(comparison.set_waiting(identity));
-                self.progress.set_done(found);
-            }
-            found < needed
-        };
-        match slot.read_waiting(wants_more).await {
-            Ok(()) => comparison.set_slot_of_rest(self.totals.slot_health.of_passed_rows()),
-            Err(error) => {
-                comparison.set_slot_of_rest(InSlot::Unreadable);
-                self.totals.slot_failure = Some(format!("{error:#}"));
-            }
-        }
-        Ok(())
-    }
-}
-
-struct PassResult {
-    findings: Vec<Finding>,
-    /// The timestamp from which the topics were read.
-    records_from_ms: Option<i64>,
-    /// The first hash of the next pass, if rows are left.
-    next_pass: Option<u64>,
-}
-
-fn count_record(done: &mut u64, progress: &mut dyn ShowsProgress) {
-    *done += 1;
-    if done.is_multiple_of(4096) {
-        progress.set_done(*done);
     }
 }

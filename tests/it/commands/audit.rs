@@ -219,6 +219,7 @@ fn waiting_rows_letters_repeats_and_new_partitions_are_no_faults_but_a_skipped_r
             "2 missing",
             &resend,
             replay,
+            "undecided: event ",
             "older than the slot",
             "walpost recover",
         ],

@@ -95,3 +95,36 @@ fn tables_and_resent_events_share_their_sessions() {
         assert!(count < MANY as i64, "{arguments:?}: {count} logins");
     }
 }
+
+#[test]
+fn audit_reads_a_topic_once_for_all_its_tables() {
+    const TABLES: u64 = 8;
+    let way = Breakable::take();
+    let scene = Scene::behind(&way);
+    scene.create_topic("order", 1, &[]);
+    let (mut walpost, topic) = (scene.walpost(), scene.topic("order"));
+    let section = |number| format!("[[outbox]]\ntable = 'public.t{number}'\ntopic = '{topic}'\n");
+    walpost.outbox((0..TABLES).map(section).collect::<String>());
+    walpost.command(&["init", "--create-table"]).expect(0, &[]);
+    let write = |number| one_event_each(&scene, &format!("public.t{number}"), &["order".into()]);
+    (0..TABLES).for_each(|number| drop(write(number)));
+    scene.sql.run("BEGIN; SELECT walpost.quiet()");
+    let lost = write(1);
+    scene.sql.run("COMMIT");
+    publish(&scene, &walpost);
+    write(2);
+    write(3);
+    way.proxy().count_kafka_requests();
+    let report = walpost.command(&["audit", "--json"]).expect(3, &[]).json();
+    let seen = way.proxy().kafka_requests();
+    assert!(seen.offset_lookups < TABLES, "{seen:?}");
+    let tables = report["outboxes"].as_array().expect("tables");
+    for (number, table) in tables.iter().enumerate() {
+        let is_pending = [2, 3].contains(&number);
+        assert!(
+            table["found"] == 1 && table["pending"] == u64::from(is_pending),
+            "{table}"
+        );
+    }
+    assert_eq!(tables[1]["examples"][0]["event_id"], lost[0]);
+}

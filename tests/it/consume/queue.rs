@@ -771,3 +771,10 @@ fn a_table_keeps_the_newest_state_of_a_queues_keys() {
     );
     run.stop(0);
 }
+
+#[test]
+fn an_audit_refuses_a_queue() {
+    let depot = Depot::with(FUNCTION);
+    let audit = depot.walpost.command(&["audit", "--consumer", "stock"]);
+    audit.expect(2, &["cannot be read without consuming it"]);
+}

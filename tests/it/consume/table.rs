@@ -1,5 +1,6 @@
 //! Handler `table`: no row is wrong, and only an event's own data makes a dead letter.
 
+mod audit;
 mod commands;
 mod habits;
 mod model;

@@ -1,15 +1,17 @@
 //! `scripts/torture --consume`: two consumers of one topic, with a database of their own on the same server. They come to server and
 //! brokers by the publishers' wires, and are killed, stopped and paused. At the end each event has its effect once, in the topic's order.
-//! With `--mix` the effects are compared with the committed rows instead.
+//! With `--mix` the effects are compared with the committed rows instead. With Kafka, `walpost audit --consumer` must agree.
 
 use std::{
     collections::{HashMap, HashSet},
+    ops::RangeInclusive,
     path::PathBuf,
     thread::sleep,
     time::{Duration, Instant},
 };
 
 use rustix::process::Signal;
+use serde_json::Value;
 
 use super::{
     brokers::Brokers,
@@ -238,13 +240,45 @@ impl<'a> Members<'a> {
                 .found("a consumer's dead letters", None, letters.join("\n"));
         }
         let Some(expected) = expected else {
-            return self.judge(&self.scene.topic(WIDE));
+            let events = self.judge(&self.scene.topic(WIDE));
+            self.audit(events..=events);
+            return events;
         };
         let effects = self.effects();
         if let Err(text) = effects::judge(expected, &effects, self.guard) {
             self.history.found("a consumer's effect", None, text);
         }
+        if self.mix.has(Feature::Kafka) {
+            // A stale event has no effect, and compaction may have removed the record of one that had.
+            let least = if self.mix.has(Feature::Compaction) {
+                1
+            } else {
+                effects.len()
+            };
+            self.audit(least..=expected.len());
+        }
         effects.len()
+    }
+
+    /// Their audit must call all events of the topic applied, and count as many as the verdict has.
+    fn audit(&self, events: RangeInclusive<usize>) {
+        let output = self.walposts[0].command(&["audit", "--consumer", &self.scene.tag, "--json"]);
+        let report: Value = serde_json::from_str(&output.out).unwrap_or_default();
+        let (applied, code) = (&report["applied"], output.code);
+        println!(
+            "  audit of the consumers: {} records, {applied} events applied, exit code {code:?}",
+            report["records"]
+        );
+        let has_all = applied
+            .as_u64()
+            .is_some_and(|it| events.contains(&(it as usize)));
+        if code != Some(0) || !has_all || report["events"] != *applied {
+            let text = format!(
+                "it must find {events:?} applied events, and no others: {}{}",
+                output.out, output.err
+            );
+            self.history.found("a consumer's audit", None, text);
+        }
     }
 
     /// Returns a name and the path of each of their files.

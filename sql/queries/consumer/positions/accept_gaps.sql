@@ -12,7 +12,7 @@ WITH gap AS MATERIALIZED (
 ), moved AS (
   -- The new token fences a worker that still has the partition.
   UPDATE walpost.consumer_position p
-  SET next_offset = g.beginning, token = $4, topic_id = $2, updated_at = pg_catalog.clock_timestamp(),
+  SET first_offset = g.beginning, next_offset = g.beginning, token = $4, topic_id = $2, updated_at = pg_catalog.clock_timestamp(),
     has_gap = false, gaps_accepted = p.gaps_accepted + 1,
     -- A rewind does not cover other records at the same offsets.
     rewound_from = CASE WHEN NOT g.is_recreated AND p.partition < $3 THEN p.rewound_from END,

@@ -63,7 +63,7 @@ pub fn query_topic(kafka: &TopicClient, topic: &str) -> anyhow::Result<TopicFact
 
 /// Like [`query_topic`], for many topics at once. The outer error is that of all. A partition without a leader is
 /// asked about again for as long as `patience`.
-pub(super) fn query_topics(
+pub fn query_topics(
     kafka: &TopicClient,
     topics: &[&str],
     patience: Duration,

@@ -244,10 +244,24 @@ impl TableLayout {
             table = self.table,
             unique = self.name(self.unique),
             cast = self.columns[self.unique].cast,
-            version = self
-                .version
-                .map_or("NULL".into(), |it| format!("t.{}", self.name(it))),
+            version = self.version_of_row(),
         )
+    }
+
+    /// `None`: the text of the unique column is not that of the key.
+    pub fn scan_statement(&self) -> Option<String> {
+        (self.columns[self.unique].form == TextForm::Plain).then(|| {
+            format!(
+                sql_file!("consumer/table/scan_rows"),
+                table = self.table,
+                unique = self.name(self.unique),
+                version = self.version_of_row(),
+            )
+        })
+    }
+
+    fn version_of_row(&self) -> String {
+        (self.version).map_or("NULL".into(), |it| format!("t.{}", self.name(it)))
     }
 
     pub fn delete_statement(&self) -> String {

@@ -1,6 +1,5 @@
-//! Looks for one event in the handler's table, outside a partition's transaction, for `walpost find`.
+//! Looks for events in the handler's table, outside a partition's transaction, for `walpost find` and `walpost audit`.
 
-use anyhow::anyhow;
 use tokio_postgres::Client;
 
 use super::{
@@ -14,6 +13,7 @@ use crate::{
             ConsumerRecord,
             identity::is_uuid,
             table::{StoredVersions, key},
+            trace::KeyInTable,
         },
         store::statement::{ColumnValues, parameter, statement},
     },
@@ -29,41 +29,84 @@ pub struct Lookup {
     pub scope: Option<String>,
 }
 
+/// An event's key or id cannot become a value of the unique column.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct UnfitValue(String);
+
 pub async fn find(
     client: &Client,
     consumer: &str,
     target: &TableTarget,
     event: &ConsumerRecord,
 ) -> anyhow::Result<Lookup> {
-    let mut found = Lookup::default();
     if target.mode == TableMode::Events && !is_uuid(&event.event_id) {
-        return Ok(found);
+        return Ok(Lookup::default());
     }
+    let layout = read_layout(client, target).await?;
+    let found = find_all(client, consumer, target, &layout, &[event]).await?[0];
+    Ok(Lookup {
+        has_row: found.has_row,
+        versions: found.versions,
+        scope: read_scope(client, consumer, target).await?,
+    })
+}
+
+pub async fn read_layout(client: &Client, target: &TableTarget) -> anyhow::Result<TableLayout> {
     let definition = TableDefinition::read(client, &target.name).await?;
-    let layout = TableLayout::new(target, definition.ok_or_else(|| missing(target))?)?;
-    let values = target.reader.read(&[event], &[layout.unique_column()]);
-    let values = values.map_err(|fault| anyhow!(fault.summary))?;
+    Ok(TableLayout::new(
+        target,
+        definition.ok_or_else(|| missing(target))?,
+    )?)
+}
+
+/// Returns the one scope that a table with versions takes.
+pub async fn read_scope(
+    client: &Client,
+    consumer: &str,
+    target: &TableTarget,
+) -> anyhow::Result<Option<String>> {
+    if target.mode == TableMode::Events {
+        return Ok(None);
+    }
+    let row = statement!("table/state", consumer)
+        .query_one(client)
+        .await?;
+    Ok(row.try_get("scope")?)
+}
+
+/// Returns what the table has of each event's key or id.
+pub async fn find_all(
+    client: &Client,
+    consumer: &str,
+    target: &TableTarget,
+    layout: &TableLayout,
+    events: &[&ConsumerRecord],
+) -> anyhow::Result<Vec<KeyInTable>> {
+    let mut found = vec![KeyInTable::default(); events.len()];
+    let index_of =
+        |row: &tokio_postgres::Row| anyhow::Ok(row.try_get::<_, i64>("number")? as usize - 1);
+    let values = target.reader.read(events, &[layout.unique_column()]);
+    let values = values.map_err(|fault| UnfitValue(fault.summary))?;
     let rows = client
         .query_typed(
             &layout.read_statement(),
             &[parameter(&ColumnValues(&values, 0))],
         )
         .await;
-    if let Some(row) = rows.map_err(explain)?.pop() {
+    for row in rows.map_err(explain)? {
+        let found = &mut found[index_of(&row)?];
         found.has_row = true;
         found.versions.row = row.try_get("version")?;
     }
     if target.mode == TableMode::State {
-        let keys = vec![key(event)];
-        let tombstone = statement!("table/read_tombstones", consumer, keys)
+        let keys = Vec::from_iter(events.iter().map(|it| key(it)));
+        for row in statement!("table/read_tombstones", consumer, keys)
             .query(client)
             .await?
-            .pop();
-        found.versions.tombstone = tombstone.map_or(Ok(None), |row| row.try_get("version"))?;
-        found.scope = statement!("table/state", consumer)
-            .query_one(client)
-            .await?
-            .try_get("scope")?;
+        {
+            found[index_of(&row)?].versions.tombstone = row.try_get("version")?;
+        }
     }
     Ok(found)
 }

@@ -25,7 +25,7 @@ pub struct FaultRow {
 /// Calls `on_fault` once for each of the `findings`, which are sorted by event. Its row is `None` if it was removed.
 pub async fn read_fault_rows(
     table: &AuditedTable,
-    topics: &Topics<'_>,
+    topics: &Topics,
     findings: &[Finding],
     mut on_progress: impl FnMut(u64),
     mut on_fault: impl FnMut(&Finding, Option<FaultRow>) -> anyhow::Result<()>,

@@ -3,26 +3,54 @@
 //! Each event has a hash, and a pass takes a range of hashes. It begins with all that no earlier pass
 //! took, and lowers the range's end whenever its memory is full.
 
-use crate::tools::audit::judge::event::{Event, Identity};
+use crate::tools::audit::judge::{
+    event::{Digest, Event, Identity},
+    sightings::Sighting,
+};
 
 /// The upper half of a hash comes from the key, so that one pass sees the key's whole order.
 const KEY_BITS: u64 = !(u32::MAX as u64);
 
-fn hash(event: Identity) -> u64 {
-    (event.key.unwrap_or(event.id).get() & KEY_BITS) | (event.id.get() & !KEY_BITS)
+/// What a pass can take.
+pub trait InPass {
+    /// Returns the digests of the event's key, or of what stands in for that, and of the event itself.
+    fn key_and_event(&self) -> (Digest, Digest);
 }
 
-pub struct PassRows {
+impl InPass for Identity {
+    fn key_and_event(&self) -> (Digest, Digest) {
+        (self.key.unwrap_or(self.id), self.id)
+    }
+}
+
+impl InPass for Event {
+    fn key_and_event(&self) -> (Digest, Digest) {
+        self.identity().key_and_event()
+    }
+}
+
+impl InPass for Sighting {
+    fn key_and_event(&self) -> (Digest, Digest) {
+        (self.group, self.event)
+    }
+}
+
+fn hash(event: &impl InPass) -> u64 {
+    let (key, event) = event.key_and_event();
+    (key.get() & KEY_BITS) | (event.get() & !KEY_BITS)
+}
+
+pub struct PassRows<T = Event> {
     first_hash: u64,
     last_hash: u64,
-    events: Vec<Event>,
+    events: Vec<T>,
     /// The number of events at the last [`PassRows::commit`].
     committed: usize,
     most_events: usize,
 }
 
-impl PassRows {
-    pub fn new(first_hash: u64, most_events: usize, expected_rows: usize) -> PassRows {
+impl<T: InPass> PassRows<T> {
+    pub fn new(first_hash: u64, most_events: usize, expected_rows: usize) -> Self {
         PassRows {
             first_hash,
             last_hash: u64::MAX,
@@ -32,12 +60,12 @@ impl PassRows {
         }
     }
 
-    pub fn wants(&self, event: Identity) -> bool {
-        (self.first_hash..=self.last_hash).contains(&hash(event))
+    pub fn wants(&self, event: impl InPass) -> bool {
+        (self.first_hash..=self.last_hash).contains(&hash(&event))
     }
 
     /// Takes an event that it [`PassRows::wants`].
-    pub fn add(&mut self, event: Event) {
+    pub fn add(&mut self, event: T) {
         self.events.push(event);
         if self.events.len() == self.most_events {
             self.shrink();
@@ -58,13 +86,13 @@ impl PassRows {
         self.last_hash.checked_add(1)
     }
 
-    pub fn into_events(self) -> Vec<Event> {
+    pub fn into_events(self) -> Vec<T> {
         self.events
     }
 
     /// Leaves about an eighth of the events to later passes. A key is divided only if it fills the memory alone.
     fn shrink(&mut self) {
-        let mut hashes = Vec::from_iter(self.events.iter().map(|event| hash(event.identity())));
+        let mut hashes = Vec::from_iter(self.events.iter().map(hash));
         let kept = self.most_events - self.most_events.div_ceil(8);
         let (lower, &mut within_key, _) = hashes.select_nth_unstable(kept);
         let between_keys = within_key & KEY_BITS;
@@ -75,7 +103,7 @@ impl PassRows {
             return;
         };
         self.last_hash = end - 1;
-        let stays = |event: &Event| hash(event.identity()) < end;
+        let stays = |event: &T| hash(event) < end;
         let committed = &self.events[..self.committed];
         self.committed = committed.iter().filter(|event| stays(event)).count();
         self.events.retain(stays);

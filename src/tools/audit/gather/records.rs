@@ -44,6 +44,17 @@ pub struct RecordSettings {
     pub failovers: Option<Arc<Failovers>>,
 }
 
+/// What a record's key and headers show. Reading them is the costly part, so the tables of a topic share it.
+#[derive(Clone, Copy)]
+pub struct ParsedRecord {
+    id: Option<Digest>,
+    key: Option<Digest>,
+    position: Option<Position>,
+    is_replay: bool,
+    is_of_other_producer: bool,
+    is_undone: bool,
+}
+
 struct KeptRecord {
     record: TopicRecord,
     /// `None` if its row is among the compared ones, or its id is no text.
@@ -68,12 +79,41 @@ impl RecordReader {
 
     /// Adds a record to the comparison, and returns whether it has a row there.
     pub fn add(&mut self, topic: TopicIndex, raw: &Record<'_>, into: &mut Comparison) -> bool {
+        self.add_parsed(topic, raw, self.parse(raw), into)
+    }
+
+    /// Returns whether both can share the result of [`RecordReader::parse`].
+    pub fn parses_like(&self, other: &RecordReader) -> bool {
+        self.settings.id_headers == other.settings.id_headers
+    }
+
+    pub fn parse(&self, raw: &Record<'_>) -> ParsedRecord {
+        let provenance = self.settings.id_headers.read(raw);
+        let position = provenance.position;
+        let fate = fate_of(raw, self.settings.failovers.as_deref());
+        ParsedRecord {
+            id: provenance.id.map(digest),
+            key: raw.key().map(digest),
+            position: position.and_then(|text| std::str::from_utf8(text).ok()?.parse().ok()),
+            is_replay: provenance.is_replay,
+            is_of_other_producer: provenance.is_of_other_producer,
+            is_undone: matches!(fate, Fate::Undone(_)),
+        }
+    }
+
+    pub fn add_parsed(
+        &mut self,
+        topic: TopicIndex,
+        raw: &Record<'_>,
+        parsed: ParsedRecord,
+        into: &mut Comparison,
+    ) -> bool {
         let settings = &self.settings;
         // A new row may have the id of an undone event, and its record may have that position.
-        if let Fate::Undone(_) = fate_of(raw, settings.failovers.as_deref()) {
+        if parsed.is_undone {
             return false;
         }
-        let record = parse(settings, topic, raw);
+        let record = topic_record(settings, topic, raw, parsed);
         let digests = |format| content_digests(format, raw.value(), raw.headers());
         let has_row = into.add_record(record, || settings.compared_format.map(digests));
         let keep = || {
@@ -123,23 +163,25 @@ impl RecordReader {
     }
 }
 
-fn parse(settings: &RecordSettings, topic: TopicIndex, raw: &Record<'_>) -> TopicRecord {
-    let provenance = settings.id_headers.read(raw);
-    let position: Option<Position> = provenance
-        .position
-        .and_then(|text| std::str::from_utf8(text).ok()?.parse().ok());
+fn topic_record(
+    settings: &RecordSettings,
+    topic: TopicIndex,
+    raw: &Record<'_>,
+    parsed: ParsedRecord,
+) -> TopicRecord {
+    let position = parsed.position;
     let positions = position.zip(settings.generation_positions.as_ref());
     TopicRecord {
-        id: provenance.id.map(digest),
-        key: raw.key().map(digest),
+        id: parsed.id,
+        key: parsed.key,
         location: Location {
             topic,
             partition: raw.partition(),
             offset: raw.offset(),
             position,
         },
-        is_replay: provenance.is_replay,
-        is_of_other_producer: provenance.is_of_other_producer,
+        is_replay: parsed.is_replay,
+        is_of_other_producer: parsed.is_of_other_producer,
         is_of_former_slot: positions.is_some_and(|(it, own)| !own.contains(&it.commit)),
         by_timestamp: match raw.timestamp() {
             time if settings.from_ms.is_some_and(|from| time < from) => Relation::Earlier,

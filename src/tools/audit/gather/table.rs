@@ -113,7 +113,7 @@ impl AuditedTable {
     /// removed the tombstone that explains such a row. It has then removed that older row too.
     pub async fn mark_deleted_rows(
         &self,
-        topics: &Topics<'_>,
+        topics: &Topics,
         comparison: &mut Comparison,
     ) -> anyhow::Result<()> {
         let reader = self.selection.reader();
@@ -144,7 +144,7 @@ impl AuditedTable {
         slot: &SlotSnapshot<'_>,
         dead_letters: &TableDeadLetters,
         compares_values: bool,
-        topics: &mut Topics<'_>,
+        topics: &mut Topics,
         pass: &mut PassRows,
         mut on_progress: impl FnMut(u64),
     ) -> anyhow::Result<RowsRead> {

@@ -73,6 +73,11 @@ impl Window {
     }
 }
 
+/// Returns the start of the window for which no flag asks.
+pub fn default_start() -> Option<Timestamp> {
+    Timestamp::from_second((Timestamp::now() - DEFAULT_LENGTH).as_second()).ok()
+}
+
 /// Narrows the selection to the window that was `asked` for. The default is the last day, or all rows
 /// if they have no time. A window of time also has the rows that were written in it with an earlier time.
 pub async fn restrict(
@@ -94,7 +99,7 @@ pub async fn restrict(
         Err(stop!(Exit::Usage, "{text}").into())
     };
     let window = asked.unwrap_or_else(|| Window::Times {
-        from: Timestamp::from_second((Timestamp::now() - DEFAULT_LENGTH).as_second()).ok(),
+        from: default_start(),
         to: None,
     });
     match window {

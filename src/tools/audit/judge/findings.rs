@@ -34,6 +34,17 @@ pub struct SharedAddress {
     pub key: Option<Digest>,
 }
 
+/// Why a row with an event id is undecided.
+#[derive(Clone, Copy, Debug)]
+pub enum UndecidedCause {
+    TopicUnreadable,
+    BeforeSlot,
+    SlotUnreadable,
+    MaybeSkipped,
+    TooYoungToExpire,
+    Unexplained,
+}
+
 /// The undecided rows, each by the first of these causes that applies.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Undecided {
@@ -71,6 +82,8 @@ pub struct Finding {
 
 #[derive(Clone, Copy, Debug)]
 pub enum Detail {
+    /// This is no fault: the event may only be lost.
+    Undecided(UndecidedCause),
     Differs(Part),
     /// The event must be published again.
     Repair {
@@ -90,6 +103,7 @@ pub struct Findings {
     kept: Vec<Finding>,
     /// `None`: all are kept.
     kept_of_each_kind: Option<u64>,
+    room_for_undecided: usize,
 }
 
 impl Findings {
@@ -98,6 +112,27 @@ impl Findings {
             counts: BTreeMap::new(),
             kept: Vec::new(),
             kept_of_each_kind,
+            room_for_undecided: 0,
+        }
+    }
+
+    /// Also keeps so many undecided events.
+    pub fn with_undecided(self, room_for_undecided: usize) -> Findings {
+        Findings {
+            room_for_undecided,
+            ..self
+        }
+    }
+
+    pub fn add_undecided(&mut self, event: &Event, cause: UndecidedCause) {
+        if self.room_for_undecided > 0 {
+            self.room_for_undecided -= 1;
+            self.kept.push(Finding {
+                fault: Fault::Lost,
+                event: event.identity(),
+                record: None,
+                detail: Detail::Undecided(cause),
+            });
         }
     }
 

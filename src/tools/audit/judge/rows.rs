@@ -3,7 +3,7 @@
 use super::{
     event::Event,
     fault::Fault,
-    findings::{Detail, Findings, RowCounts, SharedAddress},
+    findings::{Detail, Findings, RowCounts, SharedAddress, UndecidedCause},
     record::{Location, TopicFacts},
     removal::Removals,
     verdict::{Absence, Doubt, Proof, Verdict, verdict},
@@ -32,7 +32,9 @@ pub fn judge_each(
         let event = &rows[0];
         let topic = &topics[usize::from(event.topic)];
         let verdict = final_verdict(event, topic, removals);
-        count(rows, topic, verdict, counts);
+        if let Some(cause) = count(rows, topic, verdict, counts) {
+            findings.add_undecided(event, cause);
+        }
         let mut report = |fault, record| {
             let repair = Detail::Repair {
                 is_newest_of_key: removals.is_newest_of_key(event) && !topic.may_have_later_rows,
@@ -69,26 +71,38 @@ fn final_verdict(event: &Event, topic: &TopicFacts, removals: &Removals<'_>) -> 
     })
 }
 
-fn count(rows: &[Event], topic: &TopicFacts, verdict: Verdict, counts: &mut RowCounts) {
-    let is_before_slot = rows[0].is_before_slot;
-    let rows = rows.len() as u64;
-    counts.rows += rows;
-    match verdict {
-        Verdict::Missing => {}
-        Verdict::Published(Proof::Record) => counts.found += rows,
-        Verdict::Published(_) => counts.expired += rows,
-        Verdict::DeadLetter => counts.with_dead_letter += rows,
-        Verdict::Waiting => counts.waiting += rows,
+/// Counts the rows of one event, and returns the cause if they are undecided.
+fn count(
+    rows: &[Event],
+    topic: &TopicFacts,
+    verdict: Verdict,
+    counts: &mut RowCounts,
+) -> Option<UndecidedCause> {
+    use UndecidedCause::*;
+    counts.rows += rows.len() as u64;
+    let undecided = &mut counts.undecided;
+    let (count, cause) = match verdict {
+        Verdict::Missing => return None,
+        Verdict::Published(Proof::Record) => (&mut counts.found, None),
+        Verdict::Published(_) => (&mut counts.expired, None),
+        Verdict::DeadLetter => (&mut counts.with_dead_letter, None),
+        Verdict::Waiting => (&mut counts.waiting, None),
         // A readable slot would not decide these rows, so they are not counted against it.
-        _ if !topic.is_read_to_end => counts.undecided.topic_unreadable += rows,
-        _ if is_before_slot => counts.undecided.before_slot += rows,
-        Verdict::Undecided(Doubt::SlotUnreadable) => counts.undecided.slot_unreadable += rows,
-        Verdict::Undecided(Doubt::MaybeSkipped) => counts.undecided.maybe_skipped += rows,
-        Verdict::Undecided(Doubt::Topic(Absence::TooYoungToExpire)) => {
-            counts.undecided.too_young_to_expire += rows
+        _ if !topic.is_read_to_end => (&mut undecided.topic_unreadable, Some(TopicUnreadable)),
+        _ if rows[0].is_before_slot => (&mut undecided.before_slot, Some(BeforeSlot)),
+        Verdict::Undecided(Doubt::SlotUnreadable) => {
+            (&mut undecided.slot_unreadable, Some(SlotUnreadable))
         }
-        _ => counts.undecided.unexplained += rows,
-    }
+        Verdict::Undecided(Doubt::MaybeSkipped) => {
+            (&mut undecided.maybe_skipped, Some(MaybeSkipped))
+        }
+        Verdict::Undecided(Doubt::Topic(Absence::TooYoungToExpire)) => {
+            (&mut undecided.too_young_to_expire, Some(TooYoungToExpire))
+        }
+        _ => (&mut undecided.unexplained, Some(Unexplained)),
+    };
+    *count += rows.len() as u64;
+    cause
 }
 
 /// Returns the replay of an older event that compaction keeps instead of this one, the newest of its key.

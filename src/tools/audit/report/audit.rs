@@ -69,6 +69,7 @@ pub struct TableReport {
     /// `checked` or `unknown`.
     pub order: &'static str,
     pub examples: Vec<Example>,
+    pub undecided_examples: Vec<Example>,
     /// The keys of all undone events, and not only of the examples.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub undone_keys: Vec<UndoneKey>,
@@ -118,7 +119,7 @@ fn with_all_kinds<S: Serializer>(counts: &BTreeMap<Fault, u64>, to: S) -> Result
 pub fn add_table(
     report: &mut Report,
     table: &AuditedTable,
-    topics: &Topics<'_>,
+    topics: &Topics,
     totals: Totals,
     examples: Examples,
     repair: &Repair,
@@ -170,6 +171,7 @@ pub fn add_table(
         } else {
             "unknown"
         },
+        undecided_examples: examples.undecided().to_vec(),
         examples: examples.into_worst_first(),
         passes: totals.passes,
         notes,
@@ -204,9 +206,14 @@ fn notes(table: &AuditedTable, totals: &Totals, topic_failure: Option<&str>) -> 
         notes.push(note.to_owned());
     }
     let undecided = totals.counts.undecided;
-    let before_slot = "they are older than the slot; if they were never published, `walpost replay` \
+    let before_slot = if table.mapping.unsent.is_some() {
+        "they are older than the slot, and walpost publishes such a row only if it meets `unsent`. A former relay may \
+        have sent the others, or the application may have cancelled them, so do not replay them unchecked"
+    } else {
+        "they are older than the slot; if they were never published, `walpost replay` \
         publishes a range of rows, and `walpost dead-letters resend` one. They then arrive after the \
-        later events of their keys. Both would also publish a row that the application has cancelled";
+        later events of their keys. Both would also publish a row that the application has cancelled"
+    };
     let slot_failure = totals.slot_failure.as_deref().unwrap_or_default();
     let slot_unreadable = format!("the slot cannot tell whether they wait: {slot_failure}");
     for (rows, why) in [

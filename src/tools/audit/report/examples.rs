@@ -2,14 +2,14 @@
 
 use serde::Serialize;
 
-use super::repair::Repair;
+use super::{UNEXPLAINED, repair::Repair};
 use crate::tools::audit::{
     gather::{fault_rows::FaultRow, topics::AuditedTopic},
     judge::{
         content::Part,
         event::TopicIndex,
         fault::Fault,
-        findings::{Detail, Finding},
+        findings::{Detail, Finding, UndecidedCause},
     },
 };
 
@@ -24,6 +24,9 @@ pub const FAULTS: [Fault; 8] = [
     Fault::Split,
     Fault::Misplaced,
 ];
+
+/// Field `fault` of an example that is no fault.
+pub const UNDECIDED: &str = "undecided";
 
 pub fn name_in_json(fault: Fault) -> &'static str {
     match fault {
@@ -65,6 +68,7 @@ pub fn describe(
     let topic_of_row = name(finding.event.topic);
     let topic = name(record.map_or(finding.event.topic, |it| it.topic));
     let text = match finding.detail {
+        Detail::Undecided(cause) => why_undecided(cause).into(),
         Detail::Differs(Part::Key) => "the record has another key than the row".into(),
         Detail::Differs(Part::Value) => "the record has another value than the row".into(),
         Detail::Differs(Part::Headers) => "the record has other headers than the row".into(),
@@ -97,7 +101,10 @@ pub fn describe(
         }
     };
     Example {
-        fault: name_in_json(finding.fault),
+        fault: match finding.detail {
+            Detail::Undecided(_) => UNDECIDED,
+            _ => name_in_json(finding.fault),
+        },
         event_id: row.as_ref().and_then(|row| row.id_in_record.clone()),
         key: row.and_then(|row| row.key),
         topic,
@@ -105,6 +112,19 @@ pub fn describe(
         offset: record.map(|it| it.offset),
         position: record.and_then(|it| Some(it.position?.to_string())),
         text,
+    }
+}
+
+fn why_undecided(cause: UndecidedCause) -> &'static str {
+    match cause {
+        UndecidedCause::TopicUnreadable => "its topic was not read to its end",
+        UndecidedCause::BeforeSlot => "it has no record, and its row is older than the slot",
+        UndecidedCause::SlotUnreadable => {
+            "it has no record, and the slot cannot tell whether it waits"
+        }
+        UndecidedCause::MaybeSkipped => "the slot may have passed its row without a publisher",
+        UndecidedCause::TooYoungToExpire => "it has no record, and is too young for retention",
+        UndecidedCause::Unexplained => UNEXPLAINED,
     }
 }
 
@@ -126,16 +146,34 @@ fn with_other_record(fault: Fault, other: &str) -> String {
     }
 }
 
-/// Keeps at most `most` examples, so that each kind has one before any has a second.
+/// Keeps at most `most` examples, so that each kind has one before any has a second. It keeps as many undecided events.
 pub struct Examples {
     by_kind: [Vec<Example>; FAULTS.len()],
+    undecided: Vec<Example>,
     most: usize,
 }
 
 impl Examples {
     pub fn new(most: usize) -> Examples {
-        let by_kind = Default::default();
-        Examples { by_kind, most }
+        Examples {
+            by_kind: Default::default(),
+            undecided: Vec::new(),
+            most,
+        }
+    }
+
+    pub fn room_for_undecided(&self) -> usize {
+        self.most - self.undecided.len()
+    }
+
+    pub fn add_undecided(&mut self, example: Example) {
+        if self.room_for_undecided() > 0 {
+            self.undecided.push(example);
+        }
+    }
+
+    pub fn undecided(&self) -> &[Example] {
+        &self.undecided
     }
 
     pub fn add(&mut self, fault: Fault, example: Example) {

@@ -121,6 +121,10 @@ fn replay_encodes_and_a_consumer_decodes_once_the_registry_answers() {
             .contains(&r#"8 other {"a": 8}"#.into())
             .then_some(())
     });
+    let audit = ["audit", "--consumer", name];
+    shop.walpost.command(&audit).expect(0, &["2 applied"]);
+    shop.registry.set_down(true);
+    shop.walpost.command(&audit).expect(1, &["registry"]);
 }
 
 #[test]

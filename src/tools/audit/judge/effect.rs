@@ -1,0 +1,173 @@
+//! Decides what a consumer has done with an event that it has passed, from all that its database has of the event.
+
+use crate::{
+    consume::core::{
+        ConsumerRecord, RepeatGuard,
+        identity::{is_uuid, key_hash, may_equal},
+        table::StoredVersions,
+        trace::{ConsumerProgress, KeyInTable, Trace},
+    },
+    core::dead_letter::state::Status,
+};
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Effect {
+    /// It was applied, or skipped as stale.
+    Applied,
+    Pending,
+    /// It has an open or ignored dead letter.
+    DeadLetter,
+    Undecided(Doubt),
+    Missing(Lack),
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Doubt {
+    WithoutPosition,
+    BeforeStart,
+    StartUnknown,
+    EntryForgotten,
+    LetterForgotten,
+    TombstoneForgotten,
+    /// The inbox has the id of an event that may be another one.
+    SharedId,
+    Invalid,
+    OtherScope,
+    /// Kafka has not delivered its record a second time.
+    RecordGone,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Lack {
+    Entry,
+    Row,
+    /// The row has this lower version.
+    Version(Option<i64>),
+    Deletion,
+}
+
+/// What the topic has after a record.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct LaterRecords {
+    /// The same event, at or beyond the position.
+    pub has_pending_repeat: bool,
+    /// A state of its key, for a table of states.
+    pub has_state: bool,
+    /// A tombstone of its key that would make it stale, for a table of states.
+    pub has_tombstone: bool,
+}
+
+pub struct EventEvidence<'a> {
+    pub record: &'a ConsumerRecord,
+    pub later: LaterRecords,
+    /// These two are of one snapshot.
+    pub trace: Trace,
+    pub progress: &'a ConsumerProgress,
+    /// The inbox keeps the events from this time on.
+    pub kept_since_ms: i64,
+    /// The one scope that a table of states takes.
+    pub table_scope: Option<&'a str>,
+}
+
+/// The first case that fits decides:
+///
+/// | evidence | effect |
+/// |---|---|
+/// | The position has moved back before the record | `Pending` |
+/// | The inbox has the id with another key, or an id that is no uuid with another time | `Undecided` |
+/// | An open or ignored dead letter | `DeadLetter` |
+/// | The record is invalid, and has no resolved dead letter | `Undecided` |
+/// | The inbox or the table has the event, or a newer state of its key | `Applied` |
+/// | A clean-up may have removed the evidence | `Undecided` |
+/// | The event comes again beyond the position | `Pending` |
+/// | The consumer may have begun after the record | `Undecided` |
+/// | Anything else | `Missing` |
+pub fn effect(evidence: &EventEvidence<'_>) -> Effect {
+    let EventEvidence {
+        record,
+        trace,
+        later,
+        ..
+    } = evidence;
+    let passed = evidence.progress.passed(record.partition);
+    if record.offset >= passed.next {
+        return Effect::Pending;
+    }
+    let found = match record.guard {
+        RepeatGuard::Inbox if trace.own_letter.is_none() && may_be_of_other_event(evidence) => {
+            Effect::Undecided(Doubt::SharedId)
+        }
+        _ if trace.has_unresolved_letter() => Effect::DeadLetter,
+        _ if !may_equal(record.scope.as_deref(), evidence.table_scope) => {
+            Effect::Undecided(Doubt::OtherScope)
+        }
+        RepeatGuard::Inbox => by_inbox(evidence),
+        RepeatGuard::RowId | RepeatGuard::RowVersion(_) => by_table(evidence),
+    };
+    match found {
+        Effect::Missing(_) if later.has_pending_repeat => Effect::Pending,
+        Effect::Missing(_) if record.offset < passed.first => {
+            Effect::Undecided(Doubt::StartUnknown)
+        }
+        found => found,
+    }
+}
+
+fn may_be_of_other_event(evidence: &EventEvidence<'_>) -> bool {
+    let record = evidence.record;
+    evidence.trace.entry.is_some_and(|entry| {
+        let is_same_time = entry.at_ms == record.at;
+        match entry.key_hash {
+            // An early release has stored no hashes.
+            None if record.key.is_some() => !is_same_time,
+            stored => {
+                stored != record.key.as_deref().map(key_hash)
+                    || !(is_same_time || is_uuid(&record.event_id))
+            }
+        }
+    })
+}
+
+fn by_inbox(evidence: &EventEvidence<'_>) -> Effect {
+    let EventEvidence { record, trace, .. } = evidence;
+    let letter = trace.own_letter.or(trace.entry.and_then(|it| it.letter));
+    // A record that was sent again may have another time than the entry that made it a duplicate.
+    let may_be_forgotten = evidence.progress.forgotten_ms.is_some_and(|forgotten| {
+        record.at <= forgotten.max(evidence.kept_since_ms) || record.is_replay || record.is_undated
+    });
+    // Only a tombstone without a version has both an entry and a table. It has deleted the version that is kept for it.
+    let has_deleted_row = trace.table.is_some_and(|KeyInTable { has_row, versions }| {
+        has_row && versions.tombstone.is_some() && versions.row <= versions.tombstone
+    });
+    match trace.entry {
+        _ if has_deleted_row => Effect::Missing(Lack::Deletion),
+        _ if letter == Some(Status::Resolved) => Effect::Applied,
+        _ if record.fault.is_some() => Effect::Undecided(Doubt::Invalid),
+        Some(entry) if entry.may_have_lost_letter => Effect::Undecided(Doubt::LetterForgotten),
+        Some(_) => Effect::Applied,
+        None if may_be_forgotten => Effect::Undecided(Doubt::EntryForgotten),
+        None => Effect::Missing(Lack::Entry),
+    }
+}
+
+fn by_table(evidence: &EventEvidence<'_>) -> Effect {
+    let EventEvidence { record, later, .. } = evidence;
+    let Some(KeyInTable { has_row, versions }) = evidence.trace.table else {
+        return Effect::Undecided(Doubt::Invalid);
+    };
+    let StoredVersions { row, tombstone } = versions;
+    let own = record.row_version();
+    let is_tombstone = record.value.is_none();
+    // Once a tombstone's version is removed, its key may begin again with any version.
+    let forgotten = Effect::Undecided(Doubt::TombstoneForgotten);
+    match own {
+        None if has_row => Effect::Applied,
+        Some(_) if is_tombstone && (!has_row || row > own) => Effect::Applied,
+        Some(_) if is_tombstone && tombstone < own && later.has_state => forgotten,
+        Some(_) if is_tombstone => Effect::Missing(Lack::Deletion),
+        Some(_) if row >= own || tombstone >= own => Effect::Applied,
+        Some(_) if later.has_tombstone => forgotten,
+        Some(_) if has_row => Effect::Missing(Lack::Version(row)),
+        _ => Effect::Missing(Lack::Row),
+    }
+}
