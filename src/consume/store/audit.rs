@@ -110,6 +110,25 @@ impl AuditStore {
         self.scan(read.text, read.parameters, on_row).await
     }
 
+    /// Lists the partition, the offset and the time of the entries whose records have one of these offsets.
+    pub async fn scan_inbox_at(
+        &self,
+        consumer: &str,
+        offsets: Vec<i64>,
+        mut on_entry: impl FnMut(i32, i64, i64),
+    ) -> anyhow::Result<()> {
+        let read = statement!("audit/entries_at", consumer, offsets);
+        let on_row = |row: &Row| {
+            on_entry(
+                row.try_get("partition")?,
+                row.try_get("offset")?,
+                record_time(row)?,
+            );
+            Ok(())
+        };
+        self.scan(read.text, read.parameters, on_row).await
+    }
+
     /// Lists the key or id, and the version, of at most `most` rows of the handler's table.
     pub async fn scan_table(
         &self,

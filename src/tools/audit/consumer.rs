@@ -23,7 +23,7 @@ use super::{
     },
     judge::{
         effect::{Doubt, Effect, EventEvidence, LaterRecords, effect},
-        event::TopicIndex,
+        event::{PackedOption, TopicIndex},
         sightings::{
             BYTES_PER_RECORD, OpenEvent, Place, ProofSource, Sighting, Sightings, Standing,
         },
@@ -53,6 +53,9 @@ use crate::{
 /// The most records in one lookup, and the bytes after which it takes no more.
 const BATCH_RECORDS: usize = 5000;
 const BATCH_BYTES: usize = 8 << 20;
+
+/// The most offsets that one scan of the inbox looks for.
+const OFFSETS_AT_ONCE: usize = 200_000;
 
 /// A lookup takes about as long as a scan of this many rows, so a scan of the handler's table goes no further for each record.
 const ROWS_PER_LOOKUP: u64 = 20;
@@ -146,8 +149,9 @@ struct ConsumerAudit<'a> {
     faults: &'a mut FaultFile,
 }
 
-/// Records that wait for their lookup, each with the index of its topic.
-type Batch = Vec<(usize, ConsumerRecord, LaterRecords)>;
+/// Records that wait for their lookup, each with the index of its topic, and the time of
+/// the inbox's entry at its place.
+type Batch = Vec<(usize, ConsumerRecord, LaterRecords, PackedOption)>;
 
 impl ConsumerAudit<'_> {
     /// Audits at most `most` records whose hash is `first_hash` or higher. Returns the first hash of the next pass, if one is needed.
@@ -247,6 +251,35 @@ impl ConsumerAudit<'_> {
         Ok(())
     }
 
+    /// Returns for each of `open` the time of the entry that a record at its place has made in the inbox, under any name.
+    async fn read_entry_times(&self, open: &[OpenEvent]) -> anyhow::Result<Vec<PackedOption>> {
+        let mut times = vec![PackedOption::new(None); open.len()];
+        if self.source != ProofSource::Inbox {
+            return Ok(times);
+        }
+        let of_topics = open.chunk_by(|a, b| a.place.topic == b.place.topic);
+        for some in of_topics.flat_map(|it| it.chunks(OFFSETS_AT_ONCE)) {
+            let topic = some[0].place.topic;
+            let name = &self.topics[usize::from(topic)].consumer.name;
+            let offsets = some.iter().map(|it| it.place.offset).collect();
+            let scan = self
+                .store
+                .scan_inbox_at(name, offsets, |partition, offset, at_ms| {
+                    let place = Place {
+                        topic,
+                        partition,
+                        offset,
+                    };
+                    if let Ok(index) = open.binary_search_by_key(&place, |it| it.place) {
+                        // Of a former topic's entry and a new one, this keeps the new one.
+                        times[index] = times[index].max(PackedOption::new(Some(at_ms)));
+                    }
+                });
+            scan.await?;
+        }
+        Ok(times)
+    }
+
     /// `open` is sorted by place.
     async fn decide_open_events(
         &mut self,
@@ -271,6 +304,7 @@ impl ConsumerAudit<'_> {
             "records",
             "looking up the events without a proof",
         )?;
+        let entry_times = self.read_entry_times(open).await?;
         let mut was_read = vec![false; open.len()];
         let mut batch = Batch::new();
         let mut bytes = 0;
@@ -293,7 +327,7 @@ impl ConsumerAudit<'_> {
                 }
                 count_record(&mut done, self.progress);
                 bytes += record.size();
-                batch.push((index, record.clone(), open[at].later));
+                batch.push((index, record.clone(), open[at].later, entry_times[at]));
                 if batch.len() == BATCH_RECORDS || bytes >= BATCH_BYTES {
                     bytes = 0;
                     wait(self.stop, self.decide_batch(&mut batch))??;
@@ -320,14 +354,15 @@ impl ConsumerAudit<'_> {
             let topic = &self.topics[index];
             let keep_ms = i64::try_from(topic.consumer.keep.as_millis()).unwrap_or(i64::MAX);
             let kept_since_ms = Timestamp::now().as_millisecond() - keep_ms;
-            let records = Vec::from_iter(some.iter().map(|(_, record, _)| record));
+            let records = Vec::from_iter(some.iter().map(|(_, record, ..)| record));
             let lookup = self
                 .store
                 .look_up(&topic.consumer, &records, |at, trace, progress| {
-                    let (_, record, later) = &some[at];
+                    let (_, record, later, entry_time) = &some[at];
                     let effect = effect(&EventEvidence {
                         record,
                         later: *later,
+                        has_entry_at_place: entry_time.get() == Some(record.at),
                         trace,
                         progress,
                         kept_since_ms,

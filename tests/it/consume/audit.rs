@@ -203,3 +203,12 @@ fn records_before_the_start_or_in_a_new_topic_are_not_missing() {
     assert_eq!(counts(&audit(&shop, "", 0)), json!({"applied": 1}));
     run.stop(0);
 }
+
+#[test]
+fn events_that_were_applied_under_another_id_are_not_missing() {
+    let mut shop = Shop::new(1);
+    shop.send_raw(b"a", &[("event_id", "1"), ("id", UUID)]);
+    consume_until(&shop, 1);
+    shop.configure(&format!("{FUNCTION}\nevent_id = 'id'"));
+    assert_eq!(counts(&audit(&shop, "", 0)), json!({"undecided": 1}));
+}

@@ -31,6 +31,8 @@ pub enum Doubt {
     TombstoneForgotten,
     /// The inbox has the id of an event that may be another one.
     SharedId,
+    /// The inbox has the record under another id than the configuration reads now.
+    OtherId,
     Invalid,
     OtherScope,
     /// Kafka has not delivered its record a second time.
@@ -60,6 +62,8 @@ pub struct LaterRecords {
 pub struct EventEvidence<'a> {
     pub record: &'a ConsumerRecord,
     pub later: LaterRecords,
+    /// The inbox has an entry that was made of this very record, whatever its name is.
+    pub has_entry_at_place: bool,
     /// These two are of one snapshot.
     pub trace: Trace,
     pub progress: &'a ConsumerProgress,
@@ -78,7 +82,7 @@ pub struct EventEvidence<'a> {
 /// | An open or ignored dead letter | `DeadLetter` |
 /// | The record is invalid, and has no resolved dead letter | `Undecided` |
 /// | The inbox or the table has the event, or a newer state of its key | `Applied` |
-/// | A clean-up may have removed the evidence | `Undecided` |
+/// | The inbox has the record under another id, or a clean-up may have removed the evidence | `Undecided` |
 /// | The event comes again beyond the position | `Pending` |
 /// | The consumer may have begun after the record | `Undecided` |
 /// | Anything else | `Missing` |
@@ -145,6 +149,7 @@ fn by_inbox(evidence: &EventEvidence<'_>) -> Effect {
         _ if record.fault.is_some() => Effect::Undecided(Doubt::Invalid),
         Some(entry) if entry.may_have_lost_letter => Effect::Undecided(Doubt::LetterForgotten),
         Some(_) => Effect::Applied,
+        None if evidence.has_entry_at_place => Effect::Undecided(Doubt::OtherId),
         None if may_be_forgotten => Effect::Undecided(Doubt::EntryForgotten),
         None => Effect::Missing(Lack::Entry),
     }

@@ -221,6 +221,7 @@ fn why_undecided(doubt: Doubt) -> &'static str {
         Doubt::SharedId => {
             "the inbox has its id with another key or time, so the consumer may have dropped it as a duplicate"
         }
+        Doubt::OtherId => "the inbox has its record under another id than `event_id` names now",
         Doubt::Invalid => {
             "the present configuration or table cannot take its record, which has no dead letter"
         }
