@@ -16,7 +16,12 @@ pub struct IdIndex {
 
 impl IdIndex {
     pub fn new(ids: impl ExactSizeIterator<Item = Digest>) -> IdIndex {
-        let buckets = ids.len() / EVENTS_PER_BUCKET + 1;
+        IdIndex::with_bucket_size(ids, EVENTS_PER_BUCKET)
+    }
+
+    /// Each bucket takes four bytes, and has about `size` events.
+    pub fn with_bucket_size(ids: impl ExactSizeIterator<Item = Digest>, size: usize) -> IdIndex {
+        let buckets = ids.len() / size + 1;
         let mut starts = vec![0; buckets + 1];
         for id in ids {
             starts[bucket_of(id, buckets) + 1] += 1;

@@ -157,7 +157,8 @@ impl Sightings {
     pub fn new(mut all: Vec<Sighting>) -> Sightings {
         all.sort_unstable_by_key(|it| (it.group, it.place));
         Sightings {
-            groups: IdIndex::new(all.iter().map(|it| it.group)),
+            // Entries and rows come in no order, so each step of a search within a bucket would miss the CPU's cache.
+            groups: IdIndex::with_bucket_size(all.iter().map(|it| it.group), 1),
             evidence: vec![Evidence::default(); all.len()],
             all,
         }
