@@ -196,6 +196,18 @@ tests:
       - expr: count by (alertname) (ALERTS{alertstate="firing"})
         eval_time: 35m
         exp_samples: []
+  - name: A consumer with a backlog restarts every four minutes, and another keeps up with much traffic
+    interval: 1m
+    input_series:
+      - {series: 'walpost_consumer_oldest_unapplied_seconds{job="walpost",instance="a",consumer="stock"}', values: 0+60x2 stale 0+60x2 stale 0+60x2 stale 0+60x2 stale 0+60x2 stale}
+      - {series: 'walpost_consumer_lag_records{job="walpost",instance="a",consumer="stock",partition="0"}', values: 50000x2 stale 50000x2 stale 50000x2 stale 50000x2 stale 50000x2 stale}
+      - {series: 'walpost_consumer_events_total{job="walpost",instance="a",consumer="stock",result="applied"}', values: 0+100x2 stale 0+100x2 stale 0+100x2 stale 0+100x2 stale 0+100x2 stale}
+      - {series: 'walpost_consumer_lag_records{job="walpost",instance="b",consumer="mail",partition="0"}', values: 50000x19}
+      - {series: 'walpost_consumer_events_total{job="walpost",instance="b",consumer="mail",result="applied"}', values: 0+60000x19}
+    promql_expr_test:
+      - expr: count by (alertname, consumer) (ALERTS{alertstate="firing",consumer!=""})
+        eval_time: 18m
+        exp_samples: [{labels: '{alertname="WalpostConsumerBehind",consumer="stock"}', value: 1}]
   - name: Clean-up fails, and walpost is restarted
     interval: 1m
     input_series:

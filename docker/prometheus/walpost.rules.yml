@@ -476,12 +476,17 @@ groups:
           runbook: docs/consume/consume.md#monitoring
 
       # A process counts the wait from when it gets a partition. The lower limit keeps the alert firing through a restart.
+      # The last part finds a consumer that keeps restarting: five minutes ago it had more records waiting than it has processed since.
       - alert: WalpostConsumerBehind
         # Meaning: An event has waited at a consumer for more than five minutes. It ends three minutes after the wait has fallen below one minute.
         expr: |
           max by (job, namespace, consumer) (
             walpost_consumer_oldest_unapplied_seconds > 300
             or walpost_consumer_oldest_unapplied_seconds >= 60 and on (job, namespace, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerBehind"}
+            or 300 + 0 * (
+              sum by (job, namespace, consumer) (max by (job, namespace, consumer, partition) (max_over_time(walpost_consumer_lag_records[2m] offset 5m)))
+              > 1000 + sum by (job, namespace, consumer) (increase(walpost_consumer_events_total[7m]))
+            )
           )
           unless on (job, namespace, consumer) ALERTS{alertstate="firing",alertname="WalpostConsumerNotReady"}
         for: 10m
