@@ -140,6 +140,17 @@ impl TopicPlan {
                 "consumer {name} has version_gaps = \"hold\" and needs every version of each key, but topic {topic} {why}"
             ));
         }
+        // Such a tombstone takes the row's version only at its first read, and the row now has a later one.
+        if matches!(self.consumer.target, Target::Table(_))
+            && self.counts.has_unversioned
+            && self.ranges.has_unread_beginning()
+        {
+            return Err(stop!(
+                Exit::Error,
+                "consumer {name} has never read the first of these records, and some have no version, so a deleted row could \
+                 return: choose a later time, or fill an empty table under a new name with from = \"earliest\""
+            ));
+        }
         let is_ordered_by_version =
             self.versions() != Versions::None && !self.counts.has_unversioned;
         let moved_at = self
@@ -287,7 +298,8 @@ fn read_ranges(
             counts.skipped += u64::from(matches!(fate, Fate::Repeat | Fate::Skipped));
             counts.has_unversioned |=
                 record.key.is_some() && record.version.or(record.row_version()).is_none();
-            again.extend(matches!(fate, Fate::Event | Fate::Repeat).then_some(event));
+            // Only an event's own record removes it. If compaction has removed that one, a repeat would follow newer events.
+            again.extend((fate == Fate::Event).then_some(event));
         }
         if pass == Pass::Forget {
             store.forget_events(&consumer.name, &again).await?;

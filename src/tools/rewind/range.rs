@@ -29,7 +29,7 @@ pub struct RewindRanges(pub BTreeMap<i32, PartitionRewind>);
 pub enum Fate {
     /// The event is applied again, and is counted for this record.
     Event,
-    /// The event is applied again, but is counted for another record.
+    /// Another record decides about the event. If compaction has removed that one, the event stays settled.
     Repeat,
     /// The event stays settled, so the consumer skips the record.
     Skipped,
@@ -62,6 +62,12 @@ impl RewindRanges {
             .filter(|(_, it)| is_cut(it))
             .map(|(number, _)| *number)
             .collect()
+    }
+
+    /// Returns whether a range begins before the first record that the consumer has read.
+    pub fn has_unread_beginning(&self) -> bool {
+        let is_earlier = |it: &PartitionRewind| Some(it.start) < it.stored.first_offset;
+        self.0.values().any(is_earlier)
     }
 
     /// Returns when partitions were added, if the ranges begin before that and the consumer cannot restore each key's order.
@@ -147,6 +153,7 @@ mod tests {
     fn ranges(start: i64, added_at: &[Option<i64>], has_accepted_gap: bool) -> RewindRanges {
         let partition = |added_at: &Option<i64>| PartitionRewind {
             stored: StoredPartition {
+                first_offset: None,
                 position: 20,
                 settled_end: 25,
                 token: FencingToken(1),

@@ -104,6 +104,22 @@ fn duplicates_on_both_sides_of_the_range_are_skipped_on_every_version() {
 }
 
 #[test]
+fn a_duplicate_whose_original_is_gone_does_not_follow_newer_events() {
+    let shop = Shop::new(1);
+    for id in ["2", "1"] {
+        shop.send(id, "a", "{}");
+    }
+    consume(&shop, 2);
+    take_effects(&shop);
+    // As after compaction, no record of the event is the one that the inbox names.
+    let moved = r#"UPDATE walpost.inbox SET "offset" = 0 WHERE event_id = '1'"#;
+    shop.scene.sql.run(moved);
+    rewind(&shop, "earliest", &["--yes"]).expect(0, &["apply 1 event"]);
+    consume(&shop, 2);
+    assert_eq!(shop.effects(), ["2"]);
+}
+
+#[test]
 fn an_open_dead_letter_refuses_an_ignored_one_stays_and_a_resolved_one_can_fail_again() {
     let shop = Shop::new(1);
     let sql = &shop.scene.sql;

@@ -67,4 +67,8 @@ fn a_new_consumer_gets_the_events_that_the_topic_has_lost() {
     apply(&live, &ids);
     let check = consumer_of(&live).command(&["check", "--all"]);
     check.expect(0, &["the topic has the events that come next"]);
+    // The offsets of the temporary topic mean nothing in this one.
+    let rewind = ["rewind", "--consumer", name, "--to=earliest", "--dry-run"];
+    let planned = consumer_of(&live).command(&rewind);
+    planned.expect(0, &["apply 1 event", "skips 2 further records"]);
 }

@@ -34,3 +34,18 @@ fn each_key_gets_its_newest_state_again_and_no_tombstone_takes_a_later_one() {
 fn a_table_that_appends_is_refused() {
     rewind(&shop(1, LOG, APPEND), "earliest", &["--yes"]).expect(2, &["appends to a table"]);
 }
+
+#[test]
+fn a_tombstone_without_a_version_is_not_read_for_the_first_time_after_later_events() {
+    let shop = shop(1, VIEW, STATE);
+    let gone = Event {
+        version: None,
+        ..tombstone("a", 0)
+    };
+    send(&shop, &[note("a", 1, "one"), gone, note("b", 1, "one")]);
+    consume(&shop, 3);
+    // This is the state after a start with `from = "latest"`.
+    let late_start = "UPDATE walpost.consumer_position SET first_offset = 2";
+    shop.scene.sql.run(late_start);
+    rewind(&shop, "earliest", &["--yes"]).expect(1, &["has never read"]);
+}
