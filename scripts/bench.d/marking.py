@@ -62,6 +62,8 @@ def measure(bench: Any, walpost: Walpost, topic: str, has_keys: bool) -> dict[st
         third = -(-len(unsent) // 3)
         figures |= {"marked": waits, "unsent": [max(unsent[at:at + third]) for at in range(0, len(unsent), third)], "samples": unsent}
     walpost.stop()
+    # The rows of a run without the keys would be strays in the next one.
+    postgres.sql("UPDATE outbox SET status = 'SENT', sent_at = now() WHERE status <> 'SENT'")
     return figures
 
 
