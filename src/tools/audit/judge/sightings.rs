@@ -18,6 +18,9 @@ use crate::consume::core::{
 /// The most memory that a record takes: its sighting, its open event, and as much again while its group is settled.
 pub const BYTES_PER_RECORD: usize = size_of::<Sighting>() + 2 * size_of::<OpenEvent>();
 
+/// Entries and rows come in no order, and a search for each one alone would wait for the memory. So this many are sorted first.
+const PROOFS_AT_ONCE: usize = 1 << 16;
+
 /// Where a record is in relation to the consumer's position.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Standing {
@@ -42,6 +45,25 @@ enum WantedProof {
     Tombstone(i64),
     /// The record is invalid, or of a scope that the table does not take.
     Nothing,
+}
+
+/// An entry of the inbox by its digest, or a row of the handler's table with its version.
+#[derive(Clone, Copy)]
+enum Proof {
+    Entry(Digest),
+    Row(Option<i64>),
+}
+
+impl Proof {
+    fn proves(self, wanted: WantedProof) -> bool {
+        match (self, wanted) {
+            (Proof::Entry(entry), WantedProof::Entry(own)) => entry == own,
+            (Proof::Row(_), WantedProof::Row) => true,
+            (Proof::Row(version), WantedProof::State(own)) => version >= Some(own),
+            (Proof::Row(version), WantedProof::Tombstone(own)) => version > Some(own),
+            _ => false,
+        }
+    }
 }
 
 /// Where the consumer's handler leaves the proof of an event.
@@ -151,16 +173,19 @@ pub struct Sightings {
     all: Vec<Sighting>,
     evidence: Vec<Evidence>,
     groups: IdIndex,
+    /// The proofs that are not in `evidence` yet, each with its group.
+    proofs: Vec<(Digest, Proof)>,
 }
 
 impl Sightings {
     pub fn new(mut all: Vec<Sighting>) -> Sightings {
         all.sort_unstable_by_key(|it| (it.group, it.place));
         Sightings {
-            // Entries and rows come in no order, so each step of a search within a bucket would miss the CPU's cache.
+            // Each step of a search within a bucket could miss the CPU's cache.
             groups: IdIndex::with_bucket_size(all.iter().map(|it| it.group), 1),
             evidence: vec![Evidence::default(); all.len()],
             all,
+            proofs: Vec::new(),
         }
     }
 
@@ -182,30 +207,36 @@ impl Sightings {
         key_hash: Option<i32>,
         at_ms: i64,
     ) {
-        let entry = WantedProof::Entry(entry_digest(topic, is_uuid(name), scope, key_hash, at_ms));
-        self.prove(name, |wanted| wanted == entry);
+        let entry = entry_digest(topic, is_uuid(name), scope, key_hash, at_ms);
+        self.add_proof(name, Proof::Entry(entry));
     }
 
     /// Takes a row of the handler's table, by the text of its key or id.
     pub fn add_row(&mut self, value: &str, version: Option<i64>) {
-        self.prove(value, |wanted| match wanted {
-            WantedProof::Row => true,
-            WantedProof::State(own) => version >= Some(own),
-            WantedProof::Tombstone(own) => version > Some(own),
-            WantedProof::Entry(_) | WantedProof::Nothing => false,
-        });
+        self.add_proof(value, Proof::Row(version));
     }
 
-    fn prove(&mut self, group: &str, proves: impl Fn(WantedProof) -> bool) {
-        for index in self.range_of(group.as_bytes()) {
-            self.evidence[index].is_proved |= proves(self.all[index].wanted);
+    fn add_proof(&mut self, group: &str, proof: Proof) {
+        self.proofs.push((digest(group.as_bytes()), proof));
+        if self.proofs.len() == PROOFS_AT_ONCE {
+            self.apply_proofs();
         }
+    }
+
+    fn apply_proofs(&mut self) {
+        self.proofs.sort_unstable_by_key(|(group, _)| *group);
+        for &(group, proof) in &self.proofs {
+            for index in self.range_of(group) {
+                self.evidence[index].is_proved |= proof.proves(self.all[index].wanted);
+            }
+        }
+        self.proofs.clear();
     }
 
     /// Takes an open or ignored dead letter. The dead letters must be read after the proofs: each has an entry in the inbox.
     pub fn add_letter(&mut self, event_id: &str, key: Option<&[u8]>) {
         for group in [event_id.as_bytes()].into_iter().chain(key) {
-            let range = self.range_of(group);
+            let range = self.range_of(digest(group));
             let group = &mut self.evidence[range];
             // One key can hold very many dead letters.
             if group.first().is_some_and(|it| !it.may_have_letter) {
@@ -214,8 +245,7 @@ impl Sightings {
         }
     }
 
-    fn range_of(&self, group: &[u8]) -> std::ops::Range<usize> {
-        let group = digest(group);
+    fn range_of(&self, group: Digest) -> std::ops::Range<usize> {
         let candidates = self.groups.candidates(group);
         let start = candidates.start;
         let some = &self.all[candidates];
@@ -224,7 +254,8 @@ impl Sightings {
     }
 
     /// Calls `on_settled` for each event that needs no lookup, and returns the others in the order of their places.
-    pub fn settle(self, mut on_settled: impl FnMut(TopicIndex, Effect)) -> Vec<OpenEvent> {
+    pub fn settle(mut self, mut on_settled: impl FnMut(TopicIndex, Effect)) -> Vec<OpenEvent> {
+        self.apply_proofs();
         let mut open = Vec::new();
         let mut evidence = self.evidence.iter();
         let mut records = Vec::new();
