@@ -48,6 +48,7 @@ const READ_NO_OUTBOX: &[&str] = &[
     "import-debezium",
     "man",
     "resume",
+    "rewind",
     "shadow",
     "skip",
 ];
