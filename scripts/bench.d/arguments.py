@@ -13,6 +13,7 @@ PARTS = {
     "catch-up": [busy + place for busy in ("", "busy-") for place in ("publisher", "function", "http")],
     "consume": ["states", "events", "function"],
     "exactly-once": ["memory", "drain", "latency", "start", "slow-link", "replicated"],
+    "headline": ["near", "busy", "distant", "replicated"],
     "memory": ["publisher", "backlogs-32", "backlogs-240", "https", "partitions-240", "partitions-1000"],
     "service": ["waits", "work", "quick", "slow", "bursts"],
     "unrelated": ["small", "batch-job"],
@@ -161,6 +162,9 @@ def parse() -> argparse.Namespace:
         given.parts = given.parts or PARTS[given.what]
         if not set(given.parts) <= set(PARTS[given.what]):
             parser.error(f"--parts of {given.what} are some of {','.join(PARTS[given.what])}")
+    if given.what == "headline":
+        # The cluster only grows, so the setup with three brokers comes last.
+        given.parts = [part for part in PARTS["headline"] if part in given.parts]
     if given.what == "exactly-once":
         given.peer = "debezium-tuned" if "latency" in given.parts and not given.against else "none"
         given.brokers = 3 if "replicated" in given.parts else 1
@@ -170,4 +174,4 @@ def parse() -> argparse.Namespace:
 if __name__ == "__main__":
     options = parse()
     is_proxied = options.round_trip or options.what == "held-key" or "slow-link" in (options.parts or [])
-    print(options.what, options.peer, options.brokers, "SSL" if options.tls else "PLAINTEXT", "yes" if is_proxied else "")
+    print(options.what, options.peer, options.brokers, "SSL" if options.tls else "PLAINTEXT", "yes" if is_proxied else "", ",".join(options.parts or []), sep="|")

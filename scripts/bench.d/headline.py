@@ -1,6 +1,6 @@
 """The README's figures: walpost and tuned Debezium each drain a backlog, and then publish at a steady rate.
 
-The setups need different servers, so scripts/bench runs this program once for each, with its index in BENCH_SETUP.
+The setups need different servers, so scripts/bench runs this program once for each, with its name in BENCH_SETUP.
 A file in the work folder collects the results, and the last setup prints the tables.
 """
 
@@ -42,11 +42,11 @@ NEAR = Setup(round_trip_ms=2, partitions=6, events_per_second=1000)
 BUSY = Setup(round_trip_ms=2, partitions=6, events_per_second=4000)
 DISTANT = Setup(round_trip_ms=20, partitions=200, events_per_second=1000)
 REPLICATED = Setup(round_trip_ms=2, partitions=48, events_per_second=300, brokers=3)
-SETUPS = [NEAR, BUSY, DISTANT, REPLICATED]
+SETUPS = {"near": NEAR, "busy": BUSY, "distant": DISTANT, "replicated": REPLICATED}
 
 
 def current_setup() -> Setup:
-    return SETUPS[int(os.environ["BENCH_SETUP"])]
+    return SETUPS[os.environ["BENCH_SETUP"]]
 
 
 def configure(options: argparse.Namespace) -> None:
@@ -144,7 +144,7 @@ def run(bench: Any) -> None:
     warming.warm(bench, f"{PEER} ({setup.label()})", lambda: measure(bench, PEER, backlog, setup.events_per_second), ["backlog rows/s"], costs)
     runs = pairs.alternate(bench, list(PUBLISHERS), lambda who: measure(bench, who, backlog, setup.events_per_second), warm_up=False)
     collected = bench.work / "headline.json"
-    if setup == SETUPS[0]:
+    if not collected.exists():
         # The setups replace these options.
         for name in ("round_trip", "partitions", "rate", "brokers", "peer", "peers"):
             del bench.result["options"][name]
@@ -161,8 +161,10 @@ def medians(result: dict[str, Any], setup: Setup, who: str) -> pairs.Figures:
     return {name: report.median(runs, name) for name in runs[0]}
 
 
-def backlog_rate(figures: pairs.Figures) -> str:
-    return f"{round(figures['backlog rows/s'], -2):,.0f}"
+def backlog_rate(result: dict[str, Any], setup: Setup, who: str) -> str:
+    """Returns the median and the range, because this rate follows the walsender's, which varies much."""
+    rates = [round(run["backlog rows/s"], -2) for run in result["setups"][setup.label()]["runs"][who]]
+    return f"{statistics.median(rates):,.0f} ({min(rates):,.0f} to {max(rates):,.0f})"
 
 
 def summary_column(result: dict[str, Any], who: str) -> dict[str, str]:
@@ -170,7 +172,7 @@ def summary_column(result: dict[str, Any], who: str) -> dict[str, str]:
     near = medians(result, NEAR, who)
     return {
         "median from INSERT to the broker's log, with a round trip of 2 ms and 6 partitions": f"{near['p50 ms']:.1f} ms",
-        "events a second in a backlog whose transactions each update one row and write one event": backlog_rate(near),
+        "events a second in a backlog whose transactions each update one row and write one event": backlog_rate(result, NEAR, who),
         "peak memory, backlog included; Debezium's heap has 1 GiB": f"{near['peak MiB']:,.0f} MiB",
     }
 
@@ -179,17 +181,15 @@ def detail_row(result: dict[str, Any], setup: Setup, who: str) -> dict[str, str]
     """Returns a row of the table in docs/reference/performance.md, by the headings of its columns."""
     figures = medians(result, setup, who)
     p99s = [run["p99 ms"] for run in result["setups"][setup.label()]["runs"][who]]
-    # These two setups differ only in their steady rate, so the figures of their backlog stand once.
-    is_repeated = setup == BUSY
     return {
         "round trip to Kafka, partitions, events a second": setup.label() if who == "walpost" else "",
         "publisher": PUBLISHERS[who],
-        "backlog, rows/s": "" if is_repeated else backlog_rate(figures),
+        "backlog, rows/s": backlog_rate(result, setup, who),
         "p50": f"{figures['p50 ms']:.1f} ms",
         "p99, and its range": f"{figures['p99 ms']:,.1f} ms ({min(p99s):,.1f} to {max(p99s):,.1f})",
         "its CPU an event": f"{figures['publisher µs']:,.0f} µs",
         "the brokers'": f"{figures['brokers µs']:,.0f} µs",
-        "peak memory": "" if is_repeated else f"{figures['peak MiB']:,.0f} MiB",
+        "peak memory": f"{figures['peak MiB']:,.0f} MiB",
     }
 
 
@@ -199,14 +199,16 @@ def print_markdown(header: list[str], rows: list[list[str]]) -> None:
 
 
 def table(result: dict[str, Any]) -> None:
-    if len(result["setups"]) < len(SETUPS):
+    setups = [SETUPS[part] for part in result["options"]["parts"]]
+    if len(result["setups"]) < len(setups):
         return
-    ours, theirs = (summary_column(result, who) for who in PUBLISHERS)
-    header = [f"on {result['machine']['cores']} cores ([method](docs/reference/performance.md))", "walpost", "Debezium 3.7, tuned"]
-    print_markdown(header, [[label, ours[label], theirs[label]] for label in ours])
-    details = [detail_row(result, setup, who) for setup in SETUPS for who in PUBLISHERS]
+    if NEAR in setups:
+        ours, theirs = (summary_column(result, who) for who in PUBLISHERS)
+        header = [f"on {result['machine']['cores']} cores ([method](docs/reference/performance.md))", "walpost", "Debezium 3.8, tuned"]
+        print_markdown(header, [[label, ours[label], theirs[label]] for label in ours])
+    details = [detail_row(result, setup, who) for setup in setups for who in PUBLISHERS]
     print_markdown(list(details[0]), [list(row.values()) for row in details])
-    for setup in SETUPS:
+    for setup in setups:
         for who in PUBLISHERS:
             reached = medians(result, setup, who)["events/s"]
             if reached < 0.95 * setup.events_per_second:
