@@ -122,7 +122,7 @@ fn a_table_whose_rows_are_updated_is_told() {
         .command(&["check"])
         .expect(0, &["any-table.md#refuse-updates"]);
     scene.sql.run(crate::manual::examples::sql(
-        walpost::cli::docs::Page::AnyTable,
+        walpost::cli::docs::Page::Mapping,
         "Refuse updates",
     ));
     let completed = format!(

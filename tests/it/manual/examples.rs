@@ -23,9 +23,6 @@ use crate::{
 /// Its examples name servers that no test can reach.
 const PLATFORMS: &str = include_str!("../../../docs/how-to/platforms.md");
 
-/// Its recipes are run by the tests of `check`.
-const LIBRARIES: &str = include_str!("../../../docs/how-to/libraries.md");
-
 /// Its own test runs its configuration, with the files and grants that it needs.
 const GUIDE: &str = include_str!("../../../docs/guide.md");
 
@@ -35,7 +32,7 @@ const RELAY: &str = include_str!("../../../docs/how-to/relay.md");
 /// README and the other pages, one behind the other.
 static MANUAL: LazyLock<String> = LazyLock::new(|| {
     let pages = Page::value_variants().iter().map(|page| page.text());
-    let pages = pages.filter(|text| ![PLATFORMS, LIBRARIES, GUIDE, RELAY].contains(text));
+    let pages = pages.filter(|text| ![PLATFORMS, GUIDE, RELAY].contains(text));
     let all = [include_str!("../../../README.md")]
         .into_iter()
         .chain(pages);
@@ -151,7 +148,7 @@ fn table(name: &'static str, example: &str) -> Table {
         "sales.events" => Table {
             name,
             ddl: format!("CREATE SCHEMA sales; {}", create_table(name)),
-            insert: "INSERT INTO sales.events (kind, customer, tenant, body) VALUES ('K', 7, '{tag}', '{\"n\": 1}') RETURNING uid",
+            insert: "INSERT INTO sales.events (uid, kind, customer, tenant, body) VALUES (gen_random_uuid(), 'K', 7, '{tag}', '{\"n\": 1}') RETURNING uid",
             topic: "sales.{tag}.v1",
             id_header: "event_id",
             key: "7",

@@ -8,12 +8,12 @@ use crate::harness::Scene;
 #[test]
 fn a_new_tenant_publishes_through_its_view_while_walpost_runs() {
     let scene = Scene::new();
-    let recipe = sql(Page::AnyTable, "Tenants").split_once("-- For each tenant:");
+    let recipe = sql(Page::Mapping, "Tenants").split_once("-- For each tenant:");
     let (once, each) = recipe.expect("two parts");
     scene.create_table("jsonb");
     scene.sql.run(once);
     let topic = "shop.{tenant}.{aggregate_type}";
-    assert!(Page::AnyTable.section("Tenants").contains(topic));
+    assert!(Page::Mapping.section("Tenants").contains(topic));
     let mut walpost = scene.walpost();
     walpost.set("outbox.topic", topic.replace("shop", &scene.tag));
     walpost.init();
