@@ -359,6 +359,7 @@ fn write_and_consume(site: &mut Site) {
         .sql
         .value("SELECT event_id FROM outbox")
         .expect("an id");
+    assert_eq!(&id[14..15], "7", "{id} is no uuid of version 7");
     site.shell("walpost drain");
     let found = site.shell(&format!("walpost find {id}"));
     assert!(found.contains(&format!("published: topic {}", site.topic())));
