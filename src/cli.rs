@@ -230,7 +230,7 @@ pub enum Command {
     Uninstall(Uninstall),
     /// Translate the configuration of a Debezium connector with the outbox event router into a walpost.toml
     ///
-    /// Prints the file on stdout, and on stderr what became of each key. It needs no configuration and no server, and
+    /// Prints the file on stdout, and on stderr what became of each setting. It needs no configuration and no server, and
     /// prints no secret. Exits with 3 if records would differ from Debezium's.
     ImportDebezium(ImportDebezium),
     /// Print a page of the manual; without a name, the list of pages

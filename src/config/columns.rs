@@ -95,7 +95,7 @@ pub(super) fn find_problem(
         (
             !keeps_state && has(ColumnSource::Version),
             "columns",
-            "the source \"version\" needs the key `version`, which names its header or path",
+            "the source \"version\" needs the setting `version`, which names its header or path",
         ),
         (
             !keeps_state && lacks(ColumnSource::Id),

@@ -155,7 +155,7 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
             Exit::Usage,
             "{}: {}{hint}",
             source.place(offset),
-            error.message()
+            reword_syntax_error(error.message())
         )
     })?;
     check_headers(file.get_ref(), source)?;
@@ -258,6 +258,13 @@ fn read(source: &Source, env: &Env) -> Result<(Config, Vec<Setting>), Stop> {
             hint.unwrap_or_default()
         ));
     }
+}
+
+/// Rewords the parser's messages that call a setting a key, because in walpost that is a record's key.
+fn reword_syntax_error(message: &str) -> String {
+    message
+        .replace("duplicate key", "duplicate setting or section")
+        .replace("key with no value", "setting with no value")
 }
 
 /// All TOML goes through here: each other kind of deserializer would compile the configuration again.

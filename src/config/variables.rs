@@ -83,18 +83,17 @@ impl<'e> Variable<'e> {
             let value = table
                 .entry(Spanned::new(OUTSIDE, part.clone().into()))
                 .or_insert(Spanned::new(OUTSIDE, fresh));
-            table =
-                match value.get_mut() {
-                    DeValue::Table(inner) => inner,
-                    DeValue::Array(items) if is_list => match parents.next() {
-                        Some(index) => item(items, index)?,
-                        None => return Err(
-                            "write the table's number and the key, as in WALPOST_OUTBOX__0__TABLE"
-                                .into(),
-                        ),
-                    },
-                    _ => return Err(format!("`{part}` is not a table in the configuration file")),
-                };
+            table = match value.get_mut() {
+                DeValue::Table(inner) => inner,
+                DeValue::Array(items) if is_list => match parents.next() {
+                    Some(index) => item(items, index)?,
+                    None => return Err(
+                        "write the table's number and the setting, as in WALPOST_OUTBOX__0__TABLE"
+                            .into(),
+                    ),
+                },
+                _ => return Err(format!("`{part}` is not a table in the configuration file")),
+            };
         }
         // Without its old key, whose place would be the file's.
         table.remove(key.as_str());
@@ -200,7 +199,7 @@ fn general_hint(name: &str) -> String {
     if rest == "PORT" || rest.starts_with("PORT_") || rest.starts_with("SERVICE_") {
         return "a Kubernetes Service named walpost? set enableServiceLinks: false".into();
     }
-    format!("a key's variable is {PREFIX}<SECTION>__<KEY>, such as {PREFIX}POSTGRES__SLOT")
+    format!("a setting's variable is {PREFIX}<SECTION>__<SETTING>, such as {PREFIX}POSTGRES__SLOT")
 }
 
 /// Suggests the nearest variable.

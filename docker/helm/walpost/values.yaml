@@ -23,10 +23,10 @@ publishers: []
 #     [kafka]                 # or [rabbitmq]
 #     brokers = "kafka1.example.com:9092,kafka2.example.com:9092,kafka3.example.com:9092"
 
-# One entry for each consumer, with the same keys. Its config has one [[consumer]].
+# One entry for each consumer, with the same settings. Its config has one [[consumer]].
 consumers: []
 
-# What an entry does not set itself. An entry's key replaces the whole value.
+# What an entry does not set itself. A setting of an entry replaces the whole value here.
 defaults:
   replicas: 2
   secrets: []

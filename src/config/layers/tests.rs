@@ -344,6 +344,18 @@ fn errors_of_the_file_name_line_column_and_the_nearest_key() {
 }
 
 #[test]
+fn syntax_errors_call_a_setting_a_setting() {
+    for (text, part) in [
+        ("[wal]\na = 1\na = 2\n", "duplicate setting or section"),
+        ("[wal]\n[wal]\n", "duplicate setting or section"),
+        ("[postgres]\nslot\n", "setting with no value"),
+    ] {
+        let error = bad(text, &[]);
+        assert!(error.contains(part), "{error}");
+    }
+}
+
+#[test]
 fn limits_name_the_place_too() {
     for (text, error) in [
         (
@@ -523,7 +535,7 @@ fn errors_of_a_variable_name_it_and_the_nearest() {
         (
             "WALPOST_OUTBOX__TABLE",
             "x",
-            "write the table's number and the key, as in WALPOST_OUTBOX__0__TABLE",
+            "write the table's number and the setting, as in WALPOST_OUTBOX__0__TABLE",
         ),
         (
             "WALPOST_DELIVERY__IN_FLIGHT_ROWS",
@@ -578,7 +590,7 @@ fn errors_of_a_variable_name_it_and_the_nearest() {
         (
             "WALPOST_XYZZY__",
             "x",
-            "unknown variable; a key's variable is WALPOST_<SECTION>__<KEY>, such as WALPOST_POSTGRES__SLOT",
+            "unknown variable; a setting's variable is WALPOST_<SECTION>__<SETTING>, such as WALPOST_POSTGRES__SLOT",
         ),
         (
             "WALPOST_postgres__slot",

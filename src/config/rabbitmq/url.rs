@@ -68,7 +68,7 @@ impl AmqpUrl {
         if rest.contains(['?', '#']) {
             return Err(format!(
                 "takes no parameters, since `heartbeat`, `ca_file`, `cert_file` and `key_file` are \
-                 keys of [rabbitmq]: {FORM}"
+                 settings of [rabbitmq]: {FORM}"
             ));
         }
         let (authority, path) = rest.split_once('/').unwrap_or((rest, ""));

@@ -93,7 +93,7 @@ impl WaitReason {
             WaitReason::ReusedId => (
                 "reused_id",
                 "an earlier event has this id and another key: replay it if it is a new event, as after a restore that set a \
-                 sequence back; ignore it if it is a repeat, as after a change of the publisher's key".into(),
+                 sequence back; ignore it if it is a repeat, as after a change of the publisher's setting `key`".into(),
             ),
             WaitReason::Version(missing) => (
                 "version_gap",

@@ -263,7 +263,7 @@ pub async fn has_excluded_rows(
 fn missing(delayed: &Delayed) -> Stop {
     stop!(
         Exit::Usage,
-        "table {} of key delayed does not exist",
+        "table {} of the setting `delayed` does not exist",
         table(&delayed.table)
     )
     .with_fix(

@@ -192,7 +192,7 @@ pub fn has_row_filters(version_num: i32, name: &TableName, condition: &str) -> R
     }
     Err(stop!(
         Exit::Usage,
-        "the key \"where\" of table {} needs PostgreSQL 15 or later, whose publications have row \
+        "the setting \"where\" of table {} needs PostgreSQL 15 or later, whose publications have row \
          filters, and the server is PostgreSQL {}",
         table(name),
         version_num / 10_000

@@ -21,8 +21,8 @@ pub fn report(
     }
     findings.pass(
         "config.default",
-        "all other keys",
-        "all other keys have their defaults",
+        "all other settings",
+        "all other settings have their defaults",
     );
     for setting in info.settings(config.postgres.url.as_ref(), env)? {
         let message = format!("connection parameter {} = {setting}", setting.key);

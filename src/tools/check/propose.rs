@@ -161,7 +161,7 @@ pub async fn propose(
         has_rows: example.is_some(),
         changes_route: route.as_ref().is_some_and(RouteProposal::changes_route),
         fix: format!(
-            "replace its `[[outbox]]` with this ({source}: review the lines marked as guessed, and keep your other keys):\n[[outbox]]\n{}{}{}",
+            "replace its `[[outbox]]` with this ({source}: review the lines marked as guessed, and keep your other settings):\n[[outbox]]\n{}{}{}",
             block.trim_end(),
             example.as_deref().unwrap_or(UNTRIED),
             route.map(|route| route.section()).unwrap_or_default()

@@ -77,7 +77,7 @@ fn translate(mut keys: Keys) -> Import {
     let mut config = String::from("# Written by `walpost import-debezium`.\n");
     config.extend(sections.iter().map(Section::text));
     if let Err(refusal) = verify(&config) {
-        let fix = "correct that key in the written configuration";
+        let fix = "correct that setting in the written configuration";
         keys.fail("import.config", "walpost.toml", &refusal.to_string(), fix);
     }
     Import {

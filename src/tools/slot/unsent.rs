@@ -54,7 +54,7 @@ pub async fn ask_if_delivered(
     let slot = &setup.names().slot;
     if options.assume_delivered {
         let lacks = if !config.outbox.iter().any(|outbox| outbox.marks_rows()) {
-            "no table has the keys `unsent` and `mark_sent`".to_owned()
+            "no table has the settings `unsent` and `mark_sent`".to_owned()
         } else if !facts.state.is_created() {
             format!("slot {slot} is new, and has delivered nothing")
         } else {

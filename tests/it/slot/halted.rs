@@ -12,7 +12,7 @@ fn a_stop_at_an_event_outlives_a_restart_until_it_is_resumed() {
     scene.insert_row(&[("headers", "'[1]'")]);
     let mut run = walpost.start();
     run.wait_says("Publishing is paused", 60);
-    run.wait_says("remove that key and restart walpost", 60);
+    run.wait_says("remove that setting and restart walpost", 60);
     let (code, why) = walpost.get("/ready").expect("it listens");
     assert_eq!(code, 503);
     assert!(why.contains("headers is not a JSON object"), "{why}");

@@ -238,7 +238,7 @@ pub const TOO_LARGE: &str = "message_too_large";
 
 pub fn too_large(size: usize, limit: usize) -> Fault {
     let text = format!(
-        "the message has {size} bytes, and rabbitmq.max_message_size is {limit}: raise that key \
+        "the message has {size} bytes, and rabbitmq.max_message_size is {limit}: raise that setting \
          and the broker's max_message_size"
     );
     Fault::event(TOO_LARGE, text)

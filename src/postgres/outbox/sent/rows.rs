@@ -270,7 +270,7 @@ impl UnsentRows<'_> {
         } else if row.try_get("is_no_event")? {
             "takes rows out of `where`: let it set other columns"
         } else if row.try_get("stays_unsent")? {
-            "does not make `unsent` false: correct one of the two keys, or the trigger that prevents the update"
+            "does not make `unsent` false: correct one of the two settings, or the trigger that prevents the update"
         } else {
             let rows = row.try_get::<_, i64>("rows")?;
             return Ok(Outcome::Marked(rows.unsigned_abs()));

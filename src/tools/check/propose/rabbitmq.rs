@@ -153,7 +153,7 @@ impl RouteProposal {
             proposal.add_key("reply_to", source);
         }
         if proposal.changes_route && config.outbox.len() > 1 {
-            proposal.keys += "# these keys apply to all tables, so one with another route needs a publisher of its own\n";
+            proposal.keys += "# these settings apply to all tables, so one with another route needs a publisher of its own\n";
         }
         Some(proposal)
     }
@@ -162,7 +162,7 @@ impl RouteProposal {
         let Some(source) = source else {
             let _ = writeln!(
                 self.keys,
-                "# no row names its {key}: set key `{key}` to the one that your queues are bound with"
+                "# no row names its {key}: set `{key}` to the one that your queues are bound with"
             );
             return;
         };
@@ -239,7 +239,7 @@ impl RouteProposal {
             return String::new();
         }
         format!(
-            "\n# and set these keys in the section that has your broker's url:\n[rabbitmq]\n{}",
+            "\n# and set these settings in the section that has your broker's url:\n[rabbitmq]\n{}",
             self.keys.trim_end()
         )
     }

@@ -129,7 +129,7 @@ impl<'a> RelayColumns<'a> {
             None => "compare them with the relay's SELECT and UPDATE".into(),
         };
         let fix = format!(
-            "if walpost replaces that relay, follow `walpost docs relay`, and add these keys to its `[[outbox]]` before \
+            "if walpost replaces that relay, follow `walpost docs relay`, and add these settings to its `[[outbox]]` before \
              `walpost init` ({source}):\n{}",
             advice.block(&groups)
         );

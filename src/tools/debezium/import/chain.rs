@@ -231,7 +231,7 @@ impl Record<'_> {
                 );
             }
         }
-        self.keys.mapped(&type_key, "keys of [[outbox]]");
+        self.keys.mapped(&type_key, "settings of [[outbox]]");
     }
 
     fn outbox(&mut self) -> &mut Outbox {

@@ -206,9 +206,10 @@ fn keys_of(pairs: Pairs) -> Keys {
         match keys.is_server().then(|| OF_SERVER.iter().find_map(renamed)) {
             None => keys.add(&key, &key, &value),
             Some(Some(name)) => keys.add(&name, &key, &value),
-            Some(None) => {
-                keys.add_ignored(&key, "is not a key of Debezium Server, which ignored it")
-            }
+            Some(None) => keys.add_ignored(
+                &key,
+                "is not a setting of Debezium Server, which ignored it",
+            ),
         }
     }
     keys

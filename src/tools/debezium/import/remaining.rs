@@ -120,7 +120,7 @@ pub fn judge(keys: &mut Keys, converters: &Converters) {
                 false => keys.warn(
                     "import.unknown",
                     &name,
-                    "is not a known key of a worker",
+                    "is not a known setting of a worker",
                     "see whether it changes records",
                 ),
             }
@@ -151,7 +151,7 @@ pub fn judge(keys: &mut Keys, converters: &Converters) {
 }
 
 fn judge_transforms(keys: &mut Keys) {
-    keys.mapped("transforms", "the keys of [[outbox]]");
+    keys.mapped("transforms", "the settings of [[outbox]]");
     for (prefix, _) in chain::transforms(keys) {
         let is_skipped = keys.open(&prefix).contains(&format!("{prefix}type"));
         for name in keys.open(&prefix) {

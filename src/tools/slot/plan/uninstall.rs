@@ -385,7 +385,7 @@ fn rows_that_stay(waiting: &WaitingRows, backlog: &Backlog) -> Option<String> {
         let deleted = waiting.deleted.filter(|rows| *rows > 0).map(|rows| {
             let rows = quantity(rows, "row");
             format!(
-                "no longer has {rows} of the slot; with key `unsent`, a deleted row counts as sent"
+                "no longer has {rows} of the slot; with the setting `unsent`, a deleted row counts as sent"
             )
         });
         let parts = Vec::from_iter(deleted.into_iter().chain(kept)).join(". It ");

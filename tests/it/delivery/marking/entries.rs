@@ -63,7 +63,9 @@ fn init_asks_whether_a_slot_without_the_keys_has_delivered() {
     let mut trial = walpost.twin();
     trial.set("outbox.unsent", "").set("outbox.mark_sent", "");
     let flag = ["init", "--assume-delivered"];
-    trial.command(&flag).expect(2, &["no table has the keys"]);
+    trial
+        .command(&flag)
+        .expect(2, &["no table has the settings"]);
     walpost.command(&flag).expect(2, &["is new"]);
     trial.init();
     let mut run = scene.started(&trial);
