@@ -1,6 +1,6 @@
 //! The files that pages link to. The binary contains them, so that an installed walpost needs no checkout.
 
-/// An example program, the alert rules, or the dashboard.
+/// An example program, the recipes for libraries, the alert rules, or the dashboard.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LinkedFile {
     /// The file's path, relative to `docs/`.
@@ -23,6 +23,7 @@ pub const LINKED_FILES: &[LinkedFile] = &[
     linked!("examples/payments.ts"),
     linked!("examples/Receiver.java"),
     linked!("examples/receiver.go"),
+    linked!("examples/libraries.toml"),
     linked!("../docker/prometheus/walpost.rules.yml"),
     linked!("../docker/grafana/walpost.json"),
 ];

@@ -1,8 +1,9 @@
-//! The tables of known libraries. Their recipes are the manual's page, read here, so that `check`
-//! prints what the page shows.
+//! The tables of known libraries. Their recipes are a file of the manual, read here, so that `check`
+//! prints what `walpost docs libraries` shows.
 //!
-//! A recipe is a section of the page. Its first sentence lists the columns that identify the table,
-//! and its TOML block has one key on each line. A second block can have the keys that mark rows as the library does.
+//! A recipe begins with two comments, which name the library and the columns that identify its table.
+//! Its `[[outbox]]` has one setting on each line, and ends at an empty line. Comments below that line
+//! can have the settings that mark rows as the library does.
 
 use std::ops::Range;
 
@@ -12,7 +13,7 @@ use crate::{
     postgres::client::quote,
 };
 
-const PAGE: &str = include_str!("../../../../docs/how-to/libraries.md");
+const RECIPES: &str = include_str!("../../../../docs/examples/libraries.toml");
 
 /// Keys, other than roles, whose first string names a column.
 const COLUMN_KEYS: [&str; 4] = ["topic_column", "key", "order_by", "additional"];
@@ -23,7 +24,7 @@ pub struct Recipe {
     columns: Vec<&'static str>,
     /// The lines below `[[outbox]]`.
     block: &'static str,
-    /// The text after that block.
+    /// The comments after that block.
     rest: &'static str,
 }
 
@@ -35,14 +36,13 @@ pub struct MarkingKeys {
 }
 
 fn recipes() -> impl Iterator<Item = Recipe> {
-    PAGE.split("\n## ").skip(1).filter_map(|section| {
-        let (library, rest) = section.split_once("\n\nColumns `")?;
-        let (columns, rest) = rest.split_once("`.")?;
-        let (_, rest) = rest.split_once("```toml\n[[outbox]]\n")?;
-        let (block, rest) = rest.split_once("```")?;
+    RECIPES.split("\n# Library: ").skip(1).filter_map(|text| {
+        let (library, rest) = text.split_once("\n# Columns: ")?;
+        let (columns, rest) = rest.split_once("\n[[outbox]]\n")?;
+        let (block, rest) = rest.split_once("\n\n").unwrap_or((rest, ""));
         Some(Recipe {
             library,
-            columns: columns.split("`, `").collect(),
+            columns: columns.split(", ").collect(),
             block,
             rest,
         })
@@ -90,7 +90,8 @@ fn with_string(line: &str, at: Range<usize>, value: &str) -> String {
 
 impl Recipe {
     fn value(&self, key: &str) -> Option<&'static str> {
-        let mut lines = self.block.lines().chain(self.rest.lines());
+        let optional = self.rest.lines().filter_map(|line| line.strip_prefix("# "));
+        let mut lines = self.block.lines().chain(optional);
         let line = lines.find(|line| key_of(line) == key)?;
         Some(&line[first_string(line)?])
     }
@@ -203,8 +204,12 @@ mod tests {
     }
 
     #[test]
-    fn every_section_of_the_page_is_a_recipe() {
-        assert_eq!(recipes().count(), PAGE.matches("\n## ").count());
+    fn the_page_has_a_section_for_each_recipe() {
+        let page = include_str!("../../../../docs/how-to/libraries.md");
+        let headings = page.lines().filter_map(|line| line.strip_prefix("## "));
+        let libraries = Vec::from_iter(recipes().map(|recipe| recipe.library));
+        assert_eq!(libraries, Vec::from_iter(headings));
+        assert_eq!(libraries.len(), RECIPES.matches("\n[[outbox]]\n").count());
     }
 
     #[test]

@@ -4,7 +4,7 @@
 use super::check;
 use crate::harness::Scene;
 
-const PAGE: &str = include_str!("../../../../docs/how-to/libraries.md");
+const RECIPES: &str = include_str!("../../../../docs/examples/libraries.toml");
 
 /// A table, one event in it, and its record. `TOPIC` stands for a topic name of this run.
 struct Library {
@@ -143,8 +143,9 @@ const LIBRARIES: [Library; 12] = [
 
 #[test]
 fn each_library_is_published_by_the_block_that_check_prints() {
-    let headings = PAGE.lines().filter_map(|line| line.strip_prefix("## "));
-    assert!(headings.eq(LIBRARIES.iter().map(|library| library.name)));
+    let lines = RECIPES.lines();
+    let names = lines.filter_map(|line| line.strip_prefix("# Library: "));
+    assert!(names.eq(LIBRARIES.iter().map(|library| library.name)));
     let scene = Scene::new();
     let has_filters = scene.sql.number("SHOW server_version_num") >= 150_000;
     let libraries = || LIBRARIES.iter().enumerate();
