@@ -2,7 +2,7 @@
 //!
 //! `WALPOST_TEST_REWRITE=1 cargo test --lib the_manual_lists` writes them again.
 
-use std::{env, fmt::Write as _, fs, path::Path, sync::Mutex};
+use std::{collections::BTreeMap, env, fmt::Write as _, fs, path::Path, sync::Mutex};
 
 use clap::{Arg, Command, CommandFactory as _};
 use regex::Regex;
@@ -119,12 +119,19 @@ fn the_manual_lists_every_command() {
     let mut text = "## Options of all commands\n\n".to_owned();
     text.extend(arguments(&root).map(describe_argument));
     for command in root.get_subcommands() {
-        describe_command(command, &root, "##", &mut text);
+        describe_command(command, &root, &[], "##", &mut text);
     }
     assert_current(Page::Commands, "src/cli.rs", &text);
 }
 
-fn describe_command(command: &Command, parent: &Command, level: &str, text: &mut String) {
+/// Appends the command's section. It leaves out the items in `listed_above`, which the parent's section has.
+fn describe_command(
+    command: &Command,
+    parent: &Command,
+    listed_above: &[String],
+    level: &str,
+    text: &mut String,
+) {
     let name = command.get_bin_name().expect("a built command");
     let name = name.trim_start_matches("walpost ");
     let about = command.get_long_about().or(command.get_about());
@@ -137,17 +144,62 @@ fn describe_command(command: &Command, parent: &Command, level: &str, text: &mut
     for paragraph in about.split("\n\n") {
         let _ = writeln!(text, "\n{}.", paragraph.trim_end_matches('.'));
     }
+    let mut items = own_items(command, parent);
+    if items.iter().any(|item| listed_above.contains(item)) {
+        let above = parent.get_name();
+        let _ = writeln!(text, "\nIt also takes the [shared options](#{above}).");
+        items.retain(|item| !listed_above.contains(item));
+    }
+    if !items.is_empty() {
+        let _ = write!(text, "\n{}", items.concat());
+    }
+    let shared = shared_items(command);
+    for (names, items) in &shared {
+        let (last, others) = names.split_last().expect("several commands");
+        let (others, list) = (others.join("`, `"), items.concat());
+        let _ = write!(
+            text,
+            "\n`{others}` and `{last}` share these options:\n\n{list}"
+        );
+    }
+    for below in command.get_subcommands() {
+        let mut listed: Vec<String> = Vec::new();
+        for (names, items) in &shared {
+            if names.contains(&below.get_name()) {
+                listed.extend_from_slice(items);
+            }
+        }
+        describe_command(below, command, &listed, &format!("{level}#"), text);
+    }
+}
+
+/// Returns the items of the arguments that the command does not inherit.
+fn own_items(command: &Command, parent: &Command) -> Vec<String> {
     // clap copies a global argument into each command below the one that defines it.
     let is_inherited =
         |arg: &Arg| arg.is_global_set() && arguments(parent).any(|it| it.get_id() == arg.get_id());
     let own = arguments(command).filter(|arg| !is_inherited(arg));
-    let list: String = own.map(describe_argument).collect();
-    if !list.is_empty() {
-        let _ = write!(text, "\n{list}");
+    own.map(describe_argument).collect()
+}
+
+/// Returns the items that several subcommands have in common, by the names of those subcommands.
+/// A single common item is left with each of them, because a link to it would be no shorter.
+fn shared_items(parent: &Command) -> BTreeMap<Vec<&str>, Vec<String>> {
+    let lists: Vec<(&str, Vec<String>)> = parent
+        .get_subcommands()
+        .map(|below| (below.get_name(), own_items(below, parent)))
+        .collect();
+    let mut shared: BTreeMap<Vec<&str>, Vec<String>> = BTreeMap::new();
+    for item in lists.iter().flat_map(|(_, items)| items) {
+        let owners = lists.iter().filter(|(_, items)| items.contains(item));
+        let names: Vec<&str> = owners.map(|(name, _)| *name).collect();
+        let items = shared.entry(names).or_default();
+        if !items.contains(item) {
+            items.push(item.clone());
+        }
     }
-    for below in command.get_subcommands() {
-        describe_command(below, command, &format!("{level}#"), text);
-    }
+    shared.retain(|names, items| names.len() > 1 && items.len() > 1);
+    shared
 }
 
 fn arguments(command: &Command) -> impl Iterator<Item = &Arg> {
