@@ -158,16 +158,17 @@ pub fn trouble(error: tokio_postgres::Error, info: &ConnInfo) -> anyhow::Error {
 
 #[cfg(test)]
 mod tests {
-    use crate::core::dead_letter::state::Status;
+    use crate::{cli::docs::Page, core::dead_letter::state::Status};
 
-    /// The manual's page can't fall behind.
+    /// The manual's pages can't fall behind.
     #[test]
     fn the_manual_has_every_status_and_the_rights_that_are_printed() {
-        let manual = crate::cli::docs::Page::DeadLetters.text();
+        let manual = Page::DeadLetters.text();
         for status in Status::ALL {
             let row = format!("\n| `{}` | ", status.name());
             assert!(manual.contains(&row), "{row}");
         }
+        let manual = Page::Administration.text();
         let rights = include_str!("../../sql/templates/operators.sql");
         let grants = rights
             .lines()

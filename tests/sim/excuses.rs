@@ -1,5 +1,5 @@
 //! What the manual does not promise, and so the verdict does not ask for. Each excuse names single events,
-//! and the case of `docs/reference/guarantees.md` that allows it.
+//! and the case of `docs/reference/guarantees.md` or `exceptions.md` that allows it.
 
 use std::{cell::RefCell, collections::BTreeMap, ops::Range};
 
@@ -8,7 +8,7 @@ use crate::{
     kafka::{KEYS, Kafka, TOPICS},
 };
 
-/// Words of a case in `docs/reference/guarantees.md`.
+/// Words of a case in `docs/reference/guarantees.md` or `exceptions.md`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Excuse(&'static str);
 
@@ -63,7 +63,7 @@ pub fn take_counts() -> ExcuseCounts {
 }
 
 pub fn print_counts(threads: &[ExcuseCounts]) {
-    eprintln!("excuses, by their cases in docs/reference/guarantees.md:");
+    eprintln!("excuses, by their cases in docs/reference/guarantees.md and exceptions.md:");
     for excuse in ALL {
         let count: usize = threads.iter().filter_map(|it| it.get(excuse)).sum();
         eprintln!("{count:>10}  {}", excuse.0);
@@ -72,7 +72,11 @@ pub fn print_counts(threads: &[ExcuseCounts]) {
 
 #[test]
 fn the_manual_has_the_case_of_each_excuse() {
-    let words = include_str!("../../docs/reference/guarantees.md").split_whitespace();
+    let pages = [
+        include_str!("../../docs/reference/guarantees.md"),
+        include_str!("../../docs/reference/exceptions.md"),
+    ];
+    let words = pages.into_iter().flat_map(str::split_whitespace);
     let manual = Vec::from_iter(words).join(" ");
     for Excuse(case) in ALL {
         assert!(manual.contains(case), "{case}");

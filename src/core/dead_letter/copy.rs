@@ -280,7 +280,7 @@ mod tests {
 
     #[test]
     fn the_manual_has_every_header() {
-        let manual = crate::cli::docs::Page::DeadLetters.text();
+        let manual = crate::cli::docs::Page::Administration.text();
         for name in [
             "id",
             "event_id",

@@ -38,7 +38,9 @@ fn a_failed_replay_names_the_recipe_which_applies_the_correction_in_order() {
         .command(&["dead-letters", "--consumer", tag, "replay", "17"])
         .expect(1, &[HEADING, "walpost docs dead-letters"]);
 
-    let recipe = Page::DeadLetters.section(HEADING).replace("inventory", tag);
+    let recipe = Page::ConsumeFailures
+        .section(HEADING)
+        .replace("inventory", tag);
     // Any role without privileges in the schema will do as the operator.
     let recipe = recipe.replace("walpost_operator", "pg_signal_backend");
     let blocks = Vec::from_iter(recipe.split("```").skip(1).step_by(2));

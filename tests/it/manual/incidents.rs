@@ -4,11 +4,18 @@ use regex::Regex;
 
 use crate::harness::{Scene, Walpost, free_port, kafka_server::Breakable, pass, until};
 
-const PAGE: &str = include_str!("../../../docs/operate/incidents.md");
+const COMMON: &str = include_str!("../../../docs/operate/incidents.md");
+const RARE: &str = include_str!("../../../docs/operate/rare-incidents.md");
 
-/// Returns the first paragraph, list item or table row that quotes a part of the message.
+/// Returns the first entry for the message. Like a reader, it searches the common incidents before the rare ones.
 #[track_caller]
 pub fn look_up(message: &str) -> String {
+    let entry = find_entry(COMMON, message).or_else(|| find_entry(RARE, message));
+    entry.unwrap_or_else(|| panic!("the pages lack: {message}"))
+}
+
+/// Returns the first paragraph, list item or table row of the page that quotes a part of the message.
+fn find_entry(page: &str, message: &str) -> Option<String> {
     let is_in_message = |quote: &str| {
         // Commands and single names occur in the fixes of many causes.
         let is_phrase = quote.contains(' ') && !quote.starts_with("walpost ");
@@ -16,9 +23,8 @@ pub fn look_up(message: &str) -> String {
         is_phrase && Regex::new(&pattern).expect("a pattern").is_match(message)
     };
     let separator = Regex::new(r"\n[\n|-]").expect("a pattern");
-    let mut entries = separator.split(PAGE).map(|entry| entry.replace('\n', " "));
-    let entry = entries.find(|entry| entry.split('`').skip(1).step_by(2).any(is_in_message));
-    entry.unwrap_or_else(|| panic!("the page lacks: {message}"))
+    let mut entries = separator.split(page).map(|entry| entry.replace('\n', " "));
+    entries.find(|entry| entry.split('`').skip(1).step_by(2).any(is_in_message))
 }
 
 /// Waits until the headline of `status`, or its error, shows the incident by the word `sign`. Its entry must then have `cause`.
@@ -35,7 +41,7 @@ fn expect_entry(scene: &Scene, walpost: &Walpost, sign: &str, cause: &str) {
         }
         Some(headline.replace(&scene.tag, "walpost"))
     });
-    let entry = look_up(&message);
+    let entry = find_entry(COMMON, &message).unwrap_or_else(|| panic!("the page lacks: {message}"));
     assert!(entry.contains(cause), "{message}\nleads to: {entry}");
 }
 
@@ -105,7 +111,7 @@ fn events_wait_for_a_publisher_an_operator_a_topic_or_a_connection() {
 /// The messages of these causes lead to other sections, which `slot::advice::fixes` reads.
 #[test]
 fn sections_on_a_cause_name_the_repair() {
-    let pages = [PAGE, include_str!("../../../docs/operate/failover.md")].concat();
+    let pages = [RARE, include_str!("../../../docs/operate/failover.md")].concat();
     for heading in ["A restored backup", "The table changes", "Patroni"] {
         let section = pages.split("\n## ").find(|one| one.starts_with(heading));
         assert!(section.expect(heading).contains("walpost recover"));

@@ -23,7 +23,7 @@ fn filled() -> (Scene, Walpost) {
 
 /// Queues the manual's recipe behind the statement that `brake` holds, and then releases that.
 fn partition(scene: &Scene, brake: Sql) {
-    let recipe = examples::sql(Page::Recovery, "Partition or replace the outbox table");
+    let recipe = examples::sql(Page::TableChanges, "Partition or replace the outbox table");
     let recipe = recipe.replace("PUBLICATION walpost", &format!("PUBLICATION {}", scene.tag));
     let recipe = format!("SET ROLE {}; {recipe}", scene.server.publisher_name());
     wait_for_session(scene, "wait_event = 'advisory'");

@@ -300,7 +300,7 @@ fn the_recipe_for_partitioning_repeats_no_event_and_publishes_no_old_row_on_ever
     scene.insert("a", 2);
     let walpost = scene.ready(1);
     let mut ids = scene.insert("a", 2);
-    let recipe = examples::sql(Page::Recovery, "Partition or replace the outbox table");
+    let recipe = examples::sql(Page::TableChanges, "Partition or replace the outbox table");
     let recipe = recipe
         .replace("walpost", &scene.tag)
         .replace("10000000", "6");

@@ -112,7 +112,7 @@ fn the_manual_saves_the_rows_if_the_new_table_counts_from_1_on_every_version() {
     let (scene, walpost) = lost_slot();
     as_owner(&scene, &[RENAME, CREATE]);
     scene.insert("a", 2);
-    let renumber = examples::sql(Page::Recovery, "Rows that only the former table has");
+    let renumber = examples::sql(Page::TableChanges, "Rows that only the former table has");
     as_owner(&scene, &[renumber]);
     copy_as_advised(&scene, &walpost, "recover", "3 rows");
     assert_spares_the_former_table(&gives_up(&walpost, "recover"));

@@ -27,7 +27,7 @@ fn deleted_backlog() -> (Scene, Walpost) {
 
 /// Runs the manual's statements, and returns the changes that they show.
 fn rescue(scene: &Scene) -> Vec<String> {
-    let statements = examples::sql(Page::Recovery, "Events that no publisher can read")
+    let statements = examples::sql(Page::Repairs, "Events that no publisher can read")
         .replace("'walpost'", &format!("'{}'", scene.tag))
         .replace("'rescue'", &format!("'{}_rescue'", scene.tag));
     let (copy, show) = statements.split_once(';').expect("two statements");

@@ -19,7 +19,7 @@ pub struct Trouble {
     pub exits: (i32, i32),
     /// The findings of `check`. The first one has the message of `run`, and no others may fail.
     pub findings: &'static [&'static str],
-    /// Parts of the message or its fix. `docs/operate/incidents.md` quotes the first one.
+    /// Parts of the message or its fix. `docs/operate/incidents.md` or `rare-incidents.md` quotes the first one.
     pub words: &'static [&'static str],
     pub repair: Repair,
 }
