@@ -57,12 +57,12 @@ fn clean(walpost: &Walpost) -> Value {
     done["outboxes"][0].clone()
 }
 
-/// The manual's statement with these words, for a table without key `unsent`.
+/// The manual's statement with these words, for a table without the setting `unsent`.
 fn from_manual(words: &str) -> String {
     let statement = as_printed(words);
     let lines = statement.split_inclusive('\n');
     lines
-        .filter(|line| !line.contains("-- key `unsent`"))
+        .filter(|line| !line.contains("-- setting `unsent`"))
         .collect()
 }
 
