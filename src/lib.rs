@@ -39,7 +39,7 @@
 //! repeated between `-- shared` and `-- end`, and a test keeps the copies equal.
 //!
 //! Some names are public without being declared so: error codes and classes are stored and label metrics, kept
-//! histories hold the names of steps, and `docs/operate/incidents.md` quotes messages. Tests pin them.
+//! histories hold the names of steps, and the manual's pages on incidents quote messages. Tests pin them.
 //!
 //! # Terms on the path of a row
 //!

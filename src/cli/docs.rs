@@ -14,8 +14,8 @@ use self::files::LINKED_FILES;
 pub use self::files::LinkedFile;
 
 macro_rules! pages {
-    ($($folder:literal $group:literal { $($page:ident $name:literal,)* })*) => {
-        /// The title and the pages of each folder, in the order of the README.
+    ($($group:literal { $($page:ident $folder:literal $name:literal,)* })*) => {
+        /// The title and the pages of each group. The first group is part one, which the README lists.
         const GROUPS: &[(&str, &[Page])] = &[$(($group, &[$(Page::$page,)*]),)*];
 
         /// A page of the manual.
@@ -42,67 +42,74 @@ macro_rules! pages {
 }
 
 pages! {
-    "" "Start" {
-        Guide "guide",
-        Tutorial "tutorial",
-        Concepts "concepts",
+    "Part one, in reading order" {
+        Guide "" "guide",
+        Tutorial "" "tutorial",
+        Concepts "" "concepts",
+        Produce "how-to/" "produce",
+        AnyTable "how-to/" "any-table",
+        Relay "how-to/" "relay",
+        Guarantees "reference/" "guarantees",
+        Operations "operate/" "operations",
+        DeadLetters "operate/" "dead-letters",
+        Recovery "operate/" "recovery",
+        Incidents "operate/" "incidents",
     }
-    "how-to/" "How-to" {
-        Install "install",
-        Platforms "platforms",
-        Produce "produce",
-        AnyTable "any-table",
-        Libraries "libraries",
-        Relay "relay",
-        Move "move",
-        Testing "testing",
-        Development "development",
-        Requests "requests",
-        Delayed "delayed",
-        Schemas "schemas",
-        ExactlyOnce "exactly-once",
-        Rabbitmq "rabbitmq",
-        Shards "shards",
-        Kubernetes "kubernetes",
-        PersonalData "personal-data",
+    "Part two: how-to" {
+        Install "how-to/" "install",
+        Platforms "how-to/" "platforms",
+        Mapping "how-to/" "mapping",
+        Libraries "how-to/" "libraries",
+        Move "how-to/" "move",
+        Testing "how-to/" "testing",
+        Development "how-to/" "development",
+        Requests "how-to/" "requests",
+        Delayed "how-to/" "delayed",
+        Schemas "how-to/" "schemas",
+        ExactlyOnce "how-to/" "exactly-once",
+        Rabbitmq "how-to/" "rabbitmq",
+        Shards "how-to/" "shards",
+        Kubernetes "how-to/" "kubernetes",
+        PersonalData "how-to/" "personal-data",
     }
-    "operate/" "Operate" {
-        Operations "operations",
-        Incidents "incidents",
-        DeadLetters "dead-letters",
-        Recovery "recovery",
-        Failover "failover",
-        Backup "backup",
-        Cleanup "cleanup",
-        Find "find",
-        Page "page",
+    "Part two: operate" {
+        Administration "operate/" "administration",
+        Failover "operate/" "failover",
+        Backup "operate/" "backup",
+        Cleanup "operate/" "cleanup",
+        Find "operate/" "find",
+        Page "operate/" "page",
+        TableChanges "operate/" "table-changes",
+        Repairs "operate/" "repairs",
+        RareIncidents "operate/" "rare-incidents",
     }
-    "consume/" "Consume" {
-        Consume "consume",
-        ConsumeFailures "consume-failures",
-        ConsumeSeveral "consume-several",
-        ConsumeRabbitmq "consume-rabbitmq",
-        Projections "projections",
+    "Part two: consume" {
+        Consume "consume/" "consume",
+        ConsumeFailures "consume/" "consume-failures",
+        ConsumeSeveral "consume/" "consume-several",
+        ConsumeRabbitmq "consume/" "consume-rabbitmq",
+        Projections "consume/" "projections",
     }
-    "reference/" "Reference" {
-        Guarantees "guarantees",
-        Commands "commands",
-        Configuration "configuration",
-        Records "records",
-        SchemaTypes "schema-types",
-        Metrics "metrics",
-        Http "http",
-        Connections "connections",
-        Clients "clients",
-        Debezium "debezium",
-        Performance "performance",
-        Limits "limits",
+    "Part two: reference" {
+        Exceptions "reference/" "exceptions",
+        Commands "reference/" "commands",
+        Configuration "reference/" "configuration",
+        Records "reference/" "records",
+        SchemaTypes "reference/" "schema-types",
+        Metrics "reference/" "metrics",
+        Http "reference/" "http",
+        Connections "reference/" "connections",
+        Clients "reference/" "clients",
+        Debezium "reference/" "debezium",
+        Performance "reference/" "performance",
+        Limits "reference/" "limits",
+        Index "" "index",
     }
-    "internals/" "Internals" {
-        Architecture "architecture",
-        Benchmarks "benchmarks",
-        Librdkafka "librdkafka",
-        Releasing "releasing",
+    "Part two: internals" {
+        Architecture "internals/" "architecture",
+        Benchmarks "internals/" "benchmarks",
+        Librdkafka "internals/" "librdkafka",
+        Releasing "internals/" "releasing",
     }
 }
 
@@ -233,16 +240,34 @@ mod tests {
     }
 
     #[test]
-    fn the_readme_and_the_list_have_the_same_groups() {
+    fn the_readme_lists_part_one_and_the_index() {
+        let (_, section) = README.split_once("## Documentation").expect("the section");
+        let links = section.split("](").filter(|link| link.starts_with("docs/"));
+        let linked = links.filter_map(|link| Some(link.split_once(')')?.0));
+        let pages = GROUPS[0].1.iter().chain([&Page::Index]);
+        let paths = pages.map(|page| page.path());
+        assert_eq!(Vec::from_iter(linked), Vec::from_iter(paths));
+    }
+
+    #[test]
+    fn part_one_has_at_most_12_000_words() {
+        let texts = GROUPS[0].1.iter().map(|page| page.text());
+        let words = texts.flat_map(str::split_whitespace).count();
+        assert!(words <= 12_000, "{words} words");
+    }
+
+    #[test]
+    fn the_manual_lists_every_page_in_its_index() {
+        let mut text = String::new();
         for (group, pages) in GROUPS {
-            let (_, row) = README.split_once(&format!("| {group} | ")).expect(group);
-            let links = row.lines().next().expect(group).split("](").skip(1);
-            let linked = links.filter_map(|link| Some(link.split_once(')')?.0));
-            let paths = pages.iter().map(|page| page.path().to_string());
-            assert_eq!(Vec::from_iter(linked), Vec::from_iter(paths), "{group}");
-            let head = format!("{group}\n  {} ", pages[0].name());
-            assert!(list().contains(&head), "{head}");
+            let _ = writeln!(text, "\n## {group}\n");
+            for page in pages.iter().filter(|page| **page != Page::Index) {
+                let (name, question) = title(page.text()).split_once(": ").expect(page.path());
+                let path = page.path().trim_start_matches("docs/");
+                let _ = writeln!(text, "- [{name}]({path}): {question}");
+            }
         }
+        generated::assert_current(Page::Index, "src/cli/docs.rs", &text);
     }
 
     #[test]

@@ -8,7 +8,7 @@ use tracing::warn;
 /// In bytes: less than this is worth neither a look at the limit nor a line in the log.
 const MUCH: usize = 16 << 20;
 
-const FIX: &str = "raise the memory limit of this process or leave the row out, see docs/operate/incidents.md#a-row-is-too-large-for-the-memory";
+const FIX: &str = "raise the memory limit of this process or leave the row out, see docs/operate/rare-incidents.md#a-row-is-too-large-for-the-memory";
 
 /// In bytes: what the rest of the process may need while a buffer is filled, at most.
 const SPARE: usize = 64 << 20;

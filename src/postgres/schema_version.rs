@@ -142,7 +142,7 @@ mod tests {
         let hash = |text: &str| u32::from_be_bytes(*sha256(text.as_bytes()).first_chunk().unwrap());
         let released = [
             0x00055910, 0x682c487c, 0xd31bb08f, 0xf81bcb95, 0x6f76173c, 0xeb5bc94d, 0xf72e7a6d,
-            0xb388ae37, 0x6838b459, 0x20708012,
+            0xb388ae37, 0x6838b459, 0x20708012, 0xc452de6d,
         ];
         for (text, pinned) in MIGRATIONS.iter().zip(released) {
             assert_eq!(hash(text), pinned, "{text:.80}");

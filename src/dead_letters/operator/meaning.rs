@@ -242,7 +242,7 @@ pub fn describe_failure(operator: Operator<'_>, letter: &DeadLetter) -> String {
         let repair = match owner.consumer() {
             Some(_) => {
                 "Repair the cause first: `walpost docs consume-failures`. If the event itself is wrong, follow \"Correct an event that a \
-                 consumer rejects\" in `walpost docs dead-letters`"
+                 consumer rejects\" on that page"
             }
             None if letter.code() == MISMATCH => {
                 "Register a version of the schema that it fits, or correct the schema's file, and replay it again"

@@ -26,7 +26,7 @@ pub fn check(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
         ": ",
         &format!(
             "give each group a `postgres.slot` of its own, or set `postgres.group = \
-             {recorded:?}`. `walpost docs operations` says how a slot changes its group"
+             {recorded:?}`. `walpost docs administration` says how a slot changes its group"
         ),
     ))
 }

@@ -120,7 +120,7 @@ fn a_table_whose_rows_are_updated_is_told() {
 
     walpost
         .command(&["check"])
-        .expect(0, &["any-table.md#refuse-updates"]);
+        .expect(0, &["mapping.md#refuse-updates"]);
     scene.sql.run(crate::manual::examples::sql(
         walpost::cli::docs::Page::Mapping,
         "Refuse updates",

@@ -36,7 +36,7 @@ fn a_failed_replay_names_the_recipe_which_applies_the_correction_in_order() {
     });
     walpost
         .command(&["dead-letters", "--consumer", tag, "replay", "17"])
-        .expect(1, &[HEADING, "walpost docs dead-letters"]);
+        .expect(1, &[HEADING, "walpost docs consume-failures"]);
 
     let recipe = Page::ConsumeFailures
         .section(HEADING)

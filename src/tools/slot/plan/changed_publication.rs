@@ -15,7 +15,7 @@ use crate::{
 
 /// The last way to save events that no publisher can read from the slot.
 pub const RESCUE: &str = "read the events from a copy of the slot and insert them again, as \"Events that no publisher can read\" in \
-    `walpost docs recovery` shows";
+    `walpost docs repairs` shows";
 
 /// Returns whether `publish_via_partition_root` may have been off for a partitioned table. The slot then has events under
 /// the names of partitions, which no publisher reads. Only a publication whose options are unchanged rules that out.

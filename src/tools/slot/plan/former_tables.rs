@@ -182,14 +182,14 @@ fn stranded_rows_of(table: &ReplacedTable) -> Cost {
                  ended with 0 after the last insert into that table. "
             };
             let way = format!(
-                "{doubt}To publish them first, make sure that {outbox} continues the former table's values of `order_by` (`walpost docs \
-                 recovery`), copy them into it with `{copy}`, and repeat this command"
+                "{doubt}To publish them first, make sure that {outbox} continues the former table's values of `order_by` \
+                 (`walpost docs table-changes`), copy them into it with `{copy}`, and repeat this command"
             );
             Cost::refused(CostKind::Events, what, way)
         }
         StrandedRows::Unchecked(why) => {
             let way = format!(
-                "Remove that cause and repeat this command, or copy its unpublished rows into {outbox} (`walpost docs recovery`) and add \
+                "Remove that cause and repeat this command, or copy its unpublished rows into {outbox} (`walpost docs table-changes`) and add \
                  --force"
             );
             Cost::unchecked(cannot_check(why), way)
