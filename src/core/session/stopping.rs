@@ -208,7 +208,7 @@ pub fn poisoned(poison: Option<&Poison>, slot: &str, table: Option<Reread>) -> F
         None => stop!(
             Exit::Policy,
             "{poison}. Slot {slot} stays before it: repair the cause, then run `walpost resume`, or start `walpost run` again if it ended. UPDATE and \
-             DELETE do not change an event in the WAL: to pass a bad row with `on_poison = \"stop\"`, remove that setting and restart walpost first, standbys included"
+             DELETE do not change an event in the WAL: to get past a bad row with `on_poison = \"stop\"`, remove that setting and restart walpost first, standbys included"
         ),
         Some(Reread::Replay) => stop!(
             Exit::Policy,

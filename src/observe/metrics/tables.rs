@@ -40,7 +40,7 @@ impl Tables {
         );
         r.register(
             "cleanup_last_success_timestamp_seconds",
-            "When clean-up last completed a pass that was not blocked, in seconds since 1970",
+            "When clean-up last completed a round that was not blocked, in seconds since 1970",
             self.cleaned_at.clone(),
         );
         r.register(
