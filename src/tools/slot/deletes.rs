@@ -170,7 +170,9 @@ async fn by_statistics(
         } else {
             Vec::new()
         };
-        let now = Counters::of_table(table.client, table.oid).await?;
+        let Some(now) = Counters::of_table(table.client, table.oid).await? else {
+            return Ok(Answer::Maybe);
+        };
         match now.activity_since(recorded, table.oid) {
             Activity::MayHaveDeleted => return Ok(Answer::Maybe),
             _ if !has_waited => sleep(POLL_EVERY).await,

@@ -157,8 +157,8 @@ pub async fn since(
     let mut counted = count(reader, from, to).await?;
     if let Some(recorded) = horizon.and_then(|it| it.counters.as_ref())
         && let Some(table) = reader.table().oid.filter(|_| counted.missing > 0)
+        && let Some(now) = Counters::of_table(reader.client(), table).await?
     {
-        let now = Counters::of_table(reader.client(), table).await?;
         counted = counted.without_promotions(
             now.promotions_without_deletes(recorded, table),
             sequence.cache,

@@ -12,7 +12,14 @@ use anyhow::Context as _;
 use serde::{Deserialize, Serialize};
 use tokio_postgres::Client;
 
-use crate::postgres::client::{error::explain, script::script};
+use crate::postgres::client::{
+    error::{PermissionDenied, explain},
+    script::script,
+};
+
+/// The functions behind the counters. A hardened server revokes them from `PUBLIC`.
+pub const FUNCTIONS: &str = "pg_stat_get_tuples_inserted, pg_stat_get_tuples_deleted, \
+    pg_stat_get_db_stat_reset_time, pg_stat_get_bgwriter_stat_reset_time";
 
 /// A publisher reads them between two checks, and sends nothing if those stay out.
 const HORIZON_LIMIT: Duration = Duration::from_millis(500);
@@ -55,9 +62,12 @@ impl TableCounters {
 }
 
 impl Counters {
-    /// Reads those of one table.
-    pub async fn of_table(client: &Client, table: u32) -> anyhow::Result<Counters> {
-        Counters::read(client, &[table], Scope::Given).await
+    /// Reads those of one table. Returns `None` if our role may not, which must not prevent a recovery.
+    pub async fn of_table(client: &Client, table: u32) -> anyhow::Result<Option<Counters>> {
+        match Counters::read(client, &[table], Scope::Given).await {
+            Err(error) if error.is::<PermissionDenied>() => Ok(None),
+            counters => counters.map(Some),
+        }
     }
 
     /// Reads those of all slots' tables, and of these further ones.

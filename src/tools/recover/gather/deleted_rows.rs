@@ -5,6 +5,7 @@
 //! | The server's statistics prove that the application has deleted no row | No deleted row was found |
 //! | A number that the table's sequence gave out after the horizon has no row | Events may be lost |
 //! | The numbers do not cover the whole gap, and the application deletes rows | Events may be lost |
+//! | The numbers do not cover the whole gap, and our role may not read the statistics | The table cannot be checked |
 //! | `order_by` has no sequence that counts by one | The table cannot be checked |
 //! | Otherwise | No deleted row was found |
 
@@ -23,6 +24,7 @@ use crate::{
                 statistics,
             },
         },
+        slot::horizon::counters,
     },
     tools::{
         missing_numbers::{MissingNumbersReport, list_ranges},
@@ -176,7 +178,19 @@ impl CheckedTable {
         let is_conclusive = finding == Finding::MayBeLost
             || answer.is_no()
             || numbers.as_ref().is_some_and(MissingNumbers::has_both_ends);
-        if !is_conclusive && statistics::has_signs_of_deletes(reader).await? {
+        let has_signs = if is_conclusive {
+            Some(false)
+        } else {
+            statistics::has_signs_of_deletes(reader).await?
+        };
+        if has_signs.is_none() {
+            finding = Finding::CannotCheck;
+            text = format!(
+                "Cannot check the server's statistics for rows deleted from {name}: that needs `GRANT EXECUTE ON FUNCTION {} TO {}`.\n  {text}",
+                counters::FUNCTIONS,
+                ident(role)
+            );
+        } else if has_signs == Some(true) {
             let gap = horizons.of_backfill.as_ref();
             let since = gap.map(|gap| format!(" since {}", in_utc(gap.time_before)));
             finding = Finding::MayBeLost;
