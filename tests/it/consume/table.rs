@@ -437,6 +437,26 @@ fn a_table_that_is_missing_locked_or_altered_makes_the_consumer_wait() {
 
 /// A key is in two partitions after some were added.
 #[test]
+fn the_manuals_steps_bring_back_a_row_that_an_old_tombstone_without_a_version_has_deleted() {
+    let shop = shop(1, VIEW, STATE);
+    let unnumbered = Event {
+        version: None,
+        ..tombstone("k", 0)
+    };
+    let history = [note("k", 1, "one"), unnumbered, note("k", 2, "two")];
+    send(&shop, &history[2..]);
+    send(&shop, &history);
+    send(&shop, &[note("last", 1, "one")]);
+    let mut run = shop.consume();
+    wait_view(&shop, &["last 1 one"]);
+    let forget = "DELETE FROM walpost.consumer_version WHERE key_sha256 = sha256('k')";
+    shop.scene.sql.run(forget);
+    send(&shop, &history);
+    wait_view(&shop, &["k 2 two", "last 1 one"]);
+    run.stop(0);
+}
+
+#[test]
 fn an_old_state_is_not_inserted_beside_its_tombstone_in_another_partition() {
     let gate = "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NEW; END';
         CREATE TRIGGER gate BEFORE INSERT ON order_view FOR EACH ROW EXECUTE FUNCTION gate()";
