@@ -10,7 +10,7 @@
 //! | our epoch | The slot is ours |
 //! | another epoch, and no walsender | Another publisher has taken over, so this one becomes a standby |
 //! | another epoch, and our walsender | Our connection may be just ending, so a further check decides |
-//! | the same in that further check | Another program has changed the table, which is fatal |
+//! | the same in that further check | Another program has changed the table, or a write has reached a second primary, which is fatal |
 
 use std::time::Instant;
 
@@ -102,9 +102,8 @@ impl Claim {
         }
         Err(stop!(
             Exit::Error,
-            "fenced: slot {slot} has epoch {}, ours is {}, but our connection (pid {}) still holds its lock. Another program changed \
-             walpost.slot; stopped sending, confirming and dead-lettering",
-            found.epoch.map_or("unknown".into(), |e| e.to_string()),
+            "fenced: slot {slot} was found with another epoch than ours ({}), but our connection (pid {}) still holds its lock. Another \
+             program changed walpost.slot, or two hosts of postgres.url are primaries; stopped sending, confirming and dead-lettering",
             self.epoch,
             self.pid,
         )

@@ -125,13 +125,7 @@ impl Halts {
         slot.release(RELEASE_AT_EXIT).await;
         slot.state().set_paused(stop.to_string());
         match (repeats, stop.exit) {
-            // It logs an error if it needs an operator.
-            (0, Exit::Slot)
-                if self.may_recover && slot.last_facts().is_some_and(|it| is_slot_lost(&it)) =>
-            {
-                let cause = stop.problem().cause;
-                warn!("{cause}. Publishing is paused, and `auto_recover` looks at the slot")
-            }
+            (0, _) if self.is_left_to_auto_recover(slot, &stop) => warn_of_lost_slot(&stop),
             (0, Exit::Slot | Exit::Usage) => {
                 error!("{stop}. Publishing is paused, and resumes automatically after the repair")
             }
@@ -159,7 +153,7 @@ impl Halts {
                     // A check that shows the cause also shows its repair, so no backoff is needed.
                     (self.last, pause) = (None, POLL_INTERVAL);
                     slot.record_missed_rows(&found).await;
-                    report(slot, &found, &mut logged);
+                    self.report(slot, &found, &mut logged);
                 }
                 Some(Err(Failure::Transient(error))) => debug!("{error:#}"),
             }
@@ -171,6 +165,36 @@ impl Halts {
             );
         }
         Ok(stop.exit)
+    }
+
+    /// Returns whether the error needs no advice, because `auto_recover` either repairs it or asks for an operator.
+    fn is_left_to_auto_recover(&self, slot: &SlotKeeper, stop: &Stop) -> bool {
+        let is_recoverable =
+            |facts: &SlotFacts| is_slot_lost(facts) || facts.state.is_recovering_automatically();
+        self.may_recover
+            && stop.exit == Exit::Slot
+            && slot.last_facts().is_some_and(|it| is_recoverable(&it))
+    }
+
+    /// Shows the reason that a check found during a halt, and logs it if its subject is not `logged`.
+    fn report(&self, slot: &SlotKeeper, found: &Stop, logged: &mut String) {
+        let subject = subject(found);
+        let is_new = subject != *logged;
+        *logged = subject;
+        // Usually the repair itself, so the last error remains the cause of the halt.
+        if found.cause.is::<Unfinished>() {
+            slot.state().lock().trouble = Some(found.to_string());
+            if is_new {
+                info!("{found}");
+            }
+            return;
+        }
+        slot.state().set_paused(found.to_string());
+        if is_new && self.is_left_to_auto_recover(slot, found) {
+            warn_of_lost_slot(found);
+        } else if is_new {
+            error!("publishing stays paused: {found}");
+        }
     }
 
     /// Returns how often in a row this fatal error has recurred, at most [`MAX_DOUBLINGS`].
@@ -204,23 +228,9 @@ fn is_slot_lost(facts: &SlotFacts) -> bool {
         && facts.slot.as_ref().is_none_or(|it| it.is_invalidated())
 }
 
-/// Shows the reason that a check found during a halt, and logs it if its subject is not `logged`.
-fn report(slot: &SlotKeeper, found: &Stop, logged: &mut String) {
-    let subject = subject(found);
-    let is_new = subject != *logged;
-    *logged = subject;
-    // Usually the repair itself, so the last error remains the cause of the halt.
-    if found.cause.is::<Unfinished>() {
-        slot.state().lock().trouble = Some(found.to_string());
-        if is_new {
-            info!("{found}");
-        }
-        return;
-    }
-    slot.state().set_paused(found.to_string());
-    if is_new {
-        error!("publishing stays paused: {found}");
-    }
+fn warn_of_lost_slot(stop: &Stop) {
+    let cause = stop.problem().cause;
+    warn!("{cause}. Publishing is paused, and `auto_recover` looks at the slot");
 }
 
 /// Returns what a fatal error is about, without details such as positions, which can change at each check.

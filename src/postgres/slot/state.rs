@@ -158,6 +158,13 @@ impl SlotState {
         recorded.unwrap_or_default()
     }
 
+    /// Returns whether the slot is half made by a publisher's recovery, and not by an operator's command.
+    pub fn is_recovering_automatically(&self) -> bool {
+        let last = self.auto_recoveries().first();
+        matches!(self, SlotState::Creating(..))
+            && last.is_some_and(|it| Some(it.epoch) == self.epoch())
+    }
+
     /// Returns the position after which commits are in the slot.
     pub fn begins_at(&self) -> Option<Lsn> {
         self.positions().consistent_point

@@ -150,9 +150,10 @@ fn an_invalidated_slot_waits_for_a_broker_and_an_interrupted_recovery_goes_on() 
     });
     run.kill();
     application.run("COMMIT");
-    let _run = walpost.start();
+    let run = walpost.start();
     walpost.wait_ready();
     scene.judge(4);
+    assert!(!run.log().contains("walpost init"), "{}", run.log());
     assert_eq!(logged_recoveries(&scene), 1);
 }
 

@@ -43,8 +43,10 @@ pub fn judge(facts: &SlotFacts, hosts: &[String], history: Option<&Timelines>) -
     };
     let record = match &facts.state {
         SlotState::Ready(record, _) => record,
-        SlotState::Creating(..) => return continue_attempt(earlier, epoch),
-        SlotState::Absent | SlotState::Foreign(..) => return Verdict::NothingToDo,
+        state if state.is_recovering_automatically() => return continue_attempt(earlier),
+        SlotState::Absent | SlotState::Creating(..) | SlotState::Foreign(..) => {
+            return Verdict::NothingToDo;
+        }
     };
     let cause = match (&facts.slot, facts.former_timeline()) {
         (Some(slot), _) if slot.is_invalidated() => Cause::Invalidation,
@@ -86,11 +88,10 @@ pub fn judge(facts: &SlotFacts, hosts: &[String], history: Option<&Timelines>) -
 }
 
 /// Each attempt to create the slot raises its epoch by one.
-fn continue_attempt(earlier: &[AutoRecovery], epoch: i64) -> Verdict {
+fn continue_attempt(earlier: &[AutoRecovery]) -> Verdict {
     let mut recoveries = earlier.to_vec();
-    match recoveries.first_mut() {
-        Some(last) if last.epoch == epoch => last.epoch += 1,
-        _ => return Verdict::NothingToDo,
+    if let Some(last) = recoveries.first_mut() {
+        last.epoch += 1;
     }
     Verdict::Recover(AutoAttempt {
         recoveries,
