@@ -62,10 +62,7 @@ pub async fn check(
             let may_reuse_ids = may_lose_commits && matches!(ids, Some(Uniqueness::InSequence(_)));
             Ok(may_reuse_ids.then_some(Risk::ReusedIds))
         };
-        match within(examined)
-            .await
-            .context("`auto_recover` could not recover")
-        {
+        match within(examined).await.context("`auto_recover` would fail") {
             Ok(None) => findings.pass(
                 ID,
                 &name,

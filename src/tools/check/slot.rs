@@ -272,7 +272,7 @@ fn warn_of_updates(
             "table {name}: rows were updated. An update publishes nothing, so events are sent as they were inserted; one that moves a row to another \
              partition publishes it once more"
         );
-        let fix = "insert each event whole, in one statement, and let a trigger refuse updates (docs/how-to/mapping.md#refuse-updates); if only a relay marks rows as sent, nothing is wrong";
+        let fix = "insert each event whole, in one statement, and let a trigger refuse updates (docs/how-to/mapping.md#refuse-updates); if only a relay marks rows as sent, or you have corrected the row of a dead letter, nothing is wrong";
         findings.warn("table.updates", name, message, fix);
     }
     for (index, outbox) in names.tables.iter().enumerate() {

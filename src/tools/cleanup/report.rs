@@ -162,6 +162,11 @@ impl TableReport {
             "{}: {verb} {} rows; {kept}",
             self.outbox, self.removed_rows
         )];
+        if options.before_slot && options.dry_run && self.removed_rows > 0 {
+            lines.push(
+                "these rows are from before the slot: walpost may not have published them, and `keep` does not apply".into(),
+            );
+        }
         let is_unfinished = options.before_slot
             && (self.kept.as_ref()).is_some_and(|kept| kept.before_slot > 0 && !self.more);
         if is_unfinished {

@@ -273,6 +273,9 @@ fn rows_of_open_dead_letters_and_from_before_the_slot_stay() {
     walpost
         .command(&["cleanup", "--before-slot"])
         .expect(2, &["not a terminal", "--yes"]);
+    walpost
+        .command(&["cleanup", "--before-slot", "--dry-run"])
+        .expect(0, &["would remove 3 rows", "may not have published"]);
     assert_eq!(rows(&scene), 3);
     walpost
         .command(&["cleanup", "--before-slot", "--yes"])
