@@ -64,7 +64,7 @@ struct Type {
     /// Of a struct: its fields that have a type, in the order in which they got it.
     first: usize,
     last: usize,
-    /// Of the objects in an array: alone they would have different schemas. The router then makes theirs not optional.
+    /// Of the objects in an array: alone they would have different schemas. The router of Debezium 3.6 then makes theirs not optional.
     is_merged: bool,
     /// Of a field: its name without the quotes, and the next field.
     name: Range<usize>,
