@@ -262,7 +262,7 @@ mod tests {
         for (group, pages) in GROUPS {
             let _ = writeln!(text, "\n## {group}\n");
             for page in pages.iter().filter(|page| **page != Page::Index) {
-                let (name, question) = title(page.text()).split_once(": ").expect(page.path());
+                let (name, question) = title(page.text()).split_once(": ").expect("a question");
                 let path = page.path().trim_start_matches("docs/");
                 let _ = writeln!(text, "- [{name}]({path}): {question}");
             }
