@@ -27,6 +27,11 @@ def cpu(pid):
 
 def server_cpu(postmaster: int, but: int) -> float:
     """Returns the CPU seconds of all the server's processes, including those that have ended."""
+    # A process that ends during a scan is missed, because its time moves to the postmaster, which was read before it.
+    return max(scan_server_ticks(postmaster, but) for _ in range(3)) / TICKS
+
+
+def scan_server_ticks(postmaster: int, but: int) -> int:
     ticks = 0
     for stat in Path("/proc").glob("[0-9]*/stat"):
         try:
@@ -36,7 +41,7 @@ def server_cpu(postmaster: int, but: int) -> float:
         pid, parent = int(stat.parent.name), int(fields[1])
         if postmaster in (pid, parent) and pid != but:
             ticks += sum(map(int, fields[11:15]))
-    return ticks / TICKS
+    return ticks
 
 
 def peak(pid):
