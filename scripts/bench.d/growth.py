@@ -3,6 +3,7 @@
 from typing import Any
 
 import consumer_memory
+import pairs
 import report
 
 OLD_ROWS = 1_000_000
@@ -20,7 +21,7 @@ INSERTS = {
 def measure(bench: Any, table: str, event_id: str) -> list[float]:
     """Returns the bytes for an event on disk, with indexes, and in the WAL. Each new event is a transaction."""
     postgres, insert = bench.postgres, INSERTS[table].format(id=event_id, payload=bench.options.payload)
-    consumer_memory.configure(bench, "[[outbox]]\ntable = 'public.outbox'", "--create-table")
+    consumer_memory.configure(bench, pairs.builds(bench)["walpost"], "[[outbox]]\ntable = 'public.outbox'", "--create-table")
     postgres.set(full_page_writes="on", autovacuum="off")
     postgres.sql(f"{insert} FROM generate_series(1, {OLD_ROWS}) n")
     disk = postgres.one(f"SELECT pg_total_relation_size('{table}')")
