@@ -22,6 +22,7 @@ pub const MIGRATIONS: &[&str] = &[
     include_str!("../../sql/migrations/09-event-ids.sql"),
     include_str!("../../sql/migrations/10-safe-defaults.sql"),
     include_str!("../../sql/migrations/11-unattended.sql"),
+    include_str!("../../sql/migrations/12-recorded-facts.sql"),
 ];
 
 /// Upgrades a schema of [`OLDER_6`]. The first migration takes the place of `{version_1}`.

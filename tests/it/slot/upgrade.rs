@@ -224,6 +224,13 @@ fn release_0202672e_opens_whole_on_every_version() {
 }
 
 #[test]
+fn release_ba248862_opens_whole_on_every_version() {
+    let (scene, walpost) = stored(AB32535);
+    scene.sql.run(&migration(&MIGRATIONS[..11], 1, true));
+    opens_whole((scene, walpost), &TABLES);
+}
+
+#[test]
 fn emit_still_fails_after_the_migration_if_no_slot_takes_its_event() {
     let (scene, walpost) = stored(AB32535);
     scene.sql.run(&migration(&MIGRATIONS[..10], 1, true));
