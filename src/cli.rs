@@ -344,6 +344,10 @@ pub struct Recover {
     #[arg(long, conflicts_with_all = ["dry_run", "since", "all"])]
     pub accept_gap: bool,
 
+    /// State that nothing but clean-up has removed rows since the last published event, so that a slot may be dropped unsearched
+    #[arg(long)]
+    pub assume_rows_kept: bool,
+
     /// Continue even if events may be lost or reordered
     #[arg(long)]
     pub force: bool,
@@ -517,6 +521,10 @@ pub struct Uninstall {
     /// Do not ask for confirmation
     #[arg(long)]
     pub yes: bool,
+
+    /// State that nothing but clean-up has removed rows since the last published event, so that a slot may be dropped unsearched
+    #[arg(long)]
+    pub assume_rows_kept: bool,
 
     /// Continue even if events may be lost or reordered
     #[arg(long)]

@@ -32,6 +32,7 @@ pub async fn recover(config: &Config, env: &Env, flags: &cli::Recover) -> anyhow
         choice,
         dry_run: flags.dry_run,
         force: flags.force,
+        assumes_rows_kept: flags.assume_rows_kept,
     };
     let setup = Setup::open(
         config,

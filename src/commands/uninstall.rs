@@ -24,6 +24,7 @@ pub async fn uninstall(
     let out = Out::new(flags.json);
     let options = Options {
         drop_schema: flags.drop_schema,
+        assumes_rows_kept: flags.assume_rows_kept,
         names_shard,
     };
     let uninstall = Uninstall::plan(config, info, options, out.say()).await?;
@@ -44,7 +45,12 @@ pub async fn uninstall(
         } else {
             ""
         };
-        let unasked = format!("walpost uninstall --yes{force}{schema}");
+        let kept = if flags.assume_rows_kept {
+            " --assume-rows-kept"
+        } else {
+            ""
+        };
+        let unasked = format!("walpost uninstall --yes{force}{kept}{schema}");
         if flags.json || !agreed(&question, "the slot's name", uninstall.slot(), &unasked)? {
             let exit = if flags.json { Exit::Usage } else { Exit::Error };
             return Err(stop!(exit, "nothing was dropped; `{unasked}` does not ask").into());

@@ -21,8 +21,7 @@
 //! - The slot and the requests do not change until the plan is admitted. The only earlier write, `follow_renames`, moves
 //!   walpost's records of renamed tables to their new names.
 //! - A slot that has or may have an only copy is dropped only with `--force` or `--accept-gap`. `decide/drop_guard.rs` has
-//!   that rule, and its exception for logical messages after a restore. A row that is inserted and deleted between the
-//!   decoding and the drop is reported afterwards.
+//!   that rule. A row that is inserted and deleted between the decoding and the drop is reported afterwards.
 //! - The requests are recorded before the slot is dropped. If the command is killed, the next one continues with them.
 //! - A backfill covers the gap and what earlier requests have left, unless the operator chooses a later start.
 //!
@@ -79,7 +78,7 @@ use crate::{
         },
     },
     stop,
-    tools::slot::{Setup, apply::apply, check_server, deletes::Stake, plan::Step},
+    tools::slot::{Setup, apply::apply, check_server, plan::Step},
 };
 
 /// An ordinary transaction ends within this time. So a wait for writers may take this long even after `--timeout` has
@@ -94,6 +93,7 @@ pub struct Options {
     pub choice: Choice,
     pub dry_run: bool,
     pub force: bool,
+    pub assumes_rows_kept: bool,
 }
 
 /// Assesses the slot, repairs it if needed, and prints the result.
@@ -137,6 +137,8 @@ pub async fn recover_automatically(setup: &Setup, config: &Config) -> anyhow::Re
         choice: Choice::Gap,
         dry_run: false,
         force: false,
+        // A setting must not make a command drop a slot that it could not search.
+        assumes_rows_kept: false,
     };
     let report = repair(setup, config, options, &facts, Some(&attempt)).await?;
     Ok(Attempted::Recovered(
@@ -171,7 +173,7 @@ async fn repair(
             options,
             attempt,
             case,
-            gatherer: Gatherer::begin(setup, config, case).await?,
+            gatherer: Gatherer::begin(setup, config, case, options.assumes_rows_kept).await?,
             printer,
         };
         if options.choice == Choice::AcceptGap {
@@ -230,10 +232,7 @@ impl Recovery<'_> {
             report.consistent_point = applied.await?;
             // The application may have written and deleted more rows while the server created the slot.
             let before = deleted;
-            deleted = self
-                .gatherer
-                .count_deleted_rows(&tables, before.stake())
-                .await?;
+            deleted = self.gatherer.count_deleted_rows(&tables).await?;
             let later_costs = deleted.costs_since(&before);
             self.printer.costs(&later_costs)?;
             let outdated = before.costs_since(&deleted);
@@ -288,7 +287,7 @@ impl Recovery<'_> {
         let readers = self.setup.readers().await?;
         let counted = self
             .gatherer
-            .count_deleted_rows_of(readers.iter().collect(), Stake::Report);
+            .count_deleted_rows_of(readers.iter().collect());
         let deleted = counted.await?;
         self.printer.costs(&deleted.costs())?;
         self.printer.complete_tables(&deleted)?;

@@ -7,11 +7,6 @@ use tokio_postgres::{Client, types::Type};
 
 use crate::postgres::client::{error::explain, quote::literal};
 
-/// The server hides `backend_type` of other roles. Autovacuum has no role.
-const OTHER_CLIENTS: &str = "SELECT pid FROM pg_catalog.pg_stat_activity a
-    WHERE datname = pg_catalog.current_database() AND usesysid IS NOT NULL AND application_name NOT LIKE 'walpost:%'
-      AND NOT EXISTS (SELECT FROM pg_catalog.pg_stat_replication r WHERE r.pid = a.pid)";
-
 /// Whether a publisher of this slot has a session. Any client can choose its application name, so
 /// the session's database and rights must fit too.
 pub async fn has_publisher(client: &Client, slot: &str) -> anyhow::Result<bool> {
@@ -64,38 +59,6 @@ pub async fn await_writers(
         }
         open = Some(rows.iter().map(|row| row.get("xid")).collect());
         tokio::time::sleep(Duration::from_millis(50)).await;
-    }
-}
-
-/// Describes the connections to this database that may have changed rows and not yet reported that to the server's statistics.
-/// walpost's own delete only what clean-up records, and a walsender changes nothing.
-pub async fn other_clients(client: &Client) -> anyhow::Result<Vec<String>> {
-    sessions(client, OTHER_CLIENTS).await
-}
-
-/// Waits until each of [`other_clients`] was seen idle outside a transaction once, because it reports only then. Describes those
-/// that were not by the deadline. On PostgreSQL 14 an idle one may never report, so there each one must end.
-pub async fn await_idle_clients(client: &Client, deadline: Instant) -> anyhow::Result<Vec<String>> {
-    // The server hides `state` of other roles, but each open transaction has a lock on its virtual id.
-    let text = format!(
-        "{OTHER_CLIENTS} AND ($1 IS NULL OR pid = ANY ($1))
-           AND (state <> 'idle' OR pid IN (SELECT pid FROM pg_catalog.pg_locks WHERE locktype = 'virtualxid')
-             OR pg_catalog.current_setting('server_version_num')::int < 150000)"
-    );
-    let mut busy: Option<Vec<i32>> = None;
-    loop {
-        let rows = client
-            .query_typed(&text, &[(&busy, Type::INT4_ARRAY)])
-            .await;
-        let pids = Vec::from_iter(rows.map_err(explain)?.iter().map(|row| row.get("pid")));
-        if pids.is_empty() {
-            return Ok(Vec::new());
-        }
-        if Instant::now() >= deadline {
-            return sessions(client, &format!("SELECT unnest(ARRAY{pids:?})")).await;
-        }
-        busy = Some(pids);
-        tokio::time::sleep(Duration::from_millis(20)).await;
     }
 }
 

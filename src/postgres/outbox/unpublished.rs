@@ -12,7 +12,7 @@
 //! | [`before_slot`] | Is it from before the slot, while clean-up has removed newer rows? |
 //! | [`start_time`] | From which time on does a backfill include the backdated rows too? |
 //! | [`former_table`] | Which unpublished rows does a table have whose name another one has taken? |
-//! | [`missing_numbers`], [`statistics`] | Were rows deleted before they were published? `tools/slot/deletes.rs` weighs their evidence |
+//! | [`missing_numbers`] | Were rows deleted before they were published? `tools/slot/deletes.rs` weighs the evidence |
 //! | [`at_stake`] | How many rows should a publisher name when it stops at a damaged slot? |
 //! | [`left_to_relay`] | Which dead letters have rows that a relay sends after `uninstall`? |
 //! | [`records`] | What has schema `walpost` recorded about the table's old and removed rows? |
@@ -27,5 +27,4 @@ pub(crate) mod missing_numbers;
 pub(crate) mod records;
 pub(crate) mod rewritten;
 pub(crate) mod start_time;
-pub(crate) mod statistics;
 pub(crate) mod wanted;

@@ -9,14 +9,12 @@
 //! A horizon has LSN 480 and transaction 70. The slot confirms LSN 500, and is then lost. Each row whose `xmin` is below
 //! 70 was published. A row of transaction 70 or a later one may not have been.
 
-pub mod counters;
 mod write;
 
 use jiff::Timestamp;
 use serde::Deserialize as _;
 use tokio_postgres::{Client, types::Type};
 
-use self::counters::Counters;
 pub use self::write::{PendingHorizon, PendingHorizons, prune, write, write_sql};
 use super::{facts::SlotFacts, position::lost_position};
 use crate::{
@@ -42,8 +40,6 @@ pub struct Horizon {
     pub numbers: Option<String>,
     /// The OIDs of the outbox tables' sequences that had a cache, or did not count by one. `None`: not recorded.
     pub uneven_sequences: Option<Vec<u32>>,
-    /// The server's statistics, read before `lsn`. `None`: not recorded.
-    pub counters: Option<Counters>,
 }
 
 impl Horizon {
@@ -176,7 +172,6 @@ pub(super) async fn read(client: &Client, condition: &str) -> anyhow::Result<Opt
     let columns: serde_json::Value = row.try_get("columns")?;
     Ok(Some(Horizon {
         uneven_sequences: Option::deserialize(&columns["uneven_sequences"])?,
-        counters: Option::deserialize(&columns["counters"])?,
         lsn: row.try_get::<_, &str>("lsn")?.parse()?,
         xid: row.try_get::<_, &str>("xid")?.parse()?,
         at: Timestamp::from_millisecond((seconds * 1000.0) as i64)?,

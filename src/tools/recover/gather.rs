@@ -12,13 +12,11 @@
 //! 4. [`deleted_rows`] looks for rows that no backfill can read any more.
 //! 5. [`slot_contents`] reads the requested rows, and then decodes the slot up to a later LSN.
 //!
-//! Step 4 is repeated with more patience if the slot could not be decoded to its end, and both are repeated after a long wait.
+//! Steps 4 and 5 are repeated after a long wait.
 
 pub(super) mod deleted_rows;
 pub(super) mod first_rows;
 mod slot_contents;
-
-use tokio::time::Instant;
 
 use self::{deleted_rows::DeletedRows, first_rows::RequestedTable, slot_contents::SlotInspector};
 use super::decide::{
@@ -31,12 +29,15 @@ use crate::{
     config::{Config, mappings},
     core::wal::position::Lsn,
     postgres::{
-        outbox::{event_ids, reader::Reader, unpublished::former_table},
+        outbox::{
+            event_ids,
+            reader::Reader,
+            unpublished::{former_table, missing_numbers::Allowance},
+        },
         slot::horizon,
     },
     tools::slot::{
         Setup,
-        deletes::Stake,
         plan::{ReplacedTable, Survey},
         stranded::{self, GivenUp},
     },
@@ -56,7 +57,8 @@ pub(super) struct Gatherer<'a> {
     case: Case<'a>,
     horizons: Horizons,
     replaced_tables: Vec<ReplacedTable>,
-    began: Instant,
+    /// `--assume-rows-kept`
+    assumes_rows_kept: bool,
 }
 
 impl<'a> Gatherer<'a> {
@@ -65,8 +67,8 @@ impl<'a> Gatherer<'a> {
         setup: &'a Setup,
         config: &'a Config,
         case: Case<'a>,
+        assumes_rows_kept: bool,
     ) -> anyhow::Result<Self> {
-        let began = Instant::now();
         let horizons = find_horizons(setup, case).await?;
         let given_up = GivenUp {
             before_transaction: horizons.horizon().map(|horizon| horizon.xid),
@@ -81,7 +83,7 @@ impl<'a> Gatherer<'a> {
             config,
             case,
             horizons,
-            began,
+            assumes_rows_kept,
             replaced_tables: stranded::search(setup, config, case.facts, case.has_gap(), given_up)
                 .await?,
         })
@@ -100,19 +102,30 @@ impl<'a> Gatherer<'a> {
     pub async fn count_deleted_rows(
         &self,
         tables: &[RequestedTable<'_>],
-        stake: Stake,
     ) -> anyhow::Result<DeletedRows> {
         let tables = if self.case.has_gap() { tables } else { &[] };
         let readers = Vec::from_iter(tables.iter().map(|table| table.reader));
-        self.count_deleted_rows_of(readers, stake).await
+        self.count_deleted_rows_of(readers).await
     }
 
     pub async fn count_deleted_rows_of(
         &self,
         readers: Vec<&Reader>,
-        stake: Stake,
     ) -> anyhow::Result<DeletedRows> {
-        DeletedRows::count(self.setup, readers, &self.horizons, stake, self.began).await
+        let allowance = Allowance {
+            promotions: self.excused_promotions(),
+            ..Allowance::default()
+        };
+        DeletedRows::count(self.setup, readers, &self.horizons, allowance).await
+    }
+
+    /// Returns how many promotions may have made the sequences skip numbers in the gap. Rows that were deleted just then would look
+    /// the same, so it returns 0 unless the flag or `auto_recover` says that the application keeps its rows.
+    fn excused_promotions(&self) -> u32 {
+        let facts = self.case.facts;
+        let keeps_rows = self.assumes_rows_kept || self.config.postgres.auto_recover;
+        let former = facts.former_timeline().filter(|_| keeps_rows);
+        former.map_or(0, |former| facts.server.timeline - former)
     }
 
     /// Takes steps 4 and 5, and combines their results with what the earlier steps have found.
@@ -121,7 +134,7 @@ impl<'a> Gatherer<'a> {
         tables: &[RequestedTable<'_>],
         writers: Writers,
     ) -> anyhow::Result<(Evidence, DeletedRows)> {
-        let mut deleted = self.count_deleted_rows(tables, Stake::Report).await?;
+        let mut deleted = self.count_deleted_rows(tables).await?;
         let names_where = |condition: fn(&RequestedTable<'_>) -> bool| {
             let chosen = tables.iter().filter(|table| condition(table));
             Vec::from_iter(chosen.map(|table| table.reader.table().quoted()))
@@ -131,6 +144,7 @@ impl<'a> Gatherer<'a> {
             requests: Vec::from_iter(tables.iter().map(|table| table.request.clone())),
             tables_with_ties: names_where(|table| !table.reader.order_by().is_unique),
             survey: self.survey(tables).await?,
+            assumes_rows_kept: self.assumes_rows_kept,
             ..Evidence::default()
         };
         // Without a horizon `--since TIME` goes by the time in every table, so none gets a warning of its own.
@@ -147,12 +161,11 @@ impl<'a> Gatherer<'a> {
             evidence.slot = self.inspect_slot(tables, writers).await?;
         }
         if self.case.facts.slot_has_wal() && !evidence.slot.is_decoded() {
-            deleted = self.count_deleted_rows(tables, Stake::Refusal).await?;
+            // These numbers may permit dropping the slot, so they must include the time that the decoding has taken.
+            deleted = self.count_deleted_rows(tables).await?;
         }
         evidence.deleted_rows = deleted.costs();
         evidence.has_uncounted_rows = deleted.has_uncounted_rows();
-        evidence.is_intact_since_restore = deleted.is_intact_since_restore();
-        evidence.unreported_clients = deleted.unreported_clients();
         Ok((evidence, deleted))
     }
 

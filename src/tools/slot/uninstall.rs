@@ -6,6 +6,7 @@ mod dead_letters;
 use std::time::Duration;
 
 use serde::Serialize;
+use serde_json::json;
 use tokio::time::Instant;
 use tokio_postgres::Client;
 
@@ -13,6 +14,7 @@ use self::dead_letters::DeadLetters;
 use super::{
     Say,
     apply::record_forced,
+    deletes::ASSUMED,
     plan::{
         Cost, CostKind, Plan, uninstall as planning,
         uninstall::{Backlog, Options, Step, held},
@@ -92,6 +94,7 @@ pub struct Uninstall {
     delayed: Vec<TableName>,
     /// The configuration has consumers, which use the role even before they have a position.
     has_consumers: bool,
+    assumes_rows_kept: bool,
     session: Session,
     plan: Plan<Step>,
     backlog: Backlog,
@@ -263,7 +266,8 @@ impl Uninstall {
             facts,
         };
         let survey = surveyor.bookkeeping().await?;
-        let mut backlog = backlog::count(&surveyor, &session.info).await?;
+        let mut backlog =
+            backlog::count(&surveyor, &session.info, options.assumes_rows_kept).await?;
         backlog.relayed_dead_letters = session.dead_letters.relayed.len() as u64;
         let drops_publication = facts.publication.is_some() && kept.is_none();
         let plan = planning::plan(
@@ -276,6 +280,7 @@ impl Uninstall {
         Ok(Uninstall {
             delayed: delayed.collect(),
             has_consumers: !config.consumer.is_empty(),
+            assumes_rows_kept: options.assumes_rows_kept,
             session,
             plan,
             backlog,
@@ -428,6 +433,9 @@ impl Uninstall {
             slot, publication, ..
         } = names;
         record_forced(client, facts, slot, &self.plan).await?;
+        if self.assumes_rows_kept && facts.schema_version.is_some() {
+            bookkeeping::audit(client, ASSUMED, &json!({"slot": slot})).await?;
+        }
         for step in &self.plan.steps {
             match step {
                 Step::DropSlot => {

@@ -30,21 +30,6 @@ impl Sql {
         }
     }
 
-    /// Ends the session, which then reports its statistics. The next statement opens another one.
-    pub fn disconnect(&self) {
-        let pid = self.number("SELECT pg_backend_pid()");
-        self.session
-            .lock()
-            .expect("no panic under this lock")
-            .take();
-        let mut elsewhere = self.config.clone();
-        elsewhere.dbname("postgres");
-        let elsewhere = Sql::new(elsewhere);
-        let has_ended =
-            format!("SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE pid = {pid})");
-        super::until("the session has ended", 60, || elsewhere.value(&has_ended));
-    }
-
     fn client(&self) -> Result<Arc<Client>, Error> {
         let mut session = self.session.lock().expect("no panic under this lock");
         match &*session {

@@ -391,27 +391,3 @@ fn a_view_that_is_read_only_for_reports_may_be_revoked() {
     walpost.command(&["check"]).expect(0, &[]);
     run.stop(0);
 }
-
-#[test]
-fn recover_goes_on_without_the_statistics_and_prints_the_grant() {
-    let scene = Scene::new();
-    let walpost = scene.ready(1);
-    scene.insert("a", 2);
-    // With a cache, the sequence's numbers prove nothing.
-    scene.sql.run(
-        "ALTER TABLE outbox ALTER seq SET CACHE 20;
-         REVOKE EXECUTE ON FUNCTION pg_stat_get_db_stat_reset_time FROM PUBLIC",
-    );
-    scene.drop_slot();
-    let grant = "GRANT EXECUTE ON FUNCTION pg_stat_get_tuples_inserted";
-    let said = walpost
-        .command(&["recover", "--dry-run"])
-        .expect(0, &[grant]);
-    let text = said.out + &said.err;
-    let printed = text[text.find(grant).unwrap()..].split('`').next();
-    walpost.command(&["recover"]).expect(0, &[grant]);
-    scene.sql.run(printed.unwrap());
-    scene.drop_slot();
-    let said = walpost.command(&["recover"]).expect(0, &[]);
-    assert!(!(said.out + &said.err).contains(grant));
-}

@@ -109,13 +109,12 @@ fn a_slot_older_than_its_publication_is_told_and_recover_closes_the_gap_on_every
         .expect(4, &["walpost recover"]);
     // Nothing was published, so no horizon tells what was.
     walpost.command(&["recover"]).expect(2, &["--all"]);
-    // Only the statistics show that no row was deleted, and an open connection may not have reported to them.
+    // Without a horizon, the numbers cannot show that no row was deleted.
     walpost
         .command(&["recover", "--all"])
-        .expect(4, &["End the other connections"]);
-    scene.sql.disconnect();
+        .expect(4, &["--assume-rows-kept"]);
     walpost
-        .command(&["recover", "--all"])
+        .command(&["recover", "--all", "--assume-rows-kept"])
         .expect(0, &["`walpost run --config", "` publishes at most"]);
     let _run = scene.started(&walpost);
     scene.insert("a", 1);

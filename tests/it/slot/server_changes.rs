@@ -494,16 +494,17 @@ fn exactly_once_delivery_skips_what_a_promoted_slot_repeats() {
 }
 
 #[test]
-fn numbers_that_a_promotion_skips_raise_no_alarm_but_those_of_deleted_rows_do() {
+fn a_promotion_excuses_only_the_numbers_that_it_skips_and_only_if_rows_are_said_to_be_kept() {
     let mut cluster = Cluster::start("");
     let (scene, walpost) = on(&cluster);
     published(&scene, &walpost);
     scene.insert("a", 5);
     cluster.fail_over(Some(&scene.tag));
     scene.insert("a", 5);
-    let paused = walpost.run_to_end().expect(4, &["At stake"]);
-    assert!(!paused.err.contains("deleted"), "{}", paused.err);
-    let dry_run = ["recover", "--dry-run"];
+    walpost
+        .command(&["recover", "--dry-run"])
+        .expect(0, &["Events may be lost", "seq 11-"]);
+    let dry_run = ["recover", "--dry-run", "--assume-rows-kept"];
     let said = walpost
         .command(&dry_run)
         .expect(0, &["has skipped seq 11-"]);

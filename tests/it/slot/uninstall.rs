@@ -85,55 +85,53 @@ fn recreate_publication_around(scene: &Scene, statements: &str) {
     ));
 }
 
+const ROWS_KEPT: &str = "--assume-rows-kept";
+
 #[test]
-fn statistics_let_a_slot_go_that_cannot_be_searched_unless_they_count_a_delete() {
-    for (statement, code) in [
-        ("SELECT", 0),
-        ("DELETE FROM outbox WHERE seq = 3", 4),
-        ("TRUNCATE outbox", 4),
-    ] {
+fn a_missing_number_keeps_an_unsearched_slot_until_the_operator_says_that_rows_are_kept() {
+    for command in [UNINSTALL, &["recover"]] {
         let scene = Scene::new();
-        let walpost = scene.ready(1);
+        let mut walpost = scene.ready(1);
+        walpost.set("postgres.auto_recover", true);
         let (undone, kept) = (scene.rows("undone", 1, 0), scene.rows("a", 2, 0));
-        // The rollback leaves a number without a row. This test's own connection stands for the application's pool.
         recreate_publication_around(&scene, &format!("BEGIN; {undone}; ROLLBACK; {kept}"));
-        scene.sql.run(statement);
-        walpost.command(&["recover", "--dry-run"]).expect(
-            0,
-            &[if code == 0 {
-                "No deleted rows found"
-            } else {
-                "would be refused"
-            }],
-        );
-        walpost.command(UNINSTALL).expect(code, &[]);
+        walpost.command(command).expect(4, &[ROWS_KEPT]);
+        walpost
+            .command(&[command, &[ROWS_KEPT]].concat())
+            .expect(0, &["dropped slot"]);
+        let verbs = scene.sql.column("SELECT verb FROM walpost.audit_log");
+        assert!(verbs.contains(&"assume-rows-kept".into()), "{verbs:?}");
     }
 }
 
 #[test]
-fn statistics_prove_nothing_while_a_connection_stays_in_a_transaction() {
+fn numbers_that_all_have_rows_let_an_unsearched_slot_go_on_every_version() {
     let scene = Scene::new();
     let walpost = scene.ready(1);
     recreate_publication_around(&scene, &scene.rows("a", 3, 0));
-    let application = Sql::new(scene.server.superuser(&scene.tag));
-    // It is never idle after its delete, so it does not report it.
-    application.run("BEGIN; DELETE FROM outbox WHERE seq = 2; COMMIT; BEGIN; SELECT 1");
-    let pid = application.number("SELECT pg_backend_pid()").to_string();
-    let refused = walpost.command(UNINSTALL);
-    refused.expect(4, &["may not have reported", &pid]);
+    walpost.command(UNINSTALL).expect(0, &["dropped slot"]);
 }
 
 #[test]
-fn a_delete_of_an_idle_connection_keeps_the_slot_on_every_version() {
+fn the_operators_word_covers_neither_messages_nor_an_only_copy_that_was_found() {
+    let refuses = |walpost: &Walpost, command: &[&str]| {
+        let refused = walpost.command(&[command, &[ROWS_KEPT]].concat());
+        assert!(!refused.expect(4, &["--force"]).err.contains(ROWS_KEPT));
+    };
     let scene = Scene::new();
     let walpost = scene.ready(1);
-    recreate_publication_around(&scene, &scene.rows("a", 3, 0));
-    let application = Sql::new(scene.server.superuser(&scene.tag));
-    // A connection that has just reported leaves its next report for later.
-    application.run("SELECT count(*) FROM outbox");
-    application.run("DELETE FROM outbox WHERE seq = 2");
-    walpost.command(UNINSTALL).expect(4, &[]);
-    assert!(scene.slot().is_some());
+    scene.insert("a", 2);
+    scene.sql.run("DELETE FROM outbox WHERE seq = 1");
+    refuses(&walpost, UNINSTALL);
+    recreate_publication_around(&scene, &scene.rows("a", 1, 0));
+    refuses(&walpost, &["recover"]);
+
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    recreate_publication_around(&scene, &scene.rows("a", 1, 0));
+    walpost.set("outbox.messages", true);
+    refuses(&walpost, UNINSTALL);
+    refuses(&walpost, &["recover"]);
 }
 
 #[test]
@@ -153,7 +151,9 @@ fn numbers_from_a_cache_prove_nothing_even_after_the_cache_is_gone() {
         scene.tag
     ));
     let refused = walpost.command(&["recover"]);
-    refused.expect(4, &["Events may be lost", "in the sequence's cache"]);
+    refused.expect(4, &["only this one has"]);
+    let planned = walpost.command(&["recover", "--dry-run"]);
+    planned.expect(0, &["in the sequence's cache"]);
 }
 
 #[test]

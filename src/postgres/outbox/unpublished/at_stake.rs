@@ -5,7 +5,7 @@ use std::{fmt, sync::Arc, time::Duration};
 use tokio::time::timeout;
 use tracing::debug;
 
-use super::missing_numbers;
+use super::missing_numbers::{self, Allowance};
 use crate::{
     core::{record::mapping::Mapping, wal::position::Lsn},
     postgres::{
@@ -139,7 +139,7 @@ async fn count(
 /// Counts deleted rows as `recover` does, if the table's sequence bounds the count at both ends.
 async fn count_deleted(info: &ConnInfo, mapping: &Arc<Mapping>, since: &Horizon) -> Option<u64> {
     let reader = Reader::open_within(info, mapping, "walpost:run", COUNT_WITHIN).await;
-    let numbers = missing_numbers::since(&reader.ok()?, Some(since)).await;
+    let numbers = missing_numbers::since(&reader.ok()?, Some(since), Allowance::default()).await;
     let numbers = numbers.ok()?.ok()?;
     numbers.has_both_ends().then_some(numbers.missing)
 }

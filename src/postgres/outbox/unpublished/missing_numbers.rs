@@ -5,7 +5,7 @@
 //! lower number may be a new row's, and the count has no lower end.
 //!
 //! A promotion makes a sequence skip numbers. Nothing tells those from the numbers of rows that were deleted just then, so they are
-//! set apart only if the application is known to keep its rows, and they never prove anything.
+//! set apart only if an operator has said that the application keeps its rows, and they never prove anything.
 //!
 //! # Example
 //!
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use tokio_postgres::types::Type;
 
-use super::{first_row::extend_down, records, statistics};
+use super::{first_row::extend_down, records};
 use crate::{
     core::record::column_types::{INT2, INT4, INT8},
     postgres::{
@@ -35,7 +35,7 @@ use crate::{
             reader::Reader,
             search::FoundRows,
         },
-        slot::horizon::{self, Horizon, counters::Counters},
+        slot::horizon::{self, Horizon},
     },
 };
 
@@ -51,6 +51,24 @@ const LOGGED_AHEAD: i64 = 32;
 
 /// An ordinary transaction that has taken a number commits its row within this time.
 const COMMIT_WITHIN: Duration = Duration::from_secs(1);
+
+/// Which missing numbers do not stand for a deleted row.
+#[derive(Clone, Copy, Debug)]
+pub struct Allowance {
+    /// The last range is set apart for each of this many promotions, if it is short enough for one.
+    pub promotions: u32,
+    /// How long to wait for the open transactions that have taken a number.
+    pub commit_within: Duration,
+}
+
+impl Default for Allowance {
+    fn default() -> Self {
+        Allowance {
+            promotions: 0,
+            commit_within: COMMIT_WITHIN,
+        }
+    }
+}
 
 /// Why rows below the checked numbers may have been deleted too.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -119,6 +137,7 @@ async fn counting_sequence(reader: &Reader) -> anyhow::Result<Result<Sequence, S
 pub async fn since(
     reader: &Reader,
     horizon: Option<&Horizon>,
+    allowance: Allowance,
 ) -> anyhow::Result<Result<MissingNumbers, String>> {
     // The sequence is read before the rows, so that a number which is taken meanwhile does not count as missing.
     let sequence = match counting_sequence(reader).await? {
@@ -131,7 +150,7 @@ pub async fn since(
         .and_then(|it| it.number(sequence.oid))
         .filter(is_valid);
     let highest_row = highest_number(reader).await?;
-    await_takers(reader, &sequence).await?;
+    await_takers(reader, &sequence, allowance.commit_within).await?;
     let removed_to = records::highest_removed_number(reader)
         .await?
         .filter(is_valid);
@@ -154,16 +173,8 @@ pub async fn since(
     } else {
         None
     };
-    let mut counted = count(reader, from, to).await?;
-    if let Some(recorded) = horizon.and_then(|it| it.counters.as_ref())
-        && let Some(table) = reader.table().oid.filter(|_| counted.missing > 0)
-        && let Some(now) = Counters::of_table(reader.client(), table).await?
-    {
-        counted = counted.without_promotions(
-            now.promotions_without_deletes(recorded, table),
-            sequence.cache,
-        );
-    }
+    let counted = count(reader, from, to).await?;
+    let counted = counted.without_promotions(allowance.promotions, sequence.cache);
     Ok(Ok(MissingNumbers {
         open_below,
         is_open_above: sequence.last.is_none(),
@@ -172,9 +183,9 @@ pub async fn since(
     }))
 }
 
-/// Waits briefly for the open transactions that have taken a number. Under load, their rows would always count as missing.
-async fn await_takers(reader: &Reader, sequence: &Sequence) -> anyhow::Result<()> {
-    let deadline = Instant::now() + COMMIT_WITHIN;
+/// Waits for the open transactions that have taken a number. Under load, their rows would always count as missing.
+async fn await_takers(reader: &Reader, sequence: &Sequence, limit: Duration) -> anyhow::Result<()> {
+    let deadline = Instant::now() + limit;
     let mut open: Option<Vec<String>> = None;
     loop {
         let values = [
@@ -229,10 +240,18 @@ pub async fn lacks_newest_row(reader: &Reader) -> anyhow::Result<bool> {
     if let Ok(sequence) = counting_sequence(reader).await?
         && let Some(last) = sequence.last.filter(|_| sequence.cache == 1)
     {
-        await_takers(reader, &sequence).await?;
+        await_takers(reader, &sequence, COMMIT_WITHIN).await?;
         return Ok(highest_number(reader).await? < Some(last));
     }
-    statistics::is_empty(reader).await
+    is_empty(reader).await
+}
+
+pub async fn is_empty(reader: &Reader) -> anyhow::Result<bool> {
+    let text = format!(
+        "SELECT NOT EXISTS (SELECT FROM {}) AS is_empty",
+        reader.table().source()
+    );
+    Ok(reader.read_one(&text).await?.try_get("is_empty")?)
 }
 
 /// Returns the lowest row that is *recent*: by its `xmin`, it may have committed after the horizon. Without a horizon, all rows are.

@@ -2,11 +2,9 @@
 
 use std::{collections::VecDeque, time::SystemTime};
 
-use serde_json::json;
 use tokio_postgres::{Client, types::Type};
 use tracing::debug;
 
-use super::counters::Counters;
 use crate::{
     core::wal::position::Lsn,
     postgres::client::{
@@ -21,14 +19,12 @@ use crate::{
 /// ended in the snapshot has its commit record below the position. `tables`: oids of outbox tables
 /// that no row of `walpost.slot` has yet.
 ///
-/// The sequences and the statistics are read before the position, so that each later row and delete adds to them. They show
-/// afterwards whether rows were deleted. A horizon is written without those that cannot be read.
+/// The sequences are read before the position, so that each later row adds to them. They show afterwards whether rows were
+/// deleted. A horizon is written without them if they cannot be read.
 pub async fn write_sql(client: &Client, tables: &[u32]) -> String {
     let values = [(&tables as _, Type::OID_ARRAY)];
-    let (sequences, counters) = tokio::join!(
-        client.query_typed_one(sql_file!("slot/read_sequences"), &values),
-        Counters::for_horizon(client, tables),
-    );
+    let text = sql_file!("slot/read_sequences");
+    let sequences = client.query_typed_one(text, &values).await;
     let sequences =
         sequences.map_err(|error| debug!("horizon without sequences: {:#}", explain(error)));
     let [numbers, uneven] = ["numbers", "uneven"].map(|column| {
@@ -36,12 +32,10 @@ pub async fn write_sql(client: &Client, tables: &[u32]) -> String {
         row.and_then(|row| row.get::<_, Option<&str>>(column))
             .to_literal()
     });
-    let counters = counters.map_err(|error| debug!("horizon without statistics: {error:#}"));
-    let counters = counters.ok().map(|it| json!(it)).to_literal();
     format!(
-        "INSERT INTO walpost.mark (lsn, xid, at, numbers, uneven_sequences, counters)
+        "INSERT INTO walpost.mark (lsn, xid, at, numbers, uneven_sequences)
          SELECT pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()), pg_catalog.clock_timestamp(),
-           {numbers}, {uneven}, {counters}
+           {numbers}, {uneven}
          ON CONFLICT DO NOTHING"
     )
 }
@@ -95,13 +89,13 @@ impl PendingHorizon {
         })
     }
 
-    /// Writes it with the sequences and the statistics of the previous horizon, which can only overstate the
+    /// Writes it with the sequences of the previous horizon, which can only overstate the
     /// number of deleted rows.
     pub async fn write(self, client: &Client) -> Result<(), tokio_postgres::Error> {
         let PendingHorizon { lsn, at, xid, .. } = self;
         let text = format!(
-            "INSERT INTO walpost.mark (lsn, xid, at, numbers, uneven_sequences, counters)
-             SELECT '{lsn}', '{xid}', $1, numbers, uneven_sequences, counters
+            "INSERT INTO walpost.mark (lsn, xid, at, numbers, uneven_sequences)
+             SELECT '{lsn}', '{xid}', $1, numbers, uneven_sequences
              FROM (SELECT) one LEFT JOIN (SELECT * FROM walpost.mark m WHERE m.lsn <= '{lsn}' ORDER BY m.lsn DESC LIMIT 1) previous ON true
              ON CONFLICT DO NOTHING"
         );

@@ -5,17 +5,11 @@
 //! | The comparison of the slot with the tables timed out | Refuses, even with `--accept-gap`, because the slot may have every event |
 //! | The slot has no WAL any more | Goes on |
 //! | It was decoded to its end. `Replace` is then chosen only if the tables have all its events | Goes on |
-//! | The tables prove that a backfill can read every event of the undecoded part | Goes on |
-//! | A restore in place has cut the slot off, a publisher has read up to there, and no row was deleted since | Warns, and goes on |
+//! | A backfill can read every event of the undecoded part: each has a row, and no row was deleted | Goes on |
 //! | Any other | Refuses, unless `--accept-gap` is given |
 //!
-//! A *restore in place*, such as `pg_restore --clean`, drops the publication and the tables, and creates them again. No publisher
-//! can pass the WAL that was written in between, so nothing can decode the rest of the slot. The restore must not need `--force`,
-//! although it has replaced the tables, and their numbers may have holes. So there the server's statistics are the only proof. They
-//! show that the tables still have each row.
-//!
-//! **This takes a risk: a logical message that was emitted after the restore is lost.** The warning says so, and the manual tells
-//! the operator to keep the application stopped.
+//! That no row was deleted is known from the numbers of `order_by`, or from `--assume-rows-kept`. Neither says anything of logical
+//! messages, and neither outweighs an only copy in the part that was decoded.
 //!
 //! An *only copy* is an event that the slot has and no backfill can read. A *former table* is one that the slot was recorded to
 //! publish, and that the configuration no longer has.
@@ -25,7 +19,7 @@ use crate::{
     base::command_line::walpost,
     postgres::slot::{condition::has_new_filters, outboxes::former_tables},
     tools::slot::{
-        deletes::end_connections_or,
+        deletes::or_assume_rows_kept,
         plan::{
             Cost, CostKind, Decoding,
             changed_publication::{self, RESCUE},
@@ -48,52 +42,41 @@ pub(super) fn cost_of_dropping(case: Case<'_>, evidence: &Evidence) -> Option<Co
         );
         return Some(Cost::unchecked(what, RAISE_TIMEOUT.into()));
     }
-    if !facts.slot_has_wal() || evidence.slot.is_decoded() || can_backfill_read_all(case, evidence)
-    {
+    if !facts.slot_has_wal() || evidence.slot.is_decoded() {
+        return None;
+    }
+    let depends_only_on_deletes = can_backfill_read_kept_rows(case, evidence);
+    if depends_only_on_deletes && is_no_row_deleted(evidence) {
         return None;
     }
     let what = format!(
         "slot {} cannot be decoded to its end with publication {}, and a new slot loses events that only this one has",
         names.slot, names.publication
     );
-    if is_drained_after_restore_in_place(case, evidence) {
-        return Some(Cost::reported(CostKind::Events, what));
-    }
     let mut way = way_to_save_events(case, evidence);
-    if !evidence.unreported_clients.is_empty() {
-        way = end_connections_or(&evidence.unreported_clients, &way);
+    if depends_only_on_deletes {
+        way = or_assume_rows_kept(&way);
     }
     let refusal = Cost::refused(CostKind::Events, what, way);
     Some(case.choice.waive_if_accepted(refusal))
 }
 
-/// Returns whether a publisher has taken all events from before a restore in place, and the tables have all rows from after it.
-fn is_drained_after_restore_in_place(case: Case<'_>, evidence: &Evidence) -> bool {
-    // A publisher records this LSN when it stops at a change that was written while the publication did not exist.
-    let where_publisher_has_stopped = case.facts.state.missed_after();
-    where_publisher_has_stopped.is_some()
-        && evidence.slot.only_copies == 0
-        && evidence.is_intact_since_restore
-}
-
-/// Returns whether a backfill can read every unpublished event, even those in a part of the slot that was not decoded.
-fn can_backfill_read_all(case: Case<'_>, evidence: &Evidence) -> bool {
+/// Returns whether a backfill can read every unpublished event unless its row was deleted, even in a part of the slot that was not
+/// decoded.
+fn can_backfill_read_kept_rows(case: Case<'_>, evidence: &Evidence) -> bool {
     // A changed row filter may keep the backfill from reading rows whose events the slot has.
     let has_changed_row_filter = has_new_filters(case.facts);
-    is_no_row_deleted(case, evidence)
+    case.choice != Choice::AcceptGap
         && !evidence.may_have_only_copy(case)
+        && !case.facts.took_messages()
         && !has_former_table_outside_backfill(case)
         && !has_changed_row_filter
 }
 
-/// Returns whether it is proved that no unpublished row was deleted. `tools/slot/deletes.rs` has the proofs.
-fn is_no_row_deleted(case: Case<'_>, evidence: &Evidence) -> bool {
-    // With `--accept-gap` the numbers are not counted before the repair.
-    if case.choice == Choice::AcceptGap || !evidence.deleted_rows.is_empty() {
-        return false;
-    }
-    // The count can leave out some numbers, and always does after a restore. The server's statistics can then stand in for it.
-    !evidence.has_uncounted_rows || evidence.is_intact_since_restore
+/// `tools/slot/deletes.rs` has the proof.
+fn is_no_row_deleted(evidence: &Evidence) -> bool {
+    let is_proved = evidence.deleted_rows.is_empty() && !evidence.has_uncounted_rows;
+    is_proved || evidence.assumes_rows_kept
 }
 
 /// A backfill reads a former table only if that has been attached to a configured one as a partition.

@@ -18,11 +18,8 @@ pub struct Evidence {
     pub deleted_rows: Vec<Cost>,
     /// The check for deleted rows could not cover all rows of a table that may be unpublished.
     pub has_uncounted_rows: bool,
-    /// The database was restored from a dump, and the server's statistics prove that the tables still have each row that was
-    /// inserted since. Only read if the slot was not decoded to its end.
-    pub is_intact_since_restore: bool,
-    /// The statistics would prove that no row was deleted if these connections had ended.
-    pub unreported_clients: Vec<String>,
+    /// `--assume-rows-kept`: the operator says that no unpublished row was deleted.
+    pub assumes_rows_kept: bool,
     /// The tables whose rows may share a value of `order_by`.
     pub tables_with_ties: Vec<String>,
     /// The tables in which `--since TIME` cannot select rows by their transactions, because an UPDATE or a rewrite has given

@@ -25,7 +25,10 @@ use crate::{
     fault,
     postgres::slot::publication::warn_of_all_tables,
     stop,
-    tools::slot::plan::{Decoding, Plan, Step, new_slot},
+    tools::slot::{
+        deletes::ASSUMED,
+        plan::{Decoding, Plan, Step, new_slot},
+    },
 };
 
 /// How far this machine's clock may be ahead of the server's.
@@ -115,6 +118,9 @@ fn steps(case: Case<'_>, evidence: &Evidence, repair: Repair) -> Result<Vec<Step
         requests.clone()
     };
     let mut steps = Vec::from_iter(audit_entry(case, evidence));
+    if evidence.assumes_rows_kept {
+        steps.push(Step::Audit(ASSUMED, json!({"slot": case.names.slot})));
+    }
     match repair {
         Repair::Backfill => steps.push(Step::Request(backfills)),
         Repair::Resume { at } => steps.extend([Step::Prepare, Step::Resume { at, requests }]),

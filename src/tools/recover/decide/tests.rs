@@ -254,8 +254,8 @@ fn for_each_decision(mut check: impl FnMut(Case<'_>, &Evidence, &Decision)) {
                 };
                 add_finding(&mut evidence);
                 check(case, &evidence, &repair::decide(case, &evidence).unwrap());
-                if horizons.of_backfill.is_none() && !slot.is_decoded() {
-                    evidence.is_intact_since_restore = true;
+                if !slot.is_decoded() {
+                    evidence.assumes_rows_kept = true;
                     check(case, &evidence, &repair::decide(case, &evidence).unwrap());
                 }
             }
@@ -284,13 +284,11 @@ fn no_plan_destroys_or_passes_what_may_be_an_only_copy_unless_the_operator_insis
 
         let has_only_copy = slot.only_copies > 0 || case.names.messages;
         let is_checked_in_slot = slot.decoding == Decoding::Complete;
-        let is_restored = evidence.is_intact_since_restore;
+        let is_proved = evidence.deleted_rows.is_empty() && !evidence.has_uncounted_rows;
         let is_checked_in_table = case.choice != Choice::AcceptGap
             && case.facts.fates.is_empty()
-            && evidence.deleted_rows.is_empty()
-            && (!evidence.has_uncounted_rows || is_restored);
-        let is_gone = !case.facts.slot_has_wal()
-            || (is_restored && case.facts.state.missed_after().is_some() && slot.only_copies == 0);
+            && (is_proved || evidence.assumes_rows_kept);
+        let is_gone = !case.facts.slot_has_wal();
         let may_have_only_copy = has_only_copy || !(is_checked_in_slot || is_checked_in_table);
         assert!(
             !(is_dropped && has_only_copy && is_checked_in_slot),

@@ -2,15 +2,10 @@
 //!
 //! | evidence | finding |
 //! |---|---|
-//! | The server's statistics prove that the application has deleted no row | No deleted row was found |
 //! | A number that the table's sequence gave out after the horizon has no row | Events may be lost |
-//! | The numbers do not cover the whole gap, and the application deletes rows | Events may be lost |
-//! | The numbers do not cover the whole gap, and our role may not read the statistics | The table cannot be checked |
+//! | The numbers do not cover the whole gap, and the table is empty | Events may be lost |
 //! | `order_by` has no sequence that counts by one | The table cannot be checked |
 //! | Otherwise | No deleted row was found |
-
-use anyhow::Context as _;
-use tokio::time::Instant;
 
 use crate::{
     base::time::in_utc,
@@ -19,19 +14,15 @@ use crate::{
         client::quote::{ident, table},
         outbox::{
             reader::Reader,
-            unpublished::{
-                missing_numbers::{MissingNumbers, OpenBelow},
-                statistics,
-            },
+            unpublished::missing_numbers::{self, Allowance, MissingNumbers, OpenBelow},
         },
-        slot::horizon::counters,
     },
     tools::{
         missing_numbers::{MissingNumbersReport, list_ranges},
         recover::decide::range::Horizons,
         slot::{
             Setup,
-            deletes::{Answer, Deletes, Inquiry, Stake, Table, may_have_deleted},
+            deletes::Deletes,
             plan::{Cost, CostKind},
         },
     },
@@ -39,7 +30,6 @@ use crate::{
 
 pub struct DeletedRows {
     tables: Vec<CheckedTable>,
-    stake: Stake,
 }
 
 struct CheckedTable {
@@ -47,7 +37,6 @@ struct CheckedTable {
     /// `None`: its numbers show nothing.
     numbers: Option<MissingNumbers>,
     are_all_rows_counted: bool,
-    answer: Answer,
     finding: Finding,
     /// The finding in words.
     text: String,
@@ -65,29 +54,15 @@ impl DeletedRows {
         setup: &Setup,
         readers: impl IntoIterator<Item = &'a Reader>,
         horizons: &Horizons,
-        stake: Stake,
-        began: Instant,
+        allowance: Allowance,
     ) -> anyhow::Result<Self> {
-        let inquiry = Inquiry::new(horizons.horizon(), stake, began);
         let mut tables = Vec::new();
         for reader in readers {
-            let table = Table {
-                client: reader.client(),
-                oid: reader
-                    .table()
-                    .oid
-                    .context("a table was dropped meanwhile")?,
-                reader: Some(reader),
-            };
-            let deletes = may_have_deleted(table, &inquiry).await?;
+            let deletes = Deletes::count(reader, horizons.horizon(), allowance).await?;
             let role = &setup.conninfo().user;
             tables.push(CheckedTable::judge(reader, deletes, horizons, role).await?);
         }
-        Ok(DeletedRows { tables, stake })
-    }
-
-    pub fn stake(&self) -> Stake {
-        self.stake
+        Ok(DeletedRows { tables })
     }
 
     pub fn costs(&self) -> Vec<Cost> {
@@ -102,29 +77,9 @@ impl DeletedRows {
         changed.filter_map(|(now, _)| now.cost()).collect()
     }
 
-    /// Returns whether nothing covers the whole gap of a table.
+    /// Returns whether the numbers of a table do not cover its whole gap.
     pub fn has_uncounted_rows(&self) -> bool {
-        let is_covered = |table: &CheckedTable| table.are_all_rows_counted || table.answer.is_no();
-        !self.tables.iter().all(is_covered)
-    }
-
-    /// Returns whether the database was restored from a dump, and no row has left the tables since.
-    pub fn is_intact_since_restore(&self) -> bool {
-        let mut answers = self.tables.iter().map(|table| &table.answer);
-        !self.tables.is_empty() && answers.all(|answer| *answer == Answer::NotSinceRestore)
-    }
-
-    /// Returns the connections that alone keep the statistics from proving that no row was deleted.
-    pub fn unreported_clients(&self) -> Vec<String> {
-        let mut unreported = Vec::new();
-        for table in &self.tables {
-            match &table.answer {
-                Answer::Unreported(clients) => unreported.clone_from(clients),
-                Answer::Maybe => return Vec::new(),
-                Answer::NoByNumbers | Answer::NoByStatistics | Answer::NotSinceRestore => {}
-            }
-        }
-        unreported
+        !self.tables.iter().all(|table| table.are_all_rows_counted)
     }
 
     /// Returns a line for each table in which no deleted row was found.
@@ -153,18 +108,10 @@ impl CheckedTable {
     ) -> anyhow::Result<Self> {
         let name = table(&reader.table().name);
         let Deletes {
-            answer,
             numbers,
             are_all_rows_counted,
         } = deletes;
         let (mut finding, mut text) = match &numbers {
-            // A rollback explains the missing numbers then.
-            Ok(MissingNumbers { missing: 1.., .. }) | Err(_) if answer.is_no() => (
-                Finding::NoneFound,
-                format!(
-                    "No deleted rows found in {name}: the server's statistics count none since the gap began."
-                ),
-            ),
             Ok(numbers) if numbers.missing > 0 => {
                 (Finding::MayBeLost, describe(&name, numbers, role))
             }
@@ -176,26 +123,13 @@ impl CheckedTable {
         };
         let numbers = numbers.ok();
         let is_conclusive = finding == Finding::MayBeLost
-            || answer.is_no()
             || numbers.as_ref().is_some_and(MissingNumbers::has_both_ends);
-        let has_signs = if is_conclusive {
-            Some(false)
-        } else {
-            statistics::has_signs_of_deletes(reader).await?
-        };
-        if has_signs.is_none() {
-            finding = Finding::CannotCheck;
-            text = format!(
-                "Cannot check the server's statistics for rows deleted from {name}: that needs `GRANT EXECUTE ON FUNCTION {} TO {}`.\n  {text}",
-                counters::FUNCTIONS,
-                ident(role)
-            );
-        } else if has_signs == Some(true) {
+        if !is_conclusive && missing_numbers::is_empty(reader).await? {
             let gap = horizons.of_backfill.as_ref();
             let since = gap.map(|gap| format!(" since {}", in_utc(gap.time_before)));
             finding = Finding::MayBeLost;
             text = format!(
-                "Events may be lost: {name} is empty or has its rows deleted, and a row that was written{} and deleted again cannot be \
+                "Events may be lost: {name} is empty, and a row that was written{} and deleted again cannot be \
                  published.\n  {text}",
                 since.unwrap_or_default()
             );
@@ -204,7 +138,6 @@ impl CheckedTable {
             name,
             numbers,
             are_all_rows_counted,
-            answer,
             finding,
             text,
         })

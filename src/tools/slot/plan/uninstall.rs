@@ -28,7 +28,7 @@ use crate::{
         },
     },
     stop,
-    tools::slot::deletes::{Answer, end_connections_or},
+    tools::slot::deletes::or_assume_rows_kept,
 };
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -44,6 +44,7 @@ pub enum Step {
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Options {
     pub drop_schema: bool,
+    pub assumes_rows_kept: bool,
     /// The configuration says which shard is meant, or that none is.
     pub names_shard: bool,
 }
@@ -76,14 +77,25 @@ pub struct Backlog {
     pub is_decoded: bool,
     /// There may be more.
     pub is_partial: bool,
-    /// Only asked if the search has left a doubt.
-    pub deletes: Option<Answer>,
+    pub unsearched: Unsearched,
     /// The names of the configured tables that have key `unsent`.
     pub relayed_tables: Vec<String>,
     /// All events of the slot are rows of those tables.
     pub is_all_relayed: bool,
     /// The number of open dead letters that are deleted, because a relay sends their rows.
     pub relayed_dead_letters: u64,
+}
+
+/// What is known of the events that the search of the slot has not reached, or could not look up.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum Unsearched {
+    /// Their rows may have been deleted.
+    #[default]
+    MayBeDeleted,
+    /// They may include logical messages, which have no row.
+    MayBeMessages,
+    /// The tables have their rows, by the numbers of `order_by` or by `--assume-rows-kept`.
+    Kept,
 }
 
 /// The unpublished rows of one table in the slot.
@@ -109,9 +121,9 @@ impl Backlog {
         (self.is_decoded && !self.is_partial).then(|| self.events())
     }
 
-    /// Returns whether it is proved that the tables have all events of the slot that no relay has sent.
+    /// Returns whether the tables are known to have all events of the slot that no relay has sent.
     fn has_kept_all_rows(&self) -> bool {
-        self.is_all_relayed || self.deletes.as_ref().is_some_and(Answer::is_no)
+        self.is_all_relayed || self.unsearched == Unsearched::Kept
     }
 
     /// Returns the tables from which a delete loses an event.
@@ -328,9 +340,9 @@ fn events(facts: &SlotFacts, names: &Names, backlog: &Backlog) -> Vec<Cost> {
     let refusal = match (refusal, why_unchecked(facts, backlog)) {
         (Some(what), _) => Some(Cost::refused(CostKind::Events, what, way)),
         (None, Some(why)) => {
-            let way = match &backlog.deletes {
-                Some(Answer::Unreported(clients)) => end_connections_or(clients, &way),
-                _ => way,
+            let way = match backlog.unsearched {
+                Unsearched::MayBeDeleted => or_assume_rows_kept(&way),
+                Unsearched::MayBeMessages | Unsearched::Kept => way,
             };
             let what =
                 format!("cannot check whether slot {slot} has the last copy of an event: {why}");

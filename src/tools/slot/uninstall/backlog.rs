@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeMap, sync::Arc};
 
-use tokio::time::Instant;
 use tokio_postgres::Client;
 use tracing::warn;
 
@@ -15,7 +14,9 @@ use crate::{
     postgres::{
         admin::slot_contents,
         client::{conninfo::ConnInfo, quote::table},
-        outbox::{presence::RowLookup, read_only, reader::Reader},
+        outbox::{
+            presence::RowLookup, read_only, reader::Reader, unpublished::missing_numbers::Allowance,
+        },
         slot::{
             facts::{Names, SlotFacts},
             horizon,
@@ -24,8 +25,8 @@ use crate::{
         },
     },
     tools::slot::{
-        deletes::{Answer, Inquiry, Stake, Table, may_have_deleted},
-        plan::uninstall::{Backlog, WaitingRows, shared, why_unchecked},
+        deletes::Deletes,
+        plan::uninstall::{Backlog, Unsearched, WaitingRows, shared, why_unchecked},
         survey::Surveyor,
     },
 };
@@ -33,14 +34,17 @@ use crate::{
 /// One transaction can have any number of rows. Those beyond this many are only counted.
 const MOST_LOOKUPS: u64 = 200_000;
 
-pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::Result<Backlog> {
+pub(super) async fn count(
+    surveyor: &Surveyor<'_>,
+    info: &ConnInfo,
+    assumes_rows_kept: bool,
+) -> anyhow::Result<Backlog> {
     let Surveyor {
         config,
         names,
         facts,
         ..
     } = *surveyor;
-    let began = Instant::now();
     let mut backlog = search(surveyor, info).await?;
     // No table shows that an event without a row is missing.
     let has_messages = names.messages || facts.took_messages();
@@ -51,58 +55,49 @@ pub(super) async fn count(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::R
         && !backlog.relayed_tables.is_empty()
         && unrelayed_oids(names, facts, &mappings).is_empty();
     let is_in_doubt = facts.state.is_created() && why_unchecked(facts, &backlog).is_some();
-    if is_in_doubt && !has_messages {
-        let answer = ask_tables(surveyor, info, began).await;
-        backlog.deletes = Some(answer.unwrap_or_else(|error| {
-            warn!("cannot find out whether rows were deleted: {error:#}");
-            Answer::Maybe
-        }));
+    if has_messages {
+        backlog.unsearched = Unsearched::MayBeMessages;
+    } else if assumes_rows_kept {
+        backlog.unsearched = Unsearched::Kept;
+    } else if is_in_doubt {
+        match has_each_number_a_row(surveyor, info).await {
+            Ok(true) => backlog.unsearched = Unsearched::Kept,
+            Ok(false) => {}
+            Err(error) => warn!("cannot find out whether rows were deleted: {error:#}"),
+        }
     }
     Ok(backlog)
 }
 
-/// Returns whether the application may have deleted unsent rows from any table of the slot since its position.
-async fn ask_tables(
-    surveyor: &Surveyor<'_>,
-    info: &ConnInfo,
-    began: Instant,
-) -> anyhow::Result<Answer> {
+/// Returns whether the numbers of each table prove that no unsent row was deleted since the slot's position.
+async fn has_each_number_a_row(surveyor: &Surveyor<'_>, info: &ConnInfo) -> anyhow::Result<bool> {
     let Surveyor {
         session,
         config,
         names,
         facts,
     } = *surveyor;
-    let client = session.client();
-    let Some(horizon) = horizon::of_gap(client, facts).await? else {
-        return Ok(Answer::Maybe);
+    let Some(horizon) = horizon::of_gap(session.client(), facts).await? else {
+        return Ok(false);
     };
-    let inquiry = &Inquiry::new(Some(&horizon), Stake::Refusal, began);
     let mappings = mappings_by_oid(config, facts)?;
     let reading = Reader::connect(info, "walpost:uninstall").await?;
-    let mut answer = Answer::Maybe;
-    for oid in unrelayed_oids(names, facts, &mappings) {
-        // The numbers need a right on the table and a read of it, so the statistics come first.
-        let table = Table {
-            client,
-            oid,
-            reader: None,
+    let oids = unrelayed_oids(names, facts, &mappings);
+    for oid in &oids {
+        // A table that the configuration no longer has lacks an `order_by`.
+        let Some(mapping) = mappings.get(oid) else {
+            return Ok(false);
         };
-        answer = may_have_deleted(table, inquiry).await?.answer;
-        if let Some(mapping) = mappings.get(&oid).filter(|_| !answer.is_no()) {
-            let reader = Reader::describe_on(reading.clone(), info, mapping).await?;
-            if reader.check(&info.user).await.is_ok() {
-                let reader = Some(&reader);
-                answer = may_have_deleted(Table { reader, ..table }, inquiry)
-                    .await?
-                    .answer;
-            }
+        let reader = Reader::describe_on(reading.clone(), info, mapping).await?;
+        if reader.check(&info.user).await.is_err() {
+            return Ok(false);
         }
-        if !answer.is_no() {
-            break;
+        let deletes = Deletes::count(&reader, Some(&horizon), Allowance::default()).await?;
+        if !deletes.are_ruled_out() {
+            return Ok(false);
         }
     }
-    Ok(answer)
+    Ok(!oids.is_empty())
 }
 
 /// Returns the configured tables, and those that the slot published before.

@@ -187,34 +187,23 @@ fn each_restored_slot_asks_and_its_first_choice_has_a_backdated_row() {
 }
 
 #[test]
-fn after_a_restore_in_place_the_slot_is_dropped_only_if_no_row_has_left_the_table() {
-    for (since_restore, code, said) in [
-        ("SELECT", 0, "dropped slot"),
-        ("DELETE FROM outbox WHERE seq = 1", 4, "only this one has"),
-        ("TRUNCATE outbox", 4, "only this one has"),
-    ] {
-        let scene = Scene::new();
-        let walpost = scene.ready(1);
-        scene.insert("a", 2);
-        publish(&scene, &walpost);
-        let dump = scene.server.dump(&scene.tag, &["--clean"]).unwrap();
-        // A session reports its statistics when it ends.
-        let script = format!("{dump}\nSET search_path = public; {since_restore};");
-        scene.server.load(&scene.tag, &script);
-        until("the statistics of the restore", 60, || {
-            let inserted = "SELECT pg_stat_get_tuples_inserted('walpost.meta'::regclass)";
-            (scene.sql.number(inserted) > 0).then_some(())
-        });
-        // As a publisher records it when it meets the missing publication.
-        scene.sql.run(
-            "UPDATE walpost.slot SET publication = publication || jsonb_build_object('missed_after', confirmed_lsn)",
-        );
-        // An open connection may have deleted rows that it has not reported.
-        let refused = walpost.command(&["recover", "--all"]).expect(4, &[]);
-        assert_eq!(refused.err.contains("End the other connections"), code == 0);
-        scene.sql.disconnect();
-        walpost.command(&["recover", "--all"]).expect(code, &[said]);
-    }
+fn after_a_restore_in_place_the_slot_is_dropped_only_on_the_operators_word() {
+    let scene = Scene::new();
+    let walpost = scene.ready(1);
+    scene.insert("a", 2);
+    publish(&scene, &walpost);
+    let dump = scene.server.dump(&scene.tag, &["--clean"]).unwrap();
+    scene.server.load(&scene.tag, &dump);
+    // As a publisher records it when it meets the missing publication.
+    scene.sql.run(
+        "UPDATE walpost.slot SET publication = publication || jsonb_build_object('missed_after', confirmed_lsn)",
+    );
+    walpost
+        .command(&["recover", "--all"])
+        .expect(4, &["only this one has", "--assume-rows-kept"]);
+    walpost
+        .command(&["recover", "--all", "--assume-rows-kept"])
+        .expect(0, &["dropped slot"]);
 }
 
 #[test]

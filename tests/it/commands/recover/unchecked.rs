@@ -181,8 +181,6 @@ fn uninstall_needs_force_for_waiting_rows_that_it_may_not_look_up() {
     scene
         .sql
         .run(&format!("REVOKE SELECT ON outbox FROM {role}"));
-    // Otherwise the statistics would prove that the table has the rows.
-    scene.sql.run("SELECT pg_stat_reset()");
     walpost.command(&["uninstall", "--yes"]).expect(
         4,
         &[

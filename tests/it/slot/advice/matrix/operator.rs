@@ -194,15 +194,16 @@ impl Publisher {
             if !is_done && said.contains("under the name of a partition, which no publisher") {
                 return self.take(scene, &format!("`{line} --force`"));
             }
-            if !is_done && said.contains("End the other connections") {
-                scene.sql.disconnect();
-                return self.take(scene, step);
-            }
-            // Nor does one save a row that was deleted after a restore in place.
-            let has_only_copy = said.contains("Events may be lost: at most")
-                && said.contains("or else read the events from a copy of the slot");
-            if !is_done && has_only_copy {
-                return self.take(scene, &format!("`{line} --force`"));
+            if !is_done && said.contains("or else read the events from a copy of the slot") {
+                // Nor does one save a row that was deleted after a restore in place, or an event without a row.
+                let has_kept_rows = said.contains("--assume-rows-kept")
+                    && !said.contains("Events may be lost: at most");
+                let flag = if has_kept_rows {
+                    "--assume-rows-kept"
+                } else {
+                    "--force"
+                };
+                return self.take(scene, &format!("`{line} {flag}`"));
             }
             if !is_done {
                 return self.follow(scene, &said);
