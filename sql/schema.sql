@@ -93,7 +93,8 @@ CREATE TABLE walpost.timeline (
   cluster text,
   cluster_since timestamptz,
   taken_on integer,
-  taken_since timestamptz
+  taken_since timestamptz,
+  restores jsonb
 );
 COMMENT ON TABLE walpost.timeline IS 'the timeline on which a slot was last read; a promoted standby has a different one';
 COMMENT ON COLUMN walpost.timeline.hosts IS 'the hosts of postgres.url at the last take-over; a promoted copy of the database has others';
@@ -102,6 +103,7 @@ COMMENT ON COLUMN walpost.timeline.cluster IS 'the system identifier at the last
 COMMENT ON COLUMN walpost.timeline.cluster_since IS 'the first such take-over on that cluster; an audit calls no older record undone';
 COMMENT ON COLUMN walpost.timeline.taken_on IS 'the timeline of the last such take-over; unlike column timeline, a recovery does not change it';
 COMMENT ON COLUMN walpost.timeline.taken_since IS 'the first such take-over on that timeline';
+COMMENT ON COLUMN walpost.timeline.restores IS 'the last starts of the server after which the slot was missing on the same timeline; audit finds undone events by them';
 
 CREATE TABLE walpost.mark (
   -- Every transaction older than xid has ended before lsn.
@@ -365,6 +367,8 @@ CREATE TABLE walpost.consumer_dead_letter (
   version bigint,
   is_accepted boolean NOT NULL DEFAULT false,
   error_summary text,
+  is_emptied boolean NOT NULL DEFAULT false,
+  emptied_key_hash integer,
   UNIQUE (consumer, event_id)
 );
 COMMENT ON TABLE walpost.consumer_dead_letter IS 'events that could not be applied yet; walpost.consumer_replay(id) and walpost.consumer_ignore(id, reason) act on them';
@@ -374,6 +378,8 @@ COMMENT ON COLUMN walpost.consumer_dead_letter.shared_id IS 'the id that the han
 COMMENT ON COLUMN walpost.consumer_dead_letter.version IS 'the event''s version; dead letters with code version_gap are applied in this order';
 COMMENT ON COLUMN walpost.consumer_dead_letter.is_accepted IS 'an operator has replayed it although its version is out of order';
 COMMENT ON COLUMN walpost.consumer_dead_letter.error_summary IS 'error_text without what it quotes of the event; NULL: all of it is private';
+COMMENT ON COLUMN walpost.consumer_dead_letter.is_emptied IS 'it is ignored, and has lost its key, headers and value; it stays so that its event is never applied';
+COMMENT ON COLUMN walpost.consumer_dead_letter.emptied_key_hash IS 'the hash of the key that it had, as in walpost.inbox';
 -- The dead letters of a key in their order. A key may be longer than an index entry.
 CREATE INDEX consumer_dead_letter_key ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), id)
   WHERE status IN ('pending', 'replaying', 'held', 'dead');
@@ -893,6 +899,11 @@ BEGIN
   END IF;
   IF l.status <> ALL (allowed) THEN
     PERFORM walpost.refuse(l.id, l.status, l.held_behind, l.acted_by, l.acted_at, CASE verb WHEN 'replay' THEN 'replayed' ELSE 'ignored' END);
+  END IF;
+  -- Without its value, the event would be applied as a tombstone.
+  IF l.is_emptied THEN
+    RAISE EXCEPTION USING ERRCODE = 'P0001',
+      MESSAGE = format('dead letter %s cannot be replayed, because its content was removed: write a new event instead', l.id);
   END IF;
   UPDATE walpost.consumer_dead_letter d SET status = becomes, replaying_since = clock_timestamp(), next_retry_at = NULL, acted_by = session_user, acted_at = clock_timestamp()
   WHERE d.id = letter_id;
