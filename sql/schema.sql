@@ -94,7 +94,10 @@ CREATE TABLE walpost.timeline (
   cluster_since timestamptz,
   taken_on integer,
   taken_since timestamptz,
-  restores jsonb
+  restores jsonb,
+  first_restart_lsn pg_catalog.pg_lsn,
+  stale_until pg_catalog.pg_lsn,
+  undecodable_after pg_catalog.pg_lsn
 );
 COMMENT ON TABLE walpost.timeline IS 'the timeline on which a slot was last read; a promoted standby has a different one';
 COMMENT ON COLUMN walpost.timeline.hosts IS 'the hosts of postgres.url at the last take-over; a promoted copy of the database has others';
@@ -104,6 +107,9 @@ COMMENT ON COLUMN walpost.timeline.cluster_since IS 'the first such take-over on
 COMMENT ON COLUMN walpost.timeline.taken_on IS 'the timeline of the last such take-over; unlike column timeline, a recovery does not change it';
 COMMENT ON COLUMN walpost.timeline.taken_since IS 'the first such take-over on that timeline';
 COMMENT ON COLUMN walpost.timeline.restores IS 'the last starts of the server after which the slot was missing on the same timeline; audit finds undone events by them';
+COMMENT ON COLUMN walpost.timeline.first_restart_lsn IS 'the restart_lsn of the slot when it became ready; a slot with a lower one is stale';
+COMMENT ON COLUMN walpost.timeline.stale_until IS 'the end of the WAL when a publisher took over a stale slot';
+COMMENT ON COLUMN walpost.timeline.undecodable_after IS 'the position at which the server has failed to decode that slot';
 
 CREATE TABLE walpost.mark (
   -- Every transaction older than xid has ended before lsn.

@@ -45,3 +45,12 @@ END $$;
 
 ALTER TABLE walpost.timeline ADD restores jsonb;
 COMMENT ON COLUMN walpost.timeline.restores IS 'the last starts of the server after which the slot was missing on the same timeline; audit finds undone events by them';
+
+-- Version 12 of schema walpost: a slot that a former primary has kept from before the last recovery is recognised as stale.
+
+ALTER TABLE walpost.timeline ADD first_restart_lsn pg_catalog.pg_lsn;
+ALTER TABLE walpost.timeline ADD stale_until pg_catalog.pg_lsn;
+ALTER TABLE walpost.timeline ADD undecodable_after pg_catalog.pg_lsn;
+COMMENT ON COLUMN walpost.timeline.first_restart_lsn IS 'the restart_lsn of the slot when it became ready; a slot with a lower one is stale';
+COMMENT ON COLUMN walpost.timeline.stale_until IS 'the end of the WAL when a publisher took over a stale slot';
+COMMENT ON COLUMN walpost.timeline.undecodable_after IS 'the position at which the server has failed to decode that slot';
