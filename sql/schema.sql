@@ -192,11 +192,13 @@ CREATE TABLE walpost.backfill (
   read_to pg_catalog.pg_lsn,
   is_chosen boolean NOT NULL DEFAULT false,
   reads_again boolean NOT NULL DEFAULT false,
+  doubts jsonb,
   PRIMARY KEY (slot, outbox)
 );
 COMMENT ON TABLE walpost.backfill IS 'rows of the outbox tables that walpost run publishes before it reads the slot, as walpost init or walpost recover requested';
 COMMENT ON COLUMN walpost.backfill.is_chosen IS 'an operator chose the rows, so they may be of any age; otherwise they are those of a gap';
 COMMENT ON COLUMN walpost.backfill.reads_again IS 'the slot may lack rows, so the table is read once more when the slot has passed read_to';
+COMMENT ON COLUMN walpost.backfill.doubts IS 'which of its rows may never have been events, and the answer of an operator; NULL: all are published';
 
 CREATE TABLE walpost.dead_letter (
   id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -500,6 +502,22 @@ CREATE TABLE walpost.marking (
   FOREIGN KEY (slot, outbox) REFERENCES walpost.covered ON UPDATE CASCADE ON DELETE CASCADE
 );
 COMMENT ON TABLE walpost.marking IS 'the tables for which each slot stores entries in walpost.to_mark; init asks about the unsent rows of any other';
+
+CREATE TABLE walpost.quiet_call (
+  xid bigint NOT NULL,
+  -- It keeps the transaction apart from one with the same id that a dump has brought from another cluster.
+  began_at timestamptz NOT NULL,
+  PRIMARY KEY (xid, began_at)
+  -- Truncation would lock the table against the application.
+) WITH (vacuum_truncate = false);
+COMMENT ON TABLE walpost.quiet_call IS 'transactions that have called walpost.quiet; recover asks before it publishes their rows';
+
+CREATE TABLE walpost.marked_by (
+  xid bigint PRIMARY KEY,
+  at timestamptz NOT NULL DEFAULT pg_catalog.now()
+  -- Truncation would lock the table against the publisher, which cannot wait.
+) WITH (vacuum_truncate = false);
+COMMENT ON TABLE walpost.marked_by IS 'the transactions in which walpost has lately marked rows as sent; a row with such an xmin was delivered';
 
 --
 -- Views
@@ -1211,6 +1229,8 @@ BEGIN
   -- Twice: the server orders a message by the LSN of its end and a row by that of its start. So a row that directly follows, in another
   -- subtransaction, may be sent first.
   PERFORM pg_logical_emit_message(true, 'walpost.quiet', s.quiet_key::text) FROM walpost.slot s, generate_series(1, 2) n ORDER BY n;
+  -- The message is lost with the slot, and a backfill reads only tables.
+  INSERT INTO walpost.quiet_call (xid, began_at) VALUES (pg_current_xact_id()::text::bigint, now()) ON CONFLICT DO NOTHING;
 END $$;
 COMMENT ON FUNCTION walpost.quiet IS 'rows that this transaction inserts into outbox tables from now on are not published';
 

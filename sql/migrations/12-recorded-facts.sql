@@ -54,3 +54,50 @@ ALTER TABLE walpost.timeline ADD undecodable_after pg_catalog.pg_lsn;
 COMMENT ON COLUMN walpost.timeline.first_restart_lsn IS 'the restart_lsn of the slot when it became ready; a slot with a lower one is stale';
 COMMENT ON COLUMN walpost.timeline.stale_until IS 'the end of the WAL when a publisher took over a stale slot';
 COMMENT ON COLUMN walpost.timeline.undecodable_after IS 'the position at which the server has failed to decode that slot';
+
+-- Version 12 of schema walpost: which rows may never have been events.
+
+ALTER TABLE walpost.backfill ADD doubts jsonb;
+COMMENT ON COLUMN walpost.backfill.doubts IS 'which of its rows may never have been events, and the answer of an operator; NULL: all are published';
+
+CREATE TABLE walpost.quiet_call (
+  xid bigint NOT NULL,
+  -- It keeps the transaction apart from one with the same id that a dump has brought from another cluster.
+  began_at timestamptz NOT NULL,
+  PRIMARY KEY (xid, began_at)
+  -- Truncation would lock the table against the application.
+) WITH (vacuum_truncate = false);
+COMMENT ON TABLE walpost.quiet_call IS 'transactions that have called walpost.quiet; recover asks before it publishes their rows';
+REVOKE ALL ON walpost.quiet_call FROM PUBLIC;
+
+CREATE TABLE walpost.marked_by (
+  xid bigint PRIMARY KEY,
+  at timestamptz NOT NULL DEFAULT pg_catalog.now()
+  -- Truncation would lock the table against the publisher, which cannot wait.
+) WITH (vacuum_truncate = false);
+COMMENT ON TABLE walpost.marked_by IS 'the transactions in which walpost has lately marked rows as sent; a row with such an xmin was delivered';
+REVOKE ALL ON walpost.marked_by FROM PUBLIC;
+
+CREATE OR REPLACE FUNCTION walpost.quiet() RETURNS void
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  written regclass;
+BEGIN
+  -- The publisher sends rows as they arrive, so the message cannot take back earlier ones.
+  IF pg_current_xact_id_if_assigned() IS NOT NULL THEN
+    SELECT l.relation INTO written FROM pg_locks l
+    WHERE l.pid = pg_backend_pid() AND l.mode = 'RowExclusiveLock' AND pg_stat_get_xact_tuples_inserted(l.relation) > 0
+      AND EXISTS (SELECT FROM walpost.slot s, (SELECT l.relation AS oid UNION SELECT relid FROM pg_partition_ancestors(l.relation)) t
+        WHERE jsonb_path_exists(s.publication, '$.**.table ? (@ == $oid)', jsonb_build_object('oid', t.oid::bigint)))
+    LIMIT 1;
+  END IF;
+  IF written IS NOT NULL THEN
+    RAISE WARNING 'rows that this transaction inserted into % before its first call of walpost.quiet() are published', written
+      USING HINT = 'If they must not be, roll back and call walpost.quiet() first.';
+  END IF;
+  -- Twice: the server orders a message by the LSN of its end and a row by that of its start. So a row that directly follows, in another
+  -- subtransaction, may be sent first.
+  PERFORM pg_logical_emit_message(true, 'walpost.quiet', s.quiet_key::text) FROM walpost.slot s, generate_series(1, 2) n ORDER BY n;
+  -- The message is lost with the slot, and a backfill reads only tables.
+  INSERT INTO walpost.quiet_call (xid, began_at) VALUES (pg_current_xact_id()::text::bigint, now()) ON CONFLICT DO NOTHING;
+END $$;
