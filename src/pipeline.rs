@@ -6,7 +6,7 @@
 //! - `driver` is the event loop of one stream: it connects the engine to PostgreSQL and the sink.
 //! - `source` has what the driver reads rows from: the stream, or a table during a backfill.
 //! - `observer` turns the engine's state into status, metrics and log lines.
-//! - `cleanup`, `delayed`, `sent` and `smart_shutdown` are background tasks.
+//! - `cleanup`, `delayed`, `primaries`, `sent` and `smart_shutdown` are background tasks.
 //!
 //! `tools::replay` runs the driver too, over rows that an operator selected and without the slot.
 
@@ -14,6 +14,7 @@ pub mod cleanup;
 mod delayed;
 pub mod driver;
 mod observer;
+mod primaries;
 mod publisher;
 mod sent;
 mod smart_shutdown;
@@ -28,6 +29,7 @@ pub use self::publisher::OnFatal;
 use self::{
     cleanup::Cleanup,
     driver::Driver,
+    primaries::PrimaryWatch,
     publisher::{Publisher, SlotKeeper},
     sent::Marking,
 };
@@ -124,8 +126,12 @@ impl Pipeline {
             self.mappings.clone(),
             DeadLetterWriter::of(&self.config, &self.info),
         )?;
-        let background = self.spawn_background();
-        let slot = SlotKeeper::new(self.info, names, self.mappings.clone(), state, self.monitor);
+        let mut background = self.spawn_background();
+        let primaries = PrimaryWatch::new(self.info.clone(), names.slot.clone(), state.clone());
+        let primaries = Arc::new(primaries);
+        background.spawn(primaries.clone().run());
+        let mappings = self.mappings.clone();
+        let slot = SlotKeeper::new(self.info, names, mappings, state, self.monitor, primaries);
         let mut publisher = Publisher::new(
             self.config,
             self.mappings,

@@ -167,6 +167,25 @@ tests:
               description: "Events wait, some or all of them. The first line of the command says why."
               command: walpost status
               runbook: docs/operate/operations.md#check-the-status
+  - name: WalpostNotReady for two primaries, although a backfill advances
+    interval: 1m
+    input_series:
+      - series: 'walpost_ready{job="walpost",instance="a:9464"}'
+        values: 0x10
+      - series: 'walpost_not_ready{job="walpost",instance="a:9464",reason="two_primaries"}'
+        values: 1x10
+      - series: 'walpost_backfill_rows_sent{job="walpost",instance="a:9464"}'
+        values: 0+1000x10
+    alert_rule_test:
+      - alertname: WalpostNotReady
+        eval_time: 6m
+        exp_alerts:
+          - exp_labels: {job: walpost, severity: critical}
+            exp_annotations:
+              summary: "No process of walpost is ready: two PostgreSQL servers are primaries"
+              description: "Events wait, some or all of them. The first line of the command says why."
+              command: walpost status
+              runbook: docs/operate/operations.md#check-the-status
   - name: WalpostSlotLost
     interval: 1m
     input_series:

@@ -88,6 +88,7 @@ groups:
             {{- else if eq $reason "rabbitmq" }} RabbitMQ is unavailable
             {{- else if eq $reason "undecodable" }} PostgreSQL cannot decode a transaction
             {{- else if eq $reason "paused" }} the publisher has paused, and needs an operator
+            {{- else if eq $reason "two_primaries" }} two PostgreSQL servers are primaries
             {{- else if eq $reason "stream" }} the replication stream fails
             {{- else if eq $reason "backfill" }} a backfill stands still
             {{- else }} {{ $reason }}{{ end }}{{ end }}
@@ -126,7 +127,7 @@ groups:
           )
           unless on (job, namespace) (
             walpost_backfill_rows_sent and changes(walpost_backfill_rows_sent[5m]) > 0
-            unless on (job, namespace) walpost_not_ready{reason=~"kafka|rabbitmq|dead_letter_store"} == 1
+            unless on (job, namespace) walpost_not_ready{reason=~"kafka|rabbitmq|dead_letter_store|two_primaries"} == 1
           )
           unless on (job, namespace) min_over_time(walpost_not_ready{reason="backfill_search"}[4m]) == 1
           unless on (job, namespace) (
@@ -145,6 +146,7 @@ groups:
             {{- else if eq $reason "rabbitmq" }} RabbitMQ is unavailable
             {{- else if eq $reason "undecodable" }} PostgreSQL cannot decode a transaction
             {{- else if eq $reason "dead_letter_store" }} dead letters cannot be written
+            {{- else if eq $reason "two_primaries" }} two PostgreSQL servers are primaries
             {{- else if eq $reason "stream" }} the replication stream fails
             {{- else if eq $reason "backfill" }} a backfill stands still
             {{- else if eq $reason "topic" }} a topic accepts no records, and nothing else is published

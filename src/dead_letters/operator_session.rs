@@ -37,6 +37,8 @@ type ConnectionCache = Arc<Mutex<Option<CachedConnection>>>;
 
 struct CachedConnection {
     client: Client,
+    /// Its place in `postgres.url`.
+    host: Option<usize>,
     /// Closes it unless it is used before.
     closing: AbortHandle,
 }
@@ -45,6 +47,7 @@ struct CachedConnection {
 /// up leaves it in the middle of something.
 struct BorrowedConnection {
     client: Client,
+    host: Option<usize>,
     place: OwnedMutexGuard<Option<CachedConnection>>,
     kept: ConnectionCache,
 }
@@ -93,16 +96,16 @@ impl OperatorSession {
             false => &self.others,
         };
         let mut place = place_of.clone().lock_owned().await;
-        let kept = place.take().map(|kept| {
-            kept.closing.abort();
-            kept.client
-        });
-        let client = match kept {
-            Some(client) if !client.is_closed() => client,
-            _ => self.open().await?,
+        let kept = place.take().inspect(|kept| kept.closing.abort());
+        let (client, host) = match kept {
+            Some(it) if !it.client.is_closed() && !self.info.prefers_other_than(it.host) => {
+                (it.client, it.host)
+            }
+            _ => (self.open().await?, self.info.last_login()),
         };
         Ok(BorrowedConnection {
             client,
+            host,
             place,
             kept: place_of.clone(),
         })
@@ -154,6 +157,7 @@ impl BorrowedConnection {
     fn give_back(self) {
         let BorrowedConnection {
             client,
+            host,
             mut place,
             kept,
         } = self;
@@ -162,7 +166,11 @@ impl BorrowedConnection {
             kept.lock().await.take();
         })
         .abort_handle();
-        *place = Some(CachedConnection { client, closing });
+        *place = Some(CachedConnection {
+            client,
+            host,
+            closing,
+        });
     }
 }
 

@@ -100,6 +100,8 @@ pub struct Snapshot {
     pub is_paused: bool,
     /// What `auto_recover` does about the pause, or why it does nothing.
     pub pause_note: Option<String>,
+    /// Names two hosts that are both primaries with the slot, and what this process does meanwhile.
+    pub two_primaries: Option<String>,
     /// How far the search for the first row of a backfill is.
     pub search: Option<String>,
     /// Commit LSN of a transaction that the server cannot decode, and what to do about it; cleared once
@@ -243,6 +245,7 @@ impl Default for State {
             trouble: Some(STARTING.into()),
             is_paused: false,
             pause_note: None,
+            two_primaries: None,
             search: None,
             stuck: None,
             sink_name: "sink",
@@ -374,6 +377,9 @@ impl Snapshot {
         let trouble = state.trouble.take().filter(|_| state.role != Role::Standby);
         state.trouble = trouble.map(|_| short("no replication stream"));
         state.pause_note = None;
+        if let Some(text) = &mut state.two_primaries {
+            *text = "two servers are both primaries: the publisher's log names them".into();
+        }
         if let Some((_, text)) = &mut state.stuck {
             *text = short("the server cannot decode a transaction");
         }
@@ -421,6 +427,9 @@ impl Snapshot {
 
     /// Why the publisher is not ready, or `None` when it is.
     pub fn not_ready(&self, not_ready_after: Duration) -> Option<String> {
+        if let Some(two_primaries) = &self.two_primaries {
+            return Some(two_primaries.clone());
+        }
         if self.role == Role::Standby {
             let why = self
                 .trouble

@@ -9,6 +9,7 @@ pub mod inbox;
 pub mod install;
 pub mod leftovers;
 pub mod output_plugins;
+pub mod primaries;
 pub mod privileges;
 mod repeatable;
 pub mod schema_owner;

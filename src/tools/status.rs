@@ -33,6 +33,7 @@ use crate::{
     },
     os::env::Env,
     postgres::{
+        admin::primaries::ensure_one_primary,
         client::{conninfo::ConnInfo, error::explain, quote::ident, sql},
         outbox::delayed,
         schema_version,
@@ -121,7 +122,8 @@ impl Report {
 pub struct Reading {
     /// `None` if neither PostgreSQL nor a publisher of this slot answers.
     pub report: Option<Report>,
-    /// An error if the query failed, or if an operator must repair the slot or its publication.
+    /// An error if the query failed, if two hosts are primaries with the slot, or if an operator must repair the slot
+    /// or its publication.
     pub health: anyhow::Result<()>,
 }
 
@@ -151,14 +153,18 @@ impl<'a> StatusReader<'a> {
     }
 
     pub async fn read(&mut self) -> Reading {
-        let queried = timeout(QUERY_TIMEOUT, self.query_report()).await;
+        let (info, slot) = (self.info.clone(), self.names.slot.clone());
+        let (queried, one_primary) = tokio::join!(
+            timeout(QUERY_TIMEOUT, self.query_report()),
+            ensure_one_primary(&info, &slot),
+        );
         let queried = queried.unwrap_or_else(|_| {
             let seconds = QUERY_TIMEOUT.as_secs();
             Err(anyhow!("PostgreSQL did not answer within {seconds} s"))
         });
         let mut reading = match queried {
             Ok((facts, mut report)) => {
-                let health = check_health(&facts, &self.names);
+                let health = one_primary.and_then(|()| check_health(&facts, &self.names));
                 if let Err(stop) = &health {
                     report.record_stop(stop, self.detail);
                 }

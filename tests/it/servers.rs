@@ -8,3 +8,4 @@ pub mod logins;
 pub mod misconfigured;
 pub mod rights;
 pub mod several_hosts;
+pub mod two_primaries;

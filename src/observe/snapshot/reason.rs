@@ -5,10 +5,11 @@ use std::time::Duration;
 use super::{Role, STARTING, Snapshot, UNANSWERED};
 
 /// The values of label `reason`. Users' rules match them, so none may be renamed.
-pub const NOT_READY_REASONS: [&str; 13] = [
+pub const NOT_READY_REASONS: [&str; 14] = [
     "starting",
     "standby",
     "paused",
+    "two_primaries",
     "postgres",
     "stream",
     "undecodable",
@@ -28,6 +29,7 @@ pub const NOT_READY_REASONS: [&str; 13] = [
 pub fn not_ready_reason(state: &Snapshot, not_ready_after: Duration) -> Option<&'static str> {
     state.not_ready(not_ready_after)?;
     Some(match state.role {
+        _ if state.two_primaries.is_some() => "two_primaries",
         Role::Standby => "standby",
         Role::None => reason_without_role(state),
         Role::Publisher => reason_of_publisher(state, not_ready_after),
@@ -152,13 +154,19 @@ mod tests {
     #[test]
     fn a_reason_that_stops_all_events_wins() {
         assert_eq!(reason_after(&[]), None);
-        let cases: [(&[Change], &str); 18] = [
+        let cases: [(&[Change], &str); 19] = [
             (&[|it| *it = State::default().lock().clone()], "starting"),
             (&[|it| it.role = Role::Standby, broker_is_silent], "standby"),
             (&[attempt_fails, |it| it.is_paused = true], "paused"),
             (&[attempt_fails, check_fails, broker_is_silent], "postgres"),
             (&[attempt_fails, broker_is_silent], "kafka"),
             (&[attempt_fails], "stream"),
+            (
+                &[backfill_runs, |it| {
+                    it.two_primaries = Some("a and b".into())
+                }],
+                "two_primaries",
+            ),
             (&[attempt_fails, backfill_runs], "backfill"),
             (&[check_fails, topic_is_missing], "postgres"),
             (

@@ -56,7 +56,7 @@ impl ServerId {
         };
         Err(Failure::Transient(anyhow!(
             "the server is on timeline {}, but the slot was last read on timeline {}: this is a former primary. Nothing is read from it; stop it, \
-             or connect to the new primary",
+             or connect to the new primary. If the application uses this server, as after a drill, restart walpost",
             self.timeline,
             newer.timeline
         )))

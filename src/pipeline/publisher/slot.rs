@@ -10,6 +10,7 @@ use crate::{
     base::error::{Failure, Stop},
     core::{Undecodable, record::mapping::Mapping, wal::position::Lsn},
     observe::snapshot::State,
+    pipeline::primaries::PrimaryWatch,
     postgres::{
         client::conninfo::ConnInfo,
         slot::{
@@ -33,6 +34,9 @@ pub struct SlotKeeper {
     mappings: Vec<Arc<Mapping>>,
     state: Arc<State>,
     monitor: Monitor,
+    primaries: Arc<PrimaryWatch>,
+    /// The host of the newest replication connection, by its place in `postgres.url`.
+    host: Option<usize>,
     has_passed_check: bool,
     /// The epoch of this process's last take-over.
     epoch: i64,
@@ -51,6 +55,7 @@ impl SlotKeeper {
         mappings: Vec<Arc<Mapping>>,
         state: Arc<State>,
         monitor: Monitor,
+        primaries: Arc<PrimaryWatch>,
     ) -> Self {
         SlotKeeper {
             info,
@@ -58,6 +63,8 @@ impl SlotKeeper {
             mappings,
             state,
             monitor,
+            primaries,
+            host: None,
             has_passed_check: false,
             epoch: 0,
             timeline: 0,
@@ -125,8 +132,25 @@ impl SlotKeeper {
         server.ensure_not_older(self.last_server.as_ref())
     }
 
+    /// Notes the host of a replication connection that has just logged in. Fails if two primaries forbid a take-over there.
+    pub fn accept_host(&mut self) -> Result<(), Failure> {
+        self.host = self.info.last_login();
+        self.primaries.admit(self.host)
+    }
+
+    /// Asks all hosts, and fails if two primaries forbid the take-over.
+    pub async fn confirm_host(&self) -> Result<(), Failure> {
+        self.primaries.survey_briefly().await;
+        self.primaries.admit(self.host)
+    }
+
+    pub fn note_other_publisher(&self) {
+        self.primaries.note_other_publisher(self.host);
+    }
+
     pub fn set_last_server(&mut self, server: ServerId) {
         self.last_server = Some(server);
+        self.primaries.set_last_read(self.host);
     }
 
     /// Starts a new epoch, which fences earlier publishers. The caller holds the locks.

@@ -68,6 +68,7 @@ async fn take_slot_lock(
         };
         let reason = format!("slot {} is held by {holder}", slot.names().slot);
         let reader = if is_publisher {
+            slot.note_other_publisher();
             Reader::Publisher
         } else {
             Reader::Nobody

@@ -96,6 +96,7 @@ pub async fn connect(
     slot.lower_reserve().await?;
     let application = slot.application_name();
     let mut session = ReplicationSession::open(slot.info(), &application, receive_timeout).await?;
+    slot.accept_host()?;
     server.ensure_same(&ServerId::query(&mut session).await?)?;
     let table_oids = table_oids(&facts)?;
     session.set_idle_timeout(IDLE_TIMEOUT).await?;
@@ -115,6 +116,8 @@ pub async fn acquire(
 ) -> Result<Owned, Failure> {
     let mut session = connected.session;
     standby::take_locks(slot, &mut session, connected.table_oids).await?;
+    // A standby may have waited for days, so the hosts are asked only now.
+    slot.confirm_host().await?;
     let mut facts = slot.check().await?;
     let renamed = renames::pending(&facts, slot.names());
     if !renamed.is_empty() {

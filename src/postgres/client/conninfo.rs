@@ -67,6 +67,8 @@ pub struct ConnInfo {
     calls_functions: bool,
     /// The number of the host, from 1 on, where the last login worked; 0: none did. Shared by all clones.
     logged_in: Arc<AtomicUsize>,
+    /// The number of the host that comes before all others, counted in the same way. Shared by all clones.
+    preferred: Arc<AtomicUsize>,
 }
 
 impl ConnInfo {
@@ -154,6 +156,7 @@ impl ConnInfo {
             keeps_time_zone: false,
             calls_functions: false,
             logged_in: Arc::default(),
+            preferred: Arc::default(),
         };
         info.look_at_files()?;
         Ok(info)
@@ -298,6 +301,31 @@ impl ConnInfo {
         self.logged_in.store(host + 1, Relaxed);
     }
 
+    /// Returns the place of the host where the last login worked.
+    pub fn last_login(&self) -> Option<usize> {
+        self.logged_in.load(Relaxed).checked_sub(1)
+    }
+
+    /// Lets each new connection try the host with this place first.
+    pub fn prefer(&self, host: Option<usize>) {
+        self.preferred.store(host.map_or(0, |it| it + 1), Relaxed);
+    }
+
+    /// Returns whether a connection to this host should be replaced, because another one is preferred.
+    pub fn prefers_other_than(&self, host: Option<usize>) -> bool {
+        let preferred = self.preferred.load(Relaxed).checked_sub(1);
+        preferred.is_some() && preferred != host
+    }
+
+    /// For work whose connections must all reach one server. It does not follow this process to another host.
+    pub fn detached(&self) -> ConnInfo {
+        ConnInfo {
+            logged_in: Arc::new(self.logged_in.load(Relaxed).into()),
+            preferred: Arc::default(),
+            ..self.clone()
+        }
+    }
+
     /// Returns each host with its place, in the order in which to try them. If only a primary will do, that of the last login comes
     /// first. Otherwise each new connection after a failover would wait for the dead server.
     pub(in crate::postgres) fn hosts_to_try(&self) -> Vec<(usize, &Host)> {
@@ -308,6 +336,7 @@ impl ConnInfo {
         ) {
             hosts.sort_by_key(|(number, _)| self.is_elsewhere(*number));
         }
+        hosts.sort_by_key(|(number, _)| self.prefers_other_than(Some(*number)));
         hosts
     }
 
@@ -317,6 +346,7 @@ impl ConnInfo {
             hosts: vec![host.clone()],
             target_session_attrs: SessionAttrs::Any,
             logged_in: Arc::default(),
+            preferred: Arc::default(),
             ..self.clone()
         }
     }

@@ -147,7 +147,9 @@ impl Probed for PublisherApi {
 
     fn is_healthy_standby(&self) -> bool {
         let state = self.state.lock();
-        state.role == Role::Standby && state.sink_unanswered.is_none()
+        state.role == Role::Standby
+            && state.sink_unanswered.is_none()
+            && state.two_primaries.is_none()
     }
 
     fn refused(&self, code: u16) {

@@ -113,6 +113,9 @@ function judgePublisher(process) {
   if (process.database === null) {
     return { tone: "bad", headline: "No connection to PostgreSQL", summary: "walpost keeps trying.", reason };
   }
+  if (process.not_ready_reason === "two_primaries") {
+    return { tone: "bad", headline: "Two primaries", summary: "The events of one are not published.", reason };
+  }
   if (process.wal_status === "lost") {
     return { tone: "bad", headline: "Not publishing", summary: "The slot is lost.", reason };
   }

@@ -26,7 +26,10 @@ use crate::{
     core::record::mapping::Mapping,
     kafka::Scan,
     os::{env::Env, shutdown::Shutdown},
-    postgres::{client::conninfo::ConnInfo, outbox::reader::SharedSession, slot::facts::Names},
+    postgres::{
+        admin::primaries::ensure_one_primary, client::conninfo::ConnInfo,
+        outbox::reader::SharedSession, slot::facts::Names,
+    },
     stop,
     tools::{progress::ShowsProgress, slot_copy::Spare},
 };
@@ -69,6 +72,7 @@ impl<'a> AuditRun<'a> {
             check_possible(config, &mappings[*index], &options)?;
         }
         let info = ConnInfo::resolve(&config.postgres, env)?;
+        ensure_one_primary(&info, &names.slot).await?;
         let mut faults = FaultFile::create(fault_file)?;
         let shutdown = Shutdown::on_signals()?;
         let scan = Scan::open(

@@ -68,7 +68,7 @@ impl Setup {
         Ok(Setup {
             names,
             mappings: mappings(config)?,
-            conninfo,
+            conninfo: conninfo.detached(),
             session,
             within: Within {
                 timeout,

@@ -82,6 +82,8 @@ pub(super) struct MonitorConnection {
     hints: HintListener,
     /// `None` while the connection is closed.
     client: Option<Client>,
+    /// The host of `client`, by its place in `postgres.url`.
+    host: Option<usize>,
     times_opened: u64,
     timeout: GrowingTimeout,
     /// `client` is known to be connected to the server of our stream.
@@ -108,6 +110,7 @@ impl MonitorConnection {
             observe,
             hints,
             client: None,
+            host: None,
             times_opened: 0,
             timeout: GrowingTimeout::new(TIMEOUT, LONGEST_TIMEOUT),
             is_verified: false,
@@ -362,7 +365,10 @@ impl MonitorConnection {
         let limit = self.timeout.get();
         let began = Instant::now();
         let connected = async {
-            if self.detect_flood() || self.client.as_ref().is_none_or(Client::is_closed) {
+            if self.detect_flood()
+                || self.client.as_ref().is_none_or(Client::is_closed)
+                || self.info.prefers_other_than(self.host)
+            {
                 self.connect().await?;
             }
             job(self).await
@@ -426,6 +432,7 @@ impl MonitorConnection {
             }
             other => other,
         })?;
+        self.host = self.info.last_login();
         let listening = self.hints.listen(&client).await;
         listening.map_err(|error| self.failure(error))?;
         debug!("side connection open");

@@ -10,6 +10,7 @@ use crate::{
     core::wal::position::Lsn,
     postgres::{
         admin::{
+            primaries::{Primary, TwoPrimaries},
             server_settings::WITHOUT_ALTER_SYSTEM,
             standby::{Node, NodeSlot},
         },
@@ -70,7 +71,7 @@ pub async fn check(
         promoted_at: timelines.ok().flatten().and_then(|it| it.last_promotion()),
     };
     let mut primaries = Vec::new();
-    for host in &info.hosts {
+    for (number, host) in info.hosts.iter().enumerate() {
         let name = host.to_string();
         match within(Node::query_host(info, host, slot, APPLICATION)).await {
             Ok(standby) if standby.in_recovery && !standby.can_decode() => {
@@ -91,24 +92,17 @@ pub async fn check(
                     warn_of_commits_after_promotion(&name, &standby, findings);
                 }
             }
-            Ok(primary) => primaries.push((name, primary.started_at)),
+            Ok(node) => primaries.push(Primary::new(info, number, node)),
             Err(error) => unchecked(&name, &error, findings),
         }
     }
-    report_several_primaries(&primaries, findings);
-}
-
-/// `primaries`: each host with the start of its server, because two hosts may lead to one server.
-fn report_several_primaries(primaries: &[(String, String)], findings: &mut Findings) {
-    let Some(((first, started_at), rest)) = primaries.split_first() else {
-        return;
-    };
-    if let Some((other, _)) = rest.iter().find(|(_, it)| it != started_at) {
-        let message = format!(
-            "servers {first} and {other} are both primaries, and walpost publishes the events of only one"
+    if let Some(two) = TwoPrimaries::among(&primaries) {
+        findings.fail(
+            "postgres.host",
+            &two.second,
+            two.to_string(),
+            TwoPrimaries::FIX,
         );
-        let fix = "stop the one that the application does not use, or make it a standby again";
-        findings.fail("postgres.host", other, message, fix);
     }
 }
 
