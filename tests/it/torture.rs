@@ -3,6 +3,7 @@
 //! What is done to whom, and in which order, is decided by the seed alone: each part has a thread
 //! and dice of its own. Only how it falls in time differs from run to run.
 
+mod aged;
 mod audit;
 mod backlog;
 mod brokers;

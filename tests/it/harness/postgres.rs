@@ -20,6 +20,7 @@ mod dumps;
 mod leftovers;
 mod login;
 
+pub use self::copies::Pair;
 use super::{
     free_port,
     process::{Process, as_server_user, new_folder, server_user},

@@ -15,7 +15,7 @@ const MARKS_WITHIN: Duration = Duration::from_secs(90);
 /// Adds the column and the two keys. Table `public.marked` notes when each row was marked, and outlasts clean-up.
 pub fn configure(scene: &Scene, walposts: &mut [Walpost]) {
     scene.sql.run(
-        "ALTER TABLE public.outbox ADD COLUMN sent_at timestamptz;
+        "ALTER TABLE public.outbox ADD COLUMN IF NOT EXISTS sent_at timestamptz;
          CREATE INDEX ON public.outbox (seq) WHERE sent_at IS NULL;
          CREATE TABLE public.marked (event_id uuid, at timestamptz);
          CREATE FUNCTION public.note_mark() RETURNS trigger LANGUAGE plpgsql SECURITY DEFINER AS $$ BEGIN

@@ -1,10 +1,67 @@
 //! Clusters that come of other clusters: standbys, restored backups, upgraded ones.
 
+use tokio_postgres::config::TargetSessionAttrs;
+
 use super::*;
 use crate::harness::not_run;
 
 /// A copy of a cluster's files, without its slots.
 pub struct Backup(PathBuf);
+
+/// A primary and its standby, which can change roles. Each keeps its own slots, and the standby sends no feedback.
+pub struct Pair {
+    pub primary: Cluster,
+    pub standby: Cluster,
+    /// Its superuser connects to whichever is the primary.
+    pub server: Arc<Server>,
+}
+
+impl Pair {
+    /// Gives the cluster a standby. It is stopped and started for that.
+    pub fn new(mut primary: Cluster) -> Pair {
+        primary.set("wal_keep_size", "'1GB'");
+        primary.set("wal_retrieve_retry_interval", "'200ms'");
+        primary.set("hot_standby_feedback", "off");
+        let standby = primary.standby();
+        let mut server = server_at(primary.server.address().1);
+        let (host, port) = standby.server.address();
+        server
+            .superuser
+            .host(host)
+            .port(port)
+            .target_session_attrs(TargetSessionAttrs::ReadWrite);
+        Pair {
+            primary,
+            standby,
+            server: Arc::new(server),
+        }
+    }
+
+    /// Returns a `postgres.url` that lists both servers.
+    pub fn url(&self, database: &str) -> String {
+        let [first, second] = [&self.primary, &self.standby].map(|it| it.server.socket_address());
+        format!(
+            "postgres://walpost:{PASSWORD}@{first},{second}/{database}?target_session_attrs=primary&connect_timeout=3"
+        )
+    }
+
+    /// Stops the primary, promotes the standby, and starts the former as its standby. `on_promotion` runs before that start.
+    pub fn switch_over<T>(&mut self, on_promotion: impl FnOnce() -> T) -> T {
+        let admin = self.primary.server.admin();
+        until("the standby is streaming", 60, || {
+            admin.value("SELECT 1 FROM pg_stat_replication WHERE application_name = 'real_standby' AND state = 'streaming'")
+        });
+        self.primary.stop();
+        std::mem::swap(&mut self.primary, &mut self.standby);
+        let promoted = self.primary.server.admin().value("SELECT pg_promote()");
+        let log = &self.primary.log;
+        assert_eq!(promoted.as_deref(), Some("t"), "its log is {log:?}");
+        let result = on_promotion();
+        self.primary.configure_as_standby(&self.standby.data);
+        self.standby.restart();
+        result
+    }
+}
 
 impl Cluster {
     /// A standby in recovery, of this cluster as it is now; this one is stopped and started for it.
@@ -31,17 +88,22 @@ impl Cluster {
         standby
     }
 
-    fn start_standby(&self, data: PathBuf) -> Cluster {
-        let port = free_port();
+    /// Makes the stopped server that has these files follow this one.
+    fn configure_as_standby(&self, data: &Path) {
         run(as_server_user(Path::new("touch")).arg(data.join("standby.signal")));
         let (host, primary) = self.server.address();
         configure(
-            &data,
+            data,
             &format!(
-                "port = {port}\nhot_standby_feedback = on\nprimary_conninfo = 'host={host} port={primary} user=walpost \
-                 password={PASSWORD} application_name=real_standby'"
+                "primary_conninfo = 'host={host} port={primary} user=walpost password={PASSWORD} application_name=real_standby'"
             ),
         );
+    }
+
+    fn start_standby(&self, data: PathBuf) -> Cluster {
+        let port = free_port();
+        self.configure_as_standby(&data);
+        configure(&data, &format!("port = {port}\nhot_standby_feedback = on"));
         let log = data.with_file_name("log");
         let cluster = Cluster {
             server: Arc::new(server_at(port)),

@@ -123,15 +123,20 @@ impl Scene {
 
     /// What the table holds, or held, is what was committed.
     pub fn committed(&self) -> Vec<Committed> {
+        self.committed_where("true")
+    }
+
+    /// The same for the rows that meet a condition.
+    pub fn committed_where(&self, condition: &str) -> Vec<Committed> {
         let select =
             "SELECT event_id::text, aggregate_id, payload->>'seq', payload::text FROM public.";
-        let mut query = format!("{select}outbox");
+        let mut query = format!("{select}outbox WHERE {condition}");
         if self
             .sql
             .value("SELECT to_regclass('public.removed')::text")
             .is_some()
         {
-            query += &format!(" UNION ALL {select}removed");
+            query += &format!(" UNION ALL {select}removed WHERE {condition}");
         }
         let rows = self.sql.rows(&query);
         let event = |row: Vec<Option<String>>| {
