@@ -33,10 +33,10 @@ fn substitutions(cluster: &Cluster, tag: &str) -> Vec<(&'static str, String)> {
     let (host, port) = cluster.server.address();
     let brokers = services::setting("KAFKA_SASL_BROKERS");
     vec![
-        (
-            "db.example.com/app?sslmode=verify-full&sslrootcert=ca.pem",
-            format!("{host}:{port}/app"),
-        ),
+        // One server without TLS stands in for both.
+        ("db1.example.com", format!("{host}:{port}")),
+        ("db2.example.com", format!("{host}:{port}")),
+        ("&sslmode=verify-full&sslrootcert=ca.pem", String::new()),
         // The command asks at the terminal.
         (
             "\\password walpost",
