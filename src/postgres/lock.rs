@@ -20,7 +20,18 @@ use crate::{
 /// The two keys of the lock that `init`, `recover` and `uninstall` hold, as SQL.
 const OF_SETUP: &str = "pg_catalog.hashtext('walpost.init'), 0";
 
+/// The two keys of the lock that an operator's command shares while it waits for that one, as SQL.
+const OF_WAITING_OPERATOR: &str = "pg_catalog.hashtext('walpost.init'), 1";
+
 const TRY_EVERY: Duration = Duration::from_millis(200);
+
+/// Who runs `init`, `recover` or `uninstall`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Caller {
+    Operator,
+    /// A publisher with `auto_recover`. It ends a long wait if an operator's command needs the lock.
+    Publisher,
+}
 
 /// Takes the lock with these two keys until the connection ends, or returns its holder at the deadline. It polls,
 /// because a statement that waits would keep a snapshot open.
@@ -31,8 +42,7 @@ pub async fn take(
 ) -> anyhow::Result<Result<(), String>> {
     let text = format!("SELECT pg_catalog.pg_try_advisory_lock({keys})");
     loop {
-        let row = client.query_typed_one(&text, &[]).await.map_err(explain)?;
-        if row.try_get(0)? {
+        if ask(client, &text).await? {
             return Ok(Ok(()));
         }
         if Instant::now() >= deadline {
@@ -70,8 +80,31 @@ pub async fn queue_for(client: &Client, keys: &str, limit: Duration) -> anyhow::
 
 /// Takes the lock that admits one command at a time to create or drop objects in a database. `limit` names the
 /// deadline in the error.
-pub async fn take_for_setup(client: &Client, deadline: Instant, limit: &str) -> anyhow::Result<()> {
-    let Err(holder) = take(client, OF_SETUP, deadline).await? else {
+pub async fn take_for_setup(
+    client: &Client,
+    caller: Caller,
+    deadline: Instant,
+    limit: &str,
+) -> anyhow::Result<()> {
+    let mut taken = take(client, OF_SETUP, Instant::now()).await?;
+    while taken.is_err() && Instant::now() < deadline {
+        // This fails only in the moment in which a publisher looks.
+        let announce =
+            format!("SELECT pg_catalog.pg_try_advisory_lock_shared({OF_WAITING_OPERATOR})");
+        let is_announced = caller == Caller::Operator && ask(client, &announce).await?;
+        let until = if is_announced {
+            deadline
+        } else {
+            deadline.min(Instant::now() + TRY_EVERY)
+        };
+        taken = take(client, OF_SETUP, until).await?;
+        if is_announced {
+            let withdraw =
+                format!("SELECT pg_catalog.pg_advisory_unlock_shared({OF_WAITING_OPERATOR})");
+            ask(client, &withdraw).await?;
+        }
+    }
+    let Err(holder) = taken else {
         return Ok(());
     };
     Err(stop!(
@@ -80,6 +113,17 @@ pub async fn take_for_setup(client: &Client, deadline: Instant, limit: &str) -> 
          Nothing was changed; run the command again when it has ended"
     )
     .into())
+}
+
+/// Returns whether an operator's command waits in [`take_for_setup`].
+pub async fn is_operator_waiting(client: &Client) -> anyhow::Result<bool> {
+    let text = format!("SELECT NOT pg_catalog.pg_try_advisory_xact_lock({OF_WAITING_OPERATOR})");
+    ask(client, &text).await
+}
+
+async fn ask(client: &Client, question: &str) -> anyhow::Result<bool> {
+    let row = client.query_typed_one(question, &[]).await;
+    Ok(row.map_err(explain)?.try_get(0)?)
 }
 
 /// Releases the lock of [`take_for_setup`], for a command that has made its changes and only shows progress.

@@ -5,14 +5,18 @@
 
 use std::{convert::Infallible, time::Duration};
 
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 use tracing::{debug, error, info, warn};
 
 use crate::{
     base::{backoff::Backoff, command_line::walpost, error::Exit},
     config::Config,
     pipeline::PipelineHandle,
-    postgres::{client::conninfo::ConnInfo, slot::facts::Names},
+    postgres::{
+        admin::activity::{blamed, blockers},
+        client::{conninfo::ConnInfo, sql},
+        slot::facts::Names,
+    },
     tools::{
         recover::{
             Attempted,
@@ -26,8 +30,11 @@ use crate::{
 /// The time between two looks at the publisher's state, which needs no query.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// The `--timeout` of one attempt. An operator's `init`, `recover` or `uninstall` waits for it.
+/// The limit of each wait for a lock. The wait for a new slot has its own, and gives way to an operator's command.
 const TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How often a long attempt looks for whom it waits.
+const REPORT_EVERY: Duration = Duration::from_secs(5);
 
 /// The publisher needs up to this time to see the result of an attempt.
 const SEEN_WITHIN: Duration = Duration::from_secs(3);
@@ -69,7 +76,7 @@ impl<'a> AutoRecover<'a> {
 
     /// A later pause of the publisher must not wait for the back-off of an earlier one.
     async fn sleep_while_paused(&self, pause: Duration) {
-        let began = tokio::time::Instant::now();
+        let began = Instant::now();
         loop {
             sleep(LOOK_EVERY).await;
             if began.elapsed() >= pause || !self.publisher.state.lock().is_paused {
@@ -136,9 +143,12 @@ impl<'a> AutoRecover<'a> {
                 self.stay_paused(why);
                 self.pauses.longest()
             }
-            // An open transaction delays the new slot, and the attempt has waited for it already.
+            // The attempt has only waited, mostly for another command, which may recover the slot itself.
             Err(error) if Exit::of(&error) == Exit::Grace => {
-                self.explain(format!("keeps trying: {error:#}"));
+                let text = format!("keeps trying: {error:#}");
+                if self.is_news(&text) {
+                    warn!("`auto_recover` {text}");
+                }
                 SEEN_WITHIN
             }
             Err(error) => {
@@ -148,23 +158,54 @@ impl<'a> AutoRecover<'a> {
         }
     }
 
-    /// A commit that waits for a synchronous standby ignores each timeout, so an attempt can last until an operator acts.
+    /// Says why an attempt takes long.
     async fn report_delay(&self) -> Infallible {
-        sleep(TIMEOUT).await;
-        let standbys = {
+        let (began, mut log_at) = (Instant::now(), Instant::now());
+        loop {
+            sleep(REPORT_EVERY).await;
+            let Some(text) = self.cause_of_delay(began).await else {
+                continue;
+            };
+            self.note(&text);
+            if Instant::now() >= log_at {
+                log_at = Instant::now() + LONGEST_PAUSE;
+                warn!("`auto_recover` {text}");
+            }
+        }
+    }
+
+    async fn cause_of_delay(&self, began: Instant) -> Option<String> {
+        let (creator, standbys) = {
             let state = self.publisher.state.lock();
-            let facts = state.slot.as_ref().map(|(facts, _)| facts);
-            facts.map_or_default(|it| it.server.synchronous_standby_names.clone())
+            let (facts, _) = state.slot.as_ref().filter(|_| state.is_paused)?;
+            let creator = facts.slot.as_ref().and_then(|slot| slot.active_pid);
+            (creator, facts.server.synchronous_standby_names.clone())
         };
+        if let Some(pid) = creator {
+            let look = async {
+                let client = sql::connect(&self.info, "walpost:recover").await?;
+                blockers(&client, pid).await
+            };
+            if let Ok(Ok(open)) = timeout(REPORT_EVERY, look).await
+                && !open.is_empty()
+            {
+                return Some(format!(
+                    "waits, because the server creates a slot only after all older transactions have ended{}",
+                    blamed(&open)
+                ));
+            }
+        }
+        if began.elapsed() < TIMEOUT {
+            return None;
+        }
         let mut text = format!("has been recovering the slot for over {TIMEOUT:?}");
+        // A commit that waits for a synchronous standby ignores each timeout, so an attempt can last until an operator acts.
         if !standbys.is_empty() {
             text += &format!(
                 ". Its commits wait if no standby meets synchronous_standby_names = '{standbys}'"
             );
         }
-        self.note(&text);
-        warn!("`auto_recover` {text}");
-        std::future::pending().await
+        Some(text)
     }
 
     async fn recover(&self) -> anyhow::Result<Attempted> {
@@ -175,7 +216,7 @@ impl<'a> AutoRecover<'a> {
         info!("recovering the slot, because `auto_recover` is set");
         let (names, info) = (Names::clone(&self.publisher.names), self.info.clone());
         let setup = Setup::open(self.config, names, info, TIMEOUT, "walpost recover", say).await?;
-        recover_automatically(&setup, self.config).await
+        recover_automatically(&setup.of_publisher(), self.config).await
     }
 
     fn stay_paused(&mut self, why: &str) {
@@ -184,12 +225,16 @@ impl<'a> AutoRecover<'a> {
 
     /// Adds the text to the reason of the pause, and logs it once.
     fn explain(&mut self, text: String) {
-        self.note(&text);
-        if self.logged.as_ref() != Some(&text) {
+        if self.is_news(&text) {
             let status = walpost("status").inline();
             error!("`auto_recover` {text}. {status} has the state of the slot, and its repair");
-            self.logged = Some(text);
         }
+    }
+
+    /// Adds the text to the reason of the pause, and returns whether it differs from the last one.
+    fn is_news(&mut self, text: &str) -> bool {
+        self.note(text);
+        self.logged.replace(text.to_owned()).as_deref() != Some(text)
     }
 
     fn note(&self, text: &str) {

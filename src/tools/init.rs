@@ -17,7 +17,6 @@ use crate::{
     config::{Config, mappings},
     postgres::{
         admin::dump,
-        client::sql,
         outbox::{
             harmful_marks::{self, Scope},
             reader::Reader,
@@ -49,8 +48,7 @@ async fn refuse_harmful_marks(setup: &Setup, config: &Config) -> anyhow::Result<
     if !config.outbox.iter().any(|outbox| outbox.marks_rows()) {
         return Ok(());
     }
-    let client = Reader::connect(setup.conninfo(), &setup.application()).await?;
-    sql::set_lock_timeout(&client, setup.within().timeout).await?;
+    let client = setup.connect_for_reading().await?;
     for mapping in mappings(config)?.iter().filter(|it| it.mark_sent.is_some()) {
         let reader = Reader::describe_on(client.clone(), setup.conninfo(), mapping).await?;
         let refusals = harmful_marks::find(&reader, Scope::Application).await?;

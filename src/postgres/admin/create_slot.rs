@@ -24,6 +24,7 @@ use crate::{
             server_error::ServerError,
             tls::Stream as Socket,
         },
+        lock::{self, Caller},
         replication::{connect, connection::ReplicationConnection},
         slot::facts::Names,
     },
@@ -55,16 +56,27 @@ pub async fn create_slot(
     }
 }
 
-/// How long the operator lets it take, and when that is over.
+/// The limit of one wait for other sessions, and when it is reached.
 #[derive(Clone, Copy)]
 pub struct Within {
     pub timeout: Duration,
     pub deadline: Instant,
     /// What to run again, such as `walpost init`.
     pub command: &'static str,
+    pub caller: Caller,
 }
 
 impl Within {
+    /// Begins a wait.
+    pub fn from_now(timeout: Duration, command: &'static str, caller: Caller) -> Within {
+        Within {
+            timeout,
+            deadline: Instant::now() + timeout,
+            command,
+            caller,
+        }
+    }
+
     /// Moves the deadline so that this much time is left.
     #[must_use]
     pub fn at_least(self, time: Duration) -> Within {
@@ -80,10 +92,7 @@ async fn create(
     within: Within,
 ) -> Result<Made, Failure> {
     let slot = &names.slot;
-    let connect = connect::connect(conninfo, "walpost:init");
-    let mut replication = timeout_at(within.deadline, connect)
-        .await
-        .map_err(|_| stop!(Exit::Grace, "no replication connection within --timeout"))??;
+    let mut replication = connect::connect(conninfo, "walpost:init").await?;
     // PostgreSQL 14 knows only the first form, and failover slots are of 17 and later.
     let options = match names.failover {
         false => "NOEXPORT_SNAPSHOT",
@@ -123,6 +132,14 @@ pub async fn await_removal(client: &Client, slot: &str) -> anyhow::Result<()> {
     }
 }
 
+/// Cancels the creation of a slot whose command has ended. The server does not notice that while it waits for a transaction.
+pub async fn cancel_abandoned(client: &Client, slot: &str) -> anyhow::Result<()> {
+    let text = "SELECT pg_catalog.pg_cancel_backend(active_pid) FROM pg_catalog.pg_replication_slots
+        WHERE slot_name = $1 AND database = pg_catalog.current_database() AND confirmed_flush_lsn IS NULL";
+    let cancelled = client.query_typed(text, &[(&slot, Type::TEXT)]).await;
+    cancelled.map(drop).map_err(explain)
+}
+
 /// `kind`: what follows the slot's name in CREATE_REPLICATION_SLOT.
 async fn create_on(
     replication: &mut ReplicationConnection<Socket>,
@@ -130,7 +147,8 @@ async fn create_on(
     (slot, kind): (&str, &str),
     within: Within,
 ) -> Result<Made, Failure> {
-    let deadline = within.deadline;
+    let mut deadline = within.deadline;
+    let mut has_given_way = false;
     // Also ends the waiting when this process is gone: the server does not notice a closed socket
     // while it waits for a lock. It counts for each lock separately, so the deadline is kept here too.
     let left = deadline.saturating_duration_since(Instant::now());
@@ -168,12 +186,23 @@ async fn create_on(
                     }
                     if !blockers.is_empty() {
                         waiting_for = blockers;
+                        has_given_way = within.caller == Caller::Publisher
+                            && lock::is_operator_waiting(client).await.map_err(Failure::Transient)?;
+                        if has_given_way {
+                            deadline = Instant::now();
+                        }
                     }
                 }
             }
         }
     };
     let rows = answer.map_err(|failure| match code(&failure) {
+        Some(SqlState::QUERY_CANCELED) if has_given_way => stop!(
+            Exit::Grace,
+            "the creation of slot {slot} has given way to an operator's command. It was waiting for older transactions{}",
+            blamed(&waiting_for)
+        )
+        .into(),
         Some(SqlState::LOCK_NOT_AVAILABLE | SqlState::QUERY_CANCELED) => stop!(
             Exit::Grace,
             "slot {slot} was not created within {:?}: the server waits for every older transaction to end{}. No slot was left behind; end \

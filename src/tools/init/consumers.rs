@@ -33,7 +33,13 @@ pub async fn init(
 ) -> anyhow::Result<Report> {
     let client = sql::connect(info, "walpost:init").await?;
     sql::set_lock_timeout(&client, timeout).await?;
-    lock::take_for_setup(&client, Instant::now() + timeout, "--timeout").await?;
+    lock::take_for_setup(
+        &client,
+        lock::Caller::Operator,
+        Instant::now() + timeout,
+        "--timeout",
+    )
+    .await?;
     let version = installed_version(&client).await?;
     let place = Place {
         role: &info.user,

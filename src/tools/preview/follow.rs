@@ -28,6 +28,7 @@ use crate::{
             server_settings::Session,
         },
         client::{conninfo::ConnInfo, error::explain, sql},
+        lock::Caller,
         slot::{
             facts::{Names, SlotFacts},
             health::check_publication_exists,
@@ -168,11 +169,7 @@ impl Follower<'_> {
         can_create_slot(&facts, &Session::query(self.client).await?)?;
         let slot = Unread::connect(self.info, &facts, APPLICATION).await?;
         self.slot = Some(slot.name().to_owned());
-        let within = Within {
-            timeout: create_within,
-            deadline: Instant::now() + create_within,
-            command: "walpost preview --follow",
-        };
+        let within = Within::from_now(create_within, "walpost preview --follow", Caller::Operator);
         let slot = slot.create(self.client, within).await?;
         // The creation may have waited for a migration.
         let facts = self.check_publication().await?;

@@ -47,7 +47,6 @@ pub async fn apply(
     };
     let mut prepared_facts = facts.clone();
     let mut begins_at = None;
-    let mut time_to_create = setup.within();
     for step in &plan.steps {
         match step {
             Step::Audit(verb, detail) => bookkeeping::audit(client, verb, detail).await?,
@@ -65,14 +64,8 @@ pub async fn apply(
                 let begun = store.begin_auto_recovery(&names.group, requests.as_deref(), attempt);
                 begun.await.map_err(write_error)?;
             }
-            Step::DropSlot => {
-                server_slot::drop_and_wait(setup).await?;
-                // Until the new slot exists, nothing keeps the events of deleted rows. So its creation gets a whole `--timeout`.
-                time_to_create = time_to_create.at_least(time_to_create.timeout);
-            }
-            Step::CreateSlot => {
-                begins_at = Some(server_slot::create_or_undo(setup, facts, time_to_create).await?);
-            }
+            Step::DropSlot => server_slot::drop_and_wait(setup, facts).await?,
+            Step::CreateSlot => begins_at = Some(server_slot::create_or_undo(setup, facts).await?),
             Step::RecordReady(kept_at) => {
                 let (verb, at) = match *kept_at {
                     Some(at) => ("took over", at),

@@ -176,6 +176,7 @@ impl<'a> TakeOver<'a> {
     /// Waits until the slot can be decoded with our publication and nothing reads it. Returns its position and plugin.
     async fn wait_for(&self, config: &Config, source: &str) -> anyhow::Result<(Lsn, String)> {
         let (mut is_decodable, mut tried_at, mut told) = (false, None, None);
+        let mut deadline = self.setup.within().deadline;
         loop {
             let facts = self.facts_of(source).await?;
             let at = slot_copy::position(&facts, source)?;
@@ -198,7 +199,11 @@ impl<'a> TakeOver<'a> {
                     PublicationAge::Created
                         if older.is_empty() && tried_at.replace(at) != Some(at) =>
                     {
-                        self.is_decodable(config, source, &facts).await?
+                        let began = Instant::now();
+                        let is_decodable = self.is_decodable(config, source, &facts).await?;
+                        // The decoding is no wait.
+                        deadline += began.elapsed();
+                        is_decodable
                     }
                     PublicationAge::Created | PublicationAge::Altered => false,
                 };
@@ -213,7 +218,7 @@ impl<'a> TakeOver<'a> {
                 }
             };
             let (cause, fix) = self.explained(&obstacle, source);
-            if Instant::now() >= self.setup.within().deadline {
+            if Instant::now() >= deadline {
                 return Err(stop!(
                     Exit::Slot,
                     "{cause}, still after {:?}. No slot was created. {fix}, then run this command again",

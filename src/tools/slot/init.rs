@@ -25,7 +25,6 @@ use crate::{
         client::{
             error::explain,
             quote::{literal, table},
-            sql,
         },
         outbox::{
             delayed::{self, layout::Layout},
@@ -267,8 +266,7 @@ impl Init<'_> {
     /// Judges each `order_by`. The stream needs none, but when `recover` needs one, it is too late
     /// to give the rows a column that rises.
     async fn check_order(&self) -> anyhow::Result<()> {
-        let client = Reader::connect(self.setup.conninfo(), "walpost:init").await?;
-        sql::set_lock_timeout(&client, self.setup.within().timeout).await?;
+        let client = self.setup.connect_for_reading().await?;
         for mapping in &mappings(self.config)? {
             let reader =
                 Reader::describe_on(client.clone(), self.setup.conninfo(), mapping).await?;

@@ -1,11 +1,16 @@
 //! Tries whether the slot can be decoded with the publication that is to be accepted.
 
+use std::time::Duration;
+
 use anyhow::ensure;
 use tokio::time::timeout;
 use tracing::warn;
 
 use super::{
-    plan::{Decoding, SlotTrial},
+    plan::{
+        Decoding, SlotTrial,
+        changed_publication::{is_recorded_publication, may_have_streamed_partitions},
+    },
     setup::Setup,
 };
 use crate::{
@@ -20,9 +25,18 @@ use crate::{
 
 const APPLICATION: &str = "walpost:init";
 
-/// Decodes a copy of the slot, for at most `--timeout`. Without an answer it logs why.
+/// If the command goes on without an answer, it does not wait longer for one.
+const OPTIONAL_TRIAL: Duration = Duration::from_secs(60);
+
+/// Decodes a copy of the slot. Without an answer it logs why.
 pub(super) async fn try_decoding(setup: &Setup, config: &Config, facts: &SlotFacts) -> SlotTrial {
-    let limit = setup.within().timeout;
+    let needs_answer = may_have_streamed_partitions(facts)
+        || is_recorded_publication(facts, setup.names()) == Some(false);
+    let limit = if needs_answer {
+        Duration::MAX
+    } else {
+        OPTIONAL_TRIAL
+    };
     let mut found = SlotTrial::default();
     match timeout(limit, decode(setup, config, facts, &mut found)).await {
         Ok(Ok(())) => found.decoding = Decoding::Complete,
@@ -30,7 +44,7 @@ pub(super) async fn try_decoding(setup: &Setup, config: &Config, facts: &SlotFac
             found.decoding = Decoding::LacksPublication
         }
         Ok(Err(error)) => warn!("cannot decode the slot to its end: {error:#}"),
-        Err(_) => warn!("the slot was not decoded to its end within {limit:?} (--timeout)"),
+        Err(_) => warn!("the slot was not decoded to its end within {limit:?}"),
     }
     found
 }

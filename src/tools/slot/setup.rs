@@ -1,10 +1,12 @@
 //! The database session of `walpost init` and `walpost recover`. [`apply`](super::apply) takes the steps of their plans on it.
 //!
 //! One such command runs at a time in a database, because each first takes an advisory lock.
+//!
+//! `--timeout` limits each wait for other sessions: for their transactions, their locks and their commands. It does not limit
+//! walpost's own work, such as the read of a table, which a second attempt would only repeat.
 
 use std::{sync::Arc, time::Duration};
 
-use tokio::time::Instant;
 use tokio_postgres::Client;
 
 use super::{Say, survey::Surveyor};
@@ -29,7 +31,7 @@ use crate::{
             error::{ON_MANAGED, explain},
             sql,
         },
-        lock,
+        lock::{self, Caller},
         outbox::{cleanup, order_by, reader::Reader},
         schema_version,
         slot::{
@@ -43,12 +45,18 @@ use crate::{
     stop,
 };
 
+/// How long a publisher lets the server wait for older transactions before a new slot. A further attempt would wait for newer
+/// ones, and nothing is published meanwhile, so a short limit would gain nothing.
+const PUBLISHER_CREATES_WITHIN: Duration = Duration::from_hours(24);
+
 pub struct Setup {
     names: Names,
     mappings: Vec<Arc<Mapping>>,
     conninfo: ConnInfo,
     session: PeekSession,
-    within: Within,
+    timeout: Duration,
+    command: &'static str,
+    caller: Caller,
     say: Say,
 }
 
@@ -70,13 +78,17 @@ impl Setup {
             mappings: mappings(config)?,
             conninfo: conninfo.detached(),
             session,
-            within: Within {
-                timeout,
-                deadline: Instant::now() + timeout,
-                command,
-            },
+            timeout,
+            command,
+            caller: Caller::Operator,
             say,
         })
+    }
+
+    /// Marks the session as that of `auto_recover`.
+    pub fn of_publisher(self) -> Setup {
+        let caller = Caller::Publisher;
+        Setup { caller, ..self }
     }
 
     pub fn names(&self) -> &Names {
@@ -97,12 +109,28 @@ impl Setup {
 
     /// Returns the `application_name` for further connections of this command.
     pub fn application(&self) -> String {
-        application_name(self.within.command)
+        application_name(self.command)
     }
 
-    /// Returns `--timeout` and its deadline.
+    /// Begins a wait for other sessions.
     pub fn within(&self) -> Within {
-        self.within
+        Within::from_now(self.timeout, self.command, self.caller)
+    }
+
+    /// Begins the wait for the transactions that are older than a new slot.
+    pub(super) fn time_to_create(&self) -> Within {
+        let timeout = match self.caller {
+            Caller::Operator => self.timeout,
+            Caller::Publisher => PUBLISHER_CREATES_WITHIN,
+        };
+        Within::from_now(timeout, self.command, self.caller)
+    }
+
+    /// Opens a further connection, for [`Reader::describe_on`]. Only its waits for locks are limited.
+    pub async fn connect_for_reading(&self) -> anyhow::Result<Arc<Client>> {
+        let client = Reader::connect(&self.conninfo, &self.application()).await?;
+        sql::set_lock_timeout(&client, self.timeout).await?;
+        Ok(client)
     }
 
     /// Prints a line for the operator.
@@ -112,8 +140,14 @@ impl Setup {
 
     /// Waits for other commands. From here on `--timeout` also limits the wait for each of the server's locks.
     pub async fn lock(&self) -> anyhow::Result<()> {
-        sql::set_lock_timeout(self.client(), self.within.timeout).await?;
-        lock::take_for_setup(self.client(), self.within.deadline, "--timeout").await
+        sql::set_lock_timeout(self.client(), self.timeout).await?;
+        lock::take_for_setup(
+            self.client(),
+            self.caller,
+            self.within().deadline,
+            "--timeout",
+        )
+        .await
     }
 
     /// Reads the state of the slot, the publication, the tables and schema `walpost`.
@@ -144,7 +178,7 @@ impl Setup {
         }
         match SchemaOwner::query(self.client()).await {
             Ok(Some(owner)) if !owner.is_us => {
-                let fix = owner.fix(self.within.command, &self.conninfo.user);
+                let fix = owner.fix(self.command, &self.conninfo.user);
                 stop!(
                     Exit::Error,
                     "{cause}; schema walpost belongs to role {}",
@@ -170,9 +204,8 @@ impl Setup {
     /// Opens a reader for each table, all on one connection. Refuses those that cannot be read in the
     /// order of their events.
     pub async fn readers(&self) -> anyhow::Result<Vec<Reader>> {
-        let application = self.application();
         let mut readers = Vec::new();
-        let client = Reader::connect(&self.conninfo, &application).await?;
+        let client = self.connect_for_reading().await?;
         for mapping in &self.mappings {
             let reader = Reader::describe_on(client.clone(), &self.conninfo, mapping).await?;
             reader.check(&self.conninfo.user).await?;
@@ -214,8 +247,8 @@ impl Setup {
             self.client(),
             facts.schema_version,
             place,
-            self.within.command,
-            self.within.timeout,
+            self.command,
+            self.timeout,
         )
         .await?;
         match &made {

@@ -25,7 +25,6 @@
 mod comparison;
 
 use jiff::Timestamp;
-use tokio::time::{Instant, timeout_at};
 use tokio_postgres::Client;
 
 use self::comparison::{OpenedTable, is_slot_readable};
@@ -60,8 +59,7 @@ pub struct GivenUp {
     pub before_time: Option<Timestamp>,
 }
 
-/// Returns the replaced tables that have stranded rows, or could not be checked. It takes at most half of `--timeout`, so that
-/// time is left to create a slot.
+/// Returns the replaced tables that have stranded rows, or could not be checked.
 ///
 /// `has_gap` is false if the slot is healthy, or if the operator accepts the publication and so says that no row is missing.
 pub async fn search(
@@ -77,7 +75,6 @@ pub async fn search(
         facts,
         has_gap,
         given_up,
-        deadline: Instant::now() + setup.within().timeout / 2,
     };
     let names = setup.names();
     let mut replaced = Vec::new();
@@ -102,7 +99,6 @@ struct Search<'a> {
     facts: &'a SlotFacts,
     has_gap: bool,
     given_up: GivenUp,
-    deadline: Instant,
 }
 
 impl Search<'_> {
@@ -121,12 +117,8 @@ impl Search<'_> {
             return Ok(None);
         }
         let compared = self.compare_due_rows(&renamed.name, successor, backfill);
-        let why = match timeout_at(self.deadline, compared).await {
-            Ok(Ok(found)) => return Ok(found),
-            Ok(Err(error)) => format!("{error:#}"),
-            Err(_) => "it was not compared within half of `--timeout`".into(),
-        };
-        Ok(Some(StrandedRows::Unchecked(why)))
+        let unchecked = |error| Some(StrandedRows::Unchecked(format!("{error:#}")));
+        Ok(compared.await.unwrap_or_else(unchecked))
     }
 
     /// Reports a table whose recorded OID no table has any more, if it may have had due rows.

@@ -222,7 +222,13 @@ impl Uninstall {
         let peek = PeekSession::connect(&info, "walpost:uninstall").await?;
         // Or it could drop the publication or the row of a slot that `init` creates meanwhile.
         let limit = format!("{LOCK_WITHIN:?}");
-        lock::take_for_setup(peek.client(), Instant::now() + LOCK_WITHIN, &limit).await?;
+        lock::take_for_setup(
+            peek.client(),
+            lock::Caller::Operator,
+            Instant::now() + LOCK_WITHIN,
+            &limit,
+        )
+        .await?;
         let mut facts = query_facts_at_rest(peek.client(), &names, &info.user).await?;
         History::complete_or_warn(&info, &mut facts).await;
         if let Some(theirs) = old_database(&facts) {

@@ -8,7 +8,6 @@ use crate::{
     config::{Config, Shard, mappings},
     os::terminal::quantity,
     postgres::{
-        client::sql,
         outbox::{
             reader::Reader,
             sent::{Marker, backlog::Backlog},
@@ -123,8 +122,7 @@ async fn marked_tables(setup: &Setup, config: &Config) -> anyhow::Result<Vec<Rea
         return Ok(readers);
     }
     let info = setup.conninfo();
-    let client = Reader::connect(info, &setup.application()).await?;
-    sql::set_lock_timeout(&client, setup.within().timeout).await?;
+    let client = setup.connect_for_reading().await?;
     for mapping in mappings(config)?.iter().filter(|it| it.unsent.is_some()) {
         let reader = Reader::describe_on(client.clone(), info, mapping).await?;
         reader.check(&info.user).await?;

@@ -158,6 +158,30 @@ fn an_invalidated_slot_waits_for_a_broker_and_an_interrupted_recovery_goes_on() 
 }
 
 #[test]
+fn a_recovery_names_the_transaction_that_it_waits_for_and_gives_way_to_an_operator() {
+    let mut cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let walpost = automatic(&scene);
+    scene.started(&walpost).stop(0);
+    cluster.fail_over(Some(&scene.tag));
+    scene.insert("a", 3);
+    let job = Sql::new(scene.server.superuser("postgres"));
+    job.run("SET application_name = nightly; BEGIN; SELECT pg_current_xact_id()");
+
+    let mut run = walpost.start();
+    wait_reason(&walpost, "application nightly");
+    walpost
+        .command(&["recover", "--dry-run"])
+        .expect(0, &["would publish"]);
+    run.wait_says("has given way", 60);
+
+    job.run("COMMIT");
+    walpost.wait_ready();
+    scene.judge(3);
+    assert_eq!(logged_recoveries(&scene), 1);
+}
+
+#[test]
 fn check_fails_if_a_recovery_would_miss_rows() {
     let scene = Scene::new();
     let mut walpost = automatic(&scene);

@@ -27,7 +27,7 @@ use crate::{
     },
 };
 
-pub(super) const RAISE_TIMEOUT: &str = "The slot could not be compared with the tables in time: run `walpost recover` again with a longer `--timeout`";
+pub(super) const RAISE_TIMEOUT: &str = "Other sessions kept the slot from being compared with the tables: let them end, or run `walpost recover` again with a longer `--timeout`";
 
 pub(super) const REPAIR_DECODING: &str =
     "Repair what the warning names, so that the slot can be read";

@@ -43,7 +43,7 @@ pub struct SlotEvidence {
     pub only_copies_of_partitions: u64,
     /// The slot has each requested row that may be unpublished.
     pub has_all_rows: bool,
-    /// `--timeout` has ended the comparison with the tables. A longer one may give another result.
+    /// A lock or an open transaction has outlasted `--timeout`, so the comparison with the tables is incomplete. A longer one may give another result.
     pub has_timed_out: bool,
 }
 

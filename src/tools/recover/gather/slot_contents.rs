@@ -12,16 +12,18 @@ mod only_copies;
 mod unseen_rows;
 
 use anyhow::Context as _;
-use tokio::time::timeout_at;
-use tracing::warn;
+use bytesize::ByteSize;
+use tokio_postgres::error::SqlState;
+use tracing::{info, warn};
 
 use self::{only_copies::OnlyCopies, unseen_rows::UnseenRows};
 use super::first_rows::RequestedTable;
 use crate::{
-    base::error::Stop,
+    base::error::{Exit, Stop},
     config::Config,
     core::wal::position::Lsn,
     postgres::{
+        client::error::sqlstates,
         outbox::{presence::RowLookup, reader::Reader},
         slot::outboxes::former_tables,
     },
@@ -34,6 +36,9 @@ use crate::{
 
 /// This many events are looked up at once.
 const BATCH: u64 = 2000;
+
+/// The decoding of more WAL than this takes long enough to be announced.
+const MUCH_WAL: ByteSize = ByteSize::gib(1);
 
 const APPLICATION: &str = "walpost:recover";
 
@@ -52,13 +57,14 @@ struct OpenTable {
 }
 
 impl SlotInspector<'_> {
-    /// Takes the rest of `--timeout`, and at least half of it. It always counts the only copies. If `seeks_rows` is set, it also
-    /// finds out whether the slot has all requested rows.
+    /// Counts the only copies. If `seeks_rows` is set, it also finds out whether the slot has all requested rows.
     ///
     /// If a read fails, it logs the cause and returns what it has found until then.
     pub async fn inspect(&self, seeks_rows: bool) -> Result<SlotEvidence, Stop> {
-        let within = self.setup.within();
-        let deadline = within.at_least(within.timeout / 2).deadline;
+        let wal = ByteSize(self.case.facts.retained_bytes().unwrap_or(0));
+        if wal > MUCH_WAL {
+            info!("comparing the tables with {wal} of WAL in the slot, which may take a while");
+        }
         let mut evidence = SlotEvidence::default();
         let mut unseen = None;
         if seeks_rows {
@@ -66,30 +72,32 @@ impl SlotInspector<'_> {
             let read = async {
                 UnseenRows::read(self.open_tables().await?, self.tables, &conditions).await
             };
-            match timeout_at(deadline, read).await {
-                Ok(Ok(rows)) => unseen = Some(rows),
-                Ok(Err(error)) => {
-                    warn!("cannot tell whether the slot has all rows of the gap: {error:#}")
+            match read.await {
+                Ok(rows) => unseen = Some(rows),
+                Err(error) => {
+                    evidence.has_timed_out = is_lock_timeout(&error);
+                    warn!("cannot tell whether the slot has all rows of the gap: {error:#}");
                 }
-                Err(_) => evidence.has_timed_out = true,
             }
         }
-        match timeout_at(deadline, self.decode(&mut unseen, &mut evidence)).await {
-            Ok(Ok(())) => {
+        match self.decode(&mut unseen, &mut evidence).await {
+            Ok(()) => {
                 evidence.decoding = Decoding::Complete;
                 evidence.has_all_rows = unseen.is_some_and(|rows| rows.is_empty());
             }
-            Ok(Err(error)) if is_before_publication(&error) => {
+            Err(error) if is_before_publication(&error) => {
                 evidence.decoding = Decoding::LacksPublication
             }
-            Ok(Err(error)) => warn!("cannot compare the slot with the tables: {error:#}"),
-            Err(_) => evidence.has_timed_out = true,
+            Err(error) => {
+                evidence.has_timed_out |= is_lock_timeout(&error);
+                warn!("cannot compare the slot with the tables: {error:#}");
+            }
         }
         Ok(evidence)
     }
 
     /// Decodes the slot to the end of the WAL. It strikes the delivered rows out of `unseen`, and counts in `evidence`, so that
-    /// the counts survive a timeout.
+    /// the counts survive an error.
     async fn decode(
         &self,
         unseen: &mut Option<UnseenRows>,
@@ -125,10 +133,10 @@ impl SlotInspector<'_> {
         Ok(())
     }
 
-    /// Opens the tables on a new connection, because a time-out may have left an earlier one in a transaction.
+    /// Opens the tables on a new connection, because an error may have left an earlier one in a transaction.
     async fn open_tables(&self) -> anyhow::Result<Vec<OpenTable>> {
         let info = self.setup.conninfo();
-        let client = Reader::connect(info, APPLICATION).await?;
+        let client = self.setup.connect_for_reading().await?;
         let former = former_tables(self.case.facts, self.case.names);
         let mut opened = Vec::new();
         for (table, oid) in self.tables.iter().zip(self.case.facts.oids()) {
@@ -142,4 +150,8 @@ impl SlotInspector<'_> {
         }
         Ok(opened)
     }
+}
+
+fn is_lock_timeout(error: &anyhow::Error) -> bool {
+    Exit::of(error) == Exit::Grace || sqlstates(error).contains(&SqlState::LOCK_NOT_AVAILABLE)
 }

@@ -10,7 +10,7 @@ use crate::{
     postgres::{
         admin::{
             activity::{blamed as describe_blockers, blockers},
-            create_slot::{Within, create_slot, make_failover},
+            create_slot::{cancel_abandoned, create_slot, make_failover},
         },
         slot::{
             bookkeeping::{self, write_error},
@@ -18,6 +18,7 @@ use crate::{
             health::{lacks_failover, ours as check_slot_is_ours},
             horizon,
             query::query_facts_at_rest,
+            state::SlotState,
         },
     },
     stop,
@@ -27,16 +28,23 @@ use crate::{
 /// The pause between two attempts to drop a slot that the server still uses.
 const POLL_EVERY: Duration = Duration::from_millis(200);
 
-/// Drops the slot, and waits until the server has released it. The server may still be creating it.
-pub async fn drop_and_wait(setup: &Setup) -> anyhow::Result<()> {
+/// Drops the slot, and waits until the server has released it. The server may still be creating it. `facts` are from before the command.
+pub async fn drop_and_wait(setup: &Setup, facts: &SlotFacts) -> anyhow::Result<()> {
     let name = &setup.names().slot;
+    // This command has the lock, so the one that began the slot has ended. Another role's session cannot be cancelled.
+    if matches!(facts.state, SlotState::Creating(..))
+        && let Err(error) = cancel_abandoned(setup.client(), name).await
+    {
+        tracing::debug!("cannot cancel the earlier creation of the slot: {error:#}");
+    }
+    let deadline = setup.within().deadline;
     loop {
         bookkeeping::drop_slot(setup.client(), name).await?;
         let facts = setup.facts().await?;
         if facts.slot.is_none() {
             return setup.say(&format!("dropped slot {name}, which could not be used"));
         }
-        if Instant::now() >= setup.within().deadline {
+        if Instant::now() >= deadline {
             return Err(explain_remaining_slot(setup, &facts).await?.into());
         }
         sleep(POLL_EVERY).await;
@@ -63,12 +71,8 @@ async fn explain_remaining_slot(setup: &Setup, facts: &SlotFacts) -> anyhow::Res
 }
 
 /// Creates the slot, and returns the LSN at which it begins. If that fails, it leaves neither a slot nor a new record.
-pub async fn create_or_undo(
-    setup: &Setup,
-    facts: &SlotFacts,
-    within: Within,
-) -> anyhow::Result<Lsn> {
-    let created = create(setup, facts, within).await;
+pub async fn create_or_undo(setup: &Setup, facts: &SlotFacts) -> anyhow::Result<Lsn> {
+    let created = create(setup, facts).await;
     if let Err(error) = &created {
         let has_timed_out = Exit::of(error) == Exit::Grace;
         if let Err(why) = undo(setup, facts, has_timed_out).await {
@@ -81,10 +85,11 @@ pub async fn create_or_undo(
     created
 }
 
-async fn create(setup: &Setup, facts: &SlotFacts, within: Within) -> anyhow::Result<Lsn> {
+async fn create(setup: &Setup, facts: &SlotFacts) -> anyhow::Result<Lsn> {
     // This records which transactions have ended by now, so that a later `recover` can leave out the rows from before the slot.
     let tables = Vec::from_iter(facts.oids());
     horizon::write(setup.client(), &tables).await?;
+    let within = setup.time_to_create();
     let created = create_slot(setup.conninfo(), setup.client(), setup.names(), within).await?;
     let here = &facts.server.system_identifier;
     let there = &created.system_identifier;

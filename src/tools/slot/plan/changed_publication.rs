@@ -72,3 +72,15 @@ pub fn accept_under_former_name(facts: &SlotFacts, names: &Names) -> String {
          publication was missing; then run `walpost recover`"
     )
 }
+
+/// Returns whether the configured publication is the recorded one, under the name by which the slot was decoded. `None`: one of
+/// them is unknown.
+pub fn is_recorded_publication(facts: &SlotFacts, names: &Names) -> Option<bool> {
+    let (recorded, today) = facts.state.fingerprint().zip(facts.fingerprint())?;
+    let has_recorded_name = facts.state.publication_name() == Some(names.publication.as_str());
+    // A rename updates the row in `pg_publication`, so an unchanged row has kept its name.
+    Some(
+        recorded.has_same_pg_publication(&today)
+            || (has_recorded_name && recorded.has_same_publication_oid(&today)),
+    )
+}

@@ -57,7 +57,7 @@ struct EventsInSlot {
 }
 
 impl<'a> OpenedTable<'a> {
-    /// Opens a connection of its own, because a timeout may leave the connection in a transaction.
+    /// Opens a connection of its own, because an error may leave the connection in a transaction.
     pub async fn open(
         setup: &'a Setup,
         config: &'a Config,
@@ -65,7 +65,7 @@ impl<'a> OpenedTable<'a> {
         name: &'a TableName,
         successor: usize,
     ) -> anyhow::Result<Self> {
-        let client = Reader::connect(setup.conninfo(), &setup.application()).await?;
+        let client = setup.connect_for_reading().await?;
         let mut outbox = setup.names().tables[successor].clone();
         outbox.table = name.clone();
         outbox.condition = None;

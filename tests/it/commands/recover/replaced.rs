@@ -147,7 +147,11 @@ fn a_replaced_table_that_cannot_be_compared_needs_force_unless_it_was_dropped() 
         .command(&["init", "--accept-publication", "--timeout", "2s"])
         .expect(
             4,
-            &["outbox_old", "not compared within", "Nothing was changed"],
+            &[
+                "outbox_old",
+                "for longer than --timeout",
+                "Nothing was changed",
+            ],
         );
 }
 

@@ -141,14 +141,13 @@ fn rows_under_the_name_of_a_partition_are_not_passed_if_only_the_slot_has_them_o
         4,
         &["the only copy of 1 event under the name of a partition"],
     );
-    for unchecked in [
-        &["uninstall", "--yes"][..],
-        &["init", "--accept-publication", "--timeout", "1ms"],
-    ] {
-        walpost
-            .command(unchecked)
-            .expect(4, &["under the name of a partition"]);
-    }
+    walpost
+        .command(&["uninstall", "--yes"])
+        .expect(4, &["under the name of a partition"]);
+    // The timeout does not end the decoding.
+    walpost
+        .command(&["init", "--accept-publication", "--timeout", "1ms"])
+        .expect(4, &["2 events under the name of a partition"]);
     scene
         .sql
         .run("INSERT INTO outbox OVERRIDING SYSTEM VALUE SELECT * FROM saved WHERE seq = 1");

@@ -2,7 +2,7 @@
 
 use crate::{
     commands::cleanup::publish,
-    harness::{Scene, Walpost, kafka::Kafka, postgres::Cluster, sql::Sql, until},
+    harness::{Scene, Walpost, kafka::Kafka, postgres::Cluster, sql::Sql},
 };
 
 fn published(cluster: &Cluster) -> (Scene, Walpost) {
@@ -40,10 +40,7 @@ fn a_sound_slot_outlasts_a_recover_that_runs_out_of_time() {
         ("postgres", "all databases"),
     ] {
         let job = job(&scene, database);
-        // Reading the table and the slot must not be what takes too long.
-        let failed = until("the job is named", 60, || {
-            Some(walpost.command(&["recover", "--timeout", "2s"])).filter(|it| it.code != Some(4))
-        });
+        let failed = walpost.command(&["recover", "--timeout", "1s"]);
         failed.expect(6, &[why, "application nightly", "Nothing was changed"]);
         assert_eq!(scene.confirmed(), before);
         job.run("COMMIT");
