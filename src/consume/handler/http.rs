@@ -204,7 +204,8 @@ impl HttpHandler {
         let has_timed_out = response.is_err();
         let outcome = match response {
             Ok(Ok(response)) => {
-                let outcome = response.outcome(&self.done_statuses);
+                let is_deletion = self.requests.is_deletion(record);
+                let outcome = response.outcome(&self.done_statuses, is_deletion);
                 // The permit tells the throttle whether this request began before its last slowdown.
                 match outcome {
                     RequestOutcome::Throttled(_) => {

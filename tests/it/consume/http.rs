@@ -84,7 +84,7 @@ impl Receiver {
             if status == 204 {
                 self.seen.lock().unwrap().push((headers, body));
             }
-            if status >= 500 {
+            if status >= 500 || status == 404 {
                 self.failed.lock().unwrap().push(id);
             }
             drop(self.gate.read());
@@ -596,6 +596,30 @@ fn requests_have_the_configured_method_and_url_and_more_statuses_count_as_applie
             "PUT /events/a%2Fb?id=1%262 HTTP/1.1"
         ]
     );
+}
+
+#[test]
+fn a_listed_404_counts_as_applied_only_for_a_deletion() {
+    let (receiver, url) = Receiver::start();
+    receiver.set("all", 404);
+    let keys = "method = 'PUT'\ndone_statuses = [404]";
+    let shop = Shop::with(1, &format!("handler = 'http'\nurl = '{url}'\n{keys}"));
+    shop.send_to(0, "gone", None);
+    let mut run = shop.consume();
+    until("the tombstone is settled", 60, || {
+        let settled = "SELECT 1 FROM walpost.consumer_position WHERE next_offset = 1";
+        shop.scene.sql.value(settled)
+    });
+    shop.send("state", "a", "{}");
+    until("the state is refused", 60, || {
+        (receiver.failures("state") > 0).then_some(())
+    });
+    receiver.set("state", 204);
+    until("the state is sent again", 60, || {
+        (receiver.events() == ["state"]).then_some(())
+    });
+    run.stop(0);
+    assert_eq!(shop.letters(), [""; 0]);
 }
 
 #[test]

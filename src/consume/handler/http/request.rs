@@ -80,6 +80,11 @@ impl RequestBuilder {
         })
     }
 
+    /// Returns whether the record is a tombstone, or is sent with method DELETE.
+    pub fn is_deletion(&self, record: &ConsumerRecord) -> bool {
+        record.value.is_none() || self.method == Method::DELETE
+    }
+
     /// `target`: the path and the query.
     pub fn build<'a>(
         &self,

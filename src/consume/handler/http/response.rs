@@ -57,11 +57,14 @@ impl HandlerResponse {
         self.headers.get(RETRY_AFTER).and_then(parse_retry_after)
     }
 
-    /// `done_statuses` are those that the configuration counts as success, besides 2xx.
-    pub fn outcome(&self, done_statuses: &[u16]) -> RequestOutcome {
+    /// `done_statuses` are those that the configuration counts as success, besides 2xx. A 404 among them counts only
+    /// for a deletion, because the receiver has not stored any other event that it answers so.
+    pub fn outcome(&self, done_statuses: &[u16], is_deletion: bool) -> RequestOutcome {
         let answer = match self.status.as_u16() {
             200..=299 => CallResult::Applied,
-            status if done_statuses.contains(&status) => CallResult::Applied,
+            status if done_statuses.contains(&status) && (status != 404 || is_deletion) => {
+                CallResult::Applied
+            }
             429 => return RequestOutcome::Throttled(self.fault()),
             503 if self.headers.contains_key(RETRY_AFTER) => {
                 return RequestOutcome::Throttled(self.fault());
@@ -141,7 +144,7 @@ mod tests {
 
     #[test]
     fn a_status_means_applied_slow_down_try_again_or_dead_letter() {
-        let class = |status, headers| match response(status, headers).outcome(&[418]) {
+        let class = |status, headers| match response(status, headers).outcome(&[404, 418], false) {
             RequestOutcome::Answered(CallResult::Applied, _) => "done",
             RequestOutcome::Answered(CallResult::Transient(_), _) => "passing",
             RequestOutcome::Answered(CallResult::Permanent(_), _) => "refused",
