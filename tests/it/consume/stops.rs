@@ -69,6 +69,28 @@ fn properties_that_would_let_kafka_choose_the_position_are_refused() {
 }
 
 #[test]
+fn a_process_without_partitions_leaves_its_group_when_it_stops() {
+    let mut shop = Shop::new(1);
+    // A member that has not left would outlast the test.
+    shop.walpost
+        .set("kafka.properties.session.timeout.ms", "300000")
+        .set("kafka.properties.heartbeat.interval.ms", "200");
+    shop.send("1", "a", "{}");
+    let mut owner = shop.consume();
+    shop.wait_effects(&["1"]);
+    let twin = shop.walpost.twin();
+    let mut spare = twin.spawn(&["consume"]);
+    twin.wait_ready();
+    spare.stop(0);
+    owner.stop(0);
+
+    shop.send("2", "a", "{}");
+    let mut next = shop.consume();
+    shop.wait_effects(&["1", "2"]);
+    next.stop(0);
+}
+
+#[test]
 fn a_stop_without_events_does_not_wait_for_a_silent_connection() {
     let mut shop = Shop::with(1, &format!("{FUNCTION}\ntimeout = \"10m\""));
     let (idle, take_over) = ("next_retry_at <=", "DO UPDATE SET token");

@@ -51,6 +51,12 @@ use crate::{
 /// librdkafka's default of `session.timeout.ms`.
 const SESSION_TIMEOUT: Duration = Duration::from_secs(45);
 
+/// How long a member that stops waits for a rebalance. The others notice one at their heartbeats, every three seconds.
+const REBALANCE_PATIENCE: Duration = Duration::from_millis(3500);
+
+/// The limit for that wait together with the last commit, which a silent broker does not answer.
+const UNSUBSCRIBE_TIMEOUT: Duration = Duration::from_secs(4);
+
 pub struct KafkaDriver<'a> {
     runtime: &'a Arc<ConsumerRuntime>,
     /// Makes clients with the member's settings, for the monitors.
@@ -88,13 +94,18 @@ impl KafkaDriver<'_> {
         let result = driver.serve(shutdown, &mut rebalances, renewed).await;
         let is_clean = driver.stop_tasks(shutdown).await;
         let runtime = runtime.clone();
-        let leave = spawn_blocking(move || {
+        let deadline = Instant::now() + REBALANCE_PATIENCE;
+        let unsubscribe = spawn_blocking(move || {
             commit_now(&member, &runtime);
             // This drops the positions from memory, so it follows their commit to the group.
             runtime.retain_partitions(|_| false);
-            member::leave(member);
+            member::unsubscribe(&member, deadline);
+            member
         });
-        let _ = timeout(DISCONNECT_TIMEOUT, leave).await;
+        if let Ok(Ok(member)) = timeout(UNSUBSCRIBE_TIMEOUT, unsubscribe).await {
+            let close = spawn_blocking(move || member::close(member));
+            let _ = timeout(DISCONNECT_TIMEOUT, close).await;
+        }
         match result {
             // Only a shutdown reports an aborted worker. A new client's workers simply apply its events again.
             Ok(None) if !is_clean => Err(stop!(

@@ -46,6 +46,8 @@ pub struct MemberContext {
     status: Arc<ConsumerStatus>,
     /// The client ends: the group's decisions are no longer carried out.
     is_closing: AtomicBool,
+    /// With `group.instance.id`, the group is meant to keep the member's partitions over a restart.
+    is_static: bool,
     has_commit_failed: AtomicBool,
     /// Keeps the last failed connection from the client's log lines, the only place where its cause appears.
     last_failure: LastFailure,
@@ -95,6 +97,7 @@ pub fn join(
         rebalances,
         status: runtime.status.clone(),
         is_closing: AtomicBool::new(false),
+        is_static: factory.settings.get("group.instance.id").is_some(),
         has_commit_failed: AtomicBool::new(false),
         last_failure: LastFailure::default(),
         factory: factory.clone(),
@@ -104,14 +107,29 @@ pub fn join(
     Ok(Arc::new(member))
 }
 
-/// Leaves the group, so that others needn't wait for the session's end.
-pub fn leave(member: Arc<GroupMember>) {
+/// Begins to leave the group, so that others needn't wait for the session's end. librdkafka's close alone sends no
+/// LeaveGroup for a member without partitions.
+///
+/// The client postpones this during a rebalance, for whose end it waits until `deadline`. If the member has partitions, [`close`]
+/// answers their revocation.
+pub fn unsubscribe(member: &GroupMember, deadline: Instant) {
     member.context().is_closing.store(true, Ordering::Relaxed);
-    // The client does not close while a rebalance waits for an answer. Either kind may be waiting, so both
-    // get an empty one.
-    let none = TopicPartitionList::new();
-    let _ = member.incremental_unassign(&none);
-    let _ = member.incremental_assign(&none);
+    loop {
+        answer_rebalance(member);
+        if member.context().is_static {
+            return;
+        }
+        member.unsubscribe();
+        let is_subscribed = member.subscription().is_ok_and(|it| it.count() > 0);
+        if !is_subscribed || Instant::now() >= deadline {
+            return;
+        }
+        sleep(Duration::from_millis(10));
+    }
+}
+
+/// Closes the client after [`unsubscribe`].
+pub fn close(member: Arc<GroupMember>) {
     // Dropping the last reference blocks until the group is left, so that must happen in this thread.
     // Aborted workers drop theirs within a moment.
     let since = Instant::now();
@@ -121,6 +139,13 @@ pub fn leave(member: Arc<GroupMember>) {
         sleep(Duration::from_millis(5));
     }
     drop(member);
+}
+
+/// The client does not close while a rebalance waits for an answer. Either kind may be waiting, so both get an empty one.
+fn answer_rebalance(member: &GroupMember) {
+    let none = TopicPartitionList::new();
+    let _ = member.incremental_unassign(&none);
+    let _ = member.incremental_assign(&none);
 }
 
 impl ClientContext for MemberContext {
