@@ -50,6 +50,7 @@ pub async fn prepare(
     let topic_client = &runtime.process.topic_client;
     let topic_id = kafka::startup::prepare_positions(
         client,
+        runtime.config(),
         topic_client,
         &settings,
         consumer,

@@ -10,7 +10,8 @@ use rdkafka::{
     ClientContext, Offset, TopicPartitionList,
     bindings::{
         rd_kafka_AdminOptions_set_isolation_level, rd_kafka_IsolationLevel_t, rd_kafka_ListOffsets,
-        rd_kafka_ListOffsets_result_infos, rd_kafka_ListOffsetsResultInfo_topic_partition,
+        rd_kafka_ListOffsets_result_infos, rd_kafka_ListOffsetsResultInfo_timestamp,
+        rd_kafka_ListOffsetsResultInfo_topic_partition,
         rd_kafka_admin_op_t::RD_KAFKA_ADMIN_OP_LISTOFFSETS as LIST_OFFSETS, rd_kafka_conf,
         rd_kafka_conf_get, rd_kafka_error_destroy, rd_kafka_event_ListOffsets_result,
         rd_kafka_topic_partition_get_leader_epoch,
@@ -25,6 +26,9 @@ use super::admin::{Reply, request};
 /// A broker's answer if no record is as new as the timestamp. librdkafka gives the partitions of a silent leader another
 /// negative offset, and no error.
 const NO_SUCH_RECORD: i64 = -1;
+
+/// Asks for the record with the highest timestamp. The crate's `Offset` cannot express it.
+const MAX_TIMESTAMP: i64 = -3;
 
 /// Which end of a partition is asked for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -59,6 +63,8 @@ pub struct ListedOffset {
     pub offset: i64,
     /// For an end, the leader epoch of the broker that answered.
     pub epoch: i32,
+    /// For a record, its timestamp in milliseconds.
+    pub timestamp: i64,
 }
 
 /// Returns the end of each partition. No partition may be named twice. It needs the right Describe on the topics.
@@ -83,15 +89,35 @@ pub(super) fn list_offsets(
     isolation: Isolation,
     timeout: Duration,
 ) -> Vec<Result<Option<ListedOffset>, Native>> {
+    match at.to_raw() {
+        Some(at) => list_at(client, partitions, at, isolation, timeout),
+        None => vec![Err(Native::InvalidArgument); partitions.len()],
+    }
+}
+
+/// Returns each partition's record with the highest timestamp. `None` also means that this record was removed, or is
+/// not replicated yet. A broker before Kafka 3.0 returns the first record instead.
+pub(super) fn newest_records(
+    client: &Client<impl ClientContext>,
+    partitions: &[(&str, i32)],
+    timeout: Duration,
+) -> Vec<Result<Option<ListedOffset>, Native>> {
+    let isolation = Isolation::Uncommitted;
+    list_at(client, partitions, MAX_TIMESTAMP, isolation, timeout)
+}
+
+fn list_at(
+    client: &Client<impl ClientContext>,
+    partitions: &[(&str, i32)],
+    at: i64,
+    isolation: Isolation,
+    timeout: Duration,
+) -> Vec<Result<Option<ListedOffset>, Native>> {
     let mut list = TopicPartitionList::with_capacity(partitions.len());
-    for (topic, partition) in partitions {
-        if list
-            .add_partition(topic, *partition)
-            .set_offset(at)
-            .is_err()
-        {
-            return vec![Err(Native::InvalidArgument); partitions.len()];
-        }
+    for (index, (topic, partition)) in partitions.iter().enumerate() {
+        list.add_partition(topic, *partition);
+        // SAFETY: the list owns its elements, and has just got the one with this index.
+        unsafe { (*(*list.ptr()).elems.add(index)).offset = at };
     }
     let level = match isolation {
         Isolation::Committed => rd_kafka_IsolationLevel_t::RD_KAFKA_ISOLATION_LEVEL_READ_COMMITTED,
@@ -138,6 +164,7 @@ fn read(
                 *offset = Ok(Some(ListedOffset {
                     offset: found.offset,
                     epoch: rd_kafka_topic_partition_get_leader_epoch(pointer),
+                    timestamp: rd_kafka_ListOffsetsResultInfo_timestamp(*info),
                 }));
             }
         }

@@ -3,6 +3,7 @@
 
 mod reader;
 mod reading;
+mod time_search;
 
 use std::{
     collections::BTreeMap,
@@ -26,7 +27,7 @@ use crate::{
         metadata::answer,
         reader::{LastFailure, Reader, Record, configure},
         tools::Tools,
-        topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents, extents_since, pause_after},
+        topics::{Ranges, TOPICS_AT_ONCE, describe_topics, extents, pause_after},
     },
 };
 
@@ -310,28 +311,6 @@ impl Scan {
             ranges.map(|ranges| (!is_denied).then_some(ranges))
         });
         Ok(results.collect())
-    }
-
-    /// Cuts off the beginnings of the extents, up to the first record with this timestamp or a later one.
-    pub fn since(&mut self, topic: &str, extents: &Ranges, millis: i64) -> anyhow::Result<Ranges> {
-        self.since_in_all(&[(topic, extents.clone())], millis)?
-            .remove(0)
-    }
-
-    /// Like [`Scan::since`], for topics in their order. The outer error means that a leader has not answered.
-    pub fn since_in_all(
-        &mut self,
-        topics: &[(&str, Ranges)],
-        millis: i64,
-    ) -> anyhow::Result<Vec<anyhow::Result<Ranges>>> {
-        let topics = Vec::from_iter(topics.iter().map(|(topic, extents)| (*topic, extents)));
-        let mut all = Vec::with_capacity(topics.len());
-        for some in topics.chunks(TOPICS_AT_ONCE) {
-            all.extend(self.ask_about_each(some, |scan, some| {
-                scan.ask(|client, timeout| extents_since(client, some, millis, timeout))
-            })?);
-        }
-        Ok(all)
     }
 
     pub fn cleanup_policy(&mut self, topic: &str) -> Result<CleanupPolicy, SettingsUnknown> {

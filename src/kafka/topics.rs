@@ -119,7 +119,7 @@ pub fn extents(
 }
 
 /// Cuts off the beginnings of each topic's extents, up to the first record with this timestamp or a later one. The outer
-/// error means that a leader has not answered.
+/// error means that a leader has not answered. An empty result may be wrong, so use `Scan::since`.
 pub(super) fn extents_since(
     client: &Reader,
     topics: &[(&str, &Ranges)],

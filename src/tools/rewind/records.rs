@@ -5,18 +5,18 @@ use std::collections::BTreeMap;
 use anyhow::{Context as _, ensure};
 use tokio::{runtime::Handle, task::block_in_place};
 use tokio_postgres::Client;
-use tokio_util::sync::CancellationToken;
 
 use super::range::{PartitionRewind, RewindRanges};
 use crate::{
-    config::{Config, kafka::PARTITIONER},
+    config::Config,
     consume::{
         consumer::Consumer,
         core::{ConsumerRecord, start::TopicFacts},
-        source::kafka::{KAFKA_TIMEOUT, client_settings, copy_record, parse_record, startup},
+        source::kafka::{
+            KAFKA_TIMEOUT, client_settings, copy_record, parse_record, startup, topics::open_scan,
+        },
         store::rewind::StoredPartitions,
     },
-    core::sink::kafka::partitioner::Partitioner,
     kafka::{Factory, Next, Ranges, Read, Scan, TopicClient},
 };
 
@@ -33,13 +33,9 @@ pub struct RecordReader {
 impl RecordReader {
     /// The reader serves all topics of this consumer's section.
     pub fn open(config: &Config, consumer: &Consumer, topics: TopicClient) -> anyhow::Result<Self> {
-        let mut factory = client_settings(config, consumer)?;
-        factory.settings.set("enable.partition.eof", "true");
-        // Records that Kafka removes meanwhile change the count, which ends the rewind.
-        factory.settings.set("auto.offset.reset", "earliest");
-        let partitioner = Partitioner::named(PARTITIONER);
-        let stop = CancellationToken::new();
-        let scan = Scan::with_factory(config, factory.clone(), partitioner, KAFKA_TIMEOUT, stop);
+        let factory = client_settings(config, consumer)?;
+        // Records that Kafka removes during a read change the count, which ends the rewind.
+        let scan = open_scan(config, factory.clone());
         Ok(RecordReader {
             topics,
             factory,

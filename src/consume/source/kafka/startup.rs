@@ -13,7 +13,7 @@ use tracing::{info, warn};
 
 use super::topics;
 use crate::{
-    config::consumer::From,
+    config::{Config, consumer::From},
     consume::{
         consumer::Consumer,
         core::start::{
@@ -29,6 +29,7 @@ use crate::{
 /// when this process first tried, and whether a try has failed since.
 pub async fn prepare_positions(
     client: &Client,
+    config: &Config,
     topic_client: &TopicClient,
     kafka: &Factory,
     consumer: &Consumer,
@@ -67,7 +68,7 @@ pub async fn prepare_positions(
                     warn!("{loss}: {GET_THE_HISTORY}");
                 }
             }
-            create_positions(client, topic_client, consumer, topic, start).await
+            create_positions(client, config, kafka, consumer, topic, start).await
         }
         StartPlan::Stop(missing) => {
             // Store which partitions end before their positions, as that no longer shows once they grow.
@@ -77,7 +78,7 @@ pub async fn prepare_positions(
         StartPlan::Accept(missing, start) => {
             // `start` is set if the database has no positions although the group has offsets.
             if let Some(start) = start {
-                create_positions(client, topic_client, consumer, topic, start).await?;
+                create_positions(client, config, kafka, consumer, topic, start).await?;
             }
             // This moves each position with a gap to the first record that Kafka has.
             positions::accept_gaps(client, &consumer.name, topic, &missing).await
@@ -150,7 +151,8 @@ pub async fn fits_earlier_facts(
 
 async fn create_positions(
     client: &Client,
-    kafka: &TopicClient,
+    config: &Config,
+    kafka: &Factory,
     consumer: &Consumer,
     topic: &TopicFacts,
     beginning: StartPoint,
@@ -160,8 +162,9 @@ async fn create_positions(
         StartPoint::First => ranges.iter().map(|range| range.beginning).collect(),
         StartPoint::End => ranges.iter().map(|range| range.end).collect(),
         StartPoint::Since(time) => {
-            let (kafka, name) = (kafka.clone(), consumer.topic.clone());
-            spawn_blocking(move || topics::offsets_since(&kafka, &name, &ranges, time)).await??
+            let mut scan = topics::open_scan(config, kafka.clone());
+            let name = consumer.topic.clone();
+            spawn_blocking(move || topics::offsets_since(&mut scan, &name, &ranges, time)).await??
         }
     };
     // This stores the positions, and removes the record of the first attempt.

@@ -7,18 +7,17 @@ use std::{
 };
 
 use anyhow::Context as _;
-use rdkafka::{
-    Offset,
-    consumer::{BaseConsumer, Consumer as _},
-};
+use rdkafka::consumer::{BaseConsumer, Consumer as _};
+use tokio_util::sync::CancellationToken;
 
 use super::{KAFKA_TIMEOUT, group_offsets};
 use crate::{
+    config::{Config, kafka::PARTITIONER},
     consume::core::start::{PartitionRange, TopicFacts},
-    core::sink::kafka::TopicState,
+    core::sink::kafka::{TopicState, partitioner::Partitioner},
     kafka::{
-        self, Factory, TopicClient, describe_topics, extents, from_advertised, pause_after,
-        reader::{LastFailure, Reader, offsets},
+        self, Factory, Scan, TopicClient, describe_topics, extents, from_advertised, pause_after,
+        reader::{LastFailure, Reader},
     },
 };
 
@@ -136,21 +135,31 @@ pub fn has_offsets(factory: &Factory, name: &str, topic: &TopicFacts) -> anyhow:
         .is_empty())
 }
 
+/// Returns a scan that logs in and reads as a consumer with this factory does, and joins no group.
+pub fn open_scan(config: &Config, mut factory: Factory) -> Scan {
+    factory.settings.set("enable.partition.eof", "true");
+    // Kafka may remove records during a read.
+    factory.settings.set("auto.offset.reset", "earliest");
+    let partitioner = Partitioner::named(PARTITIONER);
+    let stop = CancellationToken::new();
+    Scan::with_factory(config, factory, partitioner, KAFKA_TIMEOUT, stop)
+}
+
 /// Asks Kafka for the first offset of each partition at `time` or later, in milliseconds since 1970. The result has
 /// the order of `partitions`. A partition without such a record before its range's end gets that end. Blocks.
 pub fn offsets_since(
-    kafka: &TopicClient,
+    scan: &mut Scan,
     topic: &str,
     partitions: &[PartitionRange],
     time: i64,
 ) -> anyhow::Result<Vec<i64>> {
-    let places = || partitions.iter().map(|range| (topic, range.partition));
-    let at = Offset::Offset(time);
-    let found = kafka.ask(|client| Ok(offsets(&**client, places(), at, KAFKA_TIMEOUT)?));
+    let extents = partitions
+        .iter()
+        .map(|it| (it.partition, it.beginning..it.end));
+    let found = scan.since(topic, &extents.collect(), time);
     let found = found.context("ask Kafka where the topic ended at the first start")?;
-    let offset = |range: &PartitionRange| {
-        let first = found.get(&(topic.to_owned(), range.partition));
-        first.map_or(range.end, |offset| range.end.min(*offset))
-    };
-    Ok(partitions.iter().map(offset).collect())
+    Ok(partitions
+        .iter()
+        .map(|it| found[&it.partition].start)
+        .collect())
 }
