@@ -34,8 +34,6 @@ pub struct NamedEntry {
     /// The time of the event that was stored under the name.
     pub at_ms: i64,
     pub letter: Option<Status>,
-    /// The entry is so old that the clean-up would have removed an ignored dead letter.
-    pub may_have_lost_letter: bool,
 }
 
 #[derive(Clone, Copy, Debug, Default)]

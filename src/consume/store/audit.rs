@@ -1,11 +1,7 @@
 //! The reads of `walpost audit --consumer`. A *scan* lists many rows cheaply, and a *lookup* finds all that is stored about
 //! some records. Each has a transaction of its own, and takes no lock that a running consumer would wait for.
 
-use std::{
-    collections::HashMap,
-    pin::pin,
-    time::{Duration, SystemTime},
-};
+use std::{collections::HashMap, pin::pin, time::SystemTime};
 
 use futures_util::TryStreamExt as _;
 use tokio_postgres::{Client, Row};
@@ -66,38 +62,28 @@ pub async fn read_progress(client: &Client, consumer: &str) -> anyhow::Result<Co
 
 pub struct AuditStore {
     client: Client,
-    /// `dead_letters.keep_resolved`, in seconds.
-    keep_letters: f64,
     /// `None`: the handler is no table.
     layout: Option<TableLayout>,
 }
 
 impl AuditStore {
     /// `template` has the settings that all topics of the consumer share.
-    pub async fn open(
-        client: Client,
-        template: &Consumer,
-        keep_letters: Duration,
-    ) -> anyhow::Result<Self> {
+    pub async fn open(client: Client, template: &Consumer) -> anyhow::Result<Self> {
         let layout = match &template.target {
             Target::Table(target) => Some(lookup::read_layout(&client, target).await?),
             Target::Function(_) | Target::Service => None,
         };
-        Ok(AuditStore {
-            client,
-            keep_letters: keep_letters.as_secs_f64(),
-            layout,
-        })
+        Ok(AuditStore { client, layout })
     }
 
-    /// Lists entries that were stored from `from_ms` on. One that has had an ignored dead letter still has it.
+    /// Lists entries that were stored from `from_ms` on.
     pub async fn scan_inbox(
         &self,
         consumer: &str,
         from_ms: i64,
         mut on_entry: impl FnMut(InboxEntry<'_>),
     ) -> anyhow::Result<()> {
-        let read = statement!("audit/scan_inbox", consumer, from_ms, self.keep_letters);
+        let read = statement!("audit/scan_inbox", consumer, from_ms);
         let on_row = |row: &Row| {
             on_entry(InboxEntry {
                 name: row.try_get("event_id")?,
@@ -294,7 +280,7 @@ impl AuditStore {
         names.dedup();
         let mut stored = HashMap::new();
         let mut entries = HashMap::new();
-        for row in statement!("audit/find", consumer, names, self.keep_letters)
+        for row in statement!("audit/find", consumer, names)
             .query(&self.client)
             .await?
         {
@@ -303,7 +289,6 @@ impl AuditStore {
                 key_hash: row.try_get("key_hash")?,
                 at_ms: record_time(&row)?,
                 letter: row.try_get("status")?,
-                may_have_lost_letter: row.try_get("may_have_lost_letter")?,
             };
             let event = StoredEvent {
                 scope: row.try_get("scope")?,

@@ -68,7 +68,7 @@ pub async fn count_held(client: &Client, consumer: &Consumer, gaps: bool) -> any
 
 /// Removes old events from the inbox of these partitions, and returns their number. Also removes
 /// old versions, expired idempotency keys, and the closed dead letters and audit entries that are older
-/// than `keep_letters`.
+/// than `keep_letters`. An ignored dead letter is only emptied.
 ///
 /// Nothing is removed while a rewind is unfinished, because a repeat of a removed event would be applied.
 pub async fn remove_expired(
@@ -89,8 +89,8 @@ pub async fn remove_expired(
         events += remove_in_batches(client, remove).await?;
     }
     let keep = keep_letters.as_secs_f64();
-    let remove = statement!("cleanup/dead_letters", name, keep);
-    within(TIMEOUT, remove.execute(client)).await?;
+    let remove = statement!("cleanup/dead_letters", name, keep, BATCH);
+    remove_in_batches(client, remove).await?;
     if consumer.parser.version.is_some() {
         let keep = consumer.keep_versions.as_secs_f64();
         // An aggregate with an open dead letter keeps its version, because a replay is compared with it. The

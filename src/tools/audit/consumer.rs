@@ -104,7 +104,7 @@ pub async fn audit_consumer(
         let topics =
             ConsumerTopic::read_all(&client, &kafka, &mut scan, consumers, from_ms).await?;
         let mut audit = ConsumerAudit {
-            store: AuditStore::open(client, template, config.dead_letters.keep_resolved).await?,
+            store: AuditStore::open(client, template).await?,
             source: match &template.target {
                 Target::Table(table) if table.mode == TableMode::State => {
                     ProofSource::TableOfStates

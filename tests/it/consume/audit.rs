@@ -44,7 +44,7 @@ pub fn consume_until(shop: &Shop, offsets: i64) {
 
 #[test]
 fn each_event_is_counted_once_by_its_effect_on_every_version() {
-    let shop = Shop::new(1);
+    let mut shop = Shop::new(1);
     let (sql, name) = (&shop.scene.sql, &shop.scene.tag);
     let command = ["audit", "--consumer", name];
     shop.walpost
@@ -99,19 +99,16 @@ fn each_event_is_counted_once_by_its_effect_on_every_version() {
     assert_eq!(counts(&audit(&shop, "", 3)), expected);
     assert_eq!(counts(&audit(&shop, "--to 1h", 0)), json!({}));
 
-    // The clean-up has removed entries, and then closed dead letters.
+    // The clean-up has removed entries.
     sql.run("UPDATE walpost.consumer_position SET forgotten = now()");
     let expected = json!({"applied": 2, "pending": 1, "with_letter": 5, "undecided": 4});
     assert_eq!(counts(&audit(&shop, "", 0)), expected);
-    sql.run("DELETE FROM walpost.consumer_dead_letter WHERE status = 'ignored'");
-    let mut walpost = shop.walpost;
-    walpost.set("dead_letters.keep_resolved", "1s");
-    until("no entry proves an effect", 60, || {
-        let report = walpost
-            .command(&[&command[..], &["--json"]].concat())
-            .json();
-        (counts(&report) == json!({"pending": 1, "with_letter": 4, "undecided": 7})).then_some(())
-    });
+    // An ignored dead letter outlasts `keep_resolved`, so old entries still prove their effects.
+    shop.walpost.set("dead_letters.keep_resolved", "1s");
+    shop.scene
+        .sql
+        .run("UPDATE walpost.inbox SET processed_at = processed_at - interval '1 minute'");
+    assert_eq!(counts(&audit(&shop, "", 0)), expected);
 }
 
 #[test]

@@ -140,6 +140,60 @@ fn an_open_dead_letter_refuses_an_ignored_one_stays_and_a_resolved_one_can_fail_
 }
 
 #[test]
+fn an_ignored_event_stays_ignored_after_keep_resolved_on_every_version() {
+    let mut shop = Shop::new(1);
+    shop.send("1", "a", r#"{"fails": "P0001"}"#);
+    shop.send("2", "b", "{}");
+    consume(&shop, 2);
+    let ignore = "SELECT walpost.consumer_ignore(1, 'test'); INSERT INTO mended VALUES ('1')";
+    shop.scene.sql.run(ignore);
+    // A short `keep` makes the maintenance frequent.
+    shop.configure(&format!("{FUNCTION}\nkeep = '1s'"));
+    shop.walpost.set("dead_letters.keep_resolved", "1s");
+    let mut run = shop.consume();
+    until("only the emptied dead letter is left", 60, || {
+        shop.scene.sql.value(
+            "SELECT 1 FROM walpost.consumer_dead_letter
+            WHERE num_nonnulls(key, value, error_text) = 0 AND headers = '[]' AND NOT EXISTS (SELECT FROM walpost.inbox)",
+        )
+    });
+    run.stop(0);
+    shop.configure(FUNCTION);
+    take_effects(&shop);
+
+    let letters = ["dead-letters", "--consumer", &shop.scene.tag];
+    let act = |verb| shop.walpost.command(&[&letters[..], &[verb, "1"]].concat());
+    act("show").expect(0, &["ignored"]);
+    act("replay").expect(1, &["its content was removed"]);
+    rewind(&shop, "earliest", &["--yes"]).expect(0, &["apply 1 event"]);
+    // Another key's event with that id is not the ignored one.
+    shop.send("1", "c", "{}");
+    consume(&shop, 3);
+    assert_eq!(shop.effects(), ["2"]);
+    let letters = shop.letters();
+    assert_eq!((letters.len(), &*letters[0]), (2, "1 ignored"));
+}
+
+#[test]
+fn a_search_by_time_finds_the_records_behind_deleted_ones() {
+    // Kafka searches only the first segment that has had such a record, and its other records are older.
+    let shop = Shop::new(1);
+    let topic = shop.scene.topic("order");
+    let kafka = &shop.scene.kafka;
+    kafka.configure(&topic, &[("segment.ms", "600000")]);
+    for (id, minutes) in [("deleted", 50), ("old", 90), ("2", 30), ("3", 95)] {
+        send_aged(&shop, id, minutes, &[]);
+    }
+    consume(&shop, 4);
+    kafka.delete_records(&topic, 1);
+    take_effects(&shop);
+    rewind(&shop, "20m", &["--dry-run"]).expect(0, &["apply 0 events"]);
+    rewind(&shop, "1h", &["--yes"]).expect(0, &["apply 2 events"]);
+    consume(&shop, 4);
+    assert_eq!(shop.effects(), ["2", "3"]);
+}
+
+#[test]
 fn events_older_than_the_inbox_are_applied_only_below_the_former_position() {
     let shop = Shop::new(1);
     let sql = &shop.scene.sql;

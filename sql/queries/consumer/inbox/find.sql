@@ -12,10 +12,11 @@ FROM (
     ORDER BY event_id LIMIT 1) AS found
 ) AS i FULL JOIN (
   SELECT event_id, scope,
-    -- shared: key hash
-    ('x' || pg_catalog.encode(pg_catalog.substr(pg_catalog.sha256(key), 1, 4), 'hex'))::bit(32)::integer
-    -- end
-    AS key_hash, partition, "offset"
+    coalesce(emptied_key_hash,
+      -- shared: key hash
+      ('x' || pg_catalog.encode(pg_catalog.substr(pg_catalog.sha256(key), 1, 4), 'hex'))::bit(32)::integer
+      -- end
+    ) AS key_hash, partition, "offset"
   FROM pg_catalog.unnest($2) AS wanted, LATERAL (
     SELECT * FROM walpost.consumer_dead_letter WHERE consumer = $1 AND event_id = wanted LIMIT 1) AS found
 ) AS d USING (event_id)

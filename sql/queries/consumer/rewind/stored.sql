@@ -13,10 +13,11 @@ FROM ROWS FROM (pg_catalog.unnest($2), pg_catalog.unnest($3), pg_catalog.unnest(
   ) AS i ON coalesce(i.scope = e.scope, true) AND coalesce(i.key_hash = e.key_hash, true)
   LEFT JOIN LATERAL (
     SELECT partition, "offset", status, error_code, scope,
-      -- shared: key hash
-      ('x' || pg_catalog.encode(pg_catalog.substr(pg_catalog.sha256(key), 1, 4), 'hex'))::bit(32)::integer
-      -- end
-      AS key_hash
+      coalesce(emptied_key_hash,
+        -- shared: key hash
+        ('x' || pg_catalog.encode(pg_catalog.substr(pg_catalog.sha256(key), 1, 4), 'hex'))::bit(32)::integer
+        -- end
+      ) AS key_hash
     FROM walpost.consumer_dead_letter
     -- Most consumers have no dead letter, so one probe saves one for each name.
     WHERE (SELECT true FROM walpost.consumer_dead_letter WHERE consumer = $1 ORDER BY event_id LIMIT 1)

@@ -27,7 +27,6 @@ pub enum Doubt {
     BeforeStart,
     StartUnknown,
     EntryForgotten,
-    LetterForgotten,
     TombstoneForgotten,
     /// The inbox has the id of an event that may be another one.
     SharedId,
@@ -147,7 +146,6 @@ fn by_inbox(evidence: &EventEvidence<'_>) -> Effect {
         _ if has_deleted_row => Effect::Missing(Lack::Deletion),
         _ if letter == Some(Status::Resolved) => Effect::Applied,
         _ if record.fault.is_some() => Effect::Undecided(Doubt::Invalid),
-        Some(entry) if entry.may_have_lost_letter => Effect::Undecided(Doubt::LetterForgotten),
         Some(_) => Effect::Applied,
         None if evidence.has_entry_at_place => Effect::Undecided(Doubt::OtherId),
         None if may_be_forgotten => Effect::Undecided(Doubt::EntryForgotten),

@@ -212,9 +212,6 @@ fn why_undecided(doubt: Doubt) -> &'static str {
         Doubt::BeforeStart => "its record precedes the position at which the consumer has begun",
         Doubt::StartUnknown => "the consumer may have begun after its record",
         Doubt::EntryForgotten => "the inbox may have forgotten its id, which it keeps for `keep`",
-        Doubt::LetterForgotten => {
-            "the inbox has its id, but an ignored dead letter would be gone after `dead_letters.keep_resolved`"
-        }
         Doubt::TombstoneForgotten => {
             "its key was deleted, and the version of that tombstone is not kept"
         }
