@@ -28,6 +28,7 @@ pub(crate) mod renames;
 pub(crate) mod sequence;
 pub mod shards;
 pub(crate) mod spill;
+pub(crate) mod stale;
 pub mod state;
 pub mod store;
 pub(crate) mod tables;

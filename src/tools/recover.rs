@@ -67,13 +67,14 @@ use crate::{
     postgres::{
         admin::{
             activity::{Databases, await_writers, blamed},
-            standby::has_primary_with_slot,
+            standby::has_other_primary_with_slot,
         },
         outbox::reader::Reader,
         slot::{
             auto_recovery::{AutoAttempt, Cause},
             backfill::BackfillRequest,
             facts::SlotFacts,
+            stale,
             timeline::Timelines,
         },
     },
@@ -128,7 +129,9 @@ pub async fn recover_automatically(setup: &Setup, config: &Config) -> anyhow::Re
     };
     // A standby may be promoted by mistake or as a drill, while the application still writes to the primary.
     let (info, slot) = (setup.conninfo(), &setup.names().slot);
-    if !attempt.is_retry && has_primary_with_slot(info, slot, HOSTS_ANSWER_WITHIN).await {
+    if !attempt.is_retry
+        && has_other_primary_with_slot(setup.client(), info, slot, HOSTS_ANSWER_WITHIN).await?
+    {
         return Ok(Attempted::StaysPaused(
             "another host of `postgres.url` is a primary too, and has the slot. Stop the one that the application does not use",
         ));
@@ -137,8 +140,8 @@ pub async fn recover_automatically(setup: &Setup, config: &Config) -> anyhow::Re
         choice: Choice::Gap,
         dry_run: false,
         force: false,
-        // A setting must not make a command drop a slot that it could not search.
-        assumes_rows_kept: false,
+        // A stale slot counts as missing. The setting drops no other slot that could not be searched.
+        assumes_rows_kept: stale::is_back_by_promotion(&facts),
     };
     let report = repair(setup, config, options, &facts, Some(&attempt)).await?;
     Ok(Attempted::Recovered(

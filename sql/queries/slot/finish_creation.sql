@@ -1,8 +1,10 @@
 -- Records a slot as ready, with its server, its start and its publication. A slot that was made by hand has no row yet.
 -- reads_again: the tables whose backfill is repeated once the stream has passed it
 WITH timeline AS (
-  INSERT INTO walpost.timeline (slot, timeline) VALUES (:'slot', :'timeline')
-  ON CONFLICT (slot) DO UPDATE SET timeline = excluded.timeline
+  INSERT INTO walpost.timeline (slot, timeline, first_restart_lsn)
+  VALUES (:'slot', :'timeline', (SELECT restart_lsn FROM pg_catalog.pg_replication_slots WHERE slot_name = :'slot'))
+  ON CONFLICT (slot) DO UPDATE SET
+    timeline = excluded.timeline, first_restart_lsn = excluded.first_restart_lsn, stale_until = NULL, undecodable_after = NULL
 ), backfill AS (
   -- A backfill must see the rows of all transactions that committed before the slot's start, so it waits for those open now.
   UPDATE walpost.backfill SET open_below = pg_catalog.pg_current_xact_id(), reads_again = outbox = ANY (:'reads_again'::text[])

@@ -11,14 +11,19 @@ WITH server (timeline) AS (
     greatest((pg_catalog.pg_control_recovery()).min_recovery_end_timeline, (pg_catalog.pg_control_checkpoint()).timeline_id)
     -- end
 ), recorded AS (
-  INSERT INTO walpost.timeline AS t (hosts, slot, timeline, cluster, cluster_since, taken_on, taken_since)
-  SELECT :'hosts'::text[], slot, server.timeline, system_identifier, pg_catalog.now(), server.timeline, pg_catalog.now()
+  INSERT INTO walpost.timeline AS t (hosts, slot, timeline, cluster, cluster_since, taken_on, taken_since, first_restart_lsn)
+  SELECT :'hosts'::text[], slot, server.timeline, system_identifier, pg_catalog.now(), server.timeline, pg_catalog.now(),
+    (SELECT restart_lsn FROM pg_catalog.pg_replication_slots WHERE slot_name = :'slot')
   FROM walpost.slot, server WHERE slot = :'slot' AND epoch = :'epoch'
   ON CONFLICT (slot) DO UPDATE SET
     hosts = excluded.hosts, timeline = excluded.timeline, cluster = excluded.cluster, taken_on = excluded.taken_on,
     cluster_since = CASE WHEN t.cluster = excluded.cluster THEN t.cluster_since ELSE excluded.cluster_since END,
-    taken_since = CASE WHEN t.cluster = excluded.cluster AND t.taken_on = excluded.taken_on THEN t.taken_since ELSE excluded.taken_since END
+    taken_since = CASE WHEN t.cluster = excluded.cluster AND t.taken_on = excluded.taken_on THEN t.taken_since ELSE excluded.taken_since END,
+    -- Releases before schema version 12 did not record it when they created the slot.
+    first_restart_lsn = coalesce(t.first_restart_lsn, excluded.first_restart_lsn),
+    stale_until = CASE WHEN t.timeline < excluded.timeline THEN pg_catalog.pg_current_wal_lsn() ELSE t.stale_until END
   WHERE (t.hosts, t.timeline, t.cluster, t.taken_on) IS DISTINCT FROM (excluded.hosts, excluded.timeline, excluded.cluster, excluded.taken_on)
+    OR t.first_restart_lsn IS NULL
 )
 UPDATE walpost.slot SET
   epoch = epoch + 1, updated_at = pg_catalog.now(), holder = pg_catalog.current_setting('application_name'),

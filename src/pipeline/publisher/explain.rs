@@ -4,13 +4,14 @@ use anyhow::anyhow;
 use tokio_postgres::error::SqlState;
 use tracing::warn;
 
-use super::slot::SlotKeeper;
+use super::{halt::within_timeout, slot::SlotKeeper};
 use crate::{
     base::error::{Exit, Failure, Stop},
     core::wal::position::Lsn,
     postgres::{
-        client::server_error::ServerError, outbox::unpublished::at_stake::at_stake,
-        slot::publication::Missed,
+        client::server_error::ServerError,
+        outbox::unpublished::at_stake::at_stake,
+        slot::{publication::Missed, stale},
     },
 };
 
@@ -42,15 +43,40 @@ async fn root_cause(slot: &mut SlotKeeper, stop: Stop) -> Stop {
     }
 }
 
-/// Resolves SQLSTATE 42704 on the stream. It means a missing slot, or a publication that did not
-/// exist at some position of the stream; a check distinguishes the two.
+/// Replaces the server's error on the stream by its cause, if that needs an operator.
 pub async fn explain_stream_failure(slot: &mut SlotKeeper, failure: Failure) -> Failure {
     let Failure::Transient(error) = failure else {
         return failure;
     };
-    if ServerError::code_of(&error) != Some(SqlState::UNDEFINED_OBJECT) {
-        return Failure::Transient(error);
+    match ServerError::code_of(&error) {
+        Some(SqlState::UNDEFINED_OBJECT) => explain_undefined_object(slot, error).await,
+        Some(SqlState::INTERNAL_ERROR) => explain_internal_error(slot, error).await,
+        _ => Failure::Transient(error),
     }
+}
+
+/// The server reports a missing row of the catalogue as an internal error. After a promotion that shows a stale slot, so the failure is
+/// recorded for `status` and `recover`.
+async fn explain_internal_error(slot: &mut SlotKeeper, error: anyhow::Error) -> Failure {
+    let is_stale = slot
+        .check()
+        .await
+        .is_ok_and(|it| stale::is_catching_up(&it));
+    if is_stale
+        && within_timeout(stale::record_undecodable(slot.info(), &slot.names().slot))
+            .await
+            .is_ok()
+        && let Err(Failure::Fatal(stop)) = slot.check().await
+    {
+        warn!("{error:#}");
+        return stop.into();
+    }
+    Failure::Transient(error)
+}
+
+/// The error means a missing slot, or a publication that did not exist at some position of the stream. A check distinguishes
+/// the two.
+async fn explain_undefined_object(slot: &mut SlotKeeper, error: anyhow::Error) -> Failure {
     match slot.check().await {
         Ok(facts) => {
             let names = slot.names();

@@ -30,6 +30,7 @@ use crate::{
             facts::SlotFacts,
             halt,
             health::{Unfinished, WaitedFor, check_synchronous_names, unmoved},
+            stale,
             state::SlotState,
             store::SlotStore,
             tables::MissingTableOrColumn,
@@ -114,7 +115,9 @@ impl Halts {
         let was_synchronous = stop.cause.is::<WaitedFor>();
         let is_new_policy_error = stop.exit == Exit::Policy && !stop.cause.is::<Recorded>();
         let repeats = self.count_repeats(&stop);
-        let stop = if repeats == 0 {
+        let mut is_automatic = self.is_left_to_auto_recover(slot, &stop);
+        // Counting the rows at stake would only delay an automatic recovery.
+        let stop = if repeats == 0 && !is_automatic {
             explain_fatal(slot, stop).await
         } else {
             stop
@@ -125,7 +128,7 @@ impl Halts {
         slot.release(RELEASE_AT_EXIT).await;
         slot.state().set_paused(stop.to_string());
         match (repeats, stop.exit) {
-            (0, _) if self.is_left_to_auto_recover(slot, &stop) => warn_of_lost_slot(&stop),
+            (0, _) if is_automatic => warn_of_lost_slot(&stop),
             (0, Exit::Slot | Exit::Usage) => {
                 error!("{stop}. Publishing is paused, and resumes automatically after the repair")
             }
@@ -153,10 +156,15 @@ impl Halts {
                     // A check that shows the cause also shows its repair, so no backoff is needed.
                     (self.last, pause) = (None, POLL_INTERVAL);
                     slot.record_missed_rows(&found).await;
-                    self.report(slot, &found, &mut logged);
+                    is_automatic = self.is_left_to_auto_recover(slot, &found);
+                    report(slot, &found, is_automatic, &mut logged);
                 }
                 Some(Err(Failure::Transient(error))) => debug!("{error:#}"),
             }
+        }
+        if is_automatic {
+            // `status` lists the recovery instead of this error, whose advice is outdated.
+            slot.state().lock().last_error = None;
         }
         if repeats == 0 || self.last.is_none() {
             info!(
@@ -169,32 +177,12 @@ impl Halts {
 
     /// Returns whether the error needs no advice, because `auto_recover` either repairs it or asks for an operator.
     fn is_left_to_auto_recover(&self, slot: &SlotKeeper, stop: &Stop) -> bool {
-        let is_recoverable =
-            |facts: &SlotFacts| is_slot_lost(facts) || facts.state.is_recovering_automatically();
+        let is_recoverable = |facts: &SlotFacts| {
+            has_server_lost_slot(facts) || facts.state.is_recovering_automatically()
+        };
         self.may_recover
             && stop.exit == Exit::Slot
             && slot.last_facts().is_some_and(|it| is_recoverable(&it))
-    }
-
-    /// Shows the reason that a check found during a halt, and logs it if its subject is not `logged`.
-    fn report(&self, slot: &SlotKeeper, found: &Stop, logged: &mut String) {
-        let subject = subject(found);
-        let is_new = subject != *logged;
-        *logged = subject;
-        // Usually the repair itself, so the last error remains the cause of the halt.
-        if found.cause.is::<Unfinished>() {
-            slot.state().lock().trouble = Some(found.to_string());
-            if is_new {
-                info!("{found}");
-            }
-            return;
-        }
-        slot.state().set_paused(found.to_string());
-        if is_new && self.is_left_to_auto_recover(slot, found) {
-            warn_of_lost_slot(found);
-        } else if is_new {
-            error!("publishing stays paused: {found}");
-        }
     }
 
     /// Returns how often in a row this fatal error has recurred, at most [`MAX_DOUBLINGS`].
@@ -222,15 +210,41 @@ impl Halts {
     }
 }
 
-/// Returns whether the server lacks a slot that was ready, or its WAL.
-fn is_slot_lost(facts: &SlotFacts) -> bool {
-    matches!(facts.state, SlotState::Ready(..))
-        && facts.slot.as_ref().is_none_or(|it| it.is_invalidated())
+/// Shows the reason that a check found during a halt, and logs it if its subject is not `logged`.
+fn report(slot: &SlotKeeper, found: &Stop, is_automatic: bool, logged: &mut String) {
+    let subject = subject(found);
+    let is_new = subject != *logged;
+    *logged = subject;
+    // Usually the repair itself, so the last error remains the cause of the halt.
+    if found.cause.is::<Unfinished>() {
+        slot.state().lock().trouble = Some(found.to_string());
+        if is_new && !is_automatic {
+            info!("{found}");
+        }
+        return;
+    }
+    slot.state().set_paused(found.to_string());
+    if is_new && is_automatic {
+        warn_of_lost_slot(found);
+    } else if is_new {
+        error!("publishing stays paused: {found}");
+    }
 }
 
+/// Returns whether an invalidation or a promotion has taken a slot that was ready.
+fn has_server_lost_slot(facts: &SlotFacts) -> bool {
+    let is_lost = match &facts.slot {
+        Some(slot) => slot.is_invalidated() || stale::is_back_by_promotion(facts),
+        None => facts.former_timeline().is_some(),
+    };
+    is_lost && matches!(facts.state, SlotState::Ready(..))
+}
+
+/// Logs only the first sentence, which says what has become of the slot. The others are about the rows that the recovery publishes.
 fn warn_of_lost_slot(stop: &Stop) {
     let cause = stop.problem().cause;
-    warn!("{cause}. Publishing is paused, and `auto_recover` looks at the slot");
+    let what = cause.split(". ").next().unwrap_or_default();
+    warn!("{what}. Publishing is paused, and `auto_recover` looks at the slot");
 }
 
 /// Returns what a fatal error is about, without details such as positions, which can change at each check.
@@ -273,7 +287,10 @@ async fn record(slot: &SlotKeeper, stop: &Stop) {
     }
 }
 
-async fn within_timeout<T>(write: impl Future<Output = anyhow::Result<T>>) -> anyhow::Result<T> {
+/// Limits a write to the records of the slot.
+pub async fn within_timeout<T>(
+    write: impl Future<Output = anyhow::Result<T>>,
+) -> anyhow::Result<T> {
     let began = Instant::now();
     let result = timeout(WRITE_TIMEOUT.get(), write).await;
     WRITE_TIMEOUT.record(began.elapsed(), matches!(result, Ok(Ok(_))));

@@ -102,8 +102,15 @@ impl Node {
     }
 }
 
-/// Returns whether a host of `info` is a primary that has the slot and its WAL. One that does not answer `within` counts as dead.
-pub async fn has_primary_with_slot(info: &ConnInfo, slot: &str, within: Duration) -> bool {
+/// Returns whether a host of `info` is a primary that has the slot and its WAL, and is not the server of `client`. One that does
+/// not answer `within` counts as dead.
+pub async fn has_other_primary_with_slot(
+    client: &Client,
+    info: &ConnInfo,
+    slot: &str,
+    within: Duration,
+) -> anyhow::Result<bool> {
+    let own = Node::query(client, slot).await?;
     let ask = |host| {
         timeout(
             within,
@@ -112,6 +119,7 @@ pub async fn has_primary_with_slot(info: &ConnInfo, slot: &str, within: Duration
     };
     let answers = join_all(info.hosts.iter().map(ask)).await;
     let has_wal = |slot: NodeSlot| slot.invalidation().is_none();
-    let mut nodes = answers.into_iter().flatten().flatten();
-    nodes.any(|node| !node.in_recovery && node.slot.is_some_and(has_wal))
+    let nodes = answers.into_iter().flatten().flatten();
+    let mut others = nodes.filter(|node| node.started_at != own.started_at);
+    Ok(others.any(|node| !node.in_recovery && node.slot.is_some_and(has_wal)))
 }

@@ -15,9 +15,9 @@ pub struct AutoRecovery {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Cause {
-    /// The server had invalidated the slot.
+    /// The server had invalidated the slot, without a promotion.
     Invalidation,
-    /// A promoted standby lacked the slot.
+    /// A promoted standby lacked the slot, or had an invalidated or a stale one.
     Promotion,
 }
 

@@ -36,6 +36,8 @@ pub struct Names {
     pub tables: Vec<Outbox>,
     /// The slot is to be one that standbys keep in step.
     pub failover: bool,
+    /// A [stale](super::stale) slot is replaced instead of read.
+    pub auto_recover: bool,
     /// Events of `walpost.emit` are published, too.
     pub messages: bool,
 }
@@ -95,6 +97,7 @@ impl Names {
             group: config.postgres.group.clone(),
             tables: mappings.iter().map(|mapping| Outbox::of(mapping)).collect(),
             failover: config.postgres.failover_slot,
+            auto_recover: config.postgres.auto_recover,
             messages: mappings.iter().any(|mapping| mapping.takes_messages()),
         })
     }

@@ -19,6 +19,7 @@ use crate::{
             group,
             outboxes::{are_left_out_gone, former_tables, left_out, table_change},
             publication::create_publication,
+            stale::Abandoned,
         },
     },
     stop,
@@ -130,7 +131,7 @@ pub fn unfinished(facts: &SlotFacts, slot: &str) -> Result<(), Stop> {
     Err(Stop::new(Exit::Slot, Unfinished(text)).with_fix(": ", fix))
 }
 
-/// Fails if the slot is missing, is another program's, or has lost its WAL.
+/// Fails if the slot is missing, is another program's, has lost its WAL, or is stale and abandoned.
 ///
 /// Only `recover` replaces a missing slot, because a new slot alone would hide the gap.
 pub fn check_slot_usable(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
@@ -171,7 +172,10 @@ pub fn check_slot_usable(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
              were not published"
         )));
     }
-    Ok(())
+    match Abandoned::of(facts, names) {
+        Some(why) => Err(needs_recover(why.describe(name))),
+        None => Ok(()),
+    }
 }
 
 /// Returns the database that has the slot, if this one has only its record, as after a restore

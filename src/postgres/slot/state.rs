@@ -77,6 +77,10 @@ pub struct Positions {
     pub(super) timeline: Option<u32>,
     streamed_xid: Option<u64>,
     streamed_epoch: Option<i64>,
+    /// These three show a [stale](super::stale) slot.
+    pub(super) first_restart_lsn: Option<Lsn>,
+    pub(super) stale_until: Option<Lsn>,
+    pub(super) undecodable_after: Option<Lsn>,
 }
 
 impl TryFrom<Value> for SlotState {

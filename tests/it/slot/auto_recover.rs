@@ -1,7 +1,12 @@
 //! With `auto_recover`, a publisher replaces a slot that the server has lost, and no other.
 
 use crate::harness::{
-    Scene, Walpost, kafka::Kafka, kafka_server::Breakable, postgres::Cluster, sql::Sql, until,
+    Scene, Walpost,
+    kafka::Kafka,
+    kafka_server::Breakable,
+    postgres::{Cluster, Pair},
+    sql::Sql,
+    until,
 };
 
 fn automatic(scene: &Scene) -> Walpost {
@@ -69,6 +74,96 @@ fn a_promotion_needs_no_operator_but_a_copy_and_a_dropped_slot_do_on_every_versi
         .command(&["status"])
         .expect(4, &["no promotion explains"]);
     assert!(scene.slot().is_none());
+}
+
+/// Returns a scene on a primary with a standby, and its initialised configuration, which lists both.
+fn on_pair() -> (Pair, Scene, Walpost) {
+    let pair = Pair::new(Cluster::start(""));
+    let scene = Scene::on(pair.server.clone(), Kafka::shared());
+    let mut walpost = scene.ready(1);
+    walpost.set("postgres.url", pair.url(&scene.tag));
+    walpost.exits_on_stop = false;
+    (pair, scene, walpost)
+}
+
+#[test]
+fn the_way_back_is_as_quiet_as_the_way_there_and_promotions_have_no_limit() {
+    let (mut pair, scene, mut walpost) = on_pair();
+    walpost.set("postgres.auto_recover", true);
+    let run = scene.started(&walpost);
+    scene.insert("a", 1);
+    scene.judge(1);
+    for promotions in 1..=4 {
+        pair.switch_over(|| ());
+        scene.insert("a", 1);
+        until("the slot is recovered", 60, || {
+            (logged_recoveries(&scene) == promotions).then_some(())
+        });
+        walpost.wait_ready();
+        // Only a stream moves the new slot past this event, so the backfill has ended by then.
+        scene.insert("a", 1);
+        scene.wait_confirmed(60);
+    }
+    scene.judge(9);
+    assert!(run.says("predates the last recovery"), "{}", run.log());
+    walpost.wait_ready();
+    let status = walpost.command(&["status"]).expect(0, &["recovered"]);
+    for text in [run.log(), status.out + &status.err] {
+        for words in ["walpost recover", "be lost", "not published", "unverified"] {
+            assert!(!text.contains(words), "{words:?} in:\n{text}");
+        }
+    }
+}
+
+#[test]
+fn without_the_setting_a_stale_slot_is_read_until_it_fails_and_then_needs_recover() {
+    let (mut pair, scene, walpost) = on_pair();
+    scene.sql.run("CREATE TABLE orders (id int)");
+    scene.archive();
+    let publish = || {
+        let mut run = walpost.start();
+        run.wait_says("replication started", 60);
+        run.stop(0);
+    };
+    publish();
+    pair.switch_over(|| ());
+    walpost.command(&["recover", "--detach"]).expect(0, &[]);
+    publish();
+    // Only the former primary's slot will have this event.
+    scene.insert("a", 1);
+    scene.sql.run("DELETE FROM outbox");
+    scene.sql.run("INSERT INTO orders VALUES (1)");
+    scene.sql.run("ALTER TABLE orders ADD note text");
+    scene.insert("a", 2);
+    // VACUUM then need not wait for this server's slot to advance.
+    scene.drop_slot();
+    let written = scene.sql.number("SELECT pg_current_xact_id()");
+    until(
+        "no snapshot keeps the old rows of the catalogue",
+        60,
+        || {
+            scene.sql.value(&format!(
+            "SELECT 1 WHERE NOT EXISTS (SELECT FROM pg_stat_activity WHERE backend_xmin::text::bigint < {written})"
+        ))
+        },
+    );
+    scene.sql.run("VACUUM pg_class");
+    pair.switch_over(|| ());
+
+    let _run = walpost.start();
+    wait_reason(&walpost, "cannot be decoded");
+    assert_eq!(scene.records().len(), 1);
+    walpost
+        .command(&["status"])
+        .expect(4, &["cannot be decoded", "walpost recover"]);
+    walpost
+        .command(&["recover", "--detach"])
+        .expect(4, &["--assume-rows-kept"]);
+    walpost
+        .command(&["recover", "--detach", "--assume-rows-kept"])
+        .expect(0, &[]);
+    walpost.wait_ready();
+    scene.judge(3);
 }
 
 #[test]

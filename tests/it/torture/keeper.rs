@@ -66,8 +66,8 @@ pub struct Keeper<'a> {
     /// Until then a publisher may have seen that the table was missing.
     pub(super) table_was_missing: Option<Instant>,
     pub(super) allowed_pauses: Vec<AllowedPause>,
-    /// How often the publishers have recovered the slot since it was installed.
-    pub(super) auto_recoveries: u64,
+    /// How often the publishers have replaced an invalidated slot since it was installed.
+    pub(super) invalidations: u64,
     /// The most memory that any of their processes ever had resident, in bytes.
     pub peak: u64,
     pub starts: usize,
@@ -107,7 +107,7 @@ impl<'a> Keeper<'a> {
             ended: Vec::new(),
             table_was_missing: None,
             allowed_pauses: Vec::new(),
-            auto_recoveries: 0,
+            invalidations: 0,
             peak: 0,
             starts: 0,
         }

@@ -98,7 +98,7 @@ impl Keeper<'_> {
         self.ask(&format!("COMMENT ON PUBLICATION {name} IS NULL"));
         self.free_slot();
         self.command(&["uninstall", "--yes", "--force"], 0, dice);
-        self.auto_recoveries = 0;
+        self.invalidations = 0;
         self.history.pass(dice.between(0, 3_000));
         let kills = *dice.pick(&[0, 0, 1, 2]);
         self.command(&["init", "--include-existing", "--detach"], kills, dice);

@@ -3,7 +3,7 @@
 //! | the slot is lost, and | who recovers it |
 //! |---|---|
 //! | Neither a promotion nor an invalidation is the cause | The operator. A publisher may, if a promotion has come in between |
-//! | The publishers have recovered it three times | The operator |
+//! | It is invalidated, and the publishers have recovered it from three invalidations | The operator |
 //! | An earlier backfill is unfinished | The operator |
 //! | `recover` asks which rows to publish, because the table was rewritten | The operator |
 //! | Any other | A publisher |
@@ -23,11 +23,12 @@ use super::{
 };
 use crate::harness::Dice;
 
-/// The keeper's turns in which the server loses the slot. A long run thus reaches the limit of recoveries.
+/// The keeper's turns in which the server loses the slot. A long run can thus reach the limit of invalidations.
 pub(super) const LOSING_TURNS: [u64; 4] = [2, 4, 5, 7];
 
 const MOST_RECOVERIES: u64 = 3;
 const RECOVERIES: &str = "SELECT count(*) FROM walpost.audit_log WHERE verb = 'auto-recover'";
+const INVALIDATIONS: &str = "SELECT count(*) FROM walpost.audit_log WHERE verb = 'auto-recover' AND detail ->> 'cause' = 'invalidation'";
 
 /// The rule takes no dice, and its period has no factor in common with those of the other choices by seed.
 pub fn is_drawn(seed: u64) -> bool {
@@ -45,6 +46,7 @@ pub(super) enum Culprit {
 /// The state before a slot is lost.
 pub(super) struct Baseline {
     recoveries: u64,
+    invalidations: u64,
     /// The timeline of the last take-over.
     timeline: u64,
 }
@@ -71,6 +73,7 @@ impl Keeper<'_> {
         let timeline = self.wait_through_faults("no take-over", |it| it.ask_primary(&query));
         Baseline {
             recoveries: self.ask_primary(RECOVERIES).unwrap_or_default(),
+            invalidations: self.ask_primary(INVALIDATIONS).unwrap_or_default(),
             timeline: timeline.unwrap_or_default(),
         }
     }
@@ -119,7 +122,7 @@ impl Keeper<'_> {
         let why = if culprit == Culprit::Person {
             let all_ask = reasons.iter().all(|it| it.contains("walpost recover"));
             all_ask.then_some("somebody has taken the slot")?
-        } else if one_says("three times") && self.auto_recoveries >= MOST_RECOVERIES {
+        } else if one_says("three times") && self.invalidations >= MOST_RECOVERIES {
             "the limit is reached"
         } else if one_says("backfill is unfinished") && self.ask_primary(&backfill).is_some() {
             "a backfill is unfinished"
@@ -137,13 +140,14 @@ impl Keeper<'_> {
         let timeline = self.ask_primary(
             "SELECT ('x' || left(pg_walfile_name(pg_current_wal_lsn()), 8))::bit(32)::int",
         );
-        let has_cause = culprit == Culprit::Server || timeline > Some(before.timeline);
-        let allowed = u64::from(has_cause && self.auto_recoveries < MOST_RECOVERIES);
+        let is_within_limit = culprit == Culprit::Server && self.invalidations < MOST_RECOVERIES;
+        let allowed = u64::from(is_within_limit || timeline > Some(before.timeline));
         if count > allowed {
             let text = format!("{count} recoveries, of {allowed} allowed; {}", self.tell());
             self.history.found("recovered unasked", None, text);
         }
-        self.auto_recoveries += count;
+        let invalidations = self.ask_primary(INVALIDATIONS).unwrap_or_default();
+        self.invalidations += invalidations.saturating_sub(before.invalidations);
     }
 
     /// Waits until a publisher is paused with a reason that has these words. Returns `false` after a finding.

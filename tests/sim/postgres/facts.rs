@@ -32,6 +32,7 @@ pub static NAMES: LazyLock<Names> = LazyLock::new(|| Names {
         condition: None,
     }],
     failover: false,
+    auto_recover: false,
     messages: false,
 });
 

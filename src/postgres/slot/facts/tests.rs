@@ -67,6 +67,7 @@ pub fn names() -> Names {
             condition: None,
         }],
         failover: false,
+        auto_recover: false,
         messages: false,
     }
 }

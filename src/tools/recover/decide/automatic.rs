@@ -4,24 +4,26 @@
 //! | evidence | the publisher |
 //! |---|---|
 //! | The slot is half made, by an attempt of a publisher | Continues that recovery |
-//! | The slot is neither invalidated nor missing, or its record is half made or from elsewhere | Has nothing to do |
+//! | The slot is not lost (missing, invalidated or [stale]), or its record is half made or from elsewhere | Has nothing to do |
 //! | It is missing on the timeline on which it was read, so it was dropped on purpose, as to save a disk | Stays paused |
-//! | It is missing, and `postgres.url` has other hosts than at the last take-over, as that of a promoted copy has | Stays paused |
-//! | It is missing, and the history shows a point-in-time restore, or lacks the slot's timeline | Stays paused |
+//! | The timeline is new, and `postgres.url` has other hosts than at the last take-over, as that of a promoted copy has | Stays paused |
+//! | The timeline is new, and the history shows a point-in-time restore, or lacks the slot's timeline | Stays paused |
 //! | Too many events have failed, and no operator has run `walpost resume` | Stays paused |
 //! | An earlier backfill is unfinished, so its cause would let the new slot be lost too | Stays paused |
-//! | There were three recoveries within a day | Stays paused |
+//! | It is invalidated without a promotion, for the fourth time within a day | Stays paused |
 //! | Any other | Recovers |
 
 use jiff::SignedDuration;
 
 use crate::postgres::slot::{
     auto_recovery::{AutoAttempt, AutoRecovery, Cause},
-    facts::SlotFacts,
+    facts::{Slot, SlotFacts},
+    stale,
     state::SlotState,
     timeline::Timelines,
 };
 
+/// Each invalidation can make the next one more likely, by its backfill. No recovery causes a promotion, so those have no limit.
 const MOST_IN_A_DAY: usize = 3;
 const DAY: SignedDuration = SignedDuration::from_hours(24);
 
@@ -48,43 +50,56 @@ pub fn judge(facts: &SlotFacts, hosts: &[String], history: Option<&Timelines>) -
             return Verdict::NothingToDo;
         }
     };
-    let cause = match (&facts.slot, facts.former_timeline()) {
-        (Some(slot), _) if slot.is_invalidated() => Cause::Invalidation,
-        (Some(_), _) => return Verdict::NothingToDo,
-        (None, None) => {
-            return Verdict::StayPaused("no promotion explains why the slot is missing");
-        }
-        (None, Some(_)) if record.hosts.as_deref() != Some(hosts) => {
+    let is_lost = |slot: &Slot| slot.is_invalidated() || stale::is_back_by_promotion(facts);
+    if !facts.slot.as_ref().is_none_or(is_lost) {
+        return Verdict::NothingToDo;
+    }
+    let cause = match facts.former_timeline() {
+        None if facts.slot.is_some() => Cause::Invalidation,
+        None => return Verdict::StayPaused("no promotion explains why the slot is missing"),
+        Some(_) if record.hosts.as_deref() != Some(hosts) => {
             return Verdict::StayPaused(
                 "no publisher has last read the slot with these hosts in `postgres.url`, so this server may be a copy",
             );
         }
-        (None, Some(former)) if history.is_some_and(|it| !it.is_promoted_from(former)) => {
+        Some(former) if history.is_some_and(|it| !it.is_promoted_from(former)) => {
             return Verdict::StayPaused(
                 "the server's history shows a restore, and not a promotion",
             );
         }
-        (None, Some(_)) => Cause::Promotion,
+        Some(_) => Cause::Promotion,
     };
-    let is_recent = |it: &&AutoRecovery| facts.now.duration_since(it.at) < DAY;
+    let counts = |it: &&AutoRecovery| it.cause == cause && facts.now.duration_since(it.at) < DAY;
     if record.halted.is_some() {
         Verdict::StayPaused("the publisher is stopped until `walpost resume`")
     } else if facts.unfinished().next().is_some() {
         Verdict::StayPaused("an earlier backfill is unfinished")
-    } else if earlier.iter().filter(is_recent).count() >= MOST_IN_A_DAY {
-        Verdict::StayPaused("it has recovered three times within a day")
+    } else if cause == Cause::Invalidation && earlier.iter().filter(counts).count() >= MOST_IN_A_DAY
+    {
+        Verdict::StayPaused("it has replaced an invalidated slot three times within a day")
     } else {
         let this = AutoRecovery {
             at: facts.now,
             cause,
             epoch: epoch + 1,
         };
-        let recoveries = [this].into_iter().chain(earlier.iter().copied());
         Verdict::Recover(AutoAttempt {
-            recoveries: recoveries.take(MOST_IN_A_DAY).collect(),
+            recoveries: add_recovery(this, earlier),
             is_retry: false,
         })
     }
+}
+
+/// Returns the recoveries to record, newest first. It keeps the last few of each cause, so that promotions do not displace the
+/// invalidations that count.
+fn add_recovery(newest: AutoRecovery, earlier: &[AutoRecovery]) -> Vec<AutoRecovery> {
+    let mut kept = vec![newest];
+    for recovery in earlier {
+        if kept.iter().filter(|it| it.cause == recovery.cause).count() < MOST_IN_A_DAY {
+            kept.push(*recovery);
+        }
+    }
+    kept
 }
 
 /// Each attempt to create the slot raises its epoch by one.
@@ -127,12 +142,31 @@ mod tests {
         )
     }
 
-    fn recoveries(times: &[&str]) -> Value {
+    fn recoveries(cause: &str, times: &[&str]) -> Value {
         Value::from_iter(
             times
                 .iter()
-                .map(|at| json!({"at": at, "cause": "promotion", "epoch": 7})),
+                .map(|at| json!({"at": at, "cause": cause, "epoch": 7})),
         )
+    }
+
+    fn invalidate(facts: &mut Value) {
+        facts["slot"] = good()["slot"].take();
+        facts["slot"]["wal_status"] = json!("lost");
+    }
+
+    fn make_stale(facts: &mut Value) {
+        facts["slot"] = good()["slot"].take();
+        facts["slot"]["restart_lsn"] = json!("0/100");
+        facts["record"]["first_restart_lsn"] = json!("0/200");
+    }
+
+    #[track_caller]
+    fn causes(verdict: Verdict) -> Vec<Cause> {
+        let Verdict::Recover(attempt) = verdict else {
+            panic!("{verdict:?}");
+        };
+        attempt.recoveries.iter().map(|it| it.cause).collect()
     }
 
     #[track_caller]
@@ -170,14 +204,57 @@ mod tests {
     fn a_loop_of_recoveries_ends() {
         let backfill = json!([{"outbox": "public.outbox", "reason": "recover", "requested_at": "2026-01-02T11:00:00Z", "rows_sent": 0}]);
         stays_paused(verdict(|it| it["backfill"] = backfill, None), "backfill");
-        let after = |oldest| {
-            let earlier = recoveries(&["2026-01-02T11:00:00Z", "2026-01-02T10:00:00Z", oldest]);
-            verdict(|it| it["record"]["auto_recoveries"] = earlier, None)
+        let invalidated_after = |cause, oldest| {
+            let times = ["2026-01-02T11:00:00Z", "2026-01-02T10:00:00Z", oldest];
+            let change = |it: &mut Value| {
+                invalidate(it);
+                it["record"]["timeline"] = json!(2);
+                it["record"]["auto_recoveries"] = recoveries(cause, &times);
+            };
+            verdict(change, None)
         };
-        stays_paused(after("2026-01-01T12:00:01Z"), "three times");
-        assert!(
-            matches!(after("2026-01-01T11:59:59Z"), Verdict::Recover(it) if it.recoveries.len() == 3)
+        let (within_a_day, before) = ("2026-01-01T12:00:01Z", "2026-01-01T11:59:59Z");
+        stays_paused(
+            invalidated_after("invalidation", within_a_day),
+            "three times",
         );
+        assert_eq!(
+            causes(invalidated_after("invalidation", before)),
+            [Cause::Invalidation; 3]
+        );
+        assert_eq!(
+            causes(invalidated_after("promotion", within_a_day))[0],
+            Cause::Invalidation
+        );
+    }
+
+    #[test]
+    fn a_promotion_has_no_limit_and_displaces_no_invalidation() {
+        let times = ["2026-01-02T11:00:00Z"; 3];
+        let earlier = ["promotion", "invalidation"].map(|cause| recoveries(cause, &times));
+        let earlier =
+            Value::from_iter(earlier.iter().flat_map(|it| it.as_array().unwrap().clone()));
+        let changes: [fn(&mut Value); 3] = [|_| {}, invalidate, make_stale];
+        for lose_slot in changes {
+            let change = |it: &mut Value| {
+                lose_slot(it);
+                it["record"]["auto_recoveries"] = earlier.clone();
+            };
+            assert_eq!(
+                causes(verdict(change, None)),
+                [[Cause::Promotion; 3], [Cause::Invalidation; 3]].concat()
+            );
+        }
+    }
+
+    #[test]
+    fn a_stale_slot_meets_the_tests_of_a_missing_one() {
+        stays_paused(verdict(make_stale, Some("")), "restore");
+        let on_other_hosts = |it: &mut Value| {
+            make_stale(it);
+            it["record"]["hosts"] = json!(["a:5432"]);
+        };
+        stays_paused(verdict(on_other_hosts, None), "a copy");
     }
 
     #[test]
@@ -186,7 +263,8 @@ mod tests {
             let change = |it: &mut Value| {
                 it["record"]["state"] = json!("creating");
                 it["record"]["epoch"] = json!(epoch);
-                it["record"]["auto_recoveries"] = recoveries(&["2026-01-02T11:00:00Z"]);
+                it["record"]["auto_recoveries"] =
+                    recoveries("promotion", &["2026-01-02T11:00:00Z"]);
             };
             verdict(change, None)
         };

@@ -3,7 +3,7 @@
 //! | the slot | damage |
 //! |---|---|
 //! | A publisher would start with it | `Healthy` |
-//! | It is missing or invalidated, decodes prepared transactions, or is still being created | `Unusable` |
+//! | It is missing, invalidated, or stale and abandoned, decodes prepared transactions, or is still being created | `Unusable` |
 //! | Its only fault is that it stands beyond what walpost has confirmed | `Moved` |
 //! | Any other, as after a change of the publication, a restore, or an interrupted `recover` | `Suspect` |
 //!
@@ -22,6 +22,7 @@ use crate::{
             unfinished as check_creation_finished, unmoved as check_not_moved,
         },
         publication::covers as check_publication_covers_tables,
+        stale::Abandoned,
         tables::check_tables_exist,
     },
     tools::slot::plan::held as slot_in_use_error,
@@ -57,7 +58,8 @@ pub fn assess(facts: &SlotFacts, names: &Names) -> Result<Damage, Stop> {
         return Ok(Damage::Healthy);
     }
     check_repair_is_possible(facts, names)?;
-    let Some(at) = facts.readable_from() else {
+    let is_abandoned = Abandoned::of(facts, names).is_some();
+    let Some(at) = facts.readable_from().filter(|_| !is_abandoned) else {
         return Ok(Damage::Unusable);
     };
     // A slot that passes the checks here has moved. That is not its only fault if an earlier `recover` has kept it although it
