@@ -187,6 +187,9 @@ fn lines(outbox: &TableReport, flags: &cli::Audit) -> Vec<String> {
 
 /// Says no more than the rows that were seen can prove.
 fn without_fault(outbox: &TableReport) -> &'static str {
+    if outbox.may_have_undone {
+        return "no decided row lacks its record, but some records may be of undone events";
+    }
     match (
         outbox.rows - outbox.undecided,
         outbox.undecided,

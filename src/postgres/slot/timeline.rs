@@ -5,14 +5,17 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use serde::Deserialize;
-use tokio_postgres::Client;
+use tokio_postgres::{
+    Client,
+    types::{Json, Type},
+};
 use tracing::{debug, warn};
 
 use crate::{
     base::error::Failure,
     core::wal::position::Lsn,
     postgres::{
-        client::{conninfo::ConnInfo, error::explain, server_error::ServerError},
+        client::{conninfo::ConnInfo, error::explain, script::sql_file, server_error::ServerError},
         replication::connect,
         slot::facts::SlotFacts,
     },
@@ -24,10 +27,36 @@ use crate::{
 pub const TIMELINE: &str = "greatest((pg_catalog.pg_control_recovery()).min_recovery_end_timeline, \
     (pg_catalog.pg_control_checkpoint()).timeline_id)";
 
-pub async fn current(client: &Client) -> anyhow::Result<u32> {
-    let select = format!("SELECT {TIMELINE}");
-    let row = client.query_typed_one(&select, &[]).await;
-    Ok(row.map_err(explain)?.try_get::<_, i32>(0)?.cast_unsigned())
+/// The starts of the server at which its WAL may have gone back without a new timeline.
+#[derive(Clone, Debug, Deserialize)]
+pub struct ServerStarts {
+    pub started_at: Timestamp,
+    /// Where the replay of the WAL ended at that start. `None`: it followed a clean shutdown.
+    pub replayed_to: Option<Lsn>,
+    /// `None` on a standby.
+    pub wal_end: Option<Lsn>,
+    pub restores: Vec<Restore>,
+}
+
+/// A start after which the slot was missing on the same timeline, as `recover` has recorded it.
+#[derive(Clone, Copy, Debug, Deserialize)]
+pub struct Restore {
+    pub timeline: u32,
+    /// The last change of the slot's row that the backup has.
+    pub seen_at: Timestamp,
+    pub started_at: Timestamp,
+    /// The backup's WAL has ended between these two. They are equal if the server has replayed it.
+    pub kept_below: Lsn,
+    pub lost_from: Lsn,
+}
+
+impl ServerStarts {
+    pub async fn read(client: &Client, slot: &str) -> anyhow::Result<ServerStarts> {
+        let text = sql_file!("slot/read_starts");
+        let row = client.query_typed_one(text, &[(&slot, Type::TEXT)]).await;
+        let Json(starts) = row.map_err(explain)?.try_get("starts")?;
+        Ok(starts)
+    }
 }
 
 /// When publishers that send header `wal_timeline` began to read the slot, as `walpost.timeline` records it.
@@ -164,6 +193,12 @@ impl Timelines {
     /// Returns whether the current timeline descends from this one by promotions alone.
     pub fn is_promoted_from(&self, timeline: u32) -> bool {
         self.end_of(timeline).is_some() && self.last_restored < Some(timeline)
+    }
+
+    /// Returns whether the current timeline began with a promotion, and not at a recovery target.
+    pub fn ends_with_promotion(&self) -> bool {
+        let former = self.ends.range(..self.current).next_back();
+        former.is_some_and(|(timeline, _)| self.is_promoted_from(*timeline))
     }
 
     /// Returns where the current timeline began, unless it is the first.

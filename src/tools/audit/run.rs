@@ -10,7 +10,7 @@ use super::{
         Database,
         table::{APPLICATION, AuditedTable},
         topic_reads::TopicReads,
-        undone::{TopicsLeft, read_failovers},
+        undone::{RecordsWithRows, TopicsLeft, read_failovers},
         window::Window,
     },
     pass,
@@ -182,8 +182,12 @@ impl Servers<'_> {
             )
             .await?;
         }
+        let mut with_rows = RecordsWithRows::default();
+        for audit in &mut audits {
+            with_rows.append(&mut audit.with_rows);
+        }
         for mut audit in audits {
-            audit.search_undone(&mut self.scan, &mut self.topics_left, on_fault)?;
+            audit.search_undone(&mut self.scan, &mut self.topics_left, &with_rows, on_fault)?;
             // A signal ends the reading of Kafka as a failure does. This lets the caller notice it first.
             tokio::task::yield_now().await;
             audit.add_to(report);

@@ -15,7 +15,7 @@ use super::{
         table::{AuditedTable, RowsRead},
         topic_reads::TopicReads,
         topics::Topics,
-        undone::{Harm, TopicsLeft, UndoneSearch},
+        undone::{Harm, RecordsWithRows, TopicsLeft, UndoneSearch},
         why_unreadable,
         window::Window,
     },
@@ -101,8 +101,9 @@ pub struct TableAudit<'a> {
     options: Options,
     table: AuditedTable,
     topics: Topics,
-    /// `None` if the server was never promoted.
+    /// `None` if the server was never promoted or restored, and has not crashed.
     failovers: Option<Arc<Failovers>>,
+    pub with_rows: RecordsWithRows,
     /// The first hash of the next pass, if rows are left.
     next_pass: Option<u64>,
     /// What the last pass has seen of the table.
@@ -131,6 +132,7 @@ impl<'a> TableAudit<'a> {
             repair: Repair::of(config, &table.mapping),
             table,
             failovers,
+            with_rows: RecordsWithRows::default(),
             next_pass: Some(0),
             read: RowsRead::default(),
             totals: Totals::default(),
@@ -226,6 +228,10 @@ impl<'a> TableAudit<'a> {
 
     pub fn count_record(&mut self, topic: TopicIndex, record: &Record<'_>, has_row: bool) {
         self.topics.count(topic, record, has_row);
+        if has_row && let Some(failovers) = &self.failovers {
+            self.with_rows
+                .add(record, failovers, self.options.memory_bytes);
+        }
     }
 
     /// Answers for the rows that were not found in the slot's copy. `failure`: why that was not read to its end.
@@ -296,11 +302,12 @@ impl<'a> TableAudit<'a> {
         read.await
     }
 
-    /// Reports the records that a failover has undone. Only `on_fault` can make it fail.
+    /// Reports the records that a failover or a restore has undone. Only `on_fault` can make it fail.
     pub fn search_undone(
         &mut self,
         scan: &mut Scan,
         topics_left: &mut TopicsLeft,
+        with_rows: &RecordsWithRows,
         on_fault: OnFault<'_>,
     ) -> anyhow::Result<()> {
         let from_ms = self.read.records_from_ms;
@@ -310,18 +317,14 @@ impl<'a> TableAudit<'a> {
         let Some(failovers) = self.failovers.as_deref() else {
             return Ok(());
         };
-        let start_ms = window.start_ms().or(from_ms);
-        if start_ms.is_some_and(|start| failovers.is_after_last_promotion(start)) {
+        let start_ms = window.start_ms().or(from_ms).unwrap_or(i64::MIN);
+        let has_promotion = !failovers.is_after_last_promotion(start_ms);
+        if !has_promotion && failovers.last_start_ms() < Some(start_ms) {
             return Ok(());
         }
         let Totals { undone, faults, .. } = &mut self.totals;
-        let obstacle = match &failovers.history {
-            _ if !mapping.includes_position() => Some("its records have no `wal_position`".into()),
-            Err(why) => Some(why.clone()),
-            Ok(_) => None,
-        };
-        if let Some(why) = obstacle {
-            undone.set_obstacle(why);
+        if has_promotion && let Err(why) = &failovers.history {
+            undone.set_obstacle(why.clone());
             return Ok(());
         }
         let mut written = Ok(());
@@ -332,6 +335,8 @@ impl<'a> TableAudit<'a> {
                 id_headers: IdHeaders::of(mapping),
                 from_ms,
                 before_ms: window.end_ms(),
+                window_start_ms: window.start_ms(),
+                with_rows,
                 memory_bytes: self.options.memory_bytes,
             };
             let has_rows = |topic: &str| self.topics.contains(topic);

@@ -271,6 +271,119 @@ fn the_keys_of_events_that_reuse_an_undone_id_are_named_and_repaired() {
     assert_eq!(scene.sql.column(corrected), ["in-gap", "streamed"]);
 }
 
+/// Publishes an event that a backup has, and one of key `lost` that it lacks. Returns the ids of both.
+fn publish_around(scene: &Scene, walpost: &Walpost, back_up: impl FnOnce()) -> [String; 2] {
+    let publish = |key| {
+        let mut run = scene.started(walpost);
+        let id = scene.insert(key, 1).remove(0);
+        scene.wait_confirmed(60);
+        run.stop(0);
+        id
+    };
+    let kept = publish("kept");
+    // As after a clean-up, only its position shows that it is not undone.
+    scene.sql.run("DELETE FROM outbox");
+    back_up();
+    [kept, publish("lost")]
+}
+
+#[test]
+fn a_restore_without_a_new_timeline_undoes_events_but_no_backdated_one_on_every_version() {
+    let mut cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let walpost = scene.ready(1);
+    let mut backup = None;
+    let [kept, lost] = publish_around(&scene, &walpost, || {
+        // The restored server replays WAL, as that of a base backup does.
+        cluster.crash();
+        backup = Some(cluster.backup());
+    });
+    let before = scene.sql.value("SELECT quote_literal(now())").unwrap();
+    cluster.restore(backup.unwrap());
+
+    // Before `recover`, this looks like a crash, as the start of a snapshot does for good.
+    let doubt = ["for 1 records it is unknown", "may be of undone events"];
+    let text = walpost.command(&["audit"]).expect(0, &doubt).out;
+    assert!(!text.contains("no fault"), "{text}");
+    let found = walpost.command(&["find", &lost]);
+    found.expect(0, &["it is unknown whether"]);
+
+    walpost.command(&["recover", "--detach"]).expect(0, &[]);
+    let mut run = scene.started(&walpost);
+    let backdated = scene.insert_row(&[("occurred_at", &before)]);
+    scene.wait_confirmed(60);
+    run.stop(0);
+    cluster.stop();
+    cluster.restart();
+    let report = audit(&walpost, 3);
+    assert_eq!(report["faults"]["undone"], 1, "{report}");
+    assert_eq!(report["undone_keys"][0]["key"], "lost");
+    assert_eq!(report["notes"], json!([]));
+    assert_eq!(state_of(&walpost, &lost, 3), "undone");
+    for id in [&kept, &backdated] {
+        assert_eq!(state_of(&walpost, id, 0), "published");
+    }
+}
+
+#[test]
+fn a_crash_and_a_lost_slot_undo_nothing() {
+    let mut cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let walpost = scene.ready(1);
+    publish_around(&scene, &walpost, || ());
+    scene.sql.run("DELETE FROM outbox");
+    let before = scene.sql.value("SELECT quote_literal(now())").unwrap();
+    cluster.crash();
+    cluster.restart();
+    scene
+        .sql
+        .run("SELECT pg_drop_replication_slot(slot) FROM walpost.slot");
+    walpost.command(&["recover", "--detach"]).expect(0, &[]);
+
+    let mut run = scene.started(&walpost);
+    let backdate = |key| scene.insert_row(&[("aggregate_id", key), ("occurred_at", &before)]);
+    backdate("'stays'");
+    scene.insert("later", 1);
+    // Its place in the partition shows that it came after the start.
+    backdate("'deleted'");
+    scene.wait_confirmed(60);
+    run.stop(0);
+    scene
+        .sql
+        .run("DELETE FROM outbox WHERE aggregate_id = 'deleted'");
+    assert_eq!(audit(&walpost, 0)["notes"], json!([]));
+}
+
+#[test]
+fn records_without_a_position_raise_a_doubt_only_if_they_lack_their_rows() {
+    let mut primary = Cluster::start("");
+    let scene = Scene::on(primary.server.clone(), Kafka::shared());
+    let walpost = scene.ready(1);
+    let mut run = scene.started(&walpost);
+    scene.insert("streamed", 1);
+    scene.insert("replayed", 1);
+    scene.wait_confirmed(60);
+    run.stop(0);
+    let replay = ["replay", "--key", "replayed"];
+    walpost.command(&replay).expect(0, &[]);
+    let mut standby = stopped_standby(&mut primary);
+    primary.crash();
+    standby.succeed(&primary);
+    scene.insert("in-gap", 1);
+    walpost.command(&["recover", "--detach"]).expect(0, &[]);
+    let mut run = scene.started(&walpost);
+    scene.wait_confirmed(60);
+    run.stop(0);
+
+    scene
+        .sql
+        .run("DELETE FROM outbox WHERE aggregate_id <> 'replayed'");
+    assert_eq!(audit(&walpost, 0)["notes"], json!([]));
+    scene.sql.run("DELETE FROM outbox");
+    let doubt = ["for 1 records it is unknown", "has no `wal_position`"];
+    walpost.command(&["audit"]).expect(0, &doubt);
+}
+
 #[test]
 fn a_clean_promotion_undoes_nothing_and_a_dead_letter_gets_the_new_timeline() {
     let mut cluster = Cluster::start("");

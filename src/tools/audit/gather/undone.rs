@@ -1,14 +1,14 @@
-//! Reads the server's past failovers, and searches the topics for the records that they have undone.
+//! Reads the server's past failovers and restores, and searches the topics for the records that they have undone.
 //!
 //! An undone event has no row, and its topic may have no other row in the window. So the search is a
 //! read of its own, over all topics that the table's route may choose. An audit needs it only if its
-//! window begins before the last promotion.
+//! window begins before the last promotion, restore or crash.
 //!
 //! A sequence gives the ids of undone events to new rows, whose events a consumer may then drop as duplicates. So if the
 //! search finds undone records, a second read finds the later ones that *reuse* their ids.
 
 use std::{
-    collections::{BTreeMap, HashMap},
+    collections::{BTreeMap, HashMap, HashSet},
     str::FromStr,
     sync::Arc,
 };
@@ -19,50 +19,67 @@ use tracing::debug;
 use super::{Database, address::printable, id_headers::IdHeaders};
 use crate::{
     config::{Config, RECEIPTS_PREFIX},
+    consume::core::identity::is_uuid,
     core::{
-        record::mapping::{Mapping, OCCURRED_AT, Role, WAL_POSITION, WAL_TIMELINE},
+        record::mapping::{Mapping, OCCURRED_AT, Role, WAL_POSITION, WAL_TIMELINE, WALPOST_REPLAY},
         wal::position::Position,
     },
     kafka::{Next, Ranges, Scan, reader::Record},
     postgres::slot::{
         facts::Names,
         query::query_facts,
-        timeline::{self, FirstTakeOvers, Timelines},
+        timeline::{FirstTakeOvers, ServerStarts, Timelines},
     },
     tools::audit::judge::{
         event::{Digest, digest},
-        undone::{Failovers, Fate, RecordOrigin, TimelineEnd, Unjudged},
+        undone::{Crash, Failovers, Fate, Loss, RecordOrigin, Unjudged},
     },
 };
 
 /// The memory for one undone id in a hash map, including the room that the map needs while it grows.
 const BYTES_PER_ID: u64 = 64;
 
-/// Returns `None` if the server was never promoted. If its history cannot be read, the result says why.
+/// Returns `None` if the server was never promoted or restored, and has not crashed. If its history cannot be read, the result says why.
 pub async fn read_failovers(database: Database<'_>) -> anyhow::Result<Option<Arc<Failovers>>> {
     let Database {
         config,
         info,
         client,
     } = database;
-    if timeline::current(client).await? == 1 {
-        return Ok(None);
-    }
-    let facts = query_facts(client, &Names::of(config)?, &info.user).await?;
+    let names = Names::of(config)?;
+    let facts = query_facts(client, &names, &info.user).await?;
+    let starts = match facts.state.record() {
+        Some(_) => Some(ServerStarts::read(client, &names.slot).await?),
+        None => None,
+    };
     let current_timeline = facts.server.timeline;
     let history = match Timelines::read(info, current_timeline).await {
         Ok(Some(timelines)) => Ok(timelines),
         Ok(None) => Err("the server refuses TIMELINE_HISTORY".into()),
         Err(failure) => Err(format!("the server's history cannot be read: {failure:#}")),
     };
+    // The replay of a promoted standby has ended where its timeline began, and the history covers that.
+    let promoted_at = history.as_ref().map(Timelines::last_promotion);
+    let crash = starts.as_ref().and_then(|starts| {
+        let replayed_to = starts.replayed_to?;
+        let is_crash = promoted_at.is_ok_and(|at| at < Some(replayed_to));
+        is_crash.then_some(Crash {
+            started_ms: starts.started_at.as_millisecond(),
+            replayed_to,
+        })
+    });
     let take_overs = FirstTakeOvers::of(&facts);
     let timeline_since = take_overs.and_then(|it| it.on_timeline(current_timeline));
-    Ok(Some(Arc::new(Failovers {
+    let failovers = Failovers {
         current_timeline,
         history,
         cluster_since_ms: take_overs.and_then(|it| Some(it.cluster_since?.as_millisecond())),
         timeline_since_ms: timeline_since.map(Timestamp::as_millisecond),
-    })))
+        crash,
+        wal_end: starts.as_ref().and_then(|it| it.wal_end),
+        restores: starts.map(|it| it.restores).unwrap_or_default(),
+    };
+    Ok((failovers.has_gone_back() || crash.is_some()).then(|| Arc::new(failovers)))
 }
 
 pub fn origin_of(record: &Record<'_>) -> RecordOrigin {
@@ -72,6 +89,8 @@ pub fn origin_of(record: &Record<'_>) -> RecordOrigin {
         timeline: parse_header(record, WAL_TIMELINE).unwrap_or(1),
         commit: parse_header(record, WAL_POSITION).map(|it: Position| it.commit),
         time_ms: record.timestamp().min(own_time),
+        sent_from_ms: record.timestamp(),
+        is_of_recovery: record.header(WALPOST_REPLAY) == Some(b"recover"),
     }
 }
 
@@ -86,7 +105,7 @@ fn parse_header<T: FromStr>(record: &Record<'_>, name: &str) -> Option<T> {
 /// How a failover has affected a record.
 #[derive(Clone, Copy)]
 pub enum Harm {
-    Undone(TimelineEnd),
+    Undone(Loss),
     /// Its event is committed, but has the id of an undone one.
     ReusedId,
 }
@@ -111,6 +130,29 @@ pub struct Unsearched {
     pub topic_failure: Option<String>,
     /// Some undone ids did not fit into memory, so the records that reuse them were not sought.
     pub lacks_ids: bool,
+}
+
+/// The records whose fate depends on their rows, and for which an audit has found one.
+#[derive(Default)]
+pub struct RecordsWithRows(HashSet<Digest>);
+
+impl RecordsWithRows {
+    /// Takes a record that has a row. If it does not fit into `memory_bytes`, it counts as having none.
+    pub fn add(&mut self, record: &Record<'_>, failovers: &Failovers, memory_bytes: u64) {
+        let has_room = (self.0.len() as u64) < memory_bytes / BYTES_PER_ID;
+        if has_room && failovers.fate(origin_of(record)) != Fate::Kept {
+            self.0.insert(location_of(record));
+        }
+    }
+
+    /// Moves the records of another table here, because tables may share a topic.
+    pub fn append(&mut self, other: &mut RecordsWithRows) {
+        self.0.extend(std::mem::take(&mut other.0));
+    }
+}
+
+fn location_of(record: &Record<'_>) -> Digest {
+    digest((record.topic(), record.partition(), record.offset()))
 }
 
 /// The topics that no table's search has taken yet. Tables may share a topic, and its records count once.
@@ -145,6 +187,9 @@ pub struct UndoneSearch<'a> {
     /// The search begins at the first of these timestamps, and ignores the records from the second one on.
     pub from_ms: Option<i64>,
     pub before_ms: Option<i64>,
+    /// The rows of earlier records were not read.
+    pub window_start_ms: Option<i64>,
+    pub with_rows: &'a RecordsWithRows,
     /// For the undone ids.
     pub memory_bytes: u64,
 }
@@ -174,25 +219,31 @@ impl UndoneSearch<'_> {
             parts = with_offsets(names, later, &mut note_failure);
         }
 
-        // Each undone id, with the first timeline that has lost it.
-        let mut undone_ids = HashMap::<Digest, u32>::new();
+        // Each undone id, with its first loss.
+        let mut undone_ids = HashMap::<Digest, Loss>::new();
+        // A record was not sent before the time of an earlier one in its partition.
+        let mut latest_ms = HashMap::<(usize, i32), i64>::new();
         let most_ids = self.memory_bytes / BYTES_PER_ID;
-        let mut reads = scan.read_all(&parts, None, |_, record| {
+        let mut reads = scan.read_all(&parts, None, |topic, record| {
             let provenance = self.id_headers.read(record);
             let is_too_late = self.before_ms.is_some_and(|end| record.timestamp() >= end);
             if provenance.is_of_other_producer || is_too_late {
                 return Next::Record;
             }
-            match self.failovers.fate(origin_of(record)) {
-                Fate::Kept => {}
+            let mut origin = origin_of(record);
+            let latest_ms = latest_ms.entry((topic, record.partition())).or_default();
+            *latest_ms = origin.sent_from_ms.max(*latest_ms);
+            origin.sent_from_ms = *latest_ms;
+            match self.fate(record, origin, provenance.id) {
+                Fate::Kept | Fate::UndoneUnlessRow(_) => {}
                 Fate::Unknown(why) => *unsearched.records.entry(why).or_default() += 1,
-                Fate::Undone(end) => {
-                    on_affected(self.describe(record, Harm::Undone(end)));
+                Fate::Undone(loss) => {
+                    on_affected(self.describe(record, Harm::Undone(loss)));
                     if undone_ids.len() as u64 >= most_ids {
                         unsearched.lacks_ids = true;
                     } else if let Some(id) = provenance.id {
-                        let lost_on = undone_ids.entry(digest(id)).or_insert(end.timeline);
-                        *lost_on = end.timeline.min(*lost_on);
+                        let first = undone_ids.entry(digest(id)).or_insert(loss);
+                        *first = loss.min(*first);
                     }
                 }
             }
@@ -218,15 +269,30 @@ impl UndoneSearch<'_> {
         Ok(unsearched)
     }
 
+    /// Returns a record's fate in the light of the rows. An event that has its row was not undone.
+    fn fate(&self, record: &Record<'_>, origin: RecordOrigin, id: Option<&[u8]>) -> Fate {
+        let has_row = || self.with_rows.0.contains(&location_of(record));
+        let has_uuid = || {
+            id.and_then(|id| str::from_utf8(id).ok())
+                .is_some_and(is_uuid)
+        };
+        match self.failovers.fate(origin) {
+            certain @ (Fate::Kept | Fate::Undone(_)) => certain,
+            _ if Some(record.timestamp()) < self.window_start_ms => Fate::Kept,
+            open if !has_row() => open.given_row(false),
+            Fate::UndoneUnlessRow(_) if !has_uuid() => Fate::Unknown(Unjudged::RepeatableId),
+            _ => Fate::Kept,
+        }
+    }
+
     /// Returns whether a record that is not undone came after an undone one with its id. That may be after the window's end.
-    fn reuses_id(&self, record: &Record<'_>, undone_ids: &HashMap<Digest, u32>) -> bool {
+    fn reuses_id(&self, record: &Record<'_>, undone_ids: &HashMap<Digest, Loss>) -> bool {
         let provenance = self.id_headers.read(record);
-        let Some(lost_on) = provenance.id.and_then(|id| undone_ids.get(&digest(id))) else {
+        let Some(loss) = provenance.id.and_then(|id| undone_ids.get(&digest(id))) else {
             return false;
         };
-        // The first new rows usually come from a backfill, whose records have no position.
         let origin = origin_of(record);
-        let is_earlier = origin.commit.is_some() && origin.timeline <= *lost_on;
+        let is_earlier = loss.may_follow(origin);
         let is_undone = matches!(self.failovers.fate(origin), Fate::Undone(_));
         !provenance.is_of_other_producer && !is_earlier && !is_undone
     }
@@ -246,13 +312,17 @@ impl UndoneSearch<'_> {
     }
 
     /// Leaves out the topics to which another database publishes, because its positions say nothing about this server.
-    /// Its events from after our last promotion lack our timeline.
+    /// Its events from after our last promotion lack our timeline, or commit beyond the end of our WAL.
     fn without_foreign_topics<'t>(
         &self,
         scan: &mut Scan,
         topics: Vec<(&'t str, Ranges)>,
     ) -> anyhow::Result<Vec<(&'t str, Ranges)>> {
-        let Some(since_ms) = self.failovers.timeline_since_ms else {
+        let failovers = self.failovers;
+        let promoted_ms = failovers
+            .timeline_since_ms
+            .filter(|_| failovers.current_timeline > 1);
+        let Some(since_ms) = promoted_ms.max(failovers.last_start_ms()) else {
             return Ok(topics);
         };
         let later = scan.since_in_all(&topics, since_ms + 1)?;
@@ -262,9 +332,10 @@ impl UndoneSearch<'_> {
         let mut is_foreign = vec![false; topics.len()];
         scan.read_all(&later, None, |index, record| {
             let origin = origin_of(record);
+            let is_beyond_wal = failovers.wal_end.is_some() && origin.commit > failovers.wal_end;
             is_foreign[index] |= origin.commit.is_some()
-                && origin.timeline != self.failovers.current_timeline
-                && self.failovers.is_after_last_promotion(origin.time_ms);
+                && (origin.timeline != failovers.current_timeline || is_beyond_wal)
+                && origin.time_ms > since_ms;
             Next::OtherPartitions
         })?;
         let mut own = Vec::new();

@@ -84,6 +84,9 @@ pub struct TableReport {
     /// The slot or the publication must be repaired first, and a note says how.
     #[serde(skip)]
     pub needs_recovery: bool,
+    /// Some records may be of undone events, and a note says why.
+    #[serde(skip)]
+    pub may_have_undone: bool,
     #[serde(skip)]
     pub incomplete: Option<Incomplete>,
 }
@@ -149,8 +152,7 @@ pub fn add_table(
             .to_string()
     });
     let mut notes = notes(table, &totals, topics.first_failure());
-    let undone_records = totals.faults.get(&Fault::Undone).copied().unwrap_or(0);
-    notes.extend(totals.undone.notes(not_in_table > undone_records));
+    notes.extend(totals.undone.notes());
     report.confirmed_lsn = report.confirmed_lsn.or(totals.slot_position);
     report.outboxes.push(TableReport {
         outbox: table.mapping.table.to_string(),
@@ -178,6 +180,7 @@ pub fn add_table(
         cleaned_up: table.may_be_cleaned_up,
         replay,
         needs_recovery: need_of_recovery(&totals.slot_health).is_some(),
+        may_have_undone: totals.undone.has_doubt(),
         incomplete: incomplete(&totals, topics.first_failure()),
         faults: totals.faults,
         undone_keys: totals.undone.into_keys(),

@@ -63,7 +63,7 @@ pub fn notes(config: &Config, facts: &EventFacts, verdict: Verdict) -> Vec<Strin
     {
         let why = describe_unjudged(why);
         notes.push(format!(
-            "it is unknown whether a failover has undone it: its record {why}"
+            "it is unknown whether a failover or a restore has undone it: its record {why}"
         ));
     }
     notes.extend(id_reuse_note(config, facts));

@@ -9,7 +9,7 @@ use crate::tools::audit::{
     gather::undone::{AffectedRecord, Harm, Unsearched},
     judge::{
         fault::Fault,
-        undone::{TimelineEnd, Unjudged},
+        undone::{Loss, Unjudged},
     },
 };
 
@@ -66,7 +66,7 @@ impl UndoneTotals {
             self.lacks_keys = true;
         }
         let (fault, text) = match record.harm {
-            Harm::Undone(end) => (name_in_json(Fault::Undone), describe_undone(end)),
+            Harm::Undone(loss) => (name_in_json(Fault::Undone), describe_undone(loss)),
             Harm::ReusedId => (
                 "reused_id",
                 format!("an undone event had its id, {MAY_BE_DROPPED}"),
@@ -99,8 +99,12 @@ impl UndoneTotals {
         self.failure.as_deref()
     }
 
-    /// A record whose row exists was not undone. So those that cannot be judged matter only if `has_rowless_records`.
-    pub fn notes(&self, has_rowless_records: bool) -> Vec<String> {
+    /// Returns whether some records without a row could not be judged, or none at all.
+    pub fn has_doubt(&self) -> bool {
+        self.obstacle.is_some() || !self.unsearched.records.is_empty()
+    }
+
+    pub fn notes(&self) -> Vec<String> {
         let unknown = "a failover may have undone";
         let mut notes = Vec::new();
         for why in self.obstacle.iter().chain(&self.failure) {
@@ -114,12 +118,10 @@ impl UndoneTotals {
             ));
         }
         for (why, count) in &self.unsearched.records {
-            if has_rowless_records {
-                let why = describe_unjudged(*why);
-                notes.push(format!(
-                    "for {count} records it is unknown whether a failover has undone them: each {why}"
+            let why = describe_unjudged(*why);
+            notes.push(format!(
+                    "for {count} records it is unknown whether a failover or a restore has undone them: each {why}"
                 ));
-            }
         }
         if self.unsearched.lacks_ids {
             let note = "not all ids of undone events fit into --memory, so later events that reuse them may not be listed: raise it";
@@ -138,10 +140,15 @@ impl UndoneTotals {
     }
 }
 
-pub fn describe_undone(TimelineEnd { timeline, lsn }: TimelineEnd) -> String {
-    format!(
-        "a failover has lost its transaction, which committed after timeline {timeline} ended at {lsn}"
-    )
+pub fn describe_undone(loss: Loss) -> String {
+    match loss {
+        Loss::TimelineEnd { timeline, lsn } => format!(
+            "a failover has lost its transaction, which committed after timeline {timeline} ended at {lsn}"
+        ),
+        Loss::Restore { lsn, .. } => format!(
+            "a restore has lost its transaction, which committed beyond {lsn}, and the backup ends no later"
+        ),
+    }
 }
 
 /// Returns a predicate whose subject is the record.
@@ -154,5 +161,12 @@ pub fn describe_unjudged(why: Unjudged) -> &'static str {
             "lacks `wal_timeline` after a promotion, so it came from an earlier release, a former primary or another database"
         }
         Unjudged::TooOld => "is from before walpost recorded timelines on this cluster",
+        Unjudged::NearRestore => "committed about where the WAL of a restored backup ended",
+        Unjudged::BeyondReplay => {
+            "is dated before the server's start and committed after it, so it is backdated or the server was started from a snapshot"
+        }
+        Unjudged::RepeatableId => {
+            "is dated before a restore and committed after it, and a sequence may have given its id to a new row"
+        }
     }
 }

@@ -121,7 +121,9 @@ impl EventFacts {
             has_record: self.record.is_some(),
             failover: match self.record.as_ref().map(|record| record.fate) {
                 Some(Fate::Undone(_)) => AfterFailover::Undone,
-                _ if self.failovers.is_some() => AfterFailover::MayBeUndone,
+                _ if self.failovers.as_ref().is_some_and(|it| it.has_gone_back()) => {
+                    AfterFailover::MayBeUndone
+                }
                 _ => AfterFailover::Unaffected,
             },
             dead_letter: has_read(Source::DeadLetters).then(|| status(self.dead_letter.as_ref())),

@@ -399,10 +399,10 @@ impl<'a, F: FnMut(&Record<'_>)> Search<'a, F> {
                 return Next::Record;
             };
             let fate = fate_of(record, self.wanted.failovers.as_deref());
+            let has_row = self.wanted.events[found.event_index].has_row;
+            let fate = fate.given_row(has_row);
             let is_sought = match fate {
-                Fate::Undone(_) => {
-                    self.seeks_undone || !self.wanted.events[found.event_index].has_row
-                }
+                Fate::Undone(_) => self.seeks_undone || !has_row,
                 _ => !self.seeks_undone,
             };
             if !is_sought {
