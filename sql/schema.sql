@@ -507,6 +507,8 @@ CREATE TABLE walpost.quiet_call (
   xid bigint NOT NULL,
   -- It keeps the transaction apart from one with the same id that a dump has brought from another cluster.
   began_at timestamptz NOT NULL,
+  -- The relations that it had written before its first call. Its rows there may be events. Their cmin would tell, but the WAL lacks it.
+  written_before oid[] NOT NULL,
   PRIMARY KEY (xid, began_at)
   -- Truncation would lock the table against the application.
 ) WITH (vacuum_truncate = false);
@@ -1213,11 +1215,13 @@ CREATE FUNCTION walpost.quiet() RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
   written regclass;
+  locked oid[] := '{}';
 BEGIN
   -- The publisher sends rows as they arrive, so the message cannot take back earlier ones.
   IF pg_current_xact_id_if_assigned() IS NOT NULL THEN
-    SELECT l.relation INTO written FROM pg_locks l
-    WHERE l.pid = pg_backend_pid() AND l.mode = 'RowExclusiveLock' AND pg_stat_get_xact_tuples_inserted(l.relation) > 0
+    locked := ARRAY(SELECT l.relation FROM pg_locks l WHERE l.pid = pg_backend_pid() AND l.mode = 'RowExclusiveLock' AND l.relation IS NOT NULL);
+    SELECT l.relation INTO written FROM unnest(locked) l (relation)
+    WHERE pg_stat_get_xact_tuples_inserted(l.relation) > 0
       AND EXISTS (SELECT FROM walpost.slot s, (SELECT l.relation AS oid UNION SELECT relid FROM pg_partition_ancestors(l.relation)) t
         WHERE jsonb_path_exists(s.publication, '$.**.table ? (@ == $oid)', jsonb_build_object('oid', t.oid::bigint)))
     LIMIT 1;
@@ -1230,7 +1234,7 @@ BEGIN
   -- subtransaction, may be sent first.
   PERFORM pg_logical_emit_message(true, 'walpost.quiet', s.quiet_key::text) FROM walpost.slot s, generate_series(1, 2) n ORDER BY n;
   -- The message is lost with the slot, and a backfill reads only tables.
-  INSERT INTO walpost.quiet_call (xid, began_at) VALUES (pg_current_xact_id()::text::bigint, now()) ON CONFLICT DO NOTHING;
+  INSERT INTO walpost.quiet_call (xid, began_at, written_before) VALUES (pg_current_xact_id()::text::bigint, now(), locked) ON CONFLICT DO NOTHING;
 END $$;
 COMMENT ON FUNCTION walpost.quiet IS 'rows that this transaction inserts into outbox tables from now on are not published';
 

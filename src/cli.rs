@@ -24,7 +24,7 @@ use jiff::Timestamp;
 pub use audit::{Audit, Find};
 pub(crate) use help::EXIT_CODES;
 pub use import_debezium::ImportDebezium;
-pub use replay::Replay;
+pub use replay::{DoubtfulRows, Replay};
 pub use rewind::Rewind;
 pub use shadow::Shadow;
 
@@ -343,6 +343,10 @@ pub struct Recover {
     /// Create the slot, but do not publish the missed rows
     #[arg(long, conflicts_with_all = ["dry_run", "since", "all"])]
     pub accept_gap: bool,
+
+    /// Send or skip the rows that may never have been events: those of walpost.quiet(), and those from before the slot that are not unsent [default: ask]
+    #[arg(long, value_name = "ANSWER", conflicts_with_all = ["all", "accept_gap"])]
+    pub doubtful_rows: Option<DoubtfulRows>,
 
     /// State that nothing but clean-up has removed rows since the last published event, so that a slot may be dropped unsearched
     #[arg(long)]

@@ -2,14 +2,31 @@
 
 use std::num::NonZeroU32;
 
-use clap::{ArgGroup, Args};
+use clap::{ArgGroup, Args, ValueEnum};
 use jiff::Timestamp;
 
 use super::audit::Bounds;
 use crate::{
     base::{table_name::TableName, time::parse_time},
     config,
+    postgres::outbox::doubtful::Answer,
 };
+
+/// What becomes of the rows that may never have been events.
+#[derive(Clone, Copy, Debug, ValueEnum)]
+pub enum DoubtfulRows {
+    Send,
+    Skip,
+}
+
+impl From<DoubtfulRows> for Answer {
+    fn from(flag: DoubtfulRows) -> Answer {
+        match flag {
+            DoubtfulRows::Send => Answer::Send,
+            DoubtfulRows::Skip => Answer::Skip,
+        }
+    }
+}
 
 #[derive(Clone, Debug, Args)]
 #[command(group = ArgGroup::new("range").args(["key", "topic", "condition", "from", "to", "from_seq", "to_seq"]).required(true).multiple(true))]
@@ -40,6 +57,10 @@ pub struct Replay {
     /// Maximum rows per second [default: no limit]
     #[arg(long, value_name = "N/s", value_parser = rate)]
     pub rate: Option<NonZeroU32>,
+
+    /// Send or skip the rows from before the slot that are not unsent, and so may have been cancelled [default: ask]
+    #[arg(long, value_name = "ANSWER")]
+    pub doubtful_rows: Option<DoubtfulRows>,
 
     /// Publish the rows even if an old record becomes the last of its key in a compacted topic
     #[arg(long)]

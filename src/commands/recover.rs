@@ -30,6 +30,7 @@ pub async fn recover(config: &Config, env: &Env, flags: &cli::Recover) -> anyhow
     };
     let options = Options {
         choice,
+        answer: flags.doubtful_rows.map(Into::into),
         dry_run: flags.dry_run,
         force: flags.force,
         assumes_rows_kept: flags.assume_rows_kept,

@@ -25,6 +25,7 @@ pub async fn replay(config: &Config, env: &Env, flags: &cli::Replay) -> anyhow::
         from_seq: flags.bounds.from_seq,
         to_seq: flags.bounds.to_seq,
         rate: flags.rate,
+        answer: flags.doubtful_rows.map(Into::into),
         force: flags.force,
         dry_run: flags.dry_run,
     };

@@ -167,7 +167,7 @@ impl Ledger {
     /// Settles a row that the broker has acknowledged. Returns `None` if the row is not open.
     pub fn settle(&mut self, seq: Seq) -> Option<OpenRow> {
         let row = self.window.remove(seq)?;
-        self.entries.on_settled(&row);
+        self.entries.on_acknowledged(&row);
         Some(row)
     }
 
@@ -194,7 +194,8 @@ impl Ledger {
 
     /// Settles a row whose outcome was committed to the table of dead letters before the LSN `durable_at`.
     pub fn settle_written(&mut self, seq: Seq, durable_at: Lsn) -> Option<OpenRow> {
-        let row = self.settle(seq)?;
+        let row = self.window.remove(seq)?;
+        self.entries.on_settled(&row);
         self.progress.rely_on_dead_letters(durable_at);
         Some(row)
     }

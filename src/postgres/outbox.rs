@@ -9,6 +9,7 @@ pub(crate) mod columns;
 pub(crate) mod contents;
 pub(crate) mod copy;
 pub(crate) mod delayed;
+pub mod doubtful;
 pub(crate) mod event_ids;
 pub(crate) mod harmful_marks;
 pub(crate) mod insert_order;

@@ -58,6 +58,7 @@ use self::{
         deleted_rows::DeletedRows,
         first_rows::{self, RequestedTable},
     },
+    question::doubtful_rows,
     report::{Outcome, Printer},
 };
 use crate::{
@@ -69,7 +70,7 @@ use crate::{
             activity::{Databases, await_writers, blamed},
             standby::has_other_primary_with_slot,
         },
-        outbox::reader::Reader,
+        outbox::{doubtful::Answer, reader::Reader},
         slot::{
             auto_recovery::{AutoAttempt, Cause},
             backfill::BackfillRequest,
@@ -92,6 +93,8 @@ const HOSTS_ANSWER_WITHIN: Duration = Duration::from_secs(3);
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
     pub choice: Choice,
+    /// What becomes of the rows that may never have been events. Without it, a backfill that has such rows makes the command ask.
+    pub answer: Option<Answer>,
     pub dry_run: bool,
     pub force: bool,
     pub assumes_rows_kept: bool,
@@ -138,6 +141,7 @@ pub async fn recover_automatically(setup: &Setup, config: &Config) -> anyhow::Re
     }
     let options = Options {
         choice: Choice::Gap,
+        answer: None,
         dry_run: false,
         force: false,
         // A stale slot counts as missing. The setting drops no other slot that could not be searched.
@@ -186,7 +190,7 @@ async fn repair(
         }
     } else {
         // Even with a healthy slot, an earlier request may need the operator to choose its start.
-        question::ask_about_unstarted_backfills(setup, case).await?;
+        question::ask_about_unstarted_backfills(setup, case, options).await?;
         printer.nothing_to_recover()?;
         Report::new(case, Outcome::NothingToRecover)
     };
@@ -215,15 +219,31 @@ impl Recovery<'_> {
         let (setup, case) = (self.setup, self.case);
         let horizons = self.gatherer.horizons();
         let readers = setup.readers().await?;
-        let requests = self.requests(&readers).await?;
+        let mut requests = self.requests(&readers).await?;
+        let answer = self.options.answer;
+        doubtful_rows::add_doubts(case, horizons.horizon(), &readers, &mut requests, answer)
+            .await?;
         let writers = self.wait_before_comparing().await?;
         let tables = first_rows::find(case, &readers, requests).await?;
+        // A slot that is compared with the tables may be resumed, and then no row is backfilled.
+        let may_resume = case.compares_slot_with_tables();
+        if !may_resume {
+            doubtful_rows::ask(case, &tables).await?;
+        }
         let has_operator_left_start_open = case.choice == Choice::Gap;
         if has_operator_left_start_open {
             // This fails with a list of choices if an UPDATE or a rewrite makes older rows seem to belong to the gap.
             question::ask_if_old_rows_look_new(setup, case, &tables, horizons.horizon()).await?;
         }
         let (mut decision, mut deleted) = self.decide_and_wait(&tables, writers).await?;
+        let is_resumed = matches!(decision.repair, Repair::Resume { .. });
+        if may_resume && !is_resumed {
+            doubtful_rows::ask(case, &tables).await?;
+        }
+        if let Some(answer) = answer.filter(|_| !is_resumed) {
+            let entry = doubtful_rows::audit_entry(case, answer);
+            decision.plan.steps.insert(0, entry);
+        }
 
         let mut report;
         if self.options.dry_run {
@@ -247,7 +267,7 @@ impl Recovery<'_> {
         self.printer.last_position(&report)?;
 
         // A resumed slot has all rows of the gap, so no row is backfilled.
-        let (rows, source) = if matches!(decision.repair, Repair::Resume { .. }) {
+        let (rows, source) = if is_resumed {
             (
                 0,
                 report::describe_resumed_slot(self.gatherer.replaced_tables()),

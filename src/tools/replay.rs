@@ -1,5 +1,5 @@
 //! `walpost replay`: publishes rows of an outbox table again, while the publisher keeps running. It
-//! takes none of the slot's locks, and writes nothing to the database.
+//! takes none of the slot's locks. It writes to the database only which unsent rows it has delivered.
 //!
 //! 1. [`Replay::prepare`] has [`select`] find the rows, and loads the [`filter`] that leaves some of
 //!    them out. [`compaction`] refuses a selection that would leave an old record last in its key.
@@ -9,6 +9,7 @@
 
 mod age;
 mod compaction;
+mod deliveries;
 mod failures;
 mod filter;
 mod incomplete;
@@ -31,8 +32,8 @@ use tracing::warn;
 
 pub use self::report::Report;
 use self::{
-    age::InboxAge, filter::Filter, pace::Pace, publish::RowsToPublish, report::Outcome,
-    select::SelectedRows,
+    age::InboxAge, deliveries::Deliveries, filter::Filter, pace::Pace, publish::RowsToPublish,
+    report::Outcome, select::SelectedRows,
 };
 use super::{progress::ShowsProgress, replay_guard::Repeat};
 use crate::{
@@ -46,7 +47,7 @@ use crate::{
     os::shutdown::Shutdown,
     postgres::{
         client::{conninfo::ConnInfo, error::explain, sql},
-        outbox::{around::Chosen, ranges::ReadFrom, reader::Reader},
+        outbox::{around::Chosen, doubtful::Answer, ranges::ReadFrom, reader::Reader},
         slot::{
             catch_up::{self, Lagging},
             facts::Names,
@@ -82,6 +83,8 @@ pub struct Options {
     pub to_seq: Option<i64>,
     /// The most rows per second.
     pub rate: Option<NonZeroU32>,
+    /// What becomes of the rows that may never have been events. Without it, a replay that has such rows asks.
+    pub answer: Option<Answer>,
     /// Skips both checks of compacted topics.
     pub force: bool,
     /// The rows will only be counted, so the replay need not wait for the publisher.
@@ -141,7 +144,7 @@ impl<'a> Replay<'a> {
             client,
         };
         let reader = Reader::open(info, &context.mapping, APPLICATION).await?;
-        let rows = select::select_rows(reader, config, context.outbox, options).await?;
+        let rows = select::select_rows(reader, &context).await?;
         if !options.dry_run {
             context.wait_for_publisher().await?;
         }
@@ -188,6 +191,7 @@ impl<'a> Replay<'a> {
         } = self.rows;
         let replayed = Chosen::of(&selection);
         let rows = RowsToPublish {
+            deliveries: Deliveries::open(context.info, &context.mapping).await?,
             shape: selection.reader().shape().clone(),
             rows: selection.begun().ranges(ReadFrom::First),
             filter: self.filter,

@@ -22,6 +22,10 @@ WITH due AS MATERIALIZED (
     AND (SELECT due.places FROM due) ? pg_catalog.concat(tableoid, ctid)
     AND {set_trigger_path}
   RETURNING ({unsent}) IS FALSE AS is_sent, ({is_event}) IS TRUE AS is_event, tableoid AS partition
+), recorded AS (
+  -- A marked row with this xmin is known to be an event, even among the rows from before the slot.
+  INSERT INTO walpost.marked_by (xid) SELECT pg_catalog.pg_current_xact_id()::text::bigint WHERE EXISTS (SELECT FROM marked)
+  ON CONFLICT (xid) DO UPDATE SET at = excluded.at
 )
 SELECT count(*) AS rows,
   count(*) FILTER (WHERE is_sent) < (SELECT rows FROM due) AS stays_unsent,

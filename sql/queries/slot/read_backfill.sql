@@ -1,6 +1,6 @@
 -- Reads the request for a table's backfill, and how far it has come.
 -- $1 slot, $2 table
-SELECT requested_at::text, open_below::text, reason, is_chosen, since_xid::text,
+SELECT requested_at::text, open_below::text, reason, is_chosen, since_xid::text, doubts::text,
   extract(epoch FROM since_time)::float8 AS since_seconds, last, reached ->> 'unsent' AS unsent,
   pg_catalog.jsonb_typeof(reached) IS NOT DISTINCT FROM 'object' AS is_of_unsent,
   CASE WHEN pg_catalog.jsonb_typeof(reached) = 'object' THEN reached -> 'row' ELSE reached END::text AS reached

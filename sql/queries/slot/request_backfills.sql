@@ -3,15 +3,15 @@
 -- requests: a JSON array with one object for each table
 WITH request AS (
   SELECT * FROM pg_catalog.jsonb_to_recordset(:'requests'::jsonb)
-    AS r (outbox text, reason text, since_xid text, since_time timestamptz, is_chosen boolean)
+    AS r (outbox text, reason text, since_xid text, since_time timestamptz, is_chosen boolean, doubts jsonb)
 ), withdrawn AS (
   DELETE FROM walpost.backfill WHERE slot = :'slot' AND outbox NOT IN (SELECT outbox FROM request)
 )
-INSERT INTO walpost.backfill (slot, outbox, reason, since_xid, since_time, is_chosen, open_below, reached)
-SELECT :'slot', outbox, reason, since_xid::pg_catalog.xid8, since_time, is_chosen, pg_catalog.pg_current_xact_id(),
+INSERT INTO walpost.backfill (slot, outbox, reason, since_xid, since_time, is_chosen, doubts, open_below, reached)
+SELECT :'slot', outbox, reason, since_xid::pg_catalog.xid8, since_time, is_chosen, doubts, pg_catalog.pg_current_xact_id(),
   CASE WHEN reason = 'backfill' AND NOT is_chosen THEN '{}'::jsonb END
 FROM request
 ON CONFLICT (slot, outbox) DO UPDATE SET
   reason = excluded.reason, since_xid = excluded.since_xid, since_time = excluded.since_time, is_chosen = excluded.is_chosen,
-  open_below = excluded.open_below, requested_at = excluded.requested_at,
+  doubts = excluded.doubts, open_below = excluded.open_below, requested_at = excluded.requested_at,
   first = NULL, last = NULL, reached = excluded.reached, rows_sent = 0, rows_left = NULL, read_to = NULL

@@ -114,6 +114,19 @@ impl Entries {
         }
     }
 
+    /// Adds a row that the broker has acknowledged. Only such a row of a replay gets an entry.
+    #[inline]
+    pub(super) fn on_acknowledged(&mut self, row: &OpenRow) {
+        match (row.origin, &row.content) {
+            (Origin::Table(Reread::Replay), RowContent::Tuple { shape, tuple }) => {
+                if shape.mapping.unsent.is_some() {
+                    self.add_tuple(shape, Tuple::from_bytes(tuple));
+                }
+            }
+            _ => self.on_settled(row),
+        }
+    }
+
     /// Adds a row that was settled. A dead letter that was sent again got its entry when it was stored.
     #[inline]
     pub(super) fn on_settled(&mut self, row: &OpenRow) {
@@ -130,7 +143,7 @@ impl Entries {
         if shape.mapping.unsent.is_none() {
             return;
         }
-        // A replay has no slot, and so stores nothing.
+        // A replay stores no dead letter, so nothing would keep its failed row from being marked.
         let has_entry = match origin {
             Origin::Table(reason) => reason != Reread::Replay,
             _ => shape.is_of_streamed_table(),

@@ -31,6 +31,7 @@ use crate::{
     postgres::{
         outbox::{
             columns::known_tables,
+            doubtful::DoubtSearch,
             ranges,
             reader::Reader,
             selection::Selection,
@@ -208,6 +209,11 @@ impl Backfills {
                 .bound(selection.only_since_init(&slot.names().slot, gap))
                 .await?;
         }
+        if let Some(doubts) = &work.doubts {
+            let left_out = doubts.left_out(selection.reader(), work.wanted());
+            let left_out = limit.bound(left_out).await?;
+            selection.leave_out(left_out);
+        }
         let start = find_start(&mut selection, &work, slot, table, limit).await?;
         Ok((selection, work, start))
     }
@@ -251,7 +257,10 @@ async fn find_start(
         slot.state().lock().search = pass.progress();
     }
     slot.state().lock().search = None;
-    let (start, rows) = match pass.extent() {
+    let extent = pass.extent();
+    let first_row = extent.as_ref().map(|extent| &extent.start);
+    refuse_doubtful_rows(selection.reader(), work, first_row, limit).await?;
+    let (start, rows) = match extent {
         Some(extent) => (extent.start, extent.rows),
         // No row qualifies. Reading an empty range completes the request.
         None => (ranges::ReadFrom::Nulls, 0),
@@ -274,23 +283,44 @@ async fn find_start(
             ))
             .await?
     {
-        let fix = Fix::steps(FixId::Recover)
-            .text("Run ")
-            .walpost("recover")
-            .text(", which asks what to publish");
         let stop = stop!(
             Exit::Slot,
             "the backfill of {table} would begin at an old row that was written again, as by an UPDATE, and publish old events \
              after newer ones: its {} is {first}",
             selection.reader().order_by().name
         );
-        return Err(stop.with_fix(". ", fix).into());
+        return Err(stop.with_fix(". ", ask_recover()).into());
     }
     limit
         .bound(work.record_range(first, last.as_deref(), rows))
         .await?;
     info!(table, rows, first, "publishing rows of the table");
     Ok(start)
+}
+
+/// Fails if the backfill has rows that may never have been events, and no answer for them. `recover` has looked too, but a quiet
+/// transaction or an UPDATE may have committed since.
+async fn refuse_doubtful_rows(
+    reader: &Reader,
+    work: &BackfillRun,
+    first: Option<&ranges::ReadFrom>,
+    limit: &TimeLimit,
+) -> anyhow::Result<()> {
+    let search = DoubtSearch::begin(reader, work.doubts.as_ref(), work.wanted(), first);
+    let mut search = limit.bound(search).await?;
+    while limit.bound(search.step()).await? {}
+    let Some(found) = search.found() else {
+        return Ok(());
+    };
+    let stop = stop!(Exit::Slot, "the backfill waits, because table {found}");
+    Err(stop.with_fix(". ", ask_recover()).into())
+}
+
+fn ask_recover() -> Fix {
+    Fix::steps(FixId::Recover)
+        .text("Run ")
+        .walpost("recover")
+        .text(", which asks what to publish")
 }
 
 /// Keeps a fatal error, which needs an operator. Every other error is transient.

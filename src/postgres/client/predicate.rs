@@ -52,6 +52,16 @@ impl Predicate {
         }
     }
 
+    /// Selects all other rows, including those for which this one is NULL.
+    #[must_use]
+    pub fn complement(self) -> Predicate {
+        match self {
+            Predicate::All => Predicate::None,
+            Predicate::None => Predicate::All,
+            rows @ Predicate::Sql(_) => predicate!("{rows} IS NOT TRUE"),
+        }
+    }
+
     /// Lets only those rows pass from now on that also meet `other`.
     pub fn narrow(&mut self, other: Predicate) {
         *self = self.clone().and(other);

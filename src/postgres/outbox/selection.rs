@@ -98,6 +98,21 @@ impl Selection {
         self.filter.narrow(maybe_unsent(&self.reader));
     }
 
+    /// Leaves out the rows that meet this condition.
+    pub fn leave_out(&mut self, rows: Predicate) {
+        self.filter.narrow(rows.complement());
+    }
+
+    /// Counts the selected rows that meet this condition.
+    pub async fn count_where(&self, rows: Predicate) -> Result<u64, ReadError> {
+        if rows == Predicate::None {
+            return Ok(0);
+        }
+        let mut scope = self.scope();
+        scope.filter.narrow(rows);
+        Walk::to_the_end(&self.reader, scope).count().await
+    }
+
     /// Returns whether the table has rows of the key, but none of them is an event.
     pub async fn is_key_excluded(&self) -> anyhow::Result<bool> {
         let column = format!("{} IS TRUE AS is_event", self.reader.table().events());

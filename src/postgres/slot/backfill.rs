@@ -22,7 +22,10 @@ use crate::{
         record::row::Reread,
         session::table::{Reached, RowPlace},
     },
-    postgres::client::{conninfo::ConnInfo, error::explain, script::sql_file, settings, sql},
+    postgres::{
+        client::{conninfo::ConnInfo, error::explain, script::sql_file, settings, sql},
+        outbox::doubtful::Doubts,
+    },
 };
 
 /// Where a backfill begins: at the first row that this transaction or a later one wrote, or that has
@@ -93,13 +96,22 @@ impl BackfillStart {
 pub struct Wanted {
     pub since: BackfillStart,
     pub reason: Reread,
+    /// The quiet rows of this transaction and later ones are left out, so none of them is the first row.
+    pub skips_quiet_since: Option<u64>,
 }
 
 impl Wanted {
+    pub fn new(since: BackfillStart, reason: Reread, doubts: Option<&Doubts>) -> Wanted {
+        Wanted {
+            since,
+            reason,
+            skips_quiet_since: doubts.and_then(Doubts::skips_quiet_since),
+        }
+    }
+
     /// Selects all rows from this start on, marked or not.
     pub fn chosen(since: BackfillStart) -> Wanted {
-        let reason = Reread::RecoverChosen;
-        Wanted { since, reason }
+        Wanted::new(since, Reread::RecoverChosen, None)
     }
 }
 
@@ -110,14 +122,13 @@ pub struct BackfillRequest {
     pub outbox: String,
     pub reason: Reread,
     pub since: BackfillStart,
+    /// `None`: no row is left out as doubtful, and nobody is asked.
+    pub doubts: Option<Doubts>,
 }
 
 impl BackfillRequest {
     pub fn wanted(&self) -> Wanted {
-        Wanted {
-            since: self.since,
-            reason: self.reason,
-        }
+        Wanted::new(self.since, self.reason, self.doubts.as_ref())
     }
 }
 
@@ -146,6 +157,7 @@ pub struct BackfillRun {
     unsent: Option<String>,
     pub reason: Reread,
     pub since: BackfillStart,
+    pub doubts: Option<Doubts>,
     /// The last row that an earlier attempt has settled.
     pub reached: Option<RowPlace>,
     /// Part of what identifies an event. Each attempt gets a new one, so that no dead letter of an earlier attempt is
@@ -185,6 +197,7 @@ impl BackfillRun {
         let seconds: Option<f64> = request.try_get("since_seconds")?;
         let time = seconds.map(|seconds| Timestamp::from_microsecond((seconds * 1e6) as i64));
         let reached: Option<&str> = request.try_get("reached")?;
+        let doubts: Option<&str> = request.try_get("doubts")?;
         Ok(BackfillRun {
             slot: slot.to_owned(),
             fence: BackfillFence {
@@ -203,6 +216,7 @@ impl BackfillRun {
                 transaction: xid.map(str::parse).transpose()?,
                 time: time.transpose()?,
             },
+            doubts: doubts.map(serde_json::from_str).transpose()?,
             reached: reached.map(serde_json::from_str).transpose()?,
             generation: begun.generation,
             letters: begun.dead_letters,
@@ -212,10 +226,7 @@ impl BackfillRun {
     }
 
     pub fn wanted(&self) -> Wanted {
-        Wanted {
-            since: self.since,
-            reason: self.reason,
-        }
+        Wanted::new(self.since, self.reason, self.doubts.as_ref())
     }
 
     /// Records the condition of a backfill of the unsent rows. It starts again if an earlier attempt had another one.

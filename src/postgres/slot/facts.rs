@@ -21,7 +21,7 @@ use crate::{
     },
     config::{self, Config},
     core::{record::mapping::Mapping, session::table::RowPlace, wal::position::Lsn},
-    postgres::client::quote::table,
+    postgres::{client::quote::table, outbox::doubtful::Doubts},
     stop,
 };
 
@@ -398,6 +398,8 @@ pub struct Backfill {
     pub first: Option<String>,
     /// Parsed only when it is needed, so that no stored value can make the facts unreadable.
     reached: Option<serde_json::Value>,
+    /// Parsed only when it is needed too.
+    doubts: Option<serde_json::Value>,
     pub rows_sent: u64,
     pub rows_left: Option<u64>,
     /// Where the WAL ended when the table was read to its end; `None`: rows are left.
@@ -435,17 +437,19 @@ impl Backfill {
         RowPlace::deserialize(reached.get("row").unwrap_or(reached)).ok()
     }
 
+    pub fn doubts(&self) -> Option<Doubts> {
+        Doubts::deserialize(self.doubts.as_ref()?).ok()
+    }
+
+    /// Returns whether a publisher has yet to look for doubtful rows, and would pause for one.
+    pub fn may_await_answer(&self) -> bool {
+        self.reached().is_none() && self.doubts().is_some_and(|it| it.answer.is_none())
+    }
+
     pub fn wanted(&self) -> Wanted {
-        Wanted {
-            since: self.since(),
-            reason: recorded_reason(
-                &self.reason,
-                self.is_chosen,
-                self.reached
-                    .as_ref()
-                    .is_some_and(serde_json::Value::is_object),
-            ),
-        }
+        let is_of_unsent = self.reached.as_ref().is_some_and(|it| it.is_object());
+        let reason = recorded_reason(&self.reason, self.is_chosen, is_of_unsent);
+        Wanted::new(self.since(), reason, self.doubts().as_ref())
     }
 
     /// Where its rows begin.

@@ -16,6 +16,7 @@
 //! | `keep_slot` | the slot exists | command | those of both above, `repeats_to` |
 //! | `record_publication` | `ready` | command | `publication*`, `outboxes`; deletes |
 //! | `request_backfills` | `ready` | command | none; all |
+//! | `record_answer` | a request without an answer | command | none; `doubts` |
 //! | `record_init_options` | `ready` | command | `init_options` |
 //! | `skip_transaction` | no reader | command | `epoch`, `reserved_lsn` |
 //! | `remove` | the slot is dropped | command | deletes both |
@@ -51,9 +52,12 @@ use super::{
 };
 use crate::{
     core::{Note, dead_letter::reread::RANK, wal::position::Lsn},
-    postgres::client::{
-        error::explain,
-        script::{Script, script},
+    postgres::{
+        client::{
+            error::explain,
+            script::{Script, script},
+        },
+        outbox::doubtful::Answer,
     },
 };
 
@@ -193,6 +197,7 @@ impl<'a> SlotStore<'a> {
                 "since_xid": request.since.transaction.map(|xid| xid.to_string()),
                 "since_time": request.since.time,
                 "is_chosen": request.reason.is_chosen(),
+                "doubts": request.doubts,
             })
         };
         let requests = Value::from_iter(requests.iter().map(as_json));
@@ -319,6 +324,18 @@ impl<'a> SlotStore<'a> {
         let requested = self.requests(requests).then(self.whole_coverage(requests));
         self.run(requested.then(script!("slot/wake_publisher", slot = self.slot)))
             .await
+    }
+
+    /// Records what becomes of the doubtful rows in the requests of these tables.
+    pub async fn record_answer(self, tables: &[String], answer: Answer) -> Result<(), Error> {
+        let answer = json!(answer);
+        self.run(script!(
+            "slot/record_answer",
+            slot = self.slot,
+            tables = tables,
+            answer = answer
+        ))
+        .await
     }
 
     pub async fn record_init_options(self, options: &str) -> Result<(), Error> {

@@ -1,20 +1,21 @@
 //! Asks the operator where the backfill is to start. The command does that by failing with exit code 2, and listing the
-//! [`offers`] to choose from. It asks in two cases:
+//! [`offers`] to choose from. It asks in two cases, besides those of [`doubtful_rows`]:
 //!
 //! - No *horizon* (a recorded pair of LSN and transaction) shows which rows were published, as after a restore from a dump.
 //! - The backfill would begin at an *old row*: one that was inserted before the unpublished ones, but *looks new* because an
 //!   UPDATE, a rewrite or a copy has given it a recent `xmin`. If it is published now, it could become the last record of its key.
 
+pub(super) mod doubtful_rows;
 mod offers;
 
 use self::offers::{Clues, question};
-use super::{decide::Case, gather::first_rows::RequestedTable};
+use super::{Options, decide::Case, gather::first_rows::RequestedTable};
 use crate::{
     base::error::Stop,
     core::record::row::Reread,
     postgres::{
         client::quote::table,
-        outbox::reader::Reader,
+        outbox::{doubtful::Doubts, reader::Reader},
         slot::{
             backfill::BackfillRequest,
             horizon::{self, Horizon},
@@ -73,14 +74,16 @@ fn has_operator_asked_for_old_rows(request: &BackfillRequest) -> bool {
     request.reason == Reread::RecoverChosen && start.transaction.is_some() && start.time.is_none()
 }
 
-/// Runs [`ask_if_old_rows_look_new`] for the backfills that no publisher has begun. If a table was rewritten after the request, the
-/// publisher pauses and advises `recover`, although the slot is healthy.
+/// Asks about the backfills that no publisher has begun, or records the answer for their doubtful rows. If a table was rewritten or got
+/// such rows after the request, the publisher pauses and advises `recover`, although the slot is healthy.
 pub(super) async fn ask_about_unstarted_backfills(
     setup: &Setup,
     case: Case<'_>,
+    options: Options,
 ) -> anyhow::Result<()> {
     let backfills = case.facts.unfinished();
-    let unstarted = Vec::from_iter(backfills.filter(|it| it.awaits_check_for_old_rows()));
+    let unstarted = backfills.filter(|it| it.awaits_check_for_old_rows() || it.may_await_answer());
+    let unstarted = Vec::from_iter(unstarted);
     if unstarted.is_empty() {
         return Ok(());
     }
@@ -98,13 +101,26 @@ pub(super) async fn ask_about_unstarted_backfills(
                 outbox: backfill.outbox.clone(),
                 reason: backfill.wanted().reason,
                 since: backfill.since(),
+                doubts: backfill.doubts().map(|doubts| Doubts {
+                    answer: doubts.answer.or(options.answer),
+                    ..doubts
+                }),
             };
             // An estimate of the first row could miss the old row at which the publisher pauses.
             let must_be_exact = true;
             tables.push(RequestedTable::find(reader, request, must_be_exact).await?);
         }
     }
-    ask_if_old_rows_look_new(setup, case, &tables, None).await
+    doubtful_rows::ask(case, &tables).await?;
+    ask_if_old_rows_look_new(setup, case, &tables, None).await?;
+    let unanswered = unstarted.iter().filter(|it| it.may_await_answer());
+    let unanswered = Vec::from_iter(unanswered.map(|it| it.outbox.clone()));
+    match options.answer {
+        Some(answer) if !options.dry_run && !unanswered.is_empty() => {
+            doubtful_rows::record_answer(setup, case, &unanswered, answer).await
+        }
+        _ => Ok(()),
+    }
 }
 
 /// Derives the clues from the horizon at which a request starts.

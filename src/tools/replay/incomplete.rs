@@ -34,8 +34,8 @@ pub fn explain(
 }
 
 /// Returns the replay's command line. Times are absolute, because an age such as `2h` would select other rows by then.
-fn command_line(outbox: &Outbox, options: &Options) -> CommandLine {
-    walpost("replay")
+pub fn command_line(outbox: &Outbox, options: &Options) -> CommandLine {
+    let command = walpost("replay")
         .option("--table", table(&outbox.table))
         .option_if("--key", options.key.as_ref())
         .option_if("--topic", options.topic.as_ref())
@@ -46,4 +46,9 @@ fn command_line(outbox: &Outbox, options: &Options) -> CommandLine {
         .option_if("--to-seq", options.to_seq)
         .option_if("--rate", options.rate.map(|rate| format!("{rate}/s")))
         .words_if(options.force, "--force")
+        .words_if(options.dry_run, "--dry-run");
+    match options.answer {
+        Some(answer) => answer.add_to(command),
+        None => command,
+    }
 }

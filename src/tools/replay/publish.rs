@@ -1,13 +1,14 @@
 //! Publishes the selected rows through the publisher's event loop.
 //!
-//! A replay runs the driver as for a backfill, but owns no slot and writes nothing to the database.
+//! A replay runs the driver as for a backfill, but owns no slot and saves no progress.
 //! A row that would become a dead letter is reported instead, and the other rows continue.
 
-use std::{sync::Arc, time::Instant};
+use std::{pin::Pin, sync::Arc, time::Instant};
 
 use tokio::time::{Interval, interval};
 
 use super::{
+    deliveries::Deliveries,
     failures::{FailureLog, Failures},
     filter::{Filter, Filtered},
     pace::Pace,
@@ -38,6 +39,7 @@ pub struct RowsToPublish {
     pub shape: Arc<Shape>,
     pub filter: Filter,
     pub pace: Pace,
+    pub deliveries: Deliveries,
 }
 
 /// The result of [`run`].
@@ -79,7 +81,7 @@ async fn publish(
     let mut source = ReplaySource {
         replay,
         next: None,
-        is_save_pending: false,
+        saving: None,
         ticks: interval(TICK),
         on_tick,
     };
@@ -108,8 +110,8 @@ struct ReplaySource<F> {
     replay: RowsToPublish,
     /// A row that passed the filter and waits for the pace.
     next: Option<TableRow>,
-    /// The engine asked to save its progress. A replay never resumes, so it only acknowledges that.
-    is_save_pending: bool,
+    /// The engine has asked to save its progress. A replay never resumes, so it records only what it has delivered.
+    saving: Option<Pin<Box<dyn Future<Output = Deliveries> + Send>>>,
     ticks: Interval,
     /// Receives the number of rows that the filter has left out.
     on_tick: F,
@@ -131,14 +133,18 @@ impl<F> ReplaySource<F> {
 impl<F: FnMut(u64)> RowSource for ReplaySource<F> {
     async fn next(&mut self, reading: bool) -> Result<Input, Failure> {
         let event = loop {
-            if std::mem::take(&mut self.is_save_pending) {
-                break Event::ProgressSaved;
-            }
             if reading && let Some(input) = self.buffered() {
                 return input;
             }
+            let is_saving = self.saving.is_some();
+            let saved = async { self.saving.as_mut().expect("a write is in flight").await };
             tokio::select! {
                 biased;
+                deliveries = saved, if is_saving => {
+                    self.saving = None;
+                    self.replay.deliveries = deliveries;
+                    break Event::ProgressSaved;
+                }
                 _ = self.ticks.tick() => {
                     let counts = self.replay.filter.counts();
                     (self.on_tick)(counts.left_out() + counts.other_topics);
@@ -166,8 +172,9 @@ impl<F: FnMut(u64)> RowSource for ReplaySource<F> {
         Some(Ok(Input::Event(Event::Row(row))))
     }
 
-    fn save_progress(&mut self, _: Reached, _: Vec<Arc<EntryBatch>>) {
-        self.is_save_pending = true;
+    fn save_progress(&mut self, _: Reached, entries: Vec<Arc<EntryBatch>>) {
+        let deliveries = std::mem::take(&mut self.replay.deliveries);
+        self.saving = Some(Box::pin(deliveries.record(entries)));
     }
 }
 
@@ -198,6 +205,7 @@ mod tests {
             shape: shape_of("skip").0,
             filter: Filter::default(),
             pace: Pace::new(None, Instant::now()),
+            deliveries: Deliveries::default(),
         };
         let shutdown = Shutdown::default();
         let done = publish(&mut driver, replay, &failures, &shutdown, |_| {});

@@ -48,6 +48,8 @@ struct JsonReport<'a> {
     dead_letters: u64,
     /// The rows that were left out for a NULL in the column of the range, or in `order_by`.
     without_value: u64,
+    /// The rows that were left out because they may never have been events. `rows` does not include them.
+    doubtful: u64,
     /// The rows that a consumer's inbox may have forgotten.
     older_than_keep: u64,
     failed: u64,
@@ -144,6 +146,7 @@ impl Report {
             held: self.counts.held,
             dead_letters: self.counts.dead_letters,
             without_value: self.selection.null_rows,
+            doubtful: self.selection.doubtful_rows,
             older_than_keep: self.counts.older_than_keep,
             failed: self.failed_rows(),
             failures: failures.collect(),
@@ -189,6 +192,10 @@ impl Report {
             (self.counts.held, "of held keys".to_owned()),
             (self.counts.dead_letters, "with dead letters".into()),
             (
+                self.selection.doubtful_rows,
+                "from before the slot that may have been cancelled".into(),
+            ),
+            (
                 self.selection.null_rows,
                 format!("with NULL in column {columns}"),
             ),
@@ -200,7 +207,7 @@ impl Report {
     }
 
     fn describe_deleted_rows(&self) -> String {
-        let is_empty = self.counts.rows == 0;
+        let is_empty = self.counts.rows + self.selection.doubtful_rows == 0;
         match &self.selection.numbers {
             _ if is_empty && self.counts.other_topics > 0 => {
                 "no selected row goes to this topic; --dry-run without --topic lists theirs".into()

@@ -2,13 +2,14 @@
 
 use tracing::warn;
 
-use super::Options;
+use super::{Options, ReplayContext, incomplete::command_line};
 use crate::{
     base::error::{Exit, Stop},
     config::{Config, Outbox},
     postgres::{
         client::{error::explain, quote::table},
         outbox::{
+            doubtful::{self, Answer, Doubtful},
             order_by,
             read::ReadError,
             reader::Reader,
@@ -40,15 +41,21 @@ pub struct SelectionFacts {
     pub range_columns: String,
     /// The rows that no range selects, because one of those columns is NULL.
     pub null_rows: u64,
+    /// The rows that were left out because they may never have been events.
+    pub doubtful_rows: u64,
 }
 
 /// Finds and counts the rows that the options select.
 pub async fn select_rows(
     reader: Reader,
-    config: &Config,
-    outbox: &Outbox,
-    options: &Options,
+    context: &ReplayContext<'_>,
 ) -> anyhow::Result<SelectedRows> {
+    let ReplayContext {
+        config,
+        outbox,
+        options,
+        ..
+    } = *context;
     let reader = reader.giving_up(true);
     for warning in order_by::warnings(&reader).await? {
         warn!("{warning}");
@@ -88,9 +95,10 @@ pub async fn select_rows(
     } else {
         missing_numbers::between(selection.reader(), &found, from_seq, to_seq).await?
     };
+    let doubtful_rows = leave_out_doubtful_rows(&mut selection, context).await?;
     Ok(SelectedRows {
         selection,
-        total: found.rows,
+        total: found.rows.saturating_sub(doubtful_rows),
         facts: SelectionFacts {
             table: table(&outbox.table),
             has_key,
@@ -98,8 +106,38 @@ pub async fn select_rows(
             numbers,
             range_columns: columns.join(" or "),
             null_rows: found.nulls,
+            doubtful_rows,
         },
     })
+}
+
+/// Leaves out the rows that may never have been events, unless the operator wants them, and returns their number. Fails with the
+/// question if there are some, and the operator has not answered.
+async fn leave_out_doubtful_rows(
+    selection: &mut Selection,
+    context: &ReplayContext<'_>,
+) -> anyhow::Result<u64> {
+    let answer = context.options.answer;
+    if answer == Some(Answer::Send) {
+        return Ok(0);
+    }
+    let condition = doubtful::old_rows(selection.reader(), context.slot).await?;
+    let old_rows = selection.count_where(condition.clone()).await?;
+    if old_rows > 0 && answer.is_none() {
+        let found = Doubtful {
+            table: selection.reader().table().quoted(),
+            old_rows,
+            quiet_transactions: 0,
+        };
+        let offer = Answer::offer(&command_line(context.outbox, context.options));
+        let fix = format!("{offer}. Nothing was published");
+        return Err(stop!(Exit::Usage, "table {found}")
+            .with_fix(". ", &fix)
+            .into());
+    }
+    // This also covers an unsent row from before the slot that is cancelled during the replay.
+    selection.leave_out(condition);
+    Ok(old_rows)
 }
 
 /// Returns the index of the `[[outbox]]` to replay.

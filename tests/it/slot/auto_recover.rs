@@ -167,6 +167,27 @@ fn without_the_setting_a_stale_slot_is_read_until_it_fails_and_then_needs_recove
 }
 
 #[test]
+fn a_quiet_transaction_in_the_gap_needs_an_operator() {
+    let mut cluster = Cluster::start("");
+    let scene = Scene::on(cluster.server.clone(), Kafka::shared());
+    let walpost = automatic(&scene);
+    scene.started(&walpost).stop(0);
+    let quiet = scene.rows("restored", 3, 0);
+    scene
+        .sql
+        .run(&format!("BEGIN; SELECT walpost.quiet(); {quiet}; COMMIT"));
+    cluster.fail_over(Some(&scene.tag));
+    let gap = scene.insert("a", 1);
+
+    let _run = walpost.start();
+    wait_reason(&walpost, "called walpost.quiet()");
+    assert!(scene.slot().is_none());
+    let answer = ["recover", "--detach", "--doubtful-rows", "skip"];
+    walpost.command(&answer).expect(0, &[]);
+    assert_eq!(scene.wait_records(1)[0].event_id(), gap[0]);
+}
+
+#[test]
 fn a_promoted_standby_is_not_recovered_while_the_primary_lives() {
     let mut primary = Cluster::start("");
     let scene = Scene::on(primary.server.clone(), Kafka::shared());

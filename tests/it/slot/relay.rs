@@ -1,5 +1,7 @@
 //! `init`, `recover` and `uninstall` keep the order of a table with keys `unsent` and `mark_sent`.
 
+mod doubtful_rows;
+
 use crate::harness::{Scene, Walpost, until};
 
 const UNINSTALL: &[&str] = &["uninstall", "--yes"];

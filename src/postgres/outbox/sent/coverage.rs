@@ -5,6 +5,7 @@ use std::time::Duration;
 use super::Marker;
 use crate::{
     base::error::Exit,
+    core::ledger::EntryBatch,
     os::terminal::quantity,
     postgres::{
         client::quote::literal,
@@ -61,6 +62,19 @@ impl UnsentCoverage<'_> {
         );
         let row = &self.marker.query(&text).await?[0];
         Ok(row.try_get::<_, i64>("rows")?.unsigned_abs())
+    }
+
+    /// Stores those entries of a replay whose rows are unsent.
+    pub async fn store_replayed(&self, batch: &EntryBatch) -> anyhow::Result<()> {
+        let [order_values, event_ids] = batch.arrays();
+        let text = statement!(
+            self.marker,
+            "store_replayed",
+            order_values = literal(&order_values),
+            event_ids = literal(&event_ids),
+            order_type = self.marker.order_type()?
+        );
+        self.marker.query(&text).await.map(drop)
     }
 
     fn rows_with_verdict(&self) -> String {

@@ -16,6 +16,7 @@ use crate::{
         outbox::{
             audited::is_numbered,
             column::SEQUENCE,
+            doubtful::quiet_rows,
             reader::Reader,
             table::{OutboxTable, time_literal},
         },
@@ -29,7 +30,8 @@ use crate::{
 /// Selects the wanted rows.
 pub fn wanted_rows(reader: &Reader, wanted: Wanted) -> anyhow::Result<Predicate> {
     let since = rows_since(reader, wanted.since)?;
-    Ok(unless_marked(reader, wanted, since))
+    let skipped = wanted.skips_quiet_since.map_or(Predicate::None, quiet_rows);
+    Ok(unless_marked(reader, wanted, since).and(skipped.complement()))
 }
 
 /// Narrows `rows` to the unsent and the new ones, unless an operator has chosen them.

@@ -46,7 +46,8 @@ pub(super) fn ignore_lock_timeout(
 /// Records the present end of the WAL with its oldest open transaction, and prunes older such records.
 pub(super) async fn write_horizon(client: &Client) -> Result<(), tokio_postgres::Error> {
     let write = horizon::write_sql(client, &[]).await;
-    let write = format!("{write}; {}", horizon::prune());
+    let doubtful = sql_file!("doubtful/prune");
+    let write = format!("{write}; {};\n{doubtful}", horizon::prune());
     client.batch_execute(&with_lock_timeout(&write)).await
 }
 

@@ -112,6 +112,7 @@ pub fn requests(case: Case<'_>, horizons: &Horizons) -> Option<Vec<BackfillReque
             since: table.include_older_rows(table.asked_start()?),
             reason: table.reason(),
             outbox: table.name,
+            doubts: None,
         });
     }
     Some(requests)

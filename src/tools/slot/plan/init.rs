@@ -278,6 +278,7 @@ fn unsent_rows(backlogs: &[Backlog]) -> Option<Vec<BackfillRequest>> {
         outbox: backlog.outbox.clone(),
         reason: Reread::Unsent,
         since: BackfillStart::ALL,
+        doubts: None,
     });
     (!backlogs.is_empty()).then(|| requests.collect())
 }
@@ -301,6 +302,7 @@ pub fn all_rows(names: &Names) -> Vec<BackfillRequest> {
         outbox: outbox.table.to_string(),
         reason: Reread::Backfill,
         since: BackfillStart::ALL,
+        doubts: None,
     });
     all.collect()
 }
