@@ -18,5 +18,8 @@ CREATE TABLE {table} (
   occurred_at timestamp with time zone DEFAULT pg_catalog.now()
 );
 
+-- Lets `audit` and `replay --from` read only their period.
+CREATE INDEX ON {table} (occurred_at);
+
 -- Refuses a second event for the same version of an aggregate, so that the application can safely repeat an insert.
 -- CREATE UNIQUE INDEX ON {table} (aggregate_type, aggregate_id, aggregate_version);

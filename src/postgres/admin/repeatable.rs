@@ -1,13 +1,16 @@
 //! Statements for an application's migrations. They name no database, end no transaction, and can run
 //! again. Each is one `DO` block, so a tool may split a file at its semicolons or prepare it.
 
-use crate::postgres::{
-    client::quote::literal,
-    schema_version::{MIGRATIONS, UPGRADE, VERSION},
-    slot::{
-        condition::with_filter,
-        facts::{Names, SlotFacts},
-        publication::create_publication,
+use crate::{
+    base::table_name::TableName,
+    postgres::{
+        client::quote::{literal, table},
+        schema_version::{MIGRATIONS, UPGRADE, VERSION},
+        slot::{
+            condition::with_filter,
+            facts::{Names, SlotFacts},
+            publication::create_publication,
+        },
     },
 };
 
@@ -17,6 +20,15 @@ pub fn grants(role: &str, more: &str) -> String {
         .replace("{role_text}", &literal(role))
         .replace("{more}", more);
     block("grants", &body)
+}
+
+/// Runs the statements that create a table, unless it exists. An existing one gets no index, whose build would block its writers.
+pub fn new_table(name: &TableName, statements: &str) -> String {
+    let name = literal(&table(name));
+    let body = format!(
+        "BEGIN\nIF pg_catalog.to_regclass({name}) IS NOT NULL THEN\n  RETURN;\nEND IF;\n{statements}END"
+    );
+    block("table", &body)
 }
 
 /// Creates the publication, or adds the tables that it lacks. It touches no other table, because

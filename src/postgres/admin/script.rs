@@ -140,9 +140,11 @@ pub async fn for_publisher(
         parts.push((Runner::Dba, text));
     }
     for mapping in mappings(config)?.iter().filter(|_| options.create_table) {
-        let table = outbox_sql(mapping, None)?;
-        let table = table.replacen("CREATE TABLE ", "CREATE TABLE IF NOT EXISTS ", 1);
-        parts.push((Runner::Owner, table.trim_end().to_owned()));
+        let statements = outbox_sql(mapping, None)?;
+        parts.push((
+            Runner::Owner,
+            repeatable::new_table(&mapping.table, &statements),
+        ));
     }
     let mut grants = fill(include_str!("../../../sql/templates/table-grants.sql"));
     for mapping in mappings(config)?.iter() {

@@ -22,7 +22,11 @@ fn the_owners_sql_runs_in_another_database_twice_and_after_a_reset_on_every_vers
     assert!(!text.contains("elsewhere"), "{text}");
     owner.run(&text);
     walpost.command(&["init"]).expect(0, &["created slot"]);
+    // An existing table does not get the index.
+    owner.run("DROP INDEX public.outbox_occurred_at_idx");
     owner.run(&text);
+    let index = "SELECT to_regclass('public.outbox_occurred_at_idx')";
+    assert_eq!(scene.sql.value(index), None);
     let unchanged = walpost.command(&["init"]);
     unchanged.expect(0, &["nothing was changed"]);
     owner.run(&format!("DROP TABLE public.outbox; {text}"));
