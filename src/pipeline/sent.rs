@@ -3,6 +3,8 @@
 //!
 //! The tables share one connection, and take one step at a time. So a table that waits for a slot delays no other one.
 
+mod cutoffs;
+mod strays;
 mod table;
 
 use std::{sync::Arc, time::Duration};
@@ -23,7 +25,7 @@ use crate::{
     postgres::{
         client::{conninfo::ConnInfo, error::explain, settings},
         outbox::{
-            cleanup::{Pace, STATEMENT_TIMEOUT, slow_pause},
+            cleanup::{Pace, STATEMENT_TIMEOUT},
             reader::Reader,
         },
     },
@@ -39,6 +41,9 @@ const LOCK_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// A server that stays silent so long beyond its own limit for a statement is gone.
 const ANSWER_TIMEOUT: Duration = STATEMENT_TIMEOUT.saturating_mul(3);
+
+/// A read that no index limits is followed by a rest this many times as long.
+const REST_FACTOR: u32 = 20;
 
 pub(super) struct Marking {
     pub config: Arc<Config>,
@@ -94,12 +99,9 @@ impl Marking {
             let began = Instant::now();
             answered(table.advance(self, &client)).await?;
             self.state.lock().marking[index] = table.status();
-            // As clean-up does, it leaves the server to others for at least half of the time.
-            let pause = began.elapsed();
-            sleep(pause).await;
-            if pace_of_writes(&self.state, &self.config) == Pace::Slow {
-                sleep(slow_pause(pause)).await;
-            }
+            // It leaves the server to others for half of the time. Unlike clean-up, it does not slow down while the publisher lags,
+            // because the entries would then come faster than they go.
+            sleep(began.elapsed()).await;
         }
         Ok(())
     }
@@ -131,6 +133,16 @@ impl Marking {
         client.batch_execute(&limits).await.map_err(explain)?;
         Ok(client)
     }
+}
+
+/// Returns when to look at the slots again: less often the longer they have stayed behind.
+fn next_look(waiting_since: Instant) -> Instant {
+    Instant::now() + (waiting_since.elapsed() / 4).clamp(POLL, ROUND)
+}
+
+/// Returns the end of the rest after a read that no index may have limited.
+fn rested_after(began: Instant) -> Instant {
+    Instant::now() + began.elapsed() * REST_FACTOR
 }
 
 async fn answered<T>(work: impl Future<Output = T>) -> anyhow::Result<T> {

@@ -18,6 +18,6 @@ pub mod preview;
 pub mod recover;
 pub mod replay;
 mod replay_key;
-mod search;
+pub mod search;
 pub mod shadow;
 pub mod status;

@@ -1,12 +1,15 @@
 -- Returns the first batches that are due, and the range of order_by in which their rows lie.
 --
 -- {most_entries}  no further batch is taken once there are this many entries
+-- {is_stored}     true, or whether the batch was stored before a cutoff
 -- {order_type}    the type of the column that orders the rows
 WITH due AS MATERIALIZED (
   SELECT id, sum(entries) OVER (ORDER BY due_at, id) - entries AS entries_before
   FROM (
     SELECT id, due_at, entries FROM walpost.to_mark
     WHERE outbox = {outbox} AND order_column = {order_column} AND id_column = {id_column} AND due_at <= pg_catalog.now()
+      -- After a restore, stored_by can lie in the future.
+      AND ({is_stored} OR stored_by >= (SELECT pg_catalog.pg_snapshot_xmax(pg_catalog.pg_current_snapshot())::text::bigint))
     ORDER BY due_at, id LIMIT {most_entries} + 1
   ) first_due
 ), taken AS MATERIALIZED (

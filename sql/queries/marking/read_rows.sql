@@ -3,6 +3,7 @@
 --
 -- {batches}        the ids of the batches, as an array
 -- {in_range}       the range of order_by that read_due.sql has returned
+-- {is_written}     true, or whether the row was written before a cutoff
 -- {has_no_letter}, {is_in_all_groups}  see the files of those names
 -- {most_rows}      the limit for all rows, which matters only if rows share an entry
 -- {batch_rows}     the number of rows that one UPDATE marks
@@ -14,7 +15,7 @@ WITH entry AS MATERIALIZED (
   SELECT o.*, row_number() OVER () - 1 AS rank
   FROM (
     SELECT tableoid AS partition, ctid AS place, xmin AS written_by, {order_text} AS order_text, {id_text} AS id_text
-    FROM {table} WHERE {in_range} AND ({unsent}) AND {is_event} AND {is_in_all_groups}
+    FROM {table} WHERE {in_range} AND ({unsent}) AND {is_event} AND {is_in_all_groups} AND {is_written}
     ORDER BY {order_by} OFFSET 0
   ) o
   WHERE ((o.order_text, o.id_text) IN (SELECT pg_catalog.unnest(order_texts), pg_catalog.unnest(id_texts) FROM entry)

@@ -1,7 +1,7 @@
 -- Notes the unsent rows that have neither an entry nor an open dead letter, and the end of the WAL. Those that are still so once
 -- every slot has passed that LSN are strays.
 --
--- {among}          true, or the rows that an earlier run of this statement has noted
+-- {among}          the rows from before a cutoff, or those that an earlier run of this statement has noted
 -- {has_no_letter}  see has_no_letter.sql
 -- {most_rows}      the limit for all rows
 -- {batch_rows}     the same, so that they form one group
@@ -14,7 +14,9 @@ WITH entry AS MATERIALIZED (
     SELECT o.partition, o.place, o.written_by, o.order_text, o.id_text
     FROM (
       SELECT tableoid AS partition, ctid AS place, xmin AS written_by, {order_by} AS order_value, {order_text} AS order_text, {id_text} AS id_text
-      FROM {table} WHERE {among} AND ({unsent}) AND {is_event} OFFSET 0
+      FROM {table} WHERE {among} AND ({unsent}) AND {is_event}
+      -- So many rows include enough strays, even if all entries have theirs among them.
+      LIMIT (SELECT count(*) FROM entry) + 2 * {most_rows}
     ) o
     -- There may be a million entries, so these are joins, which the server can divide to fit its memory.
     WHERE NOT EXISTS (SELECT FROM entry e WHERE e.order_text = o.order_text AND e.id_text = o.id_text)

@@ -1,7 +1,10 @@
 //! The rounds of one table: which step comes next, when, and what is reported of them.
 //!
-//! A round marks the rows of the due entries. Once a minute, a count of the strays takes the place of one. Both note rows, wait
-//! for the slots to pass them, and then act. A failure ends the round, and leaves its entries due.
+//! A round notes the rows of the due entries, waits for the slots to pass them, and marks them. A failure ends the round, and leaves
+//! its entries due.
+//!
+//! That would allow only one round's rows for each lag of the slots. So while the queue is *long*, with more due entries than a round
+//! takes, a round notes only rows that the slots have passed already. [`Cutoffs`] tells which these are.
 
 use std::{collections::VecDeque, sync::Arc, time::Duration};
 
@@ -9,7 +12,12 @@ use tokio::time::Instant;
 use tokio_postgres::Client;
 use tracing::debug;
 
-use super::{Marking, POLL};
+use super::{
+    Marking,
+    cutoffs::Cutoffs,
+    next_look, rested_after,
+    strays::{Counted, StrayCount},
+};
 use crate::{
     base::backoff::Backoff,
     core::{record::mapping::Mapping, wal::position::Lsn},
@@ -31,13 +39,8 @@ use crate::{
 /// From the start of one round to the start of the next, unless more entries are due.
 pub(super) const ROUND: Duration = Duration::from_secs(5);
 
-const STRAYS_EVERY: Duration = Duration::from_secs(60);
-
-/// Strays are not counted beside more entries, because the count reads them all.
-const MOST_ENTRIES_FOR_STRAYS: u64 = 1_000_000;
-
-/// A read that no index limits is followed by a rest this many times as long.
-const REST_FACTOR: u32 = 20;
+/// How often the index is looked for, and the batches of former columns are deleted.
+const UPKEEP_EVERY: Duration = Duration::from_secs(60);
 
 /// The most entries of a round, and of the rounds of all tables. A noted row takes about 40 bytes.
 const ROUND_ENTRIES: usize = 100_000;
@@ -63,20 +66,21 @@ enum Step {
     Wait {
         noted: NotedRows,
         since: Instant,
-        then: Purpose,
+        round: Round,
     },
     Mark(Updates),
 }
 
-/// Why rows were noted.
-enum Purpose {
-    Mark(DueBatches),
-    CountStrays,
+/// The batches whose rows a round marks.
+struct Round {
+    due: DueBatches,
+    /// Many other entries were due when the round began, so it prunes only its own.
+    is_part_of_queue: bool,
 }
 
 /// The updates of a round. A group that is refused is tried again in halves, so that one row does not keep the others unsent.
 struct Updates {
-    due: DueBatches,
+    round: Round,
     lsn: Lsn,
     hashes: Vec<i64>,
     /// Halves join at the end, so the largest groups are marked before the splits are used up.
@@ -87,9 +91,9 @@ struct Updates {
 }
 
 impl Updates {
-    fn new(due: DueBatches, noted: NotedRows) -> Self {
+    fn new(round: Round, noted: NotedRows) -> Self {
         Updates {
-            due,
+            round,
             lsn: noted.lsn,
             hashes: noted.hashes,
             groups: noted.groups.into(),
@@ -117,7 +121,10 @@ pub(super) struct Table<'a> {
     step: Step,
     next_step: Instant,
     next_round: Instant,
-    next_strays: Instant,
+    next_upkeep: Instant,
+    /// Empty unless the queue is long.
+    cutoffs: Cutoffs,
+    strays: StrayCount,
     retry: Backoff,
     /// Since when each round has ended at a lock.
     locked_since: Option<Instant>,
@@ -125,6 +132,7 @@ pub(super) struct Table<'a> {
     refused_until: Instant,
     status: MarkingStatus,
     logged: Option<String>,
+    logged_wait: Option<String>,
     logged_strays: Option<String>,
 }
 
@@ -138,7 +146,9 @@ impl<'a> Table<'a> {
             step: Step::Begin,
             next_step: now,
             next_round: now,
-            next_strays: now,
+            next_upkeep: now,
+            cutoffs: Cutoffs::default(),
+            strays: StrayCount::new(),
             retry: RETRY,
             locked_since: None,
             refused_until: now,
@@ -147,12 +157,17 @@ impl<'a> Table<'a> {
                 ..MarkingStatus::default()
             },
             logged: None,
+            logged_wait: None,
             logged_strays: None,
         }
     }
 
     pub fn next_step(&self) -> Instant {
-        self.next_step
+        // Only a round describes the table.
+        match self.reader {
+            Some(_) => self.next_step.min(self.strays.next_step()),
+            None => self.next_step,
+        }
     }
 
     pub fn status(&self) -> MarkingStatus {
@@ -161,6 +176,15 @@ impl<'a> Table<'a> {
 
     /// Takes the next step.
     pub async fn advance(&mut self, task: &Marking, client: &Arc<Client>) {
+        if self.strays.next_step() < self.next_step
+            && let Some(marker) = self.reader.as_ref().and_then(Marker::of)
+        {
+            let counted = self.strays.advance(marker).await;
+            if !client.is_closed() {
+                self.report_strays(counted);
+            }
+            return;
+        }
         let Err(error) = self.try_advance(task, client).await else {
             return;
         };
@@ -195,9 +219,11 @@ impl<'a> Table<'a> {
         self.next_step = Instant::now();
         self.step = match step {
             Step::Begin => self.begin(task, marker).await?,
-            Step::Wait { noted, since, then } => {
-                self.wait(task, marker, noted, since, then).await?
-            }
+            Step::Wait {
+                noted,
+                since,
+                round,
+            } => self.wait(task, marker, noted, since, round).await?,
             Step::Mark(updates) => self.mark(task, marker, updates).await?,
         };
         self.reader = Some(reader);
@@ -219,12 +245,21 @@ impl<'a> Table<'a> {
 
     async fn begin(&mut self, task: &Marking, marker: Marker<'_>) -> anyhow::Result<Step> {
         let began = Instant::now();
-        self.read_queue(marker).await?;
-        if began >= self.next_strays {
-            return self.note_strays(marker).await;
+        self.read_queue(task, marker).await?;
+        if began >= self.next_upkeep {
+            self.has_index = marker.has_index().await?;
+            marker.queue().drop_former_batches().await?;
+            self.next_upkeep = began + UPKEEP_EVERY;
         }
         self.next_round = began + ROUND;
-        let Some(due) = marker.queue().due(most_entries(task)).await? else {
+        let progress = self.cutoffs.advance(marker).await?;
+        self.report_wait(task, &progress.behind, progress.since);
+        let cutoff = progress.passed.as_ref();
+        if cutoff.is_none() && !self.cutoffs.is_empty() {
+            self.next_step = next_look(progress.since);
+            return Ok(Step::Begin);
+        }
+        let Some(due) = marker.queue().due(most_entries(task), cutoff).await? else {
             return Ok(self.end_round());
         };
         if due.are_more_due {
@@ -235,99 +270,90 @@ impl<'a> Table<'a> {
         let most_rows = 2 * most_entries(task) + 5_000;
         let noted = marker
             .rows()
-            .read(&due, most_rows, task.config.cleanup.batch_rows)
+            .read(&due, cutoff, most_rows, task.config.cleanup.batch_rows)
             .await?;
         if !self.has_index {
             self.next_round = self.next_round.max(rested_after(began));
         }
+        let round = Round {
+            is_part_of_queue: due.are_more_due || cutoff.is_some(),
+            due,
+        };
         let Some(noted) = noted else {
-            prune(task, marker, &due, &[]).await?;
+            prune(task, marker, &round, &[]).await?;
             return Ok(self.end_round());
         };
-        Ok(Step::Wait {
-            noted,
-            since: began,
-            then: Purpose::Mark(due),
+        Ok(match cutoff {
+            Some(_) => Step::Mark(Updates::new(round, noted)),
+            None => Step::Wait {
+                noted,
+                since: began,
+                round,
+            },
         })
     }
 
-    async fn read_queue(&mut self, marker: Marker<'_>) -> anyhow::Result<()> {
-        let queue = marker.queue().queue_length().await?;
+    /// Updates the status, and keeps cutoffs for as long as the queue is long.
+    async fn read_queue(&mut self, task: &Marking, marker: Marker<'_>) -> anyhow::Result<()> {
+        let queue = marker.queue().state().await?;
         self.status.queued_entries = queue.entries;
         self.status.overdue_seconds = queue.overdue_seconds;
+        if queue.due_entries > most_entries(task) as u64 {
+            self.cutoffs.offer(queue.cutoff);
+        } else {
+            self.cutoffs.clear();
+        }
         Ok(())
     }
 
-    /// This also does what else is due once a minute.
-    async fn note_strays(&mut self, marker: Marker<'_>) -> anyhow::Result<Step> {
-        let began = Instant::now();
-        self.next_strays = began + STRAYS_EVERY;
-        self.has_index = marker.has_index().await?;
-        marker.queue().drop_former_batches().await?;
-        if self.status.queued_entries > MOST_ENTRIES_FOR_STRAYS {
-            return Ok(Step::Begin);
-        }
-        let noted = marker.rows().read_strays().await;
-        self.next_strays = self.next_strays.max(rested_after(began));
-        let Some(noted) = noted? else {
-            self.set_strays(0, None);
-            return Ok(Step::Begin);
+    /// A count that fails is no failure of marking, so it is only logged.
+    fn report_strays(&mut self, counted: anyhow::Result<Counted>) {
+        let table = &self.mapping.table;
+        (self.status.stray_rows, self.status.first_stray) = match counted {
+            Ok(Counted::NotYet) => return,
+            Ok(Counted::NoStray) => (Some(0), None),
+            Ok(Counted::Strays(strays)) => (Some(strays.rows), Some(strays.first)),
+            Err(error) => {
+                let text = format!("cannot count the strays of {table}: {}", error.root_cause());
+                return log_if_new("marking", Some(text), &mut self.logged_strays);
+            }
         };
-        Ok(Step::Wait {
-            noted,
-            since: began,
-            then: Purpose::CountStrays,
-        })
-    }
-
-    fn set_strays(&mut self, rows: u64, first: Option<String>) {
-        self.status.stray_rows = Some(rows);
-        self.status.first_stray = first;
         let text = self.status.describe_strays();
-        let text = text.map(|text| format!("{}: {text}", self.mapping.table));
+        let text = text.map(|text| format!("{table}: {text}"));
         log_if_new("marking", text, &mut self.logged_strays);
     }
 
-    /// Looks at the slots, less often the longer they stay behind.
+    /// Reports a slot of another publisher that has been `behind` for long. The publisher reports the state of its own slot.
+    fn report_wait(&mut self, task: &Marking, behind: &[String], since: Instant) {
+        let other = behind.iter().find(|it| **it != task.config.postgres.slot);
+        self.status.awaited_slot = other.filter(|_| since.elapsed() >= LONG_WAIT).cloned();
+        let text = self.status.describe_wait();
+        let text = text.map(|text| format!("{}: {text}", self.mapping.table));
+        log_if_new("marking", text, &mut self.logged_wait);
+    }
+
     async fn wait(
         &mut self,
         task: &Marking,
         marker: Marker<'_>,
         noted: NotedRows,
         since: Instant,
-        then: Purpose,
+        round: Round,
     ) -> anyhow::Result<Step> {
         let behind = marker.rows().slots_behind(noted.lsn).await?;
-        let waited = since.elapsed();
-        // The publisher reports the state of its own slot.
-        let other = behind.iter().find(|it| **it != task.config.postgres.slot);
-        self.status.awaited_slot = other.filter(|_| waited >= LONG_WAIT).cloned();
-        if !behind.is_empty() {
-            if let Some(text) = self.status.describe_wait() {
-                log_if_new(
-                    "marking",
-                    Some(format!("{}: {text}", self.mapping.table)),
-                    &mut self.logged,
-                );
-            }
-            if waited >= ROUND {
-                self.read_queue(marker).await?;
-            }
-            self.next_step = Instant::now() + (waited / 4).clamp(POLL, ROUND);
-            return Ok(Step::Wait { noted, since, then });
+        self.report_wait(task, &behind, since);
+        if behind.is_empty() {
+            return Ok(Step::Mark(Updates::new(round, noted)));
         }
-        match then {
-            Purpose::Mark(due) => Ok(Step::Mark(Updates::new(due, noted))),
-            Purpose::CountStrays => {
-                match marker.rows().confirm_strays(&noted).await? {
-                    Some(strays) => self.set_strays(strays.rows, Some(strays.first)),
-                    None => self.set_strays(0, None),
-                }
-                // A wait of over a minute must not lead to the next count at once.
-                self.next_strays = self.next_strays.max(Instant::now() + STRAYS_EVERY / 2);
-                Ok(Step::Begin)
-            }
+        if since.elapsed() >= ROUND {
+            self.read_queue(task, marker).await?;
         }
+        self.next_step = next_look(since);
+        Ok(Step::Wait {
+            noted,
+            since,
+            round,
+        })
     }
 
     /// Updates the next group. After the last one it prunes at once, because a row that is set back before that is marked again.
@@ -348,7 +374,7 @@ impl<'a> Table<'a> {
         if !updates.groups.is_empty() {
             return Ok(Step::Mark(updates));
         }
-        prune(task, marker, &updates.due, &updates.hashes).await?;
+        prune(task, marker, &updates.round, &updates.hashes).await?;
         let Some((group, why)) = updates.refused else {
             return Ok(self.end_round());
         };
@@ -380,7 +406,7 @@ impl<'a> Table<'a> {
 async fn prune(
     task: &Marking,
     marker: Marker<'_>,
-    of_round: &DueBatches,
+    round: &Round,
     hashes: &[i64],
 ) -> anyhow::Result<()> {
     let commits = if task.config.postgres.wait_for_sync_standby {
@@ -389,20 +415,16 @@ async fn prune(
         WaitingCommits::Read
     };
     let mut all_due = None;
-    if !of_round.are_more_due && !hashes.is_empty() {
-        all_due = marker.queue().due(2 * most_entries(task)).await?;
+    if !round.is_part_of_queue && !hashes.is_empty() {
+        all_due = marker.queue().due(2 * most_entries(task), None).await?;
     }
-    let batches = all_due.as_ref().unwrap_or(of_round);
+    let batches = all_due.as_ref().unwrap_or(&round.due);
     marker
         .queue()
-        .prune(batches, of_round, hashes, commits)
+        .prune(batches, &round.due, hashes, commits)
         .await
 }
 
 fn most_entries(task: &Marking) -> usize {
     ROUND_ENTRIES.min(ALL_ENTRIES.div_ceil(task.mappings.len()))
-}
-
-fn rested_after(began: Instant) -> Instant {
-    Instant::now() + began.elapsed() * REST_FACTOR
 }

@@ -7,6 +7,8 @@
 //! 3. [`UnsentRows::mark`] updates the rows, one group at a time.
 //! 4. [`EntryQueue::prune`] deletes the entries whose rows are no longer unsent.
 //!
+//! With a [`Cutoff`](cutoff::Cutoff) that the slots have passed, step 1 takes only earlier rows, and step 2 is not needed.
+//!
 //! A crash only repeats a round. A round must stay on one connection: after a failover or a restore, its LSN and its transactions
 //! may mean others. `sql/queries/marking/` has the statements, and this file their holes and their errors.
 //!
@@ -33,6 +35,7 @@ macro_rules! statement {
 
 pub mod backlog;
 pub mod coverage;
+pub mod cutoff;
 pub mod queue;
 pub mod rows;
 

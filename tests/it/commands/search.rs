@@ -22,7 +22,7 @@ fn large_table() -> (Scene, Walpost) {
 }
 
 /// Counts the rows of sequential scans, and index entries. A session reports them when it ends.
-fn rows_read(scene: &Scene) -> i64 {
+pub fn rows_read(scene: &Scene) -> i64 {
     let sessions = "SELECT count(*) FROM pg_stat_activity WHERE datname = current_database() AND backend_type = 'client backend' AND pid <> pg_backend_pid()";
     until("walpost's sessions end", 60, || {
         (scene.sql.number(sessions) == 0).then_some(())

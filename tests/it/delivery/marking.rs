@@ -1,6 +1,7 @@
 //! With keys `unsent` and `mark_sent`, a row is marked once the broker has its event, and never before.
 
 mod entries;
+mod lag;
 
 use std::collections::HashSet;
 
@@ -355,7 +356,8 @@ fn a_row_that_the_backfill_has_left_out_stays_unsent() {
         .set("cleanup.keep", "0s")
         .set("cleanup.every", "");
     crate::commands::cleanup::publish(&scene, &walpost);
-    walpost.command(&["cleanup"]).expect(0, &["removed 3 rows"]);
+    let cleaned = walpost.command(&["cleanup"]);
+    cleaned.expect(0, &["removed 3 rows; left: 2 unsent"]);
     assert_eq!(unsent(&scene), left_out);
 }
 

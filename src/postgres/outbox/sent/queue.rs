@@ -2,7 +2,7 @@
 
 use tokio_postgres::types::Type;
 
-use super::{Marker, READ_SETTINGS};
+use super::{Marker, READ_SETTINGS, cutoff::Cutoff};
 use crate::postgres::client::{error::explain, predicate::Predicate, script::ToLiteral as _};
 
 /// The first batches of entries that are due.
@@ -22,11 +22,14 @@ impl DueBatches {
     }
 }
 
-#[derive(Clone, Copy, Debug, Default)]
-pub struct QueueLength {
+#[derive(Clone, Debug)]
+pub struct QueueState {
     pub entries: u64,
+    pub due_entries: u64,
     /// For how long the oldest batch has been due.
     pub overdue_seconds: f64,
+    /// The moment of these counts.
+    pub cutoff: Cutoff,
 }
 
 /// Whether the publisher reads a commit while it waits for a synchronous standby. Its rows are not visible until then.
@@ -43,12 +46,20 @@ pub struct EntryQueue<'a> {
 }
 
 impl EntryQueue<'_> {
-    /// Returns the due batches, up to about `most_entries`. `None`: there is none.
-    pub async fn due(&self, most_entries: usize) -> anyhow::Result<Option<DueBatches>> {
+    /// Returns the due batches, up to about `most_entries`. With a cutoff, it leaves out the later ones. `None`: there is none.
+    pub async fn due(
+        &self,
+        most_entries: usize,
+        before: Option<&Cutoff>,
+    ) -> anyhow::Result<Option<DueBatches>> {
+        let is_stored = before.map_or(Predicate::All, |it| {
+            it.has_committed(self.marker, "stored_by")
+        });
         let text = statement!(
             self.marker,
             "read_due",
             most_entries = most_entries,
+            is_stored = is_stored,
             order_type = self.marker.order_type()?
         );
         let row = &self.marker.query(&text).await?[0];
@@ -105,14 +116,16 @@ impl EntryQueue<'_> {
             .map_err(|error| self.marker.explain(error))
     }
 
-    pub async fn queue_length(&self) -> anyhow::Result<QueueLength> {
+    pub async fn state(&self) -> anyhow::Result<QueueState> {
         let row = &self
             .marker
             .query(&statement!(self.marker, "read_queue"))
             .await?[0];
-        Ok(QueueLength {
+        Ok(QueueState {
             entries: row.try_get::<_, i64>("entries")?.unsigned_abs(),
+            due_entries: row.try_get::<_, i64>("due_entries")?.unsigned_abs(),
             overdue_seconds: row.try_get("overdue_seconds")?,
+            cutoff: Cutoff::parse(row)?,
         })
     }
 

@@ -4,7 +4,7 @@ use std::{ops::Range, sync::Arc};
 
 use tokio_postgres::{Row, error::DbError};
 
-use super::{Marker, READ_SETTINGS, is_in_statement, queue::DueBatches};
+use super::{Marker, READ_SETTINGS, cutoff::Cutoff, is_in_statement, queue::DueBatches};
 use crate::{
     core::wal::position::Lsn,
     postgres::{
@@ -13,7 +13,8 @@ use crate::{
             predicate::{Predicate, predicate},
             quote::literal,
         },
-        outbox::cleanup::use_role_path,
+        outbox::{cleanup::use_role_path, table::Order},
+        slot::horizon::full_xid,
     },
 };
 
@@ -127,15 +128,21 @@ pub struct UnsentRows<'a> {
 
 impl UnsentRows<'_> {
     /// Notes at most `most_rows` unsent rows of these batches, in groups of `group_rows`. `None`: there is none to mark.
+    /// With a cutoff, it leaves out the later rows, and so returns that one's LSN.
     pub async fn read(
         &self,
         due: &DueBatches,
+        before: Option<&Cutoff>,
         most_rows: usize,
         group_rows: u32,
     ) -> anyhow::Result<Option<NotedRows>> {
+        let is_written = before.map_or(Predicate::All, |it| {
+            it.has_committed(self.marker, &full_xid("xmin"))
+        });
         let text = statement!(
             self.marker,
             "read_rows",
+            is_written = is_written,
             batches = due.ids(),
             in_range = due.range,
             is_in_all_groups = self.marker.is_in_all_groups(),
@@ -143,12 +150,35 @@ impl UnsentRows<'_> {
             most_rows = most_rows,
             batch_rows = group_rows,
         );
-        parse_noted(&self.marker.read_table("", &text).await?)
+        let noted = parse_noted(&self.marker.read_table("", &text).await?)?;
+        Ok(noted.map(|noted| NotedRows {
+            lsn: before.map_or(noted.lsn, |cutoff| cutoff.lsn),
+            ..noted
+        }))
     }
 
-    /// Notes the rows that are strays unless a publisher has yet to settle them.
-    pub async fn read_strays(&self) -> anyhow::Result<Option<NotedRows>> {
-        self.read_without_entries(Predicate::All).await
+    /// Selects the rows that the table has now, as far as an index of `order_by` can tell them from later ones.
+    pub async fn present_range(&self) -> anyhow::Result<Predicate> {
+        let reader = self.marker.reader;
+        if reader.order() != Order::Indexed {
+            return Ok(Predicate::All);
+        }
+        let range = reader.up_to(reader.last().await?.as_deref());
+        Ok(if reader.order_by().is_nullable {
+            range.or(reader.order_by().nulls())
+        } else {
+            range
+        })
+    }
+
+    /// Notes the rows in `range` and from before a cutoff that are strays, unless a publisher has yet to settle them.
+    pub async fn read_strays(
+        &self,
+        range: Predicate,
+        before: &Cutoff,
+    ) -> anyhow::Result<Option<NotedRows>> {
+        self.read_without_entries(range.and(before.has_begun(&full_xid("xmin"))))
+            .await
     }
 
     /// Tests those rows again, after every slot has passed them.
