@@ -21,7 +21,7 @@ pub struct Cleanup {
     /// A batch waits no longer for rows that others have locked.
     #[serde(deserialize_with = "units::duration")]
     pub lock_timeout: Duration,
-    /// No UPDATE changes whether a row meets `where`. Otherwise a table with `where` that is updated
+    /// No UPDATE changes whether a row meets `where`. Otherwise a table with `where`
     /// is not cleaned up, because the stream saw its rows as they were inserted.
     pub where_is_constant: bool,
 }
@@ -53,7 +53,7 @@ impl Default for Cleanup {
 
 impl Cleanup {
     /// Whether an UPDATE of this table could make an unpublished row look like an event.
-    pub fn minds_updates(&self, outbox: &Outbox) -> bool {
+    pub fn where_may_change(&self, outbox: &Outbox) -> bool {
         !outbox.condition.is_empty() && !self.where_is_constant
     }
 
@@ -68,7 +68,7 @@ impl Cleanup {
                 return Err(Problem::new(path, "must be at most 3600d"));
             }
         }
-        let is_unsafe = |one: &Outbox| one.marks_rows() && self.minds_updates(one);
+        let is_unsafe = |one: &Outbox| one.marks_rows() && self.where_may_change(one);
         if let Some(n) = outboxes.iter().position(is_unsafe) {
             let message = "cannot be used with `where`, because a row that meets it only since an UPDATE would be marked unpublished: \
                 if no UPDATE changes the columns of `where`, set `cleanup.where_is_constant = true`";

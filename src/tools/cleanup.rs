@@ -24,7 +24,7 @@ use crate::{
     postgres::{
         client::{conninfo::ConnInfo, quote::table, sql},
         outbox::{
-            cleanup::{Cleaner, CleanupTarget, Limits, Pace, PassOutcome, vacuum},
+            cleanup::{Cleaner, CleanupTarget, Limits, Pace, PassOutcome, ShownRows, vacuum},
             reader::Reader,
             sent::coverage::refuse_unsent_before_slot,
         },
@@ -181,34 +181,28 @@ impl CleanupRun<'_> {
         // The previous table is done, and the operator may take long to confirm this one.
         cleaner.unlock_all().await?;
         let name = table(&outbox.table);
-        let target = if before_slot {
-            CleanupTarget::BeforeSlot
-        } else {
-            CleanupTarget::Published
-        };
-        let mut counts = None;
-        if dry_run || before_slot {
-            counts = cleaner.count(None).await?;
-        }
-        let removable = counts.map(|counts| match target {
-            CleanupTarget::Published => counts.removable,
-            CleanupTarget::BeforeSlot => counts.before_slot_passed,
-        });
-        let pass = if dry_run {
-            PassOutcome {
-                removed: removable.unwrap_or_default(),
+        let (pass, counts) = if dry_run {
+            let counts = cleaner.count(None).await?;
+            let all = counts.unwrap_or_default();
+            let pass = PassOutcome {
+                removed: if before_slot {
+                    all.before_slot_passed
+                } else {
+                    all.removable
+                },
                 hold: cleaner.find_hold(self.slot).await?,
                 ..PassOutcome::default()
-            }
+            };
+            (pass, counts)
         } else {
-            // Only `--before-slot` has counted its rows by now, and only it asks.
-            if let Some(rows) = removable {
-                if !confirm(&name, rows)? {
-                    return Err(stop!(Exit::Error, "nothing was removed from {name}").into());
-                }
-                let detail = json!({"outbox": outbox.table.to_string(), "rows": rows});
-                bookkeeping::audit(self.client, "cleanup-before-slot", &detail).await?;
-            }
+            let shown = if before_slot {
+                Some(self.ask(outbox, cleaner, confirm).await?)
+            } else {
+                None
+            };
+            let target = shown
+                .as_ref()
+                .map_or(CleanupTarget::Published, CleanupTarget::BeforeSlot);
             if !cleaner.try_lock().await? {
                 return Ok(None);
             }
@@ -220,14 +214,32 @@ impl CleanupRun<'_> {
                 }
             };
             let pass = cleaner.pass(target, self.slot, &pace).await?;
-            counts = cleaner.count(Some(COUNT_WITHIN)).await?;
-            pass
+            (pass, cleaner.count(Some(COUNT_WITHIN)).await?)
         };
         let dead_rows = cleaner.size().await?.dead_rows;
         let advice = vacuum::advice(self.client, &name, dead_rows).await?;
-        let remaining = counts.map(|counts| RemainingRows::new(counts, target, &pass, dry_run));
+        let remaining = counts.map(|counts| RemainingRows::new(counts, &pass, self.options));
         let horizon = cleaner.slot_positions().await?;
         let report = TableReport::new(outbox, pass, remaining, &horizon, dead_rows, advice);
         Ok(Some(report))
+    }
+
+    /// Counts the rows from before the slot, and fails unless the operator gives them up.
+    async fn ask(
+        &self,
+        outbox: &Outbox,
+        cleaner: &Cleaner,
+        confirm: impl Fn(&str, u64) -> anyhow::Result<bool>,
+    ) -> anyhow::Result<ShownRows> {
+        let name = table(&outbox.table);
+        let shown = cleaner.count_before_slot().await?;
+        // A gap may have been accepted since the first test, while an earlier table waited for its answer.
+        refuse_unsent_before_slot(cleaner).await?;
+        if !confirm(&name, shown.rows)? {
+            return Err(stop!(Exit::Error, "nothing was removed from {name}").into());
+        }
+        let detail = json!({"outbox": outbox.table.to_string(), "rows": shown.rows});
+        bookkeeping::audit(self.client, "cleanup-before-slot", &detail).await?;
+        Ok(shown)
     }
 }

@@ -9,6 +9,8 @@
 -- {table_name}        the outbox table's name as a literal, for regclass
 -- {batch}             the rows of this batch: a range of o.ctid, or of the column that orders the rows
 -- {is_event}          whether row o meets key `where` of the configuration; true without that key; never NULL
+-- {where_may_change}  whether the table has key `where`, and cleanup.where_is_constant is not set
+-- {shown_proof}       the proof by which the rows were counted for the operator; see shown/proof.sql
 -- {order_text}        the row's order_by as text, or NULL without that column
 -- {id_text}           the row's event id as text, or NULL without that column
 -- {set_trigger_path}  always true; sets search_path for the table's triggers (see role_search_path.sql)
@@ -27,11 +29,20 @@ WITH deleted AS (
     AND CASE
       -- walpost never publishes such a row.
       WHEN NOT {is_event} THEN 'no_event'
+      WHEN {where_may_change} THEN 'where_not_constant'
       -- 'before_slot': the row may precede the slot or its partition's attachment, and it has no open dead letter.
       ELSE walpost.verdict(p, o.xmin, {order_text}, {id_text})
     END = 'before_slot'
     -- Every slot has passed the row's transaction. Until then the stream or a backfill may still publish the row.
     AND walpost.writer(o.xmin) < p.published_xid::text::pg_catalog.xid8
+    -- The row was among those that the operator has confirmed.
+    AND EXISTS (
+      SELECT FROM {shown_proof} AS shown
+      WHERE shown.partition = o.tableoid AND (shown.since_xid, shown.above) IS NOT DISTINCT FROM (p.since_xid, p.above)
+        AND walpost.writer(o.xmin) < shown.published_xid::text::pg_catalog.xid8
+        AND walpost.verdict(shown, o.xmin, {order_text}, {id_text}) = 'before_slot'
+        -- The verdict would overlook a dead letter that was closed since.
+        AND (shown.letter_keys ?| ARRAY[{order_text}, {id_text}]::text[]) IS NOT TRUE)
     -- shared: end of a delete
     AND {set_trigger_path}
   RETURNING {order_number} AS number

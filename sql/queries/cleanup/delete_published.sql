@@ -11,7 +11,7 @@
 -- {batch}             the rows of this batch: a range of o.ctid, or of the column that orders the rows
 -- {is_event}          whether row o meets key `where` of the configuration; true without that key; never NULL
 -- {may_be_unsent}     whether key `unsent` is true or NULL for row o; false without that key
--- {is_table_updated}  the result of updates/is_table_updated.sql; false without `where`, or with cleanup.where_is_constant
+-- {where_may_change}  whether the table has key `where`, and cleanup.where_is_constant is not set
 -- {order_text}        the row's order_by as text, or NULL without that column
 -- {id_text}           the row's event id as text, or NULL without that column
 -- {set_trigger_path}  always true; sets search_path for the table's triggers (see role_search_path.sql)
@@ -30,10 +30,10 @@ WITH deleted AS (
     AND CASE
       -- walpost never publishes such a row.
       WHEN NOT {is_event} THEN 'no_event'
+      -- A row that meets `where` only since an UPDATE was never published, and nothing shows which row that is.
+      WHEN {where_may_change} THEN 'where_not_constant'
       -- The first backfill skips the rows that are marked as sent, so a row that is unsent again may never have been published.
       WHEN {may_be_unsent} THEN 'unsent'
-      -- A row that meets `where` only since an UPDATE was never published, and nothing shows which row that is.
-      WHEN {is_table_updated} THEN 'updated'
       -- 'removable': every slot had confirmed the row `keep` ago, it has no open dead letter, and it is not from before the slot.
       ELSE walpost.verdict(p, o.xmin, {order_text}, {id_text})
     END = 'removable'

@@ -8,7 +8,8 @@
 //! | [`statement`] | Fills the holes of the SQL files |
 //! | [`pass`] | Goes through the table once, with pauses. `core/cleanup_cursor.rs` chooses each batch |
 //! | [`batch`] | Counts and deletes the rows of one batch |
-//! | [`coverage`], [`updates`] | Record facts that the proof needs: the rows from before the slot, and that the table was updated |
+//! | [`coverage`] | Records which rows are from before the slot |
+//! | [`shown`] | Keeps `--before-slot` to the rows that an operator was asked about |
 //! | [`counts`], [`hold`], [`vacuum`] | Report which rows stay, and why |
 
 mod batch;
@@ -16,8 +17,8 @@ mod counts;
 mod coverage;
 pub mod hold;
 mod pass;
+mod shown;
 mod statement;
-mod updates;
 pub mod vacuum;
 
 use std::time::Duration;
@@ -29,7 +30,8 @@ pub(super) use self::statement::{identifying_texts, role_search_path, use_role_p
 pub use self::{
     counts::RowCounts,
     coverage::{CoverageSource, record_initial_coverage},
-    pass::{Pace, PassOutcome, slow_pause},
+    pass::{Pace, PassOutcome},
+    shown::ShownRows,
 };
 use self::{
     hold::Hold,
@@ -59,8 +61,8 @@ pub struct Limits {
     pub keep: Duration,
     pub batch_rows: u32,
     pub lock_timeout: Duration,
-    /// An UPDATE of the table stops the deletion of its published rows. [`updates`] says why.
-    pub minds_updates: bool,
+    /// No row is deleted then. The stream tests a row as it was inserted, and nothing shows whether an UPDATE has made it meet `where`.
+    pub where_may_change: bool,
 }
 
 impl Limits {
@@ -69,18 +71,18 @@ impl Limits {
             keep: config.keep(outbox),
             batch_rows: config.cleanup.batch_rows,
             lock_timeout: config.cleanup.lock_timeout,
-            minds_updates: config.cleanup.minds_updates(outbox),
+            where_may_change: config.cleanup.where_may_change(outbox),
         }
     }
 }
 
 /// The rows that a pass deletes.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum CleanupTarget {
+#[derive(Clone, Copy, Debug)]
+pub enum CleanupTarget<'a> {
     /// Every slot of the table has confirmed them at least `keep` ago.
     Published,
     /// They may be older than the slot, and so unpublished. Only an operator asks for this.
-    BeforeSlot,
+    BeforeSlot(&'a ShownRows),
 }
 
 /// Where a slot of the table stood `keep` ago.
@@ -156,7 +158,7 @@ impl Cleaner {
     /// Goes through the table once, and deletes in batches. It calls `pace` before each. `slot` is the caller's own.
     pub async fn pass(
         &self,
-        target: CleanupTarget,
+        target: CleanupTarget<'_>,
         slot: &str,
         pace: &(dyn Fn() -> Pace + Send + Sync),
     ) -> anyhow::Result<PassOutcome> {
@@ -185,7 +187,13 @@ impl Cleaner {
 
     /// Counts all rows by their verdict. Returns `None` if that takes longer than `within`.
     pub async fn count(&self, within: Option<Duration>) -> anyhow::Result<Option<RowCounts>> {
-        counts::count(self, within).await
+        self.record_coverage(CoverageSource::Rows).await?;
+        counts::count(self, None, within).await
+    }
+
+    /// Counts the rows from before the slot that an operator may delete now.
+    pub async fn count_before_slot(&self) -> anyhow::Result<ShownRows> {
+        ShownRows::count(self).await
     }
 
     /// Returns when the last successful pass ended, in seconds since 1970. The first call starts the clock.

@@ -138,7 +138,12 @@ impl Cleaned<'_> {
             Err(error) => self.unread("cleanup.held_back", "clean-up", &error, findings),
             Ok(Some(hold)) => {
                 let message = format!("table {}: {}", self.name, hold.cause());
-                findings.warn("cleanup.held_back", self.name, message, &hold.fix());
+                // Only a change of the configuration ends this one.
+                if hold == Hold::WhereMayChange {
+                    findings.fail("cleanup.held_back", self.name, message, &hold.fix());
+                } else {
+                    findings.warn("cleanup.held_back", self.name, message, &hold.fix());
+                }
             }
         }
     }

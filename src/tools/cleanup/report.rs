@@ -7,9 +7,7 @@ use super::Options;
 use crate::{
     config::Outbox,
     core::wal::position::Lsn,
-    postgres::outbox::cleanup::{
-        CleanupTarget, PassOutcome, RowCounts, SlotPosition, hold::Hold, vacuum::Advice,
-    },
+    postgres::outbox::cleanup::{PassOutcome, RowCounts, SlotPosition, hold::Hold, vacuum::Advice},
 };
 
 /// The result for one table. Its JSON is that of the command.
@@ -52,6 +50,12 @@ pub struct RemainingRows {
     /// These do not meet the condition in `where`.
     #[serde(skip_serializing_if = "is_zero")]
     no_event: u64,
+    /// These meet it, but `cleanup.where_is_constant` is not set.
+    #[serde(skip_serializing_if = "is_zero")]
+    where_not_constant: u64,
+    /// These are not marked as sent, whatever their age.
+    #[serde(skip_serializing_if = "is_zero")]
+    unsent: u64,
 }
 
 fn is_zero(rows: &u64) -> bool {
@@ -60,18 +64,18 @@ fn is_zero(rows: &u64) -> bool {
 
 impl RemainingRows {
     /// `kept` was counted after the pass, or in its place in a dry run.
-    pub fn new(
-        mut kept: RowCounts,
-        target: CleanupTarget,
-        pass: &PassOutcome,
-        is_dry_run: bool,
-    ) -> RemainingRows {
-        let targeted = match target {
-            CleanupTarget::Published => &mut kept.removable,
-            CleanupTarget::BeforeSlot => &mut kept.before_slot,
+    pub fn new(mut kept: RowCounts, pass: &PassOutcome, options: &Options) -> RemainingRows {
+        let targeted = if options.before_slot {
+            &mut kept.before_slot
+        } else {
+            &mut kept.removable
         };
         let locked = pass.locked.min(*targeted);
-        *targeted -= if is_dry_run { pass.removed } else { locked };
+        *targeted -= if options.dry_run {
+            pass.removed
+        } else {
+            locked
+        };
         RemainingRows {
             with_letter: kept.with_letter,
             not_old_enough: kept.not_old_enough,
@@ -79,6 +83,8 @@ impl RemainingRows {
             locked,
             removable: kept.removable,
             no_event: kept.no_event,
+            where_not_constant: kept.where_not_constant,
+            unsent: kept.unsent,
         }
     }
 }
@@ -135,6 +141,10 @@ impl TableReport {
         let kept = self.kept.as_ref().map(|kept| {
             [
                 (kept.not_old_enough, "not published long enough"),
+                (
+                    kept.unsent,
+                    "unsent (they stay until they are marked as sent)",
+                ),
                 (kept.with_letter, "with an open dead letter"),
                 (
                     kept.before_slot,
@@ -143,6 +153,10 @@ impl TableReport {
                 (kept.locked, "locked by others"),
                 (kept.removable, "that the next pass may remove"),
                 (kept.no_event, "that are no events (`where`)"),
+                (
+                    kept.where_not_constant,
+                    "that may meet `where` only since an UPDATE",
+                ),
             ]
             .into_iter()
             .filter(|(rows, _)| *rows > 0)
@@ -203,18 +217,24 @@ mod tests {
             before_slot: 3,
             ..RowCounts::default()
         };
-        let left = |target, removed, locked, is_dry_run| {
+        let left = |before_slot, removed, locked, dry_run| {
             let pass = PassOutcome {
                 removed,
                 locked,
                 ..PassOutcome::default()
             };
-            let remaining = RemainingRows::new(kept, target, &pass, is_dry_run);
+            let options = Options {
+                table: None,
+                dry_run,
+                before_slot,
+                within: None,
+            };
+            let remaining = RemainingRows::new(kept, &pass, &options);
             (remaining.removable, remaining.before_slot, remaining.locked)
         };
-        assert_eq!(left(CleanupTarget::Published, 5, 0, true), (0, 3, 0));
-        assert_eq!(left(CleanupTarget::BeforeSlot, 2, 0, true), (5, 1, 0));
-        assert_eq!(left(CleanupTarget::Published, 9, 2, false), (3, 3, 2));
-        assert_eq!(left(CleanupTarget::BeforeSlot, 9, 4, false), (5, 0, 3));
+        assert_eq!(left(false, 5, 0, true), (0, 3, 0));
+        assert_eq!(left(true, 2, 0, true), (5, 1, 0));
+        assert_eq!(left(false, 9, 2, false), (3, 3, 2));
+        assert_eq!(left(true, 9, 4, false), (5, 0, 3));
     }
 }

@@ -2,6 +2,7 @@
 
 mod held_back;
 mod partitions;
+mod shown;
 mod table_changes;
 
 use serde_json::Value;

@@ -19,6 +19,7 @@ fn filtering(scene: &Scene) -> Option<Walpost> {
     walpost
         .set("outbox.where", CONDITION)
         .set("cleanup.mode", "delete")
+        .set("cleanup.where_is_constant", true)
         .set("cleanup.keep", "0s")
         .set("cleanup.every", "")
         .set("cleanup.batch_rows", 2);

@@ -259,7 +259,9 @@ impl World {
 /// Sets up the features that need no more than a setting, a table or a topic.
 fn configure(mix: Mix, scene: &Scene, brokers: &dyn Brokers, walpost: &mut Walpost) {
     if mix.has(Feature::Where) {
-        walpost.set("outbox.where", CONDITION);
+        walpost
+            .set("outbox.where", CONDITION)
+            .set("cleanup.where_is_constant", true);
     }
     if mix.has(Feature::Delayed) {
         walpost.set("outbox.delayed", delayed::TABLE);

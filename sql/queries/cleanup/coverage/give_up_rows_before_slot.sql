@@ -2,14 +2,21 @@
 -- such. A slot or a partition that began after that pass keeps its record.
 --
 -- {oid}            the outbox table's OID
--- {published_xid}  the result of ../pass/read_published_xid.sql at the start of the pass
+-- {published_xid}  that of ../shown/read_proof.sql
+-- {has_changed}    the result of ../shown/has_changed.sql; nothing is recorded then
 -- {outbox}         the table's name in schema walpost, such as 'public.outbox'
-WITH partitions AS (
+WITH coverage AS MATERIALIZED (
+  {has_changed}
+), partitions AS (
   INSERT INTO walpost.covered_partition (partition, attached, since_xid, above, order_by)
-  SELECT partition, attached, '0', '', NULL FROM walpost.partition_coverage({oid}) WHERE attached <= {published_xid}
+  SELECT partition, attached, '0', '', NULL FROM walpost.partition_coverage({oid})
+  WHERE attached <= {published_xid} AND NOT (SELECT has_changed FROM coverage)
   -- shared: replace the record of a partition
   ON CONFLICT (partition) DO UPDATE
     SET (attached, since_xid, above, order_by) = (excluded.attached, excluded.since_xid, excluded.above, excluded.order_by)
   -- end
+), slots AS (
+  UPDATE walpost.covered SET since_xid = '0'
+  WHERE outbox = {outbox} AND since_xid <= {published_xid} AND NOT (SELECT has_changed FROM coverage)
 )
-UPDATE walpost.covered SET since_xid = '0' WHERE outbox = {outbox} AND since_xid <= {published_xid}
+SELECT has_changed FROM coverage

@@ -4,7 +4,6 @@
 -- {sort_value}        the column that orders the rows, if the batch ends after a number of rows; otherwise 0
 -- {is_event}          whether row o meets key `where` of the configuration; true without that key; never NULL
 -- {may_be_unsent}     whether key `unsent` is true or NULL for row o; false without that key
--- {is_table_updated}  the result of updates/is_table_updated.sql; false without `where`, or with cleanup.where_is_constant
 -- {order_text}        the row's order_by as text, or NULL without that column
 -- {id_text}           the row's event id as text, or NULL without that column
 -- {table}             the outbox table, such as ONLY public.outbox; a partitioned one has no ONLY
@@ -18,9 +17,8 @@ WITH judged AS MATERIALIZED (
   SELECT {sort_value} AS sort_value,
     CASE
       WHEN NOT {is_event} THEN 'no_event'
-      -- ../delete_published.sql keeps these rows, so they count as waiting.
-      WHEN {may_be_unsent} OR {is_table_updated}
-        THEN replace(walpost.verdict(p, o.xmin, {order_text}, {id_text}), 'removable', 'not_old_enough')
+      -- ../delete_published.sql keeps these rows. An old one must not count as young, which would end the pass.
+      WHEN {may_be_unsent} THEN replace(walpost.verdict(p, o.xmin, {order_text}, {id_text}), 'removable', 'unsent')
       ELSE walpost.verdict(p, o.xmin, {order_text}, {id_text})
     END AS verdict
   FROM (SELECT o.tableoid, o.xmin, o.* FROM {table} AS o WHERE {batch} {first_rows}) AS o
@@ -28,6 +26,7 @@ WITH judged AS MATERIALIZED (
 )
 SELECT count(*) FILTER (WHERE verdict = 'removable') AS removable,
   count(*) FILTER (WHERE verdict = 'not_old_enough') AS not_old_enough,
+  count(*) FILTER (WHERE verdict = 'unsent') AS unsent,
   count(*) FILTER (WHERE verdict = 'with_letter') AS with_letter,
   count(*) FILTER (WHERE verdict = 'before_slot') AS before_slot,
   (SELECT j.sort_value::text FROM judged j ORDER BY j.sort_value DESC LIMIT 1) AS last_value,

@@ -33,7 +33,7 @@ pub enum Deletion {
 /// Counts all rows of a batch.
 pub async fn inspect(
     cleaner: &Cleaner,
-    target: CleanupTarget,
+    target: CleanupTarget<'_>,
     batch: &Predicate,
 ) -> anyhow::Result<BatchCounts> {
     let inspect = statement!(
@@ -49,7 +49,7 @@ pub async fn inspect(
 /// unless there is no row.
 pub async fn inspect_first(
     cleaner: &Cleaner,
-    target: CleanupTarget,
+    target: CleanupTarget<'_>,
     unread: &Predicate,
     column: &str,
     most: u64,
@@ -69,7 +69,7 @@ pub async fn inspect_first(
 
 fn parse_counts(
     cleaner: &Cleaner,
-    target: CleanupTarget,
+    target: CleanupTarget<'_>,
     row: &Row,
 ) -> anyhow::Result<BatchCounts> {
     ensure_same_table(cleaner, row)?;
@@ -77,9 +77,9 @@ fn parse_counts(
     let (removable, waiting) = match target {
         CleanupTarget::Published => (
             number(row, "removable")?,
-            young + number(row, "with_letter")?,
+            young + number(row, "with_letter")? + number(row, "unsent")?,
         ),
-        CleanupTarget::BeforeSlot => (number(row, "before_slot")?, 0),
+        CleanupTarget::BeforeSlot(_) => (number(row, "before_slot")?, 0),
     };
     Ok(BatchCounts {
         candidates: removable + waiting,
@@ -91,12 +91,16 @@ fn parse_counts(
 /// Deletes those rows of a batch that the statement's proof allows.
 pub async fn delete(
     cleaner: &Cleaner,
-    target: CleanupTarget,
+    target: CleanupTarget<'_>,
     batch: &Predicate,
 ) -> anyhow::Result<Deletion> {
     let text = cleaner.text(match target {
         CleanupTarget::Published => statement!("delete_published", batch = batch),
-        CleanupTarget::BeforeSlot => statement!("delete_before_slot", batch = batch),
+        CleanupTarget::BeforeSlot(shown) => statement!(
+            "delete_before_slot",
+            batch = batch,
+            shown_proof = shown.proof
+        ),
     });
     let began = Instant::now();
     match cleaner.client().query_typed_one(&text, &[]).await {

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use super::{
-    Cleaner, CoverageSource, STATEMENT_TIMEOUT, number,
+    Cleaner, STATEMENT_TIMEOUT, number,
     statement::{identifying_texts, statement},
 };
 use crate::postgres::{
@@ -25,19 +25,23 @@ pub struct RowCounts {
     pub before_slot_passed: u64,
     /// These rows do not meet the table's `where`, and stay for good.
     pub no_event: u64,
+    /// These rows meet `where`, but may do so only since an UPDATE.
+    pub where_not_constant: u64,
+    /// These rows stay until they are marked as sent. They count neither as `removable` nor as `not_old_enough`.
+    pub unsent: u64,
 }
 
-/// Reads the whole table. Returns `None` if that takes longer than `within`.
+/// Reads the whole table, and judges its rows by `proof`, or else by the present one. Returns `None` if that takes longer than `within`.
 pub async fn count(
     cleaner: &Cleaner,
+    proof: Option<&str>,
     within: Option<Duration>,
 ) -> anyhow::Result<Option<RowCounts>> {
-    cleaner.record_coverage(CoverageSource::Rows).await?;
     let client = cleaner.client();
     // The read has no lock timeout: DDL may come between two of its ranges, and the next one then waits for it.
     let counting = settings::cleanup(Duration::ZERO, within.unwrap_or_default());
     client.batch_execute(&counting).await.map_err(explain)?;
-    let counts = count_until(cleaner, within.map(|within| Instant::now() + within)).await;
+    let counts = count_until(cleaner, proof, within.map(|within| Instant::now() + within)).await;
     let usual = settings::cleanup(cleaner.limits.lock_timeout, STATEMENT_TIMEOUT);
     client.batch_execute(&usual).await.map_err(explain)?;
     counts
@@ -45,6 +49,7 @@ pub async fn count(
 
 async fn count_until(
     cleaner: &Cleaner,
+    proof: Option<&str>,
     deadline: Option<Instant>,
 ) -> anyhow::Result<Option<RowCounts>> {
     let reader = &cleaner.reader;
@@ -63,7 +68,9 @@ async fn count_until(
         order_text = order_text,
         id_text = id_text
     ));
-    let select = cleaner.text(statement!("report/count_verdicts"));
+    let present = cleaner.text(statement!("report/proof"));
+    let proof = proof.unwrap_or(&present);
+    let select = cleaner.text(statement!("report/count_verdicts", proof = proof));
     let mut walk = Walk::to_the_end(reader, Scope::all(Predicate::All));
     let mut counts = RowCounts::default();
     loop {
@@ -80,5 +87,7 @@ async fn count_until(
         counts.before_slot += number(&row, "before_slot")?;
         counts.before_slot_passed += number(&row, "before_slot_passed")?;
         counts.no_event += number(&row, "no_event")?;
+        counts.where_not_constant += number(&row, "where_not_constant")?;
+        counts.unsent += number(&row, "unsent")?;
     }
 }

@@ -17,6 +17,7 @@ use tokio_postgres::{Row, types::Type};
 
 use super::{
     Cleaner, Limits,
+    shown::{self, ShownRows},
     statement::{query, statement},
 };
 use crate::{
@@ -118,7 +119,7 @@ pub async fn record_initial_coverage(
             keep: Duration::ZERO,
             batch_rows: 1,
             lock_timeout: Duration::from_secs(1),
-            minds_updates: false,
+            where_may_change: false,
         };
         let cleaner = Cleaner::new(reader, None, limits).await?;
         if may_read {
@@ -322,19 +323,17 @@ async fn read_outbox(cleaner: &Cleaner, statement: Template) -> anyhow::Result<V
     rows.map_err(|error| cleaner.explain_read(error))
 }
 
-/// Records that an operator has given up the rows from before the slot. `published_xid` is from the start of the pass
-/// that deleted them, which has left the rows of later transactions.
+/// Records that an operator has given up the rows from before the slot, after a pass has deleted those that were `shown`.
 ///
 /// An audit calls no row up to a bound missing. So each bound is lowered to the highest row that remains below it, such as one that
 /// was updated lately. A higher bound would hide the loss of a later row with an earlier time or a repeated number.
-pub async fn give_up_rows_before_slot(cleaner: &Cleaner, published_xid: i64) -> anyhow::Result<()> {
-    let xid = published_xid.to_literal();
-    query!(
-        cleaner,
+pub async fn give_up_rows_before_slot(cleaner: &Cleaner, shown: &ShownRows) -> anyhow::Result<()> {
+    let give_up = statement!(
         "coverage/give_up_rows_before_slot",
-        published_xid = xid
-    )
-    .await?;
+        published_xid = shown.published_xid.to_literal(),
+        has_changed = shown.has_changed(cleaner)
+    );
+    shown::refuse_change(cleaner, &cleaner.query_one(give_up).await?)?;
     for row in query!(cleaner, "coverage/read_given_up_bounds").await? {
         let above = literal(row.try_get("above")?);
         let read = statement!("coverage/read_highest_remaining", above = above);

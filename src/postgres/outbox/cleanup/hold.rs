@@ -8,7 +8,6 @@ use tokio_postgres::{Client, Error, types::Type};
 use super::{
     Limits,
     statement::{interval, statement},
-    updates,
 };
 use crate::{
     base::{command_line::walpost, table_name::TableName},
@@ -32,8 +31,8 @@ pub enum Hold {
     Unordered(String),
     /// This table or partition had rows that the stream lacks, and their highest `order_by` is not recorded yet.
     Unrecorded(String),
-    /// The table has `where`, and rows of it were updated.
-    Updated,
+    /// The table has `where`, and the configuration does not say that no UPDATE changes its result.
+    WhereMayChange,
     /// A trigger or a policy has made a DELETE skip removable rows. Only a pass finds this.
     Skipped,
 }
@@ -58,6 +57,9 @@ pub async fn find(
     limits: &Limits,
     slot: &str,
 ) -> Result<Option<Hold>, Error> {
+    if limits.where_may_change {
+        return Ok(Some(Hold::WhereMayChange));
+    }
     let text = statement!("report/find_holds", keep = interval(limits.keep)).text();
     let values = [&table(outbox), order_by, slot];
     let values = values.each_ref().map(|value| (value as _, Type::TEXT));
@@ -66,8 +68,6 @@ pub async fn find(
     // The holds that need an operator come before those that end by themselves.
     Ok(Some(if !is("has_slot")? {
         Hold::NoSlot
-    } else if limits.minds_updates && updates::detect(client, outbox).await? {
-        Hold::Updated
     } else if let Some(other) = row.try_get::<_, Option<String>>("lagging_slot")? {
         // The fix for a shard uses `--shard`, which reaches only the slots with our name and our group.
         let of_other_groups: Vec<String> = row.try_get("slots_of_other_groups")?;
@@ -118,7 +118,7 @@ impl Hold {
                 "shard {shard} holds published rows back: it is not initialised, no publisher reads it, or it is lost or has a backfill \
                  to finish"
             ),
-            Hold::Updated => "all rows stay, because rows were updated: one that meets `where` only since an UPDATE was never published".into(),
+            Hold::WhereMayChange => "clean-up removes no row, because one that meets `where` only since an UPDATE was never published".into(),
             Hold::Skipped => "published rows stay, because a trigger or a row security policy skips their DELETE".into(),
             Hold::DeadLetter(id) => format!(
                 "dead letter {id} holds all rows back: it has no event id and no `order_by` that would identify its row"
@@ -141,7 +141,7 @@ impl Hold {
             Hold::OtherShard(shard) => {
                 format!("run {}", walpost("check").option("--shard", shard).inline())
             }
-            Hold::Updated => "if no UPDATE changes the columns of `where`, set `cleanup.where_is_constant = true`; otherwise see `walpost docs cleanup`".into(),
+            Hold::WhereMayChange => "if no UPDATE changes the columns of `where`, set `cleanup.where_is_constant = true`; otherwise see `walpost docs cleanup`".into(),
             Hold::Skipped => "let the table's BEFORE DELETE triggers return OLD, and its policies allow the DELETE".into(),
             Hold::DeadLetter(id) => format!("replay or ignore it; see {}", walpost("dead-letters show").value(id).inline()),
             Hold::Unordered(_) | Hold::Unrecorded(_) => {

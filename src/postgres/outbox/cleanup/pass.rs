@@ -8,13 +8,12 @@ use tokio_postgres::{Error, types::Type};
 use tracing::debug;
 
 use super::{
-    Cleaner, CleanupTarget,
+    Cleaner, CleanupTarget, ShownRows,
     batch::{self, Deletion},
     coverage::{self, CoverageSource},
     hold::Hold,
     number,
     statement::{query, statement},
-    updates,
 };
 use crate::{
     base::error::Exit,
@@ -58,7 +57,7 @@ pub enum Pace {
 }
 
 /// Returns how much longer a batch waits at [`Pace::Slow`].
-pub fn slow_pause(usual: Duration) -> Duration {
+fn slow_pause(usual: Duration) -> Duration {
     (usual * SLOW_FACTOR).min(SLOW_LIMIT)
 }
 
@@ -75,12 +74,18 @@ pub struct PassOutcome {
 
 pub(super) async fn run(
     cleaner: &Cleaner,
-    target: CleanupTarget,
+    target: CleanupTarget<'_>,
     slot: &str,
     pace: &(dyn Fn() -> Pace + Send + Sync),
 ) -> anyhow::Result<PassOutcome> {
     cleaner.record_coverage(CoverageSource::Rows).await?;
     query!(cleaner, "pass/prepare_progress").await?;
+    if cleaner.limits.where_may_change {
+        return Ok(PassOutcome {
+            hold: Some(Hold::WhereMayChange),
+            ..PassOutcome::default()
+        });
+    }
     let mut pass = Pass {
         cleaner,
         target,
@@ -93,14 +98,14 @@ pub(super) async fn run(
     };
     match target {
         CleanupTarget::Published => pass.delete_published(slot).await?,
-        CleanupTarget::BeforeSlot => pass.delete_before_slot().await?,
+        CleanupTarget::BeforeSlot(shown) => pass.delete_before_slot(shown).await?,
     }
     Ok(pass.outcome)
 }
 
 struct Pass<'a> {
     cleaner: &'a Cleaner,
-    target: CleanupTarget,
+    target: CleanupTarget<'a>,
     pace: &'a (dyn Fn() -> Pace + Send + Sync),
     outcome: PassOutcome,
     batch_rows: u64,
@@ -146,24 +151,21 @@ impl Pass<'_> {
     /// Returns `false` if it is certain, without a read of the table, that no published row may be deleted.
     async fn may_have_removable_rows(&self) -> anyhow::Result<bool> {
         let cleaner = self.cleaner;
-        if cleaner.limits.minds_updates && updates::detect_and_record(cleaner).await? {
-            return Ok(false);
-        }
         let row = cleaner.query_one(statement!("pass/has_old_rows")).await?;
         Ok(row.try_get("may_have_old_rows")?)
     }
 
-    async fn delete_before_slot(&mut self) -> anyhow::Result<()> {
+    async fn delete_before_slot(&mut self, shown: &ShownRows) -> anyhow::Result<()> {
         let cleaner = self.cleaner;
-        let row = &query!(cleaner, "pass/read_published_xid").await?[0];
-        let Some(published_xid) = row.try_get::<_, Option<i64>>("published_xid")? else {
+        if shown.published_xid.is_none() {
             return Ok(());
-        };
+        }
+        shown.ensure_unchanged(cleaner).await?;
         self.sweep().await?;
         if self.outcome.is_incomplete {
             return Ok(());
         }
-        coverage::give_up_rows_before_slot(cleaner, published_xid).await
+        coverage::give_up_rows_before_slot(cleaner, shown).await
     }
 
     /// Goes through all pages of the table.
@@ -227,7 +229,7 @@ impl Pass<'_> {
         };
         self.rollbacks = 0;
         self.outcome.removed += deleted;
-        if deleted < counts.removable && self.target == CleanupTarget::Published {
+        if deleted < counts.removable && matches!(self.target, CleanupTarget::Published) {
             // Another session may have deleted the other rows, so they are counted again.
             let left = batch::inspect(self.cleaner, self.target, batch).await?;
             self.has_skipped_rows |= left.removable > 0;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use super::{Limits, updates};
+use super::Limits;
 use crate::{
     base::table_name::TableName,
     postgres::{
@@ -55,11 +55,6 @@ pub fn table_holes(
         .clone()
         .map_or(Predicate::All, row_meets);
     let may_be_unsent = mapping.maybe_unsent().map_or(Predicate::None, row_meets);
-    let is_table_updated = if limits.minds_updates {
-        Predicate::sql(updates::is_table_updated(oid, &table.name))
-    } else {
-        Predicate::None
-    };
     let order_number = if is_numbered(reader) {
         format!("o.{order_by}::int8")
     } else {
@@ -78,7 +73,7 @@ pub fn table_holes(
         ("order_number", order_number),
         ("is_event", is_event.to_string()),
         ("may_be_unsent", may_be_unsent.to_string()),
-        ("is_table_updated", is_table_updated.to_string()),
+        ("where_may_change", limits.where_may_change.to_string()),
         ("set_trigger_path", use_role_path(&table.name)),
     ]
 }

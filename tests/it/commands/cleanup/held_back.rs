@@ -124,15 +124,18 @@ fn a_row_that_meets_where_only_after_an_update_is_not_removed() {
     scene.insert_row(&[("event_type", "'draft'")]);
     scene.sql.run("UPDATE outbox SET event_type = 'T'");
     publish(&scene, &walpost);
-    let counted = "SELECT pg_stat_get_tuples_updated('outbox'::regclass)";
-    until("the server has counted the update", 60, || {
-        (scene.sql.number(counted) > 0).then_some(())
-    });
-    let cause = ["rows were updated", "cleanup.where_is_constant"];
-    walpost.command(&["cleanup"]).expect(0, &cause);
+    // A crash resets the statistics too.
     scene.sql.run("SELECT pg_stat_reset()");
+    let cause = ["clean-up removes no row", "cleanup.where_is_constant"];
     walpost.command(&["cleanup"]).expect(0, &cause);
-    walpost.command(&["check"]).expect(0, &cause);
+    assert_eq!(clean(&walpost)["kept"]["where_not_constant"], 1);
+    let before_slot = ["cleanup", "--before-slot", "--yes"];
+    walpost.command(&before_slot).expect(0, &cause);
+    walpost.command(&["check"]).expect(3, &cause);
+    let mut run = scene.started(&walpost);
+    run.wait_says(cause[0], 60);
+    walpost.command(&["status"]).expect(0, &cause);
+    run.stop(0);
     assert_eq!(rows(&scene), 1);
     walpost.set("cleanup.where_is_constant", true);
     assert_eq!(clean(&walpost)["removed_rows"], 1);
