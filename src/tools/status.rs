@@ -24,7 +24,7 @@ use crate::{
         fix::{Fix, FixId, RunAs},
         problem::{Problem, warn_of},
     },
-    config::{Config, Delayed},
+    config::{Config, Delayed, Mode},
     dead_letters::operator::{self, Sizes, count},
     observe::{
         delayed::DelayedStatus,
@@ -35,7 +35,7 @@ use crate::{
     postgres::{
         admin::primaries::ensure_one_primary,
         client::{conninfo::ConnInfo, error::explain, quote::ident, sql},
-        outbox::delayed,
+        outbox::{cleanup::hold::Hold, delayed},
         schema_version,
         slot::{
             diagnosis::fit_to_run,
@@ -214,6 +214,7 @@ impl<'a> StatusReader<'a> {
             }
         }
         problems.extend(missing_shards(client, names, &facts).await.map(warn_of));
+        problems.extend(tables_left_alone(config).map(warn_of));
         let publisher = publisher(&config.http.listen, names, &facts).await;
         let mut status = object(names, Some(&facts), dead_letters, publisher.as_ref());
         if status.delayed.is_empty() {
@@ -245,6 +246,18 @@ impl<'a> StatusReader<'a> {
             ..Report::new(status)
         })
     }
+}
+
+/// Names each table that clean-up is switched on for, but leaves alone because of its `where`.
+fn tables_left_alone(config: &Config) -> impl Iterator<Item = Problem> {
+    let cleanup = &config.cleanup;
+    let outboxes = config.outbox.iter();
+    let held = outboxes.filter(|it| cleanup.mode == Mode::Delete && cleanup.where_may_change(it));
+    held.map(|outbox| {
+        let hold = Hold::WhereMayChange;
+        let cause = format!("table {}: {}", outbox.table, hold.cause());
+        Problem::new(cause, "; ", &hold.fix())
+    })
 }
 
 fn missing_right_to_count(user: &str) -> Problem {
