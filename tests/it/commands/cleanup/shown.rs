@@ -12,10 +12,12 @@ fn with_old_rows(scene: &Scene) -> Walpost {
         .set("cleanup.mode", "delete")
         .set("cleanup.keep", "0s")
         .set("cleanup.every", "");
+    // A row's trigger would wait with a transaction id, which holds every horizon of the server back.
     scene.sql.run(
         "CREATE FUNCTION wait() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS
-           $$ BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NEW; END $$;
-         CREATE TRIGGER wait BEFORE INSERT ON walpost.audit_log FOR EACH ROW WHEN (NEW.verb = 'cleanup-before-slot') EXECUTE FUNCTION wait()",
+           $$ BEGIN PERFORM pg_advisory_xact_lock(7); RETURN NULL; END $$;
+         CREATE TRIGGER wait BEFORE INSERT ON walpost.audit_log FOR EACH STATEMENT
+           WHEN (current_setting('application_name') = 'walpost:cleanup') EXECUTE FUNCTION wait()",
     );
     scene.insert("new", 1);
     publish(scene, &walpost);
