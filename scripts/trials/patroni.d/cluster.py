@@ -153,6 +153,10 @@ class Cluster:
     def wait_for_standby(self) -> None:
         self.primary.wait("has a standby", "SELECT FROM pg_stat_replication WHERE application_name = %s AND state = 'streaming'", self.standby.name)
 
+    def wait_for_candidate(self) -> None:
+        """Waits until Patroni has noticed the standby, which it does a loop later than PostgreSQL."""
+        wait_until("Patroni lists the standby", lambda: any(one["Member"] == self.standby.name and one["State"] == "streaming" for one in self.members()))
+
     def wait_for_synchronous_standby(self) -> None:
         self.primary.wait("waits for its standby", "SELECT FROM pg_stat_replication WHERE application_name = %s AND sync_state = 'sync'", self.standby.name)
         wait_until("Patroni may promote the standby", lambda: any(one["Role"] == "Sync Standby" for one in self.members()))

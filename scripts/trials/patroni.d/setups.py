@@ -122,10 +122,7 @@ class AutoRecover(Setup):
         expect(primary.sql(SLOT, self.name), "Patroni has dropped the slot that `ignore_slots:` names")
 
     def wait_until_protected(self) -> None:
-        expect(not self.cluster.standby.sql(SLOT, self.name), "the standby has a slot, so its promotion would need no recovery")
-
-    def adopt_standby(self) -> None:
-        self.drop_former_slot()
+        self.cluster.wait_for_candidate()
 
 
 class Synchronous(AutoRecover):

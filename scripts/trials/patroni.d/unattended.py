@@ -12,9 +12,10 @@ from harness.database import Database
 from harness.load import WRITE
 from harness.processes import WORK
 from harness.progress import expect_progress
-from setups import AutoRecover, Synchronous
+from setups import SLOT, AutoRecover, Synchronous
 
 FLOWS_WITHIN = 15  # Seconds after a promotion.
+SWITCHOVERS = 3
 RECOVERIES = "SELECT count(*) FROM walpost.audit_log WHERE verb = 'auto-recover'"
 HAS_SENT = "SELECT FROM pg_stat_replication JOIN pg_replication_slots ON pid = active_pid WHERE slot_name = %s AND sent_lsn >= %s::pg_lsn"
 
@@ -54,9 +55,18 @@ class Run:
 
     def rejoin(self, step: str) -> None:
         self.cluster.wait_for_standby()
-        self.setup.adopt_standby()
         self.setup.wait_until_protected()
         expect_progress(self.setup, step)
+
+    def switch_over(self, step: str) -> None:
+        alarms = self.count_alarms()
+        # The command returns some seconds after the promotion, which the outage must not include.
+        with ThreadPoolExecutor(1) as pool:
+            switchover = pool.submit(self.cluster.switch_over)
+            self.follow_promotion(step, alarms)
+            switchover.result()
+        self.rejoin(step)
+        expect(self.cluster.standby.sql(SLOT, self.setup.name), "the former primary has lost its slot, so the way back shows nothing")
 
     def crash_after_publishing(self) -> set[str]:
         """Crashes the primary when Kafka has an event that the standby lacks. Returns the ids of all committed events."""
@@ -113,19 +123,16 @@ class Run:
             setup.publishers[0].command("check")
             # Otherwise the first outage would include the time to read these records.
             self.read_kafka()
-            typed, alarms = commands.read_bytes(), self.count_alarms()
-            # The command returns some seconds after the promotion, which the outage must not include.
-            with ThreadPoolExecutor(1) as pool:
-                switchover = pool.submit(self.cluster.switch_over)
-                self.follow_promotion("switchover", alarms)
-                switchover.result()
-            self.rejoin("switchover")
+            typed = commands.read_bytes()
+            for number in range(1, SWITCHOVERS + 1):
+                self.switch_over(f"switchover {number}")
             self.fail_over()
             self.cluster.standby.start()
             self.rejoin("return of the former primary")
         versions = setup.load.versions()
         setup.wait("the committed events are applied", lambda: setup.load.is_applied(versions))
         expect(commands.read_bytes() == typed, f"a walpost command was typed after a promotion; see {commands}")
+        expect(not any("walpost recover" in it.log.read_text("utf-8") for it in setup.publishers), "a log asks for `walpost recover`")
         setup.finish()
         self.judge_kafka()
         expect(max(self.outages) <= FLOWS_WITHIN, f"events did not flow within {FLOWS_WITHIN} s of each promotion")
