@@ -121,11 +121,13 @@ CREATE TABLE walpost.mark (
   -- The transaction that wrote this row. After a dump and restore another one did, and xid means nothing.
   written_by pg_catalog.xid8 NOT NULL DEFAULT pg_catalog.pg_current_xact_id(),
   uneven_sequences bigint[],
-  counters jsonb
+  counters jsonb,
+  takers text[]
 );
 COMMENT ON TABLE walpost.mark IS 'WAL positions with the oldest transaction open there; show which rows of the table precede a lost position';
 COMMENT ON COLUMN walpost.mark.uneven_sequences IS 'the sequences of the outbox tables that had a cache, or did not count by one; NULL: not known';
 COMMENT ON COLUMN walpost.mark.counters IS 'the server''s statistics of the outbox tables, and the timeline; NULL: not known';
+COMMENT ON COLUMN walpost.mark.takers IS 'the open transactions that had taken a number of those sequences, by their virtual ids; NULL: not known';
 
 CREATE TABLE walpost.passed (
   slot text NOT NULL,
@@ -193,12 +195,18 @@ CREATE TABLE walpost.backfill (
   is_chosen boolean NOT NULL DEFAULT false,
   reads_again boolean NOT NULL DEFAULT false,
   doubts jsonb,
+  floor jsonb,
+  search jsonb,
+  later_check jsonb,
   PRIMARY KEY (slot, outbox)
 );
 COMMENT ON TABLE walpost.backfill IS 'rows of the outbox tables that walpost run publishes before it reads the slot, as walpost init or walpost recover requested';
 COMMENT ON COLUMN walpost.backfill.is_chosen IS 'an operator chose the rows, so they may be of any age; otherwise they are those of a gap';
 COMMENT ON COLUMN walpost.backfill.reads_again IS 'the slot may lack rows, so the table is read once more when the slot has passed read_to';
 COMMENT ON COLUMN walpost.backfill.doubts IS 'which of its rows may never have been events, and the answer of an operator; NULL: all are published';
+COMMENT ON COLUMN walpost.backfill.floor IS 'the search for the first row can begin above this number of order_by; NULL: it begins at the lowest row';
+COMMENT ON COLUMN walpost.backfill.search IS 'how far the search for the first row has come';
+COMMENT ON COLUMN walpost.backfill.later_check IS 'rows below a floor are still to be checked, or may be unpublished; clean-up waits until it is NULL';
 
 CREATE TABLE walpost.dead_letter (
   id bigint GENERATED ALWAYS AS IDENTITY PRIMARY KEY,
@@ -1097,7 +1105,8 @@ LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_tem
     ) AS xid
   FROM (
     SELECT min(lsn) AS lsn FROM walpost.horizon(passed_mark.outbox, passed_mark.keep)
-    HAVING bool_and(lsn IS NOT NULL)
+    -- Until its later check has ended, a slot may have passed a row that it has not published.
+    HAVING bool_and(lsn IS NOT NULL AND slot NOT IN (SELECT b.slot FROM walpost.backfill b WHERE b.later_check IS NOT NULL))
   ) slowest
 $$;
 COMMENT ON FUNCTION walpost.passed_mark IS 'internal: the LSN that every slot of an outbox table had passed that long ago, and the transaction of the last mark there';

@@ -6,13 +6,14 @@
 //! - `driver` is the event loop of one stream: it connects the engine to PostgreSQL and the sink.
 //! - `source` has what the driver reads rows from: the stream, or a table during a backfill.
 //! - `observer` turns the engine's state into status, metrics and log lines.
-//! - `cleanup`, `delayed`, `primaries`, `sent` and `smart_shutdown` are background tasks.
+//! - `cleanup`, `delayed`, `later_check`, `primaries`, `sent` and `smart_shutdown` are background tasks.
 //!
 //! `tools::replay` runs the driver too, over rows that an operator selected and without the slot.
 
 pub mod cleanup;
 mod delayed;
 pub mod driver;
+mod later_check;
 mod observer;
 mod primaries;
 mod publisher;
@@ -29,9 +30,11 @@ pub use self::publisher::OnFatal;
 use self::{
     cleanup::Cleanup,
     driver::Driver,
+    later_check::LaterChecks,
     primaries::PrimaryWatch,
     publisher::{Publisher, SlotKeeper},
     sent::Marking,
+    source::time_limit::TimeLimit,
 };
 use crate::{
     config::{Config, Delayed, mappings},
@@ -187,6 +190,14 @@ impl Pipeline {
         if !marking.mappings.is_empty() {
             tasks.spawn(marking.work());
         }
+        let later_checks = LaterChecks {
+            info: self.info.clone(),
+            slot: self.handle.names.slot.clone(),
+            mappings: self.mappings.clone(),
+            state: state.clone(),
+            limit: TimeLimit::new(self.config.postgres.receive_timeout),
+        };
+        tasks.spawn(later_checks.work());
         let cleanup = Cleanup {
             config: self.config.clone(),
             info: self.info.clone(),

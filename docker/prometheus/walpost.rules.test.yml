@@ -458,6 +458,22 @@ tests:
               command: walpost status
               runbook: docs/operate/failover.md#automatic-recovery
 
+  - name: WalpostOldRowInDoubt
+    interval: 1m
+    input_series:
+      - series: 'walpost_later_check_found_row{job="walpost",instance="a:9464",outbox="public.outbox"}'
+        values: 123456789x40
+    alert_rule_test:
+      - alertname: WalpostOldRowInDoubt
+        eval_time: 30m
+        exp_alerts:
+          - exp_labels: {job: walpost, outbox: public.outbox, severity: warning}
+            exp_annotations:
+              summary: "Row 123456789 of public.outbox may be unpublished"
+              description: "It was updated around an automatic recovery, or inserted with an old number. The command asks what to publish."
+              command: walpost recover
+              runbook: docs/operate/failover.md#a-large-table
+
   - name: WalpostReceiptDoubt
     interval: 1m
     input_series:

@@ -350,6 +350,17 @@ groups:
           command: walpost status
           runbook: docs/operate/failover.md#automatic-recovery
 
+      # Publishing goes on, and clean-up keeps the row, so the answer can wait for the morning.
+      - alert: WalpostOldRowInDoubt
+        # Meaning: An automatic recovery may have left an old row unpublished, and clean-up waits for your answer.
+        expr: max by (job, namespace, outbox) (walpost_later_check_found_row)
+        labels: {severity: warning}
+        annotations:
+          summary: 'Row {{ printf "%.0f" $value }} of {{ $labels.outbox }} may be unpublished'
+          description: "It was updated around an automatic recovery, or inserted with an old number. The command asks what to publish."
+          command: walpost recover
+          runbook: docs/operate/failover.md#a-large-table
+
       # A doubt at the start of a process comes before its first sample, so it is no increase.
       - alert: WalpostReceiptDoubt
         # Meaning: Events may arrive twice despite exactly-once delivery.

@@ -105,3 +105,34 @@ BEGIN
   -- The message is lost with the slot, and a backfill reads only tables.
   INSERT INTO walpost.quiet_call (xid, began_at, written_before) VALUES (pg_current_xact_id()::text::bigint, now(), locked) ON CONFLICT DO NOTHING;
 END $$;
+
+-- Version 12 of schema walpost: an automatic recovery searches above a floor, and checks the older rows afterwards.
+
+ALTER TABLE walpost.mark ADD takers text[];
+COMMENT ON COLUMN walpost.mark.takers IS 'the open transactions that had taken a number of those sequences, by their virtual ids; NULL: not known';
+
+ALTER TABLE walpost.backfill ADD floor jsonb;
+ALTER TABLE walpost.backfill ADD search jsonb;
+ALTER TABLE walpost.backfill ADD later_check jsonb;
+COMMENT ON COLUMN walpost.backfill.floor IS 'the search for the first row can begin above this number of order_by; NULL: it begins at the lowest row';
+COMMENT ON COLUMN walpost.backfill.search IS 'how far the search for the first row has come';
+COMMENT ON COLUMN walpost.backfill.later_check IS 'rows below a floor are still to be checked, or may be unpublished; clean-up waits until it is NULL';
+
+CREATE OR REPLACE FUNCTION walpost.passed_mark(outbox regclass, keep interval) RETURNS TABLE (lsn pg_lsn, xid xid8)
+LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_temp SET jit = off AS $$
+  SELECT slowest.lsn,
+    (SELECT mark.xid FROM walpost.mark mark
+      WHERE mark.lsn <= slowest.lsn
+        -- A mark that was restored from a dump has the transaction numbers of another cluster. The restore has written its row,
+        -- and not the transaction that the row names.
+        AND mark.xmin = mark.written_by::xid
+        -- The restore's own number can equal that one by chance. But it writes all marks in one transaction, and walpost only one.
+        AND NOT EXISTS (SELECT FROM walpost.mark other WHERE other.xmin = mark.xmin AND other.lsn <> mark.lsn)
+      ORDER BY mark.lsn DESC LIMIT 1
+    ) AS xid
+  FROM (
+    SELECT min(lsn) AS lsn FROM walpost.horizon(passed_mark.outbox, passed_mark.keep)
+    -- Until its later check has ended, a slot may have passed a row that it has not published.
+    HAVING bool_and(lsn IS NOT NULL AND slot NOT IN (SELECT b.slot FROM walpost.backfill b WHERE b.later_check IS NOT NULL))
+  ) slowest
+$$;

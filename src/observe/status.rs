@@ -60,6 +60,9 @@ pub struct StatusObject {
     /// Rows of a table that are published before the stream; `null` without any.
     #[serde(default)]
     pub backfill: Option<Backfill>,
+    /// One for each table whose older rows an automatic recovery has not searched.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub later_checks: Vec<LaterCheck>,
     /// One for each table of delayed events.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub delayed: Vec<DelayedStatus>,
@@ -164,6 +167,32 @@ impl Backfill {
             since: backfill.requested_at,
             reason: backfill.reason.clone(),
         }
+    }
+}
+
+/// Its numbers are values of `order_by`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct LaterCheck {
+    pub outbox: String,
+    pub floor: i64,
+    pub checked_to: Option<i64>,
+    pub found_rows: u64,
+    /// The first of those rows.
+    pub found: Vec<i64>,
+    /// The same in words.
+    pub summary: String,
+}
+
+impl LaterCheck {
+    fn all(facts: &SlotFacts) -> Vec<Self> {
+        Vec::from_iter(facts.later_checks().map(|(outbox, check)| LaterCheck {
+            outbox: outbox.to_owned(),
+            floor: check.highest_floor(),
+            checked_to: check.checked_to,
+            found_rows: check.found_rows,
+            summary: check.to_string(),
+            found: check.found,
+        }))
     }
 }
 
@@ -344,6 +373,7 @@ pub fn object(
         dead_letters: letters.map(|counted| counted.letters),
         held_keys: letters.map(|counted| counted.held_keys),
         backfill: facts.and_then(SlotFacts::to_publish).map(Backfill::of),
+        later_checks: facts.map_or(Vec::new(), LaterCheck::all),
         delayed: publisher.map_or(Vec::new(), |p| p.delayed.clone()),
         marking: publisher.map_or(Vec::new(), |p| p.marking.clone()),
         last_error: publisher.and_then(|p| p.last_error.clone()),

@@ -71,7 +71,7 @@ impl Cleanup {
                 }
                 let trouble = match visited {
                     // The publisher reports the state of its own slot.
-                    Ok(Some(Hold::OwnSlot(..))) => None,
+                    Ok(Some(Hold::OwnSlot(..) | Hold::LaterCheck(_))) => None,
                     Ok(Some(hold)) => Some(format!("{}: {hold}", outbox.table)),
                     Ok(None) if every.is_some() && self.state.lock().danger.is_some() => {
                         Some(format!("{}: {NEAR_LIMIT}", outbox.table))

@@ -20,6 +20,7 @@ mod halt;
 mod marks;
 mod promotion;
 mod receipts;
+mod search;
 mod server;
 mod slot;
 mod standby;

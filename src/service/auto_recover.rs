@@ -39,7 +39,7 @@ const REPORT_EVERY: Duration = Duration::from_secs(5);
 /// The publisher needs up to this time to see the result of an attempt.
 const SEEN_WITHIN: Duration = Duration::from_secs(3);
 
-/// An attempt may read the whole table, so one that fails is repeated less and less often.
+/// An attempt may read many rows, so one that fails is repeated less and less often.
 const LONGEST_PAUSE: Duration = Duration::from_secs(300);
 
 pub struct AutoRecover<'a> {
@@ -121,17 +121,16 @@ impl<'a> AutoRecover<'a> {
         match attempted {
             Ok(Attempted::Recovered(cause, report)) => {
                 self.publisher.metrics.add_auto_recovery();
-                let (slot, rows) = (&self.publisher.names.slot, report.rows());
+                let slot = &self.publisher.names.slot;
                 warn!(
                     slot,
-                    rows,
                     "the slot was recovered automatically {}; some events may arrive twice",
                     cause.describe()
                 );
                 for cost in report.costs() {
                     // `check` has named a table that can never be checked, so that is no news.
                     if cost.kind == CostKind::Unchecked {
-                        warn!(slot, "{}", cost.what);
+                        debug!(slot, "{}", cost.what);
                     } else {
                         error!(slot, "{}", cost.what);
                     }

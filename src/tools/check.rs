@@ -7,6 +7,7 @@ mod dead_letters;
 mod delayed;
 mod deleted_rows;
 mod exposure;
+mod failover_cost;
 mod keys;
 mod marking;
 mod misfits;

@@ -58,7 +58,7 @@ use self::{
         deleted_rows::DeletedRows,
         first_rows::{self, RequestedTable},
     },
-    question::doubtful_rows,
+    question::{doubtful_rows, later_check},
     report::{Outcome, Printer},
 };
 use crate::{
@@ -70,7 +70,8 @@ use crate::{
             activity::{Databases, await_writers, blamed},
             standby::has_other_primary_with_slot,
         },
-        outbox::{doubtful::Answer, reader::Reader},
+        lock,
+        outbox::{doubtful::Answer, reader::Reader, unpublished::missing_numbers::COMMIT_WITHIN},
         slot::{
             auto_recovery::{AutoAttempt, Cause},
             backfill::BackfillRequest,
@@ -83,12 +84,14 @@ use crate::{
     tools::slot::{Setup, apply::apply, check_server, plan::Step},
 };
 
-/// An ordinary transaction ends within this time. So a wait for writers may take this long even after `--timeout` has
-/// passed, and only a longer wait makes the command decide again.
+/// An ordinary transaction ends within this time, so only a longer wait for writers makes the command decide again.
 const SHORT_WAIT: Duration = Duration::from_secs(1);
 
 /// A dead primary delays an automatic recovery by this time at most.
 const HOSTS_ANSWER_WITHIN: Duration = Duration::from_secs(3);
+
+/// After an automatic recovery, a number counts as missing if its transaction is still open after this time.
+const LONG_TRANSACTION: Duration = Duration::from_secs(120);
 
 #[derive(Clone, Copy, Debug)]
 pub struct Options {
@@ -191,8 +194,15 @@ async fn repair(
     } else {
         // Even with a healthy slot, an earlier request may need the operator to choose its start.
         question::ask_about_unstarted_backfills(setup, case, options).await?;
-        printer.nothing_to_recover()?;
-        Report::new(case, Outcome::NothingToRecover)
+        if case.choice == Choice::AcceptGap && later_check::has_found_rows(case) {
+            let mut report = Report::new(case, Outcome::GapAccepted);
+            report.rows = Some(later_check::accept(setup, case).await?);
+            report
+        } else {
+            later_check::ask(setup, case).await?;
+            printer.nothing_to_recover()?;
+            Report::new(case, Outcome::NothingToRecover)
+        }
     };
     printer.closing_notes()?;
     if !options.dry_run {
@@ -224,7 +234,12 @@ impl Recovery<'_> {
         doubtful_rows::add_doubts(case, horizons.horizon(), &readers, &mut requests, answer)
             .await?;
         let writers = self.wait_before_comparing().await?;
-        let tables = first_rows::find(case, &readers, requests).await?;
+        let tables = match self.attempt {
+            None => first_rows::find(case, &readers, requests).await?,
+            Some(_) => {
+                first_rows::leave_to_publisher(case, &readers, requests, horizons.horizon()).await?
+            }
+        };
         // A slot that is compared with the tables may be resumed, and then no row is backfilled.
         let may_resume = case.compares_slot_with_tables();
         if !may_resume {
@@ -253,9 +268,7 @@ impl Recovery<'_> {
             report = Report::new(case, Outcome::Requested);
             let applied = apply(setup, case.facts, &decision.plan, self.options.force);
             report.consistent_point = applied.await?;
-            // The application may have written and deleted more rows while the server created the slot.
-            let before = deleted;
-            deleted = self.gatherer.count_deleted_rows(&tables).await?;
+            let before = std::mem::replace(&mut deleted, self.count_again(&tables).await?);
             let later_costs = deleted.costs_since(&before);
             self.printer.costs(&later_costs)?;
             let outdated = before.costs_since(&deleted);
@@ -266,22 +279,35 @@ impl Recovery<'_> {
         self.printer.complete_tables(&deleted)?;
         self.printer.last_position(&report)?;
 
-        // A resumed slot has all rows of the gap, so no row is backfilled.
-        let (rows, source) = if is_resumed {
-            (
-                0,
-                report::describe_resumed_slot(self.gatherer.replaced_tables()),
-            )
-        } else {
-            let rows = first_rows::count(&tables).await?;
-            (rows, report::describe_starts(case, horizons, &tables))
-        };
-        self.printer.backfill(rows, &source, self.options.dry_run)?;
+        // The publisher of an automatic recovery counts the rows while it searches them.
+        if self.attempt.is_none() {
+            // A resumed slot has all rows of the gap, so no row is backfilled.
+            let (rows, source) = if is_resumed {
+                let replaced = self.gatherer.replaced_tables();
+                (0, report::describe_resumed_slot(replaced))
+            } else {
+                let rows = first_rows::count(&tables).await?;
+                (rows, report::describe_starts(case, horizons, &tables))
+            };
+            self.printer.backfill(rows, &source, self.options.dry_run)?;
+            report.rows = Some(rows);
+        }
         report.since = horizons.of_backfill.as_ref().map(Into::into);
-        report.rows = Some(rows);
         report.numbers = deleted.into_reports();
         report.gives_up = decision.plan.costs;
         Ok(report)
+    }
+
+    /// Counts the deleted rows after the repair, because the application may have written and deleted more meanwhile.
+    async fn count_again(&self, tables: &[RequestedTable<'_>]) -> anyhow::Result<DeletedRows> {
+        let gatherer = &self.gatherer;
+        let deleted = gatherer.count_deleted_rows(tables, COMMIT_WITHIN).await?;
+        if self.attempt.is_none() || !deleted.has_missing_numbers() {
+            return Ok(deleted);
+        }
+        // A long transaction may hold those numbers, and must not raise an alarm that nobody can judge. Nothing waits for this count.
+        lock::release_for_setup(self.setup.client()).await?;
+        gatherer.count_deleted_rows(tables, LONG_TRANSACTION).await
     }
 
     /// Repairs the slot, and leaves the rows of the gap unpublished. The repair needs no right on the tables.
@@ -310,7 +336,7 @@ impl Recovery<'_> {
         let readers = self.setup.readers().await?;
         let counted = self
             .gatherer
-            .count_deleted_rows_of(readers.iter().collect());
+            .count_deleted_rows_of(readers.iter().collect(), COMMIT_WITHIN);
         let deleted = counted.await?;
         self.printer.costs(&deleted.costs())?;
         self.printer.complete_tables(&deleted)?;
@@ -428,7 +454,7 @@ impl Recovery<'_> {
 
     /// Waits for the transactions that have written by now. After `--timeout` it fails, and says `why` they matter.
     async fn wait_for_writers(&self, databases: Databases, why: &str) -> anyhow::Result<()> {
-        let within = self.setup.within().at_least(SHORT_WAIT);
+        let within = self.setup.within();
         let open = await_writers(self.setup.client(), databases, within.deadline).await?;
         if open.is_empty() {
             return Ok(());

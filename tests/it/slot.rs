@@ -5,6 +5,7 @@ mod auto_recover;
 pub mod backups;
 mod brief_gaps;
 mod failover_checks;
+mod floor;
 mod foreseen;
 pub mod halted;
 pub mod health;

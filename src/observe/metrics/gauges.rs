@@ -163,6 +163,7 @@ pub(super) fn registry(state: &Snapshot, slot: &str, not_ready_after: Duration) 
     if let Some((facts, _)) = &state.slot {
         all.slot(facts);
         all.backfill(facts.to_publish(), state);
+        all.later_checks(facts);
         all.wal(facts, &state.forecast);
     }
     delayed::register(&state.delayed, &mut all.0);
@@ -188,6 +189,21 @@ impl Gauges {
             "backfill_rows_left",
             "Estimated rows that the backfill has yet to publish",
             all.zip(sent).map(|(all, sent)| all.saturating_sub(sent)),
+        );
+    }
+
+    fn later_checks(&mut self, facts: &SlotFacts) {
+        let first_rows = Family::<[(&str, String); 1], Gauge>::default();
+        for (outbox, check) in facts.later_checks() {
+            if let Some(&number) = check.found.first() {
+                let labels = [("outbox", outbox.to_owned())];
+                first_rows.get_or_create_owned(&labels).set(number);
+            }
+        }
+        self.0.register(
+            "later_check_found_row",
+            "The order_by of the first old row that an automatic recovery may have left unpublished; absent without one",
+            Described(first_rows),
         );
     }
 

@@ -8,14 +8,12 @@ use tracing::info;
 
 use super::{
     receipts,
+    search::Search,
     slot::SlotKeeper,
     take_over::{IDLE_TIMEOUT, Owned},
 };
 use crate::{
-    base::{
-        error::{Exit, Failure, Stop},
-        fix::{Fix, FixId},
-    },
+    base::error::{Exit, Failure, Stop},
     core::{
         OwnedSlot, Start,
         dead_letter::messages::SlotOwner,
@@ -30,13 +28,7 @@ use crate::{
     },
     postgres::{
         outbox::{
-            columns::known_tables,
-            doubtful::DoubtSearch,
-            ranges,
-            reader::Reader,
-            selection::Selection,
-            table::known_types,
-            unpublished::{extent::Pass, rewritten::begins_at_rewritten},
+            columns::known_tables, ranges, reader::Reader, selection::Selection, table::known_types,
         },
         slot::backfill::BackfillRun,
     },
@@ -214,7 +206,13 @@ impl Backfills {
             let left_out = limit.bound(left_out).await?;
             selection.leave_out(left_out);
         }
-        let start = find_start(&mut selection, &work, slot, table, limit).await?;
+        let search = Search {
+            work: &work,
+            slot,
+            table,
+            limit,
+        };
+        let start = search.find_start(&mut selection).await?;
         Ok((selection, work, start))
     }
 }
@@ -231,96 +229,6 @@ async fn wait_for_open_transactions(work: &BackfillRun, limit: &TimeLimit) -> an
         tokio::time::sleep(POLL_INTERVAL).await;
     }
     Ok(())
-}
-
-/// Returns where reading begins. For a new request it also fixes the last row and counts the rows.
-/// The limit applies to each range, so that a large table is not mistaken for a silent server.
-async fn find_start(
-    selection: &mut Selection,
-    work: &BackfillRun,
-    slot: &SlotKeeper,
-    table: &str,
-    limit: &TimeLimit,
-) -> anyhow::Result<ranges::ReadFrom> {
-    if let Some(place) = &work.reached {
-        selection.only_until(work.last.as_deref(), work.wanted())?;
-        info!(
-            table,
-            "publishing rows of the table, from where the last attempt ended"
-        );
-        return Ok(ranges::resume(place, selection.reader().order_by()));
-    }
-    let last = limit.bound(selection.reader().last()).await?;
-    selection.only_until(last.as_deref(), work.wanted())?;
-    let mut pass = Pass::new(selection.reader(), work.wanted())?;
-    while limit.bound(pass.step()).await? {
-        slot.state().lock().search = pass.progress();
-    }
-    slot.state().lock().search = None;
-    let extent = pass.extent();
-    let first_row = extent.as_ref().map(|extent| &extent.start);
-    refuse_doubtful_rows(selection.reader(), work, first_row, limit).await?;
-    let (start, rows) = match extent {
-        Some(extent) => (extent.start, extent.rows),
-        // No row qualifies. Reading an empty range completes the request.
-        None => (ranges::ReadFrom::Nulls, 0),
-    };
-    let first = match &start {
-        ranges::ReadFrom::At(first) => Some(first.as_str()),
-        _ => None,
-    };
-    // `recover` has judged the first row too, but an UPDATE may have committed since.
-    if let Some(first) = first
-        && work
-            .since
-            .may_select_old_rows_unasked(work.reason != Reread::Recover)
-        && limit
-            .bound(begins_at_rewritten(
-                selection.reader(),
-                &slot.names().slot,
-                work.since,
-                first,
-            ))
-            .await?
-    {
-        let stop = stop!(
-            Exit::Slot,
-            "the backfill of {table} would begin at an old row that was written again, as by an UPDATE, and publish old events \
-             after newer ones: its {} is {first}",
-            selection.reader().order_by().name
-        );
-        return Err(stop.with_fix(". ", ask_recover()).into());
-    }
-    limit
-        .bound(work.record_range(first, last.as_deref(), rows))
-        .await?;
-    info!(table, rows, first, "publishing rows of the table");
-    Ok(start)
-}
-
-/// Fails if the backfill has rows that may never have been events, and no answer for them. `recover` has looked too, but a quiet
-/// transaction or an UPDATE may have committed since.
-async fn refuse_doubtful_rows(
-    reader: &Reader,
-    work: &BackfillRun,
-    first: Option<&ranges::ReadFrom>,
-    limit: &TimeLimit,
-) -> anyhow::Result<()> {
-    let search = DoubtSearch::begin(reader, work.doubts.as_ref(), work.wanted(), first);
-    let mut search = limit.bound(search).await?;
-    while limit.bound(search.step()).await? {}
-    let Some(found) = search.found() else {
-        return Ok(());
-    };
-    let stop = stop!(Exit::Slot, "the backfill waits, because table {found}");
-    Err(stop.with_fix(". ", ask_recover()).into())
-}
-
-fn ask_recover() -> Fix {
-    Fix::steps(FixId::Recover)
-        .text("Run ")
-        .walpost("recover")
-        .text(", which asks what to publish")
 }
 
 /// Keeps a fatal error, which needs an operator. Every other error is transient.

@@ -76,13 +76,6 @@ impl Within {
             caller,
         }
     }
-
-    /// Moves the deadline so that this much time is left.
-    #[must_use]
-    pub fn at_least(self, time: Duration) -> Within {
-        let deadline = self.deadline.max(Instant::now() + time);
-        Within { deadline, ..self }
-    }
 }
 
 async fn create(

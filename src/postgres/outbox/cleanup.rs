@@ -112,6 +112,19 @@ pub struct Cleaner {
     holes: Vec<Hole>,
 }
 
+impl Size {
+    /// Returns the server's estimate of a table's size.
+    pub async fn estimate(reader: &Reader) -> anyhow::Result<Size> {
+        let estimate = statement!("report/estimate_size");
+        let rows = query_about(reader.client(), estimate, &reader.table().quoted()).await?;
+        Ok(Size {
+            rows: number(&rows[0], "rows")?,
+            dead_rows: number(&rows[0], "dead_rows")?,
+            bytes: number(&rows[0], "bytes")?,
+        })
+    }
+}
+
 impl Cleaner {
     /// Gives the reader's session the time limits of clean-up. `event_id` is the column with the events' ids.
     pub async fn new(
@@ -224,13 +237,7 @@ impl Cleaner {
 
     /// Returns the server's estimate of the table's size.
     pub async fn size(&self) -> anyhow::Result<Size> {
-        let estimate = statement!("report/estimate_size");
-        let rows = query_about(self.client(), estimate, &self.name()).await?;
-        Ok(Size {
-            rows: number(&rows[0], "rows")?,
-            dead_rows: number(&rows[0], "dead_rows")?,
-            bytes: number(&rows[0], "bytes")?,
-        })
+        Size::estimate(&self.reader).await
     }
 
     pub(super) fn reader(&self) -> &Reader {

@@ -394,9 +394,14 @@ impl<'a> DoubtSearch<'a> {
         Ok(true)
     }
 
+    /// Returns whether the steps so far have found a reason to ask.
+    pub fn has_found(&self) -> bool {
+        self.found.old_rows + self.found.quiet_transactions > 0
+    }
+
     /// Returns what the steps so far have found. `None`: no answer is needed.
     pub fn found(self) -> Option<Doubtful> {
-        Some(self.found).filter(|found| found.old_rows + found.quiet_transactions > 0)
+        self.has_found().then_some(self.found)
     }
 }
 

@@ -8,6 +8,8 @@
 //! | [`wanted`] | Which rows does a backfill's start select? |
 //! | [`extent`] | At which row does a backfill begin, and how many rows follow? |
 //! | [`first_row`] | Can that row be found without reading the whole table? |
+//! | [`floor`] | Above which number can an automatic recovery begin that search? |
+//! | [`later_check`] | Did the search miss a row below that number? |
 //! | [`rewritten`] | Is that row an old one, to which an UPDATE or a rewrite has given a new `xmin`? |
 //! | [`before_slot`] | Is it from before the slot, while clean-up has removed newer rows? |
 //! | [`start_time`] | From which time on does a backfill include the backdated rows too? |
@@ -21,7 +23,9 @@ pub(crate) mod at_stake;
 pub mod before_slot;
 pub(crate) mod extent;
 pub(crate) mod first_row;
+pub mod floor;
 pub(crate) mod former_table;
+pub mod later_check;
 pub(crate) mod left_to_relay;
 pub(crate) mod missing_numbers;
 pub(crate) mod records;

@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use anyhow::{Context as _, ensure};
 use jiff::Timestamp;
+use serde_json::{Value, json};
 use tokio_postgres::{Client, types::Type};
 
 use super::{
@@ -24,7 +25,10 @@ use crate::{
     },
     postgres::{
         client::{conninfo::ConnInfo, error::explain, script::sql_file, settings, sql},
-        outbox::doubtful::Doubts,
+        outbox::{
+            doubtful::Doubts,
+            unpublished::{extent::SearchRecord, floor::Floor},
+        },
     },
 };
 
@@ -124,6 +128,8 @@ pub struct BackfillRequest {
     pub since: BackfillStart,
     /// `None`: no row is left out as doubtful, and nobody is asked.
     pub doubts: Option<Doubts>,
+    /// Only an automatic recovery has one, because the manual lets operators insert rows with their former numbers.
+    pub floor: Option<Floor>,
 }
 
 impl BackfillRequest {
@@ -158,6 +164,9 @@ pub struct BackfillRun {
     pub reason: Reread,
     pub since: BackfillStart,
     pub doubts: Option<Doubts>,
+    pub floor: Option<Floor>,
+    /// How far an earlier attempt has sought the first row.
+    pub search: Option<SearchRecord>,
     /// The last row that an earlier attempt has settled.
     pub reached: Option<RowPlace>,
     /// Part of what identifies an event. Each attempt gets a new one, so that no dead letter of an earlier attempt is
@@ -198,7 +207,11 @@ impl BackfillRun {
         let time = seconds.map(|seconds| Timestamp::from_microsecond((seconds * 1e6) as i64));
         let reached: Option<&str> = request.try_get("reached")?;
         let doubts: Option<&str> = request.try_get("doubts")?;
+        let floor: Option<Value> = request.try_get("floor")?;
+        let search: Option<Value> = request.try_get("search")?;
         Ok(BackfillRun {
+            floor: floor.map(serde_json::from_value).transpose()?,
+            search: search.map(serde_json::from_value).transpose()?,
             slot: slot.to_owned(),
             fence: BackfillFence {
                 epoch,
@@ -249,6 +262,22 @@ impl BackfillRun {
         let oldest = self.client.query_typed_opt(text, &values).await;
         let name = oldest.map_err(explain)?.map(|row| row.try_get("name"));
         Ok(name.transpose()?)
+    }
+
+    pub async fn record_search(&self, search: &SearchRecord) -> anyhow::Result<()> {
+        let store = SlotStore::new(&self.client, &self.slot);
+        self.ensure_recorded(
+            store
+                .record_backfill_search(&self.fence, &json!(search))
+                .await,
+        )
+    }
+
+    /// Records that the rows up to this floor were not searched. It must come before the backfill's first row.
+    pub async fn begin_later_check(&self, floor: &Floor) -> anyhow::Result<()> {
+        let xid = self.since.transaction.context("a floor needs a gap")?;
+        let store = SlotStore::new(&self.client, &self.slot);
+        self.ensure_recorded(store.begin_later_check(&self.fence, floor, xid).await)
     }
 
     /// Records which rows are about to be published, by their values of `order_by`.

@@ -21,7 +21,13 @@ use crate::{
     },
     config::{self, Config},
     core::{record::mapping::Mapping, session::table::RowPlace, wal::position::Lsn},
-    postgres::{client::quote::table, outbox::doubtful::Doubts},
+    postgres::{
+        client::quote::table,
+        outbox::{
+            doubtful::Doubts,
+            unpublished::{floor::Floor, later_check::LaterCheck},
+        },
+    },
     stop,
 };
 
@@ -400,6 +406,9 @@ pub struct Backfill {
     reached: Option<serde_json::Value>,
     /// Parsed only when it is needed too.
     doubts: Option<serde_json::Value>,
+    floor: Option<serde_json::Value>,
+    search: Option<serde_json::Value>,
+    later_check: Option<serde_json::Value>,
     pub rows_sent: u64,
     pub rows_left: Option<u64>,
     /// Where the WAL ended when the table was read to its end; `None`: rows are left.
@@ -414,6 +423,9 @@ impl Backfill {
     /// For people.
     pub fn progress(&self) -> String {
         let Some(left) = self.rows_left else {
+            if let Some(search) = self.search.as_ref().and_then(|it| it["progress"].as_str()) {
+                return format!("rows of the table are to be published first; {search}");
+            }
             return "rows of the table are to be published first, once transactions that were open at the request have ended and the rows are counted".into();
         };
         let (sent, all) = (self.rows_sent, self.rows_sent + left);
@@ -435,6 +447,10 @@ impl Backfill {
     pub fn reached(&self) -> Option<RowPlace> {
         let reached = self.reached.as_ref()?;
         RowPlace::deserialize(reached.get("row").unwrap_or(reached)).ok()
+    }
+
+    pub fn floor(&self) -> Option<Floor> {
+        Floor::deserialize(self.floor.as_ref()?).ok()
     }
 
     pub fn doubts(&self) -> Option<Doubts> {
@@ -508,6 +524,14 @@ impl SlotFacts {
     /// The slot is read, or would not be even if a publisher ran: that has the rows of a table to publish first.
     pub fn may_have_publisher(&self) -> bool {
         self.holder.is_some() || self.to_publish().is_some()
+    }
+
+    /// Returns the unfinished later checks, each with the name of its table.
+    pub fn later_checks(&self) -> impl Iterator<Item = (&str, LaterCheck)> {
+        self.backfill.iter().flatten().filter_map(|backfill| {
+            let check = LaterCheck::deserialize(backfill.later_check.as_ref()?).ok()?;
+            Some((backfill.outbox.as_str(), check))
+        })
     }
 
     /// Requests of which rows are left.

@@ -35,6 +35,8 @@
 //! | `halt` | not `halted` | epoch | `halted` |
 //! | `begin_backfill` | a request | epoch | `life`, `consistent_point`; resets a second read |
 //! | `record_backfill_range`, `record_backfill_progress` | begun | epoch, request | none; `first`, `last`, `reached`, `rows_*` |
+//! | `record_backfill_search`, `begin_later_check` | begun | epoch, request | none; `search`, `later_check` |
+//! | `update_later_check` | a later check | its old value | none; `later_check` |
 //! | `finish_backfill` | all rows are settled | epoch, request | `life`; `read_to`, `rows_left` |
 
 use serde::{Deserialize, de::DeserializeOwned};
@@ -57,7 +59,7 @@ use crate::{
             error::explain,
             script::{Script, script},
         },
-        outbox::doubtful::Answer,
+        outbox::{doubtful::Answer, unpublished::floor::Floor},
     },
 };
 
@@ -198,6 +200,7 @@ impl<'a> SlotStore<'a> {
                 "since_time": request.since.time,
                 "is_chosen": request.reason.is_chosen(),
                 "doubts": request.doubts,
+                "floor": request.floor,
             })
         };
         let requests = Value::from_iter(requests.iter().map(as_json));
@@ -617,6 +620,58 @@ impl<'a> SlotStore<'a> {
             first = first,
             last = last,
             rows = rows,
+        );
+        self.applies(script).await
+    }
+
+    pub async fn record_backfill_search(
+        self,
+        fence: &BackfillFence,
+        search: &Value,
+    ) -> Result<bool, Error> {
+        let script = script!(
+            "slot/record_backfill_search",
+            slot = self.slot,
+            epoch = fence.epoch,
+            outbox = fence.outbox,
+            requested_at = fence.requested_at,
+            search = search,
+        );
+        self.applies(script).await
+    }
+
+    /// `xid` is the first transaction of the gap.
+    pub async fn begin_later_check(
+        self,
+        fence: &BackfillFence,
+        floor: &Floor,
+        xid: u64,
+    ) -> Result<bool, Error> {
+        let script = script!(
+            "slot/begin_later_check",
+            slot = self.slot,
+            epoch = fence.epoch,
+            outbox = fence.outbox,
+            requested_at = fence.requested_at,
+            order_by = floor.order_by,
+            floors = json!({xid.to_string(): floor.number}),
+        );
+        self.applies(script).await
+    }
+
+    /// A `new` of `None` ends the check.
+    pub async fn update_later_check(
+        self,
+        outbox: &str,
+        old: &Value,
+        new: Option<&Value>,
+    ) -> Result<bool, Error> {
+        let script = script!(
+            "slot/update_later_check",
+            slot = self.slot,
+            outbox = outbox,
+            old = old,
+            new = new,
         );
         self.applies(script).await
     }

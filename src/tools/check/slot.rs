@@ -108,6 +108,7 @@ pub async fn check(
     let changes = server_settings.as_ref().map_or(&[][..], |it| &it.changes);
     let with_deletes = deleted_rows::check(client, config, &facts, changes, findings).await;
     super::auto_recover::check(info, config, &facts, &with_deletes, findings).await;
+    super::failover_cost::check(info, config, &facts, findings).await;
     wal::check(&facts, names, !with_deletes.is_empty(), findings);
     if facts.slot.is_some() {
         spill::check(client, &names.slot, findings).await;

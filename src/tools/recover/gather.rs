@@ -18,6 +18,8 @@ pub(super) mod deleted_rows;
 pub(super) mod first_rows;
 mod slot_contents;
 
+use std::time::Duration;
+
 use self::{deleted_rows::DeletedRows, first_rows::RequestedTable, slot_contents::SlotInspector};
 use super::decide::{
     Case, Choice,
@@ -32,7 +34,10 @@ use crate::{
         outbox::{
             event_ids,
             reader::Reader,
-            unpublished::{former_table, missing_numbers::Allowance},
+            unpublished::{
+                former_table,
+                missing_numbers::{Allowance, COMMIT_WITHIN},
+            },
         },
         slot::horizon,
     },
@@ -102,19 +107,22 @@ impl<'a> Gatherer<'a> {
     pub async fn count_deleted_rows(
         &self,
         tables: &[RequestedTable<'_>],
+        commit_within: Duration,
     ) -> anyhow::Result<DeletedRows> {
         let tables = if self.case.has_gap() { tables } else { &[] };
         let readers = Vec::from_iter(tables.iter().map(|table| table.reader));
-        self.count_deleted_rows_of(readers).await
+        self.count_deleted_rows_of(readers, commit_within).await
     }
 
+    /// `commit_within`: how long to wait for the open transactions that have taken a number.
     pub async fn count_deleted_rows_of(
         &self,
         readers: Vec<&Reader>,
+        commit_within: Duration,
     ) -> anyhow::Result<DeletedRows> {
         let allowance = Allowance {
             promotions: self.excused_promotions(),
-            ..Allowance::default()
+            commit_within,
         };
         DeletedRows::count(self.setup, readers, &self.horizons, allowance).await
     }
@@ -134,7 +142,7 @@ impl<'a> Gatherer<'a> {
         tables: &[RequestedTable<'_>],
         writers: Writers,
     ) -> anyhow::Result<(Evidence, DeletedRows)> {
-        let mut deleted = self.count_deleted_rows(tables).await?;
+        let mut deleted = self.count_deleted_rows(tables, COMMIT_WITHIN).await?;
         let names_where = |condition: fn(&RequestedTable<'_>) -> bool| {
             let chosen = tables.iter().filter(|table| condition(table));
             Vec::from_iter(chosen.map(|table| table.reader.table().quoted()))
@@ -162,7 +170,7 @@ impl<'a> Gatherer<'a> {
         }
         if self.case.facts.slot_has_wal() && !evidence.slot.is_decoded() {
             // These numbers may permit dropping the slot, so they must include the time that the decoding has taken.
-            deleted = self.count_deleted_rows(tables).await?;
+            deleted = self.count_deleted_rows(tables, COMMIT_WITHIN).await?;
         }
         evidence.deleted_rows = deleted.costs();
         evidence.has_uncounted_rows = deleted.has_uncounted_rows();

@@ -1,11 +1,12 @@
 //! Asks the operator where the backfill is to start. The command does that by failing with exit code 2, and listing the
-//! [`offers`] to choose from. It asks in two cases, besides those of [`doubtful_rows`]:
+//! [`offers`] to choose from. It asks in two cases, besides those of [`doubtful_rows`] and [`later_check`]:
 //!
 //! - No *horizon* (a recorded pair of LSN and transaction) shows which rows were published, as after a restore from a dump.
 //! - The backfill would begin at an *old row*: one that was inserted before the unpublished ones, but *looks new* because an
 //!   UPDATE, a rewrite or a copy has given it a recent `xmin`. If it is published now, it could become the last record of its key.
 
 pub(super) mod doubtful_rows;
+pub(super) mod later_check;
 mod offers;
 
 use self::offers::{Clues, question};
@@ -35,7 +36,7 @@ pub(super) async fn without_horizon(setup: &Setup, readers: &[Reader]) -> anyhow
         time: horizon::published_before(setup.client(), &names.slot).await?,
         lsn: None,
     };
-    question(&names.slot, &cause, &Vec::from_iter(readers), clues).await
+    question(setup, &cause, &Vec::from_iter(readers), clues).await
 }
 
 /// Fails with the question if the backfill of a table would begin at an old row. `horizon` is the last one before the
@@ -59,9 +60,7 @@ pub(super) async fn ask_if_old_rows_look_new(
             );
             let clues = find_clues(setup, case, &requested.request, horizon).await?;
             let readers = Vec::from_iter(tables.iter().map(|table| table.reader));
-            return Err(question(&case.names.slot, &cause, &readers, clues)
-                .await?
-                .into());
+            return Err(question(setup, &cause, &readers, clues).await?.into());
         }
     }
     Ok(())
@@ -101,6 +100,7 @@ pub(super) async fn ask_about_unstarted_backfills(
                 outbox: backfill.outbox.clone(),
                 reason: backfill.wanted().reason,
                 since: backfill.since(),
+                floor: None,
                 doubts: backfill.doubts().map(|doubts| Doubts {
                     answer: doubts.answer.or(options.answer),
                     ..doubts

@@ -96,10 +96,6 @@ impl Report {
         &self.gives_up
     }
 
-    pub fn rows(&self) -> Option<u64> {
-        self.rows
-    }
-
     /// Returns whether a publisher now has rows to publish.
     pub fn is_requested(&self) -> bool {
         self.outcome == Outcome::Requested
@@ -120,6 +116,9 @@ impl Printer<'_> {
         let due_backfill = self.case.facts.to_publish();
         if let Some(backfill) = due_backfill {
             line += &format!("; {}", backfill.progress());
+        }
+        for (table, check) in self.case.facts.later_checks() {
+            line += &format!("; the later check of {table} {check}");
         }
         self.setup.say(&line)
     }

@@ -91,6 +91,10 @@ impl Setup {
         Setup { caller, ..self }
     }
 
+    pub fn caller(&self) -> Caller {
+        self.caller
+    }
+
     pub fn names(&self) -> &Names {
         &self.names
     }

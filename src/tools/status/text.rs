@@ -64,6 +64,8 @@ fn describe_ready(status: &StatusObject) -> String {
     let stuck = is_stuck.then(|| "; delayed events are held up".to_owned());
     let has_unmarked = status.marking.iter().any(MarkingStatus::is_stuck);
     let unmarked = has_unmarked.then(|| "; rows stay unsent".to_owned());
+    let has_found = status.later_checks.iter().any(|it| it.found_rows > 0);
+    let found = has_found.then(|| "; old rows may be unpublished: `walpost recover`".to_owned());
     let stall = status.stall.as_ref().map(|stall| format!("; {stall}"));
     let large = status.wal.large_transaction.as_ref();
     let large = large.map(|text| format!("; {text}"));
@@ -80,6 +82,7 @@ fn describe_ready(status: &StatusObject) -> String {
         unpublished,
         stuck,
         unmarked,
+        found,
         stall,
         large,
         standby,
@@ -149,6 +152,10 @@ fn add_slot_rows(
     for recovery in &status.auto_recoveries {
         let (at, cause) = (recovery.at, recovery.cause.describe());
         row("  recovered", format!("{at:.0}: automatically, {cause}"));
+    }
+    for check in &status.later_checks {
+        let text = format!("of {} {}; clean-up waits", check.outbox, check.summary);
+        row("  later check", text);
     }
     if let Some(facts) = facts {
         row("  state", describe_slot(facts));

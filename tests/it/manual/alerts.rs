@@ -30,8 +30,9 @@ const DASHBOARD: &str = include_str!("../../../docker/grafana/walpost.json");
 
 /// There only while rows of the table are published, after a minute on the way to the limit, or half a minute after a
 /// dead letter without a copy: the unit tests of `/metrics` have them. Only an HTTP handler has a window, and its tests
-/// read that.
-const AT_TIMES: [&str; 5] = [
+/// read that. The tests of the later check read its metric.
+const AT_TIMES: [&str; 6] = [
+    "walpost_later_check_found_row",
     "walpost_consumer_request_window",
     "walpost_dead_letter_copy_failures_total",
     "walpost_backfill_rows_sent",

@@ -21,6 +21,7 @@ SELECT EXISTS (SELECT FROM slots) AS has_slot,
   (SELECT min(slot) FROM slots WHERE slot <> $3 AND (lsn IS NULL
     OR (lsn < (SELECT own.lsn FROM t, walpost.horizon(t.oid, t.keep) own WHERE own.slot = $3)
       AND NOT EXISTS (SELECT FROM pg_catalog.pg_replication_slots WHERE slot_name = slots.slot AND active)))) AS lagging_slot,
+  (SELECT min(b.slot) FROM walpost.backfill b WHERE b.later_check IS NOT NULL AND b.slot IN (SELECT slot FROM slots)) AS checking_slot,
   -- An open dead letter that has neither an event id nor an order_by could belong to any row.
   (SELECT walpost.nameless_letter(oid) FROM t) AS nameless_dead_letter,
   (SELECT name FROM unbounded) AS unbounded_table,

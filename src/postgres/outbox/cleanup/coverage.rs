@@ -34,7 +34,7 @@ use crate::{
             script::{ToLiteral, sql_file},
             template::Template,
         },
-        outbox::{read_only, reader::Reader},
+        outbox::{read_only, reader::Reader, unpublished::missing_numbers::is_empty},
         slot::renames,
     },
 };
@@ -180,14 +180,14 @@ async fn record_bound_for_audits(cleaner: &Cleaner) -> anyhow::Result<()> {
     let client = cleaner.client();
     let slots = client.query_typed(text, &[(&name, Type::TEXT)]).await;
     for row in slots.map_err(|error| cleaner.explain(error))? {
-        // The table may have rows without a value, so this does not show that it is empty.
-        let Some(above) = reader.last().await? else {
-            return Ok(());
+        let above = match reader.last().await? {
+            // Later rows would sort below the highest one of random uuids.
+            Some(last) if order_type == UUID && !is_uuid_of_version_7(&last) => return Ok(()),
+            Some(last) => last,
+            None if is_empty(reader).await? => NO_ROWS.to_owned(),
+            // The table has only rows without a value.
+            None => return Ok(()),
         };
-        // Later rows would sort below the highest one of random uuids.
-        if order_type == UUID && !is_uuid_of_version_7(&above) {
-            return Ok(());
-        }
         let slot = literal(row.try_get("slot")?);
         let above = literal(&above);
         let set = statement!("coverage/set_first_bound", above = above, slot = slot);

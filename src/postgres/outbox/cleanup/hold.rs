@@ -25,6 +25,8 @@ pub enum Hold {
     OtherSlot(String),
     /// Another shard has no slot, or its slot is as in `OtherSlot`.
     OtherShard(Shard),
+    /// This slot has a later check, which has not ended.
+    LaterCheck(String),
     /// This open dead letter has neither an event id nor a value of `order_by`.
     DeadLetter(i64),
     /// This table or partition had rows that the stream lacks, and `order_by` cannot identify them.
@@ -75,6 +77,8 @@ pub async fn find(
             without_shard(&other) == without_shard(slot) && !of_other_groups.contains(&other);
         let shard = Shard::of_slot(&other).filter(|_| is_ours);
         shard.map_or(Hold::OtherSlot(other), Hold::OtherShard)
+    } else if let Some(slot) = row.try_get("checking_slot")? {
+        Hold::LaterCheck(slot)
     } else if let Some(id) = row.try_get("nameless_dead_letter")? {
         Hold::DeadLetter(id)
     } else if let Some(name) = row.try_get("unbounded_table")? {
@@ -119,6 +123,9 @@ impl Hold {
                  to finish"
             ),
             Hold::WhereMayChange => "clean-up removes no row, because one that meets `where` only since an UPDATE was never published".into(),
+            Hold::LaterCheck(slot) => format!(
+                "all rows stay until the later check of slot {slot} has ended, which follows an automatic recovery"
+            ),
             Hold::Skipped => "published rows stay, because a trigger or a row security policy skips their DELETE".into(),
             Hold::DeadLetter(id) => format!(
                 "dead letter {id} holds all rows back: it has no event id and no `order_by` that would identify its row"
@@ -134,7 +141,7 @@ impl Hold {
         match self {
             Hold::NoSlot => "run `walpost init`".into(),
             Hold::OwnSlot(_, SlotState::Starting) => "`walpost run` records it within about a minute".into(),
-            Hold::OwnSlot(..) => "see `walpost status`".into(),
+            Hold::OwnSlot(..) | Hold::LaterCheck(_) => "see `walpost status`".into(),
             Hold::OtherSlot(_) => {
                 "run its publisher, or uninstall it with its configuration".into()
             }

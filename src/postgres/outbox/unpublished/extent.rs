@@ -3,13 +3,17 @@
 //! [`Wanted`] says which rows are *wanted*. The backfill begins at the wanted row with the lowest
 //! `order_by`, and includes all rows after it, wanted or not. Rows whose `order_by` is NULL come last, and only if they are wanted.
 //!
-//! No index finds rows by their transaction, so a [`Pass`] reads every row. A [`Walk`] divides that read into *ranges* of
+//! No index finds rows by their transaction, so a [`Pass`] reads every row, or each one above a floor. A [`Walk`] divides that read into *ranges* of
 //! `order_by`, each of which takes one short statement. An *event* is a row that the configuration's `where` selects.
 //!
 //! # Example
 //!
 //! The table has rows 1 to 9, of which 6 and 8 are wanted. The range 1 to 5 has no wanted row. In the range 6 to 9 the first one
 //! is 6. So the backfill begins at 6, and has four rows.
+
+use base64::{Engine as _, engine::general_purpose::STANDARD};
+use openssl::sha::sha256;
+use serde::{Deserialize, Serialize};
 
 use super::wanted::{maybe_unsent, wanted_nulls, wanted_rows};
 use crate::{
@@ -19,7 +23,7 @@ use crate::{
         outbox::{
             long_read::LongRead,
             ranges::ReadFrom,
-            read::{Scope, Walk},
+            read::{Direction, Scope, Walk},
             reader::Reader,
         },
         slot::backfill::Wanted,
@@ -39,6 +43,19 @@ pub struct Extent {
     pub start: ReadFrom,
     /// The number of rows from the first one on. More may commit meanwhile.
     pub rows: u64,
+}
+
+/// Column `search` of `walpost.backfill`: how far a [`Pass`] has sought the first row.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SearchRecord {
+    /// A hash of what was sought. A changed configuration or request can make a lower row the first.
+    sought: String,
+    /// No row below this value of `order_by` is wanted.
+    from: Option<String>,
+    /// About this many rows lie below that value.
+    rows_before: u64,
+    /// For `status`, while a long search runs.
+    pub progress: Option<String>,
 }
 
 /// Counts the rows of a backfill exactly.
@@ -65,11 +82,19 @@ pub struct Pass<'a> {
     extent: Option<Extent>,
     /// Begins once a pass over the whole table needs a second range.
     progress: Option<LongRead>,
+    scope: Scope,
+    record: SearchRecord,
 }
 
 impl<'a> Pass<'a> {
     pub fn new(reader: &'a Reader, wanted: Wanted) -> anyhow::Result<Self> {
         Pass::beginning_at(reader, &ReadFrom::First, wanted)
+    }
+
+    /// Like [`Pass::new`], but reads no row whose number is at or below `floor`.
+    pub fn above(reader: &'a Reader, wanted: Wanted, floor: Option<i64>) -> anyhow::Result<Self> {
+        let start = floor.map(|floor| ReadFrom::At(floor.saturating_add(1).to_string()));
+        Pass::beginning_at(reader, &start.unwrap_or(ReadFrom::First), wanted)
     }
 
     fn beginning_at(reader: &'a Reader, start: &ReadFrom, wanted: Wanted) -> anyhow::Result<Self> {
@@ -83,10 +108,23 @@ impl<'a> Pass<'a> {
             // first one.
             scope.filter = scope.filter.and(maybe_unsent(reader));
         }
+        let is_wanted = wanted_rows(reader, wanted)?;
+        let (oid, column) = (reader.table().oid, &reader.order_by().name);
+        let sought = format!(
+            "{oid:?} {column} {} {} {is_wanted}",
+            scope.values, scope.filter
+        );
         Ok(Pass {
             reader,
+            scope: scope.clone(),
+            record: SearchRecord {
+                sought: STANDARD.encode(sha256(sought.as_bytes())),
+                from: None,
+                rows_before: 0,
+                progress: None,
+            },
             is_whole_table: *start == ReadFrom::First,
-            phase: Phase::Seeking(wanted_rows(reader, wanted)?),
+            phase: Phase::Seeking(is_wanted),
             nulls: Some(wanted_nulls(reader, wanted)?),
             walk: Walk::to_the_end(reader, scope),
             extent: None,
@@ -94,15 +132,44 @@ impl<'a> Pass<'a> {
         })
     }
 
+    /// Leaves out what an earlier pass has read, if that sought the same rows. The transactions that can have written an unpublished
+    /// row must have ended before that pass.
+    pub fn resume(&mut self, earlier: &SearchRecord) {
+        let from = earlier.from.as_ref();
+        let Some(from) = from.filter(|_| earlier.sought == self.record.sought) else {
+            return;
+        };
+        let mut rest = self.scope.clone();
+        rest.values
+            .narrow(self.reader.order_by().compared(">=", from));
+        // The first row is often the very next one, so the first range is small.
+        self.walk = Walk::new(self.reader, rest, Direction::Up);
+        self.record.from = Some(from.clone());
+        self.record.rows_before = earlier.rows_before;
+    }
+
+    pub fn record(&self) -> SearchRecord {
+        self.record.clone()
+    }
+
+    /// Returns the first wanted row, once it is found.
+    pub fn first(&self) -> Option<&ReadFrom> {
+        self.extent.as_ref().map(|extent| &extent.start)
+    }
+
     /// Reads one range, so that the caller can limit the time of each. `false`: none was left.
     pub async fn step(&mut self) -> anyhow::Result<bool> {
         let reader = self.reader;
         let rows_in_range = self.walk.next_rows();
+        let rows_before = self.record.rows_before;
         let may_be_first = match &self.phase {
             Phase::Seeking(is_wanted) => is_wanted,
             Phase::Counting => &Predicate::All,
         };
         let found = if let Some(scanned) = scan(reader, &mut self.walk, may_be_first).await? {
+            if self.extent.is_none() {
+                self.record.advance(&scanned, rows_in_range);
+            }
             scanned.extent
         } else if let Some(nulls) = self.nulls.take() {
             scan_nulls(reader, &nulls).await?
@@ -114,7 +181,8 @@ impl<'a> Pass<'a> {
             self.phase = Phase::Counting;
         }
         if self.is_whole_table && self.progress.is_none() && !self.walk.is_done() {
-            self.progress = Some(LongRead::of_whole_table(reader).await);
+            let progress = LongRead::of_whole_table(reader).await;
+            self.progress.insert(progress).add(rows_before);
         }
         if let Some(progress) = &mut self.progress {
             progress.add(rows_in_range);
@@ -144,11 +212,26 @@ impl<'a> Pass<'a> {
     }
 }
 
+impl SearchRecord {
+    fn advance(&mut self, scanned: &Scanned, rows: u64) {
+        match (scanned.extent.as_ref().map(|it| &it.start), &scanned.edge) {
+            (Some(ReadFrom::At(first)), _) => self.from = Some(first.clone()),
+            (None, Some(edge)) => {
+                self.from = Some(edge.clone());
+                self.rows_before += rows;
+            }
+            _ => {}
+        }
+    }
+}
+
 /// What one range holds.
 pub(super) struct Scanned {
     /// Its first event that meets the condition, and the number of its events from there on.
     pub extent: Option<Extent>,
     pub events: u64,
+    /// Its last value of `order_by`, unless it is the last range.
+    edge: Option<String>,
 }
 
 /// Reads the next range of a walk; `None` after the last one. `may_be_first` selects the row at which counting begins.
@@ -173,6 +256,7 @@ pub(super) async fn scan(
     Ok(Some(Scanned {
         extent: first.map(ReadFrom::At).map(|start| Extent { start, rows }),
         events: row.try_get::<_, i64>("events")?.unsigned_abs(),
+        edge: row.try_get("edge")?,
     }))
 }
 

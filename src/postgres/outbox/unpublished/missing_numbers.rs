@@ -50,7 +50,7 @@ const SEARCHED_ABOVE_HORIZON: i64 = 50_000;
 const LOGGED_AHEAD: i64 = 32;
 
 /// An ordinary transaction that has taken a number commits its row within this time.
-const COMMIT_WITHIN: Duration = Duration::from_secs(1);
+pub const COMMIT_WITHIN: Duration = Duration::from_secs(1);
 
 /// Which missing numbers do not stand for a deleted row.
 #[derive(Clone, Copy, Debug)]

@@ -33,7 +33,7 @@ use crate::postgres::{
 };
 
 /// An application may take a number well before it inserts the row. Repeating up to this many published rows is cheaper than a question.
-const TOLERATED_NUMBERS: i64 = 1_000;
+pub(super) const TOLERATED_NUMBERS: i64 = 1_000;
 
 /// An application may also backdate events, so only a run of this many old times counts.
 const RUN_OF_OLD_TIMES: usize = read::SAMPLE_ROWS;

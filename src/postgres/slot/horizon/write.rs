@@ -20,7 +20,8 @@ use crate::{
 /// that no row of `walpost.slot` has yet.
 ///
 /// The sequences are read before the position, so that each later row adds to them. They show afterwards whether rows were
-/// deleted. A horizon is written without them if they cannot be read.
+/// deleted. Their takers are read between the two, as a [floor](crate::postgres::outbox::unpublished::floor) needs. A horizon is
+/// written without what cannot be read.
 pub async fn write_sql(client: &Client, tables: &[u32]) -> String {
     let values = [(&tables as _, Type::OID_ARRAY)];
     let text = sql_file!("slot/read_sequences");
@@ -30,14 +31,26 @@ pub async fn write_sql(client: &Client, tables: &[u32]) -> String {
     let [numbers, uneven] = ["numbers", "uneven"].map(|column| {
         let row = sequences.as_ref().ok();
         row.and_then(|row| row.get::<_, Option<&str>>(column))
-            .to_literal()
     });
+    let takers = match numbers {
+        Some(numbers) => read_takers(client, numbers).await,
+        None => None,
+    };
+    let [numbers, uneven, takers] = [numbers, uneven, takers.as_deref()].map(|it| it.to_literal());
     format!(
-        "INSERT INTO walpost.mark (lsn, xid, at, numbers, uneven_sequences)
+        "INSERT INTO walpost.mark (lsn, xid, at, numbers, uneven_sequences, takers)
          SELECT pg_catalog.pg_current_wal_insert_lsn(), pg_catalog.pg_snapshot_xmin(pg_catalog.pg_current_snapshot()), pg_catalog.clock_timestamp(),
-           {numbers}, {uneven}
+           {numbers}, {uneven}, {takers}
          ON CONFLICT DO NOTHING"
     )
+}
+
+async fn read_takers(client: &Client, numbers: &str) -> Option<String> {
+    let values = [(&numbers as _, Type::TEXT)];
+    let row = client.query_typed_one(sql_file!("slot/read_takers"), &values);
+    let takers = row.await.and_then(|row| row.try_get("takers"));
+    let takers = takers.map_err(|error| debug!("horizon without takers: {:#}", explain(error)));
+    takers.ok()
 }
 
 /// Keeps one horizon, and one place of each slot, a minute for a day, one an hour for a month, one a day for ten

@@ -113,6 +113,7 @@ pub fn requests(case: Case<'_>, horizons: &Horizons) -> Option<Vec<BackfillReque
             reason: table.reason(),
             outbox: table.name,
             doubts: None,
+            floor: None,
         });
     }
     Some(requests)

@@ -77,6 +77,10 @@ impl DeletedRows {
         changed.filter_map(|(now, _)| now.cost()).collect()
     }
 
+    pub fn has_missing_numbers(&self) -> bool {
+        self.tables.iter().any(|table| table.missing() > Some(0))
+    }
+
     /// Returns whether the numbers of a table do not cover its whole gap.
     pub fn has_uncounted_rows(&self) -> bool {
         !self.tables.iter().all(|table| table.are_all_rows_counted)

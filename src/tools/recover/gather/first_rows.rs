@@ -12,14 +12,15 @@ use crate::{
         outbox::{
             ranges::ReadFrom,
             reader::Reader,
-            unpublished::{before_slot, first_row, records, rewritten, start_time},
+            unpublished::{before_slot, first_row, floor, records, rewritten, start_time},
         },
         slot::{
             backfill::{BackfillRequest, BackfillStart},
+            horizon::Horizon,
             outboxes::former_tables,
         },
     },
-    tools::recover::decide::{Case, Choice},
+    tools::recover::decide::{Case, Choice, range::may_reach_before_slot},
 };
 
 /// As the oldest transaction to consider, this excludes no row.
@@ -29,7 +30,7 @@ const ANY_TRANSACTION: u64 = 0;
 pub struct RequestedTable<'a> {
     pub reader: &'a Reader,
     pub request: BackfillRequest,
-    /// `None`: the table has no requested row.
+    /// `None`: the table has no requested row, or the search is left to the publisher.
     pub first_row: Option<ReadFrom>,
     /// Old rows look new, so only a time selects the rows. An unpublished row may have an earlier time, and sort before them.
     pub may_miss_backdated_rows: bool,
@@ -46,9 +47,6 @@ impl<'a> RequestedTable<'a> {
         request: BackfillRequest,
         must_be_exact: bool,
     ) -> anyhow::Result<Self> {
-        // If clean-up has removed rows, an old row in the backfill could stay the last event of its key. The command
-        // must see that row to refuse it.
-        let must_be_exact = must_be_exact || records::removed_rows(reader).await? > 0;
         Ok(RequestedTable {
             reader,
             first_row: first_row::find(reader, request.wanted(), must_be_exact).await?,
@@ -94,10 +92,9 @@ pub async fn find<'a>(
     readers: &'a [Reader],
     requests: Vec<BackfillRequest>,
 ) -> anyhow::Result<Vec<RequestedTable<'a>>> {
-    // The slot must not seem complete only because an estimate has missed a row that it lacks.
-    let must_be_exact = case.compares_slot_with_tables();
     let mut tables = Vec::new();
     for (reader, request) in readers.iter().zip(requests) {
+        let must_be_exact = must_be_exact(case, reader, &request).await?;
         let mut table = RequestedTable::find(reader, request, must_be_exact).await?;
         if let Choice::SinceTime(chosen) = case.choice
             && table.begins_at_old_row(case).await?
@@ -105,6 +102,53 @@ pub async fn find<'a>(
             table = find_by_time_alone(case, table, chosen).await?;
         }
         tables.push(table);
+    }
+    Ok(tables)
+}
+
+async fn must_be_exact(
+    case: Case<'_>,
+    reader: &Reader,
+    request: &BackfillRequest,
+) -> anyhow::Result<bool> {
+    // The slot must not seem complete only because an estimate has missed a row that it lacks.
+    if case.compares_slot_with_tables() {
+        return Ok(true);
+    }
+    // If clean-up has removed rows, a row from before the slot could stay the last event of its key. The command must see that row to
+    // refuse it.
+    Ok(may_reach_before_slot(case, request) && records::removed_rows(reader).await? > 0)
+}
+
+/// Does the work of [`find`] for an automatic recovery. The publisher searches and judges the first row anyway, so this reads no row
+/// of a gap, and gives the request a floor if it can.
+pub async fn leave_to_publisher<'a>(
+    case: Case<'_>,
+    readers: &'a [Reader],
+    requests: Vec<BackfillRequest>,
+    gap: Option<&Horizon>,
+) -> anyhow::Result<Vec<RequestedTable<'a>>> {
+    let mut tables = Vec::new();
+    for (reader, mut request) in readers.iter().zip(requests) {
+        if may_reach_before_slot(case, &request) {
+            let must_be_exact = must_be_exact(case, reader, &request).await?;
+            tables.push(RequestedTable::find(reader, request, must_be_exact).await?);
+            continue;
+        }
+        request.floor = match (case.unfinished_backfill(&request.outbox), gap) {
+            // An earlier attempt has chosen the start.
+            (Some(earlier), _) => earlier.floor().filter(|_| earlier.since() == request.since),
+            (None, Some(gap)) if request.since == BackfillStart::transaction(gap.xid) => {
+                floor::find(reader, gap).await?
+            }
+            (None, _) => None,
+        };
+        tables.push(RequestedTable {
+            reader,
+            request,
+            first_row: None,
+            may_miss_backdated_rows: false,
+        });
     }
     Ok(tables)
 }

@@ -22,6 +22,7 @@ use crate::{
     core::wal::position::Lsn,
     os::terminal::quantity,
     postgres::{
+        lock::Caller,
         outbox::{
             reader::Reader,
             unpublished::{extent, start_time},
@@ -29,6 +30,7 @@ use crate::{
         slot::backfill::{BackfillStart, Wanted},
     },
     stop,
+    tools::slot::Setup,
 };
 
 /// What is known of where the unpublished rows begin.
@@ -49,11 +51,21 @@ struct Offer {
 
 /// Builds the error that states the `cause`, and lists the offers.
 pub(super) async fn question(
-    slot: &str,
+    setup: &Setup,
     cause: &str,
     readers: &[&Reader],
     clues: Clues,
 ) -> anyhow::Result<Stop> {
+    let slot = &setup.names().slot;
+    let stop = stop!(
+        Exit::Usage,
+        "cannot tell which rows slot {slot} has published. {cause}"
+    );
+    // Each offer's count reads the whole table, and a publisher would come here again and again.
+    if setup.caller() == Caller::Publisher {
+        let fix = Fix::steps(FixId::Recover).text("Run ").walpost("recover");
+        return Ok(stop.with_fix(". ", fix.text(", which asks what to publish")));
+    }
     let safe_time = find_safe_time(slot, readers, clues).await?;
     let mut offers = safe_offers(readers, safe_time).await?;
     offers.extend(other_offers(readers, clues, safe_time).await?);
@@ -66,10 +78,6 @@ pub(super) async fn question(
     for Offer { command, rows } in offers {
         fix = fix.text(&format!(", or {} for {rows}", command.inline()));
     }
-    let stop = stop!(
-        Exit::Usage,
-        "cannot tell which rows slot {slot} has published. {cause}"
-    );
     Ok(stop.with_fix(". ", fix.text(". Nothing was changed")))
 }
 
@@ -136,7 +144,7 @@ async fn other_offers(
         offers.push(Offer {
             command: walpost("recover").option("--since", time),
             rows: format!(
-                "{} (enough if no row's time is earlier than its insert)",
+                "{} (enough if no row's time is earlier than its insert; it suits an UPDATE of old rows)",
                 quantity(rows, "row")
             ),
         });

@@ -177,10 +177,7 @@ fn undecodable_slot(facts: &SlotFacts, names: &Names, survey: &Survey) -> Option
             Some(Cost::unchecked(what, REMOVE_CAUSE.into()))
         }
         Decoding::NoAnswer => {
-            // A rename updates the row in `pg_publication`, so an unchanged row has kept its name.
-            let (recorded, today) = facts.state.fingerprint().zip(facts.fingerprint())?;
-            let is_same = recorded.has_same_pg_publication(&today)
-                || (has_recorded_name && recorded.has_same_publication_oid(&today));
+            let is_same = changed_publication::is_recorded_publication(facts, names)?;
             let what = format!(
                 "cannot check whether slot {slot} can be decoded with publication {publication}, so the events that only the slot has \
                  may be lost"
@@ -279,6 +276,7 @@ fn unsent_rows(backlogs: &[Backlog]) -> Option<Vec<BackfillRequest>> {
         reason: Reread::Unsent,
         since: BackfillStart::ALL,
         doubts: None,
+        floor: None,
     });
     (!backlogs.is_empty()).then(|| requests.collect())
 }
@@ -303,6 +301,7 @@ pub fn all_rows(names: &Names) -> Vec<BackfillRequest> {
         reason: Reread::Backfill,
         since: BackfillStart::ALL,
         doubts: None,
+        floor: None,
     });
     all.collect()
 }

@@ -257,6 +257,15 @@ pub fn plan(
         };
         costs.push(Cost::new(CostKind::Events, what, ruling));
     }
+    for (table, check) in facts.later_checks() {
+        let what = format!("the later check of {table} {check}; uninstall forgets that");
+        let ruling = if shared.is_superseded || shared.has_successor {
+            Ruling::Refuse(END_LATER_CHECK.into())
+        } else {
+            Ruling::Report
+        };
+        costs.push(Cost::new(CostKind::Events, what, ruling));
+    }
     if shared.has_successor && survey.letters.open > 0 {
         let what = "the slot has open dead letters, which the other number of shards would overtake and never publish";
         costs.push(Cost::refused(
@@ -283,6 +292,9 @@ pub fn plan(
     costs.extend(unserved(facts, names, shared));
     Plan::new(costs, Vec::new(), steps.map(|(_, step)| step).collect())
 }
+
+/// Without the check, the clean-up of the other slots could delete an unpublished row.
+const END_LATER_CHECK: &str = "Let the publisher run until `walpost status` no longer shows the check, and answer `walpost recover` if it asks";
 
 const DRAIN: &str = "Start the publisher, run `walpost drain`, and stop the publisher";
 
