@@ -108,7 +108,7 @@ COMMENT ON COLUMN walpost.timeline.taken_on IS 'the timeline of the last such ta
 COMMENT ON COLUMN walpost.timeline.taken_since IS 'the first such take-over on that timeline';
 COMMENT ON COLUMN walpost.timeline.restores IS 'the last starts of the server after which the slot was missing on the same timeline; audit finds undone events by them';
 COMMENT ON COLUMN walpost.timeline.first_restart_lsn IS 'the restart_lsn of the slot when it became ready; a slot with a lower one is stale';
-COMMENT ON COLUMN walpost.timeline.stale_until IS 'the end of the WAL when a publisher took over a stale slot';
+COMMENT ON COLUMN walpost.timeline.stale_until IS 'the end of the WAL at the first take-over after a promotion';
 COMMENT ON COLUMN walpost.timeline.undecodable_after IS 'the position at which the server has failed to decode that slot';
 
 CREATE TABLE walpost.mark (
@@ -1242,8 +1242,10 @@ BEGIN
   -- Twice: the server orders a message by the LSN of its end and a row by that of its start. So a row that directly follows, in another
   -- subtransaction, may be sent first.
   PERFORM pg_logical_emit_message(true, 'walpost.quiet', s.quiet_key::text) FROM walpost.slot s, generate_series(1, 2) n ORDER BY n;
-  -- The message is lost with the slot, and a backfill reads only tables.
-  INSERT INTO walpost.quiet_call (xid, began_at, written_before) VALUES (pg_current_xact_id()::text::bigint, now(), locked) ON CONFLICT DO NOTHING;
+  -- The message is lost with the slot, and a backfill reads only tables. A statement that walpost has printed copies real events for one.
+  IF current_setting('walpost.for_backfill', true) IS DISTINCT FROM 'on' THEN
+    INSERT INTO walpost.quiet_call (xid, began_at, written_before) VALUES (pg_current_xact_id()::text::bigint, now(), locked) ON CONFLICT DO NOTHING;
+  END IF;
 END $$;
 COMMENT ON FUNCTION walpost.quiet IS 'rows that this transaction inserts into outbox tables from now on are not published';
 

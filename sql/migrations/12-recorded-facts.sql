@@ -52,7 +52,7 @@ ALTER TABLE walpost.timeline ADD first_restart_lsn pg_catalog.pg_lsn;
 ALTER TABLE walpost.timeline ADD stale_until pg_catalog.pg_lsn;
 ALTER TABLE walpost.timeline ADD undecodable_after pg_catalog.pg_lsn;
 COMMENT ON COLUMN walpost.timeline.first_restart_lsn IS 'the restart_lsn of the slot when it became ready; a slot with a lower one is stale';
-COMMENT ON COLUMN walpost.timeline.stale_until IS 'the end of the WAL when a publisher took over a stale slot';
+COMMENT ON COLUMN walpost.timeline.stale_until IS 'the end of the WAL at the first take-over after a promotion';
 COMMENT ON COLUMN walpost.timeline.undecodable_after IS 'the position at which the server has failed to decode that slot';
 
 -- Version 12 of schema walpost: which rows may never have been events.
@@ -80,6 +80,19 @@ CREATE TABLE walpost.marked_by (
 COMMENT ON TABLE walpost.marked_by IS 'the transactions in which walpost has lately marked rows as sent; a row with such an xmin was delivered';
 REVOKE ALL ON walpost.marked_by FROM PUBLIC;
 
+-- A publisher prunes both tables with the marks, and whoever reads the bounds of a table needs them too.
+DO $$
+DECLARE
+  granted record;
+BEGIN
+  FOR granted IN SELECT a.privilege_type, a.grantee::pg_catalog.regrole FROM pg_catalog.pg_class c, pg_catalog.aclexplode(c.relacl) a
+    WHERE a.grantee NOT IN (0, c.relowner)
+      AND (c.oid = 'walpost.mark'::pg_catalog.regclass OR c.oid = 'walpost.covered'::pg_catalog.regclass AND a.privilege_type = 'SELECT')
+  LOOP
+    EXECUTE pg_catalog.format('GRANT %s ON walpost.quiet_call, walpost.marked_by TO %s', granted.privilege_type, granted.grantee);
+  END LOOP;
+END $$;
+
 CREATE OR REPLACE FUNCTION walpost.quiet() RETURNS void
 LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
 DECLARE
@@ -102,8 +115,10 @@ BEGIN
   -- Twice: the server orders a message by the LSN of its end and a row by that of its start. So a row that directly follows, in another
   -- subtransaction, may be sent first.
   PERFORM pg_logical_emit_message(true, 'walpost.quiet', s.quiet_key::text) FROM walpost.slot s, generate_series(1, 2) n ORDER BY n;
-  -- The message is lost with the slot, and a backfill reads only tables.
-  INSERT INTO walpost.quiet_call (xid, began_at, written_before) VALUES (pg_current_xact_id()::text::bigint, now(), locked) ON CONFLICT DO NOTHING;
+  -- The message is lost with the slot, and a backfill reads only tables. A statement that walpost has printed copies real events for one.
+  IF current_setting('walpost.for_backfill', true) IS DISTINCT FROM 'on' THEN
+    INSERT INTO walpost.quiet_call (xid, began_at, written_before) VALUES (pg_current_xact_id()::text::bigint, now(), locked) ON CONFLICT DO NOTHING;
+  END IF;
 END $$;
 
 -- Version 12 of schema walpost: an automatic recovery searches above a floor, and checks the older rows afterwards.

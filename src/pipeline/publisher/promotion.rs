@@ -70,7 +70,7 @@ impl SentEvents {
             self.metrics.add_lossy_failover();
             error!(
                 "a failover has undone published events: timeline {timeline} ended at {end}, and this publisher had sent \
-                 events up to {}. The broker has events that the database lacks. {}",
+                 events up to {}. The broker has events that the database lacks: {}",
                 sent.commit,
                 how_to_find_undone(slot, &self.config)
             );
@@ -87,22 +87,20 @@ pub fn advise_audit(slot: &SlotKeeper, config: &Config, facts: &SlotFacts) {
     let former = taken_on.or(facts.former_timeline());
     if former.is_some_and(|former| former < facts.server.timeline) {
         warn!(
-            "the server was promoted to timeline {}. If that failover lost transactions, their events may be published already. {}",
+            "the server was promoted to timeline {}. If it lagged behind the former primary, {}",
             facts.server.timeline,
             how_to_find_undone(slot, config)
         );
     }
 }
 
+/// Returns the end of a sentence.
 fn how_to_find_undone(slot: &SlotKeeper, config: &Config) -> String {
     let has_positions = slot.mappings().iter().any(|it| it.includes_position());
     if config.rabbitmq.is_none() && has_positions {
-        format!(
-            "{} names the keys of such events",
-            walpost("audit").inline()
-        )
+        format!("{} names the keys to repair", walpost("audit").inline())
     } else {
-        "Compare the consumers' data with the database".into()
+        "compare the consumers' data with the database".into()
     }
 }
 

@@ -186,7 +186,7 @@ fn an_undone_event_is_found_in_a_topic_without_rows_and_hides_no_row_with_its_id
     walpost.command(&["recover", "--detach"]).expect(0, &[]);
 
     let mut run = scene.started(&walpost);
-    run.wait_says("names the keys of such events", 60);
+    run.wait_says("names the keys to repair", 60);
     scene.wait_confirmed(60);
     assert_eq!(walpost.metric(LOSSY_FAILOVERS, ""), Some(0.0));
     run.stop(0);

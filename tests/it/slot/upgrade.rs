@@ -366,6 +366,20 @@ fn a_role_that_could_consume_may_write_every_table_of_consumers() {
 }
 
 #[test]
+fn a_role_that_could_publish_may_write_the_tables_that_are_pruned_with_the_marks() {
+    let (scene, walpost) = stored(AB32535);
+    scene
+        .sql
+        .run("GRANT SELECT, INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA walpost TO pg_monitor");
+    walpost.command(&["init"]).expect(0, &["migrated schema"]);
+    let lacking = scene.sql.column(
+        "SELECT action || ' ' || name FROM unnest('{quiet_call, marked_by}'::text[]) name, unnest('{SELECT, INSERT, DELETE}'::text[]) action
+         WHERE NOT has_table_privilege('pg_monitor', 'walpost.' || name, action)",
+    );
+    assert!(lacking.is_empty(), "{lacking:?}");
+}
+
+#[test]
 fn a_migration_that_fails_leaves_the_schema_as_it_was() {
     let (scene, walpost) = stored(B61FC35);
     scene.sql.run("CREATE TYPE walpost.event AS (mine text)");

@@ -221,8 +221,8 @@ fn judge_missing_slot(
 fn judge_copy(host: &str, copy: &NodeSlot, primary: PrimarySlot<'_>, findings: &mut Findings) {
     let slot = primary.name;
     let (problem, fix) = if is_left_behind(copy, primary) {
-        let problem = "is not synchronised there, as on a former primary that kept its own slot. It retains WAL without end, and a \
-                       failover to it publishes all events since its position again";
+        let problem = "is not synchronised there, as on a former primary that kept its own slot. It retains WAL without end. Without \
+                       `auto_recover`, a failover to it publishes all events since its position again";
         let drop = format!(
             "on that standby, not on the primary: `SELECT pg_drop_replication_slot({})`",
             literal(slot)

@@ -177,14 +177,15 @@ impl<'a> OpenedTable<'a> {
 
     /// Returns the statement that copies the rows which meet `condition` into the successor. `walpost.quiet()` keeps the
     /// copies out of the stream, where they would follow newer events of their keys. The backfill publishes them in order.
+    /// With the setting, the call leaves no record, which would make the copies doubtful rows.
     fn copy_statement(&self, condition: &str) -> String {
         let own_columns = Vec::from_iter(written_columns(&self.own_facts.tables[0]));
         let of_successor = written_columns(&self.slot_facts.tables[self.successor]);
         let common = of_successor.filter(|name| own_columns.contains(name));
         let columns = Vec::from_iter(common.map(ident)).join(", ");
         format!(
-            "BEGIN; SELECT walpost.quiet(); INSERT INTO {} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM {} WHERE {condition} \
-             ON CONFLICT DO NOTHING; COMMIT",
+            "BEGIN; SET LOCAL walpost.for_backfill = on; SELECT walpost.quiet(); \
+             INSERT INTO {} ({columns}) OVERRIDING SYSTEM VALUE SELECT {columns} FROM {} WHERE {condition} ON CONFLICT DO NOTHING; COMMIT",
             table(self.successor_name()),
             table(self.name)
         )
