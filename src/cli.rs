@@ -345,7 +345,7 @@ pub struct Recover {
     pub accept_gap: bool,
 
     /// Send or skip the rows that may never have been events: those of walpost.quiet(), and those from before the slot that are not unsent [default: ask]
-    #[arg(long, value_name = "ANSWER", conflicts_with_all = ["all", "accept_gap"])]
+    #[arg(long, value_name = "ANSWER", ignore_case = true, conflicts_with_all = ["all", "accept_gap"])]
     pub doubtful_rows: Option<DoubtfulRows>,
 
     /// State that nothing but clean-up has removed rows since the last published event, so that a slot may be dropped unsearched

@@ -19,7 +19,7 @@ use crate::{
     },
     tools::{
         recover::{
-            Attempted,
+            Attempted, Repaired,
             decide::automatic::{Verdict, judge},
             recover_automatically,
         },
@@ -49,6 +49,35 @@ pub struct AutoRecover<'a> {
     pauses: Backoff,
     /// The reason for staying paused that was logged last.
     logged: Option<String>,
+}
+
+/// Logs a recovery when it is dropped, so also if the process stops or the server goes away while missing numbers are awaited.
+struct Announcement<'a> {
+    publisher: &'a PipelineHandle,
+    repaired: Repaired,
+}
+
+impl Drop for Announcement<'_> {
+    fn drop(&mut self) {
+        let Ok(Some((cause, costs))) = self.repaired.get_mut() else {
+            return;
+        };
+        self.publisher.metrics.add_auto_recovery();
+        let slot = &self.publisher.names.slot;
+        warn!(
+            slot,
+            "the slot was recovered automatically {}; some events may arrive twice",
+            cause.describe()
+        );
+        for cost in costs {
+            // `check` has named a table that can never be checked, so that is no news.
+            if cost.kind == CostKind::Unchecked {
+                debug!(slot, "{}", cost.what);
+            } else {
+                error!(slot, "{}", cost.what);
+            }
+        }
+    }
 }
 
 impl<'a> AutoRecover<'a> {
@@ -119,25 +148,7 @@ impl<'a> AutoRecover<'a> {
             never = self.report_delay() => match never {},
         };
         match attempted {
-            Ok(Attempted::Recovered(cause, report)) => {
-                self.publisher.metrics.add_auto_recovery();
-                let slot = &self.publisher.names.slot;
-                warn!(
-                    slot,
-                    "the slot was recovered automatically {}; some events may arrive twice",
-                    cause.describe()
-                );
-                for cost in report.costs() {
-                    // `check` has named a table that can never be checked, so that is no news.
-                    if cost.kind == CostKind::Unchecked {
-                        debug!(slot, "{}", cost.what);
-                    } else {
-                        error!(slot, "{}", cost.what);
-                    }
-                }
-                SEEN_WITHIN
-            }
-            Ok(Attempted::NothingToDo) => SEEN_WITHIN,
+            Ok(Attempted::Recovered | Attempted::NothingToDo) => SEEN_WITHIN,
             Ok(Attempted::StaysPaused(why)) => {
                 self.stay_paused(why);
                 self.pauses.longest()
@@ -215,7 +226,11 @@ impl<'a> AutoRecover<'a> {
         info!("recovering the slot, because `auto_recover` is set");
         let (names, info) = (Names::clone(&self.publisher.names), self.info.clone());
         let setup = Setup::open(self.config, names, info, TIMEOUT, "walpost recover", say).await?;
-        recover_automatically(&setup.of_publisher(), self.config).await
+        let announcement = Announcement {
+            publisher: &self.publisher,
+            repaired: Repaired::default(),
+        };
+        recover_automatically(&setup.of_publisher(), self.config, &announcement.repaired).await
     }
 
     fn stay_paused(&mut self, why: &str) {

@@ -43,7 +43,10 @@ mod gather;
 mod question;
 mod report;
 
-use std::time::{Duration, Instant};
+use std::{
+    sync::Mutex,
+    time::{Duration, Instant},
+};
 
 pub use self::report::Report;
 use self::{
@@ -81,7 +84,12 @@ use crate::{
         },
     },
     stop,
-    tools::slot::{Setup, apply::apply, check_server, plan::Step},
+    tools::slot::{
+        Setup,
+        apply::apply,
+        check_server,
+        plan::{Cost, Step},
+    },
 };
 
 /// An ordinary transaction ends within this time, so only a longer wait for writers makes the command decide again.
@@ -114,15 +122,29 @@ pub async fn recover(setup: &Setup, config: &Config, options: Options) -> anyhow
 
 /// What has become of a publisher's own attempt to recover.
 pub enum Attempted {
-    Recovered(Cause, Box<Report>),
+    Recovered,
     /// Another process was faster.
     NothingToDo,
     StaysPaused(&'static str),
 }
 
+/// What a publisher has to log. It is set once the slot is repaired, because the attempt may end during a later count.
+pub type Repaired = Mutex<Option<(Cause, Vec<Cost>)>>;
+
+/// A publisher's own attempt, and the place for its result.
+#[derive(Clone, Copy)]
+struct Automatic<'a> {
+    attempt: &'a AutoAttempt,
+    repaired: &'a Repaired,
+}
+
 /// Does what plain `walpost recover` does, if [`automatic::judge`] allows it. That is judged under the lock of the command, so
 /// standby publishers need no election.
-pub async fn recover_automatically(setup: &Setup, config: &Config) -> anyhow::Result<Attempted> {
+pub async fn recover_automatically(
+    setup: &Setup,
+    config: &Config,
+    repaired: &Repaired,
+) -> anyhow::Result<Attempted> {
     setup.lock().await?;
     setup.follow_renames().await?;
     let facts = setup.facts().await?;
@@ -150,11 +172,12 @@ pub async fn recover_automatically(setup: &Setup, config: &Config) -> anyhow::Re
         // A stale slot counts as missing. The setting drops no other slot that could not be searched.
         assumes_rows_kept: stale::is_back_by_promotion(&facts),
     };
-    let report = repair(setup, config, options, &facts, Some(&attempt)).await?;
-    Ok(Attempted::Recovered(
-        attempt.recoveries[0].cause,
-        report.into(),
-    ))
+    let automatic = Automatic {
+        attempt: &attempt,
+        repaired,
+    };
+    repair(setup, config, options, &facts, Some(automatic)).await?;
+    Ok(Attempted::Recovered)
 }
 
 /// The caller has the lock, and has read the `facts` under it.
@@ -163,7 +186,7 @@ async fn repair(
     config: &Config,
     options: Options,
     facts: &SlotFacts,
-    attempt: Option<&AutoAttempt>,
+    automatic: Option<Automatic<'_>>,
 ) -> anyhow::Result<Report> {
     check_server(facts, &setup.session().await?)?;
     let case = Case {
@@ -181,7 +204,7 @@ async fn repair(
         let recovery = Recovery {
             setup,
             options,
-            attempt,
+            automatic,
             case,
             gatherer: Gatherer::begin(setup, config, case, options.assumes_rows_kept).await?,
             printer,
@@ -217,7 +240,7 @@ struct Recovery<'a> {
     setup: &'a Setup,
     options: Options,
     /// `None`: an operator runs the command.
-    attempt: Option<&'a AutoAttempt>,
+    automatic: Option<Automatic<'a>>,
     case: Case<'a>,
     gatherer: Gatherer<'a>,
     printer: Printer<'a>,
@@ -234,7 +257,7 @@ impl Recovery<'_> {
         doubtful_rows::add_doubts(case, horizons.horizon(), &readers, &mut requests, answer)
             .await?;
         let writers = self.wait_before_comparing().await?;
-        let tables = match self.attempt {
+        let tables = match self.automatic {
             None => first_rows::find(case, &readers, requests).await?,
             Some(_) => {
                 first_rows::leave_to_publisher(case, &readers, requests, horizons.horizon()).await?
@@ -268,19 +291,22 @@ impl Recovery<'_> {
             report = Report::new(case, Outcome::Requested);
             let applied = apply(setup, case.facts, &decision.plan, self.options.force);
             report.consistent_point = applied.await?;
-            let before = std::mem::replace(&mut deleted, self.count_again(&tables).await?);
-            let later_costs = deleted.costs_since(&before);
-            self.printer.costs(&later_costs)?;
-            let outdated = before.costs_since(&deleted);
             let costs = &mut decision.plan.costs;
-            costs.retain(|cost| outdated.iter().all(|old| old.what != cost.what));
-            costs.extend(later_costs);
+            self.tell_publisher(costs);
+            self.count_again(&tables, COMMIT_WITHIN, &mut deleted, costs)
+                .await?;
+            if self.automatic.is_some() && deleted.has_missing_numbers() {
+                // A long transaction may hold those numbers, and must not raise an alarm that nobody can judge. Nothing waits for this count.
+                lock::release_for_setup(setup.client()).await?;
+                self.count_again(&tables, LONG_TRANSACTION, &mut deleted, costs)
+                    .await?;
+            }
         }
         self.printer.complete_tables(&deleted)?;
         self.printer.last_position(&report)?;
 
         // The publisher of an automatic recovery counts the rows while it searches them.
-        if self.attempt.is_none() {
+        if self.automatic.is_none() {
             // A resumed slot has all rows of the gap, so no row is backfilled.
             let (rows, source) = if is_resumed {
                 let replaced = self.gatherer.replaced_tables();
@@ -299,22 +325,37 @@ impl Recovery<'_> {
     }
 
     /// Counts the deleted rows after the repair, because the application may have written and deleted more meanwhile.
-    async fn count_again(&self, tables: &[RequestedTable<'_>]) -> anyhow::Result<DeletedRows> {
-        let gatherer = &self.gatherer;
-        let deleted = gatherer.count_deleted_rows(tables, COMMIT_WITHIN).await?;
-        if self.attempt.is_none() || !deleted.has_missing_numbers() {
-            return Ok(deleted);
+    async fn count_again(
+        &self,
+        tables: &[RequestedTable<'_>],
+        commit_within: Duration,
+        deleted: &mut DeletedRows,
+        costs: &mut Vec<Cost>,
+    ) -> anyhow::Result<()> {
+        let counted = self.gatherer.count_deleted_rows(tables, commit_within);
+        let before = std::mem::replace(deleted, counted.await?);
+        let later_costs = deleted.costs_since(&before);
+        self.printer.costs(&later_costs)?;
+        let outdated = before.costs_since(deleted);
+        costs.retain(|cost| outdated.iter().all(|old| old.what != cost.what));
+        costs.extend(later_costs);
+        self.tell_publisher(costs);
+        Ok(())
+    }
+
+    fn tell_publisher(&self, costs: &[Cost]) {
+        if let Some(Automatic { attempt, repaired }) = self.automatic {
+            let result = (attempt.recoveries[0].cause, costs.to_vec());
+            *repaired.lock().expect("nothing panics under this lock") = Some(result);
         }
-        // A long transaction may hold those numbers, and must not raise an alarm that nobody can judge. Nothing waits for this count.
-        lock::release_for_setup(self.setup.client()).await?;
-        gatherer.count_deleted_rows(tables, LONG_TRANSACTION).await
     }
 
     /// Repairs the slot, and leaves the rows of the gap unpublished. The repair needs no right on the tables.
     async fn accept_gap(&self) -> anyhow::Result<Report> {
         // No table is compared with the slot, so no writer has to end first.
         let no_tables = &[];
-        let (decision, _) = self.decide_and_wait(no_tables, Writers::Ended).await?;
+        let (mut decision, _) = self.decide_and_wait(no_tables, Writers::Ended).await?;
+        decision.plan.costs.extend(later_check::costs(self.case));
         let mut report = Report::new(self.case, Outcome::GapAccepted);
         let applied = apply(
             self.setup,
@@ -445,8 +486,8 @@ impl Recovery<'_> {
         let (evidence, deleted) = self.gatherer.evidence(tables, writers).await?;
         let mut decision = repair::decide(self.case, &evidence)?;
         for step in &mut decision.plan.steps {
-            if let (Step::MarkCreating(requests), Some(attempt)) = (&*step, self.attempt) {
-                *step = Step::MarkRecovering(requests.clone(), attempt.clone());
+            if let (Step::MarkCreating(requests), Some(automatic)) = (&*step, self.automatic) {
+                *step = Step::MarkRecovering(requests.clone(), automatic.attempt.clone());
             }
         }
         Ok((decision, deleted))

@@ -38,6 +38,7 @@ use crate::{
         outbox::{cleanup::hold::Hold, delayed},
         schema_version,
         slot::{
+            backfill::refused_start,
             diagnosis::fit_to_run,
             facts::{Names, SlotFacts},
             query::query_facts,
@@ -309,7 +310,10 @@ fn check_health(facts: &SlotFacts, names: &Names) -> Result<(), Stop> {
     for warning in fit_to_run(facts, names)? {
         warn!("{warning}");
     }
-    Ok(())
+    match facts.unfinished().find_map(|backfill| backfill.refusal()) {
+        Some(why) => Err(refused_start(why)),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

@@ -9,23 +9,18 @@ use tracing::info;
 
 use super::slot::SlotKeeper;
 use crate::{
-    base::{
-        error::Exit,
-        fix::{Fix, FixId},
-    },
     core::record::row::Reread,
     pipeline::source::time_limit::TimeLimit,
     postgres::{
         outbox::{
-            doubtful::DoubtSearch,
+            doubtful::{DoubtSearch, Doubtful},
             ranges::{self, ReadFrom},
             reader::Reader,
             selection::Selection,
             unpublished::{extent::Pass, floor::Floor, rewritten::begins_at_rewritten},
         },
-        slot::backfill::BackfillRun,
+        slot::backfill::{BackfillRun, refused_start},
     },
-    stop,
 };
 
 const RECORD_EVERY: Duration = Duration::from_secs(2);
@@ -63,11 +58,15 @@ impl Search<'_> {
 
         self.read_while(&mut pass, |pass| pass.first().is_none())
             .await?;
-        limit.bound(work.record_search(&pass.record())).await?;
         // `recover` may have looked too, but an UPDATE or a quiet transaction may have committed since.
-        self.refuse_doubtful_rows(reader, pass.first()).await?;
-        if let Some(ReadFrom::At(first)) = pass.first() {
-            self.refuse_rewritten_row(reader, first).await?;
+        let mut record = pass.record();
+        record.refusal = self.find_doubtful_rows(reader, pass.first()).await?;
+        if let (None, Some(ReadFrom::At(first))) = (&record.refusal, pass.first()) {
+            record.refusal = self.find_rewritten_row(reader, first).await?;
+        }
+        limit.bound(work.record_search(&record)).await?;
+        if let Some(why) = &record.refusal {
+            return Err(refused_start(why).into());
         }
         self.read_while(&mut pass, |_| true).await?;
 
@@ -118,52 +117,45 @@ impl Search<'_> {
         Ok(())
     }
 
-    /// Fails if the backfill has rows that may never have been events, and no answer for them.
-    async fn refuse_doubtful_rows(
+    /// Returns the reason to pause if the backfill has rows that may never have been events, and no answer for them.
+    async fn find_doubtful_rows(
         &self,
         reader: &Reader,
         first: Option<&ReadFrom>,
-    ) -> anyhow::Result<()> {
+    ) -> anyhow::Result<Option<String>> {
         let (work, limit) = (self.work, self.limit);
         let search = DoubtSearch::begin(reader, work.doubts.as_ref(), work.wanted(), first);
         let mut search = limit.bound(search).await?;
-        // A paused publisher comes here again and again, so only `recover` counts all such rows.
+        // A paused publisher comes here again and again, so only `recover` counts all old rows.
         while !search.has_found() && limit.bound(search.step()).await? {}
-        if !search.has_found() {
-            return Ok(());
-        }
-        let stop = stop!(
-            Exit::Slot,
-            "the backfill waits, because table {} has rows that may never have been events",
-            reader.table().quoted()
-        );
-        Err(stop.with_fix(". ", ask_recover()).into())
+        Ok(search.found().map(|found| {
+            let found = Doubtful {
+                old_rows: 0,
+                ..found
+            };
+            format!("the backfill waits, because table {found}")
+        }))
     }
 
-    async fn refuse_rewritten_row(&self, reader: &Reader, first: &str) -> anyhow::Result<()> {
+    /// Returns the reason to pause if the first row is an old one that looks new.
+    async fn find_rewritten_row(
+        &self,
+        reader: &Reader,
+        first: &str,
+    ) -> anyhow::Result<Option<String>> {
         let (work, slot) = (self.work, &self.slot.names().slot);
         let is_chosen = work.reason != Reread::Recover;
         if !work.since.may_select_old_rows_unasked(is_chosen) {
-            return Ok(());
+            return Ok(None);
         }
         let is_rewritten = begins_at_rewritten(reader, slot, work.since, first);
-        if !self.limit.bound(is_rewritten).await? {
-            return Ok(());
-        }
-        let stop = stop!(
-            Exit::Slot,
-            "the backfill of {} would begin at an old row that was written again, as by an UPDATE, and publish old events \
-             after newer ones: its {} is {first}",
-            self.table,
-            reader.order_by().name
-        );
-        Err(stop.with_fix(". ", ask_recover()).into())
+        Ok(self.limit.bound(is_rewritten).await?.then(|| {
+            format!(
+                "the backfill of {} would begin at an old row that was written again, as by an UPDATE, and publish old events \
+                 after newer ones: its {} is {first}",
+                self.table,
+                reader.order_by().name
+            )
+        }))
     }
-}
-
-fn ask_recover() -> Fix {
-    Fix::steps(FixId::Recover)
-        .text("Run ")
-        .walpost("recover")
-        .text(", which asks what to publish")
 }

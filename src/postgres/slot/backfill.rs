@@ -18,6 +18,10 @@ use super::{
     store::{BackfillFence, SlotStore},
 };
 use crate::{
+    base::{
+        error::{Exit, Stop},
+        fix::{Fix, FixId},
+    },
     core::{
         ledger::EntryBatch,
         record::row::Reread,
@@ -30,7 +34,17 @@ use crate::{
             unpublished::{extent::SearchRecord, floor::Floor},
         },
     },
+    stop,
 };
+
+/// Returns the pause of a publisher that has refused the first row of a backfill.
+pub fn refused_start(why: &str) -> Stop {
+    let fix = Fix::steps(FixId::Recover)
+        .text("Run ")
+        .walpost("recover")
+        .text(", which asks what to publish");
+    stop!(Exit::Slot, "{why}").with_fix(". ", fix)
+}
 
 /// Where a backfill begins: at the first row that this transaction or a later one wrote, or that has
 /// this time or a later one. Without either it begins at the table's first row. All later rows follow,

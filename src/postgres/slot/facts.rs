@@ -436,6 +436,12 @@ impl Backfill {
         )
     }
 
+    /// Returns why a publisher has refused its first row, as long as none has begun it.
+    pub fn refusal(&self) -> Option<&str> {
+        let search = self.search.as_ref().filter(|_| self.rows_left.is_none());
+        search?["refusal"].as_str()
+    }
+
     /// Returns whether a publisher has yet to choose its first row, and would refuse an old one that looks new.
     pub fn awaits_check_for_old_rows(&self) -> bool {
         self.read_to.is_none()

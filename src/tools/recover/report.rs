@@ -92,10 +92,6 @@ impl Report {
         }
     }
 
-    pub fn costs(&self) -> &[Cost] {
-        &self.gives_up
-    }
-
     /// Returns whether a publisher now has rows to publish.
     pub fn is_requested(&self) -> bool {
         self.outcome == Outcome::Requested

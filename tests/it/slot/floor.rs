@@ -57,6 +57,19 @@ impl Aged {
         }
     }
 
+    /// Returns an open transaction without an id, and the number that it has taken.
+    fn take_number(&self) -> (Sql, i64) {
+        let slow = Sql::new(self.scene.server.superuser(&self.scene.tag));
+        // A call that writes the sequence to the WAL gives its transaction an id.
+        let number = until("a number without a transaction id", 60, || {
+            slow.run("ROLLBACK; BEGIN");
+            let number = slow.number("SELECT nextval('outbox_seq_seq')");
+            let xid = slow.value("SELECT pg_current_xact_id_if_assigned()");
+            xid.is_none().then_some(number)
+        });
+        (slow, number)
+    }
+
     fn fail_over(&mut self) -> Run {
         self.cluster.fail_over(Some(&self.scene.tag));
         self.walpost.start()
@@ -157,14 +170,7 @@ fn a_second_failover_keeps_the_first_check_and_an_operator_accepts_an_updated_ro
 #[test]
 fn a_transaction_that_has_only_taken_a_number_keeps_the_floor_below_it() {
     let mut aged = Aged::new();
-    let slow = Sql::new(aged.scene.server.superuser(&aged.scene.tag));
-    // A call that writes the sequence to the WAL gives its transaction an id.
-    let number = until("a number without a transaction id", 60, || {
-        slow.run("ROLLBACK; BEGIN");
-        let number = slow.number("SELECT nextval('outbox_seq_seq')");
-        let xid = slow.value("SELECT pg_current_xact_id_if_assigned()");
-        xid.is_none().then_some(number)
-    });
+    let (slow, number) = aged.take_number();
     aged.add_old_rows(1500);
     aged.leave_horizons();
     slow.run(&aged.scene.row(&[("seq", &number.to_string())]));
@@ -179,6 +185,37 @@ fn a_transaction_that_has_only_taken_a_number_keeps_the_floor_below_it() {
     assert_eq!(recorded("floor ->> 'number'"), 2000);
     // The next attempt of the paused publisher begins there.
     assert_eq!(recorded("search ->> 'from'"), number);
+    run.stop(0);
+    let pause = ["would begin at an old row", "walpost recover"];
+    aged.walpost.command(&["status"]).expect(4, &pause);
+}
+
+#[test]
+fn a_publisher_that_stops_while_it_awaits_a_missing_number_names_the_others() {
+    let mut aged = Aged::new();
+    aged.scene.insert("a", 3);
+    aged.scene.sql.run("DELETE FROM outbox WHERE seq = 3002");
+    aged.cluster.fail_over(Some(&aged.scene.tag));
+    let _open = aged.take_number();
+    let mut run = aged.walpost.start();
+    aged.wait_flowing();
+    run.stop(0);
+    let log = run.log();
+    for words in ["recovered automatically", "no row for seq 3002"] {
+        assert!(log.contains(words), "{log}");
+    }
+}
+
+#[test]
+fn accepting_another_gap_names_the_later_check_that_it_ends() {
+    let mut aged = Aged::new();
+    let mut run = aged.fail_over();
+    aged.wait_flowing();
+    run.stop(0);
+    aged.scene.drop_slot();
+    aged.walpost
+        .command(&["recover", "--accept-gap"])
+        .expect(0, &["The later check of public.outbox", "It ends here"]);
 }
 
 #[test]

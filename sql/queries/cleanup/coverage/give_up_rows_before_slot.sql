@@ -5,9 +5,8 @@
 -- {published_xid}  that of ../shown/read_proof.sql
 -- {has_changed}    the result of ../shown/has_changed.sql; nothing is recorded then
 -- {outbox}         the table's name in schema walpost, such as 'public.outbox'
-WITH coverage AS MATERIALIZED (
-  {has_changed}
-), partitions AS (
+WITH coverage AS MATERIALIZED ({has_changed}),
+partitions AS (
   INSERT INTO walpost.covered_partition (partition, attached, since_xid, above, order_by)
   SELECT partition, attached, '0', '', NULL FROM walpost.partition_coverage({oid})
   WHERE attached <= {published_xid} AND NOT (SELECT has_changed FROM coverage)

@@ -56,6 +56,8 @@ pub struct SearchRecord {
     rows_before: u64,
     /// For `status`, while a long search runs.
     pub progress: Option<String>,
+    /// For `status`: why the publisher has refused the first row.
+    pub refusal: Option<String>,
 }
 
 /// Counts the rows of a backfill exactly.
@@ -122,6 +124,7 @@ impl<'a> Pass<'a> {
                 from: None,
                 rows_before: 0,
                 progress: None,
+                refusal: None,
             },
             is_whole_table: *start == ReadFrom::First,
             phase: Phase::Seeking(is_wanted),

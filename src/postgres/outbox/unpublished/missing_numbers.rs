@@ -185,7 +185,7 @@ pub async fn since(
 
 /// Waits for the open transactions that have taken a number. Under load, their rows would always count as missing.
 async fn await_takers(reader: &Reader, sequence: &Sequence, limit: Duration) -> anyhow::Result<()> {
-    let deadline = Instant::now() + limit;
+    let began = Instant::now();
     let mut open: Option<Vec<String>> = None;
     loop {
         let values = [
@@ -195,11 +195,12 @@ async fn await_takers(reader: &Reader, sequence: &Sequence, limit: Duration) -> 
         let text = sql_file!("unpublished/takers_of_numbers");
         let row = reader.client().query_typed_one(text, &values).await;
         let takers: Vec<String> = row.map_err(explain)?.try_get("transactions")?;
-        if takers.is_empty() || Instant::now() >= deadline {
+        if takers.is_empty() || began.elapsed() >= limit {
             return Ok(());
         }
         open = Some(takers);
-        tokio::time::sleep(COMMIT_WITHIN / 50).await;
+        // A read of `pg_locks` locks the server's whole lock table, so a long wait asks less often.
+        tokio::time::sleep((began.elapsed() / 20).max(COMMIT_WITHIN / 50)).await;
     }
 }
 

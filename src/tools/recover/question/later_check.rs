@@ -15,7 +15,13 @@ use crate::{
         slot::{bookkeeping, horizon},
     },
     stop,
-    tools::{recover::decide::Case, slot::Setup},
+    tools::{
+        recover::decide::Case,
+        slot::{
+            Setup,
+            plan::{Cost, CostKind},
+        },
+    },
 };
 
 /// The record changes with each progress of the publisher, which is seconds apart.
@@ -28,6 +34,17 @@ fn checks_with_rows(case: Case<'_>) -> Vec<(&str, LaterCheck)> {
 
 pub fn has_found_rows(case: Case<'_>) -> bool {
     !checks_with_rows(case).is_empty()
+}
+
+/// Returns what `--accept-gap` gives up beside the gap of a damaged slot.
+pub fn costs(case: Case<'_>) -> Vec<Cost> {
+    let cost = |(table, check): (&str, LaterCheck)| {
+        let what = format!(
+            "The later check of {table} {check}. It ends here, and none of its rows is published."
+        );
+        Cost::reported(CostKind::Events, what)
+    };
+    case.facts.later_checks().map(cost).collect()
 }
 
 /// Fails with the question if a row was found. It counts no offer, because each count would read the whole table.
