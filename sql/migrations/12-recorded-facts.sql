@@ -80,16 +80,18 @@ CREATE TABLE walpost.marked_by (
 COMMENT ON TABLE walpost.marked_by IS 'the transactions in which walpost has lately marked rows as sent; a row with such an xmin was delivered';
 REVOKE ALL ON walpost.marked_by FROM PUBLIC;
 
--- A publisher prunes both tables with the marks, and whoever reads the bounds of a table needs them too.
+-- A publisher prunes both tables with the marks. A role that reads walpost.backfill may run replays, which tell old rows by these.
 DO $$
 DECLARE
   granted record;
 BEGIN
-  FOR granted IN SELECT a.privilege_type, a.grantee::pg_catalog.regrole FROM pg_catalog.pg_class c, pg_catalog.aclexplode(c.relacl) a
-    WHERE a.grantee NOT IN (0, c.relowner)
-      AND (c.oid = 'walpost.mark'::pg_catalog.regclass OR c.oid = 'walpost.covered'::pg_catalog.regclass AND a.privilege_type = 'SELECT')
+  FOR granted IN SELECT a.privilege_type, n.needed, a.grantee::pg_catalog.regrole
+    FROM (VALUES ('walpost.mark', 'walpost.quiet_call, walpost.marked_by', false),
+        ('walpost.backfill', 'walpost.quiet_call, walpost.marked_by, walpost.covered', true)) n (known, needed, only_reads)
+      JOIN pg_catalog.pg_class c ON c.oid = n.known::pg_catalog.regclass, pg_catalog.aclexplode(c.relacl) a
+    WHERE a.grantee NOT IN (0, c.relowner) AND (a.privilege_type = 'SELECT' OR NOT n.only_reads)
   LOOP
-    EXECUTE pg_catalog.format('GRANT %s ON walpost.quiet_call, walpost.marked_by TO %s', granted.privilege_type, granted.grantee);
+    EXECUTE pg_catalog.format('GRANT %s ON %s TO %s', granted.privilege_type, granted.needed, granted.grantee);
   END LOOP;
 END $$;
 

@@ -52,6 +52,9 @@ pub struct DeadLetter {
     /// It is a resend that reads the outbox table.
     #[serde(default)]
     pub from_table: bool,
+    /// A consumer has removed the content of this ignored dead letter.
+    #[serde(default)]
+    pub is_emptied: bool,
     #[serde(default)]
     pub resends: Resends,
 }

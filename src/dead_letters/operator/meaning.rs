@@ -55,7 +55,7 @@ pub(super) fn explain(operator: Operator<'_>, letter: &DeadLetter) -> Explanatio
         ));
     } else if status.allows(Change::Replay) {
         actions.push(replay(operator, "The event", letter.code()));
-    } else if is_consumer && status.allows(Change::Reopen) {
+    } else if is_consumer && status.allows(Change::Reopen) && !letter.is_emptied {
         actions.push(reopen("The event", letter.code()));
     }
     if status.allows(Change::IgnoreStuck) {
@@ -201,6 +201,9 @@ fn meaning(owner: &DeadLetterOwner, letter: &DeadLetter) -> String {
             Some(id) => format!("Its event was published as dead letter {id}."),
             None if letter.is_resend() => {
                 "This resend was withdrawn, or another attempt published its event.".into()
+            }
+            None if letter.is_emptied => {
+                "An operator gave it up, and its content was removed after `keep_resolved`.".into()
             }
             None => "An operator gave it up.".into(),
         },

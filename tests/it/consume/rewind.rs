@@ -163,7 +163,8 @@ fn an_ignored_event_stays_ignored_after_keep_resolved_on_every_version() {
 
     let letters = ["dead-letters", "--consumer", &shop.scene.tag];
     let act = |verb| shop.walpost.command(&[&letters[..], &[verb, "1"]].concat());
-    act("show").expect(0, &["ignored"]);
+    let shown = act("show").expect(0, &["ignored", "its content was removed"]);
+    assert!(!shown.out.contains("replay"), "{}", shown.out);
     act("replay").expect(1, &["its content was removed"]);
     rewind(&shop, "earliest", &["--yes"]).expect(0, &["apply 1 event"]);
     // Another key's event with that id is not the ignored one.

@@ -148,7 +148,7 @@ impl Hold {
             Hold::OtherShard(shard) => {
                 format!("run {}", walpost("check").option("--shard", shard).inline())
             }
-            Hold::WhereMayChange => "if no UPDATE changes the columns of `where`, set `cleanup.where_is_constant = true`; otherwise see `walpost docs cleanup`".into(),
+            Hold::WhereMayChange => "if no UPDATE changes the columns of `where`, set `cleanup.where_is_constant = true`, and otherwise see `walpost docs cleanup`".into(),
             Hold::Skipped => "let the table's BEFORE DELETE triggers return OLD, and its policies allow the DELETE".into(),
             Hold::DeadLetter(id) => format!("replay or ignore it; see {}", walpost("dead-letters show").value(id).inline()),
             Hold::Unordered(_) | Hold::Unrecorded(_) => {
