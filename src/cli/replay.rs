@@ -9,7 +9,7 @@ use super::audit::Bounds;
 use crate::{
     base::{table_name::TableName, time::parse_time},
     config,
-    postgres::outbox::doubtful::Answer,
+    postgres::slot::doubts::Answer,
 };
 
 /// What becomes of the rows that may never have been events.

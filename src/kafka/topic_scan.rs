@@ -313,6 +313,21 @@ impl Scan {
         Ok(results.collect())
     }
 
+    /// Cuts off the beginnings of the extents, up to the first record with this timestamp or a later one.
+    pub fn since(&mut self, topic: &str, extents: &Ranges, millis: i64) -> anyhow::Result<Ranges> {
+        self.since_in_all(&[(topic, extents.clone())], millis)?
+            .remove(0)
+    }
+
+    /// Like [`Scan::since`], for topics in their order. The outer error means that a leader has not answered.
+    pub fn since_in_all(
+        &mut self,
+        topics: &[(&str, Ranges)],
+        millis: i64,
+    ) -> anyhow::Result<Vec<anyhow::Result<Ranges>>> {
+        time_search::since(self, topics, millis)
+    }
+
     pub fn cleanup_policy(&mut self, topic: &str) -> Result<CleanupPolicy, SettingsUnknown> {
         let found = self.cleanup_policies(&[topic])?.remove(topic);
         found.ok_or(SettingsUnknown::Refused)

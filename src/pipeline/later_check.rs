@@ -13,10 +13,8 @@ use crate::{
     observe::snapshot::{Role, State},
     postgres::{
         client::conninfo::ConnInfo,
-        outbox::{
-            reader::Reader,
-            unpublished::later_check::{LaterCheck, StoredCheck},
-        },
+        outbox::{reader::Reader, unpublished::later_check},
+        slot::search::{LaterCheck, StoredCheck},
     },
 };
 
@@ -106,10 +104,12 @@ impl LaterChecks {
         let Some((mut stored, mut check)) = limit.bound(stored).await? else {
             return Ok(());
         };
-        let mut walk = check.walk(&reader)?;
+        let mut walk = later_check::walk(&check, &reader)?;
         let mut recorded_at = Instant::now();
         while !check.has_read_all() && self.is_streaming() {
-            limit.bound(check.step(&reader, &mut walk)).await?;
+            limit
+                .bound(later_check::step(&mut check, &reader, &mut walk))
+                .await?;
             if check.has_read_all() || recorded_at.elapsed() >= RECORD_EVERY {
                 if !limit.bound(stored.replace(&check)).await? {
                     return Ok(());

@@ -74,10 +74,11 @@ use crate::{
             standby::has_other_primary_with_slot,
         },
         lock,
-        outbox::{doubtful::Answer, reader::Reader, unpublished::missing_numbers::COMMIT_WITHIN},
+        outbox::{reader::Reader, unpublished::missing_numbers::COMMIT_WITHIN},
         slot::{
             auto_recovery::{AutoAttempt, Cause},
             backfill::BackfillRequest,
+            doubts::Answer,
             facts::SlotFacts,
             stale,
             timeline::Timelines,

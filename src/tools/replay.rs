@@ -47,9 +47,10 @@ use crate::{
     os::shutdown::Shutdown,
     postgres::{
         client::{conninfo::ConnInfo, error::explain, sql},
-        outbox::{around::Chosen, doubtful::Answer, ranges::ReadFrom, reader::Reader},
+        outbox::{around::Chosen, ranges::ReadFrom, reader::Reader},
         slot::{
             catch_up::{self, Lagging},
+            doubts::Answer,
             facts::Names,
             health::initialised,
             query::query_facts,

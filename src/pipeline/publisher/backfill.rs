@@ -28,7 +28,8 @@ use crate::{
     },
     postgres::{
         outbox::{
-            columns::known_tables, ranges, reader::Reader, selection::Selection, table::known_types,
+            columns::known_tables, doubtful, ranges, reader::Reader, selection::Selection,
+            table::known_types,
         },
         slot::backfill::BackfillRun,
     },
@@ -202,7 +203,7 @@ impl Backfills {
                 .await?;
         }
         if let Some(doubts) = &work.doubts {
-            let left_out = doubts.left_out(selection.reader(), work.wanted());
+            let left_out = doubtful::left_out(doubts, selection.reader(), work.wanted());
             let left_out = limit.bound(left_out).await?;
             selection.leave_out(left_out);
         }

@@ -17,9 +17,12 @@ use crate::{
             ranges::{self, ReadFrom},
             reader::Reader,
             selection::Selection,
-            unpublished::{extent::Pass, floor::Floor, rewritten::begins_at_rewritten},
+            unpublished::{extent::Pass, floor, rewritten::begins_at_rewritten},
         },
-        slot::backfill::{BackfillRun, refused_start},
+        slot::{
+            backfill::{BackfillRun, refused_start},
+            search::Floor,
+        },
     },
 };
 
@@ -93,7 +96,7 @@ impl Search<'_> {
         let Some(floor) = &self.work.floor else {
             return Ok(None);
         };
-        let is_of_use = floor.is_of_use(reader, self.work.wanted());
+        let is_of_use = floor::is_of_use(floor, reader, self.work.wanted());
         Ok(self.limit.bound(is_of_use).await?.then_some(floor))
     }
 

@@ -21,7 +21,6 @@
 
 use std::fmt;
 
-use serde::{Deserialize, Serialize};
 use tokio_postgres::types::Type;
 
 use super::{
@@ -31,7 +30,7 @@ use super::{
     unpublished::wanted::{inserted_since, wanted_nulls, written_since},
 };
 use crate::{
-    base::{command_line::CommandLine, fix::Fix},
+    base::fix::Fix,
     core::record::row::Reread,
     os::terminal::quantity,
     postgres::{
@@ -42,135 +41,92 @@ use crate::{
             script::{ToLiteral, sql_file},
             template::Template,
         },
-        slot::{backfill::Wanted, condition::is_refusal, horizon::full_xid},
+        slot::{
+            backfill::Wanted,
+            condition::is_refusal,
+            doubts::{Answer, Bound, Doubts},
+            horizon::full_xid,
+        },
     },
 };
 
-/// What an operator has decided about the doubtful rows.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(rename_all = "snake_case")]
-pub enum Answer {
-    Send,
-    Skip,
+/// Reads the bounds of a table and its partitions. A table without setting `unsent` has none.
+pub async fn read_bounds(reader: &Reader, slot: &str) -> anyhow::Result<Vec<Bound>> {
+    let table = reader.table();
+    if reader.shape().mapping.unsent.is_none() {
+        return Ok(Vec::new());
+    }
+    let (client, name) = (reader.client(), table.name.to_string());
+    let values = [(&slot as _, Type::TEXT), (&name as _, Type::TEXT)];
+    let rows = client.query_typed(sql_file!("doubtful/bound_of_table"), &values);
+    let mut rows = rows.await.map_err(explain_records)?;
+    if table.is_partitioned() {
+        let values = [(&table.oid as _, Type::OID)];
+        let more = client.query_typed(sql_file!("doubtful/bounds_of_partitions"), &values);
+        rows.extend(more.await.map_err(explain_records)?);
+    }
+    let mut bounds = Vec::new();
+    for row in rows {
+        bounds.push(Bound {
+            partition: row.try_get("partition")?,
+            since_xid: row.try_get::<_, i64>("since_xid")?.unsigned_abs(),
+            order_by: row.try_get("order_by")?,
+            above: row.try_get("above")?,
+        });
+    }
+    Ok(bounds)
 }
 
-impl Answer {
-    /// Adds the flag that gives this answer.
-    pub fn add_to(self, command: CommandLine) -> CommandLine {
-        command.words(match self {
-            Answer::Send => "--doubtful-rows send",
-            Answer::Skip => "--doubtful-rows skip",
-        })
-    }
-
-    /// Offers the command with each answer. Neither is safe, so a script gets no step to run.
-    pub fn offer(command: &CommandLine) -> String {
-        format!(
-            "Choose what to publish: {} publishes these rows too, and {} leaves them out",
-            Answer::Send.add_to(command.clone()).inline(),
-            Answer::Skip.add_to(command.clone()).inline()
-        )
-    }
+/// Selects the rows within a bound. For a read that has none of them, it returns [`Predicate::None`], which saves that read.
+async fn rows_within(
+    bound: &Bound,
+    reader: &Reader,
+    reach: Reach<'_>,
+) -> anyhow::Result<Predicate> {
+    // Without a value to compare, only a horizon can show that a row is newer. Its `xmin` may be that of an UPDATE.
+    let is_new = written_since(bound.since_xid).and(inserted_since(reader, bound.since_xid));
+    let may_be_older = is_new.complement();
+    let order_by = reader.order_by();
+    let rows = match values_within(bound, reader, reach.first).await? {
+        Some(values) if reach.has_nulls && order_by.is_nullable => {
+            values.or(order_by.nulls().and(may_be_older))
+        }
+        Some(values) => values,
+        None => may_be_older,
+    };
+    let partition = bound.partition.map(|oid| predicate!("tableoid = {oid}"));
+    Ok(rows.and(partition.unwrap_or(Predicate::All)))
 }
 
-/// The rows that a table had before the slot, or a partition before it was attached.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Bound {
-    /// `None`: the whole table.
-    partition: Option<u32>,
-    /// The slot has the rows of this transaction and later ones. It is 0 if it is not known.
-    since_xid: u64,
-    /// The column that `above` is a value of.
-    order_by: Option<String>,
-    /// The highest value of these rows, if it is known.
-    above: Option<String>,
-}
-
-impl Bound {
-    /// Returns the bound of a table that the slot has never published.
-    pub fn of_all_rows() -> Bound {
-        Bound {
-            partition: None,
-            since_xid: i64::MAX.unsigned_abs(),
-            order_by: None,
-            above: None,
-        }
-    }
-
-    /// Reads the bounds of a table and its partitions. A table without setting `unsent` has none.
-    pub async fn read(reader: &Reader, slot: &str) -> anyhow::Result<Vec<Bound>> {
-        let table = reader.table();
-        if reader.shape().mapping.unsent.is_none() {
-            return Ok(Vec::new());
-        }
-        let (client, name) = (reader.client(), table.name.to_string());
-        let values = [(&slot as _, Type::TEXT), (&name as _, Type::TEXT)];
-        let rows = client.query_typed(sql_file!("doubtful/bound_of_table"), &values);
-        let mut rows = rows.await.map_err(explain_records)?;
-        if table.is_partitioned() {
-            let values = [(&table.oid as _, Type::OID)];
-            let more = client.query_typed(sql_file!("doubtful/bounds_of_partitions"), &values);
-            rows.extend(more.await.map_err(explain_records)?);
-        }
-        let mut bounds = Vec::new();
-        for row in rows {
-            bounds.push(Bound {
-                partition: row.try_get("partition")?,
-                since_xid: row.try_get::<_, i64>("since_xid")?.unsigned_abs(),
-                order_by: row.try_get("order_by")?,
-                above: row.try_get("above")?,
-            });
-        }
-        Ok(bounds)
-    }
-
-    /// Selects the rows within this bound. For a read that has none of them, it returns [`Predicate::None`], which saves that read.
-    async fn rows(&self, reader: &Reader, reach: Reach<'_>) -> anyhow::Result<Predicate> {
-        // Without a value to compare, only a horizon can show that a row is newer. Its `xmin` may be that of an UPDATE.
-        let is_new = written_since(self.since_xid).and(inserted_since(reader, self.since_xid));
-        let may_be_older = is_new.complement();
-        let order_by = reader.order_by();
-        let rows = match self.values(reader, reach.first).await? {
-            Some(values) if reach.has_nulls && order_by.is_nullable => {
-                values.or(order_by.nulls().and(may_be_older))
-            }
-            Some(values) => values,
-            None => may_be_older,
-        };
-        let partition = self.partition.map(|oid| predicate!("tableoid = {oid}"));
-        Ok(rows.and(partition.unwrap_or(Predicate::All)))
-    }
-
-    /// Selects the values up to the bound. `None`: it is no value of today's `order_by`.
-    async fn values(
-        &self,
-        reader: &Reader,
-        first: Option<&str>,
-    ) -> anyhow::Result<Option<Predicate>> {
-        let order_by = reader.order_by();
-        let is_of_column = self.order_by.as_ref() == Some(&order_by.name);
-        let Some(above) = self.above.as_deref().filter(|_| is_of_column) else {
-            return Ok(None);
-        };
-        let comparison = Template {
-            file: sql_file!("doubtful/begins_above_bound"),
-            holes: vec![
-                ("table", reader.table().source()),
-                ("order_by", order_by.quoted()),
-                ("first", first.to_literal()),
-                ("above", literal(above)),
-            ],
-        };
-        let rows = match reader.query("", &comparison.text()).await {
-            Err(ReadError::Sql(error)) if is_refusal(&error) => return Ok(None),
-            rows => rows?,
-        };
-        Ok(Some(if rows[0].try_get("begins_above")? {
-            Predicate::None
-        } else {
-            order_by.compared("<=", above)
-        }))
-    }
+/// Selects the values up to the bound. `None`: it is no value of today's `order_by`.
+async fn values_within(
+    bound: &Bound,
+    reader: &Reader,
+    first: Option<&str>,
+) -> anyhow::Result<Option<Predicate>> {
+    let order_by = reader.order_by();
+    let is_of_column = bound.order_by.as_ref() == Some(&order_by.name);
+    let Some(above) = bound.above.as_deref().filter(|_| is_of_column) else {
+        return Ok(None);
+    };
+    let comparison = Template {
+        file: sql_file!("doubtful/begins_above_bound"),
+        holes: vec![
+            ("table", reader.table().source()),
+            ("order_by", order_by.quoted()),
+            ("first", first.to_literal()),
+            ("above", literal(above)),
+        ],
+    };
+    let rows = match reader.query("", &comparison.text()).await {
+        Err(ReadError::Sql(error)) if is_refusal(&error) => return Ok(None),
+        rows => rows?,
+    };
+    Ok(Some(if rows[0].try_get("begins_above")? {
+        Predicate::None
+    } else {
+        order_by.compared("<=", above)
+    }))
 }
 
 /// Which values of `order_by` a read has.
@@ -188,45 +144,31 @@ impl Reach<'_> {
     };
 }
 
-/// What `recover` stores with a request. The bounds are part of it, because a recovery can move those of `walpost.covered`.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Doubts {
-    pub bounds: Vec<Bound>,
-    /// The first transaction of the gap. `None`: there is no gap, or its beginning is not known.
-    pub quiet_since: Option<u64>,
-    /// `None`: nobody was asked.
-    pub answer: Option<Answer>,
-}
-
-impl Doubts {
-    /// Returns the transaction from which on quiet rows are left out, if an operator has chosen that.
-    pub fn skips_quiet_since(&self) -> Option<u64> {
-        self.quiet_since
-            .filter(|_| self.answer == Some(Answer::Skip))
+/// Selects the rows that a backfill leaves out.
+///
+/// Without an answer, a [`DoubtSearch`] has found no doubtful row. One that appears later is newer than the request, so the
+/// stream has it if it is an event.
+pub async fn left_out(
+    doubts: &Doubts,
+    reader: &Reader,
+    wanted: Wanted,
+) -> anyhow::Result<Predicate> {
+    let not_unsent = not_unsent_within(reader, &doubts.bounds, Reach::ALL).await?;
+    let before_gap = gap_of(wanted).map_or(Predicate::None, |gap| {
+        let is_doubtful = not_unsent.clone().or(quiet_rows(0));
+        written_since(gap).complement().and(is_doubtful)
+    });
+    if doubts.answer == Some(Answer::Send) {
+        return Ok(before_gap);
     }
-
-    /// Selects the rows that a backfill leaves out.
-    ///
-    /// Without an answer, a [`DoubtSearch`] has found no doubtful row. One that appears later is newer than the request, so the
-    /// stream has it if it is an event.
-    pub async fn left_out(&self, reader: &Reader, wanted: Wanted) -> anyhow::Result<Predicate> {
-        let not_unsent = not_unsent_within(reader, &self.bounds, Reach::ALL).await?;
-        let before_gap = gap_of(wanted).map_or(Predicate::None, |gap| {
-            let is_doubtful = not_unsent.clone().or(quiet_rows(0));
-            written_since(gap).complement().and(is_doubtful)
-        });
-        if self.answer == Some(Answer::Send) {
-            return Ok(before_gap);
-        }
-        let old = unless_marked(reader, not_unsent.and(needs_answer(reader, wanted))).await?;
-        let quiet = self.quiet_since.map_or(Predicate::None, quiet_rows);
-        Ok(before_gap.or(old).or(quiet))
-    }
+    let old = unless_marked(reader, not_unsent.and(needs_answer(reader, wanted))).await?;
+    let quiet = doubts.quiet_since.map_or(Predicate::None, quiet_rows);
+    Ok(before_gap.or(old).or(quiet))
 }
 
 /// Selects the old rows of a table.
 pub async fn old_rows(reader: &Reader, slot: &str) -> anyhow::Result<Predicate> {
-    let bounds = Bound::read(reader, slot).await?;
+    let bounds = read_bounds(reader, slot).await?;
     let rows = not_unsent_within(reader, &bounds, Reach::ALL).await?;
     unless_marked(reader, rows).await
 }
@@ -279,7 +221,7 @@ async fn not_unsent_within(
     };
     let mut within = Predicate::None;
     for bound in bounds {
-        within = within.or(bound.rows(reader, reach).await?);
+        within = within.or(rows_within(bound, reader, reach).await?);
     }
     Ok(within.and(Predicate::sql(may_be_unsent).complement()))
 }

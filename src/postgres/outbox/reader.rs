@@ -307,6 +307,14 @@ impl Reader {
         }
     }
 
+    pub async fn is_empty(&self) -> anyhow::Result<bool> {
+        let text = format!(
+            "SELECT NOT EXISTS (SELECT FROM {}) AS is_empty",
+            self.table().source()
+        );
+        Ok(self.read_one(&text).await?.try_get("is_empty")?)
+    }
+
     /// Like [`Reader::query`], for a query that returns one row.
     pub(super) async fn read_one(&self, text: &str) -> anyhow::Result<Row> {
         self.query("", text)

@@ -14,7 +14,9 @@ use serde_json::{Value, json};
 use tokio_postgres::{Client, types::Type};
 
 use super::{
+    doubts::Doubts,
     entries,
+    search::{Floor, SearchRecord},
     store::{BackfillFence, SlotStore},
 };
 use crate::{
@@ -27,13 +29,7 @@ use crate::{
         record::row::Reread,
         session::table::{Reached, RowPlace},
     },
-    postgres::{
-        client::{conninfo::ConnInfo, error::explain, script::sql_file, settings, sql},
-        outbox::{
-            doubtful::Doubts,
-            unpublished::{extent::SearchRecord, floor::Floor},
-        },
-    },
+    postgres::client::{conninfo::ConnInfo, error::explain, script::sql_file, settings, sql},
     stop,
 };
 

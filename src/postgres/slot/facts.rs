@@ -10,8 +10,10 @@ use serde::Deserialize;
 use super::{
     backfill::{BackfillStart, Wanted, recorded_reason},
     condition::{Compared, Condition},
+    doubts::Doubts,
     fingerprint::{Fingerprint, TableComparison},
     outboxes::fate::Fate,
+    search::{Floor, LaterCheck},
     state::SlotState,
 };
 use crate::{
@@ -21,14 +23,7 @@ use crate::{
     },
     config::{self, Config},
     core::{record::mapping::Mapping, session::table::RowPlace, wal::position::Lsn},
-    postgres::{
-        client::quote::table,
-        outbox::{
-            doubtful::Doubts,
-            unpublished::{floor::Floor, later_check::LaterCheck},
-        },
-    },
-    stop,
+    postgres::client::quote::table,
 };
 
 /// What the configuration calls the things that are watched.

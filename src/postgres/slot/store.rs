@@ -47,19 +47,18 @@ use super::{
     auto_recovery::AutoAttempt,
     backfill::{BackfillRequest, BackfillStart},
     condition::has_new_filters,
+    doubts::Answer,
     facts::{Names, SlotFacts},
     fingerprint::{Fingerprint, MISSED_AFTER},
     halt::Halt,
     outboxes, position,
+    search::Floor,
 };
 use crate::{
     core::{Note, dead_letter::reread::RANK, wal::position::Lsn},
-    postgres::{
-        client::{
-            error::explain,
-            script::{Script, script},
-        },
-        outbox::{doubtful::Answer, unpublished::floor::Floor},
+    postgres::client::{
+        error::explain,
+        script::{Script, script},
     },
 };
 

@@ -184,7 +184,7 @@ impl Servers<'_> {
         }
         let mut with_rows = RecordsWithRows::default();
         for audit in &mut audits {
-            with_rows.append(&mut audit.with_rows);
+            audit.move_records_with_rows(&mut with_rows);
         }
         for mut audit in audits {
             audit.search_undone(&mut self.scan, &mut self.topics_left, &with_rows, on_fault)?;

@@ -103,7 +103,7 @@ pub struct TableAudit<'a> {
     topics: Topics,
     /// `None` if the server was never promoted or restored, and has not crashed.
     failovers: Option<Arc<Failovers>>,
-    pub with_rows: RecordsWithRows,
+    with_rows: RecordsWithRows,
     /// The first hash of the next pass, if rows are left.
     next_pass: Option<u64>,
     /// What the last pass has seen of the table.
@@ -300,6 +300,11 @@ impl<'a> TableAudit<'a> {
             Ok(())
         });
         read.await
+    }
+
+    /// Moves the records that were found with a row into `all`, because tables can share a topic.
+    pub fn move_records_with_rows(&mut self, all: &mut RecordsWithRows) {
+        all.append(&mut self.with_rows);
     }
 
     /// Reports the records that a failover or a restore has undone. Only `on_fault` can make it fail.

@@ -78,10 +78,12 @@ fn judge(
         Some(Obstacle::Uneven(name)) => Some(format!(
             "let sequence {name} count by one without a cache, if the application allows that"
         )),
-        Some(Obstacle::Denied(name)) => Some(format!(
-            "run `GRANT SELECT ON SEQUENCE {name} TO {}`",
-            ident(role)
+        Some(Obstacle::Unused(name)) => Some(format!(
+            "let sequence {name} fill column {column}, if the application allows that"
         )),
+        Some(Obstacle::Denied(name)) => {
+            Some(format!("run `GRANT SELECT ON {name} TO {}`", ident(role)))
+        }
     };
     let setting = (!config.postgres.auto_recover).then(|| "set `auto_recover = true`".to_owned());
     let steps = Vec::from_iter(repair.into_iter().chain(setting));

@@ -16,9 +16,10 @@ use crate::{
     core::record::row::Reread,
     postgres::{
         client::quote::table,
-        outbox::{doubtful::Doubts, reader::Reader},
+        outbox::reader::Reader,
         slot::{
             backfill::BackfillRequest,
+            doubts::Doubts,
             horizon::{self, Horizon},
         },
     },

@@ -9,7 +9,7 @@ use crate::{
     postgres::{
         client::{error::explain, quote::table},
         outbox::{
-            doubtful::{self, Answer, Doubtful},
+            doubtful::{self, Doubtful},
             order_by,
             read::ReadError,
             reader::Reader,
@@ -17,7 +17,7 @@ use crate::{
             selection::Selection,
             unpublished::missing_numbers::{self, MissingNumbers},
         },
-        slot::{condition::is_refusal, facts::Names},
+        slot::{condition::is_refusal, doubts::Answer, facts::Names},
     },
     stop,
 };

@@ -191,6 +191,24 @@ fn a_transaction_that_has_only_taken_a_number_keeps_the_floor_below_it() {
 }
 
 #[test]
+fn a_time_as_the_answer_to_a_pause_makes_clean_up_keep_the_rows_of_the_gap() {
+    let mut aged = Aged::new();
+    let sql = &aged.scene.sql;
+    sql.run("UPDATE outbox SET headers = '{}' WHERE seq = 1");
+    let time = sql.value("SELECT now()").expect("a time");
+    aged.scene.insert("a", 1);
+    let mut run = aged.fail_over();
+    run.wait_says("would begin at an old row", 60);
+    let is_kept = "SELECT 1 FROM walpost.covered, outbox
+        WHERE aggregate_id = 'a' AND outbox.xmin::text::bigint < since_xid::text::bigint";
+    assert!(aged.scene.sql.value(is_kept).is_none());
+    aged.walpost
+        .command(&["recover", "--since", &time, "--detach"])
+        .expect(0, &[]);
+    assert!(aged.scene.sql.value(is_kept).is_some());
+}
+
+#[test]
 fn a_publisher_that_stops_while_it_awaits_a_missing_number_names_the_others() {
     let mut aged = Aged::new();
     aged.scene.insert("a", 3);
@@ -230,6 +248,8 @@ fn check_says_what_a_failover_costs_a_large_table_without_a_floor() {
     let cost = ["about 100,000,000 rows", "3 min", "without a cache"];
     walpost.command(&["check"]).expect(0, &cost);
     scene.sql.run("ALTER TABLE outbox ALTER seq SET CACHE 1");
+    walpost.command(&["check"]).expect(0, &["fill column seq"]);
+    scene.insert("a", 1);
     walpost
         .command(&["check", "--all"])
         .expect(0, &["wait only for its recent rows"]);

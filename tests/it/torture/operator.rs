@@ -285,7 +285,7 @@ impl Keeper<'_> {
 }
 
 /// The WAL position that `recover` offers when it asks about rewritten rows.
-pub(super) fn advised_position(said: &str) -> Option<&str> {
+fn advised_position(said: &str) -> Option<&str> {
     let commands = said.split('`');
     let options = commands.filter_map(|text| text.strip_prefix("walpost recover --since "));
     // The path after `--config` has slashes too.

@@ -18,7 +18,7 @@ use std::{
 use super::{
     history::{Moment, now},
     keeper::{Keeper, SEES_WITHIN},
-    operator::{PATIENCE, advised_position},
+    operator::PATIENCE,
     report,
 };
 use crate::harness::Dice;
@@ -108,7 +108,8 @@ impl Keeper<'_> {
         let slot = &self.slot;
         let is_recovered = format!(
             "SELECT 1 FROM walpost.slot s JOIN pg_replication_slots r ON r.slot_name = s.slot
-             WHERE s.slot = '{slot}' AND s.state = 'ready' AND r.wal_status <> 'lost' AND ({RECOVERIES}) > {}",
+             WHERE s.slot = '{slot}' AND s.state = 'ready' AND r.wal_status <> 'lost' AND ({RECOVERIES}) > {}
+               AND NOT EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND b.rows_left IS NULL AND b.read_to IS NULL)",
             before.recoveries
         );
         if self.ask_primary(&is_recovered).is_some() {
@@ -127,8 +128,7 @@ impl Keeper<'_> {
         } else if one_says("backfill is unfinished") && self.ask_primary(&backfill).is_some() {
             "a backfill is unfinished"
         } else {
-            reasons.iter().find_map(|it| advised_position(it))?;
-            "the table was rewritten"
+            one_says("would begin at an old row").then_some("the table was rewritten")?
         };
         Some(Outcome::Paused(why))
     }

@@ -34,7 +34,7 @@ use crate::{
             script::{ToLiteral, sql_file},
             template::Template,
         },
-        outbox::{read_only, reader::Reader, unpublished::missing_numbers::is_empty},
+        outbox::{read_only, reader::Reader},
         slot::renames,
     },
 };
@@ -184,7 +184,7 @@ async fn record_bound_for_audits(cleaner: &Cleaner) -> anyhow::Result<()> {
             // Later rows would sort below the highest one of random uuids.
             Some(last) if order_type == UUID && !is_uuid_of_version_7(&last) => return Ok(()),
             Some(last) => last,
-            None if is_empty(reader).await? => NO_ROWS.to_owned(),
+            None if reader.is_empty().await? => NO_ROWS.to_owned(),
             // The table has only rows without a value.
             None => return Ok(()),
         };

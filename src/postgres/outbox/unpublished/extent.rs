@@ -13,7 +13,6 @@
 
 use base64::{Engine as _, engine::general_purpose::STANDARD};
 use openssl::sha::sha256;
-use serde::{Deserialize, Serialize};
 
 use super::wanted::{maybe_unsent, wanted_nulls, wanted_rows};
 use crate::{
@@ -26,7 +25,7 @@ use crate::{
             read::{Direction, Scope, Walk},
             reader::Reader,
         },
-        slot::backfill::Wanted,
+        slot::{backfill::Wanted, search::SearchRecord},
     },
 };
 
@@ -43,21 +42,6 @@ pub struct Extent {
     pub start: ReadFrom,
     /// The number of rows from the first one on. More may commit meanwhile.
     pub rows: u64,
-}
-
-/// Column `search` of `walpost.backfill`: how far a [`Pass`] has sought the first row.
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct SearchRecord {
-    /// A hash of what was sought. A changed configuration or request can make a lower row the first.
-    sought: String,
-    /// No row below this value of `order_by` is wanted.
-    from: Option<String>,
-    /// About this many rows lie below that value.
-    rows_before: u64,
-    /// For `status`, while a long search runs.
-    pub progress: Option<String>,
-    /// For `status`: why the publisher has refused the first row.
-    pub refusal: Option<String>,
 }
 
 /// Counts the rows of a backfill exactly.
@@ -171,7 +155,7 @@ impl<'a> Pass<'a> {
         };
         let found = if let Some(scanned) = scan(reader, &mut self.walk, may_be_first).await? {
             if self.extent.is_none() {
-                self.record.advance(&scanned, rows_in_range);
+                advance(&mut self.record, &scanned, rows_in_range);
             }
             scanned.extent
         } else if let Some(nulls) = self.nulls.take() {
@@ -215,16 +199,14 @@ impl<'a> Pass<'a> {
     }
 }
 
-impl SearchRecord {
-    fn advance(&mut self, scanned: &Scanned, rows: u64) {
-        match (scanned.extent.as_ref().map(|it| &it.start), &scanned.edge) {
-            (Some(ReadFrom::At(first)), _) => self.from = Some(first.clone()),
-            (None, Some(edge)) => {
-                self.from = Some(edge.clone());
-                self.rows_before += rows;
-            }
-            _ => {}
+fn advance(record: &mut SearchRecord, scanned: &Scanned, rows: u64) {
+    match (scanned.extent.as_ref().map(|it| &it.start), &scanned.edge) {
+        (Some(ReadFrom::At(first)), _) => record.from = Some(first.clone()),
+        (None, Some(edge)) => {
+            record.from = Some(edge.clone());
+            record.rows_before += rows;
         }
+        _ => {}
     }
 }
 

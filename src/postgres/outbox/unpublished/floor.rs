@@ -18,7 +18,6 @@
 //!
 //! Transaction B may have taken 55,000, and committed in the gap. So 10:00 counts, and the floor is 49,000.
 
-use serde::{Deserialize, Serialize};
 use tokio_postgres::types::Type;
 
 use super::{missing_numbers, rewritten::TOLERATED_NUMBERS, wanted::wanted_rows};
@@ -33,15 +32,9 @@ use crate::postgres::{
     slot::{
         backfill::Wanted,
         horizon::{self, Horizon},
+        search::Floor,
     },
 };
-
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Floor {
-    /// The column that `number` is a value of.
-    pub order_by: String,
-    pub number: i64,
-}
 
 /// Why a table can have no floor.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -51,7 +44,9 @@ pub enum Obstacle {
     NoSequence,
     /// This sequence has a cache, or does not count by one.
     Uneven(String),
-    /// Our role may not read this sequence.
+    /// This sequence has never given a number.
+    Unused(String),
+    /// Our role may not read this, as a GRANT names it.
     Denied(String),
 }
 
@@ -59,17 +54,22 @@ pub enum Obstacle {
 pub async fn sequence(reader: &Reader) -> anyhow::Result<Result<Sequence, Obstacle>> {
     let (table, column) = (reader.table().quoted(), &reader.order_by().name);
     // Horizons have only the sequences that a table owns.
-    let text = "SELECT pg_catalog.pg_get_serial_sequence($1, $2)::pg_catalog.regclass::pg_catalog.oid AS owned";
+    let text = "SELECT pg_catalog.pg_get_serial_sequence($1, $2)::pg_catalog.regclass::pg_catalog.oid AS owned, \
+        pg_catalog.has_table_privilege('pg_catalog.pg_locks', 'SELECT') AS sees_locks";
     let values = [(&table as _, Type::TEXT), (column as _, Type::TEXT)];
     let row = reader.client().query_typed_one(text, &values).await;
-    let owned: Option<u32> = row.map_err(explain)?.try_get("owned")?;
+    let row = row.map_err(explain)?;
+    let (owned, sees_locks): (Option<u32>, bool) =
+        (row.try_get("owned")?, row.try_get("sees_locks")?);
     let sequence = column::facts(reader, column).await?.sequence;
     let is_integer = missing_numbers::other_type(reader).await?.is_none();
     let sequence = sequence.filter(|it| is_integer && Some(it.oid) == owned);
     Ok(match sequence {
         None => Err(Obstacle::NoSequence),
         Some(it) if it.increment != 1 || it.cache != 1 => Err(Obstacle::Uneven(it.name)),
-        Some(it) if !it.is_readable => Err(Obstacle::Denied(it.name)),
+        Some(it) if !it.is_readable => Err(Obstacle::Denied(format!("SEQUENCE {}", it.name))),
+        Some(it) if it.last.is_none() => Err(Obstacle::Unused(it.name)),
+        Some(_) if !sees_locks => Err(Obstacle::Denied("pg_catalog.pg_locks".into())),
         Some(_) if reader.order() != Order::Indexed => Err(Obstacle::NoIndex),
         Some(it) => Ok(it),
     })
@@ -107,26 +107,23 @@ pub async fn find(reader: &Reader, gap: &Horizon) -> anyhow::Result<Option<Floor
     }))
 }
 
-impl Floor {
-    /// Returns whether a search gains by beginning above the floor. It does not if no row lies below. Nor does it if the lowest row
-    /// is wanted, as after a rewrite of the table: the whole search then ends at once.
-    pub async fn is_of_use(&self, reader: &Reader, wanted: Wanted) -> anyhow::Result<bool> {
-        if reader.order_by().name != self.order_by || reader.order() != Order::Indexed {
-            return Ok(false);
-        }
-        let values = reader.order_by().compared("<=", &self.number.to_string());
-        let scope = Scope {
-            filter: Predicate::All,
-            ..Scope::events(reader, values)
-        };
-        let mut walk = Walk::new(reader, scope, Direction::Up);
-        walk.set_next_rows(1);
-        let column = format!("{} AS is_new", wanted_rows(reader, wanted)?);
-        let select =
-            "SELECT coalesce(bool_and(is_new IS NOT TRUE), false) AS is_old FROM range_rows";
-        Ok(match walk.aggregate(&column, select).await? {
-            Some(row) => row.try_get("is_old")?,
-            None => false,
-        })
+/// Returns whether a search gains by beginning above the floor. It does not if no row lies below. Nor does it if the lowest row
+/// is wanted, as after a rewrite of the table: the whole search then ends at once.
+pub async fn is_of_use(floor: &Floor, reader: &Reader, wanted: Wanted) -> anyhow::Result<bool> {
+    if reader.order_by().name != floor.order_by || reader.order() != Order::Indexed {
+        return Ok(false);
     }
+    let values = reader.order_by().compared("<=", &floor.number.to_string());
+    let scope = Scope {
+        filter: Predicate::All,
+        ..Scope::events(reader, values)
+    };
+    let mut walk = Walk::new(reader, scope, Direction::Up);
+    walk.set_next_rows(1);
+    let column = format!("{} AS is_new", wanted_rows(reader, wanted)?);
+    let select = "SELECT coalesce(bool_and(is_new IS NOT TRUE), false) AS is_old FROM range_rows";
+    Ok(match walk.aggregate(&column, select).await? {
+        Some(row) => row.try_get("is_old")?,
+        None => false,
+    })
 }

@@ -244,15 +244,7 @@ pub async fn lacks_newest_row(reader: &Reader) -> anyhow::Result<bool> {
         await_takers(reader, &sequence, COMMIT_WITHIN).await?;
         return Ok(highest_number(reader).await? < Some(last));
     }
-    is_empty(reader).await
-}
-
-pub async fn is_empty(reader: &Reader) -> anyhow::Result<bool> {
-    let text = format!(
-        "SELECT NOT EXISTS (SELECT FROM {}) AS is_empty",
-        reader.table().source()
-    );
-    Ok(reader.read_one(&text).await?.try_get("is_empty")?)
+    reader.is_empty().await
 }
 
 /// Returns the lowest row that is *recent*: by its `xmin`, it may have committed after the horizon. Without a horizon, all rows are.

@@ -23,7 +23,10 @@ use crate::{
     },
     core::wal::position::Lsn,
     fault,
-    postgres::slot::publication::warn_of_all_tables,
+    postgres::slot::{
+        backfill::{BackfillRequest, BackfillStart},
+        publication::warn_of_all_tables,
+    },
     stop,
     tools::slot::{
         deletes::ASSUMED,
@@ -146,8 +149,22 @@ fn steps(case: Case<'_>, evidence: &Evidence, repair: Repair) -> Result<Vec<Step
             Step::ResetCoverage,
         );
         steps.push(Step::ResetCoverage);
+    } else if evidence.requests.iter().any(|it| starts_later(case, it)) {
+        steps.insert(0, Step::ResetCoverage);
     }
     Ok(steps)
+}
+
+/// Returns whether the operator's start may leave out rows of an earlier gap, which an unfinished backfill was to publish.
+fn starts_later(case: Case<'_>, request: &BackfillRequest) -> bool {
+    let unfinished = case.unfinished_backfill(&request.outbox);
+    let Some(earlier) = unfinished.and_then(|it| it.since().transaction) else {
+        return false;
+    };
+    let start = request.since;
+    matches!(case.choice, Choice::SincePosition(_) | Choice::SinceTime(_))
+        && start != BackfillStart::ALL
+        && start.transaction.is_none_or(|xid| xid > earlier)
 }
 
 /// Returns the entry of `walpost.audit_log` for a choice that repeats all rows, or leaves some out.

@@ -14,7 +14,7 @@ use crate::{
         client::quote::{ident, table},
         outbox::{
             reader::Reader,
-            unpublished::missing_numbers::{self, Allowance, MissingNumbers, OpenBelow},
+            unpublished::missing_numbers::{Allowance, MissingNumbers, OpenBelow},
         },
     },
     tools::{
@@ -128,7 +128,7 @@ impl CheckedTable {
         let numbers = numbers.ok();
         let is_conclusive = finding == Finding::MayBeLost
             || numbers.as_ref().is_some_and(MissingNumbers::has_both_ends);
-        if !is_conclusive && missing_numbers::is_empty(reader).await? {
+        if !is_conclusive && reader.is_empty().await? {
             let gap = horizons.of_backfill.as_ref();
             let since = gap.map(|gap| format!(" since {}", in_utc(gap.time_before)));
             finding = Finding::MayBeLost;

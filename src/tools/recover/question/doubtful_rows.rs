@@ -10,12 +10,13 @@ use crate::{
     core::record::row::Reread,
     postgres::{
         outbox::{
-            doubtful::{Answer, Bound, DoubtSearch, Doubts},
+            doubtful::{DoubtSearch, read_bounds},
             reader::Reader,
         },
         slot::{
             backfill::{BackfillRequest, BackfillStart},
             bookkeeping::{self, write_error},
+            doubts::{Answer, Bound, Doubts},
             horizon::Horizon,
         },
     },
@@ -55,7 +56,7 @@ pub async fn add_doubts(
             None if request.reason == Reread::Recover && request.since == BackfillStart::ALL => {
                 (vec![Bound::of_all_rows()], None)
             }
-            None => (Bound::read(reader, &case.names.slot).await?, None),
+            None => (read_bounds(reader, &case.names.slot).await?, None),
         };
         request.doubts = Some(Doubts {
             bounds,

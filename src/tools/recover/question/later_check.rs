@@ -10,9 +10,9 @@ use crate::{
         error::Exit,
         fix::{Fix, FixId},
     },
-    postgres::{
-        outbox::unpublished::later_check::{LaterCheck, StoredCheck},
-        slot::{bookkeeping, horizon},
+    postgres::slot::{
+        bookkeeping, horizon,
+        search::{LaterCheck, StoredCheck},
     },
     stop,
     tools::{
