@@ -39,3 +39,17 @@ impl Cause {
         }
     }
 }
+
+impl AutoAttempt {
+    /// Continues the last of these recoveries. Each attempt to create the slot raises its epoch by one.
+    pub fn continuing(earlier: &[AutoRecovery]) -> AutoAttempt {
+        let mut recoveries = earlier.to_vec();
+        if let Some(last) = recoveries.first_mut() {
+            last.epoch += 1;
+        }
+        AutoAttempt {
+            recoveries,
+            is_retry: true,
+        }
+    }
+}

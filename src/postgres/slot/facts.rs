@@ -24,6 +24,7 @@ use crate::{
     config::{self, Config},
     core::{record::mapping::Mapping, session::table::RowPlace, wal::position::Lsn},
     postgres::client::quote::table,
+    stop,
 };
 
 /// What the configuration calls the things that are watched.

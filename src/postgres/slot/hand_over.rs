@@ -89,6 +89,15 @@ pub fn plan(peers: &Peers, takes_messages: bool) -> Result<Option<HandOver<'_>>,
             command("drain"),
         ));
     }
+    if let Some(checking) = old.clone().find(|peer| peer.has_later_check) {
+        return Err(format!(
+            "slot {}, which has another number of shards, must first end its later check: start its publisher, and see {}",
+            checking.slot,
+            walpost("status")
+                .option("--shard", checking.shard_option())
+                .inline()
+        ));
+    }
     let rows = new.clone().next().and_then(Peer::conditions);
     let has_same_rows = |peer: &Peer| rows.is_some() && peer.conditions() == rows;
     let continues = peers.is_complete(count)

@@ -125,6 +125,10 @@ pub fn unfinished(facts: &SlotFacts, slot: &str) -> Result<(), Stop> {
         "slot {slot} is not ready (it is being created, or its creation was \
          interrupted, state creating in walpost.slot)"
     );
+    if facts.state.is_recovering_automatically() {
+        let fix = "a publisher with `auto_recover` completes it";
+        return Err(Stop::new(Exit::Slot, Unfinished(text)).with_fix(": ", fix));
+    }
     let fix = Fix::init().text(
         " if that or `walpost recover --accept-gap` was interrupted, and `walpost recover` again if that was",
     );

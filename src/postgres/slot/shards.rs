@@ -52,6 +52,9 @@ pub struct Peer {
     pub is_read: bool,
     /// Rows of a table are left to be read, or the stream still repeats them.
     pub has_backfill: bool,
+    /// Only its own publisher can end that.
+    #[serde(default)]
+    pub has_later_check: bool,
     #[serde(default)]
     pub takes_messages: bool,
     /// The options of `init` that chose its beginning.
@@ -326,7 +329,8 @@ pub fn query(group: &str) -> String {
              (j -> 'takes_messages' = 'true') IS TRUE AS takes_messages,
              (s.state = 'ready' AND NOT s.has_missed AND r.wal_status <> 'lost' AND (r.active OR ours.position IS NOT NULL)) IS NOT TRUE AS is_lost,
              r.active IS TRUE AS is_read,
-             EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND (b.read_to IS NULL OR pg_catalog.to_jsonb(b) -> 'reads_again' = 'true' OR b.read_to > at.position)) AS has_backfill
+             EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND (b.read_to IS NULL OR pg_catalog.to_jsonb(b) -> 'reads_again' = 'true' OR b.read_to > at.position)) AS has_backfill,
+             EXISTS (SELECT FROM walpost.backfill b WHERE b.slot = s.slot AND pg_catalog.to_jsonb(b) ->> 'later_check' IS NOT NULL) AS has_later_check
            FROM s LEFT JOIN pg_catalog.pg_replication_slots r ON r.slot_name = s.slot AND r.database = pg_catalog.current_database(),
              LATERAL (SELECT CASE WHEN r.confirmed_flush_lsn <= least(s.reserved_lsn, {noted}) THEN r.confirmed_flush_lsn END AS position) ours
              LEFT JOIN LATERAL (SELECT s.consistent_point AS begins, s.confirmed_lsn AS progress,

@@ -16,10 +16,13 @@ use super::{
     setup::{Setup, warn_all},
 };
 use crate::{
+    core::record::row::Reread,
     core::wal::position::Lsn,
     postgres::{
         admin::install::Place,
         slot::{
+            auto_recovery::AutoAttempt,
+            backfill::BackfillRequest,
             bookkeeping::{self, write_error},
             facts::SlotFacts,
         },
@@ -55,6 +58,12 @@ pub async fn apply(
             Step::Request(requests) => {
                 let requested = store.request_backfills(requests);
                 requested.await.map_err(write_error)?;
+            }
+            // If this command fails, the publisher that has given way to it must go on.
+            Step::MarkCreating(requests) if continues_auto_recovery(facts, requests.as_deref()) => {
+                let attempt = AutoAttempt::continuing(facts.state.auto_recoveries());
+                let begun = store.begin_auto_recovery(&names.group, requests.as_deref(), &attempt);
+                begun.await.map_err(write_error)?;
             }
             Step::MarkCreating(requests) => {
                 let begun = store.begin_creation(&names.group, requests.as_deref());
@@ -98,6 +107,14 @@ pub async fn apply(
         }
     }
     Ok(begins_at)
+}
+
+/// Returns whether a command does what an interrupted automatic recovery would do, as `init` and plain `recover` do.
+fn continues_auto_recovery(facts: &SlotFacts, requests: Option<&[BackfillRequest]>) -> bool {
+    let are_for_gap = |all: &[BackfillRequest]| {
+        !all.is_empty() && all.iter().all(|it| it.reason == Reread::Recover)
+    };
+    facts.state.is_recovering_automatically() && requests.is_none_or(are_for_gap)
 }
 
 /// Prints where the slot begins, and returns that LSN.

@@ -278,7 +278,13 @@ fn a_recovery_names_the_transaction_that_it_waits_for_and_gives_way_to_an_operat
     let mut cluster = Cluster::start("");
     let scene = Scene::on(cluster.server.clone(), Kafka::shared());
     let walpost = automatic(&scene);
-    scene.started(&walpost).stop(0);
+    // A later attempt must not count this transaction as one of the gap.
+    scene.sql.run("SELECT walpost.quiet()");
+    for _ in 0..2 {
+        let mut run = scene.started(&walpost);
+        scene.wait_confirmed(60);
+        run.stop(0);
+    }
     cluster.fail_over(Some(&scene.tag));
     scene.insert("a", 3);
     let job = Sql::new(scene.server.superuser("postgres"));
@@ -290,6 +296,10 @@ fn a_recovery_names_the_transaction_that_it_waits_for_and_gives_way_to_an_operat
         .command(&["recover", "--dry-run"])
         .expect(0, &["would publish"]);
     run.wait_says("has given way", 60);
+    wait_reason(&walpost, "application nightly");
+    walpost
+        .command(&["init", "--timeout", "6s"])
+        .expect(6, &["nightly"]);
 
     job.run("COMMIT");
     walpost.wait_ready();

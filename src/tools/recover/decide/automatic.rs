@@ -45,7 +45,9 @@ pub fn judge(facts: &SlotFacts, hosts: &[String], history: Option<&Timelines>) -
     };
     let record = match &facts.state {
         SlotState::Ready(record, _) => record,
-        state if state.is_recovering_automatically() => return continue_attempt(earlier),
+        state if state.is_recovering_automatically() => {
+            return Verdict::Recover(AutoAttempt::continuing(earlier));
+        }
         SlotState::Absent | SlotState::Creating(..) | SlotState::Foreign(..) => {
             return Verdict::NothingToDo;
         }
@@ -100,18 +102,6 @@ fn add_recovery(newest: AutoRecovery, earlier: &[AutoRecovery]) -> Vec<AutoRecov
         }
     }
     kept
-}
-
-/// Each attempt to create the slot raises its epoch by one.
-fn continue_attempt(earlier: &[AutoRecovery]) -> Verdict {
-    let mut recoveries = earlier.to_vec();
-    if let Some(last) = recoveries.first_mut() {
-        last.epoch += 1;
-    }
-    Verdict::Recover(AutoAttempt {
-        recoveries,
-        is_retry: true,
-    })
 }
 
 #[cfg(test)]

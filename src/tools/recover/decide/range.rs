@@ -87,15 +87,18 @@ pub fn horizon_to_find(case: Case<'_>) -> Option<HorizonKey> {
     if let Choice::SincePosition(lsn) = case.choice {
         return Some(HorizonKey::Position(lsn));
     }
-    if case.has_gap() {
-        return Some(HorizonKey::Gap);
-    }
-    // An earlier `recover` has repaired the slot, and the backfill of its gap is not finished.
     let backfills = case.facts.unfinished();
     let oldest = backfills
         .filter_map(|backfill| backfill.since().transaction)
         .min();
-    oldest.map(HorizonKey::Transaction)
+    let requested = oldest.map(HorizonKey::Transaction);
+    if !case.has_gap() {
+        // An earlier `recover` has repaired the slot, and the backfill of its gap is not finished.
+        return requested;
+    }
+    // A half-made slot has forgotten its position. The requests of an automatic recovery still show where the gap begins.
+    let continues = case.facts.state.is_recovering_automatically();
+    Some(requested.filter(|_| continues).unwrap_or(HorizonKey::Gap))
 }
 
 /// Returns one request for each configured table. `None`: nothing shows which rows were published.
