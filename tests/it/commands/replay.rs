@@ -51,7 +51,7 @@ fn rows_of_a_range_come_again_as_they_were_and_marked() {
     let wanted = json!({
         "table": "public.outbox", "outcome": "published", "rows": 4, "published": 4, "held": 0, "dead_letters": 0,
         "topics": [{"topic": scene.topic("order"), "rows": 4, "exists": null}],
-        "without_value": 0, "older_than_keep": 1, "failed": 0, "failures": [],
+        "without_value": 0, "older_than_keep": 1, "doubtful": 0, "failed": 0, "failures": [],
         "numbers": {"table": "public.outbox", "column": "seq", "from": 2, "to": 5, "without_row": 0, "ranges": []},
     });
     assert_eq!(done, wanted);
