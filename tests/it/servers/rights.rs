@@ -191,7 +191,7 @@ fn each_part_of_the_sql_is_printed_for_the_one_who_may_run_it() {
             "create role",
             "create schema",
             "grant connect",
-            "create table if not exists public.outbox",
+            "create table public.outbox",
             "create publication",
             "create table walpost.slot",
             "pgoutput",
@@ -205,7 +205,7 @@ fn each_part_of_the_sql_is_printed_for_the_one_who_may_run_it() {
         has("owner"),
         [
             "grant connect",
-            "create table if not exists public.outbox",
+            "create table public.outbox",
             "create publication"
         ]
     );

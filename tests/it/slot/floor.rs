@@ -185,7 +185,7 @@ fn a_transaction_that_has_only_taken_a_number_keeps_the_floor_below_it() {
     assert_eq!(recorded("floor ->> 'number'"), 2000);
     // The next attempt of the paused publisher begins there.
     assert_eq!(recorded("search ->> 'from'"), number);
-    run.stop(0);
+    run.stop(4);
     let pause = ["would begin at an old row", "walpost recover"];
     aged.walpost.command(&["status"]).expect(4, &pause);
 }

@@ -21,7 +21,9 @@ fn one_step_of_a_slot_lets_the_rows_of_many_rounds_be_marked_and_no_later_one_on
         walpost.init();
     }
     for walpost in [&first, &second] {
-        scene.started(walpost).stop(0);
+        let mut run = walpost.start();
+        walpost.wait_ready();
+        run.stop(0);
     }
     let session = || Sql::new(scene.server.superuser(&scene.tag));
     let (report, job) = (session(), session());
