@@ -15,7 +15,12 @@ use std::{
 use walpost::config::Shard;
 
 use self::application::{Application, LONG_TRANSACTION};
-use super::{history::now, marking, report, setting, shards::Share, world};
+use super::{
+    history::now,
+    marking, report, setting,
+    shards::{Share, foreign_events},
+    world,
+};
 use crate::{
     checker::judge,
     harness::{
@@ -241,15 +246,25 @@ impl Trial {
         let (scene, options) = (&self.scene, self.options);
         let committed = scene.committed_where(&format!("seq > {}", options.old_rows));
         let arrived = Vec::from_iter(scene.records().iter().map(Record::arrived));
-        let verdict = judge(&committed, &arrived);
+        // A position is unique only within its shard.
+        let verdicts = Vec::from_iter(self.slots.iter().map(|slot| {
+            let foreign = foreign_events(scene, slot);
+            let (mut committed, mut arrived) = (committed.clone(), arrived.clone());
+            committed.retain(|event| !foreign.contains(&event.id));
+            arrived.retain(|record| record.id.as_ref().is_none_or(|id| !foreign.contains(id)));
+            judge(&committed, &arrived)
+        }));
         let count = |rows: &str| scene.sql.number(&format!("SELECT count(*) FROM {rows}"));
         let recoveries = count("walpost.audit_log WHERE verb = 'auto-recover'").unsigned_abs();
-        println!("  {verdict}; {} rows removed", count("public.removed"));
+        println!("  {} rows were removed", count("public.removed"));
         if options.has_marking {
             println!("  {} rows were marked as sent", count("public.marked"));
         }
-        if !verdict.is_clean() {
-            self.found(verdict.to_string());
+        for verdict in verdicts {
+            println!("  {verdict}");
+            if !verdict.is_clean() {
+                self.found(verdict.to_string());
+            }
         }
         if recoveries != options.switchovers * options.shards {
             self.found(format!(
