@@ -59,7 +59,7 @@ pub struct Replay {
     pub rate: Option<NonZeroU32>,
 
     /// Send or skip the rows from before the slot that are not unsent, and so may have been cancelled [default: ask]
-    #[arg(long, value_name = "ANSWER")]
+    #[arg(long, value_name = "ANSWER", ignore_case = true)]
     pub doubtful_rows: Option<DoubtfulRows>,
 
     /// Publish the rows even if an old record becomes the last of its key in a compacted topic
