@@ -170,7 +170,8 @@ impl Trial {
             self.runs = self.walposts.iter().map(Walpost::start).collect();
             self.scene.insert("first", 1);
             self.wait_until_published();
-            pass(2_000);
+            // The next restart must not cut the first pass of clean-up short.
+            pass(6_000);
             self.scene.sql.value("SELECT 1 FROM public.removed")
         });
     }
