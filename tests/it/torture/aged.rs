@@ -163,15 +163,18 @@ impl Trial {
 
     /// Each start of the publishers stands for a minute, because it records a horizon and the slot's position.
     fn publish_until_clean_up_has_removed_a_row(&mut self) {
-        until("clean-up has removed a row", 100, || {
+        for _ in 0..4 {
             for run in &mut self.runs {
                 run.stop(0);
             }
             self.runs = self.walposts.iter().map(Walpost::start).collect();
             self.scene.insert("first", 1);
             self.wait_until_published();
-            // The next restart must not cut the first pass of clean-up short.
-            pass(6_000);
+            pass(2_000);
+        }
+        // The first pass reads all old rows, and a restart would make it begin again.
+        let seconds = 100 + self.options.old_rows / 100_000;
+        until("clean-up has removed a row", seconds, || {
             self.scene.sql.value("SELECT 1 FROM public.removed")
         });
     }
