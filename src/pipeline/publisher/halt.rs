@@ -114,8 +114,12 @@ impl Halts {
     ) -> Result<Exit, Stop> {
         let was_synchronous = stop.cause.is::<WaitedFor>();
         let is_new_policy_error = stop.exit == Exit::Policy && !stop.cause.is::<Recorded>();
-        let repeats = self.count_repeats(&stop);
         let mut is_automatic = self.is_left_to_auto_recover(slot, &stop);
+        if is_automatic {
+            // The same message is then that of another promotion, however soon it follows.
+            self.reset_backoff();
+        }
+        let repeats = self.count_repeats(&stop);
         // Counting the rows at stake would only delay an automatic recovery.
         let stop = if repeats == 0 && !is_automatic {
             explain_fatal(slot, stop).await
