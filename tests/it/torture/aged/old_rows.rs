@@ -34,6 +34,8 @@ pub fn create_table(cluster: &mut Cluster, scene: &Scene, rows: u64, is_marked: 
            ALTER occurred_at SET DEFAULT now(), ALTER seq RESTART WITH {}",
         rows + 1
     ));
+    // The guide's table has this index, for `audit`.
+    sql.run("CREATE INDEX ON public.outbox (occurred_at)");
     if is_marked {
         sql.run(
             "ALTER TABLE public.outbox ADD COLUMN sent_at timestamptz DEFAULT now();
