@@ -29,6 +29,7 @@ const INIT: &[&str] = &[
 /// The same for a publisher that publishes rows of the table first.
 const ROWS: &[&str] = &[
     "life = greatest(life + 1, (SELECT",
+    "SET search = ",
     "SET first = ",
     "COPY (SELECT",
     "SET reached = ",
