@@ -7,6 +7,7 @@ mod aged;
 mod audit;
 mod backlog;
 mod brokers;
+mod consumers;
 mod delayed;
 mod effects;
 mod evidence;
@@ -32,6 +33,7 @@ mod operator;
 mod passed;
 mod patience;
 mod progress;
+mod projection;
 mod publication;
 mod receiver;
 mod renumbering;
@@ -58,6 +60,7 @@ use self::{
     members::Members,
     mix::Feature,
     observer::Observed,
+    projection::{Handler, Projection},
     report::Report,
     shards::Share,
     verdict::{Judge, SlotRun, SlotVerdict},
@@ -213,6 +216,10 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     } = &mut world;
     let (scene, wires, cluster, in_flight) = (&*scene, &*wires, &*cluster, *in_flight);
     let (brokers, registry) = (&**brokers, registry.as_ref());
+    // A new slot would wait for the load's open transactions.
+    let mut projection = kinds
+        .projection
+        .then(|| Projection::new(scene, wires, brokers, Handler::of(seed), &history));
     let load = World::load(scene, kinds, brokers.sizes(), &mut dice.fork());
     let shares = Share::all(kinds);
     let (mut keepers, mut observed) = (Vec::new(), Vec::new());
@@ -301,6 +308,9 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
         if let Some(registry) = registry.filter(|_| kinds.servers) {
             part(Box::new(|dice| faults::registry(registry, history, dice)));
         }
+        if let Some(projection) = &mut projection {
+            part(Box::new(move |dice| projection.act(dice)));
+        }
         watch(
             scene,
             brokers,
@@ -377,6 +387,10 @@ fn run(seed: u64, kinds: Kinds, deliberate: Option<&str>) -> Report {
     if let Some(members) = &mut members {
         effects = members.finish(mix.is_on().then(|| judge.consumed_events()).as_deref());
         logs.extend(members.logs());
+    }
+    if let Some(projection) = &mut projection {
+        guard(&history, || projection.finish(&mut dice));
+        logs.extend(projection.logs());
     }
     if mix.has(Feature::Kafka) {
         guard(&history, || judge.audit(mix));

@@ -30,6 +30,8 @@ pub struct Kinds {
     pub all_tables: bool,
     /// The publishers recover a slot that the server has lost, and pause instead of exiting.
     pub auto_recover: bool,
+    /// A second application, with a slot of its own, has its table copied by a consumer.
+    pub projection: bool,
     /// Nothing else happens.
     pub occasion: Option<Occasion>,
     pub layout: Layout,
@@ -52,6 +54,7 @@ impl Kinds {
             poison: false,
             commands: false,
             all_tables: false,
+            projection: false,
             auto_recover: false,
             occasion: None,
             layout: Layout::OneTable,
@@ -116,6 +119,7 @@ impl Kinds {
             poison,
             commands,
             all_tables,
+            projection: setting("TORTURE_CONSUME", 0) > 0,
             auto_recover: false,
             occasion: None,
             layout,
@@ -127,6 +131,11 @@ impl Kinds {
 
     pub fn has_one_slot(self) -> bool {
         self.shard.is_none() && !self.mix.leaves_out(mix::SINGLE_SLOT_FAULTS)
+    }
+
+    /// A limit on the WAL that the server keeps applies to all slots.
+    pub fn may_invalidate_slot(self) -> bool {
+        self.has_one_slot() && !self.projection
     }
 
     pub fn only_gaps(self) -> bool {

@@ -10,27 +10,20 @@ use std::{
     time::{Duration, Instant},
 };
 
-use rustix::process::Signal;
 use serde_json::Value;
 
 use super::{
     brokers::Brokers,
+    consumers::{COUNT, Consumers, MOVES_WITHIN},
     effects::{self, Effect, Expected, Guard},
     evidence::shorten_sql,
     formats,
     history::History,
-    keeper::tail,
     mix::{Feature, Mix},
     receiver::Receiver,
-    report,
     world::{WIDE, Wires},
 };
-use crate::harness::{Dice, Run, Scene, Walpost, registry::Registry, sql::Sql};
-
-const COUNT: usize = 2;
-
-/// With everything well some event is applied within this: a member that was killed is missed for the session's timeout.
-const MOVES_WITHIN: Duration = Duration::from_secs(75);
+use crate::harness::{Dice, Scene, Walpost, registry::Registry, sql::Sql};
 
 /// Returns the SQL for all handlers. A trigger notes each change of the table as an effect, unless an equal version
 /// only writes its event again. A deletion is never right, so it is an effect of no event.
@@ -69,8 +62,7 @@ pub struct Members<'a> {
     guard: Guard,
     receiver: Option<Receiver>,
     sql: Sql,
-    walposts: Vec<Walpost>,
-    runs: Vec<Run>,
+    consumers: Consumers<'a>,
 }
 
 impl<'a> Members<'a> {
@@ -125,7 +117,6 @@ impl<'a> Members<'a> {
         walposts[0].command(&["init"]).expect(0, &[]);
         let sql = Sql::new(scene.server.superuser(&database));
         sql.run(&format!("SET ROLE {role}; {}; RESET ROLE", handler(mix)));
-        let runs = walposts.iter().map(start).collect();
         Members {
             history,
             scene,
@@ -134,68 +125,20 @@ impl<'a> Members<'a> {
             guard,
             receiver,
             sql,
-            walposts,
-            runs,
+            consumers: Consumers::start("consumer", walposts, history),
         }
     }
 
     /// Until the run is over.
-    pub fn keep(&mut self, mut dice: Dice) {
-        loop {
-            for _ in 0..dice.between(5, 40) {
-                if !self.history.pass(200) {
-                    return;
-                }
-                self.look();
-            }
-            let n = dice.between(0, COUNT as u64) as usize;
-            let name = format!("consumer {}", n + 1);
-            match dice.between(0, 6) {
-                0..3 => {
-                    self.history.fault(&name, "killed", "");
-                    self.runs[n].kill();
-                    self.runs[n] = start(&self.walposts[n]);
-                }
-                3 => {
-                    self.history.fault(&name, "stopped", "");
-                    self.runs[n].terminate();
-                    let ended = self.runs[n].ended_within(60);
-                    if !matches!(ended.and_then(|status| status.code()), Some(0 | 6)) {
-                        let text =
-                            format!("SIGTERM ended it with {ended:?}: {}", tail(&self.runs[n]));
-                        self.history.found("consumer's exit code", None, text);
-                    }
-                    self.runs[n] = start(&self.walposts[n]);
-                }
-                // Beyond the session's timeout too: the others have its partitions then.
-                _ => {
-                    let hold = dice.between(100, 15_000);
-                    self.history
-                        .fault(&name, "frozen", &format!(" for {hold} ms"));
-                    self.runs[n].signal(Signal::STOP);
-                    self.history.pass(hold);
-                    self.runs[n].signal(Signal::CONT);
-                }
-            }
-        }
-    }
-
-    /// They run, or how one ended is a finding.
-    fn look(&mut self) {
-        for (run, walpost) in self.runs.iter_mut().zip(&self.walposts) {
-            if let Some(status) = run.ended_within(0) {
-                let text = format!("it ended by itself ({status}) and said:\n{}", tail(run));
-                self.history.found("a consumer ended", None, text);
-                *run = start(walpost);
-            }
-        }
+    pub fn keep(&mut self, dice: Dice) {
+        self.consumers.keep(dice);
     }
 
     /// With nothing more to come: all is applied, once. How many events that are.
     pub fn finish(&mut self, expected: Option<&[Expected]>) -> usize {
         let (mut last, mut moved_at) = (0, Instant::now());
         loop {
-            self.look();
+            self.consumers.look();
             let position = self.sql.number(
                 "SELECT coalesce(sum(next_offset), 0)::int8 FROM walpost.consumer_position",
             );
@@ -212,28 +155,17 @@ impl<'a> Members<'a> {
                 (last, moved_at) = (position, Instant::now());
             }
             if moved_at.elapsed() > MOVES_WITHIN {
-                let said: Vec<_> = self.runs.iter().map(tail).collect();
                 let text = format!(
                     "at {position} for {MOVES_WITHIN:?}, with event {missing:?} missing and dead letters {:?}; they said:\n{}",
                     self.letters(),
-                    said.join("\n")
+                    self.consumers.tails()
                 );
                 self.history.found("consumers stand still", None, text);
                 return 0;
             }
             sleep(Duration::from_millis(500));
         }
-        for run in &mut self.runs {
-            run.terminate();
-            let ended = run.ended_within(60);
-            if ended.and_then(|status| status.code()) != Some(0) {
-                let text = format!(
-                    "SIGTERM with nothing open ended it with {ended:?}: {}",
-                    tail(run)
-                );
-                self.history.found("consumer's exit code", None, text);
-            }
-        }
+        self.consumers.stop();
         let letters = self.letters();
         if !letters.is_empty() {
             self.history
@@ -262,7 +194,10 @@ impl<'a> Members<'a> {
 
     /// Their audit must call all events of the topic applied, and count as many as the verdict has.
     fn audit(&self, events: RangeInclusive<usize>) {
-        let output = self.walposts[0].command(&["audit", "--consumer", &self.scene.tag, "--json"]);
+        let output =
+            self.consumers
+                .walpost()
+                .command(&["audit", "--consumer", &self.scene.tag, "--json"]);
         let report: Value = serde_json::from_str(&output.out).unwrap_or_default();
         let (applied, code) = (&report["applied"], output.code);
         println!(
@@ -283,15 +218,7 @@ impl<'a> Members<'a> {
 
     /// Returns a name and the path of each of their files.
     pub fn logs(&self) -> Vec<(String, PathBuf)> {
-        let files = self.walposts.iter().zip(1..).flat_map(|(walpost, n)| {
-            report::logs(walpost).filter_map(move |file| {
-                Some((
-                    format!("consumer-{n}-{}", file.file_name()?.display()),
-                    file,
-                ))
-            })
-        });
-        files.collect()
+        self.consumers.logs()
     }
 
     /// Returns some dead letters, without those that only waited: for a version, or after a queue's fifth delivery.
@@ -356,8 +283,4 @@ impl<'a> Members<'a> {
         }
         seen.len()
     }
-}
-
-fn start(walpost: &Walpost) -> Run {
-    walpost.spawn(&["consume"])
 }

@@ -58,7 +58,7 @@ impl Keeper<'_> {
 
     pub(super) fn let_server_lose_slot(&mut self, cluster: &Mutex<Cluster>, dice: &mut Dice) {
         let way = match *dice.pick(&[Way::Invalidated, Way::FailedOver]) {
-            way if self.kinds.has_one_slot() => way,
+            way if self.kinds.may_invalidate_slot() => way,
             _ => Way::FailedOver,
         };
         self.lose_slot_by(way, cluster, dice);
@@ -149,8 +149,7 @@ impl Keeper<'_> {
                     ),
                 );
             }
-            // The limit would also apply to the other shards' slots.
-            Way::Invalidated if self.kinds.has_one_slot() && self.invalidate() => {}
+            Way::Invalidated if self.kinds.may_invalidate_slot() && self.invalidate() => {}
             Way::FailedOver => {
                 let mut cluster = cluster.lock().expect("no panic under this lock");
                 cluster.fail_over(Some(slot));
