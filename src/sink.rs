@@ -80,6 +80,14 @@ pub type OnFailure = Box<dyn Fn(&str) + Send + Sync>;
 /// Returns the shell command that opens a closed destination, if one does.
 pub type Fixes = Box<dyn Fn(&str, ClosureKind) -> Option<String> + Send>;
 
+/// Why the rows of a destination would wait.
+pub enum ClosedDestination {
+    /// It does not exist, and this command creates it.
+    Missing(String),
+    /// The login may not write to it, and these commands allow that. A broker need not say whether it exists.
+    Denied(String),
+}
+
 /// The I/O half of a sink. The pipeline calls it from one task, and no method may block that task.
 pub trait SinkIo: Sized + Send + 'static {
     type Sink: Sink<Event: Send, Command: Send> + Send + 'static;
@@ -150,11 +158,11 @@ pub trait SinkIo: Sized + Send + 'static {
     /// Waits briefly for copies that are in flight.
     fn finish(&self) -> impl Future<Output = ()> + Send;
 
-    /// Returns, for each of these destinations that does not exist, the command that creates it.
-    fn missing_destinations(
+    /// Returns those of these destinations that do not exist, or that the login may not write to.
+    fn closed_destinations(
         config: &Config,
         names: Vec<String>,
-    ) -> impl Future<Output = anyhow::Result<BTreeMap<String, String>>> + Send;
+    ) -> impl Future<Output = anyhow::Result<BTreeMap<String, ClosedDestination>>> + Send;
 
     /// Adds the findings of `walpost check` about the brokers and the sample's destinations.
     fn check(config: &Config, sample: &Sample, findings: &mut Findings)

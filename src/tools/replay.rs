@@ -3,6 +3,7 @@
 //!
 //! 1. [`Replay::prepare`] has [`select`] find the rows, and loads the [`filter`] that leaves some of
 //!    them out. [`compaction`] refuses a selection that would leave an old record last in its key.
+//!    A topic that [`rights`] finds denied is reported before any such refusal.
 //! 2. [`Replay::publish`] runs the publisher's event loop over the rows, in [`publish`]. A dry run
 //!    calls [`Replay::count`] instead. Both yield a [`Report`].
 //! 3. [`Published::finish`] checks that the publisher has sent no newer event of these keys meanwhile.
@@ -16,6 +17,7 @@ mod incomplete;
 mod pace;
 mod publish;
 mod report;
+mod rights;
 mod select;
 mod topics;
 
@@ -144,6 +146,7 @@ impl<'a> Replay<'a> {
             mapping: mappings[index].clone(),
             client,
         };
+        rights::check_named_topic(&context).await?;
         let reader = Reader::open(info, &context.mapping, APPLICATION).await?;
         let rows = select::select_rows(reader, &context).await?;
         if !options.dry_run {
@@ -153,7 +156,12 @@ impl<'a> Replay<'a> {
         let mut filter = context.load_filter(&context.client).await?;
         if !options.force {
             let asked = Chosen::asked(&rows.selection);
-            compaction::check_range(&context.repeat(), &asked, options, &mut filter).await?;
+            let repeat = context.repeat();
+            let refusal = compaction::check_range(&repeat, &asked, options, &mut filter).await?;
+            if let Some(refusal) = refusal {
+                rights::check_topics_of_rows(&context, &rows.selection).await?;
+                return Err(refusal.into());
+            }
         }
         Ok(Replay {
             context,

@@ -32,6 +32,7 @@ use crate::{
         warn_of_sole_address,
     },
     sink::{
+        ClosedDestination,
         kafka::newest::newest,
         sample::{Sample, Unknown},
     },
@@ -319,11 +320,11 @@ async fn compare_records(
     }
 }
 
-/// Of each topic that does not exist, the command that creates it.
-pub async fn missing_topics(
+/// Returns those of the topics that do not exist, or that the login may not write to.
+pub async fn closed_topics(
     config: &Config,
     names: Vec<String>,
-) -> anyhow::Result<BTreeMap<String, String>> {
+) -> anyhow::Result<BTreeMap<String, ClosedDestination>> {
     let settings = settings(config)?;
     let queried = spawn_blocking(move || query(&settings, &names)).await??;
     let brokers = &config.kafka.brokers;
@@ -339,15 +340,24 @@ pub async fn missing_topics(
         bail!("brokers {brokers}: {error} (advertised.listeners)");
     }
     let tools = Tools::new(&config.kafka, listing.brokers_for_replicas());
-    let mut missing = BTreeMap::new();
+    let mut closed = BTreeMap::new();
     for (name, found) in queried.topics {
         let found = found.map_err(|error| anyhow!("topic {name}: {error}"))?;
-        if found.state == TopicState::Missing {
-            let create = tools.create(&name).to_string();
-            missing.insert(name, create);
-        }
+        let why = match found.state {
+            TopicState::Missing => ClosedDestination::Missing(tools.create(&name).to_string()),
+            // Kafka does not say whether a topic exists that may not be described.
+            TopicState::Denied => {
+                let (create, allow) = (tools.create_if_missing(&name), tools.allow(&name));
+                ClosedDestination::Denied(format!("{create}; {allow}"))
+            }
+            _ if found.is_write_denied() => {
+                ClosedDestination::Denied(tools.allow(&name).to_string())
+            }
+            _ => continue,
+        };
+        closed.insert(name, why);
     }
-    Ok(missing)
+    Ok(closed)
 }
 
 /// SASL without a mechanism would be Kerberos, whose error message is misleading.

@@ -54,7 +54,10 @@ use crate::{
         log_line::{with_login_hint, with_origin},
         settings::DEFAULT_BATCH_SIZE,
     },
-    sink::{Fixes, OnFailure, SinkIo, contact::OnContact, profile::Profile, sample::Sample},
+    sink::{
+        ClosedDestination, Fixes, OnFailure, SinkIo, contact::OnContact, profile::Profile,
+        sample::Sample,
+    },
     stop,
 };
 
@@ -377,11 +380,11 @@ impl SinkIo for KafkaIo {
         }
     }
 
-    async fn missing_destinations(
+    async fn closed_destinations(
         config: &Config,
         names: Vec<String>,
-    ) -> anyhow::Result<BTreeMap<String, String>> {
-        check::missing_topics(config, names).await
+    ) -> anyhow::Result<BTreeMap<String, ClosedDestination>> {
+        check::closed_topics(config, names).await
     }
 
     async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {

@@ -33,7 +33,7 @@ use crate::{
             routing::SHORT_STRING,
         },
     },
-    sink::sample::Sample,
+    sink::{ClosedDestination, sample::Sample},
 };
 
 const CONNECTION_NAME: &str = "walpost:check";
@@ -112,11 +112,11 @@ pub(super) async fn check(config: &Config, sample: &Sample, findings: &mut Findi
     client.close().await;
 }
 
-/// Returns, for each of these topics whose exchange or queue is missing, the command that creates it.
-pub(super) async fn missing_destinations(
+/// Returns those of the topics whose exchange or queue is missing, or whose exchange the user may not write to.
+pub(super) async fn closed_destinations(
     config: &RabbitMq,
     topics: Vec<String>,
-) -> anyhow::Result<BTreeMap<String, String>> {
+) -> anyhow::Result<BTreeMap<String, ClosedDestination>> {
     let routing = config.routing().map_err(|problem| anyhow!("{problem}"))?;
     if routing.exchange.varies() {
         bail!("rabbitmq.exchange depends on each event");
@@ -129,16 +129,23 @@ pub(super) async fn missing_destinations(
         tools: Tools::new(config, routing.clone()),
         routing,
     };
-    let mut missing = BTreeMap::new();
+    let mut closed = BTreeMap::new();
     let names: Vec<_> = topics.iter().map(String::as_str).collect();
     let obstacles = routes.obstacles(&names).await?;
     for (topic, obstacle) in topics.into_iter().zip(obstacles) {
-        let obstacle = obstacle.filter(|(kind, _)| *kind != ClosureKind::Denied);
-        let fix = obstacle.and_then(|(kind, _)| routes.tools.open(&topic, kind));
-        missing.extend(fix.map(|fix| (topic, fix)));
+        // A topic permission can refuse the key that was tried, and accept those of the rows.
+        let Some((kind, _)) = obstacle.filter(|(_, text)| !refuses_routing_key(text)) else {
+            continue;
+        };
+        let fix = routes.tools.command(&topic, kind);
+        let why = fix.map(|fix| match kind {
+            ClosureKind::Denied => ClosedDestination::Denied(fix.to_string()),
+            _ => ClosedDestination::Missing(fix.to_string()),
+        });
+        closed.extend(why.map(|why| (topic, why)));
     }
     client.close().await;
-    Ok(missing)
+    Ok(closed)
 }
 
 /// What keeps a message from being published, and the broker's words for it.

@@ -31,7 +31,10 @@ use crate::{
         dead_letter::copy::DeadLetterCopy,
         sink::rabbitmq::{Command, Event, RabbitMqSink, Settings},
     },
-    sink::{Fixes, OnFailure, SinkIo, contact::OnContact, profile::Profile, sample::Sample},
+    sink::{
+        ClosedDestination, Fixes, OnFailure, SinkIo, contact::OnContact, profile::Profile,
+        sample::Sample,
+    },
     stop,
 };
 
@@ -177,11 +180,11 @@ impl SinkIo for RabbitMqIo {
         }
     }
 
-    async fn missing_destinations(
+    async fn closed_destinations(
         config: &Config,
         names: Vec<String>,
-    ) -> anyhow::Result<BTreeMap<String, String>> {
-        check::missing_destinations(section(config), names).await
+    ) -> anyhow::Result<BTreeMap<String, ClosedDestination>> {
+        check::closed_destinations(section(config), names).await
     }
 
     async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {

@@ -17,36 +17,41 @@ use crate::{
     },
 };
 
-/// Refuses a range that ends before the newest row of one of its keys.
+/// Returns the refusal of a range that ends before the newest row of one of its keys.
 pub async fn check_range(
     repeat: &Repeat<'_>,
     asked: &Chosen,
     options: &Options,
     filter: &mut Filter,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Option<Stop>> {
     let found = find_set_back_keys(repeat, asked, filter).await;
     let found = found
         .context("cannot check the later rows of the keys (--force replays without the check)")?;
     let Some(found) = found else {
-        return Ok(());
+        return Ok(None);
     };
     // Without the condition, a replay up to the newest row would repeat all other keys too.
     let (selection, repair) = if options.condition.is_some() {
         let repair = "Select all later rows of these keys too, as a condition on only the key does";
-        ("selection", repair.to_owned())
+        let has_end = options.to.is_some() || options.to_seq.is_some();
+        let unbounded = if has_end {
+            " without --to or --to-seq"
+        } else {
+            ""
+        };
+        ("selection", format!("{repair}{unbounded}"))
     } else {
         let command = advise_replay(repeat, options, found.first_repeated);
         ("range", format!("Replay up to the newest row{command}"))
     };
-    Err(stop!(
+    Ok(Some(stop!(
         Exit::Usage,
         "nothing was published: the {selection} leaves out the newest event of {}, so {} would keep an old one instead. \
          {repair}, or add --force{}",
         quantity(found.keys as u64, "key"),
         found.topic,
         found.topic.doubt()
-    )
-    .into())
+    )))
 }
 
 /// Returns a failure if the publisher has sent newer events of the replayed keys, as these may precede the replayed ones.

@@ -81,7 +81,7 @@ impl Report {
         }
     }
 
-    /// Asks the brokers which of the topics exist.
+    /// Asks the brokers which of the topics exist and may be written to.
     pub async fn look_up_topics(&mut self, config: &Config) {
         topics::look_up(config, &mut self.topics).await;
     }

@@ -2,7 +2,7 @@
 
 use tracing::warn;
 
-use super::{Options, ReplayContext, incomplete::command_line};
+use super::{Options, ReplayContext, incomplete::command_line, rights};
 use crate::{
     base::error::{Exit, Stop},
     config::{Config, Outbox},
@@ -124,6 +124,7 @@ async fn leave_out_doubtful_rows(
     let condition = doubtful::old_rows(selection.reader(), context.slot).await?;
     let old_rows = selection.count_where(condition.clone()).await?;
     if old_rows > 0 && answer.is_none() {
+        rights::check_topics_of_rows(context, selection).await?;
         let found = Doubtful {
             table: selection.reader().table().quoted(),
             old_rows,
@@ -170,7 +171,7 @@ pub fn find_outbox(config: &Config, names: &Names, options: &Options) -> Result<
 fn restrict_to_key(selection: &mut Selection, key: &str) -> anyhow::Result<()> {
     let name = selection.reader().table().quoted();
     if !selection.only_key(key) {
-        let fix = "select them by --from or --from-seq";
+        let fix = "select them by --from, --from-seq or --where";
         return Err(stop!(Exit::Usage, "the records of {name} have no key: {fix}").into());
     }
     Ok(())
@@ -214,12 +215,15 @@ async fn restrict_to_range<'a>(
     options: &Options,
 ) -> anyhow::Result<Vec<&'a str>> {
     let name = table(&outbox.table);
+    let timestamp = Some(outbox.timestamp_column.as_str()).filter(|column| !column.is_empty());
+    let column = outbox.columns.occurred_at.as_deref().or(timestamp);
     if options.from.is_none() && options.to.is_none() {
         let has_range = options.from_seq.or(options.to_seq).is_some();
         if has_range && let Some(other) = missing_numbers::other_type(selection.reader()).await? {
+            let flags = column.map_or("--where", |_| "--from and --to");
             return Err(stop!(
                 Exit::Usage,
-                "column {} of {name} has type {other}, which is not a number: use --from and --to",
+                "column {} of {name} has type {other}, which is not a number: use {flags}",
                 outbox.order_by
             )
             .into());
@@ -227,20 +231,24 @@ async fn restrict_to_range<'a>(
         selection.only_numbers(options.from_seq, options.to_seq);
         return Ok(vec![&outbox.order_by]);
     }
-    let timestamp = Some(outbox.timestamp_column.as_str()).filter(|column| !column.is_empty());
-    let column = outbox.columns.occurred_at.as_deref().or(timestamp);
     let limited = match column {
         None => Err("no column has role occurred_at".to_owned()),
         Some(column) => selection
             .only_times(column, options.from, options.to)
             .map(|()| column),
     };
-    let column = limited.map_err(|why| {
-        stop!(
-            Exit::Usage,
-            "rows of {name} cannot be selected by time, {why}: use --from-seq and --to-seq"
-        )
-    })?;
+    let column = match limited {
+        Ok(column) => column,
+        Err(why) => {
+            let other_type = missing_numbers::other_type(selection.reader()).await?;
+            let flags = other_type.map_or("--from-seq and --to-seq", |_| "--where");
+            return Err(stop!(
+                Exit::Usage,
+                "rows of {name} cannot be selected by time, {why}: use {flags}"
+            )
+            .into());
+        }
+    };
     let mut columns = vec![column, &outbox.order_by];
     columns.dedup();
     Ok(columns)

@@ -422,6 +422,24 @@ fn what_cannot_be_replayed_is_refused_before_anything_is_published() {
 }
 
 #[test]
+fn a_denied_topic_is_reported_before_the_selection_is_refused() {
+    let scene = Scene::new();
+    let mut walpost = scene.ready(1);
+    scene.insert("a", 2);
+    super::find::publish(&scene, &walpost);
+    walpost.log_in_as_alice();
+    let topic = scene.topic("order");
+    let denied = format!("may not write to topic {topic}");
+    // The settings are denied too, so this range would be refused as one of a compacted topic.
+    for selection in [["--to-seq", "1"], ["--topic", &topic]] {
+        let refused = walpost.command(&[&["replay"], &selection[..]].concat());
+        refused.expect(1, &[&denied, "--operation Write"]);
+    }
+    let dry_run = walpost.command(&["replay", "--from-seq", "1", "--dry-run"]);
+    dry_run.expect(0, &["may not write to it", "--operation Write"]);
+}
+
+#[test]
 fn a_missing_topic_is_waited_for_and_a_signal_ends_the_wait() {
     let scene = Scene::new();
     let walpost = scene.ready(1);

@@ -25,8 +25,8 @@ use crate::{
         },
     },
     sink::{
-        self, Fixes, OnFailure, SinkIo, contact::OnContact, kafka::KafkaIo, profile::Profile,
-        sample::Sample,
+        self, ClosedDestination, Fixes, OnFailure, SinkIo, contact::OnContact, kafka::KafkaIo,
+        profile::Profile, sample::Sample,
     },
 };
 
@@ -193,11 +193,11 @@ impl SinkIo for TestIo {
         self.inner.finish()
     }
 
-    async fn missing_destinations(
+    async fn closed_destinations(
         config: &Config,
         names: Vec<String>,
-    ) -> anyhow::Result<BTreeMap<String, String>> {
-        KafkaIo::missing_destinations(config, names).await
+    ) -> anyhow::Result<BTreeMap<String, ClosedDestination>> {
+        KafkaIo::closed_destinations(config, names).await
     }
 
     async fn check(config: &Config, sample: &Sample, findings: &mut Findings) {
