@@ -89,6 +89,7 @@ pages! {
         ConsumeSeveral "consume/" "consume-several",
         ConsumeRabbitmq "consume/" "consume-rabbitmq",
         Projections "consume/" "projections",
+        Rebuild "consume/" "rebuild",
     }
     "Part two: reference" {
         Exceptions "reference/" "exceptions",

@@ -8,6 +8,7 @@ mod guide;
 mod history;
 mod idle_timeout;
 pub mod incidents;
+mod rebuild;
 mod relay;
 pub mod resources;
 mod scheduled_audit;

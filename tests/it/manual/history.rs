@@ -48,22 +48,29 @@ fn a_new_consumer_gets_the_events_that_the_topic_has_lost() {
     consumer_of(&live).command(&["check"]).expect(0, &[lost]);
 
     scene.create_topic("history", 1, &[]);
+    let section = Page::Consume.section("Begin with the whole history");
+    let section = section
+        .replace("outbox.event.order-history", &history)
+        .replace("outbox.event.order", &live)
+        .replace("history.toml", "walpost.toml")
+        .replace("inventory", name);
+    let blocks = section.split("```").skip(1).step_by(2);
+    let code = blocks.map(|block| block.split_once('\n').expect("a language").1.trim());
+    let [topics, replay, statement] = Vec::from_iter(code).try_into().expect("three blocks");
     let mut copy = publisher.twin();
+    let template = scene.topic("{aggregate_type}");
     copy.outbox(format!(
-        "[[outbox]]\ntable = 'public.outbox'\ntopic = '{history}'"
+        "[[outbox]]\ntable = 'public.outbox'\ntopic = '{template}'\n{topics}"
     ));
-    let dry_run = copy.command(&["replay", "--from-seq", "1", "--dry-run"]);
+    let dry_run = copy.in_shell(&format!("{replay} --dry-run"));
     dry_run.expect(0, &["1 row older than 14 days", "older_than_inbox"]);
-    let replay = copy.command(&["replay", "--from-seq", "1"]);
+    let replay = copy.in_shell(replay);
     replay.expect(0, &["about to publish rows older than 14 days"]);
     apply(&history, &ids);
 
     ids.extend(scene.insert("a", 1));
     publish(&scene, &publisher);
-    let section = Page::Consume.section("Begin with the whole history");
-    let (_, rest) = section.split_once("```sql\n").expect("a statement");
-    let (statement, _) = rest.split_once("```").expect("its end");
-    scene.sql.run(&statement.replace("inventory", name));
+    scene.sql.run(statement);
     apply(&live, &ids);
     let check = consumer_of(&live).command(&["check", "--all"]);
     check.expect(0, &["the topic has the events that come next"]);
