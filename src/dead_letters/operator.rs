@@ -34,7 +34,7 @@ pub use count::{
 pub use detail::{DeadLetter, DeadLetterContent, Listed, Outcome};
 pub use meaning::{Offer, describe_failure, offers_for, verbs_in_list};
 pub use others::warn_of_other_owners;
-pub use outcome::{held_behind, is_read};
+pub use outcome::{HeldEvent, held_behind, held_events, is_read};
 pub use owner::DeadLetterOwner;
 pub use perform::perform;
 pub use reach::{ReplayReach, replay_risk};

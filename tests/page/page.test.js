@@ -114,6 +114,7 @@ test("an operator goes from the alert to a replayed dead letter", async () => {
   const id = await scene.letterOf(event);
 
   // Without the token there is no verb and no content.
+  await tab.shows("td.why small", "Unlock shows more");
   await tab.shows("#access-note", "need the token");
   await tab.button(`Open dead letter ${id}`).click();
   await tab.shows("#detail", "MESSAGE_SIZE_TOO_LARGE");
@@ -178,6 +179,29 @@ test("a search by key needs the token, and shows which event of which topic has 
   for (const one of [held, id]) await post(`${one}/ignore`, { reason: "done" });
 });
 
+test("a search by key shows the dead letter that holds it, also if its row is not among the newest", async () => {
+  const id = await scene.fail("small", "long");
+  const events = await scene.sql(`INSERT INTO outbox (aggregate_type, aggregate_id, event_type, payload)
+    SELECT 'small', 'long', 'Changed', '{}' FROM generate_series(1, 21) RETURNING event_id`);
+  const held = await scene.letterOf(String(events.split("\n").at(-1)));
+  const tab = await Tab.open(browser, publisher.url, { token });
+  await tab.page.getByLabel("Event id or key to find").fill("long");
+  await tab.button("Find key").click();
+  await tab.shows("#found .unlisted", `Dead letter ${id} holds 21 of this key's events`);
+  await tab.page.locator("#found summary").first().click();
+  await tab.isAccessible();
+  await photograph(tab, "holder");
+  const toHolder = tab.button(`Open dead letter ${id}, which holds it`);
+  await toHolder.click();
+  await tab.shows("#detail-title", `Dead letter ${id}`);
+  await tab.page.goto(`${publisher.url}?letter=${held}`);
+  await toHolder.click();
+  await tab.shows("#detail", "MESSAGE_SIZE_TOO_LARGE");
+  await tab.close();
+  await post("ignore", { select: { key: "long" }, expect: 22, reason: "done" });
+  await scene.sql("DELETE FROM walpost.dead_letter WHERE key = 'long'");
+});
+
 test("a corrected row is published from the table, and stays corrected", async () => {
   const event = await scene.insert("small", "corrected", { isLarge: true });
   const id = await scene.letterOf(event);
@@ -219,6 +243,22 @@ test("a dead letter is found and ignored by keyboard alone", async () => {
   assert.equal(await statusesOf(other, id), "pending ignored");
   await tab.press("?");
   await tab.shows("#help", "Keyboard shortcuts");
+  await tab.close();
+});
+
+test("a typed reason needs the token, also on the same machine", async () => {
+  const [id] = await store("reasoned", 1);
+  await post(`${id}/ignore`, { reason: "asked by Ms Quill" });
+  const tab = await Tab.open(browser, `${publisher.url}?letter=${id}`);
+  await tab.shows("#detail-history", "Ignore by");
+  await tab.shows("#audit-note", "Unlock shows the reasons");
+  assert.doesNotMatch((await tab.page.content()) + JSON.stringify(await publisher.get("api/audit-log")), /Quill/);
+  await tab.press("Escape");
+  await tab.unlock(token);
+  await tab.shows("#audit-table", "asked by Ms Quill");
+  await tab.lock();
+  await tab.shows("#audit-note", "Unlock shows the reasons");
+  assert.doesNotMatch(await tab.page.content(), /Quill/);
   await tab.close();
 });
 
@@ -307,7 +347,7 @@ test("a selection stays through refreshes, and takes no dead letter that came la
   await tab.button("Ignored").click();
   await tab.button("Select all that match (3)").click();
   await tab.shows("#matches", "All 3");
-  assert.equal(await tab.page.locator("#toolbar").getByRole("button", { name: /Replay|Ignore/ }).count(), 0);
+  assert.deepEqual(await tab.page.locator("#toolbar .end").getByRole("button", { name: /…/ }).allInnerTexts(), ["Resend…"]);
   await tab.close();
 });
 
@@ -453,7 +493,7 @@ test("ticks last through pages, a long list is ignored whole, and the audit log 
   await tab.page.keyboard.type("the last of many");
   await store("many", 1);
   await tab.press("Enter");
-  await tab.shows("#result", /^1,100 dead letters ignored\.To deliver/);
+  await tab.shows("#result", /^1,100 dead letters ignored\.To undo/);
   assert.equal(await countsOf("many"), "3 dead, 1100 ignored");
 
   await tab.shows("#audit-table", "the last of many");
@@ -477,7 +517,7 @@ test("an ignore of several batches has one message, whose command delivers all e
   await tab.button("Select all that match (1,021)").click();
   await tab.button("Ignore…").click();
   await tab.page.keyboard.type("by mistake\n");
-  await tab.shows("#result", /^1,021 dead letters ignored\. 1,020 never failed, but waited for another event\.To deliver all of them after all, run:walpost [^:]+Dismiss$/);
+  await tab.shows("#result", /^1,021 dead letters ignored\. 1,020 never failed, but waited for another event\.To undo this, use the tab Ignored, or run:walpost [^:]+Dismiss$/);
   await photograph(tab, "undo");
   await tab.page.locator("#result").getByRole("button", { name: "Copy" }).click();
   const line = await tab.page.evaluate(() => navigator.clipboard.readText());
@@ -486,6 +526,56 @@ test("an ignore of several batches has one message, whose command delivers all e
   await publisher.paste(line);
   await until("the resends", async () => (await countsOf(topic)) === "1021 ignored, 1021 resolved");
   await scene.sql(`DELETE FROM walpost.audit_log WHERE dead_letter_id IN (SELECT id FROM walpost.dead_letter WHERE topic = '${topic}')`);
+});
+
+test("an ignore counts what it releases, keeps its way back, and is undone in the tab Ignored", async () => {
+  await scene.createTopic("back");
+  const topic = `${scene.name}.back`;
+  const ids = [await scene.fail("back", "a"), await scene.fail("back", "b"), await scene.fail("back", "c")];
+  const tab = await Tab.open(browser, `${publisher.url}?topic=${topic}`, { token, viewport: { width: 390, height: 700 }, extraHTTPHeaders: { "X-User": "ada" } });
+  const tick = (/** @type {string} */ id) => tab.page.getByLabel(`Select dead letter ${id}`, { exact: true }).check();
+  await tick(ids[0]);
+  await tick(ids[1]);
+  await scene.letterOf(await scene.insert("back", "a"));
+  await tab.button("Ignore…").click();
+  await tab.shows("#confirm", "Releases1 later event of their keys");
+  await photograph(tab, "releases");
+  await scene.letterOf(await scene.insert("back", "b"));
+  await tab.page.keyboard.type("by mistake\n");
+  await tab.shows("#result", "2 dead letters ignored. That released 2 later events of their keys.");
+  await tick(ids[2]);
+  await tab.button("Ignore…").click();
+  await tab.page.keyboard.type("by mistake\n");
+  await tab.shows("#result", `Dead letter ${ids[2]} is ignored`);
+  const commands = async () => (await tab.page.locator("#result .command code").allTextContents()).map((line) => line.replace(/^walpost .*resend\D.*?(?= \d+( \d+)*$)/, ""));
+  assert.deepEqual(await commands(), [` ${ids[2]}`, ` ${ids[0]} ${ids[1]}`]);
+  const isUncovered = await tab.page.evaluate(() => {
+    scrollTo(0, document.body.scrollHeight);
+    const [card, messages] = ["main > section:last-of-type", "#result"].map((selector) => document.querySelector(selector)?.getBoundingClientRect());
+    return Number(card?.bottom) <= Number(messages?.top);
+  });
+  assert.ok(isUncovered);
+  await photograph(tab, "ways-back");
+
+  await setMaxBytes(topic, 1_000_000);
+  const resend = async (/** @type {string} */ outcome) => {
+    await tab.button("Resend…").click();
+    await tab.button("Resend").click();
+    await tab.shows("#result", outcome);
+  };
+  await tab.page.setViewportSize({ width: 1280, height: 900 });
+  await tab.button("Ignored").click();
+  await lists(tab, ids.toReversed());
+  await tick(ids[0]);
+  await resend("Resend of 1 dead letter: 1 published.");
+  await tab.button("Select all that match (3)").click();
+  await resend(`Resend of 2 dead letters: 2 published. 1 was left out: dead letter ${ids[0]} was resent as`);
+  assert.equal((await commands()).length, 2);
+  await tab.isAccessible();
+  await tab.close();
+  await until("the released events", async () => (await countsOf(topic)) === "3 ignored, 5 resolved");
+  assert.equal(await scene.sql("SELECT count(*) FROM walpost.audit_log WHERE verb = 'resend' AND detail->>'by' = 'ada'"), "3");
+  for (const body of [{ select: { status: "ignored" }, expect: 3 }, { select: {}, listed: [1] }]) assert.equal((await post("resend", body))[0], 400);
 });
 
 test("a request for a selection needs token, count and reason, and names what it left", async () => {
@@ -507,7 +597,7 @@ test("a request for a selection needs token, count and reason, and names what it
   assert.deepEqual(await (await fetch(`${publisher.url}api/access`, { headers: bearer })).json(), { change: true, needs: null });
   const [entry] = await publisher.get("api/audit-log?limit=1");
   assert.deepEqual(Object.keys(entry), ["id", "at", "who", "verb", "dead_letter_id", "event_id", "detail"]);
-  assert.deepEqual([entry.dead_letter_id, entry.detail], [Number(open), { reason: "both", client: "127.0.0.1" }]);
+  assert.deepEqual([entry.dead_letter_id, entry.detail], [Number(open), { client: "127.0.0.1" }]);
 });
 
 test("a fresh tab shows past traffic, also under a proxy's prefix", async (context) => {
@@ -652,6 +742,48 @@ test("a consumer says that it is behind, and which server fails", async (context
   await tab.close(/status of 503/);
 });
 
+test("a consumer that has just started gets no verdict until its lag is known to be small or lasting", async (context) => {
+  await scene.createTopic("fresh");
+  const consumer = await scene.consumers(["fresh"]);
+  await consumer.start("consume");
+  context.after(() => consumer.stop());
+  const real = await consumer.get("api/status");
+  const tab = await Tab.open(browser, consumer.url);
+  // Each of these states lasts for seconds only, so the answers are fixed.
+  let status = real;
+  await tab.page.route(/api\/status/, (route) => route.fulfill({ json: status }));
+  for (const [lag, backlog, verdict] of [
+    [null, null, "idle Measuring the lag"],
+    [1548, null, "idle Measuring the lag"],
+    [1548, { trend: "stands" }, "warn Consuming, 6 s behind"],
+    [0, null, "good Consuming"],
+  ]) {
+    status = { ...real, partitions: [{ partition: 0, lag }], backlog, oldest_unapplied_seconds: lag ? 6 : null };
+    await tab.page.reload();
+    await tab.shows("#figures", "events in 1 partition");
+    assert.equal(`${await tab.page.locator("#state").getAttribute("data-tone")} ${await tab.page.locator("h1").innerText()}`, verdict);
+  }
+  await tab.page.unrouteAll({ behavior: "wait" });
+  await tab.close(/net::ERR_ABORTED/);
+});
+
+test("a script that fails to load is tried once more, and then reported", async () => {
+  const tab = await Tab.open(browser, "about:blank");
+  let failures = 1;
+  await tab.page.route(/page\/format\.js/, (route) => (failures-- > 0 ? route.abort() : route.continue()));
+  const load = () => tab.page.goto(publisher.url, { waitUntil: "commit" });
+  await load();
+  await tab.shows("h1", "Publishing");
+  assert.equal(await tab.page.locator("#unloaded").count(), 0);
+  failures = 2;
+  await load();
+  await tab.shows("[data-tone=bad] h1", "This page failed to load");
+  await photograph(tab, "unloaded");
+  await tab.page.getByRole("link", { name: "load the page again" }).click();
+  await tab.shows("h1", "Publishing");
+  await tab.close(/net::ERR_/);
+});
+
 test("the WAL limit is unknown while the status has no figures of the server", async () => {
   const tab = await Tab.open(browser, publisher.url);
   const real = await publisher.get("api/status");
@@ -677,13 +809,17 @@ test("the group and delayed events that are held up show beside dead letters", a
   await tab.close();
 });
 
-test("a lost slot is the headline, whatever the broker does", async () => {
+test("a lost slot is the headline, whatever the broker does, unless it is being recovered", async () => {
   const tab = await Tab.open(browser, publisher.url);
+  let pause = {};
   await tab.page.route(/api\/(status|overview)/, async (route) => {
     const real = await (await route.fetch()).json();
-    await route.fulfill({ json: { ...real, role: "none", ready: false, wal_status: "lost", broker_error: "cannot be reached" } });
+    await route.fulfill({ json: { ...real, role: "none", ready: false, wal_status: "lost", broker_error: "cannot be reached", ...pause } });
   });
   await tab.shows("#summary", "The slot is lost.");
+  pause = { pause_note: "`auto_recover` is recovering the slot", broker_error: null };
+  await tab.page.reload();
+  await tab.shows("[data-tone=warn] h1", "Recovering the slot");
   await tab.page.unrouteAll({ behavior: "wait" });
   await tab.close();
 });

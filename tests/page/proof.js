@@ -145,7 +145,7 @@ test(`${letters} dead letters in 500 topics are quick, and a tab costs little`, 
   await tab.page.getByRole("button", { name: /Select all that match/ }).click();
   await tab.button("Ignore…").click();
   await tab.page.keyboard.type("bulk\n");
-  const ignored = await timed(() => tab.shows("#result", /dead letters ignored\.To deliver/));
+  const ignored = await timed(() => tab.shows("#result", /dead letters ignored\..*To undo/));
   context.diagnostic(`${await tab.page.locator("#result p").first().innerText()} That took ${ignored} ms`);
   assert.equal(await scene.sql("SELECT count(*) FROM walpost.dead_letter WHERE status <> 'ignored'"), "0");
   await tab.close();

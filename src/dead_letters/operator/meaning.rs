@@ -83,7 +83,7 @@ pub(super) fn explain(operator: Operator<'_>, letter: &DeadLetter) -> Explanatio
 }
 
 /// Returns the actions for several dead letters of a list.
-pub fn offers_for(operator: Operator<'_>, selection: &Selection) -> [Offer; 2] {
+pub fn offers_for(operator: Operator<'_>, selection: &Selection) -> Vec<Offer> {
     let code = selection.code.as_deref().unwrap_or_default().to_lowercase();
     let (mut replay, change) = if selection.reopens(operator.owner) {
         (reopen("Each event", &code), Change::Reopen)
@@ -101,7 +101,21 @@ pub fn offers_for(operator: Operator<'_>, selection: &Selection) -> [Offer; 2] {
     if operator.holds_gaps() {
         ignore.consequence += " Pending events may never have failed, and only wait for a version.";
     }
-    [replay, ignore]
+    let mut offers = vec![replay, ignore];
+    if resends_ignored(operator.owner, selection) {
+        let text = "Each event is published from its stored copy, or else from its table. If its key has newer events, it arrives \
+            after them, or is refused for a compacted topic. Those that were resent before are left out.";
+        offers.push(Offer {
+            statuses: vec![Status::Ignored.name()],
+            ..offer("resend", text.into())
+        });
+    }
+    offers
+}
+
+/// Whether the list has only a publisher's ignored dead letters, whose resend undoes the decision.
+fn resends_ignored(owner: &DeadLetterOwner, selection: &Selection) -> bool {
+    owner.consumer().is_none() && selection.statuses.as_deref() == Some(&[Status::Ignored])
 }
 
 /// Returns the verbs that include a dead letter with this status and code if it is ticked with others of
@@ -116,7 +130,8 @@ pub fn verbs_in_list(
     let is_decided = selection.code.is_some() || replay_risk(code).is_none();
     let replay = (is_decided && (reopens || status.allows(Change::Replay))).then_some("replay");
     let ignore = status.allows(Change::Ignore).then_some("ignore");
-    replay.into_iter().chain(ignore).collect()
+    let resend = resends_ignored(owner, selection).then_some("resend");
+    [replay, ignore, resend].into_iter().flatten().collect()
 }
 
 fn risk(code: &str) -> String {

@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 
+use serde::Serialize;
 use tokio_postgres::{Error, types::Type};
 
 use super::{
@@ -53,6 +54,35 @@ pub async fn held_behind(operator: Operator<'_>, ids: &[i64]) -> Result<HashMap<
     let rows = client.query_typed(text, values).await?;
     let count = |row: &tokio_postgres::Row| Ok((row.try_get("id")?, row.try_get("count")?));
     rows.iter().map(count).collect()
+}
+
+/// A held dead letter, and the one that holds its key.
+#[derive(Serialize)]
+pub struct HeldEvent {
+    id: i64,
+    held_behind: i64,
+}
+
+/// Returns the owner's held events, or `None` if they are more than `most`.
+pub async fn held_events(
+    operator: Operator<'_>,
+    most: u32,
+) -> Result<Option<Vec<HeldEvent>>, Error> {
+    let Operator { client, owner, .. } = operator;
+    let limit = i64::from(most) + 1;
+    let values: Values = &[(&owner.name(), Type::TEXT), (&limit, Type::INT8)];
+    let text = statement_for!(owner, "held");
+    let rows = client.query_typed(text, values).await?;
+    if rows.len() > most as usize {
+        return Ok(None);
+    }
+    let event = |row: &tokio_postgres::Row| {
+        Ok(HeldEvent {
+            id: row.try_get("id")?,
+            held_behind: row.try_get("held_behind")?,
+        })
+    };
+    rows.iter().map(event).collect::<Result<_, _>>().map(Some)
 }
 
 /// Returns whether a publisher has the slot, or a process runs the consumer.

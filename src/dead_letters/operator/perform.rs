@@ -11,8 +11,8 @@ use super::{
     outcome::resends,
     reach::ReplayReach,
     report::{Done, Refusal, Report},
-    request::{Action, Plan, Request, Scope},
-    resend::resend,
+    request::{ACT_FOR, Action, Plan, Request, Scope},
+    resend::{resend, resend_ignored},
     select::Candidate,
 };
 use crate::{
@@ -20,10 +20,6 @@ use crate::{
     os::terminal::quantity,
     postgres::client::sql::set_lock_timeout,
 };
-
-/// A [`Scope::Counted`] or [`Scope::Listed`] request begins no further statement after this time, so that its answer
-/// can say what was done.
-const ACT_FOR: Duration = Duration::from_secs(6);
 
 /// `on_progress` gets the number of dead letters that were tried. After an error the connection must be closed.
 pub async fn perform(
@@ -43,7 +39,10 @@ pub async fn perform(
     let verb = match &request.action {
         _ if report.rejection.is_some() => return Ok(report),
         Action::Resend(options) => {
-            let mut report = resend(operator, request, options, report).await?;
+            let mut report = match request.scope {
+                Scope::Listed(_) => resend_ignored(operator, actor, options, &ids, report).await?,
+                _ => resend(operator, request, options, report).await?,
+            };
             warn_after_resend(operator, &mut report).await?;
             return Ok(report);
         }

@@ -1,6 +1,6 @@
 //! An operator's request, and which dead letters it means. Nothing here changes any.
 
-use std::collections::HashSet;
+use std::{collections::HashSet, time::Duration};
 
 use tokio_postgres::Error;
 
@@ -21,6 +21,10 @@ use crate::{
 
 /// The most dead letters that a [`Scope::Counted`] or [`Scope::Listed`] request acts on.
 pub const MOST_COUNTED: u32 = 1000;
+
+/// A [`Scope::Counted`] or [`Scope::Listed`] request begins no further statement after this time, so that its answer
+/// can say what was done.
+pub(super) const ACT_FOR: Duration = Duration::from_secs(6);
 
 pub struct Request {
     pub action: Action,
@@ -79,6 +83,12 @@ pub async fn plan(operator: Operator<'_>, request: &Request) -> Result<Plan, Err
     let change = match request.action {
         Action::Replay => Change::Replay,
         Action::Ignore { .. } => Change::Ignore,
+        Action::Resend(_) if let Scope::Listed(count) = request.scope => {
+            // The oldest come first, as in a replay.
+            let candidates =
+                choose_counted(operator, selection, Change::Replay, count, &mut report).await?;
+            return Ok(Plan { candidates, report });
+        }
         // Each status can be resent.
         Action::Resend(_) => {
             return Ok(Plan {

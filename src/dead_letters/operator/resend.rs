@@ -7,11 +7,11 @@ use tokio_postgres::{Client, Error, types::Type};
 
 use super::{
     Operator,
-    actor::{begin_for, end_for},
+    actor::{Actor, begin_for, end_for},
     others::consumer_with_another_event,
     owner::DeadLetterOwner,
     report::{Done, Refusal, Report},
-    request::Request,
+    request::{ACT_FOR, Request},
     select::{Pages, Selection},
 };
 use crate::{
@@ -74,24 +74,10 @@ pub(super) async fn resend(
             report.refused.push(Refusal::new(None, Some(id), why));
         }
     }
-    let mut events = Vec::new();
-    let mut refusals = match options.guard {
-        Some(guard) => guard(operator, &named).await.into_iter(),
-        None => Vec::new().into_iter(),
-    };
-    for event in named {
-        if let Some(why) = refusals.next().flatten() {
-            let refusal = Refusal::new(event.letter, Some(event.id), why);
-            report.refused.push(refusal);
-        } else {
-            events.push(event);
-        }
-    }
-    // A single one needs no savepoint, which would hide its audit entry from the signature.
+    let events = pass_guard(operator, options, named, &mut report).await;
     if let [event] = &events[..] {
-        let signature = begin_for(client, request.actor.as_ref()).await?;
-        let is_done = call(client, event, options, &mut report).await?;
-        end_for(client, signature, is_done).await?;
+        let actor = request.actor.as_ref();
+        call_alone(client, actor, event, options, &mut report).await?;
         return Ok(report);
     }
     // They commit together. Otherwise the first of a key could be published before the second is
@@ -107,6 +93,79 @@ pub(super) async fn resend(
     }
     client.batch_execute("COMMIT").await?;
     Ok(report)
+}
+
+/// Resends the events of ignored dead letters that a client has listed, within a limit of time. They hold no key, so
+/// each is committed by itself.
+pub(super) async fn resend_ignored(
+    operator: Operator<'_>,
+    actor: Option<&Actor>,
+    options: &ResendOptions,
+    ids: &[i64],
+    mut report: Report,
+) -> Result<Report, Error> {
+    let matches = report.matches;
+    let ids = without_earlier_resend(operator, ids, &mut report).await?;
+    let named = find_events(operator, &ids, &mut report).await?;
+    // The plan has counted the selection already.
+    report.matches = matches;
+    for event in pass_guard(operator, options, named, &mut report).await {
+        if actor.is_some_and(|it| it.asked_at.elapsed() >= ACT_FOR) {
+            report.untried.extend(event.letter);
+        } else {
+            call_alone(operator.client, actor, &event, options, &mut report).await?;
+        }
+    }
+    Ok(report)
+}
+
+/// Refuses the dead letters whose resend would repeat an event. A resend leaves its original ignored, so a list has them too.
+async fn without_earlier_resend(
+    operator: Operator<'_>,
+    ids: &[i64],
+    report: &mut Report,
+) -> Result<Vec<i64>, Error> {
+    let mut kept = Vec::new();
+    let mut pages = Pages::new(Selection::of(ids), false);
+    while let Some(page) = pages.next(operator).await? {
+        for letter in page.into_iter().map(|listed| listed.letter) {
+            let id = letter.id;
+            let why = match letter.resends.published.or(letter.resends.open) {
+                _ if letter.is_resend() => format!("dead letter {id} is itself a resend"),
+                Some(resend) => format!("dead letter {id} was resent as {resend}"),
+                None => {
+                    kept.push(id);
+                    continue;
+                }
+            };
+            let refusal = Refusal::new(Some(id), letter.event_id, why);
+            report.refused.push(refusal);
+        }
+    }
+    Ok(kept)
+}
+
+/// Returns the events that the guard allows, and adds its refusals to the report.
+async fn pass_guard(
+    operator: Operator<'_>,
+    options: &ResendOptions,
+    named: Vec<ResentEvent>,
+    report: &mut Report,
+) -> Vec<ResentEvent> {
+    let mut events = Vec::new();
+    let mut refusals = match options.guard {
+        Some(guard) => guard(operator, &named).await.into_iter(),
+        None => Vec::new().into_iter(),
+    };
+    for event in named {
+        if let Some(why) = refusals.next().flatten() {
+            let refusal = Refusal::new(event.letter, Some(event.id), why);
+            report.refused.push(refusal);
+        } else {
+            events.push(event);
+        }
+    }
+    events
 }
 
 /// Returns a typed table's name as dead letters store it. `None`: it is unknown, so the resend could only fail.
@@ -175,6 +234,19 @@ async fn find_events(
         });
     }
     Ok(events)
+}
+
+/// Requests one resend in a transaction of its own. A savepoint would hide its audit entry from the signature.
+async fn call_alone(
+    client: &Client,
+    actor: Option<&Actor>,
+    event: &ResentEvent,
+    options: &ResendOptions,
+    report: &mut Report,
+) -> Result<(), Error> {
+    let signature = begin_for(client, actor).await?;
+    let is_done = call(client, event, options, report).await?;
+    end_for(client, signature, is_done).await
 }
 
 /// Calls `walpost.resend`, and adds the result to the report. Returns whether the resend was accepted.

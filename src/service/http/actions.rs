@@ -21,7 +21,7 @@ use super::{
 };
 use crate::{
     config::Config,
-    core::dead_letter::state::Change,
+    core::dead_letter::state::Status,
     dead_letters::operator::{
         Action, DeadLetterOwner, MOST_COUNTED, Refusal, Report, Request, ResendOptions, Scope,
         Selection, perform, plan,
@@ -38,11 +38,22 @@ const LONGEST_BODY: usize = 64 << 10;
 pub fn action_routes<P: HasLetters>() -> Router<P> {
     Router::new()
         .route("/api/dead-letters/{id}/{verb}", post(change_one::<P>))
-        .route("/api/dead-letters/replay", route(Change::Replay))
-        .route("/api/dead-letters/ignore", route(Change::Ignore))
+        .route("/api/dead-letters/replay", route(Verb::Replay))
+        .route("/api/dead-letters/ignore", route(Verb::Ignore))
+        .route("/api/dead-letters/resend", route(Verb::Resend))
 }
 
-fn route<P: HasLetters>(change: Change) -> MethodRouter<P> {
+/// What a route does with a selection.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Verb {
+    Replay,
+    Ignore,
+    Resend,
+}
+
+const NO_RESEND: &str = "resend is for a publisher's dead letters: use replay or ignore";
+
+fn route<P: HasLetters>(change: Verb) -> MethodRouter<P> {
     post(
         move |State(process): State<P>,
               Extension(client): Extension<Client>,
@@ -79,11 +90,7 @@ async fn change_one<P: HasLetters>(
         "replay" | "ignore" if body.from_table => return Err(bad("from_table is for resend")),
         "replay" => Action::Replay,
         "ignore" => ignore(body.reason)?,
-        "resend" if owner.consumer().is_some() => {
-            return Err(not_found(
-                "resend is for a publisher's dead letters: use replay or ignore",
-            ));
-        }
+        "resend" if owner.consumer().is_some() => return Err(not_found(NO_RESEND)),
         "resend" => {
             for (name, value) in &query {
                 if matches!(name.as_str(), "from_table" | "from-table") {
@@ -92,8 +99,7 @@ async fn change_one<P: HasLetters>(
             }
             Action::Resend(ResendOptions {
                 from_table: body.from_table,
-                guard: Some(RESEND_GUARD),
-                ..ResendOptions::default()
+                ..guarded()
             })
         }
         _ => return Err(not_found("unknown action: use replay, ignore or resend")),
@@ -107,7 +113,11 @@ async fn change_one<P: HasLetters>(
     let report = submit(&letters, process.config(), request).await?;
     if let Some(done) = report.done.first() {
         info!(client = %client.address, verb, dead_letter = number, status = done.status, "dead letter changed over http");
-        return Ok(Json(body_of(&report, [json!(done)])));
+        let mut done = json!(done);
+        if verb == "ignore" {
+            done["undo_command"] = undo_command(owner);
+        }
+        return Ok(Json(body_of(&report, [done])));
     }
     let refusal = report.refused.first().filter(|_| report.matches > 0);
     let refusal = refusal.ok_or_else(unknown)?;
@@ -157,7 +167,7 @@ async fn change_all<P: HasLetters>(
     mut query: Flags,
     headers: HeaderMap,
     body: Body,
-    change: Change,
+    change: Verb,
 ) -> Result<Json<Value>, Refused> {
     process.allow(&headers, &client)?;
     let body: BodyForSelection = read(&headers, body).await?;
@@ -188,8 +198,9 @@ async fn change_all<P: HasLetters>(
         selection.ids = Some(ids);
     }
     let action = match change {
-        Change::Replay => Action::Replay,
-        _ => ignore(body.reason)?,
+        Verb::Replay => Action::Replay,
+        Verb::Ignore => ignore(body.reason)?,
+        Verb::Resend => resend_ignored(letters.operator.owner(), &selection, scope)?,
     };
     let request = Request {
         action,
@@ -209,9 +220,8 @@ async fn change_all<P: HasLetters>(
     if matches!(scope, Scope::Listed(_)) {
         totals["done_ids"] = report.done.iter().map(|done| done.id).collect();
         totals["left_ids"] = json!(report.untried);
-        if change == Change::Ignore {
-            let owner = &report.owner;
-            totals["undo_command"] = owner.command(owner.undo()).to_string().into();
+        if change == Verb::Ignore {
+            totals["undo_command"] = undo_command(&report.owner);
         }
     }
     if let Some(count) = report.never_failed {
@@ -262,6 +272,36 @@ fn ignore(reason: Option<String>) -> Result<Action, Refused> {
         return Err(bad(r#"a reason is required: {"reason": "…"}"#));
     }
     Ok(Action::Ignore { reason })
+}
+
+fn guarded() -> ResendOptions {
+    ResendOptions {
+        guard: Some(RESEND_GUARD),
+        ..ResendOptions::default()
+    }
+}
+
+/// A resent dead letter still matches its selection, so only a list of ids can say which ones are left.
+fn resend_ignored(
+    owner: &DeadLetterOwner,
+    selection: &Selection,
+    scope: Scope,
+) -> Result<Action, Refused> {
+    if owner.consumer().is_some() {
+        return Err(refused(StatusCode::NOT_FOUND, NO_RESEND));
+    }
+    let is_ignored = selection.statuses.as_deref() == Some(&[Status::Ignored]);
+    if !is_ignored || !matches!(scope, Scope::Listed(_)) {
+        return Err(bad(
+            r#"resend takes the ids of ignored dead letters: {"listed": [17, 18], "select": {"status": "ignored"}}"#,
+        ));
+    }
+    Ok(Action::Resend(guarded()))
+}
+
+/// Returns the command that delivers ignored events after all, without their ids.
+fn undo_command(owner: &DeadLetterOwner) -> Value {
+    owner.command(owner.undo()).to_string().into()
 }
 
 /// JSON, or nothing at all. A form of another site's page can send neither.

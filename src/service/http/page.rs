@@ -20,7 +20,7 @@ const INDEX: &str = include_str!("../page/index.html");
 const FILES: &[(&str, &str)] = files!(
     "access.js" "actions.js" "api.js" "audit.js" "bulk.js" "charts.js" "detail.js" "dom.js"
     "figures.js" "filters.js" "find.js" "format.js" "icon.svg" "letters.js" "main.js" "page.css"
-    "state.js" "theme.js" "uplot.css" "uplot.js"
+    "start.js" "state.js" "theme.js" "uplot.css" "uplot.js"
 );
 
 const POLICY: &str = "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; \

@@ -20,8 +20,9 @@ use crate::{
     base::command_line::repeated_options,
     core::dead_letter::{messages::DeadLetterCounts, state::Status},
     dead_letters::operator::{
-        AuditEntry, Extent, ListOrder, Listed, Offer, Operator, Outcome, Pages, Selection, Summary,
-        audit_log_before, held_behind, offers_for, summaries, verbs_in_list, window,
+        AuditEntry, Extent, HeldEvent, ListOrder, Listed, Offer, Operator, Outcome, Pages,
+        Selection, Summary, audit_log_before, held_behind, held_events, offers_for, summaries,
+        verbs_in_list, window,
     },
 };
 
@@ -46,6 +47,7 @@ pub fn review_routes<P: Reviewed>() -> Router<P> {
         .route("/api/overview", get(overview::<P>))
         .route("/api/audit-log", get(entries::<P>))
         .route("/api/dead-letters/browse", get(browse::<P>))
+        .route("/api/dead-letters/held", get(held::<P>))
 }
 
 async fn access<P: Reviewed>(State(process): State<P>, headers: HeaderMap) -> Json<Value> {
@@ -110,13 +112,39 @@ async fn entries<P: Reviewed>(
         // It has addresses and names of operators, and the text of errors.
         entries.iter_mut().for_each(|entry| entry.detail = None);
     } else if !is_operator {
-        // The server's error for a skipped transaction may quote a row.
         let details = entries.iter_mut().filter_map(|entry| entry.detail.as_mut());
-        for error in details.filter_map(|detail| detail.get_mut("error")) {
-            *error = "its text needs the token".into();
+        for detail in details.filter_map(Value::as_object_mut) {
+            // An operator's words may name a customer, and a tunnel arrives from this machine too.
+            detail.remove("reason");
+            // The server's error for a skipped transaction may quote a row.
+            if let Some(error) = detail.get_mut("error") {
+                *error = "its text needs the token".into();
+            }
         }
     }
     Ok(Json(entries))
+}
+
+/// All held events, from which the page counts those that ignoring a selection releases.
+async fn held<P: Reviewed>(
+    State(process): State<P>,
+    Extension(client): Extension<Client>,
+    headers: HeaderMap,
+    Query(mut flags): Query<Flags>,
+) -> Result<Json<Held>, Refused> {
+    let letters = process.letters(&mut flags)?;
+    process.allow(&headers, &client)?;
+    let held = letters.operator.run(process.config(), true, |operator| {
+        Box::pin(async move { Ok(held_events(operator, MOST_MEMBERS).await?) })
+    });
+    let events = answer(true, held).await?;
+    Ok(Json(Held { events }))
+}
+
+#[derive(Serialize)]
+struct Held {
+    /// `None` if they are more than [`MOST_MEMBERS`].
+    events: Option<Vec<HeldEvent>>,
 }
 
 /// One page of a selection, and the size of the whole selection.
@@ -125,7 +153,7 @@ struct Browsed {
     counts: DeadLetterCounts,
     dead_letters: Vec<Shown>,
     /// For several of them at once.
-    actions: [Offer; 2],
+    actions: Vec<Offer>,
     /// The whole selection, unless it is larger than parameter `members`. The page acts on these ids only.
     members: Option<Vec<Alike>>,
     /// The highest id of the selection. If the page reads `members` later, it leaves out those that came after it.

@@ -45,21 +45,34 @@ export function keyOf({ content }) {
   return content?.key == null ? null : content.key + (content.is_key_cut ? "…" : "");
 }
 
+/** The event's own id. A consumer may store it with a suffix, as in `7@@order`. @param {Letter} letter */
+export function eventIdOf({ consumer, event_id: id }) {
+  return consumer && id ? id.replace(/(?<=.)@@.*/s, "") : id;
+}
+
+/** The label of the button that leads from a held event to the dead letter to repair. @param {number} id */
+export const holderLabel = (id) => `Open dead letter ${id}, which holds it`;
+
+/** @param {number} events @param {string} keys */
+export const releasedNote = (events, keys) => `that released ${plural(events, "later event")} of ${keys}`;
+
 /** Says what stands in the place of a key. A resend's row never has one. @param {Letter} letter */
 export function describeKey(letter) {
   return keyOf(letter) ?? (letter.error_class === "resend" ? "that of its event; a resend stores none" : "none");
 }
 
 /**
- * Good news goes by itself, unless it has a command. All else stays.
+ * A message with a command stays until it is dismissed. Any other gives way to the next, and good news goes by itself.
  * @param {"good" | "warn" | "bad" | "idle"} tone @param {string} text @param {string} [undo] a command of any length
  */
 export function report(tone, text, undo) {
   const message = make("div", "", make("p", "", ...prose(text)));
-  if (undo) message.append(make("p", "", "To deliver all of them after all, run:"), command(undo));
+  if (undo) message.append(make("p", "", "To undo this, use the tab Ignored, or run:"), command(undo));
   const toast = make("div", "toast", message, button("Dismiss", () => toast.remove()));
   toast.dataset.tone = tone;
-  byId("result").replaceChildren(toast);
+  for (const earlier of byId("result").querySelectorAll(".toast:not(:has(.command))")) earlier.remove();
+  byId("result").prepend(toast);
+  byId("result").scrollTop = 0;
   if (tone === "good" && !undo) setTimeout(() => toast.remove(), 15_000);
   return toast;
 }
@@ -137,21 +150,33 @@ onSubmit(/** @type {HTMLFormElement} */ (submit.form), async () => {
   }
 });
 
-/** @param {Offer | undefined} offer @param {Letter} letter */
-export function askOne(offer, letter) {
+/** @param {Offer | undefined} offer @param {Letter} letter @param {{isSelection?: boolean}} [options] a selection gets its undo command */
+export function askOne(offer, letter, { isSelection = false } = {}) {
   if (!offer || !mayChange()) return;
   const { verb, from_table } = offer;
   const { id, consumer = "" } = letter;
-  const event = cut(letter.event_id ?? "", 300);
+  const event = cut(eventIdOf(letter) ?? "", 300);
   const holds = letter.held ? `${plural(letter.held, "event")} held behind it` : "";
-  const subject = facts([["Owner", ownerOf(letter)], ["Key", describeKey(letter)], ["Topic", cut(letter.topic, 300)], ["Event id", event], ["Holds", holds]]);
+  const waits = letter.status === "held" && letter.held_behind ? `It only waits for dead letter ${letter.held_behind}` : "";
+  const subject = facts([
+    ["Owner", ownerOf(letter)],
+    ["Key", describeKey(letter)],
+    ["Topic", cut(letter.topic, 300)],
+    ["Event id", event],
+    ["Holds", holds],
+    ["Held", waits],
+  ]);
   const whose = `(${joined(ownerOf(letter), event && `event ${event}`)})`;
   ask(offer, { consumer, ids: [id] }, `dead letter ${id}`, subject, async () => {
     const body = verb === "ignore" ? { reason: reason.value } : { from_table };
     try {
+      // Further events may have come while the dialog was open.
+      const held = verb === "ignore" ? (await readLetter(id, consumer))?.held : 0;
       const answer = await request(`dead-letters/${id}/${verb}`, { query: { consumer }, body });
       finish();
-      if (verb === "ignore") reportDone(`Dead letter ${id} is ignored ${whose}.`, answer.warnings);
+      const notes = [...(held ? [releasedNote(held, "its key")] : []), ...answer.warnings];
+      const undo = isSelection && letter.error_class !== "resend" ? `${answer.undo_command} ${id}` : undefined;
+      if (verb === "ignore") reportDone(`Dead letter ${id} is ignored ${whose}.`, notes, { undo });
       else follow(answer.id, consumer, answer.resend_of ? `The resend of dead letter ${id}, stored as ${answer.id},` : `Dead letter ${id}`, whose);
     } catch (error) {
       if (!(error instanceof Refused) || error.status !== 409) throw error;

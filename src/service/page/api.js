@@ -34,6 +34,7 @@
  * @property {{outbox: string} | null} backfill
  * @property {{table: string, overdue_seconds: number, failed_rows: number, next_due_at: string | null, error: string | null}[]} [delayed]
  * @property {{at: string, cause: "invalidation" | "promotion"}[]} [auto_recoveries] newest first
+ * @property {string} [pause_note] what `auto_recover` does about a pause
  * @property {string | null} last_error
  * @property {string | null} last_error_at
  *
@@ -226,6 +227,11 @@ export function browse(query) {
 /** @param {number} id @param {string} consumer @returns {Promise<Letter | undefined>} */
 export async function readLetter(id, consumer) {
   return (await browse({ id: String(id), consumer })).dead_letters[0];
+}
+
+/** Returns `null` if they are too many. @param {string} consumer @returns {Promise<{id: number, held_behind: number}[] | null>} */
+export async function readHeld(consumer) {
+  return (await request("dead-letters/held", { query: { consumer } })).events;
 }
 
 /** @param {Query} query @returns {Promise<AuditEntry[]>} */

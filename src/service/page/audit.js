@@ -1,5 +1,6 @@
 // The audit log.
 
+import { accessEvents, mayChange } from "./access.js";
 import { messageOf, readAuditLog } from "./api.js";
 import { byId, fillTable, isInUse, setText } from "./dom.js";
 import { UNKNOWN, count, cut, joined, moment } from "./format.js";
@@ -49,7 +50,7 @@ export async function refreshAuditLog(consumer, wanted) {
     // One more shows whether there is another page.
     const entries = await readAuditLog({ consumer, limit: String(PAGE + 1), before: String(passed.at(-1) ?? "") });
     if (mine !== newestRequest) return;
-    setText(byId("audit-note"), consumer && `Consumer ${consumer}`);
+    setText(byId("audit-note"), joined(consumer && `Consumer ${consumer}`, entries.length && !mayChange() && "Unlock shows the reasons"));
     if (!table.dataset.outdated && !table.classList.contains("is-empty") && table.rows.length > 1 && isInUse(table)) return;
     const shown = entries.slice(0, PAGE);
     const rows = shown.map((one) => [moment(one.at), one.verb, String(one.dead_letter_id ?? UNKNOWN), whoOf(one), detailsOf(one)]);
@@ -66,5 +67,6 @@ export async function refreshAuditLog(consumer, wanted) {
   }
 }
 
+accessEvents.addEventListener("unlock", () => newestRequest && refreshAuditLog(shownFor, passed));
 newer.addEventListener("click", () => refreshAuditLog(shownFor, passed.slice(0, -1)));
 older.addEventListener("click", () => last === undefined || refreshAuditLog(shownFor, [...passed, last]));

@@ -162,6 +162,7 @@ class Chart {
 
 /** @param {History} history @param {number | null} limit of retained WAL, in bytes */
 export function showHistory({ step_seconds: step, until, series }, limit) {
+  if (!("uPlot" in window)) return setText(byId("history-note"), "The script for charts is missing: load the page again");
   if (!charts.length) charts = KINDS.filter((kind) => kind.lines[0][0] in series).map((kind) => new Chart(kind));
   const lines = Object.values(series);
   const points = lines[0].length;

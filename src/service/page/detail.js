@@ -1,7 +1,7 @@
 // One dead letter: its error, position, headers, payload and history.
 
 import { accessEvents, askForToken, mayChange } from "./access.js";
-import { askOne, describeKey, labelOf, ownerOf } from "./actions.js";
+import { askOne, describeKey, eventIdOf, holderLabel, labelOf, ownerOf } from "./actions.js";
 import { Refused, messageOf, readAuditLog, readLetter, request } from "./api.js";
 import { detailsOf, whoOf } from "./audit.js";
 import { button, byId, facts, make, parameter, prose, rebuild, setParameters, setProse, setText, showText } from "./dom.js";
@@ -24,11 +24,13 @@ function body(letter) {
   const { content } = letter;
   const hidden = "needs the token";
   const error = letter.error_text ? [make("h3", "", "Error"), make("pre", "error", ...prose(cut(letter.error_text, 10_000)))] : [];
+  if (letter.error_text && !content) error.push(make("p", "muted", "This is a summary. Unlock shows the whole error."));
   const event = facts([
     ["Error code", joined(letter.error_code, letter.error_class && `class ${letter.error_class}`)],
     ["Retries", letter.first_failed_at && letter.attempts ? count(letter.attempts) : ""],
     ["Owner", ownerOf(letter)],
-    ["Event id", letter.event_id],
+    ["Event id", eventIdOf(letter)],
+    ["Stored as", eventIdOf(letter) === letter.event_id ? "" : letter.event_id],
     ["Key", content ? describeKey(letter) : hidden],
     ["Topic", letter.topic],
     ["Partition", letter.partition?.toString()],
@@ -67,10 +69,19 @@ function showHead(letter, text) {
   byId("detail-status").dataset.status = letter?.status;
   setProse(byId("detail-next"), text);
   const offers = (mayChange() && letter?.actions) || [];
-  rebuild(byId("detail-verbs"), offers, () =>
-    offers.map((offer) => button(`${labelOf(offer)}…`, () => shown?.letter && askOne(offer, shown.letter), offer.verb === "replay" ? "primary" : "")),
-  );
+  const holder = letter?.status === "held" ? letter.held_behind : null;
+  rebuild(byId("detail-verbs"), [offers, holder], () => [
+    ...(holder ? [button(holderLabel(holder), () => openHolder(holder), "primary")] : []),
+    ...offers.map((offer) => button(`${labelOf(offer)}…`, () => shown?.letter && askOne(offer, shown.letter), offer.verb === "replay" ? "primary" : "")),
+  ]);
   showText(showPayload, letter && payload.hidden ? `Show payload${mayChange() ? "" : " (needs the token)"}` : "");
+}
+
+/** @param {number} id */
+function openHolder(id) {
+  // The button that has the focus is about to be removed.
+  dialog.querySelector("button")?.focus();
+  if (shown) openDetail(id, shown.consumer);
 }
 
 /** Reads the open dead letter again. */

@@ -1,11 +1,13 @@
 // The search for an event id or a key: what `walpost find` answers.
 
 import { askForToken, mayChange } from "./access.js";
-import { messageOf, request } from "./api.js";
+import { eventIdOf, holderLabel } from "./actions.js";
+import { browse, messageOf, request } from "./api.js";
 import { button, byId, command, facts, make, onSubmit, prose, showText } from "./dom.js";
-import { capital, count, joined, moment } from "./format.js";
+import { capital, count, cutMessage, joined, moment } from "./format.js";
 
 /**
+ * @import { Letter } from "./api.js"
  * @typedef {object} Place
  * @property {string} state
  * @property {string | null} topic
@@ -29,7 +31,12 @@ import { capital, count, joined, moment } from "./format.js";
  *
  * @typedef {Place & Rest} Answer
  * @typedef {{key: string, summary: string, events: Answer[], is_complete: boolean, notes: string[]}} KeyAnswer
- * @typedef {(id: number, consumer?: string) => (() => void) | null} Opener null for a dead letter of another process
+ *
+ * @typedef {object} Owners whose dead letters this process has. The publisher is named ""
+ * @property {(consumer: string) => boolean} has
+ * @property {(id: number, consumer: string) => void} open
+ *
+ * @typedef {Owners & {letters: Letter[]}} Context with the held dead letters of an answer, and the failed ones of its key
  */
 
 const dialog = byId("found", HTMLDialogElement);
@@ -70,18 +77,59 @@ function describeConsumer(one) {
   return joined(stateAt(one), moment(one.applied_at), one.dead_letter && `dead letter ${one.dead_letter}`);
 }
 
-/** @param {Answer} answer @param {Opener} opener */
-function describe(answer, opener) {
-  /** @param {Place} place @param {string} [consumer] */
-  const link = ({ dead_letter: id }, consumer) => {
-    const open = id !== null && opener(id, consumer);
-    if (!open) return [];
-    const onClick = () => {
-      dialog.close();
-      open();
-    };
-    return [button(`Open dead letter ${id}${consumer ? ` of ${consumer}` : ""}`, onClick, "primary")];
+/** Where an event can have a dead letter, each with its owner. @param {Answer} answer @returns {(Place & {consumer: string})[]} */
+const placesOf = (answer) => [{ ...answer, consumer: "" }, ...answer.consumers];
+
+/**
+ * A search has only the newest rows of a key, and the dead letter that holds them may be older.
+ * @param {Answer[]} events @param {string | null} key @param {Owners} owners @returns {Promise<Context>}
+ */
+async function readContext(events, key, owners) {
+  const places = events.flatMap(placesOf);
+  const names = new Set(["", ...places.filter((place) => place.dead_letter).map((place) => place.consumer)]);
+  const reads = [...names].filter(owners.has).flatMap((consumer) => {
+    const held = places.filter((place) => place.consumer === consumer && stateAt(place) === "held");
+    const id = held.map((place) => place.dead_letter).join(",");
+    return [id && browse({ consumer, id }), key && browse({ consumer, key, status: "dead,pending,replaying" })].flatMap((read) => read || []);
+  });
+  // The answer of the search is of use without them, too.
+  const lists = await Promise.allSettled(reads);
+  return { ...owners, letters: lists.flatMap((list) => (list.status === "fulfilled" ? list.value.dead_letters : [])) };
+}
+
+/** @param {string} label @param {number} id @param {string} consumer @param {Owners} owners */
+function openButton(label, id, consumer, owners, className = "primary") {
+  const open = () => {
+    dialog.close();
+    owners.open(id, consumer);
   };
+  return button(label, open, className);
+}
+
+/** The buttons to a dead letter of this process. If it is held, the one that holds it comes first. @param {Place & {consumer: string}} place @param {Context} context */
+function linksOf({ dead_letter: id, consumer }, context) {
+  if (id === null || !context.has(consumer)) return [];
+  const held = context.letters.find((letter) => letter.id === id && letter.status === "held" && (letter.consumer ?? "") === consumer);
+  const own = openButton(`Open dead letter ${id}${consumer ? ` of ${consumer}` : ""}`, id, consumer, context, held ? "" : "primary");
+  return held?.held_behind ? [openButton(holderLabel(held.held_behind), held.held_behind, consumer, context), own] : [own];
+}
+
+/** A failed dead letter of the key whose event the search has not listed. @param {Letter} letter @param {Owners} owners */
+function describeUnlisted(letter, owners) {
+  const { id, consumer = "" } = letter;
+  const name = `dead letter ${id}${consumer ? ` of ${consumer}` : ""}`;
+  const holds = letter.held ? `holds ${count(letter.held)} of this key's events` : "has this key too";
+  return make(
+    "div",
+    "unlisted",
+    make("p", "lead", `${capital(name)} ${holds}, and is not listed below.`),
+    facts([["Status", letter.status], ["Error", cutMessage(letter.error_text ?? "", 300)], ["Topic", letter.topic], ["Event id", eventIdOf(letter)]]),
+    make("div", "buttons", openButton(`Open ${name}`, id, consumer, owners)),
+  );
+}
+
+/** @param {Answer} answer @param {Context} context */
+function describe(answer, context) {
   const event = facts([
     ["Event id", answer.event_id],
     ["Type", answer.row?.event_type],
@@ -100,33 +148,36 @@ function describe(answer, opener) {
     ...(answer.consumers.length ? [make("h3", "", "Consumers"), consumers] : []),
     ...answer.notes.map((note) => make("p", "muted", ...prose(note))),
     ...(answer.command ? [make("div", "commands", command(answer.command))] : []),
-    make("div", "buttons", ...link(answer), ...answer.consumers.flatMap((one) => link(one, one.consumer))),
+    make("div", "buttons", ...placesOf(answer).flatMap((place) => linksOf(place, context))),
   ];
 }
 
-/** An event to repair is open, so that its dead letter or its command is in view. @param {Answer} event @param {Opener} opener */
-function rowOf(event, opener) {
+/** An event to repair is open, so that its dead letter or its command is in view. @param {Answer} event @param {Context} context */
+function rowOf(event, context) {
   const state = stateOf(event);
   const stateBadge = make("span", "badge", state);
   stateBadge.dataset.status = state;
   const name = joined(event.row?.event_type, moment(event.row?.occurred_at)) || event.event_id;
-  const row = make("details", "", make("summary", "", stateBadge, ` ${name}`), make("div", "", ...describe(event, opener)));
+  const row = make("details", "", make("summary", "", stateBadge, ` ${name}`), make("div", "", ...describe(event, context)));
   row.open = state === "failed" || state === "missing";
   return row;
 }
 
-/** @param {KeyAnswer} answer @param {Opener} opener */
-function describeKey(answer, opener) {
+/** @param {KeyAnswer} answer @param {Context} context */
+function describeKey(answer, context) {
+  const places = answer.events.flatMap(placesOf);
+  const unlisted = context.letters.filter(({ id, consumer = "" }) => !places.some((place) => place.dead_letter === id && place.consumer === consumer));
   const states = answer.events.map(stateOf);
   const amounts = ["failed", "missing", "held"].map((state) => states.includes(state) && `${count(states.filter((one) => one === state).length)} ${state}`);
   const troubles = amounts.filter(Boolean).join(", ");
   // Order 4711 and invoice 4711 have the same key.
   const topics = [...Map.groupBy(answer.events, (event) => event.topic)].flatMap(([topic, events]) => [
     make("h3", "", topic ? `Topic ${topic}` : "Without a topic"),
-    ...events.map((event) => rowOf(event, opener)),
+    ...events.map((event) => rowOf(event, context)),
   ]);
   return [
     make("p", "lead", `Key “${answer.key}”: ${answer.summary}${troubles && `. Of these, ${troubles}`}`),
+    ...unlisted.map((letter) => describeUnlisted(letter, context)),
     ...answer.notes.map((note) => make("p", answer.is_complete ? "muted" : "notice", ...prose(capital(note)))),
     ...topics,
   ];
@@ -162,8 +213,8 @@ function show(title, state, parts) {
   body.replaceChildren(...parts);
 }
 
-/** @param {Opener} opener */
-export function startFind(opener) {
+/** @param {Owners} owners */
+export function startFind(owners) {
   let newestRequest = 0;
   /** @param {(text: string) => Promise<Answer | KeyAnswer>} read */
   const search = async (read) => {
@@ -173,11 +224,12 @@ export function startFind(opener) {
     if (!dialog.open) dialog.showModal();
     try {
       const answer = await read(text);
+      const context = await ("events" in answer ? readContext(answer.events, answer.key, owners) : readContext([answer], null, owners));
       if (mine !== newestRequest) return;
-      if ("events" in answer) return show("Events of a key", "", describeKey(answer, opener));
+      if ("events" in answer) return show("Events of a key", "", describeKey(answer, context));
       const mayBeKey = isNoEvent(answer) && findsKeys && !mayChange();
-      if (!mayBeKey) return show("Event", stateOf(answer), describe(answer, opener));
-      const parts = UUID.test(text) ? describe(answer, opener) : [make("p", "lead", "No event was found with this id. A search by key needs the token.")];
+      if (!mayBeKey) return show("Event", stateOf(answer), describe(answer, context));
+      const parts = UUID.test(text) ? describe(answer, context) : [make("p", "lead", "No event was found with this id. A search by key needs the token.")];
       show("Event", "", [...parts, make("div", "buttons", button("Find it as a key", searchKey, "primary"))]);
       if (!UUID.test(text) && dialog.open) searchKey();
     } catch (error) {

@@ -7,7 +7,7 @@
 // by the time of the action. It lasts through refreshes and pages, and ends when the filters change.
 
 import { accessEvents, mayChange } from "./access.js";
-import { askOne, keyOf, report } from "./actions.js";
+import { askOne, eventIdOf, keyOf, report } from "./actions.js";
 import { OPEN, browse, messageOf, sum } from "./api.js";
 import { refreshAuditLog } from "./audit.js";
 import { askMany } from "./bulk.js";
@@ -32,6 +32,8 @@ const ALL = [...OPEN, "resolved", "ignored"];
 
 /** @type {[label: string, statuses: LetterStatus[]][]} */
 const TABS = [["open", OPEN], ["dead", ["dead"]], ["pending", ["pending"]], ["held", ["held"]], ["resolved", ["resolved"]], ["ignored", ["ignored"]]];
+
+const VERBS = ["replay", "resend", "ignore"];
 
 const table = byId("letters-table", HTMLTableElement);
 const tbody = table.tBodies[0];
@@ -93,6 +95,11 @@ function buildRow(letter) {
   return row;
 }
 
+/** The error's code unless its text has it, and a hint if that text is only a summary. @param {Letter} letter */
+function belowError({ error_code: code, error_text: text, content }) {
+  return joined(code && !text?.includes(code) && code, text && !content && "Unlock shows more");
+}
+
 /** @param {Row} row @param {Letter} letter */
 function showRow(row, letter) {
   row.letter = letter;
@@ -104,8 +111,8 @@ function showRow(row, letter) {
   const at = letter.first_failed_at ?? occurred ?? letter.acted_at;
   const texts = [
     [letter.status, letter.held ? `holds ${count(letter.held)}` : ""],
-    [letter.topic || "no topic", keyOf(letter) ?? `${letter.error_class === "resend" ? "resend of event" : "event"} ${letter.event_id ?? "without id"}`],
-    isHeld ? [`Waits behind ${letter.held_behind ?? "an older one"}`, ""] : [letter.error_text ?? "", letter.error_code ?? ""],
+    [letter.topic || "no topic", keyOf(letter) ?? `${letter.error_class === "resend" ? "resend of event" : "event"} ${eventIdOf(letter) ?? "without id"}`],
+    isHeld ? [`Waits behind ${letter.held_behind ?? "an older one"}`, ""] : [letter.error_text ?? "", belowError(letter)],
     [moment(at), joined(at && `${letter.first_failed_at ? "" : occurred ? "occurred " : "requested "}${relative(at)}`, retry || retried)],
   ];
   const cells = [...row.element.cells].slice(2);
@@ -169,6 +176,11 @@ function soleRow() {
   return selection.size === 1 ? rows.find((row) => selection.has(row.letter.id)) : undefined;
 }
 
+/** One dead letter has two kinds of resend, so only its own sheet offers them. @param {string} verb */
+function offerOfSoleRow(verb) {
+  return verb === "resend" ? undefined : soleRow()?.letter.actions.find((offer) => offer.verb === verb);
+}
+
 /** The list's offer of a verb, if the status of a selected dead letter allows it. @param {string} verb */
 function offerOf(verb) {
   const offer = list?.found.actions.find((one) => one.verb === verb);
@@ -188,8 +200,8 @@ function showToolbar() {
   const maySelectAll = mayChange() && total > 1 && total <= Math.min(newestTotal, MOST_MEMBERS) && !isWhole;
   showText(byId("select-matching"), maySelectAll ? `Select all that match (${count(total)})` : "");
   byId("select-none").hidden = !chosen;
-  for (const verb of ["replay", "ignore"]) {
-    const isAllowed = soleRow()?.letter.actions.some((offer) => offer.verb === verb) || offerOf(verb);
+  for (const verb of VERBS) {
+    const isAllowed = offerOfSoleRow(verb) || offerOf(verb);
     byId(`${verb}-selected`).hidden = !(chosen && isAllowed && mayChange());
   }
   byId("toolbar").hidden = rows.length === 0;
@@ -222,6 +234,15 @@ function replaceRows(letters) {
   if (focused >= 0) (rows[Math.min(focused, rows.length - 1)]?.opener ?? byId("letters")).focus();
 }
 
+/** Counts the dead letters of all pages that an earlier answer lacks. @param {Browsed} found @param {Browsed} earlier */
+function describeNewer(found, earlier) {
+  const [ids, earlierIds] = [found, earlier].map(({ members }) => members && new Set(members.flatMap((member) => member.ids)));
+  const isExact = ids && earlierIds;
+  // Without ids only the growth is known, and others may have left the list.
+  const added = isExact ? [...ids].filter((id) => !earlierIds.has(id)).length : totalOf(found) - totalOf(earlier);
+  return added > 0 ? `${count(added)}${isExact ? "" : "+"} new` : "Update list";
+}
+
 /** Reads the list again. @param {boolean} [isAsked] by the operator, so that rows may move */
 export async function refreshLetters(isAsked = false) {
   const mine = ++newestRequest;
@@ -235,8 +256,6 @@ export async function refreshLetters(isAsked = false) {
     const members = String(wantedWhole ? MOST_MEMBERS : FEW_MEMBERS);
     const found = await browse({ ...query, consumer, members, offset: String((pageNumber() - 1) * PAGE) });
     let letters = found.dead_letters;
-    const isShown = (/** @type {Letter} */ letter) => rows.some((row) => row.letter.id === letter.id);
-    const added = letters.filter((letter) => !isShown(letter)).length;
     const gone = rows.map((row) => row.letter.id).filter((id) => !letters.some((letter) => letter.id === id));
     const isHeld = () => !tbody.dataset.outdated && rows.length > 0 && (selection.size > 0 || isInUse(tbody) || Boolean(document.querySelector("dialog[open]")));
     if (isHeld() && gone.length) letters = [...letters, ...(await browse({ id: gone.join(","), consumer })).dead_letters];
@@ -256,7 +275,7 @@ export async function refreshLetters(isAsked = false) {
     const waits = list?.found !== found && (!isSame || totalOf(found) !== totalOf(list?.found));
     delete tbody.dataset.outdated;
     rows.forEach((row) => showRow(row, letters.find((letter) => letter.id === row.letter.id) ?? row.letter));
-    showText(byId("newer"), waits ? (added ? `${count(added)}${added === PAGE ? "+" : ""} new` : "Update list") : "");
+    showText(byId("newer"), waits && list ? describeNewer(found, list.found) : "");
     showProse(byId("letters-error"), "");
     if (wantedWhole) selectWhole(wantedWhole);
   } catch (error) {
@@ -349,13 +368,13 @@ function switchTo(name) {
 
 const focusedRow = () => rows.find((row) => row.element.contains(document.activeElement));
 
-/** Asks to apply the verb to the selection, or else to the row that has the focus. @param {"replay" | "ignore"} verb */
+/** Asks to apply the verb to the selection, or else to the row that has the focus. @param {string} verb */
 export function actOnList(verb) {
   if (!mayChange() || !isCurrent() || !list || rows.length === 0) return;
   const { found, query } = list;
   const sole = soleRow()?.letter;
-  const own = sole?.actions.find((one) => one.verb === verb);
-  if (sole && own) return askOne(own, sole);
+  const own = offerOfSoleRow(verb);
+  if (sole && own) return askOne(own, sole, { isSelection: selection.size > 0 });
   const offer = offerOf(verb);
   if (!offer) return;
   const chosen = [...selection].filter(([, member]) => member.verbs_in_list.includes(verb));
@@ -417,8 +436,7 @@ byId("newer").addEventListener("click", () => {
   refreshLetters(true);
   byId("letters").focus({ preventScroll: true });
 });
-byId("replay-selected").addEventListener("click", () => actOnList("replay"));
-byId("ignore-selected").addEventListener("click", () => actOnList("ignore"));
+for (const verb of VERBS) byId(`${verb}-selected`).addEventListener("click", () => actOnList(verb));
 byId("previous").addEventListener("click", () => navigate({ page: String(pageNumber() - 1) }));
 byId("next").addEventListener("click", () => navigate({ page: String(pageNumber() + 1) }));
 accessEvents.addEventListener("unlock", () => refreshLetters());

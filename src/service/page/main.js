@@ -6,7 +6,7 @@ import { Refused, readProcess, request } from "./api.js";
 import { refreshAuditLog } from "./audit.js";
 import { redrawCharts, showHistory } from "./charts.js";
 import { closeDetail, openLetter, refreshDetail } from "./detail.js";
-import { byId, parameter, setParameters } from "./dom.js";
+import { byId, parameter, setParameters, setText } from "./dom.js";
 import { showFigures } from "./figures.js";
 import { focusFilters } from "./filters.js";
 import { focusFind, offerKeySearch, startFind } from "./find.js";
@@ -158,10 +158,12 @@ document.addEventListener("keydown", (event) => {
   handle();
 });
 
+byId("unloaded").remove();
+setText(byId("headline"), "Connecting…");
 startTheme(redrawCharts);
-startFind((id, consumer) => {
-  const isOurs = process?.process === "consumer" ? process.consumers.some((one) => one.consumer === consumer) : !consumer;
-  return isOurs ? () => openLetterOf(id, consumer) : null;
+startFind({
+  has: (consumer) => (process?.process === "consumer" ? process.consumers.some((one) => one.consumer === consumer) : !consumer),
+  open: openLetterOf,
 });
 showRange();
 pollStatus();

@@ -106,6 +106,11 @@ function isStarting({ ready, role, backfill, not_ready_reason: cause }) {
   return cause === null || cause === "starting" || (cause === "backfill" && role === "publisher" && !backfill);
 }
 
+/** Whether `auto_recover` is at work, by the rule of observe/pause_note.rs. @param {Publisher} process */
+function isRecovering({ pause_note: note, broker_error }) {
+  return Boolean(note && !broker_error && !/^`auto_recover` (leaves this|has failed)/.test(note));
+}
+
 /** @param {Publisher} process @returns {Verdict} */
 function judgePublisher(process) {
   const { broker, reason, wal } = process;
@@ -115,6 +120,9 @@ function judgePublisher(process) {
   }
   if (process.not_ready_reason === "two_primaries") {
     return { tone: "bad", headline: "Two primaries", summary: "The events of one are not published.", reason };
+  }
+  if (isRecovering(process)) {
+    return { tone: "warn", headline: "Recovering the slot", summary: "No event is sent until walpost has done that by itself.", reason };
   }
   if (process.wal_status === "lost") {
     return { tone: "bad", headline: "Not publishing", summary: "The slot is lost.", reason };
@@ -200,6 +208,18 @@ function judgeBacklog(consumers) {
   return { tone: "warn", headline, summary: sentences.filter(Boolean).join(" ") };
 }
 
+/**
+ * Whether it is too early to say that a consumer keeps up. After a start its lag is unknown, and then has no trend for
+ * some seconds. A backlog that is smaller than its work so far is gone in less time than that has taken.
+ * @param {Consumer} one
+ */
+function isUnproven({ partitions, applied = 0, duplicates = 0, stale = 0 }) {
+  return partitions.length > 0 && (lagOf(partitions) ?? Infinity) > applied + duplicates + stale;
+}
+
+/** @type {Verdict} */
+const MEASURING = { tone: "idle", headline: "Measuring the lag", summary: "It is not known yet whether the consumer keeps up." };
+
 /** @param {Consumers} process @returns {Verdict} */
 function judgeConsumers(process) {
   const { consumers, reason } = process;
@@ -213,7 +233,7 @@ function judgeConsumers(process) {
   const fine = hasWork
     ? { tone: "good", headline: "Consuming", summary: `Events are applied as they come from ${process.broker}.` }
     : { tone: "idle", headline: "Standby", summary: "This process has nothing to read at the moment." };
-  return judgeBacklog(consumers) ?? judgeLetters(process, fine.headline, "applied") ?? fine;
+  return judgeBacklog(consumers) ?? judgeLetters(process, fine.headline, "applied") ?? (consumers.some(isUnproven) ? MEASURING : fine);
 }
 
 /** A server is green only while events can pass it. @param {Consumers} process @returns {Stop[]} */

@@ -53,13 +53,19 @@ const READ_NO_OUTBOX: &[&str] = &[
     "skip",
 ];
 
-const ROUTES: &[&str] = &["/api/dead-letters/{id}/{verb}", "/api/find"];
+/// Both routes for a resend read the table through the same guard, so one request stands for both.
+const ROUTES: &[&str] = &[
+    "/api/dead-letters/resend",
+    "/api/dead-letters/{id}/{verb}",
+    "/api/find",
+];
 const ROUTES_WITHOUT_OUTBOX: &[&str] = &[
     "/",
     "/api/access",
     "/api/audit-log",
     "/api/dead-letters",
     "/api/dead-letters/browse",
+    "/api/dead-letters/held",
     "/api/dead-letters/ignore",
     "/api/dead-letters/replay",
     "/api/history",
