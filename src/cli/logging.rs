@@ -7,6 +7,7 @@ use std::{
     sync::LazyLock,
 };
 
+use anstream::{AutoStream, ColorChoice};
 use regex::Regex;
 use tracing::{Event, Level, Subscriber, level_filters::LevelFilter};
 use tracing_subscriber::{
@@ -40,7 +41,9 @@ pub enum Reader {
 /// Call it once, before anything is logged.
 pub fn start(format: LogFormat, level: LogLevel, reader: Reader) {
     let layer = tracing_subscriber::fmt::layer().with_writer(io::stderr);
-    let is_terminal = io::stderr().is_terminal();
+    // `anstream` obeys `NO_COLOR`, as it does for the report of `check`.
+    let has_colours =
+        io::stderr().is_terminal() && AutoStream::choice(&io::stderr()) != ColorChoice::Never;
     let layer = match (format, reader) {
         (LogFormat::Json, _) => layer
             .json()
@@ -48,13 +51,13 @@ pub fn start(format: LogFormat, level: LogLevel, reader: Reader) {
             .with_writer(|| Completed(io::stderr(), complete_in_json))
             .boxed(),
         (LogFormat::Text, Reader::Log) => layer
-            .with_ansi(is_terminal)
+            .with_ansi(has_colours)
             .with_writer(|| Completed(OneLine(io::stderr()), complete))
             .boxed(),
         // Field names without colours: the line is put together from them.
         (LogFormat::Text, Reader::Person) => layer
             .with_ansi(false)
-            .event_format(Plain { is_terminal })
+            .event_format(Plain { has_colours })
             .boxed(),
     };
     tracing_subscriber::registry()
@@ -119,7 +122,7 @@ impl<W: io::Write> io::Write for OneLine<W> {
 
 /// `error: …`, and on a line of its own `fix: …`.
 struct Plain {
-    is_terminal: bool,
+    has_colours: bool,
 }
 
 impl<S, N> FormatEvent<S, N> for Plain
@@ -152,7 +155,7 @@ where
 
 impl Plain {
     fn line(&self, writer: &mut Writer<'_>, name: &str, colour: u8, text: &str) -> fmt::Result {
-        match self.is_terminal {
+        match self.has_colours {
             true => writeln!(writer, "\x1b[1;{colour}m{name}:\x1b[0m {text}"),
             false => writeln!(writer, "{name}: {text}"),
         }

@@ -1,12 +1,13 @@
 //! How far a long piece of work is: a bar on a terminal, a line every few seconds elsewhere.
 
 use std::{
+    fmt,
     io::{self, IsTerminal as _},
     time::{Duration, Instant},
 };
 
 use anyhow::Context as _;
-use indicatif::{ProgressBar, ProgressStyle};
+use indicatif::{HumanCount, ProgressBar, ProgressState, ProgressStyle};
 use tracing::info;
 
 use crate::tools::progress::ShowsProgress;
@@ -26,8 +27,12 @@ pub struct Progress {
 impl Progress {
     fn of(total: u64, unit: &'static str, doing: &'static str) -> anyhow::Result<Progress> {
         let style =
-            format!("{{bar:40}} {{human_pos}}/{{human_len}} {unit}, {{per_sec}}, {{eta}} left");
+            format!("{{bar:30}} {{human_pos}}/{{human_len}} {unit}, {{rate}}/s, {{eta}} left");
         let style = ProgressStyle::with_template(&style).context("progress bar")?;
+        // The library's own rate has four decimals.
+        let style = style.with_key("rate", |state: &ProgressState, out: &mut dyn fmt::Write| {
+            let _ = write!(out, "{}", HumanCount(state.per_sec().round() as u64));
+        });
         let bar = io::stderr()
             .is_terminal()
             .then(|| ProgressBar::new(total).with_style(style));

@@ -120,8 +120,8 @@ fn lines(outbox: &TableReport, flags: &cli::Audit) -> Vec<String> {
         quantity(outbox.duplicates.records, "record")
     );
     let others = match outbox.not_in_table {
-        1 => "record of another event",
-        _ => "records of other events",
+        1 => "record whose row is deleted or outside this period",
+        _ => "records whose rows are deleted or outside this period",
     };
     let counts = [
         (outbox.found, "found in their topics"),
