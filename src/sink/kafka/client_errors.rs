@@ -56,6 +56,11 @@ impl ClientErrors {
         self.has_worked = true;
     }
 
+    /// Notes that another client with the same protocol and login has got an answer.
+    pub fn on_settings_worked(&mut self) {
+        self.has_worked = true;
+    }
+
     pub fn take_reports(&mut self) -> Vec<ClientReport> {
         std::mem::take(&mut self.reports)
     }

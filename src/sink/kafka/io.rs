@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 
 use super::{
     check,
+    client_errors::ClientErrors,
     clients::{Clients, discard},
     contact,
     copies::{Copies, ROOM_KIBIBYTES},
@@ -55,7 +56,9 @@ use crate::{
         settings::DEFAULT_BATCH_SIZE,
     },
     sink::{
-        ClosedDestination, Fixes, OnFailure, SinkIo, contact::OnContact, profile::Profile,
+        ClosedDestination, Fixes, OnFailure, SinkIo,
+        contact::{Contact, OnContact},
+        profile::Profile,
         sample::Sample,
     },
     stop,
@@ -348,6 +351,14 @@ impl SinkIo for KafkaIo {
     fn contact(&self, report: OnContact) -> Pin<Box<dyn Future<Output = ()> + Send>> {
         let kafka = self.config.kafka.clone();
         let settings = self.clients.contact_settings();
+        // A producer that has sent nothing yet cannot tell a broker that shuts down from one that expects TLS.
+        let deliveries = self.deliveries.clone();
+        let report: OnContact = Box::new(move |contact| {
+            if contact == Contact::Answered {
+                deliveries.with_errors(ClientErrors::on_settings_worked);
+            }
+            report(contact);
+        });
         Box::pin(contact::watch(
             kafka,
             settings,
