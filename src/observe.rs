@@ -11,6 +11,7 @@ pub mod lag;
 pub mod lag_trend;
 pub mod marking;
 pub mod metrics;
+pub mod pause_note;
 pub mod remote;
 pub mod snapshot;
 pub mod spans;

@@ -20,6 +20,7 @@ use super::{
     delayed::DelayedStatus, forecast::Forecast, lag_trend::LagTrend, marking::MarkingStatus,
 };
 use crate::{
+    base::error::Stop,
     config::Guarantee,
     core::{
         dead_letter::messages::DeadLetterCounts,
@@ -27,6 +28,7 @@ use crate::{
         session::{commit_gate::HeldCommit, standbys::StandbyReport},
         wal::position::{Lsn, PgTime},
     },
+    observe::pause_note,
     postgres::slot::facts::{Backfill, SlotFacts},
 };
 
@@ -100,6 +102,8 @@ pub struct Snapshot {
     pub is_paused: bool,
     /// What `auto_recover` does about the pause, or why it does nothing.
     pub pause_note: Option<String>,
+    /// The cause of the last pause, without the repair that `trouble` has.
+    pub pause_cause: String,
     /// Names two hosts that are both primaries with the slot, and what this process does meanwhile.
     pub two_primaries: Option<String>,
     /// How far the search for the first row of a backfill is.
@@ -245,6 +249,7 @@ impl Default for State {
             trouble: Some(STARTING.into()),
             is_paused: false,
             pause_note: None,
+            pause_cause: String::new(),
             two_primaries: None,
             search: None,
             stuck: None,
@@ -292,8 +297,10 @@ impl State {
     }
 
     /// Reports that the publisher waits for an operator, until the next [`State::set_role`].
-    pub fn set_paused(&self, reason: String) {
+    pub fn set_paused(&self, stop: &Stop) {
+        let reason = stop.to_string();
         let mut state = self.lock();
+        state.pause_cause = stop.problem().cause;
         state.role = Role::None;
         state.is_paused = true;
         state.last_error = Some((reason.clone(), Timestamp::now()));
@@ -377,6 +384,7 @@ impl Snapshot {
         let trouble = state.trouble.take().filter(|_| state.role != Role::Standby);
         state.trouble = trouble.map(|_| short("no replication stream"));
         state.pause_note = None;
+        state.pause_cause.clear();
         if let Some(text) = &mut state.two_primaries {
             *text = "two servers are both primaries: the publisher's log names them".into();
         }
@@ -446,10 +454,8 @@ impl Snapshot {
             ));
         }
         if let Some(trouble) = &self.trouble {
-            return Some(match self.pause_note.as_ref().filter(|_| self.is_paused) {
-                Some(note) => format!("{trouble}. {note}"),
-                None => trouble.clone(),
-            });
+            let note = self.pause_note.as_deref().filter(|_| self.is_paused);
+            return Some(pause_note::reason(note, &self.pause_cause, trouble));
         }
         if let Some((_, stuck)) = &self.stuck {
             return Some(stuck.clone());

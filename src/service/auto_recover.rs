@@ -11,6 +11,7 @@ use tracing::{debug, error, info, warn};
 use crate::{
     base::{backoff::Backoff, command_line::walpost, error::Exit},
     config::Config,
+    observe::pause_note::{self, HAS_FAILED, LEAVES_IT},
     pipeline::PipelineHandle,
     postgres::{
         admin::activity::{blamed, blockers},
@@ -162,7 +163,7 @@ impl<'a> AutoRecover<'a> {
                 SEEN_WITHIN
             }
             Err(error) => {
-                self.explain(format!("has failed, and tries again later: {error:#}"));
+                self.explain(format!("{HAS_FAILED}, and tries again later: {error:#}"));
                 self.pauses.longest()
             }
         }
@@ -234,7 +235,7 @@ impl<'a> AutoRecover<'a> {
     }
 
     fn stay_paused(&mut self, why: &str) {
-        self.explain(format!("leaves this to an operator, because {why}"));
+        self.explain(format!("{LEAVES_IT}, because {why}"));
     }
 
     /// Adds the text to the reason of the pause, and logs it once.
@@ -252,6 +253,6 @@ impl<'a> AutoRecover<'a> {
     }
 
     fn note(&self, text: &str) {
-        self.publisher.state.lock().pause_note = Some(format!("`auto_recover` {text}"));
+        self.publisher.state.lock().pause_note = Some(pause_note::of(text));
     }
 }

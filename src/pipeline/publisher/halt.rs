@@ -130,7 +130,7 @@ impl Halts {
         let mut needs_record = is_new_policy_error && stop.exit == Exit::Policy;
         // Before the log line, so that `/ready` and `status` never lag behind it.
         slot.release(RELEASE_AT_EXIT).await;
-        slot.state().set_paused(stop.to_string());
+        slot.state().set_paused(&stop);
         match (repeats, stop.exit) {
             (0, _) if is_automatic => warn_of_lost_slot(&stop),
             (0, Exit::Slot | Exit::Usage) => {
@@ -227,7 +227,7 @@ fn report(slot: &SlotKeeper, found: &Stop, is_automatic: bool, logged: &mut Stri
         }
         return;
     }
-    slot.state().set_paused(found.to_string());
+    slot.state().set_paused(found);
     if is_new && is_automatic {
         warn_of_lost_slot(found);
     } else if is_new {
