@@ -18,5 +18,6 @@ pub mod server_settings;
 pub mod slot_contents;
 pub mod slot_position;
 pub mod standby;
+pub mod synchronous;
 pub mod take_over;
 pub mod uninstall;

@@ -32,12 +32,32 @@ pub struct MissingGrants {
     pub fix: Fix,
 }
 
+/// One privilege that a role lacks.
+struct Missing {
+    /// The object as `GRANT` names it.
+    object: String,
+    privilege: String,
+    is_required: bool,
+}
+
+impl Missing {
+    fn is_in_schema_walpost(&self) -> bool {
+        let name = self.object.trim_start_matches("FUNCTION ");
+        name == "SCHEMA walpost" || name.starts_with("walpost.")
+    }
+}
+
 /// Returns what the role of this connection lacks, if anything. `role` is its name.
 pub async fn find_missing(
     client: &Client,
     role: &str,
     consumer: &Consumer,
 ) -> anyhow::Result<Option<MissingGrants>> {
+    let missing = query_missing(client, consumer).await?;
+    Ok(build_grants(&missing, role, RunAs::SchemaOwner))
+}
+
+async fn query_missing(client: &Client, consumer: &Consumer) -> anyhow::Result<Vec<Missing>> {
     let (mut schemas, mut names, mut privileges, mut required) = (vec![], vec![], vec![], vec![]);
     let mut want = |schema, name, wanted: &[&'static str], is_required: bool| {
         for privilege in wanted {
@@ -102,26 +122,35 @@ pub async fn find_missing(
         privileges,
         required
     );
-    let rows = find.query(client).await?;
-    let (mut by_object, mut is_required) = (BTreeMap::<&str, Vec<&str>>::new(), false);
-    for row in &rows {
-        by_object
-            .entry(row.try_get("object")?)
-            .or_default()
-            .push(row.try_get("privilege")?);
-        is_required |= row.try_get::<_, bool>("is_required")?;
+    let mut missing = Vec::new();
+    for row in find.query(client).await? {
+        missing.push(Missing {
+            object: row.try_get("object")?,
+            privilege: row.try_get("privilege")?,
+            is_required: row.try_get("is_required")?,
+        });
     }
+    Ok(missing)
+}
+
+fn build_grants(missing: &[Missing], role: &str, owner: RunAs) -> Option<MissingGrants> {
+    let mut by_object = BTreeMap::<&str, Vec<&str>>::new();
+    for one in missing {
+        let privileges = by_object.entry(&one.object).or_default();
+        privileges.push(&one.privilege);
+    }
+    let is_required = missing.iter().any(|one| one.is_required);
     let role = ident(role);
     let grants = by_object.iter().map(|(object, privileges)| {
         format!("GRANT {} ON {object} TO {role};", privileges.join(", "))
     });
     let fix = Fix::steps(FixId::GrantConsumer)
         .text("let their owner run ")
-        .sql(RunAs::SchemaOwner, grants.collect::<Vec<_>>().join(" "));
-    Ok((!rows.is_empty()).then_some(MissingGrants { is_required, fix }))
+        .sql(owner, grants.collect::<Vec<_>>().join(" "));
+    (!missing.is_empty()).then_some(MissingGrants { is_required, fix })
 }
 
-/// Adds a finding of `walpost check`. Returns `false` if the role lacks a required privilege. If the query
+/// Adds a finding of `walpost check` for each owner who must grant something. Returns `false` if the role lacks a required privilege. If the query
 /// fails, it reports that and returns `true`, so that the other checks still run.
 pub async fn check(
     client: &Client,
@@ -131,18 +160,30 @@ pub async fn check(
 ) -> bool {
     const ID: &str = "consumer.privileges";
     let name = &consumer.name;
-    let lacks = format!("consumer {name}: role {role} lacks privileges on some objects");
-    match find_missing(client, role, consumer).await {
-        Ok(None) => {}
-        Ok(Some(missing)) if missing.is_required => {
-            findings.fail(ID, name, lacks, missing.fix);
-            return false;
+    let missing = match query_missing(client, consumer).await {
+        Ok(missing) => missing,
+        Err(error) => {
+            findings.error(ID, name, &error);
+            return true;
         }
-        Ok(Some(missing)) => {
+    };
+    let is_sufficient = !missing.iter().any(|one| one.is_required);
+    let (of_walpost, of_handler): (Vec<_>, Vec<_>) =
+        missing.into_iter().partition(Missing::is_in_schema_walpost);
+    for (missing, owner, objects) in [
+        (of_walpost, RunAs::SchemaOwner, "objects of schema walpost"),
+        (of_handler, RunAs::TableOwner, "the handler's objects"),
+    ] {
+        let Some(grants) = build_grants(&missing, role, owner) else {
+            continue;
+        };
+        let lacks = format!("consumer {name}: role {role} lacks privileges on {objects}");
+        if grants.is_required {
+            findings.fail(ID, name, lacks, grants.fix);
+        } else {
             let message = format!("{lacks} that only replay, ignore and --accept-gap need");
-            findings.warn(ID, name, message, missing.fix);
+            findings.warn(ID, name, message, grants.fix);
         }
-        Err(error) => findings.error(ID, name, &error),
     }
-    true
+    is_sufficient
 }

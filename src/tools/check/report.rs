@@ -24,16 +24,22 @@ use crate::{
 enum Who {
     You,
     Superuser,
+    DatabaseOwner,
+    SchemaOwner,
     Owner,
+    HandlerOwner,
     Broker,
     Application,
 }
 
 impl Who {
-    const ALL: [Who; 5] = [
+    const ALL: [Who; 8] = [
         Who::You,
         Who::Superuser,
+        Who::DatabaseOwner,
+        Who::SchemaOwner,
         Who::Owner,
+        Who::HandlerOwner,
         Who::Broker,
         Who::Application,
     ];
@@ -42,7 +48,10 @@ impl Who {
         match self {
             Who::You => "You".into(),
             Who::Superuser => "A superuser of PostgreSQL".into(),
+            Who::DatabaseOwner => "The database's owner".into(),
+            Who::SchemaOwner => "The owner of schema walpost".into(),
             Who::Owner => "The table's owner".into(),
+            Who::HandlerOwner => "The owner of the consumer's table or function".into(),
             Who::Broker => format!("{}'s administrator", config.broker_title()),
             Who::Application => "The application that writes the rows".into(),
         }
@@ -51,8 +60,13 @@ impl Who {
     fn of(finding: &Finding, config: &Config) -> Who {
         match finding.run_as {
             Some(RunAs::Walpost) => return Who::You,
+            Some(RunAs::TableOwner) if finding.id == "consumer.privileges" => {
+                return Who::HandlerOwner;
+            }
             Some(RunAs::TableOwner) => return Who::Owner,
-            Some(_) => return Who::Superuser,
+            Some(RunAs::SchemaOwner) => return Who::SchemaOwner,
+            Some(RunAs::DatabaseOwner) => return Who::DatabaseOwner,
+            Some(RunAs::Superuser) => return Who::Superuser,
             None => {}
         }
         // The other fixes are only text. None of these ids concerns the slot or its publication.

@@ -14,7 +14,7 @@ use crate::{
     },
     config::Config,
     postgres::{
-        admin::{activity::has_publisher, server_settings::ServerSettings},
+        admin::{activity::has_publisher, server_settings::ServerSettings, synchronous},
         client::{
             conninfo::ConnInfo,
             error::explain,
@@ -103,6 +103,7 @@ pub async fn check(
             _ => report(&one, &facts, names, findings),
         }
     }
+    check_standbys_connected(client, &facts, findings).await;
     check_sequence(client, info, &facts, &names.slot, findings).await;
     failover::check(client, info, &facts, config, names, findings).await;
     let changes = server_settings.as_ref().map_or(&[][..], |it| &it.changes);
@@ -200,6 +201,16 @@ fn report_synchronous(facts: &SlotFacts, names: &Names, findings: &mut Findings)
         health::check_synchronous_names(facts, names),
         passed,
     );
+}
+
+/// This is only a warning, because the standby may be restarting, and a session can commit without it.
+async fn check_standbys_connected(client: &Client, facts: &SlotFacts, findings: &mut Findings) {
+    let (id, _) = SYNCHRONOUS;
+    match synchronous::find_absent(client, facts).await {
+        Ok(None) => {}
+        Ok(Some(absent)) => findings.warning(id, "standbys", &absent),
+        Err(error) => findings.unread(id, "standbys", "the synchronous standbys", &error),
+    }
 }
 
 /// Warns if the publisher cannot note its position.

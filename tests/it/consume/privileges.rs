@@ -19,11 +19,12 @@ fn the_grants_of_check_and_of_the_manual_are_enough_on_every_version() {
     command(&["consume"]).expect(4, &["GRANT USAGE ON SCHEMA walpost"]);
     let checked = command(&["check", "--json"])
         .expect(3, &["consumer.privileges", "on_event(walpost.event)"]);
-    let grants = checked
-        .out
-        .split('`')
-        .find(|part| part.starts_with("GRANT"));
-    sql.run(grants.expect("grants"));
+    let owners = ["The owner of schema walpost", "table or function:"];
+    command(&["check"]).expect(3, &owners);
+    let parts = checked.out.split('`');
+    for grants in parts.filter(|part| part.starts_with("GRANT")) {
+        sql.run(grants);
+    }
     shop.send("1", "a", r#"{"v": 1, "fails": "P0001"}"#);
     shop.send("2", "a", r#"{"v": 2}"#);
     let mut run = shop.consume();

@@ -72,8 +72,10 @@ pub(super) async fn check(
                 }
             }
             (_, Some(seen)) if seen.waiting == 0 => {
-                let message =
-                    format!("topic {name} does not exist yet: its first event creates it");
+                // librdkafka passes on a login's rights only for a topic that exists.
+                let message = format!(
+                    "topic {name} does not exist yet: its first event creates it. The right Write on it cannot be checked until then"
+                );
                 findings.pass(ID, &name, message);
             }
             // Rows wait in a publisher that has reached its limit or has other settings, or this is only an example.
