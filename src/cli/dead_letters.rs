@@ -103,6 +103,10 @@ pub struct List {
     /// Add key, headers, payload and raw columns; bytes that aren't UTF-8 appear as NAME_base64
     #[arg(long, requires = "json")]
     pub payload: bool,
+
+    /// Add topic, position, retries and the time of the first failure to each row
+    #[arg(long, conflicts_with = "json")]
+    pub verbose: bool,
 }
 
 #[derive(Clone, Debug, Args)]

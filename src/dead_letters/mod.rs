@@ -4,6 +4,7 @@
 //! Each statement has a file in `sql/queries/dead_letters/`. A comment such as `/* allows Due */`
 //! ties its statuses to `core::dead_letter::state`, and `statement_tests` compares the two.
 
+pub(crate) mod cause;
 pub(crate) mod of_event;
 pub(crate) mod operator;
 pub(crate) mod operator_session;

@@ -18,7 +18,10 @@ use crate::{
         messages::DeadLetterCounts,
         state::{Change, Status},
     },
-    dead_letters::store::Values,
+    dead_letters::{
+        cause::{Cause, CauseCount},
+        store::Values,
+    },
     postgres::client::{parts::sql_with_parts, script::sql_file, sql::FromJson},
 };
 
@@ -71,6 +74,28 @@ impl Selection {
     /// an event twice or out of order, so that the operator must name their code or id.
     fn leaves_out_undecided(&self, operator: Operator<'_>, change: Change) -> bool {
         change == Change::Replay && self.reach(operator.owner) == ReplayReach::Failed
+    }
+
+    /// Counts the selected dead letters by cause, whatever the limit is. The most frequent cause comes first.
+    pub async fn count_by_cause(&self, operator: Operator<'_>) -> Result<Vec<CauseCount>, Error> {
+        let text = statement_for!(operator.owner, "count_by_cause");
+        let rows = self.query(operator, text, 0, None, &[]).await?;
+        let read = |row: &Row| {
+            let cause = match row.try_get("status")? {
+                Some(status) => Cause::Status(status),
+                None => Cause::Error {
+                    code: row.try_get("error_code")?,
+                    summary: row.try_get("summary")?,
+                    has_other_summaries: row.try_get("has_other_summaries")?,
+                },
+            };
+            Ok(CauseCount {
+                cause,
+                count: row.try_get::<_, i64>("count")?.cast_unsigned(),
+                first_id: row.try_get("first_id")?,
+            })
+        };
+        rows.iter().map(read).collect()
     }
 
     /// Runs a statement on the first `limit` selected dead letters after id `after`. `more`: its own
