@@ -458,6 +458,10 @@ pub struct Status {
     #[arg(long)]
     pub watch: bool,
 
+    /// Show every figure and every partition, also if nothing is wrong
+    #[arg(long, conflicts_with_all = ["json", "live"])]
+    pub verbose: bool,
+
     /// For a container's health check: only request /live at http.listen, and exit with 0 if the process there is live, otherwise with 1
     #[arg(long, conflicts_with_all = ["json", "watch"])]
     pub live: bool,

@@ -11,10 +11,7 @@ use tracing::warn;
 
 use super::output::{self, Out, TO_STDOUT};
 use crate::{
-    base::{
-        command_line::{complete, complete_in_json},
-        error::Exit,
-    },
+    base::{command_line::complete_in_json, error::Exit},
     cli,
     config::Config,
     os::{env::Env, terminal::shown},
@@ -77,12 +74,18 @@ fn print(report: &Report, flags: &cli::Status) -> io::Result<()> {
         // This clears the screen and moves the cursor to its top.
         write!(out, "\x1b[2J\x1b[H")?;
     }
-    writeln!(out, "{}", shown(&complete(&text::headline(report))))?;
-    for section in text::sections(report) {
-        writeln!(out, "\n{}", shown(&complete(&section)))?;
-    }
+    writeln!(out, "{}", shown(&text::publisher(report, layout(flags))))?;
     // A file or a pipe keeps every report, so an empty line separates them.
     if flags.watch { writeln!(out) } else { Ok(()) }
+}
+
+/// A file or a pipe gets whole lines, so that a search finds each message.
+fn layout(flags: &cli::Status) -> text::Layout {
+    let size = console::Term::stdout().size_checked();
+    text::Layout {
+        is_verbose: flags.verbose,
+        columns: size.map(|(_, columns)| columns.into()),
+    }
 }
 
 async fn show_consumers(config: &Config, env: &Env, flags: &cli::Status) -> anyhow::Result<()> {
@@ -92,7 +95,7 @@ async fn show_consumers(config: &Config, env: &Env, flags: &cli::Status) -> anyh
         let report = if flags.json {
             serde_json::json!({ "consumers": consumers }).to_string()
         } else {
-            text::consumers(&consumers)
+            text::consumers(&consumers, layout(flags))
         };
         writeln!(io::stdout(), "{}", shown(&report))?;
         if !flags.watch {

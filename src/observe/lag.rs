@@ -23,6 +23,11 @@ use crate::{
 /// If nothing is published for this long, the cause is no longer the backlog.
 const STANDSTILL: Duration = Duration::from_secs(10);
 
+/// The first words of the causes that [`delay`] has for a backlog, and for a standby server.
+const CATCHING_UP: &str = "catching up";
+const BACKLOG: &str = "a backlog";
+const AWAITS_STANDBY: &str = "the slot waits for";
+
 /// Object `lag` of `walpost status --json`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
@@ -74,11 +79,19 @@ impl Lag {
         }
     }
 
+    /// Returns the cause, unless that is only a backlog or a standby server that holds the slot back.
+    /// The JSON has no field for the kind of a cause, so its words decide.
+    pub fn obstacle(&self) -> Option<&str> {
+        let delays = [CATCHING_UP, BACKLOG, AWAITS_STANDBY];
+        let cause = self.cause.as_deref()?;
+        (!delays.iter().any(|words| cause.starts_with(words))).then_some(cause)
+    }
+
     /// Describes the trend, as a clause.
     pub fn outlook(&self) -> Option<String> {
         Some(match self.trend? {
             Direction::Grows => "the lag grows".into(),
-            Direction::Stands => "the lag stands".into(),
+            Direction::Stands => "the lag does not shrink".into(),
             Direction::Shrinks => {
                 let left = duration(self.seconds_left? as f64);
                 format!("the lag shrinks, done in about {left}")
@@ -153,18 +166,18 @@ fn blocker_on_server(state: &Snapshot, stream: &Streaming) -> Option<String> {
 fn delay(state: &Snapshot, stream: &Streaming, backlog: Option<Backlog>) -> Option<String> {
     if let Some(awaited) = &stream.standbys.waits_for {
         return Some(format!(
-            "the slot waits for {awaited}: see `walpost docs failover`"
+            "{AWAITS_STANDBY} {awaited}: see `walpost docs failover`"
         ));
     }
     let is_late = state.oldest_unpublished() >= Some(BEHIND.as_secs_f64());
     let is_at_work = backlog.is_some() && stream.in_flight_rows > 0;
     let describe = || match backlog {
         Some(Backlog::Shrinks { seconds_left }) => {
-            format!("catching up (ETA {})", duration(seconds_left as f64))
+            format!("{CATCHING_UP} (ETA {})", duration(seconds_left as f64))
         }
-        Some(Backlog::Grows) => "a backlog that grows".into(),
-        Some(Backlog::Stands) => "a backlog that does not shrink".into(),
-        None => "a backlog".into(),
+        Some(Backlog::Grows) => format!("{BACKLOG} that grows"),
+        Some(Backlog::Stands) => format!("{BACKLOG} that does not shrink"),
+        None => BACKLOG.into(),
     };
     let large = state.large_transaction();
     large.or_else(|| (is_late || is_at_work).then(describe))

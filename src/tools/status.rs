@@ -28,12 +28,13 @@ use crate::{
     dead_letters::operator::{self, Sizes, count},
     observe::{
         delayed::DelayedStatus,
+        pause_note,
         remote::{ASK_TIMEOUT, ask, is_healthy_standby, publisher},
         status::{RoleName, StatusObject, object},
     },
     os::env::Env,
     postgres::{
-        admin::primaries::ensure_one_primary,
+        admin::{primaries::ensure_one_primary, synchronous},
         client::{conninfo::ConnInfo, error::explain, quote::ident, sql},
         outbox::{cleanup::hold::Hold, delayed},
         schema_version,
@@ -45,6 +46,7 @@ use crate::{
             timeline::History,
         },
     },
+    stop,
 };
 
 /// A server that needs longer for its answers counts as unreachable.
@@ -68,6 +70,15 @@ pub struct Report {
     /// The process at `http.listen` waits behind another publisher, and could take its place.
     #[serde(skip)]
     is_healthy_standby: bool,
+    /// The command ends with an error, which names the repair.
+    #[serde(skip)]
+    has_error: bool,
+    /// The synchronous standbys that commits wait for, because they are not connected.
+    #[serde(skip)]
+    absent_standbys: Option<Problem>,
+    /// The slot will be lost within `wal.warn_before`.
+    #[serde(skip)]
+    is_near_limit: bool,
 }
 
 /// How much a [`Report`] says about a failure that an operator must repair.
@@ -87,6 +98,9 @@ impl Report {
             facts: None,
             sizes: None,
             is_healthy_standby: false,
+            has_error: false,
+            absent_standbys: None,
+            is_near_limit: false,
         }
     }
 
@@ -102,20 +116,28 @@ impl Report {
     fn record_stop(&mut self, stop: &Stop, detail: StopDetail) {
         self.problems.push(stop.problem());
         self.is_healthy_standby = false;
-        let reason = match detail {
+        let cause = stop.problem().cause;
+        let message = match detail {
             StopDetail::CauseAndFix => stop.to_string(),
             StopDetail::Cause => {
-                let cause = stop.problem().cause;
                 let last_error = &mut self.status.last_error;
                 last_error.take_if(|error| error.starts_with(&cause));
-                cause
+                cause.clone()
             }
         };
         self.status.ready = Some(false);
-        self.status.reason = Some(match &self.status.pause_note {
-            Some(note) => format!("{reason}. {note}"),
-            None => reason,
-        });
+        let note = self.status.pause_note.as_deref();
+        self.status.reason = Some(pause_note::reason(note, &cause, &message));
+    }
+
+    /// Removes the repair from the error while `auto_recover` is making that repair.
+    fn advise(&self, stop: Stop) -> Stop {
+        match &self.status.pause_note {
+            Some(note) if pause_note::is_at_work(note) => {
+                stop!(stop.exit, "{}. {note}", stop.problem().cause)
+            }
+            _ => stop,
+        }
     }
 }
 
@@ -171,8 +193,8 @@ impl<'a> StatusReader<'a> {
                 }
                 report.facts = Some(facts);
                 Reading {
+                    health: health.map_err(|stop| report.advise(stop).into()),
                     report: Some(report),
-                    health: health.map_err(anyhow::Error::from),
                 }
             }
             Err(error) => {
@@ -184,6 +206,10 @@ impl<'a> StatusReader<'a> {
             }
         };
         if let Some(report) = &mut reading.report {
+            report.has_error = reading.health.is_err();
+            let horizon = self.config.wal.warn_before;
+            let is_near_limit = report.wal_warnings(horizon).next().is_some();
+            report.is_near_limit = is_near_limit;
             match self.consumers.read().await {
                 Ok(consumers) => report.consumers = consumers,
                 Err(error) => warn!("consumers: {error:#}"),
@@ -224,7 +250,10 @@ impl<'a> StatusReader<'a> {
         let is_healthy_standby = status.role == RoleName::Standby
             && has_active_publisher(&facts)
             && is_healthy_standby(&config.http.listen).await;
+        // A role may lack the right to see the standbys, and `check` reports that.
+        let absent_standbys = synchronous::find_absent(client, &facts).await;
         let report = Report {
+            absent_standbys: absent_standbys.unwrap_or_default(),
             problems,
             sizes,
             is_healthy_standby,

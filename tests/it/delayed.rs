@@ -106,7 +106,7 @@ fn events_go_out_in_the_order_of_their_times_unless_they_are_cancelled_on_every_
         (&"delayed".into(), &"2999-01-02T03:04:05Z".into())
     );
     let next = ["the next is due at 2999-01-02T03:04:05Z"];
-    walpost.command(&["status"]).expect(0, &next);
+    walpost.command(&["status", "--verbose"]).expect(0, &next);
 
     let due_at = scene.sql.value(&format!(
         "UPDATE public.outbox_delayed SET due_at = now() + interval '1.5 s' WHERE event_id = '{later}' RETURNING due_at"

@@ -45,7 +45,7 @@ fn only_a_lag_that_shrinks_has_a_time() {
         ),
         (
             100,
-            "the lag stands",
+            "the lag does not shrink",
             "a backlog that does not shrink",
             None,
         ),

@@ -51,6 +51,29 @@ pub struct ConsumerReport {
     pub oldest_unapplied_seconds: Option<f64>,
     /// The window of that process's HTTP handler, in requests.
     pub request_window: Option<u64>,
+    /// For each column, the events that lacked its member or header since that process began.
+    #[serde(skip)]
+    pub missing_members: BTreeMap<String, u64>,
+    /// The configuration has other `[[consumer]]` sections.
+    #[serde(skip)]
+    pub is_one_of_several: bool,
+}
+
+impl ConsumerReport {
+    /// Returns the lag of all partitions. It is `None` before the first start, or if the broker does not answer.
+    pub(super) fn lag(&self) -> Option<u64> {
+        let lags = self
+            .partitions
+            .iter()
+            .map(|it| it.lag.map(i64::unsigned_abs));
+        lags.sum::<Option<u64>>()
+            .filter(|_| !self.partitions.is_empty())
+    }
+
+    pub(super) fn open_dead_letters(&self) -> u64 {
+        let counts = &self.dead_letters;
+        counts.pending + counts.replaying + counts.held + counts.dead
+    }
 }
 
 #[derive(Debug, Serialize)]
@@ -192,6 +215,11 @@ async fn build_report(config: &Config, round: &TopicRound, stored: StoredState) 
         request_window: answer
             .as_ref()
             .and_then(|answer| answer["request_window"].as_u64()),
+        missing_members: answer
+            .as_ref()
+            .and_then(|answer| BTreeMap::deserialize(&answer["missing_members"]).ok())
+            .unwrap_or_default(),
+        is_one_of_several: config.consumer.len() > 1,
         ready: answer.as_ref().and_then(|answer| answer["ready"].as_bool()),
         reason: answer.and_then(|answer| Some(answer["reason"].as_str()?.to_owned())),
     }

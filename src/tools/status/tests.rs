@@ -1,7 +1,4 @@
-use super::{
-    text::{describe_readiness, headline, table},
-    *,
-};
+use super::{consumers::PartitionLag, text::Layout, *};
 use crate::{
     core::dead_letter::messages::DeadLetterCounts,
     dead_letters::operator::Counted,
@@ -12,48 +9,116 @@ use crate::{
     postgres::slot::facts::tests::{facts, names},
 };
 
+const VERBOSE: Layout = Layout {
+    is_verbose: true,
+    columns: None,
+};
+
+fn brief(report: &Report) -> String {
+    text::publisher(report, Layout::default())
+}
+
+fn headline(report: &Report) -> String {
+    brief(report).split("\n\n").next().unwrap().to_owned()
+}
+
+fn table(report: &Report) -> String {
+    let text = text::publisher(report, VERBOSE);
+    text.split_once("\n\n").unwrap().1.to_owned()
+}
+
 #[test]
-fn the_first_line_says_whether_events_are_published() {
-    let mut object = object(&names(), Some(&facts()), None, None);
-    assert!(describe_readiness(&object).starts_with("unknown    slot walpost is read"));
-    (object.ready, object.events_per_second) = (Some(true), Some(50.2));
-    object.oldest_unpublished_seconds = Some(0.004);
-    assert_eq!(
-        describe_readiness(&object),
-        "ready      50 events/s, 4 ms behind"
-    );
-    object.stall = Some("it has no leader".into());
-    assert!(describe_readiness(&object).ends_with("4 ms behind; it has no leader"));
-    (object.oldest_unpublished_seconds, object.stall) = (Some(0.0), None);
-    assert_eq!(
-        describe_readiness(&object),
-        "ready      50 events/s, nothing is waiting"
-    );
-    object.dead_letters = Some(DeadLetterCounts {
+fn the_first_lines_have_the_cause_and_the_next_command() {
+    let mut report = Report::new(object(&names(), Some(&facts()), None, None));
+    assert!(headline(&report).starts_with("unknown    slot walpost is read"));
+    report.status.ready = Some(true);
+    report.status.events_per_second = Some(50.2);
+    report.status.oldest_unpublished_seconds = Some(0.004);
+    assert_eq!(headline(&report), "ready      50 events/s, 4 ms behind");
+    report.status.dead_letters = Some(DeadLetterCounts {
         pending: 2,
         held: 1,
         ignored: 7,
         ..DeadLetterCounts::default()
     });
+    let unpublished = "3 events are not published\nnext       `walpost dead-letters list`";
+    assert_eq!(headline(&report), format!("ready, but {unpublished}"));
+    report.status.stall = Some("it has no leader".into());
     assert_eq!(
-        describe_readiness(&object),
-        "ready      50 events/s, but 3 events are not published: `walpost dead-letters list`"
+        headline(&report),
+        format!(
+            "WAITING    it has no leader\nnext       `walpost check`\nalso       {unpublished}"
+        )
     );
-    (object.ready, object.reason) = (Some(false), Some("topic a does not exist".into()));
-    assert_eq!(
-        describe_readiness(&object),
-        "NOT READY  topic a does not exist"
-    );
-    object.waiting_topics = Some(vec![WaitingTopic {
+    report.status.ready = Some(false);
+    report.status.reason = Some("topic a does not exist".into());
+    report.status.waiting_topics = Some(vec![WaitingTopic {
         topic: "a".into(),
         reason: "the topic does not exist".into(),
         rows: 2,
         since: jiff::Timestamp::UNIX_EPOCH,
         fix: Some("kafka-topics.sh --create".into()),
     }]);
-    assert!(
-        describe_readiness(&object)
-            .ends_with("does not exist\nfix        kafka-topics.sh --create")
+    let lead = "NOT READY  topic a does not exist\nfix        kafka-topics.sh --create";
+    assert!(headline(&report).starts_with(lead));
+}
+
+#[test]
+fn a_terminal_gets_short_lines_and_whole_commands() {
+    let mut report = unhealthy(object(&names(), None, None, None));
+    report.status.reason = Some("nothing reads the slot, so start `walpost run` now".into());
+    let layout = Layout {
+        columns: Some(55),
+        ..Layout::default()
+    };
+    let lead = "NOT READY  nothing reads the slot, so start\n           `walpost run` now\n\n";
+    assert!(text::publisher(&report, layout).starts_with(lead));
+}
+
+#[test]
+fn a_consumer_shows_only_lagging_partitions_and_what_is_wrong() {
+    let partition = |partition, lag| PartitionLag {
+        partition,
+        position: 7,
+        end: Some(7 + lag),
+        lag: Some(lag),
+    };
+    let mut reports = [ConsumerReport {
+        consumer: "stock".into(),
+        topic: "order".into(),
+        queue: None,
+        gap: None,
+        partitions: vec![partition(0, 0)],
+        dead_letters: DeadLetterCounts::default(),
+        inbox_bytes: Some(1),
+        ready: Some(true),
+        reason: None,
+        backlog: None,
+        oldest_unapplied_seconds: None,
+        request_window: None,
+        missing_members: [].into(),
+        is_one_of_several: false,
+    }];
+    assert_eq!(
+        text::consumers(&reports, Layout::default()),
+        "ready      nothing is waiting\n\nconsumer   stock of topic order: running"
+    );
+    reports[0].partitions.push(partition(1, 5));
+    reports[0].dead_letters.dead = 1;
+    reports[0].missing_members.insert("phone".into(), 63);
+    let lines = [
+        "ready, but consumer stock has 1 open dead letter",
+        "next       `walpost dead-letters --consumer stock list`",
+        "",
+        "consumer         stock of topic order: running",
+        "dead letters     1 dead",
+        "missing member   column phone got NULL for 63 events since the process began",
+        " PARTITION  POSITION  END  LAG",
+        " 1          7         12   5",
+    ];
+    assert_eq!(
+        text::consumers(&reports, Layout::default()),
+        lines.join("\n")
     );
 }
 
@@ -63,12 +128,9 @@ fn a_publisher_that_stands_still_is_shown_with_the_cause_once() {
     lost.slot = None;
     let stop = check_health(&lost, &names()).expect_err("the slot is missing");
     let mut report = Report {
-        status: object(&names(), Some(&lost), None, None),
-        facts: Some(lost),
-        problems: Vec::new(),
-        consumers: Vec::new(),
-        sizes: None,
-        is_healthy_standby: false,
+        facts: Some(lost.clone()),
+        has_error: true,
+        ..Report::new(object(&names(), Some(&lost), None, None))
     };
     report.status.started_at = Some(jiff::Timestamp::UNIX_EPOCH);
     report.status.last_error = Some(format!("{stop}. At stake: 2 rows"));
@@ -82,22 +144,18 @@ fn a_publisher_that_stands_still_is_shown_with_the_cause_once() {
 #[test]
 fn the_trend_and_the_standbys_are_shown() {
     let mut report = Report {
-        status: object(&names(), Some(&facts()), None, None),
         facts: Some(facts()),
-        problems: Vec::new(),
-        consumers: Vec::new(),
-        sizes: None,
-        is_healthy_standby: false,
+        ..Report::new(object(&names(), Some(&facts()), None, None))
     };
     report.status.ready = Some(true);
     report.status.lag = Some(Lag {
         trend: Some(Direction::Grows),
         seconds_left: None,
-        cause: Some("waits for pg2".into()),
+        cause: Some("the slot waits for pg2".into()),
         awaited_standby: Some("pg2".into()),
         ignored_standbys: vec!["pg3".into()],
     });
-    assert!(headline(&report).ends_with("slot pg2; the lag grows"));
+    assert!(headline(&report).starts_with("ready, but the slot waits for the standby"));
     let text = table(&report);
     for words in ["behind; the lag grows", "waits for pg2", "pg3 is ignored"] {
         assert!(text.contains(words), "{words} is not in\n{text}");
@@ -115,15 +173,12 @@ fn the_table_names_what_is_known() {
         held_keys: 1,
     };
     let report = |facts: SlotFacts| Report {
-        status: object(&names(), Some(&facts), Some(counted), None),
-        facts: Some(facts),
-        problems: Vec::new(),
-        consumers: Vec::new(),
-        is_healthy_standby: false,
+        facts: Some(facts.clone()),
         sizes: Some(Sizes {
             letters: 4096,
             audit_log: 100,
         }),
+        ..Report::new(object(&names(), Some(&facts), Some(counted), None))
     };
     let text = table(&report(facts()));
     for words in [

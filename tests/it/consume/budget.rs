@@ -126,7 +126,7 @@ fn paused_partitions_lose_no_event_and_failing_ones_hold_up_no_other() {
         bytes.filter(|bytes| *bytes > 0.0)
     });
     shop.walpost
-        .command(&["status"])
+        .command(&["status", "--verbose"])
         .expect(0, &["KiB with its indexes"]);
     run.stop(0);
     let orders = "SELECT DISTINCT string_agg(split_part(event, '-', 2), '' ORDER BY n) FROM effect GROUP BY key";

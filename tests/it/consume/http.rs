@@ -670,8 +670,8 @@ fn max_requests_bounds_all_partitions_together_and_is_reported() {
     let window = shop.walpost.metric("walpost_consumer_request_window", "");
     assert_eq!(window, Some(2.0));
     shop.walpost
-        .command(&["status"])
-        .expect(0, &["request window: 2"]);
+        .command(&["status", "--verbose"])
+        .expect(0, &["request window   2"]);
     always("no third one begins", 1, || receiver.events().len() == 2);
     drop(unanswered);
     until("all arrive", 60, || {

@@ -167,9 +167,10 @@ fn odd_events_fail_alone_and_status_and_metrics_count_them_on_every_version() {
         0,
         &[
             "running",
-            "backlog: does not shrink",
-            "oldest unapplied event: has waited for ",
-            "2 pending, 0 replaying, 1 held",
+            "has 3 open dead letters",
+            "backlog            does not shrink",
+            "oldest unapplied   has waited for ",
+            "2 pending, 1 held",
         ],
     );
     sql.run("COMMIT");

@@ -209,15 +209,17 @@ fn a_list_has_the_tables_columns_and_hides_the_applications_data() {
     ] {
         assert_eq!(ids(&list(selectors)), found, "{selectors:?}");
     }
-    let human = walpost.command(&["dead-letters", "list"]).expect(
-        0,
-        &[
-            "e1",
-            "MSG_SIZE_TOO_LARGE",
-            "0/1000:1",
-            &format!("behind {a}"),
-        ],
-    );
+    let human = walpost
+        .command(&["dead-letters", "list", "--verbose"])
+        .expect(
+            0,
+            &[
+                "e1",
+                "MSG_SIZE_TOO_LARGE",
+                "0/1000:1",
+                &format!("behind {a}"),
+            ],
+        );
     assert!(!human.out.contains("secret"), "{}", human.out);
     walpost
         .command(&["dead-letters", "list", "999999"])
@@ -239,7 +241,7 @@ fn a_list_has_the_tables_columns_and_hides_the_applications_data() {
     letter(&scene, "pending", "newest", &[]);
     let short = walpost
         .command(&["dead-letters", "list"])
-        .expect(0, &["newest", "only 100"]);
+        .expect(0, &["newest", "only 100", "1  headers_not_an_object: "]);
     assert!(!short.out.contains("resolved"), "{}", short.out);
     assert_eq!(ids(&list(&limited)), [a, b]);
 }
@@ -633,7 +635,7 @@ fn status_counts_letters_and_held_keys_also_without_a_publisher() {
         1,
         "under skip only what is held from before"
     );
-    walpost.command(&["status"]).expect(
+    walpost.command(&["status", "--verbose"]).expect(
         0,
         &[
             "1 pending, 1 replaying, 2 held, 2 dead, 1 resolved",

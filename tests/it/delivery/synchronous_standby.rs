@@ -76,7 +76,11 @@ fn neither_a_signal_nor_a_shutdown_waits_for_a_held_event_or_publishes_it() {
     let commit = commit_and_wait(&scene, &scene.row(&[]));
     wait_until_held(&walpost);
     let shown = walpost.command(&["status"]);
-    shown.expect(0, &["publishing waits for the synchronous standby"]);
+    let absent = "the synchronous standby absent is not connected";
+    let shown = shown.expect(0, &[absent]).out;
+    let lead = "WAITING    publishing waits for the synchronous standby";
+    assert!(shown.starts_with(lead), "{shown}");
+    walpost.command(&["check"]).expect(0, &[absent]);
     run.stop(0);
 
     let _run = scene.started(&walpost);

@@ -111,7 +111,7 @@ pub fn restored_beside_the_original(site: &mut Site) {
     }
     copy.command(&["uninstall", "--yes"])
         .expect(0, &["belongs to database original, and stays"]);
-    copy.command(&["status"])
+    copy.command(&["status", "--verbose"])
         .expect(4, &["belongs to database original", "initialised   no"]);
 }
 
