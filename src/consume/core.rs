@@ -39,6 +39,7 @@ mod applier;
 mod batch;
 mod blame;
 pub mod decision;
+pub mod effect;
 pub mod http;
 pub(crate) mod identity;
 mod record;

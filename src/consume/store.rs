@@ -15,6 +15,7 @@ mod deadlocks;
 mod event_ids;
 pub mod first_start;
 pub mod halt;
+pub mod history;
 mod inbox;
 mod lending;
 pub mod maintenance;

@@ -5,7 +5,6 @@ pub mod catalogue;
 pub mod consumers;
 pub mod create_slot;
 pub mod dump;
-pub mod inbox;
 pub mod install;
 pub mod leftovers;
 pub mod output_plugins;

@@ -5,6 +5,7 @@ use jiff::Timestamp;
 use tracing::warn;
 
 use crate::{
+    base::command_line::dead_letters_of,
     base::{command_line::walpost, time::in_utc},
     cli,
     commands::output,
@@ -66,7 +67,11 @@ fn consumer_lines(report: &ConsumerReport, flags: &cli::Audit) -> Vec<String> {
     lines.extend(count_lines([
         (counts.applied, "applied, or skipped as stale"),
         (counts.pending, "pending: the consumer has not come to them"),
-        (counts.with_letter, "with an open or ignored dead letter"),
+        (counts.with_open_letter, "with an open dead letter"),
+        (
+            counts.with_letter - counts.with_open_letter,
+            "with an ignored dead letter",
+        ),
         (counts.undecided, "undecided"),
         (counts.missing, "missing"),
     ]));
@@ -81,8 +86,17 @@ fn consumer_lines(report: &ConsumerReport, flags: &cli::Audit) -> Vec<String> {
         counts.missing - report.examples.len() as u64,
         flags,
     ));
+    let open = format!(
+        "{} not applied: {} lists the open dead letters",
+        quantity(counts.with_open_letter, "event"),
+        dead_letters_of(Some(report.consumer_with_letters()))
+            .words("list")
+            .inline()
+    );
     let last = if counts.missing > 0 {
         "`walpost docs consume-failures` says how to apply events again"
+    } else if counts.with_open_letter > 0 {
+        &open
     } else if counts.events == counts.undecided {
         "no event was checked"
     } else if counts.undecided > 0 || report.incomplete.is_some() {

@@ -1,7 +1,7 @@
 //! A Kafka record or a RabbitMQ message, with the attributes of its event. The source fills in what the
 //! broker delivered, and `consume/event.rs` adds id, type, version and scope.
 
-use super::identity::Aggregate;
+use super::{identity::Aggregate, trace::RecordPosition};
 use crate::core::{dead_letter::messages::Fault, record::stored::Header};
 
 #[derive(Clone, Debug, Default)]
@@ -53,6 +53,11 @@ pub enum RepeatGuard {
 }
 
 impl ConsumerRecord {
+    pub fn position(&self) -> RecordPosition {
+        let (partition, offset) = (self.partition, self.offset);
+        RecordPosition { partition, offset }
+    }
+
     pub fn row_version(&self) -> Option<i64> {
         match self.guard {
             RepeatGuard::RowVersion(version) => Some(version),

@@ -1,4 +1,4 @@
-//! What a consumer's database has of the records that it has passed, as `walpost audit` reads it.
+//! What a consumer's database has of the records that it has passed. `effect.rs` judges it.
 
 use std::collections::BTreeMap;
 
@@ -27,13 +27,38 @@ impl ConsumerProgress {
     }
 }
 
-/// What the inbox and the dead letters have under one name.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
+pub struct RecordPosition {
+    pub partition: i32,
+    pub offset: i64,
+}
+
 #[derive(Clone, Copy, Debug)]
+pub struct InboxRow {
+    pub record: RecordPosition,
+    /// In milliseconds since 1970.
+    pub processed_at: i64,
+}
+
+#[derive(Clone, Copy, Debug)]
+pub struct StoredLetter {
+    pub id: i64,
+    pub record: RecordPosition,
+    pub status: Status,
+    pub is_older_than_inbox: bool,
+}
+
+/// What the inbox and the dead letters have under one name.
+#[derive(Clone, Debug, Default)]
 pub struct NamedEntry {
+    /// The event's id, or its longer name.
+    pub name: String,
+    pub scope: Option<String>,
     pub key_hash: Option<i32>,
     /// The time of the event that was stored under the name.
     pub at_ms: i64,
-    pub letter: Option<Status>,
+    pub row: Option<InboxRow>,
+    pub letter: Option<StoredLetter>,
 }
 
 #[derive(Clone, Copy, Debug, Default)]
@@ -43,23 +68,27 @@ pub struct KeyInTable {
 }
 
 /// What one snapshot of the database has of a record.
-#[derive(Clone, Copy, Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub struct Trace {
-    /// The status of a dead letter that was made of this very record, whatever its name is.
-    pub own_letter: Option<Status>,
+    /// A dead letter that was made of this very record, whatever its name is.
+    pub own_letter: Option<StoredLetter>,
     /// The entry under the event's name. If an event with another key has its id, and the event has no entry of its own, it is
     /// the entry of that one.
     pub entry: Option<NamedEntry>,
-    /// `None`: the handler is no table, the record is invalid or has a dead letter, or its key does not fit the column.
+    /// `None`: the handler is no table, the record has an unresolved dead letter, or no key or id that fits the column.
     pub table: Option<KeyInTable>,
 }
 
 impl Trace {
-    pub fn has_unresolved_letter(&self) -> bool {
-        let letters = [self.own_letter, self.entry.and_then(|it| it.letter)];
-        letters
-            .into_iter()
-            .flatten()
-            .any(|it| it != Status::Resolved)
+    /// Returns the event's dead letter. Of two, one that is open or ignored counts.
+    pub fn letter(&self) -> Option<StoredLetter> {
+        let named = self.entry.as_ref().and_then(|it| it.letter);
+        let letters = self.own_letter.into_iter().chain(named);
+        letters.min_by_key(|it| it.status == Status::Resolved)
+    }
+
+    /// Returns the status of an open or ignored dead letter.
+    pub fn unresolved(&self) -> Option<Status> {
+        Some(self.letter()?.status).filter(|it| *it != Status::Resolved)
     }
 }

@@ -8,6 +8,7 @@ mod commits;
 mod driver;
 mod errors;
 pub mod group_offsets;
+pub mod history;
 mod member;
 mod monitor;
 mod reader;

@@ -1,13 +1,13 @@
 //! The reads of `walpost audit --consumer`. A *scan* lists many rows cheaply, and a *lookup* finds all that is stored about
 //! some records. Each has a transaction of its own, and takes no lock that a running consumer would wait for.
 
-use std::{collections::HashMap, pin::pin, time::SystemTime};
+use std::pin::pin;
 
 use futures_util::TryStreamExt as _;
 use tokio_postgres::{Client, Row};
 
 use super::{
-    inbox::possible_names,
+    history::{History, time_of},
     statement::{Parameter, parameter, statement},
     table::{
         layout::TableLayout,
@@ -18,11 +18,8 @@ use crate::{
     consume::{
         consumer::{Consumer, Target},
         core::{
-            ConsumerRecord, RepeatGuard,
-            identity::{
-                EventIdentity, StoredEvent, key_hash, longer_name_if_needed, name_with_version,
-            },
-            trace::{ConsumerProgress, NamedEntry, PassedOffsets, Trace},
+            ConsumerRecord,
+            trace::{ConsumerProgress, Trace},
         },
     },
     postgres::client::{
@@ -39,25 +36,6 @@ pub struct InboxEntry<'a> {
     pub scope: Option<&'a str>,
     pub key_hash: Option<i32>,
     pub at_ms: i64,
-}
-
-pub async fn read_progress(client: &Client, consumer: &str) -> anyhow::Result<ConsumerProgress> {
-    let mut progress = ConsumerProgress::default();
-    for row in statement!("audit/partitions", consumer)
-        .query(client)
-        .await?
-    {
-        let passed = PassedOffsets {
-            first: row.try_get("first_offset")?,
-            next: row.try_get("next_offset")?,
-            may_begin_earlier: !row.try_get::<_, bool>("is_start_known")?,
-        };
-        progress
-            .partitions
-            .insert(row.try_get("partition")?, passed);
-        progress.forgotten_ms = progress.forgotten_ms.max(row.try_get("forgotten")?);
-    }
-    Ok(progress)
 }
 
 pub struct AuditStore {
@@ -89,7 +67,7 @@ impl AuditStore {
                 name: row.try_get("event_id")?,
                 scope: row.try_get("scope")?,
                 key_hash: row.try_get("key_hash")?,
-                at_ms: record_time(row)?,
+                at_ms: time_of(row, "record_at")?,
             });
             Ok(())
         };
@@ -108,7 +86,7 @@ impl AuditStore {
             on_entry(
                 row.try_get("partition")?,
                 row.try_get("offset")?,
-                record_time(row)?,
+                time_of(row, "record_at")?,
             );
             Ok(())
         };
@@ -216,129 +194,17 @@ impl AuditStore {
         records: &[&ConsumerRecord],
         layout: Option<&TableLayout>,
     ) -> anyhow::Result<(ConsumerProgress, Vec<Trace>)> {
-        let (client, name) = (&self.client, &consumer.name);
-        // This precedes the planner's settings, with which the server would compare each dead letter with each offset.
-        let offsets = Vec::from_iter(records.iter().map(|it| it.offset));
-        let mut letters = HashMap::new();
-        for row in statement!("audit/letters_at", name, offsets)
-            .query(client)
-            .await?
-        {
-            let record: (i32, i64, i64) = (
-                row.try_get("partition")?,
-                row.try_get("offset")?,
-                record_time(&row)?,
-            );
-            letters.insert(record, row.try_get("status")?);
-        }
-        let is_local = true;
-        statement!("set_planner", is_local).execute(client).await?;
-        let progress = read_progress(client, name).await?;
-        let entries = self.read_entries(name, records).await?;
-        let mut traces = Vec::from_iter(records.iter().zip(entries).map(|(record, entry)| {
-            Trace {
-                // The time tells the record from one that a former topic had at its offset.
-                own_letter: letters
-                    .get(&(record.partition, record.offset, record.at))
-                    .copied(),
-                entry,
-                table: None,
-            }
-        }));
-        if let (Target::Table(target), Some(layout)) = (&consumer.target, layout) {
-            let all = records.iter().zip(&mut traces);
-            let valid = all
-                .filter(|(record, trace)| record.fault.is_none() && !trace.has_unresolved_letter());
-            let (events, traces): (Vec<&ConsumerRecord>, Vec<_>) =
-                valid.map(|(record, trace)| (*record, trace)).unzip();
-            let found = lookup::find_all(client, name, target, layout, &events).await?;
-            for (trace, found) in traces.into_iter().zip(found) {
-                trace.table = Some(found);
-            }
-        }
-        Ok((progress, traces))
-    }
-
-    /// Finds each record's entry under the name that the consumer would give it.
-    async fn read_entries(
-        &self,
-        consumer: &str,
-        records: &[&ConsumerRecord],
-    ) -> anyhow::Result<Vec<Option<NamedEntry>>> {
-        // The dead letter of a table's event has one possible name.
-        let fixed_name = |record: &ConsumerRecord| {
-            name_with_version(record).unwrap_or_else(|| record.event_id.clone())
+        let history = History::of(&self.client, consumer);
+        let table = match &consumer.target {
+            Target::Table(target) => Some(&**target).zip(layout),
+            Target::Function(_) | Target::Service => None,
         };
-        let mut names = Vec::new();
-        for record in records {
-            match record.guard {
-                RepeatGuard::Inbox => names.extend(possible_names(&[identity(record)])),
-                RepeatGuard::RowVersion(_) | RepeatGuard::RowId => names.push(fixed_name(record)),
-            }
-        }
-        names.sort_unstable();
-        names.dedup();
-        let mut stored = HashMap::new();
-        let mut entries = HashMap::new();
-        for row in statement!("audit/find", consumer, names)
-            .query(&self.client)
-            .await?
-        {
-            let name: String = row.try_get("name")?;
-            let entry = NamedEntry {
-                key_hash: row.try_get("key_hash")?,
-                at_ms: record_time(&row)?,
-                letter: row.try_get("status")?,
-            };
-            let event = StoredEvent {
-                scope: row.try_get("scope")?,
-                key_hash: entry.key_hash,
-                ..StoredEvent::default()
-            };
-            stored.insert(name.clone(), event);
-            entries.insert(name, entry);
-        }
-        let entry_of = |record: &&ConsumerRecord| {
-            if record.guard != RepeatGuard::Inbox {
-                return entries.get(&fixed_name(record)).copied();
-            }
-            let entry_as = |event: EventIdentity<'_>| {
-                // Handler `http` may have stored the event under its longer name although its id was free. That is found anyway.
-                let needs_suffix = false;
-                let longer = longer_name_if_needed(&event, needs_suffix, &stored);
-                entries.get(longer.as_deref().unwrap_or(event.id)).copied()
-            };
-            let event = identity(record);
-            entry_as(event).or_else(|| {
-                entry_as(EventIdentity {
-                    key_hash: None,
-                    ..event
-                })
-            })
-        };
-        Ok(records.iter().map(entry_of).collect())
-    }
-}
-
-fn identity(record: &ConsumerRecord) -> EventIdentity<'_> {
-    EventIdentity {
-        id: &record.event_id,
-        scope: record.scope.as_deref(),
-        key_hash: record.key.as_deref().map(key_hash),
-        is_from_queue: false,
+        let progress = history.progress().await?;
+        Ok((progress, history.traces(records, table).await?))
     }
 }
 
 fn is_of_value(error: &anyhow::Error) -> bool {
     let mut codes = sqlstates(error).iter();
     error.is::<UnfitValue>() || codes.any(|it| it.code().starts_with(DATA_EXCEPTION))
-}
-
-/// Reads column `record_at` in milliseconds. It was stored through a float, so it is rounded.
-fn record_time(row: &Row) -> anyhow::Result<i64> {
-    let time: SystemTime = row.try_get("record_at")?;
-    let since = time
-        .duration_since(SystemTime::UNIX_EPOCH)
-        .unwrap_or_default();
-    Ok(((since.as_micros() + 500) / 1000) as i64)
 }

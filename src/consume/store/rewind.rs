@@ -3,15 +3,11 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use serde_json::Value;
-use tokio_postgres::{Client, Row};
+use tokio_postgres::Client;
 
 use super::{positions::PartitionOffsets, statement::statement};
 use crate::{
-    consume::core::{
-        ConsumerRecord, FencingToken,
-        identity::{EventIdentity, key_hash, name_with_version},
-    },
-    core::dead_letter::state::Status,
+    consume::core::{FencingToken, trace::NamedEntry},
     postgres::client::{
         conninfo::ConnInfo,
         error::explain,
@@ -38,35 +34,6 @@ pub struct StoredPartition {
 }
 
 pub type StoredPartitions = BTreeMap<i32, StoredPartition>;
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct RecordPosition {
-    pub partition: i32,
-    pub offset: i64,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub struct InboxRow {
-    pub record: RecordPosition,
-    /// In milliseconds since 1970.
-    pub processed_at: i64,
-}
-
-#[derive(Clone, Copy, Debug)]
-pub struct StoredLetter {
-    pub record: RecordPosition,
-    pub status: Status,
-    pub is_older_than_inbox: bool,
-}
-
-/// What the database has of one event.
-#[derive(Clone, Debug, Default)]
-pub struct EventRows {
-    /// The event's id, or its longer name. Empty if there is neither a row nor a dead letter.
-    pub name: String,
-    pub row: Option<InboxRow>,
-    pub letter: Option<StoredLetter>,
-}
 
 pub struct OpenLetters {
     pub count: u64,
@@ -121,45 +88,6 @@ impl RewindStore {
         Ok(first_id.map(|first_id| OpenLetters { count, first_id }))
     }
 
-    /// Returns one entry for each record.
-    pub async fn find(
-        &self,
-        consumer: &str,
-        records: &[ConsumerRecord],
-    ) -> anyhow::Result<Vec<EventRows>> {
-        let (mut owners, mut names, mut scopes, mut keys) = (vec![], vec![], vec![], vec![]);
-        for (index, record) in records.iter().enumerate() {
-            let event = EventIdentity {
-                id: &record.event_id,
-                scope: record.scope.as_deref(),
-                key_hash: record.key.as_deref().map(key_hash),
-                is_from_queue: false,
-            };
-            // The longest name comes last, so it prevails below.
-            let possible = match name_with_version(record) {
-                Some(name) => [Some(name), None, None],
-                None => [
-                    Some(event.id.into()),
-                    event.longer_name(),
-                    event.name_if_reused(),
-                ],
-            };
-            for name in possible.into_iter().flatten() {
-                owners.push(index);
-                names.push(name);
-                scopes.push(event.scope);
-                keys.push(event.key_hash);
-            }
-        }
-        let read = statement!("rewind/stored", consumer, names, scopes, keys);
-        let mut found = vec![EventRows::default(); records.len()];
-        for row in read.query(&self.client).await? {
-            let at = row.try_get::<_, i64>("number")? as usize - 1;
-            found[owners[at]] = event_rows(&names[at], &row)?;
-        }
-        Ok(found)
-    }
-
     pub async fn begin(&self) -> anyhow::Result<()> {
         self.client.batch_execute("BEGIN").await.map_err(explain)
     }
@@ -206,8 +134,12 @@ impl RewindStore {
     }
 
     /// Removes these events from the inbox, with their ignored dead letters.
-    pub async fn forget_events(&self, consumer: &str, events: &[&EventRows]) -> anyhow::Result<()> {
-        let names_if = |is_wanted: fn(&EventRows) -> bool| {
+    pub async fn forget_events(
+        &self,
+        consumer: &str,
+        events: &[&NamedEntry],
+    ) -> anyhow::Result<()> {
+        let names_if = |is_wanted: fn(&NamedEntry) -> bool| {
             let wanted = events.iter().filter(|it| is_wanted(it));
             Vec::from_iter(wanted.map(|it| it.name.as_str()))
         };
@@ -232,28 +164,4 @@ impl RewindStore {
     pub async fn commit(&self) -> anyhow::Result<()> {
         self.client.batch_execute("COMMIT").await.map_err(explain)
     }
-}
-
-fn event_rows(name: &str, row: &Row) -> anyhow::Result<EventRows> {
-    let mut event = EventRows {
-        name: name.to_owned(),
-        ..EventRows::default()
-    };
-    if let Some(partition) = row.try_get("row_partition")? {
-        let offset = row.try_get("row_offset")?;
-        event.row = Some(InboxRow {
-            record: RecordPosition { partition, offset },
-            processed_at: row.try_get("processed_at")?,
-        });
-    }
-    if let Some(partition) = row.try_get("letter_partition")? {
-        let offset = row.try_get("letter_offset")?;
-        let code: Option<&str> = row.try_get("error_code")?;
-        event.letter = Some(StoredLetter {
-            record: RecordPosition { partition, offset },
-            status: row.try_get("status")?,
-            is_older_than_inbox: code == Some("older_than_inbox"),
-        });
-    }
-    Ok(event)
 }

@@ -15,14 +15,13 @@ use tokio_util::sync::CancellationToken;
 use super::{
     fault_file::FaultFile,
     gather::{
-        consumer_topics::{ConsumerTopic, EventReader, wait},
+        consumer_topics::{ConsumerTopic, read_failures},
         pass_rows::PassRows,
         table::APPLICATION,
         topic_reads::length,
         window::{Window, default_start},
     },
     judge::{
-        effect::{Doubt, Effect, EventEvidence, LaterRecords, effect},
         event::{PackedOption, TopicIndex},
         sightings::{
             BYTES_PER_RECORD, OpenEvent, Place, ProofSource, Sighting, Sightings, Standing,
@@ -39,8 +38,15 @@ use crate::{
     consume::{
         check::prerequisites::{check_schema, require_columns},
         consumer::{TableMode, Target},
-        core::{ConsumerRecord, identity::may_equal},
-        source::topic_set::TopicSet,
+        core::{
+            ConsumerRecord,
+            effect::{Doubt, Effect, EventEvidence, LaterRecords, effect},
+            identity::may_equal,
+        },
+        source::{
+            kafka::history::{BATCH_BYTES, BATCH_RECORDS, EventReader, wait},
+            topic_set::TopicSet,
+        },
         store::audit::AuditStore,
     },
     kafka::{Ranges, Scan, TopicClient},
@@ -49,10 +55,6 @@ use crate::{
     stop,
     tools::progress::ShowsProgress,
 };
-
-/// The most records in one lookup, and the bytes after which it takes no more.
-const BATCH_RECORDS: usize = 5000;
-const BATCH_BYTES: usize = 8 << 20;
 
 /// The most offsets that one scan of the inbox looks for.
 const OFFSETS_AT_ONCE: usize = 200_000;
@@ -187,8 +189,8 @@ impl ConsumerAudit<'_> {
             .begin(total, "records", "reading the topics")?;
         let end_ms = self.window.end_ms().unwrap_or(i64::MAX);
         let mut done = 0;
-        let failures = reader.read(
-            topics,
+        let reads = reader.read(
+            &Vec::from_iter(topics.iter().map(|it| &it.consumer)),
             ranges,
             |index, record| {
                 count_record(&mut done, self.progress);
@@ -211,7 +213,7 @@ impl ConsumerAudit<'_> {
                 Ok(())
             },
         )?;
-        self.tally.add_failures(failures);
+        self.tally.add_failures(read_failures(topics, reads));
         Ok(pass)
     }
 
@@ -309,8 +311,8 @@ impl ConsumerAudit<'_> {
         let mut batch = Batch::new();
         let mut bytes = 0;
         let mut done = 0;
-        let failures = reader.read(
-            topics,
+        let reads = reader.read(
+            &Vec::from_iter(topics.iter().map(|it| &it.consumer)),
             ranges,
             |index, record| {
                 let place = Place {
@@ -336,7 +338,7 @@ impl ConsumerAudit<'_> {
             },
         )?;
         self.decide_batch(&mut batch).await?;
-        self.tally.add_failures(failures);
+        self.tally.add_failures(read_failures(topics, reads));
         for (event, _) in open.iter().zip(was_read).filter(|(_, was_read)| !was_read) {
             self.tally.count(
                 event.place.topic.into(),
@@ -363,7 +365,7 @@ impl ConsumerAudit<'_> {
                         record,
                         later: *later,
                         has_entry_at_place: entry_time.get() == Some(record.at),
-                        trace,
+                        trace: &trace,
                         progress,
                         kept_since_ms,
                         table_scope: topic.table_scope.as_deref(),

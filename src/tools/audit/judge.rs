@@ -3,12 +3,11 @@
 //! [`verdict`] decides for one event. [`comparison`] matches many rows with their records, and so
 //! prepares the evidence of each. Where the evidence cannot show a fault for certain, there is none.
 //!
-//! For a consumer, [`sightings`] and [`effect`] have these two parts.
+//! For a consumer, [`sightings`] and `consume/core/effect.rs` have these two parts.
 
 pub mod comparison;
 pub mod content;
 mod edges;
-pub mod effect;
 pub mod event;
 pub mod fault;
 pub mod findings;

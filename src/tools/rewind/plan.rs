@@ -19,8 +19,14 @@ use crate::{
     },
     consume::{
         consumer::{Consumer, Target},
-        core::{ConsumerRecord, FencingToken, VersionGaps},
-        store::rewind::{OpenLetters, RecordPosition, RewindStore, StoredPartitions},
+        core::{
+            ConsumerRecord, FencingToken, VersionGaps,
+            identity::{key_hash, may_equal},
+        },
+        store::{
+            history::History,
+            rewind::{OpenLetters, RewindStore, StoredPartitions},
+        },
     },
     os::terminal::quantity,
     stop,
@@ -286,13 +292,17 @@ fn read_ranges(
     progress.begin(offsets.sum(), "records", doing)?;
     let mut counts = Counts::default();
     let has_gaps = reader.read(consumer, ranges, async |records: &[ConsumerRecord]| {
-        let events = store.find(&consumer.name, records).await?;
+        let records = Vec::from_iter(records);
+        let entries = History::of(store.client(), consumer).entries(&records);
+        // What another key has stored under the event's id must stay.
+        let events = records.iter().zip(entries.await?).map(|(record, entry)| {
+            let key = record.key.as_deref().map(key_hash);
+            (entry.filter(|it| may_equal(it.key_hash, key))).unwrap_or_default()
+        });
+        let events = Vec::from_iter(events);
         let mut again = Vec::new();
         for (record, event) in records.iter().zip(&events) {
-            let ConsumerRecord {
-                partition, offset, ..
-            } = *record;
-            let fate = ranges.fate(RecordPosition { partition, offset }, event);
+            let fate = ranges.fate(record.position(), event);
             counts.records += u64::from(fate != Fate::Unread);
             counts.events += u64::from(fate == Fate::Event);
             counts.skipped += u64::from(matches!(fate, Fate::Repeat | Fate::Skipped));

@@ -3,9 +3,9 @@
 use std::collections::BTreeMap;
 
 use crate::{
-    consume::store::{
-        positions::PartitionOffsets,
-        rewind::{EventRows, InboxRow, RecordPosition, StoredLetter, StoredPartition},
+    consume::{
+        core::trace::{InboxRow, NamedEntry, RecordPosition, StoredLetter},
+        store::{positions::PartitionOffsets, rewind::StoredPartition},
     },
     core::dead_letter::state::Status,
     kafka::Ranges,
@@ -102,7 +102,7 @@ impl RewindRanges {
     /// | | Its own inbox row, or none | `Event` |
     ///
     /// In the second row an operator has ignored a late duplicate, and this record is its original.
-    pub fn fate(&self, record: RecordPosition, event: &EventRows) -> Fate {
+    pub fn fate(&self, record: RecordPosition, event: &NamedEntry) -> Fate {
         let is_own_row = event.row.is_some_and(|row| row.record == record);
         if record.offset >= self.0[&record.partition].stored.position && !is_own_row {
             return Fate::Unread;
@@ -192,17 +192,18 @@ mod tests {
             (22, Some((22, 100)), None, Event),
             (22, Some((12, 100)), None, Unread),
         ] {
-            let event = EventRows {
-                name: String::new(),
+            let event = NamedEntry {
                 row: row.map(|(offset, processed_at)| InboxRow {
                     record: at(offset),
                     processed_at,
                 }),
                 letter: letter.map(|(offset, status, is_older_than_inbox)| StoredLetter {
+                    id: 1,
                     record: at(offset),
                     status,
                     is_older_than_inbox,
                 }),
+                ..NamedEntry::default()
             };
             assert_eq!(
                 ranges.fate(at(offset), &event),

@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 
 use anyhow::{Context as _, ensure};
-use tokio::{runtime::Handle, task::block_in_place};
+use tokio::task::block_in_place;
 use tokio_postgres::Client;
+use tokio_util::sync::CancellationToken;
 
 use super::range::{PartitionRewind, RewindRanges};
 use crate::{
@@ -13,16 +14,15 @@ use crate::{
         consumer::Consumer,
         core::{ConsumerRecord, start::TopicFacts},
         source::kafka::{
-            KAFKA_TIMEOUT, client_settings, copy_record, parse_record, startup, topics::open_scan,
+            KAFKA_TIMEOUT, client_settings,
+            history::{BATCH_BYTES, BATCH_RECORDS, EventReader, wait},
+            startup,
+            topics::open_scan,
         },
         store::rewind::StoredPartitions,
     },
     kafka::{Factory, Next, Ranges, Read, Scan, TopicClient},
 };
-
-/// A batch ends at so many records, or at so many bytes.
-const BATCH_RECORDS: usize = 5000;
-const BATCH_BYTES: usize = 8 << 20;
 
 pub struct RecordReader {
     topics: TopicClient,
@@ -122,45 +122,29 @@ impl RecordReader {
         ranges: &RewindRanges,
         mut on_batch: impl AsyncFnMut(&[ConsumerRecord]) -> anyhow::Result<()>,
     ) -> anyhow::Result<bool> {
-        let runtime = Handle::current();
-        let mut pass_on = |batch: &mut Vec<ConsumerRecord>| {
-            runtime.block_on(async {
-                for record in batch.iter_mut().filter(|it| consumer.parser.is_encoded(it)) {
-                    let decoded = consumer.parser.decode(record).await;
-                    decoded.context("decode a record")?;
-                }
-                on_batch(batch).await?;
-                batch.clear();
-                anyhow::Ok(())
-            })
-        };
+        // A signal ends the process, and the server then rolls back.
+        let never = CancellationToken::new();
         let mut batch = Vec::new();
         let mut bytes = 0;
-        let mut passed = Ok(());
-        block_in_place(|| {
-            let read = self
-                .scan
-                .read(&consumer.topic, &ranges.offsets(), None, |record| {
-                    let record = parse_record(consumer, copy_record(record));
-                    if !record.is_copy {
-                        bytes += record.size();
-                        batch.push(record);
-                    }
-                    if batch.len() >= BATCH_RECORDS || bytes >= BATCH_BYTES {
-                        bytes = 0;
-                        passed = pass_on(&mut batch);
-                    }
-                    if passed.is_ok() {
-                        Next::Record
-                    } else {
-                        Next::Nothing
-                    }
-                })?;
-            passed?;
-            require_complete(read, &consumer.topic)?;
-            pass_on(&mut batch)?;
-            Ok(read.has_gaps)
-        })
+        let mut reads = EventReader::new(&mut self.scan, never.clone()).read(
+            &[consumer],
+            vec![ranges.offsets()],
+            |_, _| Some(()),
+            |_, (), record| {
+                bytes += record.size();
+                batch.push(record.clone());
+                if batch.len() >= BATCH_RECORDS || bytes >= BATCH_BYTES {
+                    wait(&never, on_batch(&batch))??;
+                    batch.clear();
+                    bytes = 0;
+                }
+                Ok(())
+            },
+        )?;
+        let read = reads.swap_remove(0)?;
+        require_complete(read, &consumer.topic)?;
+        block_in_place(|| wait(&never, on_batch(&batch)))??;
+        Ok(read.has_gaps)
     }
 }
 

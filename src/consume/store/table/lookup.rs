@@ -1,5 +1,6 @@
 //! Looks for events in the handler's table, outside a partition's transaction, for `walpost find` and `walpost audit`.
 
+use anyhow::ensure;
 use tokio_postgres::Client;
 
 use super::{
@@ -11,8 +12,8 @@ use crate::{
         consumer::{TableMode, TableTarget},
         core::{
             ConsumerRecord,
-            identity::is_uuid,
-            table::{StoredVersions, key},
+            identity::{is_uuid, may_equal},
+            table::key,
             trace::KeyInTable,
         },
         store::statement::{ColumnValues, parameter, statement},
@@ -20,36 +21,30 @@ use crate::{
     postgres::client::error::explain,
 };
 
-#[derive(Default)]
-pub struct Lookup {
-    /// The table has a row with the event's key or id.
-    pub has_row: bool,
-    pub versions: StoredVersions,
-    /// The one scope that a table with versions takes.
-    pub scope: Option<String>,
-}
-
 /// An event's key or id cannot become a value of the unique column.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub struct UnfitValue(String);
 
+/// Returns what the table has of one event. An error says why it cannot tell.
 pub async fn find(
     client: &Client,
     consumer: &str,
     target: &TableTarget,
     event: &ConsumerRecord,
-) -> anyhow::Result<Lookup> {
-    if target.mode == TableMode::Events && !is_uuid(&event.event_id) {
-        return Ok(Lookup::default());
+) -> anyhow::Result<KeyInTable> {
+    match target.mode {
+        TableMode::Events if !is_uuid(&event.event_id) => return Ok(KeyInTable::default()),
+        TableMode::Events => {}
+        TableMode::State => ensure!(event.key.is_some(), "the event's key is not known"),
     }
     let layout = read_layout(client, target).await?;
-    let found = find_all(client, consumer, target, &layout, &[event]).await?[0];
-    Ok(Lookup {
-        has_row: found.has_row,
-        versions: found.versions,
-        scope: read_scope(client, consumer, target).await?,
-    })
+    let scope = read_scope(client, consumer, target).await?;
+    ensure!(
+        may_equal(scope.as_ref(), event.scope.as_ref()),
+        "it takes another aggregate type"
+    );
+    Ok(find_all(client, consumer, target, &layout, &[event]).await?[0])
 }
 
 pub async fn read_layout(client: &Client, target: &TableTarget) -> anyhow::Result<TableLayout> {

@@ -1,27 +1,22 @@
-//! The topics of an audited consumer: which offsets the period has, where the consumer stands, and the events of their records.
+//! The topics of an audited consumer: which offsets the period has, and where the consumer stands.
 
 use std::collections::BTreeSet;
 
-use anyhow::{Context as _, anyhow};
+use anyhow::anyhow;
 use futures_util::future::try_join_all;
-use tokio::{
-    runtime::Handle,
-    task::{block_in_place, spawn_blocking},
-};
+use tokio::task::spawn_blocking;
 use tokio_postgres::Client;
-use tokio_util::sync::CancellationToken;
 
 use crate::{
     base::error::Exit,
     consume::{
         check::prerequisites::check_handler_kind,
         consumer::{Consumer, Target},
-        core::{ConsumerRecord, start::StartFacts, trace::ConsumerProgress},
-        source::kafka::{copy_record_over, parse_record, startup::refusal, topics::query_topics},
-        store::{audit::read_progress, positions, table::lookup::read_scope},
+        core::{start::StartFacts, trace::ConsumerProgress},
+        source::kafka::{startup::refusal, topics::query_topics},
+        store::{history::History, positions, table::lookup::read_scope},
     },
-    kafka::{Next, Ranges, Scan, TopicClient, reader::Record},
-    os::shutdown::until,
+    kafka::{Ranges, Read, Scan, TopicClient},
     stop,
     tools::audit::judge::sightings::Standing,
 };
@@ -75,8 +70,12 @@ impl ConsumerTopic {
         };
         let facts = spawn_blocking(ask).await??;
         let after = read_positions().await?;
-        let progress =
-            try_join_all(consumers.iter().map(|it| read_progress(client, &it.name))).await?;
+        let progress = try_join_all(
+            consumers
+                .iter()
+                .map(|it| History::of(client, it).progress()),
+        )
+        .await?;
 
         let mut topics = Vec::new();
         let stored = before.into_iter().zip(after).zip(progress);
@@ -152,73 +151,18 @@ impl ConsumerTopic {
     }
 }
 
-/// Reads records as their consumer does.
-pub struct EventReader<'a> {
-    scan: &'a mut Scan,
-    stop: CancellationToken,
-}
-
-impl<'a> EventReader<'a> {
-    pub fn new(scan: &'a mut Scan, stop: CancellationToken) -> Self {
-        EventReader { scan, stop }
-    }
-
-    /// Reads the `ranges` of the topics side by side. `wants` chooses among the records, and `on_event` gets its result with the
-    /// parsed and decoded record. Returns why each topic was not read to its end, if it was not. Blocks.
-    pub fn read<T>(
-        &mut self,
-        topics: &[ConsumerTopic],
-        ranges: Vec<Ranges>,
-        mut wants: impl FnMut(usize, &Record<'_>) -> Option<T>,
-        mut on_event: impl FnMut(usize, T, &ConsumerRecord) -> anyhow::Result<()>,
-    ) -> anyhow::Result<Vec<Option<anyhow::Error>>> {
-        let names = topics.iter().map(|it| it.consumer.topic.as_str());
-        let parts = Vec::from_iter(names.zip(ranges));
-        let mut event = ConsumerRecord::default();
-        let mut add = |index: usize, record: &Record<'_>| {
-            let Some(wanted) = wants(index, record) else {
-                return Ok(());
-            };
-            let consumer = &topics[index].consumer;
-            let copy = copy_record_over(record, std::mem::take(&mut event));
-            event = parse_record(consumer, copy);
-            if event.is_copy {
-                return Ok(());
-            }
-            if consumer.parser.is_encoded(&event) {
-                wait(&self.stop, consumer.parser.decode(&mut event))?.context("decode a record")?;
-            }
-            on_event(index, wanted, &event)
-        };
-        let mut outcome = Ok(());
-        let results = block_in_place(|| {
-            self.scan.read_all(&parts, None, |index, record| {
-                outcome = add(index, record);
-                if outcome.is_ok() {
-                    Next::Record
-                } else {
-                    Next::Nothing
-                }
-            })
-        });
-        outcome?;
-        let failures = results?
-            .into_iter()
-            .zip(&parts)
-            .map(|(result, (name, _))| match result {
-                Ok(read) if read.is_complete => None,
-                Ok(_) => Some(anyhow!(
-                    "topic {name} ends earlier than it did when the audit began"
-                )),
-                Err(error) => Some(error),
-            });
-        Ok(failures.collect())
-    }
-}
-
-/// Waits for `work` within [`EventReader::read`].
-pub fn wait<T>(stop: &CancellationToken, work: impl Future<Output = T>) -> anyhow::Result<T> {
-    Handle::current()
-        .block_on(until(stop, work))
-        .context("interrupted")
+/// Returns why each topic was not read to its end, if it was not.
+pub fn read_failures(
+    topics: &[ConsumerTopic],
+    reads: Vec<anyhow::Result<Read>>,
+) -> Vec<Option<anyhow::Error>> {
+    let failure = |(topic, read): (&ConsumerTopic, anyhow::Result<Read>)| match read {
+        Ok(read) if read.is_complete => None,
+        Ok(_) => Some(anyhow!(
+            "topic {} ends earlier than it did when the audit began",
+            topic.consumer.topic
+        )),
+        Err(error) => Some(error),
+    };
+    topics.iter().zip(reads).map(failure).collect()
 }

@@ -1,7 +1,6 @@
 //! The readers for one event, or for the newest ones of a key. [`sources`] calls them, and keeps their results in [`facts`].
 
 mod broker;
-pub mod consumer_table;
 pub mod consumers;
 pub mod facts;
 pub mod key;

@@ -2,16 +2,16 @@
 //!
 //! A *sighting* is what is kept of one record. The sightings stay in memory, and the entries of the inbox or the rows of the
 //! handler's table are streamed through. An event is applied if one of those *proves* it, and no dead letter has its id or its
-//! key. Any other event that the consumer has passed stays *open*, and [`super::effect`] decides about it. So a proof that is
+//! key. Any other event that the consumer has passed stays *open*, and `consume/core/effect.rs` decides about it. So a proof that is
 //! left out only costs time.
 
 use super::{
-    effect::{Doubt, Effect, LaterRecords},
     event::{Digest, TopicIndex, digest},
     id_index::IdIndex,
 };
 use crate::consume::core::{
     ConsumerRecord, RepeatGuard,
+    effect::{Doubt, Effect, LaterRecords},
     identity::{is_uuid, key_hash},
 };
 

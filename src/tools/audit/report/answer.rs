@@ -7,12 +7,14 @@ use serde::Serialize;
 
 use crate::{
     base::time::in_utc,
-    core::dead_letter::state::Status,
+    consume::{
+        consumer::TableMode,
+        core::effect::{Doubt, Effect},
+    },
     os::terminal::one_line,
     tools::audit::{
         gather::find::{
-            consumer_table::{InConsumerTable, TableEvidence},
-            consumers::Inbox,
+            consumers::{InConsumerTable, Inbox},
             row::ShownColumns,
         },
         judge::verdict::Proof,
@@ -90,29 +92,26 @@ pub struct AtConsumer {
 impl AtConsumer {
     /// `will_arrive`: the event is in its topic, or on its way there.
     pub fn new(inbox: Inbox, will_arrive: bool) -> AtConsumer {
-        let stored = inbox.stored.as_ref();
-        let status = stored.and_then(|it| it.dead_letter_status);
-        let state = match status {
-            Some(Status::Ignored) => ConsumerState::Ignored,
-            Some(status) if status.is_open() => ConsumerState::DeadLetter,
-            _ if stored.is_some() => ConsumerState::Applied,
-            _ if inbox.table.as_ref().is_some_and(InConsumerTable::has_event) => {
-                ConsumerState::Applied
-            }
+        let state = match inbox.effect {
+            Some(Effect::Ignored) => ConsumerState::Ignored,
+            Some(Effect::DeadLetter) => ConsumerState::DeadLetter,
+            Some(Effect::Applied) => ConsumerState::Applied,
+            Some(Effect::Undecided(Doubt::SharedId)) => ConsumerState::Unknown,
             _ if !inbox.has_started => ConsumerState::UnknownConsumer,
             _ if inbox.has_passed => ConsumerState::Passed,
             _ if will_arrive => ConsumerState::Waiting,
             _ => ConsumerState::Unknown,
         };
         // The inbox gets the id of a failed event together with its dead letter, so its time is that of the failure.
-        let applied = stored.filter(|_| state == ConsumerState::Applied && status.is_none());
+        let row = inbox.stored.as_ref().and_then(|it| it.row);
+        let applied = row.filter(|_| state == ConsumerState::Applied && inbox.letter.is_none());
         AtConsumer {
             state,
-            applied_at: applied.and_then(|it| it.processed_at),
+            applied_at: applied.and_then(|it| Timestamp::from_millisecond(it.processed_at).ok()),
             partition: inbox.location().map(|it| it.partition),
             offset: inbox.location().map(|it| it.offset),
-            dead_letter: stored.and_then(|it| it.dead_letter),
-            dead_letter_status: status.map(|status| status.name()),
+            dead_letter: inbox.letter.map(|it| it.id),
+            dead_letter_status: inbox.letter.map(|it| it.status.name()),
             skips_stale: inbox.skips_stale,
             table: inbox.table.as_ref().map(describe_table),
             consumer: inbox.name,
@@ -188,12 +187,12 @@ impl fmt::Display for AtConsumer {
     }
 }
 
-fn describe_table(InConsumerTable { table, found }: &InConsumerTable) -> String {
-    let what = match found {
-        TableEvidence::Row => "has its row".into(),
-        TableEvidence::NoRow => "has no row with its id".into(),
-        TableEvidence::Unknown(why) => format!("was not searched: {why}"),
-        TableEvidence::Versions(stored, _) => match (stored.row, stored.tombstone) {
+fn describe_table(InConsumerTable { table, mode, found }: &InConsumerTable) -> String {
+    let what = match (mode, found) {
+        (_, Err(why)) => format!("was not searched: {why}"),
+        (TableMode::Events, Ok(found)) if found.has_row => "has its row".into(),
+        (TableMode::Events, Ok(_)) => "has no row with its id".into(),
+        (TableMode::State, Ok(found)) => match (found.versions.row, found.versions.tombstone) {
             (Some(version), _) => format!("has its key at version {version}"),
             (None, Some(version)) => {
                 format!("has lost its key to a tombstone at version {version}")
@@ -230,6 +229,9 @@ impl AtConsumer {
             ),
             ConsumerState::Waiting => f.write_str("not applied yet"),
             ConsumerState::Passed if self.table.is_some() => f.write_str("has read beyond it"),
+            ConsumerState::Unknown if self.offset.is_some() => f.write_str(
+                "its inbox has the id with another key or time, so the event may have been dropped as a duplicate",
+            ),
             ConsumerState::Unknown if self.table.is_some() => f.write_str("not known"),
             ConsumerState::Passed => f.write_str(
                 "has read beyond it, and its inbox does not have the id: it is forgotten, or the \

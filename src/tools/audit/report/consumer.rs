@@ -6,14 +6,14 @@ use serde::Serialize;
 
 use super::examples::{Example, Examples, UNDECIDED, name_in_json};
 use crate::{
-    consume::core::ConsumerRecord,
+    consume::core::{
+        ConsumerRecord,
+        effect::{Doubt, Effect, Lack},
+    },
     core::record::mapping::WAL_POSITION,
     tools::audit::{
         gather::{address::printable, consumer_topics::ConsumerTopic, window::Window},
-        judge::{
-            effect::{Doubt, Effect, Lack},
-            fault::Fault,
-        },
+        judge::fault::Fault,
     },
 };
 
@@ -34,8 +34,19 @@ pub struct ConsumerReport {
     pub incomplete: Option<anyhow::Error>,
 }
 
+impl ConsumerReport {
+    /// Returns the name under which `walpost dead-letters` finds the first open dead letter.
+    pub fn consumer_with_letters(&self) -> &str {
+        let topic = self.topics.iter().find(|it| it.counts.with_open_letter > 0);
+        topic.map_or(&self.consumer, |it| &it.consumer)
+    }
+}
+
 #[derive(Debug, Serialize)]
 pub struct TopicCounts {
+    /// `NAME` or `NAME:TOPIC`.
+    #[serde(skip)]
+    consumer: String,
     pub topic: String,
     #[serde(flatten)]
     pub counts: EventCounts,
@@ -49,6 +60,8 @@ pub struct EventCounts {
     pub applied: u64,
     pub pending: u64,
     pub with_letter: u64,
+    /// Those of `with_letter` whose dead letters are not ignored.
+    pub with_open_letter: u64,
     pub undecided: u64,
     pub missing: u64,
 }
@@ -67,6 +80,7 @@ pub struct Tally {
 impl Tally {
     pub fn new(topics: &[ConsumerTopic], examples: usize) -> Tally {
         let counts = |it: &ConsumerTopic| TopicCounts {
+            consumer: it.consumer.name.clone(),
             topic: it.consumer.topic.clone(),
             counts: EventCounts::default(),
         };
@@ -91,10 +105,11 @@ impl Tally {
     pub fn count(&mut self, topic: usize, effect: Effect) {
         for counts in [&mut self.total, &mut self.topics[topic].counts] {
             counts.events += 1;
+            counts.with_open_letter += u64::from(effect == Effect::DeadLetter);
             *match effect {
                 Effect::Applied => &mut counts.applied,
                 Effect::Pending => &mut counts.pending,
-                Effect::DeadLetter => &mut counts.with_letter,
+                Effect::DeadLetter | Effect::Ignored => &mut counts.with_letter,
                 Effect::Undecided(_) => &mut counts.undecided,
                 Effect::Missing(_) => &mut counts.missing,
             } += 1;

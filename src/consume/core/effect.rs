@@ -1,22 +1,22 @@
-//! Decides what a consumer has done with an event that it has passed, from all that its database has of the event.
+//! The one verdict on what a consumer has done with an event, from all that its database has of the event.
 
-use crate::{
-    consume::core::{
-        ConsumerRecord, RepeatGuard,
-        identity::{is_uuid, key_hash, may_equal},
-        table::StoredVersions,
-        trace::{ConsumerProgress, KeyInTable, Trace},
-    },
-    core::dead_letter::state::Status,
+use super::{
+    identity::{is_uuid, key_hash, may_equal},
+    record::{ConsumerRecord, RepeatGuard},
+    table::StoredVersions,
+    trace::{ConsumerProgress, KeyInTable, Trace},
 };
+use crate::core::dead_letter::state::Status;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
     /// It was applied, or skipped as stale.
     Applied,
     Pending,
-    /// It has an open or ignored dead letter.
+    /// It has an open dead letter.
     DeadLetter,
+    /// An operator has given its dead letter up.
+    Ignored,
     Undecided(Doubt),
     Missing(Lack),
 }
@@ -64,7 +64,7 @@ pub struct EventEvidence<'a> {
     /// The inbox has an entry that was made of this very record, whatever its name is.
     pub has_entry_at_place: bool,
     /// These two are of one snapshot.
-    pub trace: Trace,
+    pub trace: &'a Trace,
     pub progress: &'a ConsumerProgress,
     /// The inbox keeps the events from this time on.
     pub kept_since_ms: i64,
@@ -78,7 +78,7 @@ pub struct EventEvidence<'a> {
 /// |---|---|
 /// | The position has moved back before the record | `Pending` |
 /// | The inbox has the id with another key, or an id that is no uuid with another time | `Undecided` |
-/// | An open or ignored dead letter | `DeadLetter` |
+/// | An open or ignored dead letter | `DeadLetter`, `Ignored` |
 /// | The record is invalid, and has no resolved dead letter | `Undecided` |
 /// | The inbox or the table has the event, or a newer state of its key | `Applied` |
 /// | The inbox has the record under another id, or a clean-up may have removed the evidence | `Undecided` |
@@ -100,7 +100,7 @@ pub fn effect(evidence: &EventEvidence<'_>) -> Effect {
         RepeatGuard::Inbox if trace.own_letter.is_none() && may_be_of_other_event(evidence) => {
             Effect::Undecided(Doubt::SharedId)
         }
-        _ if trace.has_unresolved_letter() => Effect::DeadLetter,
+        _ if let Some(status) = trace.unresolved() => of_letter(status),
         _ if !may_equal(record.scope.as_deref(), evidence.table_scope) => {
             Effect::Undecided(Doubt::OtherScope)
         }
@@ -116,9 +116,23 @@ pub fn effect(evidence: &EventEvidence<'_>) -> Effect {
     }
 }
 
+/// Returns what holds wherever the event's record is. That record may be unknown, or a repeat that the consumer has not reached.
+pub fn effect_without_place(record: &ConsumerRecord, trace: &Trace) -> Option<Effect> {
+    let has_row = record.guard == RepeatGuard::RowId && trace.table.is_some_and(|it| it.has_row);
+    let is_applied = trace.entry.is_some() || has_row;
+    (trace.unresolved().map(of_letter)).or(is_applied.then_some(Effect::Applied))
+}
+
+fn of_letter(unresolved: Status) -> Effect {
+    match unresolved {
+        Status::Ignored => Effect::Ignored,
+        _ => Effect::DeadLetter,
+    }
+}
+
 fn may_be_of_other_event(evidence: &EventEvidence<'_>) -> bool {
     let record = evidence.record;
-    evidence.trace.entry.is_some_and(|entry| {
+    evidence.trace.entry.as_ref().is_some_and(|entry| {
         let is_same_time = entry.at_ms == record.at;
         match entry.key_hash {
             // An early release has stored no hashes.
@@ -133,7 +147,6 @@ fn may_be_of_other_event(evidence: &EventEvidence<'_>) -> bool {
 
 fn by_inbox(evidence: &EventEvidence<'_>) -> Effect {
     let EventEvidence { record, trace, .. } = evidence;
-    let letter = trace.own_letter.or(trace.entry.and_then(|it| it.letter));
     // A record that was sent again may have another time than the entry that made it a duplicate.
     let may_be_forgotten = evidence.progress.forgotten_ms.is_some_and(|forgotten| {
         record.at <= forgotten.max(evidence.kept_since_ms) || record.is_replay || record.is_undated
@@ -142,9 +155,9 @@ fn by_inbox(evidence: &EventEvidence<'_>) -> Effect {
     let has_deleted_row = trace.table.is_some_and(|KeyInTable { has_row, versions }| {
         has_row && versions.tombstone.is_some() && versions.row <= versions.tombstone
     });
-    match trace.entry {
+    match &trace.entry {
         _ if has_deleted_row => Effect::Missing(Lack::Deletion),
-        _ if letter == Some(Status::Resolved) => Effect::Applied,
+        _ if trace.letter().is_some() => Effect::Applied,
         _ if record.fault.is_some() => Effect::Undecided(Doubt::Invalid),
         Some(_) => Effect::Applied,
         None if evidence.has_entry_at_place => Effect::Undecided(Doubt::OtherId),

@@ -1,3 +1,0 @@
--- Finds the dead letters that were made of the records at some offsets, in any partition and under any name.
--- $1 consumer, $2 offsets
-SELECT partition, "offset", record_at, status FROM walpost.consumer_dead_letter WHERE consumer = $1 AND "offset" = ANY ($2)
