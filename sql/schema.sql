@@ -385,17 +385,21 @@ CREATE TABLE walpost.consumer_dead_letter (
   error_summary text,
   is_emptied boolean NOT NULL DEFAULT false,
   emptied_key_hash integer,
+  holds_key boolean NOT NULL DEFAULT true,
+  has_delete_type boolean NOT NULL DEFAULT false,
   UNIQUE (consumer, event_id)
 );
 COMMENT ON TABLE walpost.consumer_dead_letter IS 'events that could not be applied yet; walpost.consumer_replay(id) and walpost.consumer_ignore(id, reason) act on them';
 COMMENT ON COLUMN walpost.consumer_dead_letter.halt_reason IS 'dead_letters.guard stopped the consumer here; it does not start until this dead letter is replayed or ignored';
 COMMENT ON COLUMN walpost.consumer_dead_letter.scope IS 'as in walpost.inbox; a dead letter holds its key only in this scope';
 COMMENT ON COLUMN walpost.consumer_dead_letter.shared_id IS 'the id that the handler gets, if another event had it first and event_id has a suffix';
-COMMENT ON COLUMN walpost.consumer_dead_letter.version IS 'the event''s version; dead letters with code version_gap are applied in this order';
+COMMENT ON COLUMN walpost.consumer_dead_letter.version IS 'the event''s version, or that of the tombstone that hides it; dead letters with code version_gap are applied in this order';
 COMMENT ON COLUMN walpost.consumer_dead_letter.is_accepted IS 'an operator has replayed it although its version is out of order';
 COMMENT ON COLUMN walpost.consumer_dead_letter.error_summary IS 'error_text without what it quotes of the event; NULL: all of it is private';
 COMMENT ON COLUMN walpost.consumer_dead_letter.is_emptied IS 'it is ignored, and has lost its key, headers and value; it stays so that its event is never applied';
 COMMENT ON COLUMN walpost.consumer_dead_letter.emptied_key_hash IS 'the hash of the key that it had, as in walpost.inbox';
+COMMENT ON COLUMN walpost.consumer_dead_letter.holds_key IS 'false: later events of its key pass it, because versions order them';
+COMMENT ON COLUMN walpost.consumer_dead_letter.has_delete_type IS 'its type is in consumer.delete_types, so it acts as a tombstone';
 -- The dead letters of a key in their order. A key may be longer than an index entry.
 CREATE INDEX consumer_dead_letter_key ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), id)
   WHERE status IN ('pending', 'replaying', 'held', 'dead');
@@ -404,10 +408,12 @@ CREATE INDEX consumer_dead_letter_open ON walpost.consumer_dead_letter (consumer
 -- One missing event can leave very many with code version_gap, and no statement may read them all.
 CREATE INDEX consumer_dead_letter_gap ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), version, id)
   WHERE status IN ('pending', 'replaying', 'held', 'dead') AND error_code = 'version_gap';
-CREATE INDEX consumer_dead_letter_holding ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), id)
-  WHERE status IN ('pending', 'replaying', 'held', 'dead') AND error_code IS DISTINCT FROM 'version_gap';
 CREATE INDEX consumer_dead_letter_due ON walpost.consumer_dead_letter (consumer, partition, id)
   WHERE status IN ('pending', 'replaying') AND (status = 'replaying' OR next_retry_at IS NOT NULL);
+CREATE INDEX consumer_dead_letter_holding ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), id)
+  WHERE status IN ('pending', 'replaying', 'held', 'dead') AND error_code IS DISTINCT FROM 'version_gap' AND holds_key;
+CREATE INDEX consumer_dead_letter_passed ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), version)
+  WHERE status IN ('pending', 'replaying', 'held', 'dead') AND NOT holds_key;
 
 CREATE TABLE walpost.covered_partition (
   partition oid PRIMARY KEY,
@@ -440,11 +446,17 @@ CREATE TABLE walpost.consumer_version (
   version bigint,
   applied_at timestamptz NOT NULL DEFAULT pg_catalog.now(),
   scope text,
+  tombstone_version bigint,
+  tombstone_position text,
+  tombstone_timeline bigint,
   PRIMARY KEY (consumer, key_sha256)
 );
 COMMENT ON TABLE walpost.consumer_version IS 'the highest version that walpost consume has applied of each key, or with handler table that of its last tombstone';
 COMMENT ON COLUMN walpost.consumer_version.version IS 'NULL: none was applied yet; the row exists to be locked';
 COMMENT ON COLUMN walpost.consumer_version.scope IS 'the aggregate type that uses the row of a plain key; NULL: any';
+COMMENT ON COLUMN walpost.consumer_version.tombstone_version IS 'that of the last tombstone of the key; handler table has it in column version';
+COMMENT ON COLUMN walpost.consumer_version.tombstone_position IS 'its header wal_position; a later event with no higher version becomes a dead letter';
+COMMENT ON COLUMN walpost.consumer_version.tombstone_timeline IS 'its header wal_timeline, or 1';
 CREATE INDEX consumer_version_old ON walpost.consumer_version (consumer, applied_at);
 
 CREATE TABLE walpost.consumer_first_start (
@@ -899,7 +911,7 @@ BEGIN
   SELECT d.consumer, d.key, d.scope INTO closed FROM walpost.consumer_dead_letter d WHERE d.id = letter_id;
   SELECT o.id, o.scope INTO following FROM walpost.consumer_dead_letter o
   WHERE o.consumer = closed.consumer AND sha256(o.key) = sha256(closed.key) AND o.key = closed.key
-    AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.error_code IS DISTINCT FROM 'version_gap' AND coalesce(o.scope = closed.scope, true)
+    AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.error_code IS DISTINCT FROM 'version_gap' AND o.holds_key AND coalesce(o.scope = closed.scope, true)
   ORDER BY o.id LIMIT 1;
   IF NOT FOUND THEN
     RETURN;
@@ -910,7 +922,7 @@ BEGIN
     candidates := ARRAY(WITH first AS (
         SELECT min(o.id) AS id, o.scope FROM walpost.consumer_dead_letter o
         WHERE o.consumer = closed.consumer AND sha256(o.key) = sha256(closed.key) AND o.key = closed.key
-          AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.error_code IS DISTINCT FROM 'version_gap' GROUP BY o.scope)
+          AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.error_code IS DISTINCT FROM 'version_gap' AND o.holds_key GROUP BY o.scope)
       SELECT n.id FROM first n WHERE NOT EXISTS (SELECT FROM first o WHERE o.id < n.id AND coalesce(o.scope = n.scope, true)));
   END IF;
   UPDATE walpost.consumer_dead_letter n SET status = 'replaying', replaying_since = clock_timestamp(), held_behind = NULL
@@ -964,9 +976,11 @@ BEGIN
   -- As in consumer_act. The error's code is read under this lock, because the partition's owner may change it.
   PERFORM FROM walpost.consumer_position p JOIN walpost.consumer_dead_letter d ON d.consumer = p.consumer AND d.partition = p.partition
   WHERE d.id = consumer_replay.id FOR UPDATE OF p;
-  SELECT d.id, d.consumer, d.key, d.scope, d.version, d.error_code, d.status, d.is_accepted INTO l
+  SELECT d.id, d.consumer, d.key, d.scope, d.version, d.error_code, d.status, d.is_accepted,
+    d.value IS NULL OR d.has_delete_type AS is_tombstone INTO l
   FROM walpost.consumer_dead_letter d WHERE d.id = consumer_replay.id;
-  IF reach = 'failed' AND l.error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late') THEN
+  IF reach = 'failed' AND (l.error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late')
+    OR l.error_code = 'no_version' AND l.is_tombstone) THEN
     RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('dead letter %s has code %s: replay it by its id or its code', l.id, l.error_code);
   END IF;
   IF coalesce(l.error_code, '') NOT IN ('version_gap', 'version_late') THEN

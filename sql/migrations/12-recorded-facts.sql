@@ -153,3 +153,109 @@ LANGUAGE sql STABLE ROWS 1 SECURITY DEFINER SET search_path = pg_catalog, pg_tem
     HAVING bool_and(lsn IS NOT NULL AND slot NOT IN (SELECT b.slot FROM walpost.backfill b WHERE b.later_check IS NOT NULL))
   ) slowest
 $$;
+
+-- Version 12 of schema walpost: a consumer's newer state passes its key's dead letters, and a tombstone has its position.
+
+ALTER TABLE walpost.consumer_version ADD tombstone_version bigint, ADD tombstone_position text, ADD tombstone_timeline bigint;
+COMMENT ON COLUMN walpost.consumer_version.tombstone_version IS 'that of the last tombstone of the key; handler table has it in column version';
+COMMENT ON COLUMN walpost.consumer_version.tombstone_position IS 'its header wal_position; a later event with no higher version becomes a dead letter';
+COMMENT ON COLUMN walpost.consumer_version.tombstone_timeline IS 'its header wal_timeline, or 1';
+
+ALTER TABLE walpost.consumer_dead_letter ADD holds_key boolean NOT NULL DEFAULT true, ADD has_delete_type boolean NOT NULL DEFAULT false;
+COMMENT ON COLUMN walpost.consumer_dead_letter.holds_key IS 'false: later events of its key pass it, because versions order them';
+COMMENT ON COLUMN walpost.consumer_dead_letter.has_delete_type IS 'its type is in consumer.delete_types, so it acts as a tombstone';
+COMMENT ON COLUMN walpost.consumer_dead_letter.version IS 'the event''s version, or that of the tombstone that hides it; dead letters with code version_gap are applied in this order';
+
+-- Until now, the dead letter of a table's event had its version only at the end of its name.
+UPDATE walpost.consumer_dead_letter d
+SET version = pg_catalog.substring(d.event_id, '@@(-?[0-9]+)(?:@@tombstone)?$')::bigint, holds_key = d.error_code IS NULL
+WHERE d.consumer IN (SELECT p.consumer FROM walpost.consumer_position p WHERE p.writes_table)
+  AND pg_catalog.regexp_replace(d.event_id, '@@-?[0-9]+(@@tombstone)?$', '') = d.shared_id || '@@' || pg_catalog.left(coalesce(d.scope, ''), 200)
+    || '@@' || pg_catalog.to_hex(('x' || pg_catalog.encode(pg_catalog.substr(pg_catalog.sha256(d.key), 1, 4), 'hex'))::bit(32)::integer)
+  AND d.event_id ~ '@@[0-9a-f]+@@-?[0-9]+(@@tombstone)?$';
+
+DROP INDEX walpost.consumer_dead_letter_holding;
+CREATE INDEX consumer_dead_letter_holding ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), id)
+  WHERE status IN ('pending', 'replaying', 'held', 'dead') AND error_code IS DISTINCT FROM 'version_gap' AND holds_key;
+CREATE INDEX consumer_dead_letter_passed ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), version)
+  WHERE status IN ('pending', 'replaying', 'held', 'dead') AND NOT holds_key;
+
+CREATE OR REPLACE FUNCTION walpost.consumer_release(letter_id bigint) RETURNS void
+LANGUAGE plpgsql SET search_path = pg_catalog, pg_temp SET enable_seqscan = off SET jit = off SET plan_cache_mode = force_generic_plan AS $$
+DECLARE
+  closed record;
+  following record;
+  candidates bigint[];
+BEGIN
+  SELECT d.consumer, d.key, d.scope INTO closed FROM walpost.consumer_dead_letter d WHERE d.id = letter_id;
+  SELECT o.id, o.scope INTO following FROM walpost.consumer_dead_letter o
+  WHERE o.consumer = closed.consumer AND sha256(o.key) = sha256(closed.key) AND o.key = closed.key
+    AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.error_code IS DISTINCT FROM 'version_gap' AND o.holds_key AND coalesce(o.scope = closed.scope, true)
+  ORDER BY o.id LIMIT 1;
+  IF NOT FOUND THEN
+    RETURN;
+  END IF;
+  candidates := ARRAY[following.id];
+  -- One without a scope holds the key in every scope. Only this case reads all dead letters of the key.
+  IF closed.scope IS DISTINCT FROM following.scope THEN
+    candidates := ARRAY(WITH first AS (
+        SELECT min(o.id) AS id, o.scope FROM walpost.consumer_dead_letter o
+        WHERE o.consumer = closed.consumer AND sha256(o.key) = sha256(closed.key) AND o.key = closed.key
+          AND o.status IN ('pending', 'replaying', 'held', 'dead') AND o.error_code IS DISTINCT FROM 'version_gap' AND o.holds_key GROUP BY o.scope)
+      SELECT n.id FROM first n WHERE NOT EXISTS (SELECT FROM first o WHERE o.id < n.id AND coalesce(o.scope = n.scope, true)));
+  END IF;
+  UPDATE walpost.consumer_dead_letter n SET status = 'replaying', replaying_since = clock_timestamp(), held_behind = NULL
+  WHERE n.id = ANY (candidates) AND n.status IS NOT DISTINCT FROM 'held';
+END $$;
+
+-- The states that waited behind a failed one go on.
+DO $$ BEGIN
+  PERFORM walpost.consumer_release(d.id) FROM walpost.consumer_dead_letter d WHERE NOT d.holds_key AND d.status IN ('pending', 'replaying', 'dead');
+END $$;
+
+-- The replay of an event whose version is out of order accepts that, and the replay of an ignored one opens it again.
+-- A selection limits this by setting walpost.replay_reach: 'open' refuses an ignored dead letter, and 'failed' also one that waits for a
+-- decision. The caller cannot test that itself, because an operator has no privilege to lock the row.
+-- Undoing an ignore accepts no gap: the event waits for its version again.
+CREATE OR REPLACE FUNCTION walpost.consumer_replay(id bigint) RETURNS text
+LANGUAGE plpgsql SECURITY DEFINER SET search_path = pg_catalog, pg_temp AS $$
+DECLARE
+  l record;
+  earlier bigint;
+  reach text := current_setting('walpost.replay_reach', true);
+  allowed text[] := CASE WHEN reach IN ('failed', 'open') THEN ARRAY['pending', 'dead'] ELSE ARRAY['pending', 'dead', 'ignored'] END;
+BEGIN
+  -- As in consumer_act. The error's code is read under this lock, because the partition's owner may change it.
+  PERFORM FROM walpost.consumer_position p JOIN walpost.consumer_dead_letter d ON d.consumer = p.consumer AND d.partition = p.partition
+  WHERE d.id = consumer_replay.id FOR UPDATE OF p;
+  SELECT d.id, d.consumer, d.key, d.scope, d.version, d.error_code, d.status, d.is_accepted,
+    d.value IS NULL OR d.has_delete_type AS is_tombstone INTO l
+  FROM walpost.consumer_dead_letter d WHERE d.id = consumer_replay.id;
+  IF reach = 'failed' AND (l.error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late')
+    OR l.error_code = 'no_version' AND l.is_tombstone) THEN
+    RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('dead letter %s has code %s: replay it by its id or its code', l.id, l.error_code);
+  END IF;
+  IF coalesce(l.error_code, '') NOT IN ('version_gap', 'version_late') THEN
+    RETURN walpost.consumer_act(id, 'replay', allowed, 'replaying', '{}');
+  END IF;
+  IF l.status = 'ignored' AND l.error_code = 'version_gap' THEN
+    PERFORM walpost.consumer_act(id, 'replay', allowed, 'pending', '{}');
+    -- It is due, because its predecessor may have been applied meanwhile.
+    UPDATE walpost.consumer_dead_letter d SET is_accepted = false, next_retry_at = clock_timestamp() WHERE d.id = l.id;
+    RETURN 'pending';
+  END IF;
+  IF l.is_accepted AND l.status = 'replaying' THEN
+    RETURN l.status;
+  END IF;
+  -- The lower versions that wait go first, or they would be late.
+  FOR earlier IN
+    SELECT o.id FROM walpost.consumer_dead_letter o
+    WHERE l.error_code = 'version_gap' AND o.consumer = l.consumer AND sha256(o.key) = sha256(l.key) AND o.key = l.key
+      AND o.status = 'pending' AND o.error_code = 'version_gap' AND coalesce(o.scope = l.scope, true) AND (o.version, o.id) < (l.version, l.id)
+    UNION ALL SELECT l.id
+  LOOP
+    PERFORM walpost.consumer_act(earlier, 'replay', allowed, 'replaying', jsonb_build_object('accepted', l.error_code));
+    UPDATE walpost.consumer_dead_letter d SET is_accepted = true WHERE d.id = earlier;
+  END LOOP;
+  RETURN 'replaying';
+END $$;

@@ -65,12 +65,22 @@ pub enum Then {
 #[derive(Default)]
 pub struct Findings {
     found: Vec<Finding>,
+    /// Paragraphs with values of events, which only the report for people has.
+    private: Vec<String>,
     then: Then,
 }
 
 impl Findings {
     pub fn found(&self) -> &[Finding] {
         &self.found
+    }
+
+    pub fn private(&self) -> &[String] {
+        &self.private
+    }
+
+    pub fn show_privately(&mut self, paragraph: String) {
+        self.private.push(paragraph);
     }
 
     /// Whether something does not work.
@@ -90,6 +100,7 @@ impl Findings {
     /// Adds the findings of a part that ran beside others.
     pub fn append(&mut self, other: Findings) {
         self.found.extend(other.found);
+        self.private.extend(other.private);
     }
 
     fn add(

@@ -41,7 +41,8 @@ fn print(findings: &Findings, config: &Config, options: &cli::Check) -> anyhow::
         let json = serde_json::to_string(findings.found())?;
         writeln!(out, "{}", shown(&complete_in_json(&json)))
     } else {
-        let text = report(findings.found(), findings.then(), config, options.all);
+        let mut text = String::from_iter(findings.private().iter().map(|it| format!("{it}\n")));
+        text += &report(findings.found(), findings.then(), config, options.all);
         write!(out, "{}", complete(&text))
     };
     printed.context(TO_STDOUT)

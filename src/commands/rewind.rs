@@ -32,7 +32,13 @@ pub async fn rewind(config: &Config, env: &Env, flags: &cli::Rewind) -> anyhow::
         return Err(stop!(Exit::Error, "nothing was changed").into());
     }
     rewind.apply(&mut progress).await?;
-    let start = walpost("consume").value(name).inline();
+    // Without `--`, a leading dash would begin a flag.
+    let consume = if name.starts_with('-') {
+        "consume --"
+    } else {
+        "consume"
+    };
+    let start = walpost(consume).value(name).inline();
     out.print_line(&format!(
         "consumer {name} is rewound: {start} applies the events"
     ))?;

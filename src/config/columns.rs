@@ -1,14 +1,37 @@
 //! `consumer.columns`: what each column of handler `table` gets from an event.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, fmt};
 
-use serde::{Deserialize, Deserializer, de::Error};
+use serde::{
+    Deserialize, Deserializer,
+    de::{Error, SeqAccess, Visitor},
+};
 
 use super::{Consumer, consumer::VersionGaps};
 use crate::core::record::path::Path;
 
 /// By the name of the column, exactly as the catalogue has it.
-pub type Columns = BTreeMap<String, ColumnSource>;
+pub type Columns = BTreeMap<String, ColumnSources>;
+
+/// One or more alternatives, of which the first that exists counts.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ColumnSources(Vec<Alternative>);
+
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Alternative {
+    pub source: ColumnSource,
+    pub unit: Option<TimeUnit>,
+    /// As configured.
+    pub text: String,
+}
+
+/// What a number counts since 1970.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum TimeUnit {
+    Seconds,
+    Milliseconds,
+    Microseconds,
+}
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ColumnSource {
@@ -47,15 +70,84 @@ impl ColumnSource {
     }
 }
 
-impl<'de> Deserialize<'de> for ColumnSource {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let text = String::deserialize(deserializer)?;
-        ColumnSource::parse(&text).ok_or_else(|| {
-            D::Error::custom(format!(
-                "`{text}` is no source: write id, type, key, version, occurred_at, header.NAME, payload, \
-                 or a path such as payload->total"
+impl Alternative {
+    /// Takes a source, or a unit with one, as in `seconds(payload->at)`.
+    fn parse<E: Error>(text: &str) -> Result<Self, E> {
+        let units = [
+            ("seconds(", TimeUnit::Seconds),
+            ("milliseconds(", TimeUnit::Milliseconds),
+            ("microseconds(", TimeUnit::Microseconds),
+        ];
+        let with_unit = units.into_iter().find_map(|(start, unit)| {
+            Some((
+                text.strip_prefix(start)?.strip_suffix(')')?.trim(),
+                Some(unit),
             ))
-        })
+        });
+        let (source, unit) = with_unit.unwrap_or((text, None));
+        let source = ColumnSource::parse(source).ok_or_else(|| {
+            E::custom(format!(
+                "`{text}` is no source: write id, type, key, version, occurred_at, header.NAME, payload, \
+                 or a path such as payload->total. A number since 1970 needs its unit, as in seconds(payload->at), \
+                 milliseconds(…) or microseconds(…)"
+            ))
+        })?;
+        let text = text.into();
+        Ok(Alternative { source, unit, text })
+    }
+}
+
+impl ColumnSources {
+    pub fn alternatives(&self) -> &[Alternative] {
+        &self.0
+    }
+
+    /// Whether this is its only source.
+    pub fn is(&self, source: &ColumnSource) -> bool {
+        matches!(&self.0[..], [only] if only.source == *source && only.unit.is_none())
+    }
+
+    pub fn has(&self, source: &ColumnSource) -> bool {
+        self.0.iter().any(|it| it.source == *source)
+    }
+}
+
+impl fmt::Display for ColumnSources {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(&Vec::from_iter(self.0.iter().map(|it| it.text.as_str())).join(" or "))
+    }
+}
+
+impl<'de> Deserialize<'de> for ColumnSources {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        deserializer
+            .deserialize_any(OneOrSeveral)
+            .map(ColumnSources)
+    }
+}
+
+struct OneOrSeveral;
+
+impl<'de> Visitor<'de> for OneOrSeveral {
+    type Value = Vec<Alternative>;
+
+    fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str("a source such as \"payload->total\", or a list of them")
+    }
+
+    fn visit_str<E: Error>(self, text: &str) -> Result<Self::Value, E> {
+        Ok(vec![Alternative::parse(text)?])
+    }
+
+    fn visit_seq<A: SeqAccess<'de>>(self, mut texts: A) -> Result<Self::Value, A::Error> {
+        let mut all = Vec::new();
+        while let Some(text) = texts.next_element::<String>()? {
+            all.push(Alternative::parse(&text)?);
+        }
+        if all.is_empty() {
+            return Err(A::Error::invalid_length(0, &self));
+        }
+        Ok(all)
     }
 }
 
@@ -66,12 +158,24 @@ pub(super) fn find_problem(
     earlier: &[Consumer],
 ) -> Option<(&'static str, &'static str)> {
     let keeps_state = !consumer.version.is_empty();
-    let has = |source| consumer.columns.values().any(|it| *it == source);
-    let lacks = |source| !consumer.columns.is_empty() && !has(source);
+    let has = |source| consumer.columns.values().any(|it| it.has(&source));
+    let lacks = |source| {
+        !consumer.columns.is_empty() && !consumer.columns.values().any(|it| it.is(&source))
+    };
     let shares_state = |other: &Consumer| {
         other.table == consumer.table && (keeps_state || !other.version.is_empty())
     };
     let problems = [
+        (
+            !keeps_state && !consumer.delete_types.is_empty(),
+            "delete_types",
+            "needs `version`, because without it each event is one row",
+        ),
+        (
+            (consumer.delete_types.iter()).any(|it| consumer.types.contains(it)),
+            "delete_types",
+            "`types` has one of these types too: list it only once",
+        ),
         (
             consumer.version_gaps == VersionGaps::Hold,
             "version_gaps",

@@ -61,11 +61,17 @@ pub struct Consumer {
     pub handler: Handler,
     /// Of handler `sql`: it takes a `walpost.event`.
     pub function: Option<TableName>,
-    /// This key and the next are for handler `table`.
+    /// This key and the next three are for handler `table`.
     pub table: Option<TableName>,
     /// Empty: `walpost check` proposes them, and the consumer does not start.
     #[serde(default)]
     pub columns: Columns,
+    /// The event types to apply. Empty: all.
+    #[serde(default)]
+    pub types: Vec<String>,
+    /// The event types that act as a tombstone.
+    #[serde(default)]
+    pub delete_types: Vec<String>,
     /// This key and those up to `key_file` are for handler `http`. Path and query may have placeholders.
     #[serde(default)]
     pub url: String,
@@ -394,6 +400,8 @@ impl Consumer {
         for (key, is_set) in [
             ("table", self.table.is_some()),
             ("columns", !self.columns.is_empty()),
+            ("types", !self.types.is_empty()),
+            ("delete_types", !self.delete_types.is_empty()),
         ] {
             sound(
                 key,

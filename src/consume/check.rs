@@ -6,6 +6,7 @@
 mod abandoned;
 mod clients;
 mod connections;
+mod failures;
 mod group;
 pub mod prerequisites;
 pub mod privileges;
@@ -71,7 +72,7 @@ pub async fn check(
         let client = client.filter(|_| is_database_ready);
         if consumer.queue.is_some() {
             findings.append(queues.remove(name).unwrap_or_default());
-            table::check(client, consumer, &[], findings).await;
+            table::check(client, consumer, &sample::Sample::default(), findings).await;
             if let Some(client) = client {
                 // This fails if the queue was deleted with its messages, until an operator accepts that
                 // gap.

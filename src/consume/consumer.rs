@@ -75,7 +75,7 @@ impl Target {
                     TableMode::State
                 },
                 columns: section.columns.clone(),
-                reader: RowReader::new(&section.columns),
+                reader: RowReader::new(section),
             }));
         }
         section

@@ -23,6 +23,8 @@
 //! | An event with a future time stays in the inbox until then | `sql/queries/consumer/cleanup/inbox.sql` |
 //! | An open dead letter holds the later events of its aggregate | [`InboxFacts::decide`] |
 //! | An event with a lower version than the last applied one is skipped | [`VersionGuard`] |
+//! | One from the stream is not skipped for the version of an earlier tombstone | `tombstone.rs` |
+//! | In a table with versions, a failed event holds no key, and a higher version resolves its dead letter | [`NewDeadLetter::holds_key`] |
 //! | Handler `table` compares ids and versions with its rows, instead of the inbox | `table.rs` |
 //! | With `version_gaps = "hold"`, an event waits for the version before its own | [`VersionGuard`] |
 //! | Only the first open dead letter of a key is retried, under a row lock | [`PartitionStore::lock_due_letters`] |
@@ -42,6 +44,7 @@ pub mod decision;
 pub mod effect;
 pub mod http;
 pub(crate) mod identity;
+pub mod key;
 mod record;
 pub mod request_window;
 mod rewind;
@@ -50,6 +53,7 @@ pub mod sql;
 pub mod start;
 mod store;
 pub mod table;
+pub mod tombstone;
 pub mod trace;
 mod versions;
 mod window;
@@ -60,7 +64,7 @@ pub use self::{
     blame::TopicResults,
     decision::{DeadLetterCause, InboxFacts, NewDeadLetter},
     identity::Aggregate,
-    record::{ConsumerRecord, RepeatGuard},
+    record::{ConsumerRecord, RepeatGuard, TypeRole},
     rewind::Rewound,
     store::{
         CallResult, DueDeadLetter, EventTimes, FencingToken, FunctionStore, IdOrder, LookupStore,

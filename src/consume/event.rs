@@ -13,6 +13,8 @@ pub mod attribute;
 pub mod decoder;
 mod paths;
 pub mod row;
+mod types;
+pub mod value;
 
 use std::{
     borrow::Cow,
@@ -23,13 +25,13 @@ use std::{
 use jiff::Timestamp;
 use tracing::warn;
 
-use self::{attribute::Attribute, decoder::SchemaDecoder};
+use self::{attribute::Attribute, decoder::SchemaDecoder, types::TypeLists};
 use super::core::{
-    ConsumerRecord, RepeatGuard,
+    ConsumerRecord, RepeatGuard, TypeRole,
     identity::{is_uuid, scope_headers},
 };
 use crate::{
-    config::{self, Config, consumer::Handler},
+    config::{self, Config, columns::ColumnSource, consumer::Handler},
     core::{
         dead_letter::messages::Fault,
         record::{
@@ -42,6 +44,8 @@ use crate::{
 /// In bytes. An id's longer name must fit into an index entry.
 const LONGEST_ID: usize = 1000;
 
+pub const NO_VERSION: &str = "no_version";
+
 /// Later times are cut to this one: 9999-12-31, in milliseconds.
 pub const LAST_TIME: i64 = 253_402_300_799_999;
 
@@ -52,6 +56,9 @@ pub struct EventParser {
     /// `None`: no version guard.
     pub version: Option<Attribute>,
     handler: Handler,
+    types: TypeLists,
+    /// Only a table with versions recognises repeats without an id, and only if no column takes that.
+    needs_id: bool,
     /// `None`: records pass as they are.
     pub decoder: Option<SchemaDecoder>,
     /// The name of the RabbitMQ queue, if that is the source.
@@ -71,11 +78,24 @@ impl EventParser {
             event_type: Attribute::new(&section.event_type),
             version: optional(&section.version),
             handler: section.handler,
+            types: TypeLists::new(section),
+            needs_id: section.table.is_none()
+                || section.version.is_empty()
+                || section.columns.values().any(|it| it.has(&ColumnSource::Id)),
             decoder: SchemaDecoder::new(config, section),
             queue: is_queue.then(|| section.queue.clone()),
             key: optional(&section.key).filter(|_| is_queue),
             no_key_warning: Arc::new(Once::new()),
         }
+    }
+
+    /// Whether a key's last record makes its earlier ones needless, as in a table with versions that takes all types.
+    pub fn needs_only_last_record(&self) -> bool {
+        self.handler == Handler::Table && self.version.is_some() && self.types.takes_all()
+    }
+
+    pub fn needs_id(&self) -> bool {
+        self.needs_id
     }
 
     pub fn parse_kafka_record(&self, record: ConsumerRecord) -> ConsumerRecord {
@@ -138,6 +158,14 @@ impl EventParser {
         Ok(self.read_scope_and_version(record))
     }
 
+    /// Lets a tombstone without a version be carried out, because an operator has replayed it.
+    pub fn accept_tombstone(&self, record: &mut ConsumerRecord) {
+        if record.is_tombstone() && record.fault.take_if(|it| it.code == NO_VERSION).is_some() {
+            // A table takes the version of the row itself.
+            record.takes_present_version = self.handler != Handler::Table;
+        }
+    }
+
     /// Returns the id of a stored dead letter, given the text of its id header and its value. `None`: neither has a
     /// valid id, or the value cannot be decoded now.
     pub async fn read_id(&self, header: Option<&str>, value: Option<&[u8]>) -> Option<String> {
@@ -192,8 +220,44 @@ impl EventParser {
         }
         match self.handler {
             Handler::Sql | Handler::Http => read_version(record, self.version.as_ref()),
-            Handler::Table => read_table_guard(record, self.version.as_ref()),
+            Handler::Table => self.read_table_guard(record),
         }
+    }
+
+    /// Fills in by what a table recognises a repeat of the record. One that has nothing of the kind is invalid.
+    fn read_table_guard(&self, mut record: ConsumerRecord) -> ConsumerRecord {
+        let role = self.types.role_of(&record);
+        record.role = role.as_ref().copied().unwrap_or_default();
+        let is_deletion = self.version.is_some() && record.is_tombstone();
+        let has_id = record
+            .fault
+            .as_ref()
+            .is_none_or(|it| it.code != "no_event_id");
+        if record.role == TypeRole::Unlisted || !has_id && (!self.needs_id || is_deletion) {
+            record.fault = None;
+        }
+        let refuse = |code, text: &str| Err(Fault::event(code, text.into()));
+        let guard = match &self.version {
+            _ if record.role == TypeRole::Unlisted => Ok(RepeatGuard::Inbox),
+            None if record.fault.is_some() || role.is_err() => Ok(RepeatGuard::Inbox),
+            None if is_uuid(&record.event_id) => Ok(RepeatGuard::RowId),
+            None => refuse(
+                "no_uuid",
+                "the event's id is no uuid, so the table cannot recognise its repeats; consumer.event_id names it",
+            ),
+            Some(_) if record.key.is_none() => refuse(
+                "no_key",
+                "the event has no key, and the table has one row for each key",
+            ),
+            // The key may be the part that is still encoded.
+            Some(_) if (self.decoder.as_ref()).is_some_and(|it| it.has_encoded_key(&record)) => {
+                Ok(RepeatGuard::Inbox)
+            }
+            Some(version) => version_of(&record, version).map(RepeatGuard::RowVersion),
+        };
+        record.guard = guard.as_ref().copied().unwrap_or_default();
+        record.fault = record.fault.or(role.err()).or(guard.err());
+        record
     }
 }
 
@@ -245,45 +309,27 @@ fn read_version(mut record: ConsumerRecord, version: Option<&Attribute>) -> Cons
     let Some(version) = version.filter(|_| record.key.is_some() && record.fault.is_none()) else {
         return record;
     };
-    let number = version.read(&record).and_then(|text| text.parse().ok());
-    record.version = number;
-    if number.is_none() && !cannot_have(&record, version) {
-        record.fault = Some(no_version(version));
+    match version_of(&record, version) {
+        Ok(number) => record.version = Some(number),
+        Err(fault) => record.fault = Some(fault),
     }
     record
 }
 
-/// Fills in by what a table recognises a repeat of the record. One that has nothing of the kind is invalid, unless it is
-/// a tombstone without a version, which the inbox recognises.
-fn read_table_guard(mut record: ConsumerRecord, version: Option<&Attribute>) -> ConsumerRecord {
-    let refuse = |code, text: &str| Err(Fault::event(code, text.into()));
-    let guard = match version {
-        _ if record.fault.is_some() => Ok(RepeatGuard::Inbox),
-        None if is_uuid(&record.event_id) => Ok(RepeatGuard::RowId),
-        None => refuse(
-            "no_uuid",
-            "the event's id is no uuid, so the table cannot recognise its repeats; consumer.event_id names it",
-        ),
-        Some(_) if record.key.is_none() => refuse(
-            "no_key",
-            "the event has no key, and the table has one row for each key",
-        ),
-        Some(version) => match version.read(&record).map(|text| text.parse()) {
-            Some(Ok(number)) => Ok(RepeatGuard::RowVersion(number)),
-            None if record.value.is_none() => Ok(RepeatGuard::Inbox),
-            _ => Err(no_version(version)),
-        },
-    };
-    record.guard = guard.unwrap_or_else(|fault| {
-        record.fault = Some(fault);
-        RepeatGuard::Inbox
-    });
-    record
-}
-
-fn no_version(version: &Attribute) -> Fault {
-    let text = format!("{version} is missing, or no integer of 64 bits; consumer.version names it");
-    Fault::event("no_version", text)
+fn version_of(record: &ConsumerRecord, version: &Attribute) -> Result<i64, Fault> {
+    let number = version.read(record).and_then(|text| text.parse().ok());
+    number.ok_or_else(|| {
+        let lack = format!("{version} is missing, or no integer of 64 bits");
+        let text = if record.is_tombstone() {
+            format!(
+                "the tombstone has no version, so it may be an old one: {lack}. If its key is deleted at the source, replay it by \
+                 its id; else ignore it. Let the producer send the version in a header that consumer.version names"
+            )
+        } else {
+            format!("{lack}; consumer.version names it")
+        };
+        Fault::event(NO_VERSION, text)
+    })
 }
 
 /// Whether the attribute is in the value, and the record is a tombstone.

@@ -86,10 +86,11 @@ pub struct StatusSnapshot {
     pub partitions: BTreeMap<i32, PartitionStatus>,
     /// Partitions that a member of the group applies to another database, by mistake.
     missed: BTreeMap<i32, PartitionStatus>,
-    /// This and the next four count the events that this process has settled, by their outcome.
+    /// This and the next five count the events that this process has settled, by their outcome.
     pub applied: u64,
     pub duplicates: u64,
     pub stale: u64,
+    pub unlisted: u64,
     pub held: u64,
     pub failed: u64,
     /// Assignments by the group, or subscriptions to the queue.
@@ -182,6 +183,7 @@ impl ConsumerStatus {
         // `copies` are a publisher's receipts and copies of dead letters, which are skipped.
         state.duplicates += batch.duplicates.count() + batch.copies.count();
         state.stale += batch.stale.count();
+        state.unlisted += batch.unlisted;
         // `gaps` are the events that wait for an earlier version of their aggregate.
         state.held += batch.held + batch.gaps.count();
         state.failed += batch.failed.len() as u64;

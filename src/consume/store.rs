@@ -29,6 +29,7 @@ mod scope;
 pub mod session;
 pub mod statement;
 pub mod table;
+pub mod tombstones;
 mod topic_cache;
 mod transaction;
 mod versions;

@@ -16,7 +16,7 @@ pub mod json;
 #[cfg(feature = "schemas")]
 mod json_schema;
 mod limits;
-mod number;
+pub mod number;
 #[cfg(feature = "schemas")]
 mod protobuf;
 mod source;

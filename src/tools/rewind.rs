@@ -24,7 +24,10 @@ use jiff::Timestamp;
 use self::{plan::TopicPlan, records::RecordReader};
 use super::progress::ShowsProgress;
 use crate::{
-    base::error::{Exit, Stop},
+    base::{
+        error::{Exit, Stop},
+        time::in_utc,
+    },
     config::Config,
     consume::{
         check::prerequisites,
@@ -71,6 +74,7 @@ impl Rewind {
     ) -> anyhow::Result<Rewind> {
         let topics = TopicSet::named(config, Some(name))?;
         refuse_unsuitable(topics.template(), target)?;
+        prerequisites::require_columns(topics.template())?;
         let store = RewindStore::connect(info).await?;
         let kafka = TopicClient::new(&config.kafka, "rewind");
         let mut consumers = topics.listed();
@@ -116,14 +120,23 @@ impl Rewind {
     }
 }
 
-/// Refuses what the configuration alone rules out.
+/// Refuses what the configuration or the time alone rules out.
 fn refuse_unsuitable(consumer: &Consumer, target: RewindTarget) -> Result<(), Stop> {
+    if let RewindTarget::Time(time) = target
+        && time > Timestamp::now()
+    {
+        let time = in_utc(time);
+        return Err(stop!(
+            Exit::Usage,
+            "--to is {time}, which is in the future: a time without an offset is in UTC"
+        ));
+    }
     let why = match &consumer.target {
         _ if consumer.queue.is_some() => {
             "reads a RabbitMQ queue, which keeps no applied message: publish the events again; see `walpost docs consume-failures`"
         }
         Target::Table(table) if table.mode == TableMode::Events => {
-            "appends to a table, which drops each event that it has: give the consumer a new name to add the rows that are missing"
+            "appends to a table, which drops each event that it has: fill a second table and swap the two; see `walpost docs rebuild`"
         }
         _ if consumer.settings.version_gaps != VersionGaps::Allow
             && target != RewindTarget::Earliest =>

@@ -66,6 +66,7 @@ fn consumer_lines(report: &ConsumerReport, flags: &cli::Audit) -> Vec<String> {
     )];
     lines.extend(count_lines([
         (counts.applied, "applied, or skipped as stale"),
+        (counts.skipped, "skipped: `types` does not list them"),
         (counts.pending, "pending: the consumer has not come to them"),
         (counts.with_open_letter, "with an open dead letter"),
         (

@@ -15,6 +15,7 @@ use tokio::runtime::Handle;
 
 use self::shared_ids::SampledEvent;
 pub use self::wrapping::Wrapping;
+use super::failures::{self, Failure};
 use crate::{
     base::{
         finding::Findings,
@@ -22,11 +23,12 @@ use crate::{
     },
     config::{Config, consumer::From},
     consume::{
-        consumer::{Consumer, Target},
+        consumer::{Consumer, TableMode, Target},
         core::{
             ConsumerRecord,
             start::{PartitionRange, StoredPositions, TopicFacts},
         },
+        event::NO_VERSION,
         source::kafka::copy_record,
     },
     core::{codec::schema_id, receipt::is_receipt},
@@ -60,14 +62,22 @@ pub struct Sample {
     /// One for each record whose JSON is wrapped.
     wrappings: Vec<Wrapping>,
     events: Vec<SampledEvent>,
-    /// The parsed and decoded records, if the handler is a table.
+    /// The parsed and decoded records, if the handler is a table. Otherwise only the tombstones.
     records: Vec<ConsumerRecord>,
+    /// For each partition, the first offset that the consumer has yet to apply.
+    starts: BTreeMap<i32, i64>,
+    /// Some records did not arrive in time.
+    is_late: bool,
     is_registry_down: bool,
 }
 
 impl Sample {
     pub fn records(&self) -> &[ConsumerRecord] {
         &self.records
+    }
+
+    pub fn is_pending(&self, record: &ConsumerRecord) -> bool {
+        Some(&record.offset) >= self.starts.get(&record.partition)
     }
 
     /// Blocks if the record needs a schema.
@@ -100,12 +110,22 @@ impl Sample {
         self.wrappings.extend(value.and_then(Wrapping::of));
         self.events.extend(SampledEvent::new(parser, record, value));
         // While the registry is down, an encoded value would seem to be no JSON.
-        if matches!(consumer.target, Target::Table(_)) && !self.is_registry_down {
+        if value.is_none() || matches!(consumer.target, Target::Table(_)) && !self.is_registry_down
+        {
             let value = value.map(Vec::from);
-            self.records.push(parser.parse_kafka_record(ConsumerRecord {
+            let mut event = parser.parse_kafka_record(ConsumerRecord {
                 value,
                 ..copy_record(record)
-            }));
+            });
+            // The key may be encoded too.
+            if !parser.is_encoded(&event)
+                || !self.is_registry_down
+                    && Handle::current()
+                        .block_on(parser.decode(&mut event))
+                        .is_ok()
+            {
+                self.records.push(event);
+            }
         }
         self.encoded += usize::from(record.value().and_then(schema_id).is_some());
     }
@@ -117,6 +137,7 @@ pub struct SamplePlan<'a> {
     newest: Ranges,
     /// The offsets before those, in the partitions that the consumer will read from their beginnings.
     older: Ranges,
+    starts: BTreeMap<i32, i64>,
 }
 
 impl<'a> SamplePlan<'a> {
@@ -125,10 +146,18 @@ impl<'a> SamplePlan<'a> {
         let mut partitions: Vec<PartitionRange> = topic.partitions.clone();
         partitions.sort_by_key(|range| Reverse(range.end - range.beginning));
         let (mut newest, mut older) = (Ranges::new(), Ranges::new());
+        let mut starts = BTreeMap::new();
         for range in partitions.iter().take(PARTITIONS) {
             let first = range.beginning.max(range.end - RECORDS);
             newest.insert(range.partition, first..range.end);
             let stored = positions.get(&range.partition);
+            let is_new_at_end = consumer.from == From::Latest && positions.is_empty();
+            let unstarted = if is_new_at_end {
+                range.end
+            } else {
+                range.beginning
+            };
+            starts.insert(range.partition, stored.map_or(unstarted, |it| it.position));
             if consumer.from == From::Earliest
                 && stored.is_none_or(|it| it.position <= range.beginning)
             {
@@ -139,6 +168,7 @@ impl<'a> SamplePlan<'a> {
             consumer,
             newest,
             older,
+            starts,
         }
     }
 }
@@ -154,7 +184,10 @@ pub fn read(
         let mut topics = BTreeSet::new();
         let is_first = |plan: &mut SamplePlan<'_>| topics.insert(plan.consumer.topic.clone());
         let some = Vec::from_iter(plans.extract_if(.., is_first));
-        let mut samples = Vec::from_iter(some.iter().map(|_| Sample::default()));
+        let mut samples = Vec::from_iter(some.iter().map(|plan| Sample {
+            starts: plan.starts.clone(),
+            ..Sample::default()
+        }));
         let newest = read_first(scan, &some, |plan| plan.newest.clone(), &mut samples)?;
         for sample in &mut samples {
             sample.newest = sample.candidates.len();
@@ -192,6 +225,19 @@ fn read_first(
             Next::OtherPartitions
         }
     })?;
+    for (index, ((_, ranges), result)) in topics.iter().zip(&results).enumerate() {
+        let lacks_records = |(partition, range): (&i32, &std::ops::Range<i64>)| {
+            counts
+                .get(&(index, *partition))
+                .copied()
+                .unwrap_or_default()
+                < RECORDS.min(range.end - range.start)
+        };
+        // An offset need not have a record, so only the deadline shows that one is late.
+        samples[index].is_late |= Instant::now() >= deadline
+            && result.as_ref().is_ok_and(|it| !it.is_complete)
+            && ranges.iter().any(lacks_records);
+    }
     // The deadline comes before a scan gives up a silent topic, so only a denial is an error.
     Ok(results.iter().map(Result::is_ok).collect())
 }
@@ -205,16 +251,40 @@ pub fn check(
 ) {
     let Consumer { name, topic, .. } = consumer;
     match sample {
-        Some(Sample {
-            candidates,
-            newest,
-            encoded,
-            wrappings,
-            events,
-            ..
-        }) => {
-            check_ids(consumer, candidates, *newest, findings);
-            shared_ids::check(consumer, events, findings);
+        Some(
+            sample @ Sample {
+                candidates,
+                newest,
+                encoded,
+                wrappings,
+                events,
+                ..
+            },
+        ) => {
+            if sample.is_late {
+                let message = format!(
+                    "consumer {name}: only {} records of the sample of topic {topic} arrived in time, so the others were not checked",
+                    candidates.len()
+                );
+                findings.warn(
+                    "consumer.sample",
+                    name,
+                    message,
+                    "run `walpost check` again, if possible nearer to the brokers",
+                );
+            }
+            if consumer.parser.needs_id() {
+                check_ids(consumer, candidates, *newest, findings);
+            }
+            match &consumer.target {
+                // It compares versions instead of ids.
+                Target::Table(table) if table.mode == TableMode::State => {}
+                Target::Table(_) => shared_ids::check(consumer, events, findings),
+                Target::Function(_) | Target::Service => {
+                    shared_ids::check(consumer, events, findings);
+                    check_tombstones(name, sample, findings);
+                }
+            }
             // A function gets the value as `jsonb`. An HTTP service gets the bytes, and may decode them itself.
             let needs_json = matches!(consumer.target, Target::Function(_));
             if needs_json {
@@ -242,6 +312,24 @@ pub fn check(
             findings.fail("consumer.read", name, message, fix);
         }
     }
+}
+
+fn check_tombstones(name: &str, sample: &Sample, findings: &mut Findings) {
+    let failed = sample.records.iter().filter_map(|record| {
+        let fault = record.fault.clone().filter(|it| it.code == NO_VERSION)?;
+        let is_pending = sample.is_pending(record);
+        Some(Failure {
+            record,
+            fault,
+            is_pending,
+        })
+    });
+    failures::report(
+        name,
+        &Vec::from_iter(failed),
+        sample.candidates.len(),
+        findings,
+    );
 }
 
 fn headers(record: &Record<'_>) -> IdCandidates {

@@ -2,120 +2,241 @@
 //! whole state, because a path that finds nothing writes NULL over the earlier value.
 
 mod proposal;
+mod sources;
+mod trial;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use tokio_postgres::Client;
 
+use self::trial::Trial;
+use super::{
+    failures::{self, Failure},
+    sample::Sample,
+};
 use crate::{
     base::finding::Findings,
     config::columns::ColumnSource,
     consume::{
-        consumer::{Consumer, TableTarget, Target},
-        core::ConsumerRecord,
-        event::row::TextForm,
-        store::table::layout::TableDefinition,
+        consumer::{Consumer, TableMode, TableTarget, Target},
+        core::{ConsumerRecord, TypeRole},
+        event::{
+            row::WantedColumn,
+            value::{ColumnType, Scalar, TextForm},
+        },
+        store::{
+            statement::statement,
+            table::{
+                layout::{TableDefinition, TableLayout},
+                lookup,
+            },
+        },
     },
-    core::codec::json::Tape,
+    core::dead_letter::messages::Fault,
+    os::terminal::shown,
 };
 
-/// `records` are parsed and decoded. A queue has none, because reading would take its messages.
+/// Reads each member whatever its kind is.
+const ANY: ColumnType = ColumnType {
+    form: TextForm::Json,
+    scalar: Scalar::Other,
+};
+
+/// A queue's sample is empty, because reading would take its messages.
 pub async fn check(
     client: Option<&Client>,
     consumer: &Consumer,
-    records: &[ConsumerRecord],
+    sample: &Sample,
     findings: &mut Findings,
 ) {
     let Target::Table(target) = &consumer.target else {
         return;
     };
     let name = &consumer.name;
-    check_faults(name, target, records, findings);
-    if !target.columns.is_empty() {
-        check_paths(name, target, records, findings);
-        check_versions(name, target, records, findings);
-    } else if let Some(client) = client {
-        match TableDefinition::read(client, &target.name).await {
-            Ok(Some(definition)) => {
-                let fix = proposal::advice(consumer, target.mode, &definition.columns, records);
-                findings.fail(
-                    "consumer.columns",
-                    name,
-                    format!("consumer {name} has no `columns`"),
-                    &fix,
-                );
+    let records = sample
+        .records()
+        .iter()
+        .filter(|it| it.role != TypeRole::Unlisted);
+    let records = Vec::from_iter(records);
+    let is_row = |it: &&ConsumerRecord| it.value.is_some() && !it.is_tombstone();
+    let rows = Vec::from_iter(records.iter().copied().filter(is_row));
+    let mut faults = find_faults(target, &records);
+    let mut is_pending = Vec::from_iter(records.iter().map(|it| sample.is_pending(it)));
+    if let Some(client) = client {
+        let mut ask = async || {
+            // The check of the database reports a table that is missing or does not fit.
+            let Some(definition) = TableDefinition::read(client, &target.name).await? else {
+                return Ok(());
+            };
+            if target.columns.is_empty() {
+                proposal::propose(consumer, target.mode, &definition.columns, &rows, findings);
+                return Ok(());
             }
-            // The check of the database reports a missing table.
-            Ok(None) => {}
-            Err(error) => findings.error("consumer.columns", name, &error),
+            let has_trigger = definition.has_trigger;
+            let layout = &TableLayout::new(target, definition)?;
+            check_sequences(client, name, target, findings).await?;
+            let trial = Trial {
+                client,
+                target,
+                layout,
+                has_trigger,
+            };
+            let tried = trial.find_faults(&records).await?;
+            for (fault, tried) in faults.iter_mut().zip(tried) {
+                *fault = fault.take().or(tried);
+            }
+            for (at, record) in records.iter().enumerate() {
+                is_pending[at] &= faults[at].is_none() || !is_stale(&trial, name, record).await;
+            }
+            let fitting = records.iter().zip(&faults).filter(|it| it.1.is_none());
+            let fitting = fitting.map(|it| *it.0).filter(|it| !trial.deletes(it));
+            if let Some(newest) = fitting.max_by_key(|it| it.at) {
+                report_trial(&trial, name, newest, findings).await?;
+            }
+            anyhow::Ok(())
+        };
+        if let Err(error) = ask().await {
+            findings.error("consumer.columns", name, &error);
         }
+    }
+    let all = records.iter().zip(faults).zip(is_pending);
+    let failed = all.filter_map(|((&record, fault), is_pending)| {
+        // Another check reports a missing id.
+        let fault = fault.filter(|it| it.code != "no_event_id")?;
+        Some(Failure {
+            record,
+            fault,
+            is_pending,
+        })
+    });
+    failures::report(name, &Vec::from_iter(failed), records.len(), findings);
+    if !target.columns.is_empty() {
+        check_paths(name, target, &rows, findings);
+        check_versions(name, target, &records, findings);
     }
 }
 
-/// Warns of records that become dead letters whatever the table's columns are.
-fn check_faults(
-    name: &str,
-    target: &TableTarget,
-    records: &[ConsumerRecord],
-    findings: &mut Findings,
-) {
+fn any_columns(target: &TableTarget) -> Vec<WantedColumn> {
+    let plain = ColumnType {
+        form: TextForm::Plain,
+        ..ANY
+    };
+    (0..target.columns.len())
+        .map(|index| (index, plain))
+        .collect()
+}
+
+/// Returns for each record why it becomes a dead letter whatever the types of the table's columns are.
+fn find_faults(target: &TableTarget, records: &[&ConsumerRecord]) -> Vec<Option<Fault>> {
     let first_scope = records
         .iter()
         .find_map(|it| it.row_version().and(it.scope.as_ref()));
-    let columns = Vec::from_iter((0..target.columns.len()).map(|index| (index, TextForm::Plain)));
-    let cause = |record: &ConsumerRecord| match &record.fault {
-        // Another check reports a missing id.
-        Some(fault) => (fault.code != "no_event_id").then(|| fault.summary.clone()),
-        None if first_scope.is_some()
-            && record.scope.is_some()
-            && record.scope.as_ref() != first_scope =>
+    let columns = any_columns(target);
+    let find = |record: &&ConsumerRecord| match &record.fault {
+        Some(fault) => Some(fault.clone()),
+        None if first_scope
+            .zip(record.scope.as_ref())
+            .is_some_and(|(first, own)| first != own) =>
         {
-            Some(
-                "the topic has several aggregate types, and a table with versions takes one".into(),
-            )
+            let text = "the topic has several aggregate types, and a table with versions takes one";
+            Some(Fault::event("other_scope", text.into()))
         }
-        None => Some(target.reader.read(&[record], &columns).err()?.summary),
+        None if target.mode == TableMode::State && record.is_tombstone() => None,
+        None => target.reader.read_rows(&[record], &columns).err(),
     };
-    let causes = Vec::from_iter(records.iter().filter_map(cause));
-    if let Some(first) = causes.first() {
-        let message = format!(
-            "consumer {name}: {} of {} sampled records would become dead letters: {first}",
-            causes.len(),
-            records.len()
-        );
-        let fix = "correct this [[consumer]] or the producer, or use a function; see `walpost docs projections`";
-        findings.warn("consumer.rows", name, message, fix);
+    records.iter().map(find).collect()
+}
+
+/// Whether the consumer will skip the record, so that its values do not matter. In doubt it will not.
+async fn is_stale(trial: &Trial<'_>, name: &str, record: &ConsumerRecord) -> bool {
+    let Some(version) = record.row_version() else {
+        return false;
+    };
+    let found = lookup::find_all(trial.client, name, trial.target, trial.layout, &[record]).await;
+    found.is_ok_and(|it| it[0].versions.is_stale(record, version))
+}
+
+async fn report_trial(
+    trial: &Trial<'_>,
+    name: &str,
+    record: &ConsumerRecord,
+    findings: &mut Findings,
+) -> anyhow::Result<()> {
+    let table = &trial.target.name;
+    let unique = trial.layout.unique_name();
+    let mut untried = Vec::<String>::new();
+    for row in statement!("check/untried", table.schema, table.name, unique)
+        .query(trial.client)
+        .await?
+    {
+        untried.push(row.try_get("what")?);
     }
+    let mut row = trial.show(name, record).await?;
+    let mut message = format!(
+        "consumer {name}: the sampled values were tried against the types of table {table}"
+    );
+    if !untried.is_empty() {
+        message += &format!(", but not against {}", untried.join(", "));
+        row += &format!(
+            "  Not tried: {}
+",
+            shown(&untried.join(", "))
+        );
+    }
+    findings.pass("consumer.trial", name, message);
+    findings.show_privately(row);
+    Ok(())
+}
+
+/// `ON CONFLICT` draws a number for each update too.
+async fn check_sequences(
+    client: &Client,
+    name: &str,
+    target: &TableTarget,
+    findings: &mut Findings,
+) -> anyhow::Result<()> {
+    let table = &target.name;
+    for row in statement!("check/narrow_sequences", table.schema, table.name)
+        .query(client)
+        .await?
+    {
+        let column: &str = row.try_get("name")?;
+        if target.mode == TableMode::State && !target.columns.contains_key(column) {
+            let message = format!(
+                "consumer {name}: column {column} of table {table} uses up a number at each update of a row, and the consumer \
+                 stops when its 32 or fewer bits are spent"
+            );
+            findings.warn(
+                "consumer.sequence",
+                name,
+                message,
+                "change the column and its sequence to bigint",
+            );
+        }
+    }
+    Ok(())
 }
 
 fn check_paths(
     name: &str,
     target: &TableTarget,
-    records: &[ConsumerRecord],
+    records: &[&ConsumerRecord],
     findings: &mut Findings,
 ) {
-    let mut tape = Tape::default();
+    let columns = any_columns(target);
     let mut lacking = BTreeMap::<&str, usize>::new();
-    let mut sampled = 0;
+    let mut types = BTreeSet::new();
     for record in records {
-        let Some(value) = &record.value else { continue };
-        sampled += 1;
-        let paths = tape
-            .parse(value)
-            .map(|json| target.reader.missing_paths(json.root()));
-        let lacks_header = |source: &ColumnSource| matches!(source, ColumnSource::Header(name) if record.headers.iter().all(|(it, _)| it != name));
-        let headers = target
-            .columns
-            .iter()
-            .filter(|(_, source)| lacks_header(source));
-        for column in paths
-            .into_iter()
-            .flatten()
-            .chain(headers.map(|(column, _)| column.as_str()))
-        {
-            *lacking.entry(column).or_default() += 1;
+        // A record that cannot be read is reported as a dead letter.
+        let rows = target.reader.read(&[record], &columns).unwrap_or_default();
+        for (_, column) in rows.missing() {
+            *lacking
+                .entry(target.reader.column_name(*column))
+                .or_default() += 1;
+            types.extend(record.event_type.as_deref());
         }
     }
+    let sampled = records.len();
     if lacking.is_empty() {
         if sampled > 0 {
             findings.pass(
@@ -131,11 +252,15 @@ fn check_paths(
             .iter()
             .map(|(column, count)| format!("{column} ({count})")),
     );
-    let message = format!(
+    let mut message = format!(
         "consumer {name}: some of {sampled} sampled events lack the path or the header of a column, and would write NULL there: {}",
         columns.join(", ")
     );
-    let fix = "correct `columns` if it is misspelled. If events have only a part of the state, use a function. If NULL is meant, nothing is wrong";
+    if !types.is_empty() {
+        message += &format!(". Their types are {}", Vec::from_iter(types).join(", "));
+    }
+    let fix = "correct `columns` if it is misspelled, or list a renamed member under both names. Leave a type that is no whole \
+        state out of `types`, put one that deletes into `delete_types`, or use a function. If NULL is meant, nothing is wrong";
     findings.warn("consumer.columns", name, message, fix);
 }
 
@@ -143,16 +268,17 @@ fn check_paths(
 fn check_versions(
     name: &str,
     target: &TableTarget,
-    records: &[ConsumerRecord],
+    records: &[&ConsumerRecord],
     findings: &mut Findings,
 ) {
     // Id, type, time and headers describe the event, and several events may have one state.
-    let in_value = target
-        .columns
-        .values()
-        .enumerate()
-        .filter(|(_, source)| matches!(source, ColumnSource::Payload(_)));
-    let columns = Vec::from_iter(in_value.map(|(index, _)| (index, TextForm::Json)));
+    let in_value = target.columns.values().enumerate().filter(|(_, sources)| {
+        sources
+            .alternatives()
+            .iter()
+            .all(|it| matches!(it.source, ColumnSource::Payload(_)))
+    });
+    let columns = Vec::from_iter(in_value.map(|(index, _)| (index, ANY)));
     let state = |record: &ConsumerRecord| {
         let rows = target.reader.read(&[record], &columns).ok()?;
         // Two publishers can send one value with different spaces and orders of members.
@@ -160,10 +286,10 @@ fn check_versions(
             serde_json::from_slice::<serde_json::Value>(text).map_err(|_| text.to_vec())
         };
         let cells = (0..rows.width()).map(|index| rows.column(index).next().flatten().map(parse));
-        Some((record.value.is_some(), Vec::from_iter(cells)))
+        Some((record.is_tombstone(), Vec::from_iter(cells)))
     };
     let mut firsts = HashMap::new();
-    for record in records {
+    for &record in records {
         let Some(version) = record.row_version() else {
             continue;
         };

@@ -35,12 +35,12 @@ pub async fn check(
     // `judge` adds a failure and returns `None` for an error. Otherwise it adds a pass and returns the
     // value.
     let Some(found) = findings.judge("consumer.topic", name, found, passed) else {
-        table::check(client, consumer, &[], findings).await;
+        table::check(client, consumer, &sample::Sample::default(), findings).await;
         return Ok(());
     };
     kafka.judge_address(config, topic, findings).await;
     match kafka.topic_settings(topic) {
-        Ok(settings) => check_settings(name, topic, settings, findings),
+        Ok(settings) => check_settings(consumer, settings, findings),
         Err(SettingsUnknown::NoAnswer) => {
             let message = format!(
                 "consumer {name}: no answer about the settings of topic {topic}, so they were not checked"
@@ -66,8 +66,13 @@ pub async fn check(
     let is_group_new =
         group::check(config, &answers.group, consumer, &found, client, findings).await;
     sample::check(config, consumer, answers.sample.as_ref(), findings);
-    let records = answers.sample.as_ref().map(sample::Sample::records);
-    table::check(client, consumer, records.unwrap_or_default(), findings).await;
+    table::check(
+        client,
+        consumer,
+        &answers.sample.unwrap_or_default(),
+        findings,
+    )
+    .await;
     if let Some(loss) = found.describe_lost_beginning(name, topic)
         && consumer.from == From::Earliest
         && !has_started(client, consumer).await
@@ -102,9 +107,10 @@ async fn has_started(client: Option<&Client>, consumer: &Consumer) -> bool {
     !stored.is_ok_and(|stored| stored.is_empty())
 }
 
-fn check_settings(name: &str, topic: &str, settings: &Settings, findings: &mut Findings) {
+fn check_settings(consumer: &Consumer, settings: &Settings, findings: &mut Findings) {
+    let Consumer { name, topic, .. } = consumer;
     let has = |setting: &str, value| settings.get(setting).is_some_and(|it| it.contains(value));
-    if has("cleanup.policy", "compact") {
+    if has("cleanup.policy", "compact") && !consumer.parser.needs_only_last_record() {
         let message = format!(
             "topic {topic} is compacted: of the events of a key only the last one may be left when consumer {name} comes to them"
         );

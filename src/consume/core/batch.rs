@@ -12,7 +12,7 @@ use tracing::{info, warn};
 use super::{
     decision::{DeadLetterCause, InboxFacts, NewDeadLetter, RecordAction, WaitReason},
     record::ConsumerRecord,
-    store::{PartitionStore, SkippedInCall},
+    store::{PartitionStore, RetryOutcome, SkippedInCall},
     versions::{VersionGaps, VersionGuard},
 };
 use crate::core::dead_letter::messages::Fault;
@@ -24,15 +24,17 @@ pub struct BatchSummary {
     pub copies: SkippedEvents,
     /// Events and dead letters that were skipped because a higher version was applied.
     pub stale: SkippedEvents,
+    /// Events and dead letters that were skipped because `consumer.types` does not list their types.
+    pub unlisted: u64,
     /// Events that now wait behind a dead letter of their key.
     pub held: u64,
     /// Events that now wait for an earlier version, as gap letters.
     pub gaps: SkippedEvents,
     /// The id and the error of each other event that became a dead letter.
     pub failed: Vec<(String, Fault)>,
-    /// The ids in `failed` that the publisher replayed and that are older than the inbox, or have another
-    /// key by now. That is expected, so `dead_letters.guard` does not count them.
-    pub old_replays: HashSet<String>,
+    /// The ids in `failed` that `dead_letters.guard` does not count: replays that are older than the inbox or have another
+    /// key by now, events that a tombstone hides, and further failures of a key that its dead letter does not hold.
+    pub expected: HashSet<String>,
 }
 
 impl BatchSummary {
@@ -107,19 +109,34 @@ impl<'a> SettledBatch<'a> {
     }
 
     /// Corrects the counts for those records of a call that were counted as applied, and that the handler has skipped.
-    pub fn recount(&mut self, called: &[&ConsumerRecord], skipped: &SkippedInCall) {
-        let (indexes, events) = match skipped {
-            SkippedInCall::None => return,
-            SkippedInCall::Duplicates(indexes) => (indexes, &mut self.summary.duplicates),
-            SkippedInCall::Stale(indexes) => (indexes, &mut self.summary.stale),
-        };
-        self.summary.applied -= indexes.len() as u64;
-        for index in indexes {
-            events.add(&called[*index].event_id);
+    pub fn recount(&mut self, called: &[&'a ConsumerRecord], skipped: &SkippedInCall) {
+        let SkippedInCall {
+            duplicates,
+            stale,
+            hidden,
+        } = skipped;
+        self.summary.applied -= (duplicates.len() + stale.len() + hidden.len()) as u64;
+        for index in duplicates {
+            self.summary.duplicates.add(&called[*index].event_id);
+        }
+        for index in stale {
+            self.count_stale(&called[*index].event_id);
+        }
+        for (index, deleted) in hidden {
+            self.wait(called[*index], WaitReason::Hidden(*deleted));
         }
     }
 
-    pub fn count_stale(&mut self, event_id: &str) {
+    /// Counts a dead letter that ends without an effect.
+    pub fn count_outcome(&mut self, event_id: &str, outcome: &RetryOutcome) {
+        match outcome {
+            RetryOutcome::Stale => self.count_stale(event_id),
+            RetryOutcome::Unlisted => self.summary.unlisted += 1,
+            _ => {}
+        }
+    }
+
+    fn count_stale(&mut self, event_id: &str) {
         self.summary.stale.add(event_id);
     }
 
@@ -168,6 +185,7 @@ impl<'a> SettledBatch<'a> {
         match action {
             RecordAction::Duplicate => self.summary.duplicates.add(&record.event_id),
             RecordAction::Stale => self.count_stale(&record.event_id),
+            RecordAction::Unlisted => self.summary.unlisted += 1,
             RecordAction::Copy => {
                 self.summary.copies.add(&record.event_id);
                 self.unclaimed.push(record);
@@ -188,20 +206,10 @@ impl<'a> SettledBatch<'a> {
                 self.add_letter(record, DeadLetterCause::Waits(wait), retry_after);
             }
             RecordAction::Wait(wait) => {
-                // An event that waits for an operator has a fault. One behind a dead letter has none.
-                match wait.fault() {
-                    Some(fault) => self.summary.failed.push((record.event_id.clone(), fault)),
-                    None => self.summary.held += 1,
+                if wait.holds_key() {
+                    facts.hold(record);
                 }
-                let may_be_repeat =
-                    matches!(wait, WaitReason::OlderThanInbox | WaitReason::ReusedId);
-                if may_be_repeat && record.is_replay {
-                    self.summary.old_replays.insert(record.event_id.clone());
-                }
-                facts.hold(record);
-                // No timer starts its retry: the end of the dead letter before it does, or an operator.
-                let retry_after = None;
-                self.add_letter(record, DeadLetterCause::Waits(wait), retry_after);
+                self.wait(record, wait);
             }
             RecordAction::Reject => {
                 let fault = record.fault.clone().expect("it was refused for its fault");
@@ -213,8 +221,22 @@ impl<'a> SettledBatch<'a> {
         }
     }
 
-    /// Makes the record a dead letter, which holds the later records of its key. Without `retry_after`
-    /// it gets no automatic retry.
+    fn wait(&mut self, record: &'a ConsumerRecord, wait: WaitReason) {
+        // An event that waits for an operator has a fault. One behind a dead letter has none.
+        match wait.fault() {
+            Some(fault) => self.summary.failed.push((record.event_id.clone(), fault)),
+            None => self.summary.held += 1,
+        }
+        let may_be_repeat = matches!(wait, WaitReason::OlderThanInbox | WaitReason::ReusedId);
+        if may_be_repeat && record.is_replay || !wait.holds_key() {
+            self.summary.expected.insert(record.event_id.clone());
+        }
+        // No timer starts its retry: the end of the dead letter before it does, or an operator.
+        let retry_after = None;
+        self.add_letter(record, DeadLetterCause::Waits(wait), retry_after);
+    }
+
+    /// Makes the record a dead letter. Without `retry_after` it gets no automatic retry.
     pub fn fail(
         &mut self,
         record: &'a ConsumerRecord,
@@ -222,7 +244,13 @@ impl<'a> SettledBatch<'a> {
         retry_after: Option<Duration>,
         facts: &mut InboxFacts,
     ) {
-        facts.hold(record);
+        match record.row_version() {
+            None => facts.hold(record),
+            Some(version) if facts.add_failed(record, version) => {
+                self.summary.expected.insert(record.event_id.clone());
+            }
+            Some(_) => {}
+        }
         let failed = (record.event_id.clone(), fault.clone());
         self.summary.failed.push(failed);
         self.add_letter(record, DeadLetterCause::Failed(fault), retry_after);

@@ -11,8 +11,9 @@ use std::collections::{HashMap, HashSet};
 
 use super::{
     identity::may_equal,
-    record::{ConsumerRecord, RepeatGuard},
+    record::{ConsumerRecord, RepeatGuard, TypeRole},
     rewind::Rewound,
+    tombstone::{StreamPlace, Tombstone},
     versions::{VersionGuard, VersionVerdict},
 };
 use crate::core::dead_letter::{messages::Fault, rule, state::Status};
@@ -32,6 +33,9 @@ pub struct InboxFacts {
     /// Keys with an open letter other than a gap letter, and the scopes of those letters. `None`: a letter without
     /// a scope.
     pub held: HashMap<Vec<u8>, Vec<Option<String>>>,
+    /// In a table with versions, the keys with an open dead letter that does not hold them, each with the highest
+    /// tombstone among those.
+    pub failed: HashMap<Vec<u8>, Option<Tombstone>>,
     /// The time of the newest event that the clean-up removed from this partition's inbox, in milliseconds since
     /// 1970. `None`: it has removed none. Once partitions were added, keys have moved, and this covers all
     /// partitions.
@@ -56,6 +60,8 @@ pub enum RecordAction {
     Copy,
     /// A higher version of its aggregate was applied, so it is skipped.
     Stale,
+    /// `consumer.types` does not list its type, so it is skipped. It was not claimed.
+    Unlisted,
     /// It becomes a dead letter without a call.
     Wait(WaitReason),
     /// It is invalid, for example without an id, and becomes a dead letter.
@@ -78,9 +84,15 @@ pub enum WaitReason {
     /// It waits for an operator, because this higher version was applied first. With
     /// `version_gaps = "hold"` this replaces [`RecordAction::Stale`], so that no event is skipped.
     Late(i64),
+    /// It may be a new event, and a tombstone of this version hides it. Only a higher version helps, so it holds no key.
+    Hidden(i64),
 }
 
 impl WaitReason {
+    pub fn holds_key(self) -> bool {
+        !matches!(self, WaitReason::Hidden(_))
+    }
+
     /// What the letter reports. A held one has no fault of its own.
     pub fn fault(self) -> Option<Fault> {
         let (code, text) = match self {
@@ -102,6 +114,13 @@ impl WaitReason {
             WaitReason::Late(applied) => (
                 "version_late",
                 format!("its key is already at version {applied}: replay it to apply it out of order, else ignore it"),
+            ),
+            WaitReason::Hidden(deleted) => (
+                "version_late",
+                format!(
+                    "its key was deleted at version {deleted}, and it may be newer than that tombstone. A replay cannot apply it: if \
+                     the key exists again, send its state with a version above {deleted}; else ignore it"
+                ),
             ),
         };
         Some(Fault::event(code, text))
@@ -138,6 +157,14 @@ impl NewDeadLetter<'_> {
         rule::after_failure(self.retry_after).target()
     }
 
+    /// Whether later events of its key wait for it. In a table with versions they need not, as each has the whole state.
+    pub fn holds_key(&self) -> bool {
+        match self.cause {
+            DeadLetterCause::Waits(reason) => reason.holds_key(),
+            DeadLetterCause::Failed(_) => self.record.row_version().is_none(),
+        }
+    }
+
     /// Whether it waits for an earlier version of its aggregate.
     pub fn is_gap(&self) -> bool {
         matches!(self.cause, DeadLetterCause::Waits(WaitReason::Version(_)))
@@ -150,14 +177,29 @@ impl InboxFacts {
         if record.is_copy {
             return RecordAction::Copy;
         }
+        if record.role == TypeRole::Unlisted {
+            return RecordAction::Unlisted;
+        }
         if self.duplicates.contains(&record.offset) {
             return RecordAction::Duplicate;
         }
         // A stale event is skipped whether or not it was applied before. So this test precedes that of
         // the event's age, which would involve an operator.
         let verdict = self.versions.judge(record);
-        if verdict == VersionVerdict::Stale {
-            return RecordAction::Stale;
+        let name = || self.names.get(&record.offset).unwrap_or(&record.event_id);
+        match verdict {
+            VersionVerdict::Hidden(_) if self.with_letter.contains(name()) => {
+                return RecordAction::Repeated;
+            }
+            VersionVerdict::Hidden(deleted) => {
+                return RecordAction::Wait(WaitReason::Hidden(deleted));
+            }
+            // The dead letter may be a tombstone that hides this event, once it is applied.
+            VersionVerdict::Stale if self.is_held(record) && StreamPlace::of(record).is_some() => {
+                return RecordAction::Wait(WaitReason::Held);
+            }
+            VersionVerdict::Stale => return RecordAction::Stale,
+            _ => {}
         }
         // Without a key it may have been in any partition.
         let forgotten = match record.key {
@@ -168,8 +210,7 @@ impl InboxFacts {
         };
         if forgotten.is_some_and(|forgotten| record.is_undated || record.at <= forgotten) {
             // An event never gets a second dead letter, even if its first one is closed.
-            let name = self.names.get(&record.offset).unwrap_or(&record.event_id);
-            if self.with_letter.contains(name) {
+            if self.with_letter.contains(name()) {
                 return RecordAction::Repeated;
             }
             if !self.rewound.admits_old(record) {
@@ -179,27 +220,49 @@ impl InboxFacts {
         if self.with_reused_id.contains(&record.offset) {
             return RecordAction::Wait(WaitReason::ReusedId);
         }
-        if record.fault.is_some() {
+        if record.fault_before_call().is_some() {
             return RecordAction::Reject;
         }
+        // The version of a held event is judged only at its retry, as the dead letter before it may have the missing one.
+        //
+        // With `must_be_stored`, RabbitMQ has redelivered this message so often that the queue's delivery limit may drop it,
+        // so it is saved before any call. If nothing holds its key, its dead letter is due at once.
+        if self.is_held(record) || record.must_be_stored {
+            return RecordAction::Wait(WaitReason::Held);
+        }
+        match verdict {
+            VersionVerdict::Gap(missing) => RecordAction::Wait(WaitReason::Version(missing)),
+            VersionVerdict::Late(applied) => RecordAction::Wait(WaitReason::Late(applied)),
+            _ if let Some(last) = self.failed_tombstone_hiding(record) => {
+                RecordAction::Wait(WaitReason::Hidden(last.version))
+            }
+            _ => RecordAction::Call,
+        }
+    }
+
+    fn is_held(&self, record: &ConsumerRecord) -> bool {
         // A missing scope matches any scope, so a dead letter that was stored without one still holds its key.
         let holds = |scope: &&Option<String>| may_equal(scope.as_ref(), record.scope.as_ref());
         let holder = |key: &[u8]| self.held.get(key)?.iter().find(holds);
         // `behind` returns what `holder` finds, and `None` for a record without a key.
-        match rule::behind(record.key.as_deref(), holder) {
-            // Its version is judged only at its retry, as the dead letter before it may have the missing one.
-            Some(_) => RecordAction::Wait(WaitReason::Held),
-            // RabbitMQ has redelivered this message so often that the queue's delivery limit may drop it, so it is
-            // saved before any call. Nothing holds its key, so its dead letter is due at once. That retry judges
-            // its version, so `Gap` and `Late` are only postponed.
-            None if record.must_be_stored => RecordAction::Wait(WaitReason::Held),
-            None => match verdict {
-                VersionVerdict::Gap(missing) => RecordAction::Wait(WaitReason::Version(missing)),
-                VersionVerdict::Late(applied) => RecordAction::Wait(WaitReason::Late(applied)),
-                // `Stale` has returned above.
-                VersionVerdict::Apply | VersionVerdict::Stale => RecordAction::Call,
-            },
+        rule::behind(record.key.as_deref(), holder).is_some()
+    }
+
+    /// While a tombstone is a dead letter, the old row would make a new state stale, and its retry would then delete the row.
+    fn failed_tombstone_hiding(&self, state: &ConsumerRecord) -> Option<Tombstone> {
+        let last = (*self.failed.get(state.key.as_ref()?)?)?;
+        (!state.is_tombstone() && last.hides(state, state.row_version()?)).then_some(last)
+    }
+
+    /// The record of a table with versions becomes a dead letter. Returns whether its key has failed before.
+    pub fn add_failed(&mut self, record: &ConsumerRecord, version: i64) -> bool {
+        let key = record.key.clone().unwrap_or_default();
+        let has_failed = self.failed.contains_key(&key);
+        let last = self.failed.entry(key).or_default();
+        if record.is_tombstone() {
+            Tombstone::of(record, version).raise(last);
         }
+        has_failed
     }
 
     /// The record becomes a dead letter: later ones of its aggregate wait behind it.

@@ -2,8 +2,7 @@
 
 use super::{
     identity::{is_uuid, key_hash, may_equal},
-    record::{ConsumerRecord, RepeatGuard},
-    table::StoredVersions,
+    record::{ConsumerRecord, RepeatGuard, TypeRole},
     trace::{ConsumerProgress, KeyInTable, Trace},
 };
 use crate::core::dead_letter::state::Status;
@@ -17,6 +16,8 @@ pub enum Effect {
     DeadLetter,
     /// An operator has given its dead letter up.
     Ignored,
+    /// `consumer.types` does not list its type.
+    Unlisted,
     Undecided(Doubt),
     Missing(Lack),
 }
@@ -79,6 +80,7 @@ pub struct EventEvidence<'a> {
 /// | The position has moved back before the record | `Pending` |
 /// | The inbox has the id with another key, or an id that is no uuid with another time | `Undecided` |
 /// | An open or ignored dead letter | `DeadLetter`, `Ignored` |
+/// | `consumer.types` does not list its type | `Unlisted` |
 /// | The record is invalid, and has no resolved dead letter | `Undecided` |
 /// | The inbox or the table has the event, or a newer state of its key | `Applied` |
 /// | The inbox has the record under another id, or a clean-up may have removed the evidence | `Undecided` |
@@ -97,10 +99,15 @@ pub fn effect(evidence: &EventEvidence<'_>) -> Effect {
         return Effect::Pending;
     }
     let found = match record.guard {
-        RepeatGuard::Inbox if trace.own_letter.is_none() && may_be_of_other_event(evidence) => {
+        RepeatGuard::Inbox
+            if record.role != TypeRole::Unlisted
+                && trace.own_letter.is_none()
+                && may_be_of_other_event(evidence) =>
+        {
             Effect::Undecided(Doubt::SharedId)
         }
         _ if let Some(status) = trace.unresolved() => of_letter(status),
+        _ if record.role == TypeRole::Unlisted => Effect::Unlisted,
         _ if !may_equal(record.scope.as_deref(), evidence.table_scope) => {
             Effect::Undecided(Doubt::OtherScope)
         }
@@ -151,18 +158,16 @@ fn by_inbox(evidence: &EventEvidence<'_>) -> Effect {
     let may_be_forgotten = evidence.progress.forgotten_ms.is_some_and(|forgotten| {
         record.at <= forgotten.max(evidence.kept_since_ms) || record.is_replay || record.is_undated
     });
-    // Only a tombstone without a version has both an entry and a table. It has deleted the version that is kept for it.
-    let has_deleted_row = trace.table.is_some_and(|KeyInTable { has_row, versions }| {
-        has_row && versions.tombstone.is_some() && versions.row <= versions.tombstone
-    });
+    // Release 0.10.0 has applied such a tombstone without a dead letter.
+    let is_invalid = (record.fault.as_ref())
+        .is_some_and(|it| !(record.is_tombstone() && it.code == "no_version"));
     match &trace.entry {
-        _ if has_deleted_row => Effect::Missing(Lack::Deletion),
         _ if trace.letter().is_some() => Effect::Applied,
+        Some(_) if !is_invalid => Effect::Applied,
         _ if record.fault.is_some() => Effect::Undecided(Doubt::Invalid),
-        Some(_) => Effect::Applied,
-        None if evidence.has_entry_at_place => Effect::Undecided(Doubt::OtherId),
-        None if may_be_forgotten => Effect::Undecided(Doubt::EntryForgotten),
-        None => Effect::Missing(Lack::Entry),
+        _ if evidence.has_entry_at_place => Effect::Undecided(Doubt::OtherId),
+        _ if may_be_forgotten => Effect::Undecided(Doubt::EntryForgotten),
+        _ => Effect::Missing(Lack::Entry),
     }
 }
 
@@ -171,18 +176,28 @@ fn by_table(evidence: &EventEvidence<'_>) -> Effect {
     let Some(KeyInTable { has_row, versions }) = evidence.trace.table else {
         return Effect::Undecided(Doubt::Invalid);
     };
-    let StoredVersions { row, tombstone } = versions;
+    let (row, tombstone) = (versions.row, versions.of_tombstone());
     let own = record.row_version();
-    let is_tombstone = record.value.is_none();
+    let is_tombstone = record.is_tombstone();
     // Once a tombstone's version is removed, its key may begin again with any version.
     let forgotten = Effect::Undecided(Doubt::TombstoneForgotten);
+    // Without a place of the tombstone, each earlier state would look new.
+    let is_hidden = |own| {
+        versions
+            .hiding(record, own)
+            .is_some_and(|it| it.place.is_some())
+    };
     match own {
+        Some(own) if !has_row && is_hidden(own) && evidence.trace.letter().is_none() => {
+            Effect::Missing(Lack::Row)
+        }
         None if has_row => Effect::Applied,
         Some(_) if is_tombstone && (!has_row || row > own) => Effect::Applied,
         Some(_) if is_tombstone && tombstone < own && later.has_state => forgotten,
         Some(_) if is_tombstone => Effect::Missing(Lack::Deletion),
         Some(_) if row >= own || tombstone >= own => Effect::Applied,
         Some(_) if later.has_tombstone => forgotten,
+        _ if record.fault.is_some() => Effect::Undecided(Doubt::Invalid),
         Some(_) if has_row => Effect::Missing(Lack::Version(row)),
         _ => Effect::Missing(Lack::Row),
     }

@@ -16,8 +16,11 @@ pub struct ConsumerRecord {
     pub event_type: Option<String>,
     /// Events of a key are applied in order; those without one in any.
     pub key: Option<Vec<u8>>,
-    /// The version of the key's aggregate, if walpost's version guard judges it. A tombstone may lack it.
+    /// The version of the key's aggregate, if walpost's version guard judges it.
     pub version: Option<i64>,
+    /// It is a tombstone without a version that an operator has replayed, so the version guard gives it its key's.
+    pub takes_present_version: bool,
+    pub role: TypeRole,
     pub guard: RepeatGuard,
     /// The namespace of its key and its id, usually the aggregate type.
     pub scope: Option<String>,
@@ -37,7 +40,7 @@ pub struct ConsumerRecord {
     pub headers: Vec<Header>,
     /// `None`: it is a tombstone.
     pub value: Option<Vec<u8>>,
-    /// Why it is invalid. It then becomes a dead letter without a call.
+    /// Why it is invalid. It then becomes a dead letter, unless its version shows a table that it is stale.
     pub fault: Option<Fault>,
 }
 
@@ -52,7 +55,28 @@ pub enum RepeatGuard {
     RowId,
 }
 
+/// What `consumer.types` and `consumer.delete_types` make of an event.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub enum TypeRole {
+    #[default]
+    Applied,
+    /// It acts as a tombstone.
+    Deleting,
+    /// It is skipped.
+    Unlisted,
+}
+
 impl ConsumerRecord {
+    pub fn is_tombstone(&self) -> bool {
+        self.value.is_none() || self.role == TypeRole::Deleting
+    }
+
+    /// Returns the fault for which it gets no call. A table first compares the version of an invalid record, because a
+    /// stale one needs no dead letter.
+    pub fn fault_before_call(&self) -> Option<&Fault> {
+        self.fault.as_ref().filter(|_| self.row_version().is_none())
+    }
+
     pub fn position(&self) -> RecordPosition {
         let (partition, offset) = (self.partition, self.offset);
         RecordPosition { partition, offset }

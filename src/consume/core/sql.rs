@@ -74,6 +74,9 @@ use crate::{
 /// The SQLSTATE of a deadlock.
 const DEADLOCK: &str = "40P01";
 
+/// So few records are tried one by one, because each halving costs a transaction.
+const FEW: usize = 4;
+
 #[derive(Debug, PartialEq, Eq)]
 pub enum SqlStep {
     /// The next step can follow at once.
@@ -91,12 +94,25 @@ pub enum SqlStep {
 enum Mode {
     /// One call for all records.
     Batch,
+    /// One call for `count` records, which are the first half of those that may have failed.
+    Halves { last: i64, count: usize },
     /// One call for each record, until a dead letter or `last` is committed.
     OneByOne { last: i64 },
     /// The same for only `count` records, so that they commit before a failure or the deadline.
     Prefix { last: i64, count: usize },
     /// The head and all probes failed until the deadline. The next probes begin at offset `from`.
     Probing { last: i64, from: i64 },
+}
+
+impl Mode {
+    /// Returns how to search `count` records, of which one has failed for good.
+    fn halving(last: i64, count: usize) -> Mode {
+        if count <= FEW {
+            return Mode::Prefix { last, count };
+        }
+        let count = count.div_ceil(2);
+        Mode::Halves { last, count }
+    }
 }
 
 /// How the calls of a transaction for records ended.
@@ -212,7 +228,9 @@ impl SqlApplier {
             }
             let summary = self.retry_letters(store, page, now).await;
             match &summary {
-                Ok(it) if it.applied + it.stale.count() > 0 => self.scheduler.count_step(),
+                Ok(it) if it.applied + it.stale.count() + it.unlisted > 0 => {
+                    self.scheduler.count_step()
+                }
                 _ => self.scheduler.end_turn(),
             }
             return summary.map(SqlStep::Worked);
@@ -235,6 +253,7 @@ impl SqlApplier {
         let mut size = match self.mode {
             _ if urgent > 0 => urgent,
             Mode::Batch => self.sizes.records_per_call(),
+            Mode::Halves { count, .. } => count,
             _ => MOST_CALLS,
         };
         if let Mode::Prefix { count, .. } = self.mode {
@@ -256,7 +275,9 @@ impl SqlApplier {
         let mut facts = store.claim(&records).await?;
         facts.versions = VersionGuard::read(store, &records, self.settings.version_gaps).await?;
         let attempt = match self.mode {
-            Mode::Batch => self.call_batch(store, &records, facts, now).await?,
+            Mode::Batch | Mode::Halves { .. } => {
+                self.call_batch(store, &records, facts, now).await?
+            }
             Mode::OneByOne { last } | Mode::Prefix { last, .. } | Mode::Probing { last, .. } => {
                 self.call_each(store, &records, facts, last, now).await?
             }
@@ -318,7 +339,12 @@ impl SqlApplier {
                 .adapt_to_record_call(rows, &result, now() - began, store.event_times());
             if result != CallResult::Applied {
                 let last = records[records.len() - 1].offset;
-                return Ok(Attempt::Retry(Mode::OneByOne { last }));
+                let halves = store.halves_batches() && !result.is_transient();
+                return Ok(Attempt::Retry(if halves {
+                    Mode::halving(last, records.len())
+                } else {
+                    Mode::OneByOne { last }
+                }));
             }
             self.health.record_batch_answer(call, rows);
             batch.recount(&called, store.skipped());
@@ -466,6 +492,13 @@ impl SqlApplier {
                 if summary.failed.is_empty() && position <= last =>
             {
                 Mode::OneByOne { last }
+            }
+            Mode::Halves { last, count } if position <= last => Mode::halving(last, count),
+            // After a bad deploy most events fail, and a search for each would be in vain.
+            Mode::OneByOne { .. } | Mode::Prefix { .. }
+                if store.halves_batches() && summary.failed.len() > 1 =>
+            {
+                Mode::OneByOne { last: position }
             }
             _ => Mode::Batch,
         };

@@ -18,7 +18,8 @@ use tracing::warn;
 use super::{
     decision::{InboxFacts, NewDeadLetter, WaitReason},
     identity::Aggregate,
-    record::ConsumerRecord,
+    record::{ConsumerRecord, TypeRole},
+    tombstone::Tombstone,
     versions::{VersionGaps, VersionGuard, VersionVerdict},
 };
 use crate::{
@@ -130,14 +131,13 @@ impl EventTimes {
     }
 }
 
-/// The records of a successful call that have changed nothing, by their indexes. Only handler `table` has any.
+/// The records of a successful call that have changed nothing, by their indexes in ascending order. Only handler `table` has any.
 #[derive(Debug, Default)]
-pub enum SkippedInCall {
-    #[default]
-    None,
-    Duplicates(Vec<usize>),
-    /// In ascending order.
-    Stale(Vec<usize>),
+pub struct SkippedInCall {
+    pub duplicates: Vec<usize>,
+    pub stale: Vec<usize>,
+    /// Each with the version of the tombstone that hides it. They become dead letters.
+    pub hidden: Vec<(usize, i64)>,
 }
 
 /// Which of the due dead letters are taken first.
@@ -179,13 +179,17 @@ impl DueDeadLetter {
     pub(super) fn outcome_without_call(&self, versions: &VersionGuard) -> Option<RetryOutcome> {
         // An invalid or late dead letter would fail an automatic retry in the same way.
         let no_retry = None;
-        if let Some(fault) = &self.record.fault {
+        if self.record.role == TypeRole::Unlisted {
+            return Some(RetryOutcome::Unlisted);
+        }
+        if let Some(fault) = self.record.fault_before_call() {
             return Some(RetryOutcome::Failed(fault.clone(), no_retry));
         }
         // `fault()` builds the error to store. Both reasons below have one, so neither `?` returns.
         match versions.judge_letter(self) {
             VersionVerdict::Apply => None,
             VersionVerdict::Stale => Some(RetryOutcome::Stale),
+            VersionVerdict::Hidden(deleted) => Some(RetryOutcome::Hidden(deleted)),
             VersionVerdict::Late(applied) => Some(RetryOutcome::Failed(
                 WaitReason::Late(applied).fault()?,
                 no_retry,
@@ -205,12 +209,16 @@ pub enum RetryOutcome {
     Resolved,
     /// It is resolved without a call, because a higher version was applied.
     Stale,
+    /// It is resolved without a call, because `consumer.types` does not list its type.
+    Unlisted,
+    /// A tombstone of this version hides it, so it is `dead`.
+    Hidden(i64),
     /// It has failed, and is retried after this delay. Without a delay it is `dead`, and waits for an operator.
     Failed(Fault, Option<Duration>),
     /// It is a gap letter from now on, which costs no attempt.
     Waits {
         fault: Fault,
-        /// Orders it among its aggregate's gap letters. A tombstone without a version takes the awaited one.
+        /// Orders it among its aggregate's gap letters.
         version: i64,
         /// No version is missing any more, so it runs as soon as the dead letters before it have run.
         is_due: bool,
@@ -222,7 +230,10 @@ impl RetryOutcome {
     /// failure without a further retry leads to `dead`.
     pub fn change(&self) -> Change {
         match self {
-            RetryOutcome::Resolved | RetryOutcome::Stale => Change::Resolve,
+            RetryOutcome::Resolved | RetryOutcome::Stale | RetryOutcome::Unlisted => {
+                Change::Resolve
+            }
+            RetryOutcome::Hidden(_) => rule::after_failure(None),
             RetryOutcome::Failed(_, pause) => rule::after_failure(*pause),
             RetryOutcome::Waits { .. } => Change::Fail,
         }
@@ -283,7 +294,13 @@ pub trait PartitionStore {
         versions: &HashMap<Aggregate, i64>,
     ) -> Result<(), Self::Error>;
 
-    /// Reads the versions as `read_versions` does. With [`VersionGaps::Hold`] it also reads the lowest and
+    /// Stores the last tombstones of aggregates whose versions this transaction has raised.
+    async fn keep_tombstones(
+        &mut self,
+        tombstones: &HashMap<Aggregate, Tombstone>,
+    ) -> Result<(), Self::Error>;
+
+    /// Reads the versions as `read_versions` does, and the last tombstones. With [`VersionGaps::Hold`] it also reads the lowest and
     /// the highest version among each aggregate's open gap letters.
     async fn read_version_guard(
         &mut self,
@@ -349,7 +366,18 @@ pub trait FunctionStore: PartitionStore {
 
     /// Returns the records that the last call has skipped, if that has succeeded.
     fn skipped(&self) -> &SkippedInCall {
-        &SkippedInCall::None
+        static NONE: SkippedInCall = SkippedInCall {
+            duplicates: Vec::new(),
+            stale: Vec::new(),
+            hidden: Vec::new(),
+        };
+        &NONE
+    }
+
+    /// Whether a batch that has failed for good is halved to find the event. That pays where a call for many events costs
+    /// little more than one for a single event.
+    fn halves_batches(&self) -> bool {
+        false
     }
 
     /// Whether this session may have compiled the function before an operator's repair. The next step then gets

@@ -1,6 +1,8 @@
 //! The version guard: an event is stale if a higher version of its aggregate was applied. An equal one
 //! is not, because one change of an aggregate can have several events.
 //!
+//! An event that would be stale waits for an operator instead if its key's last tombstone [hides](Tombstone::hides) it.
+//!
 //! Versions are read before the handler is called, and stored in the transaction that settles the
 //! event. A consumer without versions sends no statement for them.
 //!
@@ -10,7 +12,6 @@
 //! - Gap letters run by version, and only while their aggregate has no other open dead letter.
 //! - No event overtakes a gap letter of its own version or a lower one.
 //! - The transaction that stores a version makes the gap letters of the next one due.
-//! - A tombstone without a version waits behind the last gap letter, and is stored with that one's version.
 //!
 //! After 1, the versions 4 and 3 wait. 2 is applied and makes 3 due, and 3 makes 4 due. If 5 arrives
 //! meanwhile, it waits too.
@@ -21,6 +22,7 @@ use super::{
     identity::Aggregate,
     record::ConsumerRecord,
     store::{DueDeadLetter, PartitionStore},
+    tombstone::Tombstone,
 };
 
 /// What becomes of an event whose version is not the next one.
@@ -40,6 +42,8 @@ pub enum VersionVerdict {
     Apply,
     /// A higher version was applied, so the event is skipped. Only with [`VersionGaps::Allow`].
     Stale,
+    /// It would be stale, but a tombstone of this version hides it.
+    Hidden(i64),
     /// It waits for this version.
     Gap(i64),
     /// This higher version was applied. [`VersionGaps::Hold`] skips no event, so an operator decides.
@@ -61,6 +65,7 @@ pub struct GapRange {
 #[derive(Clone, Debug, Default)]
 pub struct VersionGuard {
     applied: HashMap<Aggregate, i64>,
+    tombstones: HashMap<Aggregate, Tombstone>,
     gap_ranges: HashMap<Aggregate, GapRange>,
     gaps: VersionGaps,
 }
@@ -74,6 +79,7 @@ impl VersionGuard {
         VersionGuard {
             applied: applied.into_iter().collect(),
             gap_ranges: gap_ranges.into_iter().collect(),
+            tombstones: HashMap::new(),
             gaps,
         }
     }
@@ -85,7 +91,7 @@ impl VersionGuard {
         records: &[&ConsumerRecord],
         gaps: VersionGaps,
     ) -> Result<Self, S::Error> {
-        let aggregates = VersionGuard::guarded(records, gaps);
+        let aggregates = VersionGuard::guarded(records);
         if aggregates.is_empty() {
             return Ok(VersionGuard::new(gaps, Vec::new(), Vec::new()));
         }
@@ -93,9 +99,8 @@ impl VersionGuard {
     }
 
     /// Returns the distinct aggregates whose versions decide about these records.
-    pub fn guarded(records: &[&ConsumerRecord], gaps: VersionGaps) -> Vec<Aggregate> {
-        // With `Hold` a record without a version counts too: a tombstone must wait behind the gap letters.
-        let is_guarded = |it: &&&ConsumerRecord| it.version.is_some() || gaps != VersionGaps::Allow;
+    pub fn guarded(records: &[&ConsumerRecord]) -> Vec<Aggregate> {
+        let is_guarded = |it: &&&ConsumerRecord| it.version.is_some() || it.takes_present_version;
         let guarded = records.iter().filter(is_guarded);
         distinct(guarded.filter_map(|it| it.aggregate()))
     }
@@ -134,6 +139,9 @@ impl VersionGuard {
         }
         if !self.applied.is_empty() {
             store.raise_versions(&self.applied).await?;
+            if !self.tombstones.is_empty() {
+                store.keep_tombstones(&self.tombstones).await?;
+            }
             if gaps != VersionGaps::Allow {
                 store.wake_gap_letters(&self.applied).await?;
             }
@@ -157,30 +165,28 @@ impl VersionGuard {
         self.judge_in_order(&letter.record, (!letter.is_gap).then_some(letter.id))
     }
 
-    /// Whether the version before the record's is applied. It is `false` for a tombstone without a
-    /// version, which waits for the last gap letter instead.
+    /// Whether the version before the record's is applied.
     pub fn has_no_gap(&self, record: &ConsumerRecord) -> bool {
         // Without an id the other gap letters do not count, and only the applied version decides.
-        record.version.is_some()
-            && !matches!(self.judge_in_order(record, None), VersionVerdict::Gap(_))
+        !matches!(self.judge_in_order(record, None), VersionVerdict::Gap(_))
     }
 
     /// `id` orders the record among the gap letters of its version. `None`: no gap letter counts as being before
     /// it.
     fn judge_in_order(&self, record: &ConsumerRecord, id: Option<i64>) -> VersionVerdict {
         let Some((aggregate, version)) = record.aggregate_and_version() else {
-            // A tombstone without a version waits behind its aggregate's gap letters, if there are any.
-            let may_wait = id.is_some() && !self.gap_ranges.is_empty();
-            let range = may_wait.then(|| self.gap_ranges.get(&record.aggregate()?));
-            let behind = |range: &GapRange| VersionVerdict::Gap(range.last_version);
-            return range.flatten().map_or(VersionVerdict::Apply, behind);
+            return VersionVerdict::Apply;
         };
         let applied = self.applied.get(&aggregate).copied();
         let VersionGaps::Hold { first } = self.gaps else {
-            return if applied > Some(version) {
-                VersionVerdict::Stale
-            } else {
-                VersionVerdict::Apply
+            return match self.tombstones.get(&aggregate) {
+                _ if applied <= Some(version) => VersionVerdict::Apply,
+                // The key is deleted, as the event wants.
+                Some(last) if record.is_tombstone() && applied == Some(last.version) => {
+                    VersionVerdict::Stale
+                }
+                Some(last) if last.hides(record, version) => VersionVerdict::Hidden(last.version),
+                _ => VersionVerdict::Stale,
             };
         };
         // `last` below is the applied version, or else the one before `first`. Without either, any version may
@@ -203,7 +209,25 @@ impl VersionGuard {
     /// Counts the record's version as applied.
     pub fn raise(&mut self, record: &ConsumerRecord) {
         if let Some((aggregate, version)) = record.aggregate_and_version() {
+            if record.is_tombstone() {
+                self.add_tombstone(aggregate.clone(), Tombstone::of(record, version));
+            }
             self.raise_to(aggregate, version);
+        }
+    }
+
+    /// Keeps the aggregate's tombstone, unless it has one of this version or a higher one.
+    pub fn add_tombstone(&mut self, aggregate: Aggregate, tombstone: Tombstone) {
+        let last = self.tombstones.entry(aggregate).or_insert(tombstone);
+        if last.version < tombstone.version {
+            *last = tombstone;
+        }
+    }
+
+    /// Gives a replayed tombstone without a version that of its key, if the key has one.
+    pub fn give_present_version(&self, record: &mut ConsumerRecord) {
+        if std::mem::take(&mut record.takes_present_version) {
+            record.version = (record.aggregate()).and_then(|it| self.applied.get(&it).copied());
         }
     }
 
@@ -226,6 +250,9 @@ impl VersionGuard {
     pub fn merge(&mut self, other: &VersionGuard) {
         for (aggregate, version) in &other.applied {
             self.raise_to(aggregate.clone(), *version);
+        }
+        for (aggregate, tombstone) in &other.tombstones {
+            self.add_tombstone(aggregate.clone(), *tombstone);
         }
     }
 

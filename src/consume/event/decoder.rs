@@ -77,7 +77,7 @@ impl SchemaDecoder {
         self.has_encoded_key(record) || value.and_then(schema_id).is_some()
     }
 
-    fn has_encoded_key(&self, record: &ConsumerRecord) -> bool {
+    pub fn has_encoded_key(&self, record: &ConsumerRecord) -> bool {
         self.decodes_keys && record.key.as_deref().and_then(schema_id).is_some()
     }
 

@@ -6,12 +6,15 @@ use crate::core::codec::json::{Kind, Value};
 pub struct PathTree {
     /// For each node its steps, each with the node that it leads to, sorted by [`order`].
     steps: Vec<Vec<(String, usize)>>,
+    parents: Vec<Option<usize>>,
 }
 
 impl Default for PathTree {
     fn default() -> Self {
-        let steps = vec![Vec::new()];
-        PathTree { steps }
+        PathTree {
+            steps: vec![Vec::new()],
+            parents: vec![None],
+        }
     }
 }
 
@@ -32,9 +35,19 @@ impl PathTree {
                     let next = self.steps.len();
                     self.steps[node].insert(at, (step.clone(), next));
                     self.steps.push(Vec::new());
+                    self.parents.push(Some(node));
                     next
                 }
             })
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.steps[Self::ROOT].is_empty()
+    }
+
+    /// Lists the nodes on the way from this one back to the root.
+    pub fn ancestors(&self, node: usize) -> impl Iterator<Item = usize> {
+        std::iter::successors(self.parents[node], |it| self.parents[*it])
     }
 
     fn search(&self, node: usize, name: &str) -> Result<usize, usize> {

@@ -5,12 +5,19 @@ use std::{io::Write as _, ops::Range};
 
 use jiff::Timestamp;
 
-use super::paths::PathTree;
+use super::{
+    paths::PathTree,
+    value::{ColumnType, Refusal, Scalar, TextForm, write_hex, write_member, write_text},
+};
 use crate::{
-    config::columns::{ColumnSource, Columns},
+    config::{
+        self,
+        columns::{Alternative, ColumnSource},
+    },
     consume::core::ConsumerRecord,
     core::{
         codec::{
+            Mismatch,
             json::{Kind, Tape, Value},
             schema_id,
         },
@@ -19,35 +26,25 @@ use crate::{
     },
 };
 
-/// The text that a column's type reads.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum TextForm {
-    /// A string without its quotes, and any other value as it is written.
-    Plain,
-    Json,
-    /// `\x` and hex digits.
-    Bytes,
-    /// `{"a","b"}`, with plain elements.
-    Array,
-    /// The same with JSON as elements.
-    JsonArray,
-}
-
-/// A column to read: its index in `consumer.columns`, and its form.
-pub type WantedColumn = (usize, TextForm);
+/// A column to read: its index in `consumer.columns`, and its type.
+pub type WantedColumn = (usize, ColumnType);
 
 pub struct RowReader {
-    /// For each column its name, its source, and the node of its path in `paths`.
-    columns: Vec<(String, ColumnSource, usize)>,
+    /// For each column its name, and its alternatives, each with the node of its path in `paths`.
+    columns: Vec<(String, Vec<(Alternative, usize)>)>,
     paths: PathTree,
+    /// An event that has none of the paths would empty its row, and no list of types says that this is meant.
+    needs_some_path: bool,
 }
 
 /// The values of some columns for some records.
+#[derive(Default)]
 pub struct Rows {
     text: Vec<u8>,
     /// The ranges in `text`, row by row. `None` is NULL.
     cells: Vec<Option<Range<usize>>>,
     width: usize,
+    missing: Vec<(usize, usize)>,
 }
 
 impl Rows {
@@ -59,101 +56,204 @@ impl Rows {
         let cells = self.cells.iter().skip(index).step_by(self.width);
         cells.map(|cell| Some(&self.text[cell.clone()?]))
     }
+
+    /// Lists the row and the column of each NULL whose member or header the event lacks. A JSON null is not missing.
+    pub fn missing(&self) -> &[(usize, usize)] {
+        &self.missing
+    }
+}
+
+/// What a source has given a column.
+#[derive(PartialEq, Eq)]
+enum Cell {
+    Value,
+    Null,
+    Missing,
+}
+
+/// A record's JSON, and the index of the value at each node of the paths.
+#[derive(Clone, Copy)]
+struct Members<'a> {
+    root: Option<Value<'a>>,
+    found: &'a [Option<u32>],
+}
+
+impl<'a> Members<'a> {
+    fn at(self, node: usize) -> Option<Value<'a>> {
+        Some(self.root?.at(self.found[node]?))
+    }
 }
 
 impl RowReader {
-    pub fn new(columns: &Columns) -> Self {
+    pub fn new(section: &config::Consumer) -> Self {
         let mut paths = PathTree::default();
-        let column = |(name, source): (&String, &ColumnSource)| {
-            let node = match source {
-                ColumnSource::Payload(steps) => paths.add(steps),
-                _ => PathTree::ROOT,
+        let mut columns = Vec::new();
+        for (name, sources) in &section.columns {
+            let with_node = |one: &Alternative| match &one.source {
+                ColumnSource::Payload(steps) => (one.clone(), paths.add(steps)),
+                _ => (one.clone(), PathTree::ROOT),
             };
-            (name.clone(), source.clone(), node)
-        };
-        let columns = columns.iter().map(column).collect();
-        RowReader { columns, paths }
+            let alternatives = sources.alternatives().iter().map(with_node).collect();
+            columns.push((name.clone(), alternatives));
+        }
+        let needs_some_path = !section.version.is_empty() && section.types.is_empty();
+        RowReader {
+            needs_some_path: needs_some_path && !paths.is_empty(),
+            columns,
+            paths,
+        }
     }
 
-    /// Fails at the first record that cannot fill a column.
+    pub fn column_name(&self, index: usize) -> &str {
+        &self.columns[index].0
+    }
+
+    /// Reads some columns. Fails at the first record that cannot fill one.
     pub fn read(
         &self,
         records: &[&ConsumerRecord],
         wanted: &[WantedColumn],
     ) -> Result<Rows, Fault> {
-        let needs_json = wanted
-            .iter()
-            .any(|(index, form)| is_parsed(&self.columns[*index].1, *form));
-        let mut text = Vec::new();
-        let mut cells = Vec::with_capacity(records.len() * wanted.len());
-        let mut tape = Tape::default();
+        self.read_and_test(records, wanted, |_, _| Ok(()))
+    }
+
+    /// Reads the rows to write, of `all` columns. It also fails at a record that is invalid, or is no state.
+    pub fn read_rows(
+        &self,
+        records: &[&ConsumerRecord],
+        all: &[WantedColumn],
+    ) -> Result<Rows, Fault> {
+        if let Some(fault) = records.iter().find_map(|it| it.fault.as_ref()) {
+            return Err(fault.clone());
+        }
+        self.read_and_test(records, all, |reader, members| {
+            let mut nodes = reader.columns.iter().flat_map(|(_, all)| all);
+            let is_found = |(_, node): &(_, usize)| *node != PathTree::ROOT && members.found[*node].is_some();
+            if !reader.needs_some_path || nodes.any(is_found) {
+                return Ok(());
+            }
+            let text = "the event has none of the paths in `columns`, and would empty its row: correct them, or list the types \
+                that are whole states in `types`";
+            Err(Fault::event("no_state", text.into()))
+        })
+    }
+
+    fn read_and_test(
+        &self,
+        records: &[&ConsumerRecord],
+        wanted: &[WantedColumn],
+        test: impl Fn(&Self, Members<'_>) -> Result<(), Fault>,
+    ) -> Result<Rows, Fault> {
+        let with_json = wanted.iter().find(|(index, column)| {
+            let mut alternatives = self.columns[*index].1.iter();
+            alternatives.any(|(one, _)| is_parsed(&one.source, *column))
+        });
+        let mut rows = Rows {
+            cells: Vec::with_capacity(records.len() * wanted.len()),
+            width: wanted.len(),
+            ..Rows::default()
+        };
+        let mut tape = Tape::lenient();
         let mut found = Vec::new();
-        for record in records {
-            let document = match record.value.as_deref().filter(|_| needs_json) {
-                Some(value) => Some(
-                    tape.parse(value)
-                        .map_err(|why| no_json(value, &why.summary()))?,
-                ),
+        for (row, record) in records.iter().enumerate() {
+            let parse = |(value, (index, _)): (_, &WantedColumn)| (value, *index);
+            let document = match record.value.as_deref().zip(with_json).map(parse) {
+                Some((value, index)) => {
+                    let parsed = tape.parse(value);
+                    Some(parsed.map_err(|why| no_json(self.column_name(index), value, &why))?)
+                }
                 None => None,
             };
             let root = document.as_ref().map(|document| document.root());
             self.paths.find(root, &mut found);
-            for &(index, form) in wanted {
-                let (name, source, node) = &self.columns[index];
-                let start = text.len();
-                let written = if is_parsed(source, form) {
-                    let value = root.zip(found[*node]).map(|(root, at)| root.at(at));
-                    write_member(&mut text, value, form)
-                } else {
-                    write_attribute(&mut text, record, source, form)
-                };
-                let has_value = written
-                    .map_err(|why| Fault::event("column_value", format!("column {name}: {why}")))?;
-                cells.push(has_value.then_some(start..text.len()));
+            let members = Members {
+                root,
+                found: &found,
+            };
+            for &(index, column) in wanted {
+                let start = rows.text.len();
+                let cell = self.write_cell(&mut rows.text, record, members, (index, column));
+                let cell = cell.map_err(|why| refusal(self.column_name(index), why))?;
+                rows.cells
+                    .push((cell == Cell::Value).then_some(start..rows.text.len()));
+                if cell == Cell::Missing && record.value.is_some() {
+                    rows.missing.push((row, index));
+                }
+            }
+            test(self, members)?;
+        }
+        Ok(rows)
+    }
+
+    /// The first alternative that exists counts.
+    fn write_cell(
+        &self,
+        to: &mut Vec<u8>,
+        record: &ConsumerRecord,
+        members: Members<'_>,
+        (index, column): WantedColumn,
+    ) -> Result<Cell, Refusal> {
+        let alternatives = &self.columns[index].1;
+        for (one, node) in alternatives {
+            let cell = if is_parsed(&one.source, column) {
+                match members.at(*node) {
+                    None => Cell::Missing,
+                    Some(value) if value.kind() == Kind::Null => Cell::Null,
+                    Some(value) => {
+                        write_member(to, value, column, one.unit).map(|()| Cell::Value)?
+                    }
+                }
+            } else {
+                write_attribute(to, record, one, column)?
+            };
+            if cell != Cell::Missing {
+                return Ok(cell);
             }
         }
-        let width = wanted.len();
-        Ok(Rows { text, cells, width })
-    }
-
-    /// Returns the columns whose paths lead to nothing in this JSON, not even to a null.
-    pub fn missing_paths(&self, root: Value<'_>) -> Vec<&str> {
-        let mut found = Vec::new();
-        self.paths.find(Some(root), &mut found);
-        let missing = self
-            .columns
-            .iter()
-            .filter(|(.., node)| found[*node].is_none());
-        missing.map(|(name, ..)| name.as_str()).collect()
+        let ends_in_quoted_json = |(_, node): &(_, usize)| {
+            let last = self.paths.ancestors(*node).find_map(|it| members.at(it));
+            let text = last.and_then(Value::string).unwrap_or_default();
+            matches!(text.trim().as_bytes(), [b'{', .., b'}'] | [b'[', .., b']'])
+        };
+        if alternatives.iter().any(ends_in_quoted_json) {
+            return Err(
+                "its path ends in a string with quoted JSON: let the producer send that JSON without quotes, or use a function",
+            );
+        }
+        Ok(Cell::Missing)
     }
 }
 
-fn is_parsed(source: &ColumnSource, form: TextForm) -> bool {
-    let is_array = matches!(form, TextForm::Array | TextForm::JsonArray);
-    matches!(source, ColumnSource::Payload(steps) if is_array || !steps.is_empty())
+/// Returns the fault of an event whose value does not fit this column.
+pub fn refusal(column: &str, why: Refusal) -> Fault {
+    Fault::event("column_value", format!("column {column}: {why}"))
 }
 
-fn no_json(value: &[u8], why: &str) -> Fault {
+fn is_parsed(source: &ColumnSource, column: ColumnType) -> bool {
+    matches!(source, ColumnSource::Payload(steps) if column.is_array() || !steps.is_empty())
+}
+
+fn no_json(column: &str, value: &[u8], why: &Mismatch) -> Fault {
     let advice = match schema_id(value) {
         Some(_) => {
             "; it looks like Confluent's wire format: add `[registry]`, and do not set `decode = \"none\"`"
         }
         None => "",
     };
+    let why = why.summary();
+    let why = why.trim_start_matches("$: ");
     let text =
-        format!("consumer.columns has a path into the record's value, which is {why}{advice}");
+        format!("column {column} has a path, and the record's value cannot be read: {why}{advice}");
     Fault::event("not_json", text)
 }
-
-/// Whether the column has a value, or why the event cannot fill it.
-type Written = Result<bool, &'static str>;
 
 fn write_attribute(
     to: &mut Vec<u8>,
     record: &ConsumerRecord,
-    source: &ColumnSource,
-    form: TextForm,
-) -> Written {
+    Alternative { source, unit, .. }: &Alternative,
+    column: ColumnType,
+) -> Result<Cell, Refusal> {
+    let takes_bytes = column.scalar == Scalar::Bytes && !column.is_array();
     let mut digits = itoa::Buffer::new();
     let mut time = [0; 40];
     let bytes = match source {
@@ -163,41 +263,38 @@ fn write_attribute(
         ColumnSource::Version => record.row_version().map(|it| digits.format(it).as_bytes()),
         ColumnSource::OccurredAt => Some(format_time(record, &mut time)?),
         ColumnSource::Header(name) => {
-            let header = record.headers.iter().rfind(|(found, _)| found == name);
-            header.and_then(|(_, value)| value.as_deref())
+            match record.headers.iter().rfind(|(found, _)| found == name) {
+                Some((_, None)) => return Ok(Cell::Null),
+                header => header.and_then(|(_, value)| value.as_deref()),
+            }
         }
-        ColumnSource::Payload(_) => {
-            let is_null = |value: &[u8]| form != TextForm::Bytes && value.trim_ascii() == b"null";
-            record.value.as_deref().filter(|value| !is_null(value))
-        }
+        ColumnSource::Payload(_) => match record.value.as_deref() {
+            Some(value) if takes_bytes || value.trim_ascii() != b"null" => Some(value),
+            _ => return Ok(Cell::Null),
+        },
     };
     let Some(bytes) = bytes else {
-        return Ok(false);
+        return Ok(Cell::Missing);
     };
-    let as_text = || {
-        str::from_utf8(bytes)
-            .ok()
-            .filter(|text| !text.contains('\0'))
-    };
-    match (form, source) {
-        (TextForm::Bytes, _) => write_hex(to, bytes),
+    let as_text = || str::from_utf8(bytes).ok().filter(|it| !it.contains('\0'));
+    let text = || as_text().ok_or("its source is not text");
+    match (column.form, source) {
+        _ if takes_bytes => write_hex(to, bytes),
         (TextForm::Json, ColumnSource::Payload(_) | ColumnSource::Version) => {
             to.extend_from_slice(bytes)
         }
-        (TextForm::Json, _) => json::text(to, as_text().ok_or("its source is not text")?),
+        (TextForm::Json, _) => json::text(to, text()?),
         // A function gets such a key in the same form.
         (_, ColumnSource::Key) if as_text().is_none() => write_hex(to, bytes),
         // The server refuses bytes that are no text.
-        _ => to.extend_from_slice(bytes),
+        _ if column.scalar == Scalar::Other => to.extend_from_slice(bytes),
+        _ => write_text(to, text()?, column, *unit)?,
     }
-    Ok(true)
+    Ok(Cell::Value)
 }
 
 /// Formats the event's time in UTC. The header has more digits than `record.at`.
-fn format_time<'a>(
-    record: &ConsumerRecord,
-    buffer: &'a mut [u8],
-) -> Result<&'a [u8], &'static str> {
+fn format_time<'a>(record: &ConsumerRecord, buffer: &'a mut [u8]) -> Result<&'a [u8], Refusal> {
     const OUT_OF_RANGE: &str = "the event's time is out of range";
     let exact = record
         .header(OCCURRED_AT)
@@ -209,74 +306,18 @@ fn format_time<'a>(
     Ok(&buffer[..buffer.len() - unused])
 }
 
-fn write_hex(to: &mut Vec<u8>, bytes: &[u8]) {
-    let digit = |value: u8| b"0123456789abcdef"[usize::from(value)];
-    to.extend_from_slice(b"\\x");
-    to.extend(
-        bytes
-            .iter()
-            .flat_map(|byte| [digit(byte >> 4), digit(byte & 15)]),
-    );
-}
-
-fn write_member(to: &mut Vec<u8>, value: Option<Value<'_>>, form: TextForm) -> Written {
-    let Some(value) = value.filter(|value| value.kind() != Kind::Null) else {
-        return Ok(false);
-    };
-    match (form, value.kind()) {
-        (TextForm::Json, Kind::String) => json::text(to, value.text()),
-        (TextForm::Array | TextForm::JsonArray, Kind::Array) => write_array(to, value, form),
-        // The server would take `{}` for an empty array.
-        (TextForm::Array | TextForm::JsonArray, Kind::Object) => {
-            return Err("it takes an array, and the event has an object");
-        }
-        _ => to.extend_from_slice(value.text().as_bytes()),
-    }
-    Ok(true)
-}
-
-/// <https://www.postgresql.org/docs/current/arrays.html#ARRAYS-IO>
-fn write_array(to: &mut Vec<u8>, array: Value<'_>, form: TextForm) {
-    to.push(b'{');
-    for (index, item) in array.items().enumerate() {
-        if index > 0 {
-            to.push(b',');
-        }
-        match (item.kind(), form) {
-            (Kind::Null, _) => to.extend_from_slice(b"NULL"),
-            (Kind::Array, TextForm::Array) => write_array(to, item, form),
-            (Kind::String, TextForm::JsonArray) => {
-                let mut quoted = Vec::new();
-                json::text(&mut quoted, item.text());
-                write_element(to, &quoted);
-            }
-            _ => write_element(to, item.text().as_bytes()),
-        }
-    }
-    to.push(b'}');
-}
-
-fn write_element(to: &mut Vec<u8>, text: &[u8]) {
-    to.push(b'"');
-    for byte in text {
-        if matches!(byte, b'"' | b'\\') {
-            to.push(b'\\');
-        }
-        to.push(*byte);
-    }
-    to.push(b'"');
-}
-
 #[cfg(test)]
 mod tests {
     use super::{TextForm::*, *};
 
-    fn cell(source: &str, form: TextForm, value: &str) -> Result<Option<String>, String> {
-        let columns = Columns::from([("c".into(), ColumnSource::parse(source).unwrap())]);
+    /// Returns the text of the column, `NULL`, `missing`, or the code of the fault.
+    fn cell(source: &str, form: TextForm, scalar: Scalar, value: &str) -> String {
+        let section = format!("name = 'c'\nversion = 'v'\ncolumns = {{ c = {source} }}");
         let record = ConsumerRecord {
             key: Some(vec![0, 255]),
             headers: vec![
                 ("empty".into(), Some(Vec::new())),
+                ("at".into(), Some("86400".into())),
                 (
                     OCCURRED_AT.into(),
                     Some("2026-01-01T02:00:00.123456+02:00".into()),
@@ -285,69 +326,49 @@ mod tests {
             value: Some(value.into()),
             ..ConsumerRecord::default()
         };
-        let rows = RowReader::new(&columns).read(&[&record], &[(0, form)]);
-        let rows = rows.map_err(|fault| fault.code.to_string())?;
-        let text = rows.column(0).next().unwrap();
-        Ok(text.map(|it| str::from_utf8(it).unwrap().to_owned()))
-    }
-
-    #[test]
-    fn values_arrive_unchanged_in_the_form_of_their_column() {
-        for (source, form, value, expected) in [
-            (
-                "payload->a",
-                Plain,
-                r#"{"a": 12345678901234567890.10}"#,
-                Some("12345678901234567890.10"),
-            ),
-            ("payload->a", Plain, r#"{"a": "\u00e9\""}"#, Some("é\"")),
-            ("payload->a", Plain, r#"{"a": ""}"#, Some("")),
-            ("payload->a", Plain, r#"{"a": null}"#, None),
-            ("payload->a->b", Plain, r#"{"a": {"b": 1}, "a": {}}"#, None),
-            ("payload->a->1", Plain, r#"{"a": [0, true]}"#, Some("true")),
-            ("payload->a", Json, r#"{"a": "1"}"#, Some(r#""1""#)),
-            (
-                "payload->a",
-                Array,
-                r#"{"a": [["NULL", null], ["\"\\", 1]]}"#,
-                Some(r#"{{"NULL",NULL},{"\"\\","1"}}"#),
-            ),
-            (
-                "payload",
-                JsonArray,
-                r#"["a", [1]]"#,
-                Some(r#"{"\"a\"","[1]"}"#),
-            ),
-            ("payload", Plain, "no JSON", Some("no JSON")),
-            ("payload", Json, " null", None),
-            ("payload", Bytes, "\\", Some("\\x5c")),
-            ("key", Plain, "", Some("\\x00ff")),
-            ("header.empty", Plain, "", Some("")),
-            ("header.other", Plain, "", None),
-            (
-                "occurred_at",
-                Plain,
-                "",
-                Some("2026-01-01T00:00:00.123456Z"),
-            ),
-        ] {
-            assert_eq!(
-                cell(source, form, value),
-                Ok(expected.map(Into::into)),
-                "{source} of {value}"
-            );
+        let reader = RowReader::new(&toml::from_str(&section).unwrap());
+        match reader.read_rows(&[&record], &[(0, ColumnType { form, scalar })]) {
+            Err(fault) => fault.code.to_string(),
+            Ok(rows) if !rows.missing().is_empty() => "missing".into(),
+            Ok(rows) => {
+                let text = rows.column(0).next().unwrap().unwrap_or(b"NULL");
+                str::from_utf8(text).unwrap().into()
+            }
         }
     }
 
     #[test]
-    fn a_value_that_is_no_json_is_a_fault_and_not_null() {
-        assert_eq!(
-            cell("payload->a", Plain, r#"{"a": 1"#),
-            Err("not_json".into())
-        );
-        assert_eq!(
-            cell("payload->a", Array, r#"{"a": {}}"#),
-            Err("column_value".into())
-        );
+    fn a_column_gets_the_first_of_its_sources_that_exists() {
+        use Scalar::{Bytes, Moment, Other};
+        let two = "['payload->a', 'payload->b']";
+        #[rustfmt::skip]
+        let cases = [
+            ("'payload->a'", Plain, Other, r#"{"a": "", "b": "\ud83d"}"#, ""),
+            ("'payload->a'", Plain, Other, r#"{"a": null}"#, "NULL"),
+            ("'payload->a->b'", Plain, Other, r#"{"a": {"b": 1}, "a": {}}"#, "no_state"),
+            ("'payload->a->1'", Plain, Other, r#"{"a": [0, true]}"#, "true"),
+            ("'payload->a'", Plain, Other, r#"{"a": 1"#, "not_json"),
+            ("'payload->a'", Plain, Other, r#""{\"a\": 1}""#, "column_value"),
+            ("'payload->a->b'", Plain, Other, r#"{"a": "{\"b\": 1}"}"#, "column_value"),
+            (two, Plain, Other, r#"{"b": 2}"#, "2"),
+            (two, Plain, Other, r#"{"a": null, "b": 2}"#, "NULL"),
+            ("'payload'", JsonArray, Other, "[1]", r#"{"1"}"#),
+            ("'payload'", Plain, Other, "no JSON", "no JSON"),
+            ("'payload'", Json, Other, " null", "NULL"),
+            ("'payload'", Plain, Bytes, "\\", "\\x5c"),
+            ("'key'", Plain, Other, "", "\\x00ff"),
+            ("'header.empty'", Plain, Other, "", ""),
+            ("'header.other'", Plain, Other, "", "missing"),
+            ("'header.at'", Plain, Moment, "", "column_value"),
+            ("'seconds(header.at)'", Plain, Moment, "", "1970-01-02T00:00:00Z"),
+            ("'occurred_at'", Plain, Moment, "", "2026-01-01T00:00:00.123456Z"),
+        ];
+        for (source, form, scalar, value, expected) in cases {
+            assert_eq!(
+                cell(source, form, scalar, value),
+                expected,
+                "{source} of {value}"
+            );
+        }
     }
 }

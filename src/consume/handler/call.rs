@@ -29,6 +29,10 @@ impl FunctionStore for StoreConnection {
         self.last_skipped()
     }
 
+    fn halves_batches(&self) -> bool {
+        matches!(self.client().consumer().target, Target::Table(_))
+    }
+
     fn needs_new_session(&self) -> bool {
         self.is_outdated()
     }

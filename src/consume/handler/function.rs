@@ -80,7 +80,7 @@ pub(super) async fn call_function(
     let error = match called.and_then(|rows| checked.map(|()| rows)) {
         Ok(rows) => {
             set?;
-            store.record_call(read_times(&rows)?, SkippedInCall::None);
+            store.record_call(read_times(&rows)?, SkippedInCall::default());
             return Ok(CallResult::Applied);
         }
         Err(error) => error,

@@ -5,9 +5,9 @@
 //!
 //! Only an error of an event's data can make a dead letter. After any other the partition waits.
 
-use std::{collections::HashSet, time::Instant};
+use std::time::Instant;
 
-use futures_util::future::{OptionFuture, join, join4};
+use futures_util::future::{OptionFuture, join, join_all, join4};
 use tokio_postgres::{Error, Row, error::SqlState};
 
 use super::failure::{OnFailure, result_of};
@@ -19,12 +19,13 @@ use crate::{
             identity::may_equal,
             table::{KeyedRecords, StoredVersions, key},
         },
-        event::row::Rows,
+        event::row::{Rows, refusal},
         store::{
             client::{PipelinedClient, StoreError},
             connection::StoreConnection,
             statement::{ColumnValues, parameter, statement},
-            table::OpenTable,
+            table::{OpenTable, TableResults},
+            tombstones::{TombstoneArrays, TombstoneNames},
         },
     },
     core::dead_letter::messages::Fault,
@@ -34,6 +35,8 @@ use crate::{
 /// SQLSTATE classes that are permanent for a function, but here describe the table or the server: an unsupported
 /// feature, the state of a transaction or an object, a missing schema, and system or internal errors.
 const TABLE_CLASSES: [&str; 6] = ["0A", "25", "3F", "55", "58", "XX"];
+
+type Written = (SkippedInCall, TableResults);
 
 enum WriteError {
     /// walpost has found that an event cannot become a row.
@@ -79,10 +82,10 @@ pub(super) async fn call(
     }
     // A call deletes before it writes, so a cascade would take rows that an earlier event has moved away. The applier
     // answers this failure with smaller calls, and a single record never has it.
-    let mut from_first_state = records.iter().skip_while(|it| it.value.is_none());
+    let mut from_first_state = records.iter().skip_while(|it| it.is_tombstone());
     if target.mode == TableMode::State
         && writer.open.layout().has_own_cascade
-        && from_first_state.any(|it| it.value.is_none())
+        && from_first_state.any(|it| it.is_tombstone())
     {
         let text = "a tombstone follows a state, and the table's deletions cascade";
         return Ok(CallResult::Permanent(Fault::event("order", text.into())));
@@ -91,15 +94,14 @@ pub(super) async fn call(
         writer.client.run(OnFailure::SAVE).await?;
     }
     let written = match target.mode {
-        TableMode::State => writer.write_states(records).await.map(SkippedInCall::Stale),
-        TableMode::Events => writer
-            .write_events(records)
-            .await
-            .map(SkippedInCall::Duplicates),
+        TableMode::State => writer.write_states(records).await,
+        TableMode::Events => writer.write_events(records).await,
     };
-    let result = match written {
-        Ok(skipped) => {
+    let mut may_be_of_column = false;
+    let mut result = match written {
+        Ok((skipped, results)) => {
             store.record_call(EventTimes::even(records.len(), began.elapsed()), skipped);
+            store.record_results(results)?;
             return Ok(CallResult::Applied);
         }
         Err(WriteError::Event(fault)) => CallResult::Permanent(fault),
@@ -107,12 +109,21 @@ pub(super) async fn call(
             if error.code() == Some(&SqlState::T_R_DEADLOCK_DETECTED) {
                 store.record_deadlock();
             }
+            may_be_of_column = error.as_db_error().is_some_and(|it| it.table().is_none());
             writer.judge(error, records.len())?
         }
         Err(WriteError::Store(error)) => return Err(error),
     };
     if on_failure == OnFailure::UndoCall {
         writer.client.run(OnFailure::UNDO).await?;
+        if let ([record], CallResult::Permanent(fault) | CallResult::Transient(fault)) =
+            (records, &mut result)
+            && may_be_of_column
+            && let Some(column) = writer.find_refusing_column(record, &fault.code).await?
+        {
+            fault.text = format!("column {column}: {}", fault.text);
+            fault.summary = format!("column {column}: {}", fault.summary);
+        }
     }
     Ok(result)
 }
@@ -138,53 +149,146 @@ impl TableWriter<'_> {
         Some(Fault::quoting("other_scope", text, summary.into()))
     }
 
-    /// Returns the indexes of the duplicates.
-    async fn write_events(&self, records: &[&ConsumerRecord]) -> Result<Vec<usize>, WriteError> {
-        if self.on_failure == OnFailure::UndoCall
-            && self.read_rows(records).await?.len() == records.len()
-        {
-            self.change(&[], &[]).await?;
-            return Ok((0..records.len()).collect());
-        }
-        self.change(&[], records).await
+    /// Finds the column whose type refuses the record's value with this SQLSTATE. The server's error names none.
+    async fn find_refusing_column(
+        &self,
+        record: &ConsumerRecord,
+        code: &str,
+    ) -> Result<Option<&str>, StoreError> {
+        let layout = self.open.layout();
+        let wanted = match self.target.mode {
+            TableMode::State if record.is_tombstone() => vec![layout.unique_column()],
+            _ => layout.all_columns(),
+        };
+        let Ok(rows) = self.target.reader.read(&[record], &wanted) else {
+            return Ok(None);
+        };
+        let columns = Vec::from_iter(wanted.iter().map(|(index, _)| &layout.columns()[*index]));
+        self.client.run(OnFailure::SAVE).await?;
+        let (raw, rows) = (self.client.raw(), &rows);
+        let trials = columns.iter().enumerate().map(async |(at, column)| {
+            let values = ColumnValues(rows, at);
+            raw.send(&column.trial_statement(), &[parameter(&values)])
+                .await
+        });
+        let slow_statements = 1;
+        let results = self
+            .client
+            .with_deadline(slow_statements, join_all(trials))
+            .await?;
+        self.client.run(OnFailure::UNDO).await?;
+        let refuses = |result: &Result<_, Error>| {
+            (result.as_ref().err().and_then(Error::code)).is_some_and(|it| it.code() == code)
+        };
+        Ok(results
+            .iter()
+            .position(refuses)
+            .map(|at| columns[at].name.as_str()))
     }
 
-    /// Returns the indexes of the stale records.
-    async fn write_states(&self, records: &[&ConsumerRecord]) -> Result<Vec<usize>, WriteError> {
-        let keyed = KeyedRecords::new(records);
-        // After an earlier call, this transaction itself may have kept a tombstone's version.
-        let reads_all =
-            self.on_failure == OnFailure::UndoCall || records.iter().any(|it| it.value.is_none());
-        let mut stored = vec![StoredVersions::default(); keyed.firsts().len()];
-        let rows = OptionFuture::from(reads_all.then(|| self.read_rows(keyed.firsts())));
-        let reads_tombstones = reads_all || self.open.had_tombstones();
-        let tombstones =
-            OptionFuture::from(reads_tombstones.then(|| self.read_tombstones(keyed.firsts())));
-        let (rows, tombstones) = join(rows, tombstones).await;
-        for row in rows.transpose()?.unwrap_or_default() {
-            stored[index_of(&row)?].row = row.try_get("version")?;
-        }
-        for row in tombstones.transpose()?.unwrap_or_default() {
-            stored[index_of(&row)?].tombstone = row.try_get("version")?;
-        }
+    async fn write_events(&self, records: &[&ConsumerRecord]) -> Result<Written, WriteError> {
+        let are_known = self.on_failure == OnFailure::UndoCall
+            && self.read_rows(records).await?.len() == records.len();
+        let new = if are_known { &[] } else { records };
+        let (mut duplicates, missing) = self.change(&[], new).await?;
+        duplicates.extend(new.len()..records.len());
+        let skipped = SkippedInCall {
+            duplicates,
+            ..SkippedInCall::default()
+        };
+        Ok((
+            skipped,
+            TableResults {
+                missing,
+                ..TableResults::default()
+            },
+        ))
+    }
+
+    async fn write_states(&self, records: &[&ConsumerRecord]) -> Result<Written, WriteError> {
+        let layout = self.open.layout();
+        let keyed = KeyedRecords::new(records, layout.key_kind());
+        let keyed = keyed.map_err(|why| refusal(layout.unique_name(), why))?;
+        let stored = self.read_versions(&keyed, records).await?;
         let mut changes = keyed.changes(&stored, self.client.rewound(records[0].partition));
-        let dropped = self.change(&changes.deleted, &changes.written).await?;
+        let states = Vec::from_iter(changes.written.iter().map(|it| records[*it]));
+        let (dropped, missing) = self.change(&changes.deleted, &states).await?;
         if !changes.tombstones.is_empty() {
-            let (keys, versions): (Vec<_>, Vec<_>) = changes.tombstones.into_iter().unzip();
+            let keys = Vec::from_iter(changes.tombstones.iter().map(|it| keyed.identity(it.0)));
+            let TombstoneArrays {
+                versions,
+                positions,
+                timelines,
+            } = changes.tombstones.iter().map(|it| &it.1).collect();
             let name = &self.client.consumer().name;
-            self.client
-                .defer(statement!("table/keep_tombstones", name, keys, versions))?;
+            self.client.defer(statement!(
+                "table/keep_tombstones",
+                name,
+                keys,
+                versions,
+                positions,
+                timelines
+            ))?;
+        }
+        // Such a row is newer than its key's newest event, so all its events are stale.
+        let mut is_dropped = vec![false; stored.len()];
+        for at in &dropped {
+            is_dropped[keyed.key_of(changes.written[*at])] = true;
         }
         if !dropped.is_empty() {
-            // The row is newer than the key's newest event, so all its events are stale.
-            let keys: HashSet<_> = dropped.iter().map(|it| key(changes.written[*it])).collect();
-            changes
-                .stale
-                .extend((0..records.len()).filter(|it| keys.contains(key(records[*it]))));
+            let is_late =
+                |index: &usize| changes.late.binary_search_by_key(index, |it| it.0).is_ok();
+            let stale =
+                (0..records.len()).filter(|it| is_dropped[keyed.key_of(*it)] && !is_late(it));
+            changes.stale.extend(stale);
             changes.stale.sort_unstable();
             changes.stale.dedup();
         }
-        Ok(changes.stale)
+        let mut written = Vec::new();
+        // Otherwise no dead letter that holds no key is open, and this transaction makes none.
+        if self.open.has_failed_keys()
+            || self.on_failure == OnFailure::UndoCall
+            || !changes.late.is_empty()
+        {
+            let rows = changes
+                .written
+                .iter()
+                .filter(|it| !is_dropped[keyed.key_of(**it)]);
+            written.extend(
+                rows.filter_map(|it| Some((key(records[*it]).into(), records[*it].row_version()?))),
+            );
+            let raised = changes.tombstones.iter();
+            written.extend(raised.map(|(at, it)| (key(keyed.firsts()[*at]).into(), it.version)));
+        }
+        let skipped = SkippedInCall {
+            stale: changes.stale,
+            hidden: changes.late,
+            ..SkippedInCall::default()
+        };
+        Ok((skipped, TableResults { written, missing }))
+    }
+
+    /// Returns an entry for each key. It leaves out the rows where `ON CONFLICT` can compare their versions.
+    async fn read_versions(
+        &self,
+        keyed: &KeyedRecords<'_>,
+        records: &[&ConsumerRecord],
+    ) -> Result<Vec<StoredVersions>, WriteError> {
+        // After an earlier call, this transaction itself may have kept a tombstone's version.
+        let reads_all =
+            self.on_failure == OnFailure::UndoCall || records.iter().any(|it| it.is_tombstone());
+        let names = (reads_all || self.open.had_tombstones()).then(|| TombstoneNames::of(keyed));
+        let rows = OptionFuture::from(reads_all.then(|| self.read_rows(keyed.firsts())));
+        let tombstones = OptionFuture::from(names.as_ref().map(|it| self.read_tombstones(it)));
+        let (rows, tombstones) = join(rows, tombstones).await;
+        let mut stored = vec![StoredVersions::default(); keyed.firsts().len()];
+        for row in rows.transpose()?.unwrap_or_default() {
+            stored[index_of(&row)?].row = row.try_get("version")?;
+        }
+        if let Some((names, rows)) = names.as_ref().zip(tombstones.transpose()?) {
+            names.fill(&mut stored, &rows)?;
+        }
+        Ok(stored)
     }
 
     fn unique_values(&self, records: &[&ConsumerRecord]) -> Result<Rows, Fault> {
@@ -203,8 +307,8 @@ impl TableWriter<'_> {
             .await??)
     }
 
-    async fn read_tombstones(&self, records: &[&ConsumerRecord]) -> Result<Vec<Row>, WriteError> {
-        let keys = Vec::from_iter(records.iter().map(|it| key(it)));
+    async fn read_tombstones(&self, names: &TombstoneNames<'_>) -> Result<Vec<Row>, WriteError> {
+        let keys = &names.names;
         let read = statement!("table/read_tombstones", self.client.consumer().name, keys);
         let slow_statements = 1;
         let rows = self.client.raw().send(read.text, read.parameters);
@@ -218,15 +322,18 @@ impl TableWriter<'_> {
     }
 
     /// Deletes and writes in one round trip, and ends the call. Returns the indexes in `written` of the rows that
-    /// the table has dropped.
+    /// the table has dropped, and the column of each missing member in the other rows.
     async fn change(
         &self,
         deleted: &[&ConsumerRecord],
         written: &[&ConsumerRecord],
-    ) -> Result<Vec<usize>, WriteError> {
+    ) -> Result<(Vec<usize>, Vec<usize>), WriteError> {
         let layout = self.open.layout();
         let keys = self.unique_values(deleted)?;
-        let rows = self.target.reader.read(written, &layout.all_columns())?;
+        let rows = self
+            .target
+            .reader
+            .read_rows(written, &layout.all_columns())?;
         let raw = self.client.raw();
         // Each statement leaves the role's planner settings in force.
         let is_local = true;
@@ -270,7 +377,17 @@ impl TableWriter<'_> {
         let dropped = dropped?;
         checked?;
         set?;
-        Ok(dropped.iter().map(index_of).collect::<Result<_, _>>()?)
+        let mut dropped = dropped
+            .iter()
+            .map(index_of)
+            .collect::<Result<Vec<_>, _>>()?;
+        dropped.sort_unstable();
+        let missing = rows
+            .missing()
+            .iter()
+            .filter(|(row, _)| dropped.binary_search(row).is_err());
+        let missing = missing.map(|(_, column)| *column).collect();
+        Ok((dropped, missing))
     }
 
     /// Returns the result of a call for so many `records` that has failed, or the error for which the partition waits.
@@ -284,18 +401,30 @@ impl TableWriter<'_> {
             {
                 Ok(CallResult::Transient(fault))
             }
+            // A sequence that is used up refuses every row.
             Some(CallResult::Permanent(fault))
-                if !is_unfilled && !TABLE_CLASSES.contains(&&fault.code[..2]) =>
+                if !is_unfilled
+                    && error.code() != Some(&SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED)
+                    && !TABLE_CLASSES.contains(&&fault.code[..2]) =>
             {
                 Ok(CallResult::Permanent(fault))
             }
             // The applier blames no event for this, and makes the calls smaller.
             Some(CallResult::Transient(fault)) if records > 1 => Ok(CallResult::Transient(fault)),
             _ => {
+                let why = match error.code() {
+                    Some(&SqlState::LOCK_NOT_AVAILABLE) => {
+                        ", because another transaction keeps a row locked"
+                    }
+                    Some(&SqlState::SEQUENCE_GENERATOR_LIMIT_EXCEEDED) => {
+                        ", because a sequence has reached its maximum value: change it and its column to bigint"
+                    }
+                    _ => "",
+                };
                 let StoreError(error) = error.into();
                 let table = table(&self.target.name);
                 Err(StoreError(
-                    error.context(format!("cannot write table {table}")),
+                    error.context(format!("cannot write table {table}{why}")),
                 ))
             }
         }

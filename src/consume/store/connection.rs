@@ -37,7 +37,7 @@ use super::{
     scope::PlainScope,
     session::{LEAST_USES, PreparedSession},
     statement::{Statement, statement},
-    table::{OpenTable, TableAccess},
+    table::{OpenTable, TableAccess, TableResults},
     transaction::OpenTransaction,
     versions,
 };
@@ -48,9 +48,10 @@ use crate::{
         core::{
             Aggregate, ConsumerRecord, DeadLetterCause, DueDeadLetter, EventTimes, FencingToken,
             IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore,
-            RepeatGuard, RetryOutcome, Rewound, SkippedInCall, VersionGaps, VersionGuard,
+            RepeatGuard, RetryOutcome, Rewound, SkippedInCall, TypeRole, VersionGaps, VersionGuard,
             identity::name_with_version,
             start::{SKIP_THE_GAP, TRUNCATED_EARLIER},
+            tombstone::Tombstone,
         },
     },
     stop,
@@ -90,7 +91,7 @@ impl StoreConnection {
             deadlocks,
             renewal,
             last_call: EventTimes::default(),
-            last_skipped: SkippedInCall::None,
+            last_skipped: SkippedInCall::default(),
         }
     }
 
@@ -140,6 +141,16 @@ impl StoreConnection {
         table.context("the table is not locked").map_err(StoreError)
     }
 
+    /// Keeps what a successful call leaves for the commit.
+    pub fn record_results(&mut self, results: TableResults) -> Result<()> {
+        let table = self.transaction_mut()?.table_mut();
+        table
+            .context("the table is not locked")
+            .map_err(StoreError)?
+            .add_results(results);
+        Ok(())
+    }
+
     async fn claim_in_inbox(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts> {
         let partition = self.transaction()?.partition();
         let batch = InboxBatch::new(&self.client, &mut self.plain_scope, records).await?;
@@ -154,7 +165,7 @@ impl StoreConnection {
         target: &TableTarget,
         records: &[&ConsumerRecord],
     ) -> Result<InboxFacts> {
-        let has_tombstone = records.iter().any(|it| it.value.is_none());
+        let has_tombstone = records.iter().any(|it| it.is_tombstone());
         let access = if has_tombstone {
             TableAccess::Delete
         } else {
@@ -163,6 +174,7 @@ impl StoreConnection {
         let table = OpenTable::open(&self.client, target, access).await?;
         let (claimed, others): (Vec<_>, Vec<_>) = records
             .iter()
+            .filter(|it| it.role != TypeRole::Unlisted || it.is_copy)
             .partition(|it| it.guard == RepeatGuard::Inbox);
         let mut facts = InboxFacts::default();
         if !claimed.is_empty() {
@@ -317,7 +329,7 @@ impl StoreConnection {
         if batch.records().is_empty() {
             return Ok(Some(InboxFacts::default()));
         }
-        let aggregates = VersionGuard::guarded(batch.records(), gaps);
+        let aggregates = VersionGuard::guarded(batch.records());
         let must_lock = false;
         let versions = versions::read_guard(&self.client, &aggregates, gaps, must_lock);
         let (facts, versions) = join(batch.look_up(ownership), versions).await;
@@ -484,11 +496,15 @@ impl PartitionStore for StoreConnection {
 
     async fn read_versions(&mut self, of: &[Aggregate]) -> Result<Vec<(Aggregate, i64)>> {
         let must_lock = self.open.is_some();
-        versions::read(&self.client, of, must_lock).await
+        Ok(versions::read(&self.client, of, must_lock).await?.0)
     }
 
     async fn raise_versions(&mut self, applied: &HashMap<Aggregate, i64>) -> Result<()> {
         versions::raise(&self.client, applied)
+    }
+
+    async fn keep_tombstones(&mut self, last: &HashMap<Aggregate, Tombstone>) -> Result<()> {
+        versions::keep_tombstones(&self.client, last)
     }
 
     async fn read_version_guard(
@@ -540,7 +556,17 @@ impl PartitionStore for StoreConnection {
 
     async fn commit(&mut self, to: &Ownership, new: &[NewDeadLetter<'_>]) -> Result<FencingToken> {
         self.defer_letters(new)?;
+        // This follows the inserts, because a state may have failed earlier in this transaction.
+        let table = self.transaction_mut()?.take_table();
+        if let Some(table) = &table
+            && table.supersede(&self.client, !new.is_empty())?
+        {
+            self.transaction_mut()?.expect_due();
+        }
         let token = self.advance_and_commit(to).await?;
+        if let Some(table) = table {
+            table.count_missing(self.client.consumer());
+        }
         self.mark_committed(new);
         Ok(token)
     }

@@ -24,10 +24,10 @@ use super::{
 };
 use crate::{
     consume::{
-        consumer::Consumer,
+        consumer::{Consumer, Target},
         core::{
             ConsumerRecord, DeadLetterCause, DueDeadLetter, IdOrder, NewDeadLetter, Ownership,
-            RetryOutcome, decision::WaitReason,
+            RetryOutcome, TypeRole, decision::WaitReason,
         },
     },
     core::{
@@ -53,9 +53,9 @@ pub fn insert(
         DeadLetterCause::Waits(reason) => reason.fault(),
     };
     let version = match letter.cause {
-        // Gap letters are ordered by version. A tombstone without one takes the version that it waits for.
-        DeadLetterCause::Waits(WaitReason::Version(awaited)) => record.version.or(Some(awaited)),
-        _ => record.version,
+        // Only a version above the tombstone's may resolve it.
+        DeadLetterCause::Waits(WaitReason::Hidden(deleted)) => Some(deleted),
+        _ => record.version.or(record.row_version()),
     };
     let shared_id = Some(&record.event_id).filter(|id| *id != name_in_inbox);
     // An event that only waits behind an earlier dead letter of its key has no fault of its own. The statement
@@ -82,7 +82,9 @@ pub fn insert(
         fault.as_ref().map(|fault| &fault.summary),
         is_only_held,
         letter.status().name(),
-        letter.retry_after.map(|delay| delay.as_secs_f64())
+        letter.retry_after.map(|delay| delay.as_secs_f64()),
+        letter.holds_key(),
+        record.role == TypeRole::Deleting
     ))
 }
 
@@ -210,10 +212,14 @@ async fn from_row(
     // This decodes the value, and reads type, scope and version. It fails while the schema registry is down.
     // An invalid record is no error here: it comes back with its `fault` set.
     let record = consumer.parser.parse_dead_letter(record).await;
+    let mut record = record.map_err(|failure| StoreError(failure.into()))?;
+    if row.try_get("is_accepted_tombstone")? {
+        consumer.parser.accept_tombstone(&mut record);
+    }
     Ok(DueDeadLetter {
         id: row.try_get("id")?,
         attempts: attempts.unsigned_abs(),
-        record: record.map_err(|failure| StoreError(failure.into()))?,
+        record,
         // `is_gap`: it is a gap letter. `is_accepted`: an operator has replayed it although its version is out of
         // order.
         is_gap: row.try_get("is_gap")?,
@@ -236,30 +242,53 @@ fn update_statuses(
     client: &PipelinedClient,
     outcomes: &[(i64, RetryOutcome)],
 ) -> Result<(), StoreError> {
-    let text = "it was not applied, because its key already had a higher version";
-    let stale = Fault::event("version_stale", text.to_owned());
+    let not_applied = |code, why| {
+        Some(Fault::event(
+            code,
+            format!("it was not applied, because {why}"),
+        ))
+    };
+    let is_table = matches!(client.consumer().target, Target::Table(_));
     let mut faults = Vec::new();
     let mut delays = Vec::new();
     let mut versions = Vec::new();
     for (_, outcome) in outcomes {
         let (fault, delay, version) = match outcome {
             RetryOutcome::Resolved => (None, None, None),
-            RetryOutcome::Stale => (Some(&stale), None, None),
+            RetryOutcome::Stale => (
+                not_applied("version_stale", "its key already had a higher version"),
+                None,
+                None,
+            ),
+            RetryOutcome::Unlisted => (
+                not_applied("type_skipped", "`types` does not list its type"),
+                None,
+                None,
+            ),
+            RetryOutcome::Hidden(deleted) => {
+                (WaitReason::Hidden(*deleted).fault(), None, Some(deleted))
+            }
             // Without a delay it is not retried again, and waits for an operator.
-            RetryOutcome::Failed(fault, delay) => (Some(fault), *delay, None),
+            RetryOutcome::Failed(fault, delay) => (Some(fault.clone()), *delay, None),
             // It becomes a gap letter. Unless it is due, it has no delay: the missing version wakes it.
             RetryOutcome::Waits {
                 fault,
                 version,
                 is_due,
-            } => (Some(fault), is_due.then_some(Duration::ZERO), Some(version)),
+            } => (
+                Some(fault.clone()),
+                is_due.then_some(Duration::ZERO),
+                Some(version),
+            ),
         };
         faults.push(fault);
         delays.push(delay.map(|delay| delay.as_secs_f64()));
         versions.push(version);
     }
     let ids: Vec<_> = outcomes.iter().map(|(id, _)| id).collect();
-    let column = |field: fn(&Fault) -> &str| Vec::from_iter(faults.iter().map(|it| it.map(field)));
+    let column =
+        |field: fn(&Fault) -> &str| Vec::from_iter(faults.iter().map(|it| it.as_ref().map(field)));
+    let is_passed = |(_, it): &(_, RetryOutcome)| is_table || matches!(it, RetryOutcome::Hidden(_));
     // Each is `resolved`, `pending` or `dead`.
     let new_statuses = Vec::from_iter(outcomes.iter().map(|(_, it)| it.change().target().name()));
     client.defer(statement!(
@@ -271,6 +300,7 @@ fn update_statuses(
         column(|fault| fault.class.name()),
         column(|fault| &fault.code),
         column(|fault| &fault.text),
-        column(|fault| &fault.summary)
+        column(|fault| &fault.summary),
+        Vec::from_iter(outcomes.iter().map(is_passed))
     ))
 }

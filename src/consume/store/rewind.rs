@@ -22,8 +22,6 @@ const STATEMENT_TIMEOUT: Duration = Duration::from_secs(1800);
 /// A row of `walpost.consumer_position`.
 #[derive(Clone, Copy)]
 pub struct StoredPartition {
-    /// Where the consumer has begun to read. `None`: an earlier release has started it.
-    pub first_offset: Option<i64>,
     pub position: i64,
     /// The offset after the last record in the inbox, and at least the position.
     pub settled_end: i64,
@@ -62,7 +60,6 @@ impl RewindStore {
         let read = statement!("rewind/partitions", consumer);
         for row in read.query(&self.client).await? {
             let stored = StoredPartition {
-                first_offset: row.try_get("first_offset")?,
                 position: row.try_get("next_offset")?,
                 settled_end: row.try_get("settled_end")?,
                 token: FencingToken(row.try_get("token")?),

@@ -3,15 +3,16 @@
 //! It locks the table first, and then reads its columns. So no cast is that of an earlier definition, and a table that is
 //! missing, locked or no longer fits fails the transaction, and not an event.
 //!
-//! The table drops repeats by itself. Only invalid records and tombstones without a version enter the inbox.
+//! The table drops repeats by itself. Only the invalid records that lack what it compares enter the inbox.
 
+pub mod column;
 pub mod layout;
 pub mod lookup;
 
 use std::borrow::Cow;
 
 use anyhow::{Context as _, anyhow};
-use futures_util::future::{join, join4};
+use futures_util::future::{OptionFuture, join, join4};
 use tokio_postgres::{Client, Row, error::SqlState};
 
 use self::layout::{TableDefinition, TableLayout};
@@ -19,11 +20,12 @@ use super::{
     client::{PipelinedClient, StoreError},
     inbox,
     statement::statement,
+    tombstones,
 };
 use crate::{
     consume::{
         consumer::{Consumer, TableMode, TableTarget, Target},
-        core::{ConsumerRecord, InboxFacts, identity::name_with_version},
+        core::{ConsumerRecord, InboxFacts, identity::name_with_version, table::key},
     },
     postgres::client::{quote::table, script::sql_file},
 };
@@ -35,9 +37,21 @@ pub enum TableAccess {
     Delete,
 }
 
+/// What successful calls leave for the commit.
+#[derive(Default)]
+pub struct TableResults {
+    /// The keys of written rows and raised tombstones, with their versions, if they may have dead letters.
+    pub written: Vec<(Vec<u8>, i64)>,
+    /// For each NULL whose member or header the event lacked, the index of its column.
+    pub missing: Vec<usize>,
+}
+
 pub struct OpenTable {
     layout: TableLayout,
     has_letters: bool,
+    /// An open dead letter holds no key, so a higher version may resolve it.
+    has_failed_keys: bool,
+    results: TableResults,
     has_tombstones: bool,
     /// The one scope that a table with versions takes. `None`: no event has had one yet.
     scope: Option<String>,
@@ -65,9 +79,12 @@ impl OpenTable {
         let state = state?;
         let definition =
             TableDefinition::from_rows(&columns?)?.ok_or_else(|| StoreError(missing(target)))?;
+        let letters = letters?.pop();
         let mut open = OpenTable {
             layout: TableLayout::new(target, definition).map_err(|it| StoreError(it.into()))?,
-            has_letters: !letters?.is_empty(),
+            has_letters: letters.is_some(),
+            has_failed_keys: letters.map_or(Ok(false), |it| it.try_get("has_failed_keys"))?,
+            results: TableResults::default(),
             has_tombstones: false,
             scope: None,
         };
@@ -85,6 +102,47 @@ impl OpenTable {
     /// Whether the version of any tombstone was kept when the transaction began.
     pub fn had_tombstones(&self) -> bool {
         self.has_tombstones
+    }
+
+    pub fn has_failed_keys(&self) -> bool {
+        self.has_failed_keys
+    }
+
+    pub(super) fn add_results(&mut self, results: TableResults) {
+        self.results.written.extend(results.written);
+        self.results.missing.extend(results.missing);
+    }
+
+    /// Resolves the dead letters below the written versions. Returns whether there may be any.
+    pub(super) fn supersede(
+        &self,
+        client: &PipelinedClient,
+        has_new_letters: bool,
+    ) -> Result<bool, StoreError> {
+        let written = &self.results.written;
+        if written.is_empty() || !(self.has_failed_keys || has_new_letters) {
+            return Ok(false);
+        }
+        let (keys, versions): (Vec<_>, Vec<i64>) =
+            written.iter().map(|(key, version)| (key, version)).unzip();
+        let name = &client.consumer().name;
+        client.defer(statement!(
+            "table/supersede",
+            name,
+            keys,
+            self.scope,
+            versions
+        ))?;
+        Ok(true)
+    }
+
+    /// Counts the missing members of a transaction that has committed.
+    pub(super) fn count_missing(mut self, consumer: &Consumer) {
+        self.results.missing.sort_unstable();
+        for same in self.results.missing.chunk_by(|a, b| a == b) {
+            let column = &self.layout.columns()[same[0]].name;
+            consumer.calls.count_missing(column, same.len() as u64);
+        }
     }
 
     pub fn scope(&self) -> Option<&str> {
@@ -110,7 +168,7 @@ impl OpenTable {
         Ok(())
     }
 
-    /// Adds the facts about records that stay out of the inbox: their held keys, and which of them repeat the event of
+    /// Adds the facts about records that stay out of the inbox: their held and failed keys, and which of them repeat the event of
     /// a dead letter. Even that of an ignored one must not be written.
     pub(super) async fn add_facts(
         &self,
@@ -131,7 +189,30 @@ impl OpenTable {
         let names = Vec::from_iter(names.iter().map(|name| &**name));
         // What the inbox has forgotten does not matter to these records.
         let kept_until = i64::MAX;
-        let found = inbox::read_facts(client, partition, records, &names, kept_until).await?;
+        let found = inbox::read_facts(client, partition, records, &names, kept_until);
+        let read_failed = async {
+            let mut keys = Vec::from_iter(records.iter().map(|it| key(it)));
+            keys.sort_unstable();
+            keys.dedup();
+            let read = statement!(
+                "table/failed_keys",
+                client.consumer().name,
+                keys,
+                self.scope
+            );
+            for row in client.query(read).await? {
+                let key = keys[row.try_get::<_, i64>("number")? as usize - 1];
+                facts.failed.insert(key.into(), tombstones::from_row(&row)?);
+            }
+            Ok::<_, StoreError>(())
+        };
+        let (found, failed) = join(
+            found,
+            OptionFuture::from(self.has_failed_keys.then_some(read_failed)),
+        )
+        .await;
+        let found = found?;
+        failed.transpose()?;
         let repeats = records
             .iter()
             .zip(names)

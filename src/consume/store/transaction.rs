@@ -57,6 +57,10 @@ impl OpenTransaction {
         self.table.as_ref()
     }
 
+    pub fn table_mut(&mut self) -> Option<&mut OpenTable> {
+        self.table.as_mut()
+    }
+
     pub fn take_table(&mut self) -> Option<OpenTable> {
         self.table.take()
     }

@@ -20,10 +20,11 @@ use tokio_postgres::Row;
 use super::{
     client::{PipelinedClient, StoreError},
     statement::statement,
+    tombstones::{self, TombstoneArrays},
 };
 use crate::consume::{
     consumer::Consumer,
-    core::{Aggregate, GapRange, VersionGaps, VersionGuard},
+    core::{Aggregate, GapRange, VersionGaps, VersionGuard, tombstone::Tombstone},
 };
 
 /// The names of some aggregates' rows, as the arrays that the statements take.
@@ -53,7 +54,7 @@ impl<'a> RowNames<'a> {
     }
 }
 
-/// Returns the versions of those aggregates that have one.
+/// Returns the versions of those aggregates that have one, and their last tombstones.
 ///
 /// A transaction `must_lock` them, so that no other raises a version between this read and its commit.
 /// The lock on the first row suffices, because all transactions for an aggregate take that one. For a new aggregate
@@ -62,7 +63,7 @@ pub async fn read(
     client: &PipelinedClient,
     aggregates: &[Aggregate],
     must_lock: bool,
-) -> Result<Vec<(Aggregate, i64)>, StoreError> {
+) -> Result<(Vec<(Aggregate, i64)>, Vec<(Aggregate, Tombstone)>), StoreError> {
     let name = &client.consumer().name;
     let RowNames { first, own, scopes } = RowNames::new(client.consumer(), aggregates.iter());
     if must_lock {
@@ -70,9 +71,18 @@ pub async fn read(
         client.defer(statement!("versions/lock", name, first))?;
     }
     let read = statement!("versions/read", name, first, own, scopes);
-    let rows = client.query(read).await?;
-    let version = |row: &Row| Ok((aggregate_of(row, aggregates)?, row.try_get("version")?));
-    rows.iter().map(version).collect()
+    let mut versions = vec![None; aggregates.len()];
+    let mut last_tombstones = Vec::new();
+    for row in client.query(read).await? {
+        let index = index_of(&row)?;
+        versions[index] = versions[index].max(Some(row.try_get::<_, i64>("version")?));
+        last_tombstones
+            .extend(tombstones::from_row(&row)?.map(|it| (aggregates[index].clone(), it)));
+    }
+    let applied = aggregates.iter().zip(versions);
+    let applied = applied.filter_map(|(aggregate, version)| Some((aggregate, version?)));
+    let applied = applied.map(|(aggregate, version)| (aggregate.clone(), version));
+    Ok((applied.collect(), last_tombstones))
 }
 
 /// Reads the versions in one round trip. With `version_gaps = "hold"` it also reads the lowest and the
@@ -88,12 +98,17 @@ pub async fn read_guard(
     }
     let applied = read(client, aggregates, must_lock);
     if gaps == VersionGaps::Allow {
+        let (applied, last_tombstones) = applied.await?;
         let gap_ranges = Vec::new();
-        return Ok(VersionGuard::new(gaps, applied.await?, gap_ranges));
+        let mut guard = VersionGuard::new(gaps, applied, gap_ranges);
+        for (aggregate, tombstone) in last_tombstones {
+            guard.add_tombstone(aggregate, tombstone);
+        }
+        return Ok(guard);
     }
     // The server gets them in this order, so the ranges are read under the lock too.
     let (applied, ranges) = join(applied, read_gap_ranges(client, aggregates)).await;
-    Ok(VersionGuard::new(gaps, applied?, ranges?))
+    Ok(VersionGuard::new(gaps, applied?.0, ranges?))
 }
 
 async fn read_gap_ranges(
@@ -109,14 +124,14 @@ async fn read_gap_ranges(
             first: (row.try_get("version")?, row.try_get("id")?),
             last_version: row.try_get("last_version")?,
         };
-        ranges.push((aggregate_of(&row, aggregates)?, range));
+        ranges.push((aggregates[index_of(&row)?].clone(), range));
     }
     Ok(ranges)
 }
 
-/// Returns the aggregate of a result row. Column `number` is its position in `aggregates`, counted from 1.
-fn aggregate_of(row: &Row, aggregates: &[Aggregate]) -> Result<Aggregate, StoreError> {
-    Ok(aggregates[row.try_get::<_, i64>("number")? as usize - 1].clone())
+/// Reads column `number`, which is a position among the aggregates, counted from 1.
+fn index_of(row: &Row) -> Result<usize, StoreError> {
+    Ok(row.try_get::<_, i64>("number")? as usize - 1)
 }
 
 /// Stores that these versions are applied. A stored version never goes down.
@@ -126,6 +141,29 @@ pub fn raise(client: &PipelinedClient, to: &HashMap<Aggregate, i64>) -> Result<(
     let versions: Vec<_> = to.values().collect();
     let raise = statement!("versions/raise", name, first, own, scopes, versions);
     client.defer(raise)
+}
+
+pub fn keep_tombstones(
+    client: &PipelinedClient,
+    last: &HashMap<Aggregate, Tombstone>,
+) -> Result<(), StoreError> {
+    let name = &client.consumer().name;
+    let RowNames { first, own, scopes } = RowNames::new(client.consumer(), last.keys());
+    let TombstoneArrays {
+        versions,
+        positions,
+        timelines,
+    } = last.values().collect();
+    client.defer(statement!(
+        "versions/keep_tombstones",
+        name,
+        first,
+        own,
+        scopes,
+        versions,
+        positions,
+        timelines
+    ))
 }
 
 /// Makes the gap letters due that have waited for these versions.

@@ -70,10 +70,8 @@ impl DeadLetterGuard {
             let text = public(fault);
             warn!(event_id = event, code, "event became a dead letter: {text}");
             let what = || format!("event {event}: {}", describe(fault));
-            // A replayed event that is older than the inbox or has another key could be a duplicate, and always becomes a
-            // dead letter. That is expected, so it is not counted.
             // `fails` counts one failure, and returns whether there are now too many.
-            if !batch.old_replays.contains(event) && failures.fails(Instant::now(), what) {
+            if !batch.expected.contains(event) && failures.fails(Instant::now(), what) {
                 let reason = failures.text();
                 // The supervisor recognises `GuardTripped`, and stores the stop so that a restart stops too.
                 return Err(Stop::new(Exit::Policy, GuardTripped { reason, code }));

@@ -29,6 +29,7 @@ struct Token {
     kind: Kind,
     /// Whether `start` and `end` point into `Tape::unescaped` instead of the JSON text.
     is_unescaped: bool,
+    has_lone_surrogate: bool,
     start: u32,
     end: u32,
     /// The index of the first token after this value.
@@ -41,9 +42,19 @@ pub struct Tape {
     tokens: Vec<Token>,
     /// The strings that have escapes.
     unescaped: String,
+    is_lenient: bool,
 }
 
 impl Tape {
+    /// Returns a tape that also takes half of a surrogate pair, for a reader that needs only some of the strings.
+    /// [`Value::has_lone_surrogate`] shows which ones have U+FFFD in its place.
+    pub fn lenient() -> Self {
+        Tape {
+            is_lenient: true,
+            ..Tape::default()
+        }
+    }
+
     pub fn parse<'a>(&'a mut self, json: &'a [u8]) -> Result<Document<'a>, Mismatch> {
         if json.len() > MAX_PAYLOAD_BYTES {
             return Err(Mismatch::too_large());
@@ -55,6 +66,7 @@ impl Tape {
             text,
             at: 0,
             values: 0,
+            is_lenient: self.is_lenient,
             tokens: &mut self.tokens,
             unescaped: &mut self.unescaped,
         };
@@ -134,6 +146,10 @@ impl<'a> Value<'a> {
         &source[token.start as usize..token.end as usize]
     }
 
+    pub fn has_lone_surrogate(self) -> bool {
+        self.token().has_lone_surrogate
+    }
+
     pub fn string(self) -> Option<&'a str> {
         (self.kind() == Kind::String).then(|| self.text())
     }
@@ -210,6 +226,7 @@ struct Parser<'a> {
     text: &'a str,
     at: usize,
     values: usize,
+    is_lenient: bool,
     tokens: &'a mut Vec<Token>,
     unescaped: &'a mut String,
 }
@@ -239,6 +256,7 @@ impl Parser<'_> {
         self.tokens.push(Token {
             kind,
             is_unescaped,
+            has_lone_surrogate: false,
             start: start as u32,
             end: end as u32,
             next: self.tokens.len() as u32 + 1,
@@ -310,12 +328,24 @@ impl Parser<'_> {
 
     fn string_with_escapes(&mut self, mut plain: usize) -> Result<(), Stop> {
         let start = self.unescaped.len();
+        let mut has_lone_surrogate = false;
         loop {
             self.unescaped.push_str(&self.text[plain..self.at]);
             match self.text.as_bytes().get(self.at) {
                 Some(b'"') => break,
                 Some(b'\\') => {
-                    let character = self.escape().ok_or(Stop::Syntax)?;
+                    let escape = self.at;
+                    let character = match self.escape() {
+                        Some(character) => character,
+                        None if self.is_lenient => {
+                            // Only a surrogate is four hex digits and no character.
+                            self.at = escape;
+                            self.code_unit().ok_or(Stop::Syntax)?;
+                            has_lone_surrogate = true;
+                            char::REPLACEMENT_CHARACTER
+                        }
+                        None => return Err(Stop::Syntax),
+                    };
                     self.unescaped.push(character);
                 }
                 _ => return Err(Stop::Syntax),
@@ -323,7 +353,9 @@ impl Parser<'_> {
             plain = self.at;
             self.at += plain_length(&self.text.as_bytes()[plain..]);
         }
+        let index = self.tokens.len();
         self.push(Kind::String, true, start, self.unescaped.len());
+        self.tokens[index].has_lone_surrogate = has_lone_surrogate;
         self.at += 1;
         Ok(())
     }

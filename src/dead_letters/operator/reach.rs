@@ -5,12 +5,13 @@
 //! accepts the risk by naming their error code, or their ids.
 
 /// Returns what the replay of dead letters with this code gives up, if anything. Block "needs decision"
-/// of the statements and `walpost.consumer_replay` have the same codes.
+/// of the statements and `walpost.consumer_replay` have the same codes. Of `no_version`, they leave out only tombstones.
 pub fn replay_risk(code: &str) -> Option<&'static str> {
     match code {
         "older_than_inbox" | "reused_id" => Some("may apply events twice"),
         "version_gap" => Some("skips the missing versions"),
         "version_late" => Some("applies events out of order"),
+        "no_version" => Some("carries out tombstones that have no version"),
         _ => None,
     }
 }

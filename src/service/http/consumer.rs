@@ -176,6 +176,8 @@ impl Reviewed for ConsumerApi {
                 "applied": seen.applied,
                 "duplicates": seen.duplicates,
                 "stale": seen.stale,
+                "skipped": seen.unlisted,
+                "missing_members": handle.consumer.calls.missing(),
                 "is_broker_failing": seen.is_broker_failing(),
                 "is_database_failing": seen.is_database_failing(),
             })
@@ -231,6 +233,7 @@ struct Metrics {
     handler_seconds: Histograms,
     request_window: Family<Labels, Gauge>,
     retries: Family<Labels, Counter>,
+    missing_members: Family<Labels, Counter>,
     rebalances: Family<Labels, Counter>,
 }
 
@@ -263,6 +266,10 @@ impl Metrics {
     fn add_calls(&mut self, name: &str, calls: &CallStats) {
         let labels = vec![("consumer", name.to_owned())];
         self.retries.get_or_create(&labels).inc_by(calls.retries());
+        for (column, count) in calls.missing() {
+            let labels = vec![("consumer", name.to_owned()), ("column", column)];
+            self.missing_members.get_or_create(&labels).inc_by(count);
+        }
         self.handler_seconds
             .0
             .push((labels, calls.seconds().clone()));
@@ -288,6 +295,7 @@ impl Metrics {
             ("applied", seen.applied),
             ("duplicate", seen.duplicates),
             ("stale", seen.stale),
+            ("skipped", seen.unlisted),
             ("held", seen.held),
             ("dead_letter", seen.failed),
         ] {
@@ -340,7 +348,7 @@ impl Metrics {
             "For how long this process has known of the oldest event that it has not processed; 0 without one. The event's own time does not count",
             self.oldest,
         );
-        all.register("consumer_events", "Processed events by result: applied, duplicate, stale (an older version), held or dead_letter", self.events);
+        all.register("consumer_events", "Processed events by result: applied, duplicate, stale (an older version), skipped (a type that is not listed), held or dead_letter", self.events);
         all.register("consumer_dead_letters", "Open dead letters; those that wait for a missing version count as held. Each process reports the total for its consumer", self.letters);
         all.register(
             "consumer_oldest_dead_letter_seconds",
@@ -366,6 +374,11 @@ impl Metrics {
             "consumer_retries",
             "Calls that failed for a transient reason or were throttled, and are repeated without creating a dead letter",
             self.retries,
+        );
+        all.register(
+            "consumer_missing_members",
+            "Rows that a table got with NULL in this column, because their events lacked its member or header",
+            self.missing_members,
         );
         all.register(
             "consumer_rebalances",

@@ -1,6 +1,6 @@
 //! The rewind of one topic: what rules it out, what it would do, and the change itself.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
 
 use anyhow::ensure;
 use jiff::Timestamp;
@@ -18,14 +18,16 @@ use crate::{
         time::in_utc,
     },
     consume::{
-        consumer::{Consumer, Target},
+        consumer::{Consumer, TableMode, Target},
         core::{
-            ConsumerRecord, FencingToken, VersionGaps,
+            ConsumerRecord, FencingToken, TypeRole, VersionGaps,
             identity::{key_hash, may_equal},
         },
+        event::NO_VERSION,
         store::{
             history::History,
             rewind::{OpenLetters, RewindStore, StoredPartitions},
+            table::lookup,
         },
     },
     os::terminal::quantity,
@@ -39,6 +41,12 @@ pub struct Counts {
     pub records: u64,
     pub events: u64,
     pub skipped: u64,
+    /// The records whose types `consumer.types` does not list.
+    pub unlisted: u64,
+    /// The tombstones that lack a version, and so become dead letters.
+    pub without_version: u64,
+    /// By column, the hashes of the keys whose rows would lose their values there.
+    pub emptied: BTreeMap<String, HashSet<i32>>,
     /// A record has a key and no version, so only its offset orders it.
     has_unversioned: bool,
     /// An offset has no record: it had a transaction's marker or an aborted record, or was compacted.
@@ -144,17 +152,6 @@ impl TopicPlan {
             return Err(stop!(
                 Exit::Error,
                 "consumer {name} has version_gaps = \"hold\" and needs every version of each key, but topic {topic} {why}"
-            ));
-        }
-        // Such a tombstone takes the row's version only at its first read, and the row now has a later one.
-        if matches!(self.consumer.target, Target::Table(_))
-            && self.counts.has_unversioned
-            && self.ranges.has_unread_beginning()
-        {
-            return Err(stop!(
-                Exit::Error,
-                "consumer {name} has never read the first of these records, and some have no version, so a deleted row could \
-                 return: choose a later time, or fill an empty table under a new name with from = \"earliest\""
             ));
         }
         let is_ordered_by_version =
@@ -291,6 +288,7 @@ fn read_ranges(
     };
     progress.begin(offsets.sum(), "records", doing)?;
     let mut counts = Counts::default();
+    let mut layout = None;
     let has_gaps = reader.read(consumer, ranges, async |records: &[ConsumerRecord]| {
         let records = Vec::from_iter(records);
         let entries = History::of(store.client(), consumer).entries(&records);
@@ -301,9 +299,23 @@ fn read_ranges(
         });
         let events = Vec::from_iter(events);
         let mut again = Vec::new();
+        let mut states = Vec::new();
         for (record, event) in records.iter().zip(&events) {
             let fate = ranges.fate(record.position(), event);
             counts.records += u64::from(fate != Fate::Unread);
+            if record.role == TypeRole::Unlisted {
+                counts.unlisted += u64::from(fate != Fate::Unread);
+                continue;
+            }
+            let lacks_version = record
+                .fault
+                .as_ref()
+                .is_some_and(|it| it.code == NO_VERSION);
+            counts.without_version +=
+                u64::from(fate == Fate::Event && record.is_tombstone() && lacks_version);
+            if fate == Fate::Event && record.row_version().is_some() && !record.is_tombstone() {
+                states.push(*record);
+            }
             counts.events += u64::from(fate == Fate::Event);
             counts.skipped += u64::from(matches!(fate, Fate::Repeat | Fate::Skipped));
             counts.has_unversioned |=
@@ -313,6 +325,24 @@ fn read_ranges(
         }
         if pass == Pass::Forget {
             store.forget_events(&consumer.name, &again).await?;
+        }
+        if let Target::Table(target) = &consumer.target
+            && target.mode == TableMode::State
+            && pass == Pass::Count
+        {
+            let layout = match &layout {
+                Some(layout) => layout,
+                None => layout.insert(lookup::read_layout(store.client(), target).await?),
+            };
+            for (state, column) in
+                lookup::find_emptied(store.client(), target, layout, &states).await?
+            {
+                let keys = counts
+                    .emptied
+                    .entry(target.reader.column_name(column).into());
+                keys.or_default()
+                    .extend(states[state].key.as_deref().map(key_hash));
+            }
         }
         progress.set_done(counts.records);
         Ok(())

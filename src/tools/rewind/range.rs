@@ -64,12 +64,6 @@ impl RewindRanges {
             .collect()
     }
 
-    /// Returns whether a range begins before the first record that the consumer has read.
-    pub fn has_unread_beginning(&self) -> bool {
-        let is_earlier = |it: &PartitionRewind| Some(it.start) < it.stored.first_offset;
-        self.0.values().any(is_earlier)
-    }
-
     /// Returns when partitions were added, if the ranges begin before that and the consumer cannot restore each key's order.
     ///
     /// Its worker lets an added partition wait for the lower ones, but only at offset 0. That suffices if the number of
@@ -153,7 +147,6 @@ mod tests {
     fn ranges(start: i64, added_at: &[Option<i64>], has_accepted_gap: bool) -> RewindRanges {
         let partition = |added_at: &Option<i64>| PartitionRewind {
             stored: StoredPartition {
-                first_offset: None,
                 position: 20,
                 settled_end: 25,
                 token: FencingToken(1),

@@ -37,6 +37,17 @@ fn losses(plan: &TopicPlan) -> Vec<String> {
             quantity(cut_off, "partition")
         ));
     }
+    for (column, keys) in &plan.counts.emptied {
+        lines.push(format!(
+            "warning: column {column} loses its value in {}, whose events lack its member or header: if that was renamed, \
+             list both sources in `columns` first",
+            quantity(keys.len() as u64, "row")
+        ));
+    }
+    if plan.counts.without_version > 0 {
+        let tombstones = quantity(plan.counts.without_version, "tombstone");
+        lines.push(format!("warning: {tombstones} without a version will wait for an operator, and hold the later events of their keys"));
+    }
     let compacted = match plan.compaction {
         Compaction::No => return lines,
         Compaction::Yes => "is",
@@ -62,6 +73,12 @@ fn effects(plan: &TopicPlan) -> Vec<String> {
         let records = quantity(plan.counts.skipped, "further record");
         lines.push(format!(
             "  it skips {records}: duplicates, and events that were ignored"
+        ));
+    }
+    if plan.counts.unlisted > 0 {
+        let records = quantity(plan.counts.unlisted, "record");
+        lines.push(format!(
+            "  it skips {records} whose types `types` does not list"
         ));
     }
     let versions = match plan.versions() {

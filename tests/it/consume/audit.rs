@@ -23,7 +23,14 @@ pub fn audit(shop: &Shop, flags: &str, code: i32) -> Value {
 
 /// Returns the counts of the events that are not 0.
 pub fn counts(report: &Value) -> Value {
-    let names = ["applied", "pending", "with_letter", "undecided", "missing"];
+    let names = [
+        "applied",
+        "skipped",
+        "pending",
+        "with_letter",
+        "undecided",
+        "missing",
+    ];
     let counts = names.map(|name| (name.to_owned(), report[name].clone()));
     let sum: u64 = counts.iter().filter_map(|(_, count)| count.as_u64()).sum();
     assert_eq!(report["events"], sum, "{report}");

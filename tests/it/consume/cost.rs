@@ -184,7 +184,7 @@ fn plans_without_statistics_search_by_the_key_on_every_version() {
         ("versions/read", "text, bytea[], bytea[], text[]", "consumer_version_pkey"),
         ("inbox/unclaim", "text, text[]", "inbox_pkey"),
         ("versions/wake_gap_letters", "text, bytea[], text[], int8[]", "consumer_dead_letter_(gap|pkey)"),
-        ("dead_letters/has_due", "text, int4, int8[]", "consumer_dead_letter_(due|gap|holding)"),
+        ("dead_letters/has_due", "text, int4, int8[]", "consumer_dead_letter_(due|gap|holding|passed)"),
     ];
     for table in ["consumer_version", "inbox", "consumer_dead_letter"] {
         sql.run(&format!(

@@ -129,26 +129,6 @@ fn max_held_rows_bounds_the_events_that_wait_and_lets_the_next_start_close_the_g
 }
 
 #[test]
-fn a_tombstone_without_a_version_follows_the_events_before_it() {
-    let shop = Shop::with(1, &format!("{FUNCTION}\n{HOLD}"));
-    let send = |key: &str, v: u8| shop.send(&format!("{key}{v}"), key, &format!(r#"{{"v": {v}}}"#));
-    for (key, version) in [("a", 1), ("b", 2), ("c", 2), ("c", 3)] {
-        send(key, version);
-    }
-    shop.send_to(0, "b", None);
-    shop.send_to(0, "a", None);
-    let mut run = shop.consume();
-    shop.wait_effects(&["a1", "a"]);
-    send("b", 1);
-    shop.wait_effects(&["a1", "a", "b1", "b2", "b"]);
-    shop.send_to(0, "c", None);
-    send("c", 4);
-    send("c", 1);
-    shop.wait_effects(&["a1", "a", "b1", "b2", "b", "c1", "c2", "c3", "c", "c4"]);
-    run.stop(0);
-}
-
-#[test]
 fn keys_that_would_have_no_effect_are_refused() {
     let mut shop = Shop::new(1);
     for (keys, words) in [

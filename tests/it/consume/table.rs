@@ -3,6 +3,7 @@
 mod audit;
 mod commands;
 mod habits;
+mod lives;
 mod model;
 mod rewind;
 
@@ -34,6 +35,9 @@ struct Event {
     /// `None`: a tombstone.
     value: Option<String>,
     scope: &'static str,
+    kind: &'static str,
+    /// Header `wal_position`.
+    position: Option<&'static str>,
     /// `None`: the key decides.
     partition: Option<i32>,
 }
@@ -45,6 +49,8 @@ fn event(key: &str, version: i64, value: &str) -> Event {
         version: Some(version),
         value: Some(value.into()),
         scope: "order",
+        kind: "OrderPlaced",
+        position: None,
         partition: None,
     }
 }
@@ -84,7 +90,8 @@ fn send(shop: &Shop, events: &[Event]) {
         let version = event.version.map(|it| it.to_string());
         let headers = [
             ("event_id", Some(event.id.as_str())),
-            ("event_type", Some("OrderPlaced")),
+            ("event_type", Some(event.kind)),
+            ("wal_position", event.position),
             ("aggregate_type", Some(event.scope)),
             ("aggregate_version", version.as_deref()),
         ];
@@ -172,17 +179,14 @@ fn a_row_has_its_keys_newest_state_and_no_tombstone_is_undone_on_every_version()
         ],
     );
     wait_counted(&shop, "stale", 2.0);
-    let unnumbered = Event {
-        version: None,
-        ..tombstone("c", 0)
-    };
+    let gone = tombstone("c", 4);
     send(
         &shop,
         &[
             note("a", 2, "equal"),
             tombstone("b", 3),
             tombstone("newer", 8),
-            unnumbered.clone(),
+            gone.clone(),
         ],
     );
     wait_view(&shop, &["a 2 equal", "newer 9 by hand", "old -5 set"]);
@@ -197,7 +201,7 @@ fn a_row_has_its_keys_newest_state_and_no_tombstone_is_undone_on_every_version()
         ],
     );
     wait_settled(&shop, 14);
-    send(&shop, &[unnumbered]);
+    send(&shop, &[gone]);
     wait_settled(&shop, 15);
     assert_eq!(
         view(&shop),
@@ -210,8 +214,8 @@ fn a_row_has_its_keys_newest_state_and_no_tombstone_is_undone_on_every_version()
         77
     );
     assert_eq!(
-        shop.scene.sql.column("SELECT event_id FROM walpost.inbox"),
-        ["c0"]
+        shop.scene.sql.number("SELECT count(*) FROM walpost.inbox"),
+        0
     );
     assert!(letters(&shop).is_empty());
     run.stop(0);
@@ -303,7 +307,7 @@ fn values_are_cast_and_never_cut_on_every_version() {
             .map(|(value, key): (_, i32)| event(&key.to_string(), 1, value)),
     );
     events.extend([
-        event("x", 1, "{}"),
+        event("x", 1, r#"{"mood": null}"#),
         tombstone("y", 1),
         Event {
             key: None,
@@ -311,6 +315,12 @@ fn values_are_cast_and_never_cut_on_every_version() {
         },
     ]);
     send(&shop, &events);
+    let foreseen = [
+        "mood: the value is no",
+        "code: the value has the wrong length",
+        "bits: the value has the wrong length",
+    ];
+    shop.walpost.command(&["check"]).expect(1, &foreseen);
     let mut run = shop.consume();
     wait_settled(&shop, events.len());
     let rows = shop
@@ -326,13 +336,18 @@ fn values_are_cast_and_never_cut_on_every_version() {
         ),
         [row]
     );
-    let expected = "21 22P02, 31 22001, 41 22001, 51 22001, 61 22001, 71 22026, 81 22021, 91 not_json, x1 22P02, y1 22P02, z1 no_key";
+    let expected = "21 22P02, 31 22001, 41 22001, 51 22001, 61 22001, 71 22026, 81 22021, 91 not_json, x1 column_value, y1 column_value, z1 no_key";
     assert_eq!(letters(&shop).join(", "), expected);
+    let named = r"SELECT substring(error_summary, '^column (\w+)') FROM walpost.consumer_dead_letter WHERE key <> '9' ORDER BY id";
+    assert_eq!(
+        shop.scene.sql.column(named).join(" "),
+        "mood code codes tags letter bits config_file id id"
+    );
     run.stop(0);
 }
 
 #[test]
-fn a_dead_letter_holds_its_key_and_its_event_is_not_written_by_a_repeat() {
+fn the_event_of_a_dead_letter_is_written_by_a_replay_and_not_by_a_repeat() {
     let shop = shop(1, VIEW, STATE);
     let (long, ignored) = (note("a", 1, "far too long"), note("b", 1, "far too long"));
     // After a restore another event can have the id of a dead letter.
@@ -355,24 +370,18 @@ fn a_dead_letter_holds_its_key_and_its_event_is_not_written_by_a_repeat() {
     );
     let mut run = shop.consume();
     wait_settled(&shop, 4);
-    send(&shop, &[note("a", 2, "held"), reused(note("d", 1, "new"))]);
-    wait_settled(&shop, 6);
+    send(&shop, &[reused(note("d", 1, "new"))]);
+    wait_settled(&shop, 5);
     assert_eq!(view(&shop), ["d 1 new"]);
     assert_eq!(
         letters(&shop),
-        [
-            "a1 22001",
-            "b1 22001",
-            "b1 22001",
-            "p1 other_scope",
-            "a2 held"
-        ]
+        ["a1 22001", "b1 22001", "b1 22001", "p1 other_scope"]
     );
     shop.scene.sql.run("ALTER TABLE order_view ALTER note TYPE text; SELECT walpost.consumer_ignore(2, 'test order')");
     shop.scene.sql.run("INSERT INTO order_view VALUES ('c', 2, 'by hand'); SELECT walpost.consumer_replay(1), walpost.consumer_replay(3)");
     send(&shop, &[ignored]);
-    wait_settled(&shop, 7);
-    wait_view(&shop, &["a 2 held", "c 2 by hand", "d 1 new"]);
+    wait_settled(&shop, 6);
+    wait_view(&shop, &["a 1 far too long", "c 2 by hand", "d 1 new"]);
     until("the stale one is resolved", 60, || {
         (letters(&shop)[2] == "b1 version_stale").then_some(())
     });
@@ -437,28 +446,8 @@ fn a_table_that_is_missing_locked_or_altered_makes_the_consumer_wait() {
 
 /// A key is in two partitions after some were added.
 #[test]
-fn the_manuals_steps_bring_back_a_row_that_an_old_tombstone_without_a_version_has_deleted() {
-    let shop = shop(1, VIEW, STATE);
-    let unnumbered = Event {
-        version: None,
-        ..tombstone("k", 0)
-    };
-    let history = [note("k", 1, "one"), unnumbered, note("k", 2, "two")];
-    send(&shop, &history[2..]);
-    send(&shop, &history);
-    send(&shop, &[note("last", 1, "one")]);
-    let mut run = shop.consume();
-    wait_view(&shop, &["last 1 one"]);
-    let forget = "DELETE FROM walpost.consumer_version WHERE key_sha256 = sha256('k')";
-    shop.scene.sql.run(forget);
-    send(&shop, &history);
-    wait_view(&shop, &["k 2 two", "last 1 one"]);
-    run.stop(0);
-}
-
-#[test]
 fn an_old_state_is_not_inserted_beside_its_tombstone_in_another_partition() {
-    let gate = "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NEW; END';
+    let gate = "CREATE FUNCTION gate() RETURNS trigger LANGUAGE plpgsql SET lock_timeout = 0 AS 'BEGIN PERFORM pg_advisory_xact_lock_shared(1); RETURN NEW; END';
         CREATE TRIGGER gate BEFORE INSERT ON order_view FOR EACH ROW EXECUTE FUNCTION gate()";
     let shop = shop(2, &format!("{VIEW}; {gate}"), STATE);
     let waiting = |count| {

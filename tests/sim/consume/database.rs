@@ -13,6 +13,7 @@ use walpost::{
         Aggregate, CallResult, ConsumerRecord, DeadLetterCause, DueDeadLetter, EventTimes,
         FencingToken, FunctionStore, IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership,
         PartitionStore, RetryOutcome, VersionGaps, VersionGuard, decision::WaitReason,
+        tombstone::Tombstone,
     },
     core::dead_letter::{messages::Fault, rule, state::Change},
 };
@@ -562,6 +563,11 @@ impl PartitionStore for Connection {
             Some(())
         })
         .await
+    }
+
+    async fn keep_tombstones(&mut self, _: &HashMap<Aggregate, Tombstone>) -> Result<(), Lost> {
+        // No record has a position, so no tombstone hides an event.
+        Ok(())
     }
 
     async fn read_version_guard(

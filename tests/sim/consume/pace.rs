@@ -16,7 +16,7 @@ use walpost::{
             Aggregate, Applier as _, ApplySettings, CallResult, ConsumerRecord, DueDeadLetter,
             EventTimes, FencingToken, FunctionStore, IdOrder, InboxFacts, LookupStore,
             NewDeadLetter, Ownership, PartitionStore, ReadWindow, RetryOutcome, VersionGaps,
-            VersionGuard, http, sql,
+            VersionGuard, http, sql, tombstone::Tombstone,
         },
         status::{Component, ConsumerStatus},
     },
@@ -186,6 +186,10 @@ impl PartitionStore for Bench {
     }
 
     async fn raise_versions(&mut self, _: &HashMap<Aggregate, i64>) -> Result<(), ()> {
+        unreachable!("events without versions cause no statement")
+    }
+
+    async fn keep_tombstones(&mut self, _: &HashMap<Aggregate, Tombstone>) -> Result<(), ()> {
         unreachable!("events without versions cause no statement")
     }
 

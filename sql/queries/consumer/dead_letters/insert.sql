@@ -3,11 +3,12 @@
 -- The record: $7 partition, $8 offset, $9 key, $10 headers, $11 value, $12 time in milliseconds
 -- The error:  $13 class, $14 code, $15 text, $16 summary; all NULL if it is only held
 -- The retry:  $17 whether it is only held behind its key, $18 status otherwise, $19 seconds until the retry, or NULL
+-- The key:    $20 whether it holds its key, $21 whether its type is in delete_types
 INSERT INTO walpost.consumer_dead_letter (
   consumer, event_id, shared_id, event_type, scope, version,
   partition, "offset", key, headers, value, record_at,
   error_class, error_code, error_text, error_summary,
-  status, held_behind, replaying_since, first_failed_at, last_failed_at, next_retry_at)
+  status, held_behind, replaying_since, first_failed_at, last_failed_at, next_retry_at, holds_key, has_delete_type)
 SELECT $1, $2, $3, $4, $5, $6,
   $7, $8, $9, $10, $11, pg_catalog.to_timestamp($12 / 1000.0),
   $13, $14, $15, $16,
@@ -17,7 +18,7 @@ SELECT $1, $2, $3, $4, $5, $6,
   pg_catalog.clock_timestamp() AS replaying_since,
   CASE WHEN NOT $17 THEN pg_catalog.clock_timestamp() END AS first_failed_at,
   CASE WHEN NOT $17 THEN pg_catalog.clock_timestamp() END AS last_failed_at,
-  pg_catalog.clock_timestamp() + $19 * interval '1 second' AS next_retry_at
+  pg_catalog.clock_timestamp() + $19 * interval '1 second' AS next_retry_at, $20, $21
 FROM (SELECT (
   -- The first open dead letter of the aggregate is locked. After partitions were added, another worker may be
   -- about to close it, and would not release a row that it cannot see yet.
@@ -26,7 +27,7 @@ FROM (SELECT (
   FROM walpost.consumer_dead_letter d
   -- With = on the consumer, the primary key would have the wanted order too, and its scan reads all dead letters.
   WHERE d.consumer = ANY ((SELECT ARRAY[$1])::text[]) AND pg_catalog.sha256(d.key) = pg_catalog.sha256(e.key)
-    AND d.key = e.key AND coalesce(d.scope = e.scope, true) AND d.error_code IS DISTINCT FROM 'version_gap'
+    AND d.key = e.key AND coalesce(d.scope = e.scope, true) AND d.error_code IS DISTINCT FROM 'version_gap' AND d.holds_key
     AND d.status IN ('pending', 'replaying', 'held', 'dead') /* open */
   ORDER BY d.consumer, d.id LIMIT 1
   -- end

@@ -10,7 +10,9 @@ WITH behind AS MATERIALIZED (
     LATERAL (SELECT * FROM walpost.consumer_dead_letter WHERE id = e.id OFFSET 0) AS h,
     LATERAL ((
       -- An ordinary head is followed by ordinary dead letters, by id.
-      SELECT NULL::bigint AS version, d.status IN ('replaying', 'held') /* runnable */ AS may_run,
+      -- One that holds no key is a head of its own. One without a version may have to wait for such a one.
+      SELECT NULL::bigint AS version, d.status IN ('replaying', 'held') /* runnable */ AND d.holds_key AND h.holds_key
+        AND (d.version IS NOT NULL OR h.version IS NULL) AS may_run,
       -- shared: of the same aggregate
       d.id, d.partition, d.scope,
       coalesce(pg_catalog.octet_length(d.value), 0) + pg_catalog.pg_column_size(d.headers) AS bytes
@@ -38,7 +40,9 @@ SELECT b.head,
   -- shared: columns for a retry
   d.id, d.attempts, d.event_id, d.shared_id, d.event_type, d."offset", d.key, d.headers, d.value,
   (extract(epoch FROM d.record_at) * 1000)::bigint AS at,
-  d.error_code IS NOT DISTINCT FROM 'version_gap' AS is_gap, d.is_accepted
+  d.error_code IS NOT DISTINCT FROM 'version_gap' AS is_gap, d.is_accepted,
+  -- Only an operator's replay by id or by code retries such a dead letter.
+  d.error_code IS NOT DISTINCT FROM 'no_version' AND (d.value IS NULL OR d.has_delete_type) AS is_accepted_tombstone
   -- end
 FROM (SELECT *, pg_catalog.sum(bytes) OVER (ORDER BY head, version, id) AS total FROM behind WHERE may_run) AS b,
   LATERAL (SELECT * FROM walpost.consumer_dead_letter WHERE id = b.id OFFSET 0 FOR UPDATE) AS d

@@ -10,7 +10,7 @@ WITH successor AS MATERIALIZED (
       WHERE d.consumer = ANY ((SELECT ARRAY[h.consumer])::text[]) AND d.id > h.id
         AND pg_catalog.sha256(d.key) = pg_catalog.sha256(h.key) AND d.key = h.key AND coalesce(d.scope = h.scope, true)
         AND d.status IN ('pending', 'replaying', 'held', 'dead') /* open */
-        AND d.error_code IS DISTINCT FROM 'version_gap'
+        AND d.error_code IS DISTINCT FROM 'version_gap' AND d.holds_key
       ORDER BY d.consumer, d.id LIMIT 1) AS f
   WHERE f.partition = h.partition AND f.scope IS NOT DISTINCT FROM h.scope
 )
@@ -22,5 +22,7 @@ RETURNING (SELECT pg_catalog.max(s.predecessor) FROM successor s WHERE s.id = d.
   -- shared: columns for a retry
   d.id, d.attempts, d.event_id, d.shared_id, d.event_type, d."offset", d.key, d.headers, d.value,
   (extract(epoch FROM d.record_at) * 1000)::bigint AS at,
-  d.error_code IS NOT DISTINCT FROM 'version_gap' AS is_gap, d.is_accepted
+  d.error_code IS NOT DISTINCT FROM 'version_gap' AS is_gap, d.is_accepted,
+  -- Only an operator's replay by id or by code retries such a dead letter.
+  d.error_code IS NOT DISTINCT FROM 'no_version' AND (d.value IS NULL OR d.has_delete_type) AS is_accepted_tombstone
   -- end

@@ -7,7 +7,7 @@ WITH first AS MATERIALIZED (
     pg_catalog.min(pg_catalog.min(id)) FILTER (WHERE scope IS NULL) OVER of_key AS first_without_scope
   FROM walpost.consumer_dead_letter
   WHERE consumer = $1 AND key IS NOT NULL AND status IN ('pending', 'replaying', 'held', 'dead') /* open */
-    AND error_code IS DISTINCT FROM 'version_gap'
+    AND error_code IS DISTINCT FROM 'version_gap' AND holds_key
   GROUP BY key, scope
   WINDOW of_key AS (PARTITION BY key)
 ), orphan AS MATERIALIZED (

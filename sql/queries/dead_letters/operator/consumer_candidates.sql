@@ -9,8 +9,10 @@ FROM (
   {consumer_dead_letters}
 ) l
 WHERE NOT ($13 AND status IN ('pending', 'dead') /* allows Replay */ AND
+    (error_code IS NOT DISTINCT FROM 'no_version' AND is_tombstone OR
     -- shared: needs decision
     coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
     -- end
+    )
   ) AND
   {selection}

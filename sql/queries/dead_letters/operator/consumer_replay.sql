@@ -3,9 +3,11 @@
 SELECT wanted.id,
   -- PostgreSQL calls a volatile function of the select list after the sort.
   CASE WHEN status IN ('pending', 'dead') /* allows Replay */ AND NOT ($2 = 'failed' AND
+      (error_code IS NOT DISTINCT FROM 'no_version' AND (value IS NULL OR has_delete_type) OR
       -- shared: needs decision
       coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
       -- end
+      )
     )
     -- Accepting a version a second time is no error.
     OR $2 <> 'failed' AND status = 'replaying' AND error_code IN ('version_gap', 'version_late')
@@ -13,9 +15,11 @@ SELECT wanted.id,
   THEN walpost.consumer_replay(l.id) END AS new_status,
   pg_catalog.clock_timestamp() AS done_at,
   CASE WHEN $2 = 'failed' AND status IN ('pending', 'dead') /* allows Replay */ AND
+    (error_code IS NOT DISTINCT FROM 'no_version' AND (value IS NULL OR has_delete_type) OR
     -- shared: needs decision
     coalesce(error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late'), false)
     -- end
+    )
   THEN error_code END AS needs_code,
   -- shared: never failed
   coalesce(status = 'held' OR error_code = 'version_gap' OR status = 'replaying' AND error_class IS NULL, false)

@@ -1,181 +1,292 @@
-//! Proposes `consumer.columns` from the names of a table's columns, and those of sampled members and headers.
+//! Proposes `consumer.columns` from the names of a table's columns, and those of sampled members and headers. Where several
+//! sources or columns fit, it takes none, and asks.
 
-use std::collections::BTreeSet;
-
+use super::sources::{SampledSources, fold, is_bare, path_to};
 use crate::{
-    base::toml_string::toml_string,
+    base::{finding::Findings, toml_string::toml_string},
     consume::{
         consumer::{Consumer, TableMode},
-        core::ConsumerRecord,
-        event::row::TextForm,
-        store::table::layout::Column,
+        core::{ConsumerRecord, identity::is_uuid},
+        event::value::{Scalar, TextForm},
+        store::table::column::Column,
     },
-    core::codec::json::{Tape, Value},
 };
 
-/// Deep enough for an object inside the state inside an envelope.
-const DEEPEST: usize = 4;
+const ID: &str = "consumer.columns";
 
-/// A map with ids as its keys could have any number of members.
-const MOST_SOURCES: usize = 10_000;
+/// Rivals in a question, at most.
+const MOST_RIVALS: usize = 5;
 
-/// A member or a header of the sampled records.
-#[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct SampledSource {
-    /// The lowest is preferred: the depth of a member, and then a header.
-    rank: usize,
-    /// As `columns` writes it.
-    text: String,
-    /// The folded names of the columns that it fits: its own, and that with its parent's in front.
-    names: [String; 2],
-}
+/// A question or an obstacle, and what the user does about it.
+type Question = (String, String);
 
-/// Returns the line for the configuration, and names the columns for which no source was found.
-pub fn advice(
+/// `records` are those that the table would get as rows.
+pub fn propose(
     consumer: &Consumer,
     mode: TableMode,
     columns: &[Column],
-    records: &[ConsumerRecord],
-) -> String {
-    let sampled = sampled_sources(records);
-    let columns = Vec::from_iter(columns.iter().filter(|column| !column.is_generated));
-    let unique = columns
-        .iter()
-        .position(|it| it.is_unique && (mode == TableMode::State || it.is_uuid()));
-    let version_name = consumer.parser.version.as_ref().map(|it| fold(it.name()));
-    let version = |fits: &dyn Fn(&str) -> bool| {
-        let is_version = |it: &&Column| it.can_hold_version() && fits(&fold(&it.name));
-        columns
-            .iter()
-            .position(is_version)
-            .filter(|_| mode == TableMode::State)
-    };
-    let version = version(&|name| name == "version" || version_name.as_deref() == Some(name))
-        .or_else(|| version(&|name| name.ends_with("version") || name == "revision"));
-    let mut pairs = Vec::new();
-    let mut others = Vec::new();
-    for (index, column) in columns.iter().enumerate() {
-        let source = match mode {
-            TableMode::State if Some(index) == unique => Some("key".into()),
-            TableMode::Events if Some(index) == unique => Some("id".into()),
-            _ if Some(index) == version => Some("version".into()),
-            _ => source_by_name(column, &sampled),
-        };
-        match source {
-            Some(source) => pairs.push(format!(
-                "{} = {}",
-                toml_key(&column.name),
-                toml_string(&source)
-            )),
-            None => others.push(column.name.as_str()),
-        }
-    }
-    let mut advice = format!(
-        "check this proposal, and add it to the [[consumer]]: columns = {{ {} }}",
-        pairs.join(", ")
-    );
-    if !others.is_empty() {
-        advice += &format!("; no source was found for {}", others.join(", "));
-    }
-    advice
-}
-
-fn source_by_name(column: &Column, sampled: &[SampledSource]) -> Option<String> {
-    let name = fold(&column.name);
-    let of_event = match name.as_str() {
-        "eventid" => Some("id"),
-        "eventtype" => Some("type"),
-        "occurredat" => Some("occurred_at"),
-        "aggregateid" => Some("key"),
-        _ => None,
-    };
-    let found = sampled.iter().find(|source| source.names.contains(&name));
-    let otherwise = match name.as_str() {
-        "type" => Some("type"),
-        "key" => Some("key"),
-        "payload" | "data" | "state" | "document" | "body" if column.form == TextForm::Json => {
-            Some("payload")
-        }
-        _ => None,
-    };
-    let source = of_event.or(found.map(|it| it.text.as_str())).or(otherwise);
-    // Without records, the likeliest source of a value that the table needs is a member of its name.
-    let guess =
-        || (sampled.is_empty() && column.needs_value).then(|| path_to("payload", &column.name))?;
-    source.map(Into::into).or_else(guess)
-}
-
-fn sampled_sources(records: &[ConsumerRecord]) -> Vec<SampledSource> {
-    let mut all = BTreeSet::new();
-    let mut tape = Tape::default();
-    let mut add = |source| _ = all.len() < MOST_SOURCES && all.insert(source);
-    for record in records {
-        for (name, _) in &record.headers {
-            add(SampledSource {
-                rank: usize::MAX,
-                text: format!("header.{name}"),
-                names: [fold(name), fold(name)],
-            });
-        }
-        if let Some(Ok(json)) = record.value.as_deref().map(|value| tape.parse(value)) {
-            add_members(json.root(), "payload", "", 1, &mut add);
-        }
-    }
-    Vec::from_iter(all)
-}
-
-fn add_members(
-    object: Value<'_>,
-    path: &str,
-    parent: &str,
-    depth: usize,
-    add: &mut dyn FnMut(SampledSource),
+    records: &[&ConsumerRecord],
+    findings: &mut Findings,
 ) {
-    // Kafka Connect's wrapper describes the state in member `schema`, with members such as `name` and `type`.
-    let is_wrapper = depth == 1 && object.get("payload").is_some();
-    for (name, value) in object
-        .members()
-        .filter(|(name, _)| !(is_wrapper && *name == "schema"))
-    {
-        let Some(text) = path_to(path, name) else {
-            continue;
-        };
-        if depth < DEEPEST {
-            add_members(value, &text, name, depth + 1, add);
+    let name = &consumer.name;
+    let mut proposal = Proposal {
+        columns: Vec::from_iter(columns.iter().filter(|it| !it.is_generated)),
+        sources: SampledSources::of(records),
+        records,
+        questions: Vec::new(),
+    };
+    let (kind, fixed) = match mode {
+        TableMode::State => (
+            "With `version`, its table has one row for each key, with the newest state",
+            proposal.find_key_and_version(consumer),
+        ),
+        TableMode::Events => (
+            "Without `version`, its table gets one row for each event; for each key's newest state, set `version`",
+            proposal.find_id(),
+        ),
+    };
+    let message = format!("consumer {name} has no `columns`. {kind}");
+    match fixed {
+        Ok(fixed) => findings.fail(ID, name, message, &proposal.complete(&fixed)),
+        Err((why, fix)) => findings.fail(ID, name, format!("{message}. {why}"), &fix),
+    }
+    for (question, fix) in proposal.questions {
+        findings.warn(ID, name, format!("consumer {name}: {question}"), &fix);
+    }
+}
+
+struct Proposal<'a> {
+    columns: Vec<&'a Column>,
+    sources: SampledSources,
+    records: &'a [&'a ConsumerRecord],
+    questions: Vec<Question>,
+}
+
+/// The columns without which the configuration is refused, each with its source.
+type Fixed<'a> = Vec<(&'a Column, &'static str)>;
+
+impl<'a> Proposal<'a> {
+    /// Returns the columns that pass `fits`, narrowed by each preference that some of them pass.
+    fn narrow(
+        &self,
+        fits: impl Fn(&Column) -> bool,
+        preferences: &[&dyn Fn(&Column) -> bool],
+    ) -> Vec<&'a Column> {
+        let mut found = Vec::from_iter(self.columns.iter().copied().filter(|it| fits(it)));
+        for prefers in preferences {
+            if found.iter().any(|it| prefers(it)) {
+                found.retain(|it| prefers(it));
+            }
         }
-        let names = [fold(name), fold(parent) + &fold(name)];
-        add(SampledSource {
-            rank: depth,
-            text,
-            names,
-        });
+        found
+    }
+
+    fn find_key_and_version(&mut self, consumer: &Consumer) -> Result<Fixed<'a>, Question> {
+        let takes_keys = |column: &Column| {
+            let mut keys = self
+                .records
+                .iter()
+                .filter_map(|it| it.key.as_deref())
+                .peekable();
+            column.is_unique
+                && column.key_kind().is_some_and(|kind| {
+                    keys.peek().is_none() || keys.any(|key| kind.identity(key).is_ok())
+                })
+        };
+        let equals_key = |column: &Column| {
+            self.sources
+                .rivals(&column.name)
+                .iter()
+                .any(|it| it.is_key())
+        };
+        let keys = self.narrow(takes_keys, &[&equals_key, &|it| !it.has_default]);
+        let lack = "no column of its own has a unique index and can take the records' keys";
+        let key = only(
+            &keys,
+            "key",
+            lack,
+            "add a column such as `key text UNIQUE`. To keep a key of several columns, use a function",
+        )?;
+        let namesakes = self.sources.rivals(&key.name);
+        if let Some(other) = namesakes.first().filter(|_| !equals_key(key)) {
+            let question = format!(
+                "is column {} meant to have the record's key? That differs from {}",
+                key.name, other.text
+            );
+            let fix = "if not, give the key a unique column of its own, or use a function";
+            self.questions.push((question, fix.into()));
+        }
+        let attribute = consumer.parser.version.as_ref().map_or("", |it| it.name());
+        let attribute = fold(attribute.rsplit("->").next().unwrap_or_default());
+        let may_be_version = |column: &Column| {
+            let name = fold(&column.name);
+            let is_of_format = ["schema", "api"].iter().any(|it| name.starts_with(it));
+            let fits = name == attribute
+                || name == "revision"
+                || name.ends_with("version") && !is_of_format;
+            fits && column.can_hold_version() && column.name != key.name
+        };
+        let is_namesake = |it: &Column| fold(&it.name) == attribute;
+        let versions = self.narrow(
+            may_be_version,
+            &[&is_namesake, &|it| fold(&it.name) == "version"],
+        );
+        let lack = "no column has an integer type and the name of a version";
+        let version = only(
+            &versions,
+            "version",
+            lack,
+            "add a column `version bigint`, or write `columns` yourself",
+        )?;
+        Ok(vec![(key, "key"), (version, "version")])
+    }
+
+    fn find_id(&mut self) -> Result<Fixed<'a>, Question> {
+        let names_event = |it: &Column| ["eventid", "messageid"].contains(&fold(&it.name).as_str());
+        let ids = self.narrow(|it| it.is_unique && it.is_uuid(), &[&names_event]);
+        let lack = "no column of type uuid has a unique index of its own for the event's id";
+        let id = only(
+            &ids,
+            "id",
+            lack,
+            "add a column `event_id uuid UNIQUE`, set `version`, or use a function",
+        )?;
+        let has_uuid_as_key = |it: &&ConsumerRecord| {
+            it.key
+                .as_deref()
+                .is_some_and(|key| str::from_utf8(key).is_ok_and(is_uuid))
+        };
+        if !names_event(id) && (self.records.is_empty() || self.records.iter().any(has_uuid_as_key))
+        {
+            let question = format!(
+                "is column {} the id of an event, or of the entity that events change?",
+                id.name
+            );
+            let fix = "for an entity's id, the proposal is wrong: set `version`, or use a function if the events have none";
+            self.questions.push((question, fix.into()));
+        }
+        Ok(vec![(id, "id")])
+    }
+
+    /// Returns the line for the configuration, and names the columns for which no source was found.
+    fn complete(&mut self, fixed: &Fixed<'a>) -> String {
+        let mut pairs = Vec::new();
+        let mut others = Vec::new();
+        for column in self.columns.clone() {
+            let source = match fixed.iter().find(|(it, _)| it.name == column.name) {
+                Some((_, source)) => Ok(Some((*source).into())),
+                // The table numbers its rows itself.
+                None if column.is_unique && column.has_default => Ok(None),
+                None => self.source_by_name(column),
+            };
+            match source {
+                Ok(Some(source)) => pairs.push(pair(column, &source)),
+                Ok(None) => others.push(column.name.as_str()),
+                Err(question) => self.questions.push(question),
+            }
+        }
+        let mut advice = format!(
+            "check this proposal, and add it to the [[consumer]]: columns = {{ {} }}",
+            pairs.join(", ")
+        );
+        if !others.is_empty() {
+            advice += &format!("; no source was found for {}", others.join(", "));
+        }
+        advice
+    }
+
+    fn source_by_name(&self, column: &Column) -> Result<Option<String>, Question> {
+        let name = fold(&column.name);
+        let of_event = match name.as_str() {
+            "eventid" => Some("id"),
+            "eventtype" => Some("type"),
+            "occurredat" => Some("occurred_at"),
+            "aggregateid" => Some("key"),
+            _ => None,
+        };
+        let otherwise = match name.as_str() {
+            "type" => Some("type"),
+            "key" => Some("key"),
+            "payload" | "data" | "state" | "document" | "body"
+                if column.kind.form == TextForm::Json =>
+            {
+                Some("payload")
+            }
+            _ => None,
+        };
+        let ask = |question: String, choices: Vec<String>| {
+            let pairs = Vec::from_iter(choices.iter().map(|it| format!("`{}`", pair(column, it))));
+            Err((
+                question,
+                format!("add one of these to `columns`: {}", pairs.join(", ")),
+            ))
+        };
+        match &self.sources.rivals(&column.name)[..] {
+            _ if of_event.is_some() => Ok(of_event.map(Into::into)),
+            // Without records, the likeliest source of a value that the table needs is a member of its name.
+            [] if otherwise.is_none() && self.sources.is_empty() && column.needs_value => {
+                Ok(path_to("payload", &column.name))
+            }
+            [] => Ok(otherwise.map(Into::into)),
+            [only] if only.has_number && column.kind.scalar == Scalar::Moment => {
+                let units = ["seconds", "milliseconds", "microseconds"];
+                let question = format!(
+                    "column {} would get a number from {}. What does that count since 1970?",
+                    column.name, only.text
+                );
+                ask(
+                    question,
+                    Vec::from(units.map(|unit| format!("{unit}({})", only.text))),
+                )
+            }
+            [only] => Ok(Some(only.text.clone())),
+            rivals => {
+                let rivals = &rivals[..rivals.len().min(MOST_RIVALS)];
+                let described = rivals.iter().map(|it| {
+                    format!(
+                        "{} (in {} of {} records)",
+                        it.text,
+                        it.records(),
+                        self.records.len()
+                    )
+                });
+                let question = format!(
+                    "which source fills column {}: {}?",
+                    column.name,
+                    Vec::from_iter(described).join(" or ")
+                );
+                ask(question, rivals.iter().map(|it| it.text.clone()).collect())
+            }
+        }
     }
 }
 
-/// `None`: no path can name this member.
-fn path_to(parent: &str, name: &str) -> Option<String> {
-    if is_bare(name) {
-        return Some(format!("{parent}->{name}"));
+/// Returns the one column that can have this source.
+fn only<'a>(
+    found: &[&'a Column],
+    source: &str,
+    lack: &str,
+    fix: &str,
+) -> Result<&'a Column, Question> {
+    match found {
+        [one] => Ok(one),
+        [] => Err((format!("Nothing is proposed, because {lack}"), fix.into())),
+        several => {
+            let names = Vec::from_iter(several.iter().map(|it| it.name.as_str())).join(" or ");
+            let fix = format!(
+                "write `columns` yourself, with the source \"{source}\" for that column; see `walpost docs projections`"
+            );
+            Err((format!("Which column takes the {source}: {names}?"), fix))
+        }
     }
-    (!name.contains('\'')).then(|| format!("{parent}->'{name}'"))
 }
 
-fn is_bare(name: &str) -> bool {
-    !name.is_empty()
-        && name
-            .bytes()
-            .all(|it| it.is_ascii_alphanumeric() || it == b'_')
-}
-
-fn toml_key(name: &str) -> String {
-    if is_bare(name) {
-        name.into()
+fn pair(column: &Column, source: &str) -> String {
+    let name = &column.name;
+    let key = if is_bare(name) {
+        name.clone()
     } else {
         toml_string(name)
-    }
-}
-
-/// Makes `customer_id` and `customerId` equal.
-fn fold(name: &str) -> String {
-    name.to_lowercase().replace(['_', '-'], "")
+    };
+    format!("{key} = {}", toml_string(source))
 }

@@ -128,13 +128,12 @@ pub async fn store_unsendable<S: PartitionStore>(
     // stored.
     let versions = VersionGuard::read(store, &records, gaps).await?;
     let mut outcomes = Vec::new();
-    letters.retain(|letter| {
+    letters.retain_mut(|letter| {
+        versions.give_present_version(&mut letter.record);
         let Some(outcome) = letter.outcome_without_call(&versions) else {
             return true;
         };
-        if outcome == RetryOutcome::Stale {
-            batch.count_stale(&letter.record.event_id);
-        }
+        batch.count_outcome(&letter.record.event_id, &outcome);
         outcomes.push((letter.id, outcome));
         false
     });

@@ -212,6 +212,7 @@ impl RecordQueue {
                     let letter_id = None;
                     facts.versions.add_gap_letter(record, letter_id);
                 }
+                RecordAction::Wait(wait) if !wait.holds_key() => {}
                 // It is held, waits for an operator, or is invalid.
                 RecordAction::Wait(_) | RecordAction::Reject => facts.hold(record),
                 // It is skipped, as a duplicate is.

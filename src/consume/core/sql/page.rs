@@ -71,20 +71,21 @@ impl DeadLetterPage {
     /// A letter needs no call if it is invalid, or if its version is out of order.
     pub fn next_call(&mut self, most: usize) -> Option<(&DueDeadLetter, Vec<&ConsumerRecord>)> {
         loop {
-            let (_, letter) = self.waiting.front()?;
+            let (_, letter) = self.waiting.front_mut()?;
+            self.versions.give_present_version(&mut letter.record);
             let Some(outcome) = letter.outcome_without_call(&self.versions) else {
                 break;
             };
-            if outcome == RetryOutcome::Stale {
-                self.batch.count_stale(&letter.record.event_id);
-            }
+            self.batch.count_outcome(&letter.record.event_id, &outcome);
             self.end_first(outcome);
         }
         // Each letter is judged as if those before it were applied. The call may fail, so this uses a copy.
         let mut versions = self.versions.clone();
         let mut records = Vec::new();
         for (_, letter) in self.waiting.iter().take(most) {
-            if letter.outcome_without_call(&versions).is_some() {
+            if letter.record.takes_present_version
+                || letter.outcome_without_call(&versions).is_some()
+            {
                 break;
             }
             versions.raise(&letter.record);
@@ -97,15 +98,17 @@ impl DeadLetterPage {
     pub fn apply(&mut self, count: usize, skipped: &SkippedInCall) {
         self.successful_calls += 1;
         for (index, (_, letter)) in self.waiting.drain(..count).enumerate() {
-            if matches!(skipped, SkippedInCall::Stale(stale) if stale.binary_search(&index).is_ok())
-            {
-                self.batch.count_stale(&letter.record.event_id);
-                self.ended.push((letter, RetryOutcome::Stale));
-                continue;
-            }
-            self.versions.raise(&letter.record);
-            self.batch.apply(&letter.record);
-            self.ended.push((letter, RetryOutcome::Resolved));
+            let outcome = match skipped.hidden.binary_search_by_key(&index, |it| it.0) {
+                Ok(at) => RetryOutcome::Hidden(skipped.hidden[at].1),
+                Err(_) if skipped.stale.binary_search(&index).is_ok() => RetryOutcome::Stale,
+                Err(_) => {
+                    self.versions.raise(&letter.record);
+                    self.batch.apply(&letter.record);
+                    RetryOutcome::Resolved
+                }
+            };
+            self.batch.count_outcome(&letter.record.event_id, &outcome);
+            self.ended.push((letter, outcome));
         }
     }
 
@@ -130,8 +133,8 @@ impl DeadLetterPage {
             return;
         };
         match outcome {
-            // A higher version was applied, so the letter is resolved, and the rest of its key goes on.
-            RetryOutcome::Stale => {}
+            // The letter is resolved or holds no key, so the rest of its key goes on.
+            RetryOutcome::Stale | RetryOutcome::Unlisted | RetryOutcome::Hidden(_) => {}
             // It becomes a gap letter, which does not hold its key. The rest of the key stays on the page,
             // because the missing version may be among them.
             RetryOutcome::Waits { .. } if !letter.is_gap => {

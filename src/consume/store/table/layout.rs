@@ -1,14 +1,19 @@
 //! The columns of the handler's table as the catalogue has them, whether they fit `consumer.columns`, and the statements
 //! that follow from both.
 
-use tokio_postgres::{Client, Row, types::Type};
+use tokio_postgres::{Client, Row};
 
+use super::column::Column;
 use crate::{
     base::table_name::TableName,
     config::columns::ColumnSource,
     consume::{
         consumer::{TableMode, TableTarget},
-        event::row::{TextForm, WantedColumn},
+        core::key::KeyKind,
+        event::{
+            row::WantedColumn,
+            value::{Scalar, TextForm},
+        },
         store::statement::statement,
     },
     postgres::client::{
@@ -17,69 +22,25 @@ use crate::{
     },
 };
 
-#[derive(Clone)]
-pub struct Column {
-    pub name: String,
-    /// The type as SQL, without a length and without a domain.
-    cast: String,
-    /// `None`: it is not built in.
-    built_in: Option<Type>,
-    pub form: TextForm,
-    pub is_generated: bool,
-    /// It is NOT NULL, and has no default.
-    pub needs_value: bool,
-    /// It alone has a unique index that `ON CONFLICT` can use.
-    pub is_unique: bool,
-}
-
-impl Column {
-    pub fn is_uuid(&self) -> bool {
-        self.built_in == Some(Type::UUID)
-    }
-
-    pub fn can_hold_version(&self) -> bool {
-        matches!(
-            self.built_in,
-            Some(Type::INT2 | Type::INT4 | Type::INT8 | Type::NUMERIC)
-        )
-    }
-
-    fn from_row(row: &Row) -> Result<Self, tokio_postgres::Error> {
-        let built_in = Type::from_oid(row.try_get("type_oid")?);
-        let element: Option<u32> = row.try_get("element_oid")?;
-        let form = match (&built_in, element.map(Type::from_oid)) {
-            (Some(Type::JSON | Type::JSONB), _) => TextForm::Json,
-            (Some(Type::BYTEA), _) => TextForm::Bytes,
-            (_, Some(Some(Type::JSON | Type::JSONB))) => TextForm::JsonArray,
-            (_, Some(_)) => TextForm::Array,
-            (_, None) => TextForm::Plain,
-        };
-        Ok(Column {
-            name: row.try_get("name")?,
-            cast: row.try_get("type")?,
-            built_in,
-            form,
-            is_generated: row.try_get("is_generated")?,
-            needs_value: row.try_get("needs_value")?,
-            is_unique: row.try_get("is_unique")?,
-        })
-    }
-}
-
 pub struct TableDefinition {
     pub columns: Vec<Column>,
     is_logged: bool,
     /// A trigger may fill columns of a new row.
-    has_trigger: bool,
+    pub has_trigger: bool,
     has_own_cascade: bool,
     has_policies: bool,
 }
 
 impl TableDefinition {
-    /// `None`: there is no such table.
+    /// `None`: there is no such table. Unlike a transaction, this also looks at each partition.
     pub async fn read(client: &Client, name: &TableName) -> anyhow::Result<Option<Self>> {
         let read = statement!("table/columns", name.schema, name.name);
-        Ok(Self::from_rows(&read.query(client).await?)?)
+        let Some(mut definition) = Self::from_rows(&read.query(client).await?)? else {
+            return Ok(None);
+        };
+        let read = statement!("table/unlogged_partition", name.schema, name.name);
+        definition.is_logged &= read.query(client).await?.is_empty();
+        Ok(Some(definition))
     }
 
     pub(super) fn from_rows(rows: &[Row]) -> Result<Option<Self>, tokio_postgres::Error> {
@@ -117,6 +78,8 @@ pub struct TableLayout {
     unique: usize,
     /// The index of the version's column. `None`: each event is one row.
     version: Option<usize>,
+    /// Of a table with versions.
+    key_kind: KeyKind,
     /// The columns that need a value, and get none but from a trigger.
     left_to_trigger: Vec<String>,
     /// Deleting a row can delete those of other keys.
@@ -133,30 +96,32 @@ impl TableLayout {
             fix,
         };
         if !definition.is_logged {
-            let what = "is unlogged, so a crash would empty it while the consumer's position stays";
+            let what = "is unlogged, or has an unlogged partition, so a crash would remove rows while the consumer's position stays";
             return Err(misfit(what, "make it a logged table"));
         }
         let is_configured = |column: &Column| target.columns.contains_key(&column.name);
         let (mut columns, others): (Vec<_>, Vec<_>) =
             definition.columns.into_iter().partition(is_configured);
         columns.sort_unstable_by(|a, b| a.name.cmp(&b.name));
-        for (index, name) in target.columns.keys().enumerate() {
+        for (index, (name, sources)) in target.columns.iter().enumerate() {
+            let has_unit = sources.alternatives().iter().any(|it| it.unit.is_some());
             let (what, fix) = match columns.get(index).filter(|column| column.name == *name) {
                 None => ("has no column", "add it, or correct consumer.columns"),
                 Some(column) if column.is_generated => {
                     ("generates column", "leave it out of consumer.columns")
                 }
-                Some(column)
-                    if matches!(
-                        column.built_in,
-                        Some(Type::NAME | Type::CHAR | Type::NAME_ARRAY | Type::CHAR_ARRAY)
-                    ) =>
-                {
-                    (
-                        "would cut a long value in column",
-                        "change its type to text",
-                    )
-                }
+                Some(column) if column.cuts_long_values() => (
+                    "would cut a long value in column",
+                    "change its type to text",
+                ),
+                Some(column) if column.has_fields => (
+                    "would misread a value in an interval with fields, column",
+                    "change its type to interval",
+                ),
+                Some(column) if has_unit && column.kind.scalar != Scalar::Moment => (
+                    "has no date and no timestamp in column",
+                    "leave the unit out of its source in consumer.columns",
+                ),
                 Some(_) => continue,
             };
             return Err(misfit(&format!("{what} {}", ident(name)), fix));
@@ -174,9 +139,10 @@ impl TableLayout {
         }
         let find = |source: ColumnSource, fits: fn(&Column) -> bool| {
             let mut all = target.columns.values().zip(&columns);
-            all.position(|(own, column)| *own == source && fits(column))
+            all.position(|(own, column)| own.is(&source) && fits(column))
         };
-        let add_index = "give that column alone a primary key or a unique index, neither partial nor deferrable";
+        let add_index = "give that column alone a primary key or a unique index, neither partial nor deferrable, and drop a deferrable one";
+        let mut key_kind = KeyKind::Exact;
         let (unique, version) = match target.mode {
             TableMode::State => {
                 let key = find(ColumnSource::Key, |column| column.is_unique);
@@ -185,6 +151,10 @@ impl TableLayout {
                         "has no unique index on the column with source \"key\"",
                         add_index,
                     )
+                })?;
+                key_kind = columns[key].key_kind().ok_or_else(|| {
+                    let what = format!("can take two different keys for one in column {}, so a tombstone might not stop an old event", ident(&columns[key].name));
+                    misfit(&what, "give it type text with a deterministic collation, uuid or bigint")
                 })?;
                 let version = find(ColumnSource::Version, Column::can_hold_version);
                 let what = "cannot compare versions in the column with source \"version\"";
@@ -216,18 +186,32 @@ impl TableLayout {
             columns,
             unique,
             version,
+            key_kind,
             left_to_trigger,
             has_own_cascade: definition.has_own_cascade,
             has_policies: definition.has_policies,
         })
     }
 
+    /// In the order of `consumer.columns`.
+    pub fn columns(&self) -> &[Column] {
+        &self.columns
+    }
+
+    pub fn key_kind(&self) -> KeyKind {
+        self.key_kind
+    }
+
+    pub fn unique_name(&self) -> &str {
+        &self.columns[self.unique].name
+    }
+
     pub fn all_columns(&self) -> Vec<WantedColumn> {
-        self.columns.iter().map(|it| it.form).enumerate().collect()
+        self.columns.iter().map(|it| it.kind).enumerate().collect()
     }
 
     pub fn unique_column(&self) -> WantedColumn {
-        (self.unique, self.columns[self.unique].form)
+        (self.unique, self.columns[self.unique].kind)
     }
 
     pub fn is_left_to_trigger(&self, column: &str) -> bool {
@@ -244,13 +228,35 @@ impl TableLayout {
             table = self.table,
             unique = self.name(self.unique),
             cast = self.columns[self.unique].cast,
+            collate = self.collate(),
             version = self.version_of_row(),
         )
     }
 
+    /// Like the read statement, and says for each column whether the row has a value there.
+    pub fn filled_statement(&self) -> String {
+        let test = |it| format!("pg_catalog.num_nonnulls(t.{}) = 1", self.name(it));
+        format!(
+            sql_file!("consumer/table/filled_columns"),
+            table = self.table,
+            unique = self.name(self.unique),
+            cast = self.columns[self.unique].cast,
+            collate = self.collate(),
+            version = self.version_of_row(),
+            tests = Vec::from_iter((0..self.columns.len()).map(test)).join(", "),
+        )
+    }
+
+    /// A comparison uses the unique index only if it has the index's collation.
+    fn collate(&self) -> String {
+        let collation = self.columns[self.unique].collation.as_ref();
+        collation.map_or_else(String::new, |it| format!(" COLLATE {it}"))
+    }
+
     /// `None`: the text of the unique column is not that of the key.
     pub fn scan_statement(&self) -> Option<String> {
-        (self.columns[self.unique].form == TextForm::Plain).then(|| {
+        let kind = self.columns[self.unique].kind;
+        (kind.form == TextForm::Plain && kind.scalar != Scalar::Bytes).then(|| {
             format!(
                 sql_file!("consumer/table/scan_rows"),
                 table = self.table,
@@ -268,6 +274,7 @@ impl TableLayout {
         format!(
             sql_file!("consumer/table/delete"),
             has_policies = self.has_policies,
+            collate = self.collate(),
             table = self.table,
             unique = self.name(self.unique),
             cast = self.columns[self.unique].cast,

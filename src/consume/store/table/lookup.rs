@@ -1,7 +1,7 @@
-//! Looks for events in the handler's table, outside a partition's transaction, for `walpost find` and `walpost audit`.
+//! Looks for events in the handler's table, outside a partition's transaction, for the commands.
 
 use anyhow::ensure;
-use tokio_postgres::Client;
+use tokio_postgres::{Client, Row};
 
 use super::{
     layout::{TableDefinition, TableLayout},
@@ -13,10 +13,13 @@ use crate::{
         core::{
             ConsumerRecord,
             identity::{is_uuid, may_equal},
-            table::key,
+            table::{KeyedRecords, StoredVersions},
             trace::KeyInTable,
         },
-        store::statement::{ColumnValues, parameter, statement},
+        store::{
+            statement::{ColumnValues, parameter, statement},
+            tombstones::TombstoneNames,
+        },
     },
     postgres::client::error::explain,
 };
@@ -79,29 +82,70 @@ pub async fn find_all(
     events: &[&ConsumerRecord],
 ) -> anyhow::Result<Vec<KeyInTable>> {
     let mut found = vec![KeyInTable::default(); events.len()];
-    let index_of =
-        |row: &tokio_postgres::Row| anyhow::Ok(row.try_get::<_, i64>("number")? as usize - 1);
-    let values = target.reader.read(events, &[layout.unique_column()]);
-    let values = values.map_err(|fault| UnfitValue(fault.summary))?;
-    let rows = client
-        .query_typed(
-            &layout.read_statement(),
-            &[parameter(&ColumnValues(&values, 0))],
-        )
-        .await;
-    for row in rows.map_err(explain)? {
-        let found = &mut found[index_of(&row)?];
-        found.has_row = true;
-        found.versions.row = row.try_get("version")?;
+    let keyed =
+        (target.mode == TableMode::State).then(|| KeyedRecords::new(events, layout.key_kind()));
+    let keyed = keyed.transpose().map_err(|why| UnfitValue(why.into()))?;
+    for (index, row) in find_rows(client, target, layout, &layout.read_statement(), events).await? {
+        found[index].has_row = true;
+        found[index].versions.row = row.try_get("version")?;
     }
-    if target.mode == TableMode::State {
-        let keys = Vec::from_iter(events.iter().map(|it| key(it)));
-        for row in statement!("table/read_tombstones", consumer, keys)
-            .query(client)
-            .await?
-        {
-            found[index_of(&row)?].versions.tombstone = row.try_get("version")?;
+    if let Some(keyed) = keyed {
+        let names = TombstoneNames::of(&keyed);
+        let read = statement!("table/read_tombstones", consumer, names.names);
+        let mut stored = vec![StoredVersions::default(); keyed.firsts().len()];
+        names.fill(&mut stored, &read.query(client).await?)?;
+        for (index, found) in found.iter_mut().enumerate() {
+            found.versions.tombstone = stored[keyed.key_of(index)].tombstone;
         }
     }
     Ok(found)
+}
+
+/// Lists the index of each state that would be written and the index of each column that it would empty, because it lacks
+/// the column's member or header.
+pub async fn find_emptied(
+    client: &Client,
+    target: &TableTarget,
+    layout: &TableLayout,
+    states: &[&ConsumerRecord],
+) -> anyhow::Result<Vec<(usize, usize)>> {
+    let all = layout.all_columns();
+    let with_missing = states.iter().enumerate().filter_map(|(index, state)| {
+        layout.key_kind().identity(state.key.as_deref()?).ok()?;
+        let rows = target.reader.read_rows(&[state], &all).ok()?;
+        (!rows.missing().is_empty()).then(|| (*state, (index, rows)))
+    });
+    let (states, details): (Vec<_>, Vec<_>) = with_missing.unzip();
+    let mut emptied = Vec::new();
+    if states.is_empty() {
+        return Ok(emptied);
+    }
+    for (at, row) in find_rows(client, target, layout, &layout.filled_statement(), &states).await? {
+        if row.try_get::<_, Option<i64>>("version")? <= states[at].row_version() {
+            let is_filled: Vec<bool> = row.try_get("is_filled")?;
+            let (index, rows) = &details[at];
+            let columns = rows
+                .missing()
+                .iter()
+                .filter(|(_, column)| is_filled[*column]);
+            emptied.extend(columns.map(|(_, column)| (*index, *column)));
+        }
+    }
+    Ok(emptied)
+}
+
+/// Runs a statement that takes the events' keys or ids. Returns its rows, each with the index of its event.
+async fn find_rows(
+    client: &Client,
+    target: &TableTarget,
+    layout: &TableLayout,
+    text: &str,
+    events: &[&ConsumerRecord],
+) -> anyhow::Result<Vec<(usize, Row)>> {
+    let values = target.reader.read(events, &[layout.unique_column()]);
+    let values = values.map_err(|fault| UnfitValue(fault.summary))?;
+    let values = ColumnValues(&values, 0);
+    let rows = client.query_typed(text, &[parameter(&values)]).await;
+    let with_index = |row: Row| Ok((row.try_get::<_, i64>("number")? as usize - 1, row));
+    rows.map_err(explain)?.into_iter().map(with_index).collect()
 }

@@ -10,7 +10,7 @@ use super::{
     id_index::IdIndex,
 };
 use crate::consume::core::{
-    ConsumerRecord, RepeatGuard,
+    ConsumerRecord, RepeatGuard, TypeRole,
     effect::{Doubt, Effect, LaterRecords},
     identity::{is_uuid, key_hash},
 };
@@ -43,6 +43,8 @@ enum WantedProof {
     State(i64),
     /// A row with a higher version. A tombstone without a version has the highest.
     Tombstone(i64),
+    /// `consumer.types` does not list its type, so it needs none.
+    Unlisted,
     /// The record is invalid, or of a scope that the table does not take.
     Nothing,
 }
@@ -105,13 +107,19 @@ impl Sighting {
         let (key, value) = (record.key.as_deref(), record.value.as_deref());
         let is_unique = is_uuid(id);
         let wanted = match record.guard {
-            _ if record.fault.is_some() || !fits_table => WantedProof::Nothing,
-            RepeatGuard::RowId => WantedProof::Row,
-            RepeatGuard::RowVersion(version) if value.is_some() => WantedProof::State(version),
-            RepeatGuard::RowVersion(version) => WantedProof::Tombstone(version),
-            RepeatGuard::Inbox if source == ProofSource::TableOfStates => {
+            _ if record.role == TypeRole::Unlisted => WantedProof::Unlisted,
+            // An operator may have carried out a tombstone without a version, which explains why its key has no row.
+            RepeatGuard::Inbox
+                if source == ProofSource::TableOfStates && record.is_tombstone() && fits_table =>
+            {
                 WantedProof::Tombstone(i64::MAX)
             }
+            _ if record.fault.is_some() || !fits_table => WantedProof::Nothing,
+            RepeatGuard::RowId => WantedProof::Row,
+            RepeatGuard::RowVersion(version) if !record.is_tombstone() => {
+                WantedProof::State(version)
+            }
+            RepeatGuard::RowVersion(version) => WantedProof::Tombstone(version),
             RepeatGuard::Inbox => WantedProof::Entry(entry_digest(
                 topic,
                 is_unique,
@@ -275,9 +283,13 @@ impl Sightings {
                 let is_proved = event
                     .iter()
                     .any(|(_, it, _)| it.is_proved && !it.may_have_letter);
+                let (first, evidence, _) = event[0];
+                let is_unlisted =
+                    first.wanted == WantedProof::Unlisted && !evidence.may_have_letter;
                 let has_pending_repeat = with(Standing::Pending).is_some();
                 let effect = match with(Standing::Passed) {
                     Some(_) if is_proved => Effect::Applied,
+                    Some(_) if is_unlisted => Effect::Unlisted,
                     Some((first, _, later)) => {
                         let later = LaterRecords {
                             has_pending_repeat,
@@ -320,7 +332,10 @@ fn note_later_records(records: &mut [(&Sighting, Evidence, LaterRecords)]) {
                 WantedProof::Tombstone(version) => {
                     highest_tombstone = highest_tombstone.max(Some(version))
                 }
-                WantedProof::Entry(_) | WantedProof::Row | WantedProof::Nothing => {}
+                WantedProof::Entry(_)
+                | WantedProof::Row
+                | WantedProof::Unlisted
+                | WantedProof::Nothing => {}
             }
         }
     }

@@ -63,6 +63,8 @@ pub enum ConsumerState {
     Applied,
     DeadLetter,
     Ignored,
+    /// `consumer.types` does not list its type.
+    Skipped,
     Waiting,
     /// The consumer has read beyond the record, and its inbox or its table does not have the event.
     Passed,
@@ -95,6 +97,7 @@ impl AtConsumer {
         let state = match inbox.effect {
             Some(Effect::Ignored) => ConsumerState::Ignored,
             Some(Effect::DeadLetter) => ConsumerState::DeadLetter,
+            Some(Effect::Unlisted) => ConsumerState::Skipped,
             Some(Effect::Applied) => ConsumerState::Applied,
             Some(Effect::Undecided(Doubt::SharedId)) => ConsumerState::Unknown,
             _ if !inbox.has_started => ConsumerState::UnknownConsumer,
@@ -192,13 +195,15 @@ fn describe_table(InConsumerTable { table, mode, found }: &InConsumerTable) -> S
         (_, Err(why)) => format!("was not searched: {why}"),
         (TableMode::Events, Ok(found)) if found.has_row => "has its row".into(),
         (TableMode::Events, Ok(_)) => "has no row with its id".into(),
-        (TableMode::State, Ok(found)) => match (found.versions.row, found.versions.tombstone) {
-            (Some(version), _) => format!("has its key at version {version}"),
-            (None, Some(version)) => {
-                format!("has lost its key to a tombstone at version {version}")
+        (TableMode::State, Ok(found)) => {
+            match (found.versions.row, found.versions.of_tombstone()) {
+                (Some(version), _) => format!("has its key at version {version}"),
+                (None, Some(version)) => {
+                    format!("has lost its key to a tombstone at version {version}")
+                }
+                (None, None) => "has no version of its key".into(),
             }
-            (None, None) => "has no version of its key".into(),
-        },
+        }
     };
     format!("table {table} {what}")
 }
@@ -227,6 +232,7 @@ impl AtConsumer {
             ConsumerState::UnknownConsumer => f.write_str(
                 "this database does not know the consumer. If it has started in another one, run find with its own configuration",
             ),
+            ConsumerState::Skipped => f.write_str("skipped, because `types` does not list its type"),
             ConsumerState::Waiting => f.write_str("not applied yet"),
             ConsumerState::Passed if self.table.is_some() => f.write_str("has read beyond it"),
             ConsumerState::Unknown if self.offset.is_some() => f.write_str(

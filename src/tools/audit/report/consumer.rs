@@ -58,6 +58,8 @@ pub struct EventCounts {
     pub records: u64,
     pub events: u64,
     pub applied: u64,
+    /// `consumer.types` does not list their types.
+    pub skipped: u64,
     pub pending: u64,
     pub with_letter: u64,
     /// Those of `with_letter` whose dead letters are not ignored.
@@ -108,6 +110,7 @@ impl Tally {
             counts.with_open_letter += u64::from(effect == Effect::DeadLetter);
             *match effect {
                 Effect::Applied => &mut counts.applied,
+                Effect::Unlisted => &mut counts.skipped,
                 Effect::Pending => &mut counts.pending,
                 Effect::DeadLetter | Effect::Ignored => &mut counts.with_letter,
                 Effect::Undecided(_) => &mut counts.undecided,

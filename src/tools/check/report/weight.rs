@@ -66,7 +66,8 @@ impl Weight {
             | "table.topic"
             | "table.types"
             | "table.updates" => Weight::Events,
-            "kafka.brokers"
+            "consumer.sequence"
+            | "kafka.brokers"
             | "kafka.topic"
             | "kafka.topics"
             | "postgres.promotion"

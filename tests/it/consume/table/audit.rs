@@ -21,10 +21,6 @@ fn a_row_that_is_deleted_out_of_date_or_back_is_found_on_every_version() {
         id: id.into(),
         ..event
     };
-    let without_version = Event {
-        version: None,
-        ..tombstone("4", 0)
-    };
     send(
         &shop,
         &[
@@ -36,8 +32,8 @@ fn a_row_that_is_deleted_out_of_date_or_back_is_found_on_every_version() {
             note("02", 2, "new"),
             note("3", 1, "deleted"),
             tombstone("3", 2),
-            note("4", 1, "deleted"),
-            without_version,
+            with_id("state", note("4", 1, "deleted")),
+            tombstone("4", 1),
             note("5", 1, "applied"),
             with_id("same version", note("5", 1, "far too long")),
             note("x", 1, "no key"),
@@ -61,7 +57,7 @@ fn a_row_that_is_deleted_out_of_date_or_back_is_found_on_every_version() {
     sql.run("DELETE FROM order_view WHERE id = 1; UPDATE order_view SET version = 1 WHERE id = 2; INSERT INTO order_view VALUES (3, 1), (4, 1)");
     assert_eq!(
         missing(&audit(&shop, "", 3)),
-        ["022", "11", "12", "32", "40"]
+        ["022", "11", "12", "32", "41"]
     );
 }
 

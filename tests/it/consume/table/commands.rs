@@ -85,6 +85,28 @@ fn what_could_give_a_wrong_row_is_refused() {
         (STATE, VIEW.replace("varchar(8)", "name"), "would cut"),
         (
             STATE,
+            VIEW.replace("varchar(8)", "interval minute[]"),
+            "interval with fields",
+        ),
+        (
+            STATE,
+            VIEW.replace("id text", "id date"),
+            "two different keys",
+        ),
+        (
+            STATE,
+            VIEW.replace("serial", "serial, UNIQUE (id) DEFERRABLE"),
+            "drop a deferrable one",
+        ),
+        (
+            STATE,
+            format!(
+                "{VIEW} PARTITION BY LIST (id); CREATE UNLOGGED TABLE rest PARTITION OF order_view DEFAULT"
+            ),
+            "unlogged partition",
+        ),
+        (
+            STATE,
             VIEW.replace("varchar(8)", "text GENERATED ALWAYS AS (id) STORED"),
             "generates column note",
         ),
@@ -145,6 +167,25 @@ fn the_columns_that_check_proposes_work() {
 }
 
 #[test]
+fn a_proposal_asks_where_it_would_have_to_guess() {
+    let definition = "CREATE TABLE order_view (id bigserial PRIMARY KEY, order_id text UNIQUE, version bigint, price numeric, paid timestamptz)";
+    let shop = shop(
+        1,
+        definition,
+        STATE.rsplit_once('\n').expect("several lines").0,
+    );
+    let value = r#"{"orderId": "7", "paid": 1767230115, "previous": {"price": 1}, "product": {"price": 2}}"#;
+    send(&shop, &[event("7", 1, value)]);
+    let said = [
+        r#"columns = { order_id = "key", version = "version" }"#,
+        "one row for each key",
+        "payload->previous->price (in 1 of 1 records) or payload->product->price",
+        "seconds(payload->paid)",
+    ];
+    shop.walpost.command(&["check"]).expect(1, &said);
+}
+
+#[test]
 fn check_warns_of_events_without_the_whole_state() {
     let shop = shop(1, VIEW, STATE);
     let again = |event| Event {
@@ -182,6 +223,20 @@ fn check_warns_of_events_without_the_whole_state() {
         ],
     );
     assert_eq!(warnings(), [true; 3]);
+    send(
+        &shop,
+        &[note("d", 1, "secret"), note("e", 1, "a long secret")],
+    );
+    let said = [
+        "payload->note  secret",
+        "column seen of table",
+        "character varying(8) (22001)",
+    ];
+    shop.walpost.command(&["check"]).expect(1, &said);
+    let report = shop.walpost.command(&["check", "--json"]).json();
+    assert!(!report.to_string().contains("secret"), "{report}");
+    let is_drawn = "SELECT count(*) FROM order_view_seen_seq WHERE is_called";
+    assert_eq!(shop.scene.sql.number(is_drawn), 0);
 }
 
 #[test]

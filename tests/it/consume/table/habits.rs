@@ -30,10 +30,26 @@ fn a_newer_state_with_the_uuid_of_a_dead_letter_is_no_duplicate() {
     let mut run = shop.consume();
     wait_settled(&shop, 1);
     send(&shop, &[state(2, "two")]);
-    wait_settled(&shop, 2);
-    let ignore = "SELECT walpost.consumer_ignore(1, 'test order')";
-    shop.scene.sql.run(ignore);
     wait_view(&shop, &["a 2 two"]);
+    run.stop(0);
+}
+
+#[test]
+fn two_spellings_are_one_key_and_the_index_has_another_collation() {
+    let shop = shop(1, &VIEW.replace("id text", "id uuid"), STATE);
+    let key = "aaaaaaaa-0000-4000-8000-000000000000";
+    let old = note(&key.to_uppercase(), 1, "old");
+    send(&shop, &[old.clone(), tombstone(key, 2)]);
+    let mut run = shop.consume();
+    wait_settled(&shop, 2);
+    send(&shop, &[old]);
+    wait_settled(&shop, 3);
+    assert!(view(&shop).is_empty() && letters(&shop).is_empty());
+    let other_index = r#"ALTER TABLE order_view DROP CONSTRAINT order_view_pkey, ALTER id TYPE text;
+        CREATE UNIQUE INDEX ON order_view (id COLLATE "C"); INSERT INTO order_view VALUES ('a', 1)"#;
+    shop.scene.sql.run(other_index);
+    send(&shop, &[tombstone("a", 2), note("b", 1, "one")]);
+    wait_view(&shop, &["b 1 one"]);
     run.stop(0);
 }
 

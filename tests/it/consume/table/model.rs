@@ -15,8 +15,7 @@ struct History {
     failing: HashSet<String>,
 }
 
-/// With `is_in_value` tombstones have no version, so only repeats may come late.
-fn draw(dice: &mut Dice, is_in_value: bool) -> History {
+fn draw(dice: &mut Dice) -> History {
     let mut history = History {
         records: Vec::new(),
         rows: BTreeMap::new(),
@@ -31,11 +30,7 @@ fn draw(dice: &mut Dice, is_in_value: bool) -> History {
             } else {
                 format!("n{version}")
             };
-            let mut event = event(
-                &key,
-                version,
-                &format!(r#"{{"note": "{note}", "version": {version}}}"#),
-            );
+            let mut event = event(&key, version, &format!(r#"{{"note": "{note}"}}"#));
             if number % 2 == 0 {
                 event.id = uuid(history.records.len() as u64);
             }
@@ -59,7 +54,7 @@ fn draw(dice: &mut Dice, is_in_value: bool) -> History {
     for _ in 0..300 {
         let from = dice.between(0, records.len() as u64) as usize;
         let to = dice.between(from as u64, records.len() as u64) as usize;
-        if is_in_value || dice.between(0, 2) == 0 {
+        if dice.between(0, 2) == 0 {
             records.insert(to + 1, records[from].clone());
         } else {
             records[from..=to].rotate_left(1);
@@ -68,24 +63,16 @@ fn draw(dice: &mut Dice, is_in_value: bool) -> History {
     history
 }
 
-fn the_table_equals_the_model(is_in_value: bool) {
-    let version = if is_in_value {
-        "payload->version"
-    } else {
-        "aggregate_version"
-    };
+#[test]
+fn the_table_equals_the_model() {
     let mut dice = Dice::new();
-    let handler = format!(
-        "{}\nbatch_rows = {}",
-        STATE.replace("aggregate_version", version),
-        dice.between(5, 200)
-    );
+    let handler = format!("{STATE}\nbatch_rows = {}", dice.between(5, 200));
     let shop = shop(3, VIEW, &handler);
     let History {
         records,
         rows,
         failing,
-    } = draw(&mut dice, is_in_value);
+    } = draw(&mut dice);
     // The operator gives up each event that has failed, while the others go on.
     let ignore = "SELECT walpost.consumer_ignore(id, 'too long') FROM walpost.consumer_dead_letter WHERE status IN ('pending', 'dead')";
     let mut run = shop.consume();
@@ -118,14 +105,4 @@ fn the_table_equals_the_model(is_in_value: bool) {
     let ignored = "SELECT coalesce(shared_id, event_id) FROM walpost.consumer_dead_letter WHERE status = 'ignored'";
     let ignored = HashSet::from_iter(shop.scene.sql.column(ignored));
     assert!(ignored.is_subset(&failing), "{ignored:?}");
-}
-
-#[test]
-fn with_versions_in_a_header() {
-    the_table_equals_the_model(false);
-}
-
-#[test]
-fn with_versions_in_the_value() {
-    the_table_equals_the_model(true);
 }
