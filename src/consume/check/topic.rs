@@ -66,13 +66,9 @@ pub async fn check(
     let is_group_new =
         group::check(config, &answers.group, consumer, &found, client, findings).await;
     sample::check(config, consumer, answers.sample.as_ref(), findings);
-    table::check(
-        client,
-        consumer,
-        &answers.sample.unwrap_or_default(),
-        findings,
-    )
-    .await;
+    let unread = sample::Sample::default();
+    let sample = answers.sample.as_ref().unwrap_or(&unread);
+    table::check(client, consumer, sample, findings).await;
     if let Some(loss) = found.describe_lost_beginning(name, topic)
         && consumer.from == From::Earliest
         && !has_started(client, consumer).await

@@ -112,7 +112,7 @@ fn add_members(
     path: &str,
     parent: &str,
     depth: usize,
-    add: &mut dyn FnMut(String, usize, [String; 2], &[u8]),
+    add: &mut impl FnMut(String, usize, [String; 2], &[u8]),
 ) {
     // Kafka Connect's wrapper describes the state in member `schema`, with members such as `name` and `type`.
     let is_wrapper = depth == 1 && object.get("payload").is_some();

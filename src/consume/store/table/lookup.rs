@@ -113,7 +113,7 @@ pub async fn find_emptied(
     let with_missing = states.iter().enumerate().filter_map(|(index, state)| {
         layout.key_kind().identity(state.key.as_deref()?).ok()?;
         let rows = target.reader.read_rows(&[state], &all).ok()?;
-        (!rows.missing().is_empty()).then(|| (*state, (index, rows)))
+        (!rows.missing().is_empty()).then_some((*state, (index, rows)))
     });
     let (states, details): (Vec<_>, Vec<_>) = with_missing.unzip();
     let mut emptied = Vec::new();
