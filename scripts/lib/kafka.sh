@@ -57,7 +57,7 @@ kafka_start() {
   kafka_java
   touch "$folder/log"
   setsid nohup "${java[@]}" -Xms256m -Xmx512m kafka.Kafka "$folder/server.properties" >> "$folder/log" 2>&1 9>&- < /dev/null &
-  until_true 90 kafka_is_ready_or_ended "$!" || kafka_failed "not ready after 90 s"
+  until_true 300 kafka_is_ready_or_ended "$!" || kafka_failed "not ready after 300 s"
   kafka_is_ready || kafka_failed "it ended"
 }
 
