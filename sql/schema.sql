@@ -387,6 +387,7 @@ CREATE TABLE walpost.consumer_dead_letter (
   emptied_key_hash integer,
   holds_key boolean NOT NULL DEFAULT true,
   has_delete_type boolean NOT NULL DEFAULT false,
+  may_lack_version boolean NOT NULL DEFAULT false,
   UNIQUE (consumer, event_id)
 );
 COMMENT ON TABLE walpost.consumer_dead_letter IS 'events that could not be applied yet; walpost.consumer_replay(id) and walpost.consumer_ignore(id, reason) act on them';
@@ -398,6 +399,7 @@ COMMENT ON COLUMN walpost.consumer_dead_letter.is_accepted IS 'an operator has r
 COMMENT ON COLUMN walpost.consumer_dead_letter.error_summary IS 'error_text without what it quotes of the event; NULL: all of it is private';
 COMMENT ON COLUMN walpost.consumer_dead_letter.is_emptied IS 'it is ignored, and has lost its key, headers and value; it stays so that its event is never applied';
 COMMENT ON COLUMN walpost.consumer_dead_letter.emptied_key_hash IS 'the hash of the key that it had, as in walpost.inbox';
+COMMENT ON COLUMN walpost.consumer_dead_letter.may_lack_version IS 'it is a tombstone without a version, and an operator has replayed it';
 COMMENT ON COLUMN walpost.consumer_dead_letter.holds_key IS 'false: later events of its key pass it, because versions order them';
 COMMENT ON COLUMN walpost.consumer_dead_letter.has_delete_type IS 'its type is in consumer.delete_types, so it acts as a tombstone';
 -- The dead letters of a key in their order. A key may be longer than an index entry.
@@ -982,6 +984,9 @@ BEGIN
   IF reach = 'failed' AND (l.error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late')
     OR l.error_code = 'no_version' AND l.is_tombstone) THEN
     RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('dead letter %s has code %s: replay it by its id or its code', l.id, l.error_code);
+  END IF;
+  IF l.error_code = 'no_version' AND l.is_tombstone THEN
+    UPDATE walpost.consumer_dead_letter d SET may_lack_version = true WHERE d.id = l.id;
   END IF;
   IF coalesce(l.error_code, '') NOT IN ('version_gap', 'version_late') THEN
     RETURN walpost.consumer_act(id, 'replay', allowed, 'replaying', '{}');

@@ -161,18 +161,12 @@ COMMENT ON COLUMN walpost.consumer_version.tombstone_version IS 'that of the las
 COMMENT ON COLUMN walpost.consumer_version.tombstone_position IS 'its header wal_position; a later event with no higher version becomes a dead letter';
 COMMENT ON COLUMN walpost.consumer_version.tombstone_timeline IS 'its header wal_timeline, or 1';
 
-ALTER TABLE walpost.consumer_dead_letter ADD holds_key boolean NOT NULL DEFAULT true, ADD has_delete_type boolean NOT NULL DEFAULT false;
+ALTER TABLE walpost.consumer_dead_letter ADD holds_key boolean NOT NULL DEFAULT true, ADD has_delete_type boolean NOT NULL DEFAULT false,
+  ADD may_lack_version boolean NOT NULL DEFAULT false;
+COMMENT ON COLUMN walpost.consumer_dead_letter.may_lack_version IS 'it is a tombstone without a version, and an operator has replayed it';
 COMMENT ON COLUMN walpost.consumer_dead_letter.holds_key IS 'false: later events of its key pass it, because versions order them';
 COMMENT ON COLUMN walpost.consumer_dead_letter.has_delete_type IS 'its type is in consumer.delete_types, so it acts as a tombstone';
 COMMENT ON COLUMN walpost.consumer_dead_letter.version IS 'the event''s version, or that of the tombstone that hides it; dead letters with code version_gap are applied in this order';
-
--- Until now, the dead letter of a table's event had its version only at the end of its name.
-UPDATE walpost.consumer_dead_letter d
-SET version = pg_catalog.substring(d.event_id, '@@(-?[0-9]+)(?:@@tombstone)?$')::bigint, holds_key = d.error_code IS NULL
-WHERE d.consumer IN (SELECT p.consumer FROM walpost.consumer_position p WHERE p.writes_table)
-  AND pg_catalog.regexp_replace(d.event_id, '@@-?[0-9]+(@@tombstone)?$', '') = d.shared_id || '@@' || pg_catalog.left(coalesce(d.scope, ''), 200)
-    || '@@' || pg_catalog.to_hex(('x' || pg_catalog.encode(pg_catalog.substr(pg_catalog.sha256(d.key), 1, 4), 'hex'))::bit(32)::integer)
-  AND d.event_id ~ '@@[0-9a-f]+@@-?[0-9]+(@@tombstone)?$';
 
 DROP INDEX walpost.consumer_dead_letter_holding;
 CREATE INDEX consumer_dead_letter_holding ON walpost.consumer_dead_letter (consumer, pg_catalog.sha256(key), id)
@@ -208,11 +202,6 @@ BEGIN
   WHERE n.id = ANY (candidates) AND n.status IS NOT DISTINCT FROM 'held';
 END $$;
 
--- The states that waited behind a failed one go on.
-DO $$ BEGIN
-  PERFORM walpost.consumer_release(d.id) FROM walpost.consumer_dead_letter d WHERE NOT d.holds_key AND d.status IN ('pending', 'replaying', 'dead');
-END $$;
-
 -- The replay of an event whose version is out of order accepts that, and the replay of an ignored one opens it again.
 -- A selection limits this by setting walpost.replay_reach: 'open' refuses an ignored dead letter, and 'failed' also one that waits for a
 -- decision. The caller cannot test that itself, because an operator has no privilege to lock the row.
@@ -234,6 +223,9 @@ BEGIN
   IF reach = 'failed' AND (l.error_code IN ('older_than_inbox', 'reused_id', 'version_gap', 'version_late')
     OR l.error_code = 'no_version' AND l.is_tombstone) THEN
     RAISE EXCEPTION USING ERRCODE = 'P0001', MESSAGE = format('dead letter %s has code %s: replay it by its id or its code', l.id, l.error_code);
+  END IF;
+  IF l.error_code = 'no_version' AND l.is_tombstone THEN
+    UPDATE walpost.consumer_dead_letter d SET may_lack_version = true WHERE d.id = l.id;
   END IF;
   IF coalesce(l.error_code, '') NOT IN ('version_gap', 'version_late') THEN
     RETURN walpost.consumer_act(id, 'replay', allowed, 'replaying', '{}');

@@ -32,8 +32,8 @@ pub enum Verb {
     /// A held event follows automatically once the one before it is resolved or ignored.
     ///
     /// By default, only events that have failed are retried. To replay a consumer's dead letters with code
-    /// older_than_inbox, reused_id, version_gap or version_late, select them by id or with --code. To replay a consumer's
-    /// ignored dead letters, select them by id.
+    /// older_than_inbox, reused_id, version_gap or version_late, or its tombstones with code no_version, select them by id or
+    /// with --code. To replay a consumer's ignored dead letters, select them by id.
     ///
     /// Waits up to 10 seconds for the results. On a terminal, it keeps waiting for as long as there is progress.
     ///

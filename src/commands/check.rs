@@ -41,8 +41,11 @@ fn print(findings: &Findings, config: &Config, options: &cli::Check) -> anyhow::
         let json = serde_json::to_string(findings.found())?;
         writeln!(out, "{}", shown(&complete_in_json(&json)))
     } else {
-        let mut text = String::from_iter(findings.private().iter().map(|it| format!("{it}\n")));
-        text += &report(findings.found(), findings.then(), config, options.all);
+        let mut text = report(findings.found(), findings.then(), config, options.all);
+        // What needs a person comes first, and the sum stays the last line.
+        let last_line = text.trim_end().rfind('\n').map_or(0, |it| it + 1);
+        let rows = findings.private().iter().map(|it| format!("{it}\n"));
+        text.insert_str(last_line, &String::from_iter(rows));
         write!(out, "{}", complete(&text))
     };
     printed.context(TO_STDOUT)

@@ -62,8 +62,10 @@ impl PartitionStatus {
 pub enum Component {
     /// The checks before the group is joined.
     Start,
-    /// This and the next two are kept for each partition.
+    /// This and the next three are kept for each partition.
     Database(i32),
+    /// Another transaction keeps a row of the handler's table locked.
+    RowLock(i32),
     Handler(i32),
     /// The schema registry.
     Registry(i32),
@@ -291,6 +293,7 @@ impl ConsumerStatus {
         sample_lag(&mut state);
         state.failures.retain(|component, _| match component {
             Component::Database(partition)
+            | Component::RowLock(partition)
             | Component::Handler(partition)
             | Component::Registry(partition) => is_kept(partition),
             _ => true,
@@ -335,7 +338,10 @@ impl StatusSnapshot {
         let is_stopped = self.failures.iter().any(|(component, (_, since))| {
             matches!(
                 component,
-                Component::Handler(_) | Component::Database(_) | Component::Registry(_)
+                Component::Handler(_)
+                    | Component::RowLock(_)
+                    | Component::Database(_)
+                    | Component::Registry(_)
             ) && since.elapsed() >= HANDLER_GRACE
         });
         let backlog = self.lag_samples.backlog();
@@ -373,8 +379,11 @@ impl StatusSnapshot {
     pub fn trouble(&self, not_ready_after: Duration) -> Option<String> {
         let trouble = self.failures.iter().find_map(|(component, (why, since))| {
             // A single failure, such as a lock timeout, is no outage.
-            let is_brief =
-                matches!(component, Component::Handler(_)) && since.elapsed() < HANDLER_GRACE;
+            let is_brief = match component {
+                Component::Handler(_) => since.elapsed() < HANDLER_GRACE,
+                Component::RowLock(_) => since.elapsed() < not_ready_after,
+                _ => false,
+            };
             (!is_brief).then(|| why.clone())
         });
         let stalled = self.partitions.iter().find_map(|(number, partition)| {
@@ -388,11 +397,13 @@ impl StatusSnapshot {
             };
             let seconds = stalled_for.as_secs();
             let why = format!("events wait in partition {number}, and {what} for {seconds} s");
+            let lock = self.failures.get(&Component::RowLock(*number));
             // An error of the client explains a stall only if the worker has no record to apply.
             let cause = self
                 .kafka_error
                 .as_ref()
-                .filter(|_| !partition.has_unsettled);
+                .filter(|_| !partition.has_unsettled)
+                .or(lock.map(|(why, _)| why));
             (stalled_for >= not_ready_after).then(|| match cause {
                 Some(cause) => format!("{why}: {cause}"),
                 None => why,

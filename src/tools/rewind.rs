@@ -136,7 +136,7 @@ fn refuse_unsuitable(consumer: &Consumer, target: RewindTarget) -> Result<(), St
             "reads a RabbitMQ queue, which keeps no applied message: publish the events again; see `walpost docs consume-failures`"
         }
         Target::Table(table) if table.mode == TableMode::Events => {
-            "appends to a table, which drops each event that it has: fill a second table and swap the two; see `walpost docs rebuild`"
+            "appends to a table, which drops each event that it has: to fill a column or missing rows, see `walpost docs rebuild`"
         }
         _ if consumer.settings.version_gaps != VersionGaps::Allow
             && target != RewindTarget::Earliest =>

@@ -9,12 +9,12 @@ WHERE d.consumer = $1 AND d.partition = $2 AND d.id NOT IN (SELECT pg_catalog.un
   -- No earlier open one holds its aggregate; those that wait for a version come after all others.
   -- EXISTS could become a join, or take another index. Either would read all dead letters, but only the index of the key
   -- has the order of these subqueries. inbox/facts.sql explains the array.
-  AND coalesce((SELECT o.id FROM walpost.consumer_dead_letter o
+  AND coalesce((SELECT o.id = d.id OR o.id > d.id AND NOT d.holds_key FROM walpost.consumer_dead_letter o
     WHERE o.consumer = ANY ((SELECT ARRAY[$1])::text[]) AND pg_catalog.sha256(o.key) = pg_catalog.sha256(d.key) AND o.key = d.key
       AND o.status IN ('pending', 'replaying', 'held', 'dead') /* open */
       AND o.error_code IS DISTINCT FROM 'version_gap' AND o.holds_key AND coalesce(o.scope = d.scope, true)
-    ORDER BY o.consumer, o.id LIMIT 1), d.id) BETWEEN d.id AND CASE WHEN d.holds_key THEN d.id ELSE 9223372036854775807 END
-  -- Without a version it keeps its place, also behind those that hold no key.
+    ORDER BY o.consumer, o.id LIMIT 1), true)
+  -- Without a version it keeps its place, also behind those that hold no key. The sum keeps the plan off the primary key.
   AND (d.version IS NOT NULL OR (SELECT o.id FROM walpost.consumer_dead_letter o
     WHERE o.consumer = d.consumer AND pg_catalog.sha256(o.key) = pg_catalog.sha256(d.key) AND o.key = d.key
       AND o.status IN ('pending', 'replaying', 'held', 'dead') /* open */ AND NOT o.holds_key

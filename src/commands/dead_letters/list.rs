@@ -84,6 +84,9 @@ fn summary(owner: &DeadLetterOwner, causes: &[CauseCount]) -> String {
                     ":"
                 };
                 let text = match summary {
+                    Some(summary) if summary.contains(code) && !*has_other_summaries => {
+                        summary.clone()
+                    }
                     Some(summary) => format!("{code}{joint} {summary}"),
                     None => code.clone(),
                 };

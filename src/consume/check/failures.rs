@@ -11,11 +11,14 @@ use crate::{
 /// Causes in one report, at most.
 const MOST_CAUSES: usize = 10;
 
+/// The excuse of a record that the consumer has passed, or will skip.
+pub const IS_PAST: &str = "if they were new";
+
 pub struct Failure<'a> {
     pub record: &'a ConsumerRecord,
     pub fault: Fault,
-    /// The consumer has yet to apply it.
-    pub is_pending: bool,
+    /// Why it may not become one, as the end of "would become dead letters". `None`: it will.
+    pub excuse: Option<&'static str>,
 }
 
 /// A cause fails the check if it stops an event that is still to be applied.
@@ -28,23 +31,23 @@ pub fn report(name: &str, failures: &[Failure<'_>], sampled: usize, findings: &m
             .push(failure);
     }
     let mut causes = Vec::from_iter(causes.into_values());
-    causes.sort_by_key(|same| !same.iter().any(|it| it.is_pending));
+    causes.sort_by_key(|same| !same.iter().any(|it| it.excuse.is_none()));
     for same in causes.iter().take(MOST_CAUSES) {
-        let pending = same.iter().find(|it| it.is_pending);
-        let Failure { record, fault, .. } = pending.unwrap_or(&same[0]);
+        let pending = same.iter().find(|it| it.excuse.is_none());
+        let Failure {
+            record,
+            fault,
+            excuse,
+        } = pending.unwrap_or(&same[0]);
         let (count, partition, offset) = (same.len(), record.partition, record.offset);
-        let later = if pending.is_some() {
-            ""
-        } else {
-            " if they came now"
-        };
+        let later = excuse.map_or_else(String::new, |it| format!(" {it}"));
         let message = format!(
             "consumer {name}: {count} of {sampled} sampled records would become dead letters{later}, such as {partition}/{offset}: {}",
             fault.summary
         );
         let fix = match &*fault.code {
             NO_VERSION => {
-                "let the producer send a version with each event and each tombstone, and name its header in `version`"
+                "name the header or the path of the version in `version`. A tombstone has no value, so it needs that header"
             }
             "23502" => {
                 "correct the column's source in `columns`, let the producer always send it, or drop the column's NOT NULL"

@@ -317,11 +317,11 @@ pub fn check(
 fn check_tombstones(name: &str, sample: &Sample, findings: &mut Findings) {
     let failed = sample.records.iter().filter_map(|record| {
         let fault = record.fault.clone().filter(|it| it.code == NO_VERSION)?;
-        let is_pending = sample.is_pending(record);
+        let excuse = (!sample.is_pending(record)).then_some(failures::IS_PAST);
         Some(Failure {
             record,
             fault,
-            is_pending,
+            excuse,
         })
     });
     failures::report(

@@ -9,9 +9,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 
 use tokio_postgres::Client;
 
-use self::trial::Trial;
+use self::trial::{NULL_VALUE, Trial};
 use super::{
-    failures::{self, Failure},
+    failures::{self, Failure, IS_PAST},
     sample::Sample,
 };
 use crate::{
@@ -61,7 +61,10 @@ pub async fn check(
     let is_row = |it: &&ConsumerRecord| it.value.is_some() && !it.is_tombstone();
     let rows = Vec::from_iter(records.iter().copied().filter(is_row));
     let mut faults = find_faults(target, &records);
-    let mut is_pending = Vec::from_iter(records.iter().map(|it| sample.is_pending(it)));
+    let excuses = records
+        .iter()
+        .map(|it| (!sample.is_pending(it)).then_some(IS_PAST));
+    let mut excuses = Vec::from_iter(excuses);
     if let Some(client) = client {
         let mut ask = async || {
             // The check of the database reports a table that is missing or does not fit.
@@ -79,18 +82,32 @@ pub async fn check(
                 client,
                 target,
                 layout,
-                has_trigger,
             };
             let tried = trial.find_faults(&records).await?;
             for (fault, tried) in faults.iter_mut().zip(tried) {
                 *fault = fault.take().or(tried);
             }
-            for (at, record) in records.iter().enumerate() {
-                is_pending[at] &= faults[at].is_none() || !is_stale(&trial, name, record).await;
+            let fitting = Vec::from_iter(without_faults(&records, &faults));
+            let is_replaced = |record: &ConsumerRecord| {
+                let is_newer = |it: &&ConsumerRecord| {
+                    it.key == record.key && it.row_version() > record.row_version()
+                };
+                record.row_version().is_some() && fitting.iter().any(is_newer)
+            };
+            for ((record, fault), excuse) in records.iter().zip(&faults).zip(&mut excuses) {
+                let Some(fault) = fault.as_ref().filter(|_| excuse.is_none()) else {
+                    continue;
+                };
+                if is_replaced(record) {
+                    *excuse = Some("until a newer sampled state replaces them");
+                } else if has_trigger && fault.code == NULL_VALUE {
+                    *excuse = Some("unless a trigger fills the column");
+                } else if is_stale(&trial, name, record).await {
+                    *excuse = Some(IS_PAST);
+                }
             }
-            let fitting = records.iter().zip(&faults).filter(|it| it.1.is_none());
-            let fitting = fitting.map(|it| *it.0).filter(|it| !trial.deletes(it));
-            if let Some(newest) = fitting.max_by_key(|it| it.at) {
+            let rows = fitting.iter().filter(|it| !trial.deletes(it));
+            if let Some(newest) = rows.max_by_key(|it| (!is_replaced(it), it.at)) {
                 report_trial(&trial, name, newest, findings).await?;
             }
             anyhow::Ok(())
@@ -99,21 +116,31 @@ pub async fn check(
             findings.error("consumer.columns", name, &error);
         }
     }
-    let all = records.iter().zip(faults).zip(is_pending);
-    let failed = all.filter_map(|((&record, fault), is_pending)| {
+    let all = records.iter().zip(&faults).zip(excuses);
+    let failed = all.filter_map(|((&record, fault), excuse)| {
         // Another check reports a missing id.
-        let fault = fault.filter(|it| it.code != "no_event_id")?;
+        let fault = fault.clone().filter(|it| it.code != "no_event_id")?;
         Some(Failure {
             record,
             fault,
-            is_pending,
+            excuse,
         })
     });
     failures::report(name, &Vec::from_iter(failed), records.len(), findings);
     if !target.columns.is_empty() {
-        check_paths(name, target, &rows, findings);
+        let rows = without_faults(&records, &faults).filter(|it| !it.is_tombstone());
+        check_paths(name, target, &Vec::from_iter(rows), findings);
         check_versions(name, target, &records, findings);
     }
+}
+
+fn without_faults<'a>(
+    records: &[&'a ConsumerRecord],
+    faults: &[Option<Fault>],
+) -> impl Iterator<Item = &'a ConsumerRecord> {
+    let all = records.iter().zip(faults);
+    all.filter(|(_, fault)| fault.is_none())
+        .map(|(record, _)| *record)
 }
 
 fn any_columns(target: &TableTarget) -> Vec<WantedColumn> {
@@ -227,7 +254,6 @@ fn check_paths(
     let mut lacking = BTreeMap::<&str, usize>::new();
     let mut types = BTreeSet::new();
     for record in records {
-        // A record that cannot be read is reported as a dead letter.
         let rows = target.reader.read(&[record], &columns).unwrap_or_default();
         for (_, column) in rows.missing() {
             *lacking

@@ -170,6 +170,14 @@ impl<'a> SettledBatch<'a> {
         &self.unclaimed
     }
 
+    /// Leaves these records for a later transaction, and takes their claims back.
+    pub fn leave(&mut self, records: &[&'a ConsumerRecord], facts: &InboxFacts) {
+        let claimed = records
+            .iter()
+            .filter(|it| it.enters_inbox() && !facts.duplicates.contains(&it.offset));
+        self.unclaimed.extend(claimed);
+    }
+
     pub fn into_summary(self) -> BatchSummary {
         self.summary
     }
@@ -246,10 +254,10 @@ impl<'a> SettledBatch<'a> {
     ) {
         match record.row_version() {
             None => facts.hold(record),
-            Some(version) if facts.add_failed(record, version) => {
+            Some(_) if facts.has_failed(record) => {
                 self.summary.expected.insert(record.event_id.clone());
             }
-            Some(_) => {}
+            Some(_) => facts.failed.extend(record.key.clone()),
         }
         let failed = (record.event_id.clone(), fault.clone());
         self.summary.failed.push(failed);

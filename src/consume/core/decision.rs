@@ -13,7 +13,7 @@ use super::{
     identity::may_equal,
     record::{ConsumerRecord, RepeatGuard, TypeRole},
     rewind::Rewound,
-    tombstone::{StreamPlace, Tombstone},
+    tombstone::StreamPlace,
     versions::{VersionGuard, VersionVerdict},
 };
 use crate::core::dead_letter::{messages::Fault, rule, state::Status};
@@ -33,9 +33,8 @@ pub struct InboxFacts {
     /// Keys with an open letter other than a gap letter, and the scopes of those letters. `None`: a letter without
     /// a scope.
     pub held: HashMap<Vec<u8>, Vec<Option<String>>>,
-    /// In a table with versions, the keys with an open dead letter that does not hold them, each with the highest
-    /// tombstone among those.
-    pub failed: HashMap<Vec<u8>, Option<Tombstone>>,
+    /// In a table with versions, the keys with an open dead letter that does not hold them.
+    pub failed: HashSet<Vec<u8>>,
     /// The time of the newest event that the clean-up removed from this partition's inbox, in milliseconds since
     /// 1970. `None`: it has removed none. Once partitions were added, keys have moved, and this covers all
     /// partitions.
@@ -233,9 +232,6 @@ impl InboxFacts {
         match verdict {
             VersionVerdict::Gap(missing) => RecordAction::Wait(WaitReason::Version(missing)),
             VersionVerdict::Late(applied) => RecordAction::Wait(WaitReason::Late(applied)),
-            _ if let Some(last) = self.failed_tombstone_hiding(record) => {
-                RecordAction::Wait(WaitReason::Hidden(last.version))
-            }
             _ => RecordAction::Call,
         }
     }
@@ -248,21 +244,11 @@ impl InboxFacts {
         rule::behind(record.key.as_deref(), holder).is_some()
     }
 
-    /// While a tombstone is a dead letter, the old row would make a new state stale, and its retry would then delete the row.
-    fn failed_tombstone_hiding(&self, state: &ConsumerRecord) -> Option<Tombstone> {
-        let last = (*self.failed.get(state.key.as_ref()?)?)?;
-        (!state.is_tombstone() && last.hides(state, state.row_version()?)).then_some(last)
-    }
-
-    /// The record of a table with versions becomes a dead letter. Returns whether its key has failed before.
-    pub fn add_failed(&mut self, record: &ConsumerRecord, version: i64) -> bool {
-        let key = record.key.clone().unwrap_or_default();
-        let has_failed = self.failed.contains_key(&key);
-        let last = self.failed.entry(key).or_default();
-        if record.is_tombstone() {
-            Tombstone::of(record, version).raise(last);
-        }
-        has_failed
+    pub fn has_failed(&self, record: &ConsumerRecord) -> bool {
+        record
+            .key
+            .as_ref()
+            .is_some_and(|key| self.failed.contains(key))
     }
 
     /// The record becomes a dead letter: later ones of its aggregate wait behind it.

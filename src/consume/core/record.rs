@@ -71,6 +71,11 @@ impl ConsumerRecord {
         self.value.is_none() || self.role == TypeRole::Deleting
     }
 
+    /// Whether a claim inserts its id. A table recognises most repeats without that.
+    pub fn enters_inbox(&self) -> bool {
+        self.guard == RepeatGuard::Inbox && (self.role != TypeRole::Unlisted || self.is_copy)
+    }
+
     /// Returns the fault for which it gets no call. A table first compares the version of an invalid record, because a
     /// stale one needs no dead letter.
     pub fn fault_before_call(&self) -> Option<&Fault> {

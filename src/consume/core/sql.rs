@@ -41,6 +41,7 @@
 //! | `Batch` | 3 succeeds | commit |
 
 mod page;
+mod search;
 mod sizes;
 
 use std::{
@@ -51,6 +52,7 @@ use std::{
 
 use self::{
     page::DeadLetterPage,
+    search::Search,
     sizes::{CallSizes, MOST_CALLS},
 };
 use super::{
@@ -74,9 +76,6 @@ use crate::{
 /// The SQLSTATE of a deadlock.
 const DEADLOCK: &str = "40P01";
 
-/// So few records are tried one by one, because each halving costs a transaction.
-const FEW: usize = 4;
-
 #[derive(Debug, PartialEq, Eq)]
 pub enum SqlStep {
     /// The next step can follow at once.
@@ -94,8 +93,8 @@ pub enum SqlStep {
 enum Mode {
     /// One call for all records.
     Batch,
-    /// One call for `count` records, which are the first half of those that may have failed.
-    Halves { last: i64, count: usize },
+    /// Only for a table: calls for many records find the failing ones by halving, until a transaction has none.
+    Searching,
     /// One call for each record, until a dead letter or `last` is committed.
     OneByOne { last: i64 },
     /// The same for only `count` records, so that they commit before a failure or the deadline.
@@ -104,21 +103,11 @@ enum Mode {
     Probing { last: i64, from: i64 },
 }
 
-impl Mode {
-    /// Returns how to search `count` records, of which one has failed for good.
-    fn halving(last: i64, count: usize) -> Mode {
-        if count <= FEW {
-            return Mode::Prefix { last, count };
-        }
-        let count = count.div_ceil(2);
-        Mode::Halves { last, count }
-    }
-}
-
 /// How the calls of a transaction for records ended.
 #[allow(clippy::large_enum_variant, reason = "it is never stored")]
 enum Attempt<'a> {
-    Settled(SettledBatch<'a>),
+    /// So many of the first records are settled.
+    Settled(SettledBatch<'a>, usize),
     /// Roll back, and go on in this mode.
     Retry(Mode),
     /// The same after a pause, because the head has failed with this error.
@@ -252,8 +241,7 @@ impl SqlApplier {
     fn transaction_size(&self, urgent: usize) -> usize {
         let mut size = match self.mode {
             _ if urgent > 0 => urgent,
-            Mode::Batch => self.sizes.records_per_call(),
-            Mode::Halves { count, .. } => count,
+            Mode::Batch | Mode::Searching => self.sizes.records_per_call(),
             _ => MOST_CALLS,
         };
         if let Mode::Prefix { count, .. } = self.mode {
@@ -275,15 +263,14 @@ impl SqlApplier {
         let mut facts = store.claim(&records).await?;
         facts.versions = VersionGuard::read(store, &records, self.settings.version_gaps).await?;
         let attempt = match self.mode {
-            Mode::Batch | Mode::Halves { .. } => {
-                self.call_batch(store, &records, facts, now).await?
-            }
+            Mode::Batch => self.call_batch(store, &records, facts, now).await?,
+            Mode::Searching => self.search(store, &records, facts, now).await?,
             Mode::OneByOne { last } | Mode::Prefix { last, .. } | Mode::Probing { last, .. } => {
                 self.call_each(store, &records, facts, last, now).await?
             }
         };
         match attempt {
-            Attempt::Settled(batch) => {
+            Attempt::Settled(batch, count) => {
                 let position = records[count - 1].offset + 1;
                 let summary = self.commit(store, position, batch).await?;
                 queue.drain(..count);
@@ -341,7 +328,7 @@ impl SqlApplier {
                 let last = records[records.len() - 1].offset;
                 let halves = store.halves_batches() && !result.is_transient();
                 return Ok(Attempt::Retry(if halves {
-                    Mode::halving(last, records.len())
+                    Mode::Searching
                 } else {
                     Mode::OneByOne { last }
                 }));
@@ -349,7 +336,69 @@ impl SqlApplier {
             self.health.record_batch_answer(call, rows);
             batch.recount(&called, store.skipped());
         }
-        Ok(Attempt::Settled(batch))
+        Ok(Attempt::Settled(batch, records.len()))
+    }
+
+    /// Calls the table for runs of records, which shrink until a failing one is alone. An event of a key that has failed
+    /// before is alone at once.
+    async fn search<'a, S: FunctionStore>(
+        &mut self,
+        store: &mut S,
+        records: &[&'a ConsumerRecord],
+        mut facts: InboxFacts,
+        now: impl Fn() -> Instant,
+    ) -> Result<Attempt<'a>, S::Error> {
+        let mut batch = SettledBatch::default();
+        let mut search = Search::new(records.len());
+        // Other partitions may wait for this transaction's locks.
+        let deadline = now() + self.settings.transaction / 10;
+        let (mut at, mut successful_calls) = (0, 0);
+        while at < records.len() && successful_calls < MOST_CALLS && (at == 0 || now() < deadline) {
+            let first = records[at];
+            let action = facts.decide(first);
+            if action != RecordAction::Call {
+                batch.settle(action, first, &mut facts);
+                at += 1;
+                continue;
+            }
+            let joins = |it: &&&ConsumerRecord| {
+                !facts.has_failed(it) && facts.decide(it) == RecordAction::Call
+            };
+            let count = records[at..]
+                .iter()
+                .take(search.most())
+                .take_while(joins)
+                .count();
+            let run = &records[at..at + count.max(1)];
+            let call = self.health.begin_call();
+            match store.call(run).await? {
+                CallResult::Transient(_) => {
+                    let last = run[run.len() - 1].offset;
+                    return Ok(Attempt::Retry(Mode::OneByOne { last }));
+                }
+                CallResult::Permanent(_) if run.len() > 1 => search.record_failure(at, run.len()),
+                CallResult::Permanent(fault) => {
+                    self.health.record_answer(call);
+                    if !facts.has_failed(first) {
+                        search.record_failure(at, 1);
+                    }
+                    let failed_retries = 0;
+                    let delay = self.settings.retry_delay(failed_retries, &mut self.random);
+                    batch.fail(first, fault, delay, &mut facts);
+                    at += 1;
+                }
+                CallResult::Applied => {
+                    self.health.record_batch_answer(call, run.len());
+                    run.iter().for_each(|it| batch.apply(it));
+                    batch.recount(run, store.skipped());
+                    successful_calls += 1;
+                    at += run.len();
+                    search.record_success(at);
+                }
+            }
+        }
+        batch.leave(&records[at..], &facts);
+        Ok(Attempt::Settled(batch, at))
     }
 
     /// Calls the function for each record, until one fails transiently and is not blamed.
@@ -396,7 +445,7 @@ impl SqlApplier {
             let delay = self.settings.retry_delay(failed_retries, &mut self.random);
             batch.fail(record, fault, delay, &mut facts);
         }
-        Ok(Attempt::Settled(batch))
+        Ok(Attempt::Settled(batch, records.len()))
     }
 
     /// Finds out whether the function works for the records behind a head that has failed with `fault`.
@@ -493,13 +542,7 @@ impl SqlApplier {
             {
                 Mode::OneByOne { last }
             }
-            Mode::Halves { last, count } if position <= last => Mode::halving(last, count),
-            // After a bad deploy most events fail, and a search for each would be in vain.
-            Mode::OneByOne { .. } | Mode::Prefix { .. }
-                if store.halves_batches() && summary.failed.len() > 1 =>
-            {
-                Mode::OneByOne { last: position }
-            }
+            Mode::Searching if !summary.failed.is_empty() => Mode::Searching,
             _ => Mode::Batch,
         };
         Ok(summary)

@@ -23,6 +23,8 @@ use super::{key::KeyKind, record::ConsumerRecord, rewind::Rewound, tombstone::To
 pub struct StoredVersions {
     pub row: Option<i64>,
     pub tombstone: Option<Tombstone>,
+    /// The highest tombstone that is a dead letter. The old row would make a new state stale, and that retry then delete the row.
+    pub failed: Option<Tombstone>,
 }
 
 impl StoredVersions {
@@ -126,7 +128,12 @@ impl<'a> KeyedRecords<'a> {
         for (index, (record, &key)) in self.records.iter().zip(&self.key_of).enumerate() {
             let now = &mut versions[key];
             let version = record.row_version();
-            if let Some(version) = version.filter(|it| now.is_stale(record, *it)) {
+            if let Some((failed, version)) = now.failed.zip(version)
+                && !record.is_tombstone()
+                && failed.hides(record, version)
+            {
+                changes.late.push((index, failed.version));
+            } else if let Some(version) = version.filter(|it| now.is_stale(record, *it)) {
                 // A tombstone without a place would make each earlier state of its key late in a rewind.
                 let counts = |it: &Tombstone| it.place.is_some() || !rewound.is_read_again(record);
                 match now.hiding(record, version).filter(counts) {

@@ -224,10 +224,16 @@ impl VersionGuard {
         }
     }
 
-    /// Gives a replayed tombstone without a version that of its key, if the key has one.
-    pub fn give_present_version(&self, record: &mut ConsumerRecord) {
-        if std::mem::take(&mut record.takes_present_version) {
-            record.version = (record.aggregate()).and_then(|it| self.applied.get(&it).copied());
+    /// Gives a replayed tombstone without a version that of its key, if the key has one. Gap letters have come before
+    /// it, so it takes the version of the last, and waits as one of them.
+    pub fn give_present_version(&self, letter: &mut DueDeadLetter) {
+        let record = &mut letter.record;
+        if std::mem::take(&mut record.takes_present_version)
+            && let Some(aggregate) = record.aggregate()
+        {
+            let waiting = self.gap_ranges.get(&aggregate).filter(|_| !letter.is_gap);
+            let applied = self.applied.get(&aggregate).copied();
+            record.version = applied.max(waiting.map(|it| it.last_version));
         }
     }
 

@@ -101,7 +101,7 @@ pub(super) async fn call(
     let mut result = match written {
         Ok((skipped, results)) => {
             store.record_call(EventTimes::even(records.len(), began.elapsed()), skipped);
-            store.record_results(results)?;
+            store.table_mut()?.add_results(results);
             return Ok(CallResult::Applied);
         }
         Err(WriteError::Event(fault)) => CallResult::Permanent(fault),
@@ -124,6 +124,9 @@ pub(super) async fn call(
             fault.text = format!("column {column}: {}", fault.text);
             fault.summary = format!("column {column}: {}", fault.summary);
         }
+    }
+    if let [record] = records {
+        store.table_mut()?.add_failure(record);
     }
     Ok(result)
 }
@@ -281,7 +284,11 @@ impl TableWriter<'_> {
         let rows = OptionFuture::from(reads_all.then(|| self.read_rows(keyed.firsts())));
         let tombstones = OptionFuture::from(names.as_ref().map(|it| self.read_tombstones(it)));
         let (rows, tombstones) = join(rows, tombstones).await;
-        let mut stored = vec![StoredVersions::default(); keyed.firsts().len()];
+        let stored = keyed.firsts().iter().map(|it| StoredVersions {
+            failed: self.open.failed_tombstone(it),
+            ..StoredVersions::default()
+        });
+        let mut stored = Vec::from_iter(stored);
         for row in rows.transpose()?.unwrap_or_default() {
             stored[index_of(&row)?].row = row.try_get("version")?;
         }

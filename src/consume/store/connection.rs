@@ -37,7 +37,7 @@ use super::{
     scope::PlainScope,
     session::{LEAST_USES, PreparedSession},
     statement::{Statement, statement},
-    table::{OpenTable, TableAccess, TableResults},
+    table::{OpenTable, TableAccess},
     transaction::OpenTransaction,
     versions,
 };
@@ -48,7 +48,7 @@ use crate::{
         core::{
             Aggregate, ConsumerRecord, DeadLetterCause, DueDeadLetter, EventTimes, FencingToken,
             IdOrder, InboxFacts, LookupStore, NewDeadLetter, Ownership, PartitionStore,
-            RepeatGuard, RetryOutcome, Rewound, SkippedInCall, TypeRole, VersionGaps, VersionGuard,
+            RetryOutcome, Rewound, SkippedInCall, VersionGaps, VersionGuard,
             identity::name_with_version,
             start::{SKIP_THE_GAP, TRUNCATED_EARLIER},
             tombstone::Tombstone,
@@ -131,6 +131,7 @@ impl StoreConnection {
         };
         if target.mode == TableMode::State {
             table.choose_scope(&self.client, records).await?;
+            table.read_failed_for_retry(&self.client, records).await?;
         }
         self.transaction_mut()?.record_table(table);
         Ok(())
@@ -141,14 +142,9 @@ impl StoreConnection {
         table.context("the table is not locked").map_err(StoreError)
     }
 
-    /// Keeps what a successful call leaves for the commit.
-    pub fn record_results(&mut self, results: TableResults) -> Result<()> {
+    pub fn table_mut(&mut self) -> Result<&mut OpenTable> {
         let table = self.transaction_mut()?.table_mut();
-        table
-            .context("the table is not locked")
-            .map_err(StoreError)?
-            .add_results(results);
-        Ok(())
+        table.context("the table is not locked").map_err(StoreError)
     }
 
     async fn claim_in_inbox(&mut self, records: &[&ConsumerRecord]) -> Result<InboxFacts> {
@@ -171,11 +167,8 @@ impl StoreConnection {
         } else {
             TableAccess::Write
         };
-        let table = OpenTable::open(&self.client, target, access).await?;
-        let (claimed, others): (Vec<_>, Vec<_>) = records
-            .iter()
-            .filter(|it| it.role != TypeRole::Unlisted || it.is_copy)
-            .partition(|it| it.guard == RepeatGuard::Inbox);
+        let mut table = OpenTable::open(&self.client, target, access).await?;
+        let (claimed, others): (Vec<_>, Vec<_>) = records.iter().partition(|it| it.enters_inbox());
         let mut facts = InboxFacts::default();
         if !claimed.is_empty() {
             facts = self.claim_in_inbox(&claimed).await?;
@@ -450,6 +443,10 @@ impl PartitionStore for StoreConnection {
             position: row.try_get("next_offset")?,
             gaps_accepted: row.try_get("gaps_accepted")?,
         };
+        if matches!(&self.client.consumer().target, Target::Table(it) if it.mode == TableMode::State)
+        {
+            dead_letters::add_versions(&self.client, partition).await?;
+        }
         self.update_event_ids(&ownership).await?;
         Ok(ownership)
     }

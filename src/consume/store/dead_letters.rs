@@ -88,6 +88,21 @@ pub fn insert(
     ))
 }
 
+/// Lets the dead letters that release 0.10.0 has stored for a table with versions be passed and superseded. That
+/// release may have run since the schema's upgrade, so no migration can do this.
+pub async fn add_versions(client: &PipelinedClient, partition: i32) -> Result<(), StoreError> {
+    let add = statement!("table/add_versions", client.consumer().name, partition);
+    let rows = client.query(add).await?;
+    let ids = rows.iter().map(|row| row.try_get("id"));
+    let ids = ids.collect::<Result<Vec<i64>, _>>()?;
+    if !ids.is_empty() {
+        client
+            .query(statement!("dead_letters/release_next", ids))
+            .await?;
+    }
+    Ok(())
+}
+
 /// Whether the partition has a due dead letter apart from `except`. `None`: the fencing token has changed.
 pub async fn has_due(
     client: &PipelinedClient,
@@ -213,7 +228,7 @@ async fn from_row(
     // An invalid record is no error here: it comes back with its `fault` set.
     let record = consumer.parser.parse_dead_letter(record).await;
     let mut record = record.map_err(|failure| StoreError(failure.into()))?;
-    if row.try_get("is_accepted_tombstone")? {
+    if row.try_get("may_lack_version")? {
         consumer.parser.accept_tombstone(&mut record);
     }
     Ok(DueDeadLetter {

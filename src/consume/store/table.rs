@@ -9,10 +9,10 @@ pub mod column;
 pub mod layout;
 pub mod lookup;
 
-use std::borrow::Cow;
+use std::{borrow::Cow, collections::HashMap};
 
 use anyhow::{Context as _, anyhow};
-use futures_util::future::{OptionFuture, join, join4};
+use futures_util::future::{join, join4};
 use tokio_postgres::{Client, Row, error::SqlState};
 
 use self::layout::{TableDefinition, TableLayout};
@@ -25,7 +25,12 @@ use super::{
 use crate::{
     consume::{
         consumer::{Consumer, TableMode, TableTarget, Target},
-        core::{ConsumerRecord, InboxFacts, identity::name_with_version, table::key},
+        core::{
+            ConsumerRecord, InboxFacts,
+            identity::{may_equal, name_with_version},
+            table::key,
+            tombstone::Tombstone,
+        },
     },
     postgres::client::{quote::table, script::sql_file},
 };
@@ -51,6 +56,10 @@ pub struct OpenTable {
     has_letters: bool,
     /// An open dead letter holds no key, so a higher version may resolve it.
     has_failed_keys: bool,
+    /// The highest tombstone among the failed dead letters of some keys, including those of this transaction.
+    failed_tombstones: HashMap<Vec<u8>, Option<Tombstone>>,
+    /// The claim has read those for all records of the transaction.
+    has_claimed: bool,
     results: TableResults,
     has_tombstones: bool,
     /// The one scope that a table with versions takes. `None`: no event has had one yet.
@@ -84,6 +93,8 @@ impl OpenTable {
             layout: TableLayout::new(target, definition).map_err(|it| StoreError(it.into()))?,
             has_letters: letters.is_some(),
             has_failed_keys: letters.map_or(Ok(false), |it| it.try_get("has_failed_keys"))?,
+            failed_tombstones: HashMap::new(),
+            has_claimed: false,
             results: TableResults::default(),
             has_tombstones: false,
             scope: None,
@@ -108,7 +119,65 @@ impl OpenTable {
         self.has_failed_keys
     }
 
-    pub(super) fn add_results(&mut self, results: TableResults) {
+    pub fn failed_tombstone(&self, record: &ConsumerRecord) -> Option<Tombstone> {
+        *self.failed_tombstones.get(key(record))?
+    }
+
+    /// Notes that the call for this record alone has failed.
+    pub fn add_failure(&mut self, record: &ConsumerRecord) {
+        let is_of_table = may_equal(record.scope.as_deref(), self.scope.as_deref());
+        let Some(version) = record.row_version().filter(|_| is_of_table) else {
+            return;
+        };
+        self.has_failed_keys = true;
+        if record.is_tombstone() {
+            let last = self.failed_tombstones.entry(key(record).into());
+            Tombstone::of(record, version).raise(last.or_default());
+        }
+    }
+
+    /// Returns those keys of the records that have a failed dead letter, each with the highest tombstone among those.
+    async fn read_failed(
+        &self,
+        client: &PipelinedClient,
+        records: &[&ConsumerRecord],
+    ) -> Result<Vec<(Vec<u8>, Option<Tombstone>)>, StoreError> {
+        if !self.has_failed_keys {
+            return Ok(Vec::new());
+        }
+        let mut keys = Vec::from_iter(records.iter().map(|it| key(it)));
+        keys.sort_unstable();
+        keys.dedup();
+        let read = statement!(
+            "table/failed_keys",
+            client.consumer().name,
+            keys,
+            self.scope
+        );
+        let of_row = |row: &Row| {
+            let key = keys[row.try_get::<_, i64>("number")? as usize - 1];
+            Ok((key.into(), tombstones::from_row(row)?))
+        };
+        client.query(read).await?.iter().map(of_row).collect()
+    }
+
+    /// A retry of dead letters has no claim, so each of its calls reads the failed tombstones of its keys.
+    pub(super) async fn read_failed_for_retry(
+        &mut self,
+        client: &PipelinedClient,
+        records: &[&ConsumerRecord],
+    ) -> Result<(), StoreError> {
+        if !self.has_claimed {
+            for (key, tombstone) in self.read_failed(client, records).await? {
+                if let Some(tombstone) = tombstone {
+                    tombstone.raise(self.failed_tombstones.entry(key).or_default());
+                }
+            }
+        }
+        Ok(())
+    }
+
+    pub fn add_results(&mut self, results: TableResults) {
         self.results.written.extend(results.written);
         self.results.missing.extend(results.missing);
     }
@@ -171,12 +240,13 @@ impl OpenTable {
     /// Adds the facts about records that stay out of the inbox: their held and failed keys, and which of them repeat the event of
     /// a dead letter. Even that of an ignored one must not be written.
     pub(super) async fn add_facts(
-        &self,
+        &mut self,
         client: &PipelinedClient,
         partition: i32,
         records: &[&ConsumerRecord],
         facts: &mut InboxFacts,
     ) -> Result<(), StoreError> {
+        self.has_claimed = true;
         // A few large batches can outgrow the plans.
         client.count_events(records.len());
         if !self.has_letters || records.is_empty() {
@@ -190,29 +260,12 @@ impl OpenTable {
         // What the inbox has forgotten does not matter to these records.
         let kept_until = i64::MAX;
         let found = inbox::read_facts(client, partition, records, &names, kept_until);
-        let read_failed = async {
-            let mut keys = Vec::from_iter(records.iter().map(|it| key(it)));
-            keys.sort_unstable();
-            keys.dedup();
-            let read = statement!(
-                "table/failed_keys",
-                client.consumer().name,
-                keys,
-                self.scope
-            );
-            for row in client.query(read).await? {
-                let key = keys[row.try_get::<_, i64>("number")? as usize - 1];
-                facts.failed.insert(key.into(), tombstones::from_row(&row)?);
-            }
-            Ok::<_, StoreError>(())
-        };
-        let (found, failed) = join(
-            found,
-            OptionFuture::from(self.has_failed_keys.then_some(read_failed)),
-        )
-        .await;
+        let (found, failed) = join(found, self.read_failed(client, records)).await;
         let found = found?;
-        failed.transpose()?;
+        for (key, tombstone) in failed? {
+            facts.failed.insert(key.clone());
+            self.failed_tombstones.insert(key, tombstone);
+        }
         let repeats = records
             .iter()
             .zip(names)

@@ -106,7 +106,7 @@ impl DeadLetterGuard {
         Err(stop!(
             Exit::Policy,
             "{held} events wait behind dead letters of their keys, more than dead_letters.max_held_rows = {most}: \
-            replay or ignore the dead letters that they wait for. If they wait for a version (code version_gap), \
+            replay or ignore the dead letters that they wait for. In a table with versions, the further failed events of a key count too. If they wait for a version (code version_gap), \
             a replay would skip it: raise dead_letters.max_held_rows until that version has arrived"
         ))
     }

@@ -21,6 +21,7 @@ use tokio::{
     sync::{mpsc::UnboundedSender, oneshot},
     time::sleep,
 };
+use tokio_postgres::error::SqlState;
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 
@@ -34,6 +35,7 @@ use crate::{
         error::{Failure, Stop},
     },
     consume::{
+        consumer::Target,
         core::{BatchSummary, Ownership, PartitionStore as _},
         handler::executor::{PartitionExecutor, StepResult},
         status::Component,
@@ -47,6 +49,7 @@ use crate::{
         retry::{Attempted, Retried, keep_trying},
         shutdown::{Vital, until},
     },
+    postgres::client::error::sqlstates,
 };
 
 /// How often an idle worker looks at its source. That needs no statement.
@@ -253,6 +256,7 @@ impl<R: PartitionReader> PartitionWorker<R> {
                 backoff.reset();
                 let status = &self.runtime.status;
                 status.clear_failure(Component::Database(partition));
+                status.clear_failure(Component::RowLock(partition));
             }
             Err(StoreError(error)) if self.stop.is_cancelled() => warn!(partition, "{error:#}"),
             Err(StoreError(error)) => {
@@ -370,6 +374,12 @@ impl<R: PartitionReader> PartitionWorker<R> {
 
     fn report_database_error(&self, error: &anyhow::Error) {
         let status = &self.runtime.status;
-        status.warn_once(Component::Database(self.partition), format!("{error:#}"));
+        let is_table = matches!(self.runtime.consumer.target, Target::Table(_));
+        let component = if is_table && sqlstates(error).contains(&SqlState::LOCK_NOT_AVAILABLE) {
+            Component::RowLock(self.partition)
+        } else {
+            Component::Database(self.partition)
+        };
+        status.warn_once(component, format!("{error:#}"));
     }
 }

@@ -10,7 +10,7 @@ pub fn replay_risk(code: &str) -> Option<&'static str> {
     match code {
         "older_than_inbox" | "reused_id" => Some("may apply events twice"),
         "version_gap" => Some("skips the missing versions"),
-        "version_late" => Some("applies events out of order"),
+        "version_late" => Some("applies events out of order, unless a tombstone hides them"),
         "no_version" => Some("carries out tombstones that have no version"),
         _ => None,
     }

@@ -46,7 +46,7 @@ fn losses(plan: &TopicPlan) -> Vec<String> {
     }
     if plan.counts.without_version > 0 {
         let tombstones = quantity(plan.counts.without_version, "tombstone");
-        lines.push(format!("warning: {tombstones} without a version will wait for an operator, and hold the later events of their keys"));
+        lines.push(format!("warning: {tombstones} without a version will wait for an operator, and hold the later events of their keys: ignore each whose key exists at the source"));
     }
     let compacted = match plan.compaction {
         Compaction::No => return lines,

@@ -129,6 +129,21 @@ fn max_held_rows_bounds_the_events_that_wait_and_lets_the_next_start_close_the_g
 }
 
 #[test]
+fn a_replayed_tombstone_without_a_version_follows_the_events_before_it() {
+    let shop = Shop::with(1, &format!("{FUNCTION}\n{HOLD}"));
+    let send = |v: u8| shop.send(&format!("a{v}"), "a", &format!(r#"{{"v": {v}}}"#));
+    send(1);
+    send(3);
+    shop.send_to(0, "a", None);
+    let mut run = shop.consume();
+    let replay = "SELECT walpost.consumer_replay(id) FROM walpost.consumer_dead_letter WHERE error_code = 'no_version'";
+    crate::harness::until("a dead letter", 60, || shop.scene.sql.value(replay));
+    send(2);
+    shop.wait_effects(&["a1", "a2", "a3", "a"]);
+    run.stop(0);
+}
+
+#[test]
 fn keys_that_would_have_no_effect_are_refused() {
     let mut shop = Shop::new(1);
     for (keys, words) in [

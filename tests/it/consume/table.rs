@@ -320,7 +320,7 @@ fn values_are_cast_and_never_cut_on_every_version() {
         "code: the value has the wrong length",
         "bits: the value has the wrong length",
     ];
-    shop.walpost.command(&["check"]).expect(1, &foreseen);
+    shop.walpost.command(&["check"]).expect(3, &foreseen);
     let mut run = shop.consume();
     wait_settled(&shop, events.len());
     let rows = shop

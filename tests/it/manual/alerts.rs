@@ -30,8 +30,9 @@ const DASHBOARD: &str = include_str!("../../../docker/grafana/walpost.json");
 
 /// There only while rows of the table are published, after a minute on the way to the limit, or half a minute after a
 /// dead letter without a copy: the unit tests of `/metrics` have them. Only an HTTP handler has a window, and its tests
-/// read that. The tests of the later check read its metric.
-const AT_TIMES: [&str; 6] = [
+/// read that. The tests of the later check and of a table's missing members read their metrics.
+const AT_TIMES: [&str; 7] = [
+    "walpost_consumer_missing_members_total",
     "walpost_later_check_found_row",
     "walpost_consumer_request_window",
     "walpost_dead_letter_copy_failures_total",

@@ -22,7 +22,5 @@ RETURNING (SELECT pg_catalog.max(s.predecessor) FROM successor s WHERE s.id = d.
   -- shared: columns for a retry
   d.id, d.attempts, d.event_id, d.shared_id, d.event_type, d."offset", d.key, d.headers, d.value,
   (extract(epoch FROM d.record_at) * 1000)::bigint AS at,
-  d.error_code IS NOT DISTINCT FROM 'version_gap' AS is_gap, d.is_accepted,
-  -- Only an operator's replay by id or by code retries such a dead letter.
-  d.error_code IS NOT DISTINCT FROM 'no_version' AND (d.value IS NULL OR d.has_delete_type) AS is_accepted_tombstone
+  d.error_code IS NOT DISTINCT FROM 'version_gap' AS is_gap, d.is_accepted, d.may_lack_version
   -- end

@@ -1,12 +1,12 @@
 //! Proposes `consumer.columns` from the names of a table's columns, and those of sampled members and headers. Where several
 //! sources or columns fit, it takes none, and asks.
 
-use super::sources::{SampledSources, fold, is_bare, path_to};
+use super::sources::{SampledSource, SampledSources, fold, is_bare, path_to};
 use crate::{
     base::{finding::Findings, toml_string::toml_string},
     consume::{
         consumer::{Consumer, TableMode},
-        core::{ConsumerRecord, identity::is_uuid},
+        core::ConsumerRecord,
         event::value::{Scalar, TextForm},
         store::table::column::Column,
     },
@@ -151,13 +151,7 @@ impl<'a> Proposal<'a> {
             lack,
             "add a column `event_id uuid UNIQUE`, set `version`, or use a function",
         )?;
-        let has_uuid_as_key = |it: &&ConsumerRecord| {
-            it.key
-                .as_deref()
-                .is_some_and(|key| str::from_utf8(key).is_ok_and(is_uuid))
-        };
-        if !names_event(id) && (self.records.is_empty() || self.records.iter().any(has_uuid_as_key))
-        {
+        if !names_event(id) {
             let question = format!(
                 "is column {} the id of an event, or of the entity that events change?",
                 id.name
@@ -176,10 +170,28 @@ impl<'a> Proposal<'a> {
             let source = match fixed.iter().find(|(it, _)| it.name == column.name) {
                 Some((_, source)) => Ok(Some((*source).into())),
                 // The table numbers its rows itself.
-                None if column.is_unique && column.has_default => Ok(None),
+                None if column.is_unique && column.has_default => continue,
                 None => self.source_by_name(column),
             };
             match source {
+                Ok(Some(_)) if column.has_fields || column.cuts_long_values() => {
+                    let why = format!(
+                        "column {} has type {}, which would cut or misread values",
+                        column.name, column.declared
+                    );
+                    self.questions.push((
+                        why,
+                        "change its type to text or interval, or use a function".into(),
+                    ));
+                }
+                Ok(None) if column.needs_value => {
+                    let why = format!(
+                        "what fills column {}? It needs a value, and no source has its name",
+                        column.name
+                    );
+                    let fix = "give it a source in `columns`, or a default. Only a function can compute a value";
+                    self.questions.push((why, fix.into()));
+                }
                 Ok(Some(source)) => pairs.push(pair(column, &source)),
                 Ok(None) => others.push(column.name.as_str()),
                 Err(question) => self.questions.push(question),
@@ -192,21 +204,53 @@ impl<'a> Proposal<'a> {
         if !others.is_empty() {
             advice += &format!("; no source was found for {}", others.join(", "));
         }
+        if self.records.is_empty() {
+            advice += "; no record was sampled, so its sources are guesses";
+        }
         advice
+    }
+
+    /// Whether a member lies in an object that may be another entity than the row's, such as the `status` of an order's customer.
+    fn is_aside(&self, source: &SampledSource, column: &Column) -> bool {
+        let Some(parent) = source
+            .parent
+            .as_ref()
+            .filter(|_| source.fits_by_own_name(&column.name))
+        else {
+            return false;
+        };
+        let count_columns = |object: &String| {
+            let has_member = |it: &&&Column| {
+                self.sources
+                    .rivals(&it.name)
+                    .iter()
+                    .any(|it| it.parent.as_ref() == Some(object))
+            };
+            self.columns.iter().filter(has_member).count()
+        };
+        let envelopes = ["payload", "data", "after", "state", "body", "detail"];
+        let is_envelope = parent.split("->").all(|step| envelopes.contains(&step));
+        let all = self
+            .columns
+            .iter()
+            .flat_map(|it| self.sources.rivals(&it.name));
+        let most = all
+            .filter_map(|it| it.parent.as_ref())
+            .map(count_columns)
+            .max();
+        !is_envelope && count_columns(parent) < most.unwrap_or_default().max(2)
     }
 
     fn source_by_name(&self, column: &Column) -> Result<Option<String>, Question> {
         let name = fold(&column.name);
         let of_event = match name.as_str() {
             "eventid" => Some("id"),
-            "eventtype" => Some("type"),
+            "eventtype" | "type" => Some("type"),
             "occurredat" => Some("occurred_at"),
-            "aggregateid" => Some("key"),
+            "aggregateid" | "key" => Some("key"),
             _ => None,
         };
         let otherwise = match name.as_str() {
-            "type" => Some("type"),
-            "key" => Some("key"),
             "payload" | "data" | "state" | "document" | "body"
                 if column.kind.form == TextForm::Json =>
             {
@@ -222,7 +266,7 @@ impl<'a> Proposal<'a> {
             ))
         };
         match &self.sources.rivals(&column.name)[..] {
-            _ if of_event.is_some() => Ok(of_event.map(Into::into)),
+            [] if self.sources.is_empty() && of_event.is_some() => Ok(of_event.map(Into::into)),
             // Without records, the likeliest source of a value that the table needs is a member of its name.
             [] if otherwise.is_none() && self.sources.is_empty() && column.needs_value => {
                 Ok(path_to("payload", &column.name))
@@ -231,13 +275,26 @@ impl<'a> Proposal<'a> {
             [only] if only.has_number && column.kind.scalar == Scalar::Moment => {
                 let units = ["seconds", "milliseconds", "microseconds"];
                 let question = format!(
-                    "column {} would get a number from {}. What does that count since 1970?",
+                    "column {} would get a number from {}. What does that count since 1970? Only a function can take days",
                     column.name, only.text
                 );
                 ask(
                     question,
                     Vec::from(units.map(|unit| format!("{unit}({})", only.text))),
                 )
+            }
+            [only] if self.is_aside(only, column) => {
+                let question = format!(
+                    "does {} fill column {}? It may belong to another entity",
+                    only.text, column.name
+                );
+                Err((
+                    question,
+                    format!(
+                        "if it does, add `{}` to `columns`",
+                        pair(column, &only.text)
+                    ),
+                ))
             }
             [only] => Ok(Some(only.text.clone())),
             rivals => {

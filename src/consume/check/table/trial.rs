@@ -21,8 +21,12 @@ use crate::{
     postgres::client::error::explain,
 };
 
-/// Characters of a value in the shown row.
-const SHOWN_CHARS: usize = 40;
+/// The SQLSTATE of a NULL in a column that takes none.
+pub const NULL_VALUE: &str = "23502";
+
+/// A value in the shown row is cut at this width of its line, but keeps at least so many characters.
+const LINE_WIDTH: usize = 80;
+const LEAST_CHARS: usize = 22;
 
 /// Each column's value as the server prints it.
 type Printed = Vec<Option<String>>;
@@ -31,8 +35,6 @@ pub struct Trial<'a> {
     pub client: &'a Client,
     pub target: &'a TableTarget,
     pub layout: &'a TableLayout,
-    /// A trigger may fill a column that gets NULL.
-    pub has_trigger: bool,
 }
 
 impl Trial<'_> {
@@ -60,7 +62,7 @@ impl Trial<'_> {
         )
         .await;
         for ((at, column), result) in columns.zip(results) {
-            if column.is_not_null && !self.has_trigger {
+            if column.is_not_null {
                 for (_, fault) in rows
                     .column(at)
                     .zip(&mut of_rows)
@@ -70,7 +72,7 @@ impl Trial<'_> {
                         "column {}: it is NOT NULL, and the event has no value for it",
                         column.name
                     );
-                    fault.get_or_insert(Fault::event("23502", text));
+                    fault.get_or_insert(Fault::event(NULL_VALUE, text));
                 }
             }
             if result.is_ok() {
@@ -113,14 +115,17 @@ impl Trial<'_> {
         };
         let name_width = widest(&mut sources.iter().map(|it| it.0));
         let source_width = widest(&mut sources.iter().map(|it| &it.1));
+        let room = LINE_WIDTH
+            .saturating_sub(name_width + source_width + 7)
+            .max(LEAST_CHARS);
         let (partition, offset, table) = (record.partition, record.offset, &self.target.name);
         let mut text =
             format!("Consumer {consumer}: record {partition}/{offset} as a row of {table}\n");
         for (at, ((name, source), value)) in sources.iter().zip(values).enumerate() {
             let value = match value.map_err(explain)?.pop().flatten() {
-                None if row.missing().contains(&(0, at)) => "NULL, because it is missing".into(),
+                None if row.missing().contains(&(0, at)) => "NULL (missing)".into(),
                 None => "NULL".into(),
-                Some(value) => match value.char_indices().nth(SHOWN_CHARS) {
+                Some(value) => match value.char_indices().nth(room) {
                     Some((end, _)) => format!("{}…", &value[..end]),
                     None => value,
                 },
@@ -178,11 +183,9 @@ fn fault_of(column: &Column, error: Error) -> anyhow::Result<Fault> {
         .as_db_error()
         .filter(|it| it.parsed_severity() == Some(Severity::Error));
     let code = code.map(|it| it.code().code().to_owned());
-    let is_of_value = |code: &String| {
-        code.starts_with("22")
-            || code.starts_with("23")
-            || ["42601", "XX000"].contains(&code.as_str())
-    };
+    // A type's input function can use any other class, as `regclass` and `tsquery` do.
+    let of_server = ["08", "25", "40", "53", "57", "58"];
+    let is_of_value = |code: &String| !of_server.iter().any(|class| code.starts_with(class));
     let Some(code) = code.filter(is_of_value) else {
         return Err(explain(error));
     };

@@ -129,7 +129,7 @@ pub async fn store_unsendable<S: PartitionStore>(
     let versions = VersionGuard::read(store, &records, gaps).await?;
     let mut outcomes = Vec::new();
     letters.retain_mut(|letter| {
-        versions.give_present_version(&mut letter.record);
+        versions.give_present_version(letter);
         let Some(outcome) = letter.outcome_without_call(&versions) else {
             return true;
         };

@@ -3,7 +3,7 @@
 //! # Invariants
 //!
 //! - The dead letters of a key are adjacent and in order.
-//! - One that fails takes the rest of its key off the page, so none overtakes it.
+//! - One that fails takes the rest of its key off the page, so none overtakes it, unless a table orders them by version.
 //! - Those without an outcome stay open in the table, so the page can be committed after any call.
 //!
 //! # Example
@@ -72,7 +72,7 @@ impl DeadLetterPage {
     pub fn next_call(&mut self, most: usize) -> Option<(&DueDeadLetter, Vec<&ConsumerRecord>)> {
         loop {
             let (_, letter) = self.waiting.front_mut()?;
-            self.versions.give_present_version(&mut letter.record);
+            self.versions.give_present_version(letter);
             let Some(outcome) = letter.outcome_without_call(&self.versions) else {
                 break;
             };
@@ -141,6 +141,14 @@ impl DeadLetterPage {
                 // Later ones with its version or a higher one then wait behind it.
                 self.versions
                     .add_gap_letter(&letter.record, Some(letter.id));
+            }
+            // Only the first later one without a version has to wait for it, with all behind that.
+            RetryOutcome::Failed(..) if letter.record.row_version().is_some() => {
+                let mut passes = true;
+                self.waiting.retain(|(other, it)| {
+                    passes &= *other != key || it.record.row_version().is_some();
+                    *other != key || passes
+                });
             }
             // It has failed and holds its key, or it stays a gap letter, and only gap letters follow it.
             _ => self.waiting.retain(|(other, _)| *other != key),

@@ -22,7 +22,7 @@ pub struct Column {
     is_enum: bool,
     pub kind: ColumnType,
     /// It is an interval with fields, such as `interval minute`, which reads a text differently from its base type.
-    pub(super) has_fields: bool,
+    pub has_fields: bool,
     pub is_generated: bool,
     pub is_not_null: bool,
     /// It is NOT NULL, and has no default.
@@ -92,7 +92,7 @@ impl Column {
         )
     }
 
-    pub(super) fn cuts_long_values(&self) -> bool {
+    pub fn cuts_long_values(&self) -> bool {
         matches!(
             self.built_in,
             Some(Type::NAME | Type::CHAR | Type::NAME_ARRAY | Type::CHAR_ARRAY)

@@ -168,26 +168,30 @@ fn the_columns_that_check_proposes_work() {
 
 #[test]
 fn a_proposal_asks_where_it_would_have_to_guess() {
-    let definition = "CREATE TABLE order_view (id bigserial PRIMARY KEY, order_id text UNIQUE, version bigint, price numeric, paid timestamptz)";
+    let definition = "CREATE TABLE order_view (id bigserial PRIMARY KEY, order_id text UNIQUE, version bigint, price numeric, paid timestamptz,
+        occurred_at timestamptz, status text)";
     let shop = shop(
         1,
         definition,
         STATE.rsplit_once('\n').expect("several lines").0,
     );
-    let value = r#"{"orderId": "7", "paid": 1767230115, "previous": {"price": 1}, "product": {"price": 2}}"#;
+    let value = r#"{"orderId": "7", "paid": 1767230115, "previous": {"price": 1}, "product": {"price": 1},
+        "occurredAt": "2026-01-01", "customer": {"status": "gold"}}"#;
     send(&shop, &[event("7", 1, value)]);
     let said = [
         r#"columns = { order_id = "key", version = "version" }"#,
         "one row for each key",
         "payload->previous->price (in 1 of 1 records) or payload->product->price",
         "seconds(payload->paid)",
+        "`occurred_at = \"payload->occurredAt\"`",
+        "does payload->customer->status fill",
     ];
-    shop.walpost.command(&["check"]).expect(1, &said);
+    shop.walpost.command(&["check"]).expect(3, &said);
 }
 
 #[test]
 fn check_warns_of_events_without_the_whole_state() {
-    let shop = shop(1, VIEW, STATE);
+    let shop = shop(1, VIEW, &format!("{STATE}\ntypes = ['OrderPlaced']"));
     let again = |event| Event {
         id: "other".into(),
         ..event
@@ -232,7 +236,7 @@ fn check_warns_of_events_without_the_whole_state() {
         "column seen of table",
         "character varying(8) (22001)",
     ];
-    shop.walpost.command(&["check"]).expect(1, &said);
+    shop.walpost.command(&["check"]).expect(3, &said);
     let report = shop.walpost.command(&["check", "--json"]).json();
     assert!(!report.to_string().contains("secret"), "{report}");
     let is_drawn = "SELECT count(*) FROM order_view_seen_seq WHERE is_called";
@@ -243,11 +247,11 @@ fn check_warns_of_events_without_the_whole_state() {
 fn find_looks_into_the_table() {
     let first = Event {
         id: uuid(1),
-        ..event("a", 1, r#"{"cents": 1}"#)
+        ..event("a", 1, r#"{"cents": 1, "note": null}"#)
     };
     let second = Event {
         id: uuid(2),
-        ..event("a", 2, r#"{"cents": 2}"#)
+        ..event("a", 2, r#"{"cents": 2, "note": null}"#)
     };
     for (definition, handler, has, lacks) in [
         (

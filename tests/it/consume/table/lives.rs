@@ -78,6 +78,23 @@ fn a_higher_version_resolves_its_keys_dead_letters_and_an_equal_one_does_not() {
 }
 
 #[test]
+fn the_states_that_release_0_10_has_held_go_on() {
+    let shop = shop(1, VIEW, STATE);
+    send(&shop, &[note("a", 1, "far too long")]);
+    consume_until(&shop, 1);
+    let as_before = "UPDATE walpost.consumer_dead_letter SET version = NULL, holds_key = true;
+        INSERT INTO walpost.consumer_dead_letter (consumer, event_id, shared_id, scope, partition, \"offset\", key, headers, value, record_at, status)
+        SELECT consumer, regexp_replace(event_id, '1$', n::text), shared_id, scope, 0, n, key, replace(headers::text, '\"1\"', format('\"%s\"', n))::jsonb,
+          CASE n WHEN 2 THEN value ELSE '{\"note\": \"good\"}' END, record_at, 'held'
+        FROM walpost.consumer_dead_letter, generate_series(2, 3) AS n ORDER BY n";
+    shop.scene.sql.run(as_before);
+    let mut run = shop.consume();
+    wait_view(&shop, &["a 3 good"]);
+    assert!(open_letters(&shop).is_empty());
+    run.stop(0);
+}
+
+#[test]
 fn a_key_that_begins_again_gets_a_dead_letter_until_its_version_passes_the_tombstone() {
     let shop = shop(1, VIEW, STATE);
     let first_life = [
@@ -114,6 +131,11 @@ fn a_tombstone_that_has_failed_hides_no_new_state() {
     wait_settled(&shop, 1);
     send(&shop, &[at("0/4:1", note("a", 1, "second"))]);
     wait_settled(&shop, 2);
+    shop.scene.sql.run("SELECT walpost.consumer_replay(2)");
+    until("the replay has failed", 60, || {
+        let dead = "SELECT 1 FROM walpost.consumer_dead_letter WHERE id = 2 AND status = 'dead'";
+        shop.scene.sql.value(dead)
+    });
     shop.scene
         .sql
         .run("DELETE FROM child; SELECT walpost.consumer_replay(1)");
@@ -164,7 +186,7 @@ fn a_tombstone_without_a_version_keeps_its_place_until_an_operator_replays_it() 
         );
         shop.walpost
             .command(&["check"])
-            .expect(1, &["the tombstone has no version"]);
+            .expect(3, &["the tombstone has no version"]);
         let mut run = shop.consume();
         wait_settled(&shop, 3);
         let waiting = ["a0@0/2:1 no_version", "a1@0/3:1 held"];
@@ -213,7 +235,7 @@ fn types_decide_what_is_a_state_and_missing_members_are_counted() {
     );
     let checked = shop.walpost.command(&["check"]);
     checked.expect(
-        1,
+        3,
         &["has none of the paths", "as a row of public.order_view"],
     );
     let mut run = shop.consume();
