@@ -94,7 +94,7 @@ fn the_manual_lists_every_key_with_its_default() {
         parsed(http)[0].concurrency,
         Some(crate::config::consumer::CONCURRENCY)
     );
-    assert_eq!(parsed(table)[0].columns.len(), 3);
+    assert_eq!(parsed(table)[0].columns.len(), 5);
     let block = [block, sql, table, http].concat();
     for section in [
         "postgres",

@@ -275,6 +275,12 @@ pub fn check(
             }
             if consumer.parser.needs_id() {
                 check_ids(consumer, candidates, *newest, findings);
+            } else if !candidates.is_empty() {
+                let message = format!(
+                    "consumer {name}: {} records were sampled, and its table needs no event id",
+                    candidates.len()
+                );
+                findings.pass("consumer.event_id", name, message);
             }
             match &consumer.target {
                 // It compares versions instead of ids.

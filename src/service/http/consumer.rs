@@ -408,7 +408,9 @@ mod tests {
         });
         let mut metrics = Metrics::default();
         metrics.add("a", &seen, true);
-        metrics.add_calls("a", &CallStats::default());
+        let calls = CallStats::default();
+        calls.count_missing("phone", 1);
+        metrics.add_calls("a", &calls);
         metrics.set_request_window("a", 1);
         let mut text = String::new();
         prometheus_text::encode(&mut text, &metrics.into_registry()).unwrap();

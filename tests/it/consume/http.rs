@@ -669,9 +669,11 @@ fn max_requests_bounds_all_partitions_together_and_is_reported() {
     });
     let window = shop.walpost.metric("walpost_consumer_request_window", "");
     assert_eq!(window, Some(2.0));
-    shop.walpost
-        .command(&["status", "--verbose"])
-        .expect(0, &["request window   2"]);
+    let shown = shop.walpost.command(&["status", "--verbose"]).out;
+    let row = shown
+        .lines()
+        .find_map(|it| it.strip_prefix("request window"));
+    assert_eq!(row.map(str::trim), Some("2"), "{shown}");
     always("no third one begins", 1, || receiver.events().len() == 2);
     drop(unanswered);
     until("all arrive", 60, || {

@@ -205,7 +205,7 @@ impl<'a> Proposal<'a> {
             advice += &format!("; no source was found for {}", others.join(", "));
         }
         if self.records.is_empty() {
-            advice += "; no record was sampled, so its sources are guesses";
+            advice += "; no record was read, so its sources are guesses";
         }
         advice
     }

@@ -181,7 +181,7 @@ fn a_proposal_asks_where_it_would_have_to_guess() {
     let said = [
         r#"columns = { order_id = "key", version = "version" }"#,
         "one row for each key",
-        "payload->previous->price (in 1 of 1 records) or payload->product->price",
+        "payload->product->price (in 1 of 1 records) or payload->previous->price",
         "seconds(payload->paid)",
         "`occurred_at = \"payload->occurredAt\"`",
         "does payload->customer->status fill",

@@ -30,15 +30,11 @@ fn open_letters(shop: &Shop) -> Vec<String> {
     )
 }
 
-fn replay(shop: &Shop, selection: &[&str]) {
-    let words = [
-        "dead-letters",
-        "--consumer",
-        &shop.scene.tag,
-        "replay",
-        "--yes",
-    ];
-    shop.walpost.command(&[&words[..], selection].concat());
+fn replay(shop: &Shop, selection: &[&str], said: &str) {
+    let words = ["dead-letters", "--consumer", &shop.scene.tag, "replay"];
+    shop.walpost
+        .command(&[&words[..], selection].concat())
+        .expect(0, &[said]);
 }
 
 #[test]
@@ -191,9 +187,13 @@ fn a_tombstone_without_a_version_keeps_its_place_until_an_operator_replays_it() 
         wait_settled(&shop, 3);
         let waiting = ["a0@0/2:1 no_version", "a1@0/3:1 held"];
         assert_eq!(open_letters(&shop), waiting);
-        replay(&shop, &["--all"]);
+        replay(
+            &shop,
+            &["--all"],
+            "left out 1 dead letter with code no_version",
+        );
         assert_eq!(open_letters(&shop), waiting);
-        replay(&shop, &["--code", "no_version"]);
+        replay(&shop, &["--code", "no_version"], "dead letter 1");
         until("the tombstone has its key's version", 60, || {
             (open_letters(&shop) == ["a1@0/3:1 version_late"]).then_some(())
         });
@@ -255,6 +255,7 @@ fn types_decide_what_is_a_state_and_missing_members_are_counted() {
     ));
     shop.scene.sql.run("SELECT walpost.consumer_replay(1)");
     let mut run = shop.consume();
+    shop.walpost.wait_ready();
     wait_counted(&shop, "skipped", 1.0);
     run.stop(0);
     assert_eq!(audit(&shop, "", 0)["skipped"], 1);
