@@ -314,7 +314,9 @@ fn every_example_configuration_works() {
     let mut examples = blocks("toml");
     // The tests of that sink load its examples.
     examples.retain(|example| !example.lines().any(|line| line == "[rabbitmq]"));
-    assert_eq!(examples.len(), 25);
+    // The test of "Begin with the whole history" adds this line to a configuration.
+    examples.retain(|example| !example.trim_start().starts_with("topics = {"));
+    assert_eq!(examples.len(), 28);
     for example in examples {
         match example.contains("[[consumer]]") {
             true => consume(example),
