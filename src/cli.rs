@@ -174,8 +174,8 @@ pub enum Command {
     Run(Run),
     /// Apply the events of a topic or a queue, each once, until SIGTERM or SIGINT
     ///
-    /// Calls a function in PostgreSQL, or your service over HTTP, for each event of a `[[consumer]]`. If several processes run the same consumer, they
-    /// divide the partitions among themselves.
+    /// For each event of a `[[consumer]]`, writes a row of a table, calls a function in PostgreSQL, or calls your service over HTTP. If several
+    /// processes run the same consumer, they divide the partitions among themselves.
     Consume(Consume),
     /// Let one consumer apply the events from a time on once more
     ///
@@ -275,7 +275,7 @@ pub struct Init {
     #[arg(long, requires = "include_existing")]
     pub detach: bool,
 
-    /// With `unsent`: mark the unsent rows that the slot has passed, because it delivered them to the present topics
+    /// With `unsent`: state that the present topics have the unsent rows that the slot has passed; walpost marks them as sent without checking that
     #[arg(long, conflicts_with_all = ["create_table", "from_slot", "print_sql"])]
     pub assume_delivered: bool,
 

@@ -43,9 +43,9 @@ macro_rules! pages {
 
 pages! {
     "Part one, in reading order" {
-        Guide "" "guide",
-        Tutorial "" "tutorial",
         Concepts "" "concepts",
+        Tutorial "" "tutorial",
+        Guide "" "guide",
         Produce "how-to/" "produce",
         AnyTable "how-to/" "any-table",
         Relay "how-to/" "relay",

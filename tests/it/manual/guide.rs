@@ -9,7 +9,6 @@ use std::{
     time::Duration,
 };
 
-use regex::Regex;
 use rustix::process::Signal;
 use walpost::cli::docs::Page;
 
@@ -374,7 +373,9 @@ fn write_and_consume(site: &mut Site) {
 
 fn prepare_for_production(site: &mut Site) {
     site.run_sql("max_slot_wal_keep_size");
-    site.next_block("alert:");
+    site.run_commands("walpost.rules.yml");
+    let saved = fs::read_to_string(site.folder.join("walpost.rules.yml"));
+    assert!(saved.expect("the saved rules").contains(RULES));
     until("the limit applies", 30, || {
         let report = site.try_shell("walpost check")?;
         (!report.contains("max_slot_wal_keep_size")).then_some(())
@@ -459,32 +460,12 @@ fn it_has_at_most_2000_words_with_its_blocks() {
     assert!(words <= 2000, "{words} words");
 }
 
-/// Returns the text of an alert in the rules file.
-fn shipped_rule(name: &str) -> &'static str {
-    let head = format!("{name}\n");
-    let mut rules = RULES.split("- alert: ");
-    rules.find(|rule| rule.starts_with(&head)).expect(name)
-}
-
-/// The shipped rules have further lines, which silence an alert while that of its cause fires.
 #[test]
-fn its_alerts_have_the_conditions_and_delays_of_the_shipped_rules() {
-    let pattern =
-        r"- alert: (\w+).*\n +(expr: \|\n(?: {10}.*\n)+)( +for: .*\n(?: +keep_firing_for: .*\n)?)";
-    let pattern = Regex::new(pattern).expect("a pattern");
-    let alerts: Vec<_> = pattern.captures_iter(Page::Guide.text()).collect();
-    assert_eq!(alerts.len(), 3);
-    for alert in alerts {
-        let (_, [name, expression, delay]) = alert.extract();
-        let rule = shipped_rule(name);
-        // The rules file has an alert of its own for a process that is down.
-        let is_down = r#"up{job=~"walpost.*"} == 0"#;
-        assert!(shipped_rule("WalpostDown").contains(is_down));
-        let condition = expression.replace(&format!(" or {is_down}"), "");
-        assert!(rule.contains(&condition), "{name}: {condition}");
-        assert!(
-            rule.contains(&format!("{delay}        labels:")),
-            "{name}: {delay}"
-        );
+fn its_alerts_are_among_the_shipped_rules() {
+    let quotes = Page::Guide.section("Set three alerts").split('`');
+    let names = Vec::from_iter(quotes.filter(|quote| quote.starts_with("Walpost")));
+    assert!(names.len() >= 3, "{names:?}");
+    for name in names {
+        assert!(RULES.contains(&format!("- alert: {name}\n")), "{name}");
     }
 }
