@@ -1,5 +1,5 @@
 # PostgreSQL, Kafka and walpost, for trying out: docker compose -f docker/compose.yaml up --build --wait
-# The first build compiles walpost, which needs 5 GB of memory and about 25 minutes on two slow cores.
+# The first build compiles walpost, which needs 5 GB of memory.
 #
 #   web UI       http://127.0.0.1:9464, with the admin token "trial"    TRIAL_HTTP_PORT chooses another port
 #   PostgreSQL   postgres://app:app@127.0.0.1:15432/walpost             TRIAL_POSTGRES_PORT
