@@ -82,6 +82,7 @@ pages! {
         TableChanges "operate/" "table-changes",
         Repairs "operate/" "repairs",
         RareIncidents "operate/" "rare-incidents",
+        OlderVersions "operate/" "older-versions",
     }
     "Part two: consume" {
         Consume "consume/" "consume",
