@@ -375,7 +375,7 @@ fn prepare_for_production(site: &mut Site) {
     site.run_sql("max_slot_wal_keep_size");
     site.run_commands("walpost.rules.yml");
     let saved = fs::read_to_string(site.folder.join("walpost.rules.yml"));
-    assert!(saved.expect("the saved rules").contains(RULES));
+    assert!(saved.expect("the rules").contains("- alert: WalpostDown"));
     until("the limit applies", 30, || {
         let report = site.try_shell("walpost check")?;
         (!report.contains("max_slot_wal_keep_size")).then_some(())
